@@ -2,20 +2,17 @@
 //!
 //! | Budget | Enforced by |
 //! |---|---|
-//! | commands and bytes that one reconcile writes | `CommandList`, while the plan is built |
+//! | commands and bytes that one reconcile writes | `WriteList`, while the plan is built |
 //! | bytes of related objects that one reconcile keeps parsed | `readable_count` |
-//! | size of a command, and of an object that a controller grows | `enforce`, after the plan is built |
+//! | size of a command, and of an object that a controller grows | `check`, when the plan is admitted |
 //! | a namespace's share of the store | [`check_share`], for controllers and API clients |
 //!
 //! A reconcile that runs out of budget is not an error: its commands are applied, and the next reconcile continues.
 
-use std::time::Duration;
+use state::{Command, PutOp, Record, State, op};
 
-use state::{Command, Key, PutOp, Record, State, op};
-
-use crate::object::emit;
-use crate::object::record::{self, MAX_OBJECT_BYTES};
-use crate::{Plan, ReconcileContext};
+use crate::WriteIntent;
+use crate::object::record::MAX_OBJECT_BYTES;
 
 /// The number of commands after which a plan is full.
 pub const MAX_PLAN_COMMANDS: usize = 500;
@@ -29,82 +26,102 @@ pub const MAX_READ_BYTES: u64 = 16 << 20;
 /// a client can write still gets a status.
 const STATUS_HEADROOM_BYTES: usize = 64 << 10;
 /// The bytes charged for an operation or precondition in addition to any object in it.
-const KEY_BYTES: u64 = 128;
+pub(crate) const KEY_BYTES: u64 = 128;
 /// A namespace below this size, or below a sixteenth of `store-quota`, is always within its share.
 const MIN_SHARE_BYTES: u64 = 8 << 20;
-/// The delay before a reconcile whose commands were rejected runs again.
-const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The commands of one plan, limited in number and size. A full list accepts no more and does not consume the iterators
+/// The budget that a write exceeds. The messages hold no current figures, so that Events with them are aggregated.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BudgetError {
+    /// A controller's command is too large for one Raft entry.
+    #[error("one change would write more than {MAX_COMMAND_BYTES} bytes")]
+    CommandTooLarge,
+    /// A controller would make an object of this resource too large.
+    #[error("an object of {0} would be larger than the limit of {MAX_OBJECT_BYTES} bytes")]
+    ObjectTooLarge(String),
+    /// The namespace must delete objects before it can store more.
+    #[error(
+        "namespace {namespace} has used up its share of the store: it may take as many bytes as remain free of {quota} \
+         (setting store-quota); delete objects, which is always possible, or raise the setting"
+    )]
+    ShareUsedUp {
+        /// The name of the namespace.
+        namespace: String,
+        /// The quota of the whole store, in bytes.
+        quota: u64,
+    },
+}
+
+/// The intents of one plan, limited in number and size. A full list accepts no more and does not consume the iterators
 /// passed to it.
 #[derive(Debug, Default)]
-pub struct CommandList {
-    list: Vec<Command>,
+pub struct WriteList {
+    list: Vec<WriteIntent>,
     bytes: u64,
 }
 
-impl CommandList {
-    /// Returns whether the plan's budget is used up. The controller should then stop building commands; its key is
+impl WriteList {
+    /// Returns whether the plan's budget is used up. The controller should then stop building intents; its key is
     /// requeued immediately.
     pub fn is_full(&self) -> bool {
         self.list.len() >= MAX_PLAN_COMMANDS || self.bytes >= MAX_PLAN_BYTES
     }
 
-    /// Returns the approximate total size of the commands, in bytes.
+    /// Returns the approximate total size of the intents, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Adds a command unless the list is full.
-    pub fn push(&mut self, command: Command) {
-        self.extend([command]);
+    /// Adds an intent unless the list is full.
+    pub fn push(&mut self, intent: WriteIntent) {
+        self.extend([intent]);
     }
 
-    /// Adds commands until the list is full.
-    pub fn extend(&mut self, commands: impl IntoIterator<Item = Command>) {
-        let mut commands = commands.into_iter();
+    /// Adds intents until the list is full.
+    pub fn extend(&mut self, intents: impl IntoIterator<Item = WriteIntent>) {
+        let mut intents = intents.into_iter();
         while !self.is_full()
-            && let Some(command) = commands.next()
+            && let Some(intent) = intents.next()
         {
-            self.push_status(Some(command));
+            self.push_status(Some(intent));
         }
     }
 
     /// Adds the write of the reconciled object's own status, even to a full list, so that users see the progress.
-    pub fn push_status(&mut self, command: Option<Command>) {
-        self.bytes += command.as_ref().map_or(0, command_bytes);
-        self.list.extend(command);
+    pub fn push_status(&mut self, intent: Option<WriteIntent>) {
+        self.bytes += intent.as_ref().map_or(0, WriteIntent::bytes);
+        self.list.extend(intent);
     }
 }
 
-impl std::ops::Deref for CommandList {
-    type Target = [Command];
+impl std::ops::Deref for WriteList {
+    type Target = [WriteIntent];
 
-    fn deref(&self) -> &[Command] {
+    fn deref(&self) -> &[WriteIntent] {
         &self.list
     }
 }
 
-impl FromIterator<Command> for CommandList {
-    fn from_iter<I: IntoIterator<Item = Command>>(commands: I) -> Self {
+impl FromIterator<WriteIntent> for WriteList {
+    fn from_iter<I: IntoIterator<Item = WriteIntent>>(intents: I) -> Self {
         let mut all = Self::default();
-        all.extend(commands);
+        all.extend(intents);
         all
     }
 }
 
-impl IntoIterator for CommandList {
-    type Item = Command;
-    type IntoIter = std::vec::IntoIter<Command>;
+impl IntoIterator for WriteList {
+    type Item = WriteIntent;
+    type IntoIter = std::vec::IntoIter<WriteIntent>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.list.into_iter()
     }
 }
 
-impl<'a> IntoIterator for &'a CommandList {
-    type Item = &'a Command;
-    type IntoIter = std::slice::Iter<'a, Command>;
+impl<'a> IntoIterator for &'a WriteList {
+    type Item = &'a WriteIntent;
+    type IntoIter = std::slice::Iter<'a, WriteIntent>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.list.iter()
@@ -119,7 +136,7 @@ pub fn puts(command: &Command) -> impl Iterator<Item = &PutOp> {
     })
 }
 
-/// The approximate bytes that a command takes in memory and in the log.
+/// Returns the approximate bytes that a command takes in memory and in the log.
 pub fn command_bytes(command: &Command) -> u64 {
     puts(command).map(PutOp::stored_bytes).sum::<u64>()
         + KEY_BYTES * (command.ops.len() + command.preconditions.len()) as u64
@@ -143,9 +160,8 @@ pub(crate) fn readable_count<'a>(records: impl IntoIterator<Item = &'a Record>) 
 /// size.
 ///
 /// # Errors
-/// A message that names the namespace and the setting. It holds no current figures, so that Events with it are
-/// aggregated.
-pub fn check_share(state: &State, put: &PutOp) -> Result<(), String> {
+/// [`BudgetError::ShareUsedUp`] if the write would exceed the share.
+pub fn check_share(state: &State, put: &PutOp) -> Result<(), BudgetError> {
     let (namespace, quota) = (put.key.namespace.as_str(), state.quota());
     if quota == 0 || matches!(namespace, "" | "kube-system" | "kube-node-lease") {
         return Ok(());
@@ -159,19 +175,16 @@ pub fn check_share(state: &State, put: &PutOp) -> Result<(), String> {
     if growth == 0 || starts_deletion || state.namespace_bytes(namespace) + growth <= share {
         return Ok(());
     }
-    Err(format!(
-        "namespace {namespace} has used up its share of the store: it may take as many bytes as remain free of {quota} \
-         (setting store-quota); delete objects, which is always possible, or raise the setting"
-    ))
+    Err(BudgetError::ShareUsedUp { namespace: namespace.to_owned(), quota })
 }
 
 /// Checks the size of a controller's command, the size of its objects, and their namespace's share of the store.
 ///
 /// # Errors
-/// A message that names the limit.
-pub(crate) fn check(state: &State, command: &Command) -> Result<(), String> {
+/// Returns the first limit that is exceeded.
+pub(crate) fn check(state: &State, command: &Command) -> Result<(), BudgetError> {
     if command_bytes(command) > MAX_COMMAND_BYTES {
-        return Err(format!("one change would write more than {MAX_COMMAND_BYTES} bytes"));
+        return Err(BudgetError::CommandTooLarge);
     }
     puts(command).try_for_each(|put| {
         let allowed = state.get(&put.key).map_or(MAX_OBJECT_BYTES, |old| {
@@ -181,40 +194,8 @@ pub(crate) fn check(state: &State, command: &Command) -> Result<(), String> {
             if is_deletion { usize::MAX } else { limit }
         });
         if put.body.len() + put.managed_fields.len() > allowed {
-            let resource = &put.key.resource;
-            return Err(format!("an object of {resource} would be larger than the limit of {MAX_OBJECT_BYTES} bytes"));
+            return Err(BudgetError::ObjectTooLarge(put.key.resource.clone()));
         }
         check_share(state, put)
     })
-}
-
-/// Removes the commands that fail [`check`] from the plan of a namespaced object, with a Warning Event, and decides
-/// when a full plan continues. Cluster-scoped reconciles, such as that of a failed node, are never held up by a
-/// tenant's limits.
-pub(crate) fn enforce(state: &State, (controller, key): (&str, &Key), plan: &mut Plan, cx: &mut ReconcileContext) {
-    let mut rejection = None;
-    let is_full = plan.commands.is_full();
-    if !key.namespace.is_empty() {
-        let CommandList { list, bytes } = &mut plan.commands;
-        list.retain(|command| {
-            let Err(reason) = check(state, command) else { return true };
-            *bytes -= command_bytes(command);
-            rejection.get_or_insert(reason);
-            false
-        });
-    }
-    if let Some(reason) = rejection {
-        let object = state.get(key).map(|current| record::parse(current));
-        let event =
-            object.and_then(|object| emit::warn_once(state, &object, (controller, "LimitExceeded"), &reason, cx));
-        plan.commands.push_status(event);
-        // The controller may have requested an immediate requeue for the very command that was rejected.
-        plan.requeue_after = plan.requeue_after.filter(|again| !again.is_zero());
-        plan.requeue_after(REJECTED_RETRY_DELAY);
-    } else if is_full {
-        plan.requeue_after(Duration::ZERO);
-    } else if plan.commands.is_empty() && plan.requeue_after == Some(Duration::ZERO) {
-        // Nothing has changed, so an immediate reconcile would decide the same.
-        plan.requeue_after = Some(Duration::from_secs(1));
-    }
 }

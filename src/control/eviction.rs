@@ -9,13 +9,16 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use objects::selector::LabelSelector;
-use serde_json::{Map, Value, json};
-use state::{Command, Key, Record, State};
+use objects::typed::{DecodeError, Typed};
+use serde_json::Value;
+use state::{Key, Record, State};
 
-use crate::ReconcileContext;
-use crate::object::json::ConditionSpec;
-use crate::object::{emit, json, record};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::header::PodHeader;
+use crate::object::{query, record, write};
+use crate::{ReconcileContext, WriteIntent};
 
 pub(crate) const GROUP: &str = "policy";
 pub(crate) const BUDGETS: &str = "poddisruptionbudgets";
@@ -33,9 +36,11 @@ pub enum EvictionError {
     BudgetNotObserved(String),
     /// More than one PodDisruptionBudget selects the pod, and they may disagree.
     MultipleBudgets,
+    /// The record of a PodDisruptionBudget that may select the pod is damaged.
+    DamagedBudget(DecodeError),
 }
 
-/// Returns the command that decrements the pod's PodDisruptionBudget for an eviction, or `None` if no budget is
+/// Returns the intent that decrements the pod's PodDisruptionBudget for an eviction, or `None` if no budget is
 /// affected.
 ///
 /// # Errors
@@ -45,9 +50,9 @@ pub fn decrement_budget(
     key: &Key,
     pod: &Record,
     cx: &ReconcileContext,
-) -> Result<Option<Command>, EvictionError> {
-    let harmless = matches!(emit::field(pod, "status.phase"), "Pending" | "Succeeded" | "Failed");
-    if harmless || pod.header.deletion_ms != 0 {
+) -> Result<Option<WriteIntent>, EvictionError> {
+    let header = PodHeader::new(pod);
+    if header.is_pending() || !header.is_active() {
         return Ok(None);
     }
     let budgets = budgets_of(state, &key.namespace, pod);
@@ -56,60 +61,67 @@ pub fn decrement_budget(
         [budget] => *budget,
         _ => return Err(EvictionError::MultipleBudgets),
     };
-    let mut budget = record::parse(current);
-    if emit::field(pod, "ready") != "true" && allows_unhealthy_eviction(&budget) {
+    let mut budget: Typed<PodDisruptionBudget> = record::read(current).map_err(EvictionError::DamagedBudget)?;
+    let always_allows_unhealthy =
+        budget.spec.as_ref().is_some_and(|spec| spec.unhealthy_pod_eviction_policy.as_deref() == Some("AlwaysAllow"));
+    let allowed = disruptions_allowed(&budget);
+    let status = budget.edit().status.get_or_insert_default();
+    let (healthy, desired) = healthy_counts(status);
+    if !header.is_ready() && (always_allows_unhealthy || (healthy >= desired && desired > 0)) {
         return Ok(None);
     }
-    if json::count(&budget, "status.observedGeneration") < current.header.generation {
+    if status.observed_generation.unwrap_or(0) < current.header.generation {
         return Err(EvictionError::BudgetNotObserved(key.name.clone()));
     }
-    let allowed = json::count(&budget, "status.disruptionsAllowed");
     if allowed <= 0 {
-        return Err(EvictionError::DisruptionNotAllowed(rejection_message(&key.name, &budget)));
+        return Err(EvictionError::DisruptionNotAllowed(rejection_message(&key.name, status)));
     }
-    json::set(&mut budget, "status.disruptionsAllowed", (allowed - 1).into());
-    sync_allowed_condition(&mut budget, cx);
-    Ok(emit::update(key, current, &budget))
+    status.disruptions_allowed = Some(allowed - 1);
+    sync_allowed_condition(status, cx);
+    Ok(write::update_status(key, current, &budget.to_json(), cx))
+}
+
+/// Returns the `DisruptionTarget` condition for a pod that is about to be deleted for this reason.
+pub(crate) fn disruption_target<'a>(reason: &'a str, message: &'a str) -> ConditionSpec<'a> {
+    ConditionSpec { kind: "DisruptionTarget", status: "True", reason, message }
 }
 
 /// Sets the `DisruptionTarget` condition on a pod that is about to be evicted.
 pub fn set_disruption_target(pod: &mut Value, cx: &ReconcileContext) {
-    let why = ConditionSpec {
-        kind: "DisruptionTarget",
-        status: "True",
-        reason: "EvictionByEvictionAPI",
-        message: "Eviction API: evicting",
-    };
-    json::set_condition(pod, &why, "", &cx.time());
+    conditions::set_on_pod(pod, &disruption_target("EvictionByEvictionAPI", "Eviction API: evicting"), cx.now);
 }
 
-/// Returns the PodDisruptionBudgets that select the pod.
+/// Returns the PodDisruptionBudgets that select the pod, and damaged ones that may.
 pub(crate) fn budgets_of<'a>(state: &'a State, namespace: &str, pod: &Record) -> Vec<(&'a Key, &'a Arc<Record>)> {
     let mut found = state.selector_candidates(GROUP, BUDGETS, namespace, &pod.header.labels);
-    found.retain(|(_, budget)| emit::is_selected(&selector(&record::parse(budget)), pod));
+    found.retain(|(_, budget)| match record::decode(budget) {
+        Ok(budget) => query::is_selected(&selector(&budget), pod),
+        Err(_) => true,
+    });
     found
 }
 
 /// Returns the selector of a PodDisruptionBudget. A null selector matches no pods, and an empty one matches all.
-pub(crate) fn selector(budget: &Value) -> LabelSelector {
-    LabelSelector::from_stored(json::at(budget, "spec.selector"))
+pub(crate) fn selector(budget: &PodDisruptionBudget) -> LabelSelector {
+    LabelSelector::from_typed(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()))
 }
 
-/// Returns whether a pod that is not ready may be evicted without decrementing the budget, according to
-/// `unhealthyPodEvictionPolicy`.
-fn allows_unhealthy_eviction(budget: &Value) -> bool {
-    let (healthy, desired) =
-        (json::count(budget, "status.currentHealthy"), json::count(budget, "status.desiredHealthy"));
-    json::text(budget, "spec.unhealthyPodEvictionPolicy") == "AlwaysAllow" || (healthy >= desired && desired > 0)
+/// Returns a PodDisruptionBudget's `status.disruptionsAllowed`, which is 0 until the controller has computed it.
+pub(crate) fn disruptions_allowed(budget: &PodDisruptionBudget) -> i32 {
+    budget.status.as_ref().and_then(|status| status.disruptions_allowed).unwrap_or(0)
 }
 
-fn rejection_message(name: &str, budget: &Value) -> String {
-    let (healthy, desired) =
-        (json::count(budget, "status.currentHealthy"), json::count(budget, "status.desiredHealthy"));
-    match json::condition(budget, DISRUPTION_ALLOWED) {
-        Some(condition) if json::text(condition, "reason") == SYNC_FAILED => format!(
+/// Returns the current and the desired number of healthy pods.
+fn healthy_counts(status: &PodDisruptionBudgetStatus) -> (i32, i32) {
+    (status.current_healthy.unwrap_or(0), status.desired_healthy.unwrap_or(0))
+}
+
+fn rejection_message(name: &str, status: &PodDisruptionBudgetStatus) -> String {
+    let (healthy, desired) = healthy_counts(status);
+    match conditions::find(&status.conditions, DISRUPTION_ALLOWED) {
+        Some(condition) if condition.reason == SYNC_FAILED => format!(
             "The disruption budget {name} does not allow evicting pods currently because it failed sync: {}",
-            json::text(condition, "message")
+            condition.message
         ),
         _ if healthy <= desired => {
             format!("The disruption budget {name} needs {desired} healthy pods and has {healthy} currently")
@@ -119,36 +131,29 @@ fn rejection_message(name: &str, budget: &Value) -> String {
 }
 
 /// Sets a PodDisruptionBudget's `DisruptionAllowed` condition to match `status.disruptionsAllowed`.
-pub(crate) fn sync_allowed_condition(budget: &mut Value, cx: &ReconcileContext) {
-    let (status, reason) = match json::count(budget, "status.disruptionsAllowed") {
-        0 => ("False", "InsufficientPods"),
-        _ => ("True", "SufficientPods"),
-    };
-    let [needed, all] = ["status.desiredHealthy", "status.expectedPods"].map(|path| json::count(budget, path));
+pub(crate) fn sync_allowed_condition(status: &mut PodDisruptionBudgetStatus, cx: &ReconcileContext) {
+    let is_allowed = status.disruptions_allowed.unwrap_or(0) != 0;
+    let (needed, all) = (status.desired_healthy.unwrap_or(0), status.expected_pods.unwrap_or(0));
     let never =
         (all > 0 && needed >= all).then(|| format!("it needs {needed} of {all} pods: none can ever be evicted"));
-    set_budget_condition(
-        budget,
-        &ConditionSpec { kind: DISRUPTION_ALLOWED, status, reason, message: &never.unwrap_or_default() },
-        cx,
-    );
+    let reason = if is_allowed { "SufficientPods" } else { "InsufficientPods" };
+    set_allowed_condition(status, is_allowed, reason, &never.unwrap_or_default(), cx);
 }
 
-/// Sets a condition in the form of a `metav1.Condition`, which includes `observedGeneration`.
-pub(crate) fn set_budget_condition(budget: &mut Value, desired: &ConditionSpec<'_>, cx: &ReconcileContext) {
-    let same = json::condition_status(budget, desired.kind) == desired.status;
-    let since =
-        json::condition(budget, desired.kind).filter(|_| same).map(|current| current["lastTransitionTime"].clone());
-    let mut made = Map::new();
-    made.insert("type".into(), desired.kind.into());
-    made.insert("status".into(), desired.status.into());
-    made.insert("observedGeneration".into(), json::count(budget, "status.observedGeneration").into());
-    made.insert("lastTransitionTime".into(), since.unwrap_or_else(|| json!(cx.time())));
-    made.insert("reason".into(), desired.reason.into());
-    made.insert("message".into(), desired.message.into());
-    let conditions = json::list(budget, "status.conditions");
-    match conditions.iter_mut().find(|condition| json::text(condition, "type") == desired.kind) {
-        Some(place) => *place = made.into(),
-        None => conditions.push(made.into()),
+/// Sets a PodDisruptionBudget's `DisruptionAllowed` condition, with the `observedGeneration` of its status.
+pub(crate) fn set_allowed_condition(
+    status: &mut PodDisruptionBudgetStatus,
+    is_allowed: bool,
+    reason: &str,
+    message: &str,
+    cx: &ReconcileContext,
+) {
+    let desired =
+        ConditionSpec { kind: DISRUPTION_ALLOWED, status: if is_allowed { "True" } else { "False" }, reason, message };
+    conditions::set(&mut status.conditions, &desired, cx.now);
+    let observed_generation = Some(status.observed_generation.unwrap_or(0));
+    let condition = status.conditions.iter_mut().flatten().find(|condition| condition.type_ == DISRUPTION_ALLOWED);
+    if let Some(condition) = condition {
+        condition.observed_generation = observed_generation;
     }
 }

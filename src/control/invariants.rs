@@ -4,13 +4,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use objects::{Kinds, quota};
-use serde_json::Value;
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::core::v1::ResourceQuota;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use objects::quota;
+use objects::typed::TypedJson;
 use state::{ChangeEvent, Key, QuotaLimits, Record, Revision, State, namespace_quota};
 
 use crate::controllers::core::garbage_collector;
 use crate::eviction;
-use crate::object::{emit, json, record};
+use crate::object::header::PodHeader;
+use crate::object::{query, record};
+use crate::registry::KindRegistry;
 
 /// A violation of one cluster invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,8 +95,9 @@ pub fn check_history(state: &State, since: Revision) -> Vec<InvariantViolation> 
 
 /// Rewinds the namespace to before the events and replays them, recomputing quota usage object by object.
 fn quota_violations(state: &State, namespace: &str, events: &[&Arc<ChangeEvent>]) -> Vec<String> {
-    let namespaced = Kinds::builtin().all().filter(|kind| kind.namespaced);
-    let all = namespaced.flat_map(|kind| state.list(kind.group, kind.plural, Some(namespace)));
+    let kinds = KindRegistry::default().kinds(state);
+    let namespaced = kinds.all().filter(|kind| kind.namespaced);
+    let all = namespaced.flat_map(|kind| state.list(&kind.group, &kind.plural, Some(namespace)));
     let mut objects: BTreeMap<&Key, &Arc<Record>> = all.collect();
     let events: Vec<&&Arc<ChangeEvent>> = events.iter().filter(|event| event.key.namespace == namespace).collect();
     let put = |objects: &mut BTreeMap<_, _>, key, record| match record {
@@ -139,38 +145,42 @@ fn total_usage(objects: &BTreeMap<&Key, &Arc<Record>>, quota: &QuotaLimits, reso
     objects.iter().map(|(key, record)| object_usage(key, record, quota, resource_name)).sum()
 }
 
+/// Checks each object of a resource as its struct. An object that cannot be decoded is a violation.
+fn check_each<T: TypedJson>(
+    state: &State,
+    (group, resource): (&str, &str),
+    check: impl Fn(&Key, &Record, T) -> Option<String>,
+) -> Vec<String> {
+    let found = state.list(group, resource, None).filter_map(|(key, current)| match record::decode(current) {
+        Ok(object) => check(key, current, object),
+        Err(error) => Some(format!("{key} {error}")),
+    });
+    found.collect()
+}
+
 fn quota_status_is_current(state: &State) -> Vec<String> {
-    let mut found = Vec::new();
-    for (key, current) in state.list("", "resourcequotas", None).filter(|(_, quota)| quota.header.deletion_ms == 0) {
-        let (object, all) = (record::parse(current), QuotaLimits::from_header(&current.header).unwrap_or_default());
-        for bound in &all.limits {
-            let used =
-                quota::quantity(&bound.name, state.quota_used(&key.namespace, &all, &bound.resource)).to_string();
-            let reported = json::entry(&object, "status.used", &bound.name);
-            if reported != Some(used.as_str()) {
-                found.push(format!("{key}: {} is {used}, reported {reported:?}", bound.name));
-            }
-        }
-    }
-    found
+    check_each(state, ("", "resourcequotas"), |key, current, object: ResourceQuota| {
+        let limits = QuotaLimits::from_header(&current.header).filter(|_| current.header.deletion_ms == 0)?;
+        let reported = object.status.and_then(|status| status.used).unwrap_or_default();
+        limits.limits.iter().find_map(|limit| {
+            let used = state.quota_used(&key.namespace, &limits, &limit.resource);
+            let used = quota::quantity(&limit.name, used).to_string();
+            let reported = reported.get(&limit.name).map(|quantity| &quantity.0);
+            (reported != Some(&used)).then(|| format!("{key}: {} is {used}, reported {reported:?}", limit.name))
+        })
+    })
 }
 
 fn disruption_budgets_are_safe(state: &State) -> Vec<String> {
-    let mut found = Vec::new();
-    for (key, current) in state.list(eviction::GROUP, eviction::BUDGETS, None) {
-        let budget = record::parse(current);
+    check_each(state, (eviction::GROUP, eviction::BUDGETS), |key, _, budget: PodDisruptionBudget| {
         let selector = eviction::selector(&budget);
-        let pods = state.list("", "pods", Some(&key.namespace)).filter(|(_, pod)| emit::is_selected(&selector, pod));
-        let healthy =
-            pods.filter(|(_, pod)| pod.header.deletion_ms == 0 && emit::field(pod, "ready") == "true").count();
-        let count = |name: &str| json::count(&budget, &format!("status.{name}"));
-        let (allowed, desired) = (count("disruptionsAllowed"), count("desiredHealthy"));
-        let left = i64::try_from(healthy).unwrap_or(i64::MAX) - allowed;
-        if allowed < 0 || (allowed > 0 && left < desired) {
-            found.push(format!("{key} allows {allowed} of {healthy} healthy pods to go, and wants {desired}"));
-        }
-    }
-    found
+        let pods = state.list("", "pods", Some(&key.namespace)).filter(|(_, pod)| query::is_selected(&selector, pod));
+        let healthy = pods.filter(|(_, pod)| pod.header.deletion_ms == 0 && PodHeader::new(pod).is_ready()).count();
+        let status = budget.status?;
+        let (allowed, desired) = (status.disruptions_allowed.unwrap_or(0), status.desired_healthy.unwrap_or(0));
+        (allowed < 0 || (allowed > 0 && objects::typed::int32(healthy) - allowed < desired))
+            .then(|| format!("{key} allows {allowed} of {healthy} healthy pods to go, and wants {desired}"))
+    })
 }
 
 fn run_checks<T>(invariants: &'static [InvariantCheck<T>], subject: &T) -> Vec<InvariantViolation> {
@@ -185,7 +195,7 @@ fn run_checks<T>(invariants: &'static [InvariantCheck<T>], subject: &T) -> Vec<I
 fn one_object_per_uid(state: &State) -> Vec<String> {
     let mut holders: BTreeMap<&str, &Key> = BTreeMap::new();
     let mut found = Vec::new();
-    for (key, object) in emit::all_objects(state) {
+    for (key, object) in query::all_objects(state) {
         let uid = object.header.uid.as_str();
         if uid.is_empty() {
             found.push(format!("{key} has no uid"));
@@ -199,7 +209,7 @@ fn one_object_per_uid(state: &State) -> Vec<String> {
 fn one_holder_per_allocation(state: &State) -> Vec<String> {
     let mut holders: BTreeMap<&str, &Key> = BTreeMap::new();
     let mut found = Vec::new();
-    for (key, object) in emit::all_objects(state) {
+    for (key, object) in query::all_objects(state) {
         for claim in &object.header.allocations {
             if let Some(other) = holders.insert(claim, key) {
                 found.push(format!("{claim} is held by {other} and {key}"));
@@ -213,7 +223,7 @@ fn one_holder_per_allocation(state: &State) -> Vec<String> {
 }
 
 fn revisions_in_bounds(state: &State) -> Vec<String> {
-    emit::all_objects(state)
+    query::all_objects(state)
         .filter(|(_, object)| object.revision > state.revision() || object.created > object.revision)
         .map(|(key, object)| {
             format!("{key} at {} created at {} in a store at {}", object.revision, object.created, state.revision())
@@ -222,7 +232,7 @@ fn revisions_in_bounds(state: &State) -> Vec<String> {
 }
 
 fn namespaces_exist(state: &State) -> Vec<String> {
-    emit::all_objects(state)
+    query::all_objects(state)
         .filter(|(key, _)| !key.namespace.is_empty() && state.get(&Key::namespace(&key.namespace)).is_none())
         .map(|(key, _)| key.to_string())
         .collect()
@@ -237,47 +247,38 @@ fn nodes_exist(state: &State) -> Vec<String> {
 }
 
 fn owners_exist(state: &State) -> Vec<String> {
-    emit::all_objects(state)
+    let kinds = KindRegistry::default().kinds(state);
+    query::all_objects(state)
         .filter(|(_, object)| object.header.deletion_ms == 0 && !object.header.owners.is_empty())
         .filter(|(_, object)| object.header.owners.iter().all(|owner| state.by_uid(&owner.uid).is_none()))
-        .filter(|(key, object)| !garbage_collector::has_unknown_owner(key, object))
+        .filter(|(key, object)| !garbage_collector::has_unknown_owner(&kinds, key, object))
         .map(|(key, _)| key.to_string())
         .collect()
 }
 
 fn replicas_reached(state: &State) -> Vec<String> {
-    let mut found = Vec::new();
-    for (key, current) in state.list("apps", "replicasets", None).filter(|(_, set)| set.header.deletion_ms == 0) {
-        let desired = json::int(&record::parse(current), "spec.replicas").unwrap_or(1);
-        let has = state
-            .owned_by(&current.header.uid)
-            .filter(|key| key.resource == "pods")
-            .filter_map(|key| state.get(key))
-            .filter(|pod| pod.header.deletion_ms == 0 && !emit::is_finished(pod))
-            .count();
-        if i64::try_from(has) != Ok(desired) {
-            found.push(format!("{key} has {has} of {desired}"));
-        }
-    }
-    found
+    check_each(state, ("apps", "replicasets"), |key, current, replica_set: ReplicaSet| {
+        let desired = replica_set.spec.and_then(|spec| spec.replicas).unwrap_or(1);
+        let pods = state.dependents(&current.header.uid).filter(|(key, _)| key.resource == "pods");
+        let active = pods.filter(|(_, pod)| PodHeader::new(pod).is_active()).count();
+        (current.header.deletion_ms == 0 && i32::try_from(active) != Ok(desired))
+            .then(|| format!("{key} has {active} of {desired}"))
+    })
 }
 
 fn deployments_complete(state: &State) -> Vec<String> {
-    let mut found = Vec::new();
-    for (key, current) in state.list("apps", "deployments", None).filter(|(_, d)| d.header.deletion_ms == 0) {
-        let deployment: Value = record::parse(current);
-        if json::flag(&deployment, "spec.paused") {
-            continue;
+    check_each(state, ("apps", "deployments"), |key, current, deployment: Deployment| {
+        let (spec, status) = (deployment.spec.unwrap_or_default(), deployment.status.unwrap_or_default());
+        if current.header.deletion_ms != 0 || spec.paused == Some(true) {
+            return None;
         }
-        let desired = json::int(&deployment, "spec.replicas").unwrap_or(1);
-        let counts = ["replicas", "updatedReplicas", "availableReplicas"]
-            .map(|name| json::count(&deployment, &format!("status.{name}")));
-        let observed = json::count(&deployment, "status.observedGeneration") == current.header.generation;
-        if !observed || counts.iter().any(|count| *count != desired) {
-            found.push(format!("{key} wants {desired}, has (all, updated, available) {counts:?}"));
-        }
-    }
-    found
+        let desired = spec.replicas.unwrap_or(1);
+        let counts =
+            [status.replicas, status.updated_replicas, status.available_replicas].map(|count| count.unwrap_or(0));
+        let is_observed = status.observed_generation.unwrap_or(0) == current.header.generation;
+        (!is_observed || counts != [desired; 3])
+            .then(|| format!("{key} wants {desired}, has (all, updated, available) {counts:?}"))
+    })
 }
 
 /// Returns the old and new version of an object if the event is an update that keeps its UID.
@@ -302,13 +303,13 @@ fn uids_stay(event: &ChangeEvent) -> Vec<String> {
 }
 
 fn phases_advance(event: &ChangeEvent) -> Vec<String> {
-    let finished = |(old, new): &(&Record, &Record)| emit::is_finished(old) && !emit::is_finished(new);
+    let finished =
+        |(old, new): &(&Record, &Record)| PodHeader::new(old).is_finished() && !PodHeader::new(new).is_finished();
     let pod = event.key.group.is_empty() && event.key.resource == "pods";
     versions(event)
         .filter(|versions| pod && finished(versions))
         .map(|(old, new)| {
-            let phase = |pod: &Record| emit::field(pod, "status.phase").to_owned();
-            format!("{} from {} to {}", event.key, phase(old), phase(new))
+            format!("{} from {:?} to {:?}", event.key, PodHeader::new(old).phase(), PodHeader::new(new).phase())
         })
         .into_iter()
         .collect()
@@ -324,7 +325,7 @@ fn deletions_stay(event: &ChangeEvent) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
     use state::{Command, CommandOp, RaftEntryId, RaiseVersionOp, op};
 
     use super::*;
@@ -333,7 +334,10 @@ mod tests {
     fn a_quota_that_was_exceeded_is_found_and_one_set_below_what_is_used_is_not() {
         let raise = |version: u32| CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version })) };
         let put = |resource: &str, object: Value| {
-            CommandOp::put(record::put(emit::kind("", resource).expect("a kind"), &object).expect("complete"))
+            CommandOp::put(
+                record::put(objects::Kinds::builtin().by_resource("", resource).expect("a kind"), &object)
+                    .expect("complete"),
+            )
         };
         let named = |name: &str| json!({ "metadata": { "name": name, "namespace": "x", "uid": name } });
         let quota = |room: u32| {

@@ -1,16 +1,16 @@
 //! The decision logic of the control plane: controllers, the scheduler, node health, admission, authorization, and the
 //! invariants that check them. Every decision is a pure function of the cluster state and a `ReconcileContext`. This
-//! crate never waits, reads a clock, uses system randomness or writes. The leader loop in the `master` crate executes
-//! the plans.
+//! crate never reads a clock, uses system randomness or writes, and waits only for the admission webhooks that its
+//! caller registers. The leader loop in the `master` crate executes the plans.
 //!
 //! ```text
-//! event ─── keys ────▶ key ─ reconcile(state, key, cx) ─▶ Plan { commands, requeue_after } ─ propose ─▶ outcomes
-//!                       ▲                                                                      │
-//!                       └──────── only after every outcome is applied to the local state ──────┘
+//! event ─ keys ─▶ key ─ reconcile(state, key, cx) ─▶ Plan { writes, requeue_after } ─ admit, propose ─▶ outcomes
+//!                  ▲                                                                                       │
+//!                  └────────────────── only after every outcome is applied to the local state ─────────────┘
 //! ```
 //!
 //! **Invariant:** a plan depends only on the state and the clock. A controller stores whatever it must remember in an
-//! object, so a new leader misses nothing, and reconciling again after a plan was applied yields no commands.
+//! object, so a new leader misses nothing, and reconciling again after a plan was applied yields no writes.
 //!
 //! A controller that reconciles a whole resource at once uses a key with an empty name.
 
@@ -20,7 +20,13 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use jiff::Timestamp;
-use state::{ChangeEvent, Key, State};
+use objects::Kinds;
+use objects::typed::DecodeError;
+use serde_json::Value;
+use state::{ChangeEvent, Key, Record, State};
+
+use crate::object::write;
+pub use crate::object::write::WriteIntent;
 
 pub mod admission;
 pub mod auth;
@@ -38,8 +44,16 @@ mod item_budget;
 pub mod network;
 pub mod node;
 pub mod object;
+pub mod registry;
 pub mod scheduler;
 pub mod storage;
+#[cfg(test)]
+#[path = "../../tests/support/webhooks.rs"]
+mod test_webhooks;
+
+// The test support files that other crates share refer to this crate by its name.
+#[cfg(test)]
+extern crate self as control;
 
 /// Cluster-wide configuration for controllers and admission, together with the masters' addresses and keys. Cheap to
 /// share.
@@ -74,6 +88,10 @@ pub struct ControlSettings {
     pub encryptor: Option<Arc<dyn object::encryption::SecretEncryptor>>,
     /// Signs the client certificates of users; `None` in tests and simulations without users.
     pub certificate_signer: Option<Arc<dyn auth::csr::ClientCertificateSigner>>,
+    /// The admission webhooks that every write passes; `None` if there are none.
+    pub webhooks: Option<Arc<dyn admission::AdmissionWebhooks>>,
+    /// The source of the served kinds, shared by all copies of these settings.
+    pub kind_registry: Arc<registry::KindRegistry>,
 }
 
 impl Default for ControlSettings {
@@ -92,6 +110,8 @@ impl Default for ControlSettings {
             mount_tokens: false,
             encryptor: None,
             certificate_signer: None,
+            webhooks: None,
+            kind_registry: Arc::default(),
         }
     }
 }
@@ -117,8 +137,8 @@ impl SeedGenerator {
     }
 }
 
-/// The inputs of a reconciliation other than the cluster state: the time, a random seed for UIDs and names, and the
-/// settings.
+/// The inputs of a reconciliation other than the cluster state: the time, a random seed for UIDs and names, the
+/// settings and the served kinds.
 #[derive(Clone, Debug)]
 pub struct ReconcileContext {
     /// The current time, fixed for the whole reconciliation.
@@ -127,12 +147,24 @@ pub struct ReconcileContext {
     pub seed: u64,
     /// The cluster-wide settings for controllers and admission.
     pub settings: Arc<ControlSettings>,
+    /// The kinds that are served in the state that is reconciled.
+    pub kinds: Arc<Kinds>,
+    /// The write of this key's previous plan that admission has just rejected, if any.
+    pub rejection: Option<admission::WriteRejection>,
 }
 
 impl ReconcileContext {
-    /// Creates a reconcile context from the current time, a random seed and the cluster settings.
-    pub fn new(now: Timestamp, seed: u64, settings: Arc<ControlSettings>) -> Self {
-        Self { now, seed, settings }
+    /// Creates a reconcile context for a state from the current time, a random seed and the cluster settings.
+    pub fn new(state: &State, now: Timestamp, seed: u64, settings: Arc<ControlSettings>) -> Self {
+        Self { now, seed, kinds: settings.kind_registry.kinds(state), settings, rejection: None }
+    }
+
+    /// Returns the reason why admission has just rejected this key's creation of an object of `resource`, if it has. A
+    /// controller that then creates no such object reports the rejection itself, for example in a condition.
+    pub fn rejected_create(&self, resource: (&str, &str)) -> Option<&admission::WriteError> {
+        let admission::WriteRejection { key, operation, error } = self.rejection.as_ref()?;
+        let is_create = *operation == admission::AdmissionOperation::Create;
+        (is_create && (key.group.as_str(), key.resource.as_str()) == resource).then_some(error)
     }
 
     /// Returns the next pseudo-random number of the seeded sequence (splitmix64).
@@ -170,18 +202,37 @@ impl ReconcileContext {
     }
 }
 
-/// The result of reconciling one key: the commands to propose, and when to requeue the key.
+/// The result of reconciling one key: the writes to make, and when to requeue the key.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// The commands to propose, most important first, because those beyond the budget are left to the next
-    /// reconciliation. Each is proposed separately and has its own outcome. The proposer adds the proposal ID, term and
-    /// time.
-    pub commands: budget::CommandList,
+    /// The writes to make, most important first, because those beyond the budget are left to the next reconciliation.
+    /// Each intent is admitted and proposed separately and has its own outcome.
+    pub writes: budget::WriteList,
     /// Delay after which the key is reconciled again even if nothing changes.
     pub requeue_after: Option<Duration>,
 }
 
 impl Plan {
+    /// Adds the creation of an object, unless the plan is full.
+    pub fn create(&mut self, resource: (&str, &str), object: Value, cx: &mut ReconcileContext) {
+        self.writes.push(write::create(resource, object, cx));
+    }
+
+    /// Adds the update of an object, unless nothing would change or the plan is full.
+    pub fn update(&mut self, key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) {
+        self.writes.extend(write::update(key, current, object, cx));
+    }
+
+    /// Adds the update of the reconciled object's status unless nothing would change, even to a full plan.
+    pub fn update_status(&mut self, key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) {
+        self.writes.push_status(write::update_status(key, current, object, cx));
+    }
+
+    /// Adds the deletion of an object, unless it is in progress or the plan is full.
+    pub fn delete(&mut self, key: &Key, current: &Record, cx: &ReconcileContext) {
+        self.writes.extend(write::delete(key, current, cx));
+    }
+
     /// Returns whether the time `at_ms`, in Unix milliseconds, has been reached. If not, requeues the key for that
     /// time.
     pub(crate) fn is_due(&mut self, at_ms: i64, cx: &ReconcileContext) -> bool {
@@ -199,6 +250,9 @@ impl Plan {
     }
 }
 
+/// Delay before a key is reconciled again after a record could not be decoded.
+const DAMAGED_RECORD_RETRY_DELAY: Duration = Duration::from_secs(10);
+
 /// A controller: the resources that it watches and its reconcile function.
 ///
 /// The leader loop keeps a work queue of keys per controller and reconciles one key at a time. It does not reconcile a
@@ -211,18 +265,43 @@ pub struct Controller {
     pub watches: &'static [(&'static str, &'static str)],
     /// Maps a watch event to the keys to enqueue. The event itself is never passed to the reconcile function.
     pub keys: fn(&State, &ChangeEvent) -> Vec<Key>,
-    /// Computes the plan that moves the object at one key towards its desired state.
-    pub reconcile: fn(&State, &Key, &mut ReconcileContext) -> Plan,
+    /// Computes the plan that moves the object at one key towards its desired state. It fails if a record that it
+    /// needs is damaged.
+    pub reconcile: fn(&State, &Key, &mut ReconcileContext) -> Result<Plan, DecodeError>,
     /// Returns all keys of the controller. They are enqueued when a master becomes the leader.
     pub resync: fn(&State) -> Vec<Key>,
 }
 
 impl Controller {
-    /// Reconciles one key within the limits of [`budget`].
+    /// Reconciles one key, and requeues it at once if the plan is full. The plan then goes to
+    /// [`admission::admit_plan`].
     pub fn reconcile_within_budget(&self, state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
-        let mut plan = (self.reconcile)(state, key, cx);
-        budget::enforce(state, (self.name, key), &mut plan, cx);
+        let mut plan = (self.reconcile)(state, key, cx).unwrap_or_else(|error| self.report(&error, state, key, cx));
+        if plan.writes.is_full() {
+            plan.requeue_after(Duration::ZERO);
+        } else if plan.writes.is_empty() && plan.requeue_after == Some(Duration::ZERO) {
+            // Nothing has changed, so an immediate reconcile would decide the same.
+            plan.requeue_after = Some(Duration::from_secs(1));
+        }
         plan
+    }
+
+    /// Returns the plan for a key that cannot be reconciled: a `FailedReconcile` Event and a later retry. The Event's
+    /// subject is built from the key and the header, because the object itself may be the damaged one.
+    fn report(&self, error: &DecodeError, state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+        let kind = cx.kinds.by_resource(&key.group, &key.resource);
+        let subject = serde_json::json!({
+            "apiVersion": kind.map(objects::Kind::api_version),
+            "kind": kind.map(|kind| &kind.kind),
+            "metadata": {
+                "name": if key.name.is_empty() { self.name } else { key.name.as_str() },
+                "namespace": key.namespace,
+                "uid": state.get(key).map(|record| &record.header.uid),
+            },
+        });
+        let message = format!("A stored object {error}");
+        let warning = object::event::warn_once(state, &subject, (self.name, "FailedReconcile"), &message, cx);
+        Plan { writes: warning.into_iter().collect(), requeue_after: Some(DAMAGED_RECORD_RETRY_DELAY) }
     }
 
     /// Returns whether changes to this resource trigger the controller.
@@ -237,10 +316,10 @@ mod tests {
 
     #[test]
     fn contexts_generate_distinct_random_numbers() {
-        let seeds = SeedGenerator::new(7);
+        let (seeds, state) = (SeedGenerator::new(7), State::default());
         let mut drawn = std::collections::BTreeSet::new();
         for _ in 0..2000 {
-            let mut context = ReconcileContext::new(Timestamp::UNIX_EPOCH, seeds.next_seed(), Arc::default());
+            let mut context = ReconcileContext::new(&state, Timestamp::UNIX_EPOCH, seeds.next_seed(), Arc::default());
             assert!((0..50).all(|_| drawn.insert(context.next_random())), "drawn before");
         }
     }

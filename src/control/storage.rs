@@ -5,20 +5,31 @@
 
 use std::sync::Arc;
 
-use objects::kinds::{DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, storage_class};
+use k8s_openapi::api::core::v1::{
+    NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, ObjectReference, PersistentVolume, PersistentVolumeClaim,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM};
 use objects::selector::LabelSelector;
+use objects::typed::{self, Typed, items, text};
 use objects::{meta, quantity};
-use serde_json::{Value, json};
-use state::{Command, Key, Record, State};
+use serde_json::Value;
+use state::{CompactStringMap, Key, Record, State};
 
-use crate::object::{emit, json, record};
+use crate::object::header::{ClaimHeader, PodHeader, VolumeHeader};
+use crate::object::{query, record, write};
+use crate::{ReconcileContext, WriteIntent};
 
 /// Resource name of PersistentVolumeClaims.
 pub const CLAIMS: &str = "persistentvolumeclaims";
 /// Resource name of PersistentVolumes.
 pub const VOLUMES: &str = "persistentvolumes";
+/// API group and resource name of StorageClasses.
 pub(crate) const CLASSES: (&str, &str) = ("storage.k8s.io", "storageclasses");
+/// The finalizer that keeps a claim while a pod uses it.
 pub(crate) const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
+/// The finalizer that keeps a volume while it is bound or its data is being removed.
 pub(crate) const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 /// Annotation that marks a volume binding as made by the controller and not by a user.
 pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
@@ -26,6 +37,10 @@ pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controll
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Node label with the maximum number of disks that can be attached to the machine.
 pub(crate) const MAX_DISKS_LABEL: &str = "hactl.io/disks-max";
+/// The legacy annotation that names the class of a claim. It takes precedence over `spec.storageClassName`.
+const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+/// The name of the resource in which the sizes of claims and volumes are given.
+pub(crate) const STORAGE: &str = "storage";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// Returns the storage key of a PersistentVolumeClaim.
@@ -33,68 +48,138 @@ pub fn claim_key(namespace: &str, name: &str) -> Key {
     Key::new("", CLAIMS, namespace, name)
 }
 
+/// Returns the storage key of a PersistentVolume.
 pub(crate) fn volume_key(name: &str) -> Key {
     Key::new("", VOLUMES, "", name)
 }
 
 /// Returns the key of the PersistentVolume that a claim is bound to, if it is bound.
 pub fn volume_of(claim: &Record) -> Option<Key> {
-    (emit::field(claim, "phase") == "Bound").then(|| volume_key(emit::field(claim, "volume")))
+    let claim = ClaimHeader::new(claim);
+    claim.is_bound().then(|| volume_key(claim.volume_name()))
 }
 
 /// Returns the key of the claim that a PersistentVolume is bound to, was bound to, or is reserved for.
 pub(crate) fn claim_of(volume: &Record) -> Option<Key> {
-    emit::field(volume, "claim").split_once('/').map(|(namespace, name)| claim_key(namespace, name))
+    VolumeHeader::new(volume).claim().map(|(namespace, name)| claim_key(namespace, name))
 }
 
 /// Returns the keys of the PersistentVolumeClaims that a pod references.
 pub(crate) fn claims_of<'a>(namespace: &'a str, pod: &'a Record) -> impl Iterator<Item = Key> + 'a {
-    emit::field(pod, "volume-claims").split_terminator(',').map(move |name| claim_key(namespace, name))
+    PodHeader::new(pod).claim_names().map(move |name| claim_key(namespace, name))
 }
 
-/// Whether the pod has a claim whose volume is accessible from `node` only, so that no other node could run it.
+/// Returns the selector of the nodes from which a volume is accessible, or `None` if it is accessible from all.
+pub(crate) fn required_nodes(volume: &PersistentVolume) -> Option<&NodeSelector> {
+    volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()
+}
+
+/// Returns the UID in a volume's `claimRef`, or an empty string if the volume has never been bound.
+pub(crate) fn bound_uid(volume: &PersistentVolume) -> &str {
+    volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()).map_or("", |claim| text(&claim.uid))
+}
+
+/// Returns a volume's `spec.persistentVolumeReclaimPolicy`.
+pub(crate) fn reclaim_policy(volume: &PersistentVolume) -> &str {
+    volume.spec.as_ref().map_or("", |spec| text(&spec.persistent_volume_reclaim_policy))
+}
+
+/// Returns the size of a volume, in bytes.
+pub(crate) fn capacity_bytes(volume: &PersistentVolume) -> i64 {
+    let capacity = volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get(STORAGE));
+    capacity.map_or(0, |size| quantity::value(&size.0))
+}
+
+/// Sets the size of a volume.
+pub(crate) fn set_capacity(volume: &mut PersistentVolume, size: Quantity) {
+    volume.spec.get_or_insert_default().capacity.get_or_insert_default().insert(STORAGE.into(), size);
+}
+
+/// Returns the size that a claim requests.
+pub(crate) fn requested_size(claim: &PersistentVolumeClaim) -> Option<&Quantity> {
+    claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get(STORAGE)
+}
+
+/// Returns the size that a claim requests, in bytes.
+pub(crate) fn requested_bytes(claim: &PersistentVolumeClaim) -> i64 {
+    requested_size(claim).map_or(0, |size| quantity::value(&size.0))
+}
+
+/// Returns the node that the scheduler selected for a claim, or an empty string if there is none yet.
+pub(crate) fn selected_node(claim: &PersistentVolumeClaim) -> &str {
+    typed::annotation(&claim.metadata, SELECTED_NODE).unwrap_or_default()
+}
+
+/// Returns a claim's `spec.volumeName`, or an empty string if it names no volume.
+pub(crate) fn named_volume(claim: &PersistentVolumeClaim) -> &str {
+    claim.spec.as_ref().map_or("", |spec| text(&spec.volume_name))
+}
+
+/// Returns the name of a claim's StorageClass. Upstream: `GetPersistentVolumeClaimClass`.
+fn class_name(claim: &PersistentVolumeClaim) -> &str {
+    let in_spec = || claim.spec.as_ref().map_or("", |spec| text(&spec.storage_class_name));
+    typed::annotation(&claim.metadata, CLASS_ANNOTATION).filter(|name| !name.is_empty()).unwrap_or_else(in_spec)
+}
+
+/// Returns whether the pod has a claim whose volume is accessible from `node` only, so that no other node could run
+/// it. A damaged volume pins no pod.
 pub fn is_pinned(state: &State, pod: &Record, node: &str) -> bool {
     let Some(key) = state.by_uid(&pod.header.uid) else { return false };
     let hostname = state.get(&Key::node(node)).and_then(|node| node.header.labels.get(HOSTNAME)).unwrap_or(node);
-    let selects_only_node = |term: &Value| {
-        [("matchFields", "metadata.name", node), ("matchExpressions", HOSTNAME, hostname)].iter().any(
-            |(list, key, value)| {
-                let matches =
-                    |one: &Value| one["key"] == *key && one["operator"] == "In" && one["values"] == json!([value]);
-                json::items(term, list).iter().any(matches)
-            },
-        )
+    let requires = |requirements: &Option<Vec<NodeSelectorRequirement>>, key: &str, value: &str| {
+        items(requirements).iter().any(|one| one.key == key && one.operator == "In" && items(&one.values) == [value])
     };
-    claims_of(&key.namespace, pod).filter_map(|claim| state.get(&volume_of(state.get(&claim)?)?)).any(|volume| {
-        let volume = record::parse(volume);
-        let terms = json::items(&volume, "spec.nodeAffinity.required.nodeSelectorTerms");
-        !terms.is_empty() && terms.iter().all(selects_only_node)
-    })
+    let selects_only_node = |term: &NodeSelectorTerm| {
+        requires(&term.match_fields, "metadata.name", node) || requires(&term.match_expressions, HOSTNAME, hostname)
+    };
+    let is_local = |volume: PersistentVolume| {
+        let terms = required_nodes(&volume).map(|selector| &selector.node_selector_terms);
+        terms.is_some_and(|terms| !terms.is_empty() && terms.iter().all(selects_only_node))
+    };
+    let mut volumes = claims_of(&key.namespace, pod).filter_map(|claim| state.get(&volume_of(state.get(&claim)?)?));
+    volumes.any(|volume| record::decode(volume).is_ok_and(is_local))
 }
 
 /// Returns the bound, unfinished pods that reference a claim. Scans the headers of all pods in the namespace.
 pub(crate) fn pods_using<'a>(state: &'a State, claim: &'a Key) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
     state.list("", "pods", Some(&claim.namespace)).filter(move |(_, pod)| {
-        !pod.header.node.is_empty()
-            && !emit::is_finished(pod)
-            && claims_of(&claim.namespace, pod).any(|one| one == *claim)
+        let header = PodHeader::new(pod);
+        !pod.header.node.is_empty() && !header.is_finished() && header.claim_names().any(|name| name == claim.name)
     })
 }
 
-/// Checks the access modes of the claims of a pod that is assigned to a node without the scheduler.
+/// A pod cannot use a PersistentVolumeClaim until the pod that holds it exclusively has ended.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "persistentvolumeclaim {claim:?} is used by pod {pod} on node {node}, and its access mode lets no other have it"
+)]
+pub struct ClaimInUse {
+    /// The name of the PersistentVolumeClaim.
+    pub claim: String,
+    /// The name of the pod that holds the claim.
+    pub pod: String,
+    /// The node on which that pod runs.
+    pub node: String,
+}
+
+/// Checks the access modes of the claims of a pod that is assigned to a node without the scheduler. A claim that is
+/// missing or damaged counts as ReadWriteOnce.
 ///
 /// # Errors
-/// Returns a message that names the pod that holds one of the claims exclusively.
-pub fn check_access_modes(state: &State, pod: &Value, node: &str) -> Result<(), String> {
+/// Fails if another pod holds one of the claims exclusively.
+pub fn check_access_modes(state: &State, pod: &Value, node: &str) -> Result<(), ClaimInUse> {
     for name in objects::kinds::pod_references(pod).claims {
         let key = claim_key(meta::namespace(pod), &name);
-        let sharing =
-            state.get(&key).map_or(ClaimSharing::OneNode, |claim| ClaimSharing::from_claim(&record::parse(claim)));
+        let sharing = match state.get(&key).map(|claim| record::decode(claim)) {
+            Some(Ok(claim)) => ClaimSharing::from_claim(&claim),
+            Some(Err(_)) | None => ClaimSharing::OneNode,
+        };
         if let Some((holder, pod)) = pods_using(state, &key).find(|(_, pod)| !sharing.allows(&pod.header.node, node)) {
-            return Err(format!(
-                "persistentvolumeclaim {name:?} is used by pod {} on node {}, and its access mode lets no other have it",
-                holder.name, pod.header.node
-            ));
+            return Err(ClaimInUse {
+                claim: key.name.clone(),
+                pod: holder.name.clone(),
+                node: pod.header.node.clone(),
+            });
         }
     }
     Ok(())
@@ -110,8 +195,8 @@ pub(crate) enum ClaimSharing {
 
 impl ClaimSharing {
     /// Derives the sharing rule from a claim's `spec.accessModes`.
-    pub fn from_claim(claim: &Value) -> Self {
-        let has = |mode: &str| json::items(claim, "spec.accessModes").iter().any(|one| one == mode);
+    pub fn from_claim(claim: &PersistentVolumeClaim) -> Self {
+        let has = |mode: &str| claim.spec.iter().flat_map(|spec| items(&spec.access_modes)).any(|one| one == mode);
         match () {
             () if has("ReadWriteOncePod") => Self::OnePod,
             () if has("ReadWriteOnce") && !has("ReadWriteMany") => Self::OneNode,
@@ -126,11 +211,15 @@ impl ClaimSharing {
 }
 
 /// Returns the `claimRef` with which a PersistentVolume refers to this claim.
-pub(crate) fn claim_ref(claim: &Value) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-        "namespace": meta::namespace(claim), "name": meta::name(claim), "uid": meta::uid(claim),
-    })
+pub(crate) fn claim_ref(claim: &PersistentVolumeClaim) -> ObjectReference {
+    ObjectReference {
+        api_version: Some("v1".into()),
+        kind: Some("PersistentVolumeClaim".into()),
+        namespace: claim.metadata.namespace.clone(),
+        name: claim.metadata.name.clone(),
+        uid: claim.metadata.uid.clone(),
+        ..ObjectReference::default()
+    }
 }
 
 /// A PersistentVolume that could be bound to a given claim.
@@ -139,69 +228,78 @@ pub(crate) struct CandidateVolume<'a> {
     pub key: &'a Key,
     /// The stored record of the PersistentVolume.
     pub record: &'a Record,
-    /// The parsed PersistentVolume object.
-    pub volume: Value,
+    /// The decoded PersistentVolume.
+    pub volume: Typed<PersistentVolume>,
 }
 
 impl CandidateVolume<'_> {
     /// Returns whether the volume's `claimRef` already reserves it for the claim.
     pub fn is_reserved(&self) -> bool {
-        claim_of(self.record).is_some()
+        VolumeHeader::new(self.record).claim().is_some()
     }
 
-    /// Returns the command that sets the volume's `claimRef` to the claim, or `None` if it is already set.
-    pub fn bind_to(&self, claim: &Value) -> Option<Command> {
+    /// Returns the intent that sets the volume's `claimRef` to the claim, or `None` if it is already set.
+    pub fn bind_to(&self, claim: &PersistentVolumeClaim, cx: &ReconcileContext) -> Option<WriteIntent> {
         let mut volume = self.volume.clone();
         if !self.is_reserved() {
-            json::set_entry(&mut volume, "metadata.annotations", BOUND_BY_CONTROLLER, "yes".into());
+            typed::set_annotation(&mut volume.edit().metadata, BOUND_BY_CONTROLLER, "yes");
         }
-        json::set(&mut volume, "spec.claimRef", claim_ref(claim));
-        emit::update(self.key, self.record, &volume)
+        volume.edit().spec.get_or_insert_default().claim_ref = Some(claim_ref(claim));
+        write::update(self.key, self.record, &volume.changed()?, cx)
+    }
+
+    fn fits(&self, claim: &PersistentVolumeClaim) -> bool {
+        let Some((offered, requested)) = self.volume.spec.as_ref().zip(claim.spec.as_ref()) else { return false };
+        let is_selected = |selector| query::is_selected(&LabelSelector::from_typed(Some(selector)), self.record);
+        // A volume that was bound to an earlier claim of the same name does not belong to this claim.
+        ["", text(&claim.metadata.uid)].contains(&bound_uid(&self.volume))
+            && capacity_bytes(&self.volume) >= requested_bytes(claim)
+            && text(&offered.volume_mode) == text(&requested.volume_mode)
+            && items(&requested.access_modes).iter().all(|mode| items(&offered.access_modes).contains(mode))
+            && (self.is_reserved() || requested.selector.as_ref().is_none_or(is_selected))
     }
 }
 
 /// Returns the volumes that could be bound to an unbound claim, smallest first: those reserved for it, or otherwise all
-/// that match.
-pub(crate) fn candidate_volumes<'a>(state: &'a State, key: &Key, claim: &Value) -> Vec<CandidateVolume<'a>> {
-    let named = json::text(claim, "spec.volumeName");
-    let open = state.list("", VOLUMES, None).filter(|(volume, record)| {
-        let is_open = claim_of(record).map_or(emit::field(record, "class") == storage_class(claim), |of| of == *key);
-        is_open && record.header.deletion_ms == 0 && (named.is_empty() || named == volume.name)
-    });
-    let open = open.map(|(key, record)| CandidateVolume { key, record, volume: record::parse(record) });
-    let mut matching: Vec<CandidateVolume<'a>> = open.filter(|candidate| fits(candidate, claim)).collect();
+/// that match. A damaged volume is no candidate; the volume controller reports it when it reconciles that volume.
+pub(crate) fn candidate_volumes<'a>(
+    state: &'a State,
+    key: &Key,
+    claim: &PersistentVolumeClaim,
+) -> Vec<CandidateVolume<'a>> {
+    let (named, class) = (named_volume(claim), class_name(claim));
+    let mut matching = Vec::new();
+    for (volume_key, record) in state.list("", VOLUMES, None) {
+        let is_open = claim_of(record).map_or(VolumeHeader::new(record).storage_class() == class, |of| of == *key);
+        if is_open
+            && record.header.deletion_ms == 0
+            && (named.is_empty() || named == volume_key.name)
+            && let Ok(volume) = record::read(record)
+        {
+            matching.extend(Some(CandidateVolume { key: volume_key, record, volume }).filter(|one| one.fits(claim)));
+        }
+    }
     if matching.iter().any(CandidateVolume::is_reserved) {
         matching.retain(CandidateVolume::is_reserved);
     }
-    matching.sort_by_key(|candidate| size(&candidate.volume));
+    matching.sort_by_key(|candidate| capacity_bytes(&candidate.volume));
     matching
 }
 
-fn size(volume: &Value) -> i64 {
-    quantity::value(json::text(volume, "spec.capacity.storage"))
-}
-
-fn fits(candidate: &CandidateVolume<'_>, claim: &Value) -> bool {
-    let (volume, selector) = (&candidate.volume, json::at(claim, "spec.selector"));
-    let modes = json::items(volume, "spec.accessModes");
-    // A volume that was bound to an earlier claim of the same name does not belong to this claim.
-    ["", meta::uid(claim)].contains(&json::text(volume, "spec.claimRef.uid"))
-        && size(volume) >= quantity::value(json::text(claim, "spec.resources.requests.storage"))
-        && json::text(volume, "spec.volumeMode") == json::text(claim, "spec.volumeMode")
-        && json::items(claim, "spec.accessModes").iter().all(|mode| modes.contains(mode))
-        && (candidate.is_reserved()
-            || selector.is_null()
-            || emit::is_selected(&LabelSelector::from_stored(selector), candidate.record))
-}
-
 /// Returns whether binding the claim waits for the scheduler to place its first pod (`WaitForFirstConsumer`).
-pub(crate) fn waits_for_consumer(state: &State, claim: &Value) -> bool {
-    json::text(claim, "spec.volumeName").is_empty()
-        && class_of(state, claim).is_some_and(|class| class["volumeBindingMode"] == "WaitForFirstConsumer")
+pub(crate) fn waits_for_consumer(state: &State, claim: &PersistentVolumeClaim) -> bool {
+    named_volume(claim).is_empty()
+        && class_of(state, class_name(claim))
+            .is_ok_and(|class| text(&class.volume_binding_mode) == "WaitForFirstConsumer")
 }
 
-pub(crate) fn class_of(state: &State, claim: &Value) -> Option<Value> {
-    state.get(&Key::new(CLASSES.0, CLASSES.1, "", storage_class(claim))).map(|class| record::parse(class))
+/// Returns the StorageClass with this name.
+///
+/// # Errors
+/// Fails if the class does not exist or is damaged.
+pub(crate) fn class_of(state: &State, name: &str) -> Result<StorageClass, NotProvisionable> {
+    let class = state.get(&Key::new(CLASSES.0, CLASSES.1, "", name)).ok_or(NotProvisionable::NoClass)?;
+    Ok(record::decode(class)?)
 }
 
 /// Returns whether hactl itself provisions, expands and deletes the volumes of this provisioner.
@@ -209,40 +307,62 @@ pub(crate) fn is_builtin_provisioner(provisioner: &str) -> bool {
     [LOCAL_DRIVER, DOCKER_DRIVER].contains(&provisioner)
 }
 
+/// The reason why no volume can be provisioned for a claim, which can then only be bound to an existing one.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NotProvisionable {
+    #[error("there is no such class")]
+    NoClass,
+    #[error("the class {0}")]
+    DamagedClass(#[from] typed::DecodeError),
+    #[error("spec.volumeName is set")]
+    NamesVolume,
+    #[error("the class has no provisioner")]
+    NoProvisioner,
+    #[error("spec.selector matches only existing volumes")]
+    HasSelector,
+    #[error("spec.dataSource is not supported")]
+    HasDataSource,
+    #[error("spec.volumeMode Block is not supported")]
+    BlockMode,
+    #[error("the class has mountOptions; give them to the driver as parameters")]
+    HasMountOptions,
+    #[error("the provisioner of the class takes no parameters")]
+    HasParameters,
+}
+
 /// Returns the StorageClass that dynamically provisions a volume for the claim.
 ///
 /// # Errors
 /// Returns the reason why no volume can be provisioned.
-pub(crate) fn provisioning_class(state: &State, claim: &Value) -> Result<Value, &'static str> {
-    let class = class_of(state, claim).ok_or("there is no such class")?;
-    let (provisioner, spec) = (json::text(&class, "provisioner"), &claim["spec"]);
-    match () {
-        () if !json::text(spec, "volumeName").is_empty() => Err("spec.volumeName is set"),
-        () if provisioner == "kubernetes.io/no-provisioner" => Err("the class has no provisioner"),
-        () if !is_builtin_provisioner(provisioner) && provisioner != objects::kinds::CLOUD_DRIVER => Ok(class),
-        () if !spec["selector"].is_null() => Err("spec.selector matches only existing volumes"),
-        () if !spec["dataSourceRef"].is_null() => Err("spec.dataSource is not supported"),
-        () if spec["volumeMode"] == "Block" => Err("spec.volumeMode Block is not supported"),
-        () if !json::items(&class, "mountOptions").is_empty() => {
-            Err("the class has mountOptions; give them to the driver as parameters")
-        }
-        () if provisioner == LOCAL_DRIVER && !meta::is_empty(&class["parameters"]) => {
-            Err("the provisioner of the class takes no parameters")
-        }
-        () => Ok(class),
+pub(crate) fn provisioning_class(
+    state: &State,
+    claim: &PersistentVolumeClaim,
+) -> Result<StorageClass, NotProvisionable> {
+    let (class, spec) = (class_of(state, class_name(claim))?, claim.spec.as_ref());
+    let has_parameters = class.parameters.as_ref().is_some_and(|parameters| !parameters.is_empty());
+    match class.provisioner.as_str() {
+        _ if !named_volume(claim).is_empty() => Err(NotProvisionable::NamesVolume),
+        "kubernetes.io/no-provisioner" => Err(NotProvisionable::NoProvisioner),
+        provisioner if !is_builtin_provisioner(provisioner) && provisioner != CLOUD_DRIVER => Ok(class),
+        _ if spec.is_some_and(|spec| spec.selector.is_some()) => Err(NotProvisionable::HasSelector),
+        _ if spec.is_some_and(|spec| spec.data_source_ref.is_some()) => Err(NotProvisionable::HasDataSource),
+        _ if spec.is_some_and(|spec| text(&spec.volume_mode) == "Block") => Err(NotProvisionable::BlockMode),
+        _ if !items(&class.mount_options).is_empty() => Err(NotProvisionable::HasMountOptions),
+        LOCAL_DRIVER if has_parameters => Err(NotProvisionable::HasParameters),
+        _ => Ok(class),
     }
 }
 
-/// Returns whether a StorageClass can provision on a node, according to `allowedTopologies`. Cloud disks also require a
-/// cloud node.
-pub(crate) fn can_provision_on(class: &Value, node: &state::CompactStringMap) -> bool {
-    let holds =
-        |one: &Value| json::items(one, "values").iter().any(|value| value.as_str() == node.get(json::text(one, "key")));
-    let terms = json::items(class, "allowedTopologies");
-    let is_in_cloud =
-        class["provisioner"] != objects::kinds::CLOUD_DRIVER || node.contains_key("node.kubernetes.io/instance-type");
-    is_in_cloud
-        && (terms.is_empty() || terms.iter().any(|term| json::items(term, "matchLabelExpressions").iter().all(holds)))
+/// Returns whether a StorageClass can provision on a node with these labels, according to `allowedTopologies`. Cloud
+/// disks also require a cloud node.
+pub(crate) fn can_provision_on(class: &StorageClass, node: &CompactStringMap) -> bool {
+    let terms = items(&class.allowed_topologies);
+    let is_allowed = terms.is_empty()
+        || terms.iter().any(|term| {
+            let mut requirements = items(&term.match_label_expressions).iter();
+            requirements.all(|one| one.values.iter().any(|value| node.get(&one.key) == Some(value.as_str())))
+        });
+    is_allowed && (class.provisioner != CLOUD_DRIVER || node.contains_key("node.kubernetes.io/instance-type"))
 }
 
 /// Returns the deleted PersistentVolumes whose data the named node must remove.
@@ -255,8 +375,8 @@ pub fn to_reclaim<'a>(state: &'a State, node: &str) -> Vec<(&'a Key, &'a Arc<Rec
     found
 }
 
-/// Returns the command that removes a volume's protection finalizer after the node has reported its data removed.
-pub fn finish_reclaim(state: &State, node: &str, uid: &str) -> Option<Command> {
+/// Returns the intent that removes a volume's protection finalizer after the node has reported its data removed.
+pub fn finish_reclaim(state: &State, node: &str, uid: &str, cx: &ReconcileContext) -> Option<WriteIntent> {
     let (key, volume) = to_reclaim(state, node).into_iter().find(|(_, volume)| volume.header.uid == uid)?;
-    emit::remove_finalizer(key, volume, VOLUME_PROTECTION)
+    write::remove_finalizer(key, volume, VOLUME_PROTECTION, cx)
 }

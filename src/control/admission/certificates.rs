@@ -1,6 +1,8 @@
 //! Admission for CertificateSigningRequests: restricts the subject, and sets the timestamps of conditions.
 
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use objects::meta;
+use objects::typed::TypedJson as _;
 use serde_json::Value;
 use state::State;
 
@@ -9,8 +11,11 @@ use crate::auth::csr;
 
 /// Rejects a request for the built-in signer whose subject could never be signed (`CertificateSubjectRestriction`).
 pub(super) fn restrict_subject(request: &AdmissionRequest<'_>, _root: &State) -> Result<(), AdmissionError> {
-    match (&request.settings.certificate_signer, csr::builtin_signer_request(request.object)) {
-        (Some(signer), Some(pem)) => csr::check_subject(&pem, &**signer).map_err(AdmissionError::Forbidden),
+    let spec = CertificateSigningRequest::from_json(request.object)?.spec;
+    match (&request.settings.certificate_signer, csr::builtin_signer_request(&spec)) {
+        (Some(signer), Some(pem)) => {
+            csr::check_subject(pem, &**signer).map_err(|error| AdmissionError::Forbidden(error.to_string()))
+        }
         _ => Ok(()),
     }
 }

@@ -1,7 +1,8 @@
 //! Records when an Ingress of hactl's class first named each of its hosts; see [`crate::network::ingress_claims`].
 
-use objects::meta;
-use serde_json::{Value, json};
+use k8s_openapi::api::networking::v1::Ingress;
+use objects::typed::{TypedJson as _, text};
+use serde_json::json;
 use state::{Revision, State};
 
 use super::{AdmissionError, AdmissionRequest};
@@ -14,7 +15,8 @@ const MAX_SEARCHED_BYTES: usize = 2 << 20;
 
 pub(super) fn record_claims(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let annotation = if request.subresource.is_empty() {
-        annotation(request.object, request.old, state)
+        let old = request.old.map(Ingress::from_json).transpose()?;
+        annotation(&Ingress::from_json(request.object)?, old.as_ref(), state)
     } else {
         request.old.and_then(|old| json::entry(old, "metadata.annotations", CLAIMS_ANNOTATION)).map(str::to_owned)
     };
@@ -25,7 +27,7 @@ pub(super) fn record_claims(request: &mut AdmissionRequest<'_>, state: &State) -
     Ok(())
 }
 
-fn annotation(ingress: &Value, old: Option<&Value>, state: &State) -> Option<String> {
+fn annotation(ingress: &Ingress, old: Option<&Ingress>, state: &State) -> Option<String> {
     if !network::is_builtin_ingress(state, ingress) {
         return None;
     }
@@ -38,7 +40,7 @@ fn annotation(ingress: &Value, old: Option<&Value>, state: &State) -> Option<Str
         *revision = before.get(name).copied().unwrap_or(now);
     }
     if all.values().any(|revision| *revision == now) {
-        inherit(&mut all, now, meta::namespace(ingress), state);
+        inherit(&mut all, now, text(&ingress.metadata.namespace), state);
     }
     all.retain(|_, revision| *revision != initial);
     if initial != UNRECORDED {
@@ -56,7 +58,8 @@ fn inherit(all: &mut IngressClaims, now: Revision, namespace: &str, state: &Stat
         if bytes > MAX_SEARCHED_BYTES {
             break;
         }
-        let sibling = record::parse(sibling);
+        // A damaged Ingress serves no host, so it has no claim to pass on.
+        let Ok(sibling) = record::decode::<Ingress>(sibling) else { continue };
         let mut shared = claims(&sibling);
         shared.retain(|name, _| all.get(name) == Some(&now));
         if !shared.is_empty() && network::is_builtin_ingress(state, &sibling) {

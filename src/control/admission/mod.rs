@@ -1,4 +1,5 @@
-//! Admission control: an ordered table of pure plugins that mutate or reject an object before it is written.
+//! Admission control: the write path that every writer uses (see [`admit`]), and its ordered table of pure plugins
+//! that mutate or reject an object before it is written.
 //!
 //! A plugin sees one object and the cluster state; it neither writes nor waits. Rules that must hold at the moment of
 //! the write (unique allocations, an active namespace) are checked again by the state machine's `apply`; here a plugin
@@ -12,6 +13,7 @@ mod ingresses;
 mod limit_ranger;
 mod namespace_lifecycle;
 pub mod node_restriction;
+mod pipeline;
 mod pod_security;
 mod pods;
 mod priority_class;
@@ -31,6 +33,11 @@ use crate::ControlSettings;
 use crate::auth::authorizer::UserIdentity;
 
 pub(crate) use default_classes::default_storage_class;
+pub use pipeline::{
+    AdmissionPhase, AdmissionWebhooks, AdmittedPlan, AdmittedWrites, ClientWriter, IntentAuthor, PendingWrite,
+    WriteError, WriteRejection, Writer, admit, admit_all, admit_intent, admit_now, admit_plan, check_quota, check_size,
+    controller_user, encode, poll_once,
+};
 pub use resource_quota::quota_exceeded_message;
 
 /// The kind of write that an admission request is for.
@@ -81,6 +88,12 @@ pub enum AdmissionError {
     /// The object's namespace is being deleted (403 with the cause `NamespaceTerminating`).
     #[error("unable to create new content in namespace {0} because it is being terminated")]
     NamespaceTerminating(String),
+}
+
+impl From<objects::typed::DecodeError> for AdmissionError {
+    fn from(error: objects::typed::DecodeError) -> Self {
+        Self::Forbidden(error.to_string())
+    }
 }
 
 /// The warnings and audit annotations that admission produces for a write, whether or not it is rejected.
@@ -279,7 +292,7 @@ const CERTIFICATE_REQUESTS: (&str, &str) = (crate::auth::csr::GROUP, crate::auth
 impl AdmissionPlugin {
     fn handles(&self, request: &AdmissionRequest<'_>) -> bool {
         self.operations.contains(&request.operation)
-            && (self.resources.is_empty() || self.resources.contains(&(request.kind.group, request.kind.plural)))
+            && (self.resources.is_empty() || self.resources.contains(&request.kind.resource()))
     }
 }
 
@@ -300,7 +313,7 @@ pub fn mutate(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), A
 ///
 /// # Errors
 /// Returns the first plugin's rejection.
-pub fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+pub(crate) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     for plugin in PLUGINS {
         if let (true, AdmissionHandler::Validate(handler)) = (plugin.handles(request), &plugin.handler) {
             handler(request, state)?;
@@ -310,7 +323,7 @@ pub fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), Adm
 }
 
 /// Returns the warnings and audit annotations for the mutated object.
-pub fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionDiagnostics {
+pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionDiagnostics {
     pod_security::diagnostics(request, state)
 }
 

@@ -15,8 +15,8 @@ use state::{Key, Record, State};
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::{MASTERS_GROUP, NODE_LEASE_NAMESPACE};
 use crate::network;
-use crate::node::placement;
-use crate::object::{emit, json, record};
+use crate::object::header::NodeHeader;
+use crate::object::{json, record};
 
 /// Node annotation: the kubelet's report on its certificate. It is the only `hactl.io/` annotation that a node sets
 /// itself.
@@ -45,14 +45,14 @@ const RESERVED_LABELS: [&str; 4] = ["hactl.io/pool", "hactl.io/group", "hactl.io
 /// [`AdmissionError::Forbidden`] with the rule that the write breaks.
 pub fn restrict(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let object = &*request.object;
-    if request.kind.plural == "pods"
+    if request.kind.resource() == ("", "pods")
         && request.operation == AdmissionOperation::Create
         && !meta::annotation(object, MIRROR).is_empty()
     {
         return check_mirror_pod(request, state).map_err(AdmissionError::Forbidden);
     }
     let Some(node) = request.user.as_node().filter(|_| !request.user.is_in_group(MASTERS_GROUP)) else { return Ok(()) };
-    let checked = match (request.kind.group, request.kind.plural) {
+    let checked = match request.kind.resource() {
         ("", "nodes") => check_node(request, node, state),
         ("", "pods") => check_pod(request, node, state),
         ("", "events") => check_event(request, node, state),
@@ -138,11 +138,11 @@ pub fn may_assign_pod_ip(state: &State, node: &str, host_network: bool, ip: &str
 }
 
 fn is_in_pod_cidr(node: &Record, ip: IpAddr) -> bool {
-    emit::field(node, "spec.podCIDR").parse::<IpNet>().is_ok_and(|cidr| cidr.contains(&ip))
+    NodeHeader::new(node).pod_cidr().parse::<IpNet>().is_ok_and(|cidr| cidr.contains(&ip))
 }
 
 fn is_hollow(node: &Record) -> bool {
-    placement::taints(node).iter().any(|taint| json::text(taint, "key") == HOLLOW)
+    NodeHeader::new(node).has_taint(HOLLOW)
 }
 
 fn check_event(request: &AdmissionRequest<'_>, node: &str, state: &State) -> Result<(), String> {
@@ -282,7 +282,7 @@ pub fn check_internal_ips(state: &State, old: &Value, new: &Value) -> Result<(),
             if is_in_pod_cidr(other, ip) {
                 return reject(format!("is in the pod CIDR of node {:?}", key.name));
             }
-            if !emit::is_ready(other) || !mentions(other, &quoted) || is_hollow(other) {
+            if !NodeHeader::new(other).is_ready() || !mentions(other, &quoted) || is_hollow(other) {
                 continue;
             }
             let other = record::parse(other);

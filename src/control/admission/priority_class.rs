@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use state::{Key, State};
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
-use crate::object::{emit, record};
+use crate::object::header::PriorityClassHeader;
+use crate::object::record;
 
 const GROUP: &str = "scheduling.k8s.io";
 const RESOURCE: &str = "priorityclasses";
@@ -48,7 +49,7 @@ impl ResolvedPriorityClass {
     /// Returns the PriorityClass with `globalDefault`. If a race left several, the lowest priority wins.
     fn global_default(state: &State) -> Option<Self> {
         let all = state.list(GROUP, RESOURCE, None);
-        let named = all.filter(|(_, class)| emit::field(class, "global-default") != "false");
+        let named = all.filter(|(_, class)| PriorityClassHeader::new(class).is_global_default() != Some(false));
         let classes = named.map(|(_, class)| record::parse(class));
         classes
             .filter(|class| meta::flag(class, &["globalDefault"]))

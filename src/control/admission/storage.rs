@@ -25,13 +25,15 @@ pub(super) fn validate_claim_access(request: &AdmissionRequest<'_>, state: &Stat
     if node.is_empty() {
         return Ok(());
     }
-    storage::check_access_modes(state, request.object, node).map_err(AdmissionError::Forbidden)
+    storage::check_access_modes(state, request.object, node)
+        .map_err(|in_use| AdmissionError::Forbidden(in_use.to_string()))
 }
 
 pub(super) fn validate_resize(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let size = |claim| objects::quantity::value(json::text(claim, "spec.resources.requests.storage"));
     let grows = request.old.is_some_and(|old| size(request.object) > size(old));
-    if grows && !storage::class_of(state, request.object).is_some_and(|class| class["allowVolumeExpansion"] == true) {
+    let class = || storage::class_of(state, objects::kinds::storage_class(request.object));
+    if grows && !class().is_ok_and(|class| class.allow_volume_expansion == Some(true)) {
         let reason = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
         return Err(AdmissionError::Forbidden(reason.into()));
     }

@@ -145,19 +145,19 @@ impl RequestAuthorizer {
     /// Checks that a user may make a request.
     ///
     /// # Errors
-    /// Returns the complete message for the 403 response, in Kubernetes' wording.
+    /// Fails if no authorizer allows the request.
     pub fn authorize(
         &self,
         user: &UserIdentity,
         attributes: &AuthorizationAttributes,
         state: &State,
-    ) -> Result<(), String> {
+    ) -> Result<(), Box<Forbidden>> {
         let AuthorizationDecision { allowed, reason } = self.decide(user, attributes, state);
         if allowed {
             return Ok(());
         }
-        let message = forbidden_message(user, &with_effective_namespace(attributes));
-        Err(if reason.is_empty() { message } else { format!("{message}: {reason}") })
+        let attributes = with_effective_namespace(attributes).into_owned();
+        Err(Box::new(Forbidden { user: user.name.clone(), attributes, reason }))
     }
 
     /// Returns the RBAC rules that apply to a user in a namespace. For a node, the result is marked as incomplete.
@@ -182,10 +182,28 @@ fn with_effective_namespace(attributes: &AuthorizationAttributes) -> Cow<'_, Aut
     Cow::Borrowed(attributes)
 }
 
-/// Builds the message of a 403 response.
-fn forbidden_message(user: &UserIdentity, attributes: &AuthorizationAttributes) -> String {
+/// The error for a request that its user may not make. It displays as the message of Kubernetes' 403 response.
+#[derive(Clone, Debug)]
+pub struct Forbidden {
+    /// The name of the user who made the request.
+    pub user: String,
+    /// The request that was denied.
+    pub attributes: AuthorizationAttributes,
+    /// The authorizer's explanation, such as a missing role; may be empty.
+    pub reason: String,
+}
+
+impl std::error::Error for Forbidden {}
+
+impl std::fmt::Display for Forbidden {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&forbidden_message(&self.user, &self.attributes))?;
+        if self.reason.is_empty() { Ok(()) } else { write!(f, ": {}", self.reason) }
+    }
+}
+
+fn forbidden_message(user: &str, attributes: &AuthorizationAttributes) -> String {
     let AuthorizationAttributes { verb, group, resource, subresource, namespace, name, path, .. } = attributes;
-    let user = &user.name;
     if resource.is_empty() {
         return format!("forbidden: User {user:?} cannot {verb} path {path:?}");
     }
@@ -274,7 +292,7 @@ mod tests {
     use crate::auth::rbac::testing::{binding, parse_attributes, put, role};
 
     fn authorize(user: &UserIdentity, attributes: &AuthorizationAttributes, state: &State) -> Result<(), String> {
-        RequestAuthorizer::default().authorize(user, attributes, state)
+        RequestAuthorizer::default().authorize(user, attributes, state).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -410,7 +428,7 @@ mod tests {
             &state,
         );
         let expected = "pods \"p\" is forbidden: User \"eve\" cannot get resource \"pods\" in API group \"\" in the namespace \"ns\": RBAC: role.rbac.authorization.k8s.io \"gone\" not found";
-        assert_eq!(rejected, Err(expected.to_owned()));
+        assert_eq!(rejected.expect_err("forbidden").to_string(), expected);
         // A node's rules are incomplete, because the node authorizer has no rules to list.
         assert!(!authorizer.rules_for(&jane, "ns", &state).incomplete);
         let rules = authorizer.rules_for(&UserIdentity::node("n1"), "ns", &state);

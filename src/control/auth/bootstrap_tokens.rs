@@ -14,7 +14,8 @@ use state::{Key, State};
 use crate::auth::authorizer::UserIdentity;
 use crate::auth::tokens::{AuthenticatedToken, ISSUER, InvalidTokenError};
 use crate::object::encryption::{self, SecretEncryptor};
-use crate::object::{emit, json, record};
+use crate::object::header::SecretHeader;
+use crate::object::{json, record};
 
 const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 const BOOTSTRAPPERS_GROUP: &str = "system:bootstrappers";
@@ -47,11 +48,11 @@ pub fn authenticate(
         || InvalidTokenError::InCurrentState(format!("the bootstrap token {id} is unknown or does not match"));
     let key = Key::new("", "secrets", "kube-system", format!("bootstrap-token-{id}"));
     let current = state.get(&key).filter(|record| record.header.deletion_ms == 0).ok_or_else(unknown)?;
-    if emit::field(current, "type") != SECRET_TYPE {
+    if SecretHeader::new(current).secret_type() != SECRET_TYPE {
         return Err(unknown());
     }
-    let object =
-        record::parse(&*encryption::decrypt_record(current, encryptor).map_err(InvalidTokenError::InCurrentState)?);
+    let decrypted = encryption::decrypt_record(current, encryptor);
+    let object = record::parse(&*decrypted.map_err(|error| InvalidTokenError::InCurrentState(error.to_string()))?);
     let value = |name: &str| secret_value(&object, name);
     if !constant_time_eq(value("token-secret").as_bytes(), secret.as_bytes()) || value("token-id") != id {
         return Err(unknown());

@@ -1,17 +1,17 @@
 //! The built-in signer `kubernetes.io/kube-apiserver-client`, which turns an approved CertificateSigningRequest into a
 //! client certificate.
 //!
-//! [`crate::auth::rbac::signers`] decides who may approve a request. The keys belong to the [`ClientCertificateSigner`].
+//! [`crate::auth::rbac::signers`] decides who may approve a request. The keys belong to the
+//! [`ClientCertificateSigner`].
 
+use std::error::Error;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
-use serde_json::Value;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
+use objects::typed::items;
 
 use crate::auth::authorizer::MASTERS_GROUP;
-use crate::object::json;
 
 /// The API group of CertificateSigningRequests.
 pub const GROUP: &str = "certificates.k8s.io";
@@ -43,40 +43,64 @@ pub struct ClientCertificateParams<'a> {
     pub lifetime: Option<Duration>,
 }
 
+/// The error of a [`ClientCertificateSigner`], whose type depends on the implementation.
+pub type SignerError = Box<dyn Error + Send + Sync>;
+
+/// The reason why the built-in signer does not issue a certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum CsrError {
+    /// The request is malformed or not signed by its own key.
+    #[error("failed to parse CSR: {0}")]
+    Malformed(SignerError),
+    /// The subject names no user.
+    #[error("failed to parse CSR: the subject has no common name")]
+    MissingCommonName,
+    /// The subject asks for the group `system:masters`.
+    #[error("use of {} signer with {} group is not allowed", SIGNER, MASTERS_GROUP)]
+    MastersGroup,
+    /// The request asks for this usage, which a client certificate may not have.
+    #[error("invalid usage for client certificate: {0}")]
+    InvalidUsage(String),
+    /// The request does not ask for the usage `client auth`.
+    #[error("missing required usage for client certificate: {}", CLIENT_AUTH)]
+    MissingClientAuth,
+    /// The signer failed to sign a valid request.
+    #[error(transparent)]
+    Signing(SignerError),
+}
+
 /// Signs client certificates with the cluster's certificate authority for users.
 pub trait ClientCertificateSigner: std::fmt::Debug + Send + Sync {
     /// Returns the subject of a PEM certificate signing request.
     ///
     /// # Errors
     /// Fails if the request is malformed or not signed by its own key.
-    fn subject(&self, request: &str) -> Result<CsrSubject, String>;
+    fn subject(&self, request: &str) -> Result<CsrSubject, SignerError>;
 
     /// Issues a PEM certificate that is valid from `now`.
     ///
     /// # Errors
     /// Fails if the request is malformed or not signed by its own key.
-    fn issue(&self, params: &ClientCertificateParams<'_>, now: Timestamp) -> Result<String, String>;
+    fn issue(&self, params: &ClientCertificateParams<'_>, now: Timestamp) -> Result<String, SignerError>;
 }
 
 /// Returns the PEM request of a CertificateSigningRequest, or `None` if it is not for the built-in signer.
-pub fn builtin_signer_request(object: &Value) -> Option<String> {
-    (json::text(object, "spec.signerName") == SIGNER).then(|| {
-        let pem = STANDARD.decode(json::text(object, "spec.request")).unwrap_or_default();
-        String::from_utf8(pem).unwrap_or_default()
-    })
+pub fn builtin_signer_request(spec: &CertificateSigningRequestSpec) -> Option<&str> {
+    // Bytes that are not text are as malformed as an empty request.
+    (spec.signer_name == SIGNER).then(|| str::from_utf8(&spec.request.0).unwrap_or_default())
 }
 
 /// Checks the subject of a request, so that an approved request can never grant `system:masters`.
 ///
 /// # Errors
 /// Fails if the request is malformed, has no user name, or asks for `system:masters`.
-pub fn check_subject(request: &str, signer: &dyn ClientCertificateSigner) -> Result<(), String> {
-    let subject = signer.subject(request).map_err(|reason| format!("failed to parse CSR: {reason}"))?;
+pub fn check_subject(request: &str, signer: &dyn ClientCertificateSigner) -> Result<(), CsrError> {
+    let subject = signer.subject(request).map_err(CsrError::Malformed)?;
     if subject.user.is_empty() {
-        return Err("failed to parse CSR: the subject has no common name".to_owned());
+        return Err(CsrError::MissingCommonName);
     }
     if subject.groups.iter().any(|group| group == MASTERS_GROUP) {
-        return Err(format!("use of {SIGNER} signer with {MASTERS_GROUP} group is not allowed"));
+        return Err(CsrError::MastersGroup);
     }
     Ok(())
 }
@@ -86,36 +110,37 @@ pub fn check_subject(request: &str, signer: &dyn ClientCertificateSigner) -> Res
 /// # Errors
 /// Fails permanently for an invalid subject or invalid usages, or if signing fails.
 pub fn issue_certificate(
-    object: &Value,
+    spec: &CertificateSigningRequestSpec,
     request: &str,
     signer: &dyn ClientCertificateSigner,
     now: Timestamp,
-) -> Result<String, String> {
+) -> Result<String, CsrError> {
     check_subject(request, signer)?;
-    let usages: Vec<&str> = json::items(object, "spec.usages").iter().filter_map(Value::as_str).collect();
-    let has = |usage: &str| usages.contains(&usage);
+    let has = |usage: &str| items(&spec.usages).iter().any(|one| one == usage);
     let (digital_signature, key_encipherment) = ("digital signature", "key encipherment");
-    if let Some(other) = usages.iter().find(|usage| ![CLIENT_AUTH, digital_signature, key_encipherment].contains(usage))
-    {
-        return Err(format!("invalid usage for client certificate: {other}"));
+    let allowed = [CLIENT_AUTH, digital_signature, key_encipherment];
+    if let Some(other) = items(&spec.usages).iter().find(|usage| !allowed.contains(&usage.as_str())) {
+        return Err(CsrError::InvalidUsage(other.clone()));
     }
     if !has(CLIENT_AUTH) {
-        return Err(format!("missing required usage for client certificate: {CLIENT_AUTH}"));
+        return Err(CsrError::MissingClientAuth);
     }
     let params = ClientCertificateParams {
         request,
         digital_signature: has(digital_signature),
         key_encipherment: has(key_encipherment),
-        lifetime: json::int(object, "spec.expirationSeconds")
-            .and_then(|s| u64::try_from(s).ok())
-            .map(Duration::from_secs),
+        lifetime: spec.expiration_seconds.and_then(|seconds| u64::try_from(seconds).ok()).map(Duration::from_secs),
     };
-    signer.issue(&params, now)
+    signer.issue(&params, now).map_err(CsrError::Signing)
 }
 
 /// Test helpers for certificate signing.
 #[cfg(test)]
 pub mod testing {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use serde_json::Value;
+
     use super::*;
 
     /// A fake signer that reads `user/group/group` as the request, and returns its parameters as the certificate.
@@ -123,13 +148,13 @@ pub mod testing {
     pub struct FakeCertificateSigner;
 
     impl ClientCertificateSigner for FakeCertificateSigner {
-        fn subject(&self, request: &str) -> Result<CsrSubject, String> {
+        fn subject(&self, request: &str) -> Result<CsrSubject, SignerError> {
             let mut names = request.split('/').map(str::to_owned);
             let user = names.next().filter(|user| !user.is_empty()).ok_or("the subject has no common name")?;
             Ok(CsrSubject { user, groups: names.collect() })
         }
 
-        fn issue(&self, params: &ClientCertificateParams<'_>, _now: Timestamp) -> Result<String, String> {
+        fn issue(&self, params: &ClientCertificateParams<'_>, _now: Timestamp) -> Result<String, SignerError> {
             let lifetime = params.lifetime.map_or(0, |lifetime| lifetime.as_secs());
             let uses = (params.digital_signature, params.key_encipherment);
             Ok(format!("{} for {lifetime} s, {uses:?}", params.request))
@@ -147,7 +172,7 @@ pub mod testing {
 
 #[cfg(test)]
 mod tests {
-    use super::testing::{FakeCertificateSigner, signing_request};
+    use super::testing::FakeCertificateSigner;
     use super::*;
 
     #[test]
@@ -166,17 +191,19 @@ mod tests {
             ),
             ("", &["client auth"], None, Err("failed to parse CSR: the subject has no common name")),
         ] {
-            let mut object = signing_request("r", request, usages);
-            if let Some(seconds) = seconds {
-                object["spec"]["expirationSeconds"] = seconds.into();
-            }
-            let pem = super::builtin_signer_request(&object).expect("of the built-in signer");
-            let created = issue_certificate(&object, &pem, &FakeCertificateSigner, Timestamp::UNIX_EPOCH);
+            let spec = CertificateSigningRequestSpec {
+                signer_name: SIGNER.into(),
+                request: k8s_openapi::ByteString(request.into()),
+                usages: Some(usages.iter().map(|usage| (*usage).to_owned()).collect()),
+                expiration_seconds: seconds,
+                ..CertificateSigningRequestSpec::default()
+            };
+            let pem = builtin_signer_request(&spec).expect("of the built-in signer");
+            let created = issue_certificate(&spec, pem, &FakeCertificateSigner, Timestamp::UNIX_EPOCH);
+            let created = created.map_err(|error| error.to_string());
             assert_eq!(created.as_deref().map_err(String::as_str), expected, "{request} {usages:?}");
         }
-        assert_eq!(
-            super::builtin_signer_request(&serde_json::json!({ "spec": { "signerName": "example.com/web" } })),
-            None
-        );
+        let other = CertificateSigningRequestSpec { signer_name: "example.com/web".into(), ..Default::default() };
+        assert_eq!(builtin_signer_request(&other), None);
     }
 }

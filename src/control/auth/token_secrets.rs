@@ -6,11 +6,10 @@
 //!
 //! **Invariant:** reconciling a Secret that was just populated changes nothing.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
-use objects::meta;
-use serde_json::Value;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use objects::typed::{self, text};
 use state::{Key, State};
 
 use crate::auth::authorizer::UserIdentity;
@@ -35,27 +34,28 @@ pub enum TokenSecretAction {
 }
 
 /// Returns the token in a Secret, or an empty string if it has none.
-pub fn token(secret: &Value) -> String {
-    let bytes = STANDARD.decode(meta::text(secret, &["data", "token"])).unwrap_or_default();
-    String::from_utf8(bytes).unwrap_or_default()
+pub fn token(secret: &Secret) -> &str {
+    let bytes = secret.data.as_ref().and_then(|data| data.get("token"));
+    bytes.and_then(|bytes| str::from_utf8(&bytes.0).ok()).unwrap_or_default()
 }
 
 /// Decides what a token Secret needs. `current_claims` are the claims of its token, if a key of this cluster signed it.
 pub fn reconcile(
-    secret: &Value,
+    secret: &Secret,
     current_claims: Option<&ServiceAccountTokenClaims>,
     state: &State,
     now: Timestamp,
     id: String,
 ) -> TokenSecretAction {
-    let (namespace, account) = (meta::namespace(secret), meta::annotation(secret, ACCOUNT_NAME_ANNOTATION));
-    let uid = meta::annotation(secret, ACCOUNT_UID_ANNOTATION);
+    let annotation = |key| typed::annotation(&secret.metadata, key).unwrap_or_default();
+    let (account, uid) = (annotation(ACCOUNT_NAME_ANNOTATION), annotation(ACCOUNT_UID_ANNOTATION));
+    let namespace = text(&secret.metadata.namespace);
     let current = state.get(&Key::new("", "serviceaccounts", namespace, account));
     if current.is_none_or(|current| !uid.is_empty() && uid != current.header.uid) {
         return TokenSecretAction::Delete;
     }
     let is_bound_to_secret = |claims: &&ServiceAccountTokenClaims| {
-        claims.names.secret.as_ref().is_some_and(|secret_of| secret_of.uid == meta::uid(secret))
+        claims.names.secret.as_ref().is_some_and(|secret_of| secret_of.uid == text(&secret.metadata.uid))
     };
     if current_claims
         .filter(is_bound_to_secret)
@@ -66,8 +66,8 @@ pub fn reconcile(
     let bound = TokenBoundObject {
         api_version: "v1".to_owned(),
         kind: "Secret".to_owned(),
-        name: meta::name(secret).to_owned(),
-        uid: meta::uid(secret).to_owned(),
+        name: text(&secret.metadata.name).to_owned(),
+        uid: text(&secret.metadata.uid).to_owned(),
     };
     let request = TokenRequestParams {
         namespace: namespace.to_owned(),
@@ -84,18 +84,12 @@ pub fn reconcile(
         .map_or(TokenSecretAction::Nothing, |claims| TokenSecretAction::IssueToken(claims.into()))
 }
 
-/// Returns the Secret with the token, the CA certificate, the namespace and the ServiceAccount's UID filled in.
-pub fn populate(secret: &Value, token: &str, claims: &ServiceAccountTokenClaims, root_ca_pem: &str) -> Value {
-    let mut secret = secret.clone();
-    meta::set(
-        &mut secret,
-        &["metadata", "annotations", ACCOUNT_UID_ANNOTATION],
-        claims.names.serviceaccount.uid.as_str().into(),
-    );
-    for (key, text) in [("token", token), ("ca.crt", root_ca_pem), ("namespace", &claims.names.namespace)] {
-        meta::set(&mut secret, &["data", key], STANDARD.encode(text).into());
+/// Writes the token, the CA certificate, the namespace and the ServiceAccount's UID into a Secret.
+pub fn populate(secret: &mut Secret, token: &str, claims: &ServiceAccountTokenClaims, root_ca_pem: &str) {
+    typed::set_annotation(&mut secret.metadata, ACCOUNT_UID_ANNOTATION, &claims.names.serviceaccount.uid);
+    for (key, value) in [("token", token), ("ca.crt", root_ca_pem), ("namespace", &claims.names.namespace)] {
+        secret.data.get_or_insert_default().insert(key.to_owned(), ByteString(value.into()));
     }
-    secret
 }
 
 #[cfg(test)]
@@ -113,15 +107,16 @@ mod tests {
             let metadata =
                 json!({"name": name, "namespace": "default", "annotations": {ACCOUNT_NAME_ANNOTATION: "ci"}});
             let key = world.create("", "secrets", json!({"type": SECRET_TYPE, "metadata": metadata}));
-            crate::object::record::parse(world.state.get(&key).expect("there"))
+            crate::object::record::decode::<Secret>(world.state.get(&key).expect("there")).expect("a Secret")
         });
-        let need = |world: &ControlHarness, secret: &Value, current_claims: Option<&ServiceAccountTokenClaims>| {
+        let need = |world: &ControlHarness, secret: &Secret, current_claims: Option<&ServiceAccountTokenClaims>| {
             reconcile(secret, current_claims, &world.state, world.now, "id".into())
         };
         let TokenSecretAction::IssueToken(claims) = need(&world, &secret, None) else { panic!("it needs a token") };
         assert_eq!(claims.sub, "system:serviceaccount:default:ci");
-        let full = populate(&secret, "a.b.c", &claims, "PEM");
-        assert_eq!((token(&secret), token(&full)), (String::new(), "a.b.c".to_owned()));
+        let mut full = secret.clone();
+        populate(&mut full, "a.b.c", &claims, "PEM");
+        assert_eq!((token(&secret), token(&full)), ("", "a.b.c"));
         assert_eq!(need(&world, &full, Some(&claims)), TokenSecretAction::Nothing);
         assert!(
             matches!(need(&world, &other, Some(&claims)), TokenSecretAction::IssueToken(_)),

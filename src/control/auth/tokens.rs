@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use state::{Key, Record, State};
 
 use crate::auth::authorizer::{SERVICE_ACCOUNTS_GROUP, UserIdentity, service_account_username};
+use crate::object::header::PodHeader;
 use crate::object::record;
 
 /// The issuer (`iss`) of ServiceAccount tokens, which is the URL under which pods reach the API. It is also the default
@@ -124,7 +125,14 @@ pub enum TokenIssueError {
     /// The ServiceAccount or the bound object does not exist.
     NotFound(Key),
     /// The bound object exists with a different UID.
-    UidMismatch { kind: String, name: String, reason: String },
+    UidMismatch {
+        /// The kind of the bound object.
+        kind: String,
+        /// The name of the bound object.
+        name: String,
+        /// The message that names both UIDs.
+        reason: String,
+    },
 }
 
 impl std::fmt::Display for TokenIssueError {
@@ -139,19 +147,14 @@ impl std::fmt::Display for TokenIssueError {
 }
 
 /// The reason why a bearer token is not valid.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTokenError {
     /// The token is invalid in any cluster state, for example because it has expired.
+    #[error("{0}")]
     Permanent(String),
     /// The token is invalid in the given state, but a newer state may contain what it refers to.
+    #[error("{0}")]
     InCurrentState(String),
-}
-
-impl std::fmt::Display for InvalidTokenError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (InvalidTokenError::Permanent(reason) | InvalidTokenError::InCurrentState(reason)) = self;
-        f.write_str(reason)
-    }
 }
 
 /// The result of authenticating a bearer token: its user, audiences and expiry.
@@ -272,11 +275,12 @@ fn uid_mismatch_message(uid: &str) -> String {
 
 /// Returns the name of the ServiceAccount that a pod runs as. It is empty for a mirror pod.
 pub fn pod_service_account(pod: &Record) -> &str {
-    match pod.header.fields.get("spec.serviceAccountName") {
+    let pod = PodHeader::new(pod);
+    match pod.service_account_name() {
         // A mirror pod is created by its node, so it has no ServiceAccount.
-        _ if crate::object::emit::is_mirror(pod) => "",
-        None | Some("") => "default",
-        Some(name) => name,
+        _ if pod.is_mirror() => "",
+        "" => "default",
+        name => name,
     }
 }
 

@@ -4,18 +4,86 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use k8s_openapi::api::autoscaling::v2::{
+    ContainerResourceMetricSource, ContainerResourceMetricStatus, CrossVersionObjectReference, ExternalMetricSource,
+    ExternalMetricStatus, MetricIdentifier, MetricSpec, MetricStatus, MetricTarget, MetricValueStatus,
+    ObjectMetricSource, ObjectMetricStatus, PodsMetricSource, PodsMetricStatus, ResourceMetricSource,
+    ResourceMetricStatus,
+};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use objects::quantity::{self, Quantity};
 use objects::selector::LabelSelector;
-use serde_json::{Value, json};
+use objects::typed::{DecodeError, items};
 use state::{Key, Record, State};
 
-use super::AutoscalerSamples;
+use super::behavior::ScalingBehavior;
+use super::{AutoscalerSamples, ContainerUsage};
 use crate::network;
 use crate::network::traffic::{self, TrafficFlow};
-use crate::object::{emit, json, record};
+use crate::object::header::PodHeader;
+use crate::object::record;
 
 /// Time after a pod becomes ready, in milliseconds, during which its CPU samples may still reflect start-up.
 const WARM_UP_MS: i64 = 15_000;
+/// Age of a pod, in milliseconds, after which its CPU samples count whether or not it is ready. Upstream:
+/// `--horizontal-pod-autoscaler-cpu-initialization-period`.
+const CPU_INITIALIZATION_MS: i64 = 300_000;
+
+/// The reason why a metric of an autoscaler is unavailable.
+#[derive(Debug, thiserror::Error)]
+pub enum MetricError {
+    /// The metric lacks the source that its type names.
+    #[error("it has no source of its type")]
+    MissingSource,
+    /// A resource metric names a resource that kubelets do not measure.
+    #[error("only cpu and memory are measured")]
+    UnknownResource,
+    /// A utilization target needs a request that a container does not have.
+    #[error("missing request for {resource} in container {container} of Pod {pod}")]
+    MissingRequest {
+        /// The name of the resource.
+        resource: String,
+        /// The name of the container.
+        container: String,
+        /// The pod whose container lacks the resource request.
+        pod: String,
+    },
+    /// The metric's target value is missing, zero or negative.
+    #[error("its target is not a positive quantity")]
+    InvalidTarget,
+    /// No pod has a usable sample yet.
+    #[error("no ready pod of the target has been measured")]
+    NoSamples,
+    /// The named metric is none of the traffic metrics.
+    #[error("there is no metric {}, only {}", .0, traffic::METRICS.join(", "))]
+    UnknownMetric(String),
+    /// No proxy has reported yet.
+    #[error("no node has reported traffic metrics")]
+    NoTraffic,
+    /// The metric's selector matches no Service.
+    #[error("the selector ({0}) matches no Service; metrics have the one label `service`")]
+    NoMatchingService(LabelSelector),
+    /// The named metric is measured at Ingresses, and none routes to the Service.
+    #[error(
+        "{} is counted at hactl's Ingresses, and none routes to the Service; {} needs none",
+        .0,
+        traffic::CONNECTIONS
+    )]
+    NoIngress(String),
+    /// The metric's `describedObject` is not an existing Service.
+    #[error("describedObject: {kind} {name} is not an existing Service")]
+    NotAService {
+        /// The kind of the described object.
+        kind: String,
+        /// The name of the described object.
+        name: String,
+    },
+    /// The record of a pod or Ingress is damaged.
+    #[error("an object {0}")]
+    Damaged(#[from] DecodeError),
+}
 
 /// The workload that an autoscaler scales, with the samples needed to evaluate its metrics.
 pub struct ScaleTarget<'a> {
@@ -27,8 +95,8 @@ pub struct ScaleTarget<'a> {
     pub replicas: i64,
     /// The target's pods that are neither finished nor terminating.
     pub pods: Vec<(&'a Key, &'a Arc<Record>)>,
-    /// Tolerances for scaling down and up, as fractions of the metric's target value.
-    pub tolerances: [f64; 2],
+    /// The autoscaler's rules for scaling up and down.
+    pub behavior: ScalingBehavior,
     /// The latest resource usage and traffic samples.
     pub samples: &'a AutoscalerSamples,
     /// The current time in milliseconds since the Unix epoch.
@@ -40,7 +108,7 @@ pub struct MetricRecommendation {
     /// The replica count that the metric recommends.
     pub replicas: i64,
     /// The metric's entry for the autoscaler's `status.currentMetrics`.
-    pub status: Value,
+    pub status: MetricStatus,
     /// Name of the resource or metric, for messages.
     pub name: String,
 }
@@ -55,12 +123,26 @@ struct PodMetricSample {
     is_starting: bool,
 }
 
-fn amount(milli: f64) -> String {
-    Quantity::from_milli(milli.round() as i128).to_string()
+/// The result of comparing the samples of all pods with their targets.
+struct PerPodResult {
+    /// The recommended replica count.
+    replicas: i64,
+    /// The ratio of the measured pods' usage to their target.
+    ratio: f64,
+    /// The average usage of the measured pods, in thousandths of the metric's unit.
+    average: f64,
 }
 
-fn milli(value: &Value) -> Option<f64> {
-    value.as_str().map(|text| quantity::milli(text) as f64).filter(|milli| *milli > 0.0)
+/// The replica count that a metric recommends, and the metric's current value.
+type MetricReading = (i64, MetricValueStatus);
+
+fn from_milli(milli: f64) -> Option<ApiQuantity> {
+    Some(ApiQuantity(Quantity::from_milli(milli.round() as i128).to_string()))
+}
+
+/// Converts a quantity to thousandths of its unit, or returns `None` unless it is positive.
+fn positive_milli(amount: Option<&ApiQuantity>) -> Option<f64> {
+    amount.map(|amount| quantity::milli(&amount.0) as f64).filter(|milli| *milli > 0.0)
 }
 
 impl ScaleTarget<'_> {
@@ -68,81 +150,103 @@ impl ScaleTarget<'_> {
     ///
     /// # Errors
     /// Returns the reason why the metric is unavailable.
-    pub fn evaluate(&self, metric: &Value) -> Result<MetricRecommendation, String> {
-        type MetricEvaluator<'a> = fn(&ScaleTarget<'a>, &Value) -> Result<(i64, Value), String>;
-        let (field, read): (_, MetricEvaluator<'_>) = match json::text(metric, "type") {
-            "Resource" => ("resource", Self::evaluate_resource),
-            "ContainerResource" => ("containerResource", Self::evaluate_resource),
-            "Pods" => ("pods", Self::evaluate_pods),
-            "Object" => ("object", Self::evaluate_aggregate),
-            _ => ("external", Self::evaluate_aggregate),
+    pub fn evaluate(&self, spec: &MetricSpec) -> Result<MetricRecommendation, MetricError> {
+        let mut status = MetricStatus { type_: spec.type_.clone(), ..MetricStatus::default() };
+        let (replicas, name) = match (spec.type_.as_str(), spec) {
+            ("Resource", MetricSpec { resource: Some(ResourceMetricSource { name, target }), .. }) => {
+                let (replicas, current) = self.evaluate_resource(name, None, target)?;
+                status.resource = Some(ResourceMetricStatus { current, name: name.clone() });
+                (replicas, name)
+            }
+            ("ContainerResource", MetricSpec { container_resource: Some(source), .. }) => {
+                let ContainerResourceMetricSource { container, name, target } = source;
+                let (replicas, current) = self.evaluate_resource(name, Some(container.as_str()), target)?;
+                status.container_resource =
+                    Some(ContainerResourceMetricStatus { container: container.clone(), current, name: name.clone() });
+                (replicas, name)
+            }
+            ("Pods", MetricSpec { pods: Some(PodsMetricSource { metric, target }), .. }) => {
+                let (replicas, current) = self.evaluate_pods(metric, target)?;
+                status.pods = Some(PodsMetricStatus { current, metric: metric.clone() });
+                (replicas, &metric.name)
+            }
+            ("Object", MetricSpec { object: Some(ObjectMetricSource { described_object, metric, target }), .. }) => {
+                let (replicas, current) = self.evaluate_aggregate(metric, Some(described_object), target)?;
+                let described_object = described_object.clone();
+                status.object = Some(ObjectMetricStatus { current, described_object, metric: metric.clone() });
+                (replicas, &metric.name)
+            }
+            ("External", MetricSpec { external: Some(ExternalMetricSource { metric, target }), .. }) => {
+                let (replicas, current) = self.evaluate_aggregate(metric, None, target)?;
+                status.external = Some(ExternalMetricStatus { current, metric: metric.clone() });
+                (replicas, &metric.name)
+            }
+            _ => return Err(MetricError::MissingSource),
         };
-        let (replicas, current) = read(self, &metric[field])?;
-        let mut status = metric.clone();
-        (status[field]["target"], status[field]["current"]) = (Value::Null, current);
-        Ok(MetricRecommendation {
-            replicas,
-            status,
-            name: [json::text(&metric[field], "name"), json::text(&metric[field], "metric.name")].concat(),
-        })
+        Ok(MetricRecommendation { replicas, status, name: name.clone() })
     }
 
     fn is_within_tolerance(&self, ratio: f64) -> bool {
-        (1.0 - self.tolerances[0]..=1.0 + self.tolerances[1]).contains(&ratio)
+        (1.0 - self.behavior.scale_down.tolerance..=1.0 + self.behavior.scale_up.tolerance).contains(&ratio)
     }
 
-    fn evaluate_resource(&self, source: &Value) -> Result<(i64, Value), String> {
-        let (resource, percent) = (json::text(source, "name"), source["target"]["averageUtilization"].as_f64());
-        let at =
-            ["cpu", "memory"].iter().position(|known| *known == resource).ok_or("only cpu and memory are measured")?;
-        let is_included = |name: &str| source["container"].as_str().is_none_or(|meant| meant == name);
-        let shares = self.pods.iter().map(|(key, pod)| {
-            let used =
-                self.samples.usage.get(&pod.header.uid).into_iter().flatten().filter(|(name, _)| is_included(name));
+    /// Evaluates the CPU or memory usage of the named container, or of all containers.
+    fn evaluate_resource(
+        &self,
+        resource: &str,
+        container: Option<&str>,
+        target: &MetricTarget,
+    ) -> Result<MetricReading, MetricError> {
+        let milli_used: fn(&ContainerUsage) -> f64 = match resource {
+            "cpu" => |usage| usage.cpu_millis,
+            "memory" => |usage| usage.memory_bytes * 1e3,
+            _ => return Err(MetricError::UnknownResource),
+        };
+        let percent = target.average_utilization.map(f64::from);
+        let is_included = |name: &str| container.is_none_or(|container| container == name);
+        let mut samples = Vec::new();
+        for (key, pod) in &self.pods {
             let whole = match percent {
-                Some(_) => requested(&record::parse(pod), resource, is_included).map_err(|name| {
-                    format!("missing request for {resource} in container {name} of Pod {}", key.name)
-                })?,
-                None => milli(&source["target"]["averageValue"]).ok_or("its target is not a positive quantity")?,
+                Some(_) => requested(key, pod, resource, is_included)?,
+                None => positive_milli(target.average_value.as_ref()).ok_or(MetricError::InvalidTarget)?,
             };
             let target_value = whole * percent.unwrap_or(100.0) / 100.0;
-            let is_young = pod.header.creation_ms + 300_000 > self.now_ms;
-            let is_cold =
-                is_young && (!emit::is_ready(pod) || emit::number(pod, "ready-since") + WARM_UP_MS > self.now_ms);
-            let is_starting = emit::field(pod, "status.phase") == "Pending" || (resource == "cpu" && is_cold);
-            Ok(PodMetricSample {
-                used: used.map(|(_, used)| used[at]).reduce(|a, b| a + b),
+            let header = PodHeader::new(pod);
+            let is_cold = pod.header.creation_ms + CPU_INITIALIZATION_MS > self.now_ms
+                && (!header.is_ready() || header.ready_since_ms().unwrap_or(0) + WARM_UP_MS > self.now_ms);
+            let containers = self.samples.usage.get(&pod.header.uid).into_iter().flatten();
+            samples.push(PodMetricSample {
+                used: containers.filter(|usage| is_included(&usage.name)).map(milli_used).reduce(|a, b| a + b),
                 target: target_value,
                 assumed: target_value.max(whole),
-                is_starting,
-            })
-        });
-        let (replicas, ratio, average) = self.per_pod(&shares.collect::<Result<Vec<_>, String>>()?)?;
-        let average =
-            if resource == "cpu" { amount(average) } else { Quantity::from_bytes((average / 1e3) as i128).to_string() };
-        Ok((
-            replicas,
-            json!({"averageValue": average, "averageUtilization": percent.map(|percent| (ratio * percent) as i32)}),
-        ))
+                is_starting: header.is_pending() || (resource == "cpu" && is_cold),
+            });
+        }
+        let PerPodResult { replicas, ratio, average } = self.per_pod(&samples)?;
+        let average_value = match resource {
+            "cpu" => from_milli(average),
+            _ => Some(ApiQuantity(Quantity::from_bytes((average / 1e3) as i128).to_string())),
+        };
+        let average_utilization = percent.map(|percent| (ratio * percent) as i32);
+        Ok((replicas, MetricValueStatus { average_value, average_utilization, value: None }))
     }
 
-    /// Returns the recommended replica count, and the usage-to-target ratio and average usage of the measured pods.
-    fn per_pod(&self, shares: &[PodMetricSample]) -> Result<(i64, f64, f64), String> {
+    fn per_pod(&self, samples: &[PodMetricSample]) -> Result<PerPodResult, MetricError> {
         let sum = |used: &dyn Fn(&PodMetricSample) -> Option<f64>| {
-            let counted = shares.iter().filter_map(|share| Some((used(share)?, share.target)));
-            counted.fold((0.0, 0.0, 0.0), |(all, aims, pods), (used, target_value)| {
-                (all + used, aims + target_value, pods + 1.0)
+            let counted = samples.iter().filter_map(|sample| Some((used(sample)?, sample.target)));
+            counted.fold((0.0, 0.0, 0.0), |(all, targets, pods), (used, target_value)| {
+                (all + used, targets + target_value, pods + 1.0)
             })
         };
-        let (used, target_value, pods) = sum(&|share| share.used.filter(|_| !share.is_starting));
+        let (used, target_value, pods) = sum(&|sample| sample.used.filter(|_| !sample.is_starting));
         if target_value <= 0.0 {
-            return Err("no ready pod of the target has been measured".into());
+            return Err(MetricError::NoSamples);
         }
         let scales_up = used > target_value;
-        let (adjusted, adjusted_target, counted) = sum(&|share| match (share.is_starting, scales_up) {
+        let (adjusted, adjusted_target, counted) = sum(&|sample| match (sample.is_starting, scales_up) {
             (true, _) => scales_up.then_some(0.0),
-            (false, true) => share.used.or(Some(0.0)),
-            (false, false) => share.used.or(Some(share.assumed)),
+            (false, true) => sample.used.or(Some(0.0)),
+            (false, false) => sample.used.or(Some(sample.assumed)),
         });
         let (ratio, desired) = (adjusted / adjusted_target, (adjusted * counted / adjusted_target).ceil() as i64);
         let replicas = match scales_up {
@@ -150,100 +254,105 @@ impl ScaleTarget<'_> {
             true => desired.max(self.replicas),
             false => desired.min(self.replicas),
         };
-        Ok((replicas, used / target_value, used / pods))
+        Ok(PerPodResult { replicas, ratio: used / target_value, average: used / pods })
     }
 
-    /// Returns a traffic metric's name and the flows that match its selector.
-    fn flows<'s>(&self, source: &'s Value) -> Result<(&'s str, Vec<&TrafficFlow>), String> {
-        let (name, selector) = (json::text(source, "metric.name"), &source["metric"]["selector"]);
+    /// Returns the flows that match a traffic metric's selector. `service` is the name of its described object.
+    fn flows(&self, metric: &MetricIdentifier, service: Option<&str>) -> Result<Vec<&TrafficFlow>, MetricError> {
+        let name = metric.name.as_str();
         if !traffic::METRICS.contains(&name) {
-            return Err(format!("there is no metric {name}, only {}", traffic::METRICS.join(", ")));
+            return Err(MetricError::UnknownMetric(name.to_owned()));
         }
-        let all = self.samples.traffic.as_ref().ok_or("no node has reported traffic metrics")?.get(self.namespace);
-        let selector =
-            if selector.is_null() { LabelSelector::everything() } else { LabelSelector::from_stored(selector) };
+        let all = self.samples.traffic.as_ref().ok_or(MetricError::NoTraffic)?.get(self.namespace);
+        let selector = match &metric.selector {
+            None => LabelSelector::everything(),
+            selector => LabelSelector::from_typed(selector.as_ref()),
+        };
         if !self.state.list("", "services", Some(self.namespace)).any(|(key, _)| traffic::selects(&selector, &key.name))
         {
-            return Err(format!("the selector ({selector}) matches no Service; metrics have the one label `service`"));
+            return Err(MetricError::NoMatchingService(selector));
         }
-        let is_included = |service: &str| {
-            traffic::selects(&selector, service)
-                && source["describedObject"]["name"].as_str().is_none_or(|one| one == service)
-        };
-        let ingresses = self.state.list(network::GROUP, "ingresses", Some(self.namespace));
-        let mut served =
-            ingresses.map(|(_, one)| record::parse(one)).filter(|one| network::is_builtin_ingress(self.state, one));
-        if [traffic::REQUESTS, traffic::LATENCY].contains(&name)
-            && !served.any(|one| network::ingress_backends(&one).any(is_included))
-        {
-            return Err(format!(
-                "{name} is counted at hactl's Ingresses, and none routes to the Service; {} needs none",
-                traffic::CONNECTIONS
-            ));
+        let is_included =
+            |backend: &str| traffic::selects(&selector, backend) && service.is_none_or(|service| service == backend);
+        if [traffic::REQUESTS, traffic::LATENCY].contains(&name) && !self.has_ingress_to(is_included)? {
+            return Err(MetricError::NoIngress(name.to_owned()));
         }
-        Ok((name, all.into_iter().flatten().filter(|flow| traffic::selects(&selector, &flow.service)).collect()))
+        Ok(all.into_iter().flatten().filter(|flow| traffic::selects(&selector, &flow.service)).collect())
     }
 
-    fn evaluate_pods(&self, source: &Value) -> Result<(i64, Value), String> {
-        let ((name, flows), mut by_pod) = (self.flows(source)?, BTreeMap::<&str, Vec<&TrafficFlow>>::new());
-        flows.into_iter().for_each(|flow| by_pod.entry(&flow.pod).or_default().push(flow));
-        let target_value = milli(&source["target"]["averageValue"]).ok_or("its target is not a positive quantity")?;
-        let shares = self.pods.iter().map(|(key, pod)| {
-            let used = traffic::measure(name, by_pod.remove(key.name.as_str()).unwrap_or_default());
+    /// Returns whether a built-in Ingress routes to one of the selected Services; request and latency metrics exist
+    /// only then.
+    fn has_ingress_to(&self, is_included: impl Fn(&str) -> bool) -> Result<bool, DecodeError> {
+        for (_, current) in self.state.list(network::GROUP, "ingresses", Some(self.namespace)) {
+            let ingress: Ingress = record::decode(current)?;
+            if network::is_builtin_ingress(self.state, &ingress)
+                && network::ingress_backends(&ingress).any(&is_included)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn evaluate_pods(&self, metric: &MetricIdentifier, target: &MetricTarget) -> Result<MetricReading, MetricError> {
+        let mut by_pod = BTreeMap::<&str, Vec<&TrafficFlow>>::new();
+        self.flows(metric, None)?.into_iter().for_each(|flow| by_pod.entry(&flow.pod).or_default().push(flow));
+        let target_value = positive_milli(target.average_value.as_ref()).ok_or(MetricError::InvalidTarget)?;
+        let samples = self.pods.iter().map(|(key, pod)| {
+            let used = traffic::measure(&metric.name, by_pod.remove(key.name.as_str()).unwrap_or_default());
             PodMetricSample {
                 used: used.map(|used| used as f64),
                 target: target_value,
                 assumed: target_value,
-                is_starting: !emit::is_ready(pod),
+                is_starting: !PodHeader::new(pod).is_ready(),
             }
         });
-        let (replicas, _, average) = self.per_pod(&Vec::from_iter(shares))?;
-        Ok((replicas, json!({"averageValue": amount(average)})))
+        let PerPodResult { replicas, average, .. } = self.per_pod(&Vec::from_iter(samples))?;
+        Ok((replicas, MetricValueStatus { average_value: from_milli(average), ..MetricValueStatus::default() }))
     }
 
     /// Evaluates an Object or External metric: the traffic of one Service, or of all that match the selector.
-    fn evaluate_aggregate(&self, source: &Value) -> Result<(i64, Value), String> {
-        let (name, mut flows) = self.flows(source)?;
-        if let Some(object) = source.get("describedObject") {
-            let service = Key::new("", "services", self.namespace, json::text(object, "name"));
-            if object["kind"] != "Service" || self.state.get(&service).is_none() {
-                return Err(format!(
-                    "describedObject: {} {} is not an existing Service",
-                    json::text(object, "kind"),
-                    service.name
-                ));
+    fn evaluate_aggregate(
+        &self,
+        metric: &MetricIdentifier,
+        described: Option<&CrossVersionObjectReference>,
+        target: &MetricTarget,
+    ) -> Result<MetricReading, MetricError> {
+        let mut flows = self.flows(metric, described.map(|object| object.name.as_str()))?;
+        if let Some(CrossVersionObjectReference { kind, name, .. }) = described {
+            if kind != "Service" || self.state.get(&Key::new("", "services", self.namespace, name.as_str())).is_none() {
+                return Err(MetricError::NotAService { kind: kind.clone(), name: name.clone() });
             }
-            flows.retain(|flow| flow.service == service.name);
+            flows.retain(|flow| flow.service == *name);
         }
-        let (value, replicas) = (traffic::measure(name, flows).unwrap_or(0) as f64, self.replicas as f64);
-        let ready = self.pods.iter().filter(|(_, pod)| emit::is_ready(pod)).count().max(1) as f64;
-        let (ratio, desired, current) = match ["averageValue", "value"].map(|field| milli(&source["target"][field])) {
-            [Some(target_value), _] => (
-                value / target_value / replicas,
-                value / target_value,
-                json!({"averageValue": amount(value / replicas.max(1.0))}),
-            ),
-            [_, Some(target_value)] => {
-                (value / target_value, value / target_value * ready, json!({"value": amount(value)}))
-            }
-            _ => return Err("its target is not a positive quantity".into()),
+        let (value, replicas) = (traffic::measure(&metric.name, flows).unwrap_or(0) as f64, self.replicas as f64);
+        let mut current = MetricValueStatus::default();
+        let (ratio, desired) = if let Some(target_value) = positive_milli(target.average_value.as_ref()) {
+            current.average_value = from_milli(value / replicas.max(1.0));
+            (value / target_value / replicas, value / target_value)
+        } else {
+            let target_value = positive_milli(target.value.as_ref()).ok_or(MetricError::InvalidTarget)?;
+            let ready = self.pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count().max(1);
+            current.value = from_milli(value);
+            (value / target_value, value / target_value * ready as f64)
         };
-        Ok((
-            if self.replicas > 0 && self.is_within_tolerance(ratio) { self.replicas } else { desired.ceil() as i64 },
-            current,
-        ))
+        let is_kept = self.replicas > 0 && self.is_within_tolerance(ratio);
+        Ok((if is_kept { self.replicas } else { desired.ceil() as i64 }, current))
     }
 }
 
-/// Sums the requests for a resource over a pod's included containers and sidecars.
-///
-/// # Errors
-/// Returns the name of a container that has no such request.
-fn requested(pod: &Value, resource: &str, is_included: impl Fn(&str) -> bool) -> Result<f64, String> {
-    let sidecars = json::items(pod, "spec.initContainers").iter().filter(|one| one["restartPolicy"] == "Always");
-    let meant =
-        json::items(pod, "spec.containers").iter().chain(sidecars).filter(|one| is_included(json::text(one, "name")));
-    meant
-        .map(|one| milli(&one["resources"]["requests"][resource]).ok_or_else(|| json::text(one, "name").to_owned()))
-        .sum()
+/// Sums the requests for a resource over a pod's included containers and sidecars, in thousandths of its unit.
+fn requested(key: &Key, pod: &Record, resource: &str, is_included: impl Fn(&str) -> bool) -> Result<f64, MetricError> {
+    let spec = record::decode::<Pod>(pod)?.spec.unwrap_or_default();
+    let sidecars = items(&spec.init_containers).iter().filter(|init| init.restart_policy.as_deref() == Some("Always"));
+    let included = spec.containers.iter().chain(sidecars).filter(|container| is_included(&container.name));
+    let requests = included.map(|container| {
+        let request = container.resources.as_ref().and_then(|resources| resources.requests.as_ref()?.get(resource));
+        positive_milli(request).ok_or_else(|| MetricError::MissingRequest {
+            resource: resource.to_owned(),
+            container: container.name.clone(),
+            pod: key.name.clone(),
+        })
+    });
+    requests.sum()
 }

@@ -12,51 +12,95 @@ mod metrics;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 
+use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAutoscalerStatus, MetricStatus};
 use objects::selector::LabelSelector;
-use objects::{Kinds, quantity};
-use serde_json::Value;
-use state::{Command, Key, Record, State};
+use objects::typed::{self, DecodeError, Typed, items};
+use objects::{Kind, meta};
+use state::{Key, Record, State};
 
-use crate::ReconcileContext;
 use crate::network::traffic::TrafficFlow;
-use crate::object::json::ConditionSpec;
-use crate::object::{emit, json, record};
-use behavior::ScaleHistory;
-use metrics::ScaleTarget;
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::header::{AutoscalerHeader, PodHeader};
+use crate::object::{event, query, record, write};
+use crate::{ReconcileContext, WriteIntent};
+use behavior::{ScaleHistory, ScalingBehavior};
+use metrics::{MetricRecommendation, ScaleTarget};
 
 /// API group and resource name of HorizontalPodAutoscalers.
 pub const AUTOSCALERS: (&str, &str) = ("autoscaling", "horizontalpodautoscalers");
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 /// Minimum interval, in milliseconds, between status updates that change only metric values.
 const METRICS_STATUS_INTERVAL_MS: i64 = 15_000;
-const DEFAULT_TOLERANCE: f64 = 0.1;
 /// Maximum number of metrics of one autoscaler. Each metric requires a pass over all pods of the target.
 const MAX_METRICS: usize = 64;
+
+/// The latest resource usage of one container.
+#[derive(Clone, Debug)]
+pub struct ContainerUsage {
+    /// The name of the container.
+    pub name: String,
+    /// The container's CPU usage in millicores.
+    pub cpu_millis: f64,
+    /// The container's memory usage in bytes.
+    pub memory_bytes: f64,
+}
 
 /// The resource usage and traffic samples on which autoscalers decide.
 #[derive(Debug, Default)]
 pub struct AutoscalerSamples {
-    /// Resource usage by pod UID: for each container, its name, its CPU in millicores and its memory in thousandths of
-    /// a byte.
-    pub usage: BTreeMap<String, Vec<(String, [f64; 2])>>,
+    /// The resource usage of each pod's containers, by pod UID.
+    pub usage: BTreeMap<String, Vec<ContainerUsage>>,
     /// Service traffic by namespace; `None` if no proxy has reported yet.
     pub traffic: Option<BTreeMap<String, Vec<TrafficFlow>>>,
 }
 
-/// Reconciles HorizontalPodAutoscalers. For each one, by UID, it keeps the scaling history and the time of the last
-/// status update.
+/// Reconciles HorizontalPodAutoscalers, and keeps what it has to remember about each one by UID.
 #[derive(Debug, Default)]
-pub struct HpaController(BTreeMap<String, (Option<ScaleHistory>, i64)>);
+pub struct HpaController(BTreeMap<String, AutoscalerMemory>);
+
+/// The in-memory state of one HorizontalPodAutoscaler.
+#[derive(Debug, Default)]
+struct AutoscalerMemory {
+    /// The recent recommendations and scale events; `None` until the target has been found.
+    history: Option<ScaleHistory>,
+    /// The time of the last status update in milliseconds since the Unix epoch.
+    status_written_ms: i64,
+}
+
+/// The reason why an autoscaler cannot scale its target.
+#[derive(Debug, thiserror::Error)]
+enum ScaleTargetError {
+    /// The named kind is unknown or has no scale subresource.
+    #[error("a {0} cannot be scaled")]
+    NotScalable(String),
+    /// The target does not exist.
+    #[error("{resource} {name:?} not found")]
+    NotFound { resource: String, name: String },
+    /// The named autoscalers would compete for the target.
+    #[error("the autoscalers {} have the same target; keep one", .0.join(", "))]
+    Ambiguous(Vec<String>),
+}
+
+/// The stored object that an autoscaler's `scaleTargetRef` names.
+struct TargetObject<'a> {
+    key: Key,
+    current: &'a Record,
+    kind: Arc<Kind>,
+}
 
 /// The working state of one reconciliation of a HorizontalPodAutoscaler.
 struct HpaSync<'a> {
     state: &'a State,
     namespace: &'a str,
-    object: Value,
+    autoscaler: &'a Typed<HorizontalPodAutoscaler>,
+    /// The autoscaler's new status.
+    status: HorizontalPodAutoscalerStatus,
     cx: &'a mut ReconcileContext,
-    /// Commands to apply atomically with the autoscaler's status update.
-    extra_commands: Vec<Option<Command>>,
+    /// The writes to apply atomically with the autoscaler's status update.
+    writes: WriteIntent,
 }
 
 impl HpaController {
@@ -65,157 +109,169 @@ impl HpaController {
         self.0.retain(|uid, _| state.by_uid(uid).is_some());
     }
 
-    /// Returns one command that scales the target and updates the autoscaler's status, or `None` if neither needs to
+    /// Returns one intent that scales the target and updates the autoscaler's status, or `None` if neither needs to
     /// change.
+    ///
+    /// # Errors
+    /// Fails if the autoscaler's record is damaged.
     pub fn reconcile(
         &mut self,
         state: &State,
         key: &Key,
         samples: &AutoscalerSamples,
         cx: &mut ReconcileContext,
-    ) -> Option<Command> {
-        let current = state.get(key).filter(|current| current.header.deletion_ms == 0)?;
-        let (history, written_ms) = self.0.entry(current.header.uid.clone()).or_default();
+    ) -> Result<Option<WriteIntent>, DecodeError> {
+        let Some(current) = state.get(key).filter(|current| current.header.deletion_ms == 0) else { return Ok(None) };
+        let memory = self.0.entry(current.header.uid.clone()).or_default();
+        let mut autoscaler: Typed<HorizontalPodAutoscaler> = record::read(current)?;
+        let before = autoscaler.status.clone().unwrap_or_default();
         let mut sync = HpaSync {
             state,
             namespace: &key.namespace,
-            object: record::parse(current),
+            autoscaler: &autoscaler,
+            status: before.clone(),
             cx,
-            extra_commands: Vec::new(),
+            writes: WriteIntent::default(),
         };
-        let summary = |object: &Value| {
-            ["currentReplicas", "desiredReplicas", "conditions"].map(|field| object["status"][field].clone())
-        };
-        let before = summary(&sync.object);
-        sync.scale(history, samples);
-        let is_fresh = (0..METRICS_STATUS_INTERVAL_MS).contains(&(sync.cx.now_ms() - *written_ms));
-        if is_fresh && sync.extra_commands.is_empty() && before == summary(&sync.object) {
-            return None;
+        sync.scale(&mut memory.history, samples);
+        let HpaSync { status, writes, .. } = sync;
+        let only_metrics_changed = writes.is_empty()
+            && (before.current_replicas, before.desired_replicas) == (status.current_replicas, status.desired_replicas)
+            && before.conditions == status.conditions;
+        if only_metrics_changed && (0..METRICS_STATUS_INTERVAL_MS).contains(&(cx.now_ms() - memory.status_written_ms)) {
+            return Ok(None);
         }
-        *written_ms = sync.cx.now_ms();
-        let all = sync.extra_commands.into_iter().chain([emit::update(key, current, &sync.object)]);
-        Some(all.fold(Command::default(), emit::combine)).filter(|command| !command.ops.is_empty())
+        memory.status_written_ms = cx.now_ms();
+        autoscaler.edit().status = Some(status);
+        let update = autoscaler.changed().and_then(|object| write::update_status(key, current, &object, cx));
+        Ok(Some(writes.and(update)).filter(|writes| !writes.is_empty()))
     }
 }
 
 impl<'a> HpaSync<'a> {
+    fn add_write(&mut self, intent: Option<WriteIntent>) {
+        self.writes = std::mem::take(&mut self.writes).and(intent);
+    }
+
     fn set_condition(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
         let condition = ConditionSpec { kind, status: if holds { "True" } else { "False" }, reason, message };
-        if json::set_condition(&mut self.object, &condition, "", &self.cx.time()) && reason.starts_with("Failed") {
-            self.extra_commands.push(emit::warn_once(self.state, &self.object, (COMPONENT, reason), message, self.cx));
+        let has_changed = conditions::set(&mut self.status.conditions, &condition, self.cx.now).is_some();
+        if has_changed && reason.starts_with("Failed") {
+            let warning = event::warn_once(self.state, self.autoscaler.raw(), (COMPONENT, reason), message, self.cx);
+            self.add_write(warning);
         }
     }
 
-    fn target(&self) -> Result<(Key, &'a Record, &'static objects::Kind), String> {
-        let [kind, name] = ["kind", "name"].map(|field| json::text(&self.object["spec"]["scaleTargetRef"], field));
-        let found = Kinds::builtin()
-            .all()
-            .find(|known| known.scale && known.kind == kind)
-            .ok_or_else(|| format!("a {kind} cannot be scaled"))?;
-        let key = record::key(found, self.namespace, name);
-        let current = self.state.get(&key).ok_or_else(|| format!("{} {name:?} not found", found.qualified_plural()))?;
+    /// Returns the autoscaler's `minReplicas` and `maxReplicas`.
+    fn replica_limits(&self) -> RangeInclusive<i64> {
+        let spec = &self.autoscaler.spec;
+        i64::from(spec.min_replicas.unwrap_or(1))..=i64::from(spec.max_replicas)
+    }
+
+    fn find_target(&self) -> Result<TargetObject<'a>, ScaleTargetError> {
+        let reference = &self.autoscaler.spec.scale_target_ref;
+        let kind = self.cx.kinds.scale_target(reference.api_version.as_deref().unwrap_or(""), &reference.kind);
+        let kind = kind.ok_or_else(|| ScaleTargetError::NotScalable(reference.kind.clone()))?;
+        let key = record::key(kind, self.namespace, &reference.name);
+        let not_found = || ScaleTargetError::NotFound { resource: kind.qualified_plural(), name: key.name.clone() };
+        let current = self.state.get(&key).ok_or_else(not_found)?;
+        let target = Some((reference.kind.as_str(), reference.name.as_str()));
         let all = self.state.list(AUTOSCALERS.0, AUTOSCALERS.1, Some(self.namespace));
-        let target = format!("{kind}/{name}");
-        match Vec::from_iter(
-            all.filter(|(_, one)| emit::field(one, "target") == target).map(|(key, _)| key.name.as_str()),
-        ) {
-            names if names.len() > 1 => {
-                Err(format!("the autoscalers {} have the same target; keep one", names.join(", ")))
-            }
-            _ => Ok((key, current, found)),
+        let competing = all.filter(|(_, autoscaler)| AutoscalerHeader::new(autoscaler).target() == target);
+        let names = Vec::from_iter(competing.map(|(key, _)| key.name.clone()));
+        if names.len() > 1 {
+            return Err(ScaleTargetError::Ambiguous(names));
         }
+        Ok(TargetObject { key, current, kind: kind.clone() })
     }
 
     fn scale(&mut self, history: &mut Option<ScaleHistory>, samples: &AutoscalerSamples) {
-        let (key, current, kind) = match self.target() {
+        let TargetObject { key, current, kind } = match self.find_target() {
             Ok(found) => found,
-            Err(why) => return self.set_condition("AbleToScale", false, "FailedGetScale", &why),
+            Err(error) => return self.set_condition("AbleToScale", false, "FailedGetScale", &error.to_string()),
         };
-        let (mut scaled, spec, now_ms) = (record::parse(current), self.object["spec"].clone(), self.cx.now_ms());
-        let replicas = json::count(&scaled, "spec.replicas");
-        let selector = LabelSelector::parse(json::text(&kind.scale(&scaled), "status.selector"))
+        // The target can be of any kind with a scale subresource, so it is read and written as JSON.
+        let (mut scaled, now_ms) = (record::parse(current), self.cx.now_ms());
+        let replicas = kind.replicas(&scaled);
+        let selector = LabelSelector::parse(meta::text(&kind.scale(&scaled), &["status", "selector"]))
             .unwrap_or_else(|_| LabelSelector::nothing());
-        let mut pods = emit::selected(self.state, ("", "pods"), self.namespace, &selector);
-        pods.retain(|(_, pod)| emit::is_active(pod));
-        let tolerances = ["scaleDown", "scaleUp"].map(|direction| {
-            spec["behavior"][direction]["tolerance"]
-                .as_str()
-                .map_or(DEFAULT_TOLERANCE, |text| quantity::milli(text) as f64 / 1e3)
-        });
-        let target =
-            ScaleTarget { state: self.state, namespace: self.namespace, replicas, pods, tolerances, samples, now_ms };
-        let history = history.get_or_insert_with(|| {
-            ScaleHistory::new(replicas, json::time_ms(&self.object, "status.lastScaleTime"), now_ms)
-        });
-        let (desired, why) = if replicas == 0 && spec["minReplicas"] != 0 {
-            self.set_condition(
-                "ScalingActive",
-                false,
-                "ScalingDisabled",
-                "scaling is disabled since the replica count of the target is zero",
-            );
+        let (state, namespace) = (self.state, self.namespace);
+        let mut pods = query::selected(state, ("", "pods"), namespace, &selector);
+        pods.retain(|(_, pod)| PodHeader::new(pod).is_active());
+        let behavior = ScalingBehavior::from_spec(&self.autoscaler.spec);
+        let target = ScaleTarget { state, namespace, replicas, pods, behavior, samples, now_ms };
+        let history = history
+            .get_or_insert_with(|| ScaleHistory::new(replicas, typed::time_ms(&self.status.last_scale_time), now_ms));
+        let (desired, why) = if replicas == 0 && *self.replica_limits().start() != 0 {
+            let message = "scaling is disabled since the replica count of the target is zero";
+            self.set_condition("ScalingActive", false, "ScalingDisabled", message);
             (0, String::new())
         } else {
-            let (recommendation, why) = self.recommend(&spec, &target);
-            (self.normalize(&spec, history, replicas, recommendation), why)
+            let (recommendation, why) = self.recommend(&target);
+            (self.normalize(&target, history, recommendation), why)
         };
-        json::set_count(&mut self.object, "status.currentReplicas", replicas);
-        json::set(&mut self.object, "status.desiredReplicas", desired.into());
+        self.status.current_replicas = typed::nonzero(replicas);
+        self.status.desired_replicas = typed::int32(desired);
         if desired != replicas {
             history.record_scale_event(replicas, now_ms);
-            json::set(&mut self.object, "status.lastScaleTime", self.cx.time().into());
-            scaled["spec"]["replicas"] = desired.into();
-            let event = emit::record_normal_event(
-                self.state,
-                &self.object,
-                (COMPONENT, "SuccessfulRescale"),
-                &format!("New size: {desired}; reason: {why}"),
-                self.cx,
-            );
-            self.extra_commands.extend([emit::update_spec(&key, current, &mut scaled), event]);
+            self.status.last_scale_time = Some(typed::time(self.cx.now));
+            kind.set_replicas(&mut scaled, desired);
+            let (source, message) = ((COMPONENT, "SuccessfulRescale"), format!("New size: {desired}; reason: {why}"));
+            let recorded = event::record_normal_event(state, self.autoscaler.raw(), source, &message, self.cx);
+            let update = write::update_spec(&key, current, &mut scaled, self.cx);
+            self.add_write(update);
+            self.add_write(recorded);
         }
     }
 
     /// Returns the highest replica count that any metric recommends, with the reason for the rescale Event.
-    fn recommend(&mut self, spec: &Value, target: &ScaleTarget<'_>) -> (i64, String) {
-        if json::items(spec, "metrics").len() > MAX_METRICS {
+    fn recommend(&mut self, target: &ScaleTarget<'_>) -> (i64, String) {
+        const LIMITS: &str = "minReplicas and maxReplicas";
+        let autoscaler = self.autoscaler;
+        let metrics = items(&autoscaler.spec.metrics);
+        if metrics.len() > MAX_METRICS {
             let why = format!("the replicas are kept: spec.metrics has more than the limit of {MAX_METRICS} items");
             self.set_condition("ScalingActive", false, "FailedComputeMetricsReplicas", &why);
-            return (target.replicas, "minReplicas and maxReplicas".to_owned());
+            return (target.replicas, LIMITS.to_owned());
         }
-        let readings =
-            Vec::from_iter(json::items(spec, "metrics").iter().map(|metric| (metric, target.evaluate(metric))));
-        let statuses = readings.iter().map(|(_, read)| {
-            read.as_ref().map_or_else(|_| serde_json::json!({"type": ""}), |read| read.status.clone())
-        });
-        json::set(&mut self.object, "status.currentMetrics", statuses.collect());
-        let most = readings.iter().filter_map(|(_, read)| read.as_ref().ok()).max_by_key(|read| read.replicas);
-        let failed =
-            readings.iter().find_map(|(metric, read)| Some((json::text(metric, "type"), read.as_ref().err()?)));
-        let bounds = "minReplicas and maxReplicas".to_owned();
-        let Some(most) = most.filter(|most| failed.is_none() || most.replicas > target.replicas) else {
-            let (kind, why) = failed.unwrap_or(("", &bounds));
-            self.set_condition(
-                "ScalingActive",
-                false,
-                &format!("FailedGet{kind}Metric"),
-                &format!("the replicas are kept: {why}"),
-            );
-            return (target.replicas, bounds);
+        let (mut statuses, mut recommendations, mut first_failure) = (Vec::new(), Vec::new(), None);
+        for metric in metrics {
+            match target.evaluate(metric) {
+                Ok(MetricRecommendation { replicas, status, name }) => {
+                    statuses.push(status);
+                    recommendations.push((replicas, name));
+                }
+                Err(error) => {
+                    statuses.push(MetricStatus::default());
+                    first_failure.get_or_insert((metric.type_.as_str(), error));
+                }
+            }
+        }
+        self.status.current_metrics = Some(statuses);
+        let highest = recommendations.into_iter().max_by_key(|(replicas, _)| *replicas);
+        let usable = highest.filter(|(replicas, _)| first_failure.is_none() || *replicas > target.replicas);
+        let Some((replicas, name)) = usable else {
+            let (kind, why) = first_failure.map_or(("", LIMITS.to_owned()), |(kind, error)| (kind, error.to_string()));
+            let (reason, message) = (format!("FailedGet{kind}Metric"), format!("the replicas are kept: {why}"));
+            self.set_condition("ScalingActive", false, &reason, &message);
+            return (target.replicas, LIMITS.to_owned());
         };
-        self.set_condition("ScalingActive", true, "ValidMetricFound", &format!("the replicas follow {}", most.name));
-        let is_within =
-            (json::count(spec, "minReplicas")..=json::count(spec, "maxReplicas")).contains(&target.replicas);
-        let why = format!("{} {} target", most.name, if most.replicas > target.replicas { "above" } else { "below" });
-        (most.replicas.min(i32::MAX.into()), if is_within { why } else { bounds })
+        self.set_condition("ScalingActive", true, "ValidMetricFound", &format!("the replicas follow {name}"));
+        let why = if self.replica_limits().contains(&target.replicas) {
+            format!("{name} {} target", if replicas > target.replicas { "above" } else { "below" })
+        } else {
+            LIMITS.to_owned()
+        };
+        (replicas.min(i32::MAX.into()), why)
     }
 
     /// Applies the stabilization windows, scaling policies and replica limits to a recommendation.
-    fn normalize(&mut self, spec: &Value, history: &mut ScaleHistory, replicas: i64, recommendation: i64) -> i64 {
+    fn normalize(&mut self, target: &ScaleTarget<'_>, history: &mut ScaleHistory, recommendation: i64) -> i64 {
         use std::cmp::Ordering::{Equal, Greater, Less};
-        let stable = history.stabilize(&spec["behavior"], replicas, recommendation, self.cx.now_ms());
-        let allowed = history.limit(&spec["behavior"], replicas, stable, self.cx.now_ms());
-        let desired = allowed.max(json::count(spec, "minReplicas")).min(json::count(spec, "maxReplicas"));
+        let stable = history.stabilize(&target.behavior, target.replicas, recommendation, target.now_ms);
+        let allowed = history.limit(&target.behavior, target.replicas, stable, target.now_ms);
+        let (min_replicas, max_replicas) = self.replica_limits().into_inner();
+        let desired = allowed.max(min_replicas).min(max_replicas);
         let (reason, message) = match stable.cmp(&recommendation) {
             Equal => ("ReadyForNewScale", "recommended size is not limited by recent recommendations"),
             Greater => ("ScaleDownStabilized", "recent recommendations were higher, applying the highest of them"),

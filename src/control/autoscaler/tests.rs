@@ -1,6 +1,8 @@
+//! Tests of the HorizontalPodAutoscaler controller on an in-memory cluster.
+
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::harness::{ControlHarness, deployment, named, with};
@@ -40,12 +42,14 @@ impl HpaFixture {
         let served = pods.iter().map(|(key, _)| key.name.clone()).chain(pods.is_empty().then(String::new));
         let flows =
             served.map(|pod| TrafficFlow { namespace: "default".into(), service: "web".into(), pod, rates: [each; 5] });
+        let usage = ContainerUsage { name: "c".into(), cpu_millis: each, memory_bytes: each };
         let samples = AutoscalerSamples {
-            usage: pods.iter().map(|(_, pod)| (pod.header.uid.clone(), vec![("c".into(), [each; 2])])).collect(),
+            usage: pods.iter().map(|(_, pod)| (pod.header.uid.clone(), vec![usage.clone()])).collect(),
             traffic: Some([("default".into(), flows.collect())].into()),
         };
-        if let Some(command) = self.autoscaler.reconcile(&self.world.state, &self.key, &samples, &mut cx) {
-            assert_eq!(self.world.apply(&command).rejection, None);
+        let reconciled = self.autoscaler.reconcile(&self.world.state, &self.key, &samples, &mut cx);
+        if let Some(intent) = reconciled.expect("the autoscaler decodes") {
+            assert_eq!(self.world.write(intent).rejection, None);
         }
         self.world.settle();
         self.world.pods().len()

@@ -1,18 +1,15 @@
 //! Parses a Service's load balancer configuration from its spec and from the annotations that are customary on each
-//! cloud.
+//! cloud. Each provider lists its annotations in its [`LoadBalancerRules`].
 //!
 //! **Invariant:** an annotation that looks like a supported one but is not understood is an error. A misspelled
 //! `internal` must not create a public load balancer.
 
-use std::ops::RangeInclusive;
-
 use ipnet::Ipv4Net;
-use objects::meta;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
+use objects::typed::{items, text};
 
 use super::load_balancers::MAX_PORTS;
 use super::model::{HEALTH_PORT, LoadBalancerListener, LoadBalancerOptions};
-use crate::object::json;
 
 /// Maximum edit distance from a known annotation name at which a name counts as a misspelling.
 const MAX_TYPO_DISTANCE: usize = 3;
@@ -23,12 +20,148 @@ const MAX_ANNOTATIONS: usize = 256;
 const MAX_VALUE_BYTES: usize = 1024;
 /// Maximum number of source ranges of one Service, after overlapping ones are merged.
 const MAX_SOURCE_RANGES: usize = 1000;
-/// Annotation prefixes that are reserved for load balancers, by cloud provider ("" for all providers).
-const PREFIXES: &[(&str, &str)] = &[
-    ("aws", "service.beta.kubernetes.io/aws-"),
-    ("azure", "service.beta.kubernetes.io/azure-"),
-    ("", "hactl.io/load-balancer"),
+/// The annotation prefix that is reserved for load balancers on every provider.
+const COMMON_PREFIX: &str = "hactl.io/load-balancer";
+/// The annotations that every provider supports.
+const COMMON_ANNOTATIONS: &[(&str, AnnotationMeaning)] = &[
+    ("hactl.io/load-balancer-name", AnnotationMeaning::SharedName),
+    ("hactl.io/load-balancer-internal", AnnotationMeaning::Internal(BOOLEANS)),
+    ("service.beta.kubernetes.io/load-balancer-source-ranges", AnnotationMeaning::SourceRanges),
 ];
+const BOOLEANS: [&str; 2] = ["true", "false"];
+
+/// The Service annotations that one cloud provider supports, and the limits of its load balancers.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LoadBalancerRules {
+    /// The provider's own annotations, by name.
+    pub annotations: &'static [(&'static str, AnnotationMeaning)],
+    /// The annotation prefixes under which an unknown name is an error.
+    pub reserved_prefixes: &'static [&'static str],
+    /// Whether the provider's load balancers send traffic to node ports, so that every port needs one.
+    pub needs_node_ports: bool,
+    /// Whether a port number can have only one listener, even if the protocols differ.
+    pub has_one_listener_per_port: bool,
+    /// The explanation for users, if a load balancer cannot have a requested IP address.
+    pub no_fixed_address_reason: Option<&'static str>,
+}
+
+impl LoadBalancerRules {
+    /// The rules of a provider that has no annotations or limits of its own.
+    pub const COMMON: Self = Self {
+        annotations: &[],
+        reserved_prefixes: &[],
+        needs_node_ports: false,
+        has_one_listener_per_port: false,
+        no_fixed_address_reason: None,
+    };
+}
+
+/// The property of a load balancer that a Service annotation sets, with the syntax of its value. Keywords are compared
+/// without regard to case.
+#[derive(Clone, Copy, Debug)]
+pub enum AnnotationMeaning {
+    /// The name under which Services of one namespace share a load balancer.
+    SharedName,
+    /// The first keyword makes the load balancer internal, the second public. If annotations disagree, internal wins.
+    Internal([&'static str; 2]),
+    /// The comma-separated CIDR ranges that may connect, unless `spec.loadBalancerSourceRanges` is set.
+    SourceRanges,
+    /// The type of the load balancer, as one of three keywords.
+    Type {
+        /// The keyword for an application (HTTP) load balancer.
+        application: &'static str,
+        /// The keyword for a network load balancer.
+        network: &'static str,
+        /// The keyword for a network load balancer that is internal unless another annotation makes it public.
+        internal_by_default: &'static str,
+    },
+    /// One of these keywords, all of which describe what the load balancer does anyway.
+    OneOf(&'static [&'static str]),
+    /// The ID of the cloud certificate with which the load balancer terminates TLS.
+    Certificate,
+    /// The comma-separated names or numbers of the ports on which TLS is terminated; `*` means all.
+    TlsPorts,
+    /// The value `*` enables the PROXY protocol.
+    ProxyProtocol,
+    /// A boolean that says whether traffic may cross zones.
+    CrossZone,
+    /// A boolean that says whether an internal load balancer is reachable from other regions.
+    GlobalAccess,
+    /// The HTTP path of the health check.
+    HealthPath,
+    /// The interval between health checks, from 5 to 300 seconds.
+    HealthInterval,
+    /// A reserved IP address, like `spec.loadBalancerIP`.
+    Address,
+    /// The idle timeout of connections, in minutes.
+    IdleMinutes {
+        /// The smallest allowed value.
+        min: u32,
+        /// The largest allowed value.
+        max: u32,
+    },
+    /// The DNS label of the load balancer's public address.
+    DnsLabel,
+}
+
+/// The reason why a Service gets no load balancer until its owner changes it.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadBalancerSpecError {
+    /// The value of a supported annotation is invalid.
+    #[error("annotation {name}: {value:?} {problem}")]
+    InvalidValue {
+        /// The name of the annotation.
+        name: &'static str,
+        /// The first 100 bytes of its value.
+        value: String,
+        /// The rule that the value breaks.
+        problem: AnnotationValueError,
+    },
+    /// The name of an annotation (first) is close to a supported one (second).
+    #[error("annotation {0}: is not known; did you mean {1}?")]
+    Misspelled(String, &'static str),
+    /// The name of an annotation has a reserved prefix but is not supported.
+    #[error("annotation {0}: is not supported by hactl; docs/cloud.md lists them")]
+    UnsupportedAnnotation(String),
+    /// The annotation that lists TLS ports (first) names a port (second) that the Service lacks.
+    #[error("annotation {0}: there is no port {1}")]
+    UnknownTlsPort(&'static str, String),
+    /// The Service has too many annotations.
+    #[error("metadata.annotations: a Service with a load balancer has at most {}", MAX_ANNOTATIONS)]
+    TooManyAnnotations,
+    /// The load balancer would have too many ports.
+    #[error("spec.ports: a load balancer has at most {} ports", MAX_PORTS)]
+    TooManyPorts,
+    /// The Service has too many source ranges.
+    #[error("spec.loadBalancerSourceRanges: a load balancer has at most {} ranges", MAX_SOURCE_RANGES)]
+    TooManySourceRanges,
+    /// A source range is malformed.
+    #[error("spec.loadBalancerSourceRanges: {0:?} is not an IPv4 range")]
+    InvalidSourceRange(String),
+    /// A field of the spec (first) has a value that the load balancer cannot support, for a reason (second).
+    #[error("{0}: {1}")]
+    UnsupportedField(&'static str, &'static str),
+}
+
+/// The rule that the value of a load balancer annotation breaks.
+#[derive(Debug, thiserror::Error)]
+pub enum AnnotationValueError {
+    /// The value is none of these keywords.
+    #[error("must be {}", .0.join(" or "))]
+    NotOneOf(Vec<&'static str>),
+    /// The value is not a number within these inclusive limits.
+    #[error("must be from {0} to {1}")]
+    OutOfRange(u32, u32),
+    /// The value is not an absolute path.
+    #[error("must begin with /")]
+    RelativePath,
+    /// The value lists too many ports.
+    #[error("must name at most {} ports", MAX_PORTS)]
+    TooManyPorts,
+    /// The value is too long or has characters that are not sent to a provider.
+    #[error("must have at most {} printable ASCII characters and no spaces", MAX_VALUE_BYTES)]
+    NotPrintable,
+}
 
 /// The load balancer that one Service requests through its spec and annotations.
 #[derive(Default)]
@@ -47,144 +180,101 @@ struct AnnotationParser {
     listener_template: LoadBalancerListener,
     /// Names or numbers of the ports on which TLS is terminated; all ports if empty.
     tls_ports: Vec<String>,
-    /// Whether the annotations are written for the AWS Load Balancer Controller, whose load balancers are internal
-    /// unless the Service sets a scheme.
-    targets_aws_controller: bool,
+    /// The name of the annotation that set `tls_ports`.
+    tls_ports_annotation: &'static str,
+    /// Whether the load balancer is internal unless an annotation says otherwise.
+    is_internal_by_default: bool,
     has_scheme: bool,
 }
 
-type AnnotationHandler = fn(&mut AnnotationParser, &str) -> Result<(), String>;
-
-/// The supported annotations: cloud provider ("" for all), annotation name, and the handler that applies its value.
-#[rustfmt::skip]
-const ANNOTATIONS: &[(&str, &str, AnnotationHandler)] = &[
-    ("", "hactl.io/load-balancer-name", |said, text| set(&mut said.spec.shared_name, text.into())),
-    ("", "hactl.io/load-balancer-internal", |said, text| internal(said, flag(text)?)),
-    ("", "service.beta.kubernetes.io/load-balancer-source-ranges", |said, text| set(&mut said.listener_template.sources, list(text))),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-internal", |said, text| internal(said, flag(text)?)),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-scheme",
-        |said, text| internal(said, is_first_choice(text, &["internal", "internet-facing"])?)),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-type",
-        aws_type),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-nlb-target-type", |_, text| is_first_choice(text, &["instance"]).map(drop)),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-backend-protocol", |_, text| is_first_choice(text, &["tcp", "http"]).map(drop)),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-ssl-cert",
-        |said, text| set(&mut said.listener_template.certificate, printable(text)?)),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-ssl-ports", |said, text| tls_ports(said, text)),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-proxy-protocol",
-        |said, text| set(&mut said.listener_template.proxy_protocol, is_first_choice(text, &["*"])?)),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-cross-zone-load-balancing-enabled",
-        |said, text| set(&mut said.spec.options.zonal, !flag(text)?)),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-healthcheck-path", health_path),
-    ("aws", "service.beta.kubernetes.io/aws-load-balancer-healthcheck-interval", health_seconds),
-    ("azure", "service.beta.kubernetes.io/azure-load-balancer-internal", |said, text| internal(said, flag(text)?)),
-    ("azure", "service.beta.kubernetes.io/azure-load-balancer-ipv4", |said, text| set(&mut said.spec.options.address, text.into())),
-    ("azure", "service.beta.kubernetes.io/azure-load-balancer-health-probe-request-path", health_path),
-    ("azure", "service.beta.kubernetes.io/azure-load-balancer-health-probe-interval", health_seconds),
-    ("azure", "service.beta.kubernetes.io/azure-load-balancer-tcp-idle-timeout",
-        |said, text| set(&mut said.listener_template.idle_minutes, number(text, 4..=100)?)),
-    ("azure", "service.beta.kubernetes.io/azure-dns-label-name",
-        |said, text| set(&mut said.spec.options.dns_label, printable(text)?)),
-    ("gcp", "networking.gke.io/load-balancer-type", |said, text| internal(said, is_first_choice(text, &["Internal", "External"])?)),
-    ("gcp", "cloud.google.com/load-balancer-type", |said, text| internal(said, is_first_choice(text, &["Internal", "External"])?)),
-    ("gcp", "networking.gke.io/internal-load-balancer-allow-global-access",
-        |said, text| set(&mut said.spec.options.global, flag(text)?)),
-    ("gcp", "cloud.google.com/l4-rbs", |_, text| is_first_choice(text, &["enabled"]).map(drop)),
-];
-
-fn set<T>(field: &mut T, value: T) -> Result<(), String> {
-    *field = value;
-    Ok(())
-}
-
-/// Records whether the load balancer is internal. If two annotations disagree, internal wins as the safer choice.
-fn internal(parser: &mut AnnotationParser, internal: bool) -> Result<(), String> {
-    parser.spec.options.internal |= internal;
-    set(&mut parser.has_scheme, true)
-}
-
-fn aws_type(parser: &mut AnnotationParser, text: &str) -> Result<(), String> {
-    parser.targets_aws_controller = text.eq_ignore_ascii_case("external");
-    set(&mut parser.spec.options.application, is_first_choice(text, &["alb", "nlb", "external"])?)
-}
-
-fn health_path(parser: &mut AnnotationParser, text: &str) -> Result<(), String> {
-    if !text.starts_with('/') {
-        return Err("must begin with /".into());
-    }
-    set(&mut parser.listener_template.health_path, printable(text)?)
-}
-
-fn tls_ports(parser: &mut AnnotationParser, text: &str) -> Result<(), String> {
-    parser.tls_ports = list(text);
-    if parser.tls_ports.len() > MAX_PORTS { Err(format!("must name at most {MAX_PORTS} ports")) } else { Ok(()) }
-}
-
 /// Checks text that is stored in the journal, once for each port, and sent to the provider.
-fn printable(text: &str) -> Result<String, String> {
-    if text.len() > MAX_VALUE_BYTES || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err(format!("must have at most {MAX_VALUE_BYTES} printable ASCII characters and no spaces"));
-    }
-    Ok(text.to_owned())
+fn printable(value: &str) -> Result<String, AnnotationValueError> {
+    let is_printable = value.len() <= MAX_VALUE_BYTES && value.bytes().all(|byte| byte.is_ascii_graphic());
+    is_printable.then(|| value.to_owned()).ok_or(AnnotationValueError::NotPrintable)
 }
 
-fn health_seconds(parser: &mut AnnotationParser, text: &str) -> Result<(), String> {
-    set(&mut parser.listener_template.health_seconds, number(text, 5..=300)?)
+/// Returns whether a value is the first of the keywords, provided that it is one of them.
+fn is_first_choice(value: &str, keywords: &[&'static str]) -> Result<bool, AnnotationValueError> {
+    let found = keywords.iter().position(|keyword| keyword.eq_ignore_ascii_case(value));
+    found.map(|index| index == 0).ok_or_else(|| AnnotationValueError::NotOneOf(keywords.to_vec()))
 }
 
-fn is_first_choice(text: &str, words: &[&str]) -> Result<bool, String> {
-    let found = words.iter().position(|word| word.eq_ignore_ascii_case(text));
-    found.map(|at| at == 0).ok_or_else(|| format!("must be {}", words.join(" or ")))
+fn number(value: &str, min: u32, max: u32) -> Result<u32, AnnotationValueError> {
+    value.parse().ok().filter(|number| (min..=max).contains(number)).ok_or(AnnotationValueError::OutOfRange(min, max))
 }
 
-fn flag(text: &str) -> Result<bool, String> {
-    is_first_choice(text, &["true", "false"])
-}
-
-fn number(text: &str, range: RangeInclusive<u32>) -> Result<u32, String> {
-    text.parse()
-        .ok()
-        .filter(|number| range.contains(number))
-        .ok_or_else(|| format!("must be from {} to {}", range.start(), range.end()))
-}
-
-fn list(text: &str) -> Vec<String> {
-    text.split_terminator(',').map(|one| one.trim().to_owned()).collect()
+fn list(value: &str) -> Vec<String> {
+    value.split_terminator(',').map(|one| one.trim().to_owned()).collect()
 }
 
 impl AnnotationParser {
-    fn read(&mut self, provider: &str, name: &str, text: &str) -> Result<(), String> {
-        let is_here = |provider_name: &str| provider_name.is_empty() || provider_name == provider;
+    fn read(&mut self, rules: &LoadBalancerRules, name: &str, value: &str) -> Result<(), LoadBalancerSpecError> {
         let distance_to = |known: &str| match name.len().abs_diff(known.len()) {
             0..=MAX_TYPO_DISTANCE => strsim::levenshtein(name, known),
             too_far => too_far,
         };
-        let Some((distance, (provider_name, nearest, read))) =
-            ANNOTATIONS.iter().map(|entry| (distance_to(entry.1), entry)).min_by_key(|one| one.0)
-        else {
-            return Ok(());
-        };
-        match distance {
-            0 if is_here(provider_name) => {
-                read(self, text).map_err(|why| format!("{:?} {why}", &text[..text.floor_char_boundary(100)]))
-            }
-            1..=MAX_TYPO_DISTANCE if is_here(provider_name) => Err(format!("is not known; did you mean {nearest}?")),
-            _ if PREFIXES.iter().any(|(provider_name, prefix)| is_here(provider_name) && name.starts_with(prefix)) => {
-                Err("is not supported by hactl; docs/cloud.md lists them".into())
-            }
+        let known = COMMON_ANNOTATIONS.iter().chain(rules.annotations);
+        let nearest = known.map(|&(known, meaning)| (distance_to(known), known, meaning)).min_by_key(|one| one.0);
+        let is_reserved = rules.reserved_prefixes.iter().chain([&COMMON_PREFIX]).any(|prefix| name.starts_with(prefix));
+        match nearest {
+            Some((0, name, meaning)) => self.apply(name, meaning, value).map_err(|problem| {
+                let value = value[..value.floor_char_boundary(100)].to_owned();
+                LoadBalancerSpecError::InvalidValue { name, value, problem }
+            }),
+            Some((1..=MAX_TYPO_DISTANCE, known, _)) => Err(LoadBalancerSpecError::Misspelled(name.into(), known)),
+            _ if is_reserved => Err(LoadBalancerSpecError::UnsupportedAnnotation(name.into())),
             _ => Ok(()),
         }
     }
 
-    fn listener(&self, service: &Value, port: &Value) -> LoadBalancerListener {
-        let number = |value, path| u16::try_from(json::count(value, path)).unwrap_or(0);
+    fn apply(
+        &mut self,
+        name: &'static str,
+        meaning: AnnotationMeaning,
+        value: &str,
+    ) -> Result<(), AnnotationValueError> {
+        let (options, listener) = (&mut self.spec.options, &mut self.listener_template);
+        match meaning {
+            AnnotationMeaning::SharedName => self.spec.shared_name = value.into(),
+            AnnotationMeaning::Internal(keywords) => {
+                options.internal |= is_first_choice(value, &keywords)?;
+                self.has_scheme = true;
+            }
+            AnnotationMeaning::SourceRanges => listener.sources = list(value),
+            AnnotationMeaning::Type { application, network, internal_by_default } => {
+                options.application = is_first_choice(value, &[application, network, internal_by_default])?;
+                self.is_internal_by_default = value.eq_ignore_ascii_case(internal_by_default);
+            }
+            AnnotationMeaning::OneOf(keywords) => return is_first_choice(value, keywords).map(drop),
+            AnnotationMeaning::Certificate => listener.certificate = printable(value)?,
+            AnnotationMeaning::TlsPorts => {
+                (self.tls_ports, self.tls_ports_annotation) = (list(value), name);
+                if self.tls_ports.len() > MAX_PORTS {
+                    return Err(AnnotationValueError::TooManyPorts);
+                }
+            }
+            AnnotationMeaning::ProxyProtocol => listener.proxy_protocol = is_first_choice(value, &["*"])?,
+            AnnotationMeaning::CrossZone => options.zonal = !is_first_choice(value, &BOOLEANS)?,
+            AnnotationMeaning::GlobalAccess => options.global = is_first_choice(value, &BOOLEANS)?,
+            AnnotationMeaning::HealthPath if !value.starts_with('/') => return Err(AnnotationValueError::RelativePath),
+            AnnotationMeaning::HealthPath => listener.health_path = printable(value)?,
+            AnnotationMeaning::HealthInterval => listener.health_seconds = number(value, 5, 300)?,
+            AnnotationMeaning::Address => options.address = value.into(),
+            AnnotationMeaning::IdleMinutes { min, max } => listener.idle_minutes = number(value, min, max)?,
+            AnnotationMeaning::DnsLabel => options.dns_label = printable(value)?,
+        }
+        Ok(())
+    }
+
+    fn listener(&self, spec: &ServiceSpec, port: &ServicePort) -> LoadBalancerListener {
+        let number = |port: Option<i32>| port.and_then(|port| u16::try_from(port).ok()).unwrap_or(0);
         let mut one = LoadBalancerListener {
-            protocol: json::text(port, "protocol").into(),
-            port: number(port, "port"),
-            node_port: number(port, "nodePort"),
+            protocol: text(&port.protocol).into(),
+            port: number(Some(port.port)),
+            node_port: number(port.node_port),
             ..self.listener_template.clone()
         };
-        (one.health_port, one.health_path) = match number(service, "spec.healthCheckNodePort") {
+        (one.health_port, one.health_path) = match number(spec.health_check_node_port) {
             0 if one.protocol == "TCP" && !one.health_path.is_empty() => (one.node_port, one.health_path),
             // Health checks also send the PROXY header, so an HTTP check could only be answered by the pods.
             _ if one.proxy_protocol => (one.node_port, String::new()),
@@ -192,80 +282,79 @@ impl AnnotationParser {
             0 => (HEALTH_PORT, String::new()),
             local => (local, "/healthz".into()),
         };
-        if one.protocol != "TCP"
-            || !self.tls_ports.is_empty() && !self.tls_ports.iter().any(|parser| names_port(parser, port))
-        {
+        let has_tls = self.tls_ports.is_empty() || self.tls_ports.iter().any(|entry| names_port(entry, port));
+        if one.protocol != "TCP" || !has_tls {
             one.certificate.clear();
         }
         one
     }
 }
 
-fn names_port(parser: &str, port: &Value) -> bool {
-    parser == "*" || parser == json::text(port, "name") || parser.parse().ok() == json::int(port, "port")
+fn names_port(entry: &str, port: &ServicePort) -> bool {
+    entry == "*" || entry == text(&port.name) || entry.parse() == Ok(port.port)
 }
 
-/// Parses and validates the load balancer that a Service requests from `provider`.
+/// Parses and validates the load balancer that a Service requests from a provider with these rules.
 ///
 /// # Errors
-/// Returns a message that names the invalid annotation or field.
-pub fn parse_service(provider: &str, service: &Value) -> Result<LoadBalancerSpec, String> {
-    let (spec, mut parser) = (&service["spec"], AnnotationParser::default());
-    parser.spec.options.address = json::text(spec, "loadBalancerIP").into();
-    parser.listener_template.service = format!("{}/{}", meta::namespace(service), meta::name(service));
-    (parser.listener_template.health_seconds, parser.listener_template.sticky) =
-        (5, spec["sessionAffinity"] == "ClientIP");
-    let (annotations, ports) = (meta::strings(service, &["metadata", "annotations"]), json::items(spec, "ports"));
-    if annotations.len() > MAX_ANNOTATIONS {
-        return Err(format!("metadata.annotations: a Service with a load balancer has at most {MAX_ANNOTATIONS}"));
+/// Names the first invalid annotation or field.
+pub fn parse_service(rules: &LoadBalancerRules, service: &Service) -> Result<LoadBalancerSpec, LoadBalancerSpecError> {
+    let (no_spec, metadata, mut parser) = (ServiceSpec::default(), &service.metadata, AnnotationParser::default());
+    let spec = service.spec.as_ref().unwrap_or(&no_spec);
+    parser.spec.options.address = text(&spec.load_balancer_ip).into();
+    parser.listener_template.service = format!("{}/{}", text(&metadata.namespace), text(&metadata.name));
+    parser.listener_template.health_seconds = 5;
+    parser.listener_template.sticky = text(&spec.session_affinity) == "ClientIP";
+    let ports = items(&spec.ports);
+    if metadata.annotations.as_ref().is_some_and(|annotations| annotations.len() > MAX_ANNOTATIONS) {
+        return Err(LoadBalancerSpecError::TooManyAnnotations);
     }
     if ports.len() > MAX_PORTS {
-        return Err(format!("spec.ports: a load balancer has at most {MAX_PORTS} ports"));
+        return Err(LoadBalancerSpecError::TooManyPorts);
     }
-    for (name, text) in annotations {
-        parser.read(provider, &name, &text).map_err(|why| format!("annotation {name}: {why}"))?;
+    for (name, value) in metadata.annotations.iter().flatten() {
+        parser.read(rules, name, value)?;
     }
-    parser.spec.options.internal |= parser.targets_aws_controller && !parser.has_scheme;
+    parser.spec.options.internal |= parser.is_internal_by_default && !parser.has_scheme;
     parser.listener_template.sources = sources(spec, &parser.listener_template.sources)?;
     if parser.listener_template.sources.len() > MAX_SOURCE_RANGES {
-        return Err(format!("spec.loadBalancerSourceRanges: a load balancer has at most {MAX_SOURCE_RANGES} ranges"));
+        return Err(LoadBalancerSpecError::TooManySourceRanges);
     }
-    if let Some(none) = parser.tls_ports.iter().find(|one| !ports.iter().any(|port| names_port(one, port))) {
-        return Err(format!(
-            "annotation service.beta.kubernetes.io/aws-load-balancer-ssl-ports: there is no port {none}"
-        ));
+    if let Some(unknown) = parser.tls_ports.iter().find(|entry| !ports.iter().any(|port| names_port(entry, port))) {
+        return Err(LoadBalancerSpecError::UnknownTlsPort(parser.tls_ports_annotation, unknown.clone()));
     }
-    parser.spec.listeners = ports.iter().map(|port| parser.listener(service, port)).collect();
-    let LoadBalancerSpec { options, listeners, .. } = &parser.spec;
-    let wrong = match () {
-        () if listeners.iter().any(|one| one.protocol == "SCTP") => {
-            "spec.ports: cloud load balancers do not support SCTP"
-        }
-        () if listeners.iter().any(|one| one.health_port == 0 || one.node_port == 0 && provider == "aws") => {
-            "spec.allocateLoadBalancerNodePorts: this load balancer needs node ports"
-        }
-        () if options.application && listeners.iter().any(|one| one.protocol != "TCP" || one.proxy_protocol) => {
-            "spec.ports: an application load balancer carries neither UDP nor the PROXY protocol"
-        }
-        () if !options.address.is_empty() && provider == "aws" => {
-            "spec.loadBalancerIP: an AWS load balancer has a DNS name, not a fixed address"
-        }
-        () if !options.address.is_empty() && options.address.parse::<std::net::Ipv4Addr>().is_err() => {
-            "spec.loadBalancerIP: is not an IPv4 address"
-        }
-        () => return Ok(parser.spec),
-    };
-    Err(wrong.into())
+    parser.spec.listeners = ports.iter().map(|port| parser.listener(spec, port)).collect();
+    match unsupported_field(rules, &parser.spec) {
+        Some((field, reason)) => Err(LoadBalancerSpecError::UnsupportedField(field, reason)),
+        None => Ok(parser.spec),
+    }
 }
 
-fn sources(spec: &Value, annotated: &[String]) -> Result<Vec<String>, String> {
-    let mut all = Vec::from_iter(json::items(spec, "loadBalancerSourceRanges").iter().filter_map(Value::as_str));
-    if all.is_empty() {
-        all.extend(annotated.iter().map(String::as_str).chain(annotated.is_empty().then_some("0.0.0.0/0")));
+/// Returns the first field of the Service that the load balancer cannot support, with the reason.
+fn unsupported_field(rules: &LoadBalancerRules, spec: &LoadBalancerSpec) -> Option<(&'static str, &'static str)> {
+    let LoadBalancerSpec { options, listeners, .. } = spec;
+    if listeners.iter().any(|one| one.protocol == "SCTP") {
+        Some(("spec.ports", "cloud load balancers do not support SCTP"))
+    } else if listeners.iter().any(|one| one.health_port == 0 || one.node_port == 0 && rules.needs_node_ports) {
+        Some(("spec.allocateLoadBalancerNodePorts", "this load balancer needs node ports"))
+    } else if options.application && listeners.iter().any(|one| one.protocol != "TCP" || one.proxy_protocol) {
+        Some(("spec.ports", "an application load balancer carries neither UDP nor the PROXY protocol"))
+    } else if options.address.is_empty() {
+        None
+    } else {
+        let malformed = options.address.parse::<std::net::Ipv4Addr>().is_err().then_some("is not an IPv4 address");
+        rules.no_fixed_address_reason.or(malformed).map(|reason| ("spec.loadBalancerIP", reason))
     }
-    let ranges = all.into_iter().map(|text| {
-        text.trim().parse().map_err(|_| format!("spec.loadBalancerSourceRanges: {text:?} is not an IPv4 range"))
-    });
-    // Azure rejects overlapping ranges.
-    Ok(Ipv4Net::aggregate(&ranges.collect::<Result<_, _>>()?).iter().map(Ipv4Net::to_string).collect())
+}
+
+fn sources(spec: &ServiceSpec, annotated: &[String]) -> Result<Vec<String>, LoadBalancerSpecError> {
+    let entries = match (items(&spec.load_balancer_source_ranges), annotated) {
+        ([], []) => return Ok(vec!["0.0.0.0/0".into()]),
+        ([], entries) | (entries, _) => entries,
+    };
+    let parse =
+        |entry: &String| entry.trim().parse().map_err(|_| LoadBalancerSpecError::InvalidSourceRange(entry.clone()));
+    let ranges: Vec<Ipv4Net> = entries.iter().map(parse).collect::<Result<_, _>>()?;
+    // Some providers reject overlapping ranges.
+    Ok(Ipv4Net::aggregate(&ranges).iter().map(Ipv4Net::to_string).collect())
 }

@@ -5,12 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::core::v1::Node;
+use objects::typed::text;
 use state::{Key, State};
 
 use super::model::{CloudResource, InstancePool};
 use super::spec::{CloudClusterSpec, MachineInstallSpec};
 use super::{CloudSettings, ObservedCloudState, journal};
-use crate::object::{emit, json, record};
+use crate::object::header::NodeHeader;
+use crate::object::{conditions, record};
 
 /// Placeholder for the join token in user data, because the journal must not store secrets.
 pub const TOKEN_PLACEHOLDER: &str = "@token@";
@@ -85,11 +88,12 @@ pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeM
 }
 
 /// Returns whether a node has reported its status at least once. Until then it may need to join again, because the
-/// response to its join may have been lost.
+/// response to its join may have been lost. A damaged Node counts as reported, so that its machine is kept.
 pub(super) fn has_reported_status(state: &State, node: &str) -> bool {
-    state.get(&Key::node(node)).is_some_and(|node| {
-        emit::is_ready(node)
-            || json::condition(&record::parse(node), "Ready")
-                .is_some_and(|ready| ready["reason"] != "NodeStatusNeverUpdated")
-    })
+    let has_reported = |node: Node| {
+        let ready = node.status.as_ref().and_then(|status| conditions::find(&status.conditions, "Ready"));
+        ready.is_some_and(|ready| text(&ready.reason) != "NodeStatusNeverUpdated")
+    };
+    let node = state.get(&Key::node(node));
+    node.is_some_and(|node| NodeHeader::new(node).is_ready() || record::decode(node).map_or(true, has_reported))
 }

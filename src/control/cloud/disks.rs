@@ -11,21 +11,28 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::core::v1::{
+    CSIPersistentVolumeSource, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume,
+    PersistentVolumeClaim, VolumeNodeAffinity,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::kinds::{ATTACHED, CLOUD_DRIVER, disk_in_use};
-use objects::{meta, quantity};
-use serde_json::{Value, json};
-use state::{Command, Key, Record, State};
+use objects::quantity;
+use objects::typed::{self, Typed, text};
+use state::{Key, Record, State};
 
 use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
 use super::model::{CloudDisk, CloudError, CloudErrorKind, CloudResource};
 use super::spec::NamespaceLimits;
-use super::{ObservedCloudState, has_finalizer, nodes, warn};
-use crate::ReconcileContext;
+use super::{ObservedCloudState, has_finalizer, nodes, read_or_warn, warn};
 use crate::controllers::node::node_lifecycle::is_out_of_service;
 use crate::controllers::storage::provision;
 use crate::node::placement;
-use crate::object::{emit, json, record};
-use crate::storage::{self, CLAIMS, ClaimSharing, SELECTED_NODE, VOLUMES};
+use crate::object::header::{ClaimHeader, NodeHeader, PodHeader};
+use crate::object::write;
+use crate::storage::{self, CLAIMS, ClaimSharing};
+use crate::{ReconcileContext, WriteIntent};
 
 const FINALIZER: &str = "hactl.io/disk-cleanup";
 
@@ -48,8 +55,8 @@ impl DiskBudget {
         for effect in known.values().filter(|effect| effect.phase != CloudResourcePhase::Removed) {
             // A retained disk outlives its claim, and still counts.
             let from_volume = || {
-                let volume = record::parse(state.get(&storage::volume_key(&provision::volume_name(&effect.owner)))?);
-                Some(json::text(&volume, "spec.claimRef.namespace").to_owned())
+                let volume = state.get(&storage::volume_key(&provision::volume_name(&effect.owner)))?;
+                Some(storage::claim_of(volume).map(|claim| claim.namespace).unwrap_or_default())
             };
             let namespace = state.by_uid(&effect.owner).map(|claim| claim.namespace.to_string()).or_else(from_volume);
             if let (CloudResource::Disk(disk), Some(namespace)) = (&effect.resource, namespace) {
@@ -61,8 +68,8 @@ impl DiskBudget {
     }
 
     /// Adds `more` to the usage of the claim's namespace, unless that would exceed a limit.
-    fn reserve(&mut self, claim: &Value, more: NamespaceDiskUsage) -> Result<(), CloudError> {
-        let used = self.usage.entry(meta::namespace(claim).to_owned()).or_default();
+    fn reserve(&mut self, claim: &PersistentVolumeClaim, more: NamespaceDiskUsage) -> Result<(), CloudError> {
+        let used = self.usage.entry(text(&claim.metadata.namespace).to_owned()).or_default();
         let total = NamespaceDiskUsage { disks: used.disks + more.disks, gib: used.gib + more.gib };
         if more.disks > 0 && total.disks > self.limits.disks {
             return Err(NamespaceLimits::exceeded("disks", self.limits.disks));
@@ -75,16 +82,14 @@ impl DiskBudget {
     }
 }
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
-    let (known, mut commands) = (journal::all(state, "disk"), Vec::new());
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+    let (known, mut writes) = (journal::all(state, "disk"), Vec::new());
     let mut budget = DiskBudget::new(state, &known);
-    for (key, current) in state.list("", CLAIMS, None).filter(|(_, claim)| emit::field(claim, "phase") == "Pending") {
-        let (name, claim) = (
-            format!("{}-{}", observed.cloud.cluster, provision::volume_name(&current.header.uid)),
-            record::parse(current),
-        );
+    for (key, current) in state.list("", CLAIMS, None).filter(|(_, claim)| ClaimHeader::new(claim).is_pending()) {
+        let name = format!("{}-{}", observed.cloud.cluster, provision::volume_name(&current.header.uid));
+        let Some(claim) = read_or_warn::<PersistentVolumeClaim>(state, current, &mut writes, cx) else { continue };
         let Some(class) =
-            storage::provisioning_class(state, &claim).ok().filter(|class| class["provisioner"] == CLOUD_DRIVER)
+            storage::provisioning_class(state, &claim).ok().filter(|class| class.provisioner == CLOUD_DRIVER)
         else {
             continue;
         };
@@ -92,8 +97,8 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
             && !storage::candidate_volumes(state, key, &claim).iter().any(storage::CandidateVolume::is_reserved)
         {
             let created =
-                provision_claim(state, observed, (&name, known.get(&name)), (key, &claim), &class, &mut budget, cx);
-            commands.extend(created.unwrap_or_else(|problem| warn(state, &claim, &problem, cx)));
+                provision_claim(state, observed, (&name, known.get(&name)), (key, &*claim), &class, &mut budget, cx);
+            writes.extend(created.unwrap_or_else(|problem| warn(state, claim.raw(), &problem, cx)));
         }
     }
     let users = if known.is_empty() { BTreeMap::new() } else { claim_nodes(state) };
@@ -106,36 +111,41 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
         let is_awaited = state
             .by_uid(&effect.owner)
             .and_then(|key| state.get(key))
-            .is_some_and(|claim| emit::field(claim, "phase") == "Pending");
-        commands.extend(match state.get(&key) {
-            Some(current) => CloudDiskVolume { state, observed, name, effect, disk, key: &key, current }.reconcile(
-                &users,
-                &mut budget,
-                cx,
-            ),
+            .is_some_and(|claim| ClaimHeader::new(claim).is_pending());
+        let intent = match state.get(&key) {
+            Some(current) => {
+                let Some(volume) = read_or_warn::<PersistentVolume>(state, current, &mut writes, cx) else { continue };
+                let claim = state.by_uid(storage::bound_uid(&volume)).and_then(|key| state.get(key));
+                // A damaged claim must not be mistaken for a deleted one.
+                let claim = match claim.map(|claim| read_or_warn(state, claim, &mut writes, cx)) {
+                    Some(None) => continue,
+                    claim => claim.flatten(),
+                };
+                let disk_volume = CloudDiskVolume { state, observed, name, effect, disk, key: &key, current };
+                disk_volume.reconcile(volume, claim, &users, &mut budget, cx)
+            }
             None if !effect.is_wanted() || is_awaited => None,
             None if disk.id.is_empty() => journal::mark_for_deletion(state, name, cx),
             // A missing PersistentVolume object must not delete data, so the disk stays in the cloud.
             None => journal::forget(state, name),
-        });
+        };
+        writes.extend(intent);
     }
-    commands
+    writes
 }
 
 /// Returns the node that uses each PersistentVolumeClaim.
 fn claim_nodes(state: &State) -> BTreeMap<Key, &str> {
-    let placed = state.list("", "pods", None).filter(|(_, pod)| !pod.header.node.is_empty() && !emit::is_finished(pod));
+    let placed = state
+        .list("", "pods", None)
+        .filter(|(_, pod)| !pod.header.node.is_empty() && !PodHeader::new(pod).is_finished());
     placed
         .flat_map(|(key, pod)| storage::claims_of(&key.namespace, pod).map(|claim| (claim, pod.header.node.as_str())))
         .collect()
 }
 
-fn gib(claim: &Value) -> u32 {
-    quantity::value(json::text(claim, "spec.resources.requests.storage"))
-        .unsigned_abs()
-        .div_ceil(1 << 30)
-        .try_into()
-        .unwrap_or(u32::MAX)
+fn gib(claim: &PersistentVolumeClaim) -> u32 {
+    storage::requested_bytes(claim).unsigned_abs().div_ceil(1 << 30).try_into().unwrap_or(u32::MAX)
 }
 
 /// Takes the next provisioning step for a pending claim: first the disk, then its PersistentVolume.
@@ -143,14 +153,13 @@ fn provision_claim(
     state: &State,
     observed: &ObservedCloudState,
     (name, effect): (&str, Option<&CloudJournalEntry>),
-    (key, claim): (&Key, &Value),
-    class: &Value,
+    (key, claim): (&Key, &PersistentVolumeClaim),
+    class: &StorageClass,
     budget: &mut DiskBudget,
     cx: &mut ReconcileContext,
-) -> Result<Option<Command>, CloudError> {
+) -> Result<Option<WriteIntent>, CloudError> {
     let Some(mut effect) = effect.cloned() else {
-        let disk =
-            disk_for_claim(state, observed, claim, class).map_err(|why| CloudErrorKind::Invalid.with_message(why))?;
+        let disk = disk_for_claim(state, observed, claim, class)?;
         if let Some(disk) = &disk {
             budget.reserve(claim, NamespaceDiskUsage { disks: 1, gib: disk.gib.into() })?;
         }
@@ -159,7 +168,7 @@ fn provision_claim(
                 state,
                 name,
                 &CloudJournalEntry {
-                    owner: meta::uid(claim).into(),
+                    owner: text(&claim.metadata.uid).into(),
                     ..CloudJournalEntry::new(CloudResource::Disk(disk), cx)
                 },
             )
@@ -170,40 +179,46 @@ fn provision_claim(
         return Ok(None);
     };
     disk.id.clone_from(&effect.outputs.id);
-    let mut volume = provision::new_volume(claim, class);
-    let zone = json!({"key": placement::ZONE, "operator": "In", "values": [disk.zone]});
-    json::set(&mut volume, "metadata.finalizers", json!([FINALIZER]));
-    json::set(&mut volume, "spec.capacity.storage", format!("{}Gi", disk.gib).into());
-    json::set(&mut volume, "spec.csi.volumeHandle", disk.id.as_str().into());
-    json::set(&mut volume, "spec.nodeAffinity.required.nodeSelectorTerms", json!([{"matchExpressions": [zone]}]));
-    let mut created =
-        emit::create(state, "", VOLUMES, volume, cx).map_err(|why| CloudErrorKind::Invalid.with_message(why))?;
-    created.preconditions.push(state::Precondition::uid(key.clone(), meta::uid(claim)));
-    Ok(Some(emit::combine(created, journal::put(state, name, &effect))))
+    let zone = NodeSelectorRequirement {
+        key: placement::ZONE.into(),
+        operator: "In".into(),
+        values: Some(vec![disk.zone.clone()]),
+    };
+    let term = NodeSelectorTerm { match_expressions: Some(vec![zone]), match_fields: None };
+    let affinity = VolumeNodeAffinity { required: Some(NodeSelector { node_selector_terms: vec![term] }) };
+    let source = CSIPersistentVolumeSource { volume_handle: disk.id.clone(), ..CSIPersistentVolumeSource::default() };
+    let mut volume = provision::new_volume(claim, class, source, Some(affinity));
+    volume.metadata.finalizers = Some(vec![FINALIZER.into()]);
+    storage::set_capacity(&mut volume, Quantity(format!("{}Gi", disk.gib)));
+    Ok(Some(provision::create_volume((key, claim), &volume, cx).and(journal::put(state, name, &effect))))
 }
 
 /// Builds the disk for a claim, or returns `None` while its zone is not known.
 fn disk_for_claim(
     state: &State,
     observed: &ObservedCloudState,
-    claim: &Value,
-    class: &Value,
-) -> Result<Option<CloudDisk>, String> {
-    let mut parameters = meta::strings(class, &["parameters"]);
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+) -> Result<Option<CloudDisk>, CloudError> {
+    let mut parameters = class.parameters.clone().unwrap_or_default();
     let disk_type = parameters.remove("type").unwrap_or_default();
     if let Some(other) = parameters.keys().next() {
-        return Err(format!("parameters.{other} of StorageClass {}: the only one is type", meta::name(class)));
+        let message =
+            format!("parameters.{other} of StorageClass {}: the only one is type", text(&class.metadata.name));
+        return Err(CloudErrorKind::Invalid.with_message(message));
     }
     if ClaimSharing::from_claim(claim) == ClaimSharing::Any {
-        return Err("spec.accessModes: a disk is ReadWriteOnce or ReadWriteOncePod".into());
+        return Err(
+            CloudErrorKind::Invalid.with_message("spec.accessModes: a disk is ReadWriteOnce or ReadWriteOncePod")
+        );
     }
-    let instance = match meta::annotation(claim, SELECTED_NODE) {
+    let instance = match storage::selected_node(claim) {
         "" if storage::waits_for_consumer(state, claim) => None,
         "" => {
             let open =
                 state.list("", "nodes", None).filter(|(_, node)| storage::can_provision_on(class, &node.header.labels));
             open.filter_map(|(key, _)| observed.instance(&key.name))
-                .max_by_key(|one| super::digest(&format!("{}{}", one.name, meta::uid(claim))))
+                .max_by_key(|one| super::digest(&format!("{}{}", one.name, text(&claim.metadata.uid))))
         }
         node => observed.instance(node),
     };
@@ -229,57 +244,54 @@ struct CloudDiskVolume<'a> {
 impl CloudDiskVolume<'_> {
     fn reconcile(
         &self,
+        mut volume: Typed<PersistentVolume>,
+        claim: Option<Typed<PersistentVolumeClaim>>,
         users: &BTreeMap<Key, &str>,
         budget: &mut DiskBudget,
         cx: &mut ReconcileContext,
-    ) -> Option<Command> {
+    ) -> Option<WriteIntent> {
         let Self { state, name, effect, key, current, .. } = *self;
-        let mut volume = record::parse(current);
-        let bound_to = json::text(&volume, "spec.claimRef.uid");
-        let claim = state.by_uid(bound_to).and_then(|key| state.get(key)).map(|claim| record::parse(claim));
-        let deletes =
-            claim.is_none() && !bound_to.is_empty() && volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete";
-        if let Some(warning) =
-            effect.failure().and_then(|problem| warn(state, claim.as_ref().unwrap_or(&volume), problem, cx))
-        {
+        let bound_to = storage::bound_uid(&volume);
+        let deletes = claim.is_none() && !bound_to.is_empty() && storage::reclaim_policy(&volume) == "Delete";
+        let subject = claim.as_ref().map_or(volume.raw(), Typed::raw);
+        if let Some(warning) = effect.failure().and_then(|problem| warn(state, subject, problem, cx)) {
             return Some(warning);
         }
         let node = state.by_uid(bound_to).and_then(|claim| users.get(claim).copied()).unwrap_or_default();
         if let Some(holder) = self.mounted_on().filter(|holder| *holder != node) {
             let waiting =
                 CloudErrorKind::Pending.with_message(format!("waiting for node {holder} to unmount the disk"));
-            return warn(state, claim.as_ref().filter(|_| !node.is_empty())?, &waiting, cx);
+            return warn(state, claim.as_ref().filter(|_| !node.is_empty())?.raw(), &waiting, cx);
         }
         let mut disk = match self.moved_to(node) {
             Ok(disk) => disk,
-            Err(problem) => return warn(state, claim.as_ref().unwrap_or(&volume), &problem, cx),
+            Err(problem) => return warn(state, subject, &problem, cx),
         };
-        let capacity_gib = quantity::value(json::text(&volume, "spec.capacity.storage")) >> 30;
+        let capacity_gib = storage::capacity_bytes(&volume) >> 30;
         // Expand only when the disk is not moving, so that a rejected expansion never keeps it from a pod.
         let is_in_place = disk.instance == self.disk.instance
-            && (disk.instance.is_empty() || !meta::annotation(&volume, ATTACHED).is_empty());
+            && (disk.instance.is_empty()
+                || typed::annotation(&volume.metadata, ATTACHED).is_some_and(|devices| !devices.is_empty()));
         disk.gib =
-            claim.as_ref().filter(|_| is_in_place).map_or(0, gib).max(capacity_gib.try_into().unwrap_or(disk.gib));
+            claim.as_deref().filter(|_| is_in_place).map_or(0, gib).max(capacity_gib.try_into().unwrap_or(disk.gib));
         let growth = NamespaceDiskUsage { disks: 0, gib: disk.gib.saturating_sub(self.disk.gib).into() };
         if let Some(claim) = &claim
             && let Err(problem) = budget.reserve(claim, growth)
         {
             disk.gib = self.disk.gib;
-            if let Some(warning) = warn(state, claim, &problem, cx) {
+            if let Some(warning) = warn(state, claim.raw(), &problem, cx) {
                 return Some(warning);
             }
         }
         match effect.phase {
             CloudResourcePhase::Unwanted => return None,
-            CloudResourcePhase::Removed => return Some(emit::remove(key, current)),
+            CloudResourcePhase::Removed => return Some(write::remove(key, current)),
             _ if disk != *self.disk => {
                 if disk.instance != self.disk.instance {
-                    json::remove_entry(&mut volume, "metadata.annotations", ATTACHED);
+                    typed::remove_annotation(&mut volume.edit().metadata, ATTACHED);
                 }
-                return Some(emit::combine(
-                    journal::ensure(state, name, CloudResource::Disk(disk), cx)?,
-                    emit::update(key, current, &volume),
-                ));
+                let detached = volume.changed().and_then(|volume| write::update(key, current, &volume, cx));
+                return Some(journal::ensure(state, name, CloudResource::Disk(disk), cx)?.and(detached));
             }
             _ if deletes => return journal::mark_for_deletion(state, name, cx),
             CloudResourcePhase::Wanted
@@ -288,21 +300,17 @@ impl CloudDiskVolume<'_> {
                 return None;
             }
             _ if claim.is_none() && current.header.deletion_ms != 0 && has_finalizer(current, FINALIZER) => {
-                return emit::remove_finalizer(key, current, FINALIZER);
+                return write::remove_finalizer(key, current, FINALIZER, cx);
             }
             CloudResourcePhase::Wanted => return None,
             CloudResourcePhase::Done => {}
         }
-        json::set(&mut volume, "spec.capacity.storage", quantity::canonical(&format!("{}Gi", disk.gib)).into());
+        storage::set_capacity(volume.edit(), Quantity(quantity::canonical(&format!("{}Gi", disk.gib))));
         if !disk.instance.is_empty() {
-            json::set_entry(
-                &mut volume,
-                "metadata.annotations",
-                ATTACHED,
-                format!("{node} {}", effect.outputs.devices.join(" ")).into(),
-            );
+            let devices = format!("{node} {}", effect.outputs.devices.join(" "));
+            typed::set_annotation(&mut volume.edit().metadata, ATTACHED, devices);
         }
-        emit::update(key, current, &volume)
+        write::update(key, current, &volume.changed()?, cx)
     }
 
     /// Returns the Node that the disk is attached to, and whether that Node's status is up to date.
@@ -312,7 +320,7 @@ impl CloudDiskVolume<'_> {
         Some((
             key,
             node,
-            emit::field(node, "ready") != "unknown" && !self.observed.unresponsive_nodes.contains_key(&key.name),
+            !NodeHeader::new(node).is_unknown() && !self.observed.unresponsive_nodes.contains_key(&key.name),
         ))
     }
 

@@ -11,20 +11,21 @@
 //! **Invariant:** only one node with pods is drained at a time, and never one that holds something that would be lost:
 //! a pod without a controller, or a local volume.
 
-use objects::meta;
-use serde_json::Value;
-use state::{Command, Key, Record, State};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use objects::typed::{PartialObjectMetadata, Typed, annotation, remove_annotation, set_annotation};
+use state::{Key, Record, State};
 
 use super::model::CloudInstance;
 use super::node_groups::{self, PoolState, PoolsByName, sum_over_group};
 use super::spec::CloudClusterSpec;
-use super::{COMPONENT, ObservedCloudState, set_taint};
+use super::{COMPONENT, ObservedCloudState, read_or_warn, set_taint};
 use crate::controllers::storage::provision;
-use crate::object::{emit, json, record};
+use crate::node::placement;
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{event, query, record, write};
 use crate::scheduler::SchedulingSimulation;
-use crate::{ReconcileContext, eviction, storage};
+use crate::{ReconcileContext, WriteIntent, eviction, storage};
 
-const ANNOTATIONS: &str = "metadata.annotations";
 /// The Cluster Autoscaler's scale-down taint. This and the next two keys are reused because Helm charts know them.
 const TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
@@ -43,23 +44,25 @@ const MAX_DRAIN_MS: i64 = 10 * 60_000;
 const MAX_IDLE_CANDIDATES: usize = 30;
 
 pub(super) fn is_draining(node: &Record) -> bool {
-    emit::field(node, "taints").contains(TAINT)
+    NodeHeader::new(node).taints_json().contains(TAINT)
 }
 
 /// Returns the pods on a node that a drain must evict: all except finished, mirror and DaemonSet pods.
 pub(super) fn evictable_pods<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key, &'a Record)> {
     let is_daemon = |pod| {
-        emit::controller_of(pod).and_then(|uid| state.by_uid(uid)).is_some_and(|owner| owner.resource == "daemonsets")
+        query::controller_of(pod).and_then(|uid| state.by_uid(uid)).is_some_and(|owner| owner.resource == "daemonsets")
     };
     let pods = state.on_node(node).filter_map(|key| Some((key, &**state.get(key)?)));
-    pods.filter(move |(_, pod)| !emit::is_finished(pod) && !emit::is_mirror(pod) && !is_daemon(pod))
+    pods.filter(move |(_, pod)| {
+        !PodHeader::new(pod).is_finished() && !PodHeader::new(pod).is_mirror() && !is_daemon(pod)
+    })
 }
 
 /// Returns whether terminating the machine of an unresponsive node would kill pods that still serve: they respond on
 /// the pod network, and not all of them have been evicted and have had their grace period. `now_ms` is in Unix
 /// milliseconds.
 pub(super) fn has_serving_pods(state: &State, node: &str, now_ms: i64) -> bool {
-    state.get(&Key::node(node)).is_some_and(|node| emit::field(node, "pods-unreachable").is_empty())
+    state.get(&Key::node(node)).is_some_and(|node| NodeHeader::new(node).pods_unreachable_since_ms().is_none())
         && evictable_pods(state, node).any(|(_, pod)| pod.header.deletion_ms == 0 || pod.header.deletion_ms > now_ms)
 }
 
@@ -68,16 +71,18 @@ pub(super) fn body_contains(record: &Record, word: &str) -> bool {
     str::from_utf8(&record.body).is_ok_and(|body| body.contains(word))
 }
 
-/// Returns whether a PersistentVolume is stored on the machine's local disk, even if its Node no longer exists.
+/// Returns whether a PersistentVolume is stored on the machine's local disk, even if its Node no longer exists. A
+/// damaged volume that names the node counts as local.
 pub(super) fn has_local_volumes(state: &State, node: &str) -> bool {
     let labels = state.get(&Key::node(node)).map(|node| &node.header.labels);
-    let naming = state.list("", storage::VOLUMES, None).filter(|(_, volume)| body_contains(volume, node));
-    naming.map(|(_, volume)| record::parse(volume)).any(|volume| {
-        let affinity = json::at(&volume, "spec.nodeAffinity.required");
+    let is_local = |volume: PersistentVolume| {
+        let selector = storage::required_nodes(&volume);
         provision::provisioner_of(&volume) != objects::kinds::CLOUD_DRIVER
-            && !affinity.is_null()
-            && labels.is_none_or(|labels| crate::node::placement::selects(affinity, node, labels))
-    })
+            && selector.is_some()
+            && labels.is_none_or(|labels| placement::selects(selector, node, labels))
+    };
+    let mut naming = state.list("", storage::VOLUMES, None).filter(|(_, volume)| body_contains(volume, node));
+    naming.any(|(_, volume)| record::decode(volume).map_or(true, is_local))
 }
 
 /// If an outdated node of the group waits for a replacement, returns the number of up-to-date nodes that it waits for,
@@ -89,7 +94,9 @@ pub(super) fn awaited_replacement(state: &State, fleet: &PoolsByName<'_>, group:
         .flat_map(|pool_state| &pool_state.instances);
     instances.find_map(|one| {
         let node = state.get(&Key::node(&one.name)).filter(|node| body_contains(node, SUCCESSORS))?;
-        Some((meta::annotation(&record::parse(node), SUCCESSORS).parse().ok()?, one.zone.clone()))
+        // The scale-down step reports a damaged Node.
+        let Ok(PartialObjectMetadata { metadata }) = record::decode(node) else { return None };
+        Some((annotation(&metadata, SUCCESSORS)?.parse().ok()?, one.zone.clone()))
     })
 }
 
@@ -99,7 +106,7 @@ struct GroupNode<'a> {
     pool_state: &'a PoolState<'a>,
     instance: &'a CloudInstance,
     current: &'a Record,
-    object: Value,
+    object: Typed<Node>,
 }
 
 impl GroupNode<'_> {
@@ -111,69 +118,68 @@ impl GroupNode<'_> {
         evictable_pods(self.state, &self.instance.name)
     }
 
-    fn age_ms(&self, annotation: &str, cx: &ReconcileContext) -> Option<i64> {
-        meta::time(&self.object, &["metadata", "annotations", annotation])
-            .map(|since| cx.now_ms() - since.as_millisecond())
+    /// Returns the time since the timestamp in an annotation, in milliseconds.
+    fn age_ms(&self, key: &str, cx: &ReconcileContext) -> Option<i64> {
+        let since: jiff::Timestamp = annotation(&self.object.metadata, key)?.parse().ok()?;
+        Some(cx.now_ms() - since.as_millisecond())
     }
 
     fn required_ready_nodes(&self) -> Option<u32> {
-        meta::annotation(&self.object, SUCCESSORS).parse().ok()
+        annotation(&self.object.metadata, SUCCESSORS)?.parse().ok()
     }
 
-    fn edit(&self, change: impl FnOnce(&mut Value)) -> Option<Command> {
+    fn edit(&self, cx: &ReconcileContext, change: impl FnOnce(&mut Node)) -> Option<WriteIntent> {
         let mut node = self.object.clone();
-        change(&mut node);
-        (node != self.object).then(|| emit::update_spec(&Key::node(&self.instance.name), self.current, &mut node))?
+        change(node.edit());
+        write::update_spec(&Key::node(&self.instance.name), self.current, &mut node.changed()?, cx)
     }
 
     /// Returns the reason why the node cannot be removed, if there is one.
     fn scale_down_blocker(&self) -> Option<String> {
-        if meta::annotation(&self.object, SCALE_DOWN_DISABLED) == "true" {
+        if annotation(&self.object.metadata, SCALE_DOWN_DISABLED) == Some("true") {
             return Some(format!("it has the annotation {SCALE_DOWN_DISABLED}"));
         }
-        let pod =
-            self.evictable_pods().find_map(|(key, pod)| match meta::annotation(&record::parse(pod), SAFE_TO_EVICT) {
-                "true" => None,
-                "false" => Some(format!("pod {}/{} is not safe-to-evict", key.namespace, key.name)),
-                _ => emit::controller_of(pod)
-                    .is_none()
-                    .then(|| format!("pod {}/{} has no controller to recreate it", key.namespace, key.name)),
-            });
+        let pod = self.evictable_pods().find_map(|(key, pod)| {
+            let decoded = record::decode::<PartialObjectMetadata>(pod);
+            let problem = match decoded.as_ref().map(|pod| annotation(&pod.metadata, SAFE_TO_EVICT)) {
+                Err(error) => error.to_string(),
+                Ok(Some("true")) => return None,
+                Ok(Some("false")) => "is not safe-to-evict".into(),
+                Ok(_) if query::controller_of(pod).is_none() => "has no controller to recreate it".into(),
+                Ok(_) => return None,
+            };
+            Some(format!("pod {}/{} {problem}", key.namespace, key.name))
+        });
         pod.or_else(|| {
             has_local_volumes(self.state, &self.instance.name).then(|| "a PersistentVolume is on its local disk".into())
         })
     }
 
-    fn start_drain(&self, why: &str, cx: &mut ReconcileContext) -> Option<Command> {
-        let tainted = self.edit(|node| {
+    fn start_drain(&self, why: &str, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+        let tainted = self.edit(cx, |node| {
             set_taint(node, TAINT, true);
-            json::set_entry(node, ANNOTATIONS, DRAINED_SINCE, cx.time().into());
+            set_annotation(&mut node.metadata, DRAINED_SINCE, cx.time());
         })?;
-        Some(emit::combine(
-            tainted,
-            emit::record_normal_event(
-                self.state,
-                &self.object,
-                (COMPONENT, "ScaleDown"),
-                &format!("The node is drained and removed: {why}"),
-                cx,
-            ),
-        ))
+        let (source, message) = ((COMPONENT, "ScaleDown"), format!("The node is drained and removed: {why}"));
+        Some(tainted.and(event::record_normal_event(self.state, self.object.raw(), source, &message, cx)))
     }
 
-    fn cancel_drain(&self) -> Option<Command> {
-        self.edit(|node| {
+    fn cancel_drain(&self, cx: &ReconcileContext) -> Option<WriteIntent> {
+        let keys = [SUCCESSORS, DRAINED_SINCE, IDLE_SINCE];
+        // Most nodes have nothing to cancel, and are not copied.
+        if !is_draining(self.current) && keys.iter().all(|key| annotation(&self.object.metadata, key).is_none()) {
+            return None;
+        }
+        self.edit(cx, |node| {
             set_taint(node, TAINT, false);
-            json::remove_entry(node, ANNOTATIONS, SUCCESSORS);
-            json::remove_entry(node, ANNOTATIONS, DRAINED_SINCE);
-            json::remove_entry(node, ANNOTATIONS, IDLE_SINCE);
+            keys.into_iter().for_each(|key| remove_annotation(&mut node.metadata, key));
         })
     }
 
-    fn warn_blocked(&self, why: &str, cx: &mut ReconcileContext) -> Option<Command> {
-        emit::warn_once(
+    fn warn_blocked(&self, why: &str, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+        event::warn_once(
             self.state,
-            &self.object,
+            self.object.raw(),
             (COMPONENT, "ScaleDownBlocked"),
             &format!("The node should be removed, but {why}"),
             cx,
@@ -182,12 +188,11 @@ impl GroupNode<'_> {
 
     /// Evicts the node's pods. Of several pods under one PodDisruptionBudget only the first eviction is applied; the
     /// others are rejected and retried in a later reconcile.
-    fn evict(&self, cx: &mut ReconcileContext) -> Vec<Command> {
+    fn evict(&self, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
         let evict = |(key, pod): (&Key, &Record)| match eviction::decrement_budget(self.state, key, pod, cx) {
-            Ok(charge) => Some(emit::combine(
-                emit::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx))?,
-                charge,
-            )),
+            Ok(charge) => {
+                Some(write::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx))?.and(charge))
+            }
             Err(_) => self.warn_blocked(
                 &format!("the disruption budget of pod {}/{} allows no eviction now", key.namespace, key.name),
                 cx,
@@ -196,7 +201,7 @@ impl GroupNode<'_> {
         self.evictable_pods().filter_map(evict).collect()
     }
 
-    fn terminate(&self, cx: &ReconcileContext) -> Option<Command> {
+    fn terminate(&self, cx: &ReconcileContext) -> Option<WriteIntent> {
         let mut pool_state = PoolState {
             effect: self.pool_state.effect.clone(),
             pool: self.pool_state.pool.clone(),
@@ -214,18 +219,21 @@ struct ScaleDownPlanner<'a> {
     nodes: Vec<GroupNode<'a>>,
 }
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
     let Some(spec) = &CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list()) else {
         return Vec::new();
     };
     let fleet = &node_groups::fleet(state, observed);
-    let nodes = fleet.values().flat_map(|pool_state| {
-        pool_state.instances.iter().filter_map(move |instance| {
-            let current = state.get(&Key::node(&instance.name))?;
-            Some(GroupNode { state, pool_state, instance, current, object: record::parse(current) })
-        })
-    });
-    let all = ScaleDownPlanner { state, spec, fleet, nodes: nodes.collect() };
+    let (mut nodes, mut writes) = (Vec::new(), Vec::new());
+    for pool_state in fleet.values() {
+        for &instance in &pool_state.instances {
+            let Some(current) = state.get(&Key::node(&instance.name)) else { continue };
+            // A damaged Node may be the one that is being drained, so no other is drained meanwhile.
+            let Some(object) = read_or_warn(state, current, &mut writes, cx) else { return writes };
+            nodes.push(GroupNode { state, pool_state, instance, current, object });
+        }
+    }
+    let all = ScaleDownPlanner { state, spec, fleet, nodes };
     let leaving = Vec::from_iter(
         all.nodes
             .iter()
@@ -234,26 +242,25 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
     if !leaving.is_empty() || fleet.values().any(|pool_state| pool_state.upcoming(state, cx) > 0) {
         return leaving.into_iter().flat_map(|node| all.continue_removal(node, cx)).collect();
     }
-    let mut commands = Vec::new();
     let mut unwanted =
         Vec::from_iter(all.nodes.iter().filter(|node| all.is_surplus(node) || !node.pool_state.is_up_to_date(spec)));
     unwanted.sort_by_cached_key(|node| (node.pool_state.is_up_to_date(spec), node.evictable_pods().count()));
     for node in unwanted {
         match node.scale_down_blocker().or_else(|| all.group_below_minimum()) {
-            Some(why) => commands.extend(node.warn_blocked(&why, cx)),
+            Some(why) => writes.extend(node.warn_blocked(&why, cx)),
             None if all.is_surplus(node) => {
                 return Vec::from_iter(node.start_drain("its group has more than its maximum", cx));
             }
             None => {
                 let needed = all.up_to_date_nodes(node.group()) + 1;
                 return Vec::from_iter(
-                    node.edit(|node| json::set_entry(node, ANNOTATIONS, SUCCESSORS, needed.to_string().into())),
+                    node.edit(cx, |node| set_annotation(&mut node.metadata, SUCCESSORS, needed.to_string())),
                 );
             }
         }
     }
-    commands.extend(all.scale_down_idle(cx));
-    commands
+    writes.extend(all.scale_down_idle(cx));
+    writes
 }
 
 impl ScaleDownPlanner<'_> {
@@ -282,12 +289,12 @@ impl ScaleDownPlanner<'_> {
             .map(|(name, _)| format!("group {name} is below its minimum"))
     }
 
-    fn continue_removal(&self, node: &GroupNode<'_>, cx: &mut ReconcileContext) -> Vec<Command> {
+    fn continue_removal(&self, node: &GroupNode<'_>, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
         let (is_current, has_group) =
             (node.pool_state.is_up_to_date(self.spec), self.spec.groups.contains_key(node.group()));
         Vec::from_iter(match (node.age_ms(DRAINED_SINCE, cx), node.required_ready_nodes()) {
-            _ if node.scale_down_blocker().is_some() => node.cancel_drain(),
-            (None, _) if is_current || !has_group => node.cancel_drain(),
+            _ if node.scale_down_blocker().is_some() => node.cancel_drain(cx),
+            (None, _) if is_current || !has_group => node.cancel_drain(cx),
             (None, needed) if Some(self.up_to_date_nodes(node.group())) < needed => {
                 let is_coming =
                     sum_over_group(self.fleet, node.group(), |pool_state| pool_state.upcoming(self.state, cx)) > 0;
@@ -295,18 +302,18 @@ impl ScaleDownPlanner<'_> {
                     .filter(|_| !is_coming)
             }
             (None, _) => node.start_drain("an up-to-date machine has replaced it", cx),
-            (Some(_), _) if !is_draining(node.current) => node.cancel_drain(),
+            (Some(_), _) if !is_draining(node.current) => node.cancel_drain(cx),
             (Some(age_ms), _) if node.evictable_pods().next().is_none() => {
                 node.terminate(cx).filter(|_| age_ms >= MIN_DRAIN_MS)
             }
-            (Some(age_ms), _) if age_ms > MAX_DRAIN_MS && is_current => node.cancel_drain(),
+            (Some(age_ms), _) if age_ms > MAX_DRAIN_MS && is_current => node.cancel_drain(cx),
             (Some(_), _) => return node.evict(cx),
         })
     }
 
     /// Annotates idle nodes with the time since when they are idle, and drains those that have been idle long enough:
     /// all empty ones, and one with pods.
-    fn scale_down_idle(&self, cx: &mut ReconcileContext) -> Vec<Command> {
+    fn scale_down_idle(&self, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
         let spare = self.spec.groups.iter().map(|(name, group)| {
             (
                 name.as_str(),
@@ -315,7 +322,7 @@ impl ScaleDownPlanner<'_> {
         });
         let mut spare = std::collections::BTreeMap::from_iter(spare);
         if spare.values().all(|spare| *spare == 0) {
-            return self.nodes.iter().filter_map(GroupNode::cancel_drain).collect();
+            return self.nodes.iter().filter_map(|node| node.cancel_drain(cx)).collect();
         }
         let mut simulation = SchedulingSimulation::from_state(self.state);
         // Place the pending pods first, so that a machine that was just added for them does not count as idle.
@@ -327,13 +334,13 @@ impl ScaleDownPlanner<'_> {
         });
         let mut nodes = Vec::from_iter(nodes);
         nodes.sort_by_key(|(node, group, percent)| (node.age_ms(IDLE_SINCE, cx).is_none(), group.priority, *percent));
-        let (mut commands, mut budget, mut evicts) = (Vec::new(), MAX_IDLE_CANDIDATES, false);
+        let (mut writes, mut budget, mut evicts) = (Vec::new(), MAX_IDLE_CANDIDATES, false);
         for (node, group, percent) in nodes {
             let spare = spare.entry(node.group()).or_default();
             let may_go = *spare > 0
                 && budget > 0
                 && percent < IDLE_PERCENT
-                && emit::is_ready(node.current)
+                && NodeHeader::new(node.current).is_ready()
                 && node.scale_down_blocker().is_none();
             budget -= usize::from(may_go);
             let is_allowed =
@@ -342,17 +349,17 @@ impl ScaleDownPlanner<'_> {
                 && is_allowed()
                 && simulation.try_remove_node(&node.instance.name, node.evictable_pods().collect()))
             {
-                commands.extend(node.cancel_drain());
+                writes.extend(node.cancel_drain(cx));
                 continue;
             }
             *spare -= 1;
-            commands.extend(match node.age_ms(IDLE_SINCE, cx) {
-                None => node.edit(|node| json::set_entry(node, ANNOTATIONS, IDLE_SINCE, cx.time().into())),
+            writes.extend(match node.age_ms(IDLE_SINCE, cx) {
+                None => node.edit(cx, |node| set_annotation(&mut node.metadata, IDLE_SINCE, cx.time())),
                 Some(idle_ms) if idle_ms < i64::from(group.idle_seconds) * 1000 => None,
                 Some(_) if node.evictable_pods().next().is_some() && std::mem::replace(&mut evicts, true) => None,
                 Some(_) => node.start_drain("it is idle", cx),
             });
         }
-        commands
+        writes
     }
 }

@@ -12,13 +12,15 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use state::{Command, CommandOp, Key, Precondition, PutOp, Record, RecordHeader, State};
+use state::{Key, Precondition, PutOp, Record, RecordHeader, State};
 
 use super::model::{CloudError, CloudErrorKind, CloudResource, CloudResourceOutputs};
-use crate::ReconcileContext;
-use crate::object::{emit, record};
+use crate::object::{record, write};
+use crate::{ReconcileContext, WriteIntent};
 
 const GROUP: &str = "hactl.io";
+/// The header field with the kind of an entry's cloud resource.
+const KIND_FIELD: &str = "kind";
 /// Name of the internal resource under which the cloud journal's entries are stored.
 pub const EFFECTS: &str = "effects";
 /// Time between the first and the second removal of a cloud resource, in milliseconds.
@@ -67,17 +69,16 @@ pub struct CloudJournalEntry {
 impl CloudJournalEntry {
     /// Creates a journal entry for a resource that is yet to be created.
     pub fn new(resource: CloudResource, cx: &ReconcileContext) -> Self {
-        let (created, problem, owner, revision, short_ms, avoided) = Default::default();
         Self {
             resource,
             phase: CloudResourcePhase::Wanted,
             phase_ms: cx.now_ms(),
-            outputs: created,
-            problem,
-            owner,
-            revision,
-            shortage_since_ms: short_ms,
-            backoff: avoided,
+            outputs: CloudResourceOutputs::default(),
+            problem: None,
+            owner: String::new(),
+            revision: String::new(),
+            shortage_since_ms: None,
+            backoff: None,
         }
     }
 
@@ -125,12 +126,14 @@ pub fn get(state: &State, name: &str) -> Option<CloudJournalEntry> {
 
 /// Returns the journal entries of one resource kind by name, or all entries if `kind` is empty.
 pub fn all(state: &State, kind: &str) -> BTreeMap<String, CloudJournalEntry> {
-    let found = state.list(GROUP, EFFECTS, None).filter(|(_, one)| kind.is_empty() || emit::field(one, "kind") == kind);
+    let found = state
+        .list(GROUP, EFFECTS, None)
+        .filter(|(_, one)| kind.is_empty() || one.header.fields.get(KIND_FIELD) == Some(kind));
     found.filter_map(|(key, one)| Some((key.name.clone(), read(one)?))).collect()
 }
 
-/// Returns the command that stores a journal entry, or `None` if it is unchanged.
-pub(super) fn put(state: &State, name: &str, effect: &CloudJournalEntry) -> Option<Command> {
+/// Returns the intent that stores a journal entry, or `None` if it is unchanged.
+pub(super) fn put(state: &State, name: &str, effect: &CloudJournalEntry) -> Option<WriteIntent> {
     let key = key(name);
     let head = format!(r#"{{"metadata":{{"name":{},"resourceVersion":"#, serde_json::Value::from(name));
     let body = format!(r#"{head}}},"spec":{}}}"#, serde_json::to_string(effect).ok()?);
@@ -140,35 +143,32 @@ pub(super) fn put(state: &State, name: &str, effect: &CloudJournalEntry) -> Opti
         None => Precondition::absent(key.clone()),
     };
     let mut header = RecordHeader { uid: key.to_string(), ..RecordHeader::default() };
-    header.fields.insert("kind", effect.resource.kind());
+    header.fields.insert(KIND_FIELD, effect.resource.kind());
     let put = PutOp { key, header, body: body.into(), split: head.len().try_into().ok()?, ..PutOp::default() };
-    Some(emit::command(vec![expect], CommandOp::put(put)))
+    Some(write::put_internal(put).require(expect))
 }
 
-/// Returns the command that records `resource` as the desired state of the cloud resource `name`, or `None` if it
+/// Returns the intent that records `resource` as the desired state of the cloud resource `name`, or `None` if it
 /// already is.
-pub fn ensure(state: &State, name: &str, resource: CloudResource, cx: &ReconcileContext) -> Option<Command> {
+pub fn ensure(state: &State, name: &str, resource: CloudResource, cx: &ReconcileContext) -> Option<WriteIntent> {
     let mut effect = get(state, name).unwrap_or_else(|| CloudJournalEntry::new(resource.clone(), cx));
     effect.set_desired(resource, cx);
     put(state, name, &effect)
 }
 
-/// Returns the command that marks a cloud resource for deletion, or `None` if it is unknown or already marked.
-pub fn mark_for_deletion(state: &State, name: &str, cx: &ReconcileContext) -> Option<Command> {
+/// Returns the intent that marks a cloud resource for deletion, or `None` if it is unknown or already marked.
+pub fn mark_for_deletion(state: &State, name: &str, cx: &ReconcileContext) -> Option<WriteIntent> {
     let mut effect = get(state, name).filter(CloudJournalEntry::is_wanted)?;
     effect.enter(CloudResourcePhase::Unwanted, cx);
     put(state, name, &effect)
 }
 
-/// Returns the command that drops a journal entry without deleting its resource in the cloud.
-pub(super) fn forget(state: &State, name: &str) -> Option<Command> {
-    Some(emit::command(
-        vec![Precondition::revision(key(name), state.get(&key(name))?.revision)],
-        CommandOp::delete(key(name)),
-    ))
+/// Returns the intent that drops a journal entry without deleting its resource in the cloud.
+pub(super) fn forget(state: &State, name: &str) -> Option<WriteIntent> {
+    Some(write::remove_key(key(name)).if_unchanged(&key(name), state.get(&key(name))?))
 }
 
-/// Returns the command that records the outcome of carrying out the entry `tried`. If the entry has changed since, it
+/// Returns the intent that records the outcome of carrying out the entry `tried`. If the entry has changed since, it
 /// is not marked as done.
 pub fn record(
     state: &State,
@@ -176,7 +176,7 @@ pub fn record(
     tried: &CloudJournalEntry,
     outcome: &Result<CloudResourceOutputs, CloudError>,
     cx: &ReconcileContext,
-) -> Option<Command> {
+) -> Option<WriteIntent> {
     let mut effect = get(state, name).filter(|now| now.is_wanted() == tried.is_wanted())?;
     effect.problem = outcome.clone().err();
     effect.outputs = outcome.clone().unwrap_or(effect.outputs);

@@ -4,11 +4,10 @@
 //! has none of its ports. A Service with an invalid configuration keeps its existing load balancer.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
-use objects::meta;
-use serde_json::{Value, json};
-use state::{Command, Key, Record, State};
+use k8s_openapi::api::core::v1::Service;
+use objects::typed::{Typed, text};
+use state::{Key, Record, State};
 
 use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
 use super::model::{
@@ -16,14 +15,16 @@ use super::model::{
     LoadBalancerOptions,
 };
 use super::spec::NamespaceLimits;
-use super::{COMPONENT, ObservedCloudState, annotations, digest, drain, has_finalizer, masters, nodes, warn};
-use crate::object::json::ConditionSpec;
-use crate::object::{emit, json, record};
-use crate::{ReconcileContext, network};
+use super::{
+    COMPONENT, ObservedCloudState, annotations, digest, drain, has_finalizer, masters, nodes, read_or_warn, warn,
+};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::header::ServiceHeader;
+use crate::object::{event, write};
+use crate::{ReconcileContext, WriteIntent, network};
 
 const FINALIZER: &str = "hactl.io/load-balancer-cleanup";
 const READY: &str = "LoadBalancerReady";
-const STATUS: &str = "status.loadBalancer.ingress";
 /// Maximum number of target nodes of one load balancer. A subset is enough, because each node forwards traffic to all
 /// pods.
 const MAX_TARGETS: usize = 250;
@@ -31,7 +32,7 @@ const MAX_TARGETS: usize = 250;
 pub(super) const MAX_PORTS: usize = 250;
 
 pub(super) fn is_managed(service: &Record) -> bool {
-    emit::field(service, "spec.type") == "LoadBalancer" || has_finalizer(service, FINALIZER)
+    ServiceHeader::new(service).is_load_balancer() || has_finalizer(service, FINALIZER)
 }
 
 struct LoadBalancerPlanner<'a> {
@@ -55,29 +56,35 @@ fn by_namespace(known: &BTreeMap<String, CloudJournalEntry>) -> BTreeMap<String,
     names
 }
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
     let mut known = journal::all(state, "load balancer");
     let api = known.remove(&masters::api_name(&observed.cloud));
     let (by_namespace, limits) = (by_namespace(&known), NamespaceLimits::from_state(state));
     let mut all = LoadBalancerPlanner { observed, api, known, desired: BTreeMap::new(), by_namespace, limits };
-    let services = state.list("", "services", None).filter(|(_, service)| is_managed(service));
-    let mut services = Vec::from_iter(services.map(|(key, current)| (key, current, record::parse(current))));
+    let (mut writes, mut services, mut served) = (Vec::new(), Vec::new(), Vec::new());
+    for (key, current) in state.list("", "services", None).filter(|(_, service)| is_managed(service)) {
+        match read_or_warn::<Service>(state, current, &mut writes, cx) {
+            Some(service) => services.push((key, current, service)),
+            None => all.keep_listeners(key),
+        }
+    }
     // Services that already have a load balancer go first, so that they keep their ports against newer ones.
-    services.sort_by_key(|(_, current, service)| (json::items(service, STATUS).is_empty(), current.header.creation_ms));
-    let (mut commands, mut served) = (Vec::new(), Vec::new());
+    services.sort_by_key(|(_, current, service)| {
+        (network::load_balancer_ingress(service).is_empty(), current.header.creation_ms)
+    });
     for (key, current, mut service) in services {
         if current.header.deletion_ms != 0 || !network::uses_builtin_load_balancer(&service) {
-            commands.extend(all.release(state, (key, current), service, cx));
+            writes.extend(all.release(state, (key, current), service, cx));
         } else if has_finalizer(current, FINALIZER) {
             served.push((key, current, all.add_service(&service).inspect_err(|_| all.keep_listeners(key)), service));
         } else {
             // Someone may have replaced all of its finalizers.
             all.keep_listeners(key);
-            json::list(&mut service, "metadata.finalizers").push(FINALIZER.into());
-            commands.extend(emit::update(key, current, &service));
+            service.edit().metadata.finalizers.get_or_insert_default().push(FINALIZER.into());
+            writes.extend(write::update(key, current, &service.to_json(), cx));
         }
     }
-    commands.extend(
+    writes.extend(
         all.known
             .keys()
             .filter(|name| !all.desired.contains_key(*name))
@@ -87,14 +94,14 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
         balancer.listeners.sort_by_key(LoadBalancerListener::name);
         balancer.targets = targets(state, observed, &balancer, all.known.get(&name).and_then(self::balancer));
         if let Some(changed) = journal::ensure(state, &name, CloudResource::Balancer(balancer), cx) {
-            commands.push(changed);
+            writes.push(changed);
             all.known.remove(&name);
         }
     }
     for (key, current, name, service) in served {
-        commands.extend(update_status(state, (key, current), service, name.map(|name| all.known.get(&name)), cx));
+        writes.extend(update_status(state, (key, current), service, name.map(|name| all.known.get(&name)), cx));
     }
-    commands
+    writes
 }
 
 fn balancer(effect: &CloudJournalEntry) -> Option<&CloudLoadBalancer> {
@@ -107,14 +114,15 @@ fn belongs_to(listener: &LoadBalancerListener, key: &Key) -> bool {
 
 impl LoadBalancerPlanner<'_> {
     /// Adds a Service's ports to its desired load balancer, and returns that load balancer's name.
-    fn add_service(&mut self, service: &Value) -> Result<String, CloudError> {
-        let cloud = &self.observed.cloud;
-        let mut requested = annotations::parse_service(&cloud.provider, service)
-            .map_err(|why| CloudErrorKind::Invalid.with_message(why))?;
+    fn add_service(&mut self, service: &Service) -> Result<String, CloudError> {
+        let (cloud, rules) = (&self.observed.cloud, &self.observed.load_balancer_rules);
+        let namespace = text(&service.metadata.namespace);
+        let mut requested =
+            annotations::parse_service(rules, service).map_err(|why| CloudErrorKind::Invalid.with_message(why))?;
         let owner = if requested.shared_name.is_empty() {
-            meta::uid(service).into()
+            text(&service.metadata.uid).into()
         } else {
-            format!("{}/{}", meta::namespace(service), requested.shared_name)
+            format!("{namespace}/{}", requested.shared_name)
         };
         let LoadBalancerOptions { internal, application, .. } = requested.options;
         let name = |address: &str| {
@@ -146,13 +154,11 @@ impl LoadBalancerPlanner<'_> {
             )));
         }
         if balancer.listeners.len() + requested.listeners.len() > MAX_PORTS {
-            return Err(CloudErrorKind::Invalid
-                .with_message(format!("spec.ports: a load balancer has at most {MAX_PORTS} ports")));
+            return Err(CloudErrorKind::Invalid.with_message(annotations::LoadBalancerSpecError::TooManyPorts));
         }
         for new in requested.listeners {
-            // AWS allows one listener per port number, regardless of the protocol.
             let clashes = |other: &&LoadBalancerListener| {
-                other.port == new.port && (other.protocol == new.protocol || cloud.provider == "aws")
+                other.port == new.port && (other.protocol == new.protocol || rules.has_one_listener_per_port)
             };
             if let Some(other) = balancer.listeners.iter().find(clashes) {
                 return Err(CloudErrorKind::Invalid.with_message(format!(
@@ -163,7 +169,7 @@ impl LoadBalancerPlanner<'_> {
             }
             balancer.listeners.push(new);
         }
-        let owned = self.by_namespace.entry(meta::namespace(service).to_owned()).or_default();
+        let owned = self.by_namespace.entry(namespace.to_owned()).or_default();
         if !owned.contains(&name) && owned.len() as u64 >= self.limits.load_balancers {
             return Err(NamespaceLimits::exceeded("loadBalancers", self.limits.load_balancers));
         }
@@ -196,22 +202,22 @@ impl LoadBalancerPlanner<'_> {
         &self,
         state: &State,
         (key, current): (&Key, &Record),
-        mut service: Value,
+        mut service: Typed<Service>,
         cx: &mut ReconcileContext,
-    ) -> Option<Command> {
+    ) -> Option<WriteIntent> {
+        let published = network::load_balancer_ingress(&service);
         let holds = |effect: &&CloudJournalEntry| match effect.phase {
             CloudResourcePhase::Removed => false,
             // A shared load balancer has not dropped this Service's ports yet.
-            CloudResourcePhase::Wanted if *json::at(&service, STATUS) == ingress(&effect.outputs.address) => true,
+            CloudResourcePhase::Wanted if published == [network::ingress_point(&effect.outputs.address)] => true,
             _ => balancer(effect).is_some_and(|one| one.listeners.iter().any(|listener| belongs_to(listener, key))),
         };
         if let Some(effect) = self.known.values().find(holds) {
-            return warn(state, &service, effect.failure()?, cx);
+            return warn(state, service.raw(), effect.failure()?, cx);
         }
-        let dropped = emit::remove_finalizer(key, current, FINALIZER)?;
-        json::remove(&mut service, STATUS);
-        json::remove_condition(&mut service, READY);
-        emit::update(key, current, &service).or(Some(dropped))
+        let dropped = write::remove_finalizer(key, current, FINALIZER, cx)?;
+        network::clear_load_balancer_status(service.edit(), READY);
+        service.changed().and_then(|service| write::update_status(key, current, &service, cx)).or(Some(dropped))
     }
 }
 
@@ -237,48 +243,31 @@ fn targets(
     targets
 }
 
-fn ingress(address: &str) -> Value {
-    if address.parse::<IpAddr>().is_ok() {
-        json!([{"ip": address, "ipMode": "VIP"}])
-    } else {
-        json!([{"hostname": address}])
-    }
-}
-
 /// Updates a Service's status from its load balancer's journal entry, and records an Event. The entry is `None` while
 /// the journal is being changed.
 fn update_status(
     state: &State,
     (key, current): (&Key, &Record),
-    mut service: Value,
+    mut service: Typed<Service>,
     effect: Result<Option<&CloudJournalEntry>, CloudError>,
     cx: &mut ReconcileContext,
-) -> Option<Command> {
+) -> Option<WriteIntent> {
     let effect = effect.and_then(|effect| effect.and_then(CloudJournalEntry::failure).cloned().map_or(Ok(effect), Err));
+    let has_condition =
+        service.status.as_ref().is_some_and(|status| conditions::find(&status.conditions, READY).is_some());
     let (status, reason, message) = match &effect {
         Err(problem) => ("False", problem.reason(), problem.to_string()),
         Ok(Some(effect)) if effect.phase == CloudResourcePhase::Done => {
-            json::set(&mut service, STATUS, ingress(&effect.outputs.address));
+            network::set_load_balancer_address(service.edit(), &effect.outputs.address);
             ("True", "EnsuredLoadBalancer".into(), format!("The load balancer is at {}", effect.outputs.address))
         }
-        Ok(_) if json::condition(&service, READY).is_some() => return None,
+        Ok(_) if has_condition => return None,
         Ok(_) => ("False", "EnsuringLoadBalancer".into(), "The load balancer is being created".into()),
     };
-    json::set_condition(
-        &mut service,
-        &ConditionSpec { kind: READY, status, reason: &reason, message: &message },
-        "",
-        &cx.time(),
-    );
-    let changed = emit::update(key, current, &service)?;
-    let kind = if effect.is_ok() { "Normal" } else { "Warning" };
-    Some(emit::combine(
-        changed,
-        emit::record_event(
-            state,
-            &service,
-            &emit::EventSpec { component: COMPONENT, event_type: kind, reason: &reason, message: &message },
-            cx,
-        ),
-    ))
+    let ready = ConditionSpec { kind: READY, status, reason: &reason, message: &message };
+    conditions::set(&mut service.edit().status.get_or_insert_default().conditions, &ready, cx.now);
+    let changed = write::update_status(key, current, &service.changed()?, cx)?;
+    let event_type = if effect.is_ok() { "Normal" } else { "Warning" };
+    let spec = event::EventSpec { component: COMPONENT, event_type, reason: &reason, message: &message };
+    Some(changed.and(event::record_event(state, service.raw(), &spec, cx)))
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use state::{Command, State};
+use state::State;
 
 use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
 use super::model::{
@@ -15,7 +15,7 @@ use super::model::{
 };
 use super::spec::CloudClusterSpec;
 use super::{CloudSettings, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot};
-use crate::ReconcileContext;
+use crate::{ReconcileContext, WriteIntent};
 
 const DISK_GIB: u32 = 30;
 /// Time after which even the slowest cloud load balancer sends traffic to a new target, in milliseconds.
@@ -84,7 +84,7 @@ fn is_outdated(spec: &CloudClusterSpec, effect: &CloudJournalEntry) -> bool {
     effect.revision != spec.revision(None) || !spec.zones.iter().any(|one| one == zone(effect))
 }
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
     let Some(spec) =
         CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list() && !observed.members.is_empty())
     else {
@@ -105,7 +105,7 @@ fn next_machine_change(
     spec: &CloudClusterSpec,
     known: &BTreeMap<String, CloudJournalEntry>,
     cx: &mut ReconcileContext,
-) -> Option<Command> {
+) -> Option<WriteIntent> {
     let member = |name: &str| observed.members.iter().find(|member| member.name == name);
     let new = |zone, user_data, cx: &ReconcileContext| CloudJournalEntry {
         revision: spec.revision(None),

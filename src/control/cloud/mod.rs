@@ -12,7 +12,7 @@
 //! **Invariant:** a cloud resource is created only after the journal names it, and its name leaves the journal only
 //! after the resource is gone from the cloud.
 
-mod annotations;
+pub mod annotations;
 pub mod boot;
 mod disks;
 mod drain;
@@ -31,13 +31,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::{Node, Taint};
+use objects::typed::{self, Typed, TypedJson};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use state::{ChangeEvent, Command, Key, Record, State};
+use state::{ChangeEvent, Key, Record, State};
 
-use crate::object::{emit, json};
-use crate::{ReconcileContext, storage};
-use model::{CloudError, CloudInstance, MachineTypeInfo};
+use crate::object::header::PodHeader;
+use crate::object::{event, record};
+use crate::{ReconcileContext, WriteIntent, storage};
+use model::{CloudError, CloudErrorKind, CloudInstance, MachineTypeInfo};
 pub use nodes::UNINITIALIZED;
 pub use status::STATUS_CONFIG_MAP;
 
@@ -50,7 +53,7 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// The `cloud-*` settings: the cloud provider and the cluster's location in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloudSettings {
-    /// Name of the cloud provider: `aws`, `azure`, `gcp` or `external`.
+    /// Name of the cloud provider, such as `aws`.
     pub provider: String,
     /// Cluster ID with which every cloud resource is tagged, and with which its name begins.
     pub cluster: String,
@@ -63,11 +66,6 @@ pub struct CloudSettings {
 }
 
 impl CloudSettings {
-    /// Returns whether the provider's machines can prove their instance identity.
-    pub fn has_instance_identity(&self) -> bool {
-        self.provider != "external"
-    }
-
     /// Returns the non-empty cloud settings as pairs of setting name (as in `docs/settings.md`) and value.
     pub fn to_pairs(&self) -> impl Iterator<Item = (String, String)> {
         let Self { provider, cluster, region, project, endpoint } = self;
@@ -90,6 +88,10 @@ impl CloudSettings {
 pub struct ObservedCloudState {
     /// The cloud provider and the cluster's location in it.
     pub cloud: CloudSettings,
+    /// The Service annotations that the provider supports, and the limits of its load balancers.
+    pub load_balancer_rules: annotations::LoadBalancerRules,
+    /// Whether the provider's machines can prove their instance identity.
+    pub has_instance_identity: bool,
     /// The cloud's instances by name, each with the time at which it was first listed, in Unix milliseconds.
     pub instances: BTreeMap<String, (CloudInstance, i64)>,
     /// Time at which the latest successful instance list was requested, in Unix milliseconds; 0 if there is none yet.
@@ -188,7 +190,7 @@ impl ObservedCloudState {
 
 /// One step of the cloud controller. It reconciles all objects of its concern, on a state that includes the writes of
 /// the steps before it.
-pub type CloudReconciler = fn(&State, &ObservedCloudState, &mut ReconcileContext) -> Vec<Command>;
+pub type CloudReconciler = fn(&State, &ObservedCloudState, &mut ReconcileContext) -> Vec<WriteIntent>;
 
 /// All steps of the cloud controller, in the order in which they run.
 pub const RECONCILERS: &[CloudReconciler] = &[
@@ -210,7 +212,7 @@ pub fn depends_on(event: &ChangeEvent) -> bool {
         "nodes" | journal::EFFECTS | storage::CLAIMS | storage::VOLUMES => true,
         "configmaps" => event.key == spec::key(),
         "services" => any(load_balancers::is_managed),
-        "pods" => any(|pod| !emit::field(pod, "volume-claims").is_empty()),
+        "pods" => any(|pod| PodHeader::new(pod).has_claims()),
         _ => false,
     }
 }
@@ -223,8 +225,25 @@ pub fn digest(text: &str) -> String {
     format!("{:010x}", hasher.finish() >> 24)
 }
 
-fn warn(state: &State, object: &Value, problem: &CloudError, cx: &mut ReconcileContext) -> Option<Command> {
-    emit::warn_once(state, object, (COMPONENT, &problem.reason()), &problem.to_string(), cx)
+fn warn(state: &State, object: &Value, problem: &CloudError, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+    event::warn_once(state, object, (COMPONENT, &problem.reason()), &problem.to_string(), cx)
+}
+
+/// Reads an object that a step reconciles. For a damaged one it adds a Warning Event to `writes` and returns `None`,
+/// so that the step goes on with the others.
+fn read_or_warn<T: TypedJson>(
+    state: &State,
+    current: &Record,
+    writes: &mut Vec<WriteIntent>,
+    cx: &mut ReconcileContext,
+) -> Option<Typed<T>> {
+    match record::read(current) {
+        Ok(object) => Some(object),
+        Err(error) => {
+            writes.extend(warn(state, &record::parse(current), &CloudErrorKind::Invalid.with_message(error), cx));
+            None
+        }
+    }
 }
 
 fn has_finalizer(record: &Record, finalizer: &str) -> bool {
@@ -232,10 +251,15 @@ fn has_finalizer(record: &Record, finalizer: &str) -> bool {
 }
 
 /// Adds a NoSchedule taint to a Node, or removes it.
-fn set_taint(node: &mut Value, key: &str, wanted: bool) {
-    match (json::items(node, "spec.taints").iter().any(|taint| taint["key"] == key), wanted) {
-        (false, true) => json::list(node, "spec.taints").push(serde_json::json!({"key": key, "effect": "NoSchedule"})),
-        (true, false) => json::list(node, "spec.taints").retain(|taint| taint["key"] != key),
+fn set_taint(node: &mut Node, key: &str, wanted: bool) {
+    let is_present = node.spec.iter().flat_map(|spec| typed::items(&spec.taints)).any(|taint| taint.key == key);
+    match (is_present, wanted) {
+        (false, true) => taints(node).push(Taint { key: key.into(), effect: "NoSchedule".into(), ..Taint::default() }),
+        (true, false) => taints(node).retain(|taint| taint.key != key),
         _ => {}
     }
+}
+
+fn taints(node: &mut Node) -> &mut Vec<Taint> {
+    node.spec.get_or_insert_default().taints.get_or_insert_default()
 }

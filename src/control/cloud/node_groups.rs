@@ -9,16 +9,22 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::core::v1::{Node, NodeCondition, NodeStatus, Pod};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use objects::typed::{self, TypedJson as _};
 use serde_json::{Value, json};
-use state::{Command, Key, Record, State};
+use state::{Key, Record, State};
 
 use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
 use super::model::{CloudErrorKind, CloudInstance, CloudMachineSpec, CloudResource, InstancePool, MachineTypeInfo};
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
-use super::{COMPONENT, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot, digest, drain, nodes};
-use crate::ReconcileContext;
-use crate::object::{emit, json, record};
+use super::{
+    COMPONENT, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot, digest, drain, nodes, read_or_warn,
+};
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{conditions, event, query, record};
 use crate::scheduler::SchedulingSimulation;
+use crate::{ReconcileContext, WriteIntent};
 
 /// Time for which a pool that failed to provide a machine is skipped, in milliseconds.
 const POOL_BACKOFF_MS: i64 = 5 * 60_000;
@@ -44,8 +50,8 @@ pub(super) struct PoolState<'a> {
 }
 
 impl PoolState<'_> {
-    /// Returns the command that stores the desired pool in the journal, or `None` if nothing changed.
-    pub fn write(&self, state: &State, name: &str, cx: &ReconcileContext) -> Option<Command> {
+    /// Returns the intent that stores the desired pool in the journal, or `None` if nothing changed.
+    pub fn write(&self, state: &State, name: &str, cx: &ReconcileContext) -> Option<WriteIntent> {
         let mut effect = self.effect.clone();
         effect.set_desired(CloudResource::Pool(self.pool.clone()), cx);
         journal::put(state, name, &effect)
@@ -99,8 +105,8 @@ impl PoolState<'_> {
 fn is_ready_for_pods(node: &Record) -> bool {
     let starts = ["/not-ready", "/unreachable", "/network-unavailable", "/uninitialized"]
         .iter()
-        .any(|taint| emit::field(node, "taints").contains(taint));
-    emit::is_ready(node) && !nodes::instance_id(node).is_empty() && !starts
+        .any(|taint| NodeHeader::new(node).taints_json().contains(taint));
+    NodeHeader::new(node).is_ready() && !nodes::instance_id(node).is_empty() && !starts
 }
 
 fn pool_name(observed: &ObservedCloudState, (group, revision): (&str, &str), machine: &CloudMachineSpec) -> String {
@@ -133,14 +139,17 @@ pub(super) fn sum_over_group(fleet: &PoolsByName<'_>, group: &str, count: impl F
 }
 
 /// Terminates failed machines, backs off from pools that do not provide machines, and removes empty pools.
-pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
+pub(super) fn repair_pools(
+    state: &State,
+    observed: &ObservedCloudState,
+    cx: &mut ReconcileContext,
+) -> Vec<WriteIntent> {
     if !observed.has_current_list() {
         return Vec::new();
     }
     // If many nodes are unresponsive, the fault is more likely in the masters or the network.
     let repairs = observed.unresponsive_nodes.len() <= state.list("", "nodes", None).count().div_ceil(3);
-    let (spec, mut commands) =
-        (CloudClusterSpec::from_state(state).filter(|_| !observed.members.is_empty()), Vec::new());
+    let (spec, mut writes) = (CloudClusterSpec::from_state(state).filter(|_| !observed.members.is_empty()), Vec::new());
     for (name, mut pool_state) in fleet(state, observed) {
         let listed = BTreeSet::from_iter(
             observed.instances.values().filter(|(one, _)| one.pool == name).map(|(one, _)| &one.id),
@@ -170,7 +179,8 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
             {
                 pool_state.terminate_instance(instance);
                 let why = format!(
-                    "machine {} has no node, and is terminated; if it never joined, check image, install.url and install.sha256",
+                    "machine {} has no node, and is terminated; if it never joined, \
+                     check image, install.url and install.sha256",
                     instance.name
                 );
                 pool_state.effect.backoff =
@@ -190,13 +200,13 @@ pub(super) fn repair_pools(state: &State, observed: &ObservedCloudState, cx: &mu
         let has_nodes = !state.list_by_labels("", "nodes", "", &[(nodes::POOL, &name)]).is_empty();
         let is_over =
             pool_state.pool.size == 0 && !has_nodes && listed.is_empty() && pool_state.effect.backoff.is_none();
-        commands.extend(if is_over {
+        writes.extend(if is_over {
             journal::mark_for_deletion(state, &name, cx)
         } else {
             pool_state.write(state, &name, cx)
         });
     }
-    commands
+    writes
 }
 
 fn handle_shortage(PoolState { effect, pool, instances }: &mut PoolState<'_>, cx: &ReconcileContext) {
@@ -221,9 +231,9 @@ fn handle_shortage(PoolState { effect, pool, instances }: &mut PoolState<'_>, cx
 pub(super) fn pending_pods(state: &State) -> impl Iterator<Item = (&Key, &Record)> {
     state.list("", "pods", None).map(|(key, pod)| (key, &**pod)).filter(|(_, pod)| {
         pod.header.node.is_empty()
-            && emit::is_active(pod)
-            && emit::number(pod, "priority") >= EXPENDABLE_PRIORITY_CUTOFF
-            && emit::field(pod, "status.nominatedNodeName").is_empty()
+            && PodHeader::new(pod).is_active()
+            && PodHeader::new(pod).priority() >= EXPENDABLE_PRIORITY_CUTOFF
+            && PodHeader::new(pod).nominated_node().is_none()
     })
 }
 
@@ -236,7 +246,7 @@ struct ScaleUpPlanner<'a> {
     added: usize,
 }
 
-pub(super) fn scale_up(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
+pub(super) fn scale_up(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
     let Some(spec) =
         &CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list() && !observed.members.is_empty())
     else {
@@ -275,22 +285,25 @@ impl ScaleUpPlanner<'_> {
         }
     }
 
-    /// Adds machines for unschedulable pods, and returns the commands that record the pods' Events.
-    fn scale_for_pending_pods(&mut self, cx: &mut ReconcileContext) -> Vec<Command> {
+    /// Adds machines for unschedulable pods, and returns the intents that record the pods' Events.
+    fn scale_for_pending_pods(&mut self, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
         let Self { state, spec, .. } = *self;
         let (mut simulation, mut unschedulable_classes, mut events, mut budget) =
             (None, BTreeSet::new(), Vec::new(), MAX_PENDING_PODS);
         let mut groups = Vec::from_iter(spec.groups.iter().map(|(name, group)| (name.as_str(), group)));
         groups.sort_by_key(|(_, group)| Reverse(group.priority));
         for (key, current) in pending_pods(state) {
-            let pod_class =
-                (emit::controller_of(current).unwrap_or(&current.header.uid), emit::field(current, "volume-claims"));
+            let pod_class = (
+                query::controller_of(current).unwrap_or(&current.header.uid),
+                Vec::from_iter(PodHeader::new(current).claim_names()),
+            );
             if unschedulable_classes.contains(&pod_class) || budget == 0 || self.added >= MAX_NEW_MACHINES {
                 continue;
             }
             budget -= 1;
-            let pod = record::parse(current);
-            if json::condition(&pod, "PodScheduled").is_none_or(|condition| condition["reason"] != "Unschedulable") {
+            let Some(pod) = read_or_warn::<Pod>(state, current, &mut events, cx) else { continue };
+            let scheduled = pod.status.as_ref().and_then(|status| conditions::find(&status.conditions, "PodScheduled"));
+            if scheduled.is_none_or(|condition| typed::text(&condition.reason) != "Unschedulable") {
                 continue;
             }
             let simulation = simulation.get_or_insert_with(|| self.simulation(cx));
@@ -319,10 +332,10 @@ impl ScaleUpPlanner<'_> {
                     )
                 }
             };
-            events.extend(emit::record_event_once(
+            events.extend(event::record_event_once(
                 state,
-                &pod,
-                &emit::EventSpec { component: COMPONENT, event_type: "Normal", reason, message: &message },
+                pod.raw(),
+                &event::EventSpec { component: COMPONENT, event_type: "Normal", reason, message: &message },
                 cx,
             ));
         }
@@ -401,21 +414,26 @@ impl ScaleUpPlanner<'_> {
         });
         let mut nodes =
             alike.flat_map(|pool_state| &pool_state.instances).filter_map(|one| self.state.get(&Key::node(&one.name)));
-        let offers =
-            nodes.find(|node| emit::is_ready(node)).map(|node| record::parse(node)["status"]["allocatable"].take());
-        let guess = json!({
-            "cpu": shape.cores.to_string(),
-            "memory": format!("{}Mi", (shape.memory_mib - shape.memory_mib / 14).saturating_sub(100)),
-            "ephemeral-storage": format!("{}Gi", machine.disk_gib / 5 * 4),
-        });
-        let mut node = json!({
-            "metadata": {"labels": {"kubernetes.io/os": "linux", "kubernetes.io/arch": if shape.arm { "arm64" } else { "amd64" }}},
-            "status": {"allocatable": offers.unwrap_or(guess), "conditions": [{"type": "Ready", "status": "True"}]},
-        });
+        let reported = match nodes.find(|node| NodeHeader::new(node).is_ready()).map(|node| record::decode(node)) {
+            Some(Ok(Node { status, .. })) => status.and_then(|status| status.allocatable),
+            Some(Err(_)) | None => None,
+        };
+        let estimate = [
+            ("cpu", shape.cores.to_string()),
+            ("memory", format!("{}Mi", (shape.memory_mib - shape.memory_mib / 14).saturating_sub(100))),
+            ("ephemeral-storage", format!("{}Gi", machine.disk_gib / 5 * 4)),
+        ];
+        let allocatable =
+            reported.or_else(|| Some(estimate.map(|(name, size)| (name.to_owned(), Quantity(size))).into()));
+        let ready = NodeCondition { type_: "Ready".into(), status: "True".into(), ..NodeCondition::default() };
+        let status = NodeStatus { allocatable, conditions: Some(vec![ready]), ..NodeStatus::default() };
+        let mut node = Node { status: Some(status), ..Node::default() };
+        typed::set_label(&mut node.metadata, "kubernetes.io/os", "linux");
+        typed::set_label(&mut node.metadata, "kubernetes.io/arch", if shape.arm { "arm64" } else { "amd64" });
         nodes::set_topology_labels(&mut node, self.observed, &machine.zone, &machine.machine_type);
         nodes::set_disk_limit_label(&mut node, self.observed, &machine.machine_type);
         nodes::apply_group(&mut node, group, machine.spot);
-        Some(node)
+        Some(node.to_json())
     }
 }
 

@@ -7,19 +7,20 @@
 
 use std::collections::BTreeSet;
 
-use objects::meta;
-use serde_json::{Value, json};
-use state::{Command, Key, Record, State};
+use k8s_openapi::api::core::v1::{Node, NodeAddress, Taint};
+use objects::typed::{self, set_label};
+use state::{Key, Record, State};
 
 use super::journal::{self, CloudResourcePhase};
 use super::model::{CloudInstance, CloudResource, MachineTypeInfo, PodCidrRoute};
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
-use super::{COMPONENT, ObservedCloudState, digest, set_taint, warn};
+use super::{COMPONENT, ObservedCloudState, digest, read_or_warn, set_taint, taints, warn};
 use crate::controllers::node::node_lifecycle::delete_orphaned_pod;
 use crate::node::{fencing_lease, placement};
-use crate::object::json::ConditionSpec;
-use crate::object::{emit, json, record};
-use crate::{ReconcileContext, eviction};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::header::NodeHeader;
+use crate::object::{event, record, write};
+use crate::{ReconcileContext, WriteIntent, eviction};
 
 /// The taint that a cloud machine joins with, until the cloud controller has initialized its Node.
 pub const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
@@ -29,56 +30,54 @@ const NO_NETWORK: &str = "NetworkUnavailable";
 
 /// Returns a Node's `spec.providerID`, which is empty if the node is not a cloud instance.
 pub(super) fn instance_id(node: &Record) -> &str {
-    emit::field(node, "spec.providerID")
+    NodeHeader::new(node).provider_id()
 }
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
-    let mut commands = Vec::new();
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+    let mut writes = Vec::new();
     for (key, current) in state.list("", "nodes", None) {
         let is_unresponsive = observed.unresponsive_nodes.contains_key(&key.name);
         if is_unresponsive && observed.gone.contains(instance_id(current)) {
-            commands.push(delete(state, key, current, cx));
+            writes.push(delete(state, key, current, cx));
             continue;
         }
         let matches_node = |instance: &&CloudInstance| ["", &instance.id].contains(&instance_id(current));
         let Some(instance) = observed.instance(&key.name).filter(matches_node) else { continue };
-        let mut node = record::parse(current);
-        if instance_id(current).is_empty() && initialize(state, observed, instance, &mut node, cx).is_none() {
+        let Some(mut node) = read_or_warn::<Node>(state, current, &mut writes, cx) else { continue };
+        if instance_id(current).is_empty() && initialize(state, observed, instance, node.edit(), cx).is_none() {
             continue;
         }
-        if node["status"]["addresses"].is_array() {
-            let addresses = json::list(&mut node, "status.addresses");
-            addresses.retain(|address| address["type"] != "ExternalIP");
-            addresses.extend(
-                (!instance.public_address.is_empty())
-                    .then(|| json!({"type": "ExternalIP", "address": instance.public_address})),
-            );
+        if let Some(addresses) = node.edit().status.as_mut().and_then(|status| status.addresses.as_mut()) {
+            addresses.retain(|address| address.type_ != "ExternalIP");
+            if !instance.public_address.is_empty() {
+                addresses.push(NodeAddress { type_: "ExternalIP".into(), address: instance.public_address.clone() });
+            }
         }
-        set_disk_limit_label(&mut node, observed, &instance.machine_type);
-        set_taint(&mut node, SHUTDOWN, instance.stopping);
-        commands.extend(emit::update_spec(key, current, &mut node));
+        set_disk_limit_label(node.edit(), observed, &instance.machine_type);
+        set_taint(node.edit(), SHUTDOWN, instance.stopping);
+        writes.extend(node.changed().and_then(|mut node| write::update_spec(key, current, &mut node, cx)));
         // Ignore disruption budgets, because they cannot keep a stopping machine running.
         let evicted = super::drain::evictable_pods(state, &key.name).filter(|_| instance.stopping);
-        commands.extend(
+        writes.extend(
             evicted.filter_map(|(key, pod)| {
-                emit::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx))
+                write::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx))
             }),
         );
     }
-    commands
+    writes
 }
 
 /// Deletes a Node whose instance is gone. The cloud's confirmation acts as the fence, so at-most-once pods are ended
 /// with the Node without waiting for their fencing leases to expire.
-fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext) -> Command {
+fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext) -> WriteIntent {
     let message = format!("Deleting node {} because its instance {} is gone", key.name, instance_id(current));
-    let event = emit::record_normal_event(state, &record::parse(current), (COMPONENT, "DeletingNode"), &message, cx);
+    let event = event::record_normal_event(state, &record::parse(current), (COMPONENT, "DeletingNode"), &message, cx);
     let pods = state
         .on_node(&key.name)
         .filter_map(|key| Some((key, state.get(key).filter(|pod| fencing_lease::duration(pod).is_some())?)));
     pods.map(|(key, pod)| delete_orphaned_pod(key, pod, cx))
         .chain([event])
-        .fold(emit::remove(key, current), emit::combine)
+        .fold(write::remove(key, current), WriteIntent::and)
 }
 
 /// Sets the provider ID, labels and taints of a new cloud Node. Returns `None` while its group's taints are unknown
@@ -87,15 +86,15 @@ fn initialize(
     state: &State,
     observed: &ObservedCloudState,
     instance: &CloudInstance,
-    node: &mut Value,
+    node: &mut Node,
     cx: &ReconcileContext,
 ) -> Option<()> {
-    json::set(node, "spec.providerID", instance.id.as_str().into());
+    node.spec.get_or_insert_default().provider_id = Some(instance.id.clone());
     set_topology_labels(node, observed, &instance.zone, &instance.machine_type);
     if let Some(journal::CloudJournalEntry { resource: CloudResource::Pool(pool), owner, .. }) =
         journal::get(state, &instance.pool)
     {
-        json::set_entry(node, "metadata.labels", POOL, instance.pool.as_str().into());
+        set_label(&mut node.metadata, POOL, &instance.pool);
         apply_group(
             node,
             (&owner, &CloudClusterSpec::from_state(state)?.groups.remove(&owner).unwrap_or_default()),
@@ -104,14 +103,22 @@ fn initialize(
     }
     if cx.settings.network.mode == "cloud" {
         let none = ConditionSpec { kind: NO_NETWORK, status: "True", reason: "NoRouteCreated", message: "" };
-        json::set_condition(node, &none, "lastHeartbeatTime", &cx.time());
+        set_condition(node, &none, cx);
         crate::controllers::node::node_lifecycle::sync_taints(node, cx);
     }
     set_taint(node, UNINITIALIZED, false);
     Some(())
 }
 
-pub(super) fn set_topology_labels(node: &mut Value, observed: &ObservedCloudState, zone: &str, machine_type: &str) {
+/// Sets a condition of a Node, and its `lastHeartbeatTime` if it changes.
+fn set_condition(node: &mut Node, desired: &ConditionSpec<'_>, cx: &ReconcileContext) {
+    if let Some(condition) = conditions::set(&mut node.status.get_or_insert_default().conditions, desired, cx.now) {
+        condition.last_heartbeat_time = Some(typed::time(cx.now));
+    }
+}
+
+/// Labels a Node with its zone, region and machine type, omitting those that are not valid label values.
+pub(super) fn set_topology_labels(node: &mut Node, observed: &ObservedCloudState, zone: &str, machine_type: &str) {
     let labels = [
         (placement::ZONE, zone),
         ("topology.kubernetes.io/region", &observed.cloud.region),
@@ -120,25 +127,27 @@ pub(super) fn set_topology_labels(node: &mut Value, observed: &ObservedCloudStat
     for (label, value) in
         labels.into_iter().filter(|(_, value)| !value.is_empty() && objects::names::label_value(value).is_empty())
     {
-        json::set_entry(node, "metadata.labels", label, value.into());
+        set_label(&mut node.metadata, label, value);
     }
 }
 
-pub(super) fn set_disk_limit_label(node: &mut Value, observed: &ObservedCloudState, machine_type: &str) {
+/// Labels a Node with the number of disks that its machine type can attach, if there is a limit.
+pub(super) fn set_disk_limit_label(node: &mut Node, observed: &ObservedCloudState, machine_type: &str) {
     if let Some(Ok(MachineTypeInfo { disks: disks @ 1.., .. })) = observed.machine_types.get(machine_type) {
-        json::set_entry(node, "metadata.labels", crate::storage::MAX_DISKS_LABEL, disks.to_string().into());
+        set_label(&mut node.metadata, crate::storage::MAX_DISKS_LABEL, disks.to_string());
     }
 }
 
 /// Adds the labels and taints of its node group to a Node.
-pub(super) fn apply_group(node: &mut Value, (name, group): (&str, &NodeGroupSpec), spot: bool) {
+pub(super) fn apply_group(node: &mut Node, (name, group): (&str, &NodeGroupSpec), spot: bool) {
     let own = [("hactl.io/group", name), ("hactl.io/capacity-type", if spot { "spot" } else { "on-demand" })];
     for (label, value) in group.labels.iter().map(|(label, value)| (label.as_str(), value.as_str())).chain(own) {
-        json::set_entry(node, "metadata.labels", label, value.into());
+        set_label(&mut node.metadata, label, value);
     }
     for (key, value) in &group.taints {
         set_taint(node, key, false);
-        json::list(node, "spec.taints").push(json!({"key": key, "value": value, "effect": "NoSchedule"}));
+        let (key, value) = (key.clone(), Some(value.clone()));
+        taints(node).push(Taint { key, value, effect: "NoSchedule".into(), time_added: None });
     }
 }
 
@@ -146,13 +155,13 @@ pub(super) fn reconcile_routes(
     state: &State,
     observed: &ObservedCloudState,
     cx: &mut ReconcileContext,
-) -> Vec<Command> {
+) -> Vec<WriteIntent> {
     if cx.settings.network.mode != "cloud" {
         return Vec::new();
     }
-    let (known, mut wanted, mut commands) = (journal::all(state, "route"), BTreeSet::new(), Vec::new());
+    let (known, mut wanted, mut writes) = (journal::all(state, "route"), BTreeSet::new(), Vec::new());
     for (key, current) in state.list("", "nodes", None) {
-        let cidr = emit::field(current, "spec.podCIDR");
+        let cidr = NodeHeader::new(current).pod_cidr();
         if cidr.is_empty() || instance_id(current).is_empty() {
             continue;
         }
@@ -165,35 +174,29 @@ pub(super) fn reconcile_routes(
         };
         let route = CloudResource::Route(PodCidrRoute { cidr: cidr.into(), target: instance.target() });
         let Some(effect) = known.get(&name).filter(|effect| effect.resource == route && effect.is_wanted()) else {
-            commands.extend(journal::ensure(state, &name, route, cx));
+            writes.extend(journal::ensure(state, &name, route, cx));
             continue;
         };
-        let mut node = record::parse(current);
-        commands.extend(effect.failure().and_then(|problem| warn(state, &node, problem, cx)));
+        let Some(mut node) = read_or_warn::<Node>(state, current, &mut writes, cx) else { continue };
+        writes.extend(effect.failure().and_then(|problem| warn(state, node.raw(), problem, cx)));
+        let has_no_route =
+            node.status.as_ref().is_some_and(|status| conditions::is_true(&status.conditions, NO_NETWORK));
         let (status, reason, message) = match effect.failure() {
             None if effect.phase == CloudResourcePhase::Done => {
-                ("False", "RouteCreated", format!("{cidr} is routed to {}", meta::name(&node)))
+                ("False", "RouteCreated", format!("{cidr} is routed to {}", key.name))
             }
             // A cloud error does not mark a node as NetworkUnavailable once it has had its route.
-            Some(problem) if json::condition_status(&node, NO_NETWORK) == "True" => {
-                ("True", "NoRouteCreated", problem.to_string())
-            }
+            Some(problem) if has_no_route => ("True", "NoRouteCreated", problem.to_string()),
             _ => continue,
         };
-        if json::set_condition(
-            &mut node,
-            &ConditionSpec { kind: NO_NETWORK, status, reason, message: &message },
-            "lastHeartbeatTime",
-            &cx.time(),
-        ) {
-            commands.extend(emit::update(key, current, &node));
-        }
+        set_condition(node.edit(), &ConditionSpec { kind: NO_NETWORK, status, reason, message: &message }, cx);
+        writes.extend(node.changed().and_then(|node| write::update_status(key, current, &node, cx)));
     }
-    commands.extend(
+    writes.extend(
         known
             .keys()
             .filter(|name| !wanted.contains(*name))
             .filter_map(|name| journal::mark_for_deletion(state, name, cx)),
     );
-    commands
+    writes
 }

@@ -6,17 +6,38 @@
 use std::collections::BTreeMap;
 
 use ipnet::Ipv4Net;
+use k8s_openapi::api::core::v1::ConfigMap;
 use objects::names;
+use objects::typed::{self, DecodeError};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-use state::{Key, State};
+use serde_json::json;
+use state::{Key, Record, State};
 
 use super::model::{CloudError, CloudErrorKind};
 use crate::network;
-use crate::object::{json, record};
+use crate::object::record;
 
 const FILE: &str = "cloud.yaml";
 const MAX_GROUP_SIZE: u32 = 1000;
+
+/// The reason why `cloud.yaml` cannot be used until an operator corrects it.
+#[derive(Debug, thiserror::Error)]
+pub enum CloudSpecError {
+    /// The record of the ConfigMap is damaged.
+    #[error("cloud.yaml: the ConfigMap {0}")]
+    Damaged(#[from] DecodeError),
+    /// The text is not YAML of the expected structure.
+    #[error("cloud.yaml: {0}")]
+    Syntax(#[from] serde_yaml::Error),
+    /// A field has an invalid value.
+    #[error("cloud.yaml: {field}: {requirement}")]
+    InvalidField {
+        /// The path of the field, such as `groups.web.max`.
+        field: String,
+        /// The rule that the value breaks.
+        requirement: String,
+    },
+}
 
 /// The desired masters and node groups of a cloud cluster, as stored in `cloud.yaml`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -136,18 +157,17 @@ pub struct NodeGroupSpec {
 
 impl Default for NodeGroupSpec {
     fn default() -> Self {
-        let (types, image, labels, taints) = Default::default();
         Self {
-            types,
-            image,
+            types: Vec::new(),
+            image: String::new(),
             disk_gib: 50,
             min: 0,
             max: None,
             priority: 0,
             spot_percent: 0,
             idle_seconds: 600,
-            labels,
-            taints,
+            labels: BTreeMap::new(),
+            taints: BTreeMap::new(),
         }
     }
 }
@@ -166,66 +186,79 @@ pub fn key() -> Key {
 impl CloudClusterSpec {
     /// Returns the cluster's cloud spec, or `None` if its ConfigMap is missing or invalid.
     pub fn from_state(state: &State) -> Option<Self> {
-        Self::from_config_map(&record::parse(state.get(&key())?)).ok()
+        state.get(&key()).and_then(|map| Self::from_record(map).ok())
     }
 
-    /// Parses and validates the cloud spec in a ConfigMap.
-    ///
-    /// # Errors
-    /// Returns a message that names the invalid field.
-    pub fn from_config_map(map: &Value) -> Result<Self, String> {
-        let spec = serde_yaml::from_str::<Self>(json::entry(map, "data", FILE).unwrap_or_default())
-            .map_err(|error| error.to_string());
-        spec.and_then(|spec| spec.validate().map(|()| spec)).map_err(|why| format!("{FILE}: {why}"))
+    /// Parses and validates the cloud spec in a stored ConfigMap. The status reconciler reports the error.
+    pub(super) fn from_record(map: &Record) -> Result<Self, CloudSpecError> {
+        let data = record::decode::<ConfigMap>(map)?.data.unwrap_or_default();
+        let spec: Self = serde_yaml::from_str(data.get(FILE).map_or("", String::as_str))?;
+        spec.validate().map(|()| spec)
     }
 
     /// Returns the ConfigMap that holds this spec.
-    pub fn config_map(&self) -> Value {
-        json!({
-            "apiVersion": "v1", "kind": "ConfigMap",
-            "metadata": {"namespace": key().namespace, "name": key().name},
-            "data": {FILE: serde_yaml::to_string(self).ok()},
-        })
+    ///
+    /// # Errors
+    /// Fails if the spec cannot be written as YAML.
+    pub fn config_map(&self) -> Result<ConfigMap, CloudSpecError> {
+        let data = Some(BTreeMap::from([(FILE.to_owned(), serde_yaml::to_string(self)?)]));
+        Ok(ConfigMap { metadata: typed::named(&key().namespace, &key().name), data, ..ConfigMap::default() })
     }
 
-    fn validate(&self) -> Result<(), String> {
-        let must = |holds: bool, what: &str| if holds { Ok(()) } else { Err(what.to_owned()) };
+    /// Checks the values of all fields.
+    ///
+    /// # Errors
+    /// Names the first invalid field.
+    pub fn validate(&self) -> Result<(), CloudSpecError> {
+        let must = |holds: bool, field: &str, requirement: &str| {
+            let error = || CloudSpecError::InvalidField { field: field.into(), requirement: requirement.into() };
+            holds.then_some(()).ok_or_else(error)
+        };
         let is_word = |text: &String| !text.is_empty() && names::label_value(text).is_empty();
         let MachineInstallSpec { url, sha256, ssh_key } = &self.install;
-        must(!self.zones.is_empty() && self.zones.iter().all(is_word), "zones: name at least one")?;
+        must(!self.zones.is_empty() && self.zones.iter().all(is_word), "zones", "name at least one")?;
         let is_range = |text: &String| text.parse::<Ipv4Net>().is_ok_and(|range| range == range.trunc());
         must(
             !self.api_from.is_empty() && self.api_from.iter().all(is_range),
-            "apiFrom: write ranges such as 203.0.113.0/24",
+            "apiFrom",
+            "write ranges such as 203.0.113.0/24",
         )?;
         must(
             url.starts_with("https://") || url.starts_with("http://"),
-            "install.url: must begin with https:// or http://",
+            "install.url",
+            "must begin with https:// or http://",
         )?;
         must(
             sha256.len() == 64 && sha256.bytes().all(|digit| digit.is_ascii_hexdigit()),
-            "install.sha256: must be 64 hex digits",
+            "install.sha256",
+            "must be 64 hex digits",
         )?;
-        must(ssh_key.lines().count() <= 1, "install.sshKey: must be the one line of a public key")?;
-        must([1, 3, 5, 7].contains(&self.masters.count), "masters.count: must be 1, 3, 5 or 7")?;
-        must(is_word(&self.masters.machine_type), "masters.type: name a machine type")?;
+        must(ssh_key.lines().count() <= 1, "install.sshKey", "must be the one line of a public key")?;
+        must([1, 3, 5, 7].contains(&self.masters.count), "masters.count", "must be 1, 3, 5 or 7")?;
+        must(is_word(&self.masters.machine_type), "masters.type", "name a machine type")?;
         for (name, group) in &self.groups {
-            let must = |holds, what: &str| must(holds, &format!("groups.{name}{what}"));
+            let must = |holds, field: &str, rule: &str| must(holds, &format!("groups.{name}{field}"), rule);
             must(
                 name.len() <= 15 && is_word(name) && names::subdomain(name).is_empty() && !name.contains('.'),
-                ": a name has up to 15 of a-z, 0-9 and -",
+                "",
+                "a name has up to 15 of a-z, 0-9 and -",
             )?;
-            must(!group.types.is_empty() && group.types.iter().all(is_word), ".types: name at least one machine type")?;
+            must(
+                !group.types.is_empty() && group.types.iter().all(is_word),
+                ".types",
+                "name at least one machine type",
+            )?;
             must(
                 group.max.is_some_and(|max| (group.min..=MAX_GROUP_SIZE).contains(&max)),
-                &format!(".max: must be from min to {MAX_GROUP_SIZE}"),
+                ".max",
+                &format!("must be from min to {MAX_GROUP_SIZE}"),
             )?;
-            must(group.spot_percent <= 100, ".spotPercent: must be from 0 to 100")?;
-            must(group.disk_gib >= 30, ".diskGiB: must be at least 30")?;
+            must(group.spot_percent <= 100, ".spotPercent", "must be from 0 to 100")?;
+            must(group.disk_gib >= 30, ".diskGiB", "must be at least 30")?;
             for (field, pairs) in [("labels", &group.labels), ("taints", &group.taints)] {
                 for (key, value) in pairs {
                     let wrong = [names::qualified_name(key), names::label_value(value)].concat();
-                    must(wrong.is_empty(), &format!(".{field}.{key}: {}", wrong.join("; ")))?;
+                    must(wrong.is_empty(), &format!(".{field}.{key}"), &wrong.join("; "))?;
                 }
             }
         }

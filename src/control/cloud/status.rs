@@ -1,28 +1,29 @@
 //! Publishes the cloud controller's status for operators: a ConfigMap that `hactl cloud status` shows, and an Event on
 //! it for each problem.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::json;
-use state::{Command, Key, State};
+use k8s_openapi::api::core::v1::ConfigMap;
+use objects::typed::{self, TypedJson as _};
+use state::{Key, State};
 
 use super::model::{CloudError, CloudErrorKind};
 use super::node_groups::{self, sum_over_group};
 use super::spec::{self, CloudClusterSpec};
-use super::{ObservedCloudState, journal, warn};
-use crate::object::{emit, record};
-use crate::{ReconcileContext, network};
+use super::{ObservedCloudState, journal, read_or_warn, warn};
+use crate::object::write;
+use crate::{ReconcileContext, WriteIntent, network};
 
 /// Name of the cloud controller's status ConfigMap in `kube-system`. Its keys `machines` and `problems` hold one line
 /// per item, and `ready` tells whether every group has reached its minimum.
 pub const STATUS_CONFIG_MAP: &str = "hactl-cloud-status";
 const MAX_PROBLEMS: usize = 20;
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<Command> {
+pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
     if observed.listed_ms == 0 && observed.list_error.is_none() {
         return Vec::new();
     }
-    let spec = state.get(&spec::key()).map(|map| CloudClusterSpec::from_config_map(&record::parse(map))).transpose();
+    let spec = state.get(&spec::key()).map(|map| CloudClusterSpec::from_record(map)).transpose();
     let mut problems = Vec::from_iter(
         spec.as_ref()
             .err()
@@ -45,23 +46,22 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
     let lines =
         spec.ok().flatten().map(|spec| machine_summary(state, observed, &spec, &mut problems)).unwrap_or_default();
     problems.truncate(MAX_PROBLEMS);
-    let data = json!({
-        "ready": (!lines.is_empty() && lines.iter().all(|(_, is_ready)| *is_ready)).to_string(),
-        "machines": Vec::from_iter(lines.into_iter().map(|(line, _)| line)).join("\n"),
-        "problems": Vec::from_iter(problems.iter().map(CloudError::to_string)).join("\n"),
-    });
+    let data = Some(BTreeMap::from([
+        ("ready".to_owned(), (!lines.is_empty() && lines.iter().all(|(_, is_ready)| *is_ready)).to_string()),
+        ("machines".to_owned(), Vec::from_iter(lines.into_iter().map(|(line, _)| line)).join("\n")),
+        ("problems".to_owned(), Vec::from_iter(problems.iter().map(CloudError::to_string)).join("\n")),
+    ]));
     let key = Key::new("", "configmaps", network::SYSTEM_NAMESPACE, STATUS_CONFIG_MAP);
     let Some(current) = state.get(&key) else {
-        let map = json!({"metadata": {"namespace": key.namespace, "name": STATUS_CONFIG_MAP}, "data": data});
-        return Vec::from_iter(emit::create(state, "", "configmaps", map, cx));
+        let map = ConfigMap { metadata: typed::named(&key.namespace, &key.name), data, ..ConfigMap::default() };
+        return vec![write::create(("", "configmaps"), map.to_json(), cx)];
     };
-    let mut map = record::parse(current);
-    map["data"] = data;
-    problems
-        .iter()
-        .filter_map(|problem| warn(state, &map, problem, cx))
-        .chain(emit::update(&key, current, &map))
-        .collect()
+    let mut writes = Vec::new();
+    let Some(mut map) = read_or_warn::<ConfigMap>(state, current, &mut writes, cx) else { return writes };
+    map.edit().data = data;
+    writes.extend(problems.iter().filter_map(|problem| warn(state, map.raw(), problem, cx)));
+    writes.extend(map.changed().and_then(|map| write::update(&key, current, &map, cx)));
+    writes
 }
 
 /// Returns errors about machines that cost money but are not used: pools that the journal does not know, and masters
@@ -90,7 +90,7 @@ fn machine_summary(
 ) -> Vec<(String, bool)> {
     let voters = observed.members.iter().filter(|member| member.voter && member.unresponsive_for.is_none()).count();
     let mut lines = vec![(format!("masters: {voters} of {} vote", spec.masters.count), voters >= spec.masters.count)];
-    if !spec.instance_identity && observed.cloud.has_instance_identity() {
+    if !spec.instance_identity && observed.has_instance_identity {
         lines.push(("joining: by token alone; docs/cloud.md tells how to turn on instanceIdentity".into(), true));
     }
     let fleet = node_groups::fleet(state, observed);

@@ -1,5 +1,7 @@
+use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
 
+use super::annotations::{AnnotationMeaning, LoadBalancerRules};
 use super::journal::CloudResourcePhase;
 use super::model::{
     CloudDisk, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, CloudResource, CloudResourceOutputs,
@@ -7,6 +9,18 @@ use super::model::{
 use super::spec::CloudClusterSpec;
 use super::*;
 use crate::harness::{ControlHarness, deployment, named, node, pod, with};
+use crate::object::json;
+
+/// The load balancer rules of the fake cloud.
+const RULES: LoadBalancerRules = LoadBalancerRules {
+    annotations: &[
+        ("example.com/load-balancer-internal", AnnotationMeaning::Internal(["true", "false"])),
+        ("example.com/load-balancer-healthcheck-path", AnnotationMeaning::HealthPath),
+        ("example.com/load-balancer-ssl-cert", AnnotationMeaning::Certificate),
+        ("example.com/load-balancer-ssl-ports", AnnotationMeaning::TlsPorts),
+    ],
+    ..LoadBalancerRules::COMMON
+};
 
 /// A simulated cluster in a fake cloud that immediately carries out every journal entry.
 struct FakeCloudCluster {
@@ -19,7 +33,7 @@ struct FakeCloudCluster {
 
 impl FakeCloudCluster {
     fn new(groups: Value) -> Self {
-        let cloud = CloudSettings { provider: "aws".into(), cluster: "c".into(), ..CloudSettings::default() };
+        let cloud = CloudSettings { provider: "fake".into(), cluster: "c".into(), ..CloudSettings::default() };
         let shape = |cores| {
             Ok(MachineTypeInfo {
                 cores,
@@ -31,6 +45,7 @@ impl FakeCloudCluster {
         };
         let observed = ObservedCloudState {
             cloud: cloud.clone(),
+            load_balancer_rules: RULES,
             machine_types: [("4".into(), shape(4)), ("16".into(), shape(16))].into(),
             ..ObservedCloudState::default()
         };
@@ -39,7 +54,11 @@ impl FakeCloudCluster {
         cluster.world.settings.cloud = Some(cloud);
         let install = json!({"url": "https://example.com/hactl", "sha256": "0".repeat(64)});
         let spec = json!({"zones": ["a", "b", "c"], "apiFrom": ["0.0.0.0/0"], "install": install, "masters": {"count": 3, "type": "4"}, "groups": groups});
-        cluster.world.create("", "configmaps", serde_json::from_value::<CloudClusterSpec>(spec).unwrap().config_map());
+        cluster.world.create(
+            "",
+            "configmaps",
+            serde_json::from_value::<CloudClusterSpec>(spec).unwrap().config_map().unwrap().to_json(),
+        );
         cluster.launch("c-master-first", "", &CloudMachineSpec { zone: "a".into(), ..CloudMachineSpec::default() });
         cluster.run_rounds(10);
         cluster
@@ -136,9 +155,9 @@ impl FakeCloudCluster {
                 self.instances.clone(),
             );
             for reconciler in RECONCILERS {
-                reconciler(&self.world.state, &self.observed, &mut cx)
-                    .iter()
-                    .for_each(|command| drop(self.world.apply(command)));
+                for intent in reconciler(&self.world.state, &self.observed, &mut cx) {
+                    self.world.write(intent);
+                }
             }
             let dismissed = masters::member_to_remove(&self.world.state, &self.observed).map(|member| member.id);
             self.observed.members.retain(|member| Some(member.id) != dismissed);
@@ -148,7 +167,7 @@ impl FakeCloudCluster {
             {
                 let outcome = self.carry_out(&name, &effect);
                 journal::record(&self.world.state, &name, &effect, &outcome, &cx)
-                    .map(|command| self.world.apply(&command));
+                    .map(|intent| self.world.write(intent));
             }
         }
     }
@@ -352,10 +371,10 @@ fn services_share_a_balancer_and_a_typo_changes_nothing() {
     let [web, mail, late] =
         [("web", 80), ("mail", 25), ("late", 80)].map(|(name, port)| cluster.expose(name, port, shared.clone()));
     assert!(cluster.has_event("has tcp-80 for default/web already"));
-    let typo = json!({"service.beta.kubernetes.io/aws-load-balancer-intrenal": "true"});
+    let typo = json!({"example.com/load-balancer-intrenal": "true"});
     cluster.world.change(&web, "metadata.annotations", typo.clone());
     cluster.expose("secret", 443, typo);
-    assert!(cluster.has_event("did you mean service.beta.kubernetes.io/aws-load-balancer-internal?"));
+    assert!(cluster.has_event("did you mean example.com/load-balancer-internal?"));
     assert_eq!(cluster.ports(), [[25, 80]]);
     [&web, &late].into_iter().for_each(|key| cluster.world.delete(key));
     assert!(cluster.world.state.get(&web).is_some());
@@ -465,23 +484,8 @@ fn a_dead_node_is_not_replaced_from_a_pool_with_stale_user_data() {
 }
 
 #[test]
-fn the_default_scheme_matches_the_aws_load_balancer_controller() {
-    let [kind, scheme] = ["type", "scheme"].map(|last| format!("service.beta.kubernetes.io/aws-load-balancer-{last}"));
-    let annotation_sets =
-        [json!({&kind: "nlb"}), json!({&kind: "external"}), json!({&kind: "external", scheme: "internet-facing"})];
-    let is_internal = |annotation_sets| {
-        annotations::parse_service("aws", &json!({"metadata": {"annotations": annotation_sets}}))
-            .unwrap()
-            .options
-            .internal
-    };
-    assert_eq!(annotation_sets.map(is_internal), [false, true, false]);
-}
-
-#[test]
 fn a_service_cannot_take_the_address_of_another_load_balancer() {
     let mut cluster = FakeCloudCluster::with_nodes(1);
-    cluster.observed.cloud.provider = "gcp".into();
     let [web, thief] = ["web", "thief"].map(|name| cluster.expose(name, 80, json!({})));
     let address = cluster.world.object(&web)["status"]["loadBalancer"]["ingress"][0]["ip"].clone();
     [&web, &thief].into_iter().for_each(|key| cluster.world.change(key, "spec.loadBalancerIP", address.clone()));
@@ -552,7 +556,7 @@ fn a_namespace_gets_no_more_disks_than_its_limits() {
 #[test]
 fn a_service_cannot_send_unbounded_or_unprintable_text_to_the_provider() {
     let annotated = |suffix: &str, value: String| {
-        let name = format!("service.beta.kubernetes.io/aws-load-balancer-{suffix}");
+        let name = format!("example.com/load-balancer-{suffix}");
         json!({"metadata": {"annotations": {name: value}}})
     };
     let many = serde_json::Map::from_iter((0..257).map(|number| (format!("a{number}"), json!(""))));
@@ -565,7 +569,7 @@ fn a_service_cannot_send_unbounded_or_unprintable_text_to_the_provider() {
         (json!({"spec": {"ports": vec![json!({}); 251]}}), "at most 250"),
         (json!({"spec": {"loadBalancerSourceRanges": ranges}}), "at most 1000"),
     ] {
-        let why = annotations::parse_service("aws", &service).err().unwrap();
+        let why = annotations::parse_service(&RULES, &Service::from_json(&service).unwrap()).err().unwrap().to_string();
         assert!(why.contains(words) && why.len() < 300, "{why}");
     }
 }

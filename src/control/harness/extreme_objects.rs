@@ -1,5 +1,5 @@
-//! Runs admission, Tables, every controller, the autoscaler and the scheduler on the scenes of [`objects::extreme`]. Each
-//! item must finish within its budget without a panic, and whatever it writes must be readable by typed clients.
+//! Runs admission, Tables, every controller, the autoscaler and the scheduler on the scenes of [`objects::extreme`].
+//! Each item must finish within its budget without a panic, and whatever it writes must be readable by typed clients.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -12,14 +12,14 @@ use state::{Command, CommandOp, Key, RaftEntryId, State};
 
 use crate::admission::{self, AdmissionOperation};
 use crate::auth::authorizer;
-use crate::autoscaler::{AUTOSCALERS, AutoscalerSamples, HpaController};
+use crate::autoscaler::{AUTOSCALERS, AutoscalerSamples, ContainerUsage, HpaController};
 use crate::controllers::ALL;
 use crate::harness::ControlHarness;
 use crate::item_budget::within_budget;
 use crate::node::{node_health, outage};
-use crate::object::{emit, record};
+use crate::object::record;
 use crate::scheduler::{Scheduler, SchedulingSimulation, explain};
-use crate::{ReconcileContext, eviction};
+use crate::{ReconcileContext, WriteIntent, eviction};
 
 /// The seconds that pass before each round, in which everything that is due runs once.
 const ROUNDS: [i64; 4] = [0, 1, 700, 400 * 86_400];
@@ -49,7 +49,8 @@ impl ExtremeTestCluster {
                 let (key, now) = (&event.key, self.context.now);
                 let woken = self.run(format_args!("the write of {key} by {writer}"), |state, _| {
                     if let Some(written) = &event.new {
-                        let kind = emit::kind(&key.group, &key.resource).expect("a built-in kind");
+                        let kind =
+                            objects::Kinds::builtin().by_resource(&key.group, &key.resource).expect("a built-in kind");
                         let mut object = record::parse(written);
                         assert_eq!(kind.row(&object, now).len(), kind.columns().len());
                         assert_eq!(kind.decode(&mut object).err(), None);
@@ -66,6 +67,14 @@ impl ExtremeTestCluster {
         }
     }
 
+    /// Admits and applies the intents of a loop that has no work queue.
+    fn write(&mut self, writer: &str, intents: Vec<WriteIntent>) {
+        let admitted = self.run(format_args!("the writes of {writer}"), |state, context| {
+            admission::poll_once(admission::admit_all(intents, "test", state, context)).expect("no webhooks")
+        });
+        self.apply(writer, &admitted.commands);
+    }
+
     /// Stores the object even if admission denies it: it may be older than the policy that denies it.
     fn create(&mut self, extreme: &ExtremeObject) {
         let (kind, object) = (extreme.kind, &extreme.object);
@@ -74,16 +83,27 @@ impl ExtremeTestCluster {
             admit(extreme, AdmissionOperation::Update, Some(object), state, context);
             record::put(kind, object).expect("a complete object")
         });
-        self.apply("a client", &[emit::command(Vec::new(), CommandOp::put(put))]);
+        self.apply("a client", &[Command { ops: vec![CommandOp::put(put)], ..Command::default() }]);
     }
 
     fn reconcile(&mut self) {
         for (index, key) in std::mem::take(&mut self.queue) {
             let item = format!("the controller {} on {key}", ALL[index].name);
-            let plan = self.run(&item, |state, context| ALL[index].reconcile_within_budget(state, &key, context));
-            // A full plan would be built again in every round, at great cost and with nothing new to find.
-            let is_full = plan.commands.is_full();
+            let mut reconcile = |rejection| {
+                self.run(&item, |state, context| {
+                    context.rejection = rejection;
+                    let plan = ALL[index].reconcile_within_budget(state, &key, context);
+                    let is_full = plan.writes.is_full();
+                    let admitted = admission::admit_plan(plan, (ALL[index].name, &key), state, context);
+                    (admission::poll_once(admitted).expect("no webhooks"), is_full)
+                })
+            };
+            let (mut plan, mut is_full) = reconcile(None);
+            if plan.rejection.is_some() {
+                (plan, is_full) = reconcile(plan.rejection);
+            }
             self.apply(&item, &plan.commands);
+            // A full plan would be built again in every round, at great cost and with nothing new to find.
             if is_full {
                 self.queue.remove(&(index, key));
             } else if plan.requeue_after.is_some() {
@@ -93,22 +113,24 @@ impl ExtremeTestCluster {
     }
 
     fn schedule(&mut self, scheduler: &mut Scheduler) {
-        let commands = self.run("the scheduler", |state, context| {
-            let placements = scheduler.schedule(state, context).into_iter().flat_map(|placement| placement.commands);
+        let writes = self.run("the scheduler", |state, context| {
+            let placements = scheduler.schedule(state, context).into_iter().flat_map(|placement| placement.writes);
             placements.chain(scheduler.deschedule(state, context)).collect::<Vec<_>>()
         });
-        self.apply("the scheduler", &commands);
+        self.write("the scheduler", writes);
     }
 
     fn autoscale(&mut self, autoscaler: &mut HpaController, usage: f64) {
-        let commands = self.run("the autoscaler", |state, context| {
+        let writes = self.run("the autoscaler", |state, context| {
             let pods = state.list("", "pods", None);
-            let usage = pods.map(|(_, pod)| (pod.header.uid.clone(), vec![("c".to_owned(), [usage; 2])])).collect();
+            let container = ContainerUsage { name: "c".to_owned(), cpu_millis: usage, memory_bytes: usage };
+            let usage = pods.map(|(_, pod)| (pod.header.uid.clone(), vec![container.clone()])).collect();
             let samples = AutoscalerSamples { usage, traffic: Some(Default::default()) };
             let autoscalers = state.list(AUTOSCALERS.0, AUTOSCALERS.1, None);
-            autoscalers.filter_map(|(key, _)| autoscaler.reconcile(state, key, &samples, context)).collect::<Vec<_>>()
+            let results = autoscalers.map(|(key, _)| autoscaler.reconcile(state, key, &samples, context));
+            results.filter_map(|result| result.expect("a stored autoscaler decodes")).collect::<Vec<_>>()
         });
-        self.apply("the autoscaler", &commands);
+        self.write("the autoscaler", writes);
     }
 
     /// Runs what the API and the cloud's node groups compute about one pod.
@@ -129,9 +151,9 @@ impl ExtremeTestCluster {
             silence_ms: [(node.to_owned(), 600_000)].into(),
             pods_reachable: [(node.to_owned(), false)].into(),
         };
-        let commands =
+        let writes =
             self.run("the node lifecycle", |state, context| node_health::reconcile(state, &observations, context));
-        self.apply("the node lifecycle", &commands);
+        self.write("the node lifecycle", writes);
     }
 }
 
@@ -167,7 +189,7 @@ fn extreme_objects_break_no_controller() {
         let changed = scene.iter().filter(|extreme| !extreme.changes.is_empty());
         let mut cluster = ExtremeTestCluster {
             state: world.state.clone(),
-            context: ReconcileContext::new(extreme::NOW, seed, world.settings.clone().into()),
+            context: ReconcileContext::new(&world.state, extreme::NOW, seed, world.settings.clone().into()),
             queue: BTreeSet::new(),
             description: changed.map(|extreme| format!("{extreme}\n")).collect(),
         };

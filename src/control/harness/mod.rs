@@ -9,15 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use objects::{Kinds, UpdateTarget};
+use objects::UpdateTarget;
 use serde_json::{Value, json};
 use state::{Command, CommandOp, CommandOutcome, Key, RaftEntryId, Record, State};
 
+use crate::admission::{self, AdmissionRequest, AdmittedPlan, PendingWrite, WriteError, WriteRejection, Writer};
 use crate::controllers::ALL;
 use crate::node::node_health;
-use crate::object::{emit, json as read, record};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::header::PodHeader;
+use crate::object::{json as read, record, write};
 use crate::scheduler::Scheduler;
-use crate::{ControlSettings, ReconcileContext, invariants};
+use crate::{ControlSettings, ReconcileContext, WriteIntent, invariants};
 
 /// Number of reconciliations after which a test fails if the cluster has not settled.
 const MAX_RECONCILES: usize = 20_000;
@@ -89,7 +92,7 @@ impl ControlHarness {
 
     pub fn cx(&mut self) -> ReconcileContext {
         self.seed += 1;
-        ReconcileContext::new(self.now, self.seed << 20, Arc::new(self.settings.clone()))
+        ReconcileContext::new(&self.state, self.now, self.seed << 20, Arc::new(self.settings.clone()))
     }
 
     /// Applies one command, checks the invariants on changes, and enqueues the affected keys.
@@ -109,11 +112,48 @@ impl ControlHarness {
         applied.outcome
     }
 
-    /// Creates an object as a client would.
-    pub fn create(&mut self, group: &str, resource: &str, object: Value) -> Key {
+    /// Passes an intent of the control plane through the write path.
+    pub fn admit(&self, intent: WriteIntent) -> Result<Command, WriteError> {
+        let cx = ReconcileContext::new(&self.state, self.now, self.seed << 20, Arc::new(self.settings.clone()));
+        admission::admit_now(intent, &self.state, &cx)
+    }
+
+    /// Admits and applies an intent.
+    pub fn write(&mut self, intent: WriteIntent) -> CommandOutcome {
+        let command = self.admit(intent).expect("admitted");
+        self.apply(&command)
+    }
+
+    /// Creates an object as a client would. Only pods, Jobs and claims are validated, so that a test can store what an
+    /// earlier version accepted.
+    pub fn create(&mut self, group: &str, resource: &str, mut object: Value) -> Key {
         let mut cx = self.cx();
-        let command = emit::create(&self.state, group, resource, object, &mut cx).expect("admitted");
-        let key = command.preconditions[0].key.clone();
+        read::set(&mut object, "metadata.uid", cx.uid().into());
+        read::set(&mut object, "metadata.creationTimestamp", cx.time().into());
+        let seed = cx.next_random();
+        let kind = cx.kinds.by_resource(group, resource).expect("a kind");
+        let request = AdmissionRequest {
+            kind,
+            subresource: "",
+            operation: admission::AdmissionOperation::Create,
+            object: &mut object,
+            old: None,
+            user: admission::controller_user(),
+            now: self.now,
+            seed,
+            settings: &self.settings,
+        };
+        let mut write = PendingWrite::new(request, Writer::Controller, &self.state);
+        write.mutate().expect("admitted");
+        write.prepare();
+        if matches!(resource, "pods" | "jobs" | "persistentvolumeclaims") {
+            write.validate_object().expect("valid");
+        }
+        write.run_validating_plugins().expect("admitted");
+        let put = admission::encode(kind, &object).expect("complete");
+        let key = put.key.clone();
+        let preconditions = vec![state::Precondition::absent(key.clone())];
+        let command = Command { preconditions, ops: vec![CommandOp::put(put)], ..Command::default() };
         let outcome = self.apply(&command);
         assert_eq!(outcome.rejection, None, "{key}");
         key
@@ -121,7 +161,8 @@ impl ControlHarness {
 
     /// Changes an object as a client's PUT would.
     pub fn edit(&mut self, key: &Key, change: impl FnOnce(&mut Value)) {
-        let kind = Kinds::builtin().by_resource(&key.group, &key.resource).expect("a kind");
+        let kinds = self.settings.kind_registry.kinds(&self.state);
+        let kind = kinds.by_resource(&key.group, &key.resource).expect("a kind");
         let old = self.object(key);
         let mut new = old.clone();
         change(&mut new);
@@ -132,7 +173,8 @@ impl ControlHarness {
 
     /// Writes an object exactly as given, including its status.
     pub fn put(&mut self, object: &Value, key: &Key) {
-        let kind = Kinds::builtin().by_resource(&key.group, &key.resource).expect("a kind");
+        let kinds = self.settings.kind_registry.kinds(&self.state);
+        let kind = kinds.by_resource(&key.group, &key.resource).expect("a kind");
         let put = record::put(kind, object).expect("complete");
         let outcome = self.apply(&Command { ops: vec![CommandOp::put(put)], ..Command::default() });
         assert_eq!(outcome.rejection, None, "{key}");
@@ -142,8 +184,7 @@ impl ControlHarness {
     pub fn delete(&mut self, key: &Key) {
         let cx = self.cx();
         let current = self.state.get(key).expect("exists").clone();
-        let command = emit::delete(key, &current, &cx);
-        self.apply(&command.expect("not marked yet"));
+        self.write(write::delete(key, &current, &cx).expect("not marked yet"));
     }
 
     pub fn remove(&mut self, key: &Key) {
@@ -165,7 +206,7 @@ impl ControlHarness {
     pub fn pods(&self) -> Vec<(Key, Arc<Record>)> {
         self.state
             .list("", "pods", Some("default"))
-            .filter(|(_, pod)| pod.header.deletion_ms == 0 && !emit::is_finished(pod))
+            .filter(|(_, pod)| pod.header.deletion_ms == 0 && !PodHeader::new(pod).is_finished())
             .map(|(key, pod)| (key.clone(), pod.clone()))
             .collect()
     }
@@ -185,12 +226,26 @@ impl ControlHarness {
         self.queue.iter().cloned().collect()
     }
 
-    /// Reconciles one key, applies the plan, and returns the number of its commands.
+    /// Reconciles one key and admits the plan, without applying it.
+    pub fn plan(&mut self, (controller, key): &(usize, Key), rejection: Option<WriteRejection>) -> AdmittedPlan {
+        let (controller, mut cx) = (&ALL[*controller], ReconcileContext { rejection, ..self.cx() });
+        let plan = controller.reconcile_within_budget(&self.state, key, &mut cx);
+        admission::poll_once(admission::admit_plan(plan, (controller.name, key), &self.state, &mut cx))
+            .expect("the webhooks of a test respond at once")
+    }
+
+    /// Reconciles one key and applies the plan, twice if a write is rejected. Returns the number of commands.
     pub fn reconcile(&mut self, item: &(usize, Key)) -> usize {
         self.queue.remove(item);
-        let mut cx = self.cx();
-        let plan = ALL[item.0].reconcile_within_budget(&self.state, &item.1, &mut cx);
-        if plan.commands.is_full() {
+        let (mut plan, mut earlier) = (self.plan(item, None), 0);
+        if let Some(rejection) = plan.rejection {
+            plan.commands.iter().for_each(|command| drop(self.apply(command)));
+            earlier = plan.commands.len();
+            plan = self.plan(item, Some(rejection));
+        }
+        if plan.commands.len() >= crate::budget::MAX_PLAN_COMMANDS
+            || plan.commands.iter().map(crate::budget::command_bytes).sum::<u64>() >= crate::budget::MAX_PLAN_BYTES
+        {
             self.queue.insert(item.clone());
         }
         if let Some(again) = plan.requeue_after {
@@ -203,7 +258,7 @@ impl ControlHarness {
                 self.queue.insert(item.clone());
             }
         }
-        plan.commands.len()
+        earlier + plan.commands.len()
     }
 
     pub fn schedule(&mut self) -> usize {
@@ -211,7 +266,8 @@ impl ControlHarness {
         let mut scheduler = std::mem::take(&mut self.scheduler);
         let placements = scheduler.schedule(&self.state, &mut cx);
         self.scheduler = scheduler;
-        let commands: Vec<Command> = placements.into_iter().flat_map(|placement| placement.commands).collect();
+        let writes = placements.into_iter().flat_map(|placement| placement.writes);
+        let commands = Vec::from_iter(writes.map(|intent| self.admit(intent).expect("admitted")));
         for command in &commands {
             self.apply(command);
         }
@@ -225,13 +281,13 @@ impl ControlHarness {
             let known =
                 !node.is_empty() && !self.dead_nodes.contains(node) && self.state.get(&Key::node(node)).is_some();
             let image = read::text(&record::parse(pod)["spec"]["containers"][0], "image").to_owned();
-            let starts = emit::field(pod, "status.podIP").is_empty() && !self.broken_images.contains(&image);
+            let starts = PodHeader::new(pod).pod_ip().is_empty() && !self.broken_images.contains(&image);
             let stops =
                 pod.header.deletion_ms != 0 && record::parse(pod)["metadata"]["deletionGracePeriodSeconds"] != 0;
             known
                 && (stops
                     || (pod.header.deletion_ms != 0 && pod.header.finalizers.is_empty())
-                    || (starts && !emit::is_finished(pod)))
+                    || (starts && !PodHeader::new(pod).is_finished()))
         };
         self.state.list("", "pods", None).filter(|(_, pod)| works(pod)).map(|(key, _)| key.clone()).collect()
     }
@@ -252,21 +308,16 @@ impl ControlHarness {
         let ip = self.next_ip;
         self.next_ip += 1;
         read::set(&mut pod, "status.podIP", format!("10.244.{}.{}", ip / 250, ip % 250 + 1).into());
-        let now = self.cx().time();
+        let now = self.cx().now;
         for kind in ["ContainersReady", "Ready"] {
-            read::set_condition(
-                &mut pod,
-                &read::ConditionSpec { kind, status: "True", reason: "", message: "" },
-                "",
-                &now,
-            );
+            conditions::set_on_pod(&mut pod, &ConditionSpec { kind, status: "True", reason: "", message: "" }, now);
         }
         self.put(&pod, key);
     }
 
     /// Terminates a pod's container with the exit code, unless the pod has already finished.
     pub fn exit(&mut self, key: &Key, code: i32) {
-        if self.state.get(key).is_some_and(|pod| !emit::is_finished(pod)) {
+        if self.state.get(key).is_some_and(|pod| !PodHeader::new(pod).is_finished()) {
             let container =
                 json!({"name": "c", "state": {"terminated": {"exitCode": code, "finishedAt": self.cx().time()}}});
             let status =
@@ -282,10 +333,8 @@ impl ControlHarness {
             (0, _) => drop(self.schedule()),
             (1, _) | (_, None) => pick(self.kubelet_work(), random / 6).iter().for_each(|key| self.run_kubelet(key)),
             (2, _) => {
-                for (row, key) in self.queued() {
-                    let mut cx = self.cx();
-                    let all =
-                        ALL[row].reconcile_within_budget(&self.state, &key, &mut cx).commands.into_iter().zip(8..);
+                for item in self.queued() {
+                    let all = self.plan(&item, None).commands.into_iter().zip(8..);
                     all.filter(|(_, at)| random.rotate_right(*at) & 1 == 1)
                         .for_each(|(command, _)| drop(self.apply(&command)));
                 }
@@ -314,7 +363,8 @@ impl ControlHarness {
         self.events_about(name).iter().any(|describe| describe.0 == reason)
     }
 
-    /// Reports how long each node has been silent, in milliseconds. The pods of a node beyond its grace period do not respond.
+    /// Reports how long each node has been silent, in milliseconds. The pods of a node beyond its grace period do not
+    /// respond.
     pub fn report_silence(&mut self, silent: &[(&str, u64)]) -> usize {
         let overdue =
             silent.iter().filter(|(_, ms)| u128::from(*ms) > self.settings.node_monitor_grace_period.as_millis());
@@ -337,18 +387,18 @@ impl ControlHarness {
     pub fn announce_restart(&mut self, node: &str, instance: Option<&str>) {
         let (key, cx) = (Key::node(node), self.cx());
         let command = node_health::record_restart(&key, self.state.get(&key).expect("the node exists"), instance, &cx);
-        self.apply(&command.expect("a change"));
+        self.write(command.expect("a valid Node").expect("a change"));
         self.settle();
     }
 
     fn sync_nodes(&mut self, observed: &node_health::NodeObservations) -> usize {
         let mut cx = self.cx();
-        let commands = node_health::reconcile(&self.state, observed, &mut cx);
-        for command in &commands {
-            let outcome = self.apply(command);
-            assert_eq!(outcome.rejection, None);
+        let writes = node_health::reconcile(&self.state, observed, &mut cx);
+        let count = writes.len();
+        for intent in writes {
+            assert_eq!(self.write(intent).rejection, None);
         }
-        commands.len()
+        count
     }
 
     /// Stops a node's kubelet for long enough that the Node is Unknown, with or without pods that still respond.
@@ -383,16 +433,18 @@ impl ControlHarness {
 
     /// Asserts that reconciling every key again yields no commands.
     pub fn assert_converged(&mut self) {
-        for row in ALL {
-            for key in (row.resync)(&self.state) {
-                let mut cx = self.cx();
-                let plan = row.reconcile_within_budget(&self.state, &key, &mut cx);
-                assert_eq!(*plan.commands, [], "{} of {key}", row.name);
+        for (index, controller) in ALL.iter().enumerate() {
+            for item in (controller.resync)(&self.state).into_iter().map(|key| (index, key)) {
+                let mut plan = self.plan(&item, None);
+                if plan.commands.is_empty() && plan.rejection.is_some() {
+                    plan = self.plan(&item, plan.rejection);
+                }
+                assert_eq!(plan.commands, [], "{} of {}", controller.name, item.1);
             }
         }
         let mut cx = self.cx();
         let placements = Scheduler::default().schedule(&self.state, &mut cx);
-        assert!(placements.iter().all(|placement| placement.commands.is_empty()), "{placements:?}");
+        assert!(placements.iter().all(|placement| placement.writes.is_empty()), "{placements:?}");
     }
 
     /// Advances the clock, stopping to settle the cluster at each requeue time.

@@ -3,12 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use objects::{meta, selector::LabelSelector};
-use serde_json::{Map, Value, json};
+use k8s_openapi::api::core::v1::{ObjectReference, Service, ServicePort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use objects::selector::LabelSelector;
+use objects::typed::{items, text};
+use serde::Deserialize;
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::object::{emit, json, record};
+use crate::object::header::PodHeader;
+use crate::object::{query, record};
 
+/// The label that marks the Endpoints and EndpointSlices of a headless Service.
+pub const HEADLESS: &str = "service.kubernetes.io/headless";
 /// A Service with more than this many ports is subject to `MAX_PORTS_TIMES_PODS`.
 const MAX_UNLIMITED_PORTS: usize = 20;
 /// Maximum product of a Service's number of ports and its number of endpoints.
@@ -22,10 +28,10 @@ pub struct ServiceBackend<'a> {
     pub ready: bool,
     /// Whether the backend pod has a deletion timestamp.
     pub terminating: bool,
-    /// The pod's DNS host name under the Service's domain; empty if it has none.
-    pub hostname: String,
-    /// The Service's ports resolved for this pod, each with `name`, `protocol` and `port`.
-    pub ports: Vec<Value>,
+    /// The pod's DNS host name under the Service's domain, if it has one.
+    pub hostname: Option<String>,
+    /// The Service's ports, resolved for this pod.
+    pub ports: Vec<BackendPort>,
     /// Name of the node on which the backend pod runs.
     pub node: &'a str,
     /// UID of the backend pod.
@@ -35,60 +41,120 @@ pub struct ServiceBackend<'a> {
 
 impl ServiceBackend<'_> {
     /// Returns the endpoint's `targetRef`, which refers to the pod.
-    pub fn target_ref(&self) -> Value {
-        json!({ "kind": "Pod", "namespace": self.pod.namespace, "name": self.pod.name, "uid": self.uid })
+    pub fn target_ref(&self) -> ObjectReference {
+        ObjectReference {
+            kind: Some("Pod".into()),
+            namespace: Some(self.pod.namespace.clone()),
+            name: Some(self.pod.name.clone()),
+            uid: Some(self.uid.into()),
+            ..ObjectReference::default()
+        }
     }
+}
+
+/// The port on which a backend serves one port of a Service. Unlike the API's `EndpointPort` it is ordered, so that
+/// backends can be grouped by it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackendPort {
+    /// The name of the Service's port; empty if it has none.
+    pub name: String,
+    /// The IP protocol: `TCP`, `UDP` or `SCTP`.
+    pub protocol: String,
+    /// The port number on the backend.
+    pub port: i32,
+    /// The application protocol of the Service's port, such as `kubernetes.io/h2c`.
+    pub app_protocol: Option<String>,
+}
+
+/// The fields of a pod that backends need and its header lacks. Decoding the whole `Pod` for every backend of a large
+/// Service would cost several times as much.
+#[derive(Default, Deserialize)]
+struct BackendPod {
+    spec: BackendPodSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct BackendPodSpec {
+    hostname: String,
+    subdomain: String,
+    containers: Vec<BackendContainer>,
+    init_containers: Vec<BackendContainer>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct BackendContainer {
+    restart_policy: String,
+    ports: Vec<BackendContainerPort>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct BackendContainerPort {
+    name: String,
+    protocol: String,
+    container_port: i32,
 }
 
 /// Returns a Service's pod selector, or `None` if it has none or is of type ExternalName.
-pub fn selector_of(service: &Value) -> Option<LabelSelector> {
-    let pairs = meta::strings(service, &["spec", "selector"]);
-    let external = json::text(service, "spec.type") == "ExternalName";
-    (!pairs.is_empty() && !external).then(|| LabelSelector::from_map(&pairs))
+pub fn selector_of(service: &Service) -> Option<LabelSelector> {
+    let spec = service.spec.as_ref().filter(|spec| text(&spec.type_) != "ExternalName")?;
+    spec.selector.as_ref().filter(|pairs| !pairs.is_empty()).map(LabelSelector::from_map)
 }
 
-/// Returns whether a Service is headless (`clusterIP: None`).
-pub fn is_headless(service: &Value) -> bool {
-    json::text(service, "spec.clusterIP") == "None"
+/// Returns a Service's `spec.ports`.
+pub fn ports_of(service: &Service) -> &[ServicePort] {
+    service.spec.as_ref().map(|spec| items(&spec.ports)).unwrap_or_default()
 }
 
-/// Returns the maximum number of backend pods for this Service.
-pub fn max_backends(service: &Value) -> usize {
-    match json::items(service, "spec.ports").len() {
-        0..=MAX_UNLIMITED_PORTS => usize::MAX,
-        ports => MAX_PORTS_TIMES_PODS / ports,
+/// Returns whether a Service publishes its pods as ready whatever their state (`spec.publishNotReadyAddresses`).
+pub fn publishes_not_ready(service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|spec| spec.publish_not_ready_addresses == Some(true))
+}
+
+/// Returns the labels that Endpoints and EndpointSlices inherit from their Service.
+pub fn inherited_labels(service: &Service) -> BTreeMap<String, String> {
+    let mut labels = service.metadata.labels.clone().unwrap_or_default();
+    if service.spec.as_ref().is_some_and(|spec| text(&spec.cluster_ip) == "None") {
+        labels.insert(HEADLESS.into(), String::new());
     }
+    labels
 }
 
-/// Returns the backend pods of a Service, up to `max_backends`. The cost is proportional to the number of selected
+/// Returns the maximum number of backend pods for a Service with this number of ports.
+pub fn max_backends(ports: usize) -> usize {
+    if ports <= MAX_UNLIMITED_PORTS { usize::MAX } else { MAX_PORTS_TIMES_PODS / ports }
+}
+
+/// Returns the backend pods of a Service, up to [`max_backends`]. The cost is proportional to the number of selected
 /// pods.
 pub fn list_for_service<'a>(
     state: &'a State,
     key: &'a Key,
-    service: &Value,
+    service: &Service,
     selector: &LabelSelector,
 ) -> Vec<ServiceBackend<'a>> {
-    let ports = json::items(service, "spec.ports");
-    let named = ports.iter().any(|port| port.get("targetPort").is_some_and(Value::is_string));
+    let ports = ports_of(service);
+    let has_named_target = ports.iter().any(|port| matches!(port.target_port, Some(IntOrString::String(_))));
     let subdomain_json = format!("\"subdomain\":\"{}\"", key.name);
-    let mut pods = emit::selected(state, ("", "pods"), &key.namespace, selector);
-    pods.retain(|(_, pod)| !emit::is_finished(pod) && !emit::field(pod, "status.podIP").is_empty());
-    if pods.len() > max_backends(service) {
-        pods.sort_by_key(|(_, pod)| (!emit::is_ready(pod), pod.created));
-        pods.truncate(max_backends(service));
+    let mut pods = query::selected(state, ("", "pods"), &key.namespace, selector);
+    pods.retain(|(_, pod)| !PodHeader::new(pod).is_finished() && !PodHeader::new(pod).pod_ip().is_empty());
+    if pods.len() > max_backends(ports.len()) {
+        pods.sort_by_key(|(_, pod)| (!PodHeader::new(pod).is_ready(), pod.created));
+        pods.truncate(max_backends(ports.len()));
     }
     let backends = pods.into_iter().map(|(pod_key, pod)| {
-        // Port names and host names are only in the pod's body, which is parsed only for the few Services that need
-        // them.
-        let is_in_subdomain = std::str::from_utf8(&pod.body).is_ok_and(|body| body.contains(&subdomain_json));
-        let object = if named || is_in_subdomain { record::parse(pod) } else { Value::Null };
-        let is_in_subdomain = json::text(&object, "spec.subdomain") == key.name;
-        let by_name = ports_by_name(&object);
+        // The body is parsed only for the Services that need it. A damaged pod has no named ports and no host name,
+        // and does not keep the other pods from being published.
+        let needs_body = has_named_target || str::from_utf8(&pod.body).is_ok_and(|body| body.contains(&subdomain_json));
+        let BackendPod { spec } = needs_body.then(|| record::typed(pod)).flatten().unwrap_or_default();
+        let by_name = ports_by_name(&spec);
         ServiceBackend {
-            address: emit::field(pod, "status.podIP"),
-            ready: emit::field(pod, "ready") == "true",
+            address: PodHeader::new(pod).pod_ip(),
+            ready: PodHeader::new(pod).is_ready(),
             terminating: pod.header.deletion_ms != 0,
-            hostname: if is_in_subdomain { json::text(&object, "spec.hostname").to_owned() } else { String::new() },
+            hostname: (spec.subdomain == key.name && !spec.hostname.is_empty()).then(|| spec.hostname.clone()),
             ports: ports.iter().filter_map(|port| resolve(port, &by_name)).collect(),
             node: &pod.header.node,
             uid: &pod.header.uid,
@@ -100,69 +166,60 @@ pub fn list_for_service<'a>(
 }
 
 /// Returns the ports of a pod's containers and sidecars by name.
-fn ports_by_name(pod: &Value) -> BTreeMap<&str, Vec<&Value>> {
-    let inits = json::items(pod, "spec.initContainers").iter();
-    let sidecars = inits.filter(|container| json::text(container, "restartPolicy") == "Always");
+fn ports_by_name(spec: &BackendPodSpec) -> BTreeMap<&str, Vec<&BackendContainerPort>> {
+    let sidecars = spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
-    for container in json::items(pod, "spec.containers").iter().chain(sidecars) {
-        for port in json::items(container, "ports") {
-            by_name.entry(json::text(port, "name")).or_default().push(port);
-        }
+    for port in spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports) {
+        by_name.entry(port.name.as_str()).or_default().push(port);
     }
     by_name
 }
 
 /// Resolves a Service port on one pod. Returns `None` if the pod has no port with the target name.
-fn resolve(port: &Value, by_name: &BTreeMap<&str, Vec<&Value>>) -> Option<Value> {
-    let protocol = match json::text(port, "protocol") {
+fn resolve(port: &ServicePort, by_name: &BTreeMap<&str, Vec<&BackendContainerPort>>) -> Option<BackendPort> {
+    let protocol = match text(&port.protocol) {
         "" => "TCP",
         protocol => protocol,
     };
-    let number = match port.get("targetPort") {
-        Some(Value::String(name)) => by_name
-            .get(name.as_str())?
-            .iter()
-            .find(|port| matches!(json::text(port, "protocol"), p if p == protocol || p.is_empty()))
-            .and_then(|port| json::int(port, "containerPort"))?,
-        Some(target) if target.as_i64().is_some_and(|number| number != 0) => target.as_i64()?,
-        _ => json::int(port, "port")?,
+    let number = match &port.target_port {
+        Some(IntOrString::String(name)) => {
+            let mut named = by_name.get(name.as_str())?.iter();
+            named.find(|port| port.protocol == protocol || port.protocol.is_empty())?.container_port
+        }
+        Some(IntOrString::Int(0)) | None => port.port,
+        Some(IntOrString::Int(number)) => *number,
     };
-    let mut out = Map::new();
-    out.insert("name".to_owned(), json::text(port, "name").into());
-    out.insert("protocol".to_owned(), protocol.into());
-    out.insert("port".to_owned(), number.into());
-    if let Some(app) = port.get("appProtocol").filter(|app| !app.is_null()) {
-        out.insert("appProtocol".to_owned(), app.clone());
-    }
-    Some(Value::Object(out))
+    Some(BackendPort {
+        name: text(&port.name).into(),
+        protocol: protocol.into(),
+        port: number,
+        app_protocol: port.app_protocol.clone(),
+    })
+}
+
+/// Returns whether two versions of a pod agree in all the header fields that endpoints use.
+fn is_same_backend(old: &Record, new: &Record) -> bool {
+    let (before, after) = (PodHeader::new(old), PodHeader::new(new));
+    (before.pod_ip(), before.phase(), before.is_ready()) == (after.pod_ip(), after.phase(), after.is_ready())
+        && (old.header.deletion_ms == 0) == (new.header.deletion_ms == 0)
+        && old.header.node == new.header.node
+        && old.header.labels == new.header.labels
 }
 
 /// Returns the Services that a pod event affects. The list is empty if no field that endpoints use has changed.
 pub fn services_of_pod(state: &State, event: &ChangeEvent) -> Vec<Key> {
-    if let (Some(old), Some(new)) = (&event.old, &event.new) {
-        let endpoint_fields = |pod: &Record| {
-            let fields = ["status.podIP", "status.phase", "ready"].map(|name| emit::field(pod, name).to_owned());
-            (fields, pod.header.labels.clone(), pod.header.deletion_ms != 0, pod.header.node.clone())
-        };
-        if endpoint_fields(old) == endpoint_fields(new) {
-            return Vec::new();
-        }
+    if event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| is_same_backend(old, new)) {
+        return Vec::new();
     }
-    let selects_pod = |service: &Record| {
-        let selector = selector_of(&record::parse(service));
-        [&event.old, &event.new]
-            .into_iter()
-            .flatten()
-            .any(|pod| selector.as_ref().is_some_and(|selector| emit::is_selected(selector, pod)))
+    let versions = || event.old.iter().chain(&event.new);
+    let candidates = BTreeMap::from_iter(
+        versions().flat_map(|pod| state.selector_candidates("", "services", &event.key.namespace, &pod.header.labels)),
+    );
+    // A damaged Service is enqueued, so that reconciling it reports the error.
+    let is_affected = |service: &Record| {
+        record::decode(service).map_or(true, |service| {
+            selector_of(&service).is_some_and(|selector| versions().any(|pod| query::is_selected(&selector, pod)))
+        })
     };
-    let mut found: Vec<Key> = [&event.old, &event.new]
-        .into_iter()
-        .flatten()
-        .flat_map(|pod| state.selector_candidates("", "services", &event.key.namespace, &pod.header.labels))
-        .filter(|(_, service)| selects_pod(service))
-        .map(|(key, _)| key.clone())
-        .collect();
-    found.sort_unstable();
-    found.dedup();
-    found
+    candidates.into_iter().filter(|(_, service)| is_affected(service)).map(|(key, _)| key.clone()).collect()
 }

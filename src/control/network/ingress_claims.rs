@@ -10,11 +10,9 @@
 
 use std::collections::BTreeMap;
 
-use objects::meta;
-use serde_json::Value;
+use k8s_openapi::api::networking::v1::Ingress;
+use objects::typed::{self, items, text};
 use state::Revision;
-
-use crate::object::json::{at, items, text};
 
 /// Annotation with a JSON object that maps the names an Ingress claims to revisions. The key [`OTHER_NAMES`] stands for
 /// every name that is not listed.
@@ -52,26 +50,29 @@ pub fn certificate_name(host: &str) -> String {
 }
 
 /// Returns the revisions that the annotation records. It is empty if there is none or it cannot be parsed.
-pub fn recorded(ingress: &Value) -> IngressClaims {
-    serde_json::from_str(meta::annotation(ingress, CLAIMS_ANNOTATION)).unwrap_or_default()
+pub fn recorded(ingress: &Ingress) -> IngressClaims {
+    let annotation = typed::annotation(&ingress.metadata, CLAIMS_ANNOTATION);
+    serde_json::from_str(annotation.unwrap_or_default()).unwrap_or_default()
 }
 
 /// Returns all claims of an Ingress.
-pub fn claims(ingress: &Value) -> IngressClaims {
+pub fn claims(ingress: &Ingress) -> IngressClaims {
+    let Some(spec) = &ingress.spec else { return IngressClaims::new() };
     let mut names = Vec::new();
-    for rule in items(ingress, "spec.rules") {
-        match text(rule, "host") {
-            "" => names.extend(items(rule, "http.paths").iter().map(|path| route_name("", text(path, "path")))),
+    for rule in items(&spec.rules) {
+        let paths = rule.http.iter().flat_map(|http| &http.paths);
+        match text(&rule.host) {
+            "" => names.extend(paths.map(|path| route_name("", text(&path.path)))),
             host => names.push(host.to_owned()),
         }
     }
-    for tls in items(ingress, "spec.tls") {
-        match items(tls, "hosts") {
+    for tls in items(&spec.tls) {
+        match items(&tls.hosts) {
             [] => names.push(certificate_name("")),
-            hosts => names.extend(hosts.iter().filter_map(Value::as_str).map(certificate_name)),
+            hosts => names.extend(hosts.iter().map(|host| certificate_name(host))),
         }
     }
-    names.extend(at(ingress, "spec.defaultBackend").is_object().then(|| DEFAULT_BACKEND.to_owned()));
+    names.extend(spec.default_backend.is_some().then(|| DEFAULT_BACKEND.to_owned()));
     let recorded = recorded(ingress);
     let claim = |name: String| {
         let revision = recorded.get(&name).or(recorded.get(OTHER_NAMES)).copied().unwrap_or(UNRECORDED);

@@ -11,10 +11,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 
 use ipnet::{Ipv4AddrRange, Ipv4Net};
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use objects::typed::{self, items, text};
 use serde_json::Value;
 use state::{Key, State};
 
-use crate::object::{json, record};
+use crate::object::{conditions, json, record};
 
 /// The API group of Ingresses, IngressClasses and NetworkPolicies.
 pub const GROUP: &str = "networking.k8s.io";
@@ -44,15 +47,28 @@ pub struct NetworkSettings {
 
 impl Default for NetworkSettings {
     fn default() -> Self {
-        let (pool, external_ips, forwardings) = Default::default();
         Self {
             mode: "auto".into(),
-            load_balancer_pool: pool,
-            external_ips,
+            load_balancer_pool: Ipv4Ranges::default(),
+            external_ips: Ipv4Ranges::default(),
             virtual_ip: None,
-            dns_forwarders: forwardings,
+            dns_forwarders: DnsForwarders::default(),
         }
     }
+}
+
+/// The item of a network setting that cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NetworkSettingError {
+    /// An item of [`Ipv4Ranges`] is malformed.
+    #[error("{0:?} is not an IPv4 address or an ascending range")]
+    Range(String),
+    /// A domain of [`DnsForwarders`] is malformed.
+    #[error("{0:?} is not a valid domain")]
+    Domain(String),
+    /// A server of [`DnsForwarders`] is malformed.
+    #[error("{0:?} is not a valid name server address")]
+    NameServer(String),
 }
 
 /// A set of IPv4 address ranges, parsed from a comma-separated list of items such as `192.0.2.7`, `192.0.2.10-20`,
@@ -83,9 +99,9 @@ impl Ipv4Ranges {
 }
 
 impl FromStr for Ipv4Ranges {
-    type Err = String;
+    type Err = NetworkSettingError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let range = |text: &str| {
             if let Ok(network) = text.parse::<Ipv4Net>() {
                 return Some((network.hosts().next()?, network.hosts().next_back()?));
@@ -97,8 +113,7 @@ impl FromStr for Ipv4Ranges {
             (first <= last).then_some((first, last))
         };
         let parts = text.split_terminator(',').map(str::trim);
-        let ranges = parts
-            .map(|part| range(part).ok_or_else(|| format!("{part:?} is not an IPv4 address or an ascending range")));
+        let ranges = parts.map(|part| range(part).ok_or_else(|| NetworkSettingError::Range(part.to_owned())));
         ranges.collect::<Result<_, _>>().map(Self)
     }
 }
@@ -115,18 +130,18 @@ impl std::fmt::Display for Ipv4Ranges {
 pub struct DnsForwarders(pub BTreeMap<String, Vec<SocketAddr>>);
 
 impl FromStr for DnsForwarders {
-    type Err = String;
+    type Err = NetworkSettingError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut all = Self::default();
         for part in text.split_terminator(',').map(str::trim) {
             let (domain, server) = part.split_once('=').unwrap_or((".", part));
             let domain = domain.trim_end_matches('.');
             if !domain.is_empty() && !objects::names::subdomain(domain).is_empty() {
-                return Err(format!("{domain:?} is not a valid domain"));
+                return Err(NetworkSettingError::Domain(domain.to_owned()));
             }
             let address = server.parse().or_else(|_| server.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53)));
-            let address = address.map_err(|_| format!("{server:?} is not a valid name server address"))?;
+            let address = address.map_err(|_| NetworkSettingError::NameServer(server.to_owned()))?;
             all.0.entry(format!("{domain}.")).or_default().push(address);
         }
         Ok(all)
@@ -140,28 +155,67 @@ impl std::fmt::Display for DnsForwarders {
     }
 }
 
-/// Whether hactl's own proxy serves this Ingress.
-pub fn is_builtin_ingress(state: &State, ingress: &Value) -> bool {
-    let class = json::entry(ingress, "metadata.annotations", "kubernetes.io/ingress.class");
-    let class = class.unwrap_or(json::text(ingress, "spec.ingressClassName"));
-    state
-        .get(&Key::new(GROUP, "ingressclasses", "", class))
-        .is_some_and(|class| json::text(&record::parse(class), "spec.controller") == INGRESS_CONTROLLER)
+/// Returns whether hactl's own proxy serves this Ingress. An IngressClass that cannot be read names no controller.
+pub fn is_builtin_ingress(state: &State, ingress: &Ingress) -> bool {
+    let class = typed::annotation(&ingress.metadata, "kubernetes.io/ingress.class")
+        .or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_deref());
+    let is_builtin = |class: IngressClass| class.spec.is_some_and(|spec| text(&spec.controller) == INGRESS_CONTROLLER);
+    class
+        .and_then(|class| state.get(&Key::new(GROUP, "ingressclasses", "", class)))
+        .is_some_and(|class| record::decode(class).is_ok_and(is_builtin))
 }
 
 /// Returns the names of the backend Services of an Ingress.
-pub fn ingress_backends(ingress: &Value) -> impl Iterator<Item = &str> {
-    let paths = json::items(ingress, "spec.rules").iter().flat_map(|rule| json::items(rule, "http.paths"));
-    let all = paths.map(|path| &path["backend"]).chain([&ingress["spec"]["defaultBackend"]]);
-    all.filter_map(|backend| backend["service"]["name"].as_str())
+pub fn ingress_backends(ingress: &Ingress) -> impl Iterator<Item = &str> {
+    let backends = ingress.spec.iter().flat_map(|spec| {
+        let paths = items(&spec.rules).iter().flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
+        paths.map(|path| &path.backend).chain(&spec.default_backend)
+    });
+    backends.filter_map(|backend| Some(backend.service.as_ref()?.name.as_str()))
 }
 
 /// Returns whether hactl allocates the Service's load balancer address, from the address pool or from the cloud.
-pub fn uses_builtin_load_balancer(service: &Value) -> bool {
-    json::text(service, "spec.type") == "LoadBalancer" && json::text(service, "spec.loadBalancerClass").is_empty()
+pub fn uses_builtin_load_balancer(service: &Service) -> bool {
+    let spec = service.spec.as_ref();
+    spec.is_some_and(|spec| text(&spec.type_) == "LoadBalancer" && text(&spec.load_balancer_class).is_empty())
 }
 
-/// Returns a Node's InternalIP address, or an empty string if it has none.
+/// Returns a Service's `spec.loadBalancerIP`, or an empty string if it requests no address.
+pub(crate) fn requested_address(service: &Service) -> &str {
+    service.spec.as_ref().map_or("", |spec| text(&spec.load_balancer_ip))
+}
+
+/// Returns the addresses of a Service's load balancer, from `status.loadBalancer.ingress`.
+pub(crate) fn load_balancer_ingress(service: &Service) -> &[LoadBalancerIngress] {
+    let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    status.map(|status| items(&status.ingress)).unwrap_or_default()
+}
+
+/// Builds the entry of `status.loadBalancer.ingress` for an IP address or a host name.
+pub(crate) fn ingress_point(address: &str) -> LoadBalancerIngress {
+    if address.parse::<IpAddr>().is_ok() {
+        LoadBalancerIngress { ip: Some(address.into()), ip_mode: Some("VIP".into()), ..Default::default() }
+    } else {
+        LoadBalancerIngress { hostname: Some(address.into()), ..Default::default() }
+    }
+}
+
+/// Publishes the IP address or host name of a Service's load balancer in its status.
+pub(crate) fn set_load_balancer_address(service: &mut Service, address: &str) {
+    let status = service.status.get_or_insert_default().load_balancer.get_or_insert_default();
+    status.ingress = Some(vec![ingress_point(address)]);
+}
+
+/// Removes the addresses of a Service's load balancer from its status, with the condition of type `condition`.
+pub(crate) fn clear_load_balancer_status(service: &mut Service, condition: &str) {
+    let Some(status) = &mut service.status else { return };
+    if let Some(load_balancer) = &mut status.load_balancer {
+        load_balancer.ingress = None;
+    }
+    conditions::remove(&mut status.conditions, condition);
+}
+
+/// Returns the InternalIP address of a Node in JSON form, as admission has it, or an empty string if it has none.
 pub fn internal_ip(node: &Value) -> &str {
     let internal = json::items(node, "status.addresses").iter().find(|one| one["type"] == "InternalIP");
     internal.map_or("", |one| json::text(one, "address"))
@@ -177,7 +231,7 @@ mod tests {
         assert_eq!(Vec::from_iter(ranges.iter().map(|address| address.octets()[3])), [7, 10, 11, 17, 18]);
         assert_eq!(ranges.to_string().parse(), Ok(ranges));
         for wrong in ["192.0.2.20-10", "192.0.2.1-300", "pool", "::1"] {
-            assert!(wrong.parse::<Ipv4Ranges>().is_err_and(|why| why.contains(wrong)));
+            assert!(wrong.parse::<Ipv4Ranges>().is_err_and(|why| why.to_string().contains(wrong)));
         }
         let servers: DnsForwarders = "consul=127.0.0.1:8600,9.9.9.9".parse().expect("servers");
         assert_eq!(servers.to_string(), ".=9.9.9.9:53,consul.=127.0.0.1:8600");

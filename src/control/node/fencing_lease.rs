@@ -1,8 +1,8 @@
 //! Fencing leases for at-most-once pods: which of them may run now, and when one is certain to have stopped.
 //!
 //! ```text
-//! node requests ─▶ read index ─▶ lease from that state ─▶ pod runs until (request time + duration); then the guard kills it
-//! the state withholds the lease ─▶ the leader waits duration + margin ─▶ the pod is removed ─▶ a replacement starts
+//! node requests ─▶ read index ─▶ lease from that state ─▶ the guard kills the pod at request time + duration
+//! the state withholds the lease ─▶ the leader waits duration + margin ─▶ pod removed ─▶ replacement starts
 //! ```
 //!
 //! Leases are derived from the state alone, so there is no lease table that a new leader could miss: it just restarts
@@ -18,14 +18,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::PodTemplateSpec;
 use objects::kinds::annotations::AT_MOST_ONCE;
-use state::{ChangeEvent, Command, Key, Precondition, Record, Revision, State};
+use objects::typed::{self, DecodeError};
+use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
 
-use crate::ReconcileContext;
 use crate::controllers::node::node_lifecycle::{delete_orphaned_pod, force_delete};
 use crate::node::node_health;
-use crate::object::emit::{self, EventSpec};
-use crate::object::{json, record};
+use crate::object::event::{self, EventSpec};
+use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
+use crate::object::record;
+use crate::{ReconcileContext, WriteIntent};
 
 /// The first state version in which every master treats fencing as opt-in and waits for leases that a restart extended.
 pub const OPT_IN_VERSION: u32 = 6;
@@ -36,21 +39,21 @@ const CLOCK_DRIFT_DIVISOR: u32 = 100;
 
 /// Returns the duration of a pod's fencing lease, or `None` if the pod needs none, is not bound or has finished.
 pub fn duration(pod: &Record) -> Option<Duration> {
-    let seconds = emit::field(pod, "grant-seconds").parse().ok()?;
-    (!pod.header.node.is_empty() && !emit::is_finished(pod)).then(|| Duration::from_secs(seconds))
+    let seconds = PodHeader::new(pod).fencing_lease_seconds()?;
+    (!pod.header.node.is_empty() && !PodHeader::new(pod).is_finished()).then(|| Duration::from_secs(seconds))
 }
 
-/// Whether the pod opted in to running at most once and may still run, so that its replacement must wait. Unlike [`duration`],
-/// this includes pods that need no lease because they are pinned to their node.
+/// Whether the pod opted in to running at most once and may still run, so that its replacement must wait. Unlike
+/// [`duration`], this includes pods that need no lease because they are pinned to their node.
 pub(crate) fn is_exclusive(pod: &Record) -> bool {
-    let is_running = !pod.header.node.is_empty() && !emit::is_finished(pod);
-    duration(pod).is_some() || (is_running && emit::field(pod, "at-most-once") == "true")
+    let is_running = !pod.header.node.is_empty() && !PodHeader::new(pod).is_finished();
+    duration(pod).is_some() || (is_running && PodHeader::new(pod).is_at_most_once())
 }
 
 /// Returns whether a workload's pod template opts in to running at most once. Such a workload never exceeds its replica
 /// count, even during a rollout: each new pod waits until an old one has stopped.
-pub(crate) fn is_requested_by(workload: &serde_json::Value) -> bool {
-    json::entry(workload, "spec.template.metadata.annotations", AT_MOST_ONCE) == Some("true")
+pub(crate) fn is_requested_by(template: &PodTemplateSpec) -> bool {
+    template.metadata.as_ref().and_then(|metadata| typed::annotation(metadata, AT_MOST_ONCE)) == Some("true")
 }
 
 /// Whether builds before [`OPT_IN_VERSION`] may have fenced this pod without being asked to.
@@ -70,15 +73,14 @@ enum LeaseEligibility {
 
 impl LeaseEligibility {
     fn from_node(node: Option<&Record>) -> Self {
-        let is_runtime_down = |node| {
-            let node = record::parse(node);
-            json::condition(&node, "Ready")
-                .is_some_and(|ready| json::text(ready, "reason") == "ContainerRuntimeNotReady")
+        let is_runtime_down = |node: &Record| {
+            let reason = node_health::ready_condition(node).and_then(|ready| ready.reason);
+            reason.as_deref() == Some("ContainerRuntimeNotReady")
         };
-        match node.map(|node| (node, emit::field(node, "ready"))) {
-            Some((node, "false")) if is_runtime_down(node) => Self::NotTerminating,
-            Some((_, "true" | "false")) => Self::All,
-            _ => Self::None,
+        match node.map(|node| (node, NodeHeader::new(node).readiness())) {
+            Some((node, NodeReadiness::NotReady)) if is_runtime_down(node) => Self::NotTerminating,
+            Some((_, NodeReadiness::Ready | NodeReadiness::NotReady)) => Self::All,
+            Some((_, NodeReadiness::Unknown)) | None => Self::None,
         }
     }
 
@@ -99,15 +101,17 @@ pub fn leases_for_node<'a>(state: &'a State, node: &'a str) -> impl Iterator<Ite
     pods.filter_map(|pod| Some((pod.header.uid.as_str(), duration(pod)?)))
 }
 
-/// Returns the commands that record a restart on every Node with a fenced pod. A restored or recovered state needs them, because it
-/// may have lost the record of a lease extension that is still in force. Each kubelet removes the record when it reconnects.
-pub fn assume_extended(state: &State, now: jiff::Timestamp) -> Vec<Command> {
-    let cx = ReconcileContext::new(now, 0, Default::default());
+/// Returns the intents that record a restart on every Node with a fenced pod. A restored or recovered state needs them,
+/// because it may have lost the record of a lease extension that is still in force. Each kubelet removes the record
+/// when it reconnects.
+///
+/// # Errors
+/// Fails if the record of such a Node is damaged.
+pub fn assume_extended(state: &State, cx: &ReconcileContext) -> Result<Vec<WriteIntent>, DecodeError> {
     let has_fenced_pod =
         |node: &str| state.on_node(node).filter_map(|key| state.get(key)).any(|pod| duration(pod).is_some());
     let nodes = state.list("", "nodes", None).filter(|(key, _)| has_fenced_pod(&key.name));
-    let commands = nodes.filter_map(|(key, node)| node_health::record_restart(key, node, Some("unknown"), &cx));
-    commands.map(|command| Command { time_ms: cx.now_ms(), system: true, ..command }).collect()
+    nodes.filter_map(|(key, node)| node_health::record_restart(key, node, Some("unknown"), cx).transpose()).collect()
 }
 
 /// Tracks since when each pod's fencing lease has been withheld, and removes the pod once the lease has expired. A new
@@ -115,15 +119,16 @@ pub fn assume_extended(state: &State, now: jiff::Timestamp) -> Vec<Command> {
 #[derive(Debug, Default)]
 pub struct FencingTracker {
     withheld: BTreeMap<Key, Duration>,
-    /// Nodes that this leader saw deleted with no restart recorded. Any other missing Node may have held extended leases.
+    /// Nodes that this leader saw deleted with no restart recorded. Any other missing Node may have held extended
+    /// leases.
     deleted_without_restart: BTreeSet<String>,
     revision: Option<Revision>,
 }
 
 impl FencingTracker {
-    /// Returns the commands that end pods that must be replaced and whose leases have expired. `now` comes from a
+    /// Returns the intents that end pods that must be replaced and whose leases have expired. `now` comes from a
     /// monotonic clock and must be read after the state was taken.
-    pub fn reconcile(&mut self, state: &State, now: Duration, cx: &mut ReconcileContext) -> Vec<Command> {
+    pub fn reconcile(&mut self, state: &State, now: Duration, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
         match self.revision.replace(state.revision()).map(|revision| state.events_after(revision)) {
             Some(Ok(events)) => events.for_each(|event| self.handle_event(state, event, now)),
             _ => {
@@ -136,7 +141,7 @@ impl FencingTracker {
         let due = self.withheld.iter().filter_map(|(key, since)| {
             let pod = state.get(key)?;
             let may_be_extended = match state.get(&Key::node(&pod.header.node)) {
-                Some(node) => node_health::restarting_instance(node).is_some(),
+                Some(node) => NodeHeader::new(node).restarting_instance().is_some(),
                 None => !self.deleted_without_restart.contains(&pod.header.node),
             };
             let lease_duration =
@@ -153,7 +158,7 @@ impl FencingTracker {
 
     fn handle_event(&mut self, state: &State, event: &ChangeEvent, now: Duration) {
         if let (Some(node), None, "nodes") = (&event.old, &event.new, event.key.resource.as_str()) {
-            match node_health::restarting_instance(node) {
+            match NodeHeader::new(node).restarting_instance() {
                 Some(_) => self.deleted_without_restart.remove(&event.key.name),
                 None => self.deleted_without_restart.insert(event.key.name.clone()),
             };
@@ -191,9 +196,9 @@ impl FencingTracker {
     }
 }
 
-/// Returns the command that fences a pod, or `None` if the pod still tolerates its node's absence and will run there
+/// Returns the intent that fences a pod, or `None` if the pod still tolerates its node's absence and will run there
 /// again when the node returns.
-fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) -> Option<Command> {
+fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) -> Option<WriteIntent> {
     let node = Key::node(&pod.header.node);
     let still_withheld = match state.get(&node) {
         Some(_) if pod.header.deletion_ms == 0 => return None,
@@ -201,13 +206,12 @@ fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) 
         None => Precondition::absent(node),
     };
     let object = record::parse(pod);
-    let mut command =
-        if pod.header.deletion_ms == 0 { delete_orphaned_pod(key, pod, cx)? } else { force_delete(key, pod)? };
-    command.preconditions.push(still_withheld);
+    let removal =
+        if pod.header.deletion_ms == 0 { delete_orphaned_pod(key, pod, cx)? } else { force_delete(key, pod, cx)? };
     let message =
         format!("Fencing lease on node {} has expired: the pod has stopped and can be replaced", pod.header.node);
     let spec = EventSpec { component: "node-controller", event_type: "Normal", reason: "Fenced", message: &message };
-    Some(emit::combine(command, emit::record_event(state, &object, &spec, cx)))
+    Some(removal.require(still_withheld).and(event::record_event(state, &object, &spec, cx)))
 }
 
 #[cfg(test)]
@@ -236,8 +240,8 @@ mod tests {
     /// Runs the fencing tracker at the given second and returns whether a pod is then on another node.
     fn has_moved(world: &mut ControlHarness, fence: &mut FencingTracker, second: u64) -> bool {
         let mut cx = world.cx();
-        for command in fence.reconcile(&world.state, Duration::from_secs(second), &mut cx) {
-            world.apply(&command);
+        for intent in fence.reconcile(&world.state, Duration::from_secs(second), &mut cx) {
+            world.write(intent);
         }
         world.settle();
         world.pods().iter().any(|(_, pod)| !world.dead_nodes.contains(&pod.header.node))
@@ -263,8 +267,9 @@ mod tests {
         world.advance(Duration::from_secs(6));
         let mut cx = world.cx();
         let late = fence.reconcile(&world.state, Duration::from_secs(8), &mut cx);
+        let late = world.admit(late[0].clone()).expect("admitted");
         world.report_silence(&[(&node, 0)]);
-        assert!(world.apply(&late[0]).rejection.is_some());
+        assert!(world.apply(&late).rejection.is_some());
         world.report_silence(&[(&node, 6000)]);
         assert!(!has_moved(&mut world, &mut fence, 9));
         assert!(has_moved(&mut world, &mut fence, 17));
@@ -326,9 +331,10 @@ mod tests {
     #[test]
     fn a_restored_cluster_waits_as_if_the_lease_had_been_extended() {
         let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
-        let commands = assume_extended(&world.state, world.now);
-        assert_eq!(commands.len(), 1, "only the node with a fenced pod");
-        world.apply(&commands[0]);
+        let cx = world.cx();
+        let mut writes = assume_extended(&world.state, &cx).expect("the Nodes decode");
+        assert_eq!(writes.len(), 1, "only the node with a fenced pod");
+        world.write(writes.remove(0));
         world.report_silence(&[(&node, 6000)]);
         assert!(!has_moved(&mut world, &mut fence, 0));
         world.advance(Duration::from_secs(10));
@@ -341,7 +347,7 @@ mod tests {
         let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
         world.observe(&node, 6000, Some(true));
         assert!(!has_moved(&mut world, &mut fence, 0));
-        assert!(!emit::is_ready(&world.pods()[0].1), "its guard has stopped it");
+        assert!(!PodHeader::new(&world.pods()[0].1).is_ready(), "its guard has stopped it");
         world.advance(Duration::from_secs(6));
         assert!(has_moved(&mut world, &mut fence, 8));
     }

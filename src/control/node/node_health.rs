@@ -1,4 +1,5 @@
-//! Turns the leader's observations of a node (how long its kubelet has been silent, whether its pods respond) into the Node object.
+//! Turns the leader's observations of a node (how long its kubelet has been silent, whether its pods respond) into the
+//! Node object.
 //!
 //! | Observation | Node |
 //! |---|---|
@@ -8,20 +9,24 @@
 //!
 //! The node lifecycle controller derives taints, pod readiness and evictions from the Node object alone.
 //!
-//! **Invariant:** only changes are written. A heartbeat costs no command, apart from one Lease renewal for all nodes every ten seconds.
+//! **Invariant:** only changes are written. A heartbeat costs no write, apart from one Lease renewal for all nodes
+//! every ten seconds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use objects::kinds::{PODS_UNREACHABLE, RESTARTING};
-use serde_json::Value;
-use state::{Command, Key, Record, State};
+use objects::typed::{self, DecodeError, Typed};
+use state::{Key, Record, State};
 
+use crate::controllers::node::node_lifecycle::{STATUS_UNKNOWN_REASON, UNREACHABLE, sync_taints};
 use crate::node::node_lease;
-use crate::object::emit::{self, EventSpec};
-use crate::object::json::ConditionSpec;
-use crate::object::{json, record};
-use crate::{ReconcileContext, controllers};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::event::{self, EventSpec};
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{record, write};
+use crate::{ReconcileContext, WriteIntent};
 
 /// How long a node stays Ready after its kubelet announced a restart and fell silent.
 pub const RESTART_GRACE: Duration = Duration::from_secs(120);
@@ -30,9 +35,6 @@ pub const REACHABLE_TOLERATION: Duration = Duration::from_secs(300);
 /// The number of pods of one node that are pinged.
 const MAX_PING_ADDRESSES: usize = 4;
 
-const ANNOTATIONS: &str = "metadata.annotations";
-const HEARTBEAT: &str = "lastHeartbeatTime";
-const STATUS_UNKNOWN_REASON: &str = "NodeStatusUnknown";
 const STATUS_UNKNOWN_MESSAGE: &str = "Kubelet stopped posting node status.";
 /// Annotation that saves a Node's Ready status from before its heartbeats stopped, so that any leader can restore it.
 const READY_BEFORE: &str = "hactl.io/ready-before-silence";
@@ -40,39 +42,59 @@ const READY_BEFORE: &str = "hactl.io/ready-before-silence";
 /// stopped.
 const PRESSURES_BEFORE: &str = "hactl.io/pressures-before-silence";
 
-/// A node pressure condition: its type, the reason and message when it is true, and the reason and message when it is
-/// false.
-type PressureConditionText = (&'static str, [&'static str; 2], [&'static str; 2]);
-const PRESSURES: &[PressureConditionText] = &[
-    (
+/// The two forms in which a kubelet reports a pressure condition.
+struct PressureCondition {
+    /// The condition while the node is under pressure.
+    raised: ConditionSpec<'static>,
+    /// The condition while the node is not.
+    cleared: ConditionSpec<'static>,
+}
+
+impl PressureCondition {
+    /// Creates both forms from the condition's type and the reason and message of each.
+    const fn new(
+        kind: &'static str,
+        raised: (&'static str, &'static str),
+        cleared: (&'static str, &'static str),
+    ) -> Self {
+        Self {
+            raised: ConditionSpec { kind, status: "True", reason: raised.0, message: raised.1 },
+            cleared: ConditionSpec { kind, status: "False", reason: cleared.0, message: cleared.1 },
+        }
+    }
+}
+
+const PRESSURES: &[PressureCondition] = &[
+    PressureCondition::new(
         "MemoryPressure",
-        ["KubeletHasInsufficientMemory", "kubelet has insufficient memory available"],
-        ["KubeletHasSufficientMemory", "kubelet has sufficient memory available"],
+        ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
+        ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
     ),
-    (
+    PressureCondition::new(
         "DiskPressure",
-        ["KubeletHasDiskPressure", "kubelet has disk pressure"],
-        ["KubeletHasNoDiskPressure", "kubelet has no disk pressure"],
+        ("KubeletHasDiskPressure", "kubelet has disk pressure"),
+        ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
     ),
-    (
+    PressureCondition::new(
         "PIDPressure",
-        ["KubeletHasInsufficientPID", "kubelet has insufficient PID available"],
-        ["KubeletHasSufficientPID", "kubelet has sufficient PID available"],
+        ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
+        ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
     ),
 ];
 
 /// The leader's current observations of heartbeats and pod reachability, by node name.
 #[derive(Debug, Default)]
 pub struct NodeObservations {
-    /// Milliseconds since the last heartbeat. A node that is absent is left as it is, which gives it a grace period under a new leader.
+    /// Milliseconds since the last heartbeat. A node that is absent is left as it is, which gives it a grace period
+    /// under a new leader.
     pub silence_ms: BTreeMap<String, u64>,
     /// Whether the node's pods respond to other nodes. Absent where there is no conclusive result.
     pub pods_reachable: BTreeMap<String, bool>,
 }
 
-/// Returns the commands that update readiness and reachability, and renew the Leases of nodes with a recent heartbeat.
-pub fn reconcile(state: &State, observed: &NodeObservations, cx: &mut ReconcileContext) -> Vec<Command> {
-    let mut commands = Vec::new();
+/// Returns the intents that update readiness and reachability, and renew the Leases of nodes with a recent heartbeat.
+pub fn reconcile(state: &State, observed: &NodeObservations, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+    let mut writes = Vec::new();
     let mut alive = Vec::new();
     for (name, silent_ms) in &observed.silence_ms {
         let key = Key::node(name);
@@ -81,10 +103,10 @@ pub fn reconcile(state: &State, observed: &NodeObservations, cx: &mut ReconcileC
         if silence <= cx.settings.node_monitor_grace_period {
             alive.push(name.as_str());
         }
-        commands.extend(sync_node(state, (&key, current), silence, observed.pods_reachable.get(name).copied(), cx));
+        writes.extend(sync_node(state, (&key, current), silence, observed.pods_reachable.get(name).copied(), cx));
     }
-    commands.extend(node_lease::renew(state, &alive, cx));
-    commands
+    writes.extend(node_lease::renew(state, &alive, cx));
+    writes
 }
 
 fn sync_node(
@@ -93,70 +115,92 @@ fn sync_node(
     silence: Duration,
     pods_reachable: Option<bool>,
     cx: &mut ReconcileContext,
-) -> Option<Command> {
+) -> Option<WriteIntent> {
     let is_silent = silence > cx.settings.node_monitor_grace_period;
-    let is_restarting = restarting_instance(current).is_some() && silence <= RESTART_GRACE;
+    let header = NodeHeader::new(current);
+    let is_restarting = header.restarting_instance().is_some() && silence <= RESTART_GRACE;
     let pods_reachable = if state::mutants::is_chosen("silence-is-death") { Some(false) } else { pods_reachable };
     let pods_reachable = pods_reachable.filter(|reachable| *reachable || state.on_node(&key.name).next().is_some());
     let is_overdue = is_silent && (!is_restarting || pods_reachable == Some(false));
-    let was_unreachable = unreachable_since_ms(current).is_some();
+    let was_unreachable = header.pods_unreachable_since_ms().is_some();
     // This runs for every node on every tick, so the common cases must not parse the object.
-    let readiness_is_current = match emit::field(current, "ready") {
-        "unknown" => {
-            is_silent && emit::field(current, "taints").contains(controllers::node::node_lifecycle::UNREACHABLE)
-        }
-        _ => !is_overdue,
-    };
+    let readiness_is_current =
+        if header.is_unknown() { is_silent && header.taints_json().contains(UNREACHABLE) } else { !is_overdue };
     let is_unreachable = |is_ready: bool| !is_ready && pods_reachable.map_or(was_unreachable, |reachable| !reachable);
-    if readiness_is_current && is_unreachable(emit::is_ready(current)) == was_unreachable {
+    if readiness_is_current && is_unreachable(header.is_ready()) == was_unreachable {
         return None;
     }
-    let mut node = record::parse(current);
-    let condition = json::condition(&node, "Ready");
-    let status = condition.map_or("", |condition| json::text(condition, "status")).to_owned();
-    let set_by_leader = condition.is_some_and(|condition| json::text(condition, "reason") == STATUS_UNKNOWN_REASON);
-    let mut event = None;
+    // A damaged Node cannot be updated. The node lifecycle controller reports it.
+    let Ok(mut typed_node) = record::read::<Node>(current) else { return None };
+    let node = typed_node.edit();
+    let status = condition_status(node, "Ready").to_owned();
+    let mut reason = None;
     if is_overdue && status != "Unknown" {
-        mark_conditions_unknown(&mut node, &status, cx);
-        event = Some(("NodeNotReady", format!("Node {} status is now: NodeNotReady", key.name)));
-    } else if !is_silent && status == "Unknown" && set_by_leader {
-        restore_conditions(&mut node, cx);
-        event = Some(("NodeReady", format!("Node {} status is now: NodeReady", key.name)));
+        mark_conditions_unknown(node, &status, cx);
+        reason = Some("NodeNotReady");
+    } else if !is_silent && status == "Unknown" && is_set_by_leader(node, "Ready") {
+        restore_conditions(node, cx);
+        reason = Some("NodeReady");
     }
-    match (was_unreachable, is_unreachable(json::condition_status(&node, "Ready") == "True")) {
-        (false, true) => json::set_entry(&mut node, ANNOTATIONS, PODS_UNREACHABLE, cx.time().into()),
-        (true, false) => json::remove_entry(&mut node, ANNOTATIONS, PODS_UNREACHABLE),
-        _ if event.is_none() => return None,
+    match (was_unreachable, is_unreachable(condition_status(node, "Ready") == "True")) {
+        (false, true) => typed::set_annotation(&mut node.metadata, PODS_UNREACHABLE, cx.time()),
+        (true, false) => typed::remove_annotation(&mut node.metadata, PODS_UNREACHABLE),
+        _ if reason.is_none() => return None,
         _ => {}
     }
     // In the same write as the condition, so that no pod is scheduled there in between.
-    controllers::node::node_lifecycle::sync_taints(&mut node, cx);
-    let command = emit::update_spec(key, current, &mut node)?;
-    let Some((reason, message)) = event else { return Some(command) };
+    sync_taints(node, cx);
+    let mut object = typed_node.changed()?;
+    let update = write::update_spec(key, current, &mut object, cx)?;
+    let Some(reason) = reason else { return Some(update) };
+    let message = format!("Node {} status is now: {reason}", key.name);
     let spec = EventSpec { component: "node-controller", event_type: "Normal", reason, message: &message };
-    Some(emit::combine(command, emit::record_event(state, &node, &spec, cx)))
+    Some(update.and(event::record_event(state, &object, &spec, cx)))
 }
 
-/// Since when the pods of this Node have not responded, in milliseconds since the Unix epoch.
-pub fn unreachable_since_ms(node: &Record) -> Option<i64> {
-    emit::field(node, "pods-unreachable").parse().ok()
+fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
+    conditions::find(&node.status.as_ref()?.conditions, kind)
 }
 
-/// Returns the ID of the kubelet process whose announced restart this Node records.
-pub fn restarting_instance(node: &Record) -> Option<&str> {
-    Some(emit::field(node, "restarting")).filter(|instance| !instance.is_empty())
+/// Returns the status of a Node's condition, or an empty string if the Node has no condition of that type.
+pub(crate) fn condition_status<'a>(node: &'a Node, kind: &str) -> &'a str {
+    condition(node, kind).map_or("", |condition| condition.status.as_str())
 }
 
-/// Returns the command that records the restart of the kubelet process `instance`, or with `None` removes the record.
-/// The `NoSchedule` taint changes in the same write. Returns `None` if nothing changes.
-pub fn record_restart(key: &Key, current: &Record, instance: Option<&str>, cx: &ReconcileContext) -> Option<Command> {
-    let mut node = record::parse(current);
-    match instance {
-        Some(instance) => json::set_entry(&mut node, ANNOTATIONS, RESTARTING, instance.into()),
-        None => json::remove_entry(&mut node, ANNOTATIONS, RESTARTING),
+/// Decodes a Node's Ready condition. A damaged Node has none; the node lifecycle controller reports it.
+pub(crate) fn ready_condition(node: &Record) -> Option<NodeCondition> {
+    record::decode::<Node>(node).ok().and_then(|node| condition(&node, "Ready").cloned())
+}
+
+/// Returns whether the leader, and not the kubelet, wrote this condition of the Node.
+fn is_set_by_leader(node: &Node, kind: &str) -> bool {
+    condition(node, kind).is_some_and(|condition| condition.reason.as_deref() == Some(STATUS_UNKNOWN_REASON))
+}
+
+fn set_condition(node: &mut Node, desired: &ConditionSpec<'_>, cx: &ReconcileContext) {
+    if let Some(changed) = conditions::set(&mut node.status.get_or_insert_default().conditions, desired, cx.now) {
+        changed.last_heartbeat_time = Some(typed::time(cx.now));
     }
-    controllers::node::node_lifecycle::sync_taints(&mut node, cx);
-    emit::update_spec(key, current, &mut node)
+}
+
+/// Returns the intent that records the restart of the kubelet process `instance`, or with `None` removes the record.
+/// The `NoSchedule` taint changes in the same write. Returns `None` if nothing changes.
+///
+/// # Errors
+/// Fails if the Node's record is damaged.
+pub fn record_restart(
+    key: &Key,
+    current: &Record,
+    instance: Option<&str>,
+    cx: &ReconcileContext,
+) -> Result<Option<WriteIntent>, DecodeError> {
+    let mut node: Typed<Node> = record::read(current)?;
+    match instance {
+        Some(instance) => typed::set_annotation(&mut node.edit().metadata, RESTARTING, instance),
+        None => typed::remove_annotation(&mut node.edit().metadata, RESTARTING),
+    }
+    sync_taints(node.edit(), cx);
+    Ok(node.changed().and_then(|mut object| write::update_spec(key, current, &mut object, cx)))
 }
 
 /// The addresses at which other nodes can check whether the pods of a node still run.
@@ -168,76 +212,60 @@ pub struct PodPingTargets {
     pub is_host_network: bool,
 }
 
-/// Selects a few running pods of the node to ping. Ordinary pods are preferred: a fenced pod stops when its kubelet is silent,
-/// and the address of a `hostNetwork` pod shows only that the machine is up.
+/// Selects a few running pods of the node to ping. Ordinary pods are preferred: a fenced pod stops when its kubelet is
+/// silent, and the address of a `hostNetwork` pod shows only that the machine is up.
 pub fn pod_addresses(state: &State, node: &str) -> PodPingTargets {
     let pods = state.on_node(node).filter_map(|key| state.get(key));
-    let mut pods =
-        Vec::from_iter(pods.filter(|pod| !emit::is_finished(pod) && !emit::field(pod, "status.podIP").is_empty()));
-    let is_host_network = |pod: &Record| emit::field(pod, "spec.hostNetwork") == "true";
+    let has_address = |pod: PodHeader<'_>| !pod.is_finished() && !pod.pod_ip().is_empty();
+    let mut pods = Vec::from_iter(pods.filter(|pod| has_address(PodHeader::new(pod))));
     pods.sort_by_key(|pod| {
+        let header = PodHeader::new(pod);
         // A pod that is starting or terminating can have an address and no sandbox.
-        let is_serving = emit::is_active(pod) && emit::is_ready(pod);
-        (crate::node::fencing_lease::duration(pod).is_some(), !is_serving, is_host_network(pod))
+        let is_serving = header.is_active() && header.is_ready();
+        (crate::node::fencing_lease::duration(pod).is_some(), !is_serving, header.uses_host_network())
     });
-    let on_host = pods.first().is_some_and(|pod| is_host_network(pod));
-    let selected =
-        pods.iter().filter(|pod| is_host_network(pod) == on_host).take(if on_host { 1 } else { MAX_PING_ADDRESSES });
-    PodPingTargets {
-        addresses: selected.map(|pod| emit::field(pod, "status.podIP").to_owned()).collect(),
-        is_host_network: on_host,
-    }
+    let is_host_network = pods.first().is_some_and(|pod| PodHeader::new(pod).uses_host_network());
+    let alike = pods.iter().map(|pod| PodHeader::new(pod)).filter(|pod| pod.uses_host_network() == is_host_network);
+    let selected = alike.take(if is_host_network { 1 } else { MAX_PING_ADDRESSES });
+    PodPingTargets { addresses: selected.map(|pod| pod.pod_ip().to_owned()).collect(), is_host_network }
 }
 
-fn mark_conditions_unknown(node: &mut Value, status: &str, cx: &ReconcileContext) {
-    json::set_entry(node, ANNOTATIONS, READY_BEFORE, status.into());
-    let current = |kind: &&str| json::condition(node, kind).is_some();
-    let known: Vec<&str> = PRESSURES.iter().map(|(kind, ..)| *kind).filter(current).collect();
-    let pressed: Vec<&str> =
-        known.iter().copied().filter(|kind| json::condition_status(node, kind) == "True").collect();
-    if !pressed.is_empty() {
-        json::set_entry(node, ANNOTATIONS, PRESSURES_BEFORE, pressed.join(",").into());
+fn mark_conditions_unknown(node: &mut Node, ready_status: &str, cx: &ReconcileContext) {
+    typed::set_annotation(&mut node.metadata, READY_BEFORE, ready_status);
+    let kinds = PRESSURES.iter().map(|pressure| pressure.raised.kind);
+    let reported = Vec::from_iter(kinds.filter(|kind| condition(node, kind).is_some()));
+    let raised = Vec::from_iter(reported.iter().copied().filter(|kind| condition_status(node, kind) == "True"));
+    if !raised.is_empty() {
+        typed::set_annotation(&mut node.metadata, PRESSURES_BEFORE, raised.join(","));
     }
-    for kind in known.into_iter().chain(["Ready"]) {
-        let condition =
+    for kind in reported.into_iter().chain(["Ready"]) {
+        let unknown =
             ConditionSpec { kind, status: "Unknown", reason: STATUS_UNKNOWN_REASON, message: STATUS_UNKNOWN_MESSAGE };
-        json::set_condition(node, &condition, HEARTBEAT, &cx.time());
+        set_condition(node, &unknown, cx);
     }
 }
 
-fn restore_conditions(node: &mut Value, cx: &ReconcileContext) {
-    let before = |name| json::entry(node, ANNOTATIONS, name).map(str::to_owned);
-    let (ready, pressures) = (before(READY_BEFORE), before(PRESSURES_BEFORE).unwrap_or_default());
+fn restore_conditions(node: &mut Node, cx: &ReconcileContext) {
+    let was_ready = typed::annotation(&node.metadata, READY_BEFORE) != Some("False");
+    let raised_before = typed::annotation(&node.metadata, PRESSURES_BEFORE).unwrap_or("").to_owned();
     clear_saved_conditions(node);
-    for (kind, with, without) in PRESSURES {
-        if json::condition(node, kind).is_none_or(|condition| json::text(condition, "reason") != STATUS_UNKNOWN_REASON)
-        {
-            continue;
+    for PressureCondition { raised, cleared } in PRESSURES {
+        if is_set_by_leader(node, raised.kind) {
+            let was_raised = raised_before.split(',').any(|kind| kind == raised.kind);
+            set_condition(node, if was_raised { raised } else { cleared }, cx);
         }
-        let pressed = pressures.split(',').any(|one| one == *kind);
-        let (status, [reason, message]) = if pressed { ("True", *with) } else { ("False", *without) };
-        json::set_condition(node, &ConditionSpec { kind, status, reason, message }, HEARTBEAT, &cx.time());
     }
-    let condition = match ready.as_deref() {
-        Some("False") => ConditionSpec {
-            kind: "Ready",
-            status: "False",
-            reason: "KubeletNotReady",
-            message: "kubelet was not ready before it fell silent",
-        },
-        _ => ConditionSpec {
-            kind: "Ready",
-            status: "True",
-            reason: "KubeletReady",
-            message: "kubelet is posting ready status",
-        },
+    let (status, reason, message) = if was_ready {
+        ("True", "KubeletReady", "kubelet is posting ready status")
+    } else {
+        ("False", "KubeletNotReady", "kubelet was not ready before it fell silent")
     };
-    json::set_condition(node, &condition, HEARTBEAT, &cx.time());
+    set_condition(node, &ConditionSpec { kind: "Ready", status, reason, message }, cx);
 }
 
 /// Removes the annotations that save a Node's conditions, once its kubelet reports status again.
-pub(crate) fn clear_saved_conditions(node: &mut Value) {
+pub(crate) fn clear_saved_conditions(node: &mut Node) {
     for name in [READY_BEFORE, PRESSURES_BEFORE] {
-        json::remove_entry(node, ANNOTATIONS, name);
+        typed::remove_annotation(&mut node.metadata, name);
     }
 }

@@ -1,16 +1,18 @@
-//! Explains node outages to the operator: which stateful pods wait for a node that is not Ready, and what releases them.
-//! `hactl why` and `hactl cluster status` print these texts. Nothing here changes the cluster.
+//! Explains node outages to the operator: which stateful pods wait for a node that is not Ready, and what releases
+//! them. `hactl why` and `hactl cluster status` print these texts. Nothing here changes the cluster.
 //!
 //! **Invariant:** the out-of-service taint is recommended only for a node without heartbeats whose pods no longer
 //! respond, and always with the warning that the machine must be off.
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use state::{Key, Record, State};
 
 use crate::controllers::node::node_lifecycle::OUT_OF_SERVICE;
-use crate::node::{fencing_lease, placement};
-use crate::object::{emit, record};
+use crate::node::{fencing_lease, node_health};
+use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
+use crate::object::{query, record};
 use crate::storage::{self, ClaimSharing};
 
 /// Maximum number of nodes that `hactl cluster status` describes. It only counts the rest.
@@ -22,7 +24,7 @@ const MAX_PENDING_PODS: usize = 500;
 
 /// Whether the Node carries the [`OUT_OF_SERVICE`] taint, even if it is Ready.
 fn has_out_of_service_taint(node: &Record) -> bool {
-    placement::taints(node).iter().any(|taint| taint["key"] == OUT_OF_SERVICE)
+    NodeHeader::new(node).has_taint(OUT_OF_SERVICE)
 }
 
 /// The known condition of a node that is not Ready.
@@ -40,12 +42,13 @@ enum NodeOutage {
 
 impl NodeOutage {
     fn from_node(node: &Record) -> Option<Self> {
-        match emit::field(node, "ready") {
-            "true" => None,
+        let header = NodeHeader::new(node);
+        match header.readiness() {
+            NodeReadiness::Ready => None,
             _ if has_out_of_service_taint(node) => Some(Self::OutOfService),
-            "false" => Some(Self::NotReady),
-            _ if emit::field(node, "pods-unreachable").is_empty() => Some(Self::KubeletSilent),
-            _ => Some(Self::Unreachable),
+            NodeReadiness::NotReady => Some(Self::NotReady),
+            NodeReadiness::Unknown if header.pods_unreachable_since_ms().is_none() => Some(Self::KubeletSilent),
+            NodeReadiness::Unknown => Some(Self::Unreachable),
         }
     }
 
@@ -89,7 +92,7 @@ impl FailoverWaitReason {
 
     /// Returns why a pod waits for this node, if it does. The pod is bound to the node or to none.
     fn for_pod(state: &State, key: &Key, pod: &Record, node: &str) -> Option<Self> {
-        if emit::is_finished(pod) {
+        if PodHeader::new(pod).is_finished() {
             return None;
         }
         if storage::is_pinned(state, pod, node) {
@@ -102,7 +105,7 @@ impl FailoverWaitReason {
         if fencing_lease::duration(pod).is_some() {
             return Some(Self::FencingLease);
         }
-        let controller = emit::controller_of(pod).and_then(|uid| state.by_uid(uid));
+        let controller = query::controller_of(pod).and_then(|uid| state.by_uid(uid));
         let is_stateful = controller.is_some_and(|owner| owner.resource == "statefulsets")
             || storage::claims_of(&key.namespace, pod).any(|claim| is_exclusive(state, &claim));
         is_stateful.then_some(Self::Unconfirmed)
@@ -112,18 +115,19 @@ impl FailoverWaitReason {
     fn advice(self, node: &str, outage: NodeOutage) -> Option<String> {
         match (self, outage) {
             (Self::LocalVolume, NodeOutage::Unreachable | NodeOutage::OutOfService) => Some(format!(
-                "A pod with a local volume cannot move: its data is on {node}, and it resumes when that machine returns. \
-                 Only if the machine is gone for good, run `kubectl delete node {node}` and then delete the claim: the pod \
-                 starts empty elsewhere, which gives up that data and cannot be undone. Do not delete the claim first: it \
-                 stays Terminating, and the data is deleted with the pod even if the machine has returned"
+                "A pod with a local volume cannot move: its data is on {node}, and it resumes when that machine \
+                 returns. Only if the machine is gone for good, run `kubectl delete node {node}` and then delete the \
+                 claim: the pod starts empty elsewhere, which gives up that data and cannot be undone. Do not delete \
+                 the claim first: it stays Terminating, and the data is deleted with the pod even if the machine has \
+                 returned"
             )),
             (Self::FencingLease, NodeOutage::Unreachable) => {
                 Some("A pod that runs at most once moves by itself when its fencing lease has expired".to_owned())
             }
             (Self::Unconfirmed, NodeOutage::Unreachable) => Some(format!(
-                "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped. Only if \
-                 the machine is really off (otherwise two pods may write the same data), run `kubectl taint node {node} \
-                 {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. When the machine is back, run {}",
+                "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped. Only \
+                 if the machine is really off (otherwise two pods may write the same data), run `kubectl taint node \
+                 {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. When the machine is back, run {}",
                 untaint_command(node)
             )),
             _ => None,
@@ -133,7 +137,8 @@ impl FailoverWaitReason {
 
 /// Whether the access modes of a claim keep pods on different nodes from sharing it.
 fn is_exclusive(state: &State, claim: &Key) -> bool {
-    state.get(claim).is_some_and(|claim| ClaimSharing::from_claim(&record::parse(claim)) != ClaimSharing::Any)
+    let claim = state.get(claim).map(|claim| record::decode::<PersistentVolumeClaim>(claim));
+    matches!(claim, Some(Ok(claim)) if ClaimSharing::from_claim(&claim) != ClaimSharing::Any)
 }
 
 /// Returns a pod on this node that holds an exclusive claim of the given pod.
@@ -141,7 +146,7 @@ fn claim_holder<'a>(state: &'a State, key: &Key, pod: &Record, node: &'a str) ->
     let claims = BTreeSet::from_iter(storage::claims_of(&key.namespace, pod));
     pods_on(state, node).find(|(holder_key, holder)| {
         holder_key.namespace == key.namespace
-            && !emit::is_finished(holder)
+            && !PodHeader::new(holder).is_finished()
             && storage::claims_of(&key.namespace, holder)
                 .any(|claim| claims.contains(&claim) && is_exclusive(state, &claim))
     })
@@ -178,14 +183,15 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
 /// that wait for them. The output is limited; nodes that need a decision of the operator come first.
 pub fn describe_node_problems(state: &State) -> Vec<String> {
     let mut nodes = Vec::from_iter(state.list("", "nodes", None).filter(|(_, node)| {
-        !emit::is_ready(node) || !emit::field(node, "restarting").is_empty() || has_out_of_service_taint(node)
+        let header = NodeHeader::new(node);
+        !header.is_ready() || header.restarting_instance().is_some() || has_out_of_service_taint(node)
     }));
     if nodes.is_empty() {
         return Vec::new();
     }
     nodes.sort_by_cached_key(|(_, node)| NodeOutage::from_node(node) != Some(NodeOutage::Unreachable));
     let pending = state.list("", "pods", None).map(|(key, pod)| (key, &**pod)).filter(|(_, pod)| {
-        pod.header.node.is_empty() && emit::is_active(pod) && !emit::field(pod, "volume-claims").is_empty()
+        pod.header.node.is_empty() && PodHeader::new(pod).is_active() && PodHeader::new(pod).has_claims()
     });
     let pending = Vec::from_iter(pending.take(MAX_PENDING_PODS));
     let mut problems = Vec::new();
@@ -193,7 +199,7 @@ pub fn describe_node_problems(state: &State) -> Vec<String> {
         match NodeOutage::from_node(node) {
             Some(outage) => {
                 let reported = not_ready_message(node).filter(|_| outage == NodeOutage::NotReady);
-                let status = reported.map_or_else(|| outage.describe(name), |message| format!("is not ready: {message}"));
+                let status = reported.map_or_else(|| outage.describe(name), |why| format!("is not ready: {why}"));
                 problems.push(format!("node {name} {status}"));
                 problems.extend(waiting_pods(state, name, outage, &pending));
             }
@@ -202,14 +208,15 @@ pub fn describe_node_problems(state: &State) -> Vec<String> {
                 untaint_command(name)
             )),
             None => problems.push(format!(
-                "node {name} announced a restart of hactl: its pods keep running, and it gets no new ones until hactl is back"
+                "node {name} announced a restart of hactl: its pods keep running, and it gets no new ones until hactl \
+                 is back"
             )),
         }
     }
     if nodes.len() > MAX_NODES {
         problems.push(format!(
-            "{} more nodes are not ready, restarting or out of service: see `kubectl get nodes`, and `hactl why POD` for a \
-             pod that waits",
+            "{} more nodes are not ready, restarting or out of service: see `kubectl get nodes`, and `hactl why POD` \
+             for a pod that waits",
             nodes.len() - MAX_NODES
         ));
     }
@@ -218,9 +225,7 @@ pub fn describe_node_problems(state: &State) -> Vec<String> {
 
 /// Returns the message of the Node's Ready condition, unless it is empty.
 fn not_ready_message(node: &Record) -> Option<String> {
-    let node = record::parse(node);
-    let message = crate::object::json::text(crate::object::json::condition(&node, "Ready")?, "message");
-    (!message.is_empty()).then(|| message.to_owned())
+    node_health::ready_condition(node)?.message.filter(|message| !message.is_empty())
 }
 
 /// Returns one line for each reason for which pods wait for this node.

@@ -1,84 +1,112 @@
 //! Matches pods and volumes to nodes by node selector, node affinity and taints, regardless of other pods. Shared by
-//! the scheduler, the DaemonSet controller and taint eviction.
+//! the scheduler, the DaemonSet controller and taint eviction. Counterpart of `component-helpers/scheduling/corev1`.
 
+use k8s_openapi::api::core::v1::{
+    NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Taint, Toleration,
+};
+use objects::typed::{DecodeError, TypedJson, items};
 use serde_json::Value;
-use state::{CompactStringMap, Record};
+use state::CompactStringMap;
 
-use crate::object::{json, record};
-
-/// Field name of the required terms of an affinity.
-pub const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-/// Field name of the preferred terms of an affinity.
-pub const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 /// The well-known Node label for the availability zone.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
+/// The fields of a pod spec that constrain its placement, apart from its resource requests and volumes.
+pub(crate) const SCHEDULING_FIELDS: [&str; 6] =
+    ["nodeSelector", "affinity", "tolerations", "topologySpreadConstraints", "priority", "preemptionPolicy"];
 
-/// Returns a Node's taints, from the record header if possible so that the body need not be parsed.
-pub fn taints(node: &Record) -> Vec<Value> {
-    match node.header.fields.get("taints") {
-        Some(taints) => serde_json::from_str(taints).unwrap_or_default(),
-        // The record was written by a version that did not have this header field.
-        None => json::items(&record::parse(node), "spec.taints").to_vec(),
-    }
+/// Decodes only the node selector, affinity, tolerations, topology spread constraints, priority and preemption policy
+/// of a pod spec, so that the cost does not depend on its containers and volumes.
+///
+/// # Errors
+/// Fails if one of these fields has the wrong type.
+pub fn scheduling_spec(spec: &Value) -> Result<PodSpec, DecodeError> {
+    let fields = SCHEDULING_FIELDS.into_iter().filter_map(|field| Some((field.to_owned(), spec.get(field)?.clone())));
+    PodSpec::from_json(&Value::Object(fields.collect()))
 }
 
-/// Returns whether a toleration matches a taint.
-pub fn tolerates(toleration: &Value, taint: &Value) -> bool {
-    let (key, effect) = (json::text(toleration, "key"), json::text(toleration, "effect"));
-    let exists = json::text(toleration, "operator") == "Exists";
-    (effect.is_empty() || effect == json::text(taint, "effect"))
-        && (key == json::text(taint, "key") || (key.is_empty() && exists))
-        && (exists || json::text(toleration, "value") == json::text(taint, "value"))
+/// Returns whether a toleration matches a taint. Upstream: `Toleration.ToleratesTaint`.
+pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
+    let [key, effect, value, taint_value] = [&toleration.key, &toleration.effect, &toleration.value, &taint.value]
+        .map(|text| text.as_deref().unwrap_or(""));
+    let exists = toleration.operator.as_deref() == Some("Exists");
+    (effect.is_empty() || effect == taint.effect)
+        && (key == taint.key || (key.is_empty() && exists))
+        && (exists || value == taint_value)
 }
 
 /// Returns the taints with one of the given effects that a pod spec does not tolerate.
-pub fn untolerated<'a>(spec: &Value, taints: &'a [Value], effects: &[&str]) -> impl Iterator<Item = &'a Value> {
-    let of_effects = taints.iter().filter(|taint| effects.contains(&json::text(taint, "effect")));
-    of_effects.filter(|taint| !json::items(spec, "tolerations").iter().any(|one| tolerates(one, taint)))
+pub fn untolerated<'a>(spec: &PodSpec, taints: &'a [Taint], effects: &[&str]) -> impl Iterator<Item = &'a Taint> {
+    let with_effect = taints.iter().filter(|taint| effects.contains(&taint.effect.as_str()));
+    with_effect.filter(|taint| !items(&spec.tolerations).iter().any(|toleration| tolerates(toleration, taint)))
+}
+
+/// Returns a pod spec's node affinity.
+pub fn node_affinity(spec: &PodSpec) -> Option<&NodeAffinity> {
+    spec.affinity.as_ref()?.node_affinity.as_ref()
+}
+
+/// Returns the NodeSelector of a pod spec's required node affinity.
+pub fn required_nodes(spec: &PodSpec) -> Option<&NodeSelector> {
+    node_affinity(spec)?.required_during_scheduling_ignored_during_execution.as_ref()
 }
 
 /// Returns whether a node satisfies a pod spec's `nodeSelector` and required node affinity.
-pub fn matches_node(spec: &Value, name: &str, labels: &CompactStringMap) -> bool {
-    spec["nodeSelector"].as_object().into_iter().flatten().all(|(key, value)| labels.get(key) == value.as_str())
-        && selects(&spec["affinity"]["nodeAffinity"][REQUIRED], name, labels)
+pub fn matches_node(spec: &PodSpec, name: &str, labels: &CompactStringMap) -> bool {
+    spec.node_selector.iter().flatten().all(|(key, value)| labels.get(key) == Some(value.as_str()))
+        && selects(required_nodes(spec), name, labels)
 }
 
 /// Returns the single node that a pod's required affinity selects by name, as for DaemonSet pods.
-pub fn named_node(spec: &Value) -> Option<&str> {
-    let [term] = json::items(&spec["affinity"]["nodeAffinity"][REQUIRED], "nodeSelectorTerms") else { return None };
-    json::items(term, "matchFields").iter().find(|field| field["operator"] == "In")?["values"][0].as_str()
+pub fn named_node(spec: &PodSpec) -> Option<&str> {
+    let [term] = required_nodes(spec)?.node_selector_terms.as_slice() else { return None };
+    let requirement = items(&term.match_fields).iter().find(|field| field.operator == "In")?;
+    items(&requirement.values).first().map(String::as_str)
 }
 
 /// Returns a NodeSelector that matches only the named node.
-pub fn single_node_selector(node: &str) -> Value {
-    serde_json::json!({"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}]})
+pub fn single_node_selector(node: &str) -> NodeSelector {
+    let name = NodeSelectorRequirement {
+        key: "metadata.name".to_owned(),
+        operator: "In".to_owned(),
+        values: Some(vec![node.to_owned()]),
+    };
+    let term = NodeSelectorTerm { match_expressions: None, match_fields: Some(vec![name]) };
+    NodeSelector { node_selector_terms: vec![term] }
 }
 
-/// Returns whether a NodeSelector matches a node. A null selector matches all nodes.
-pub fn selects(selector: &Value, name: &str, labels: &CompactStringMap) -> bool {
-    selector.is_null() || json::items(selector, "nodeSelectorTerms").iter().any(|term| term_selects(term, name, labels))
+/// Returns whether a NodeSelector matches a node. An absent selector matches all nodes.
+pub fn selects(selector: Option<&NodeSelector>, name: &str, labels: &CompactStringMap) -> bool {
+    selector.is_none_or(|selector| selector.node_selector_terms.iter().any(|term| term_selects(term, name, labels)))
 }
 
 /// Returns whether a NodeSelectorTerm matches a node. An empty term matches none.
-pub fn term_selects(term: &Value, name: &str, labels: &CompactStringMap) -> bool {
-    let (of_labels, of_name) = (json::items(term, "matchExpressions"), json::items(term, "matchFields"));
-    !(of_labels.is_empty() && of_name.is_empty())
-        && of_labels.iter().all(|one| requirement_matches(one, labels.get(json::text(one, "key"))))
-        && of_name.iter().all(|one| requirement_matches(one, Some(name)))
+pub fn term_selects(term: &NodeSelectorTerm, name: &str, labels: &CompactStringMap) -> bool {
+    let is_empty = items(&term.match_expressions).is_empty() && items(&term.match_fields).is_empty();
+    !is_empty && unmet_requirements(term, name, labels).next().is_none()
+}
+
+/// Returns the requirements of a NodeSelectorTerm that a node does not satisfy.
+pub fn unmet_requirements<'a>(
+    term: &'a NodeSelectorTerm,
+    name: &'a str,
+    labels: &'a CompactStringMap,
+) -> impl Iterator<Item = &'a NodeSelectorRequirement> {
+    let on_labels = items(&term.match_expressions).iter().filter(move |one| !is_met(one, labels.get(&one.key)));
+    on_labels.chain(items(&term.match_fields).iter().filter(move |one| !is_met(one, Some(name))))
 }
 
 /// Returns whether a label or field value satisfies a NodeSelectorRequirement.
-pub fn requirement_matches(requirement: &Value, value: Option<&str>) -> bool {
-    let values = json::items(requirement, "values");
-    let among = value.is_some_and(|value| values.iter().any(|one| one == value));
-    let numbers = || Some((value?.parse::<i64>().ok()?, values.first()?.as_str()?.parse::<i64>().ok()?));
-    match json::text(requirement, "operator") {
-        "In" => among,
-        "NotIn" => !among,
+fn is_met(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
+    let values = items(&requirement.values);
+    let is_listed = value.is_some_and(|value| values.iter().any(|listed| listed == value));
+    let numbers = || Some((value?.parse::<i64>().ok()?, values.first()?.parse::<i64>().ok()?));
+    match requirement.operator.as_str() {
+        "In" => is_listed,
+        "NotIn" => !is_listed,
         "Exists" => value.is_some(),
         "DoesNotExist" => value.is_none(),
-        "Gt" => numbers().is_some_and(|(value, bound)| value > bound),
-        "Lt" => numbers().is_some_and(|(value, bound)| value < bound),
+        "Gt" => numbers().is_some_and(|(value, limit)| value > limit),
+        "Lt" => numbers().is_some_and(|(value, limit)| value < limit),
         _ => false,
     }
 }

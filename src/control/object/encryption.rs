@@ -22,7 +22,8 @@ use std::borrow::Cow;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use objects::{Kind, Kinds, meta};
+use objects::kinds::builtin::SECRET;
+use objects::meta;
 use serde_json::{Map, Value, json};
 use state::{Key, PutOp, Record};
 
@@ -33,6 +34,32 @@ pub const KEY_ID_FIELD: &str = "hactl.io/sealed";
 /// The JSON member of a stored Secret that holds the key ID and the ciphertext.
 const ENVELOPE_MEMBER: &str = "sealed";
 
+/// The reason why a Secret cannot be encrypted or decrypted. The message never contains the Secret's data.
+#[derive(Debug, thiserror::Error)]
+pub enum EncryptionError {
+    /// The record is encrypted, but the caller has no [`SecretEncryptor`].
+    #[error("this master has no encryption keys for Secrets")]
+    NoKeys,
+    /// The [`SecretEncryptor`] lacks the key or rejects the ciphertext. Another master may succeed.
+    #[error("{0}")]
+    Cipher(Box<dyn std::error::Error + Send + Sync>),
+    /// The stored ciphertext is not base64, or the plaintext is not a JSON object.
+    #[error("the Secret {name} is damaged")]
+    Damaged {
+        /// The name of the Secret.
+        name: String,
+    },
+    /// The Secret is not a JSON object.
+    #[error("not an object")]
+    NotAnObject,
+    /// The Secret cannot be stored as a record.
+    #[error("{0}")]
+    Invalid(#[from] objects::FieldError),
+    /// The plaintext cannot be serialized.
+    #[error("{0}")]
+    Serialize(#[from] serde_json::Error),
+}
+
 /// Encrypts and decrypts Secrets with the cluster's data keys.
 pub trait SecretEncryptor: std::fmt::Debug + Send + Sync {
     /// Encrypts with the current key, and returns the key ID and the ciphertext, or `None` while the cluster has no
@@ -40,13 +67,13 @@ pub trait SecretEncryptor: std::fmt::Debug + Send + Sync {
     ///
     /// # Errors
     /// Fails if this master does not have the current key.
-    fn encrypt(&self, associated_data: &str, plaintext: &[u8]) -> Result<Option<(String, Vec<u8>)>, String>;
+    fn encrypt(&self, associated_data: &str, plaintext: &[u8]) -> Result<Option<(String, Vec<u8>)>, EncryptionError>;
 
     /// Decrypts ciphertext with the key that has the ID `key`.
     ///
     /// # Errors
     /// Fails if this master does not have the key, or if the ciphertext is corrupt or has different associated data.
-    fn decrypt(&self, key: &str, associated_data: &str, ciphertext: &[u8]) -> Result<Vec<u8>, String>;
+    fn decrypt(&self, key: &str, associated_data: &str, ciphertext: &[u8]) -> Result<Vec<u8>, EncryptionError>;
 }
 
 /// Returns whether objects under this storage key are encrypted at rest, which is true for Secrets.
@@ -63,11 +90,11 @@ pub fn key_id(record: &Record) -> Option<&str> {
 ///
 /// # Errors
 /// Fails if [`SecretEncryptor::encrypt`] fails.
-pub fn encrypt_put(put: PutOp, encryptor: &dyn SecretEncryptor) -> Result<PutOp, String> {
+pub fn encrypt_put(put: PutOp, encryptor: &dyn SecretEncryptor) -> Result<PutOp, EncryptionError> {
     if !is_encrypted_resource(&put.key) || put.header.fields.contains_key(KEY_ID_FIELD) {
         return Ok(put);
     }
-    let kind = secret_kind()?;
+    let kind = &*SECRET;
     let record = Record {
         header: put.header,
         body: put.body,
@@ -77,7 +104,7 @@ pub fn encrypt_put(put: PutOp, encryptor: &dyn SecretEncryptor) -> Result<PutOp,
         revision: 0,
     };
     let object = encrypt_object(&record::parse(&record), encryptor)?;
-    let fresh = record::put(kind, &object).map_err(|error| error.to_string())?;
+    let fresh = record::put(kind, &object)?;
     Ok(PutOp { managed_fields: record.managed_fields, ..fresh })
 }
 
@@ -88,13 +115,13 @@ pub fn encrypt_put(put: PutOp, encryptor: &dyn SecretEncryptor) -> Result<PutOp,
 pub fn decrypt_record<'a>(
     record: &'a Record,
     encryptor: Option<&dyn SecretEncryptor>,
-) -> Result<Cow<'a, Record>, String> {
+) -> Result<Cow<'a, Record>, EncryptionError> {
     if key_id(record).is_none() {
         return Ok(Cow::Borrowed(record));
     }
-    let encryptor = encryptor.ok_or("this master has no encryption keys for Secrets")?;
+    let encryptor = encryptor.ok_or(EncryptionError::NoKeys)?;
     let object = decrypt_object(record::parse(record), encryptor)?;
-    let plaintext = record::put(secret_kind()?, &object).map_err(|error| error.to_string())?;
+    let plaintext = record::put(&SECRET, &object)?;
     Ok(Cow::Owned(Record {
         header: plaintext.header,
         body: plaintext.body,
@@ -110,15 +137,11 @@ pub fn decrypt_record<'a>(
 ///
 /// # Errors
 /// Fails if the record cannot be decrypted or encrypted.
-pub fn reencrypt(record: &Record, encryptor: &dyn SecretEncryptor) -> Result<Option<PutOp>, String> {
+pub fn reencrypt(record: &Record, encryptor: &dyn SecretEncryptor) -> Result<Option<PutOp>, EncryptionError> {
     let decrypted = decrypt_record(record, Some(encryptor))?;
-    let put = record::put(secret_kind()?, &record::parse(&decrypted)).map_err(|error| error.to_string())?;
+    let put = record::put(&SECRET, &record::parse(&decrypted))?;
     let put = encrypt_put(PutOp { managed_fields: decrypted.managed_fields.clone(), ..put }, encryptor)?;
     Ok((put.body != record.body).then_some(put))
-}
-
-fn secret_kind() -> Result<&'static Kind, String> {
-    Kinds::builtin().by_resource("", "secrets").ok_or_else(|| "the Secret kind is not registered".to_owned())
 }
 
 /// Returns the associated data of a Secret (namespace, name and UID), so that ciphertext copied to another Secret does
@@ -127,13 +150,13 @@ fn associated_data(object: &Value) -> String {
     format!("secret/{}/{}/{}", meta::namespace(object), meta::name(object), meta::uid(object))
 }
 
-fn encrypt_object(object: &Value, encryptor: &dyn SecretEncryptor) -> Result<Value, String> {
+fn encrypt_object(object: &Value, encryptor: &dyn SecretEncryptor) -> Result<Value, EncryptionError> {
     let mut shell = object.clone();
     let mut inner = Map::new();
     if let Some(annotations) = meta::remove(&mut shell, &["metadata", "annotations"]) {
         inner.insert("annotations".into(), annotations);
     }
-    let Value::Object(members) = &mut shell else { return Err("not an object".to_owned()) };
+    let Value::Object(members) = &mut shell else { return Err(EncryptionError::NotAnObject) };
     let kept = ["apiVersion", "kind", "metadata", "type"];
     let hidden: Vec<String> = members.keys().filter(|name| !kept.contains(&name.as_str())).cloned().collect();
     for name in hidden {
@@ -141,7 +164,7 @@ fn encrypt_object(object: &Value, encryptor: &dyn SecretEncryptor) -> Result<Val
             inner.insert(name, value);
         }
     }
-    let plaintext = record::canonical(&Value::Object(inner)).map_err(|error| error.to_string())?;
+    let plaintext = record::canonical(&Value::Object(inner))?;
     match encryptor.encrypt(&associated_data(object), &plaintext)? {
         None => Ok(object.clone()),
         Some((key, ciphertext)) => {
@@ -151,12 +174,12 @@ fn encrypt_object(object: &Value, encryptor: &dyn SecretEncryptor) -> Result<Val
     }
 }
 
-fn decrypt_object(mut object: Value, encryptor: &dyn SecretEncryptor) -> Result<Value, String> {
+fn decrypt_object(mut object: Value, encryptor: &dyn SecretEncryptor) -> Result<Value, EncryptionError> {
     let Some(envelope) = meta::remove(&mut object, &[ENVELOPE_MEMBER]) else { return Ok(object) };
-    let damaged = |what: &str| format!("the Secret {} {what}", meta::name(&object));
-    let ciphertext = STANDARD.decode(meta::text(&envelope, &["blob"])).map_err(|_| damaged("is damaged"))?;
+    let damaged = || EncryptionError::Damaged { name: meta::name(&object).to_owned() };
+    let ciphertext = STANDARD.decode(meta::text(&envelope, &["blob"])).map_err(|_| damaged())?;
     let plaintext = encryptor.decrypt(meta::text(&envelope, &["key"]), &associated_data(&object), &ciphertext)?;
-    let inner: Map<String, Value> = serde_json::from_slice(&plaintext).map_err(|_| damaged("is damaged"))?;
+    let inner: Map<String, Value> = serde_json::from_slice(&plaintext).map_err(|_| damaged())?;
     for (name, value) in inner {
         let path: &[&str] = if name == "annotations" { &["metadata", "annotations"] } else { &[&name] };
         meta::set(&mut object, path, value);
@@ -180,15 +203,21 @@ mod tests {
     struct ReversingEncryptor(&'static str);
 
     impl SecretEncryptor for ReversingEncryptor {
-        fn encrypt(&self, associated_data: &str, plaintext: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
+        fn encrypt(
+            &self,
+            associated_data: &str,
+            plaintext: &[u8],
+        ) -> Result<Option<(String, Vec<u8>)>, EncryptionError> {
             let ciphertext =
                 plaintext.iter().rev().copied().chain(format!("|{associated_data}|{}", self.0).bytes()).collect();
             Ok((!self.0.is_empty()).then(|| (self.0.to_owned(), ciphertext)))
         }
 
-        fn decrypt(&self, key: &str, associated_data: &str, ciphertext: &[u8]) -> Result<Vec<u8>, String> {
+        fn decrypt(&self, key: &str, associated_data: &str, ciphertext: &[u8]) -> Result<Vec<u8>, EncryptionError> {
             let end = format!("|{associated_data}|{key}");
-            let body = ciphertext.strip_suffix(end.as_bytes()).ok_or("wrong associated data")?;
+            let body = ciphertext
+                .strip_suffix(end.as_bytes())
+                .ok_or_else(|| EncryptionError::Cipher("wrong associated data".into()))?;
             Ok(body.iter().rev().copied().collect())
         }
     }
@@ -218,8 +247,7 @@ mod tests {
 
     #[test]
     fn secrets_are_stored_encrypted_and_round_trip() {
-        let put =
-            encrypt_put(record::put(secret_kind().unwrap(), &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
+        let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
         let text = String::from_utf8_lossy(&put.body);
         assert!(!text.contains("aHVudGVyMg") && !text.contains("last-applied"), "{text}");
         assert_eq!(put.header.fields.get(KEY_ID_FIELD), Some("k1"));
@@ -233,10 +261,8 @@ mod tests {
 
     #[test]
     fn encryption_is_deterministic_and_rotation_changes_the_key() {
-        let once =
-            encrypt_put(record::put(secret_kind().unwrap(), &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
-        let twice =
-            encrypt_put(record::put(secret_kind().unwrap(), &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
+        let once = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
+        let twice = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
         assert_eq!(once, twice);
         assert_eq!(
             encrypt_put(once.clone(), &ReversingEncryptor("k2")).unwrap(),
@@ -252,11 +278,10 @@ mod tests {
 
     #[test]
     fn a_metadata_update_keeps_the_ciphertext() {
-        let put =
-            encrypt_put(record::put(secret_kind().unwrap(), &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
+        let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
         let mut object = record::parse(&stored(put));
         meta::set(&mut object, &["metadata", "finalizers"], json!(["f"]));
-        let back = record::put(secret_kind().unwrap(), &object).unwrap();
+        let back = record::put(&SECRET, &object).unwrap();
         assert_eq!(back.header.fields.get(KEY_ID_FIELD), Some("k1"));
         let back = stored(back);
         let plaintext = decrypt_record(&back, Some(&ReversingEncryptor("k1"))).unwrap();
@@ -265,13 +290,12 @@ mod tests {
 
     #[test]
     fn moved_ciphertext_does_not_decrypt_and_no_key_means_plaintext() {
-        let put =
-            encrypt_put(record::put(secret_kind().unwrap(), &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
+        let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
         let mut object = record::parse(&stored(put));
         meta::set(&mut object, &["metadata", "name"], "other".into());
-        let moved = stored(record::put(secret_kind().unwrap(), &object).unwrap());
+        let moved = stored(record::put(&SECRET, &object).unwrap());
         assert!(decrypt_record(&moved, Some(&ReversingEncryptor("k1"))).is_err());
-        let plaintext = record::put(secret_kind().unwrap(), &secret()).unwrap();
+        let plaintext = record::put(&SECRET, &secret()).unwrap();
         assert_eq!(encrypt_put(plaintext.clone(), &ReversingEncryptor("")).unwrap(), plaintext);
     }
 }

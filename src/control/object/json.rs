@@ -1,5 +1,7 @@
-//! Reads and modifies JSON objects by dotted path. A value of the wrong type is treated as absent: stored objects have
-//! passed validation, and a controller must not fail on one that has not.
+//! Reads and modifies JSON by dotted path, for code that has no struct for its input: admission, writes to objects of
+//! any kind, and the responses of cloud providers. Controllers use [`objects::typed`] instead.
+//!
+//! A value of the wrong type is treated as absent.
 
 use jiff::Timestamp;
 use objects::meta;
@@ -31,11 +33,6 @@ pub fn size(value: &Value, path: &str) -> usize {
     count(value, path).try_into().unwrap_or(0)
 }
 
-/// Returns the boolean at a dotted path, or false if there is none.
-pub fn flag(value: &Value, path: &str) -> bool {
-    at(value, path).as_bool().unwrap_or(false)
-}
-
 /// Returns the array at a dotted path, or an empty slice if there is none.
 pub fn items<'a>(value: &'a Value, path: &str) -> &'a [Value] {
     at(value, path).as_array().map(Vec::as_slice).unwrap_or_default()
@@ -56,21 +53,10 @@ pub fn set(value: &mut Value, path: &str, to: Value) {
     meta::set(value, &path.split('.').collect::<Vec<_>>(), to);
 }
 
-/// Sets the count at a dotted path, or removes the field if the count is 0.
-pub fn set_count(value: &mut Value, path: &str, count: i64) {
-    if count == 0 { remove(value, path) } else { set(value, path, int32(count)) }
-}
-
 /// Clamps a count to the range of the API's `int32` fields. Typed clients cannot decode a list that contains a larger
 /// value.
 pub fn int32(count: i64) -> Value {
     count.clamp(0, i32::MAX.into()).into()
-}
-
-/// Increments `status.collisionCount`. It wraps around, because a value that stayed the same would collide for ever.
-pub fn count_collision(object: &mut Value) {
-    let next = count(object, "status.collisionCount").wrapping_add(1).rem_euclid(i32::MAX.into());
-    set(object, "status.collisionCount", next.into());
 }
 
 /// Maximum length of the message of a condition or an Event, in bytes.
@@ -121,62 +107,6 @@ pub fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
 /// Returns the status of a condition, or an empty string if the object has no condition of that type.
 pub fn condition_status<'a>(object: &'a Value, kind: &str) -> &'a str {
     condition(object, kind).map_or("", |condition| text(condition, "status"))
-}
-
-/// A status condition to set on an object, without its timestamps.
-pub struct ConditionSpec<'a> {
-    /// The condition's `type`, such as `Ready`.
-    pub kind: &'a str,
-    /// The condition's status: `True`, `False` or `Unknown`.
-    pub status: &'a str,
-    /// The condition's machine-readable reason; omitted if empty.
-    pub reason: &'a str,
-    /// The condition's human-readable message; omitted if empty.
-    pub message: &'a str,
-}
-
-/// Adds or updates a condition and returns whether anything changed. `lastTransitionTime` changes only with the status.
-/// The field named by `update_time_field` (`lastUpdateTime`, `lastHeartbeatTime`, or empty for none) is set on every
-/// change.
-pub fn set_condition(object: &mut Value, desired: &ConditionSpec<'_>, update_time_field: &str, now: &str) -> bool {
-    let desired = &ConditionSpec { message: truncated(desired.message), ..*desired };
-    let current = condition(object, desired.kind);
-    let mut since = now.to_owned();
-    if let Some(current) = current {
-        let same_status = text(current, "status") == desired.status;
-        if same_status && text(current, "reason") == desired.reason && text(current, "message") == desired.message {
-            return false;
-        }
-        if same_status && !text(current, "lastTransitionTime").is_empty() {
-            since = text(current, "lastTransitionTime").to_owned();
-        }
-    }
-    let mut fields = Map::new();
-    fields.insert("type".into(), desired.kind.into());
-    fields.insert("status".into(), desired.status.into());
-    if !update_time_field.is_empty() {
-        fields.insert(update_time_field.to_owned(), now.into());
-    }
-    fields.insert("lastTransitionTime".into(), since.into());
-    if !desired.reason.is_empty() {
-        fields.insert("reason".into(), desired.reason.into());
-    }
-    if !desired.message.is_empty() {
-        fields.insert("message".into(), desired.message.into());
-    }
-    let conditions = list(object, "status.conditions");
-    match conditions.iter_mut().find(|condition| text(condition, "type") == desired.kind) {
-        Some(slot) => *slot = Value::Object(fields),
-        None => conditions.push(Value::Object(fields)),
-    }
-    true
-}
-
-/// Removes the condition of the given type, if there is one.
-pub fn remove_condition(object: &mut Value, kind: &str) {
-    if condition(object, kind).is_some() {
-        list(object, "status.conditions").retain(|condition| text(condition, "type") != kind);
-    }
 }
 
 /// Appends a text form of the value with sorted object keys to `out`, for hashing.

@@ -1,7 +1,12 @@
-//! Reads and writes stored objects: conversion to and from records, JSON access, write commands, Events, and encryption
+//! Reads and writes stored objects: conversion to and from records, JSON access, write intents, Events, and encryption
 //! at rest.
 
-pub mod emit;
+pub mod conditions;
 pub mod encryption;
+pub mod event;
+pub mod header;
 pub mod json;
+pub mod pod_edit;
+pub mod query;
 pub mod record;
+pub mod write;

@@ -12,6 +12,7 @@
 //!
 //! **Invariant:** `parse(put(object))` equals the object, except for `resourceVersion`, which is the record's revision.
 
+use objects::typed::{DecodeError, Typed, TypedJson};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -66,21 +67,32 @@ fn is_deeper(value: &Value, levels: usize) -> bool {
 /// Maximum size of an object's JSON, including managed fields, in bytes.
 pub const MAX_OBJECT_BYTES: usize = 1536 * 1024;
 
-/// Checks an object against the size limit, which applies to all writers.
-///
-/// # Errors
-/// Returns Kubernetes' "Request entity too large" message if the object exceeds the limit.
-pub fn check_size(put: &PutOp) -> Result<(), String> {
-    if put.body.len() + put.managed_fields.len() > MAX_OBJECT_BYTES {
-        return Err(format!("Request entity too large: limit is {MAX_OBJECT_BYTES}"));
-    }
-    Ok(())
+/// Builds the record that a put operation stores at `revision`.
+pub fn from_put(put: PutOp, revision: u64) -> Record {
+    let PutOp { header, body, split, managed_fields, .. } = put;
+    Record { header, body, split, managed_fields, created: revision, revision }
 }
 
 /// Parses a record into the complete JSON object, including its `resourceVersion`.
 pub fn parse(record: &Record) -> Value {
     // A body written by `put` always parses. A damaged record yields an empty object instead of a panic.
     serde_json::from_slice(&record.json()).unwrap_or_else(|_| Value::Object(Map::new()))
+}
+
+/// Reads a record as its `k8s-openapi` struct, for editing or for access to its raw JSON.
+///
+/// # Errors
+/// Fails if the record is damaged or holds another kind.
+pub fn read<T: TypedJson>(record: &Record) -> Result<Typed<T>, DecodeError> {
+    Typed::from_slice(&record.json())
+}
+
+/// Reads a record as its `k8s-openapi` struct, which lacks unknown fields and must not be written back.
+///
+/// # Errors
+/// Fails if the record is damaged or holds another kind.
+pub fn decode<T: TypedJson>(record: &Record) -> Result<T, DecodeError> {
+    T::from_slice(&record.json())
 }
 
 /// Deserializes a record into a typed struct, or returns `None` if it does not match the type.
@@ -90,7 +102,7 @@ pub fn typed<T: DeserializeOwned>(record: &Record) -> Option<T> {
 
 /// Returns the storage key of an object. The namespace is ignored for cluster-scoped kinds.
 pub fn key(kind: &Kind, namespace: &str, name: &str) -> Key {
-    Key::new(kind.group, kind.plural, if kind.namespaced { namespace } else { "" }, name)
+    Key::new(kind.group.as_str(), kind.plural.as_str(), if kind.namespaced { namespace } else { "" }, name)
 }
 
 fn fields(kind: &Kind, object: &Value) -> std::collections::BTreeMap<String, String> {
@@ -163,7 +175,7 @@ fn body(kind: &Kind, object: &Value) -> Result<(Vec<u8>, u32), serde_json::Error
     out.extend_from_slice(b"{\"apiVersion\":");
     serde_json::to_writer(&mut out, &kind.api_version())?;
     out.extend_from_slice(b",\"kind\":");
-    serde_json::to_writer(&mut out, kind.kind)?;
+    serde_json::to_writer(&mut out, &kind.kind)?;
     out.extend_from_slice(b",\"metadata\":{\"resourceVersion\":");
     let split = u32::try_from(out.len()).unwrap_or(u32::MAX);
     if let Some(metadata) = object.get("metadata").and_then(Value::as_object) {

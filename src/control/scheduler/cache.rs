@@ -8,14 +8,15 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::PodSpec;
 use state::{Key, Record, State};
 
 use super::node::{NodeInfo, PodInfo, adjust_count};
 use super::pod::cache_key;
 use super::topology::{self, AffinityTerm, CountedPods, TopologyCounts, TopologyDomains};
 use super::{filters, scores};
-use crate::object::{emit, json};
+use crate::object::header::PodHeader;
+use crate::object::{json, query};
 
 /// Maximum number of cached topology counts, and of cached candidate lists. Every pod addition or removal updates all
 /// topology counts.
@@ -80,7 +81,7 @@ pub struct SchedulerCache {
 /// Returns whether a pod consumes resources on a node. It does until it has finished or is removed, even while
 /// terminating.
 pub fn occupies(pod: &Record) -> bool {
-    !pod.header.node.is_empty() && !emit::is_finished(pod)
+    !pod.header.node.is_empty() && !PodHeader::new(pod).is_finished()
 }
 
 impl SchedulerCache {
@@ -133,6 +134,17 @@ impl SchedulerCache {
         }
     }
 
+    /// Returns a pod's affinity and anti-affinity terms. They are parsed only if no bound pod has the same ones.
+    pub fn affinity_terms(&self, state: &State, pod: &PodInfo) -> Arc<[AffinityTerm]> {
+        if pod.affinity.is_empty() {
+            return Arc::default();
+        }
+        match self.affinity_groups.get(&(pod.key.namespace.clone(), pod.affinity.clone())) {
+            Some(group) => group.terms.clone(),
+            None => topology::parse_terms(state, &pod.key.namespace, &pod.affinity),
+        }
+    }
+
     /// Adds a pod to a node and updates all counts.
     pub fn add(&mut self, state: &State, node: usize, pod: Arc<PodInfo>) {
         self.count(node, &pod, 1);
@@ -179,7 +191,7 @@ impl SchedulerCache {
     pub fn count(&mut self, node: usize, pod: &PodInfo, sign: i64) {
         self.nodes[node].requested.count(pod, sign);
         pod.request.claims.iter().for_each(|claim| adjust_count(&mut self.claims, &(claim.clone(), node), sign));
-        self.shared.topology_counts.iter_mut().for_each(|tally| tally.count(node, pod, sign));
+        self.shared.topology_counts.iter_mut().for_each(|counts| counts.count(node, pod, sign));
     }
 
     /// Adds a pod to a node provisionally, until [`Self::forget_assumed`] is called.
@@ -249,43 +261,43 @@ impl SchedulerCache {
     ) -> usize {
         let name = match &counted {
             CountedPods::WithAffinity(namespace, affinity) => {
-                format!("{topology} Holding {namespace} {}", cache_key(namespace, affinity))
+                format!("{topology} WithAffinity {namespace} {}", cache_key(namespace, affinity))
             }
             counted => format!("{topology} {counted:?} {node_set_key}"),
         };
         if let Some(known) = self.shared.topology_count_indexes.get(&name) {
             return *known;
         }
-        let mut tally =
+        let mut counts =
             TopologyCounts::new(counted.clone(), topology, self.domains(topology, node_set_key, is_eligible));
         let found: Vec<_> = match &counted {
             CountedPods::Selected(pods) | CountedPods::SelectedActive(pods) => pods
                 .namespaces
                 .iter()
-                .flat_map(|namespace| emit::candidates(state, ("", "pods"), namespace, &pods.labels))
+                .flat_map(|namespace| query::candidates(state, ("", "pods"), namespace, &pods.labels))
                 .collect(),
-            CountedPods::Owned(uid, _) => emit::controlled_by(state, uid, "pods").collect(),
+            CountedPods::Owned(uid, _) => query::controlled_by(state, uid, "pods").collect(),
             CountedPods::WithAffinity(..) => Vec::new(),
         };
         self.cost += found.iter().map(|(_, pod)| CANDIDATE_COST + pod.header.labels.len() as u64).sum::<u64>();
         for (key, pod) in found.into_iter().filter(|(_, pod)| occupies(pod)) {
-            tally.count(self.node_index(&pod.header.node), &PodInfo::from_record(key, pod), 1);
+            counts.count(self.node_index(&pod.header.node), &PodInfo::from_record(key, pod), 1);
         }
         match counted {
             CountedPods::WithAffinity(namespace, affinity) => {
                 let nodes = self.affinity_groups.get(&(namespace, affinity)).into_iter().flat_map(|group| &group.nodes);
-                nodes.for_each(|(node, pods)| tally.add(*node, *pods));
+                nodes.for_each(|(node, pods)| counts.add(*node, *pods));
             }
-            _ => self.assumed.iter().for_each(|(node, pod)| tally.count(*node, pod, 1)),
+            _ => self.assumed.iter().for_each(|(node, pod)| counts.count(*node, pod, 1)),
         }
         self.shared.topology_count_indexes.insert(name, self.shared.topology_counts.len());
-        self.shared.topology_counts.push(tally);
+        self.shared.topology_counts.push(counts);
         self.shared.topology_counts.len() - 1
     }
 
     /// Groups the nodes that satisfy a pod spec's node constraints into tiers by preference. Each tier is shuffled
     /// deterministically, so that any part of it covers all zones.
-    pub fn tiers(&self, spec: &Value, nodes: impl Iterator<Item = usize>) -> Vec<CandidateNodeTier> {
+    pub fn tiers(&self, spec: &PodSpec, nodes: impl Iterator<Item = usize>) -> Vec<CandidateNodeTier> {
         let mut tiers = BTreeMap::<_, Vec<usize>>::new();
         for node in nodes.filter(|node| filters::check_node(spec, &self.nodes[*node]).is_none()) {
             tiers.entry(Reverse(scores::NodePreference::compute(spec, &self.nodes[node]))).or_default().push(node);

@@ -7,53 +7,54 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use state::{Command, Key, State};
+use state::{Key, State};
 
 use super::node::PodInfo;
 use super::pod::SchedulingPod;
 use super::scores::{self, NodePreference};
 use super::{Scheduler, filters};
-use crate::object::{emit, record};
-use crate::{ReconcileContext, eviction};
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{event, query, record, write};
+use crate::{ReconcileContext, WriteIntent, eviction};
 
 /// Maximum number of pods that one descheduling round examines. Each round starts at a random node.
 const MAX_PODS_EXAMINED: usize = 500;
 const MAX_EVICTIONS: usize = 10;
 
 impl Scheduler {
-    /// Runs one descheduling round and returns the commands that evict pods.
-    pub fn deschedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<Command> {
+    /// Runs one descheduling round and returns the writes that evict pods.
+    pub fn deschedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
         self.sync_cache(state);
         let nodes = &self.cache.nodes;
         let rotated =
             nodes.iter().enumerate().cycle().skip(cx.next_random() as usize % nodes.len().max(1)).take(nodes.len());
         let opted_in = rotated
             .flat_map(|(at, node)| node.pods.iter().filter(|pod| pod.deschedule).map(move |pod| (at, pod.clone())));
-        let (opted_in, mut is_stable, mut commands) =
+        let (opted_in, mut is_stable, mut writes) =
             (Vec::from_iter(opted_in.take(MAX_PODS_EXAMINED)), BTreeMap::new(), Vec::new());
         let mut cost = 0;
         for (node, pod) in opted_in {
-            let Some(owner) = state.get(&pod.key).and_then(|current| emit::controller_of(current)) else { continue };
+            let Some(owner) = state.get(&pod.key).and_then(|current| query::controller_of(current)) else { continue };
             cost += super::attempt_cost(state, &pod.key) + std::mem::take(&mut self.cache.cost);
             if cost > super::MAX_PASS_COST {
                 break;
             }
             self.progress.enter(&pod.key);
             let is_stable = is_stable.entry(owner).or_insert_with(|| {
-                emit::controlled_by(state, owner, "pods")
-                    .all(|(_, one)| emit::is_finished(one) || emit::is_ready(one) && emit::is_active(one))
+                let mut pods = query::controlled_by(state, owner, "pods").map(|(_, pod)| PodHeader::new(pod));
+                pods.all(|pod| pod.is_finished() || (pod.is_ready() && pod.is_active()))
             });
             if *is_stable
-                && commands.len() < MAX_EVICTIONS
+                && writes.len() < MAX_EVICTIONS
                 && let Some(eviction) = self.evict_if_misplaced(state, node, pod, cx)
             {
                 *is_stable = false;
-                commands.push(eviction);
+                writes.push(eviction);
             }
         }
         self.cache.forget_assumed();
         self.progress.current = None;
-        commands
+        writes
     }
 
     fn evict_if_misplaced(
@@ -62,14 +63,16 @@ impl Scheduler {
         node: usize,
         pod_info: Arc<PodInfo>,
         cx: &mut ReconcileContext,
-    ) -> Option<Command> {
+    ) -> Option<WriteIntent> {
         let current = state.get(&pod_info.key)?;
         // Whether pods leave a node that is silent or restarting is for the node controller to decide.
         state
             .get(&Key::node(&current.header.node))
-            .filter(|node| emit::is_ready(node) && emit::field(node, "restarting").is_empty())?;
+            .map(|node| NodeHeader::new(node))
+            .filter(|node| node.is_ready() && node.restarting_instance().is_none())?;
         let object = record::parse(current);
-        let pod = SchedulingPod::read(state, &mut self.cache, (pod_info.clone(), current), &object["spec"]).ok()?;
+        // A pod that no node could take stays where it is.
+        let pod = SchedulingPod::read(state, &mut self.cache, (pod_info.clone(), current), &object).ok()?;
         self.cache.count(node, &pod_info, -1);
         let better = self.find_better_node(&pod, node);
         self.cache.count(node, &pod_info, 1);
@@ -77,20 +80,19 @@ impl Scheduler {
             "Evicted from node {}: {} suits it better",
             self.cache.nodes[node].name, self.cache.nodes[better?].name
         );
+        // The pod stays for as long as its PodDisruptionBudget forbids the eviction.
         let charge = eviction::decrement_budget(state, &pod_info.key, current, cx).ok()?;
-        let evicted = emit::delete_with(&pod_info.key, current, cx, |pod| eviction::set_disruption_target(pod, cx))?;
+        let evicted = write::delete_with(&pod_info.key, current, cx, |pod| eviction::set_disruption_target(pod, cx))?;
         self.cache.assume(state, better?, pod_info);
-        Some(emit::combine(
-            emit::combine(evicted, charge),
-            emit::record_normal_event(state, &object, (pod.profile.name, "Descheduled"), &message, cx),
-        ))
+        let recorded = event::record_normal_event(state, &object, (pod.profile.name, "Descheduled"), &message, cx);
+        Some(evicted.and(charge).and(recorded))
     }
 
     /// Returns a node that suits the pod better than its current one. Having more free resources is not enough, because
     /// that changes constantly.
     fn find_better_node(&mut self, pod: &SchedulingPod<'_>, node: usize) -> Option<usize> {
         let mut fits = self.find_feasible_nodes(pod);
-        let (cluster, here) = (&self.cache, (node, NodePreference::compute(pod.spec, &self.cache.nodes[node])));
+        let (cluster, here) = (&self.cache, (node, NodePreference::compute(&pod.spec, &self.cache.nodes[node])));
         match filters::all_failures(pod, cluster, node).next() {
             // The user who cordoned the node decides when to drain it.
             Some(filters::FilterFailure::Cordoned) => return None,

@@ -2,20 +2,23 @@
 
 use std::collections::BTreeMap;
 
+use k8s_openapi::api::core::v1::{Pod, PodSpec, Taint};
 use objects::quantity::Quantity;
+use objects::typed::items;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use state::{Key, Record, State};
 
 use super::cache::SchedulerCache;
-use super::filters::{self, FilterFailure};
-use super::node::{NodeInfo, PodInfo};
-use super::pod::SchedulingPod;
+use super::filters::{self, FilterFailure, InsufficientResource};
+use super::node::NodeInfo;
+use super::pod::{SchedulingPod, UnschedulablePodError};
 use super::scores;
 use super::topology::{CountedPods, TopologyCounts};
 use super::volumes::VolumeConflict::{InUse, NoVolume, NodeAffinityMismatch, TooManyDisks};
 use crate::node::{outage, placement};
-use crate::object::{json, record};
+use crate::object::header::PodHeader;
+use crate::object::record;
 use crate::storage::ClaimSharing;
 
 /// The response of the `pods/why` subresource, which explains why a pod is or is not scheduled.
@@ -40,26 +43,21 @@ pub struct FilterExplanation {
 /// Explains a pod's scheduling state and checks the pod against every node. The cost is proportional to the number of
 /// pods in the cluster.
 pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanation {
-    let (object, mut nodes) = (record::parse(current), BTreeMap::new());
-    let gates =
-        Vec::from_iter(json::items(&object, "spec.schedulingGates").iter().map(|gate| json::text(gate, "name")));
+    let (header, mut nodes) = (PodHeader::new(current), BTreeMap::new());
     let summary = if !current.header.node.is_empty() {
         format!("It is on node {}; `hactl describe` shows its status.", current.header.node)
-    } else if !gates.is_empty() {
-        format!("It waits until its spec.schedulingGates are removed: {}.", gates.join(", "))
+    } else if header.has_scheduling_gates() {
+        describe_gates(current)
     } else if scores::profile(current).is_none() {
         let ours = Vec::from_iter(scores::PROFILES.iter().map(|profile| profile.name)).join(", ");
-        format!("It waits for the scheduler {}, which is not one of hactl's: {ours}.", object["spec"]["schedulerName"])
+        format!("It waits for the scheduler {:?}, which is not one of hactl's: {ours}.", header.scheduler_name())
     } else {
         let mut cluster = SchedulerCache::from_state(state);
-        match SchedulingPod::read(
-            state,
-            &mut cluster,
-            (PodInfo::from_record(key, current).into(), current),
-            &object["spec"],
-        ) {
-            Err(why) if why.contains("scheduler's limit") => format!("No node can take it: {why}."),
-            Err(why) => format!("No node can take it: {why}; `kubectl describe pvc` tells more."),
+        match SchedulingPod::from_record(state, &mut cluster, key, current) {
+            Err(UnschedulablePodError::Claim(error)) => {
+                format!("No node can take it: {error}; `kubectl describe pvc` tells more.")
+            }
+            Err(error) => format!("No node can take it: {error}."),
             Ok(pod) => {
                 nodes.extend(cluster.existing().map(|at| {
                     let node = &cluster.nodes[at];
@@ -73,9 +71,9 @@ pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanat
                     nodes.values().filter(|all| all.is_empty()).count(),
                     nodes.len()
                 );
-                match json::text(&object, "status.nominatedNodeName") {
-                    "" => fitting,
-                    node => format!("{fitting} Pods of a lower priority are making room on {node}."),
+                match header.nominated_node() {
+                    None => fitting,
+                    Some(node) => format!("{fitting} Pods of a lower priority are making room on {node}."),
                 }
             }
         }
@@ -88,11 +86,21 @@ pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanat
     SchedulingExplanation { summary, nodes }
 }
 
+fn describe_gates(pod: &Record) -> String {
+    match record::decode::<Pod>(pod) {
+        Ok(pod) => {
+            let gates = pod.spec.iter().flat_map(|spec| items(&spec.scheduling_gates)).map(|gate| gate.name.as_str());
+            format!("It waits until its spec.schedulingGates are removed: {}.", Vec::from_iter(gates).join(", "))
+        }
+        Err(error) => format!("It has spec.schedulingGates, and it {error}."),
+    }
+}
+
 /// Returns the FailedScheduling message for a pod that fits on no node.
 pub fn summary(pod: &SchedulingPod<'_>, cluster: &SchedulerCache) -> String {
     let mut reasons = BTreeMap::<String, usize>::new();
     // For a DaemonSet pod only its target node is checked, because one such pod may be pending for each node.
-    let named = placement::named_node(pod.spec)
+    let named = placement::named_node(&pod.spec)
         .and_then(|name| cluster.by_name.get(name))
         .filter(|at| cluster.nodes[**at].exists);
     let nodes = named.map_or_else(|| Vec::from_iter(cluster.existing()), |at| vec![*at]);
@@ -115,23 +123,22 @@ impl FilterFailure<'_> {
         let reason = match self {
             Self::Resources => {
                 let short = filters::insufficient_resources(&pod.info.request, &node.properties, &node.requested);
-                return short
-                    .map(
-                        |(name, ..)| {
-                            if name == "pods" { "Too many pods".into() } else { format!("Insufficient {name}") }
-                        },
-                    )
-                    .collect();
+                let reason = |resource: InsufficientResource<'_>| match resource.name {
+                    "pods" => "Too many pods".to_owned(),
+                    name => format!("Insufficient {name}"),
+                };
+                return short.map(reason).collect();
             }
             Self::Cordoned => "were unschedulable",
-            Self::Taint(taint) => {
-                &format!("had untolerated taint {{{}: {}}}", json::text(taint, "key"), json::text(taint, "value"))
+            Self::Taint(Taint { key, value, .. }) => {
+                &format!("had untolerated taint {{{key}: {}}}", value.as_deref().unwrap_or(""))
             }
             Self::NotReady => "were not ready",
             Self::Selector => "didn't match Pod's node affinity/selector",
             Self::Port(_) => "didn't have free ports for the requested pod ports",
             Self::Volume(_, InUse(ClaimSharing::OnePod)) => {
-                "unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod"
+                "unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another \
+                 pod"
             }
             Self::Volume(_, InUse(_)) => "cannot have a ReadWriteOnce claim that is in use on another node",
             Self::Volume(_, NodeAffinityMismatch) => "didn't match PersistentVolume's node affinity",
@@ -149,14 +156,14 @@ impl FilterFailure<'_> {
     fn explain(&self, pod: &SchedulingPod<'_>, node: &NodeInfo) -> FilterExplanation {
         let (filter, advice) = match self {
             Self::Cordoned => ("NodeUnschedulable", "it is cordoned: `kubectl uncordon` it".into()),
-            Self::Taint(taint) => {
-                let [key, value, effect] = ["key", "value", "effect"].map(|field| json::text(taint, field));
+            Self::Taint(Taint { key, value, effect, .. }) => {
+                let value = value.as_deref().unwrap_or("");
                 ("TaintToleration", format!("it has the taint {key}={value}:{effect}: tolerate that, or end its cause"))
             }
             Self::NotReady => ("NodeReady", "it is not Ready: `kubectl describe node` says why".into()),
             Self::Selector => (
                 "NodeAffinity",
-                format!("the pod wants {}: ask for less, or label a node", describe_unmet_selectors(pod.spec, node)),
+                format!("the pod wants {}: ask for less, or label a node", describe_unmet_selectors(&pod.spec, node)),
             ),
             Self::Port(port) => {
                 ("NodePorts", format!("another pod has the host port {port}: choose another, or use a Service"))
@@ -170,8 +177,9 @@ impl FilterFailure<'_> {
             Self::Volume(claim, NodeAffinityMismatch) => (
                 "VolumeBinding",
                 format!(
-                    "the volume of {claim} is on another node, which `kubectl describe pv` names: make that node available, or join \
-                     it again under the same name if it has left. Deleting the claim instead gives up its data for good"
+                    "the volume of {claim} is on another node, which `kubectl describe pv` names: make that node \
+                     available, or join it again under the same name if it has left. Deleting the claim instead gives \
+                     up its data for good"
                 ),
             ),
             Self::Volume(claim, NoVolume) => {
@@ -181,39 +189,39 @@ impl FilterFailure<'_> {
                 "NodeVolumeLimits",
                 format!("its machine cannot attach {claim} too: add a node, or take a larger type"),
             ),
-            Self::NoTopology(tally) => {
-                ("PodTopologySpread", format!("it has no label {}: give it one", tally.topology))
+            Self::NoTopology(counts) => {
+                ("PodTopologySpread", format!("it has no label {}: give it one", counts.topology))
             }
-            Self::Skew(tally, skew) => (
+            Self::Skew(counts, skew) => (
                 "PodTopologySpread",
                 format!(
                     "{} would be {skew} more than elsewhere: make room there, or raise maxSkew",
-                    describe_matching_pods(tally)
+                    describe_matching_pods(counts)
                 ),
             ),
-            Self::Affinity(tally) => {
-                ("InterPodAffinity", format!("there are no {}: start one", describe_matching_pods(tally)))
+            Self::Affinity(counts) => {
+                ("InterPodAffinity", format!("there are no {}: start one", describe_matching_pods(counts)))
             }
-            Self::AntiAffinity(tally, _) => (
+            Self::AntiAffinity(counts, _) => (
                 "InterPodAffinity",
-                format!("there are {}: add a node, or only prefer to be apart", describe_matching_pods(tally)),
+                format!("there are {}: add a node, or only prefer to be apart", describe_matching_pods(counts)),
             ),
         };
         FilterExplanation { filter: filter.into(), advice }
     }
 }
 
-fn describe_matching_pods(tally: &TopologyCounts) -> String {
-    let which = match &tally.counted {
+fn describe_matching_pods(counts: &TopologyCounts) -> String {
+    let which = match &counts.counted {
         CountedPods::Selected(pods) | CountedPods::SelectedActive(pods) => format!("with {}", pods.labels),
         CountedPods::WithAffinity(..) | CountedPods::Owned(..) => "with anti-affinity to this one".into(),
     };
-    format!("pods {which} in its {}", tally.topology)
+    format!("pods {which} in its {}", counts.topology)
 }
 
 fn describe_shortages(pod: &SchedulingPod<'_>, node: &NodeInfo) -> String {
     let all = filters::insufficient_resources(&pod.info.request, &node.properties, &node.requested).map(
-        |(name, requested, free)| {
+        |InsufficientResource { name, requested, free }| {
             let [requested, free] = [requested, free.max(0)].map(|amount| match name {
                 "cpu" => Quantity::from_milli(amount.into()),
                 "memory" | "ephemeral-storage" if amount >> 20 > 0 => Quantity::from_bytes((amount >> 20 << 20).into()),
@@ -225,31 +233,18 @@ fn describe_shortages(pod: &SchedulingPod<'_>, node: &NodeInfo) -> String {
     Vec::from_iter(all).join("; ")
 }
 
-fn describe_unmet_selectors(spec: &Value, NodeInfo { name, properties: offer, .. }: &NodeInfo) -> String {
-    let pairs = spec["nodeSelector"]
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter(|(key, value)| offer.labels.get(key) != value.as_str());
-    let mut all = Vec::from_iter(pairs.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or(""))));
-    let required = &spec["affinity"]["nodeAffinity"][placement::REQUIRED];
-    let terms = json::items(required, "nodeSelectorTerms").iter().map(|term| {
-        let labels = json::items(term, "matchExpressions")
-            .iter()
-            .filter(|one| !placement::requirement_matches(one, offer.labels.get(json::text(one, "key"))));
-        let unmet = labels.chain(
-            json::items(term, "matchFields").iter().filter(|one| !placement::requirement_matches(one, Some(name))),
-        );
-        let words = unmet.map(|one| {
-            format!(
-                "{} {} {}",
-                json::text(one, "key"),
-                json::text(one, "operator"),
-                Value::from(json::items(one, "values"))
-            )
+fn describe_unmet_selectors(spec: &PodSpec, node: &NodeInfo) -> String {
+    let (name, labels) = (node.name.as_str(), &node.properties.labels);
+    let pairs = spec.node_selector.iter().flatten().filter(|(key, value)| labels.get(key) != Some(value.as_str()));
+    let mut unmet = Vec::from_iter(pairs.map(|(key, value)| format!("{key}={value}")));
+    let required = placement::required_nodes(spec);
+    if !placement::selects(required, name, labels) {
+        let terms = required.iter().flat_map(|required| &required.node_selector_terms).map(|term| {
+            let requirements = placement::unmet_requirements(term, name, labels)
+                .map(|unmet| format!("{} {} {}", unmet.key, unmet.operator, Value::from(items(&unmet.values))));
+            Vec::from_iter(requirements).join(" and ")
         });
-        Vec::from_iter(words).join(" and ")
-    });
-    all.extend((!placement::selects(required, name, &offer.labels)).then(|| Vec::from_iter(terms).join(", or ")));
-    all.join(" and ")
+        unmet.push(Vec::from_iter(terms).join(", or "));
+    }
+    unmet.join(" and ")
 }

@@ -46,7 +46,7 @@ impl NamespaceQueue {
 impl FairPodQueue {
     /// Adds a pod to the queue of its namespace.
     pub fn insert(&mut self, pod: QueuedPod) {
-        let namespace = pod.3.namespace.clone();
+        let namespace = pod.key.namespace.clone();
         self.change(&namespace, |queue| _ = queue.pods.insert(pod));
     }
 
@@ -57,7 +57,7 @@ impl FairPodQueue {
 
     /// Removes a pod from the queue, if it is queued.
     pub fn remove(&mut self, pod: &QueuedPod) {
-        self.change(&pod.3.namespace, |queue| _ = queue.pods.remove(pod));
+        self.change(&pod.key.namespace, |queue| _ = queue.pods.remove(pod));
     }
 
     /// Returns whether no pod is queued in any namespace.

@@ -1,14 +1,16 @@
 //! Scheduler filters, which decide whether a node can run a pod. To add one, write a function, add it to `FILTERS`, and
 //! add the messages for its failure to `explain`.
 
-use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{PodSpec, Taint};
 
 use super::cache::SchedulerCache;
 use super::node::{NodeInfo, NodeProperties, NodeRequestTotals, PodRequests, split_host_port};
 use super::pod::SchedulingPod;
 use super::topology::TopologyCounts;
 use super::volumes;
-use crate::controllers::node::node_lifecycle::NOT_READY;
+use crate::controllers::node::node_lifecycle::{NOT_READY, UNSCHEDULABLE};
 use crate::node::placement;
 
 /// The reason why a filter rejects a node for a pod. It is formatted as text only when needed.
@@ -16,7 +18,7 @@ pub enum FilterFailure<'a> {
     /// The node is cordoned (`spec.unschedulable`).
     Cordoned,
     /// The node has this taint, which the pod does not tolerate.
-    Taint(&'a Value),
+    Taint(&'a Taint),
     /// The node is not Ready or no longer exists.
     NotReady,
     /// The node does not match the pod's node selector or required node affinity.
@@ -40,13 +42,14 @@ pub enum FilterFailure<'a> {
 
 /// Runs the filters that depend only on the Node and not on its pods. The result is cached for all pods with the same
 /// node constraints.
-pub fn check_node<'a>(spec: &Value, node: &'a NodeInfo) -> Option<FilterFailure<'a>> {
+pub fn check_node<'a>(spec: &PodSpec, node: &'a NodeInfo) -> Option<FilterFailure<'a>> {
     let NodeProperties { labels, taints, unschedulable, ready, .. } = &node.properties;
     // The controller adds the matching taint only one reconciliation after the node changes.
-    let is_repelled_by = |key| {
-        placement::untolerated(spec, &[json!({"key": key, "effect": "NoSchedule"})], &["NoSchedule"]).next().is_some()
+    let is_repelled_by = |key: &str| {
+        let taint = Taint { key: key.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() };
+        placement::untolerated(spec, &[taint], &["NoSchedule"]).next().is_some()
     };
-    (*unschedulable && is_repelled_by("node.kubernetes.io/unschedulable"))
+    (*unschedulable && is_repelled_by(UNSCHEDULABLE))
         .then_some(FilterFailure::Cordoned)
         .or_else(|| placement::untolerated(spec, taints, &["NoSchedule", "NoExecute"]).next().map(FilterFailure::Taint))
         .or_else(|| (!node.exists || !ready && is_repelled_by(NOT_READY)).then_some(FilterFailure::NotReady))
@@ -73,7 +76,7 @@ pub fn all_failures<'a>(
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> impl Iterator<Item = FilterFailure<'a>> {
-    check_node(pod.spec, &cluster.nodes[node])
+    check_node(&pod.spec, &cluster.nodes[node])
         .into_iter()
         .chain(FILTERS.iter().filter_map(move |filter| filter(pod, cluster, node)))
 }
@@ -88,28 +91,43 @@ fn host_ports<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node:
     pod.info.request.ports.iter().find(clashes).map(|port| FilterFailure::Port(port))
 }
 
-/// Returns each resource of which a node has too little for a pod, with the requested and the free amount.
+/// A resource of which a node has too little for a pod.
+pub struct InsufficientResource<'a> {
+    /// The name of the resource, such as `cpu` or `pods`.
+    pub name: &'a str,
+    /// The amount that the pod requests: millicores for CPU, otherwise whole units.
+    pub requested: i64,
+    /// The amount that is free on the node, which is negative if the node is overcommitted.
+    pub free: i64,
+}
+
+/// Returns each resource of which a node has too little for a pod.
 pub fn insufficient_resources<'a>(
     request: &'a PodRequests,
     properties: &'a NodeProperties,
-    load: &'a NodeRequestTotals,
-) -> impl Iterator<Item = (&'a str, i64, i64)> {
-    let free = |at: usize| properties.cpu_memory[at].saturating_sub(load.cpu_memory[at]);
-    let usual = [
-        ("pods", 1, properties.pods - load.pods),
-        ("cpu", request.cpu_memory[0], free(0)),
-        ("memory", request.cpu_memory[1], free(1)),
+    totals: &'a NodeRequestTotals,
+) -> impl Iterator<Item = InsufficientResource<'a>> {
+    let compare = |name: &'a str, requested: i64, allocatable: i64, used: i64| InsufficientResource {
+        name,
+        requested,
+        free: allocatable.saturating_sub(used),
+    };
+    let (requested, allocatable, used) = (request.resources, properties.allocatable, totals.resources);
+    let standard = [
+        compare("pods", 1, properties.pods, totals.pods),
+        compare("cpu", requested.cpu_millis, allocatable.cpu_millis, used.cpu_millis),
+        compare("memory", requested.memory_bytes, allocatable.memory_bytes, used.memory_bytes),
     ];
-    let other = request.other.iter().map(|(name, requested)| {
-        let [offered, taken] = [&properties.other, &load.other].map(|amounts| amounts.get(name).copied().unwrap_or(0));
-        (name.as_str(), *requested, offered.saturating_sub(taken))
+    let other = request.other.iter().map(move |(name, requested)| {
+        let amount = |amounts: &BTreeMap<String, i64>| amounts.get(name).copied().unwrap_or(0);
+        compare(name.as_str(), *requested, amount(&properties.other), amount(&totals.other))
     });
-    usual.into_iter().chain(other).filter(|(_, requested, free)| *requested > 0 && requested > free)
+    standard.into_iter().chain(other).filter(|resource| resource.requested > resource.free.max(0))
 }
 
 fn resources<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node: usize) -> Option<FilterFailure<'a>> {
-    let NodeInfo { properties, requested: load, .. } = &cluster.nodes[node];
-    insufficient_resources(&pod.info.request, properties, load).next().map(|_| FilterFailure::Resources)
+    let NodeInfo { properties, requested, .. } = &cluster.nodes[node];
+    insufficient_resources(&pod.info.request, properties, requested).next().map(|_| FilterFailure::Resources)
 }
 
 fn claims<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node: usize) -> Option<FilterFailure<'a>> {
@@ -118,25 +136,25 @@ fn claims<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node: usi
 
 fn spread<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node: usize) -> Option<FilterFailure<'a>> {
     pod.inter_pod.required_spread.iter().find_map(|spread| {
-        let tally = &cluster.shared.topology_counts[spread.counts_index];
-        let Some(in_domain) = tally.in_domain_of(node) else {
+        let counts = &cluster.shared.topology_counts[spread.counts_index];
+        let Some(in_domain) = counts.in_domain_of(node) else {
             // If the node has the label, another filter or constraint reports why it is not eligible.
-            return (!cluster.nodes[node].properties.labels.contains_key(&tally.topology))
-                .then_some(FilterFailure::NoTopology(tally));
+            return (!cluster.nodes[node].properties.labels.contains_key(&counts.topology))
+                .then_some(FilterFailure::NoTopology(counts));
         };
         let skew = in_domain + spread.self_match
-            - if tally.domains.count < spread.min_domains { 0 } else { tally.min_count() };
-        (skew > spread.max_skew).then_some(FilterFailure::Skew(tally, skew))
+            - if counts.domains.count < spread.min_domains { 0 } else { counts.min_count() };
+        (skew > spread.max_skew).then_some(FilterFailure::Skew(counts, skew))
     })
 }
 
 fn affinity<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node: usize) -> Option<FilterFailure<'a>> {
-    pod.inter_pod.required_affinity.iter().find_map(|(tally, matches_self)| {
-        let tally = &cluster.shared.topology_counts[*tally];
-        let holds = tally
+    pod.inter_pod.required_affinity.iter().find_map(|(counts, matches_self)| {
+        let counts = &cluster.shared.topology_counts[*counts];
+        let holds = counts
             .in_domain_of(node)
-            .is_some_and(|in_domain| in_domain > 0 || (*matches_self && tally.max_count() == 0));
-        (!holds).then_some(FilterFailure::Affinity(tally))
+            .is_some_and(|in_domain| in_domain > 0 || (*matches_self && counts.max_count() == 0));
+        (!holds).then_some(FilterFailure::Affinity(counts))
     })
 }
 
@@ -145,8 +163,8 @@ fn anti_affinity<'a>(
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<FilterFailure<'a>> {
-    pod.inter_pod.required_anti_affinity.iter().find_map(|(tally, theirs)| {
-        let tally = &cluster.shared.topology_counts[*tally];
-        (tally.in_domain_of(node) > Some(0)).then_some(FilterFailure::AntiAffinity(tally, *theirs))
+    pod.inter_pod.required_anti_affinity.iter().find_map(|(counts, theirs)| {
+        let counts = &cluster.shared.topology_counts[*counts];
+        (counts.in_domain_of(node) > Some(0)).then_some(FilterFailure::AntiAffinity(counts, *theirs))
     })
 }

@@ -32,13 +32,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value;
-use state::{ChangeEvent, Command, Key, Precondition, Record, Revision, State};
+use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
 
 use crate::node::placement;
-use crate::object::emit::{self, EventSpec};
-use crate::object::json::ConditionSpec;
-use crate::object::{json, record};
-use crate::{ReconcileContext, budget, storage};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::event::{self, EventSpec};
+use crate::object::header::PodHeader;
+use crate::object::{pod_edit, record, write};
+use crate::{ReconcileContext, WriteIntent, budget, eviction, storage};
 use cache::{CandidateNodeTier, SchedulerCache};
 pub use explain::{SchedulingExplanation, explain};
 use node::PodInfo;
@@ -59,6 +60,8 @@ const BASE_ATTEMPT_COST: u64 = 2 << 10;
 const MAX_EVENTS_PER_PASS: usize = 100;
 /// Maximum number of feasible nodes that are scored for one pod. The search for the next pod continues after them.
 const MAX_NODES_TO_SCORE: usize = 100;
+/// The type of the pod condition that reports the result of scheduling.
+const POD_SCHEDULED: &str = "PodScheduled";
 
 /// The scheduler's decision for one pending pod.
 #[derive(Clone, Debug, PartialEq)]
@@ -76,9 +79,9 @@ pub struct PodPlacement {
     pub pod: Key,
     /// The node that was chosen for the pod, or the reason why there is none.
     pub decision: SchedulingDecision,
-    /// The commands that write the binding, or the changed PodScheduled condition and any preemptions, together with
-    /// the Event.
-    pub commands: Vec<Command>,
+    /// The writes of the binding, or of the changed PodScheduled condition and any preemptions, together with the
+    /// Event.
+    pub writes: Vec<WriteIntent>,
 }
 
 /// Returns whether a change to the object at this key can affect scheduling.
@@ -142,8 +145,8 @@ struct SchedulingPass {
 }
 
 enum AttemptResult {
-    /// The pod fits on the node with this index. The command binds the pod's claims.
-    Fits(usize, Command),
+    /// The pod fits on the node with this index. The intent binds the pod's claims.
+    Fits(usize, WriteIntent),
     Nominated(PreemptionCandidate, String),
     Unschedulable(String),
 }
@@ -164,7 +167,7 @@ impl Scheduler {
         self.has_backlog
     }
 
-    /// Runs one scheduling pass over the pending pods. The state must include the outcomes of all commands of the
+    /// Runs one scheduling pass over the pending pods. The state must include the outcomes of all writes of the
     /// previous pass. Unschedulable pods are skipped unless something relevant has changed.
     pub fn schedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<PodPlacement> {
         self.sync_cache(state);
@@ -176,20 +179,21 @@ impl Scheduler {
             && bytes < budget::MAX_PLAN_BYTES
             && let Some(queued) = self.queue.active.pop()
         {
-            let Some(current) = state.get(&queued.3).filter(|_| self.progress.may_schedule(&queued.3)) else {
+            let Some(current) = state.get(&queued.key).filter(|_| self.progress.may_schedule(&queued.key)) else {
                 continue;
             };
-            self.progress.enter(&queued.3);
+            self.progress.enter(&queued.key);
             let (placement, is_parked) = self.schedule_one(state, &queued, current, &mut pass, cx);
             // A pod that waits for its victims is not charged for itself, because every pass must reserve its capacity
             // again.
-            let is_free = !is_parked && placement.commands.is_empty();
-            let cost = std::mem::take(&mut self.cache.cost) + if is_free { 0 } else { attempt_cost(state, &queued.3) };
-            self.queue.active.charge(&queued.3.namespace, cost);
-            pass.written += placement.commands.len();
-            bytes += placement.commands.iter().map(budget::command_bytes).sum::<u64>();
+            let is_free = !is_parked && placement.writes.is_empty();
+            let cost =
+                std::mem::take(&mut self.cache.cost) + if is_free { 0 } else { attempt_cost(state, &queued.key) };
+            self.queue.active.charge(&queued.key.namespace, cost);
+            pass.written += placement.writes.len();
+            bytes += placement.writes.iter().map(WriteIntent::bytes).sum::<u64>();
             placements.push(placement);
-            // The pod is queued again, in case its command fails.
+            // The pod is queued again, in case its write fails.
             to_retry.extend((!is_parked).then_some(queued));
         }
         self.progress.current = None;
@@ -243,12 +247,10 @@ impl Scheduler {
             cost += attempt_cost(state, &key);
             self.progress.enter(&key);
             let Some(current) = state.get(&key) else { continue };
-            let (pod_info, object) = (Arc::new(PodInfo::from_record(&key, current)), record::parse(current));
-            let Ok(pod) = SchedulingPod::read(state, &mut self.cache, (pod_info, current), &object["spec"]) else {
-                continue;
-            };
+            // A pod that no node can take does not benefit from free capacity.
+            let Ok(pod) = SchedulingPod::from_record(state, &mut self.cache, &key, current) else { continue };
             let (cluster, preempts) = (&self.cache, self.may_preempt(&pod));
-            let mut to_retry = freed.iter().filter(|at| filters::check_node(pod.spec, &cluster.nodes[**at]).is_none());
+            let mut to_retry = freed.iter().filter(|at| filters::check_node(&pod.spec, &cluster.nodes[**at]).is_none());
             if to_retry.any(|at| preempts || filters::check_against_pods(&pod, cluster, *at).is_none()) {
                 self.queue.activate_next(&equivalence_class, true);
             }
@@ -256,7 +258,8 @@ impl Scheduler {
     }
 
     fn may_preempt(&self, pod: &SchedulingPod<'_>) -> bool {
-        pod.spec["preemptionPolicy"] != "Never" && self.cache.priorities.range(..pod.info.priority).next().is_some()
+        pod.spec.preemption_policy.as_deref() != Some("Never")
+            && self.cache.priorities.range(..pod.info.priority).next().is_some()
     }
 
     fn handle_event(&mut self, state: &State, event: &ChangeEvent) -> ClusterEvent {
@@ -283,7 +286,7 @@ impl Scheduler {
         // The pod may have had capacity reserved, or may have been activated on behalf of its equivalence class.
         let released_reservation = waited.is_some()
             && waits != waited
-            && (has.is_none() || old.iter().any(|old| !emit::field(old, "status.nominatedNodeName").is_empty()));
+            && (has.is_none() || old.iter().any(|old| PodHeader::new(old).nominated_node().is_some()));
         waited.iter().for_each(|queued| self.queue.remove(queued));
         self.queue.active.extend(waits);
         if had == has {
@@ -316,31 +319,29 @@ impl Scheduler {
         pass: &mut SchedulingPass,
         cx: &mut ReconcileContext,
     ) -> (PodPlacement, bool) {
-        let (key, mut object) = (&queued.3, record::parse(current));
+        let (key, mut object) = (&queued.key, record::parse(current));
         let pod_info = Arc::new(PodInfo::from_record(key, current));
         let equivalence_class = (self.queue.has_unschedulable() || !pass.unschedulable.is_empty())
-            .then(|| pod::equivalence_class(&pod_info, &object["spec"]));
+            .then(|| pod::equivalence_class(&pod_info, &object));
         let result =
             match equivalence_class.as_ref().and_then(|equivalence_class| pass.unschedulable.get(equivalence_class)) {
                 Some(why) => AttemptResult::Unschedulable(why.clone()),
-                None => self.select_node(state, (pod_info.clone(), current), &object, &mut pass.preemptions),
+                None => self.select_node(state, (pod_info.clone(), current), &object, &mut pass.preemptions, cx),
             };
-        let (decision, command) =
-            self.build_command(state, (key, current), &mut object, &result, pass.written < MAX_EVENTS_PER_PASS, cx);
-        let is_parked = command.is_none() && matches!(result, AttemptResult::Unschedulable(_));
+        let (decision, intent) =
+            self.build_intent(state, (key, current), &mut object, &result, pass.written < MAX_EVENTS_PER_PASS, cx);
+        let is_parked = intent.is_none() && matches!(result, AttemptResult::Unschedulable(_));
         match result {
             AttemptResult::Fits(node, _) | AttemptResult::Nominated(PreemptionCandidate { node, .. }, _) => {
                 self.cache.assume(state, node, pod_info);
                 equivalence_class
                     .iter()
-                    .filter(|_| command.is_some())
+                    .filter(|_| intent.is_some())
                     .for_each(|equivalence_class| self.queue.activate_next(equivalence_class, true));
             }
             AttemptResult::Unschedulable(why) => {
-                let equivalence_class =
-                    equivalence_class.unwrap_or_else(|| pod::equivalence_class(&pod_info, &object["spec"]));
-                let is_independent =
-                    pod_info.affinity.is_empty() && json::items(&object, "spec.topologySpreadConstraints").is_empty();
+                let equivalence_class = equivalence_class.unwrap_or_else(|| pod::equivalence_class(&pod_info, &object));
+                let is_independent = !pod::has_inter_pod_constraints(&pod_info, &object);
                 match is_parked {
                     true => self.queue.add_unschedulable(
                         queued.clone(),
@@ -352,17 +353,18 @@ impl Scheduler {
                 pass.unschedulable.insert(equivalence_class, why);
             }
         }
-        (PodPlacement { pod: key.clone(), decision, commands: Vec::from_iter(command) }, is_parked)
+        (PodPlacement { pod: key.clone(), decision, writes: Vec::from_iter(intent) }, is_parked)
     }
 
     fn select_node(
         &mut self,
         state: &State,
-        pod: (Arc<PodInfo>, &Record),
+        (pod_info, current): (Arc<PodInfo>, &Record),
         object: &Value,
         preemptions: &mut PreemptionState,
+        cx: &ReconcileContext,
     ) -> AttemptResult {
-        let pod = match SchedulingPod::read(state, &mut self.cache, pod, &object["spec"]) {
+        let pod = match SchedulingPod::read(state, &mut self.cache, (pod_info, current), object) {
             Ok(pod) => pod,
             Err(why) => {
                 return AttemptResult::Unschedulable(format!(
@@ -371,23 +373,22 @@ impl Scheduler {
                 ));
             }
         };
-        let nominated = self.cache.by_name.get(json::text(object, "status.nominatedNodeName")).copied();
-        let nominated = nominated.filter(|node| filters::check_node(pod.spec, &self.cache.nodes[*node]).is_none());
+        let nominated = PodHeader::new(current).nominated_node().and_then(|node| self.cache.by_name.get(node)).copied();
+        let nominated = nominated.filter(|node| filters::check_node(&pod.spec, &self.cache.nodes[*node]).is_none());
         let chosen =
             nominated.filter(|node| filters::check_against_pods(&pod, &self.cache, *node).is_none()).or_else(|| {
                 let fits = self.find_feasible_nodes(&pod);
                 scores::best(&pod, &self.cache, &fits).map(|(node, _)| node)
             });
         if let Some(node) = chosen {
-            return AttemptResult::Fits(node, volumes::bind(&pod.claims, &self.cache, node));
+            return AttemptResult::Fits(node, volumes::bind(&pod.claims, &self.cache, node, cx));
         }
         let pending_preemption =
             nominated.and_then(|node| preemptions.select_victims_on_node(state, &mut self.cache, &pod, node));
-        if let Some((preemption, recorded)) = pending_preemption
-            .filter(|preemption| preemption.victims.is_empty())
-            .zip(json::condition(object, "PodScheduled"))
+        if let Some(preemption) = pending_preemption.filter(|preemption| preemption.victims.is_empty())
+            && let Some(recorded) = conditions::find_on_pod(object, POD_SCHEDULED)
         {
-            return AttemptResult::Nominated(preemption, json::text(recorded, "message").to_owned());
+            return AttemptResult::Nominated(preemption, recorded.message.unwrap_or_default());
         }
         let why = explain::summary(&pod, &self.cache);
         if !self.may_preempt(&pod) {
@@ -406,12 +407,12 @@ impl Scheduler {
         work: impl FnOnce(&SchedulerCache, &mut [CandidateNodeTier]) -> T,
     ) -> T {
         let cluster = &mut self.cache;
-        if let Some(name) = placement::named_node(pod.spec) {
-            return work(cluster, &mut cluster.tiers(pod.spec, cluster.by_name.get(name).copied().into_iter()));
+        if let Some(name) = placement::named_node(&pod.spec) {
+            return work(cluster, &mut cluster.tiers(&pod.spec, cluster.by_name.get(name).copied().into_iter()));
         }
         let known = cluster.shared.candidates.remove_entry(&pod.node_constraints_key);
         let (cache_key, mut tiers) =
-            known.unwrap_or_else(|| (pod.node_constraints_key.clone(), cluster.tiers(pod.spec, cluster.existing())));
+            known.unwrap_or_else(|| (pod.node_constraints_key.clone(), cluster.tiers(&pod.spec, cluster.existing())));
         let done = work(cluster, &mut tiers);
         cluster.shared.candidates.insert(cache_key, tiers);
         done
@@ -443,9 +444,9 @@ impl Scheduler {
         })
     }
 
-    /// Converts the result of an attempt to a decision and a command. There is no command if the pod already reflects
+    /// Converts the result of an attempt to a decision and an intent. There is no intent if the pod already reflects
     /// the result.
-    fn build_command(
+    fn build_intent(
         &self,
         state: &State,
         (key, current): (&Key, &Record),
@@ -453,59 +454,63 @@ impl Scheduler {
         result: &AttemptResult,
         records_event: bool,
         cx: &mut ReconcileContext,
-    ) -> (SchedulingDecision, Option<Command>) {
-        let component = emit::field(current, "spec.schedulerName");
-        json::remove(object, "status.nominatedNodeName");
+    ) -> (SchedulingDecision, Option<WriteIntent>) {
+        let component = PodHeader::new(current).scheduler_name();
+        pod_edit::set_nominated_node(object, None);
         let (decision, extra) = match result {
-            AttemptResult::Unschedulable(why) => (SchedulingDecision::Unschedulable(why.clone()), Command::default()),
+            AttemptResult::Unschedulable(why) => {
+                (SchedulingDecision::Unschedulable(why.clone()), WriteIntent::default())
+            }
             AttemptResult::Fits(node, claims) => {
-                let (node, mut extra) = (&self.cache.nodes[*node].name, claims.clone());
-                json::set(object, "spec.nodeName", node.as_str().into());
-                extra.preconditions.push(Precondition::exists(Key::node(node)));
-                (SchedulingDecision::Bind(node.clone()), extra)
+                let node = &self.cache.nodes[*node].name;
+                pod_edit::set_node_name(object, node);
+                (SchedulingDecision::Bind(node.clone()), claims.clone().require(Precondition::exists(Key::node(node))))
             }
             AttemptResult::Nominated(preemption, why) => {
-                json::set(object, "status.nominatedNodeName", self.cache.nodes[preemption.node].name.as_str().into());
+                pod_edit::set_nominated_node(object, Some(&self.cache.nodes[preemption.node].name));
                 // Victims beyond the budget are preempted in the next pass.
                 let victims = preemption.victims.iter().filter_map(|victim| preempt(state, &victim.key, current, cx));
-                let all = budget::CommandList::from_iter(victims).into_iter().map(Some);
-                (SchedulingDecision::Unschedulable(why.clone()), all.fold(Command::default(), emit::combine))
+                let all = budget::WriteList::from_iter(victims).into_iter();
+                (SchedulingDecision::Unschedulable(why.clone()), all.fold(WriteIntent::default(), WriteIntent::and))
             }
         };
         let (status, reason, message) = match &decision {
             SchedulingDecision::Bind(_) => ("True", "", ""),
             SchedulingDecision::Unschedulable(why) => ("False", "Unschedulable", why.as_str()),
         };
-        json::set_condition(object, &ConditionSpec { kind: "PodScheduled", status, reason, message }, "", &cx.time());
-        let command = emit::update(key, current, object).or_else(|| (!extra.ops.is_empty()).then(Command::default));
+        conditions::set_on_pod(object, &ConditionSpec { kind: POD_SCHEDULED, status, reason, message }, cx.now);
+        let update = match decision {
+            SchedulingDecision::Bind(_) => write::bind(key, current, object, cx),
+            SchedulingDecision::Unschedulable(_) => write::update_status(key, current, object, cx),
+        };
+        let intent = update.or_else(|| (!extra.is_empty()).then(WriteIntent::default));
         let recorded = match &decision {
-            _ if !records_event || command.is_none() => None,
+            _ if !records_event || intent.is_none() => None,
             SchedulingDecision::Bind(node) => {
                 let message = format!("Successfully assigned {}/{} to {node}", key.namespace, key.name);
-                emit::record_normal_event(state, object, (component, "Scheduled"), &message, cx)
+                event::record_normal_event(state, object, (component, "Scheduled"), &message, cx)
             }
-            SchedulingDecision::Unschedulable(_) => emit::record_event(
-                state,
-                object,
-                &EventSpec { component, event_type: "Warning", reason: "FailedScheduling", message },
-                cx,
-            ),
+            SchedulingDecision::Unschedulable(_) => {
+                let spec = EventSpec { component, event_type: "Warning", reason: "FailedScheduling", message };
+                event::record_event(state, object, &spec, cx)
+            }
         };
-        (decision, command.map(|command| emit::combine(emit::combine(command, Some(extra)), recorded)))
+        (decision, intent.map(|intent| intent.and(extra).and(recorded)))
     }
 }
 
-fn preempt(state: &State, victim: &Key, by: &Record, cx: &mut ReconcileContext) -> Option<Command> {
-    let (current, scheduler) = (state.get(victim)?, emit::field(by, "spec.schedulerName"));
+/// Returns the intent that deletes a victim of `preemptor`, together with its Event.
+fn preempt(state: &State, victim: &Key, preemptor: &Record, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+    let (current, scheduler) = (state.get(victim)?, PodHeader::new(preemptor).scheduler_name());
     let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
-    let why =
-        ConditionSpec { kind: "DisruptionTarget", status: "True", reason: "PreemptionByScheduler", message: &message };
-    let deleted = emit::delete_with(victim, current, cx, |pod| {
-        json::set_condition(pod, &why, "", &cx.time());
-    })?;
-    let message = format!("Preempted by pod {} on node {}", by.header.uid, current.header.node);
-    Some(emit::combine(
-        deleted,
-        emit::record_normal_event(state, &record::parse(current), (scheduler, "Preempted"), &message, cx),
-    ))
+    let condition = eviction::disruption_target("PreemptionByScheduler", &message);
+    let deleted = write::delete_with(victim, current, cx, |pod| conditions::set_on_pod(pod, &condition, cx.now))?;
+    let message = format!("Preempted by pod {} on node {}", preemptor.header.uid, current.header.node);
+    Some(deleted.and(event::record_normal_event(
+        state,
+        &record::parse(current),
+        (scheduler, "Preempted"),
+        &message,
+        cx,
+    )))
 }

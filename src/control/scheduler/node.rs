@@ -3,16 +3,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use objects::{meta, quantity};
+use k8s_openapi::api::core::v1::{NodeStatus, Taint};
+use objects::quantity;
+use objects::typed::{TypedJson, items};
+use serde::Deserialize;
 use serde_json::Value;
 use state::{CompactStringMap, Key, Record};
 
-use crate::object::{emit, json, record};
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{json, query, record};
 
 /// Pod capacity of a node that reports none.
 const DEFAULT_MAX_PODS: i64 = 110;
-/// The CPU (millicores) and memory (bytes) assumed for scoring when a pod requests none.
-const DEFAULT_REQUESTS: [i64; 2] = [100, 200 << 20];
+/// The CPU and memory assumed for scoring when a pod requests none.
+const DEFAULT_REQUESTS: Resources = Resources { cpu_millis: 100, memory_bytes: 200 << 20 };
 /// Upper limit for any resource amount: about a trillion cores, or a pebibyte. Sums overflow only beyond 8,000 pods,
 /// far more than a node runs.
 const MAX_AMOUNT: i64 = 1 << 50;
@@ -20,19 +24,36 @@ const MAX_AMOUNT: i64 = 1 << 50;
 /// it.
 pub const MAX_AFFINITY_BYTES: usize = 16 << 10;
 
+/// An amount of CPU and of memory. Amounts are ordered by CPU first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Resources {
+    /// CPU in millicores.
+    pub cpu_millis: i64,
+    /// Memory in bytes.
+    pub memory_bytes: i64,
+}
+
+impl Resources {
+    /// Adds (`sign` 1) or subtracts (-1) amounts. Sums wrap around, so that subtracting always undoes adding.
+    fn accumulate(&mut self, amounts: Self, sign: i64) {
+        self.cpu_millis = self.cpu_millis.wrapping_add(sign * amounts.cpu_millis);
+        self.memory_bytes = self.memory_bytes.wrapping_add(sign * amounts.memory_bytes);
+    }
+}
+
 /// The fields of a Node object that affect scheduling.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeProperties {
     /// The labels of the Node.
     pub labels: CompactStringMap,
     /// The taints in the Node's spec.
-    pub taints: Vec<Value>,
+    pub taints: Vec<Taint>,
     /// Whether the Node is cordoned.
     pub unschedulable: bool,
     /// Whether the Node's Ready condition is true.
     pub ready: bool,
-    /// The node's allocatable CPU in millicores and memory in bytes.
-    pub cpu_memory: [i64; 2],
+    /// The node's allocatable CPU and memory.
+    pub allocatable: Resources,
     /// The maximum number of pods on the node.
     pub pods: i64,
     /// The node's other allocatable resources by name, such as ephemeral storage and extended resources.
@@ -42,8 +63,8 @@ pub struct NodeProperties {
 /// The resources, claims and host ports that one pod needs on its node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodRequests {
-    /// The pod's requested CPU in millicores and memory in bytes.
-    pub cpu_memory: [i64; 2],
+    /// The pod's requested CPU and memory.
+    pub resources: Resources,
     /// The pod's other resource requests, such as ephemeral storage and extended resources.
     pub other: Vec<(String, i64)>,
     /// The keys of the PersistentVolumeClaims that the pod uses.
@@ -61,8 +82,12 @@ pub fn split_host_port(port: &str) -> (String, &str) {
 
 impl PodRequests {
     /// Returns the pod's CPU and memory requests for scoring, with defaults in place of zero.
-    pub fn non_zero(&self) -> [i64; 2] {
-        [0, 1].map(|at| if self.cpu_memory[at] == 0 { DEFAULT_REQUESTS[at] } else { self.cpu_memory[at] })
+    pub fn non_zero(&self) -> Resources {
+        let or_default = |amount: i64, default: i64| if amount == 0 { default } else { amount };
+        Resources {
+            cpu_millis: or_default(self.resources.cpu_millis, DEFAULT_REQUESTS.cpu_millis),
+            memory_bytes: or_default(self.resources.memory_bytes, DEFAULT_REQUESTS.memory_bytes),
+        }
     }
 }
 
@@ -92,24 +117,27 @@ pub struct PodInfo {
 impl PodInfo {
     /// Reads a pod's scheduling properties from its record header.
     pub fn from_record(key: &Key, pod: &Record) -> Self {
-        let other = emit::field(pod, "requests.other").split(',').filter_map(|pair| pair.split_once('='));
+        let header = PodHeader::new(pod);
         let request = PodRequests {
-            cpu_memory: ["requests.cpu", "requests.memory"].map(|name| emit::number(pod, name).clamp(0, MAX_AMOUNT)),
-            other: other.map(|(name, amount)| (name.to_owned(), quantity::value(amount).min(MAX_AMOUNT))).collect(),
+            resources: Resources {
+                cpu_millis: header.cpu_request_millis().clamp(0, MAX_AMOUNT),
+                memory_bytes: header.memory_request_bytes().clamp(0, MAX_AMOUNT),
+            },
+            other: header.other_requests().map(|(name, amount)| (name.to_owned(), amount.min(MAX_AMOUNT))).collect(),
             claims: crate::storage::claims_of(&key.namespace, pod).collect(),
-            ports: emit::field(pod, "host-ports").split_terminator(',').map(str::to_owned).collect(),
+            ports: header.host_ports().map(str::to_owned).collect(),
         };
-        let affinity = emit::field(pod, "pod-affinity");
+        let affinity = header.pod_affinity_json();
         Self {
             key: key.clone(),
             labels: pod.header.labels.clone(),
             request,
-            owner: emit::controller_of(pod).map(|uid| json::fnv32(uid.as_bytes())),
+            owner: query::controller_of(pod).map(|uid| json::fnv32(uid.as_bytes())),
             // Deleting a mirror pod frees no resources.
-            priority: if emit::is_mirror(pod) { i64::MAX } else { emit::number(pod, "priority") },
+            priority: if header.is_mirror() { i64::MAX } else { header.priority() },
             created_ms: pod.header.creation_ms,
             terminating: pod.header.deletion_ms != 0,
-            deschedule: emit::field(pod, "deschedule") == "true",
+            deschedule: header.allows_descheduling(),
             // A pod beyond the limit is not scheduled; if it names its node itself, its affinity binds no other pod.
             affinity: if affinity.len() <= MAX_AFFINITY_BYTES { affinity.to_owned() } else { String::new() },
         }
@@ -129,10 +157,10 @@ pub fn adjust_count<K: Ord + Clone>(counts: &mut BTreeMap<K, i64>, key: &K, amou
 /// The combined requests of all pods on one node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeRequestTotals {
-    /// The total CPU in millicores and memory in bytes that the node's pods request.
-    pub cpu_memory: [i64; 2],
+    /// The total CPU and memory that the node's pods request.
+    pub resources: Resources,
     /// The total CPU and memory requests for scoring, with defaults for pods that request none.
-    pub non_zero: [i64; 2],
+    pub non_zero: Resources,
     /// The number of pods on the node.
     pub pods: i64,
     /// The total requests for other resources on the node, by resource name.
@@ -146,10 +174,8 @@ pub struct NodeRequestTotals {
 impl NodeRequestTotals {
     /// Adds (`sign` 1) or subtracts (-1) a pod's requests.
     pub fn count(&mut self, pod: &PodInfo, sign: i64) {
-        for at in 0..2 {
-            self.cpu_memory[at] = self.cpu_memory[at].wrapping_add(sign * pod.request.cpu_memory[at]);
-            self.non_zero[at] = self.non_zero[at].wrapping_add(sign * pod.request.non_zero()[at]);
-        }
+        self.resources.accumulate(pod.request.resources, sign);
+        self.non_zero.accumulate(pod.request.non_zero(), sign);
         self.pods += sign;
         pod.request.other.iter().for_each(|(resource, amount)| adjust_count(&mut self.other, resource, sign * amount));
         for (prefix, address) in pod.request.ports.iter().map(|port| split_host_port(port)) {
@@ -183,26 +209,45 @@ pub fn image_id(name: &str) -> u32 {
     )
 }
 
+/// Decodes only the status of a Node. Returns `None` for a damaged record, which the node lifecycle controller reports.
+fn node_status(node: &Record) -> Option<NodeStatus> {
+    #[derive(Deserialize)]
+    struct StatusOnly {
+        status: Value,
+    }
+    record::typed::<StatusOnly>(node).and_then(|node| NodeStatus::from_json(&node.status).ok())
+}
+
+impl NodeProperties {
+    fn new(node: &Record, status: Option<&NodeStatus>) -> Self {
+        // The allocatable amount replaces the capacity where both are listed.
+        let listed = status.into_iter().flat_map(|status| status.capacity.iter().chain(&status.allocatable)).flatten();
+        let amounts = BTreeMap::from_iter(listed.map(|(name, amount)| (name.as_str(), amount.0.as_str())));
+        let amount = |name: &str, unit: fn(&str) -> i64| amounts.get(name).map(|amount| unit(amount).min(MAX_AMOUNT));
+        let header = NodeHeader::new(node);
+        Self {
+            labels: node.header.labels.clone(),
+            taints: header.taints(),
+            unschedulable: header.is_unschedulable(),
+            ready: header.is_ready() && status.is_some(),
+            allocatable: Resources {
+                cpu_millis: amount("cpu", quantity::milli).unwrap_or(0),
+                memory_bytes: amount("memory", quantity::value).unwrap_or(0),
+            },
+            pods: amount("pods", quantity::value).unwrap_or(DEFAULT_MAX_PODS),
+            other: amounts.keys().filter_map(|&name| Some((name.to_owned(), amount(name, quantity::value)?))).collect(),
+        }
+    }
+}
+
 impl NodeInfo {
     /// Updates the entry from a Node record, and returns whether the change can affect which pods the node accepts.
     pub fn update(&mut self, current: Option<&Record>) -> bool {
-        let node = current.map(record::parse).unwrap_or_default();
-        let amounts = BTreeMap::from_iter(
-            ["capacity", "allocatable"].into_iter().flat_map(|list| meta::strings(&node, &["status", list])),
-        );
-        let amount = |name: &str, unit: fn(&str) -> i64| amounts.get(name).map(|amount| unit(amount).min(MAX_AMOUNT));
-        let properties = NodeProperties {
-            labels: current.map(|node| node.header.labels.clone()).unwrap_or_default(),
-            taints: json::items(&node, "spec.taints").to_vec(),
-            unschedulable: json::flag(&node, "spec.unschedulable"),
-            ready: json::condition_status(&node, "Ready") == "True",
-            cpu_memory: [amount("cpu", quantity::milli).unwrap_or(0), amount("memory", quantity::value).unwrap_or(0)],
-            pods: amount("pods", quantity::value).unwrap_or(DEFAULT_MAX_PODS),
-            other: amounts.keys().filter_map(|name| Some((name.clone(), amount(name, quantity::value)?))).collect(),
-        };
-        let images = json::items(&node, "status.images").iter().flat_map(|image| {
-            let bytes = json::count(image, "sizeBytes").clamp(0, MAX_AMOUNT);
-            json::items(image, "names").iter().filter_map(move |name| Some((image_id(name.as_str()?), bytes)))
+        let status = current.and_then(node_status);
+        let properties = current.map(|node| NodeProperties::new(node, status.as_ref())).unwrap_or_default();
+        let images = status.iter().flat_map(|status| items(&status.images)).flat_map(|image| {
+            let bytes = image.size_bytes.unwrap_or(0).clamp(0, MAX_AMOUNT);
+            items(&image.names).iter().map(move |name| (image_id(name), bytes))
         });
         self.images = images.collect();
         let changed = properties != self.properties || self.exists != current.is_some();

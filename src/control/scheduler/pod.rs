@@ -3,19 +3,23 @@
 
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::{PodSpec, TopologySpreadConstraint};
+use objects::meta;
 use objects::selector::{LabelOperator, LabelRequirement, LabelSelector};
+use objects::typed::{DecodeError, items};
 use serde_json::Value;
 use siphasher::sip128::SipHasher;
-use state::{Record, State};
+use state::{Key, Record, State};
 
 use super::cache::SchedulerCache;
 use super::node::{MAX_AFFINITY_BYTES, NodeInfo, PodInfo, image_id};
 use super::scores::{self, SchedulerProfile};
-use super::topology::{self, AffinityTerm, CountedPods, NamespacedPodSelector};
-use super::volumes::SchedulingClaim;
+use super::topology::{AffinityTerm, CountedPods, NamespacedPodSelector};
+use super::volumes::{ClaimError, SchedulingClaim};
 use crate::budget;
 use crate::node::placement::{self, ZONE};
-use crate::object::{emit, json};
+use crate::object::header::PodHeader;
+use crate::object::{query, record};
 
 /// Labels that number the pods of one workload. They are left out of equivalence classes, because no selector uses them
 /// to match several pods.
@@ -29,10 +33,34 @@ pub const MAX_CLAIMS: usize = 256;
 const MAX_NODE_CONSTRAINTS_BYTES: usize = 256 << 10;
 /// Length in bytes above which a text is hashed before it is used as a cache key.
 const MAX_CACHE_KEY_BYTES: usize = 1024;
+/// JSON field name of the topology spread constraints in a pod spec.
+const SPREAD_FIELD: &str = "topologySpreadConstraints";
 
-/// A TopologySpreadConstraint with `whenUnsatisfiable: DoNotSchedule`, resolved for one pod.
+/// The reason why a pod cannot be scheduled on any node now.
+#[derive(Debug, thiserror::Error)]
+pub enum UnschedulablePodError {
+    /// A part of the pod is so large that its scheduling attempt would hold up other pods.
+    #[error("{measure} exceed the scheduler's limit of {limit}")]
+    LimitExceeded {
+        /// The description of what is too large, such as `the claims in spec.volumes`.
+        measure: &'static str,
+        /// The largest accepted number of bytes or items.
+        limit: usize,
+    },
+    /// One of the pod's PersistentVolumeClaims cannot be used yet.
+    #[error(transparent)]
+    Claim(#[from] ClaimError),
+    /// The pod's `spec.schedulerName` names none of hactl's profiles.
+    #[error("it belongs to another scheduler")]
+    OtherScheduler,
+    /// The pod's spec is malformed.
+    #[error("its spec {0}")]
+    Malformed(#[from] DecodeError),
+}
+
+/// A TopologySpreadConstraint, resolved for one pod.
 #[derive(Clone, Copy)]
-pub struct RequiredSpreadConstraint {
+pub struct SpreadConstraint {
     /// Index of the constraint's pod counts in the cache's `topology_counts`.
     pub counts_index: usize,
     /// The constraint's `maxSkew`.
@@ -56,7 +84,7 @@ pub struct InterPodConstraints {
     /// anti-affinity.
     pub preferred_affinity: Vec<(usize, i64)>,
     /// Topology spread constraints that a node must satisfy.
-    pub required_spread: Vec<RequiredSpreadConstraint>,
+    pub required_spread: Vec<SpreadConstraint>,
     /// Soft spread constraints, for which domains with fewer matching pods score higher.
     pub preferred_spread: Vec<usize>,
 }
@@ -65,8 +93,8 @@ pub struct InterPodConstraints {
 pub struct SchedulingPod<'a> {
     /// The pod's requests, labels and priority.
     pub info: Arc<PodInfo>,
-    /// The pod's parsed `spec`.
-    pub spec: &'a Value,
+    /// The scheduling fields of the pod's spec; see [`placement::scheduling_spec`].
+    pub spec: PodSpec,
     /// The scheduler profile that the pod's `spec.schedulerName` selects.
     pub profile: &'static SchedulerProfile,
     /// A cache key that is equal for pods with the same node selector, node affinity and tolerations.
@@ -97,12 +125,13 @@ fn check_limits(
     (pod_info, current): (&PodInfo, &Record),
     spec: &Value,
     node_constraints: &str,
-) -> Result<(), String> {
-    let (spreads, claims) = ("topologySpreadConstraints", &pod_info.request.claims);
+) -> Result<(), UnschedulablePodError> {
+    let claims = &pod_info.request.claims;
     let claim_bytes = claims.iter().take(MAX_CLAIMS).filter_map(|key| state.get(key)).map(|claim| claim.stored_bytes());
+    let affinity_bytes = PodHeader::new(current).pod_affinity_json().len();
     let limits = [
-        ("the bytes of pod affinity in spec.affinity", emit::field(current, "pod-affinity").len(), MAX_AFFINITY_BYTES),
-        ("the bytes of spec.topologySpreadConstraints", to_json(&[&spec[spreads]]).len(), MAX_AFFINITY_BYTES),
+        ("the bytes of pod affinity in spec.affinity", affinity_bytes, MAX_AFFINITY_BYTES),
+        ("the bytes of spec.topologySpreadConstraints", to_json(&[&spec[SPREAD_FIELD]]).len(), MAX_AFFINITY_BYTES),
         (
             "the bytes of spec.nodeSelector, spec.affinity.nodeAffinity and spec.tolerations",
             node_constraints.len(),
@@ -112,21 +141,38 @@ fn check_limits(
         ("the bytes of the claims in spec.volumes", claim_bytes.sum::<u64>() as usize, budget::MAX_PLAN_BYTES as usize),
     ];
     let exceeded = limits.into_iter().find(|(_, amount, limit)| amount > limit);
-    exceeded.map_or(Ok(()), |(field, _, limit)| Err(format!("{field} exceed the scheduler's limit of {limit}")))
+    exceeded.map_or(Ok(()), |(measure, _, limit)| Err(UnschedulablePodError::LimitExceeded { measure, limit }))
 }
 
 /// Returns a key that is equal for pods with the same scheduling requirements: if one of them is unschedulable, all
-/// are.
-pub fn equivalence_class(pod: &PodInfo, spec: &Value) -> String {
+/// are. It is computed from the pod's JSON, so that the other pods of an unschedulable class are never decoded.
+pub fn equivalence_class(pod: &PodInfo, object: &Value) -> String {
     let labels = Vec::from_iter(pod.labels.iter().filter(|(name, _)| !ORDINAL_LABELS.contains(name)));
-    let constraints =
-        ["nodeSelector", "affinity", "tolerations", "topologySpreadConstraints", "priority", "preemptionPolicy"];
-    let (namespace, constraints) = (&pod.key.namespace, to_json(&constraints.map(|field| &spec[field])));
+    let constraints = to_json(&placement::SCHEDULING_FIELDS.map(|field| &object["spec"][field]));
+    let namespace = &pod.key.namespace;
     cache_key(namespace, &format!("{namespace} {labels:?} {:?} {constraints}", pod.request))
 }
 
+/// Returns whether a pod's placement depends on where other pods run, and not only on the capacity of a node.
+pub fn has_inter_pod_constraints(pod: &PodInfo, object: &Value) -> bool {
+    !pod.affinity.is_empty() || !meta::list(object, &["spec", SPREAD_FIELD]).is_empty()
+}
+
 impl<'a> SchedulingPod<'a> {
-    /// Prepares a pod for a scheduling attempt.
+    /// Prepares a stored pod for a scheduling attempt.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`].
+    pub fn from_record(
+        state: &'a State,
+        cluster: &mut SchedulerCache,
+        key: &Key,
+        current: &Record,
+    ) -> Result<Self, UnschedulablePodError> {
+        Self::read(state, cluster, (PodInfo::from_record(key, current).into(), current), &record::parse(current))
+    }
+
+    /// Prepares a pod whose header has been read and whose JSON has been parsed for a scheduling attempt.
     ///
     /// # Errors
     /// Returns the reason why the pod cannot be scheduled on any node now, such as an exceeded limit or an unusable
@@ -135,8 +181,9 @@ impl<'a> SchedulingPod<'a> {
         state: &'a State,
         cluster: &mut SchedulerCache,
         (pod_info, current): (Arc<PodInfo>, &Record),
-        spec: &'a Value,
-    ) -> Result<Self, String> {
+        object: &Value,
+    ) -> Result<Self, UnschedulablePodError> {
+        let spec = &object["spec"];
         let node_constraints =
             to_json(&[&spec["nodeSelector"], &spec["affinity"]["nodeAffinity"], &spec["tolerations"]]);
         check_limits(state, (&pod_info, current), spec, &node_constraints)?;
@@ -147,21 +194,27 @@ impl<'a> SchedulingPod<'a> {
             .claims
             .iter()
             .map(|claim| SchedulingClaim::read(state, claim, cluster.nodes_using_claim(claim).next().is_some()));
+        let images = meta::list(spec, &["containers"]).iter().map(|container| meta::text(container, &["image"]));
         let mut pod = Self {
             claims: claims.collect::<Result<_, _>>()?,
             info: pod_info,
-            spec,
-            profile: scores::profile(current).ok_or("it belongs to another scheduler")?,
+            spec: placement::scheduling_spec(spec)?,
+            profile: scores::profile(current).ok_or(UnschedulablePodError::OtherScheduler)?,
             node_constraints_key: key,
-            images: json::items(spec, "containers").iter().map(|one| image_id(json::text(one, "image"))).collect(),
+            images: images.map(image_id).collect(),
             inter_pod: InterPodConstraints::default(),
         };
         pod.read_affinity(state, cluster);
-        let constraints = json::items(spec, "topologySpreadConstraints");
+        let constraints = items(&pod.spec.topology_spread_constraints);
         for constraint in constraints {
-            pod.read_spread(state, cluster, constraint, constraints);
+            let resolved = pod.resolve_spread(state, cluster, constraint);
+            if constraint.when_unsatisfiable == "ScheduleAnyway" {
+                pod.inter_pod.preferred_spread.push(resolved.counts_index);
+            } else {
+                pod.inter_pod.required_spread.push(resolved);
+            }
         }
-        if let Some((uid, owner)) = emit::controller_of(current).zip(pod.info.owner)
+        if let Some((uid, owner)) = query::controller_of(current).zip(pod.info.owner)
             && constraints.is_empty()
             && !pod.profile.bin_packs
             && cluster.domains(ZONE, "", |_| true).count > 1
@@ -181,11 +234,7 @@ impl<'a> SchedulingPod<'a> {
     fn read_affinity(&mut self, state: &State, cluster: &mut SchedulerCache) {
         let (incoming, inter_pod) = (&self.info, &mut self.inter_pod);
         let weight_of = |term: &AffinityTerm| term.weight.unwrap_or(1) * if term.is_anti_affinity { -1 } else { 1 };
-        let terms = if incoming.affinity.is_empty() {
-            Arc::default()
-        } else {
-            topology::parse_terms(state, &incoming.key.namespace, &incoming.affinity)
-        };
+        let terms = cluster.affinity_terms(state, incoming);
         for term in terms.iter() {
             let counts_index = cluster.topology_counts_index(
                 state,
@@ -227,45 +276,37 @@ impl<'a> SchedulingPod<'a> {
         }
     }
 
-    fn read_spread(&mut self, state: &State, cluster: &mut SchedulerCache, constraint: &Value, all: &[Value]) {
-        let mut labels = LabelSelector::from_stored(&constraint["labelSelector"]);
-        labels.requirements.extend(json::items(constraint, "matchLabelKeys").iter().filter_map(|key| {
-            let values = [self.info.labels.get(key.as_str()?)?.to_owned()].into();
-            Some(LabelRequirement { key: key.as_str()?.into(), operator: LabelOperator::In, values })
+    fn resolve_spread(
+        &self,
+        state: &State,
+        cluster: &mut SchedulerCache,
+        constraint: &TopologySpreadConstraint,
+    ) -> SpreadConstraint {
+        let mut labels = LabelSelector::from_typed(constraint.label_selector.as_ref());
+        labels.requirements.extend(items(&constraint.match_label_keys).iter().filter_map(|key| {
+            let values = [self.info.labels.get(key)?.to_owned()].into();
+            Some(LabelRequirement { key: key.clone(), operator: LabelOperator::In, values })
         }));
         let pods = NamespacedPodSelector { namespaces: [self.info.key.namespace.clone()].into(), labels };
-        let alike = all.iter().filter(|other| other["whenUnsatisfiable"] == constraint["whenUnsatisfiable"]);
-        let topologies = Vec::from_iter(alike.map(|other| json::text(other, "topologyKey")));
-        let (by_affinity, by_taints) =
-            (constraint["nodeAffinityPolicy"] != "Ignore", constraint["nodeTaintsPolicy"] == "Honor");
-        let is_eligible = |node: &NodeInfo| {
-            topologies.iter().all(|label| node.properties.labels.contains_key(label))
-                && (!by_affinity || placement::matches_node(self.spec, &node.name, &node.properties.labels))
-                && (!by_taints
-                    || placement::untolerated(self.spec, &node.properties.taints, &["NoSchedule", "NoExecute"])
-                        .next()
-                        .is_none())
+        let all = items(&self.spec.topology_spread_constraints).iter();
+        let equally_strict = all.filter(|other| other.when_unsatisfiable == constraint.when_unsatisfiable);
+        let topologies = Vec::from_iter(equally_strict.map(|other| other.topology_key.as_str()));
+        let by_affinity = constraint.node_affinity_policy.as_deref() != Some("Ignore");
+        let by_taints = constraint.node_taints_policy.as_deref() == Some("Honor");
+        let is_eligible = |NodeInfo { name, properties, .. }: &NodeInfo| {
+            let mut taints = placement::untolerated(&self.spec, &properties.taints, &["NoSchedule", "NoExecute"]);
+            topologies.iter().all(|label| properties.labels.contains_key(label))
+                && (!by_affinity || placement::matches_node(&self.spec, name, &properties.labels))
+                && (!by_taints || taints.next().is_none())
         };
-        let (incoming, node_set_key) = (
-            pods.matches(&self.info).into(),
-            format!("{topologies:?} {by_affinity} {by_taints} {}", self.node_constraints_key),
-        );
-        let counts_index = cluster.topology_counts_index(
-            state,
-            CountedPods::SelectedActive(pods),
-            json::text(constraint, "topologyKey"),
-            &node_set_key,
-            is_eligible,
-        );
-        if constraint["whenUnsatisfiable"] == "ScheduleAnyway" {
-            return self.inter_pod.preferred_spread.push(counts_index);
+        let self_match = i64::from(pods.matches(&self.info));
+        let node_set_key = format!("{topologies:?} {by_affinity} {by_taints} {}", self.node_constraints_key);
+        let (counted, topology) = (CountedPods::SelectedActive(pods), &constraint.topology_key);
+        SpreadConstraint {
+            counts_index: cluster.topology_counts_index(state, counted, topology, &node_set_key, is_eligible),
+            max_skew: constraint.max_skew.into(),
+            min_domains: constraint.min_domains.and_then(|count| count.try_into().ok()).unwrap_or(0),
+            self_match,
         }
-        let domains_min = json::count(constraint, "minDomains").try_into().unwrap_or(0);
-        self.inter_pod.required_spread.push(RequiredSpreadConstraint {
-            counts_index,
-            max_skew: json::count(constraint, "maxSkew"),
-            min_domains: domains_min,
-            self_match: incoming,
-        });
     }
 }

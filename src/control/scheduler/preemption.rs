@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use objects::selector::LabelSelector;
 use state::{Key, State};
 
@@ -16,7 +17,7 @@ use super::node::PodInfo;
 use super::pod::SchedulingPod;
 use crate::budget;
 use crate::eviction::{self, BUDGETS, GROUP};
-use crate::object::{emit, json, record};
+use crate::object::{query, record};
 
 /// Maximum number of preemption candidates that are compared, unless all of them violate a PodDisruptionBudget.
 const MAX_CANDIDATES: usize = 100;
@@ -43,10 +44,12 @@ impl PreemptionState {
     fn adjust_budgets(&mut self, state: &State, pod: &PodInfo, delta: i64) -> bool {
         let budgets = self.budgets.entry(pod.key.namespace.clone()).or_insert_with(|| {
             let stored = || state.list(GROUP, BUDGETS, Some(&pod.key.namespace)).map(|(_, budget)| &**budget);
-            let all = stored().take(budget::readable_count(stored())).map(record::parse);
-            all.map(|budget| (eviction::selector(&budget), json::count(&budget, "status.disruptionsAllowed"))).collect()
+            // A damaged budget protects no pod. The disruption controller reports it.
+            let readable = stored().take(budget::readable_count(stored()));
+            let all = readable.filter_map(|budget| record::decode::<PodDisruptionBudget>(budget).ok());
+            all.map(|budget| (eviction::selector(&budget), eviction::disruptions_allowed(&budget).into())).collect()
         });
-        let matching = budgets.iter_mut().filter(|(selector, _)| emit::matches(selector, &pod.labels));
+        let matching = budgets.iter_mut().filter(|(selector, _)| query::matches(selector, &pod.labels));
         matching.fold(false, |overdrawn, (_, allowed)| {
             *allowed += delta;
             overdrawn || *allowed < 0

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use state::{Key, Record};
 
 use super::fair_queue::FairPodQueue;
-use crate::object::emit;
+use crate::object::header::PodHeader;
 
 /// In an equivalence class of this size or more, only one pod has its Unschedulable message refreshed.
 const MAX_STATUS_UPDATES: usize = 100;
@@ -16,23 +16,31 @@ const MAX_STATUS_UPDATES: usize = 100;
 /// A pending pod in the scheduling queue. Pods sort by descending priority, then nominated pods first, then by creation
 /// time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct QueuedPod(Reverse<i64>, bool, i64, pub Key);
+pub struct QueuedPod {
+    priority: Reverse<i64>,
+    not_nominated: bool,
+    created_ms: i64,
+    /// The storage key of the pod.
+    pub key: Key,
+}
 
 impl QueuedPod {
     /// Returns the part of the sort order that takes precedence over fairness between namespaces: priority and
     /// nomination.
     pub fn precedence(&self) -> (Reverse<i64>, bool) {
-        (self.0, self.1)
+        (self.priority, self.not_nominated)
     }
 
     /// Returns the queue entry for a pod, or `None` unless it is unbound, active, ungated and assigned to this
     /// scheduler.
     pub fn from_record(key: &Key, pod: &Record) -> Option<Self> {
-        let waits =
-            pod.header.node.is_empty() && emit::is_active(pod) && emit::field(pod, "scheduling-gates").is_empty();
-        (waits && super::scores::profile(pod).is_some()).then(|| {
-            let not_nominated = emit::field(pod, "status.nominatedNodeName").is_empty();
-            Self(Reverse(emit::number(pod, "priority")), not_nominated, pod.header.creation_ms, key.clone())
+        let header = PodHeader::new(pod);
+        let waits = pod.header.node.is_empty() && header.is_active() && !header.has_scheduling_gates();
+        (waits && super::scores::profile(pod).is_some()).then(|| Self {
+            priority: Reverse(header.priority()),
+            not_nominated: header.nominated_node().is_none(),
+            created_ms: pod.header.creation_ms,
+            key: key.clone(),
         })
     }
 }
@@ -64,7 +72,7 @@ impl SchedulingQueue {
     /// Removes a pod from both the active and the unschedulable queue.
     pub fn remove(&mut self, queued: &QueuedPod) {
         self.active.remove(queued);
-        if let Some(equivalence_class) = self.class_by_pod.remove(&queued.3)
+        if let Some(equivalence_class) = self.class_by_pod.remove(&queued.key)
             && let Some((_, class_pods)) = self.unschedulable.get_mut(&equivalence_class)
             && class_pods.remove(queued)
             && class_pods.is_empty()
@@ -77,7 +85,7 @@ impl SchedulingQueue {
     /// significant as `until`.
     pub fn add_unschedulable(&mut self, queued: QueuedPod, equivalence_class: &str, until: ClusterEvent) {
         let class_pods = self.unschedulable.entry(equivalence_class.into());
-        self.class_by_pod.insert(queued.3.clone(), class_pods.key().clone());
+        self.class_by_pod.insert(queued.key.clone(), class_pods.key().clone());
         class_pods.or_insert((until, BTreeSet::new())).1.insert(queued);
     }
 
@@ -108,7 +116,7 @@ impl SchedulingQueue {
     pub fn waiting_for_capacity(&self) -> Vec<(Arc<str>, Key)> {
         let all = self.unschedulable.iter().filter(|(_, (until, _))| *until == ClusterEvent::CapacityChanged);
         all.filter_map(|(equivalence_class, (_, class_pods))| {
-            Some((equivalence_class.clone(), class_pods.first()?.3.clone()))
+            Some((equivalence_class.clone(), class_pods.first()?.key.clone()))
         })
         .collect()
     }

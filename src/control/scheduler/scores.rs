@@ -1,7 +1,8 @@
 //! Scheduler scores, which rank feasible nodes by a weighted sum of values from 0 to 100. To add one, write a function
 //! and add it to each profile.
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::PodSpec;
+use objects::typed::items;
 use state::Record;
 
 use super::cache::SchedulerCache;
@@ -9,7 +10,7 @@ use super::node::NodeInfo;
 use super::pod::SchedulingPod;
 use super::topology::CountedPods;
 use crate::node::placement;
-use crate::object::{emit, json};
+use crate::object::header::PodHeader;
 
 /// The range of image bytes on a node over which the image locality score rises from 0 to 100, as in Kubernetes.
 const IMAGE_LOCALITY_BYTES: (i64, i64) = (23 << 20, 1000 << 20);
@@ -24,12 +25,14 @@ pub struct NodePreference {
 
 impl NodePreference {
     /// Computes a pod spec's preference for a node.
-    pub fn compute(spec: &Value, node: &NodeInfo) -> Self {
-        let preferred = json::items(&spec["affinity"]["nodeAffinity"], placement::PREFERRED).iter();
+    pub fn compute(spec: &PodSpec, node: &NodeInfo) -> Self {
+        let preferred = placement::node_affinity(spec)
+            .into_iter()
+            .flat_map(|affinity| items(&affinity.preferred_during_scheduling_ignored_during_execution));
         let met =
-            preferred.filter(|one| placement::term_selects(&one["preference"], &node.name, &node.properties.labels));
+            preferred.filter(|term| placement::term_selects(&term.preference, &node.name, &node.properties.labels));
         let taints = placement::untolerated(spec, &node.properties.taints, &["PreferNoSchedule"]).map(|_| -1).sum();
-        Self { taints, affinity: met.map(|one| json::count(one, "weight")).sum() }
+        Self { taints, affinity: met.map(|term| i64::from(term.weight)).sum() }
     }
 }
 
@@ -60,8 +63,8 @@ pub struct SchedulerProfile {
 
 /// The scores for a pod's explicit preferences, which all profiles apply and which outweigh their own scores.
 const PREFERENCE_SCORES: &[(i64, ScoreNormalization, ScoreFn)] = &[
-    (6, Relative, |_, _, (_, liking)| liking.taints),
-    (5, Relative, |_, _, (_, liking)| liking.affinity),
+    (6, Relative, |_, _, (_, preference)| preference.taints),
+    (5, Relative, |_, _, (_, preference)| preference.affinity),
     (5, Relative, inter_pod_affinity),
     (2, Relative, topology_spread),
 ];
@@ -87,7 +90,7 @@ pub const PROFILES: &[SchedulerProfile] = &[
 
 /// Returns the profile that a pod selects, or `None` if the pod belongs to another scheduler.
 pub fn profile(pod: &Record) -> Option<&'static SchedulerProfile> {
-    let name = emit::field(pod, "spec.schedulerName");
+    let name = PodHeader::new(pod).scheduler_name();
     PROFILES.iter().find(|profile| name.is_empty() || profile.name == name)
 }
 
@@ -113,32 +116,29 @@ pub fn best(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, fits: &[FeasibleN
 
 /// Scores a node by the percentage of its CPU and memory that would remain free.
 fn least_allocated(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
-    let (NodeInfo { properties, requested: load, .. }, requested) = (&cluster.nodes[node], pod.info.request.non_zero());
-    (0..2)
-        .map(|at| {
-            (properties.cpu_memory[at] - load.non_zero[at] - requested[at]).max(0) * 100
-                / properties.cpu_memory[at].max(1)
-        })
-        .sum::<i64>()
-        / 2
+    let (node, requested) = (&cluster.nodes[node], pod.info.request.non_zero());
+    let (allocatable, used) = (node.properties.allocatable, node.requested.non_zero);
+    let free_percent = |total: i64, used: i64, requested: i64| (total - used - requested).max(0) * 100 / total.max(1);
+    let cpu = free_percent(allocatable.cpu_millis, used.cpu_millis, requested.cpu_millis);
+    let memory = free_percent(allocatable.memory_bytes, used.memory_bytes, requested.memory_bytes);
+    (cpu + memory) / 2
 }
 
 /// Scores a node higher if it has fewer pods of the same controller, unless the pod has its own soft spread
 /// constraints.
 pub fn owner_spread(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
-    let stated =
-        pod.inter_pod.preferred_spread.first().is_some_and(|tally| {
-            matches!(cluster.shared.topology_counts[*tally].counted, CountedPods::SelectedActive(_))
-        });
+    let stated = pod.inter_pod.preferred_spread.first().is_some_and(|counts| {
+        matches!(cluster.shared.topology_counts[*counts].counted, CountedPods::SelectedActive(_))
+    });
     -pod.info.owner.filter(|_| !stated).and_then(|owner| cluster.nodes[node].requested.owners.get(&owner)).unwrap_or(&0)
 }
 
 /// Scores a node higher if its topology domains have fewer pods that match the pod's soft spread constraints.
 pub fn topology_spread(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
-    let crowds = pod.inter_pod.preferred_spread.iter().map(|tally| &cluster.shared.topology_counts[*tally]);
-    let around = crowds.map(|tally| match tally.counted {
-        CountedPods::Owned(..) => tally.in_domain_of(node).unwrap_or(tally.min_count()),
-        _ => tally.in_domain_of(node).unwrap_or(tally.max_count() + 1),
+    let constraints = pod.inter_pod.preferred_spread.iter().map(|counts| &cluster.shared.topology_counts[*counts]);
+    let around = constraints.map(|counts| match counts.counted {
+        CountedPods::Owned(..) => counts.in_domain_of(node).unwrap_or(counts.min_count()),
+        _ => counts.in_domain_of(node).unwrap_or(counts.max_count() + 1),
     });
     -around.sum::<i64>()
 }
@@ -148,7 +148,7 @@ pub fn inter_pod_affinity(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (no
     pod.inter_pod
         .preferred_affinity
         .iter()
-        .map(|(tally, weight)| weight * cluster.shared.topology_counts[*tally].in_domain_of(node).unwrap_or(0))
+        .map(|(counts, weight)| weight * cluster.shared.topology_counts[*counts].in_domain_of(node).unwrap_or(0))
         .sum()
 }
 

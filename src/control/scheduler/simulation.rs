@@ -3,6 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::PodSpec;
+use objects::kinds::builtin;
+use objects::{Kind, meta};
 use serde_json::Value;
 use state::{Key, Record, State};
 
@@ -10,20 +13,25 @@ use super::cache::SchedulerCache;
 use super::node::PodInfo;
 use super::pod::SchedulingPod;
 use super::{Scheduler, filters};
-use crate::object::{emit, json, record};
+use crate::node::placement;
+use crate::object::record;
 
 /// A private copy of the scheduler's cache on which the node autoscaler tries adding and removing nodes.
 pub struct SchedulingSimulation<'a> {
     state: &'a State,
     scheduler: Scheduler,
-    /// A template pod for each DaemonSet, with its spec.
-    daemons: Vec<(Arc<PodInfo>, Value)>,
+    /// A template pod for each DaemonSet, with the scheduling fields of its spec.
+    daemons: Vec<(Arc<PodInfo>, PodSpec)>,
     /// Indexes of the nodes that have received pods in this simulation.
     receiving_nodes: BTreeSet<usize>,
 }
 
-fn synthetic_record(resource: &str, mut object: Value) -> Option<Record> {
-    let kind = emit::kind("", resource)?;
+/// Builds the record that a named object would have, or returns `None` if it could not be stored.
+fn synthetic_record(kind: &Kind, namespace: &str, name: &str, mut object: Value) -> Option<Record> {
+    meta::set(&mut object, &["metadata", "name"], name.into());
+    if kind.namespaced {
+        meta::set(&mut object, &["metadata", "namespace"], namespace.into());
+    }
     kind.default(&mut object);
     let put = record::put(kind, &object).ok()?;
     Some(Record {
@@ -40,10 +48,11 @@ impl<'a> SchedulingSimulation<'a> {
     /// Starts a simulation from the cluster state. The cost is proportional to the number of pods.
     pub fn from_state(state: &'a State) -> Self {
         let daemons = state.list("apps", "daemonsets", None).filter_map(|(key, set)| {
-            let mut pod = record::parse(set)["spec"]["template"].take();
-            json::set(&mut pod, "metadata.name", key.name.as_str().into());
-            json::set(&mut pod, "metadata.namespace", key.namespace.as_str().into());
-            Some((PodInfo::from_record(key, &synthetic_record("pods", pod.clone())?).into(), pod["spec"].take()))
+            // A DaemonSet whose template is unusable creates no pods, so it takes no capacity on a new node.
+            let template = record::parse(set)["spec"]["template"].take();
+            let spec = placement::scheduling_spec(&template["spec"]).ok()?;
+            let pod = synthetic_record(&builtin::POD, &key.namespace, &key.name, template)?;
+            Some((PodInfo::from_record(key, &pod).into(), spec))
         });
         let scheduler = Scheduler { cache: SchedulerCache::from_state(state), ..Scheduler::default() };
         Self { state, scheduler, daemons: daemons.collect(), receiving_nodes: BTreeSet::new() }
@@ -54,9 +63,8 @@ impl<'a> SchedulingSimulation<'a> {
         let cluster = &mut self.scheduler.cache;
         // This is not a valid Node name, so it cannot collide with a real node.
         let name = format!("New_{}", cluster.nodes.len());
-        json::set(&mut node, "metadata.name", name.as_str().into());
-        json::set_entry(&mut node, "metadata.labels", "kubernetes.io/hostname", name.as_str().into());
-        cluster.set_node(&name, synthetic_record("nodes", node).as_ref());
+        meta::set(&mut node, &["metadata", "labels", "kubernetes.io/hostname"], name.as_str().into());
+        cluster.set_node(&name, synthetic_record(&builtin::NODE, "", &name, node).as_ref());
         let at = cluster.node_index(&name);
         for (pod, spec) in &self.daemons {
             if filters::check_node(spec, &cluster.nodes[at]).is_none() {
@@ -66,18 +74,16 @@ impl<'a> SchedulingSimulation<'a> {
         name
     }
 
-    /// Places a pod on the fullest node on which it fits, and returns that node's index.
+    /// Places a pod on the fullest node on which it fits, and returns that node's index, or `None` if no node can run
+    /// it.
     pub fn place(&mut self, key: &Key, current: &Record) -> Option<usize> {
-        let (pod_info, object) = (Arc::new(PodInfo::from_record(key, current)), record::parse(current));
-        let pod =
-            SchedulingPod::read(self.state, &mut self.scheduler.cache, (pod_info.clone(), current), &object["spec"])
-                .ok()?;
+        let pod = SchedulingPod::from_record(self.state, &mut self.scheduler.cache, key, current).ok()?;
         let fits = self.scheduler.find_feasible_nodes(&pod);
         let node = fits
             .into_iter()
             .map(|(node, _)| node)
             .max_by_key(|node| self.scheduler.cache.nodes[*node].requested.non_zero)?;
-        self.scheduler.cache.assume(self.state, node, pod_info);
+        self.scheduler.cache.assume(self.state, node, pod.info);
         self.receiving_nodes.insert(node);
         Some(node)
     }
@@ -97,9 +103,9 @@ impl<'a> SchedulingSimulation<'a> {
         let Some(node) = self.scheduler.cache.by_name.get(name).map(|at| &self.scheduler.cache.nodes[*at]) else {
             return 0;
         };
-        let [cpu, memory] =
-            [0, 1].map(|at| node.requested.cpu_memory[at].saturating_mul(100) / node.properties.cpu_memory[at].max(1));
-        cpu.max(memory)
+        let (used, allocatable) = (node.requested.resources, node.properties.allocatable);
+        let percent = |used: i64, allocatable: i64| used.saturating_mul(100) / allocatable.max(1);
+        percent(used.cpu_millis, allocatable.cpu_millis).max(percent(used.memory_bytes, allocatable.memory_bytes))
     }
 
     /// Tries to move the given pods to other nodes and remove the named node. Returns false and changes nothing unless

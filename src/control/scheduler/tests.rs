@@ -1,10 +1,14 @@
+//! Tests of the scheduler on an in-memory cluster.
+
 use serde_json::{Value, json};
 use state::Key;
 
 use super::*;
 use crate::harness::{ControlHarness, deployment, named, node, pick, pod, with};
-use crate::node::placement::{REQUIRED, ZONE};
+use crate::node::placement::ZONE;
+use crate::object::json;
 
+const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const HOST: &str = "kubernetes.io/hostname";
 
 /// Schedules one pod on the given nodes, and returns the chosen node or the Unschedulable message.
@@ -101,12 +105,8 @@ fn a_binding_happens_with_its_event_or_not_at_all() {
     }
     let mut cx = world.cx();
     for placement in Scheduler::default().schedule(&world.state, &mut cx) {
-        let [command] = placement.commands.as_slice() else { panic!("{} has several commands", placement.pod) };
-        let resources = command.ops.iter().map(|op| match &op.kind {
-            Some(state::op::OpKind::Put(put)) => put.key.resource.as_str(),
-            _ => "",
-        });
-        assert_eq!(resources.collect::<Vec<_>>(), ["pods", "events"]);
+        let [intent] = placement.writes.as_slice() else { panic!("{} has several intents", placement.pod) };
+        assert_eq!(Vec::from_iter(intent.keys().map(|key| key.resource.as_str())), ["pods", "events"]);
     }
 }
 
@@ -219,7 +219,10 @@ fn zones_of(world: &ControlHarness, app: &str) -> String {
 
 #[test]
 fn affinity_anti_affinity_and_spread_constraints_are_honored() {
-    let preferred = |kind: &str, field: &str, term: Value| json!({"affinity": {kind: {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, field: term}]}}});
+    let preferred = |kind: &str, field: &str, term: Value| {
+        let terms = json!([{"weight": 100, field: term}]);
+        json!({"affinity": {kind: {"preferredDuringSchedulingIgnoredDuringExecution": terms}}})
+    };
     let in_b = json!({"matchExpressions": [{"key": ZONE, "operator": "In", "values": ["b"]}]});
     for (replicas, spec, zones) in [
         (4, apart("web", ZONE), "-abc"),
@@ -301,11 +304,11 @@ fn only_opted_in_pods_are_descheduled_and_within_their_budget() {
     for (least, evicted, zones) in [(4, 0, "aaaa"), (3, 1, "aaab"), (3, 1, "aabb"), (3, 0, "aabb")] {
         world.change(&budget, "spec.minAvailable", least.into());
         let mut cx = world.cx();
-        let commands = Scheduler::default().deschedule(&world.state, &mut cx);
-        commands.iter().for_each(|command| drop(world.apply(command)));
+        let writes = Scheduler::default().deschedule(&world.state, &mut cx);
+        writes.iter().for_each(|intent| drop(world.write(intent.clone())));
         world.settle();
         assert_eq!(
-            (commands.len(), zones_of(&world, "web"), zones_of(&world, "stays")),
+            (writes.len(), zones_of(&world, "web"), zones_of(&world, "stays")),
             (evicted, zones.into(), "aaaa".into())
         );
     }
@@ -376,21 +379,24 @@ proptest::proptest! {
     fn no_pod_waits_that_would_fit_and_no_node_is_overfilled(steps in proptest::collection::vec(0..usize::MAX, 60)) {
         let mut world = zoned("aabc", 3);
         for (at, dice) in steps.into_iter().enumerate() {
-            let ([own, other], topology) = ([8, 9].map(|bit| ["x", "y"][dice >> bit & 1]), [HOST, ZONE][dice >> 10 & 1]);
+            let [own, other] = [8, 9].map(|bit| ["x", "y"][dice >> bit & 1]);
+            let topology = [HOST, ZONE][dice >> 10 & 1];
             let node = Key::node(format!("n{}", dice >> 11 & 3));
             match dice % 8 {
                 0 | 1 => pick(world.pods(), dice / 8).iter().for_each(|(key, _)| world.delete(key)),
                 2 => world.edit(&node, |node| node["spec"]["unschedulable"] = (own == other).into()),
                 3 => world.edit(&node, |node| node["metadata"]["labels"][ZONE] = own.into()),
                 kind => {
-                    let spec = [near, apart, spread, |_: &str, _: &str| json!({"priorityClassName": "high"})][kind - 4](other, topology);
+                    let specs = [near, apart, spread, |_: &str, _: &str| json!({"priorityClassName": "high"})];
+                    let spec = specs[kind - 4](other, topology);
                     world.create("", "pods", with(pod(&format!("p{at}"), spec), "metadata.labels.app", own.into()));
                 }
             }
             world.settle();
             assert!(world.state.on_node(&node.name).count() <= 3);
             for (key, pod) in world.pods() {
-                assert!(explain(&world.state, &key, &pod).nodes.values().all(|all| !all.is_empty()), "{key} at step {at}");
+                let nodes = explain(&world.state, &key, &pod).nodes;
+                assert!(nodes.values().all(|all| !all.is_empty()), "{key} at step {at}");
             }
         }
     }
@@ -446,8 +452,8 @@ fn excluded_pods_and_namespaces_are_not_tried() {
 
 #[test]
 fn the_load_of_a_node_survives_any_number_of_the_largest_requests() {
-    let request =
-        node::PodRequests { cpu_memory: [1 << 50; 2], other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
+    let resources = node::Resources { cpu_millis: 1 << 50, memory_bytes: 1 << 50 };
+    let request = node::PodRequests { resources, other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
     let (pod, mut load) = (PodInfo { request, ..PodInfo::default() }, node::NodeRequestTotals::default());
     for sign in [1, -1] {
         (0..10_000).for_each(|_| load.count(&pod, sign));

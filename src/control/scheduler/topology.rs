@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::{Affinity, PodAffinityTerm};
 use objects::selector::LabelSelector;
-use serde_json::Value;
+use objects::typed::{TypedJson, items};
+use serde_json::{Value, json};
 use state::State;
 
 use super::node::{PodInfo, adjust_count};
-use crate::node::placement::{PREFERRED, REQUIRED};
-use crate::object::{emit, json};
+use crate::object::query;
 
 /// Selects pods by namespace and labels.
 #[derive(Clone, Debug)]
@@ -24,7 +25,7 @@ pub struct NamespacedPodSelector {
 impl NamespacedPodSelector {
     /// Returns whether the pod is in one of the namespaces and matches the labels.
     pub fn matches(&self, pod: &PodInfo) -> bool {
-        self.namespaces.contains(&pod.key.namespace) && emit::matches(&self.labels, &pod.labels)
+        self.namespaces.contains(&pod.key.namespace) && query::matches(&self.labels, &pod.labels)
     }
 }
 
@@ -41,32 +42,52 @@ pub struct AffinityTerm {
     pub weight: Option<i64>,
 }
 
-/// Parses a pod's affinity JSON into terms, resolving their namespace selectors against the state.
-pub fn parse_terms(state: &State, namespace: &str, affinity: &str) -> Arc<[AffinityTerm]> {
-    let term = |term: &Value, is_anti_affinity, weight| {
-        let mut namespaces = BTreeSet::from_iter(
-            json::items(term, "namespaces").iter().filter_map(|one| Some(one.as_str()?.to_owned())),
-        );
-        match term.get("namespaceSelector").map(LabelSelector::from_stored) {
-            Some(selector) => namespaces.extend(
-                emit::selected(state, ("", "namespaces"), "", &selector).iter().map(|(key, _)| key.name.clone()),
-            ),
-            None if namespaces.is_empty() => drop(namespaces.insert(namespace.to_owned())),
-            None => {}
+impl AffinityTerm {
+    /// Resolves a term of a pod in `namespace` against the Namespaces in the state.
+    fn new(
+        state: &State,
+        namespace: &str,
+        term: &PodAffinityTerm,
+        is_anti_affinity: bool,
+        weight: Option<i64>,
+    ) -> Self {
+        let mut namespaces = BTreeSet::from_iter(items(&term.namespaces).iter().cloned());
+        if term.namespace_selector.is_some() {
+            let selector = LabelSelector::from_typed(term.namespace_selector.as_ref());
+            let selected = query::selected(state, ("", "namespaces"), "", &selector);
+            namespaces.extend(selected.iter().map(|(key, _)| key.name.clone()));
+        } else if namespaces.is_empty() {
+            namespaces.insert(namespace.to_owned());
         }
-        let pods = NamespacedPodSelector { namespaces, labels: LabelSelector::from_stored(&term["labelSelector"]) };
-        AffinityTerm { pods, topology: json::text(term, "topologyKey").into(), is_anti_affinity, weight }
-    };
-    let (both, mut all) = (serde_json::from_str::<[Value; 2]>(affinity).unwrap_or_default(), Vec::new());
-    for (kind, is_anti_affinity) in both.iter().zip([false, true]) {
-        all.extend(json::items(kind, REQUIRED).iter().map(|one| term(one, is_anti_affinity, None)));
-        all.extend(
-            json::items(kind, PREFERRED)
-                .iter()
-                .map(|one| term(&one["podAffinityTerm"], is_anti_affinity, Some(json::count(one, "weight")))),
-        );
+        let labels = LabelSelector::from_typed(term.label_selector.as_ref());
+        let pods = NamespacedPodSelector { namespaces, labels };
+        Self { pods, topology: term.topology_key.clone(), is_anti_affinity, weight }
     }
-    all.into()
+}
+
+/// Parses the affinity JSON of a pod's header into terms, resolving their namespace selectors against the state.
+/// Malformed JSON has no terms; a pending pod with it is reported as unschedulable when its spec is decoded.
+pub fn parse_terms(state: &State, namespace: &str, affinity: &str) -> Arc<[AffinityTerm]> {
+    let [affinity, anti_affinity] = serde_json::from_str::<[Value; 2]>(affinity).unwrap_or_default();
+    let both = json!({"podAffinity": affinity, "podAntiAffinity": anti_affinity});
+    let both = Affinity::from_json(&both).unwrap_or_default();
+    let (affinity, anti) = (both.pod_affinity.unwrap_or_default(), both.pod_anti_affinity.unwrap_or_default());
+    let required = [
+        affinity.required_during_scheduling_ignored_during_execution,
+        anti.required_during_scheduling_ignored_during_execution,
+    ];
+    let preferred = [
+        affinity.preferred_during_scheduling_ignored_during_execution,
+        anti.preferred_during_scheduling_ignored_during_execution,
+    ];
+    let mut terms = Vec::new();
+    for ((required, preferred), is_anti_affinity) in required.iter().zip(&preferred).zip([false, true]) {
+        let required = items(required).iter().map(|term| (term, None));
+        let preferred = items(preferred).iter().map(|term| (&term.pod_affinity_term, Some(i64::from(term.weight))));
+        let resolve = |(term, weight)| AffinityTerm::new(state, namespace, term, is_anti_affinity, weight);
+        terms.extend(required.chain(preferred).map(resolve));
+    }
+    terms.into()
 }
 
 /// Specifies which pods are counted per topology domain.

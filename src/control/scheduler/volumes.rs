@@ -3,27 +3,49 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::storage::v1::StorageClass;
 use objects::kinds::CLOUD_DRIVER;
-use objects::meta;
-use serde_json::Value;
-use state::{Command, Key, Precondition, Record, State};
+use objects::typed::{self, DecodeError, Typed};
+use state::{Key, Precondition, Record, State};
 
 use super::cache::SchedulerCache;
 use super::node::NodeInfo;
 use crate::node::placement;
-use crate::object::{emit, json, record};
+use crate::object::{record, write};
 use crate::storage::{self, CandidateVolume, ClaimSharing, SELECTED_NODE};
+use crate::{ReconcileContext, WriteIntent};
 
 /// A PersistentVolumeClaim of a pod that is being scheduled, with the volumes that could satisfy it.
 pub struct SchedulingClaim<'a> {
     key: Key,
     current: &'a Record,
-    object: Value,
+    object: Typed<PersistentVolumeClaim>,
     /// The claim's bound volume, or the volumes that could be bound to it.
     candidates: Vec<CandidateVolume<'a>>,
     is_bound: bool,
     /// The StorageClass that would provision a volume for the claim, if any.
-    provisioning_class: Option<Value>,
+    provisioning_class: Option<StorageClass>,
+}
+
+/// The reason why a pod's PersistentVolumeClaim cannot be used on any node now. The variants contain its name.
+#[derive(Debug, thiserror::Error)]
+pub enum ClaimError {
+    /// The claim does not exist.
+    #[error("persistentvolumeclaim {0:?} not found")]
+    NotFound(String),
+    /// The claim has a deletion timestamp.
+    #[error("persistentvolumeclaim {0:?} is being deleted")]
+    Terminating(String),
+    /// The claim does not wait for a pod, and the PersistentVolume controller has not bound it yet.
+    #[error("pod has unbound immediate PersistentVolumeClaims")]
+    Unbound,
+    /// Another pod has just chosen the claim's volume, or its node.
+    #[error("persistentvolumeclaim {0:?} is being bound")]
+    BeingBound(String),
+    /// The record of the claim or of its volume is damaged.
+    #[error("persistentvolumeclaim {0:?} or its volume {1}")]
+    Malformed(String, DecodeError),
 }
 
 /// The reason why a PersistentVolumeClaim cannot be used on a node.
@@ -44,28 +66,28 @@ impl<'a> SchedulingClaim<'a> {
     ///
     /// # Errors
     /// Returns the reason why a pod with this claim cannot be scheduled on any node now.
-    pub fn read(state: &'a State, key: &Key, is_used: bool) -> Result<Self, String> {
-        let current = state.get(key).ok_or_else(|| format!("persistentvolumeclaim {:?} not found", key.name))?;
+    pub fn read(state: &'a State, key: &Key, is_used: bool) -> Result<Self, ClaimError> {
+        let current = state.get(key).ok_or_else(|| ClaimError::NotFound(key.name.clone()))?;
         if current.header.deletion_ms != 0 {
-            return Err(format!("persistentvolumeclaim {:?} is being deleted", key.name));
+            return Err(ClaimError::Terminating(key.name.clone()));
         }
-        let object = record::parse(current);
+        let malformed = |error| ClaimError::Malformed(key.name.clone(), error);
+        let object: Typed<PersistentVolumeClaim> = record::read(current).map_err(malformed)?;
         let bound = storage::volume_of(current).and_then(|key| {
             let record = state.get(&key)?;
-            Some(CandidateVolume { key: state.by_uid(&record.header.uid)?, record, volume: record::parse(record) })
+            Some((state.by_uid(&record.header.uid)?, &**record))
         });
         let is_bound = bound.is_some();
+        let has_selected_node = !storage::selected_node(&object).is_empty();
         let candidates = match bound {
-            Some(bound) => vec![bound],
-            None if !storage::waits_for_consumer(state, &object) => {
-                return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
+            Some((key, record)) => {
+                vec![CandidateVolume { key, record, volume: record::read(record).map_err(malformed)? }]
             }
-            // Another pod has just chosen its volume, or its node.
-            None if is_used || !meta::annotation(&object, SELECTED_NODE).is_empty() => {
-                return Err(format!("persistentvolumeclaim {:?} is being bound", key.name));
-            }
+            None if !storage::waits_for_consumer(state, &object) => return Err(ClaimError::Unbound),
+            None if is_used || has_selected_node => return Err(ClaimError::BeingBound(key.name.clone())),
             None => storage::candidate_volumes(state, key, &object),
         };
+        // Without a class that can provision, only existing volumes are considered. The volume controller says why.
         let provisioning_class = storage::provisioning_class(state, &object)
             .ok()
             .filter(|_| !candidates.iter().any(CandidateVolume::is_reserved));
@@ -91,11 +113,7 @@ pub fn choose<'a>(
         let mut free =
             claim.candidates.iter().filter(|candidate| chosen.iter().flatten().all(|other| other.key != candidate.key));
         let found = free.find(|candidate| {
-            placement::selects(
-                json::at(&candidate.volume, "spec.nodeAffinity.required"),
-                &node.name,
-                &node.properties.labels,
-            )
+            placement::selects(storage::required_nodes(&candidate.volume), &node.name, &node.properties.labels)
         });
         if found.is_none()
             && !claim
@@ -108,10 +126,10 @@ pub fn choose<'a>(
                 if claim.is_bound { VolumeConflict::NodeAffinityMismatch } else { VolumeConflict::NoVolume },
             ));
         }
-        let driver = found.map_or_else(
-            || claim.provisioning_class.as_ref().map(|class| &class["provisioner"]),
-            |candidate| Some(&candidate.volume["spec"]["csi"]["driver"]),
-        );
+        let driver = match found {
+            Some(candidate) => candidate.volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|csi| &csi.driver),
+            None => claim.provisioning_class.as_ref().map(|class| &class.provisioner),
+        };
         if driver.is_some_and(|driver| driver == CLOUD_DRIVER) && !is_within_disk_limit(node, claims) {
             return Err((&claim.key.name, VolumeConflict::TooManyDisks));
         }
@@ -128,26 +146,26 @@ fn is_within_disk_limit(node: &NodeInfo, claims: &[SchedulingClaim<'_>]) -> bool
     most.is_none_or(|most| BTreeSet::from_iter(all).len() <= most)
 }
 
-/// Returns the operations that accompany a pod's binding for its unbound claims, with the precondition that no claim
-/// has changed.
-pub fn bind(claims: &[SchedulingClaim<'_>], cluster: &SchedulerCache, node: usize) -> Command {
-    let mut all = Command::default();
+/// Returns the writes that accompany a pod's binding for its unbound claims, with the precondition that no claim has
+/// changed. The pod must have passed the filters on the node.
+pub fn bind(
+    claims: &[SchedulingClaim<'_>],
+    cluster: &SchedulerCache,
+    node: usize,
+    cx: &ReconcileContext,
+) -> WriteIntent {
+    let mut writes = WriteIntent::default();
     for (claim, candidate) in claims.iter().zip(choose(claims, cluster, node).unwrap_or_default()) {
-        all.preconditions.push(Precondition::revision(claim.key.clone(), claim.current.revision));
-        let more = match candidate {
-            Some(candidate) => candidate.bind_to(&claim.object).filter(|_| !claim.is_bound),
+        let update = match candidate {
+            Some(_) if claim.is_bound => None,
+            Some(candidate) => candidate.bind_to(&claim.object, cx),
             None => {
                 let mut object = claim.object.clone();
-                json::set_entry(
-                    &mut object,
-                    "metadata.annotations",
-                    SELECTED_NODE,
-                    cluster.nodes[node].name.as_str().into(),
-                );
-                emit::update(&claim.key, claim.current, &object)
+                typed::set_annotation(&mut object.edit().metadata, SELECTED_NODE, cluster.nodes[node].name.as_str());
+                write::update(&claim.key, claim.current, &object.to_json(), cx)
             }
         };
-        all = emit::combine(all, more);
+        writes = writes.require(Precondition::revision(claim.key.clone(), claim.current.revision)).and(update);
     }
-    all
+    writes
 }

@@ -56,8 +56,11 @@ pub(super) fn validate_labels(request: &AdmissionRequest<'_>, _: &State) -> Resu
 
 /// Rejects a pod that violates the standard that its namespace enforces.
 pub(super) fn enforce(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    if !is_significant_change(request) {
+        return Ok(());
+    }
     let enforced = policy_for_namespace(meta::namespace(request.object), state).0.enforce;
-    if enforced.level == PodSecurityLevel::Privileged || !is_significant_change(request) {
+    if enforced.level == PodSecurityLevel::Privileged {
         return Ok(());
     }
     match describe_violations(enforced, PodSecuritySubject::from_object(request.object)) {
@@ -68,7 +71,7 @@ pub(super) fn enforce(request: &AdmissionRequest<'_>, state: &State) -> Result<(
 
 /// Returns the Pod Security warnings and audit annotations for a write of a pod, a pod template or a Namespace.
 pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionDiagnostics {
-    let (group, resource) = (request.kind.group, request.kind.plural);
+    let (group, resource) = request.kind.resource();
     let object = &*request.object;
     if (group, resource) == ("", "pods") {
         return pod_diagnostics(request, PodSecuritySubject::from_object(object), true, state);

@@ -83,7 +83,7 @@ fn check_binding(write: &RbacWriteRequest<'_>, index: &RbacIndex) -> Result<(), 
     if resource.is_some_and(|resource| is_allowed(write.user, index, "bind", (resource, namespace, &role.name))) {
         return Ok(());
     }
-    let rules = index.rules_of(&role, namespace).map_err(RbacEscalationError::NotFound)?;
+    let rules = index.rules_of(&role, namespace).map_err(|error| RbacEscalationError::NotFound(error.to_string()))?;
     confirm_no_escalation(write.user, namespace, rules, index)
 }
 

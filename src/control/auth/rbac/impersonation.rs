@@ -29,6 +29,11 @@ pub struct ImpersonationRequest {
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
+/// The error for a request that impersonates groups, a UID or extra attributes, but no user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("requested groups, a uid or extras without impersonating a user")]
+pub struct MissingImpersonatedUser;
+
 impl ImpersonationRequest {
     /// Returns whether the request has no impersonation headers.
     pub fn is_empty(&self) -> bool {
@@ -38,13 +43,13 @@ impl ImpersonationRequest {
     /// Returns the permissions that the requester needs for this impersonation. All of them are required.
     ///
     /// # Errors
-    /// Returns the response message if groups, a UID or extras are given without a user.
-    pub fn required_permissions(&self) -> Result<Vec<AuthorizationAttributes>, String> {
+    /// Fails if groups, a UID or extras are given without a user.
+    pub fn required_permissions(&self) -> Result<Vec<AuthorizationAttributes>, MissingImpersonatedUser> {
         if self.is_empty() {
             return Ok(Vec::new());
         }
         if self.user.is_empty() {
-            return Err("requested groups, a uid or extras without impersonating a user".to_owned());
+            return Err(MissingImpersonatedUser);
         }
         let ask = |group: &str, resource: &str, name: &str| AuthorizationAttributes {
             verb: "impersonate".to_owned(),
@@ -142,7 +147,7 @@ mod tests {
             assert_eq!(checks, expected);
         }
         let error = requested("", &["system:masters"]).required_permissions().expect_err("nobody");
-        assert_eq!(error, "requested groups, a uid or extras without impersonating a user");
+        assert_eq!(error.to_string(), "requested groups, a uid or extras without impersonating a user");
     }
 
     #[test]

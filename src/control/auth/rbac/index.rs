@@ -216,7 +216,7 @@ impl RbacIndex {
                     return AuthorizationDecision { allowed: true, reason: format!("RBAC: allowed by {bound}") };
                 }
                 Ok(_) => {}
-                Err(error) => missing.push(error),
+                Err(error) => missing.push(error.to_string()),
             }
         }
         let reason = if missing.is_empty() { String::new() } else { format!("RBAC: {}", aggregate(missing)) };
@@ -230,7 +230,7 @@ impl RbacIndex {
         for bound in self.once_per_role(user, namespace) {
             match self.rules(&bound.binding) {
                 Ok(of_role) => rules.extend(of_role),
-                Err(error) => missing.push(error),
+                Err(error) => missing.push(error.to_string()),
             }
         }
         (rules, missing)
@@ -270,18 +270,18 @@ impl RbacIndex {
     ///
     /// # Errors
     /// Fails if the role does not exist or the reference has an unknown kind.
-    pub fn rules_of(&self, role: &RoleRef, namespace: &str) -> Result<&[RbacPolicyRule], String> {
+    pub fn rules_of(&self, role: &RoleRef, namespace: &str) -> Result<&[RbacPolicyRule], RoleLookupError> {
         self.find(role, role.key(namespace).as_ref())
     }
 
-    fn rules(&self, binding: &IndexedRoleBinding) -> Result<&[RbacPolicyRule], String> {
+    fn rules(&self, binding: &IndexedRoleBinding) -> Result<&[RbacPolicyRule], RoleLookupError> {
         self.find(&binding.role, binding.role_key.as_ref())
     }
 
-    fn find(&self, role: &RoleRef, key: Option<&Key>) -> Result<&[RbacPolicyRule], String> {
-        let key = key.ok_or_else(|| format!("unsupported role reference kind: {:?}", role.kind))?;
+    fn find(&self, role: &RoleRef, key: Option<&Key>) -> Result<&[RbacPolicyRule], RoleLookupError> {
+        let key = key.ok_or_else(|| RoleLookupError::UnsupportedKind(role.kind.clone()))?;
         let found = self.roles.get(key).map(|rules| &**rules);
-        found.ok_or_else(|| format!("{}.{GROUP} {:?} not found", role.kind.to_lowercase(), role.name))
+        found.ok_or_else(|| RoleLookupError::NotFound { kind: role.kind.clone(), name: role.name.clone() })
     }
 
     /// Returns the bindings of a user and its groups: first the cluster-wide ones, then those in the namespace.
@@ -365,6 +365,22 @@ fn aggregate(mut errors: Vec<String>) -> String {
         [one] => one.clone(),
         several => format!("[{}]", several.join(", ")),
     }
+}
+
+/// The reason why the role that a binding refers to has no rules.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RoleLookupError {
+    /// The reference has this kind, which is neither `Role` nor `ClusterRole`.
+    #[error("unsupported role reference kind: {0:?}")]
+    UnsupportedKind(String),
+    /// The role does not exist.
+    #[error("{}.{} {name:?} not found", .kind.to_lowercase(), GROUP)]
+    NotFound {
+        /// The kind of the role: `Role` or `ClusterRole`.
+        kind: String,
+        /// The name of the role.
+        name: String,
+    },
 }
 
 #[cfg(test)]

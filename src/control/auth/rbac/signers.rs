@@ -9,7 +9,7 @@ use crate::auth::csr::{CSR_RESOURCE, GROUP};
 
 /// Returns the verb (`approve` or `sign`) that a write needs on the request's signer, or `None` if it needs none.
 pub fn required_verb(kind: &Kind, subresource: &str, new: &Value, old: &Value) -> Option<&'static str> {
-    if (kind.group, kind.plural) != (GROUP, CSR_RESOURCE) {
+    if kind.resource() != (GROUP, CSR_RESOURCE) {
         return None;
     }
     match subresource {

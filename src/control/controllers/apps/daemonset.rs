@@ -6,16 +6,20 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Toleration};
+use objects::typed::{self, DecodeError, Rounding, Typed};
 use state::{ChangeEvent, Key, Record, State};
 
-use super::deployment::resolve_int_or_percent;
 use super::history::{REVISION_HASH_LABEL, REVISIONS};
-use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, WorkloadSync};
+use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadSync};
 use crate::controllers::keys_of;
 use crate::node::placement;
-use crate::object::{emit, json, record};
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{query, record};
 use crate::{Controller, Plan, ReconcileContext};
+
+type DaemonSetSync<'a> = WorkloadSync<'a, DaemonSet>;
 
 const DAEMON_SETS: (&str, &str) = ("apps", "daemonsets");
 const MAX_RECREATE_DELAY_MS: i64 = 120_000;
@@ -35,12 +39,12 @@ pub const CONTROLLER: Controller = Controller {
     watches: &[DAEMON_SETS, ("", "pods"), ("", "nodes"), REVISIONS],
     keys,
     reconcile,
-    resync: |root| keys_of(root, DAEMON_SETS.0, DAEMON_SETS.1),
+    resync: |state| keys_of(state, DAEMON_SETS.0, DAEMON_SETS.1),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     match event.key.resource.as_str() {
-        "nodes" if emit::changes(event, |node| (&node.header.labels, emit::field(node, "taints"))) => {
+        "nodes" if query::changes(event, |node| (&node.header.labels, NodeHeader::new(node).taints_json())) => {
             keys_of(state, DAEMON_SETS.0, DAEMON_SETS.1)
         }
         "nodes" => Vec::new(),
@@ -60,54 +64,64 @@ struct DaemonSetTargetNode<'a> {
 }
 
 impl DaemonSetTargetNode<'_> {
+    fn is_ready(&self) -> bool {
+        self.old.iter().chain(&self.new).any(|((_, pod), _)| PodHeader::new(pod).is_ready())
+    }
+
     fn is_available(&self) -> bool {
         self.old.iter().chain(&self.new).any(|(_, available)| *available)
     }
 }
 
-fn template(set: &Value, hash: &str) -> Value {
-    let mut template = set["spec"]["template"].clone();
-    json::set_entry(&mut template, "metadata.labels", REVISION_HASH_LABEL, hash.into());
-    let of_host = json::flag(&template, "spec.hostNetwork").then_some(("network-unavailable", "NoSchedule"));
-    let tolerations = json::list(&mut template, "spec.tolerations");
+/// Returns the DaemonSet's template with the revision label and the tolerations that all its pods get.
+fn template(set: &DaemonSetSync<'_>, hash: &str) -> Result<Typed<PodTemplateSpec>, DecodeError> {
+    let mut template = Typed::<PodTemplateSpec>::decode(set.raw_template().clone())?;
+    workload::set_label(template.edit().metadata.get_or_insert_default(), REVISION_HASH_LABEL, hash);
+    let spec = template.edit().spec.get_or_insert_default();
+    let of_host = (spec.host_network == Some(true)).then_some(("network-unavailable", "NoSchedule"));
+    let tolerations = spec.tolerations.get_or_insert_default();
     for (key, effect) in TOLERATED.into_iter().chain(of_host) {
-        let key = format!("node.kubernetes.io/{key}");
-        tolerations.retain(|one| one["key"] != key || one["effect"] != effect);
-        tolerations.push(json!({"key": key, "operator": "Exists", "effect": effect}));
+        let (key, effect) = (Some(format!("node.kubernetes.io/{key}")), Some(effect.to_owned()));
+        tolerations.retain(|toleration| toleration.key != key || toleration.effect != effect);
+        tolerations.push(Toleration { key, effect, operator: Some("Exists".into()), ..Toleration::default() });
     }
-    template
+    Ok(template)
 }
 
-fn node_of(pod: &Record) -> String {
-    match pod.header.node.as_str() {
-        "" => placement::named_node(&record::parse(pod)["spec"]).unwrap_or_default().to_owned(),
-        node => node.to_owned(),
+/// Returns the node that a pod is bound to or waits for, or an empty string if it names none.
+fn node_of(pod: &Record) -> Result<String, DecodeError> {
+    if !pod.header.node.is_empty() {
+        return Ok(pod.header.node.clone());
     }
+    let spec = record::decode::<Pod>(pod)?.spec;
+    Ok(spec.as_ref().and_then(placement::named_node).unwrap_or_default().to_owned())
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
-    let Some(mut set) = WorkloadSync::read(state, key, "daemonset-controller", cx).filter(WorkloadSync::is_alive)
-    else {
-        return Plan::default();
-    };
-    let Some((newest, older)) = set.sync_revisions() else { return set.plan };
-    let (template, mut pods) = (template(&set.object, newest.hash()), set.claim(("", "pods"), |_| true));
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+    let set = DaemonSetSync::read(state, key, "daemonset-controller", cx)?;
+    let Some(mut set) = set.filter(WorkloadSync::is_alive) else { return Ok(Plan::default()) };
+    let Some(history) = set.sync_revisions(|status| &mut status.collision_count)? else { return Ok(set.plan) };
+    let hash = history.newest.hash();
+    let (template, mut pods) = (template(&set, hash)?, set.claim(PODS, |_| true)?);
+    let spec = template.spec.as_ref().ok_or_else(|| DecodeError::missing::<DaemonSet>("spec.template.spec"))?;
     pods.sort_by_key(|(_, pod)| (pod.header.node.is_empty(), pod.created));
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
-    pods.iter().for_each(|pod| by_node.entry(node_of(pod.1)).or_default().push(*pod));
-    let (mut targets, mut misplaced, spec) = (Vec::new(), 0, &template["spec"]);
+    for pod in &pods {
+        by_node.entry(node_of(pod.1)?).or_default().push(*pod);
+    }
+    let (mut targets, mut misplaced) = (Vec::new(), 0);
     for (Key { name, .. }, node) in state.list("", "nodes", None) {
-        let mut taints = placement::taints(node);
+        let mut taints = NodeHeader::new(node).taints();
         // A restart of hactl changes neither where pods belong nor the status. The scheduler delays new pods meanwhile.
-        taints.retain(|taint| taint["key"] != objects::kinds::RESTARTING);
+        taints.retain(|taint| taint.key != objects::kinds::RESTARTING);
         let tolerates_effect = |effect| placement::untolerated(spec, &taints, &[effect]).next().is_none();
-        if ["", name].contains(&json::text(spec, "nodeName"))
+        if ["", name].contains(&spec.node_name.as_deref().unwrap_or(""))
             && placement::matches_node(spec, name, &node.header.labels)
             && tolerates_effect("NoExecute")
         {
             match (
                 tolerates_effect("NoSchedule"),
-                sync_node_pods(&mut set, name, by_node.remove(name).unwrap_or_default(), newest.hash()),
+                sync_node_pods(&mut set, name, by_node.remove(name).unwrap_or_default(), hash),
             ) {
                 (true, target) => targets.push(target),
                 (false, target) => misplaced += usize::from(target.old.or(target.new).is_some()),
@@ -116,26 +130,34 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
     }
     misplaced += by_node.len();
     by_node.into_values().flatten().for_each(|pod| set.delete(pod));
-    for node in if set.may_start(!pods.is_empty()) { rolling_update(&mut set, &targets) } else { Vec::new() } {
-        let mut pod = set.new_pod(Some(&template), &format!("{}-", key.name));
-        json::set_entry(
-            &mut pod,
-            "spec.affinity.nodeAffinity",
-            placement::REQUIRED,
-            placement::single_node_selector(node),
-        );
-        if !set.create(("", "pods"), pod) {
+    let nodes = if set.may_start(!pods.is_empty())? { rolling_update(&mut set, &targets) } else { Vec::new() };
+    if !nodes.is_empty() {
+        create_pods(&mut set, &template, &nodes);
+    }
+    update_status(&mut set, &targets, misplaced);
+    let limit = set.spec().revision_history_limit;
+    set.truncate_history(&history, &pods, None, limit);
+    Ok(set.finish())
+}
+
+/// Creates a pod for each of the nodes, until one is rejected or the plan is full.
+fn create_pods(set: &mut DaemonSetSync<'_>, template: &Typed<PodTemplateSpec>, nodes: &[&str]) {
+    let (template, name_prefix) = (template.to_json(), format!("{}-", set.key.name));
+    for node in nodes {
+        let pin = |pod: &mut Pod| {
+            let affinity = pod.spec.get_or_insert_default().affinity.get_or_insert_default();
+            affinity.node_affinity.get_or_insert_default().required_during_scheduling_ignored_during_execution =
+                Some(placement::single_node_selector(node));
+        };
+        if !set.create_pod(Some(&template), &name_prefix, pin) {
             break;
         }
     }
-    update_status(&mut set, &targets, misplaced);
-    set.truncate_history(&older, &pods);
-    set.finish()
 }
 
 /// Classifies a node's pods as old or new, and deletes those that have finished or are surplus.
 fn sync_node_pods<'a>(
-    set: &mut WorkloadSync<'_>,
+    set: &mut DaemonSetSync<'_>,
     node: &'a str,
     pods: Vec<KeyedRecord<'a>>,
     hash: &str,
@@ -144,7 +166,7 @@ fn sync_node_pods<'a>(
     for (key, pod) in pods {
         let slot =
             if pod.header.labels.get(REVISION_HASH_LABEL) == Some(hash) { &mut target.new } else { &mut target.old };
-        if emit::is_active(pod) && slot.is_none() {
+        if PodHeader::new(pod).is_active() && slot.is_none() {
             *slot = Some(((key, pod), set.is_available(pod)));
             continue;
         }
@@ -152,7 +174,7 @@ fn sync_node_pods<'a>(
         // The backoff grows with the age of the DaemonSet, so it needs no stored state.
         let wait_ms = ((pod.header.creation_ms - set.current.header.creation_ms) / 2)
             .clamp(MIN_RECREATE_DELAY_MS, MAX_RECREATE_DELAY_MS);
-        if !emit::is_finished(pod) || set.plan.is_due(pod.header.creation_ms + wait_ms, set.cx) {
+        if !PodHeader::new(pod).is_finished() || set.plan.is_due(pod.header.creation_ms + wait_ms, set.cx) {
             set.delete((key, pod));
         }
     }
@@ -160,12 +182,13 @@ fn sync_node_pods<'a>(
 }
 
 /// Deletes the old pods that the update strategy allows, and returns the nodes that need a new pod.
-fn rolling_update<'a>(set: &mut WorkloadSync<'_>, targets: &[DaemonSetTargetNode<'a>]) -> Vec<&'a str> {
-    let strategy = &set.object["spec"]["updateStrategy"];
-    let is_rolling = strategy["type"] != "OnDelete";
-    let [surge, unavailable] = ["maxSurge", "maxUnavailable"]
-        .map(|field| resolve_int_or_percent(&strategy["rollingUpdate"][field], targets.len() as i64, true) as usize);
-    let surges = is_rolling && surge > 0 && !crate::node::fencing_lease::is_requested_by(&set.object);
+fn rolling_update<'a>(set: &mut DaemonSetSync<'_>, targets: &[DaemonSetTargetNode<'a>]) -> Vec<&'a str> {
+    let strategy = set.spec().update_strategy.clone().unwrap_or_default();
+    let (is_rolling, limits) =
+        (strategy.type_.as_deref() != Some("OnDelete"), strategy.rolling_update.unwrap_or_default());
+    let [surge, unavailable] = [limits.max_surge, limits.max_unavailable]
+        .map(|limit| workload::resolve_int_or_percent(limit.as_ref(), targets.len() as i64, Rounding::Up) as usize);
+    let surges = is_rolling && surge > 0 && !set.is_at_most_once();
     let mut spare = match surges {
         true => surge.saturating_sub(
             targets
@@ -193,22 +216,16 @@ fn rolling_update<'a>(set: &mut WorkloadSync<'_>, targets: &[DaemonSetTargetNode
     needs_pod
 }
 
-fn update_status(set: &mut WorkloadSync<'_>, targets: &[DaemonSetTargetNode<'_>], misplaced: usize) {
+fn update_status(set: &mut DaemonSetSync<'_>, targets: &[DaemonSetTargetNode<'_>], misplaced: usize) {
     let count_where = |is: fn(&DaemonSetTargetNode<'_>) -> bool| targets.iter().filter(|target| is(target)).count();
-    set.set_status_counts(
-        &[
-            ("desiredNumberScheduled", targets.len()),
-            ("currentNumberScheduled", count_where(|target| target.old.or(target.new).is_some())),
-            (
-                "numberReady",
-                count_where(|target| target.old.iter().chain(&target.new).any(|((_, pod), _)| emit::is_ready(pod))),
-            ),
-            ("numberMisscheduled", misplaced),
-        ],
-        &[
-            ("updatedNumberScheduled", count_where(|target| target.old.is_none() && target.new.is_some())),
-            ("numberAvailable", count_where(|target| target.is_available())),
-            ("numberUnavailable", count_where(|target| !target.is_available())),
-        ],
-    );
+    let status = &mut set.status;
+    status.desired_number_scheduled = typed::int32(targets.len());
+    status.current_number_scheduled = typed::int32(count_where(|target| target.old.or(target.new).is_some()));
+    status.number_ready = typed::int32(count_where(|target| target.is_ready()));
+    status.number_misscheduled = typed::int32(misplaced);
+    status.updated_number_scheduled =
+        typed::nonzero(count_where(|target| target.old.is_none() && target.new.is_some()));
+    status.number_available = typed::nonzero(count_where(|target| target.is_available()));
+    status.number_unavailable = typed::nonzero(count_where(|target| !target.is_available()));
+    status.observed_generation = Some(set.current.header.generation);
 }

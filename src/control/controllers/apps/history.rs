@@ -5,35 +5,40 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::apps::v1::ControllerRevision;
+use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use objects::meta;
+use objects::typed::{self, DecodeError, TypedJson};
 use serde_json::{Value, json};
+use state::Key;
 
-use super::deployment::template_hash;
-use super::workload::{KeyedRecord, WorkloadSync};
+use super::kinds::PodWorkload;
+use super::template_hash;
+use super::workload::{self, KeyedRecord, WorkloadSync};
 use crate::budget;
-use crate::object::{emit, json, record};
+use crate::object::{record, write};
 
 /// API group and resource name of ControllerRevisions.
 pub const REVISIONS: (&str, &str) = ("apps", "controllerrevisions");
 /// The pod label that names the ControllerRevision from which the pod was created.
 pub const REVISION_HASH_LABEL: &str = "controller-revision-hash";
-const CHANGE_CAUSE: [&str; 3] = ["metadata", "annotations", "kubernetes.io/change-cause"];
+const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
-/// A ControllerRevision of a StatefulSet or DaemonSet, with its parsed pod template.
+/// A ControllerRevision of a StatefulSet or DaemonSet, with its pod template.
 pub struct TemplateRevision<'a> {
     /// The key and record of the ControllerRevision object.
     pub owned: KeyedRecord<'a>,
     number: i64,
-    /// The pod template that the ControllerRevision stores.
+    /// The pod template as the ControllerRevision stores it.
     pub template: Value,
 }
 
 impl<'a> TemplateRevision<'a> {
-    fn read(owned: KeyedRecord<'a>) -> Self {
-        let object = record::parse(owned.1);
-        let mut template = json::at(&object, "data.spec.template").clone();
+    fn read(owned: KeyedRecord<'a>) -> Result<Self, DecodeError> {
+        let ControllerRevision { data, revision, .. } = record::decode::<ControllerRevision>(owned.1)?;
+        let mut template = data.map_or(Value::Null, |data| workload::raw_template(&data.0).clone());
         meta::remove(&mut template, &["$patch"]);
-        Self { owned, number: json::count(&object, "revision"), template }
+        Ok(Self { owned, number: revision, template })
     }
 
     /// Returns the name of the ControllerRevision object.
@@ -47,60 +52,87 @@ impl<'a> TemplateRevision<'a> {
     }
 }
 
-impl<'a> WorkloadSync<'a> {
-    /// Returns the ControllerRevision of the current template and the others, oldest first. Returns `None` while the
-    /// current one is being created.
-    pub fn sync_revisions(&mut self) -> Option<(TemplateRevision<'a>, Vec<TemplateRevision<'a>>)> {
-        let mut owned = self.claim(REVISIONS, |_| true);
+/// The ControllerRevisions of a StatefulSet or DaemonSet.
+pub struct RevisionHistory<'a> {
+    /// The revision of the workload's current template.
+    pub newest: TemplateRevision<'a>,
+    /// The other revisions, oldest first.
+    pub older: Vec<TemplateRevision<'a>>,
+}
+
+impl<'a, T: PodWorkload> WorkloadSync<'a, T> {
+    /// Returns the workload's ControllerRevisions, or `None` while that of the current template is being created.
+    /// `collision_count` selects the status field that is incremented if the new revision's name is taken.
+    ///
+    /// # Errors
+    /// Fails if the record of a ControllerRevision is damaged.
+    pub fn sync_revisions(
+        &mut self,
+        collision_count: fn(&mut T::Status) -> &mut Option<i32>,
+    ) -> Result<Option<RevisionHistory<'a>>, DecodeError> {
+        let mut owned = self.claim(REVISIONS, |_| true)?;
         // Beyond the read budget, those written longest ago are ignored until others have been deleted.
         owned.sort_by_key(|(_, revision)| std::cmp::Reverse(revision.revision));
         owned.truncate(budget::readable_count(owned.iter().map(|(_, revision)| &***revision)));
         owned.sort_by_key(|(key, _)| *key);
-        let mut all = Vec::from_iter(owned.into_iter().map(TemplateRevision::read));
+        let mut all = owned.into_iter().map(TemplateRevision::read).collect::<Result<Vec<_>, _>>()?;
         all.sort_by_key(|revision| revision.number);
-        let (template, next) =
-            (&self.object["spec"]["template"], all.last().map_or(1, |last| last.number.saturating_add(1)));
-        let Some(at) = all.iter().rposition(|revision| meta::semantic_eq(&revision.template, template)) else {
-            self.add_revision(next);
-            return None;
+        let next = all.last().map_or(1, |last| last.number.saturating_add(1));
+        let Some(at) = all.iter().rposition(|revision| meta::semantic_eq(&revision.template, self.raw_template()))
+        else {
+            self.add_revision(next, collision_count);
+            return Ok(None);
         };
         let newest = all.remove(at);
-        let mut object = record::parse(newest.owned.1);
-        object["revision"] = if at < all.len() { next } else { newest.number }.into();
-        meta::copy(&mut object, &self.object, &CHANGE_CAUSE);
-        self.plan.commands.extend(emit::update(newest.owned.0, newest.owned.1, &object));
-        Some((newest, all))
+        let mut object = record::read::<ControllerRevision>(newest.owned.1)?;
+        object.edit().revision = if at < all.len() { next } else { newest.number };
+        self.copy_change_cause(object.edit());
+        self.plan.writes.extend(write::update(newest.owned.0, newest.owned.1, &object.into_json(), self.cx));
+        Ok(Some(RevisionHistory { newest, older: all }))
     }
 
-    fn add_revision(&mut self, number: i64) {
-        let (hash, mut template) = (template_hash(&self.object), self.object["spec"]["template"].clone());
+    fn copy_change_cause(&self, revision: &mut ControllerRevision) {
+        match typed::annotation(self.object.metadata(), CHANGE_CAUSE) {
+            Some(cause) => typed::set_annotation(&mut revision.metadata, CHANGE_CAUSE, cause),
+            None => revision.metadata.annotations.iter_mut().for_each(|all| drop(all.remove(CHANGE_CAUSE))),
+        }
+    }
+
+    fn add_revision(&mut self, number: i64, collision_count: fn(&mut T::Status) -> &mut Option<i32>) {
+        let mut template = self.raw_template().clone();
+        let hash = template_hash::hash(&template, *collision_count(&mut self.status));
         // The name must be short enough for a label value on a StatefulSet's pods.
         let name = format!("{}-{hash}", self.key.name[..self.key.name.floor_char_boundary(52)].trim_end_matches('.'));
-        if self.state.get(&state::Key::new(REVISIONS.0, REVISIONS.1, &self.key.namespace, &name)).is_some() {
-            json::count_collision(&mut self.object);
-            return self.plan.commands.extend(emit::update(self.key, self.current, &self.object));
+        if self.state.get(&Key::new(REVISIONS.0, REVISIONS.1, &self.key.namespace, &name)).is_some() {
+            template_hash::count_collision(collision_count(&mut self.status));
+            let update = self.status_update();
+            return self.plan.writes.extend(update);
         }
         template["$patch"] = "replace".into();
-        let mut revision = json!({
-            "metadata": {
-                "name": name, "namespace": self.key.namespace, "labels": template["metadata"]["labels"],
-                "ownerReferences": [meta::owner_reference(&self.object)],
-            },
-            "data": {"spec": {"template": template}},
-            "revision": number,
-        });
-        json::set_entry(&mut revision, "metadata.labels", REVISION_HASH_LABEL, hash.into());
-        meta::copy(&mut revision, &self.object, &CHANGE_CAUSE);
-        self.create(REVISIONS, revision);
+        let data = Some(RawExtension(json!({"spec": {"template": template}})));
+        let mut revision = ControllerRevision { metadata: self.child_metadata(&name), data, revision: number };
+        revision.metadata.labels = T::template(self.spec()).and_then(|pod| pod.metadata.as_ref()?.labels.clone());
+        workload::set_label(&mut revision.metadata, REVISION_HASH_LABEL, &hash);
+        self.copy_change_cause(&mut revision);
+        match self.check_selected(&revision.metadata) {
+            Ok(()) => _ = self.create(REVISIONS, revision.to_json()),
+            Err(error) => self.report_failed_create(&error),
+        }
     }
 
-    /// Deletes the oldest unused ControllerRevisions beyond `revisionHistoryLimit`.
-    pub fn truncate_history(&mut self, older: &[TemplateRevision<'_>], pods: &[KeyedRecord<'_>]) {
-        let mut used =
-            BTreeSet::from_iter(pods.iter().filter_map(|(_, pod)| pod.header.labels.get(REVISION_HASH_LABEL)));
-        used.insert(json::text(&self.object, "status.currentRevision"));
-        let unused = older.iter().rev().filter(|one| !used.contains(one.name()) && !used.contains(one.hash()));
-        let surplus = unused.skip(json::size(&self.object, "spec.revisionHistoryLimit"));
-        self.plan.commands.extend(surplus.filter_map(|one| emit::delete(one.owned.0, one.owned.1, self.cx)));
+    /// Deletes the oldest unused ControllerRevisions beyond `limit`, which is the workload's `revisionHistoryLimit`. A
+    /// revision is in use if a pod has it or if `current` names it.
+    pub fn truncate_history(
+        &mut self,
+        history: &RevisionHistory<'_>,
+        pods: &[KeyedRecord<'_>],
+        current: Option<&str>,
+        limit: Option<i32>,
+    ) {
+        let of_pods = pods.iter().filter_map(|(_, pod)| pod.header.labels.get(REVISION_HASH_LABEL));
+        let used = BTreeSet::from_iter(of_pods.chain(current));
+        let unused = history.older.iter().rev().filter(|old| !used.contains(old.name()) && !used.contains(old.hash()));
+        let surplus = unused.skip(typed::size(limit));
+        self.plan.writes.extend(surplus.filter_map(|old| write::delete(old.owned.0, old.owned.1, self.cx)));
     }
 }

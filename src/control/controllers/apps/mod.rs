@@ -4,8 +4,12 @@
 pub(crate) mod daemonset;
 pub(crate) mod deployment;
 pub(crate) mod history;
+pub(crate) mod kinds;
 pub(crate) mod replicaset;
 pub(crate) mod restart_on_change;
 pub(crate) mod start_order;
 pub(crate) mod statefulset;
+pub(crate) mod template_hash;
+#[cfg(test)]
+mod tests;
 pub(crate) mod workload;

@@ -8,19 +8,27 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use objects::{meta, selector::LabelSelector};
-use serde_json::Value;
-use state::{Key, Record, State};
+use k8s_openapi::api::apps::v1::ReplicaSet;
+use k8s_openapi::api::core::v1::ReplicationController;
+use objects::selector::LabelSelector;
+use objects::typed::{self, DecodeError};
+use state::{Key, Precondition, Record, State};
 
-use super::workload::{self, KeyedRecord, WorkloadSync};
+use super::kinds::PodWorkload;
+use super::template_hash::HASH_LABEL;
+use super::workload::{self, CreateError, KeyedRecord, PODS, WorkloadSync};
 use crate::controllers::keys_of;
 use crate::node::fencing_lease;
-use crate::object::emit::{self, is_active, is_ready};
-use crate::object::json;
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::header::{PodHeader, PodPhase};
+use crate::object::query;
 use crate::{Controller, Plan, ReconcileContext};
 
-const REPLICA_SETS: (&str, &str) = ("apps", "replicasets");
+/// API group and resource name of ReplicaSets.
+pub const REPLICA_SETS: (&str, &str) = ("apps", "replicasets");
 const REPLICATION_CONTROLLERS: (&str, &str) = ("", "replicationcontrollers");
+/// The condition type that reports why a ReplicaSet cannot create its pods.
+pub const REPLICA_FAILURE: &str = "ReplicaFailure";
 /// Interval for polling the pods of a deleted predecessor, whose termination does not trigger this ReplicaSet.
 const PREDECESSOR_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -28,29 +36,74 @@ const PREDECESSOR_POLL_INTERVAL: std::time::Duration = std::time::Duration::from
 pub const CONTROLLER: Controller = Controller {
     name: "replicaset",
     watches: &[REPLICA_SETS, ("", "pods")],
-    keys: |root, event| workload::keys(root, event, REPLICA_SETS),
-    reconcile: |root, key, cx| reconcile(root, key, "replicaset-controller", cx),
-    resync: |root| keys_of(root, REPLICA_SETS.0, REPLICA_SETS.1),
+    keys: |state, event| workload::keys(state, event, REPLICA_SETS),
+    reconcile: reconcile::<ReplicaSet>,
+    resync: |state| keys_of(state, REPLICA_SETS.0, REPLICA_SETS.1),
 };
 
 /// The controller that manages the pods of ReplicationControllers.
 pub const REPLICATION_CONTROLLER: Controller = Controller {
     name: "replicationcontroller",
     watches: &[REPLICATION_CONTROLLERS, ("", "pods")],
-    keys: |root, event| workload::keys(root, event, REPLICATION_CONTROLLERS),
-    reconcile: |root, key, cx| reconcile(root, key, "replication-controller", cx),
-    resync: |root| keys_of(root, REPLICATION_CONTROLLERS.0, REPLICATION_CONTROLLERS.1),
+    keys: |state, event| workload::keys(state, event, REPLICATION_CONTROLLERS),
+    reconcile: reconcile::<ReplicationController>,
+    resync: |state| keys_of(state, REPLICATION_CONTROLLERS.0, REPLICATION_CONTROLLERS.1),
 };
 
-fn reconcile(state: &State, key: &Key, component: &'static str, cx: &mut ReconcileContext) -> Plan {
-    let Some(mut set) = WorkloadSync::read(state, key, component, cx) else { return Plan::default() };
-    let mut pods = set.claim(("", "pods"), |_| true);
+/// The numbers of a ReplicaSet's active pods that its status reports.
+struct ReplicaCounts {
+    total: usize,
+    fully_labeled: usize,
+    ready: usize,
+    available: usize,
+}
+
+/// A ReplicaSet or a ReplicationController, whose structs have the same fields but different types.
+trait ReplicatedWorkload: PodWorkload {
+    /// The controller name that appears as the source of Events.
+    const COMPONENT: &'static str;
+
+    fn replicas(spec: &Self::Spec) -> Option<i32>;
+    fn set_counts(status: &mut Self::Status, counts: &ReplicaCounts, generation: i64);
+}
+
+macro_rules! replicated_workload {
+    ($kind:ty, $component:literal) => {
+        impl ReplicatedWorkload for $kind {
+            const COMPONENT: &'static str = $component;
+
+            fn replicas(spec: &Self::Spec) -> Option<i32> {
+                spec.replicas
+            }
+
+            fn set_counts(status: &mut Self::Status, counts: &ReplicaCounts, generation: i64) {
+                status.replicas = typed::int32(counts.total);
+                status.fully_labeled_replicas = typed::nonzero(counts.fully_labeled);
+                status.ready_replicas = typed::nonzero(counts.ready);
+                status.available_replicas = typed::nonzero(counts.available);
+                status.observed_generation = Some(generation);
+            }
+        }
+    };
+}
+
+replicated_workload!(ReplicaSet, "replicaset-controller");
+replicated_workload!(ReplicationController, "replication-controller");
+
+fn is_active(pod: &Record) -> bool {
+    PodHeader::new(pod).is_active()
+}
+
+fn reconcile<T: ReplicatedWorkload>(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+    let Some(mut set) = WorkloadSync::<T>::read(state, key, T::COMPONENT, cx)? else { return Ok(Plan::default()) };
+    let desired = T::replicas(set.spec()).ok_or_else(|| DecodeError::missing::<T>("spec.replicas"))?;
+    let (desired, mut created) = (typed::size(Some(desired)), Ok(()));
+    let mut pods = set.claim(PODS, |_| true)?;
     let stopping = pods.iter().filter(|(_, pod)| !is_active(pod) && fencing_lease::is_exclusive(pod)).count();
     pods.retain(|(_, pod)| is_active(pod));
-    let (desired, mut created) = (json::size(&set.object, "spec.replicas"), Ok(()));
     if set.is_alive() && pods.len() > desired {
-        pods_to_delete(state, &set.object, &pods, pods.len() - desired).into_iter().for_each(|pod| set.delete(pod));
-    } else if set.is_alive() && desired > 0 && set.may_start(!pods.is_empty()) && pods.len() < desired {
+        pods_to_delete(state, set.current, &pods, pods.len() - desired).into_iter().for_each(|pod| set.delete(pod));
+    } else if set.is_alive() && desired > 0 && set.may_start(!pods.is_empty())? && pods.len() < desired {
         let others = count_predecessor_pods(&set);
         if others > 0 {
             set.plan.requeue_after(PREDECESSOR_POLL_INTERVAL);
@@ -61,77 +114,71 @@ fn reconcile(state: &State, key: &Key, component: &'static str, cx: &mut Reconci
         }
     }
     sync_failure_condition(&mut set, created.err());
-    let labels = LabelSelector::from_map(&meta::labels(&set.object["spec"]["template"]));
-    let counts = [
-        ("fullyLabeledReplicas", pods.iter().filter(|(_, pod)| emit::is_selected(&labels, pod)).count()),
-        ("readyReplicas", pods.iter().filter(|(_, pod)| is_ready(pod)).count()),
-        ("availableReplicas", pods.iter().filter(|(_, pod)| set.is_available(pod)).count()),
-    ];
-    set.set_status_counts(&[("replicas", pods.len())], &counts);
-    set.finish()
+    let labels = T::template(set.spec()).and_then(|template| template.metadata.as_ref()?.labels.as_ref());
+    let labels = LabelSelector::from_map(labels.into_iter().flatten());
+    let counts = ReplicaCounts {
+        total: pods.len(),
+        fully_labeled: pods.iter().filter(|(_, pod)| query::is_selected(&labels, pod)).count(),
+        ready: pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count(),
+        available: pods.iter().filter(|(_, pod)| set.is_available(pod)).count(),
+    };
+    T::set_counts(&mut set.status, &counts, set.current.header.generation);
+    Ok(set.finish())
 }
 
 /// For a ReplicaSet of at-most-once pods, counts the matching pods of deleted owners that may still be running.
-fn count_predecessor_pods(workload @ WorkloadSync { state, object: set, .. }: &WorkloadSync<'_>) -> usize {
+fn count_predecessor_pods(set: &WorkloadSync<'_, impl PodWorkload>) -> usize {
     fn is_abandoned(state: &State, object: &Record, levels: u8) -> bool {
-        let owner = emit::controller_of(object).map(|uid| state.get(state.by_uid(uid)?));
+        let owner = query::controller_of(object).map(|uid| state.get(state.by_uid(uid)?));
         levels > 0 && owner.is_some_and(|owner| owner.is_none_or(|owner| is_abandoned(state, owner, levels - 1)))
     }
-    if !crate::node::fencing_lease::is_requested_by(set) {
+    if !set.is_at_most_once() {
         return 0;
     }
-    let mut selector = workload.selector();
-    selector.requirements.retain(|one| one.key != "pod-template-hash");
-    let pods = emit::selected(state, ("", "pods"), meta::namespace(set), &selector);
-    let others = pods.iter().filter(|(_, pod)| emit::controller_of(pod) != Some(meta::uid(set)));
+    let mut selector = set.selector().clone();
+    selector.requirements.retain(|requirement| requirement.key != HASH_LABEL);
+    let pods = query::selected(set.state, PODS, &set.key.namespace, &selector);
+    let others = pods.iter().filter(|(_, pod)| query::controller_of(pod) != Some(set.current.header.uid.as_str()));
     // A pod is abandoned if its ReplicaSet or that ReplicaSet's Deployment is gone.
-    others.filter(|(_, pod)| fencing_lease::is_exclusive(pod) && is_abandoned(state, pod, 2)).count()
+    others.filter(|(_, pod)| fencing_lease::is_exclusive(pod) && is_abandoned(set.state, pod, 2)).count()
 }
 
-fn create_pod(set: &mut WorkloadSync<'_>) -> Result<(), String> {
-    let pod = set.new_pod(None, &format!("{}-", set.key.name));
-    let message = format!("Created pod: {}", meta::name(&pod));
-    let mut command = set.create_command(("", "pods"), pod)?;
+fn create_pod(set: &mut WorkloadSync<'_, impl PodWorkload>) -> Result<(), CreateError> {
+    let pod = set.new_pod(None, &format!("{}-", set.key.name))?;
     // If the ReplicaSet was scaled down concurrently, another one may already have replaced these pods.
-    command.preconditions.extend(
-        fencing_lease::is_requested_by(&set.object)
-            .then(|| state::Precondition::revision(set.key.clone(), set.current.revision)),
-    );
-    set.push(command, "SuccessfulCreate", &message);
-    Ok(())
+    let unchanged = set.is_at_most_once().then(|| Precondition::revision(set.key.clone(), set.current.revision));
+    set.push_pod(pod, unchanged)
 }
 
 /// Sets the `ReplicaFailure` condition and records one warning per reason if pod creation failed. Otherwise removes the
 /// condition.
-fn sync_failure_condition(set: &mut WorkloadSync<'_>, failure: Option<String>) {
-    let Some(message) = failure else { return json::remove_condition(&mut set.object, "ReplicaFailure") };
-    let condition =
-        json::ConditionSpec { kind: "ReplicaFailure", status: "True", reason: "FailedCreate", message: &message };
-    json::set_condition(&mut set.object, &condition, "", &set.cx.time());
-    set.warn("FailedCreate", &format!("Error creating: {message}"));
-    set.plan.requeue_after(workload::CREATE_RETRY_DELAY);
+fn sync_failure_condition<T: PodWorkload>(set: &mut WorkloadSync<'_, T>, failure: Option<CreateError>) {
+    let Some(error) = failure else { return conditions::remove(T::conditions(&mut set.status), REPLICA_FAILURE) };
+    let message = &error.to_string();
+    let condition = ConditionSpec { kind: REPLICA_FAILURE, status: "True", reason: "FailedCreate", message };
+    conditions::set(T::conditions(&mut set.status), &condition, set.cx.now);
+    set.report_failed_create(&error);
 }
 
 /// Selects the pods to delete when scaling down. In order, it prefers pods that are unscheduled, pending, not ready,
 /// lower in deletion cost, on a node with more pods of the same Deployment, ready for a shorter time, restarted more
 /// often, and younger.
-fn pods_to_delete<'a>(state: &State, set: &Value, pods: &[KeyedRecord<'a>], count: usize) -> Vec<KeyedRecord<'a>> {
+fn pods_to_delete<'a>(state: &State, set: &Record, pods: &[KeyedRecord<'a>], count: usize) -> Vec<KeyedRecord<'a>> {
     if count == pods.len() {
         return pods.to_vec();
     }
     let mut ranked: Vec<_> = pods
         .iter()
         .map(|&(key, pod)| {
-            let phase = match emit::field(pod, "status.phase") {
-                "Pending" | "" => 0,
-                "Unknown" => 1,
-                _ => 2,
+            let header = PodHeader::new(pod);
+            let phase = match header.phase() {
+                Some(PodPhase::Pending) | None => 0,
+                Some(PodPhase::Unknown) => 1,
+                Some(_) => 2,
             };
-            let ready = is_ready(pod);
-            let [cost, since, restarts] =
-                ["deletion-cost", "ready-since", "restarts"].map(|name| emit::number(pod, name));
-            let worth = (!pod.header.node.is_empty(), phase, ready, cost);
-            let age = (Reverse(since), Reverse(restarts), Reverse(pod.header.creation_ms));
+            let worth = (!pod.header.node.is_empty(), phase, header.is_ready(), header.deletion_cost());
+            let ready_since_ms = header.ready_since_ms().unwrap_or(0);
+            let age = (Reverse(ready_since_ms), Reverse(header.restarts()), Reverse(pod.header.creation_ms));
             (worth, Reverse(0), age, key, pod)
         })
         .collect();
@@ -148,12 +195,12 @@ fn pods_to_delete<'a>(state: &State, set: &Value, pods: &[KeyedRecord<'a>], coun
 }
 
 /// Counts, per node, the active pods of the other ReplicaSets of the same Deployment.
-fn siblings_per_node<'a>(state: &'a State, set: &Value) -> BTreeMap<&'a str, usize> {
+fn siblings_per_node<'a>(state: &'a State, set: &Record) -> BTreeMap<&'a str, usize> {
     let mut counts = BTreeMap::new();
-    let Some(owner) = meta::controller(set) else { return counts };
-    let siblings = state.owned_by(&owner.uid).filter(|key| key.resource == "replicasets");
-    for sibling in siblings.filter_map(|key| state.get(key)).filter(|sibling| sibling.header.uid != meta::uid(set)) {
-        for (_, pod) in emit::controlled_by(state, &sibling.header.uid, "pods").filter(|(_, pod)| is_active(pod)) {
+    let Some(owner) = query::controller_of(set) else { return counts };
+    let siblings = state.owned_by(owner).filter(|key| key.resource == REPLICA_SETS.1);
+    for sibling in siblings.filter_map(|key| state.get(key)).filter(|sibling| sibling.header.uid != set.header.uid) {
+        for (_, pod) in query::controlled_by(state, &sibling.header.uid, PODS.1).filter(|(_, pod)| is_active(pod)) {
             *counts.entry(pod.header.node.as_str()).or_insert(0) += 1;
         }
     }
@@ -162,10 +209,12 @@ fn siblings_per_node<'a>(state: &'a State, set: &Value) -> BTreeMap<&'a str, usi
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use objects::meta;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::harness::{ControlHarness, pod};
+    use crate::object::json;
 
     fn set(replicas: i64) -> Value {
         json!({
@@ -244,13 +293,11 @@ mod tests {
             json::set_entry(pod, "metadata.annotations", "controller.kubernetes.io/pod-deletion-cost", "-5".into())
         });
         spoil(&mut world, &pods[3], &|pod| {
-            let condition = json::ConditionSpec { kind: "Ready", status: "False", reason: "", message: "" };
-            json::set_condition(pod, &condition, "", "2026-01-02T03:04:06Z");
+            pod["status"]["conditions"] = json!([{ "type": "Ready", "status": "False" }]);
         });
-        let set = world.object(&key);
+        let set = world.state.get(&key).expect("there");
         let current: Vec<_> = pods.iter().map(|key| (key, world.state.get(key).expect("there"))).collect();
-        let order: Vec<&Key> =
-            pods_to_delete(&world.state, &set, &current, 2).into_iter().map(|(key, _)| key).collect();
+        let order: Vec<&Key> = pods_to_delete(&world.state, set, &current, 2).into_iter().map(|(key, _)| key).collect();
         assert_eq!(order, [&pods[3], &pods[2]], "not ready before cheap before the others");
     }
 

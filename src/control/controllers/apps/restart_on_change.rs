@@ -5,14 +5,19 @@
 
 use std::collections::BTreeMap;
 
-use objects::kinds::apps::workload::{OBSERVED_DIGESTS, RESTART_ON_CHANGE, RESTARTED_FOR};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use k8s_openapi::api::core::v1::PodTemplateSpec;
+use objects::kinds::apps::workload::{OBSERVED_DIGESTS, RESTARTED_FOR};
 use objects::meta;
+use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson};
 use serde_json::json;
 use siphasher::sip::SipHasher;
-use state::{Key, State};
+use state::{Key, Record, State};
 
+use super::kinds::PodWorkload;
 use super::workload::WorkloadSync;
-use crate::object::{emit, encryption, json, record};
+use crate::object::header::WorkloadHeader;
+use crate::object::{encryption, record, write};
 use crate::{Controller, Plan, ReconcileContext};
 
 const WATCHED: [(&str, &str); 5] =
@@ -22,74 +27,98 @@ const WATCHED: [(&str, &str); 5] =
 pub const CONTROLLER: Controller = Controller {
     name: "restart",
     watches: &WATCHED,
-    keys: |root, event| match event.key.group.as_str() {
-        "" => opted_in_workloads(root, Some(&event.key.namespace)),
-        _ => Vec::from_iter(
-            event.new.iter().filter(|one| emit::field(one, RESTART_ON_CHANGE) == "true").map(|_| event.key.clone()),
-        ),
+    keys: |state, event| match event.key.group.as_str() {
+        "" => opted_in_workloads(state, Some(&event.key.namespace)),
+        _ => Vec::from_iter(event.new.iter().filter(|workload| has_opted_in(workload)).map(|_| event.key.clone())),
     },
     reconcile,
-    resync: |root| opted_in_workloads(root, None),
+    resync: |state| opted_in_workloads(state, None),
 };
+
+fn has_opted_in(workload: &Record) -> bool {
+    WorkloadHeader::new(workload).restarts_on_change()
+}
 
 fn opted_in_workloads(state: &State, namespace: Option<&str>) -> Vec<Key> {
     let all = WATCHED[..3].iter().flat_map(|(group, resource)| state.list(group, resource, namespace));
-    all.filter(|(_, one)| emit::field(one, RESTART_ON_CHANGE) == "true").map(|(key, _)| key.clone()).collect()
+    all.filter(|(_, workload)| has_opted_in(workload)).map(|(key, _)| key.clone()).collect()
 }
 
-/// Hashes the data of a ConfigMap or Secret. A Secret's hash is keyed with its UID, which only readers of the Secret
-/// know, so nobody else can test passwords against the hash.
-fn digest(state: &State, key: &Key, cx: &ReconcileContext) -> Option<String> {
-    let current = state.get(key)?;
-    let object = record::parse(&*encryption::decrypt_record(current, cx.settings.encryptor.as_deref()).ok()?);
+/// Hashes the stored data of a ConfigMap or Secret. A Secret's hash is keyed with its UID, which only readers of the
+/// Secret know, so nobody else can test passwords against the hash.
+///
+/// Returns `None` if the source is missing or cannot be decrypted, neither of which may restart anything.
+fn digest(state: &State, key: &Key, cx: &ReconcileContext) -> Result<Option<String>, DecodeError> {
+    let decrypted = state.get(key).map(|current| encryption::decrypt_record(current, cx.settings.encryptor.as_deref()));
+    let Some(Ok(current)) = decrypted else { return Ok(None) };
+    let object = record::read::<PartialObjectMetadata>(&current)?;
+    let data = meta::canonical(json!([object.raw()["data"], object.raw()["binaryData"]]));
     let salt = if key.resource == "secrets" { current.header.uid.as_str() } else { "" };
     let [low, high] = [0, 1].map(|half| SipHasher::new_with_keys(half, 0).hash(salt.as_bytes()));
-    Some(format!(
-        "{:016x}",
-        SipHasher::new_with_keys(low, high)
-            .hash(meta::canonical(json!([object["data"], object["binaryData"]])).as_bytes())
-    ))
+    Ok(Some(format!("{:016x}", SipHasher::new_with_keys(low, high).hash(data.as_bytes()))))
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
-    let workload = WorkloadSync::read(state, key, "restart-controller", cx);
-    let Some(mut workload) =
-        workload.filter(|workload| workload.is_alive() && emit::field(workload.current, RESTART_ON_CHANGE) == "true")
-    else {
-        return Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+    match key.resource.as_str() {
+        "daemonsets" => restart::<DaemonSet>(
+            (state, key, cx),
+            |status| Some(status.number_ready),
+            |set| Some(&mut set.spec.as_mut()?.template),
+        ),
+        "statefulsets" => restart::<StatefulSet>(
+            (state, key, cx),
+            |status| status.ready_replicas,
+            |set| Some(&mut set.spec.as_mut()?.template),
+        ),
+        _ => restart::<Deployment>(
+            (state, key, cx),
+            |status| status.ready_replicas,
+            |deployment| Some(&mut deployment.spec.as_mut()?.template),
+        ),
+    }
+}
+
+/// Records the digests of a workload's sources, and annotates its template if one of them has changed.
+fn restart<T: PodWorkload>(
+    (state, key, cx): (&State, &Key, &mut ReconcileContext),
+    ready_pods: fn(&T::Status) -> Option<i32>,
+    template_mut: fn(&mut T) -> Option<&mut PodTemplateSpec>,
+) -> Result<Plan, DecodeError> {
+    let workload = WorkloadSync::<T>::read(state, key, "restart-controller", cx)?;
+    let Some(mut workload) = workload.filter(|workload| workload.is_alive() && has_opted_in(workload.current)) else {
+        return Ok(Plan::default());
     };
-    let mut template = workload.object["spec"]["template"].clone();
-    json::remove(&mut template, "spec.imagePullSecrets");
-    let named = objects::kinds::pod_references(&template);
-    let before: BTreeMap<String, String> =
-        serde_json::from_str(meta::annotation(&workload.object, OBSERVED_DIGESTS)).unwrap_or_default();
-    let sources = named
-        .config_maps
-        .iter()
-        .map(|name| ("configmaps", name))
-        .chain(named.secrets.iter().map(|name| ("secrets", name)));
-    let now = BTreeMap::from_iter(sources.map(|(resource, name)| {
-        let source = format!("{resource}/{name}");
-        let digest = digest(state, &Key::new("", resource, &key.namespace, name), workload.cx)
-            .or_else(|| before.get(&source).cloned());
-        (source, digest.unwrap_or_default())
-    }));
+    let mut template = T::template(workload.spec()).cloned().unwrap_or_default();
+    template.spec.iter_mut().for_each(|spec| spec.image_pull_secrets = None);
+    let named = objects::kinds::pod_references(&template.to_json());
+    // Users can overwrite the annotation. A malformed one counts as absent and is written again.
+    let observed = typed::annotation(workload.object.metadata(), OBSERVED_DIGESTS).unwrap_or_default();
+    let before: BTreeMap<String, String> = serde_json::from_str(observed).unwrap_or_default();
+    let mut now = BTreeMap::new();
+    for (resource, names) in [("configmaps", &named.config_maps), ("secrets", &named.secrets)] {
+        for name in names {
+            let source = format!("{resource}/{name}");
+            let digest = digest(state, &Key::new("", resource, &key.namespace, name), workload.cx)?;
+            let digest = digest.or_else(|| before.get(&source).cloned()).unwrap_or_default();
+            now.insert(source, digest);
+        }
+    }
     // A source that appears later matters only to pods that started without it.
-    let has_ready_pods =
-        json::count(&workload.object, "status.readyReplicas") + json::count(&workload.object, "status.numberReady") > 0;
+    let has_ready_pods = ready_pods(&workload.status) > Some(0);
     let changed = now.iter().filter(|(source, now)| {
         before.get(*source).is_some_and(|before| before != *now && (has_ready_pods || !before.is_empty()))
     });
-    let (changed, digests) = (Vec::from_iter(changed.map(|(source, _)| source.as_str())), json!(now).to_string());
-    json::set_entry(&mut workload.object, "metadata.annotations", OBSERVED_DIGESTS, digests.into());
+    let changed = Vec::from_iter(changed.map(|(source, _)| source.as_str()));
+    typed::set_annotation(workload.object.edit().metadata_mut(), OBSERVED_DIGESTS, json!(now).to_string());
     if changed.is_empty() {
-        workload.plan.commands.extend(emit::update(key, workload.current, &workload.object));
-        return workload.plan;
+        workload.plan.writes.extend(write::update(key, workload.current, &workload.object.as_json(), workload.cx));
+        return Ok(workload.plan);
     }
     let message = format!("{} changed by revision {}", changed.join(", "), state.revision());
-    json::set_entry(&mut workload.object, "spec.template.metadata.annotations", RESTARTED_FOR, message.as_str().into());
-    if let Some(command) = emit::update_spec(key, workload.current, &mut workload.object) {
-        workload.push(command, "RestartedOnChange", &message);
+    let template = template_mut(workload.object.edit()).ok_or_else(|| DecodeError::missing::<T>("spec.template"))?;
+    typed::set_annotation(template.metadata.get_or_insert_default(), RESTARTED_FOR, &message);
+    if let Some(update) = write::update_spec(key, workload.current, &mut workload.object.to_json(), workload.cx) {
+        workload.push(update, "RestartedOnChange", &message);
     }
-    workload.plan
+    Ok(workload.plan)
 }

@@ -4,12 +4,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::Job;
 use objects::kinds::apps::workload::{START_AFTER, parse_start_dependency};
+use objects::typed::{DecodeError, PartialObjectMetadata};
 use state::{Key, Record, State};
 
+use super::kinds::PodWorkload;
 use super::workload::WorkloadSync;
-use crate::object::json::ConditionSpec;
-use crate::object::{emit, json, record};
+use crate::object::conditions::{self, Condition, ConditionSpec};
+use crate::object::header::{JobHeader, JobOutcome, WorkloadHeader};
+use crate::object::{event, query, record};
 
 /// The condition type that records whether a workload with `hactl.io/start-after` has started.
 pub const STARTED: &str = "hactl.io/Started";
@@ -17,96 +22,125 @@ pub const STARTED: &str = "hactl.io/Started";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 fn predecessors(state: &State, key: &Key) -> Vec<Key> {
-    let named = state
-        .get(key)
-        .map_or("", |workload| emit::field(workload, START_AFTER))
-        .split(',')
-        .filter_map(parse_start_dependency);
+    let names = state.get(key).map_or("", |workload| WorkloadHeader::new(workload).start_after());
+    let named = names.split(',').filter_map(parse_start_dependency);
     named.map(|(group, resource, name)| Key::new(group, resource, &key.namespace, name)).collect()
 }
 
-fn is_ready(key: &Key, current: &Record) -> bool {
-    let (desired, counts) = match key.resource.as_str() {
-        "jobs" => return emit::field(current, "finished") == "Complete",
-        "daemonsets" => ("status.desiredNumberScheduled", "status.numberAvailable"),
-        _ => ("spec.replicas", "status.availableReplicas"),
+/// Returns whether a Job is complete, or another workload has all the available pods that its current spec asks for.
+fn is_ready(key: &Key, current: &Record) -> Result<bool, DecodeError> {
+    let (observed, available, desired) = match key.resource.as_str() {
+        "jobs" => return Ok(JobHeader::new(current).outcome() == Some(JobOutcome::Complete)),
+        "daemonsets" => {
+            let status = record::decode::<DaemonSet>(current)?.status.unwrap_or_default();
+            (status.observed_generation, status.number_available, Some(status.desired_number_scheduled))
+        }
+        "statefulsets" => {
+            let StatefulSet { spec, status, .. } = record::decode::<StatefulSet>(current)?;
+            let status = status.unwrap_or_default();
+            (status.observed_generation, status.available_replicas, spec.and_then(|spec| spec.replicas))
+        }
+        _ => {
+            let Deployment { spec, status, .. } = record::decode::<Deployment>(current)?;
+            let status = status.unwrap_or_default();
+            (status.observed_generation, status.available_replicas, spec.and_then(|spec| spec.replicas))
+        }
     };
-    let object = record::parse(current);
-    json::count(&object, "status.observedGeneration") == current.header.generation
-        && json::count(&object, counts) >= json::count(&object, desired)
+    Ok(observed.unwrap_or(0) == current.header.generation && available.unwrap_or(0) >= desired.unwrap_or(0))
 }
 
-fn unready_predecessors(state: &State, key: &Key) -> Vec<Key> {
-    predecessors(state, key)
-        .into_iter()
-        .filter(|key| !state.get(key).is_some_and(|current| is_ready(key, current)))
-        .collect()
+fn unready_predecessors(state: &State, key: &Key) -> Result<Vec<Key>, DecodeError> {
+    let mut unready = Vec::new();
+    for key in predecessors(state, key) {
+        if !state.get(&key).map_or(Ok(false), |current| is_ready(&key, current))? {
+            unready.push(key);
+        }
+    }
+    Ok(unready)
+}
+
+/// Returns whether a stored workload has the `STARTED` condition with this status.
+fn has_started_status<T: PodWorkload>(workload: &Record, expected: &str) -> Result<bool, DecodeError> {
+    let mut status = record::decode::<T>(workload)?.status().cloned().unwrap_or_default();
+    Ok(conditions::find(T::conditions(&mut status), STARTED).is_some_and(|started| started.spec().status == expected))
 }
 
 /// Returns whether a workload that has not started yet lists this one as a predecessor.
-pub fn is_awaited(state: &State, key: &Key) -> bool {
-    let kinds = [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("batch", "jobs")];
-    kinds.into_iter().flat_map(|(group, resource)| state.list(group, resource, Some(&key.namespace))).any(
-        |(other, current)| {
-            !emit::field(current, START_AFTER).is_empty()
+///
+/// # Errors
+/// Fails if the record of a workload that lists it is damaged.
+pub fn is_awaited(state: &State, key: &Key) -> Result<bool, DecodeError> {
+    fn by<T: PodWorkload>(state: &State, key: &Key) -> Result<bool, DecodeError> {
+        for (other, current) in state.list(T::GROUP, T::URL_PATH_SEGMENT, Some(&key.namespace)) {
+            if !WorkloadHeader::new(current).start_after().is_empty()
                 && predecessors(state, other).contains(key)
-                && json::condition_status(&record::parse(current), STARTED) == "False"
-        },
-    )
+                && has_started_status::<T>(current, "False")?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+    Ok(by::<Deployment>(state, key)?
+        || by::<StatefulSet>(state, key)?
+        || by::<DaemonSet>(state, key)?
+        || by::<Job>(state, key)?)
 }
 
-fn waits_for_itself(state: &State, key: &Key) -> bool {
+fn waits_for_itself(state: &State, key: &Key) -> Result<bool, DecodeError> {
     let (mut seen, mut open) = (BTreeSet::new(), vec![key.clone()]);
     while let Some(next) = open.pop() {
-        open.extend(unready_predecessors(state, &next).into_iter().filter(|key| seen.insert(key.clone())));
+        open.extend(unready_predecessors(state, &next)?.into_iter().filter(|key| seen.insert(key.clone())));
     }
-    seen.contains(key)
+    Ok(seen.contains(key))
 }
 
-impl WorkloadSync<'_> {
+/// Returns whether any ReplicaSet of the workload's controller has started.
+fn has_started_sibling(state: &State, workload: &Record) -> Result<bool, DecodeError> {
+    for (_, set) in query::controlled_by(state, query::controller_of(workload).unwrap_or(""), "replicasets") {
+        if has_started_status::<ReplicaSet>(set, "True")? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+impl<T: PodWorkload> WorkloadSync<'_, T> {
     /// Returns whether the workload's start order allows it to create pods. A workload that already has pods counts as
     /// started.
-    pub fn may_start(&mut self, has_pods: bool) -> bool {
-        let owner_key = emit::controller_of(self.current).and_then(|uid| self.state.by_uid(uid));
+    ///
+    /// # Errors
+    /// Fails if the record of a predecessor or of the workload's Deployment is damaged.
+    pub fn may_start(&mut self, has_pods: bool) -> Result<bool, DecodeError> {
+        let (state, conditions) = (self.state, T::conditions(&mut self.status));
+        let owner_key = query::controller_of(self.current).and_then(|uid| state.by_uid(uid));
         let key = owner_key.filter(|key| key.resource == "deployments").unwrap_or(self.key);
-        if predecessors(self.state, key).is_empty() {
-            json::remove_condition(&mut self.object, STARTED);
-            return true;
+        if predecessors(state, key).is_empty() {
+            conditions::remove(conditions, STARTED);
+            return Ok(true);
         }
-        let mut revisions =
-            emit::controlled_by(self.state, emit::controller_of(self.current).unwrap_or(""), "replicasets");
-        let has_begun = |set: &Record| json::condition_status(&record::parse(set), STARTED) == "True";
-        let begun = has_pods || has_begun(self.current) || revisions.any(|(_, set)| has_begun(set));
-        let names = if begun { Vec::new() } else { unready_predecessors(self.state, key) }.into_iter().map(|key| {
-            format!(
-                "{}/{}{}",
-                key.resource.trim_end_matches('s'),
-                key.name,
-                if self.state.get(&key).is_none() { " (not found)" } else { "" }
-            )
+        let started = has_pods || conditions::is_true(conditions, STARTED) || has_started_sibling(state, self.current)?;
+        let names = if started { Vec::new() } else { unready_predecessors(state, key)? }.into_iter().map(|key| {
+            let remark = if state.get(&key).is_none() { " (not found)" } else { "" };
+            format!("{}/{}{remark}", key.resource.trim_end_matches('s'), key.name)
         });
         let (status, reason, message) = match Vec::from_iter(names).join(", ") {
             names if names.is_empty() => ("True", "PredecessorsReady", names),
-            names if waits_for_itself(self.state, key) => {
+            names if waits_for_itself(state, key)? => {
                 ("False", "CircularStartOrder", format!("{START_AFTER} leads in a circle through {names}"))
             }
             names => ("False", "WaitingForPredecessors", format!("{START_AFTER} waits for {names}")),
         };
-        let changed = json::set_condition(
-            &mut self.object,
-            &ConditionSpec { kind: STARTED, status, reason, message: &message },
-            "",
-            &self.cx.time(),
-        );
+        let condition = ConditionSpec { kind: STARTED, status, reason, message: &message };
+        let changed = conditions::set(conditions, &condition, self.cx.now).is_some();
         if status == "False" {
-            let about = self.state.get(key).filter(|_| changed).map(|about| record::parse(about));
-            self.plan
-                .commands
-                .extend(about.and_then(|about| {
-                    emit::warn_once(self.state, &about, (self.component, reason), &message, self.cx)
-                }));
+            if let Some(subject) = state.get(key).filter(|_| changed) {
+                let subject = record::read::<PartialObjectMetadata>(subject)?;
+                let warning = event::warn_once(state, subject.raw(), (self.component, reason), &message, self.cx);
+                self.plan.writes.extend(warning);
+            }
             self.plan.requeue_after(POLL_INTERVAL);
         }
-        status == "True"
+        Ok(status == "True")
     }
 }

@@ -11,15 +11,19 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use k8s_openapi::api::apps::v1::{RollingUpdateStatefulSetStrategy, StatefulSet, StatefulSetSpec};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::meta;
-use serde_json::{Value, json};
+use objects::typed::{self, DecodeError, PartialObjectMetadata, Rounding, TypedJson};
+use serde_json::Value;
 use state::{Key, Record, State};
 
-use super::deployment::resolve_int_or_percent;
 use super::history::{REVISION_HASH_LABEL, REVISIONS, TemplateRevision};
-use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, WorkloadSync};
+use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadSync};
 use crate::controllers::keys_of;
-use crate::object::{emit, json, record};
+use crate::object::header::PodHeader;
+use crate::object::{query, record, write};
 use crate::scheduler::MAX_CLAIMS;
 use crate::storage::{self, CLAIMS};
 use crate::{Controller, Plan, ReconcileContext};
@@ -32,19 +36,23 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub const CONTROLLER: Controller = Controller {
     name: "statefulset",
     watches: &[STATEFUL_SETS, ("", "pods"), REVISIONS],
-    keys: |root, event| workload::keys(root, event, STATEFUL_SETS),
+    keys: |state, event| workload::keys(state, event, STATEFUL_SETS),
     reconcile,
-    resync: |root| keys_of(root, STATEFUL_SETS.0, STATEFUL_SETS.1),
+    resync: |state| keys_of(state, STATEFUL_SETS.0, STATEFUL_SETS.1),
 };
 
 struct StatefulSetSync<'a, 'b> {
-    workload: &'b mut WorkloadSync<'a>,
+    workload: &'b mut WorkloadSync<'a, StatefulSet>,
     pods: BTreeMap<usize, KeyedRecord<'a>>,
     ordinals: Range<usize>,
     /// Pods with this ordinal or a higher one get the newest template.
     partition: usize,
     ordered: bool,
     is_rolling: bool,
+    /// Whether the retention policy deletes the claims together with the StatefulSet.
+    deletes_claims_when_deleted: bool,
+    /// Whether the retention policy deletes a pod's claims when the StatefulSet is scaled down.
+    deletes_claims_when_scaled: bool,
     current: &'b TemplateRevision<'a>,
     newest: &'b TemplateRevision<'a>,
 }
@@ -58,33 +66,41 @@ fn has_revision(pod: &Record, revision: &TemplateRevision<'_>) -> bool {
     pod.header.labels.get(REVISION_HASH_LABEL) == Some(revision.name())
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
-    let Some(mut workload) =
-        WorkloadSync::read(state, key, "statefulset-controller", cx).filter(WorkloadSync::is_alive)
-    else {
-        return Plan::default();
-    };
-    if json::items(&workload.object, "spec.volumeClaimTemplates").len() > MAX_CLAIMS {
+fn rolling_update_strategy(spec: &StatefulSetSpec) -> Option<&RollingUpdateStatefulSetStrategy> {
+    spec.update_strategy.as_ref()?.rolling_update.as_ref()
+}
+
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+    let workload = WorkloadSync::<StatefulSet>::read(state, key, "statefulset-controller", cx)?;
+    let Some(mut workload) = workload.filter(WorkloadSync::is_alive) else { return Ok(Plan::default()) };
+    if typed::items(&workload.spec().volume_claim_templates).len() > MAX_CLAIMS {
         workload
             .warn("FailedCreate", &format!("spec.volumeClaimTemplates has more than the limit of {MAX_CLAIMS} items"));
-        return workload.plan;
+        return Ok(workload.plan);
     }
-    let Some((newest, older)) = workload.sync_revisions() else { return workload.plan };
-    let pods = workload.claim(("", "pods"), |pod| ordinal(key, pod).is_some());
-    let (spec, first) = (&workload.object["spec"], json::size(&workload.object, "spec.ordinals.start"));
+    let Some(history) = workload.sync_revisions(|status| &mut status.collision_count)? else {
+        return Ok(workload.plan);
+    };
+    let pods = workload.claim(PODS, |pod| ordinal(key, pod).is_some())?;
+    let (spec, current) = (workload.spec(), workload.status.current_revision.as_deref());
+    let replicas = spec.replicas.ok_or_else(|| DecodeError::missing::<StatefulSet>("spec.replicas"))?;
+    let first = typed::size(spec.ordinals.as_ref().and_then(|ordinals| ordinals.start));
+    let retention = spec.persistent_volume_claim_retention_policy.clone().unwrap_or_default();
     let mut set = StatefulSetSync {
         pods: pods.iter().filter_map(|pod| Some((ordinal(key, pod.0)?, *pod))).collect(),
-        ordinals: first..first + json::size(spec, "replicas"),
-        partition: first + json::size(spec, "updateStrategy.rollingUpdate.partition"),
-        ordered: spec["podManagementPolicy"] != "Parallel",
-        is_rolling: spec["updateStrategy"]["type"] != "OnDelete",
-        current: older.iter().find(|one| workload.object["status"]["currentRevision"] == one.name()).unwrap_or(&newest),
-        newest: &newest,
+        ordinals: first..first + typed::size(Some(replicas)),
+        partition: first + typed::size(rolling_update_strategy(spec).and_then(|strategy| strategy.partition)),
+        ordered: spec.pod_management_policy.as_deref() != Some("Parallel"),
+        is_rolling: spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete"),
+        deletes_claims_when_deleted: retention.when_deleted.as_deref() == Some("Delete"),
+        deletes_claims_when_scaled: retention.when_scaled.as_deref() == Some("Delete"),
+        current: history.older.iter().find(|old| Some(old.name()) == current).unwrap_or(&history.newest),
+        newest: &history.newest,
         workload: &mut workload,
     };
     // No pod is deleted before its claims have the owner references that the retention policy requires.
-    if set.workload.may_start(!pods.is_empty())
-        && set.sync_claim_owners()
+    if set.workload.may_start(!pods.is_empty())?
+        && set.sync_claim_owners()?
         && set.create_missing_pods()
         && set.scale_down()
         && set.is_rolling
@@ -92,25 +108,37 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
         set.rolling_update();
     }
     set.update_status();
-    workload.truncate_history(&older, &pods);
-    workload.finish()
+    let (current, limit) = (workload.status.current_revision.clone(), workload.spec().revision_history_limit);
+    workload.truncate_history(&history, &pods, current.as_deref(), limit);
+    Ok(workload.finish())
+}
+
+/// A claim that one pod of a StatefulSet needs.
+struct PodClaim {
+    key: Key,
+    /// The position of the claim's template in `spec.volumeClaimTemplates`.
+    template_index: usize,
+    /// The name of the template, which is also the name of the pod's volume.
+    volume_name: String,
 }
 
 impl StatefulSetSync<'_, '_> {
-    fn deletes_claims(&self, when: &str) -> bool {
-        self.workload.object["spec"]["persistentVolumeClaimRetentionPolicy"][when] == "Delete"
+    fn claim_templates(&self) -> &[PersistentVolumeClaim] {
+        typed::items(&self.workload.spec().volume_claim_templates)
     }
 
-    fn claims(&self, ordinal: usize) -> impl Iterator<Item = (Key, &Value)> {
-        let (set, templates) = (self.workload.key, json::items(&self.workload.object, "spec.volumeClaimTemplates"));
-        templates.iter().map(move |template| {
-            (storage::claim_key(&set.namespace, &format!("{}-{}-{ordinal}", meta::name(template), set.name)), template)
+    fn claims(&self, ordinal: usize) -> impl Iterator<Item = PodClaim> {
+        let set = self.workload.key;
+        self.claim_templates().iter().enumerate().map(move |(template_index, template)| {
+            let volume_name = template.metadata.name.clone().unwrap_or_default();
+            let key = storage::claim_key(&set.namespace, &format!("{volume_name}-{}-{ordinal}", set.name));
+            PodClaim { key, template_index, volume_name }
         })
     }
 
     /// Sets each claim's owner according to the retention policy: its pod, the StatefulSet, or none. Returns whether
     /// all claims were already correct.
-    fn sync_claim_owners(&mut self) -> bool {
+    fn sync_claim_owners(&mut self) -> Result<bool, DecodeError> {
         let (state, set_key, set) = (self.workload.state, self.workload.key, self.workload.current);
         // While a wanted pod is unavailable, a condemned pod that is evicted must not take its claims with it.
         let may_shrink = !self.ordered
@@ -118,42 +146,45 @@ impl StatefulSetSync<'_, '_> {
                 .ordinals
                 .clone()
                 .all(|ordinal| self.pods.get(&ordinal).is_some_and(|(_, pod)| self.workload.is_available(pod)));
-        let with_set = self.deletes_claims("whenDeleted").then_some(set);
+        let with_set = self.deletes_claims_when_deleted.then_some(set);
         let left = state
             .owned_by(&set.header.uid)
             .filter(|key| key.resource == CLAIMS && key.namespace == self.workload.key.namespace);
         let mut owners = BTreeMap::from_iter(left.map(|key| (key.clone(), (with_set, set))));
         for (ordinal, (_, pod)) in &self.pods {
-            let with_pod = (!self.ordinals.contains(ordinal) && self.deletes_claims("whenScaled")).then_some(&***pod);
-            for (key, _) in self.claims(*ordinal) {
+            let with_pod = (!self.ordinals.contains(ordinal) && self.deletes_claims_when_scaled).then_some(&***pod);
+            for PodClaim { key, .. } in self.claims(*ordinal) {
                 let Some(claim) = state.get(&key) else { continue };
-                let is_handed_over = emit::controller_of(claim) == Some(pod.header.uid.as_str());
+                let is_handed_over = query::controller_of(claim) == Some(pod.header.uid.as_str());
                 owners.insert(key, (with_pod.filter(|_| may_shrink || is_handed_over).or(with_set), &***pod));
             }
         }
-        let changes = owners.iter().filter_map(|(key, (desired, pod))| {
-            let (current, is_managed_owner) =
-                (state.get(key)?, |uid: &str| uid == set.header.uid || uid == pod.header.uid);
+        let mut were_correct = true;
+        for (key, (desired, pod)) in &owners {
+            let Some(current) = state.get(key).filter(|_| were_correct || self.workload.has_budget()) else { continue };
+            let is_managed_owner = |uid: &str| uid == set.header.uid || uid == pod.header.uid;
             let has = current.header.owners.iter().map(|owner| &owner.uid).filter(|uid| is_managed_owner(uid));
             if has.eq(desired.map(|owner| &owner.header.uid))
-                || emit::controller_of(current).is_some_and(|uid| !is_managed_owner(uid))
+                || query::controller_of(current).is_some_and(|uid| !is_managed_owner(uid))
             {
-                return None;
+                continue;
             }
-            let mut claim = record::parse(current);
-            let references = json::list(&mut claim, "metadata.ownerReferences");
-            references.retain(|one| !is_managed_owner(json::text(one, "uid")));
-            references.extend(desired.map(|owner| meta::owner_reference(&record::parse(owner))));
-            // The policy or the replicas may have changed in the meantime, or the set was deleted with its claims orphaned.
-            Some(emit::if_unchanged(emit::update(key, current, &claim)?, set_key, set))
-        });
-        let mut changes = changes.peekable();
-        if changes.peek().is_none() {
-            return true;
+            let mut claim = record::read::<PartialObjectMetadata>(current)?;
+            let references = claim.edit().metadata.owner_references.get_or_insert_default();
+            references.retain(|reference| !is_managed_owner(&reference.uid));
+            match desired {
+                Some(owner) if owner.header.uid == set.header.uid => references.push(self.workload.owner_reference()),
+                Some(owner) => references.push(typed::controller_reference(&record::decode::<Pod>(owner)?)),
+                None => {}
+            }
+            if let Some(update) = write::update(key, current, &claim.into_json(), self.workload.cx) {
+                // In the meantime the policy or the replicas may have changed, or the claims may have been orphaned.
+                self.workload.plan.writes.push(update.if_unchanged(set_key, set));
+                self.workload.plan.requeue_after(Duration::ZERO);
+                were_correct = false;
+            }
         }
-        self.workload.plan.commands.extend(changes);
-        self.workload.plan.requeue_after(Duration::ZERO);
-        false
+        Ok(were_correct)
     }
 
     /// Creates missing pods and replaces failed ones. Returns whether the reconciliation may continue with scaling down
@@ -163,21 +194,21 @@ impl StatefulSetSync<'_, '_> {
             match self.pods.get(&ordinal).copied() {
                 Some((_, pod)) if self.workload.is_available(pod) => continue,
                 Some((key, pod)) => {
-                    let ended = emit::is_finished(pod)
+                    let ended = PodHeader::new(pod).is_finished()
                         && self.workload.plan.is_due(pod.header.creation_ms + MIN_RECREATE_DELAY_MS, self.workload.cx);
                     // A pod of the current revision is replaced only if no pod has ever run that revision successfully.
-                    let fails = emit::field(pod, "status.phase") == "Pending" || emit::is_crash_looping(pod);
+                    let fails = PodHeader::new(pod).is_pending() || PodHeader::new(pod).is_crash_looping();
                     let is_proven = has_revision(pod, self.current) && (self.pods.len() > 1 || !fails);
                     let stuck = self.is_rolling
                         && ordinal >= self.partition
-                        && !emit::is_ready(pod)
+                        && !PodHeader::new(pod).is_ready()
                         && !has_revision(pod, self.newest)
                         && !is_proven;
                     // A user abandons a lost node's volume by deleting its claim. The pod is then recreated with a new
                     // claim.
                     let is_unscheduled = pod.header.node.is_empty();
                     let has_lost_claim = is_unscheduled
-                        && self.claims(ordinal).any(|(claim, _)| self.workload.state.get(&claim).is_none());
+                        && self.claims(ordinal).any(|claim| self.workload.state.get(&claim.key).is_none());
                     if is_unscheduled {
                         self.workload.plan.requeue_after(workload::CREATE_RETRY_DELAY);
                     }
@@ -200,15 +231,12 @@ impl StatefulSetSync<'_, '_> {
     /// Returns false if a creation was rejected.
     fn create_pod(&mut self, ordinal: usize) -> bool {
         let (state, set) = (self.workload.state, self.workload.key);
-        let (name, claims) = (
-            format!("{}-{ordinal}", set.name),
-            Vec::from_iter(self.claims(ordinal).map(|(key, one)| (key, one.clone()))),
-        );
+        let (name, claims) = (format!("{}-{ordinal}", set.name), Vec::from_iter(self.claims(ordinal)));
         let is_being_deleted = |claim: &Record| {
-            claim.header.deletion_ms != 0 || emit::controller_of(claim).is_some_and(|uid| state.by_uid(uid).is_none())
+            claim.header.deletion_ms != 0 || query::controller_of(claim).is_some_and(|uid| state.by_uid(uid).is_none())
         };
         let is_taken = state.get(&Key::new("", "pods", &set.namespace, &name)).is_some();
-        if is_taken || claims.iter().any(|(key, _)| state.get(key).is_some_and(|claim| is_being_deleted(claim))) {
+        if is_taken || claims.iter().filter_map(|claim| state.get(&claim.key)).any(|claim| is_being_deleted(claim)) {
             self.workload.warn(
                 "FailedCreate",
                 &format!("pod {name} waits until another pod of its name, or an earlier claim of it, is gone"),
@@ -216,43 +244,47 @@ impl StatefulSetSync<'_, '_> {
             self.workload.plan.requeue_after(RETRY_INTERVAL);
             return true;
         }
-        let missing = Vec::from_iter(claims.iter().filter(|(key, _)| state.get(key).is_none()));
+        let missing = Vec::from_iter(claims.iter().filter(|claim| state.get(&claim.key).is_none()));
         if !missing.is_empty() {
-            let created = missing.into_iter().all(|(key, template)| {
-                let claim = self.new_claim(key, template);
+            let created = missing.into_iter().all(|claim| {
+                let claim = self.new_claim(claim);
                 self.workload.create(("", CLAIMS), claim)
             });
             self.workload.plan.requeue_after(if created { Duration::ZERO } else { workload::CREATE_RETRY_DELAY });
             return created;
         }
         let revision = if ordinal < self.partition { self.current } else { self.newest };
-        let mut pod = self.workload.new_pod(Some(&revision.template), &format!("{}-", set.name));
-        for (label, value) in [
-            (REVISION_HASH_LABEL, revision.name()),
-            ("statefulset.kubernetes.io/pod-name", &name),
-            ("apps.kubernetes.io/pod-index", &ordinal.to_string()),
-        ] {
-            json::set_entry(&mut pod, "metadata.labels", label, value.into());
-        }
-        (pod["metadata"]["name"], pod["spec"]["hostname"]) = (json!(name), json!(name));
-        pod["spec"]["subdomain"] = self.workload.object["spec"]["serviceName"].clone();
-        for (key, template) in &claims {
-            let volumes = json::list(&mut pod, "spec.volumes");
-            volumes.retain(|volume| volume["name"] != meta::name(template));
-            volumes.push(json!({"name": meta::name(template), "persistentVolumeClaim": {"claimName": key.name}}));
-        }
-        self.workload.create(("", "pods"), pod)
+        let subdomain = self.workload.spec().service_name.clone();
+        self.workload.create_pod(Some(&revision.template), &format!("{}-", set.name), |pod| {
+            workload::set_label(&mut pod.metadata, REVISION_HASH_LABEL, revision.name());
+            workload::set_label(&mut pod.metadata, "statefulset.kubernetes.io/pod-name", &name);
+            workload::set_label(&mut pod.metadata, "apps.kubernetes.io/pod-index", &ordinal.to_string());
+            pod.metadata.name = Some(name.clone());
+            let spec = pod.spec.get_or_insert_default();
+            (spec.hostname, spec.subdomain) = (Some(name), subdomain);
+            for PodClaim { key, volume_name, .. } in claims {
+                let volumes = spec.volumes.get_or_insert_default();
+                volumes.retain(|volume| volume.name != volume_name);
+                let source = PersistentVolumeClaimVolumeSource { claim_name: key.name.clone(), read_only: None };
+                volumes.push(Volume { name: volume_name, persistent_volume_claim: Some(source), ..Volume::default() });
+            }
+        })
     }
 
-    fn new_claim(&self, key: &Key, template: &Value) -> Value {
-        let mut labels = meta::labels(template);
-        labels.extend(meta::strings(&self.workload.object, &["spec", "selector", "matchLabels"]));
-        let owners = self.deletes_claims("whenDeleted").then(|| [meta::owner_reference(&self.workload.object)]);
-        let metadata = json!({
-            "name": key.name, "namespace": key.namespace, "labels": labels, "annotations": template["metadata"]["annotations"],
-            "ownerReferences": owners,
-        });
-        json!({"metadata": metadata, "spec": template["spec"]})
+    fn new_claim(&self, claim: &PodClaim) -> Value {
+        let template = &self.claim_templates()[claim.template_index].metadata;
+        let mut labels = template.labels.clone().unwrap_or_default();
+        labels.extend(self.workload.spec().selector.match_labels.clone().unwrap_or_default());
+        let mut metadata = ObjectMeta {
+            labels: Some(labels),
+            annotations: template.annotations.clone(),
+            ..self.workload.child_metadata(&claim.key.name)
+        };
+        metadata.owner_references.take_if(|_| !self.deletes_claims_when_deleted);
+        let mut object = PersistentVolumeClaim { metadata, ..PersistentVolumeClaim::default() }.to_json();
+        let raw_template = &self.workload.object.raw()["spec"]["volumeClaimTemplates"][claim.template_index];
+        meta::copy(&mut object, raw_template, &["spec"]);
+        object
     }
 
     /// Deletes the condemned pods, the highest ordinal first. Returns whether the set may go on to a rolling update.
@@ -276,12 +308,10 @@ impl StatefulSetSync<'_, '_> {
 
     /// Deletes pods of older revisions, highest ordinal first, within `maxUnavailable`.
     fn rolling_update(&mut self) {
-        let max_unavailable = json::at(&self.workload.object, "spec.updateStrategy.rollingUpdate.maxUnavailable");
-        let allowed = if max_unavailable.is_null() {
-            1
-        } else {
-            resolve_int_or_percent(max_unavailable, self.ordinals.len() as i64, false).max(1) as usize
-        };
+        let strategy = rolling_update_strategy(self.workload.spec());
+        let allowed = strategy.and_then(|strategy| strategy.max_unavailable.as_ref()).map_or(1, |limit| {
+            workload::resolve_int_or_percent(Some(limit), self.ordinals.len() as i64, Rounding::Down).max(1) as usize
+        });
         let available =
             self.pods.range(self.ordinals.clone()).filter(|(_, (_, pod))| self.workload.is_available(pod)).count();
         let mut spare = allowed.saturating_sub(self.ordinals.len() - available);
@@ -290,7 +320,9 @@ impl StatefulSetSync<'_, '_> {
             match self.pods.get(&ordinal).copied() {
                 Some((_, pod)) if has_revision(pod, self.newest) && self.workload.is_available(pod) => continue,
                 // Deleting a pod that is already unavailable does not count against the limit.
-                Some((key, pod)) if !has_revision(pod, self.newest) && (spare > 0 || !emit::is_ready(pod)) => {
+                Some((key, pod))
+                    if !has_revision(pod, self.newest) && (spare > 0 || !PodHeader::new(pod).is_ready()) =>
+                {
                     spare = spare.saturating_sub(self.workload.is_available(pod).into());
                     self.workload.delete((key, pod));
                 }
@@ -305,10 +337,10 @@ impl StatefulSetSync<'_, '_> {
     }
 
     fn update_status(&mut self) {
-        let pods = || self.pods.values().map(|(_, pod)| pod).filter(|pod| emit::is_active(pod));
+        let pods = || self.pods.values().map(|(_, pod)| pod).filter(|pod| PodHeader::new(pod).is_active());
         let of = |revision| pods().filter(|pod| has_revision(pod, revision)).count();
         let (ready, available) = (
-            pods().filter(|pod| emit::is_ready(pod)).count(),
+            pods().filter(|pod| PodHeader::new(pod).is_ready()).count(),
             pods().filter(|pod| self.workload.is_available(pod)).count(),
         );
         let current = if [self.pods.len(), ready, of(self.newest)] == [self.ordinals.len(); 3] {
@@ -316,12 +348,15 @@ impl StatefulSetSync<'_, '_> {
         } else {
             self.current
         };
-        let collisions = json::size(&self.workload.object, "status.collisionCount");
-        self.workload.set_status_counts(
-            &[("replicas", self.pods.len()), ("availableReplicas", available), ("collisionCount", collisions)],
-            &[("readyReplicas", ready), ("currentReplicas", of(current)), ("updatedReplicas", of(self.newest))],
-        );
-        json::set(&mut self.workload.object, "status.currentRevision", current.name().into());
-        json::set(&mut self.workload.object, "status.updateRevision", self.newest.name().into());
+        let status = &mut self.workload.status;
+        status.replicas = typed::int32(self.pods.len());
+        status.available_replicas = Some(typed::int32(available));
+        status.ready_replicas = typed::nonzero(ready);
+        status.current_replicas = typed::nonzero(of(current));
+        status.updated_replicas = typed::nonzero(of(self.newest));
+        status.collision_count = Some(typed::int32(status.collision_count.unwrap_or(0)));
+        status.current_revision = Some(current.name().to_owned());
+        status.update_revision = Some(self.newest.name().to_owned());
+        status.observed_generation = Some(self.workload.current.header.generation);
     }
 }

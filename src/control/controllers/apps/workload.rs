@@ -4,20 +4,32 @@
 //! **Invariant:** a pod's owner is determined by the UID in its owner reference. The selector only decides which
 //! orphans are adopted and which pods are released.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use objects::{meta, selector::LabelSelector};
-use serde_json::{Value, json};
-use state::{ApplyError, ChangeEvent, Command, Key, Precondition, Record, State};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use objects::meta;
+use objects::selector::LabelSelector;
+use objects::typed::{self, DecodeError, PartialObjectMetadata, Rounding, Typed, TypedJson};
+use serde_json::Value;
+use state::{ChangeEvent, Key, Precondition, Record, State};
 
-use crate::object::{emit, json, record};
-use crate::{Plan, ReconcileContext, admission, budget};
+use super::kinds::{PodWorkload, Workload};
+use crate::admission::WriteError;
+use crate::node::fencing_lease;
+use crate::object::header::PodHeader;
+use crate::object::{event, query, record, write};
+use crate::{Plan, ReconcileContext, WriteIntent};
 
+/// API group and resource name of pods.
+pub const PODS: (&str, &str) = ("", "pods");
 /// A workload creates no more pods while its Pending pods take this many bytes, which is some 15,000 ordinary pods.
 const MAX_PENDING_BYTES: u64 = 32 << 20;
-/// Maximum number of commands in one plan for which an Event is recorded.
+/// Maximum number of writes in one plan for which an Event is recorded.
 const MAX_EVENTS_PER_SYNC: usize = 25;
 /// Delay before retrying after a pod could not be created.
 pub const CREATE_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -35,11 +47,11 @@ pub fn keys(state: &State, event: &ChangeEvent, (group, resource): (&str, &str))
         return vec![event.key.clone()];
     }
     let mut found = BTreeSet::new();
-    let matters = event.key.resource != "pods" || emit::changes(event, |pod| &pod.header);
+    let matters = event.key.resource != "pods" || query::changes(event, |pod| &pod.header);
     for one in event.old.iter().chain(&event.new).filter(|_| matters) {
-        match emit::controller_of(one) {
+        match query::controller_of(one) {
             Some(uid) => found.extend(state.by_uid(uid).filter(|key| key.resource == resource)),
-            None if emit::changes(event, |one| (&one.header.labels, &one.header.owners)) => {
+            None if query::changes(event, |one| (&one.header.labels, &one.header.owners)) => {
                 found.extend(
                     state
                         .selector_candidates(group, resource, &event.key.namespace, &one.header.labels)
@@ -53,45 +65,93 @@ pub fn keys(state: &State, event: &ChangeEvent, (group, resource): (&str, &str))
     found.into_iter().cloned().collect()
 }
 
+/// Resolves `maxSurge` or `maxUnavailable` to a number of pods from 0 to `i32::MAX`. A missing value means the default
+/// of 25%.
+pub fn resolve_int_or_percent(value: Option<&IntOrString>, replicas: i64, rounding: Rounding) -> i64 {
+    let resolve = |value: &IntOrString| typed::scaled(value, replicas, rounding);
+    let count = value.and_then(resolve).or_else(|| resolve(&IntOrString::String("25%".into())));
+    count.map_or(0, |count| typed::int32(count).into())
+}
+
+/// The reason why a workload cannot create an object now. The controller reports it and retries later.
+#[derive(Debug, thiserror::Error)]
+pub enum CreateError {
+    /// Admission, validation or a limit of the write path rejected the object.
+    #[error(transparent)]
+    Rejected(#[from] WriteError),
+    /// The template, which may come from a ControllerRevision that a user wrote, does not describe a pod.
+    #[error(transparent)]
+    InvalidTemplate(#[from] DecodeError),
+    /// The object would be released immediately and created again.
+    #[error("spec.selector does not match a label that the controller adds")]
+    NotSelected,
+    /// The workload must wait until some of its Pending pods have started.
+    #[error("its Pending pods have reached the limit of {MAX_PENDING_BYTES} bytes; more are created as they start")]
+    TooManyPendingPods,
+    /// Another Job has the name of the Job for this scheduled time.
+    #[error("job {name} already exists")]
+    JobExists {
+        /// The name of the Job.
+        name: String,
+    },
+}
+
 /// The working state of one reconciliation of a workload such as a ReplicaSet, StatefulSet or Job.
-pub struct WorkloadSync<'a> {
+pub struct WorkloadSync<'a, T: Workload> {
     /// The cluster state in which the workload is reconciled.
     pub state: &'a State,
     /// The storage key of the workload.
     pub key: &'a Key,
     /// The stored record of the workload at the start of the reconciliation.
     pub current: &'a Record,
-    /// The parsed workload, including the status changes that will be written.
-    pub object: Value,
+    /// The decoded workload. Changes to its status belong in `status`.
+    pub object: Typed<T>,
+    /// The status that will be written.
+    pub status: T::Status,
     /// The plan built so far for the workload.
     pub plan: Plan,
     /// The time, random seed and settings of this reconciliation.
     pub cx: &'a mut ReconcileContext,
     /// The controller name that appears as the source of the workload's Events.
     pub component: &'static str,
+    selector: OnceCell<LabelSelector>,
     generated_names: BTreeSet<String>,
     /// Total size in bytes of the workload's Pending pods, including those that this plan creates.
     pending_bytes: u64,
-    /// The state after this plan's creations. Kept only in a namespace with a ResourceQuota.
-    projected: Option<State>,
 }
 
-impl<'a> WorkloadSync<'a> {
+impl<'a, T: Workload> WorkloadSync<'a, T> {
     /// Starts reconciling the workload at `key`, or returns `None` if it does not exist.
-    pub fn read(state: &'a State, key: &'a Key, component: &'static str, cx: &'a mut ReconcileContext) -> Option<Self> {
-        let current = state.get(key)?;
-        Some(Self {
+    ///
+    /// # Errors
+    /// Fails if the workload's record is damaged or has no spec.
+    pub fn read(
+        state: &'a State,
+        key: &'a Key,
+        component: &'static str,
+        cx: &'a mut ReconcileContext,
+    ) -> Result<Option<Self>, DecodeError> {
+        let Some(current) = state.get(key) else { return Ok(None) };
+        let object = record::read::<T>(current)?;
+        object.spec().ok_or_else(|| DecodeError::missing::<T>("spec"))?;
+        Ok(Some(Self {
             state,
             key,
             current,
-            object: record::parse(current),
+            status: object.status().cloned().unwrap_or_default(),
+            object,
             plan: Plan::default(),
             cx,
             component,
+            selector: OnceCell::new(),
             generated_names: BTreeSet::new(),
             pending_bytes: 0,
-            projected: None,
-        })
+        }))
+    }
+
+    /// Returns the workload's spec.
+    pub fn spec(&self) -> &T::Spec {
+        self.object.spec().expect("`read` rejects a workload without a spec")
     }
 
     /// Returns whether the workload has no deletion timestamp.
@@ -99,182 +159,248 @@ impl<'a> WorkloadSync<'a> {
         self.current.header.deletion_ms == 0
     }
 
-    /// Returns whether the plan can take more commands.
+    /// Returns whether the plan can take more writes.
     pub fn has_budget(&self) -> bool {
-        !self.plan.commands.is_full()
+        !self.plan.writes.is_full()
     }
 
-    /// Returns the workload's pod selector.
-    pub fn selector(&self) -> LabelSelector {
-        match self.key.resource.as_str() {
-            "replicationcontrollers" => LabelSelector::from_map(&meta::strings(&self.object, &["spec", "selector"])),
-            _ => LabelSelector::from_stored(json::at(&self.object, "spec.selector")),
+    /// Returns the owner reference that makes the workload the controller of another object.
+    pub fn owner_reference(&self) -> OwnerReference {
+        typed::controller_reference(&*self.object)
+    }
+
+    /// Returns the name, namespace and owner reference for a new object that the workload controls.
+    pub fn child_metadata(&self, name: &str) -> ObjectMeta {
+        ObjectMeta {
+            name: Some(name.to_owned()),
+            namespace: Some(self.key.namespace.clone()),
+            owner_references: Some(vec![self.owner_reference()]),
+            ..ObjectMeta::default()
         }
+    }
+
+    /// Returns the write that creates an object for the workload, with the precondition that the workload still exists.
+    ///
+    /// # Errors
+    /// Fails if the write path has just rejected an object of this resource.
+    pub fn creation(&mut self, resource: (&str, &str), object: Value) -> Result<WriteIntent, CreateError> {
+        match self.cx.rejected_create(resource) {
+            Some(rejected) => Err(rejected.clone().into()),
+            None => Ok(write::create(resource, object, self.cx).require(self.exists())),
+        }
+    }
+
+    /// Returns the precondition that the workload still exists.
+    pub fn exists(&self) -> Precondition {
+        Precondition::uid(self.key.clone(), self.current.header.uid.clone())
+    }
+
+    /// Adds the deletion of an owned object to the plan with an Event, unless the plan is full.
+    pub fn delete(&mut self, (key, owned): KeyedRecord<'_>) {
+        if let Some(deletion) = self.has_budget().then(|| write::delete(key, owned, self.cx)).flatten() {
+            let message = format!("Deleted {}: {}", key.resource.trim_end_matches('s'), key.name);
+            self.push(deletion, "SuccessfulDelete", &message);
+        }
+    }
+
+    /// Adds a write to the plan, combined with a Normal Event if the plan is still within its Event limit.
+    pub fn push(&mut self, intent: WriteIntent, reason: &str, message: &str) {
+        let event = (self.plan.writes.len() < MAX_EVENTS_PER_SYNC).then(|| self.event("Normal", reason, message));
+        self.plan.writes.push(intent.and(event.flatten()));
+    }
+
+    /// Returns the write that records an Event of the type `Normal` or `Warning` about the workload.
+    pub fn event(&mut self, event_type: &str, reason: &str, message: &str) -> Option<WriteIntent> {
+        let spec = event::EventSpec { component: self.component, event_type, reason, message };
+        event::record_event(self.state, self.object.raw(), &spec, self.cx)
+    }
+
+    /// Records a Warning Event about the workload, unless an identical one exists.
+    pub fn warn(&mut self, reason: &str, message: &str) {
+        let warning = event::warn_once(self.state, self.object.raw(), (self.component, reason), message, self.cx);
+        self.plan.writes.extend(warning);
+    }
+
+    /// Records a `FailedCreate` Event and requeues the workload.
+    pub fn report_failed_create(&mut self, error: &CreateError) {
+        self.warn("FailedCreate", &format!("Error creating: {error}"));
+        self.plan.requeue_after(CREATE_RETRY_DELAY);
+    }
+
+    /// Returns the write that stores `status` and any edits of the workload's metadata, or `None` if nothing changed.
+    pub fn status_update(&mut self) -> Option<WriteIntent> {
+        if self.object.status() != Some(&self.status) {
+            self.object.edit().set_status(self.status.clone());
+        }
+        write::update_status(self.key, self.current, &self.object.as_json(), self.cx)
+    }
+
+    /// Adds the status update and returns the plan.
+    pub fn finish(mut self) -> Plan {
+        let update = self.status_update();
+        self.plan.writes.push_status(update);
+        self.plan
+    }
+}
+
+impl<'a, T: PodWorkload> WorkloadSync<'a, T> {
+    /// Returns the workload's pod selector.
+    pub fn selector(&self) -> &LabelSelector {
+        self.selector.get_or_init(|| T::selector(self.spec()))
+    }
+
+    /// Returns the workload's pod template as it is stored, including the fields that this version does not know.
+    pub fn raw_template(&self) -> &Value {
+        raw_template(self.object.raw())
+    }
+
+    /// Returns whether the workload's pod template opts in to running at most once.
+    pub fn is_at_most_once(&self) -> bool {
+        T::template(self.spec()).is_some_and(fencing_lease::is_requested_by)
     }
 
     /// Returns the workload's objects of a resource, after adopting matching orphans and releasing objects that no
     /// longer match. Upstream: `ClaimPods`.
+    ///
+    /// # Errors
+    /// Fails if the record of an orphan is damaged.
     pub fn claim(
         &mut self,
-        (group, resource): (&'a str, &'a str),
+        resource: (&'a str, &'a str),
         may_have: impl Fn(&Key) -> bool,
-    ) -> Vec<KeyedRecord<'a>> {
+    ) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
         let (selector, uid) = (self.selector(), &self.current.header.uid);
-        let fits = |(key, one): &KeyedRecord<'_>| emit::is_selected(&selector, one) && may_have(key);
-        let (mut owned, others): (Vec<_>, Vec<_>) = emit::controlled_by(self.state, uid, resource).partition(fits);
+        let fits = |(key, owned): &KeyedRecord<'_>| query::is_selected(selector, owned) && may_have(key);
+        let (mut owned, others): (Vec<_>, Vec<_>) = query::controlled_by(self.state, uid, resource.1).partition(fits);
         if !self.is_alive() {
-            return owned;
+            return Ok(owned);
         }
-        self.plan.commands.extend(others.into_iter().filter_map(|(key, one)| emit::remove_owner(key, one, uid)));
-        for (key, one) in emit::selected(self.state, (group, resource), &self.key.namespace, &selector) {
-            if emit::controller_of(one).is_some() || one.header.deletion_ms != 0 || !may_have(key) {
-                continue;
-            }
-            owned.push((key, one));
-            if self.has_budget() {
-                let mut object = record::parse(one);
-                json::list(&mut object, "metadata.ownerReferences").push(meta::owner_reference(&self.object));
-                // An object adopted by an owner that was deleted in the meantime would be garbage collected.
-                let adoption = emit::update(key, one, &object);
-                self.plan.commands.extend(adoption.map(|command| emit::if_unchanged(command, self.key, self.current)));
-            }
-        }
-        let pending =
-            owned.iter().filter(|(_, one)| emit::is_active(one) && emit::field(one, "status.phase") == "Pending");
+        let releases = others.into_iter().filter_map(|(key, other)| write::remove_owner(key, other, uid, self.cx));
+        self.plan.writes.extend(releases);
+        owned.extend(self.adopt_orphans(resource, may_have)?);
+        let pending = owned.iter().filter(|(_, pod)| pod.header.deletion_ms == 0 && PodHeader::new(pod).is_pending());
         self.pending_bytes += pending.map(|(_, pod)| pod.stored_bytes()).sum::<u64>();
-        owned
+        Ok(owned)
     }
 
-    /// Builds a pod from a template, by default the workload's own, with an unused name generated from the prefix.
-    pub fn new_pod(&mut self, template: Option<&Value>, name_prefix: &str) -> Value {
-        let template = template.unwrap_or(&self.object["spec"]["template"]);
-        let is_free = |name: &String| {
-            !self.generated_names.contains(name)
-                && self.state.get(&Key::new("", "pods", &self.key.namespace, name)).is_none()
-        };
-        let name = std::iter::repeat_with(|| meta::generated_name(name_prefix, self.cx.next_random()))
-            .find(is_free)
-            .unwrap_or_default();
-        let mut pod = json!({
-            "apiVersion": "v1",
-            "kind": "Pod",
-            "metadata": {
-                "name": name, "generateName": name_prefix, "namespace": self.key.namespace,
-                "ownerReferences": [meta::owner_reference(&self.object)],
-            },
-            "spec": template["spec"],
+    /// Returns the orphans of a resource that match the selector, and adopts as many as the plan can take.
+    ///
+    /// # Errors
+    /// Fails if the record of an orphan is damaged.
+    pub fn adopt_orphans(
+        &mut self,
+        resource: (&'a str, &'a str),
+        may_have: impl Fn(&Key) -> bool,
+    ) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
+        let mut orphans = query::selected(self.state, resource, &self.key.namespace, self.selector());
+        orphans.retain(|(key, found)| {
+            query::controller_of(found).is_none() && found.header.deletion_ms == 0 && may_have(key)
         });
+        for (key, orphan) in &orphans {
+            if !self.has_budget() {
+                break;
+            }
+            let mut object = record::read::<PartialObjectMetadata>(orphan)?;
+            object.edit().metadata.owner_references.get_or_insert_default().push(self.owner_reference());
+            // An object adopted by an owner that was deleted in the meantime would be garbage collected.
+            let adoption = write::update(key, orphan, &object.into_json(), self.cx);
+            self.plan.writes.extend(adoption.map(|adoption| adoption.if_unchanged(self.key, self.current)));
+        }
+        Ok(orphans)
+    }
+
+    /// Builds a pod from a raw template, by default the workload's own, with an unused name generated from the prefix.
+    ///
+    /// # Errors
+    /// Fails if the template does not describe a pod.
+    pub fn new_pod(&mut self, template: Option<&Value>, name_prefix: &str) -> Result<Typed<Pod>, CreateError> {
+        let name = loop {
+            let name = meta::generated_name(name_prefix, self.cx.next_random());
+            let is_taken = self.state.get(&Key::new(PODS.0, PODS.1, &self.key.namespace, &name)).is_some();
+            if !is_taken && self.generated_names.insert(name.clone()) {
+                break name;
+            }
+        };
+        let metadata = ObjectMeta { generate_name: Some(name_prefix.to_owned()), ..self.child_metadata(&name) };
+        let template = template.unwrap_or(self.raw_template());
+        let mut pod = Pod { metadata, ..Pod::default() }.to_json();
         for part in ["labels", "annotations", "finalizers"] {
             meta::copy(&mut pod, template, &["metadata", part]);
         }
-        self.generated_names.insert(name);
-        pod
+        meta::copy(&mut pod, template, &["spec"]);
+        Ok(Typed::decode(pod)?)
     }
 
-    /// Returns the command that creates an object for the workload, with the precondition that the workload still
-    /// exists.
+    /// Checks that the workload would keep a new object with this metadata.
     ///
     /// # Errors
-    /// Returns the reason why admission, a quota or a budget limit rejects the object, taking earlier creations in this
-    /// plan into account.
-    pub fn create_command(&mut self, (group, resource): (&str, &str), object: Value) -> Result<Command, String> {
-        // Such an object would be released immediately and created again.
-        if matches!(resource, "pods" | "controllerrevisions")
-            && !self.selector().matches_with(|label| object["metadata"]["labels"][label].as_str())
-        {
-            return Err("spec.selector does not match a label that the controller adds".into());
-        }
-        if resource == "pods" && self.pending_bytes >= MAX_PENDING_BYTES {
-            return Err(format!(
-                "its Pending pods have reached the limit of {MAX_PENDING_BYTES} bytes; more are created as they start"
-            ));
-        }
-        let mut command = emit::create(self.state, group, resource, object, self.cx)?;
-        command.preconditions.push(Precondition::uid(self.key.clone(), self.current.header.uid.clone()));
-        budget::check(self.state, &command)?;
-        if self.state.namespace_quotas(&self.key.namespace).next().is_some() {
-            let projected = self.projected.get_or_insert_with(|| self.state.clone());
-            let outcome = projected.apply(self.state.applied(), &command).outcome;
-            if let Some(ApplyError::QuotaExceeded(exceeded)) = outcome.rejection {
-                return Err(admission::quota_exceeded_message(&exceeded));
-            }
-        }
-        if resource == "pods" {
-            self.pending_bytes += budget::puts(&command).map(state::PutOp::stored_bytes).sum::<u64>();
-        }
-        Ok(command)
+    /// Fails if the selector does not match the object's labels.
+    pub fn check_selected(&self, metadata: &ObjectMeta) -> Result<(), CreateError> {
+        let is_selected = self.selector().matches_with(|key| metadata.labels.as_ref()?.get(key).map(String::as_str));
+        if is_selected { Ok(()) } else { Err(CreateError::NotSelected) }
     }
 
-    /// Adds the creation of an object to the plan. Returns false if the plan is full or the object is rejected; a
-    /// rejection records an Event and requeues the workload.
+    /// Adds the creation of a pod to the plan with an Event and an optional further precondition.
+    ///
+    /// # Errors
+    /// Fails if the selector does not match the pod, too many pods are Pending, or the write path rejects the pod.
+    pub fn push_pod(&mut self, pod: Typed<Pod>, precondition: Option<Precondition>) -> Result<(), CreateError> {
+        self.check_selected(&pod.metadata)?;
+        if self.pending_bytes >= MAX_PENDING_BYTES {
+            return Err(CreateError::TooManyPendingPods);
+        }
+        let message = format!("Created pod: {}", pod.metadata.name.as_deref().unwrap_or_default());
+        let mut creation = self.creation(PODS, pod.into_json())?;
+        creation.preconditions.extend(precondition);
+        self.pending_bytes += creation.bytes();
+        self.push(creation, "SuccessfulCreate", &message);
+        Ok(())
+    }
+
+    /// Builds a pod like [`Self::new_pod`], applies `customize` and adds its creation to the plan. Returns false if the
+    /// plan is full or the pod is rejected; a rejection records an Event and requeues the workload.
+    pub fn create_pod(
+        &mut self,
+        template: Option<&Value>,
+        name_prefix: &str,
+        customize: impl FnOnce(&mut Pod),
+    ) -> bool {
+        if !self.has_budget() {
+            return false;
+        }
+        let created = self.new_pod(template, name_prefix).and_then(|mut pod| {
+            customize(pod.edit());
+            self.push_pod(pod, None)
+        });
+        created.inspect_err(|error| self.report_failed_create(error)).is_ok()
+    }
+
+    /// Adds the creation of an object other than a pod to the plan. Returns false like [`Self::create_pod`].
     pub fn create(&mut self, resource: (&str, &str), object: Value) -> bool {
         if !self.has_budget() {
             return false;
         }
         let message = format!("Created {}: {}", resource.1.trim_end_matches('s'), meta::name(&object));
-        match self.create_command(resource, object) {
-            Ok(command) => self.push(command, "SuccessfulCreate", &message),
-            Err(why) => {
-                self.warn("FailedCreate", &format!("Error creating: {why}"));
-                self.plan.requeue_after(CREATE_RETRY_DELAY);
-                return false;
-            }
-        }
-        true
-    }
-
-    /// Adds the deletion of an owned object to the plan with an Event, unless the plan is full.
-    pub fn delete(&mut self, (key, one): KeyedRecord<'_>) {
-        if let Some(command) = self.has_budget().then(|| emit::delete(key, one, self.cx)).flatten() {
-            self.push(
-                command,
-                "SuccessfulDelete",
-                &format!("Deleted {}: {}", key.resource.trim_end_matches('s'), key.name),
-            );
-        }
-    }
-
-    /// Adds a command to the plan, combined with a Normal Event if the plan is still within its Event limit.
-    pub fn push(&mut self, command: Command, reason: &str, message: &str) {
-        let event = (self.plan.commands.len() < MAX_EVENTS_PER_SYNC)
-            .then(|| emit::record_normal_event(self.state, &self.object, (self.component, reason), message, self.cx));
-        self.plan.commands.push(emit::combine(command, event.flatten()));
-    }
-
-    /// Records a Warning Event about the workload, unless an identical one exists.
-    pub fn warn(&mut self, reason: &str, message: &str) {
-        self.plan.commands.extend(emit::warn_once(
-            self.state,
-            &self.object,
-            (self.component, reason),
-            message,
-            self.cx,
-        ));
+        let created = self.creation(resource, object).map(|creation| self.push(creation, "SuccessfulCreate", &message));
+        created.inspect_err(|error| self.report_failed_create(error)).is_ok()
     }
 
     /// Returns whether a pod has been ready for `minReadySeconds`. If it is ready but not yet available, requeues the
     /// workload for that time.
     pub fn is_available(&mut self, pod: &Record) -> bool {
-        let wait_ms = json::count(&self.object, "spec.minReadySeconds") * 1000;
-        emit::is_ready(pod)
-            && emit::is_active(pod)
-            && (wait_ms == 0 || self.plan.is_due(emit::number(pod, "ready-since") + wait_ms, self.cx))
+        let (pod, wait_ms) = (PodHeader::new(pod), i64::from(T::min_ready_seconds(self.spec()).unwrap_or(0)) * 1000);
+        pod.is_ready()
+            && pod.is_active()
+            && (wait_ms == 0 || self.plan.is_due(pod.ready_since_ms().unwrap_or(0) + wait_ms, self.cx))
     }
+}
 
-    /// Sets counts in the workload's status. Counts in `optional` are omitted when they are 0.
-    pub fn set_status_counts(&mut self, always: &[(&str, usize)], optional: &[(&str, usize)]) {
-        for (name, count) in always.iter().chain(optional) {
-            meta::set(&mut self.object, &["status", name], json::int32(*count as i64));
-        }
-        for (name, _) in optional.iter().filter(|(_, count)| *count == 0) {
-            meta::remove(&mut self.object, &["status", name]);
-        }
-    }
+/// Returns the pod template in the JSON of a workload, or in the data of a ControllerRevision.
+pub fn raw_template(workload: &Value) -> &Value {
+    &workload["spec"]["template"]
+}
 
-    /// Sets `status.observedGeneration`, adds the status update and returns the plan.
-    pub fn finish(mut self) -> Plan {
-        json::set(&mut self.object, "status.observedGeneration", self.current.header.generation.into());
-        self.plan.commands.push_status(emit::update(self.key, self.current, &self.object));
-        self.plan
-    }
+/// Sets a label in an object's metadata.
+pub fn set_label(metadata: &mut ObjectMeta, key: &str, value: &str) {
+    metadata.labels.get_or_insert_default().insert(key.to_owned(), value.to_owned());
 }

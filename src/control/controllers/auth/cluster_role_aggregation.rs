@@ -6,13 +6,13 @@
 
 use std::collections::BTreeSet;
 
+use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use objects::selector::LabelSelector;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use objects::typed::{DecodeError, items};
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::auth::rbac::{CLUSTER_ROLES, GROUP, RbacPolicyRule};
-use crate::object::{emit, json, record};
+use crate::object::{query, record};
 use crate::{Controller, Plan, ReconcileContext};
 
 /// Maximum JSON size of an aggregated ClusterRole's rules, in bytes, so that the role can be stored as one object.
@@ -22,7 +22,7 @@ const MAX_RULES_BYTES: usize = record::MAX_OBJECT_BYTES / 2;
 pub const CONTROLLER: Controller = Controller {
     name: "clusterrole-aggregation",
     watches: &[(GROUP, CLUSTER_ROLES)],
-    keys: |root, _: &ChangeEvent| aggregated_roles(root),
+    keys: |state, _: &ChangeEvent| aggregated_roles(state),
     reconcile,
     resync: aggregated_roles,
 };
@@ -37,48 +37,64 @@ fn may_be_aggregated(role: &Record) -> bool {
     std::str::from_utf8(&role.body).is_ok_and(|body| body.contains("\"aggregationRule\""))
 }
 
-fn reconcile(state: &State, key: &Key, _cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
-    let Some(current) = state.get(key).filter(|role| role.header.deletion_ms == 0) else { return plan };
-    let mut role = record::parse(current);
-    if let Some(rules) = changed_rules(state, key, &role) {
-        json::set(&mut role, "rules", json!(rules));
-        plan.commands.extend(emit::update(key, current, &role));
+    let Some(current) = state.get(key).filter(|role| role.header.deletion_ms == 0) else { return Ok(plan) };
+    let mut role = record::read::<ClusterRole>(current)?;
+    if let Some(rules) = changed_rules(state, key, &role)? {
+        role.edit().rules = Some(rules.into_iter().map(policy_rule).collect());
+        plan.update(key, current, &role.to_json(), cx);
     }
-    plan
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ClusterRoleRules {
-    rules: Vec<RbacPolicyRule>,
+    Ok(plan)
 }
 
 /// Returns the new rules of an aggregated role. Returns `None` if the role is up to date or not aggregated, or if the
 /// rules would be too large.
-fn changed_rules(state: &State, key: &Key, role: &Value) -> Option<Vec<RbacPolicyRule>> {
-    role.get("aggregationRule")?;
-    let mut rules = Vec::new();
-    let mut seen = BTreeSet::new();
-    for selector in json::items(role, "aggregationRule.clusterRoleSelectors") {
-        let selector = LabelSelector::from_stored(selector);
-        for (part, record) in emit::selected(state, (GROUP, CLUSTER_ROLES), "", &selector) {
-            if part != key {
-                let of_part = record::typed::<ClusterRoleRules>(record).unwrap_or_default().rules;
-                rules.extend(of_part.into_iter().filter(|rule| seen.insert(rule.clone())));
-            }
+fn changed_rules(state: &State, key: &Key, role: &ClusterRole) -> Result<Option<Vec<RbacPolicyRule>>, DecodeError> {
+    let Some(aggregation) = &role.aggregation_rule else { return Ok(None) };
+    let (mut rules, mut seen) = (Vec::new(), BTreeSet::new());
+    for selector in items(&aggregation.cluster_role_selectors) {
+        let selected = query::selected(state, (GROUP, CLUSTER_ROLES), "", &LabelSelector::from_typed(Some(selector)));
+        for (_, part) in selected.into_iter().filter(|(part, _)| *part != key) {
+            let part: ClusterRole = record::decode(part)?;
+            rules.extend(items(&part.rules).iter().map(normalized).filter(|rule| seen.insert(rule.clone())));
         }
     }
-    let current: Vec<RbacPolicyRule> = serde_json::from_value(role["rules"].clone()).unwrap_or_default();
+    let is_current = items(&role.rules).iter().map(normalized).eq(rules.iter().cloned());
     let fits = serde_json::to_vec(&rules).is_ok_and(|bytes| bytes.len() <= MAX_RULES_BYTES);
-    (current != rules && fits).then_some(rules)
+    Ok((!is_current && fits).then_some(rules))
+}
+
+/// Converts a rule to the form in which an empty list equals a missing one.
+fn normalized(rule: &PolicyRule) -> RbacPolicyRule {
+    RbacPolicyRule {
+        api_groups: items(&rule.api_groups).to_vec(),
+        resources: items(&rule.resources).to_vec(),
+        non_resource_urls: items(&rule.non_resource_urls).to_vec(),
+        resource_names: items(&rule.resource_names).to_vec(),
+        verbs: rule.verbs.clone(),
+    }
+}
+
+fn policy_rule(rule: RbacPolicyRule) -> PolicyRule {
+    let non_empty = |list: Vec<String>| (!list.is_empty()).then_some(list);
+    PolicyRule {
+        api_groups: non_empty(rule.api_groups),
+        resources: non_empty(rule.resources),
+        non_resource_urls: non_empty(rule.non_resource_urls),
+        resource_names: non_empty(rule.resource_names),
+        verbs: rule.verbs,
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
     use crate::auth::rbac::testing::{key, put};
     use crate::harness::ControlHarness;
+    use crate::object::json;
 
     fn role(labels: &Value, selectors: Option<&Value>, resources: &[&str]) -> Value {
         let rules: Vec<Value> =
@@ -93,8 +109,8 @@ mod tests {
     /// Returns the resources in the new rules of an aggregated role, if its rules need to change.
     fn resources(state: &State, name: &str) -> Option<String> {
         let key = key(&format!("clusterroles/{name}"));
-        let role = record::parse(state.get(&key).expect("present"));
-        let rules = changed_rules(state, &key, &role)?;
+        let role = record::decode(state.get(&key).expect("present")).expect("a role");
+        let rules = changed_rules(state, &key, &role).expect("roles")?;
         Some(rules.iter().flat_map(|rule| rule.resources.clone()).collect::<Vec<_>>().join(","))
     }
 

@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
-use state::{ChangeEvent, State};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestStatus};
+use objects::typed::{self, DecodeError, items};
+use state::{ChangeEvent, Key, State};
 
 use crate::auth::csr::{self, CSR_RESOURCE, GROUP};
 use crate::controllers::keys_of;
-use crate::object::json::ConditionSpec;
-use crate::object::{emit, json, record};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::record;
 use crate::{Controller, Plan, ReconcileContext};
 
 /// How long an issued, failed or denied request is kept, so that the requester can fetch the result.
@@ -25,54 +25,58 @@ pub const CONTROLLER: Controller = Controller {
     watches: &[(GROUP, CSR_RESOURCE)],
     keys: |_, event: &ChangeEvent| vec![event.key.clone()],
     reconcile,
-    resync: |root| keys_of(root, GROUP, CSR_RESOURCE),
+    resync: |state| keys_of(state, GROUP, CSR_RESOURCE),
 };
 
-fn reconcile(state: &State, key: &state::Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
-    let Some(current) = state.get(key).filter(|request| request.header.deletion_ms == 0) else { return plan };
-    let mut object = record::parse(current);
-    match remaining_ttl(&object, cx) {
+    let Some(current) = state.get(key).filter(|request| request.header.deletion_ms == 0) else { return Ok(plan) };
+    let mut request = record::read::<CertificateSigningRequest>(current)?;
+    let mut status = request.status.clone().unwrap_or_default();
+    match remaining_ttl(&status, current.header.creation_ms, cx) {
         Some(Duration::ZERO) => {
-            plan.commands.extend(emit::delete(key, current, cx));
-            return plan;
+            plan.delete(key, current, cx);
+            return Ok(plan);
         }
         Some(left) => plan.requeue_after(left),
         None => {}
     }
-    let needs_signing = json::condition_status(&object, "Approved") == "True"
-        && json::condition_status(&object, "Failed") != "True"
-        && !is_issued(&object);
-    if let (true, Some(issuer), Some(request)) =
-        (needs_signing, cx.settings.certificate_signer.clone(), csr::builtin_signer_request(&object))
+    if conditions::is_true(&status.conditions, "Approved")
+        && !conditions::is_true(&status.conditions, "Failed")
+        && !is_issued(&status)
+        && let Some(signer) = &cx.settings.certificate_signer
+        && let Some(pem) = csr::builtin_signer_request(&request.spec)
     {
-        match csr::issue_certificate(&object, &request, &*issuer, cx.now) {
-            Ok(pem) => json::set(&mut object, "status.certificate", STANDARD.encode(pem).into()),
-            Err(why) => {
+        match csr::issue_certificate(&request.spec, pem, &**signer, cx.now) {
+            Ok(certificate) => status.certificate = Some(ByteString(certificate.into())),
+            Err(error) => {
+                let message = &error.to_string();
                 let failed =
-                    ConditionSpec { kind: "Failed", status: "True", reason: "SignerValidationFailure", message: &why };
-                json::set_condition(&mut object, &failed, "lastUpdateTime", &cx.time());
+                    ConditionSpec { kind: "Failed", status: "True", reason: "SignerValidationFailure", message };
+                if let Some(failed) = conditions::set(&mut status.conditions, &failed, cx.now) {
+                    failed.last_update_time = Some(typed::time(cx.now));
+                }
             }
         }
-        plan.commands.extend(emit::update(key, current, &object));
+        request.edit().status = Some(status);
+        plan.update_status(key, current, &request.to_json(), cx);
     }
-    plan
+    Ok(plan)
 }
 
-fn is_issued(request: &Value) -> bool {
-    !json::text(request, "status.certificate").is_empty()
+fn is_issued(status: &CertificateSigningRequestStatus) -> bool {
+    status.certificate.as_ref().is_some_and(|certificate| !certificate.0.is_empty())
 }
 
-/// Returns the time until a request expires, or `None` if it is approved and still waits for its signer.
-fn remaining_ttl(request: &Value, cx: &ReconcileContext) -> Option<Duration> {
-    let since = |kind: &str| json::condition(request, kind).and_then(|one| json::time_ms(one, "lastUpdateTime"));
+/// Returns the time until a request that was created at `created_ms` expires, or `None` if it is approved and still
+/// waits for its signer.
+fn remaining_ttl(status: &CertificateSigningRequestStatus, created_ms: i64, cx: &ReconcileContext) -> Option<Duration> {
+    let since = |kind: &str| typed::time_ms(&conditions::find(&status.conditions, kind)?.last_update_time);
     let completed_ms =
-        since("Denied").or_else(|| since("Failed")).or_else(|| since("Approved").filter(|_| is_issued(request)));
+        since("Denied").or_else(|| since("Failed")).or_else(|| since("Approved").filter(|_| is_issued(status)));
     let (since_ms, ttl) = match completed_ms {
         Some(since_ms) => (since_ms, COMPLETED_TTL),
-        None if json::items(request, "status.conditions").is_empty() => {
-            (json::time_ms(request, "metadata.creationTimestamp")?, PENDING_TTL)
-        }
+        None if items(&status.conditions).is_empty() => (created_ms, PENDING_TTL),
         None => return None,
     };
     let age = Duration::from_millis(u64::try_from(cx.now_ms() - since_ms).unwrap_or(0));
@@ -83,12 +87,14 @@ fn remaining_ttl(request: &Value, cx: &ReconcileContext) -> Option<Duration> {
 mod tests {
     use std::sync::Arc;
 
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
     use serde_json::json;
-    use state::Key;
 
     use super::*;
     use crate::auth::csr::testing::{FakeCertificateSigner, signing_request};
     use crate::harness::ControlHarness;
+    use crate::object::json;
 
     fn decide(world: &mut ControlHarness, key: &Key, kind: &str) {
         let mut request = world.object(key);
@@ -111,7 +117,7 @@ mod tests {
         others["spec"]["signerName"] = "example.com/web".into();
         let others = world.create(GROUP, CSR_RESOURCE, others);
         world.settle_and_verify();
-        assert!(!is_issued(&world.object(&good)), "nobody approved it yet");
+        assert!(world.object(&good)["status"]["certificate"].is_null(), "nobody approved it yet");
 
         for key in [&good, &odd, &others] {
             decide(&mut world, key, "Approved");
@@ -122,7 +128,7 @@ mod tests {
         let failed = world.object(&odd);
         let why = json::condition(&failed, "Failed").map(|failed| json::text(failed, "message"));
         assert_eq!(why, Some("invalid usage for client certificate: server auth"));
-        assert!([&odd, &denied, &others].iter().all(|key| !is_issued(&world.object(key))));
+        assert!([&odd, &denied, &others].iter().all(|key| world.object(key)["status"]["certificate"].is_null()));
 
         let there = |world: &ControlHarness| {
             [&good, &odd, &denied, &pending, &others].map(|key| world.state.get(key).is_some())

@@ -1,13 +1,14 @@
 //! Writes the default RBAC roles and bindings when a leader term begins, and never in between. A default that an
 //! administrator removes thus stays removed until the next leader, as it does in Kubernetes until a restart.
 //!
-//! One command writes all of them, so no state has only some. Until then, the RBAC index behaves as if they existed.
+//! One intent writes all of them, so no state has only some. Until then, the RBAC index behaves as if they existed.
 
-use state::{ChangeEvent, Command, Key, State};
+use objects::typed::DecodeError;
+use state::{ChangeEvent, Key, State};
 
 use crate::auth::rbac::{CLUSTER_ROLES, GROUP, defaults};
-use crate::object::emit;
-use crate::{Controller, Plan, ReconcileContext};
+use crate::object::write;
+use crate::{Controller, Plan, ReconcileContext, WriteIntent};
 
 /// The controller that restores the default RBAC roles and bindings.
 pub const CONTROLLER: Controller = Controller {
@@ -18,20 +19,13 @@ pub const CONTROLLER: Controller = Controller {
     resync: |_| vec![Key::new(GROUP, CLUSTER_ROLES, "", "")],
 };
 
-fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Plan {
-    let mut all = Command::default();
-    for (key, object) in defaults::missing(state) {
-        let command = match state.get(&key) {
-            Some(current) => emit::update(&key, current, &object),
-            // No admission plugin can reject a default role or binding.
-            None => emit::create(state, &key.group, &key.resource, object, cx).ok(),
-        };
-        if let Some(command) = command {
-            all.preconditions.extend(command.preconditions);
-            all.ops.extend(command.ops);
-        }
-    }
-    Plan { commands: (!all.ops.is_empty()).then_some(all).into_iter().collect(), ..Plan::default() }
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+    let intents = defaults::missing(state).into_iter().map(|(key, object)| match state.get(&key) {
+        Some(current) => write::update(&key, current, &object, cx),
+        None => Some(write::create((&key.group, &key.resource), object, cx)),
+    });
+    let all = intents.fold(WriteIntent::default(), WriteIntent::and);
+    Ok(Plan { writes: (!all.is_empty()).then_some(all).into_iter().collect(), ..Plan::default() })
 }
 
 #[cfg(test)]

@@ -4,15 +4,21 @@
 //! **Invariant:** one command creates the Job and updates `status.lastScheduleTime`, so no scheduled time runs twice.
 
 use jiff::Timestamp;
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::ObjectReference;
 use objects::meta;
 use objects::schedule::{self, CronSchedule};
-use serde_json::{Value, json};
-use state::{ChangeEvent, Command, Key, State};
+use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson};
+use serde_json::Value;
+use state::{ChangeEvent, Key, State};
 
-use super::job::{self, JOBS};
-use crate::controllers::apps::workload::{self, KeyedRecord, WorkloadSync};
-use crate::object::{emit, json, record};
-use crate::{Controller, Plan, ReconcileContext, budget};
+use super::job::JOBS;
+use crate::controllers::apps::workload::{self, CreateError, KeyedRecord, WorkloadSync};
+use crate::object::header::{JobHeader, JobOutcome};
+use crate::object::{query, record, write};
+use crate::{Controller, Plan, ReconcileContext, WriteIntent, budget};
+
+type CronJobSync<'a> = WorkloadSync<'a, CronJob>;
 
 const CRON_JOBS: (&str, &str) = ("batch", "cronjobs");
 
@@ -22,57 +28,69 @@ pub const CONTROLLER: Controller = Controller {
     watches: &[CRON_JOBS, JOBS],
     keys,
     reconcile,
-    resync: |root| crate::controllers::keys_of(root, CRON_JOBS.0, CRON_JOBS.1),
+    resync: |state| crate::controllers::keys_of(state, CRON_JOBS.0, CRON_JOBS.1),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
-    let quiet =
-        event.key.resource == JOBS.1 && !emit::changes(event, |one| (job::is_finished(one), &one.header.owners));
+    let quiet = event.key.resource == JOBS.1
+        && !query::changes(event, |job| (JobHeader::new(job).is_finished(), &job.header.owners));
     if quiet { Vec::new() } else { workload::keys(state, event, CRON_JOBS) }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
-    let Some(mut cron_job) = WorkloadSync::read(state, key, "cronjob-controller", cx).filter(WorkloadSync::is_alive)
-    else {
-        return Plan::default();
-    };
-    let mut jobs = Vec::from_iter(emit::controlled_by(state, &cron_job.current.header.uid, JOBS.1));
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+    let cron_job = CronJobSync::read(state, key, "cronjob-controller", cx)?;
+    let Some(mut cron_job) = cron_job.filter(WorkloadSync::is_alive) else { return Ok(Plan::default()) };
+    let mut jobs = Vec::from_iter(query::controlled_by(state, &cron_job.current.header.uid, JOBS.1));
     jobs.sort_by_key(|(_, job)| std::cmp::Reverse(job.created));
-    let ended = |outcome| jobs.iter().copied().filter(move |(_, job)| emit::field(job, "finished") == outcome);
-    // A Job from `kubectl create job --from` neither blocks a scheduled run nor is replaced by one.
-    let is_manual = |job| meta::annotation(&record::parse(job), "cronjob.kubernetes.io/instantiate") == "manual";
-    let active = Vec::from_iter(ended("").filter(|(_, job)| !is_manual(job)));
-    let references = active.iter().rev().map(|(key, job)| json!({"apiVersion": "batch/v1", "kind": "Job", "namespace": key.namespace, "name": key.name, "uid": job.header.uid}));
-    json::set(
-        &mut cron_job.object,
-        "status.active",
-        json!(Some(Vec::from_iter(references)).filter(|all| !all.is_empty())),
-    );
-    let successes =
-        ended("Complete").filter_map(|(_, job)| meta::time(&record::parse(job), &["status", "completionTime"]));
-    let last = successes.chain(meta::time(&cron_job.object, &["status", "lastSuccessfulTime"])).max();
-    json::set(&mut cron_job.object, "status.lastSuccessfulTime", json!(last.map(meta::format_time)));
-    for (outcome, limit) in [("Complete", "spec.successfulJobsHistoryLimit"), ("Failed", "spec.failedJobsHistoryLimit")]
-    {
-        ended(outcome).skip(json::size(&cron_job.object, limit)).for_each(|job| cron_job.delete(job));
+    let with_outcome = |outcome: Option<JobOutcome>| {
+        jobs.iter().copied().filter(move |(_, job)| JobHeader::new(job).outcome() == outcome)
+    };
+    let mut active = Vec::new();
+    for (key, job) in with_outcome(None) {
+        // A Job from `kubectl create job --from` neither blocks a scheduled run nor is replaced by one.
+        let metadata = record::decode::<PartialObjectMetadata>(job)?.metadata;
+        if typed::annotation(&metadata, "cronjob.kubernetes.io/instantiate") != Some("manual") {
+            active.push((key, job));
+        }
+    }
+    let status = &mut cron_job.status;
+    status.active = (!active.is_empty()).then(|| active.iter().rev().map(job_reference).collect());
+    for (_, job) in with_outcome(Some(JobOutcome::Complete)) {
+        let completed = record::decode::<Job>(job)?.status.and_then(|status| status.completion_time);
+        status.last_successful_time = status.last_successful_time.take().max(completed);
+    }
+    let limits = [cron_job.spec().successful_jobs_history_limit, cron_job.spec().failed_jobs_history_limit];
+    for (outcome, limit) in [JobOutcome::Complete, JobOutcome::Failed].into_iter().zip(limits) {
+        with_outcome(Some(outcome)).skip(typed::size(limit)).for_each(|job| cron_job.delete(job));
     }
     let started = due_schedule_time(&mut cron_job).and_then(|time| start_job(&mut cron_job, time, &active));
-    cron_job.plan.commands.push_status(
-        emit::update(key, cron_job.current, &cron_job.object).map(|status| emit::combine(status, started)),
-    );
-    cron_job.plan
+    let update = cron_job.status_update();
+    cron_job.plan.writes.push_status(update.map(|update| update.and(started)));
+    Ok(cron_job.plan)
+}
+
+fn job_reference((key, job): &KeyedRecord<'_>) -> ObjectReference {
+    ObjectReference {
+        api_version: Some("batch/v1".into()),
+        kind: Some("Job".into()),
+        namespace: Some(key.namespace.clone()),
+        name: Some(key.name.clone()),
+        uid: Some(job.header.uid.clone()),
+        ..ObjectReference::default()
+    }
 }
 
 /// Returns the scheduled time for which a Job should be created now, if any, and requeues for the next one.
-fn due_schedule_time(cron_job: &mut WorkloadSync<'_>) -> Option<Timestamp> {
-    let spec = Some(&cron_job.object["spec"]).filter(|spec| spec["suspend"] != true)?;
-    let since =
-        meta::time(&cron_job.object, &["status", "lastScheduleTime"]).or(meta::creation_timestamp(&cron_job.object))?;
-    let read = CronSchedule::parse(json::text(spec, "schedule")).ok().zip(schedule::zone(json::text(spec, "timeZone")));
-    let ([last, next], deadline_s) = (
-        read.map_or([None; 2], |(schedule, zone)| schedule.last_and_next(since, cron_job.cx.now, zone)),
-        json::int(spec, "startingDeadlineSeconds"),
-    );
+fn due_schedule_time(cron_job: &mut CronJobSync<'_>) -> Option<Timestamp> {
+    let spec = Some(cron_job.spec()).filter(|spec| spec.suspend != Some(true))?;
+    let since = cron_job.status.last_schedule_time.as_ref().or(cron_job.object.metadata.creation_timestamp.as_ref())?.0;
+    let deadline_s = spec.starting_deadline_seconds;
+    // A schedule or time zone that cannot be parsed has no next time, which is reported below.
+    let [last, next] =
+        match (CronSchedule::parse(&spec.schedule), schedule::zone(spec.time_zone.as_deref().unwrap_or(""))) {
+            (Ok(schedule), Some(zone)) => schedule.last_and_next(since, cron_job.cx.now, zone),
+            _ => [None; 2],
+        };
     match next {
         Some(next) => drop(cron_job.plan.is_due(next.as_millisecond(), cron_job.cx)),
         None => cron_job.warn("InvalidSchedule", "spec.schedule never matches a time in its time zone"),
@@ -85,8 +103,9 @@ fn due_schedule_time(cron_job: &mut WorkloadSync<'_>) -> Option<Timestamp> {
     Some(last)
 }
 
-fn start_job(cron_job: &mut WorkloadSync<'_>, time: Timestamp, active: &[KeyedRecord<'_>]) -> Option<Command> {
-    let policy = json::text(&cron_job.object, "spec.concurrencyPolicy").to_owned();
+/// Returns the write that creates the Job for a scheduled time, unless it is forbidden or rejected.
+fn start_job(cron_job: &mut CronJobSync<'_>, time: Timestamp, active: &[KeyedRecord<'_>]) -> Option<WriteIntent> {
+    let policy = cron_job.spec().concurrency_policy.clone().unwrap_or_default();
     if policy == "Forbid" && !active.is_empty() {
         cron_job.warn(
             "JobAlreadyActive",
@@ -95,7 +114,7 @@ fn start_job(cron_job: &mut WorkloadSync<'_>, time: Timestamp, active: &[KeyedRe
         return None;
     }
     let replaced = Vec::from_iter(active.iter().filter(|(_, job)| policy == "Replace" && job.header.deletion_ms == 0));
-    // These Jobs are too large to delete in the command that creates the new Job. They are deleted first, which
+    // These Jobs are too large to delete in the write that creates the new Job. They are deleted first, which
     // requeues the CronJob.
     if replaced.iter().map(|(_, job)| job.stored_bytes()).sum::<u64>() > budget::MAX_PLAN_BYTES {
         replaced.into_iter().for_each(|job| cron_job.delete(*job));
@@ -108,41 +127,34 @@ fn start_job(cron_job: &mut WorkloadSync<'_>, time: Timestamp, active: &[KeyedRe
         if time.as_second() % 60 == 0 { time.as_second() / 60 } else { time.as_second() }
     );
     let creation = match cron_job.state.get(&Key::new(JOBS.0, JOBS.1, &cron_job.key.namespace, &name)) {
-        Some(_) => Err(format!("job {name} already exists")),
-        None => cron_job.create_command(JOBS, new_job(&cron_job.object, &name, time)),
+        Some(_) => Err(CreateError::JobExists { name: name.clone() }),
+        None => {
+            let job = new_job(cron_job, &name, time);
+            cron_job.creation(JOBS, job)
+        }
     };
-    let creation = creation.inspect_err(|why| {
-        cron_job.warn("FailedCreate", &format!("Error creating job: {why}"));
-        cron_job.plan.requeue_after(workload::CREATE_RETRY_DELAY);
-    });
-    let replaced = replaced.into_iter().map(|(key, job)| emit::delete(key, job, cron_job.cx));
-    let command = replaced.fold(creation.ok()?, emit::combine);
-    json::set(&mut cron_job.object, "status.lastScheduleTime", meta::format_time(time).into());
-    Some(emit::combine(
-        command,
-        emit::record_normal_event(
-            cron_job.state,
-            &cron_job.object,
-            (cron_job.component, "SuccessfulCreate"),
-            &format!("Created job {name}"),
-            cron_job.cx,
-        ),
-    ))
+    match creation {
+        Ok(creation) => {
+            let deletions = replaced.into_iter().map(|(key, job)| write::delete(key, job, cron_job.cx));
+            let start = deletions.fold(creation, WriteIntent::and);
+            cron_job.status.last_schedule_time = Some(typed::time(time));
+            Some(start.and(cron_job.event("Normal", "SuccessfulCreate", &format!("Created job {name}"))))
+        }
+        Err(error) => {
+            cron_job.warn("FailedCreate", &format!("Error creating job: {error}"));
+            cron_job.plan.requeue_after(workload::CREATE_RETRY_DELAY);
+            None
+        }
+    }
 }
 
-fn new_job(cron: &Value, name: &str, time: Timestamp) -> Value {
-    let template = &cron["spec"]["jobTemplate"];
-    let metadata =
-        json!({"name": name, "namespace": meta::namespace(cron), "ownerReferences": [meta::owner_reference(cron)]});
-    let mut job = json!({"metadata": metadata, "spec": template["spec"]});
-    for part in ["labels", "annotations"] {
-        meta::copy(&mut job, template, &["metadata", part]);
+fn new_job(cron_job: &CronJobSync<'_>, name: &str, time: Timestamp) -> Value {
+    let mut metadata = cron_job.child_metadata(name);
+    if let Some(template) = &cron_job.spec().job_template.metadata {
+        (metadata.labels, metadata.annotations) = (template.labels.clone(), template.annotations.clone());
     }
-    json::set_entry(
-        &mut job,
-        "metadata.annotations",
-        "batch.kubernetes.io/cronjob-scheduled-timestamp",
-        meta::format_time(time).into(),
-    );
+    typed::set_annotation(&mut metadata, "batch.kubernetes.io/cronjob-scheduled-timestamp", meta::format_time(time));
+    let mut job = Job { metadata, ..Job::default() }.to_json();
+    meta::copy(&mut job, &cron_job.object.raw()["spec"]["jobTemplate"], &["spec"]);
     job
 }

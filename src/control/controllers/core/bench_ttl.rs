@@ -5,9 +5,11 @@
 
 use std::time::Duration;
 
-use state::{ChangeEvent, Command, CommandOp, Key, State};
+use objects::typed::DecodeError;
+use state::{ChangeEvent, Key, State};
 
-use crate::{Controller, Plan, ReconcileContext};
+use crate::object::write;
+use crate::{Controller, Plan, ReconcileContext, WriteIntent};
 
 /// The API group in which `hactl bench` stores its objects.
 pub const GROUP: &str = "bench.hactl.io";
@@ -30,22 +32,23 @@ pub const CONTROLLER: Controller = Controller {
     resync: |_| vec![Key::new(GROUP, RESOURCE, "", "")],
 };
 
-fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let cutoff_ms = cx.now_ms() - TTL_MS;
-    let old: Vec<CommandOp> = state
+    let expired = state
         .list(GROUP, RESOURCE, None)
         .take_while(|(_, record)| record.header.creation_ms < cutoff_ms)
-        .map(|(key, _)| CommandOp::delete(key.clone()))
+        .map(|(key, _)| write::remove_key(key.clone()))
         .take(MAX_DELETIONS)
-        .collect();
-    let again = if old.len() == MAX_DELETIONS { Duration::from_secs(1) } else { RESYNC_INTERVAL };
-    let commands = (!old.is_empty()).then(|| Command { ops: old, ..Command::default() });
-    Plan { commands: commands.into_iter().collect(), requeue_after: Some(again) }
+        .fold(WriteIntent::default(), WriteIntent::and);
+    let mut plan = Plan::default();
+    plan.requeue_after(if expired.len() == MAX_DELETIONS { Duration::from_secs(1) } else { RESYNC_INTERVAL });
+    plan.writes.extend(Some(expired).filter(|expired| !expired.is_empty()));
+    Ok(plan)
 }
 
 #[cfg(test)]
 mod tests {
-    use state::{PutOp, RecordHeader};
+    use state::{Command, CommandOp, PutOp, RecordHeader};
 
     use super::*;
     use crate::harness::ControlHarness;

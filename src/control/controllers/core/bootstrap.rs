@@ -8,18 +8,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::{
+    ConfigMap, EndpointAddress, EndpointSubset, Endpoints, Namespace, Service, ServiceAccount, ServicePort, ServiceSpec,
+};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
+use k8s_openapi::api::networking::v1::{IngressClass, IngressClassSpec};
+use k8s_openapi::api::scheduling::v1::PriorityClass;
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::kinds::SYSTEM_PRIORITIES;
-use serde_json::{Value, json};
-use state::{ChangeEvent, Command, Key, State};
+use objects::typed::{self, DecodeError, TypedJson as _, named};
+use state::{ChangeEvent, Key, State};
 
-use crate::budget::CommandList;
-use crate::controllers::network::endpointslice::{MANAGED_BY, SERVICE_NAME};
+use crate::controllers::network::endpoints::endpoint_port;
+use crate::controllers::network::endpointslice::{self, MANAGED_BY, SERVICE_NAME};
 use crate::controllers::network::endpointslice_mirroring::SKIP_MIRROR;
-use crate::object::{emit, json, record};
-use crate::{Controller, Plan, ReconcileContext, network};
+use crate::network::backends::BackendPort;
+use crate::object::{record, write};
+use crate::{Controller, Plan, ReconcileContext, network, storage};
 
 const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 const ROOT_CA: &str = "kube-root-ca.crt";
+const ROOT_CA_DESCRIPTION: &str = "Contains a CA bundle that can be used to verify the kube-apiserver when using \
+    internal endpoints such as the internal service IP or kubernetes.default.svc. No other usage is guaranteed across \
+    distributions of Kubernetes clusters.";
+/// The name of the Service in the namespace `default` that leads to the API.
 pub(crate) const SERVICE: &str = "kubernetes";
 const PRIORITIES: (&str, &str) = ("scheduling.k8s.io", "priorityclasses");
 /// Interval at which the endpoints of the Service `kubernetes` are compared with the masters' addresses, which are not
@@ -38,18 +51,18 @@ pub const CONTROLLER: Controller = Controller {
         ("discovery.k8s.io", "endpointslices"),
         PRIORITIES,
         (network::GROUP, "ingressclasses"),
-        crate::storage::CLASSES,
+        storage::CLASSES,
     ],
     keys,
     reconcile,
-    resync: |root| {
+    resync: |state| {
         let mut keys = vec![Key::namespace("")];
-        keys.extend(crate::controllers::keys_of(root, "", "namespaces"));
+        keys.extend(crate::controllers::keys_of(state, "", "namespaces"));
         keys
     },
 };
 
-fn keys(_root: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {
     let key = &event.key;
     match key.resource.as_str() {
         "namespaces" if event.new.is_none() && NAMESPACES.contains(&key.name.as_str()) => vec![Key::namespace("")],
@@ -65,243 +78,229 @@ fn keys(_root: &State, event: &ChangeEvent) -> Vec<Key> {
     }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
     if key.name.is_empty() {
-        for name in NAMESPACES.iter().filter(|name| state.get(&Key::namespace(**name)).is_none()) {
-            let namespace = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
-            plan.commands.extend(emit::create(state, "", "namespaces", namespace, cx));
+        for name in NAMESPACES.into_iter().filter(|name| state.get(&Key::namespace(*name)).is_none()) {
+            plan.create(
+                ("", "namespaces"),
+                Namespace { metadata: named("", name), ..Default::default() }.to_json(),
+                cx,
+            );
         }
-        ensure_priority_classes(state, cx, &mut plan.commands);
-        ensure_default_classes(state, cx, &mut plan.commands);
-        return plan;
+        ensure_priority_classes(state, cx, &mut plan);
+        ensure_default_classes(state, cx, &mut plan);
+        return Ok(plan);
     }
-    let Some(_) = state.get(key).filter(|namespace| namespace.header.deletion_ms == 0) else { return plan };
-    ensure_service_account(state, &key.name, cx, &mut plan.commands);
-    ensure_root_ca(state, &key.name, cx, &mut plan.commands);
+    if state.get(key).is_none_or(|namespace| namespace.header.deletion_ms != 0) {
+        return Ok(plan);
+    }
+    if state.get(&Key::new("", "serviceaccounts", &key.name, "default")).is_none() {
+        let account = ServiceAccount { metadata: named(&key.name, "default"), ..ServiceAccount::default() };
+        plan.create(("", "serviceaccounts"), account.to_json(), cx);
+    }
+    ensure_root_ca(state, &key.name, cx, &mut plan)?;
     if key.name == network::SYSTEM_NAMESPACE {
-        ensure_dns_service(state, cx, &mut plan.commands);
+        ensure_dns_service(state, cx, &mut plan);
     }
     if key.name == "default" {
-        ensure_api_service(state, cx, &mut plan.commands);
-        sync_api_endpoints(state, cx, &mut plan.commands);
+        ensure_api_service(state, cx, &mut plan);
+        sync_api_endpoints(state, cx, &mut plan)?;
         plan.requeue_after(RESYNC_INTERVAL);
     }
-    plan
+    Ok(plan)
 }
 
 /// Creates the PriorityClasses for system-critical pods if they are missing.
-fn ensure_priority_classes(state: &State, cx: &mut ReconcileContext, out: &mut CommandList) {
+fn ensure_priority_classes(state: &State, cx: &mut ReconcileContext, plan: &mut Plan) {
     for (name, value) in SYSTEM_PRIORITIES {
         if state.get(&Key::new(PRIORITIES.0, PRIORITIES.1, "", *name)).is_some() {
             continue;
         }
-        let description = match *name {
-            "system-node-critical" => "Used for system critical pods that must not be moved from their current node.",
-            _ => {
-                "Used for system critical pods that must run in the cluster, but can be moved to another node if necessary."
-            }
+        let condition = match *name {
+            "system-node-critical" => "must not be moved from their current node",
+            _ => "must run in the cluster, but can be moved to another node if necessary",
         };
-        let class = json!({
-            "apiVersion": "scheduling.k8s.io/v1",
-            "kind": "PriorityClass",
-            "metadata": { "name": name },
-            "value": value,
-            "description": description,
-        });
-        out.extend(emit::create(state, PRIORITIES.0, PRIORITIES.1, class, cx));
+        let class = PriorityClass {
+            metadata: named("", name),
+            value: Some(typed::int32(*value)),
+            description: Some(format!("Used for system critical pods that {condition}.")),
+            ..PriorityClass::default()
+        };
+        plan.create(PRIORITIES, class.to_json(), cx);
     }
 }
 
 /// Creates a default IngressClass and StorageClass, each only if no class of that kind exists. A user who adds another
 /// class can therefore delete the default.
-fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, out: &mut CommandList) {
-    let ingress = json!({
-        "metadata": { "name": "hactl", "annotations": { "ingressclass.kubernetes.io/is-default-class": "true" } },
-        "spec": { "controller": network::INGRESS_CONTROLLER },
-    });
-    let (name, provisioner) = match cx.settings.cloud {
-        Some(_) => ("disk", objects::kinds::CLOUD_DRIVER),
-        None => ("local-path", objects::kinds::LOCAL_DRIVER),
-    };
-    let storage = json!({
-        "metadata": { "name": name, "annotations": { "storageclass.kubernetes.io/is-default-class": "true" } },
-        "provisioner": provisioner, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
-    });
-    for ((group, resource), class) in
-        [((network::GROUP, "ingressclasses"), ingress), (crate::storage::CLASSES, storage)]
-    {
-        if state.list(group, resource, None).next().is_none() {
-            out.extend(emit::create(state, group, resource, class, cx));
-        }
+fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut Plan) {
+    if state.list(network::GROUP, "ingressclasses", None).next().is_none() {
+        let spec = IngressClassSpec { controller: Some(network::INGRESS_CONTROLLER.into()), parameters: None };
+        let mut class = IngressClass { metadata: named("", "hactl"), spec: Some(spec) };
+        typed::set_annotation(&mut class.metadata, "ingressclass.kubernetes.io/is-default-class", "true");
+        plan.create((network::GROUP, "ingressclasses"), class.to_json(), cx);
+    }
+    if state.list(storage::CLASSES.0, storage::CLASSES.1, None).next().is_none() {
+        let (name, provisioner) = match cx.settings.cloud {
+            Some(_) => ("disk", objects::kinds::CLOUD_DRIVER),
+            None => ("local-path", objects::kinds::LOCAL_DRIVER),
+        };
+        let mut class = StorageClass {
+            metadata: named("", name),
+            provisioner: provisioner.into(),
+            volume_binding_mode: Some("WaitForFirstConsumer".into()),
+            allow_volume_expansion: Some(true),
+            ..StorageClass::default()
+        };
+        typed::set_annotation(&mut class.metadata, "storageclass.kubernetes.io/is-default-class", "true");
+        plan.create(storage::CLASSES, class.to_json(), cx);
     }
 }
 
+fn service_port(name: &str, protocol: &str, port: i32) -> ServicePort {
+    ServicePort { name: Some(name.into()), protocol: Some(protocol.into()), port, ..ServicePort::default() }
+}
+
 /// Creates the DNS Service, at the conventional tenth address of the Service CIDR if that is free.
-fn ensure_dns_service(state: &State, cx: &mut ReconcileContext, out: &mut CommandList) {
+fn ensure_dns_service(state: &State, cx: &mut ReconcileContext, plan: &mut Plan) {
     if state.get(&Key::new("", "services", network::SYSTEM_NAMESPACE, network::DNS_SERVICE)).is_some() {
         return;
     }
     let tenth = cx.settings.service_cidr.hosts().nth(9).map(|address| address.to_string());
-    let service = json!({
-        "metadata": { "name": network::DNS_SERVICE, "namespace": network::SYSTEM_NAMESPACE, "labels": { "k8s-app": "kube-dns" } },
-        "spec": {
-            "clusterIP": tenth.filter(|address| state.allocation_holder(&format!("clusterip/{address}")).is_none()),
-            "ports": [{ "name": "dns", "protocol": "UDP", "port": 53 }, { "name": "dns-tcp", "port": 53 }],
-        },
-    });
-    out.extend(emit::create(state, "", "services", service, cx));
+    let spec = ServiceSpec {
+        cluster_ip: tenth.filter(|address| state.allocation_holder(&format!("clusterip/{address}")).is_none()),
+        ports: Some(vec![service_port("dns", "UDP", 53), service_port("dns-tcp", "TCP", 53)]),
+        ..ServiceSpec::default()
+    };
+    let mut metadata = named(network::SYSTEM_NAMESPACE, network::DNS_SERVICE);
+    typed::set_label(&mut metadata, "k8s-app", "kube-dns");
+    plan.create(("", "services"), Service { metadata, spec: Some(spec), status: None }.to_json(), cx);
 }
 
-fn ensure_service_account(state: &State, namespace: &str, cx: &mut ReconcileContext, out: &mut CommandList) {
-    if state.get(&Key::new("", "serviceaccounts", namespace, "default")).is_none() {
-        let account = json!({
-            "apiVersion": "v1",
-            "kind": "ServiceAccount",
-            "metadata": { "name": "default", "namespace": namespace },
-        });
-        out.extend(emit::create(state, "", "serviceaccounts", account, cx));
-    }
-}
-
-fn ensure_root_ca(state: &State, namespace: &str, cx: &mut ReconcileContext, out: &mut CommandList) {
+fn ensure_root_ca(
+    state: &State,
+    namespace: &str,
+    cx: &mut ReconcileContext,
+    plan: &mut Plan,
+) -> Result<(), DecodeError> {
     if cx.settings.root_ca_pem.is_empty() {
-        return;
+        return Ok(());
     }
-    let data = json!({ "ca.crt": cx.settings.root_ca_pem });
+    let data = Some(BTreeMap::from([("ca.crt".to_owned(), cx.settings.root_ca_pem.clone())]));
     let key = Key::new("", "configmaps", namespace, ROOT_CA);
-    match state.get(&key) {
-        Some(current) => {
-            let mut map = record::parse(current);
-            json::set(&mut map, "data", data);
-            out.extend(emit::update(&key, current, &map));
-        }
-        None => {
-            let map = json!({
-                "apiVersion": "v1",
-                "kind": "ConfigMap",
-                "metadata": {
-                    "name": ROOT_CA,
-                    "namespace": namespace,
-                    "annotations": {
-                        "kubernetes.io/description": "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as the internal service IP or kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes clusters.",
-                    },
-                },
-                "data": data,
-            });
-            out.extend(emit::create(state, "", "configmaps", map, cx));
-        }
+    if let Some(current) = state.get(&key) {
+        let mut map = record::read::<ConfigMap>(current)?;
+        map.edit().data = data;
+        plan.writes.extend(map.changed().and_then(|map| write::update(&key, current, &map, cx)));
+    } else {
+        let mut map = ConfigMap { metadata: named(namespace, ROOT_CA), data, ..ConfigMap::default() };
+        typed::set_annotation(&mut map.metadata, "kubernetes.io/description", ROOT_CA_DESCRIPTION);
+        plan.create(("", "configmaps"), map.to_json(), cx);
     }
+    Ok(())
 }
 
-fn ensure_api_service(state: &State, cx: &mut ReconcileContext, out: &mut CommandList) {
+fn ensure_api_service(state: &State, cx: &mut ReconcileContext, plan: &mut Plan) {
     if state.get(&Key::new("", "services", "default", SERVICE)).is_some() {
         return;
     }
     let Some(address) = cx.settings.service_cidr.hosts().next() else { return };
-    let target = cx.settings.masters.first().map_or(6443, SocketAddr::port);
-    let service = json!({
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": {
-            "name": SERVICE,
-            "namespace": "default",
-            "labels": { "component": "apiserver", "provider": "kubernetes" },
-        },
-        "spec": {
-            "clusterIP": address.to_string(),
-            "clusterIPs": [address.to_string()],
-            "ports": [{ "name": "https", "protocol": "TCP", "port": 443, "targetPort": target }],
-            "type": "ClusterIP",
-        },
-    });
-    out.extend(emit::create(state, "", "services", service, cx));
+    let target_port = Some(IntOrString::Int(cx.settings.masters.first().map_or(6443, SocketAddr::port).into()));
+    let spec = ServiceSpec {
+        type_: Some("ClusterIP".into()),
+        cluster_ip: Some(address.to_string()),
+        cluster_ips: Some(vec![address.to_string()]),
+        ports: Some(vec![ServicePort { target_port, ..service_port("https", "TCP", 443) }]),
+        ..ServiceSpec::default()
+    };
+    let mut metadata = named("default", SERVICE);
+    typed::set_label(&mut metadata, "component", "apiserver");
+    typed::set_label(&mut metadata, "provider", "kubernetes");
+    plan.create(("", "services"), Service { metadata, spec: Some(spec), status: None }.to_json(), cx);
 }
 
 /// The masters' IP addresses by API port. Ports differ when several masters run on one machine.
 type MasterAddressesByPort = BTreeMap<u16, BTreeSet<String>>;
 
 /// Publishes the masters' addresses as one Endpoints object and one EndpointSlice per port.
-fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, out: &mut CommandList) {
+fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Plan) -> Result<(), DecodeError> {
     let mut by_port = MasterAddressesByPort::new();
     for master in &cx.settings.masters {
         by_port.entry(master.port()).or_default().insert(master.ip().to_string());
     }
     if by_port.is_empty() {
-        return;
+        return Ok(());
     }
-    out.extend(sync_endpoints_object(state, &by_port, cx));
-    let mut desired: BTreeMap<String, (u16, BTreeSet<String>)> = BTreeMap::new();
-    for (i, (port, addresses)) in by_port.into_iter().enumerate() {
-        let name = if i == 0 { SERVICE.to_owned() } else { format!("{SERVICE}-{port}") };
-        desired.insert(name, (port, addresses));
-    }
-    for (key, slice) in state.list("discovery.k8s.io", "endpointslices", Some("default")) {
-        let ours = slice.header.labels.get(SERVICE_NAME).is_some_and(|name| name == SERVICE)
-            && !slice.header.labels.contains_key(MANAGED_BY);
-        if ours && !desired.contains_key(&key.name) {
-            out.push(emit::remove(key, slice));
+    sync_endpoints_object(state, &by_port, cx, plan)?;
+    let desired = BTreeMap::from_iter(by_port.into_iter().enumerate().map(|(index, (port, addresses))| {
+        (if index == 0 { SERVICE.to_owned() } else { format!("{SERVICE}-{port}") }, (port, addresses))
+    }));
+    for (key, slice) in state.list(endpointslice::GROUP, "endpointslices", Some("default")) {
+        let labels = &slice.header.labels;
+        let is_ours = labels.get(SERVICE_NAME) == Some(SERVICE) && !labels.contains_key(MANAGED_BY);
+        if is_ours && !desired.contains_key(&key.name) {
+            plan.writes.push(write::remove(key, slice));
         }
     }
     for (name, (port, addresses)) in desired {
-        let endpoints: Vec<Value> = addresses
-            .iter()
-            .map(|address| json!({ "addresses": [address], "conditions": { "ready": true } }))
-            .collect();
-        let ports = ports(port);
-        let key = Key::new("discovery.k8s.io", "endpointslices", "default", &name);
-        match state.get(&key) {
-            Some(current) => {
-                let mut slice = record::parse(current);
-                json::set(&mut slice, "endpoints", endpoints.into());
-                json::set(&mut slice, "ports", ports);
-                out.extend(emit::update_spec(&key, current, &mut slice));
-            }
-            None => {
-                let slice = json!({
-                    "apiVersion": "discovery.k8s.io/v1",
-                    "kind": "EndpointSlice",
-                    "metadata": { "name": name, "namespace": "default", "labels": { SERVICE_NAME: SERVICE } },
-                    "addressType": "IPv4",
-                    "endpoints": endpoints,
-                    "ports": ports,
-                });
-                out.extend(emit::create(state, "discovery.k8s.io", "endpointslices", slice, cx));
-            }
+        let endpoints = addresses.into_iter().map(|address| Endpoint {
+            addresses: vec![address],
+            conditions: Some(EndpointConditions { ready: Some(true), ..EndpointConditions::default() }),
+            ..Endpoint::default()
+        });
+        let mut slice = endpointslice::new_slice("IPv4", &[api_port(port)], endpoints.collect());
+        let key = Key::new(endpointslice::GROUP, "endpointslices", "default", &name);
+        if let Some(current) = state.get(&key) {
+            let mut stored = record::read::<EndpointSlice>(current)?;
+            stored.edit().endpoints = slice.endpoints;
+            stored.edit().ports = slice.ports;
+            plan.writes
+                .extend(stored.changed().and_then(|mut slice| write::update_spec(&key, current, &mut slice, cx)));
+        } else {
+            slice.metadata = named("default", &name);
+            typed::set_label(&mut slice.metadata, SERVICE_NAME, SERVICE);
+            plan.create((endpointslice::GROUP, "endpointslices"), slice.to_json(), cx);
         }
     }
+    Ok(())
 }
 
-fn sync_endpoints_object(state: &State, by_port: &MasterAddressesByPort, cx: &mut ReconcileContext) -> Option<Command> {
-    let key = Key::new("", "endpoints", "default", SERVICE);
-    let subset = |(port, ips): (&u16, &BTreeSet<String>)| {
-        let addresses: Vec<Value> = ips.iter().map(|ip| json!({ "ip": ip })).collect();
-        json!({ "addresses": addresses, "ports": ports(*port) })
+fn sync_endpoints_object(
+    state: &State,
+    by_port: &MasterAddressesByPort,
+    cx: &mut ReconcileContext,
+    plan: &mut Plan,
+) -> Result<(), DecodeError> {
+    let subset = |(port, ips): (&u16, &BTreeSet<String>)| EndpointSubset {
+        addresses: Some(ips.iter().map(|ip| EndpointAddress { ip: ip.clone(), ..Default::default() }).collect()),
+        ports: Some(vec![endpoint_port(api_port(*port))]),
+        not_ready_addresses: None,
     };
-    let subsets: Value = by_port.iter().map(subset).collect();
-    match state.get(&key) {
-        Some(current) => {
-            let mut endpoints = record::parse(current);
-            json::set(&mut endpoints, "subsets", subsets);
-            emit::update(&key, current, &endpoints)
-        }
-        None => {
-            let metadata = json!({ "name": SERVICE, "namespace": "default", "labels": { SKIP_MIRROR: "true" } });
-            emit::create(state, "", "endpoints", json!({ "metadata": metadata, "subsets": subsets }), cx).ok()
-        }
+    let subsets = Some(by_port.iter().map(subset).collect());
+    let key = Key::new("", "endpoints", "default", SERVICE);
+    if let Some(current) = state.get(&key) {
+        let mut endpoints = record::read::<Endpoints>(current)?;
+        endpoints.edit().subsets = subsets;
+        plan.writes.extend(endpoints.changed().and_then(|endpoints| write::update(&key, current, &endpoints, cx)));
+    } else {
+        let mut endpoints = Endpoints { metadata: named("default", SERVICE), subsets };
+        typed::set_label(&mut endpoints.metadata, SKIP_MIRROR, "true");
+        plan.create(("", "endpoints"), endpoints.to_json(), cx);
     }
+    Ok(())
 }
 
-fn ports(port: u16) -> Value {
-    json!([{ "name": "https", "port": port, "protocol": "TCP" }])
+fn api_port(port: u16) -> BackendPort {
+    BackendPort { name: "https".into(), protocol: "TCP".into(), port: port.into(), app_protocol: None }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use serde_json::json;
 
     use super::*;
     use crate::harness::ControlHarness;
+    use crate::object::json;
 
     #[test]
     fn default_objects_are_created_and_restored() {

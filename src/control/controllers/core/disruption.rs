@@ -10,17 +10,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Map, Value};
+use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use objects::Kinds;
+use objects::selector::LabelSelector;
+use objects::typed::{self, DecodeError, Rounding, Typed};
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::eviction::{self, BUDGETS, DISRUPTION_ALLOWED, GROUP, SYNC_FAILED};
-use crate::object::emit::{self, EventSpec};
-use crate::object::json::ConditionSpec;
-use crate::object::{json, record};
-use crate::{Controller, Plan, ReconcileContext};
-
-use crate::controllers::apps::deployment;
 use crate::controllers::keys_of;
+use crate::eviction::{self, BUDGETS, GROUP, SYNC_FAILED};
+use crate::object::event::{self, EventSpec};
+use crate::object::header::PodHeader;
+use crate::object::{query, record, write};
+use crate::{Controller, Plan, ReconcileContext};
 
 const COMPONENT: &str = "controllermanager";
 /// How long a pod in `status.disruptedPods` counts as disrupted although it is not terminating. Upstream:
@@ -40,7 +42,7 @@ pub const CONTROLLER: Controller = Controller {
     ],
     keys,
     reconcile,
-    resync: |root| keys_of(root, GROUP, BUDGETS),
+    resync: |state| keys_of(state, GROUP, BUDGETS),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
@@ -60,7 +62,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 
 /// Returns whether a pod update leaves unchanged everything that a PodDisruptionBudget counts.
 fn changes_nothing(event: &ChangeEvent) -> bool {
-    let seen = |pod: &Record| (emit::field(pod, "ready").to_owned(), pod.header.deletion_ms != 0);
+    let seen = |pod: &Record| (PodHeader::new(pod).is_ready(), pod.header.deletion_ms != 0);
     event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| {
         seen(old) == seen(new) && old.header.labels == new.header.labels && old.header.owners == new.header.owners
     })
@@ -80,41 +82,64 @@ fn pods_of_resized<'a>(state: &'a State, event: &'a ChangeEvent) -> Vec<&'a Arc<
     sets.chain([new.header.uid.as_str()]).filter_map(|uid| owned(uid, "pods").next()).collect()
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
-    let Some(current) = state.get(key) else { return plan };
-    let mut budget = record::parse(current);
-    let pods = emit::selected(state, ("", "pods"), &key.namespace, &eviction::selector(&budget));
-    let event = match ExpectedPodCounts::compute(state, &budget, &pods) {
+    let Some(current) = state.get(key) else { return Ok(plan) };
+    let mut budget: Typed<PodDisruptionBudget> = record::read(current)?;
+    let selector = eviction::selector(&budget);
+    let pods = query::selected(state, ("", "pods"), &key.namespace, &selector);
+    let expected = ExpectedPodCounts::compute(state, &cx.kinds, &budget, &pods);
+    let status = budget.edit().status.get_or_insert_default();
+    let advisory = match expected {
         Ok(expected) => {
-            let disrupted = pending_disruptions(&budget, &pods, cx, &mut plan);
-            let healthy =
-                pods.iter().filter(|(key, pod)| is_healthy(pod) && !disrupted.contains_key(&key.name)).count();
-            write_status(&mut budget, current, &expected, i64::try_from(healthy).unwrap_or(i64::MAX), disrupted);
-            eviction::sync_allowed_condition(&mut budget, cx);
-            expected.advisory_event(&budget, pods.len())
+            prune_disrupted_pods(status, &pods, cx, &mut plan);
+            status.observed_generation = Some(current.header.generation);
+            set_counts(status, &expected, &pods);
+            eviction::sync_allowed_condition(status, cx);
+            expected.advisory(&selector, pods.len())
         }
-        Err(why) => {
-            json::set(&mut budget, "status.disruptionsAllowed", 0.into());
-            let failed =
-                ConditionSpec { kind: DISRUPTION_ALLOWED, status: "False", reason: SYNC_FAILED, message: &why };
-            eviction::set_budget_condition(&mut budget, &failed, cx);
-            let message = format!("Failed to calculate the number of expected pods: {why}");
-            Some(("Warning", "CalculateExpectedPodCountFailed", message))
+        Err(error) => {
+            status.disruptions_allowed = Some(0);
+            eviction::set_allowed_condition(status, false, SYNC_FAILED, &error.to_string(), cx);
+            let message = format!("Failed to calculate the number of expected pods: {error}");
+            Some(BudgetAdvisory { event_type: "Warning", reason: "CalculateExpectedPodCountFailed", message })
         }
     };
-    if let Some(command) = emit::update(key, current, &budget) {
-        let event = event.and_then(|(kind, reason, message)| {
-            let spec = EventSpec { component: COMPONENT, event_type: kind, reason, message: &message };
-            emit::record_event(state, &budget, &spec, cx)
+    if let Some(object) = budget.changed()
+        && let Some(update) = write::update_status(key, current, &object, cx)
+    {
+        let recorded = advisory.and_then(|BudgetAdvisory { event_type, reason, message }| {
+            let spec = EventSpec { component: COMPONENT, event_type, reason, message: &message };
+            event::record_event(state, &object, &spec, cx)
         });
-        plan.commands.push(emit::combine(command, event));
+        plan.writes.push(update.and(recorded));
     }
-    plan
+    Ok(plan)
+}
+
+/// The Event that accompanies a status update of a PodDisruptionBudget that cannot work as intended.
+struct BudgetAdvisory {
+    event_type: &'static str,
+    reason: &'static str,
+    message: String,
+}
+
+/// The reason why the number of pods that a PodDisruptionBudget expects is unknown.
+#[derive(Debug, thiserror::Error)]
+enum ExpectedCountError {
+    /// The controller of the named pod does not exist.
+    #[error("found no controllers for pod {0:?}")]
+    NoController(String),
+    /// A pod's controller belongs to the named resource, which has no replica count.
+    #[error("{0} does not implement the scale subresource")]
+    NotScalable(String),
+    /// `minAvailable` or `maxUnavailable` is a string other than a percentage.
+    #[error("invalid value for IntOrString: not a percentage")]
+    InvalidPercentage,
 }
 
 fn is_healthy(pod: &Record) -> bool {
-    pod.header.deletion_ms == 0 && emit::field(pod, "ready") == "true"
+    pod.header.deletion_ms == 0 && PodHeader::new(pod).is_ready()
 }
 
 type SelectedPods<'a> = [(&'a Key, &'a Arc<Record>)];
@@ -128,54 +153,58 @@ struct ExpectedPodCounts {
 }
 
 impl ExpectedPodCounts {
-    fn compute(state: &State, budget: &Value, pods: &SelectedPods<'_>) -> Result<Self, String> {
-        let (max_unavailable, min_available) =
-            (json::at(budget, "spec.maxUnavailable"), json::at(budget, "spec.minAvailable"));
-        if let (true, Some(min_available)) = (max_unavailable.is_null(), min_available.as_i64()) {
-            return Ok(Self { pods: pods.len() as i64, healthy: min_available, unmanaged: false });
-        }
-        if max_unavailable.is_null() && min_available.is_null() {
-            return Ok(Self { pods: 0, healthy: 0, unmanaged: false });
-        }
-        let (scale, unmanaged) = expected_scale(state, pods)?;
-        let healthy = match max_unavailable {
-            Value::Null => deployment::resolve_int_or_percent(min_available, scale, true),
-            max_unavailable => (scale - deployment::resolve_int_or_percent(max_unavailable, scale, true)).max(0),
+    fn compute(
+        state: &State,
+        kinds: &Kinds,
+        budget: &PodDisruptionBudget,
+        pods: &SelectedPods<'_>,
+    ) -> Result<Self, ExpectedCountError> {
+        let max_unavailable = budget.spec.as_ref().and_then(|spec| spec.max_unavailable.as_ref());
+        let min_available = budget.spec.as_ref().and_then(|spec| spec.min_available.as_ref());
+        let amount = match (max_unavailable, min_available) {
+            (None, None) => return Ok(Self { pods: 0, healthy: 0, unmanaged: false }),
+            (None, Some(IntOrString::Int(count))) => {
+                return Ok(Self { pods: pods.len() as i64, healthy: (*count).into(), unmanaged: false });
+            }
+            (Some(amount), _) | (None, Some(amount)) => amount,
         };
-        Ok(Self { pods: scale, healthy, unmanaged })
+        let (scale, unmanaged) = expected_scale(state, kinds, pods)?;
+        let amount = typed::scaled(amount, scale, Rounding::Up).ok_or(ExpectedCountError::InvalidPercentage)?;
+        let healthy = if max_unavailable.is_some() { scale - amount } else { amount };
+        Ok(Self { pods: scale, healthy: healthy.max(0), unmanaged })
     }
 
-    /// Returns the type, reason and message of an Event for a budget that selects no pods or unmanaged pods.
-    fn advisory_event(&self, budget: &Value, pods: usize) -> Option<(&'static str, &'static str, String)> {
+    /// Returns the Event for a budget that selects no pods or unmanaged pods.
+    fn advisory(&self, selector: &LabelSelector, pods: usize) -> Option<BudgetAdvisory> {
         if pods == 0 {
-            return Some(("Normal", "NoPods", "No matching pods found".to_owned()));
+            let message = "No matching pods found".to_owned();
+            return Some(BudgetAdvisory { event_type: "Normal", reason: "NoPods", message });
         }
         self.unmanaged.then(|| {
-            let selector = eviction::selector(budget);
             let message = format!(
-                "Pods selected by this PodDisruptionBudget (selector: {selector}) were found to be unmanaged. As a result, \
-                 the status of the PDB cannot be calculated correctly, which may result in undefined behavior. To account \
-                 for these pods please set \".spec.minAvailable\" field of the PDB to an integer value."
+                "Pods selected by this PodDisruptionBudget (selector: {selector}) were found to be unmanaged. As a \
+                 result, the status of the PDB cannot be calculated correctly, which may result in undefined behavior. \
+                 To account for these pods please set \".spec.minAvailable\" field of the PDB to an integer value."
             );
-            ("Warning", "UnmanagedPods", message)
+            BudgetAdvisory { event_type: "Warning", reason: "UnmanagedPods", message }
         })
     }
 }
 
 /// Returns the total desired replicas of the pods' controllers, and whether any pod has no controller.
-fn expected_scale(state: &State, pods: &SelectedPods<'_>) -> Result<(i64, bool), String> {
+fn expected_scale(state: &State, kinds: &Kinds, pods: &SelectedPods<'_>) -> Result<(i64, bool), ExpectedCountError> {
     let mut sizes: BTreeMap<&str, i64> = BTreeMap::new();
     let mut unmanaged = false;
     for (key, pod) in pods {
-        let Some(owner) = emit::controller_of(pod) else {
+        let Some(owner) = query::controller_of(pod) else {
             unmanaged = true;
             continue;
         };
-        let none = || format!("found no controllers for pod {:?}", key.name);
+        let none = || ExpectedCountError::NoController(key.name.clone());
         let (mut owner_key, mut owner) = (state.by_uid(owner).ok_or_else(none)?, owner);
         let parent = state
             .get(owner_key)
-            .and_then(|set| emit::controller_of(set))
+            .and_then(|set| query::controller_of(set))
             .filter(|_| owner_key.resource == "replicasets");
         // A Deployment gives the total for all its ReplicaSets.
         if let Some((parent, uid)) = parent.and_then(|uid| Some((state.by_uid(uid)?, uid))) {
@@ -184,72 +213,52 @@ fn expected_scale(state: &State, pods: &SelectedPods<'_>) -> Result<(i64, bool),
         if sizes.contains_key(owner) {
             continue;
         }
-        let kind = emit::kind(&owner_key.group, &owner_key.resource).ok_or_else(none)?;
-        if !kind.scale {
-            return Err(format!("{} does not implement the scale subresource", kind.qualified_plural()));
+        let kind = kinds.by_resource(&owner_key.group, &owner_key.resource).ok_or_else(none)?;
+        if kind.scale.is_none() {
+            return Err(ExpectedCountError::NotScalable(kind.qualified_plural()));
         }
-        let object = state.get(owner_key).map(|record| record::parse(record)).ok_or_else(none)?;
-        sizes.insert(owner, json::int(&object, "spec.replicas").unwrap_or(1));
+        sizes.insert(owner, kind.replicas(&record::parse(state.get(owner_key).ok_or_else(none)?)));
     }
     Ok((sizes.values().sum(), unmanaged))
 }
 
-/// Returns the entries of `status.disruptedPods` whose pods are not yet terminating and whose timeout has not expired.
-fn pending_disruptions(
-    budget: &Value,
+/// Removes the entries of `status.disruptedPods` whose pods are terminating or gone, or whose timeout has expired.
+fn prune_disrupted_pods(
+    status: &mut PodDisruptionBudgetStatus,
     pods: &SelectedPods<'_>,
     cx: &ReconcileContext,
     plan: &mut Plan,
-) -> Map<String, Value> {
-    let mut kept = Map::new();
-    let all = json::at(budget, "status.disruptedPods").as_object().into_iter().flatten();
+) {
+    let Some(mut disrupted) = status.disrupted_pods.take() else { return };
     let staying = pods.iter().filter(|(_, pod)| pod.header.deletion_ms == 0);
-    let staying = BTreeSet::from_iter(staying.map(|(key, _)| &key.name));
-    for (name, since) in all {
-        let there = staying.contains(name);
-        let since_ms =
-            since.as_str().and_then(|text| text.parse::<jiff::Timestamp>().ok()).map_or(0, |t| t.as_millisecond());
-        let left_ms = since_ms + DELETION_TIMEOUT.as_millis() as i64 - cx.now_ms();
-        if let (true, Ok(left_ms @ 1..)) = (there, u64::try_from(left_ms)) {
-            kept.insert(name.clone(), since.clone());
-            plan.requeue_after(Duration::from_millis(left_ms));
-        }
-    }
-    kept
+    let staying = BTreeSet::from_iter(staying.map(|(key, _)| key.name.as_str()));
+    disrupted.retain(|name, since| {
+        let expiry_ms = since.0.as_millisecond() + DELETION_TIMEOUT.as_millis() as i64;
+        staying.contains(name.as_str()) && !plan.is_due(expiry_ms, cx)
+    });
+    status.disrupted_pods = Some(disrupted).filter(|disrupted| !disrupted.is_empty());
 }
 
-fn write_status(
-    budget: &mut Value,
-    current: &Record,
-    expected: &ExpectedPodCounts,
-    healthy: i64,
-    disrupted: Map<String, Value>,
-) {
+fn set_counts(status: &mut PodDisruptionBudgetStatus, expected: &ExpectedPodCounts, pods: &SelectedPods<'_>) {
+    let is_disrupted = |key: &Key| status.disrupted_pods.as_ref().is_some_and(|all| all.contains_key(&key.name));
+    let healthy = pods.iter().filter(|(key, pod)| is_healthy(pod) && !is_disrupted(key)).count() as i64;
     // If no pods are expected, none may be evicted, so that new pods are safe until they are counted.
-    let allowed = if expected.pods > 0 { (healthy - expected.healthy).max(0) } else { 0 };
-    json::set(budget, "status.observedGeneration", current.header.generation.into());
-    for (field, count) in [
-        ("disruptionsAllowed", allowed),
-        ("currentHealthy", healthy),
-        ("desiredHealthy", expected.healthy),
-        ("expectedPods", expected.pods),
-    ] {
-        json::set(budget, &format!("status.{field}"), json::int32(count));
-    }
-    match disrupted.is_empty() {
-        true => json::remove(budget, "status.disruptedPods"),
-        false => json::set(budget, "status.disruptedPods", disrupted.into()),
-    }
+    let allowed = if expected.pods > 0 { healthy - expected.healthy } else { 0 };
+    status.disruptions_allowed = Some(typed::int32(allowed));
+    status.current_healthy = Some(typed::int32(healthy));
+    status.desired_healthy = Some(typed::int32(expected.healthy));
+    status.expected_pods = Some(typed::int32(expected.pods));
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-    use state::CommandOp;
+    use serde_json::{Map, Value, json};
 
     use super::*;
-    use crate::eviction::EvictionError;
+    use crate::WriteIntent;
+    use crate::eviction::{DISRUPTION_ALLOWED, EvictionError};
     use crate::harness::{ControlHarness, deployment, pod};
+    use crate::object::json;
 
     fn budget(name: &str, spec: Value) -> Value {
         let mut budget = json!({
@@ -375,7 +384,7 @@ mod tests {
     }
 
     /// Returns the result of evicting the pod now.
-    fn charge(world: &mut ControlHarness, pod: &Key) -> Result<Option<state::Command>, EvictionError> {
+    fn charge(world: &mut ControlHarness, pod: &Key) -> Result<Option<WriteIntent>, EvictionError> {
         let cx = world.cx();
         eviction::decrement_budget(&world.state, pod, world.state.get(pod).expect("there"), &cx)
     }
@@ -389,17 +398,16 @@ mod tests {
         let pods: Vec<Key> = world.pods().into_iter().map(|(key, _)| key).collect();
         // Both evictions are checked before either is written, so the second fails its precondition.
         let both = [0, 1].map(|i| charge(&mut world, &pods[i]).expect("allowed").expect("a budget"));
-        let outcomes = both.map(|mut command| {
-            command.ops.push(CommandOp::delete(pods[0].clone()));
-            world.apply(&command).rejection.is_none()
-        });
+        let outcomes = both
+            .map(|intent| world.admit(intent.and(write::remove_key(pods[0].clone()))).expect("admitted"))
+            .map(|command| world.apply(&command).rejection.is_none());
         assert_eq!(outcomes, [true, false]);
         let none = "The disruption budget b does not allow evicting pods currently";
         assert_eq!(charge(&mut world, &pods[1]), Err(EvictionError::DisruptionNotAllowed(none.into())));
         // Before the Deployment's next pod is ready.
         let mut cx = world.cx();
-        let plan = super::reconcile(&world.state, &key("b"), &mut cx);
-        plan.commands.iter().for_each(|command| drop(world.apply(command)));
+        let plan = super::reconcile(&world.state, &key("b"), &mut cx).expect("the budget decodes");
+        plan.writes.into_iter().for_each(|intent| drop(world.write(intent)));
         let few = "The disruption budget b needs 2 healthy pods and has 2 currently";
         assert_eq!(charge(&mut world, &pods[1]), Err(EvictionError::DisruptionNotAllowed(few.into())));
         world.settle_and_verify();

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use state::{ChangeEvent, Command, CommandOp, Key, Precondition, Record, State};
+use k8s_openapi::api::core::v1::Event;
+use objects::typed::DecodeError;
+use state::{ChangeEvent, Key, Record, State};
 
-use crate::object::{json, record};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::object::{record, write};
+use crate::{Controller, Plan, ReconcileContext, WriteIntent};
 
 /// Maximum interval between checks for expired Events; a tenth of the TTL is used if that is shorter. Events may
 /// outlive their TTL by this much.
@@ -28,46 +30,45 @@ fn singleton_key() -> Key {
     Key::new("", "events", "", "")
 }
 
-fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let now_ms = cx.now_ms();
     let cutoff_ms = now_ms - i64::try_from(cx.settings.event_ttl.as_millis()).unwrap_or(i64::MAX);
-    // One command for each namespace: a tenant who keeps updating an expired Event fails only its own.
-    let mut expired = BTreeMap::<&str, Command>::new();
+    // One intent for each namespace: a tenant who keeps updating an expired Event fails only its own.
+    let mut expired = BTreeMap::<&str, WriteIntent>::new();
     for (key, event) in state.list("", "events", None).filter(|(_, event)| event.header.creation_ms < cutoff_ms) {
-        let command = expired.entry(&key.namespace).or_default();
-        if command.ops.len() < MAX_DELETIONS && last_occurrence_ms(event, now_ms) < cutoff_ms {
-            command.preconditions.push(Precondition::revision(key.clone(), event.revision));
-            command.ops.push(CommandOp::delete(key.clone()));
+        let intent = expired.entry(&key.namespace).or_default();
+        if intent.len() < MAX_DELETIONS && last_occurrence_ms(event, now_ms) < cutoff_ms {
+            *intent = std::mem::take(intent).and(write::remove_key(key.clone()).if_unchanged(key, event));
         }
     }
-    let has_more = expired.values().any(|command| command.ops.len() == MAX_DELETIONS);
-    let again = if has_more {
+    let mut plan = Plan::default();
+    plan.requeue_after(if expired.values().any(|intent| intent.len() == MAX_DELETIONS) {
         MIN_RESYNC_INTERVAL
     } else {
         (cx.settings.event_ttl / 10).clamp(MIN_RESYNC_INTERVAL, MAX_RESYNC_INTERVAL)
-    };
-    Plan {
-        commands: expired.into_values().filter(|command| !command.ops.is_empty()).collect(),
-        requeue_after: Some(again),
-    }
+    });
+    plan.writes.extend(expired.into_values().filter(|intent| !intent.is_empty()));
+    Ok(plan)
 }
 
 /// Returns the time of an Event's last occurrence, in Unix milliseconds. Future times are ignored, or a client could
-/// keep its Events forever.
-fn last_occurrence_ms(event: &Record, now_ms: i64) -> i64 {
-    let object = record::parse(event);
-    ["lastTimestamp", "eventTime", "series.lastObservedTime"]
-        .iter()
-        .filter_map(|path| json::time_ms(&object, path))
-        .filter(|at| *at <= now_ms)
-        .max()
-        .unwrap_or(event.header.creation_ms)
+/// keep its Events forever. A damaged Event expires by its creation time.
+fn last_occurrence_ms(stored: &Record, now_ms: i64) -> i64 {
+    let Ok(event) = record::decode::<Event>(stored) else { return stored.header.creation_ms };
+    let times = [
+        event.last_timestamp.map(|time| time.0),
+        event.event_time.map(|time| time.0),
+        event.series.and_then(|series| series.last_observed_time).map(|time| time.0),
+    ];
+    let times_ms = times.into_iter().flatten().map(|time| time.as_millisecond());
+    times_ms.filter(|at_ms| *at_ms <= now_ms).max().unwrap_or(stored.header.creation_ms)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::harness::{ControlHarness, deployment};
+    use crate::object::json;
 
     #[test]
     fn events_are_aggregated_and_expire() {

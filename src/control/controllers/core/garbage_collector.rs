@@ -1,22 +1,25 @@
-//! The garbage collector: deletes objects whose owners are all gone, removes references to such owners from objects that
-//! have another one, and serves the finalizers `foregroundDeletion` and `orphan`. Upstream: `attemptToDeleteItem`.
+//! The garbage collector: deletes objects whose owners are all gone, removes references to such owners from objects
+//! that have another one, and serves the finalizers `foregroundDeletion` and `orphan`. Upstream: `attemptToDeleteItem`.
 //!
-//! It differs from upstream only where it keeps an object that upstream deletes, or ends a wait that upstream never ends:
+//! It differs from upstream only where it keeps an object that upstream deletes, or ends a wait that upstream never
+//! ends:
 //! - An owner is identified by its uid alone; a wrong name in the reference does not make the reference dangling.
 //! - An `orphan` finalizer on a dependent is honored even when its owner is deleted in the foreground.
-//! - Orphaning removes dangling references in the same write, so the result does not depend on which key is reconciled first.
+//! - Orphaning removes dangling references in the same write, so the result does not depend on which key is reconciled
+//!   first.
 //! - A dependent with an unresolvable reference does not block the foreground deletion of another of its owners.
 //!
 //! **Invariant:** an object with a solid or an unresolvable owner is never deleted.
 
 use std::collections::BTreeSet;
 
-use objects::{Kinds, meta};
-use state::{ChangeEvent, ChangeEventKind, Command, Key, Record, State};
+use objects::Kinds;
+use objects::typed::{DecodeError, PartialObjectMetadata};
+use state::{ChangeEvent, ChangeEventKind, Key, Record, State};
 
-use crate::object::emit::{self, FOREGROUND_FINALIZER, ORPHAN_FINALIZER};
-use crate::object::record;
-use crate::{Controller, Plan, ReconcileContext};
+use crate::object::write::{self, FOREGROUND_FINALIZER, ORPHAN_FINALIZER};
+use crate::object::{query, record};
+use crate::{Controller, Plan, ReconcileContext, WriteIntent};
 
 /// The garbage collector, which deletes objects whose owners no longer exist.
 pub const CONTROLLER: Controller = Controller { name: "gc", watches: &[], keys, reconcile, resync };
@@ -42,9 +45,9 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 
 fn resync(state: &State) -> Vec<Key> {
     let concerned = |key: &Key, record: &Record| {
-        is_waiting(record) || !ClassifiedOwners::classify(state, key, record).obsolete().is_empty()
+        is_waiting(record) || !ClassifiedOwners::look_up(state, key, record).obsolete().is_empty()
     };
-    emit::all_objects(state).filter(|(key, record)| concerned(key, record)).map(|(key, _)| key.clone()).collect()
+    query::all_objects(state).filter(|(key, record)| concerned(key, record)).map(|(key, _)| key.clone()).collect()
 }
 
 /// Returns whether the object is terminating and has the `foregroundDeletion` or `orphan` finalizer.
@@ -70,7 +73,8 @@ struct ClassifiedOwners<'a> {
 }
 
 impl<'a> ClassifiedOwners<'a> {
-    fn classify(state: &'a State, key: &Key, record: &'a Record) -> Self {
+    /// Classifies the references by UID alone, without checking that their kinds are served.
+    fn look_up(state: &'a State, key: &Key, record: &'a Record) -> Self {
         let mut owners = Self::default();
         for reference in &record.header.owners {
             let found = state.by_uid(&reference.uid).and_then(|owner_key| Some((owner_key, &**state.get(owner_key)?)));
@@ -85,8 +89,13 @@ impl<'a> ClassifiedOwners<'a> {
                 None => owners.dangling.push(&reference.uid),
             }
         }
+        owners
+    }
+
+    fn classify(state: &'a State, kinds: &Kinds, key: &Key, record: &'a Record) -> Self {
+        let mut owners = Self::look_up(state, key, record);
         // The body is parsed only when the result matters.
-        if !owners.obsolete().is_empty() && has_unknown_owner(key, record) {
+        if !owners.obsolete().is_empty() && has_unknown_owner(kinds, key, record) {
             owners.has_unresolvable = true;
             owners.dangling.clear();
         }
@@ -101,62 +110,63 @@ impl<'a> ClassifiedOwners<'a> {
 }
 
 /// Whether an owner is of a kind or version that is not served, or is namespaced while the object is not.
-pub(crate) fn has_unknown_owner(key: &Key, record: &Record) -> bool {
-    let kinds = Kinds::builtin();
-    meta::owners(&record::parse(record)).iter().any(|owner| {
+pub(crate) fn has_unknown_owner(kinds: &Kinds, key: &Key, record: &Record) -> bool {
+    // The owners of a damaged object are unknown, so it is kept.
+    let Ok(PartialObjectMetadata { metadata }) = record::decode(record) else { return true };
+    metadata.owner_references.iter().flatten().any(|owner| {
         let (group, version) = owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
-        let served = kinds.by_kind(group, &owner.kind).and_then(|kind| kinds.by_version(group, version, kind.plural));
+        let served = kinds.by_kind(group, &owner.kind).and_then(|kind| kinds.by_version(group, version, &kind.plural));
         served.is_none_or(|(kind, _)| key.namespace.is_empty() && kind.namespaced)
     })
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
-    let Some(current) = state.get(key) else { return plan };
+    let Some(current) = state.get(key) else { return Ok(plan) };
     if is_held_by(current, ORPHAN_FINALIZER) {
-        orphan_dependents(state, key, current, &mut plan);
+        orphan_dependents(state, key, current, cx, &mut plan);
     } else if is_held_by(current, FOREGROUND_FINALIZER) {
         delete_dependents(state, key, current, cx, &mut plan);
     } else {
-        plan.commands.extend(collect(state, key, current, cx));
+        plan.writes.extend(collect(state, key, current, cx));
     }
-    plan
+    Ok(plan)
 }
 
 /// Deletes the object if no owner keeps it, and otherwise removes its obsolete owner references.
-fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> Option<Command> {
+fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
     if record.header.deletion_ms != 0 {
         return None;
     }
-    let owners = ClassifiedOwners::classify(state, key, record);
+    let owners = ClassifiedOwners::classify(state, &cx.kinds, key, record);
     let obsolete = owners.obsolete();
     if obsolete.is_empty() {
         return None;
     }
     // A pod does not wait for its dependents: a claim that it owns is protected until the pod is gone.
     let has_dependents = key.resource != "pods" && state.owned_by(&record.header.uid).next().is_some();
-    let command = if owners.has_solid || owners.has_unresolvable {
-        emit::remove_owners(key, record, &obsolete)
+    let intent = if owners.has_solid || owners.has_unresolvable {
+        write::remove_owners(key, record, &obsolete, cx)
     } else if has_dependents && !owners.waiting.is_empty() {
-        emit::delete_in_foreground(key, record, cx)
+        write::delete_in_foreground(key, record, cx)
     } else {
-        emit::delete(key, record, cx)
+        write::delete(key, record, cx)
     }?;
     // A second DELETE can still change the policy of a waiting owner to Orphan.
-    Some(owners.waiting.iter().fold(command, |command, (key, owner)| emit::if_unchanged(command, key, owner)))
+    Some(owners.waiting.iter().fold(intent, |intent, (key, owner)| intent.if_unchanged(key, owner)))
 }
 
 /// Removes the owner from its dependents, and then its `orphan` finalizer.
-fn orphan_dependents(state: &State, key: &Key, current: &Record, plan: &mut Plan) {
+fn orphan_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileContext, plan: &mut Plan) {
     let uid = current.header.uid.as_str();
     if state.owned_by(uid).next().is_none() {
-        plan.commands.extend(emit::remove_finalizer(key, current, ORPHAN_FINALIZER));
+        plan.writes.extend(write::remove_finalizer(key, current, ORPHAN_FINALIZER, cx));
     }
-    plan.commands.extend(state.dependents(uid).filter_map(|(dependent, record)| {
+    plan.writes.extend(state.dependents(uid).filter_map(|(dependent, record)| {
         // If only obsolete references were left, the dependent would be collected after all.
-        let mut uids = ClassifiedOwners::classify(state, dependent, record).obsolete();
+        let mut uids = ClassifiedOwners::classify(state, &cx.kinds, dependent, record).obsolete();
         uids.push(uid);
-        emit::remove_owners(dependent, record, &uids)
+        write::remove_owners(dependent, record, &uids, cx)
     }));
 }
 
@@ -172,12 +182,12 @@ fn delete_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileC
         let is_valid = key.namespace.is_empty() || key.namespace == dependent.namespace;
         let blocks = record.header.owners.iter().any(|owner| owner.uid == *uid && owner.block_deletion);
         blocked |= blocks && is_valid && !cycle;
-        if !plan.commands.is_full() {
-            plan.commands.extend(collect(state, dependent, record, cx));
+        if !plan.writes.is_full() {
+            plan.writes.extend(collect(state, dependent, record, cx));
         }
     }
     if !blocked {
-        plan.commands.extend(emit::remove_finalizer(key, current, FOREGROUND_FINALIZER));
+        plan.writes.extend(write::remove_finalizer(key, current, FOREGROUND_FINALIZER, cx));
     }
 }
 
@@ -197,6 +207,7 @@ fn ancestors<'a>(state: &'a State, record: &'a Record) -> BTreeSet<&'a str> {
 
 #[cfg(test)]
 mod tests {
+    use objects::meta;
     use serde_json::{Value, json};
 
     use super::*;
@@ -289,14 +300,14 @@ mod tests {
         let (mut world, [a, b, _, one]) = family();
         world.remove(&a);
         let mut cx = world.cx();
-        let plan = reconcile(&world.state, &one, &mut cx);
-        assert_eq!(plan.commands.len(), 1);
+        let plan = reconcile(&world.state, &one, &mut cx).expect("a plan");
+        assert_eq!(plan.writes.len(), 1);
         let owner = world.object(&b);
         world.edit(&one, |one| {
             one["metadata"]["ownerReferences"] =
                 config_map("x", &[(&owner, false)])["metadata"]["ownerReferences"].clone();
         });
-        let outcome = world.apply(&plan.commands[0]);
+        let outcome = world.write(plan.writes[0].clone());
         assert_eq!(outcome.rejection, Some(state::ApplyError::Conflict(one.clone())));
         world.settle_and_verify();
         assert_eq!(alive(&world, &[one]), ["one"]);
@@ -343,9 +354,9 @@ mod tests {
         assert!(alive(&world, &[a, b]).is_empty());
     }
 
-    /// Builds ConfigMaps from `name:owner,owner` words and deletes some, one policy each. The owner `gone` never existed,
-    /// `widget` is of an unknown kind and `beta` of a version that is not served. A `+finalizer` suffix adds a finalizer.
-    /// Returns what is left in the same notation, with `*` after an object that is being deleted.
+    /// Builds ConfigMaps from `name:owner,owner` words and deletes some, one policy each. The owner `gone` never
+    /// existed, `widget` is of an unknown kind and `beta` of a version that is not served. A `+finalizer` suffix adds a
+    /// finalizer. Returns what is left in the same notation, with `*` after an object that is being deleted.
     fn survivors(objects: &str, deletions: &[(&str, &str)], settle_between: bool) -> String {
         let mut world = ControlHarness::new();
         let key = |name: &str| Key::new("", "configmaps", "default", name);
@@ -430,10 +441,10 @@ mod tests {
         let (mut world, [a, _, _, one]) = family();
         mark(&mut world, &a, FOREGROUND_FINALIZER);
         let mut cx = world.cx();
-        let late = reconcile(&world.state, &a, &mut cx);
-        assert!(!late.commands.is_empty());
+        let late = reconcile(&world.state, &a, &mut cx).expect("a plan");
+        assert!(!late.writes.is_empty());
         mark(&mut world, &a, ORPHAN_FINALIZER);
-        late.commands.iter().for_each(|command| drop(world.apply(command)));
+        late.writes.iter().for_each(|intent| drop(world.write(intent.clone())));
         world.settle_and_verify();
         assert_eq!(alive(&world, &[a, one]), ["one"]);
     }

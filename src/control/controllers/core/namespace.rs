@@ -1,20 +1,21 @@
 //! The namespace controller. It deletes the content of a terminating Namespace, reports what remains in its conditions,
 //! and then finalizes it. Counterpart of `pkg/controller/namespace`.
 //!
-//! Pods are deleted first, and everything else only when no pod is left (upstream: `OrderedNamespaceDeletion`), so that a pod
-//! never runs without its NetworkPolicies, ConfigMaps, Secrets and ServiceAccount. The conditions count the pods meanwhile.
+//! Pods are deleted first, and everything else only when no pod is left (upstream: `OrderedNamespaceDeletion`), so that
+//! a pod never runs without its NetworkPolicies, ConfigMaps, Secrets and ServiceAccount. The conditions count the pods
+//! meanwhile.
 //!
 //! The state machine rejects new objects in a terminating namespace, so an empty one stays empty.
 
 use std::collections::BTreeMap;
 
-use objects::Kinds;
-use serde_json::Value;
-use state::{ChangeEvent, CommandOp, Key, Precondition, Record, State};
+use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
+use objects::typed::{DecodeError, Typed};
+use state::{ChangeEvent, Key, Record, State};
 
-use crate::object::json::ConditionSpec;
-use crate::object::{emit, json, record};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::{record, write};
+use crate::{Controller, Plan, ReconcileContext, WriteIntent};
 
 /// Maximum number of distinct finalizers that the `NamespaceFinalizersRemaining` condition lists.
 const MAX_LISTED_FINALIZERS: usize = 100;
@@ -52,55 +53,60 @@ struct RemainingContent {
     by_finalizer: BTreeMap<String, usize>,
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
-    let Some(current) = state.get(key).filter(|_| is_terminating(state, key)) else { return plan };
+    let Some(current) = state.get(key).filter(|_| is_terminating(state, key)) else { return Ok(plan) };
     let mut remains = RemainingContent::default();
     let has_pods = state.list("", "pods", Some(&key.name)).next().is_some();
-    for kind in Kinds::builtin().all().filter(|kind| kind.namespaced && (!has_pods || kind.plural == "pods")) {
-        for (key, object) in state.list(kind.group, kind.plural, Some(&key.name)) {
+    for kind in cx.kinds.all().filter(|kind| kind.namespaced && (!has_pods || kind.resource() == ("", "pods"))) {
+        for (key, object) in state.list(&kind.group, &kind.plural, Some(&key.name)) {
             *remains.by_resource.entry(format!("{}.{} has", kind.plural, kind.group)).or_default() += 1;
             for finalizer in object.header.finalizers.iter().map(|finalizer| format!("{finalizer} in")) {
                 if remains.by_finalizer.len() < MAX_LISTED_FINALIZERS || remains.by_finalizer.contains_key(&finalizer) {
                     *remains.by_finalizer.entry(finalizer).or_default() += 1;
                 }
             }
-            if !plan.commands.is_full() {
-                plan.commands.extend(emit::delete(key, object, cx));
+            if !plan.writes.is_full() {
+                plan.writes.extend(write::delete(key, object, cx));
             }
         }
     }
-    let mut namespace = record::parse(current);
-    json::set(&mut namespace, "status.phase", "Terminating".into());
-    set_deletion_conditions(&mut namespace, &remains, cx);
+    let mut namespace = record::read::<Namespace>(current)?;
+    let status = namespace.edit().status.get_or_insert_default();
+    status.phase = Some("Terminating".into());
+    set_deletion_conditions(status, &remains, cx);
     if remains.by_resource.is_empty() {
-        plan.commands.extend(finalize(key, current, &mut namespace));
-        return plan;
+        plan.writes.extend(finalize(key, current, namespace, cx));
+    } else if let Some(namespace) = namespace.changed() {
+        // The status update comes last, because the deletions matter more.
+        plan.update_status(key, current, &namespace, cx);
     }
-    // The status update comes last, because the deletions matter more.
-    plan.commands.push_status(emit::update(key, current, &namespace));
-    plan
+    Ok(plan)
 }
 
 /// Removes the `kubernetes` finalizer, and removes the Namespace if no other finalizer remains.
-fn finalize(key: &Key, current: &Record, namespace: &mut Value) -> Option<state::Command> {
-    json::list(namespace, "spec.finalizers").retain(|finalizer| finalizer.as_str() != Some("kubernetes"));
-    let has_finalizers = !json::items(namespace, "spec.finalizers").is_empty() || !current.header.finalizers.is_empty();
-    if has_finalizers {
-        return emit::update(key, current, namespace);
+fn finalize(
+    key: &Key,
+    current: &Record,
+    mut namespace: Typed<Namespace>,
+    cx: &ReconcileContext,
+) -> Option<WriteIntent> {
+    let finalizers = namespace.edit().spec.get_or_insert_default().finalizers.get_or_insert_default();
+    finalizers.retain(|finalizer| finalizer != "kubernetes");
+    if finalizers.is_empty() && current.header.finalizers.is_empty() {
+        return Some(write::remove_key(key.clone()).if_unchanged(key, current));
     }
-    let expect = Precondition::revision(key.clone(), current.revision);
-    Some(emit::command(vec![expect], CommandOp::delete(key.clone())))
+    write::update(key, current, &namespace.changed()?, cx)
 }
 
-fn set_deletion_conditions(namespace: &mut Value, remains: &RemainingContent, cx: &ReconcileContext) {
+fn set_deletion_conditions(namespace: &mut NamespaceStatus, remains: &RemainingContent, cx: &ReconcileContext) {
     let counted = |counts: &BTreeMap<String, usize>| {
         let parts: Vec<String> = counts.iter().map(|(what, n)| format!("{what} {n} resource instances")).collect();
         parts.join(", ")
     };
     let (resources, finalizers) = (counted(&remains.by_resource), counted(&remains.by_finalizer));
     let (has_content, has_finalizers) = (!remains.by_resource.is_empty(), !remains.by_finalizer.is_empty());
-    let conditions = [
+    let desired = [
         (
             "NamespaceDeletionDiscoveryFailure",
             false,
@@ -140,18 +146,19 @@ fn set_deletion_conditions(namespace: &mut Value, remains: &RemainingContent, cx
             },
         ),
     ];
-    for (kind, status, reason, message) in conditions {
+    for (kind, status, reason, message) in desired {
         let status = if status { "True" } else { "False" };
-        json::set_condition(namespace, &ConditionSpec { kind, status, reason, message: &message }, "", &cx.time());
+        conditions::set(&mut namespace.conditions, &ConditionSpec { kind, status, reason, message: &message }, cx.now);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::harness::{ControlHarness, deployment, job_spec, with};
+    use crate::object::{json, query};
 
     #[test]
     fn a_stopped_pod_stays_until_its_kubelet_removes_it() {
@@ -179,9 +186,9 @@ mod tests {
         let namespace = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "x" } });
         let key = world.create("", "namespaces", namespace);
         world.settle_and_verify();
-        let kinds = Kinds::builtin().all().filter(|kind| kind.namespaced);
+        let kinds = objects::Kinds::builtin().all().filter(|kind| kind.namespaced);
         for kind in kinds {
-            let has_finalizers = matches!(kind.plural, "jobs" | "secrets");
+            let has_finalizers = matches!(kind.plural.as_str(), "jobs" | "secrets");
             let finalizers = if has_finalizers { json!(["example.com/hold"]) } else { json!([]) };
             let metadata = json!({ "name": "a", "namespace": "x", "uid": kind.plural, "finalizers": finalizers });
             let object = json!({ "metadata": metadata });
@@ -189,7 +196,7 @@ mod tests {
         }
         world.delete(&key);
         world.settle();
-        let left: Vec<String> = emit::all_objects(&world.state)
+        let left: Vec<String> = query::all_objects(&world.state)
             .filter(|(key, _)| key.namespace == "x")
             .map(|(key, _)| key.to_string())
             .collect();
@@ -205,8 +212,9 @@ mod tests {
             "Some content in the namespace has finalizers remaining: example.com/hold in 2 resource instances"
         );
         for left in [Key::new("", "secrets", "x", "a"), Key::new("batch", "jobs", "x", "a")] {
-            let command = emit::remove_finalizer(&left, world.state.get(&left).expect("there"), "example.com/hold");
-            world.apply(&command.expect("held"));
+            let current = world.state.get(&left).expect("there").clone();
+            let intent = write::remove_finalizer(&left, &current, "example.com/hold", &world.cx());
+            world.write(intent.expect("held"));
         }
         world.settle_and_verify();
         assert!(world.state.get(&key).is_none());
@@ -275,8 +283,8 @@ mod tests {
         let missing_owner = json!([{"apiVersion": "v1", "kind": "Node", "name": "gone", "uid": "gone"}]);
         for (field, value, is_deleted_by_user) in [
             ("metadata.ownerReferences", missing_owner, false),
-            ("metadata.finalizers", json!([emit::FOREGROUND_FINALIZER]), true),
-            ("metadata.finalizers", json!([emit::ORPHAN_FINALIZER]), true),
+            ("metadata.finalizers", json!([write::FOREGROUND_FINALIZER]), true),
+            ("metadata.finalizers", json!([write::ORPHAN_FINALIZER]), true),
         ] {
             let mut world = ControlHarness::with_nodes(1);
             let key = world.create("", "namespaces", json!({"metadata": {"name": "x"}}));

@@ -5,9 +5,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use objects::typed::DecodeError;
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::object::emit;
+use crate::object::header::PodHeader;
+use crate::object::write;
 use crate::{Controller, Plan, ReconcileContext};
 
 /// Maximum number of finished pods kept so that users can read their logs and status, like
@@ -29,17 +31,19 @@ fn singleton_key() -> Key {
     Key::new("", "pods", "", "")
 }
 
-fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan { requeue_after: Some(RESYNC_INTERVAL), ..Plan::default() };
     let mut finished: Vec<(&Key, &Record)> = state
         .list("", "pods", None)
         .filter(|(_, pod)| {
-            emit::is_finished(pod) && pod.header.deletion_ms == 0 && !crate::controllers::batch::job::is_tracked(pod)
+            PodHeader::new(pod).is_finished()
+                && pod.header.deletion_ms == 0
+                && !crate::controllers::batch::job::is_tracked(pod)
         })
         .map(|(key, pod)| (key, &**pod))
         .collect();
     if finished.len() <= MAX_FINISHED_PODS {
-        return plan;
+        return Ok(plan);
     }
     finished.sort_by_key(|(key, pod)| Reverse((pod.header.creation_ms, *key)));
     // Ranked within their namespace, so that one tenant's failures do not push out the logs of another.
@@ -50,9 +54,9 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Plan {
         (*newer, (key, pod))
     }));
     ranked.sort_by_key(|(rank, _)| *rank);
-    plan.commands
-        .extend(ranked.drain(MAX_FINISHED_PODS..).rev().filter_map(|(_, (key, pod))| emit::delete(key, pod, cx)));
-    plan
+    plan.writes
+        .extend(ranked.drain(MAX_FINISHED_PODS..).rev().filter_map(|(_, (key, pod))| write::delete(key, pod, cx)));
+    Ok(plan)
 }
 
 #[cfg(test)]

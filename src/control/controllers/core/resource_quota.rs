@@ -4,14 +4,16 @@
 //! Objects written by an older version have no usage in their header. A key with an empty name stands for a whole
 //! namespace, and reconciling it rewrites such objects so that they are counted.
 
+use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::quota;
-use serde_json::{Map, Value};
-use state::{ChangeEvent, Key, QuotaLimits, Record, State, namespace_quota};
-
-use crate::object::{emit, json, record};
-use crate::{Controller, Plan, ReconcileContext};
+use objects::typed::DecodeError;
+use state::{ChangeEvent, Key, Record, State, namespace_quota};
 
 use crate::controllers::keys_of;
+use crate::object::header::{ObjectHeader, PodHeader, ServiceHeader};
+use crate::object::{record, write};
+use crate::{Controller, Plan, ReconcileContext};
 
 const RESOURCE: &str = "resourcequotas";
 
@@ -42,8 +44,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     }
     let counts_alike = |old: &Record, new: &Record| {
         namespace_quota::usage(&old.header).eq(namespace_quota::usage(&new.header))
-            && emit::field(old, namespace_quota::SCOPE_TAGS_FIELD)
-                == emit::field(new, namespace_quota::SCOPE_TAGS_FIELD)
+            && ObjectHeader::new(old).quota_scope_tags() == ObjectHeader::new(new).quota_scope_tags()
     };
     let unchanged = event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| counts_alike(old, new));
     let uncounted =
@@ -60,9 +61,9 @@ fn is_uncounted(key: &Key, record: &Record) -> bool {
         record.header.fields.contains_key(&format!("{}{resource_name}", namespace_quota::USAGE_PREFIX))
     };
     match (key.group.as_str(), key.resource.as_str()) {
-        ("", "pods") => !emit::is_finished(record) && !has_usage("pods"),
+        ("", "pods") => !PodHeader::new(record).is_finished() && !has_usage("pods"),
         ("", "persistentvolumeclaims") => !has_usage("requests.storage"),
-        ("", "services") => match emit::field(record, "spec.type") {
+        ("", "services") => match ServiceHeader::new(record).service_type() {
             "NodePort" => !has_usage("services.nodeports"),
             "LoadBalancer" => !has_usage("services.loadbalancers"),
             _ => false,
@@ -72,49 +73,45 @@ fn is_uncounted(key: &Key, record: &Record) -> bool {
     }
 }
 
-fn reconcile(state: &State, key: &Key, _cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
     if key.name.is_empty() {
-        backfill_usage(state, &key.namespace, &mut plan);
-        return plan;
+        backfill_usage(state, &key.namespace, &mut plan, cx);
+        return Ok(plan);
     }
-    let Some(current) = state.get(key) else { return plan };
-    let mut quota = record::parse(current);
-    let bounds =
-        state.namespace_quotas(&key.namespace).find(|(bounding, _)| *bounding == key).map(|(_, bounds)| bounds);
-    let used = used(state, key, &quota, bounds);
-    json::set(&mut quota, "status.used", used);
-    let hard = json::at(&quota, "spec.hard").clone();
-    json::set(&mut quota, "status.hard", hard);
-    plan.commands.extend(emit::update(key, current, &quota));
-    plan
+    let Some(current) = state.get(key) else { return Ok(plan) };
+    let mut quota = record::read::<ResourceQuota>(current)?;
+    let limits = state.namespace_quotas(&key.namespace).find(|(quota, _)| *quota == key).map(|(_, limits)| limits);
+    // The usage is zero for resources that are not tracked.
+    let usage = |name: &String| {
+        let limit = limits.and_then(|limits| Some((limits, limits.limits.iter().find(|limit| limit.name == *name)?)));
+        let used = limit.map_or(0, |(limits, limit)| state.quota_used(&key.namespace, limits, &limit.resource));
+        (name.clone(), Quantity(quota::quantity(name, used).to_string()))
+    };
+    let hard = quota.spec.as_ref().and_then(|spec| spec.hard.clone());
+    let used = Some(hard.iter().flat_map(|hard| hard.keys()).map(usage).collect());
+    quota.edit().status = Some(ResourceQuotaStatus { hard, used });
+    if let Some(quota) = quota.changed() {
+        plan.update_status(key, current, &quota, cx);
+    }
+    Ok(plan)
 }
 
-/// Returns the usage of each resource in `spec.hard`. It is zero for resources that are not tracked.
-fn used(state: &State, key: &Key, quota: &Value, bounds: Option<&QuotaLimits>) -> Value {
-    let hard = json::at(quota, "spec.hard").as_object().into_iter().flatten();
-    let used = hard.map(|(name, _)| {
-        let bound = bounds.and_then(|bounds| Some((bounds, bounds.limits.iter().find(|bound| bound.name == *name)?)));
-        let taken = bound.map_or(0, |(bounds, bound)| state.quota_used(&key.namespace, bounds, &bound.resource));
-        (name.clone(), Value::from(quota::quantity(name, taken).to_string()))
-    });
-    Value::Object(used.collect::<Map<_, _>>())
-}
-
-fn backfill_usage(state: &State, namespace: &str, plan: &mut Plan) {
+fn backfill_usage(state: &State, namespace: &str, plan: &mut Plan, cx: &ReconcileContext) {
     let resources = [RESOURCE, "pods", "services", "persistentvolumeclaims"];
     let all = resources.into_iter().flat_map(|resource| state.list("", resource, Some(namespace)));
     let uncounted = all.filter(|(key, record)| is_uncounted(key, record));
-    plan.commands.extend(uncounted.filter_map(|(key, record)| emit::update(key, record, &record::parse(record))));
+    plan.writes.extend(uncounted.filter_map(|(key, record)| write::refresh_header(key, record, cx)));
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
     use state::{Command, CommandOp};
 
     use super::*;
     use crate::harness::{ControlHarness, deployment, pod};
+    use crate::object::json;
 
     fn quota(name: &str, spec: Value) -> Value {
         json!({
@@ -181,7 +178,7 @@ mod tests {
         ];
         world.settle_and_verify();
         for key in &keys {
-            let kind = emit::kind("", &key.resource).expect("a kind");
+            let kind = objects::Kinds::builtin().by_resource("", &key.resource).expect("a kind");
             let mut put = record::put(kind, &world.object(key)).expect("complete");
             let fields = put.header.fields.iter().filter(|(name, _)| !name.contains('/'));
             put.header.fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();

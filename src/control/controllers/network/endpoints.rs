@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use objects::meta;
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson as _};
 use state::{ChangeEvent, Key, Precondition, State};
 
-use super::endpointslice::HEADLESS;
 use crate::controllers::core::bootstrap;
 use crate::controllers::keys_of;
-use crate::network::backends::{self, ServiceBackend};
-use crate::object::{emit, json, record};
+use crate::network::backends::{self, BackendPort, ServiceBackend};
+use crate::object::{record, write};
 use crate::{Controller, Plan, ReconcileContext};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
@@ -35,15 +35,15 @@ const MIN_LARGE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 pub const CONTROLLER: Controller = Controller {
     name: "endpoints",
     watches: &[("", "services"), ("", "pods"), ("", "endpoints")],
-    keys: |root, event: &ChangeEvent| match event.key.resource.as_str() {
-        "pods" => backends::services_of_pod(root, event),
+    keys: |state, event: &ChangeEvent| match event.key.resource.as_str() {
+        "pods" => backends::services_of_pod(state, event),
         _ => vec![sibling_key(&event.key, "services")],
     },
     reconcile,
-    resync: |root| {
-        let mut keys = keys_of(root, "", "services");
+    resync: |state| {
+        let mut keys = keys_of(state, "", "services");
         // A Service may have been deleted while there was no leader.
-        keys.extend(root.list("", "endpoints", None).map(|(key, _)| sibling_key(key, "services")));
+        keys.extend(state.list("", "endpoints", None).map(|(key, _)| sibling_key(key, "services")));
         keys
     },
 };
@@ -53,145 +53,140 @@ pub(crate) fn sibling_key(key: &Key, resource: &str) -> Key {
     Key::new("", resource, &key.namespace, &key.name)
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
     if key.namespace == "default" && key.name == bootstrap::SERVICE {
-        return plan;
+        return Ok(plan);
     }
     let endpoints_key = sibling_key(key, "endpoints");
     let current = state.get(&endpoints_key);
     let Some(service) = state.get(key) else {
         let managed = current.filter(|endpoints| endpoints.header.labels.get(MANAGED_BY) == Some(MANAGER));
-        plan.commands.extend(managed.and_then(|endpoints| emit::delete(&endpoints_key, endpoints, cx)));
-        return plan;
+        plan.writes.extend(managed.and_then(|endpoints| write::delete(&endpoints_key, endpoints, cx)));
+        return Ok(plan);
     };
-    let is_terminating = service.header.deletion_ms != 0;
-    let service = record::parse(service);
-    let Some(selector) = backends::selector_of(&service).filter(|_| !is_terminating) else { return plan };
+    let (header, service) = (&service.header, record::decode::<Service>(service)?);
+    let Some(selector) = backends::selector_of(&service).filter(|_| header.deletion_ms == 0) else { return Ok(plan) };
     if let Some(current) = current
         && current.body.len() > LARGE_BYTES
-        && let Some(left) = update_delay(&record::parse(current), cx)
+        && let Some(left) = update_delay(&record::decode::<PartialObjectMetadata>(current)?.metadata, cx)
     {
         plan.requeue_after(left);
-        return plan;
+        return Ok(plan);
     }
 
-    let publish_all = json::flag(&service, "spec.publishNotReadyAddresses");
+    let publish_all = backends::publishes_not_ready(&service);
     let mut backends = backends::list_for_service(state, key, &service, &selector);
     backends.retain(|backend| publish_all || !backend.terminating);
-    let portless = json::items(&service, "spec.ports").is_empty();
-    let mut subsets = subsets(&backends, portless, publish_all);
-    let truncated = truncate(&mut subsets);
+    let mut subsets = subsets(&backends, backends::ports_of(&service).is_empty(), publish_all);
+    let over_capacity = truncate(&mut subsets).then_some("truncated");
+    let subsets = non_empty(subsets.into_iter().filter_map(AddressGroup::into_subset).collect());
+    let mut labels = backends::inherited_labels(&service);
+    labels.insert(MANAGED_BY.into(), MANAGER.into());
 
-    let mut endpoints = match current {
-        Some(current) => record::parse(current),
-        None => json!({ "metadata": { "name": key.name, "namespace": key.namespace } }),
+    let stored = current.map(|current| record::read::<Endpoints>(current)).transpose()?;
+    if stored.as_ref().is_some_and(|stored| {
+        stored.subsets == subsets
+            && stored.metadata.labels.as_ref() == Some(&labels)
+            && typed::annotation(&stored.metadata, OVER_CAPACITY) == over_capacity
+    }) {
+        return Ok(plan);
+    }
+    let now = cx.micro_time();
+    let apply = |endpoints: &mut Endpoints| {
+        (endpoints.subsets, endpoints.metadata.labels) = (subsets, Some(labels));
+        typed::set_annotation(&mut endpoints.metadata, LAST_CHANGE_TIME, now);
+        match over_capacity {
+            Some(value) => typed::set_annotation(&mut endpoints.metadata, OVER_CAPACITY, value),
+            None => typed::remove_annotation(&mut endpoints.metadata, OVER_CAPACITY),
+        }
     };
-    json::set(&mut endpoints, "metadata.labels", labels(&service));
-    let subsets: Vec<Value> = subsets.into_iter().filter_map(EndpointsSubset::into_json).collect();
-    json::set(&mut endpoints, "subsets", if subsets.is_empty() { Value::Null } else { subsets.into() });
-    if truncated {
-        json::set_entry(&mut endpoints, "metadata.annotations", OVER_CAPACITY, "truncated".into());
-    } else {
-        json::remove_entry(&mut endpoints, "metadata.annotations", OVER_CAPACITY);
-    }
-    if current.is_some_and(|current| emit::update(&endpoints_key, current, &endpoints).is_none()) {
-        return plan;
-    }
-    json::set_entry(&mut endpoints, "metadata.annotations", LAST_CHANGE_TIME, cx.micro_time().into());
-    let command = match current {
-        Some(current) => emit::update(&endpoints_key, current, &endpoints),
-        None => emit::create(state, "", "endpoints", endpoints, cx).ok(),
+    let intent = match current.zip(stored) {
+        Some((current, mut endpoints)) => {
+            apply(endpoints.edit());
+            write::update(&endpoints_key, current, &endpoints.to_json(), cx)
+        }
+        None => {
+            let mut endpoints = Endpoints { metadata: typed::named(&key.namespace, &key.name), subsets: None };
+            apply(&mut endpoints);
+            Some(write::create(("", "endpoints"), endpoints.to_json(), cx))
+        }
     };
-    if let Some(mut command) = command {
-        command.preconditions.push(Precondition::uid(key.clone(), meta::uid(&service)));
-        plan.commands.push(command);
-    }
-    plan
+    plan.writes.extend(intent.map(|intent| intent.require(Precondition::uid(key.clone(), &header.uid))));
+    Ok(plan)
 }
 
 /// Returns the time until a large Endpoints object may be updated again, or `None` if it has elapsed or the clock was
 /// set back.
-fn update_delay(endpoints: &Value, cx: &ReconcileContext) -> Option<Duration> {
-    let changed: Timestamp = meta::annotation(endpoints, LAST_CHANGE_TIME).parse().ok()?;
+fn update_delay(endpoints: &ObjectMeta, cx: &ReconcileContext) -> Option<Duration> {
+    let changed: Timestamp = typed::annotation(endpoints, LAST_CHANGE_TIME)?.parse().ok()?;
     let since_ms = u64::try_from(cx.now_ms() - changed.as_millisecond()).ok()?;
     MIN_LARGE_UPDATE_INTERVAL.checked_sub(Duration::from_millis(since_ms)).filter(|left| !left.is_zero())
 }
 
-fn labels(service: &Value) -> Value {
-    let mut labels = json::at(service, "metadata.labels").as_object().cloned().unwrap_or_default();
-    labels.insert(MANAGED_BY.to_owned(), MANAGER.into());
-    if backends::is_headless(service) {
-        labels.insert(HEADLESS.to_owned(), "".into());
-    }
-    Value::Object(labels)
+fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
+    (!list.is_empty()).then_some(list)
 }
 
-/// One entry of an Endpoints object's `subsets`: a set of addresses and the ports that all of them serve.
-#[derive(Debug, Default, PartialEq)]
-struct EndpointsSubset {
-    addresses: Vec<Value>,
-    not_ready: Vec<Value>,
-    ports: Vec<Value>,
+/// A set of addresses and the ports that all of them serve, which becomes one entry of `subsets`.
+#[derive(Default)]
+struct AddressGroup {
+    addresses: Vec<EndpointAddress>,
+    not_ready: Vec<EndpointAddress>,
+    ports: Vec<EndpointPort>,
 }
 
-impl EndpointsSubset {
-    /// Converts the subset to JSON, or returns `None` if it has no addresses.
-    fn into_json(self) -> Option<Value> {
-        let Self { addresses, not_ready, ports } = self;
-        if addresses.is_empty() && not_ready.is_empty() {
-            return None;
-        }
-        let lists = [("addresses", addresses), ("notReadyAddresses", not_ready), ("ports", ports)];
-        Some(
-            lists
-                .into_iter()
-                .filter(|(_, list)| !list.is_empty())
-                .map(|(name, list)| (name, Value::from(list)))
-                .collect(),
-        )
+impl AddressGroup {
+    /// Converts the group to a subset, or returns `None` if it has no addresses.
+    fn into_subset(self) -> Option<EndpointSubset> {
+        (!self.addresses.is_empty() || !self.not_ready.is_empty()).then(|| EndpointSubset {
+            addresses: non_empty(self.addresses),
+            not_ready_addresses: non_empty(self.not_ready),
+            ports: non_empty(self.ports),
+        })
     }
+}
+
+/// Converts a backend's port to a port of an Endpoints object, which omits an empty name.
+pub(crate) fn endpoint_port(BackendPort { name, protocol, port, app_protocol }: BackendPort) -> EndpointPort {
+    EndpointPort { name: (!name.is_empty()).then_some(name), protocol: Some(protocol), port, app_protocol }
 }
 
 /// Groups backends into as few subsets as possible: ports served by the same pods share a subset. `portless` means that
 /// the Service has no ports.
-fn subsets(backends: &[ServiceBackend<'_>], portless: bool, publish_all: bool) -> Vec<EndpointsSubset> {
+fn subsets(backends: &[ServiceBackend<'_>], portless: bool, publish_all: bool) -> Vec<AddressGroup> {
     let mut order: Vec<&ServiceBackend<'_>> = backends.iter().collect();
     order.sort_unstable_by_key(|backend| (backend.address, backend.uid));
     // For each port, the indexes of the pods that serve it.
-    let mut pods_by_port: BTreeMap<String, (Option<Value>, Vec<usize>)> = BTreeMap::new();
-    for (at, backend) in order.iter().enumerate() {
+    let mut pods_by_port = BTreeMap::<Option<&BackendPort>, Vec<usize>>::new();
+    for (index, backend) in order.iter().enumerate() {
         for port in backend.ports.iter().map(Some).chain(portless.then_some(None)) {
-            let name = port.map(Value::to_string).unwrap_or_default();
-            pods_by_port.entry(name).or_insert_with(|| (port.cloned(), Vec::new())).1.push(at);
+            pods_by_port.entry(port).or_default().push(index);
         }
     }
-    let mut subsets: BTreeMap<Vec<usize>, Vec<Value>> = BTreeMap::new();
-    for (mut port, pod_indexes) in pods_by_port.into_values() {
-        if let Some(port) = port.as_mut().filter(|port| json::text(port, "name").is_empty()) {
-            json::remove(port, "name");
-        }
-        subsets.entry(pod_indexes).or_default().extend(port);
+    let mut ports_by_pods = BTreeMap::<Vec<usize>, Vec<EndpointPort>>::new();
+    for (port, pod_indexes) in pods_by_port {
+        ports_by_pods.entry(pod_indexes).or_default().extend(port.cloned().map(endpoint_port));
     }
-    let fill = |(pod_indexes, ports): (Vec<usize>, Vec<Value>)| {
-        let mut subset = EndpointsSubset { ports, ..EndpointsSubset::default() };
-        for backend in pod_indexes.into_iter().map(|at| order[at]) {
-            let mut address =
-                json!({ "ip": backend.address, "nodeName": backend.node, "targetRef": backend.target_ref() });
-            if !backend.hostname.is_empty() {
-                address["hostname"] = backend.hostname.as_str().into();
-            }
-            let ready = publish_all || backend.ready;
-            if ready { &mut subset.addresses } else { &mut subset.not_ready }.push(address);
+    let fill = |(pod_indexes, ports): (Vec<usize>, Vec<EndpointPort>)| {
+        let mut group = AddressGroup { ports, ..AddressGroup::default() };
+        for backend in pod_indexes.into_iter().map(|index| order[index]) {
+            let list = if publish_all || backend.ready { &mut group.addresses } else { &mut group.not_ready };
+            list.push(EndpointAddress {
+                ip: backend.address.into(),
+                hostname: backend.hostname.clone(),
+                node_name: Some(backend.node.into()),
+                target_ref: Some(backend.target_ref()),
+            });
         }
-        subset
+        group
     };
-    subsets.into_iter().map(fill).collect()
+    ports_by_pods.into_iter().map(fill).collect()
 }
 
 /// Truncates the subsets proportionally to `MAX_ADDRESSES` addresses in total, dropping addresses that are not ready
 /// first. Returns whether any was dropped.
-fn truncate(subsets: &mut [EndpointsSubset]) -> bool {
+fn truncate(subsets: &mut [AddressGroup]) -> bool {
     let ready: usize = subsets.iter().map(|subset| subset.addresses.len()).sum();
     let not_ready: usize = subsets.iter().map(|subset| subset.not_ready.len()).sum();
     if ready + not_ready <= MAX_ADDRESSES {
@@ -215,8 +210,12 @@ fn truncate(subsets: &mut [EndpointsSubset]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
     use crate::harness::{ControlHarness, pod};
+    use crate::network::backends::HEADLESS;
+    use crate::object::json;
 
     fn service(spec: Value) -> Value {
         let mut service = json!({
@@ -378,7 +377,7 @@ mod tests {
 
     #[test]
     fn truncation_keeps_a_thousand_addresses_and_prefers_ready_ones() {
-        let some = |count: usize| vec![Value::Null; count];
+        let some = |count: usize| vec![EndpointAddress::default(); count];
         for (before, after) in [
             (vec![(600, 400)], vec![(600, 400)]),
             (vec![(600, 500)], vec![(600, 400)]),
@@ -386,13 +385,9 @@ mod tests {
             (vec![(300, 300), (300, 500)], vec![(300, 150), (300, 250)]),
             (vec![(1, 0), (1, 0), (1001, 0)], vec![(1, 0), (1, 0), (998, 0)]),
         ] {
-            let mut subsets: Vec<EndpointsSubset> = before
+            let mut subsets: Vec<AddressGroup> = before
                 .iter()
-                .map(|(ready, not)| EndpointsSubset {
-                    addresses: some(*ready),
-                    not_ready: some(*not),
-                    ports: Vec::new(),
-                })
+                .map(|(ready, not)| AddressGroup { addresses: some(*ready), not_ready: some(*not), ports: Vec::new() })
                 .collect();
             let truncated = truncate(&mut subsets);
             let left: Vec<_> = subsets.iter().map(|subset| (subset.addresses.len(), subset.not_ready.len())).collect();

@@ -9,22 +9,27 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use objects::{meta, selector::LabelSelector};
-use serde_json::{Value, json};
-use state::{ChangeEvent, Command, Key, Precondition, Record, State};
-
-use crate::budget::CommandList;
-use crate::network::backends;
-use crate::object::{emit, json, record};
-use crate::{Controller, Plan, ReconcileContext};
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use objects::meta;
+use objects::selector::LabelSelector;
+use objects::typed::{self, DecodeError, TypedJson as _, items, text};
+use state::{ChangeEvent, Key, Precondition, Record, State};
 
 use crate::controllers::keys_of;
+use crate::network::backends::{self, BackendPort};
+use crate::object::header::ServiceHeader;
+use crate::object::{event, query, record, write};
+use crate::{Controller, Plan, ReconcileContext, WriteIntent};
 
+/// The API group of EndpointSlices.
 pub(crate) const GROUP: &str = "discovery.k8s.io";
 const MAX_ENDPOINTS_PER_SLICE: usize = 100;
+/// The label with the name of an EndpointSlice's Service.
 pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
+/// The label with the name of the controller that manages an EndpointSlice.
 pub(crate) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-pub(crate) const HEADLESS: &str = "service.kubernetes.io/headless";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 
 /// The controller that maintains the EndpointSlices of Services with a selector.
@@ -33,7 +38,7 @@ pub const CONTROLLER: Controller = Controller {
     watches: &[("", "services"), ("", "pods"), (GROUP, "endpointslices")],
     keys,
     reconcile,
-    resync: |root| keys_of(root, "", "services"),
+    resync: |state| keys_of(state, "", "services"),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
@@ -44,203 +49,203 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
-    let Some(current) = state.get(key) else { return plan };
-    if current.header.deletion_ms != 0 {
-        return plan;
-    }
-    let service = record::parse(current);
+    let Some(current) = state.get(key).filter(|service| service.header.deletion_ms == 0) else { return Ok(plan) };
+    let service = record::read::<Service>(current)?;
     let slices = owned_slices(state, &current.header.uid, MANAGER);
     let Some(selector) = backends::selector_of(&service) else {
-        plan.commands.extend(slices.into_iter().map(|(key, slice)| emit::remove(key, slice)));
-        return plan;
+        plan.writes.extend(slices.into_iter().map(|(key, slice)| write::remove(key, slice)));
+        return Ok(plan);
     };
-
-    if !current.header.fields.contains_key("selector") {
+    if !ServiceHeader::new(current).has_selector() {
         // The Service was written by a version without the header field that indexes Services by selector.
-        plan.commands.extend(emit::update(key, current, &service));
+        plan.writes.extend(write::refresh_header(key, current, cx));
     }
-    let mut groups = endpoints_by_ports(state, key, &service, &selector);
-    if groups.is_empty() {
-        // An empty placeholder slice shows that the Service has been reconciled.
-        let ports = slices.first().map_or(json!([]), |(_, slice)| json::at(&record::parse(slice), "ports").clone());
-        groups.insert(String::new(), (ports, EndpointsByPodUid::new()));
-    }
-    let limit = backends::max_backends(&service);
-    if groups.values().map(|(_, endpoints)| endpoints.len()).sum::<usize>() >= limit {
+    let mut groups = groups_by_ports(state, key, &service, &selector);
+    let limit = backends::max_backends(backends::ports_of(&service).len());
+    if groups.values().map(|group| group.unassigned.len()).sum::<usize>() >= limit {
         let message = format!("spec.ports has so many items that at most {limit} pods become endpoints");
-        plan.commands.extend(emit::warn_once(state, &service, (CONTROLLER.name, "LimitExceeded"), &message, cx));
+        plan.writes.extend(event::warn_once(state, service.raw(), (CONTROLLER.name, "LimitExceeded"), &message, cx));
     }
-    let mut by_ports = BTreeMap::<String, Vec<ExistingSlice<'_>>>::new();
+    let mut labels = backends::inherited_labels(&service);
+    labels.extend([(SERVICE_NAME.into(), key.name.clone()), (MANAGED_BY.into(), MANAGER.into())]);
+    let mut obsolete = Vec::new();
+    // Only one slice at a time is kept decoded, because a Service can own any number of them.
     for (key, record) in slices {
-        let slice = record::parse(record);
-        let pods = json::items(&slice, "endpoints").iter().map(|one| json::text(one, "targetRef.uid").to_owned());
-        by_ports.entry(canonical(&slice["ports"])).or_default().push(ExistingSlice {
-            key,
-            record,
-            pods: pods.collect(),
-        });
+        let slice: EndpointSlice = record::decode(record)?;
+        let ports = Vec::from_iter(items(&slice.ports).iter().map(backend_port));
+        if groups.is_empty() {
+            // An empty placeholder slice shows that the Service has been reconciled.
+            groups.insert(ports.clone(), SliceGroup::default());
+        }
+        let Some(group) = groups.get_mut(&ports) else {
+            obsolete.push((key, record));
+            continue;
+        };
+        let pods = items(&slice.endpoints).iter().filter_map(|endpoint| endpoint.target_ref.as_ref()?.uid.as_deref());
+        let endpoints = Vec::from_iter(pods.filter_map(|uid| group.unassigned.remove(uid)));
+        let is_current =
+            slice.endpoints.as_ref() == Some(&endpoints) && slice.metadata.labels.as_ref() == Some(&labels);
+        group.slices.push(ExistingSlice { key, record, endpoints, is_current });
     }
-    for (ports, desired) in groups.into_values() {
-        let same = by_ports.remove(&canonical(&ports)).unwrap_or_default();
-        sync_slices((key, &service), &ports, same, desired, state, cx, &mut plan.commands);
+    if groups.is_empty() {
+        groups.insert(Vec::new(), SliceGroup::default());
     }
-    plan.commands.extend(by_ports.into_values().flatten().map(|slice| emit::remove(slice.key, slice.record)));
-    plan
+    for (ports, group) in groups {
+        for endpoints in group.sync_existing(&labels, &mut plan, cx)? {
+            if plan.writes.is_full() {
+                return Ok(plan);
+            }
+            let mut slice = new_slice("IPv4", &ports, endpoints);
+            slice.metadata.labels = Some(labels.clone());
+            plan.writes.push(create_slice(key, typed::controller_reference(&*service), slice, cx));
+        }
+    }
+    plan.writes.extend(obsolete.into_iter().map(|(key, slice)| write::remove(key, slice)));
+    Ok(plan)
 }
 
-/// A stored slice. Only one at a time is kept parsed, because a Service can own any number of them.
+/// The endpoints and stored slices of a Service that have the same ports.
+#[derive(Default)]
+struct SliceGroup<'a> {
+    /// The desired endpoints that are in no stored slice, by pod UID.
+    unassigned: BTreeMap<&'a str, Endpoint>,
+    slices: Vec<ExistingSlice<'a>>,
+}
+
+/// A stored slice with the desired endpoints of the pods that it lists.
 struct ExistingSlice<'a> {
     key: &'a Key,
     record: &'a Record,
-    /// The pod uids of its endpoints, in order.
-    pods: Vec<String>,
+    endpoints: Vec<Endpoint>,
+    /// Whether the stored slice has exactly these endpoints and the desired labels.
+    is_current: bool,
 }
 
-fn canonical(ports: &Value) -> String {
-    let mut text = String::new();
-    json::canonical(ports, &mut text);
-    text
+impl SliceGroup<'_> {
+    /// Fills the free capacity of the stored slices with unassigned endpoints, updates the slices that change, and
+    /// deletes empty ones. Returns the endpoints of each slice that must be created.
+    fn sync_existing(
+        self,
+        labels: &BTreeMap<String, String>,
+        plan: &mut Plan,
+        cx: &ReconcileContext,
+    ) -> Result<Vec<Vec<Endpoint>>, DecodeError> {
+        let is_placeholder = self.unassigned.is_empty() && self.slices.iter().all(|slice| slice.endpoints.is_empty());
+        if is_placeholder && self.slices.is_empty() {
+            return Ok(vec![Vec::new()]);
+        }
+        let mut unassigned = Vec::from_iter(self.unassigned.into_values());
+        unassigned.sort_by_cached_key(|endpoint| endpoint.target_ref.as_ref().and_then(|pod| pod.name.clone()));
+        let mut unassigned = unassigned.into_iter();
+        for (index, ExistingSlice { key, record, mut endpoints, is_current }) in self.slices.into_iter().enumerate() {
+            if plan.writes.is_full() {
+                return Ok(Vec::new());
+            }
+            let kept = endpoints.len();
+            endpoints.extend(unassigned.by_ref().take(MAX_ENDPOINTS_PER_SLICE.saturating_sub(kept)));
+            if endpoints.is_empty() && !(is_placeholder && index == 0) {
+                plan.writes.push(write::remove(key, record));
+            } else if !is_current || endpoints.len() > kept {
+                let mut slice = record::read::<EndpointSlice>(record)?;
+                slice.edit().endpoints = Some(endpoints);
+                slice.edit().metadata.labels = Some(labels.clone());
+                plan.writes.extend(write::update_spec(key, record, &mut slice.to_json(), cx));
+            }
+        }
+        Ok(unassigned.as_slice().chunks(MAX_ENDPOINTS_PER_SLICE).map(<[Endpoint]>::to_vec).collect())
+    }
+}
+
+/// Returns a Service's endpoints grouped by their resolved ports, because a named port may differ between pods.
+fn groups_by_ports<'a>(
+    state: &'a State,
+    key: &'a Key,
+    service: &Service,
+    selector: &LabelSelector,
+) -> BTreeMap<Vec<BackendPort>, SliceGroup<'a>> {
+    let publish_all = backends::publishes_not_ready(service);
+    let mut groups = BTreeMap::<_, SliceGroup<'a>>::new();
+    for backend in backends::list_for_service(state, key, service, selector) {
+        let endpoint = Endpoint {
+            addresses: vec![backend.address.into()],
+            conditions: Some(EndpointConditions {
+                ready: Some(publish_all || (backend.ready && !backend.terminating)),
+                serving: Some(backend.ready),
+                terminating: Some(backend.terminating),
+            }),
+            node_name: Some(backend.node.into()),
+            target_ref: Some(backend.target_ref()),
+            hostname: backend.hostname,
+            ..Endpoint::default()
+        };
+        groups.entry(backend.ports).or_default().unassigned.insert(backend.uid, endpoint);
+    }
+    groups
+}
+
+/// Converts a port of a stored EndpointSlice to the form in which ports are compared.
+fn backend_port(port: &EndpointPort) -> BackendPort {
+    BackendPort {
+        name: text(&port.name).into(),
+        protocol: text(&port.protocol).into(),
+        port: port.port.unwrap_or(0),
+        app_protocol: port.app_protocol.clone(),
+    }
+}
+
+/// Builds an EndpointSlice without metadata. Its ports always have a name, even if it is empty.
+pub(crate) fn new_slice(address_type: &str, ports: &[BackendPort], endpoints: Vec<Endpoint>) -> EndpointSlice {
+    let ports = ports.iter().cloned().map(|BackendPort { name, protocol, port, app_protocol }| EndpointPort {
+        name: Some(name),
+        protocol: Some(protocol),
+        port: Some(port),
+        app_protocol,
+    });
+    EndpointSlice {
+        address_type: address_type.into(),
+        endpoints: Some(endpoints),
+        ports: Some(ports.collect()),
+        ..EndpointSlice::default()
+    }
 }
 
 /// Returns the EndpointSlices of an owner that have the given `managed-by` label.
 pub(crate) fn owned_slices<'a>(state: &'a State, owner: &'a str, manager: &str) -> Vec<(&'a Key, &'a Arc<Record>)> {
-    emit::dependents(state, owner, "endpointslices")
+    query::dependents(state, owner, "endpointslices")
         .filter(|(_, slice)| slice.header.labels.get(MANAGED_BY) == Some(manager))
         .collect()
 }
 
 /// Returns the keys of a changed slice's old and new controller, if they are of the given resource.
 pub(crate) fn owner_keys(state: &State, event: &ChangeEvent, resource: &str) -> Vec<Key> {
-    [&event.old, &event.new]
-        .into_iter()
-        .flatten()
-        .filter_map(|slice| state.by_uid(emit::controller_of(slice)?))
-        .filter(|key| key.resource == resource)
-        .cloned()
-        .collect()
+    let owners = event.old.iter().chain(&event.new).filter_map(|slice| state.by_uid(query::controller_of(slice)?));
+    owners.filter(|key| key.resource == resource).cloned().collect()
 }
 
-/// The endpoints of a Service by pod UID.
-type EndpointsByPodUid = BTreeMap<String, Value>;
-
-/// Returns a Service's endpoints grouped by their resolved ports, because a named port may differ between pods.
-fn endpoints_by_ports(
-    state: &State,
-    key: &Key,
-    service: &Value,
-    selector: &LabelSelector,
-) -> BTreeMap<String, (Value, EndpointsByPodUid)> {
-    let publish_all = json::flag(service, "spec.publishNotReadyAddresses");
-    let mut groups: BTreeMap<String, (Value, EndpointsByPodUid)> = BTreeMap::new();
-    for backend in backends::list_for_service(state, key, service, selector) {
-        let mut endpoint = json!({
-            "addresses": [backend.address],
-            "conditions": {
-                "ready": publish_all || (backend.ready && !backend.terminating),
-                "serving": backend.ready,
-                "terminating": backend.terminating,
-            },
-            "nodeName": backend.node,
-            "targetRef": backend.target_ref(),
-        });
-        if !backend.hostname.is_empty() {
-            endpoint["hostname"] = backend.hostname.into();
-        }
-        let ports = Value::from(backend.ports);
-        let group = groups.entry(ports.to_string()).or_insert_with(|| (ports, EndpointsByPodUid::new()));
-        group.1.insert(backend.uid.to_owned(), endpoint);
-    }
-    groups
-}
-
-/// Distributes endpoints over slices: keeps existing endpoints in their slices, fills free capacity with new ones,
-/// creates slices for the rest, and deletes empty slices.
-fn sync_slices(
-    (key, service): (&Key, &Value),
-    ports: &Value,
-    current: Vec<ExistingSlice<'_>>,
-    mut desired: EndpointsByPodUid,
-    state: &State,
-    cx: &mut ReconcileContext,
-    commands: &mut CommandList,
-) {
-    let mut kept: Vec<_> = current
-        .into_iter()
-        .map(|slice| {
-            let endpoints: Vec<Value> = slice.pods.iter().filter_map(|uid| desired.remove(uid)).collect();
-            (slice, endpoints)
-        })
-        .collect();
-    let mut rest: Vec<Value> = desired.into_values().collect();
-    rest.sort_by(|a, b| json::text(a, "targetRef.name").cmp(json::text(b, "targetRef.name")));
-    let mut rest = rest.into_iter();
-    for (_, endpoints) in &mut kept {
-        let capacity = MAX_ENDPOINTS_PER_SLICE.saturating_sub(endpoints.len());
-        endpoints.extend(rest.by_ref().take(capacity));
-    }
-    let more: Vec<Value> = rest.collect();
-    let none_wanted = more.is_empty() && kept.iter().all(|(_, endpoints)| endpoints.is_empty());
-    let mut chunks: Vec<Vec<Value>> = more.chunks(MAX_ENDPOINTS_PER_SLICE).map(<[Value]>::to_vec).collect();
-    if none_wanted && kept.is_empty() {
-        chunks.push(Vec::new());
-    }
-
-    for (i, (ExistingSlice { key: slice_key, record, .. }, endpoints)) in kept.into_iter().enumerate() {
-        if commands.is_full() {
-            return;
-        }
-        if endpoints.is_empty() && !(none_wanted && i == 0) {
-            commands.push(emit::remove(slice_key, record));
-            continue;
-        }
-        let mut slice = record::parse(record);
-        json::set(&mut slice, "endpoints", endpoints.into());
-        json::set(&mut slice, "metadata.labels", labels(key, service));
-        commands.extend(emit::update_spec(slice_key, record, &mut slice));
-    }
-    let creations = chunks.into_iter().filter_map(|endpoints| {
-        let labels = labels(key, service);
-        let slice = json!({
-            "metadata": { "labels": labels }, "addressType": "IPv4", "endpoints": endpoints, "ports": ports,
-        });
-        create_slice((key, service), slice, state, cx)
-    });
-    commands.extend(creations);
-}
-
-fn labels(key: &Key, service: &Value) -> Value {
-    let mut labels = json::at(service, "metadata.labels").as_object().cloned().unwrap_or_default();
-    labels.insert(SERVICE_NAME.to_owned(), key.name.clone().into());
-    labels.insert(MANAGED_BY.to_owned(), MANAGER.into());
-    if backends::is_headless(service) {
-        labels.insert(HEADLESS.to_owned(), "".into());
-    }
-    Value::Object(labels)
-}
-
-/// Returns the command that creates an EndpointSlice with a generated name and an owner reference.
+/// Returns the intent that creates an EndpointSlice with a generated name, provided that its owner still exists.
 pub(crate) fn create_slice(
-    (owner_key, owner): (&Key, &Value),
-    mut slice: Value,
-    state: &State,
+    owner_key: &Key,
+    owner: OwnerReference,
+    mut slice: EndpointSlice,
     cx: &mut ReconcileContext,
-) -> Option<Command> {
-    let base = format!("{}-", owner_key.name);
-    json::set(&mut slice, "metadata.name", meta::generated_name(&base, cx.next_random()).into());
-    json::set(&mut slice, "metadata.generateName", base.into());
-    json::set(&mut slice, "metadata.namespace", owner_key.namespace.as_str().into());
-    json::set(&mut slice, "metadata.ownerReferences", json!([meta::owner_reference(owner)]));
-    let mut command = emit::create(state, GROUP, "endpointslices", slice, cx).ok()?;
-    command.preconditions.push(Precondition::uid(owner_key.clone(), meta::uid(owner)));
-    Some(command)
+) -> WriteIntent {
+    let (base, owner_exists) = (format!("{}-", owner_key.name), Precondition::uid(owner_key.clone(), &owner.uid));
+    slice.metadata.name = Some(meta::generated_name(&base, cx.next_random()));
+    slice.metadata.generate_name = Some(base);
+    slice.metadata.namespace = Some(owner_key.namespace.clone());
+    slice.metadata.owner_references = Some(vec![owner]);
+    write::create((GROUP, "endpointslices"), slice.to_json(), cx).require(owner_exists)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
     use crate::harness::{ControlHarness, deployment, pod};
+    use crate::object::json;
 
     fn service(port: Value) -> Value {
         json!({
@@ -257,7 +262,7 @@ mod tests {
     /// The ports and endpoints of each slice of `web`.
     fn slices(world: &ControlHarness) -> Vec<(Value, Vec<EndpointSummary>)> {
         let read = |endpoint: &Value| {
-            let is = |name: &str| json::flag(endpoint, &format!("conditions.{name}"));
+            let is = |name: &str| endpoint["conditions"][name] == true;
             (json::text(endpoint, "targetRef.name").to_owned(), is("ready"), is("terminating"))
         };
         world

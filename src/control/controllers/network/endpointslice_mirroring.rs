@@ -7,17 +7,20 @@
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
-use objects::meta;
-use serde_json::{Map, Value, json};
-use state::{ChangeEvent, Key, Record, State};
+use k8s_openapi::api::core::v1::{EndpointPort, Endpoints, Service};
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
+use objects::typed::{self, DecodeError, items, text};
+use state::{ChangeEvent, Key, State};
 
 use super::endpoints::sibling_key;
 use super::endpointslice::{self, GROUP, MANAGED_BY, SERVICE_NAME};
 use crate::controllers::keys_of;
-use crate::object::{emit, json, record};
+use crate::network::backends::BackendPort;
+use crate::object::{event, record, write};
 use crate::{Controller, Plan, ReconcileContext, budget};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
+/// The label that exempts an Endpoints object from mirroring if its value is `true`.
 pub(crate) const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Annotation of Endpoints that are used only for leader election, and are not mirrored.
 const LEADER_ELECTION_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
@@ -32,119 +35,121 @@ const MAX_SLICES: usize = 1000;
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslicemirroring",
     watches: &[("", "services"), ("", "endpoints"), (GROUP, "endpointslices")],
-    keys: |root, event: &ChangeEvent| match event.key.resource.as_str() {
-        "endpointslices" => endpointslice::owner_keys(root, event, "endpoints"),
+    keys: |state, event: &ChangeEvent| match event.key.resource.as_str() {
+        "endpointslices" => endpointslice::owner_keys(state, event, "endpoints"),
         _ => vec![sibling_key(&event.key, "endpoints")],
     },
     reconcile,
-    resync: |root| keys_of(root, "", "endpoints"),
+    resync: |state| keys_of(state, "", "endpoints"),
 };
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
-    let Some(current) = state.get(key).filter(|endpoints| endpoints.header.deletion_ms == 0) else { return plan };
+    let Some(current) = state.get(key).filter(|endpoints| endpoints.header.deletion_ms == 0) else { return Ok(plan) };
     let slices = endpointslice::owned_slices(state, &current.header.uid, MANAGER);
     let Some(service) = state.get(&sibling_key(key, "services")) else {
-        plan.commands.extend(emit::delete(key, current, cx).filter(|_| !slices.is_empty()));
-        return plan;
+        plan.writes.extend(write::delete(key, current, cx).filter(|_| !slices.is_empty()));
+        return Ok(plan);
     };
-    let endpoints = record::parse(current);
-    let desired = if is_mirrored(service, &endpoints) { desired_slices(&endpoints) } else { Vec::new() };
-    if desired.is_empty() {
-        plan.commands.extend(slices.into_iter().map(|(key, slice)| emit::remove(key, slice)));
-        return plan;
-    }
+    // The selector of an ExternalName Service counts too, because its Endpoints are left over from its pods.
+    let selector = record::decode::<Service>(service)?.spec.and_then(|spec| spec.selector);
+    let may_mirror =
+        selector.is_none_or(|pairs| pairs.is_empty()) && current.header.labels.get(SKIP_MIRROR) != Some("true");
+    let endpoints = may_mirror.then(|| record::read::<Endpoints>(current)).transpose()?;
+    let desired = endpoints.as_deref().map(desired_slices).unwrap_or_default();
+    let Some(endpoints) = endpoints.filter(|_| !desired.is_empty()) else {
+        plan.writes.extend(slices.into_iter().map(|(key, slice)| write::remove(key, slice)));
+        return Ok(plan);
+    };
     if desired.len() > MAX_SLICES || budget::readable_count(slices.iter().map(|(_, slice)| &***slice)) < slices.len() {
         let message = format!(
             "subsets are not mirrored: the limit is {MAX_SLICES} EndpointSlices of {} bytes together",
             budget::MAX_READ_BYTES
         );
-        plan.commands.extend(emit::warn_once(state, &endpoints, (CONTROLLER.name, "LimitExceeded"), &message, cx));
-        return plan;
+        plan.writes.extend(event::warn_once(state, endpoints.raw(), (CONTROLLER.name, "LimitExceeded"), &message, cx));
+        return Ok(plan);
     }
-    let mut slices: Vec<_> = slices.into_iter().map(|(key, slice)| (key, slice, record::parse(slice))).collect();
-    for content in desired {
-        if plan.commands.is_full() {
-            return plan;
+    let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
+    labels.extend([(SERVICE_NAME.into(), key.name.clone()), (MANAGED_BY.into(), MANAGER.into())]);
+    let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
+    annotations.retain(|name, _| !UNMIRRORED_ANNOTATIONS.contains(&name.as_str()));
+    let annotations = (!annotations.is_empty()).then_some(annotations);
+    let mut stored = Vec::new();
+    for (key, record) in slices {
+        stored.push((key, record, record::decode::<EndpointSlice>(record)?));
+    }
+    for mut slice in desired {
+        if plan.writes.is_full() {
+            return Ok(plan);
         }
-        let alike = |fields: &[&str]| {
-            slices.iter().position(|(_, _, slice)| fields.iter().all(|field| slice[*field] == content[*field]))
+        let is_alike = |other: &EndpointSlice| other.address_type == slice.address_type && other.ports == slice.ports;
+        let equal = stored.iter().position(|(.., other)| is_alike(other) && other.endpoints == slice.endpoints);
+        let found = equal.or_else(|| stored.iter().position(|(.., other)| is_alike(other)));
+        let Some((slice_key, record, _)) = found.map(|index| stored.swap_remove(index)) else {
+            (slice.metadata.labels, slice.metadata.annotations) = (Some(labels.clone()), annotations.clone());
+            plan.writes.push(endpointslice::create_slice(key, typed::controller_reference(&*endpoints), slice, cx));
+            continue;
         };
-        let found = alike(&["addressType", "ports", "endpoints"]).or_else(|| alike(&["addressType", "ports"]));
-        let found = found.map(|at| slices.swap_remove(at));
-        let mut slice = found.as_ref().map_or_else(|| content.clone(), |(_, _, slice)| slice.clone());
-        json::set(&mut slice, "endpoints", content["endpoints"].clone());
-        json::set(&mut slice, "metadata.labels", labels(key, &endpoints));
-        json::set(&mut slice, "metadata.annotations", annotations(&endpoints));
-        plan.commands.extend(match found {
-            Some((key, current, _)) => emit::update_spec(key, current, &mut slice),
-            None => endpointslice::create_slice((key, &endpoints), slice, state, cx),
-        });
+        let mut existing = record::read::<EndpointSlice>(record)?;
+        let edited = existing.edit();
+        edited.endpoints = slice.endpoints;
+        (edited.metadata.labels, edited.metadata.annotations) = (Some(labels.clone()), annotations.clone());
+        plan.writes
+            .extend(existing.changed().and_then(|mut json| write::update_spec(slice_key, record, &mut json, cx)));
     }
-    plan.commands.extend(slices.into_iter().map(|(key, slice, _)| emit::remove(key, slice)));
-    plan
+    plan.writes.extend(stored.into_iter().map(|(key, slice, _)| write::remove(key, slice)));
+    Ok(plan)
 }
 
-fn is_mirrored(service: &Record, endpoints: &Value) -> bool {
-    json::entry(endpoints, "metadata.labels", SKIP_MIRROR) != Some("true")
-        && meta::annotation(endpoints, LEADER_ELECTION_ANNOTATION).is_empty()
-        // The selector of an ExternalName Service counts too, because its Endpoints are left over from its pods.
-        && json::at(&record::parse(service), "spec.selector").as_object().is_none_or(Map::is_empty)
-}
-
-/// Returns the `addressType`, `ports` and `endpoints` of each slice that mirrors the Endpoints.
-fn desired_slices(endpoints: &Value) -> Vec<Value> {
-    let mut groups: BTreeMap<(&str, String), (Value, Vec<Value>)> = BTreeMap::new();
-    for subset in json::items(endpoints, "subsets") {
-        let ports: Value = json::items(subset, "ports").iter().map(port).collect();
-        let mut by_kind = BTreeMap::<&str, Vec<Value>>::new();
-        for (list, ready) in [("addresses", true), ("notReadyAddresses", false)] {
-            for address in json::items(subset, list) {
-                let ip = json::text(address, "ip");
-                let kind = if ip.parse::<Ipv6Addr>().is_ok() { "IPv6" } else { "IPv4" };
-                let mut endpoint = json!({ "addresses": [ip], "conditions": { "ready": ready } });
-                for field in ["hostname", "nodeName", "targetRef"] {
-                    meta::copy(&mut endpoint, address, &[field]);
-                }
-                by_kind.entry(kind).or_default().push(endpoint);
+/// Returns the slices that mirror the Endpoints, without their metadata.
+fn desired_slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
+    if typed::annotation(&endpoints.metadata, LEADER_ELECTION_ANNOTATION).is_some_and(|leader| !leader.is_empty()) {
+        return Vec::new();
+    }
+    let mut groups = BTreeMap::<(&str, Vec<BackendPort>), Vec<Endpoint>>::new();
+    for subset in items(&endpoints.subsets) {
+        let mut by_address_type = BTreeMap::<&str, Vec<Endpoint>>::new();
+        for (addresses, ready) in [(&subset.addresses, true), (&subset.not_ready_addresses, false)] {
+            for address in items(addresses).iter().cloned() {
+                let address_type = if address.ip.parse::<Ipv6Addr>().is_ok() { "IPv6" } else { "IPv4" };
+                by_address_type.entry(address_type).or_default().push(Endpoint {
+                    addresses: vec![address.ip],
+                    conditions: Some(EndpointConditions { ready: Some(ready), ..EndpointConditions::default() }),
+                    hostname: address.hostname,
+                    node_name: address.node_name,
+                    target_ref: address.target_ref,
+                    ..Endpoint::default()
+                });
             }
         }
-        for (kind, endpoints) in by_kind {
-            groups.entry((kind, ports.to_string())).or_insert_with(|| (ports.clone(), Vec::new())).1.extend(endpoints);
+        for (address_type, endpoints) in by_address_type {
+            let ports = items(&subset.ports).iter().map(backend_port).collect();
+            groups.entry((address_type, ports)).or_default().extend(endpoints);
         }
     }
-    let slices = groups.into_iter().flat_map(|((kind, _), (ports, endpoints))| {
-        let slice = |chunk: &[Value]| json!({ "addressType": kind, "ports": ports, "endpoints": chunk });
-        endpoints.chunks(MAX_ENDPOINTS_PER_SLICE).map(slice).collect::<Vec<_>>()
+    let slices = groups.iter().flat_map(|((address_type, ports), endpoints)| {
+        let chunks = endpoints.chunks(MAX_ENDPOINTS_PER_SLICE);
+        chunks.map(move |chunk| endpointslice::new_slice(address_type, ports, chunk.to_vec()))
     });
     slices.collect()
 }
 
-/// Converts an Endpoints port to an EndpointSlice port, which always has a name, even if it is empty.
-fn port(port: &Value) -> Value {
-    let mut port = port.clone();
-    meta::set_if_absent(&mut port, &["name"], "".into());
-    port
-}
-
-fn labels(key: &Key, endpoints: &Value) -> Value {
-    let mut labels = json::at(endpoints, "metadata.labels").as_object().cloned().unwrap_or_default();
-    labels.insert(SERVICE_NAME.to_owned(), key.name.as_str().into());
-    labels.insert(MANAGED_BY.to_owned(), MANAGER.into());
-    Value::Object(labels)
-}
-
-fn annotations(endpoints: &Value) -> Value {
-    let all =
-        meta::annotations(endpoints).into_iter().filter(|(key, _)| !UNMIRRORED_ANNOTATIONS.contains(&key.as_str()));
-    let all: Map<String, Value> = all.map(|(key, value)| (key, value.into())).collect();
-    if all.is_empty() { Value::Null } else { all.into() }
+fn backend_port(port: &EndpointPort) -> BackendPort {
+    BackendPort {
+        name: text(&port.name).into(),
+        protocol: port.protocol.as_deref().unwrap_or("TCP").into(),
+        port: port.port,
+        app_protocol: port.app_protocol.clone(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
     use crate::harness::ControlHarness;
+    use crate::object::json;
 
     /// Addresses and ports of each mirrored slice.
     fn slices(world: &ControlHarness) -> Vec<String> {
@@ -153,7 +158,7 @@ mod tests {
         let mut all: Vec<String> = slices
             .map(|slice| {
                 let endpoints = json::items(&slice, "endpoints").iter().map(|endpoint| {
-                    let ready = if json::flag(endpoint, "conditions.ready") { "" } else { "?" };
+                    let ready = if endpoint["conditions"]["ready"] == true { "" } else { "?" };
                     format!("{}{ready}", endpoint["addresses"][0].as_str().unwrap_or_default())
                 });
                 let ports = json::items(&slice, "ports").iter().map(|port| port["port"].to_string());

@@ -3,15 +3,17 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
+use k8s_openapi::api::networking::v1::{Ingress, IngressLoadBalancerIngress};
+use objects::typed::{self, DecodeError, TypedJson as _, items, text};
 use state::{ChangeEvent, Key, Record, State};
 
 use crate::controllers::keys_of;
 use crate::network::{self, GROUP, INGRESS_SERVICE, SYSTEM_NAMESPACE};
-use crate::object::{emit, json, record};
+use crate::object::header::NodeHeader;
+use crate::object::{conditions, query, record};
 use crate::{Controller, Plan, ReconcileContext};
 
-const STATUS: &str = "status.loadBalancer.ingress";
 /// Maximum number of node addresses in an Ingress's status, which are used if the Ingress Service has no load balancer
 /// address.
 const MAX_NODE_ADDRESSES: usize = 8;
@@ -22,7 +24,7 @@ pub const CONTROLLER: Controller = Controller {
     watches: &[(GROUP, "ingresses"), (GROUP, "ingressclasses"), ("", "services"), ("", "nodes")],
     keys,
     reconcile,
-    resync: |root| keys_of(root, GROUP, "ingresses"),
+    resync: |state| keys_of(state, GROUP, "ingresses"),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
@@ -30,60 +32,85 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
         "ingresses" => vec![event.key.clone()],
         "services" if event.key.name != INGRESS_SERVICE => Vec::new(),
         "nodes" if state.list(GROUP, "ingresses", None).next().is_none() => Vec::new(),
-        "nodes" if !emit::changes(event, |node| [false, true].map(|tls| serving_address(node, tls))) => Vec::new(),
+        "nodes" if !query::changes(event, IngressNode::read) => Vec::new(),
         _ => keys_of(state, GROUP, "ingresses"),
     }
 }
 
-/// Returns the address of a Ready node, unless a pod or a program there has a port that an Ingress needs. Without `tls`, the
-/// Ingress does not need the HTTPS port.
-fn serving_address(node: &Record, tls: bool) -> Option<String> {
-    if emit::field(node, "ready") != "true" {
-        return None;
-    }
-    let node = record::parse(node);
-    let error = json::items(&node, "status.conditions").iter().find(|one| one["type"] == "IngressPortProblem");
-    let has_lost_port = error.is_some_and(|one| one["status"] == "True" && (tls || one["reason"] != "HTTPSPortInUse"));
-    Some(network::internal_ip(&node).to_owned()).filter(|address| !address.is_empty() && !has_lost_port)
+/// A Ready node whose proxy listens on the HTTP port.
+#[derive(PartialEq)]
+struct IngressNode {
+    address: String,
+    /// Whether the proxy has the HTTPS port too. A pod or a program on the node may have taken it.
+    serves_tls: bool,
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+impl IngressNode {
+    /// Returns `None` for a node that serves no Ingress, which includes one whose record is damaged.
+    fn read(node: &Record) -> Option<Self> {
+        let decoded = NodeHeader::new(node).is_ready().then(|| record::decode::<Node>(node));
+        let Some(Ok(Node { status: Some(status), .. })) = decoded else { return None };
+        let problem = conditions::find(&status.conditions, "IngressPortProblem").filter(|one| one.status == "True");
+        let address = &items(&status.addresses).iter().find(|one| one.type_ == "InternalIP")?.address;
+        (!address.is_empty() && problem.is_none_or(|problem| text(&problem.reason) == "HTTPSPortInUse"))
+            .then(|| Self { address: address.clone(), serves_tls: problem.is_none() })
+    }
+}
+
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
-    let Some(current) = state.get(key) else { return plan };
-    let mut ingress = record::parse(current);
+    let Some(current) = state.get(key) else { return Ok(plan) };
+    let mut ingress = record::read::<Ingress>(current)?;
     if !network::is_builtin_ingress(state, &ingress) {
-        return plan;
+        return Ok(plan);
     }
     let Some(service) = state.get(&Key::new("", "services", SYSTEM_NAMESPACE, INGRESS_SERVICE)) else {
-        let ports = json!([{"name": "http", "port": 80}, {"name": "https", "port": 443}]);
-        let service = json!({
-            "metadata": {"name": INGRESS_SERVICE, "namespace": SYSTEM_NAMESPACE},
-            "spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": cx.settings.cloud.is_some(), "ports": ports},
-        });
-        plan.commands.extend(emit::create(state, "", "services", service, cx));
-        return plan;
+        plan.create(("", "services"), ingress_service(cx).to_json(), cx);
+        return Ok(plan);
     };
-    let addresses: Value = match json::items(&record::parse(service), STATUS) {
+    let point = |ip, hostname| IngressLoadBalancerIngress { ip, hostname, ports: None };
+    let service: Service = record::decode(service)?;
+    let points: Vec<_> = match network::load_balancer_ingress(&service) {
         [] => {
-            let tls = !json::items(&ingress, "spec.tls").is_empty();
-            let all = state.list("", "nodes", None).filter_map(|(_, node)| serving_address(node, tls));
-            BTreeSet::from_iter(all.take(MAX_NODE_ADDRESSES)).iter().map(|ip| json!({"ip": ip})).collect()
+            let has_tls = ingress.spec.as_ref().is_some_and(|spec| !items(&spec.tls).is_empty());
+            let nodes = state.list("", "nodes", None).filter_map(|(_, node)| IngressNode::read(node));
+            let addresses = nodes.filter(|node| node.serves_tls || !has_tls).map(|node| node.address);
+            let addresses = BTreeSet::from_iter(addresses.take(MAX_NODE_ADDRESSES));
+            addresses.into_iter().map(|ip| point(Some(ip), None)).collect()
         }
-        balanced => balanced.iter().map(|one| json!({"ip": one["ip"], "hostname": one["hostname"]})).collect(),
+        balanced => balanced.iter().map(|one| point(one.ip.clone(), one.hostname.clone())).collect(),
     };
-    if addresses == json!([]) {
-        json::remove(&mut ingress, STATUS);
-    } else {
-        json::set(&mut ingress, STATUS, addresses);
+    let status = &mut ingress.edit().status;
+    if !points.is_empty() {
+        status.get_or_insert_default().load_balancer.get_or_insert_default().ingress = Some(points);
+    } else if let Some(load_balancer) = status.as_mut().and_then(|status| status.load_balancer.as_mut()) {
+        load_balancer.ingress = None;
     }
-    plan.commands.extend(emit::update(key, current, &ingress));
-    plan
+    if let Some(ingress) = ingress.changed() {
+        plan.update_status(key, current, &ingress, cx);
+    }
+    Ok(plan)
+}
+
+/// Builds the Service that represents the nodes' proxies.
+fn ingress_service(cx: &ReconcileContext) -> Service {
+    let port = |name: &str, port| ServicePort { name: Some(name.into()), port, ..ServicePort::default() };
+    let spec = ServiceSpec {
+        type_: Some("LoadBalancer".into()),
+        allocate_load_balancer_node_ports: Some(cx.settings.cloud.is_some()),
+        ports: Some(vec![port("http", 80), port("https", 443)]),
+        ..ServiceSpec::default()
+    };
+    Service { metadata: typed::named(SYSTEM_NAMESPACE, INGRESS_SERVICE), spec: Some(spec), status: None }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::harness::ControlHarness;
+    use crate::object::json;
 
     #[test]
     fn the_status_omits_nodes_that_have_lost_a_needed_port() {
@@ -98,12 +125,13 @@ mod tests {
         {
             let mut node = world.object(&node_key);
             json::set(&mut node, "status.addresses", json!([{"type": "InternalIP", "address": "192.0.2.1"}]));
-            let condition = json::ConditionSpec { kind: "IngressPortProblem", status, reason, message: "" };
-            json::set_condition(&mut node, &condition, "", &world.cx().time());
+            let conditions = json::list(&mut node, "status.conditions");
+            conditions.retain(|condition| condition["type"] != "IngressPortProblem");
+            conditions.push(json!({"type": "IngressPortProblem", "status": status, "reason": reason}));
             world.put(&node, &node_key);
             world.settle();
             assert_eq!(
-                ingresses.each_ref().map(|key| json::items(&world.object(key), STATUS).len()),
+                ingresses.each_ref().map(|key| json::items(&world.object(key), "status.loadBalancer.ingress").len()),
                 addresses,
                 "{reason}"
             );

@@ -6,15 +6,17 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::Service;
+use objects::typed::{DecodeError, text};
 use state::{Key, Record, State};
 
 use crate::network::{self, Ipv4Ranges};
-use crate::object::{emit, json, record};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::header::ServiceHeader;
+use crate::object::{event, record, write};
 use crate::{Controller, Plan, ReconcileContext};
 
 const COMPONENT: &str = "service-controller";
-const STATUS: &str = "status.loadBalancer.ingress";
 /// Condition type that marks a Service's address as allocated from the pool, so that it is removed when the pool no
 /// longer contains it.
 const ASSIGNED: &str = "hactl.io/AddressFromPool";
@@ -30,90 +32,109 @@ pub const CONTROLLER: Controller = Controller {
     resync: |_| vec![Key::default()],
 };
 
+/// The reason why a Service gets no address from the pool.
+#[derive(Debug, thiserror::Error)]
+enum AllocationError<'a> {
+    #[error("there is no pool of addresses: set load-balancer-pool on the masters")]
+    NoPool,
+    #[error("every address of load-balancer-pool {0} is taken")]
+    Exhausted(&'a Ipv4Ranges),
+    #[error("spec.loadBalancerIP {0} is not in load-balancer-pool {1}")]
+    OutsidePool(String, &'a Ipv4Ranges),
+    #[error("spec.loadBalancerIP {0} is in use by another Service")]
+    InUse(String),
+}
+
 fn is_load_balancer(service: &Record) -> bool {
-    emit::field(service, "spec.type") == "LoadBalancer"
+    ServiceHeader::new(service).is_load_balancer()
 }
 
-fn address(service: &Value) -> &str {
-    json::items(service, STATUS).first().map_or("", |first| json::text(first, "ip"))
+fn address(service: &Service) -> &str {
+    network::load_balancer_ingress(service).first().map_or("", |first| text(&first.ip))
 }
 
-fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
     if cx.settings.cloud.is_some() {
-        return plan;
+        return Ok(plan);
     }
     let pool = cx.settings.network.load_balancer_pool.clone();
-    let services = state.list("", "services", None).filter(|(_, service)| is_load_balancer(service));
-    // Each Service is parsed twice, so that those of all namespaces are never in memory together.
-    let mut taken = BTreeSet::new();
-    let mut services = Vec::from_iter(services.map(|(key, current)| {
-        let service = record::parse(current);
+    // Each Service is decoded twice, so that those of all namespaces are never in memory together.
+    let (mut taken, mut services) = (BTreeSet::new(), Vec::new());
+    for (key, current) in state.list("", "services", None).filter(|(_, service)| is_load_balancer(service)) {
+        let service: Service = record::decode(current)?;
         taken.insert(address(&service).to_owned());
-        ((json::text(&service, "spec.loadBalancerIP").is_empty(), current.header.creation_ms), (key, current))
-    }));
+        let is_foreign = !network::load_balancer_ingress(&service).is_empty() && !is_from_pool(&service);
+        if network::uses_builtin_load_balancer(&service) && !is_foreign {
+            let order = (network::requested_address(&service).is_empty(), current.header.creation_ms);
+            services.push((order, (key, current)));
+        }
+    }
     services.sort_by_key(|(order, _)| *order);
     for (_, (key, current)) in services {
-        if plan.commands.is_full() {
+        if plan.writes.is_full() {
             break;
         }
-        let mut service = record::parse(current);
-        let is_foreign = !json::items(&service, STATUS).is_empty() && json::condition(&service, ASSIGNED).is_none();
-        if is_foreign || !network::uses_builtin_load_balancer(&service) {
-            continue;
-        }
+        let mut service = record::read::<Service>(current)?;
         match choose_address(&service, &pool, &taken) {
             Ok(address) => {
-                json::set(&mut service, STATUS, json!([{"ip": address, "ipMode": "VIP"}]));
-                let assigned =
-                    json::ConditionSpec { kind: ASSIGNED, status: "True", reason: "Assigned", message: &address };
-                json::set_condition(&mut service, &assigned, "", &cx.time());
+                network::set_load_balancer_address(service.edit(), &address);
+                let assigned = ConditionSpec { kind: ASSIGNED, status: "True", reason: "Assigned", message: &address };
+                conditions::set(&mut service.edit().status.get_or_insert_default().conditions, &assigned, cx.now);
                 taken.insert(address);
             }
             // Without a pool, Ingress traffic uses the nodes' own ports.
-            Err(_) if pool.is_empty() && key.name == network::INGRESS_SERVICE => continue,
-            Err(why) => {
-                plan.commands.extend(emit::warn_once(state, &service, (COMPONENT, "AllocationFailed"), &why, cx));
+            Err(AllocationError::NoPool) if key.name == network::INGRESS_SERVICE => {}
+            Err(error) => {
+                let source = (COMPONENT, "AllocationFailed");
+                plan.writes.extend(event::warn_once(state, service.raw(), source, &error.to_string(), cx));
                 // A leader that has no pool configured does not remove addresses.
                 if !pool.is_empty() {
-                    json::remove(&mut service, STATUS);
-                    json::remove_condition(&mut service, ASSIGNED);
+                    network::clear_load_balancer_status(service.edit(), ASSIGNED);
                 }
             }
         }
-        plan.commands.extend(emit::update(key, current, &service));
+        plan.writes.extend(service.changed().and_then(|service| write::update_status(key, current, &service, cx)));
     }
-    plan
+    Ok(plan)
 }
 
 /// Returns whether the Service's load balancer address comes from the pool, so that a node must announce it.
-pub fn is_from_pool(service: &Value) -> bool {
-    network::uses_builtin_load_balancer(service) && json::condition(service, ASSIGNED).is_some()
+pub fn is_from_pool(service: &Service) -> bool {
+    network::uses_builtin_load_balancer(service)
+        && service.status.as_ref().is_some_and(|status| conditions::find(&status.conditions, ASSIGNED).is_some())
 }
 
-fn choose_address(service: &Value, pool: &Ipv4Ranges, taken: &BTreeSet<String>) -> Result<String, String> {
+fn choose_address<'a>(
+    service: &Service,
+    pool: &'a Ipv4Ranges,
+    taken: &BTreeSet<String>,
+) -> Result<String, AllocationError<'a>> {
     let current = address(service);
-    match json::text(service, "spec.loadBalancerIP") {
-        _ if pool.is_empty() => Err("there is no pool of addresses: set load-balancer-pool on the masters".into()),
+    match network::requested_address(service) {
+        _ if pool.is_empty() => Err(AllocationError::NoPool),
         "" if pool.contains(current) => Ok(current.to_owned()),
         "" => {
             let free = pool.iter().map(|address| address.to_string()).find(|address| !taken.contains(address));
-            free.ok_or_else(|| format!("every address of load-balancer-pool {pool} is taken"))
+            free.ok_or(AllocationError::Exhausted(pool))
         }
-        requested if !pool.contains(requested) => {
-            Err(format!("spec.loadBalancerIP {requested} is not in load-balancer-pool {pool}"))
-        }
-        requested if requested != current && taken.contains(requested) => {
-            Err(format!("spec.loadBalancerIP {requested} is in use by another Service"))
-        }
+        requested if !pool.contains(requested) => Err(AllocationError::OutsidePool(requested.into(), pool)),
+        requested if requested != current && taken.contains(requested) => Err(AllocationError::InUse(requested.into())),
         requested => Ok(requested.to_owned()),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use objects::typed::TypedJson as _;
+    use serde_json::json;
+
     use super::*;
     use crate::harness::ControlHarness;
+
+    fn address_of(world: &ControlHarness, key: &Key) -> String {
+        address(&Service::from_json(&world.object(key)).expect("a Service")).to_owned()
+    }
 
     #[test]
     fn each_address_goes_to_one_service_and_then_to_the_next() {
@@ -124,13 +145,13 @@ mod tests {
             world.create("", "services", json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec}))
         });
         world.settle_and_verify();
-        let given = services.each_ref().map(|key| address(&world.object(key)).to_owned());
+        let given = services.each_ref().map(|key| address_of(&world, key));
         assert_eq!(given, ["192.0.2.11", "192.0.2.10", "", ""]);
         assert!(
             world.events_about("c")[0].1.contains("is taken") && world.events_about("d")[0].1.contains("is not in")
         );
         world.remove(&services[0]);
         world.settle_and_verify();
-        assert_eq!(address(&world.object(&services[2])), "192.0.2.11");
+        assert_eq!(address_of(&world, &services[2]), "192.0.2.11");
     }
 }

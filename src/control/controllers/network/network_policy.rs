@@ -3,11 +3,13 @@
 //!
 //! The proxy enforces NetworkPolicies.
 
+use k8s_openapi::api::networking::v1::NetworkPolicy;
 use objects::selector::LabelSelector;
+use objects::typed::DecodeError;
 use state::{Key, State};
 
 use crate::network::GROUP;
-use crate::object::{emit, json, record};
+use crate::object::{event, query, record};
 use crate::{Controller, Plan, ReconcileContext};
 
 /// Delay after a NetworkPolicy's creation before it is checked, in milliseconds, so that the pods of the same manifest
@@ -20,21 +22,21 @@ pub const CONTROLLER: Controller = Controller {
     watches: &[(GROUP, "networkpolicies")],
     keys: |_, event| vec![event.key.clone()],
     reconcile,
-    resync: |root| crate::controllers::keys_of(root, GROUP, "networkpolicies"),
+    resync: |state| crate::controllers::keys_of(state, GROUP, "networkpolicies"),
 };
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
-    let Some(current) = state.get(key) else { return plan };
+    let Some(current) = state.get(key) else { return Ok(plan) };
     if !plan.is_due(current.header.creation_ms + CHECK_DELAY_MS, cx) {
-        return plan;
+        return Ok(plan);
     }
-    let policy = record::parse(current);
-    let selector = json::at(&policy, "spec.podSelector");
-    let selector = if selector.is_null() { LabelSelector::everything() } else { LabelSelector::from_stored(selector) };
-    if !selector.is_empty() && emit::selected(state, ("", "pods"), &key.namespace, &selector).is_empty() {
+    let policy = record::read::<NetworkPolicy>(current)?;
+    let Some(selector) = policy.spec.as_ref().and_then(|spec| spec.pod_selector.as_ref()) else { return Ok(plan) };
+    let selector = LabelSelector::from_typed(Some(selector));
+    if !selector.is_empty() && query::selected(state, ("", "pods"), &key.namespace, &selector).is_empty() {
         let message = format!("spec.podSelector ({selector}) selects no pod now");
-        plan.commands.extend(emit::warn_once(state, &policy, ("network-policy", "NoPodsSelected"), &message, cx));
+        plan.writes.extend(event::warn_once(state, policy.raw(), ("network-policy", "NoPodsSelected"), &message, cx));
     }
-    plan
+    Ok(plan)
 }

@@ -3,7 +3,7 @@
 //!
 //! | Not Ready | Nodes released for eviction |
 //! |---|---|
-//! | some nodes of a zone, or all of one among several | `eviction-nodes` of the zone every ten seconds |
+//! | some nodes of a zone, or all of one among several | `node-eviction-limit` of the zone every ten seconds |
 //! | three or more, and 55 % or more of a zone | none of that zone |
 //! | all nodes | none |
 //!
@@ -11,13 +11,16 @@
 //! pods have their full toleration period for the node to return.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::Node;
 use objects::kinds::EVICTABLE_SINCE;
+use objects::typed::{self, DecodeError};
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::controllers::apps::workload::KeyedRecord;
-use crate::node::{node_health, placement};
-use crate::object::{emit, json, record};
+use crate::node::placement;
+use crate::object::header::NodeHeader;
+use crate::object::{event, query, record};
 use crate::{Controller, Plan, ReconcileContext};
 
 const RATE_WINDOW_MS: i64 = 10_000;
@@ -34,10 +37,8 @@ pub const CONTROLLER: Controller = Controller {
     resync: |_| vec![Key::default()],
 };
 
-/// Returns the time at which a failed Node was released for pod eviction, in milliseconds since the Unix epoch.
-pub fn eviction_allowed_since_ms(node: &Record) -> Option<i64> {
-    emit::field(node, "given-up").parse().ok()
-}
+/// A Node's key and record.
+type KeyedNode<'a> = (&'a Key, &'a Arc<Record>);
 
 fn zone(node: &Record) -> &str {
     node.header.labels.get(placement::ZONE).unwrap_or("")
@@ -45,25 +46,29 @@ fn zone(node: &Record) -> &str {
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let concerns = match (event.key.resource.as_str(), &event.new) {
-        ("nodes", _) => emit::changes(event, |node| {
-            (emit::is_ready(node), zone(node), eviction_allowed_since_ms(node), node_health::unreachable_since_ms(node))
+        ("nodes", _) => query::changes(event, |node| {
+            let header = NodeHeader::new(node);
+            (header.is_ready(), zone(node), header.evictable_since_ms(), header.pods_unreachable_since_ms())
         }),
-        (_, Some(pod)) if !pod.header.node.is_empty() && emit::changes(event, |pod| &pod.header.node) => state
-            .get(&Key::node(&pod.header.node))
-            .is_some_and(|node| !emit::is_ready(node) && eviction_allowed_since_ms(node).is_none()),
+        (_, Some(pod)) if !pod.header.node.is_empty() && query::changes(event, |pod| &pod.header.node) => {
+            state.get(&Key::node(&pod.header.node)).is_some_and(|node| {
+                !NodeHeader::new(node).is_ready() && NodeHeader::new(node).evictable_since_ms().is_none()
+            })
+        }
         _ => false,
     };
     Vec::from_iter(concerns.then(Key::default))
 }
 
-fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Plan {
-    let (mut plan, mut zones) = (Plan::default(), BTreeMap::<&str, (usize, Vec<KeyedRecord<'_>>)>::new());
-    let has_pods = |(key, _): &&KeyedRecord<'_>| state.on_node(&key.name).next().is_some();
+fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+    let (mut plan, mut zones) = (Plan::default(), BTreeMap::<&str, (usize, Vec<KeyedNode<'_>>)>::new());
+    let has_pods = |(key, _): &&KeyedNode<'_>| state.on_node(&key.name).next().is_some();
     for (key, node) in state.list("", "nodes", None) {
         let (ready, failed) = zones.entry(zone(node)).or_default();
-        if emit::is_ready(node) {
+        if NodeHeader::new(node).is_ready() {
             *ready += 1;
-        } else if eviction_allowed_since_ms(node)
+        } else if NodeHeader::new(node)
+            .evictable_since_ms()
             .map_or_else(|| has_pods(&&(key, node)), |since_ms| !plan.is_due(since_ms + FAILURE_RETENTION_MS, cx))
         {
             failed.push((key, node));
@@ -73,35 +78,37 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Plan {
     for (ready, failed) in zones.into_values() {
         let is_halted =
             !any_ready || (ready > 0 && failed.len() >= 3 && failed.len() * 100 >= (ready + failed.len()) * 55);
-        // Nodes whose pods still respond have a rate limit of their own, so that they do not delay the failover of a dead machine.
-        let (unreachable, others): (Vec<&KeyedRecord<'_>>, Vec<_>) =
-            failed.iter().partition(|(_, node)| node_health::unreachable_since_ms(node).is_some());
+        // Nodes whose pods still respond have a rate limit of their own, so that they do not delay the failover of a
+        // dead machine.
+        let (unreachable, others): (Vec<&KeyedNode<'_>>, Vec<_>) =
+            failed.iter().partition(|(_, node)| NodeHeader::new(node).pods_unreachable_since_ms().is_some());
         for nodes in [unreachable, others] {
             let recent = nodes
                 .iter()
-                .filter_map(|(_, node)| eviction_allowed_since_ms(node))
+                .filter_map(|(_, node)| NodeHeader::new(node).evictable_since_ms())
                 .filter(|since_ms| !plan.is_due(since_ms + RATE_WINDOW_MS, cx))
                 .count();
             let changing = nodes
                 .into_iter()
-                .filter(|(_, node)| eviction_allowed_since_ms(node).is_some() == is_halted)
+                .filter(|(_, node)| NodeHeader::new(node).evictable_since_ms().is_some() == is_halted)
                 .filter(has_pods);
             for (key, current) in
                 changing.take(if is_halted { usize::MAX } else { cx.settings.eviction_nodes.saturating_sub(recent) })
             {
-                let mut node = record::parse(current);
-                json::set_entry(
-                    &mut node,
-                    "metadata.annotations",
-                    EVICTABLE_SINCE,
-                    (!is_halted).then(|| cx.time()).into(),
-                );
-                plan.commands.extend(emit::update(key, current, &node));
+                // One damaged Node must not stop the others. The node lifecycle controller reports it.
+                let Ok(mut node) = record::read::<Node>(current) else { continue };
+                if is_halted {
+                    typed::remove_annotation(&mut node.edit().metadata, EVICTABLE_SINCE);
+                } else {
+                    typed::set_annotation(&mut node.edit().metadata, EVICTABLE_SINCE, cx.time());
+                }
+                plan.update(key, current, &node.to_json(), cx);
             }
         }
         if let Some((_, node)) = failed.iter().filter(|_| is_halted).find(has_pods) {
-            let why = "Most nodes of its zone are not Ready: no pod is evicted there until they are back, or their Nodes are deleted";
-            plan.commands.extend(emit::warn_once(
+            let why = "Most nodes of its zone are not Ready: no pod is evicted there until they are back, \
+                       or their Nodes are deleted";
+            plan.writes.extend(event::warn_once(
                 state,
                 &record::parse(node),
                 ("node-controller", "EvictionsStopped"),
@@ -110,5 +117,5 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Plan {
             ));
         }
     }
-    plan
+    Ok(plan)
 }

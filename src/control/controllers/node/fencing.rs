@@ -7,16 +7,17 @@
 
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::Pod;
 use objects::kinds::annotations::{AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_OPT_IN};
 use objects::meta;
+use objects::typed::{self, DecodeError, Typed};
 use serde_json::Value;
 use state::{Key, Record, State};
 
 use crate::node::fencing_lease;
-use crate::object::{emit, json, record};
+use crate::object::{query, record};
 use crate::{Controller, Plan, ReconcileContext, storage};
 
-const ANNOTATIONS: &str = "metadata.annotations";
 /// Raising the state version causes no event, so it is polled during an upgrade.
 const VERSION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -32,40 +33,46 @@ pub const CONTROLLER: Controller = Controller {
     },
 };
 
-fn reconcile(state: &State, key: &Key, _: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
-    let Some(current) = state.get(key).filter(|pod| fencing_lease::duration(pod).is_some()) else { return plan };
+    let Some(current) = state.get(key).filter(|pod| fencing_lease::duration(pod).is_some()) else { return Ok(plan) };
     // An older master would stop renewing the lease while an older kubelet still enforces it.
     if state.version() < fencing_lease::OPT_IN_VERSION {
         plan.requeue_after(VERSION_POLL_INTERVAL);
-        return plan;
+        return Ok(plan);
     }
-    let mut pod = record::parse(current);
-    if !has_opted_in(state, current, &pod) {
-        json::remove_entry(&mut pod, ANNOTATIONS, AT_MOST_ONCE);
-        json::remove_entry(&mut pod, ANNOTATIONS, FENCING_LEASE_SECONDS);
+    let mut pod: Typed<Pod> = record::read(current)?;
+    let has_opted_in = has_opted_in(state, current, &pod);
+    let metadata = &mut pod.edit().metadata;
+    if has_opted_in {
+        typed::set_annotation(metadata, FENCING_OPT_IN, "true");
     } else {
-        json::set_entry(&mut pod, ANNOTATIONS, FENCING_OPT_IN, "true".into());
-        if storage::is_pinned(state, current, &current.header.node) {
-            json::remove_entry(&mut pod, ANNOTATIONS, FENCING_LEASE_SECONDS);
-        }
+        typed::remove_annotation(metadata, AT_MOST_ONCE);
     }
-    plan.commands.extend(emit::update(key, current, &pod));
-    plan
+    if !has_opted_in || storage::is_pinned(state, current, &current.header.node) {
+        typed::remove_annotation(metadata, FENCING_LEASE_SECONDS);
+    }
+    if let Some(object) = pod.changed() {
+        plan.update(key, current, &object, cx);
+    }
+    Ok(plan)
 }
 
-/// Whether the user set the annotation. Earlier builds left no marker, so for their pods the template or the field manager decides.
-fn has_opted_in(state: &State, current: &Record, pod: &Value) -> bool {
-    let owner =
-        emit::controller_of(current).and_then(|uid| state.get(state.by_uid(uid)?)).map(|owner| record::parse(owner));
+/// Whether the user set the annotation. Earlier builds left no marker, so for their pods the template or the field
+/// manager decides.
+fn has_opted_in(state: &State, current: &Record, pod: &Typed<Pod>) -> bool {
+    // The owner can be of any kind, so its template is read from JSON.
+    let owner = query::controller_of(current).and_then(|uid| state.get(state.by_uid(uid)?));
+    let template = owner.map(|owner| record::parse(owner)["spec"]["template"].take()).unwrap_or_default();
     let was_set_by_user = |annotation: &str| {
-        let path = ["fieldsV1", "f:metadata", "f:annotations", &format!("f:{annotation}")];
-        owner.iter().any(|owner| {
-            json::entry(owner, "spec.template.metadata.annotations", annotation).is_some_and(|value| value != "false")
-        }) || meta::list(pod, &["metadata", "managedFields"]).iter().any(|entry| meta::at(entry, &path).is_some())
+        let path = ["f:metadata", "f:annotations", &format!("f:{annotation}")];
+        let mut managed =
+            typed::items(&pod.metadata.managed_fields).iter().filter_map(|entry| entry.fields_v1.as_ref());
+        let in_template = meta::at(&template, &["metadata", "annotations", annotation]).and_then(Value::as_str);
+        in_template.is_some_and(|value| value != "false") || managed.any(|fields| meta::at(&fields.0, &path).is_some())
     };
-    json::entry(pod, ANNOTATIONS, FENCING_OPT_IN).is_some()
-        || !fencing_lease::was_fenced_by_default(pod)
+    typed::annotation(&pod.metadata, FENCING_OPT_IN).is_some()
+        || !fencing_lease::was_fenced_by_default(pod.raw())
         || [AT_MOST_ONCE, FENCING_LEASE_SECONDS].into_iter().any(was_set_by_user)
 }
 
@@ -76,6 +83,8 @@ mod tests {
     use super::*;
     use crate::controllers::node::node_lifecycle::OUT_OF_SERVICE;
     use crate::harness::{ControlHarness, deployment, named, pod};
+    use crate::object::header::PodHeader;
+    use crate::object::json;
 
     /// Creates the StatefulSet `db` with one pod, and returns that pod.
     fn stateful_pod(world: &mut ControlHarness, annotations: Value, has_local_claim: bool) -> Key {
@@ -126,7 +135,8 @@ mod tests {
 
     #[test]
     fn pods_that_an_earlier_build_fenced_by_default_are_released_once_all_masters_are_upgraded() {
-        let managed = json!([{"manager": "kubectl", "fieldsV1": {"f:metadata": {"f:annotations": {"f:hactl.io/at-most-once": {}}}}}]);
+        let fields = json!({"f:metadata": {"f:annotations": {"f:hactl.io/at-most-once": {}}}});
+        let managed = json!([{"manager": "kubectl", "fieldsV1": fields}]);
         let claim =
             json!({"nodeName": "node-1", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]});
         for (case, stays_fenced) in [("default", false), ("template", true), ("bare", false), ("bare, explicit", true)]
@@ -166,7 +176,7 @@ mod tests {
         world.edit(&node, |node| json::list(node, "spec.taints").push(taint));
         world.settle_and_verify();
         let moved = record(&world, &key);
-        assert!(moved.header.node != node.name && emit::is_ready(&moved));
+        assert!(moved.header.node != node.name && PodHeader::new(&moved).is_ready());
     }
 
     #[test]
@@ -197,6 +207,6 @@ mod tests {
         power_off(&mut world, &key);
         let pods = Vec::from_iter(world.state.on_node(&node).map(|key| record(&world, key)));
         assert_eq!(pods.len(), 3);
-        assert!(pods.iter().all(|pod| pod.header.deletion_ms == 0 && !emit::is_ready(pod)));
+        assert!(pods.iter().all(|pod| pod.header.deletion_ms == 0 && !PodHeader::new(pod).is_ready()));
     }
 }

@@ -5,11 +5,13 @@
 //! be rejected.
 
 use ipnet::Ipv4Net;
-use serde_json::json;
+use k8s_openapi::api::core::v1::Node;
+use objects::typed::DecodeError;
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::object::emit::{self, EventSpec};
-use crate::object::{json, record};
+use crate::object::event::{self, EventSpec};
+use crate::object::header::{EventHeader, NodeHeader};
+use crate::object::{record, write};
 use crate::{Controller, Plan, ReconcileContext};
 
 const NODE_PREFIX_LEN: u8 = 24;
@@ -18,12 +20,12 @@ const NODE_PREFIX_LEN: u8 = 24;
 pub const CONTROLLER: Controller = Controller {
     name: "nodecidr",
     watches: &[("", "nodes")],
-    keys: |root, event: &ChangeEvent| {
+    keys: |state, event: &ChangeEvent| {
         // A deleted node frees its CIDR for a node that is waiting for one.
         let waits = |node: &Record| !has_cidr(node);
         let concerned = match &event.new {
             Some(node) => waits(node),
-            None => root.list("", "nodes", None).any(|(_, node)| waits(node)),
+            None => state.list("", "nodes", None).any(|(_, node)| waits(node)),
         };
         if concerned { vec![singleton_key()] } else { Vec::new() }
     },
@@ -35,14 +37,15 @@ fn singleton_key() -> Key {
     Key::node("")
 }
 
-fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
     let cluster = cx.settings.cluster_cidr;
     let subnets = cluster.subnets(NODE_PREFIX_LEN.max(cluster.prefix_len()));
     let mut free =
         subnets.into_iter().flatten().filter(|cidr| state.allocation_holder(&allocation_name(cidr)).is_none());
     for (key, current) in state.list("", "nodes", None).filter(|(_, node)| !has_cidr(node)) {
-        let mut node = record::parse(current);
+        // One damaged Node must not stop the others. The node lifecycle controller reports it.
+        let Ok(mut node) = record::read::<Node>(current) else { continue };
         let Some(cidr) = free.next() else {
             let message = format!(
                 "No free /{NODE_PREFIX_LEN} is left in the cluster's {cluster}: start with a wider --cluster-cidr"
@@ -54,20 +57,23 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Plan {
                 message: &message,
             };
             // The warning is recorded only if no Event with this reason exists yet.
-            if state.list("", "events", Some("default")).all(|(_, event)| emit::field(event, "reason") != spec.reason) {
-                plan.commands.extend(emit::record_event(state, &node, &spec, cx));
+            if state
+                .list("", "events", Some("default"))
+                .all(|(_, event)| EventHeader::new(event).reason() != spec.reason)
+            {
+                plan.writes.extend(event::record_event(state, node.raw(), &spec, cx));
             }
             break;
         };
-        json::set(&mut node, "spec.podCIDR", cidr.to_string().into());
-        json::set(&mut node, "spec.podCIDRs", json!([cidr.to_string()]));
-        plan.commands.extend(emit::update_spec(key, current, &mut node));
+        let spec = node.edit().spec.get_or_insert_default();
+        (spec.pod_cidr, spec.pod_cidrs) = (Some(cidr.to_string()), Some(vec![cidr.to_string()]));
+        plan.writes.extend(write::update_spec(key, current, &mut node.to_json(), cx));
     }
-    plan
+    Ok(plan)
 }
 
 fn has_cidr(node: &Record) -> bool {
-    !emit::field(node, "spec.podCIDR").is_empty()
+    !NodeHeader::new(node).pod_cidr().is_empty()
 }
 
 fn allocation_name(cidr: &Ipv4Net) -> String {
@@ -80,6 +86,7 @@ mod tests {
 
     use super::*;
     use crate::harness::{ControlHarness, node};
+    use crate::object::json;
 
     #[test]
     fn each_node_gets_a_distinct_cidr_until_the_range_is_exhausted() {

@@ -14,45 +14,70 @@
 //! **Invariant:** no pod is evicted for its node's failure before the zone eviction limiter has released that node, nor
 //! within `REACHABLE_TOLERATION` while the node's pods still respond, nor ever if nothing could replace it.
 
-use std::time::Duration;
+use k8s_openapi::api::core::v1::{Node, PodSpec, Taint};
+use objects::kinds::{EVICTABLE_SINCE, RESTARTING};
+use objects::typed::{self, DecodeError, Typed, items};
+use serde_json::Value;
+use state::{ChangeEvent, Key, Record, State};
 
-use objects::kinds::RESTARTING;
-use serde_json::{Value, json};
-use state::{ChangeEvent, Command, Key, Record, State};
-
-use crate::node::placement::{self, tolerates};
-use crate::node::{fencing_lease, node_health};
-use crate::object::emit::{self, EventSpec, is_ready};
-use crate::object::json::ConditionSpec;
-use crate::object::{json, record};
-use crate::{Controller, Plan, ReconcileContext, storage};
-
-use super::eviction_limiter;
 use crate::controllers::batch::job;
 use crate::controllers::keys_of;
+use crate::node::placement::{self, tolerates};
+use crate::node::{fencing_lease, node_health};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::event::{self, EventSpec};
+use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::{pod_edit, record, write};
+use crate::{Controller, Plan, ReconcileContext, WriteIntent, eviction, storage};
 
 /// Pods smaller than this many bytes are handled before all others.
 const LARGE_POD_BYTES: u64 = 32 << 10;
-/// The reason in a pod's Ready condition while its node is unreachable. The controller reverts only conditions with
-/// this reason.
-const STATUS_UNKNOWN_REASON: &str = "NodeStatusUnknown";
+/// The reason in the conditions of a Node without heartbeats, and in the Ready condition of its unreachable pods. Only
+/// conditions with this reason are reverted.
+pub(crate) const STATUS_UNKNOWN_REASON: &str = "NodeStatusUnknown";
 /// Key of the taint for a Node whose Ready condition is Unknown.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// Key of the taint for a Node whose Ready condition is False or missing.
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
+/// Key of the taint for a cordoned Node.
+pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// The taint by which an operator asserts that a machine is off, so that its stateful pods and volumes may move.
 /// See "Non-graceful node shutdown" in the Kubernetes documentation.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// The taints that Node conditions imply, as condition type, condition status, taint key and taint effects.
-const TAINTS: &[(&str, &str, &str, &[&str])] = &[
-    ("Ready", "Unknown", UNREACHABLE, &["NoSchedule", "NoExecute"]),
-    ("Ready", "False", NOT_READY, &["NoSchedule", "NoExecute"]),
-    ("Ready", "", NOT_READY, &["NoSchedule", "NoExecute"]),
-    ("MemoryPressure", "True", "node.kubernetes.io/memory-pressure", &["NoSchedule"]),
-    ("DiskPressure", "True", "node.kubernetes.io/disk-pressure", &["NoSchedule"]),
-    ("PIDPressure", "True", "node.kubernetes.io/pid-pressure", &["NoSchedule"]),
-    ("NetworkUnavailable", "True", "node.kubernetes.io/network-unavailable", &["NoSchedule"]),
+/// A taint that a Node condition implies.
+struct ConditionTaint {
+    condition: &'static str,
+    /// The statuses of the condition that imply the taint. An empty string stands for a missing condition.
+    statuses: &'static [&'static str],
+    key: &'static str,
+    effects: &'static [&'static str],
+}
+
+impl ConditionTaint {
+    /// Creates the `NoSchedule` taint for a condition that reports a problem while it is true.
+    const fn while_true(condition: &'static str, key: &'static str) -> Self {
+        Self { condition, statuses: &["True"], key, effects: &["NoSchedule"] }
+    }
+}
+
+const CONDITION_TAINTS: &[ConditionTaint] = &[
+    ConditionTaint {
+        condition: "Ready",
+        statuses: &["Unknown"],
+        key: UNREACHABLE,
+        effects: &["NoSchedule", "NoExecute"],
+    },
+    ConditionTaint {
+        condition: "Ready",
+        statuses: &["False", ""],
+        key: NOT_READY,
+        effects: &["NoSchedule", "NoExecute"],
+    },
+    ConditionTaint::while_true("MemoryPressure", "node.kubernetes.io/memory-pressure"),
+    ConditionTaint::while_true("DiskPressure", "node.kubernetes.io/disk-pressure"),
+    ConditionTaint::while_true("PIDPressure", "node.kubernetes.io/pid-pressure"),
+    ConditionTaint::while_true("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
 
 /// The node lifecycle controller, which manages node taints, pod readiness and taint-based eviction.
@@ -67,15 +92,15 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let key = Key::node(&pod.header.node);
     // On a Ready node, only a newly bound pod can need a new toleration timer.
     let is_newly_bound = event.old.as_ref().is_none_or(|old| old.header.node != pod.header.node);
-    let quiet = state.get(&key).is_some_and(|node| match is_ready(node) {
-        _ if is_newly_bound && placement::taints(node).iter().any(|taint| eviction_start_ms(node, taint).is_some()) => {
-            false
+    let is_unaffected = state.get(&key).is_some_and(|node| {
+        let header = NodeHeader::new(node);
+        if is_newly_bound && header.taints().iter().any(|taint| eviction_start_ms(node, taint).is_some()) {
+            return false;
         }
-        true => true,
-        false if is_out_of_service(node) => false,
-        false => !is_ready(pod) && eviction_limiter::eviction_allowed_since_ms(node).is_none(),
+        header.is_ready()
+            || !(is_out_of_service(node) || PodHeader::new(pod).is_ready() || header.evictable_since_ms().is_some())
     });
-    if quiet { Vec::new() } else { vec![key] }
+    if is_unaffected { Vec::new() } else { vec![key] }
 }
 
 /// Returns the keys of all Nodes, and of missing Nodes to which pods are still bound.
@@ -90,176 +115,178 @@ fn resync(state: &State) -> Vec<Key> {
 
 /// Returns the earliest time, in Unix milliseconds, from which tolerations of this taint are counted, or `None` while
 /// the taint evicts no pods.
-fn eviction_start_ms(node: &Record, taint: &Value) -> Option<i64> {
-    match json::text(taint, "key") {
-        _ if taint["effect"] != "NoExecute" => None,
-        UNREACHABLE | NOT_READY => eviction_limiter::eviction_allowed_since_ms(node),
+fn eviction_start_ms(node: &Record, taint: &Taint) -> Option<i64> {
+    match taint.key.as_str() {
+        _ if taint.effect != "NoExecute" => None,
+        UNREACHABLE | NOT_READY => NodeHeader::new(node).evictable_since_ms(),
         _ => Some(i64::MIN),
     }
 }
 
 /// Whether the Node is not Ready and carries the [`OUT_OF_SERVICE`] taint.
 pub fn is_out_of_service(node: &Record) -> bool {
-    !is_ready(node) && placement::taints(node).iter().any(|taint| taint["key"] == OUT_OF_SERVICE)
+    let node = NodeHeader::new(node);
+    !node.is_ready() && node.has_taint(OUT_OF_SERVICE)
 }
 
-/// Completes the deletion of a terminating pod without its kubelet. A pod with finalizers fails and waits for those alone.
-pub(crate) fn force_delete(key: &Key, pod: &Record) -> Option<Command> {
+/// Completes the deletion of a terminating pod without its kubelet. A pod with finalizers fails and waits for those
+/// alone.
+pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
     if pod.header.finalizers.is_empty() {
-        return Some(emit::remove(key, pod));
+        return Some(write::remove(key, pod));
     }
     let mut object = record::parse(pod);
-    if !emit::is_finished(pod) {
-        json::set(&mut object, "status.phase", "Failed".into());
+    if !PodHeader::new(pod).is_finished() {
+        pod_edit::set_failed(&mut object);
     }
-    json::set(&mut object, "metadata.deletionGracePeriodSeconds", 0.into());
-    emit::update(key, pod, &object)
+    pod_edit::end_grace_period(&mut object);
+    write::update_status(key, pod, &object, cx)
 }
 
-/// Returns the command that removes a pod whose Node was deleted. A pod that its Job has not counted yet is marked
+/// Returns the intent that removes a pod whose Node was deleted. A pod that its Job has not counted yet is marked
 /// Failed instead.
-pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<Command> {
+pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
     if !job::is_tracked(pod) {
-        return Some(emit::remove(key, pod));
+        return Some(write::remove(key, pod));
     }
-    let mut object = Some(record::parse(pod)).filter(|_| !emit::is_finished(pod))?;
-    let why = ConditionSpec {
-        kind: "DisruptionTarget",
-        status: "True",
-        reason: "DeletionByPodGC",
-        message: "PodGC: node no longer exists",
-    };
-    json::set_condition(&mut object, &why, "", &cx.time());
-    json::set(&mut object, "status.phase", "Failed".into());
-    emit::update(key, pod, &object)
+    if PodHeader::new(pod).is_finished() {
+        return None;
+    }
+    let mut object = record::parse(pod);
+    let condition = eviction::disruption_target("DeletionByPodGC", "PodGC: node no longer exists");
+    conditions::set_on_pod(&mut object, &condition, cx.now);
+    pod_edit::set_failed(&mut object);
+    write::update_status(key, pod, &object, cx)
 }
 
 /// Returns the pods of a node with the large ones last. Three of those fill a plan, and their owner can make its
-/// commands conflict, which must not delay the failover of other pods.
+/// writes conflict, which must not delay the failover of other pods.
 fn small_pods_first<'a>(state: &'a State, node: &'a str) -> Vec<(&'a Key, &'a Record)> {
     let mut pods = Vec::from_iter(state.on_node(node).filter_map(|key| Some((key, &**state.get(key)?))));
     pods.sort_by_key(|(_, pod)| pod.stored_bytes() / LARGE_POD_BYTES);
     pods
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
     let Some(current) = state.get(key) else {
         let pods = small_pods_first(state, &key.name).into_iter();
         // Pods with a fencing lease may still be running. The fencing tracker removes them.
         let pods = pods.filter(|(_, pod)| fencing_lease::duration(pod).is_none());
-        plan.commands.extend(pods.filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
-        return plan;
+        plan.writes.extend(pods.filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
+        return Ok(plan);
     };
-    let mut node = record::parse(current);
-    let status = json::condition_status(&node, "Ready").to_owned();
-    sync_taints(&mut node, cx);
-    if status != "Unknown" {
-        node_health::clear_saved_conditions(&mut node);
+    let mut node: Typed<Node> = record::read(current)?;
+    let header = NodeHeader::new(current);
+    sync_taints(node.edit(), cx);
+    if node_health::condition_status(&node, "Ready") != "Unknown" {
+        node_health::clear_saved_conditions(node.edit());
     }
-    if status == "True" {
-        json::remove_entry(&mut node, "metadata.annotations", objects::kinds::EVICTABLE_SINCE);
+    if header.is_ready() {
+        typed::remove_annotation(&mut node.edit().metadata, EVICTABLE_SINCE);
     }
-    plan.commands.extend(emit::update_spec(key, current, &mut node));
+    // Even without edits, this brings a header that an older version wrote up to date.
+    plan.writes.extend(write::update_spec(key, current, &mut node.to_json(), cx));
     let out_of_service = is_out_of_service(current);
     for (pod_key, pod) in small_pods_first(state, &key.name) {
-        if plan.commands.is_full() {
+        if plan.writes.is_full() {
             break;
         }
         if out_of_service && pod.header.deletion_ms != 0 {
-            plan.commands.extend(force_delete(pod_key, pod));
+            plan.writes.extend(force_delete(pod_key, pod, cx));
         } else {
-            plan.commands.extend(sync_pod_readiness(pod_key, pod, current, cx));
+            plan.writes.extend(sync_pod_readiness(pod_key, pod, current, cx));
         }
     }
     evict(state, (key, current), &node, cx, &mut plan);
-    plan
+    Ok(plan)
 }
 
 /// Updates a Node's system taints to match its conditions, its `spec.unschedulable` field and any announced restart.
-pub fn sync_taints(node: &mut Value, cx: &ReconcileContext) {
-    let before = json::items(node, "spec.taints").to_vec();
+pub fn sync_taints(node: &mut Node, cx: &ReconcileContext) {
     let mut desired: Vec<(&str, &str)> = Vec::new();
-    for &(kind, status, taint, effects) in TAINTS {
-        if json::condition_status(node, kind) == status {
-            desired.extend(effects.iter().map(|effect| (taint, *effect)));
+    for rule in CONDITION_TAINTS {
+        if rule.statuses.iter().any(|status| *status == node_health::condition_status(node, rule.condition)) {
+            desired.extend(rule.effects.iter().map(|effect| (rule.key, *effect)));
         }
     }
-    const CORDON: &str = "node.kubernetes.io/unschedulable";
-    if json::flag(node, "spec.unschedulable") {
-        desired.push((CORDON, "NoSchedule"));
+    if node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true)) {
+        desired.push((UNSCHEDULABLE, "NoSchedule"));
     }
-    if json::entry(node, "metadata.annotations", RESTARTING).is_some() {
+    if typed::annotation(&node.metadata, RESTARTING).is_some() {
         desired.push((RESTARTING, "NoSchedule"));
     }
-    let is_managed = |taint: &Value| {
-        let key = json::text(taint, "key");
-        key == CORDON || key == RESTARTING || TAINTS.iter().any(|row| row.2 == key)
-    };
-    let is = |taint: &Value, (key, effect): (&str, &str)| {
-        json::text(taint, "key") == key && json::text(taint, "effect") == effect
-    };
-    let mut taints = before.clone();
-    taints.retain(|taint| !is_managed(taint) || desired.iter().any(|want| is(taint, *want)));
-    for want in desired {
-        if !taints.iter().any(|taint| is(taint, want)) {
-            taints.push(json!({ "key": want.0, "effect": want.1, "timeAdded": cx.time() }));
+    let is_managed =
+        |key: &str| key == UNSCHEDULABLE || key == RESTARTING || CONDITION_TAINTS.iter().any(|rule| rule.key == key);
+    let is = |taint: &Taint, (key, effect): (&str, &str)| taint.key == key && taint.effect == effect;
+    let now = typed::time(cx.now);
+    let mut taints = taints_of(node).to_vec();
+    taints.retain(|taint| !is_managed(&taint.key) || desired.iter().any(|desired| is(taint, *desired)));
+    for (key, effect) in desired {
+        if !taints.iter().any(|taint| is(taint, (key, effect))) {
+            taints.push(Taint { key: key.into(), effect: effect.into(), time_added: Some(now.clone()), value: None });
         }
     }
     // `tolerationSeconds` count from `timeAdded`, also for taints that users set.
-    for taint in &mut taints {
-        if json::text(taint, "effect") == "NoExecute" && json::text(taint, "timeAdded").is_empty() {
-            json::set(taint, "timeAdded", cx.time().into());
-        }
+    for taint in taints.iter_mut().filter(|taint| taint.effect == "NoExecute") {
+        taint.time_added.get_or_insert_with(|| now.clone());
     }
-    match taints.is_empty() {
-        _ if taints == before => {}
-        true => json::remove(node, "spec.taints"),
-        false => json::set(node, "spec.taints", taints.into()),
+    if taints != taints_of(node) {
+        node.spec.get_or_insert_default().taints = Some(taints).filter(|taints| !taints.is_empty());
     }
+}
+
+fn taints_of(node: &Node) -> &[Taint] {
+    node.spec.as_ref().map(|spec| items(&spec.taints)).unwrap_or_default()
 }
 
 /// Whether the pod has lost its fencing lease, so that its guard stops it whatever the node's other pods do.
 fn is_fenced_off(node: &Record, pod: &Record) -> bool {
-    fencing_lease::duration(pod).is_some() && emit::field(node, "ready") == "unknown"
+    fencing_lease::duration(pod).is_some() && NodeHeader::new(node).is_unknown()
 }
 
 /// Marks a pod as not ready while its node's pods are unreachable, and afterwards restores readiness from
 /// `ContainersReady`.
-fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileContext) -> Option<Command> {
-    let is_down = (!is_ready(node) && node_health::unreachable_since_ms(node).is_some()) || is_fenced_off(node, pod);
-    if emit::is_finished(pod) || is_ready(pod) != is_down {
+fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
+    let (node_header, pod_header) = (NodeHeader::new(node), PodHeader::new(pod));
+    let is_unreachable = !node_header.is_ready() && node_header.pods_unreachable_since_ms().is_some();
+    let is_down = is_unreachable || is_fenced_off(node, pod);
+    if pod_header.is_finished() || pod_header.is_ready() != is_down {
         return None;
     }
     let mut object = record::parse(pod);
-    let silent = json::condition(&object, "Ready")
-        .is_some_and(|condition| json::text(condition, "reason") == STATUS_UNKNOWN_REASON);
+    let can_restore = || {
+        let [ready, containers] = ["Ready", "ContainersReady"].map(|kind| conditions::find_on_pod(&object, kind));
+        ready.is_some_and(|ready| ready.reason.as_deref() == Some(STATUS_UNKNOWN_REASON))
+            && containers.is_some_and(|containers| containers.status == "True")
+    };
     let (status, reason) = match is_down {
         true => ("False", STATUS_UNKNOWN_REASON),
-        false if silent && json::condition_status(&object, "ContainersReady") == "True" => ("True", ""),
+        false if can_restore() => ("True", ""),
         false => return None,
     };
-    json::set_condition(&mut object, &ConditionSpec { kind: "Ready", status, reason, message: "" }, "", &cx.time());
-    emit::update(key, pod, &object)
+    conditions::set_on_pod(&mut object, &ConditionSpec { kind: "Ready", status, reason, message: "" }, cx.now);
+    write::update_status(key, pod, &object, cx)
 }
 
 /// Evicts the pods whose toleration of a `NoExecute` taint has expired.
-fn evict(state: &State, (key, current): (&Key, &Record), node: &Value, cx: &mut ReconcileContext, plan: &mut Plan) {
-    let taints = Vec::from_iter(
-        json::items(node, "spec.taints").iter().filter_map(|taint| Some((taint, eviction_start_ms(current, taint)?))),
-    );
+fn evict(state: &State, (key, current): (&Key, &Record), node: &Node, cx: &mut ReconcileContext, plan: &mut Plan) {
+    let taints =
+        Vec::from_iter(taints_of(node).iter().filter_map(|taint| Some((taint, eviction_start_ms(current, taint)?))));
     if taints.is_empty() {
         return;
     }
     for (pod_key, pod) in small_pods_first(state, &key.name) {
-        if pod.header.deletion_ms != 0 || emit::is_finished(pod) {
+        if !PodHeader::new(pod).is_active() {
             continue;
         }
         let object = record::parse(pod);
+        // A malformed spec tolerates nothing, so that it cannot keep a pod on a failed node.
+        let pod_spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();
         let deadlines = taints.iter().filter_map(|(taint, since_ms)| {
-            let since_ms = json::time_ms(taint, "timeAdded").unwrap_or_else(|| cx.now_ms()).max(*since_ms);
-            let toleration_ms = toleration_ms(&object, taint)?;
-            let earliest_ms = match json::text(taint, "key") {
+            let since_ms = typed::time_ms(&taint.time_added).unwrap_or_else(|| cx.now_ms()).max(*since_ms);
+            let toleration_ms = toleration_ms(&pod_spec, taint)?;
+            let earliest_ms = match taint.key.as_str() {
                 UNREACHABLE | NOT_READY if is_irreplaceable(state, pod, &object) => return None,
                 UNREACHABLE | NOT_READY => earliest_eviction_ms(current, pod, since_ms, toleration_ms, cx),
                 _ => since_ms,
@@ -267,24 +294,15 @@ fn evict(state: &State, (key, current): (&Key, &Record), node: &Value, cx: &mut 
             Some(since_ms.saturating_add(toleration_ms).max(earliest_ms))
         });
         let Some(at_ms) = deadlines.min() else { continue };
-        let left_ms = at_ms.saturating_sub(cx.now_ms());
-        if left_ms > 0 {
-            plan.requeue_after(Duration::from_millis(u64::try_from(left_ms).unwrap_or(0)));
+        if !plan.is_due(at_ms, cx) {
             continue;
         }
-        if plan.commands.is_full() {
+        if plan.writes.is_full() {
             break;
         }
-        let now = cx.time();
-        let deleted = emit::delete_with(pod_key, pod, cx, |object| {
-            let condition = ConditionSpec {
-                kind: "DisruptionTarget",
-                status: "True",
-                reason: "DeletionByTaintManager",
-                message: "Taint manager: deleting due to NoExecute taint",
-            };
-            json::set_condition(object, &condition, "", &now);
-        });
+        let condition =
+            eviction::disruption_target("DeletionByTaintManager", "Taint manager: deleting due to NoExecute taint");
+        let deleted = write::delete_with(pod_key, pod, cx, |object| conditions::set_on_pod(object, &condition, cx.now));
         let Some(deleted) = deleted else { continue };
         let message = format!("Marking for deletion Pod {}/{}", pod_key.namespace, pod_key.name);
         let spec = EventSpec {
@@ -293,21 +311,21 @@ fn evict(state: &State, (key, current): (&Key, &Record), node: &Value, cx: &mut 
             reason: "TaintManagerEviction",
             message: &message,
         };
-        plan.commands.push(emit::combine(deleted, emit::record_event(state, &object, &spec, cx)));
+        plan.writes.push(deleted.and(event::record_event(state, &object, &spec, cx)));
     }
 }
 
 /// How long the pod tolerates this `NoExecute` taint, in milliseconds. `None` means forever.
-fn toleration_ms(pod: &Value, taint: &Value) -> Option<i64> {
-    match json::items(pod, "spec.tolerations").iter().find(|toleration| tolerates(toleration, taint)) {
+fn toleration_ms(spec: &PodSpec, taint: &Taint) -> Option<i64> {
+    match items(&spec.tolerations).iter().find(|toleration| tolerates(toleration, taint)) {
         None => Some(0),
-        Some(toleration) => json::int(toleration, "tolerationSeconds").map(|s| s.max(0).saturating_mul(1000)),
+        Some(toleration) => toleration.toleration_seconds.map(|seconds| seconds.max(0).saturating_mul(1000)),
     }
 }
 
 /// Whether no other node could take over for this pod, so that evicting it from a failed node would only destroy it.
 fn is_irreplaceable(state: &State, pod: &Record, object: &Value) -> bool {
-    emit::is_mirror(pod)
+    PodHeader::new(pod).is_mirror()
         || objects::meta::controller(object).is_some_and(|owner| owner.kind == "DaemonSet")
         || storage::is_pinned(state, pod, &pod.header.node)
 }
@@ -320,7 +338,8 @@ fn earliest_eviction_ms(node: &Record, pod: &Record, since_ms: i64, toleration_m
     }
     let while_reachable = since_ms.saturating_add(node_health::REACHABLE_TOLERATION.as_secs() as i64 * 1000);
     let wait_ms = toleration_ms.min(cx.settings.default_toleration_seconds.saturating_mul(1000));
-    node_health::unreachable_since_ms(node)
+    NodeHeader::new(node)
+        .pods_unreachable_since_ms()
         .map_or(while_reachable, |ms| ms.saturating_add(wait_ms).min(while_reachable))
 }
 
@@ -328,8 +347,13 @@ fn earliest_eviction_ms(node: &Record, pod: &Record, since_ms: i64, toleration_m
 mod tests {
     use std::time::Duration;
 
+    use k8s_openapi::api::core::v1::Toleration;
+    use objects::typed::TypedJson;
+    use serde_json::json;
+
     use super::*;
     use crate::harness::{ControlHarness, deployment};
+    use crate::object::json;
 
     fn taints(world: &ControlHarness, name: &str) -> Vec<String> {
         let node = world.object(&Key::node(name));
@@ -376,7 +400,7 @@ mod tests {
         assert_eq!(json::condition_status(&world.object(&Key::node("node-1")), "Ready"), "Unknown");
         assert_eq!(taints(&world, "node-1"), [format!("{UNREACHABLE}:NoSchedule"), format!("{UNREACHABLE}:NoExecute")]);
         assert_eq!(on(&world, "node-1").len(), 2);
-        assert!(on(&world, "node-1").iter().all(|(_, pod)| emit::field(pod, "ready") == "false"));
+        assert!(on(&world, "node-1").iter().all(|(_, pod)| !PodHeader::new(pod).is_ready()));
         assert_eq!(world.report_silence(&[("node-1", 6_000)]), 0, "said once");
         world.advance(Duration::from_secs(4));
         assert_eq!(world.pods().len(), 6);
@@ -407,7 +431,7 @@ mod tests {
         let pod = match world.state.get(pod) {
             None => "gone",
             Some(pod) if pod.header.deletion_ms != 0 => "terminating",
-            Some(pod) if is_ready(pod) => "ready",
+            Some(pod) if PodHeader::new(pod).is_ready() => "ready",
             Some(_) => "not ready",
         };
         (json::condition_status(&world.object(&Key::node("node-1")), "Ready").to_owned(), pod)
@@ -494,19 +518,21 @@ mod tests {
         world.settle_and_verify();
         world.advance(Duration::from_secs(60));
         assert_eq!(on(&world, "node-1").len(), 2);
-        assert!(on(&world, "node-1").iter().all(|(_, pod)| emit::field(pod, "ready") == "true"));
+        assert!(on(&world, "node-1").iter().all(|(_, pod)| PodHeader::new(pod).is_ready()));
     }
 
     #[test]
     fn a_silent_nodes_conditions_are_unknown_until_it_is_back() {
         let conditions = |world: &ControlHarness| -> Vec<String> {
             let node = world.object(&Key::node("node-1"));
-            let describe =
+            let join =
                 |one: &Value| ["type", "status", "reason", "message"].map(|field| json::text(one, field)).join("|");
-            json::items(&node, "status.conditions").iter().map(describe).collect()
+            json::items(&node, "status.conditions").iter().map(join).collect()
         };
         let mut world = ControlHarness::with_nodes(2);
-        let describe = |kind: &str, status: &str, reason: &str, message: &str| json!({ "type": kind, "status": status, "reason": reason, "message": message });
+        fn describe(kind: &str, status: &str, reason: &str, message: &str) -> Value {
+            json!({ "type": kind, "status": status, "reason": reason, "message": message })
+        }
         let all = vec![
             describe(
                 "MemoryPressure",
@@ -608,7 +634,7 @@ mod tests {
 
     #[test]
     fn tolerations_match_taints() {
-        let taint = json!({ "key": "k", "value": "v", "effect": "NoExecute" });
+        let taint = Taint::from_json(&json!({ "key": "k", "value": "v", "effect": "NoExecute" })).expect("a taint");
         for (toleration, expect) in [
             (json!({ "operator": "Exists" }), true),
             (json!({ "key": "k", "operator": "Exists" }), true),
@@ -619,7 +645,8 @@ mod tests {
             (json!({ "key": "k", "operator": "Exists", "effect": "NoSchedule" }), false),
             (json!({ "value": "v" }), false),
         ] {
-            assert_eq!(tolerates(&toleration, &taint), expect, "{toleration}");
+            let typed = Toleration::from_json(&toleration).expect("a toleration");
+            assert_eq!(tolerates(&typed, &taint), expect, "{toleration}");
         }
     }
 }

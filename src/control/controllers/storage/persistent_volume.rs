@@ -8,18 +8,22 @@
 //!
 //! The `provision` module creates and reclaims volumes.
 //!
-//! **Invariant:** a claim is Bound only to a volume whose `claimRef` has its UID, and one command writes both.
+//! **Invariant:** a claim is Bound only to a volume whose `claimRef` has its UID, and one atomic write changes both.
 
-use objects::meta;
-use serde_json::{Value, json};
-use state::{ChangeEvent, Command, Key, Precondition, Record, State};
+use k8s_openapi::api::core::v1::{
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeStatus,
+};
+use objects::kinds::CLOUD_DRIVER;
+use objects::typed::{self, DecodeError, Typed, text};
+use state::{ChangeEvent, Key, Record, State};
 
 use super::provision;
 use crate::controllers::keys_of;
-use crate::object::emit::{self, EventSpec};
-use crate::object::{json, record};
+use crate::object::event::{self, EventSpec};
+use crate::object::header::ClaimHeader;
+use crate::object::{record, write};
 use crate::storage::{self, CLAIMS, CLASSES, CandidateVolume, SELECTED_NODE, VOLUMES};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, Plan, ReconcileContext, WriteIntent};
 
 const COMPONENT: &str = "persistentvolume-controller";
 const REQUEUE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(15);
@@ -30,13 +34,13 @@ pub const CONTROLLER: Controller = Controller {
     watches: &[("", CLAIMS), ("", VOLUMES), ("", "pods"), CLASSES],
     keys,
     reconcile,
-    resync: |root| [keys_of(root, "", VOLUMES), keys_of(root, "", CLAIMS)].concat(),
+    resync: |state| [keys_of(state, "", VOLUMES), keys_of(state, "", CLAIMS)].concat(),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let records = || [&event.old, &event.new].into_iter().flatten();
     let changed = std::iter::once(event.key.clone());
-    let pending = state.list("", CLAIMS, None).filter(|(_, claim)| emit::field(claim, "phase") != "Bound");
+    let pending = state.list("", CLAIMS, None).filter(|(_, claim)| !ClaimHeader::new(claim).is_bound());
     let pending = pending.map(|(key, _)| key.clone());
     match event.key.resource.as_str() {
         "pods" => {
@@ -58,141 +62,169 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
-    let sync_one = if key.resource == CLAIMS { sync_claim } else { sync_volume };
-    let command = state.get(key).and_then(|current| sync_one(state, key, current, cx));
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+    let mut plan = Plan::default();
+    let Some(current) = state.get(key) else { return Ok(plan) };
+    let sync = if key.resource == CLAIMS { sync_claim } else { sync_volume };
+    plan.writes.extend(sync(state, key, current, cx)?);
     // A pending or terminating object may be waiting for a node, and Node events do not trigger this controller.
-    let waits = state.get(key).is_some_and(|one| emit::field(one, "phase") == "Pending" || one.header.deletion_ms != 0);
-    Plan { commands: command.into_iter().collect(), requeue_after: waits.then_some(REQUEUE_INTERVAL) }
+    if ClaimHeader::new(current).is_pending() || current.header.deletion_ms != 0 {
+        plan.requeue_after(REQUEUE_INTERVAL);
+    }
+    Ok(plan)
 }
 
-fn sync_claim(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext) -> Option<Command> {
+fn sync_claim(
+    state: &State,
+    key: &Key,
+    current: &Record,
+    cx: &mut ReconcileContext,
+) -> Result<Option<WriteIntent>, DecodeError> {
     if current.header.deletion_ms != 0 && storage::pods_using(state, key).next().is_none() {
-        return emit::remove_finalizer(key, current, storage::CLAIM_PROTECTION);
+        return Ok(write::remove_finalizer(key, current, storage::CLAIM_PROTECTION, cx));
     }
-    let mut claim = record::parse(current);
+    let claim = record::read::<PersistentVolumeClaim>(current)?;
     if let Some(volume_key) = storage::volume_of(current)
-        && let Some(volume) = state.get(&volume_key)
-        && json::text(&record::parse(volume), "spec.claimRef.uid") == current.header.uid
+        && let Some(stored) = state.get(&volume_key)
     {
-        return provision::expand((key, current), (&volume_key, volume));
+        let volume = record::read::<PersistentVolume>(stored)?;
+        if storage::bound_uid(&volume) == current.header.uid {
+            return Ok(provision::expand((key, current, claim), (&volume_key, stored, volume), cx));
+        }
     }
+    Ok(sync_unbound_claim(state, (key, current), claim, cx))
+}
+
+/// Binds a claim that has no volume or provisions one for it, and otherwise records why the claim waits.
+fn sync_unbound_claim(
+    state: &State,
+    (key, current): (&Key, &Record),
+    mut claim: Typed<PersistentVolumeClaim>,
+    cx: &mut ReconcileContext,
+) -> Option<WriteIntent> {
     let waits = storage::waits_for_consumer(state, &claim);
-    if let Some(candidate) =
-        storage::candidate_volumes(state, key, &claim).first().filter(|candidate| !waits || candidate.is_reserved())
-    {
-        return bind(key, current, claim, candidate);
+    let candidates = storage::candidate_volumes(state, key, &claim);
+    if let Some(candidate) = candidates.first().filter(|candidate| !waits || candidate.is_reserved()) {
+        return Some(bind(key, current, claim, candidate, cx));
     }
-    let selected = state.get(&Key::node(meta::annotation(&claim, SELECTED_NODE))).is_some();
-    let (kind, reason, message) = match storage::provisioning_class(state, &claim) {
-        _ if matches!(json::text(&claim, "status.phase"), "Bound" | "Lost") => {
-            json::set(&mut claim, "status", json!({"phase": "Lost"}));
-            (
-                "Warning",
-                "ClaimLost",
-                "Bound claim has lost its PersistentVolume. Data on the volume is lost!".to_owned(),
-            )
+    let may_provision = !waits || state.get(&Key::node(storage::selected_node(&claim))).is_some();
+    let was_bound = claim.status.as_ref().is_some_and(|status| matches!(text(&status.phase), "Bound" | "Lost"));
+    let mut needs_default_class = false;
+    let (event_type, reason, message) = match storage::provisioning_class(state, &claim) {
+        _ if was_bound => {
+            claim.edit().status =
+                Some(PersistentVolumeClaimStatus { phase: Some("Lost".into()), ..Default::default() });
+            ("Warning", "ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!".into())
         }
-        Ok(class) if (selected || !waits) && storage::is_builtin_provisioner(json::text(&class, "provisioner")) => {
-            match provision::provision_volume(state, (key, &claim), &class, cx) {
+        Ok(class) if may_provision && storage::is_builtin_provisioner(&class.provisioner) => {
+            match provision::provision_volume(state, (key, &*claim), &class, cx) {
                 Ok(creation) => return Some(creation),
-                Err(why) => ("Warning", "ProvisioningFailed", why),
+                Err(error) => ("Warning", "ProvisioningFailed", error.to_string()),
             }
         }
-        Ok(class) if (selected || !waits) && class["provisioner"] == objects::kinds::CLOUD_DRIVER => {
-            match cx.settings.cloud {
-                Some(_) => ("Normal", "Provisioning", "waiting for a cloud disk to be created".to_owned()),
-                None => ("Warning", "ProvisioningFailed", "cloud disks require a cloud-provider".to_owned()),
-            }
+        Ok(class) if may_provision && class.provisioner == CLOUD_DRIVER => match cx.settings.cloud {
+            Some(_) => ("Normal", "Provisioning", "waiting for a cloud disk to be created".into()),
+            None => ("Warning", "ProvisioningFailed", "cloud disks require a cloud-provider".into()),
+        },
+        Ok(class) if may_provision => {
+            let provisioner = class.provisioner;
+            let message = format!("waiting for a volume to be created by the external provisioner {provisioner:?}");
+            typed::set_annotation(&mut claim.edit().metadata, "volume.kubernetes.io/storage-provisioner", provisioner);
+            ("Normal", "ExternalProvisioning", message)
         }
-        Ok(class) if selected || !waits => {
-            json::set_entry(
-                &mut claim,
-                "metadata.annotations",
-                "volume.kubernetes.io/storage-provisioner",
-                class["provisioner"].clone(),
+        Err(error) if !waits || candidates.is_empty() => {
+            needs_default_class = true;
+            let class = ClaimHeader::new(current).storage_class();
+            let message = format!(
+                "no persistent volume of storage class {class:?} fits this claim, and none is provisioned: {error}"
             );
-            (
-                "Normal",
-                "ExternalProvisioning",
-                format!("waiting for a volume to be created by the external provisioner {}", class["provisioner"]),
-            )
-        }
-        Err(why) if !waits || storage::candidate_volumes(state, key, &claim).is_empty() => {
-            crate::admission::default_storage_class(&mut claim, state);
-            (
-                "Normal",
-                "FailedBinding",
-                format!(
-                    "no persistent volume of storage class {:?} fits this claim, and none is provisioned: {why}",
-                    emit::field(current, "class")
-                ),
-            )
+            ("Normal", "FailedBinding", message)
         }
         _ => {
-            json::remove_entry(&mut claim, "metadata.annotations", SELECTED_NODE);
-            ("Normal", "WaitForFirstConsumer", "waiting for first consumer to be created before binding".to_owned())
+            typed::remove_annotation(&mut claim.edit().metadata, SELECTED_NODE);
+            ("Normal", "WaitForFirstConsumer", "waiting for first consumer to be created before binding".into())
         }
     };
-    let event = emit::record_event_once(
-        state,
-        &claim,
-        &EventSpec { component: COMPONENT, event_type: kind, reason, message: &message },
-        cx,
-    );
-    match emit::update(key, current, &claim) {
-        Some(command) => Some(emit::combine(command, event)),
+    let mut claim = claim.to_json();
+    if needs_default_class {
+        crate::admission::default_storage_class(&mut claim, state);
+    }
+    let spec = EventSpec { component: COMPONENT, event_type, reason, message: &message };
+    let event = event::record_event_once(state, &claim, &spec, cx);
+    let update = if was_bound { write::update_status } else { write::update };
+    match update(key, current, &claim, cx) {
+        Some(intent) => Some(intent.and(event)),
         None => event,
     }
 }
 
-fn bind(key: &Key, current: &Record, mut claim: Value, candidate: &CandidateVolume<'_>) -> Option<Command> {
-    if json::text(&claim, "spec.volumeName").is_empty() {
-        json::set_entry(&mut claim, "metadata.annotations", storage::BOUND_BY_CONTROLLER, "yes".into());
+fn bind(
+    key: &Key,
+    current: &Record,
+    mut claim: Typed<PersistentVolumeClaim>,
+    candidate: &CandidateVolume<'_>,
+    cx: &ReconcileContext,
+) -> WriteIntent {
+    let edited = claim.edit();
+    if storage::named_volume(edited).is_empty() {
+        typed::set_annotation(&mut edited.metadata, storage::BOUND_BY_CONTROLLER, "yes");
     }
-    json::set_entry(&mut claim, "metadata.annotations", "pv.kubernetes.io/bind-completed", "yes".into());
-    json::set(&mut claim, "spec.volumeName", candidate.key.name.as_str().into());
-    let spec = json::at(&candidate.volume, "spec");
-    let status = json!({"phase": "Bound", "accessModes": spec["accessModes"], "capacity": spec["capacity"]});
-    json::set(&mut claim, "status", status);
-    let expects = vec![Precondition::revision(candidate.key.clone(), candidate.record.revision)];
-    let taken = candidate.bind_to(&claim).unwrap_or(Command { preconditions: expects, ..Command::default() });
-    Some(emit::combine(taken, emit::update(key, current, &claim)))
+    typed::set_annotation(&mut edited.metadata, "pv.kubernetes.io/bind-completed", "yes");
+    edited.spec.get_or_insert_default().volume_name = Some(candidate.key.name.clone());
+    let offered = candidate.volume.spec.as_ref();
+    edited.status = Some(PersistentVolumeClaimStatus {
+        phase: Some("Bound".into()),
+        access_modes: offered.and_then(|spec| spec.access_modes.clone()),
+        capacity: offered.and_then(|spec| spec.capacity.clone()),
+        ..PersistentVolumeClaimStatus::default()
+    });
+    let still_reserved = || WriteIntent::default().if_unchanged(candidate.key, candidate.record);
+    candidate.bind_to(&claim, cx).unwrap_or_else(still_reserved).and(write::update(key, current, &claim.to_json(), cx))
 }
 
-fn sync_volume(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext) -> Option<Command> {
-    let mut volume = record::parse(current);
-    let uid = json::text(&volume, "spec.claimRef.uid");
+fn sync_volume(
+    state: &State,
+    key: &Key,
+    current: &Record,
+    cx: &mut ReconcileContext,
+) -> Result<Option<WriteIntent>, DecodeError> {
+    let mut volume = record::read::<PersistentVolume>(current)?;
+    let (uid, provisioner) = (storage::bound_uid(&volume), provision::provisioner_of(&volume));
     let claim = storage::claim_of(current).and_then(|claim| state.get(&claim)).filter(|claim| claim.header.uid == uid);
-    let deletes = volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
-        && storage::is_builtin_provisioner(provision::provisioner_of(&volume));
+    let deletes = storage::reclaim_policy(&volume) == "Delete" && storage::is_builtin_provisioner(provisioner);
     if deletes && !uid.is_empty() && claim.is_none() {
         return provision::reclaim(state, (key, current), volume, cx);
     }
     if current.header.deletion_ms != 0 && claim.is_none() {
-        return emit::remove_finalizer(key, current, storage::VOLUME_PROTECTION);
+        return Ok(write::remove_finalizer(key, current, storage::VOLUME_PROTECTION, cx));
     }
-    let mut status = match json::text(&volume, "spec.persistentVolumeReclaimPolicy") {
-        _ if uid.is_empty() => json!({"phase": "Available"}),
-        _ if claim.is_some() => json!({"phase": "Bound"}),
-        policy if policy == "Retain" || !provision::provisioner_of(&volume).is_empty() => json!({"phase": "Released"}),
+    let (phase, message) = match storage::reclaim_policy(&volume) {
+        _ if uid.is_empty() => ("Available", None),
+        _ if claim.is_some() => ("Bound", None),
+        policy if policy == "Retain" || !provisioner.is_empty() => ("Released", None),
         policy => {
-            let message = format!("reclaim policy {policy}: a manually created volume must be reclaimed manually");
-            json!({"phase": "Failed", "message": message})
+            ("Failed", Some(format!("reclaim policy {policy}: a manually created volume must be reclaimed manually")))
         }
     };
-    if status["phase"] == *json::at(&volume, "status.phase") {
-        return None;
+    if volume.status.as_ref().is_some_and(|status| text(&status.phase) == phase) {
+        return Ok(None);
     }
-    status["lastPhaseTransitionTime"] = cx.time().into();
-    json::set(&mut volume, "status", status);
-    emit::update(key, current, &volume)
+    volume.edit().status = Some(PersistentVolumeStatus {
+        phase: Some(phase.into()),
+        message,
+        last_phase_transition_time: Some(typed::time(cx.now)),
+        reason: None,
+    });
+    Ok(write::update_status(key, current, &volume.to_json(), cx))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::harness::{ControlHarness, pod};
+    use crate::object::json;
 
     fn volume(world: &mut ControlHarness, name: &str, size: &str, node: Option<&str>) -> Key {
         let mut spec = json!({"capacity": {"storage": size}, "accessModes": ["ReadWriteOnce"], "storageClassName": "disks",

@@ -4,18 +4,24 @@
 use serde_json::{Value, json};
 use state::{Command, CommandOp, Key, SetQuotaOp, op};
 
-use crate::Plan;
+use crate::admission::AdmittedPlan;
 use crate::budget::{self, MAX_PLAN_BYTES, MAX_PLAN_COMMANDS};
 use crate::controllers::ALL;
 use crate::harness::{ControlHarness, deployment, job_spec, named, pod, with};
-use crate::object::{emit, json, record};
+use crate::object::{event, json, record};
 
-fn reconcile(world: &mut ControlHarness, controller: &str, key: &Key) -> Plan {
-    let (found, mut cx) = (ALL.iter().find(|found| found.name == controller).expect("a controller"), world.cx());
-    found.reconcile_within_budget(&world.state, key, &mut cx)
+/// Returns the admitted plan for a key. If a write is rejected, applies the writes before it and reconciles again.
+fn reconcile(world: &mut ControlHarness, controller: &str, key: &Key) -> AdmittedPlan {
+    let item = (ALL.iter().position(|found| found.name == controller).expect("a controller"), key.clone());
+    let plan = world.plan(&item, None);
+    if plan.rejection.is_none() {
+        return plan;
+    }
+    plan.commands.iter().for_each(|command| assert_eq!(world.apply(command).rejection, None));
+    world.plan(&item, plan.rejection)
 }
 
-fn written(plan: &Plan, resource: &str) -> usize {
+fn written(plan: &AdmittedPlan, resource: &str) -> usize {
     plan.commands.iter().flat_map(budget::puts).filter(|put| put.key.resource == resource).count()
 }
 
@@ -28,7 +34,8 @@ fn huge_workload(bytes: usize) -> Value {
 
 /// Stores an object padded to about `bytes` bytes, without serializing the padding.
 fn store_padded(world: &mut ControlHarness, resource: &str, object: &Value, bytes: usize) {
-    let mut put = record::put(emit::kind("", resource).expect("a kind"), object).expect("complete");
+    let mut put =
+        record::put(objects::Kinds::builtin().by_resource("", resource).expect("a kind"), object).expect("complete");
     put.body = [&put.body[..], &vec![b' '; bytes]].concat().into();
     let command = Command { ops: vec![CommandOp::put(put)], ..Command::default() };
     assert_eq!(world.state.apply(world.state.applied(), &command).outcome.rejection, None);
@@ -40,7 +47,7 @@ fn a_reconcile_builds_only_what_the_quota_leaves() {
     world.create("", "resourcequotas", named("few", json!({ "hard": { "pods": "2" } })));
     let key = world.create("apps", "replicasets", huge_workload(1000));
     let plan = reconcile(&mut world, "replicaset", &key);
-    assert_eq!(written(&plan, "pods"), 2);
+    assert_eq!((world.pods().len(), written(&plan, "pods")), (2, 0));
     plan.commands.iter().for_each(|command| assert_eq!(world.apply(command).rejection, None));
     assert_eq!(world.condition(&key, "ReplicaFailure"), "True: FailedCreate");
 }
@@ -52,7 +59,7 @@ fn a_reconcile_stops_at_its_budget_writes_its_status_and_continues_at_once() {
         let key = world.create("apps", "replicasets", huge_workload(bytes));
         let plan = reconcile(&mut world, "replicaset", &key);
         assert_eq!((written(&plan, "pods"), written(&plan, "replicasets")), (pods, 1));
-        assert!(plan.commands.bytes() < 2 * MAX_PLAN_BYTES);
+        assert!(plan.commands.iter().map(budget::command_bytes).sum::<u64>() < 2 * MAX_PLAN_BYTES);
         assert_eq!(plan.requeue_after, Some(std::time::Duration::ZERO));
     }
 }
@@ -84,10 +91,14 @@ fn a_namespace_leaves_as_much_of_the_store_free_as_it_takes() {
     store_padded(&mut world, "configmaps", &map("default", "large"), 10 << 20);
 
     let check = |namespace| {
-        let put = record::put(emit::kind("", "configmaps").expect("a kind"), &map(namespace, "new")).expect("complete");
+        let put = record::put(
+            objects::Kinds::builtin().by_resource("", "configmaps").expect("a kind"),
+            &map(namespace, "new"),
+        )
+        .expect("complete");
         budget::check_share(&world.state, &put)
     };
-    assert!(check("default").is_err_and(|why| why.contains("store-quota")));
+    assert!(check("default").is_err_and(|why| why.to_string().contains("store-quota")));
     assert_eq!(check("other"), Ok(()));
     let plan = reconcile(&mut world, "replicaset", &key);
     assert_eq!(["pods", "events", "replicasets"].map(|resource| written(&plan, resource)), [0, 1, 1]);
@@ -130,10 +141,9 @@ fn hand_written_revisions_and_counts_do_not_overflow() {
     }
     assert_eq!(world.pods().len(), 1);
 
-    let mut object = json!({ "status": { "collisionCount": i32::MAX } });
-    json::count_collision(&mut object);
-    json::set_count(&mut object, "status.replicas", i64::MAX);
-    assert_eq!(object["status"], json!({ "collisionCount": 1, "replicas": i32::MAX }));
+    let mut collisions = Some(i32::MAX);
+    crate::controllers::apps::template_hash::count_collision(&mut collisions);
+    assert_eq!(collisions, Some(1));
 }
 
 #[test]
@@ -151,7 +161,7 @@ fn a_deployment_ignores_a_replica_set_of_another_namespace_that_names_it_as_owne
 
 #[test]
 fn the_ports_of_a_service_limit_its_endpoints() {
-    let limit = |ports| crate::network::backends::max_backends(&json!({ "spec": { "ports": vec![json!({}); ports] } }));
+    let limit = crate::network::backends::max_backends;
     assert_eq!([20, 100, 20_000].map(limit), [usize::MAX, 2000, 10]);
 }
 
@@ -160,7 +170,7 @@ fn a_long_message_is_truncated() {
     let mut world = ControlHarness::new();
     let key = world.create("", "pods", pod("it", json!({})));
     let mut cx = world.cx();
-    let event = emit::warn_once(&world.state, &world.object(&key), ("test", "Long"), &"€".repeat(10_000), &mut cx);
-    world.apply(&event.expect("an Event"));
+    let event = event::warn_once(&world.state, &world.object(&key), ("test", "Long"), &"€".repeat(10_000), &mut cx);
+    world.write(event.expect("an Event"));
     assert_eq!(world.events_about("it")[0].1.len(), json::MAX_MESSAGE_BYTES - 1);
 }

@@ -4,6 +4,8 @@
 #[cfg(test)]
 mod budgets;
 #[cfg(test)]
+mod custom_kinds;
+#[cfg(test)]
 mod workloads;
 
 use std::collections::BTreeMap;
@@ -174,7 +176,7 @@ fn cost_of_a_change(others: usize, change: impl Fn(&ControlHarness) -> Value) ->
     for controller in ALL.iter().filter(|controller| controller.watches("", "pods")) {
         let before = visits::count();
         for key in (controller.keys)(&state, &applied.events[0]) {
-            (controller.reconcile)(&state, &key, &mut world.cx());
+            (controller.reconcile)(&state, &key, &mut world.cx()).expect("no damaged record");
         }
         costs.insert(controller.name, visits::count() - before);
     }

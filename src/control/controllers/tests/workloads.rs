@@ -8,7 +8,8 @@ use state::Key;
 
 use crate::harness::{ControlHarness, deployment, job_spec, named, node, pick, pod, with};
 use crate::node::placement;
-use crate::object::{emit, json};
+use crate::object::header::PodHeader;
+use crate::object::json;
 use crate::storage;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -88,7 +89,10 @@ fn claims_are_provisioned_expanded_and_retained_by_policy() {
         world.settle();
         world.delete(&first);
         world.advance(MINUTE);
-        assert!(emit::is_ready(&world.pods()[0].1), "with a new claim for the one that was lost with its node");
+        assert!(
+            PodHeader::new(&world.pods()[0].1).is_ready(),
+            "with a new claim for the one that was lost with its node"
+        );
         world.change(&db, "spec.replicas", 1.into());
         assert_eq!(names(&world, "", storage::CLAIMS), scaled);
         world.delete(&db);
@@ -109,7 +113,8 @@ fn set_ready(world: &mut ControlHarness, name: &str, ready: bool) {
 fn late_commands(world: &mut ControlHarness, controller: &str, key: &Key) -> Vec<state::Command> {
     let found = crate::controllers::ALL.iter().find(|found| found.name == controller).expect("a controller");
     let mut cx = world.cx();
-    found.reconcile_within_budget(&world.state, key, &mut cx).commands.to_vec()
+    let plan = found.reconcile_within_budget(&world.state, key, &mut cx);
+    plan.writes.into_iter().map(|intent| world.admit(intent).expect("admitted")).collect()
 }
 
 fn stateful_set_with_claims(world: &mut ControlHarness, policy: Value) -> Key {
@@ -281,7 +286,7 @@ proptest::proptest! {
         }
         world.advance(MINUTE * 20);
         assert_eq!(tags(&mut world), tag.to_string().repeat(desired));
-        assert!(world.pods().iter().all(|(_, pod)| emit::is_ready(pod)));
+        assert!(world.pods().iter().all(|(_, pod)| PodHeader::new(pod).is_ready()));
         world.settle_and_verify();
     }
 }

@@ -24,20 +24,19 @@ mod tests;
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use objects::{meta, selector::LabelSelector};
-use serde_json::{Value, json};
-use state::{ChangeEvent, ChangeEventKind, Key, Precondition, Record, State};
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use objects::typed::{self, DecodeError, Rounding, Typed};
+use state::{ChangeEvent, ChangeEventKind, Key, Record, State};
 
-use crate::object::emit::{self, EventSpec};
-use crate::object::{json, record};
+use super::replicaset::REPLICA_SETS;
+use super::template_hash;
+use super::workload::{WorkloadSync, resolve_int_or_percent};
+use crate::controllers::keys_of;
+use crate::object::header::PodHeader;
+use crate::object::{query, record, write};
 use crate::{Controller, Plan, ReconcileContext, budget};
 
-use crate::controllers::keys_of;
-
-pub(crate) use revisions::hash as template_hash;
-pub(crate) use rollout::resolve_int_or_percent;
-
-const COMPONENT: &str = "deployment-controller";
+type DeploymentSync<'a> = WorkloadSync<'a, Deployment>;
 
 /// The controller that rolls out Deployments through ReplicaSets.
 pub const CONTROLLER: Controller = Controller {
@@ -45,7 +44,7 @@ pub const CONTROLLER: Controller = Controller {
     watches: &[("apps", "deployments"), ("apps", "replicasets"), ("", "pods")],
     keys,
     reconcile,
-    resync: |root| keys_of(root, "apps", "deployments"),
+    resync: |state| keys_of(state, "apps", "deployments"),
 };
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
@@ -53,7 +52,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let mut found: Vec<Key> = match event.key.resource.as_str() {
         "deployments" => vec![event.key.clone()],
         "replicasets" => records()
-            .flat_map(|set| match emit::controller_of(set) {
+            .flat_map(|set| match query::controller_of(set) {
                 Some(uid) => state.by_uid(uid).cloned().into_iter().collect(),
                 None => state
                     .selector_candidates("apps", "deployments", &event.key.namespace, &set.header.labels)
@@ -63,10 +62,12 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
             })
             .collect(),
         // Recreate waits for the last old pod to be gone; the sets do not count pods that are being deleted.
-        _ if event.kind() == ChangeEventKind::Deleted || records().any(|pod| emit::is_finished(pod)) => records()
-            .filter_map(|pod| state.get(state.by_uid(emit::controller_of(pod)?)?))
-            .filter_map(|set| state.by_uid(emit::controller_of(set)?).cloned())
-            .collect(),
+        _ if event.kind() == ChangeEventKind::Deleted || records().any(|pod| PodHeader::new(pod).is_finished()) => {
+            records()
+                .filter_map(|pod| state.get(state.by_uid(query::controller_of(pod)?)?))
+                .filter_map(|set| state.by_uid(query::controller_of(set)?).cloned())
+                .collect()
+        }
         _ => Vec::new(),
     };
     found.retain(|key| key.resource == "deployments");
@@ -81,7 +82,7 @@ pub(crate) struct OwnedReplicaSet {
     key: Key,
     /// The stored ReplicaSet; `None` if this plan creates it.
     record: Option<Arc<Record>>,
-    object: Value,
+    object: Typed<ReplicaSet>,
     /// The desired `spec.replicas` of the ReplicaSet.
     replicas: i64,
     /// The stored `spec.replicas` of the ReplicaSet.
@@ -93,24 +94,31 @@ pub(crate) struct OwnedReplicaSet {
 }
 
 impl OwnedReplicaSet {
-    fn read(key: &Key, record: &Arc<Record>) -> Self {
-        let object = record::parse(record);
-        let replicas = json::int(&object, "spec.replicas").unwrap_or(1);
+    fn new(key: Key, record: Option<Arc<Record>>, object: Typed<ReplicaSet>) -> Self {
+        let replicas = i64::from(object.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1));
+        let status = object.status.as_ref();
         Self {
-            key: key.clone(),
-            record: Some(record.clone()),
+            key,
+            record,
             replicas,
             stored_replicas: replicas,
-            actual: json::count(&object, "status.replicas"),
-            ready: json::count(&object, "status.readyReplicas"),
+            actual: status.map_or(0, |status| status.replicas).into(),
+            ready: status.and_then(|status| status.ready_replicas).unwrap_or(0).into(),
             // The status may lag behind the size. Pods that are about to be deleted do not count as available.
-            available: json::count(&object, "status.availableReplicas").min(replicas),
+            available: replicas.min(status.and_then(|status| status.available_replicas).unwrap_or(0).into()),
             object,
         }
     }
 
+    /// Returns the number in an annotation of the ReplicaSet.
     fn annotation(&self, key: &str) -> Option<i64> {
-        json::entry(&self.object, "metadata.annotations", key)?.parse().ok()
+        typed::annotation(&self.object.metadata, key)?.parse().ok()
+    }
+
+    fn set_annotation(&mut self, key: &str, value: &str) {
+        if typed::annotation(&self.object.metadata, key) != Some(value) {
+            typed::set_annotation(&mut self.object.edit().metadata, key, value);
+        }
     }
 
     fn created_ms(&self) -> i64 {
@@ -156,18 +164,18 @@ pub(crate) struct RolloutParams {
 }
 
 impl RolloutParams {
-    fn read(deployment: &Value) -> Self {
-        let replicas = json::int(deployment, "spec.replicas").unwrap_or(1).max(0);
-        if json::text(deployment, "spec.strategy.type") == "Recreate" {
+    fn read(deployment: &DeploymentSync<'_>) -> Self {
+        let replicas = i64::from(deployment.spec().replicas.unwrap_or(1).max(0));
+        let strategy = deployment.spec().strategy.clone().unwrap_or_default();
+        if strategy.type_.as_deref() == Some("Recreate") {
             return Self { replicas, max_surge: 0, max_unavailable: 0, recreate: true };
         }
-        let part = |name: &str| json::at(deployment, &format!("spec.strategy.rollingUpdate.{name}"));
-        let surge = if crate::node::fencing_lease::is_requested_by(deployment) {
-            0
-        } else {
-            rollout::resolve_int_or_percent(part("maxSurge"), replicas, true)
+        let limits = strategy.rolling_update.unwrap_or_default();
+        let surge = match deployment.is_at_most_once() {
+            true => 0,
+            false => resolve_int_or_percent(limits.max_surge.as_ref(), replicas, Rounding::Up),
         };
-        let mut unavailable = rollout::resolve_int_or_percent(part("maxUnavailable"), replicas, false);
+        let mut unavailable = resolve_int_or_percent(limits.max_unavailable.as_ref(), replicas, Rounding::Down);
         if surge == 0 && unavailable == 0 {
             // Both values may round to zero. Then one pod at a time is deleted first.
             unavailable = 1;
@@ -176,65 +184,70 @@ impl RolloutParams {
     }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
-    let mut plan = Plan::default();
-    let Some(current) = state.get(key) else { return plan };
-    let mut deployment = record::parse(current);
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+    let Some(mut deployment) = DeploymentSync::read(state, key, "deployment-controller", cx)? else {
+        return Ok(Plan::default());
+    };
     let params = RolloutParams::read(&deployment);
-    let mut sets = claim_replica_sets(state, key, &deployment, current.header.deletion_ms == 0, &mut plan);
-    if current.header.deletion_ms != 0 {
-        status::set_counts(&mut deployment, &sets, &params, cx);
-        plan.commands.extend(emit::update(key, current, &deployment));
-        return plan;
+    let mut sets = claim_replica_sets(&mut deployment)?;
+    if !deployment.is_alive() {
+        status::set_counts(&mut deployment, &sets, &params);
+    } else if let Some(rollback) = rollback::roll_back(&mut deployment, &sets)? {
+        deployment.plan.writes.push(rollback);
+        return Ok(deployment.plan);
+    } else {
+        sync(&mut deployment, &mut sets, &params)?;
     }
+    // A full plan omits the status, which may describe writes that were left to the next reconciliation.
+    let update = deployment.status_update();
+    deployment.plan.writes.extend(update);
+    Ok(deployment.plan)
+}
 
-    if let Some(undone) = rollback::roll_back(state, (key, current), &deployment, &sets, cx, &mut plan) {
-        plan.commands.push(undone);
-        return plan;
-    }
-    let paused = json::flag(&deployment, "spec.paused");
-    rollback::exempt_if_paused(current, &deployment, &mut sets);
-    status::sync_paused_condition(&mut deployment, paused, cx);
-    revisions::sync(&mut deployment, &mut sets, cx);
-    let rolling_out = !paused && !rollout::is_scaling(&sets, &params);
-    let waits = crate::node::fencing_lease::is_requested_by(&deployment) && old_pods_are_stopping(state, &sets);
+/// Performs the next step of a rollout, or scales the ReplicaSets, and updates the Deployment's status.
+fn sync(
+    deployment: &mut DeploymentSync<'_>,
+    sets: &mut DeploymentReplicaSets,
+    params: &RolloutParams,
+) -> Result<(), DecodeError> {
+    let (state, paused) = (deployment.state, is_paused(deployment));
+    rollback::exempt_if_paused(deployment, sets);
+    status::sync_paused_condition(deployment, paused);
+    revisions::sync(deployment, sets);
+    let rolling_out = !paused && !rollout::is_scaling(sets, params);
+    let waits = deployment.is_at_most_once() && old_pods_are_stopping(state, sets);
     if rolling_out {
         let ready_for_new =
-            !params.recreate || { rollout::scale_to_zero(&mut sets.old) == 0 && !old_pods_left(state, &sets) };
+            !params.recreate || { rollout::scale_to_zero(&mut sets.old) == 0 && !old_pods_left(state, sets) };
         if ready_for_new && !waits {
-            if sets.new.is_none() && !create_new(state, key, &mut deployment, &mut sets, cx) {
+            if sets.new.is_none() && !create_new(deployment, sets)? {
                 // Another ReplicaSet has this name, so the next reconciliation tries a new hash.
-                plan.commands.extend(emit::update(key, current, &deployment));
-                return plan;
+                return Ok(());
             }
-            rollout::roll(&mut sets, &params);
+            rollout::roll(sets, params);
         }
     } else if !waits {
-        rollout::scale(&mut sets, &params, json::count(&deployment, "status.replicas"));
+        rollout::scale(sets, params, deployment.status.replicas.unwrap_or(0).into());
     }
-    write_sets(state, &deployment, &mut sets, &params, cx, &mut plan);
-    if paused || (rolling_out && status::is_complete(&sets, &params)) {
-        plan.commands.extend(revisions::clean_up(&deployment, &sets, cx));
+    write_sets(deployment, sets, params);
+    if paused || (rolling_out && status::is_complete(sets, params)) {
+        revisions::clean_up(deployment, sets);
     }
-    let again = status::sync(&mut deployment, &sets, &params, rolling_out, cx);
-    plan.commands.extend(emit::update(key, current, &deployment));
-    if let Some(again) = again {
-        plan.requeue_after(again);
+    if let Some(delay) = status::sync(deployment, sets, params, rolling_out) {
+        deployment.plan.requeue_after(delay);
     }
-    plan
+    Ok(())
+}
+
+fn is_paused(deployment: &DeploymentSync<'_>) -> bool {
+    deployment.spec().paused == Some(true)
 }
 
 /// Returns the ReplicaSets that the Deployment controls. Matching orphans are adopted and count from the next
 /// reconciliation on.
-fn claim_replica_sets(
-    state: &State,
-    key: &Key,
-    deployment: &Value,
-    adopt: bool,
-    plan: &mut Plan,
-) -> DeploymentReplicaSets {
-    let uid = meta::uid(deployment);
-    let mut owned = Vec::from_iter(emit::controlled_by(state, uid, "replicasets"));
+fn claim_replica_sets(deployment: &mut DeploymentSync<'_>) -> Result<DeploymentReplicaSets, DecodeError> {
+    let state = deployment.state;
+    let mut owned = Vec::from_iter(query::controlled_by(state, &deployment.current.header.uid, REPLICA_SETS.1));
     let readable = |owned: &[(&Key, &Arc<Record>)]| budget::readable_count(owned.iter().map(|(_, set)| &***set));
     if readable(&owned) < owned.len() {
         // Sets without pods that were written longest ago are ignored until others have been deleted.
@@ -242,22 +255,16 @@ fn claim_replica_sets(
             .sort_by_cached_key(|(_, set)| (state.dependents(&set.header.uid).next().is_none(), Reverse(set.revision)));
         owned.truncate(readable(&owned));
     }
-    let mut found = Vec::from_iter(owned.into_iter().map(|(key, record)| OwnedReplicaSet::read(key, record)));
+    let mut found = Vec::with_capacity(owned.len());
+    for (key, set) in owned {
+        found.push(OwnedReplicaSet::new(key.clone(), Some(set.clone()), record::read(set)?));
+    }
     found.sort_by(|a, b| (a.created_ms(), &a.key).cmp(&(b.created_ms(), &b.key)));
-    if let Some(owner) = state.get(key).filter(|_| adopt) {
-        let selector = LabelSelector::from_stored(json::at(deployment, "spec.selector"));
-        for (set_key, record) in emit::selected(state, ("apps", "replicasets"), &key.namespace, &selector) {
-            if emit::controller_of(record).is_none() && record.header.deletion_ms == 0 && !plan.commands.is_full() {
-                let mut object = record::parse(record);
-                json::list(&mut object, "metadata.ownerReferences").push(meta::owner_reference(deployment));
-                // A ReplicaSet adopted by a Deployment that was deleted in the meantime would be garbage collected.
-                let adoption = emit::update(set_key, record, &object);
-                plan.commands.extend(adoption.map(|command| emit::if_unchanged(command, key, owner)));
-            }
-        }
+    if deployment.is_alive() {
+        deployment.adopt_orphans(REPLICA_SETS, |_| true)?;
     }
     let new = revisions::find_new(deployment, &found).map(|i| found.remove(i));
-    DeploymentReplicaSets { new, old: found }
+    Ok(DeploymentReplicaSets { new, old: found })
 }
 
 /// Returns whether any old ReplicaSet still has pods, including terminating ones.
@@ -271,99 +278,56 @@ fn old_pods_are_stopping(state: &State, sets: &DeploymentReplicaSets) -> bool {
 }
 
 fn unfinished(state: &State, set: &OwnedReplicaSet) -> usize {
-    emit::dependents(state, meta::uid(&set.object), "pods").filter(|(_, pod)| !emit::is_finished(pod)).count()
+    let pods = set.record.iter().flat_map(|set| query::dependents(state, &set.header.uid, "pods"));
+    pods.filter(|(_, pod)| !PodHeader::new(pod).is_finished()).count()
 }
 
 /// Adds a ReplicaSet for the current template to `sets`, to be created. If its name is taken, increments the collision
 /// count and returns false.
-fn create_new(
-    state: &State,
-    key: &Key,
-    deployment: &mut Value,
-    sets: &mut DeploymentReplicaSets,
-    cx: &mut ReconcileContext,
-) -> bool {
-    let hash = revisions::hash(deployment);
-    let name = format!("{}-{hash}", key.name);
-    let set_key = Key::new("apps", "replicasets", &key.namespace, &name);
-    if state.get(&set_key).is_some() {
-        json::count_collision(deployment);
-        return false;
+fn create_new(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) -> Result<bool, DecodeError> {
+    let hash = template_hash::hash(deployment.raw_template(), deployment.status.collision_count);
+    let name = format!("{}-{hash}", deployment.key.name);
+    let key = Key::new(REPLICA_SETS.0, REPLICA_SETS.1, &deployment.key.namespace, &name);
+    if deployment.state.get(&key).is_some() {
+        template_hash::count_collision(&mut deployment.status.collision_count);
+        return Ok(false);
     }
-    let object = revisions::new_set(deployment, &name, &hash);
-    sets.new = Some(OwnedReplicaSet {
-        key: set_key,
-        record: None,
-        object,
-        replicas: 0,
-        stored_replicas: 0,
-        actual: 0,
-        ready: 0,
-        available: 0,
-    });
-    revisions::sync(deployment, sets, cx);
-    true
+    sets.new = Some(OwnedReplicaSet::new(key, None, revisions::new_set(deployment, &name, &hash)?));
+    revisions::sync(deployment, sets);
+    Ok(true)
 }
 
-/// Adds a command to the plan for every ReplicaSet that is new or whose size or annotations changed.
-fn write_sets(
-    state: &State,
-    deployment: &Value,
-    sets: &mut DeploymentReplicaSets,
-    params: &RolloutParams,
-    cx: &mut ReconcileContext,
-    plan: &mut Plan,
-) {
+/// Adds a write to the plan for every ReplicaSet that is new or whose size or annotations changed.
+fn write_sets(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaSets, params: &RolloutParams) {
     for set in sets.all_mut() {
-        if plan.commands.is_full() {
+        if !deployment.has_budget() {
             return;
         }
         // With its share of maxSurge a set can be larger than the field allows.
         set.replicas = set.replicas.min(i32::MAX.into());
-        if set.replicas != set.stored_replicas || set.replicas > 0 || set.record.is_none() {
-            let annotate = |object: &mut Value, key: &str, n: i64| {
-                json::set_entry(object, "metadata.annotations", key, n.to_string().into());
-            };
-            annotate(&mut set.object, revisions::DESIRED_REPLICAS, params.replicas);
-            annotate(&mut set.object, revisions::MAX_REPLICAS, params.replicas + params.max_surge);
+        let is_scaled = set.replicas != set.stored_replicas;
+        if is_scaled || set.replicas > 0 || set.record.is_none() {
+            set.set_annotation(revisions::DESIRED_REPLICAS, &params.replicas.to_string());
+            set.set_annotation(revisions::MAX_REPLICAS, &(params.replicas + params.max_surge).to_string());
         }
-        json::set(&mut set.object, "spec.replicas", set.replicas.into());
-        let command = match &set.record {
-            None => emit::create(state, "apps", "replicasets", set.object.clone(), cx).ok().map(|mut command| {
-                let owner = Key::new("apps", "deployments", &set.key.namespace, meta::name(deployment));
-                command.preconditions.push(Precondition::uid(owner, meta::uid(deployment)));
-                command
-            }),
-            Some(record) if record::parse(record)["spec"] != set.object["spec"] => {
-                emit::update_spec(&set.key, record, &mut set.object)
+        if is_scaled {
+            set.object.edit().spec.get_or_insert_default().replicas = Some(typed::int32(set.replicas));
+        }
+        let mut object = set.object.as_json();
+        let intent = match &set.record {
+            None => Some(write::create(REPLICA_SETS, object.into_owned(), deployment.cx).require(deployment.exists())),
+            Some(record) if object["spec"] != set.object.raw()["spec"] => {
+                write::update_spec(&set.key, record, object.to_mut(), deployment.cx)
             }
-            Some(record) => emit::update(&set.key, record, &set.object),
+            Some(record) => write::update(&set.key, record, &object, deployment.cx),
         };
-        let Some(command) = command else { continue };
-        let event = (set.replicas != set.stored_replicas).then(|| {
+        let Some(intent) = intent else { continue };
+        let event = is_scaled.then(|| {
             let direction = if set.replicas > set.stored_replicas { "up" } else { "down" };
             let (name, before, now) = (&set.key.name, set.stored_replicas, set.replicas);
             let message = format!("Scaled {direction} replica set {name} from {before} to {now}");
-            let spec = EventSpec {
-                component: COMPONENT,
-                event_type: "Normal",
-                reason: "ScalingReplicaSet",
-                message: &message,
-            };
-            emit::record_event(state, deployment, &spec, cx)
+            deployment.event("Normal", "ScalingReplicaSet", &message)
         });
-        plan.commands.push(emit::combine(command, event.flatten()));
+        deployment.plan.writes.push(intent.and(event.flatten()));
     }
-}
-
-/// Builds a DeploymentCondition.
-fn condition(kind: &str, status: &str, reason: &str, message: &str, update: &str, since: &str) -> Value {
-    json!({
-        "type": kind,
-        "status": status,
-        "lastUpdateTime": update,
-        "lastTransitionTime": since,
-        "reason": reason,
-        "message": message,
-    })
 }

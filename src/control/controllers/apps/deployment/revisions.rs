@@ -4,13 +4,14 @@
 //! **Invariant:** the ReplicaSet of the current template has the highest revision, even if it is an old one that a
 //! rollback made current again.
 
+use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetSpec};
 use objects::meta;
-use serde_json::{Map, Value, json};
-use state::Command;
+use objects::typed::{self, DecodeError, Typed, TypedJson};
 
-use super::{DeploymentReplicaSets, OwnedReplicaSet};
-use crate::ReconcileContext;
-use crate::object::{emit, json};
+use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet};
+use crate::controllers::apps::template_hash::{self, HASH_LABEL, without_hash_label};
+use crate::controllers::apps::workload;
+use crate::object::write;
 
 /// Annotation with the rollout revision of a ReplicaSet or Deployment.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -20,8 +21,6 @@ pub const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 /// ReplicaSet annotation with the Deployment's replicas plus `maxSurge` when the ReplicaSet was last sized.
 pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
-/// The label that distinguishes the pods and ReplicaSets of a Deployment's templates.
-pub const HASH_LABEL: &str = "pod-template-hash";
 /// Annotations of a Deployment that are not copied to its ReplicaSets.
 const NOT_COPIED: [&str; 9] = [
     objects::kinds::apps::workload::OBSERVED_DIGESTS,
@@ -36,131 +35,79 @@ const NOT_COPIED: [&str; 9] = [
 ];
 /// Maximum length of a ReplicaSet's revision history annotation, in bytes.
 const MAX_HISTORY_BYTES: usize = 2000;
-const NAME_LETTERS: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
-
-/// Returns a pod template without the `pod-template-hash` label.
-pub fn without_hash_label(template: &Value) -> Value {
-    let mut template = template.clone();
-    if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
-        labels.shift_remove(HASH_LABEL);
-    }
-    template
-}
-
-/// Returns the normalized form of a template that is hashed. This must never change, because the hashes of existing
-/// ReplicaSets depend on it.
-fn normalize_for_hash(template: &Value) -> Value {
-    let mut template = without_hash_label(template);
-    prune(&mut template);
-    template
-}
-
-/// Removes nulls and certain empty maps from a value. `false` and 0 are kept, because they can differ from the default.
-fn prune(value: &mut Value) {
-    match value {
-        Value::Object(map) => {
-            map.values_mut().for_each(prune);
-            // Fields such as `emptyDir: {}` have meaning even when empty, so only the listed empty maps are removed.
-            map.retain(|_, value| !value.is_null());
-            for name in ["metadata", "labels", "annotations", "securityContext", "resources"] {
-                if map.get(name).is_some_and(|value| value.as_object().is_some_and(Map::is_empty)) {
-                    map.shift_remove(name);
-                }
-            }
-        }
-        Value::Array(list) => list.iter_mut().for_each(prune),
-        _ => {}
-    }
-}
-
-/// Returns the hash of a workload's pod template, encoded in characters that are safe in a name.
-pub fn hash(deployment: &Value) -> String {
-    let mut text = String::new();
-    json::canonical(&normalize_for_hash(json::at(deployment, "spec.template")), &mut text);
-    let mut bytes = text.into_bytes();
-    if let Some(collisions) = json::int(deployment, "status.collisionCount") {
-        bytes.extend_from_slice(&collisions.to_be_bytes());
-    }
-    let letter = |digit: u8| char::from(NAME_LETTERS[usize::from(digit) % NAME_LETTERS.len()]);
-    json::fnv32(&bytes).to_string().bytes().map(letter).collect()
-}
 
 /// Returns the index of the oldest ReplicaSet with the current template, ignoring how empty fields are written. A
 /// ReplicaSet with the template's hash also matches, so that a later version that writes a default differently does not
 /// start a rollout.
-pub fn find_new(deployment: &Value, sets: &[OwnedReplicaSet]) -> Option<usize> {
-    let desired = without_hash_label(json::at(deployment, "spec.template"));
+pub fn find_new(deployment: &DeploymentSync<'_>, sets: &[OwnedReplicaSet]) -> Option<usize> {
+    let desired = without_hash_label(deployment.raw_template());
     let equal = |set: &OwnedReplicaSet| {
-        meta::semantic_eq(&without_hash_label(json::at(&set.object, "spec.template")), &desired)
+        meta::semantic_eq(&without_hash_label(workload::raw_template(set.object.raw())), &desired)
     };
     sets.iter().position(equal).or_else(|| {
-        let hash = hash(deployment);
-        sets.iter().position(|set| json::entry(&set.object, "metadata.labels", HASH_LABEL) == Some(&hash))
+        let hash = template_hash::hash(deployment.raw_template(), deployment.status.collision_count);
+        let has_hash = |set: &OwnedReplicaSet| {
+            set.object.metadata.labels.as_ref().is_some_and(|labels| labels.get(HASH_LABEL) == Some(&hash))
+        };
+        sets.iter().position(has_hash)
     })
 }
 
 /// Builds the ReplicaSet for the Deployment's current template, with zero replicas.
-pub fn new_set(deployment: &Value, name: &str, hash: &str) -> Value {
-    let mut template = json::at(deployment, "spec.template").clone();
-    json::set_entry(&mut template, "metadata.labels", HASH_LABEL, hash.into());
-    let mut selector = json::at(deployment, "spec.selector").clone();
-    json::set_entry(&mut selector, "matchLabels", HASH_LABEL, hash.into());
-    let mut set = json!({
-        "apiVersion": "apps/v1",
-        "kind": "ReplicaSet",
-        "metadata": {
-            "name": name,
-            "namespace": meta::namespace(deployment),
-            "labels": json::at(&template, "metadata.labels"),
-            "ownerReferences": [meta::owner_reference(deployment)],
-        },
-        "spec": { "replicas": 0, "selector": selector, "template": template },
-    });
-    let min_ready = json::count(deployment, "spec.minReadySeconds");
-    if min_ready != 0 {
-        json::set(&mut set, "spec.minReadySeconds", min_ready.into());
-    }
-    set
+///
+/// # Errors
+/// Fails if the template does not describe a pod.
+pub fn new_set(deployment: &DeploymentSync<'_>, name: &str, hash: &str) -> Result<Typed<ReplicaSet>, DecodeError> {
+    let mut selector = deployment.spec().selector.clone();
+    selector.match_labels.get_or_insert_default().insert(HASH_LABEL.to_owned(), hash.to_owned());
+    let min_ready_seconds = deployment.spec().min_ready_seconds.filter(|seconds| *seconds != 0);
+    let spec = ReplicaSetSpec { replicas: Some(0), min_ready_seconds, selector, template: None };
+    let mut json = ReplicaSet { metadata: deployment.child_metadata(name), spec: Some(spec), status: None }.to_json();
+    meta::copy(&mut json, deployment.object.raw(), &["spec", "template"]);
+    let mut set = Typed::<ReplicaSet>::decode(json)?;
+    let ReplicaSet { metadata, spec, .. } = set.edit();
+    let of_pods = spec.get_or_insert_default().template.get_or_insert_default().metadata.get_or_insert_default();
+    workload::set_label(of_pods, HASH_LABEL, hash);
+    metadata.labels.clone_from(&of_pods.labels);
+    Ok(set)
 }
 
-fn revision(object: &Value) -> i64 {
-    json::entry(object, "metadata.annotations", REVISION).and_then(|n| n.parse().ok()).unwrap_or(0)
+fn revision(set: &OwnedReplicaSet) -> i64 {
+    set.annotation(REVISION).unwrap_or(0)
 }
 
 /// Updates the new ReplicaSet's revision, copied annotations and `minReadySeconds`, and the Deployment's revision.
-pub fn sync(deployment: &mut Value, sets: &mut DeploymentReplicaSets, cx: &ReconcileContext) {
-    let highest_old = sets.old.iter().map(|set| revision(&set.object)).max().unwrap_or(0);
+pub fn sync(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) {
+    let next = sets.old.iter().map(revision).max().unwrap_or(0).saturating_add(1);
     let Some(set) = &mut sets.new else { return };
-    if let Some(annotations) = json::at(deployment, "metadata.annotations").as_object() {
-        for (key, value) in annotations.iter().filter(|(key, _)| !NOT_COPIED.contains(&key.as_str())) {
-            json::set_entry(&mut set.object, "metadata.annotations", key, value.clone());
+    for (key, value) in deployment.object.metadata.annotations.iter().flatten() {
+        if !NOT_COPIED.contains(&key.as_str()) {
+            set.set_annotation(key, value);
         }
     }
-    let current = revision(&set.object);
-    if current < highest_old.saturating_add(1) {
-        let next = highest_old.saturating_add(1).to_string();
-        json::set_entry(&mut set.object, "metadata.annotations", REVISION, next.into());
+    let current = revision(set);
+    if current < next {
+        set.set_annotation(REVISION, &next.to_string());
         if current > 0 {
-            let history = history(&set.object, current);
-            json::set_entry(&mut set.object, "metadata.annotations", REVISION_HISTORY, history.into());
+            let history = history(set, current);
+            set.set_annotation(REVISION_HISTORY, &history);
         }
     }
-    let min_ready = json::count(deployment, "spec.minReadySeconds");
-    if json::count(&set.object, "spec.minReadySeconds") != min_ready {
-        json::set(&mut set.object, "spec.minReadySeconds", min_ready.into());
+    let min_ready = deployment.spec().min_ready_seconds.unwrap_or(0);
+    if set.object.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0) != min_ready {
+        set.object.edit().spec.get_or_insert_default().min_ready_seconds = Some(min_ready);
     }
-    let now_at = revision(&set.object).to_string();
-    if json::entry(deployment, "metadata.annotations", REVISION) != Some(&now_at) {
-        json::set_entry(deployment, "metadata.annotations", REVISION, now_at.into());
+    let current = revision(set).to_string();
+    if typed::annotation(&deployment.object.metadata, REVISION) != Some(current.as_str()) {
+        typed::set_annotation(&mut deployment.object.edit().metadata, REVISION, current);
     }
-    super::status::start_progress(deployment, &sets.new, cx);
+    super::status::start_progress(deployment, set);
 }
 
 /// Returns a ReplicaSet's revision history with `revision` appended, truncated to the size limit.
-fn history(set: &Value, revision: i64) -> String {
-    let mut list: Vec<String> = json::entry(set, "metadata.annotations", REVISION_HISTORY)
-        .map(|text| text.split(',').filter(|part| !part.is_empty()).map(str::to_owned).collect())
-        .unwrap_or_default();
+fn history(set: &OwnedReplicaSet, revision: i64) -> String {
+    let earlier = typed::annotation(&set.object.metadata, REVISION_HISTORY).unwrap_or_default();
+    let mut list = Vec::from_iter(earlier.split(',').filter(|part| !part.is_empty()).map(str::to_owned));
     list.push(revision.to_string());
     let mut bytes = 0;
     let kept = list.iter().rev().take_while(|part| {
@@ -170,24 +117,17 @@ fn history(set: &Value, revision: i64) -> String {
     list[list.len() - kept.count()..].join(",")
 }
 
-/// Returns the commands that delete empty old ReplicaSets beyond `revisionHistoryLimit`, lowest revision first.
-pub fn clean_up(deployment: &Value, sets: &DeploymentReplicaSets, cx: &ReconcileContext) -> Vec<Command> {
-    let Some(limit) = json::int(deployment, "spec.revisionHistoryLimit").and_then(|n| usize::try_from(n).ok()) else {
-        return Vec::new();
-    };
-    let mut old: Vec<&OwnedReplicaSet> = sets
-        .old
-        .iter()
-        .filter(|set| set.record.as_ref().is_some_and(|record| record.header.deletion_ms == 0))
-        .collect();
-    old.sort_by_key(|set| revision(&set.object));
-    let surplus = old.len().saturating_sub(limit);
-    old.truncate(surplus);
-    old.into_iter()
-        .filter(|set| {
-            let settled = meta::generation(&set.object) <= json::count(&set.object, "status.observedGeneration");
-            set.actual == 0 && set.replicas == 0 && set.stored_replicas == 0 && settled
-        })
-        .filter_map(|set| set.record.as_ref().and_then(|record| emit::delete(&set.key, record, cx)))
-        .collect()
+/// Deletes empty old ReplicaSets beyond `revisionHistoryLimit`, lowest revision first.
+pub fn clean_up(deployment: &mut DeploymentSync<'_>, sets: &DeploymentReplicaSets) {
+    let Some(Ok(limit)) = deployment.spec().revision_history_limit.map(usize::try_from) else { return };
+    let mut old = Vec::from_iter(sets.old.iter().filter_map(|set| Some((set, set.record.as_deref()?))));
+    old.retain(|(_, record)| record.header.deletion_ms == 0);
+    old.sort_by_key(|(set, _)| revision(set));
+    old.truncate(old.len().saturating_sub(limit));
+    old.retain(|(set, record)| {
+        let observed = set.object.status.as_ref().and_then(|status| status.observed_generation).unwrap_or(0);
+        set.actual == 0 && set.replicas == 0 && set.stored_replicas == 0 && record.header.generation <= observed
+    });
+    let deletions = old.into_iter().filter_map(|(set, record)| write::delete(&set.key, record, deployment.cx));
+    deployment.plan.writes.extend(deletions);
 }

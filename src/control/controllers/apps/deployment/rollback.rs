@@ -6,16 +6,18 @@
 
 use std::time::Duration;
 
-use objects::kinds::apps::workload::AUTO_ROLLBACK;
+use k8s_openapi::api::core::v1::Pod;
 use objects::meta;
-use serde_json::Value;
-use state::{Command, Key, Record, State};
+use objects::typed::{self, DecodeError};
+use state::{Key, Record, State};
 
-use super::revisions::{self, REVISION};
-use super::{COMPONENT, DeploymentReplicaSets, OwnedReplicaSet, status};
-use crate::object::emit::{self, EventSpec};
-use crate::object::{json, record};
-use crate::{Plan, ReconcileContext};
+use super::revisions::REVISION;
+use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet, is_paused, status};
+use crate::controllers::apps::{template_hash, workload};
+use crate::object::conditions::{self, Condition};
+use crate::object::header::{NodeHeader, PodHeader, WorkloadHeader};
+use crate::object::{query, record, write};
+use crate::{ReconcileContext, WriteIntent};
 
 /// ReplicaSet annotation with the revision under which it was rolled back automatically.
 pub const UNDONE: &str = "hactl.io/undone";
@@ -26,93 +28,94 @@ const MAX_UNREADY_MS: i64 = 30_000;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns whether a pod on a Ready node is crash-looping, or was ready and has not been for `MAX_UNREADY_MS`.
-fn is_failing(state: &State, pod: &Record, cx: &ReconcileContext) -> bool {
-    if emit::is_ready(pod) || !state.get(&Key::node(&pod.header.node)).is_some_and(|node| emit::is_ready(node)) {
-        return false;
+fn is_failing(state: &State, pod: &Record, cx: &ReconcileContext) -> Result<bool, DecodeError> {
+    let is_node_ready = || state.get(&Key::node(&pod.header.node)).is_some_and(|node| NodeHeader::new(node).is_ready());
+    if PodHeader::new(pod).is_ready() || !is_node_ready() {
+        return Ok(false);
     }
-    let object = record::parse(pod);
-    let since_ms = json::condition(&object, "Ready").and_then(|ready| json::time_ms(ready, "lastTransitionTime"));
-    let started_ms = json::items(&object, "status.containerStatuses")
+    let status = record::decode::<Pod>(pod)?.status.unwrap_or_default();
+    let ready = conditions::find(&status.conditions, "Ready");
+    let since_ms = ready.and_then(|ready| typed::time_ms(&ready.last_transition_time));
+    let started_ms = typed::items(&status.container_statuses)
         .iter()
-        .filter_map(|one| json::time_ms(one, "state.running.startedAt"))
+        .filter_map(|container| typed::time_ms(&container.state.as_ref()?.running.as_ref()?.started_at))
         .min();
     let relapsed = since_ms
         .zip(started_ms)
         .is_some_and(|(since_ms, started_ms)| started_ms < since_ms && since_ms + MAX_UNREADY_MS <= cx.now_ms());
-    relapsed || emit::is_crash_looping(pod)
+    Ok(relapsed || PodHeader::new(pod).is_crash_looping())
 }
 
-fn rollback_reason(
-    state: &State,
-    deployment: &Value,
-    new: &OwnedReplicaSet,
-    cx: &ReconcileContext,
-    plan: &mut Plan,
-) -> Option<String> {
-    let progress = json::condition(deployment, status::PROGRESSING)
-        .filter(|condition| json::text(condition, "message").contains(&new.key.name))?;
-    if progress["reason"] == status::TIMED_OUT {
-        return Some("it missed its progress deadline".into());
+/// Returns why the rollout to the new ReplicaSet has failed, if it has. Requeues the Deployment while it still may.
+fn rollback_reason(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet) -> Result<Option<String>, DecodeError> {
+    let progress = status::progress(deployment).filter(|progress| progress.spec().message.contains(&new.key.name));
+    let Some(progress) = progress else { return Ok(None) };
+    if progress.spec().reason == status::TIMED_OUT {
+        return Ok(Some("it missed its progress deadline".into()));
     }
-    if json::time_ms(progress, "lastUpdateTime")? + json::count(deployment, "spec.progressDeadlineSeconds") * 1000
-        < cx.now_ms()
-        || new.ready >= new.actual
+    let deadline_ms = i64::from(deployment.spec().progress_deadline_seconds.unwrap_or(0)) * 1000;
+    let updated_ms = typed::time_ms(&progress.last_update_time);
+    if updated_ms.is_none_or(|updated_ms| updated_ms + deadline_ms < deployment.cx.now_ms()) || new.ready >= new.actual
     {
-        return None;
+        return Ok(None);
     }
-    plan.requeue_after(POLL_INTERVAL);
-    let pods = Vec::from_iter(
-        emit::controlled_by(state, meta::uid(&new.object), "pods").filter(|(_, pod)| emit::is_active(pod)),
-    );
-    let failing = pods.iter().filter(|(_, pod)| is_failing(state, pod, cx)).count();
-    (failing > 0 && failing * 2 >= pods.len())
-        .then(|| format!("{failing} of its {} pods keep crashing or lost their readiness", pods.len()))
+    deployment.plan.requeue_after(POLL_INTERVAL);
+    let (state, mut active, mut failing) = (deployment.state, 0, 0);
+    let pods = new.record.iter().flat_map(|set| query::controlled_by(state, &set.header.uid, "pods"));
+    for (_, pod) in pods.filter(|(_, pod)| PodHeader::new(pod).is_active()) {
+        active += 1;
+        failing += usize::from(is_failing(state, pod, deployment.cx)?);
+    }
+    Ok((failing > 0 && failing * 2 >= active)
+        .then(|| format!("{failing} of its {active} pods keep crashing or lost their readiness")))
 }
 
 /// Exempts a finished rollout from automatic rollback when the Deployment is paused, because resuming restarts the
 /// progress deadline.
-pub fn exempt_if_paused(current: &Record, deployment: &Value, sets: &mut DeploymentReplicaSets) {
-    let opted_in = emit::field(current, AUTO_ROLLBACK) == "true" && json::flag(deployment, "spec.paused");
+pub fn exempt_if_paused(deployment: &DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) {
+    let opted_in = WorkloadHeader::new(deployment.current).has_auto_rollback() && is_paused(deployment);
     if let Some(new) = sets.new.as_mut().filter(|new| opted_in && status::has_finished(deployment, new))
         && let Some(revision) = new.annotation(REVISION)
     {
-        json::set_entry(&mut new.object, "metadata.annotations", KEPT, revision.to_string().into());
+        new.set_annotation(KEPT, &revision.to_string());
     }
 }
 
-/// Returns the command that rolls the Deployment back, if it has opted in and its rollout has failed.
+/// Returns the write that rolls the Deployment back, if it has opted in and its rollout has failed.
+///
+/// # Errors
+/// Fails if the record of a pod of the new ReplicaSet is damaged.
 pub fn roll_back(
-    state: &State,
-    (key, current): (&Key, &Record),
-    deployment: &Value,
+    deployment: &mut DeploymentSync<'_>,
     sets: &DeploymentReplicaSets,
-    cx: &mut ReconcileContext,
-    plan: &mut Plan,
-) -> Option<Command> {
+) -> Result<Option<WriteIntent>, DecodeError> {
     let is_marked = |set: &OwnedReplicaSet, mark| set.annotation(mark) == set.annotation(REVISION);
-    let is_observed = json::count(deployment, "status.observedGeneration") == current.header.generation;
-    let opted_in =
-        emit::field(current, AUTO_ROLLBACK) == "true" && is_observed && !json::flag(deployment, "spec.paused");
-    let new = sets.new.as_ref().filter(|new| opted_in && !is_marked(new, KEPT))?;
-    let good = sets
-        .old
-        .iter()
-        .filter(|old| !is_marked(old, UNDONE))
-        .max_by_key(|old| (old.available, old.annotation(REVISION)))?;
-    let (why, revision) = (rollback_reason(state, deployment, new, cx, plan)?, new.annotation(REVISION)?);
-    let mut restored = deployment.clone();
-    restored["spec"]["template"] = revisions::without_hash_label(&good.object["spec"]["template"]);
-    let marks = [(new, UNDONE, revision), (good, KEPT, revision.saturating_add(1))].map(|(set, mark, revision)| {
-        let mut object = set.object.clone();
-        json::set_entry(&mut object, "metadata.annotations", mark, revision.to_string().into());
-        emit::update(&set.key, set.record.as_ref()?, &object)
+    let opted_in = WorkloadHeader::new(deployment.current).has_auto_rollback()
+        && deployment.status.observed_generation.unwrap_or(0) == deployment.current.header.generation
+        && !is_paused(deployment);
+    let Some(new) = sets.new.as_ref().filter(|new| opted_in && !is_marked(new, KEPT)) else { return Ok(None) };
+    let candidates = sets.old.iter().filter(|old| !is_marked(old, UNDONE));
+    let Some(good) = candidates.max_by_key(|old| (old.available, old.annotation(REVISION))) else { return Ok(None) };
+    Ok(rollback_reason(deployment, new)?.and_then(|why| restore(deployment, new, good, &why)))
+}
+
+/// Returns the write that gives the Deployment the template of `good`, marks both ReplicaSets and records an Event.
+fn restore(
+    deployment: &mut DeploymentSync<'_>,
+    failed: &OwnedReplicaSet,
+    good: &OwnedReplicaSet,
+    why: &str,
+) -> Option<WriteIntent> {
+    let (from, to) = (failed.annotation(REVISION)?, good.annotation(REVISION)?);
+    let mut restored = deployment.object.to_json();
+    let template = template_hash::without_hash_label(workload::raw_template(good.object.raw()));
+    meta::set(&mut restored, &["spec", "template"], template);
+    let marks = [(failed, UNDONE, from), (good, KEPT, from.saturating_add(1))].map(|(set, mark, revision)| {
+        let mut marked = set.clone();
+        marked.set_annotation(mark, &revision.to_string());
+        write::update(&set.key, set.record.as_ref()?, &marked.object.into_json(), deployment.cx)
     });
-    let message = format!("Rolled back from revision {revision} to {}: {why}", good.annotation(REVISION)?);
-    let condition = emit::record_event(
-        state,
-        deployment,
-        &EventSpec { component: COMPONENT, event_type: "Warning", reason: "RolledBack", message: &message },
-        cx,
-    );
-    Some(marks.into_iter().chain([condition]).fold(emit::update_spec(key, current, &mut restored)?, emit::combine))
+    let event = deployment.event("Warning", "RolledBack", &format!("Rolled back from revision {from} to {to}: {why}"));
+    let update = write::update_spec(deployment.key, deployment.current, &mut restored, deployment.cx)?;
+    Some(marks.into_iter().chain([event]).fold(update, WriteIntent::and))
 }

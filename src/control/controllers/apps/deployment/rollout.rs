@@ -2,24 +2,10 @@
 
 use std::cmp::Reverse;
 
-use serde_json::Value;
-
 use super::{DeploymentReplicaSets, OwnedReplicaSet, RolloutParams, revisions};
 
 /// Upper limit for any replica count. Sums and products of two such values do not overflow.
 const MAX_SIZE: i64 = i32::MAX as i64;
-
-/// Resolves an integer or percentage against `replicas`, rounding up or down. A missing value means the default of 25%.
-/// Upstream: `GetScaledValueFromIntOrPercent`.
-pub fn resolve_int_or_percent(value: &Value, replicas: i64, up: bool) -> i64 {
-    let percent = match value {
-        Value::Number(n) => return n.as_i64().unwrap_or(0).clamp(0, MAX_SIZE),
-        Value::String(text) => text.trim_end_matches('%').parse::<i64>().unwrap_or(25),
-        _ => 25,
-    };
-    let hundredths = replicas.saturating_mul(percent.max(0)).min(100 * MAX_SIZE);
-    if up { (hundredths + 99) / 100 } else { hundredths / 100 }
-}
 
 /// Whether `spec.replicas` changed since the active sets were sized.
 pub fn is_scaling(sets: &DeploymentReplicaSets, params: &RolloutParams) -> bool {

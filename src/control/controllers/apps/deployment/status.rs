@@ -5,110 +5,109 @@
 
 use std::time::Duration;
 
-use objects::meta;
-use serde_json::Value;
+use k8s_openapi::api::apps::v1::{DeploymentCondition, DeploymentStatus};
+use objects::typed;
 
-use super::{DeploymentReplicaSets, OwnedReplicaSet, RolloutParams, condition};
-use crate::ReconcileContext;
-use crate::object::json;
+use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet, RolloutParams};
+use crate::controllers::apps::replicaset::REPLICA_FAILURE;
+use crate::controllers::apps::start_order::STARTED;
+use crate::object::conditions::{self, Condition, ConditionSpec};
 
 /// The condition type that reports the progress of a Deployment's rollout.
-pub const PROGRESSING: &str = "Progressing";
-const FAILURE: &str = "ReplicaFailure";
+const PROGRESSING: &str = "Progressing";
 const AVAILABLE: &str = "Available";
 const NEW_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
 /// The reason of the Progressing condition after a rollout has missed its deadline.
 pub const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 /// The `progressDeadlineSeconds` value that means no deadline.
-const NO_DEADLINE: i64 = i32::MAX as i64;
+const NO_DEADLINE: i32 = i32::MAX;
 
-fn deadline_s(deployment: &Value) -> Option<i64> {
-    json::int(deployment, "spec.progressDeadlineSeconds").filter(|s| *s != NO_DEADLINE)
+fn deadline_s(deployment: &DeploymentSync<'_>) -> Option<i64> {
+    deployment.spec().progress_deadline_seconds.filter(|seconds| *seconds != NO_DEADLINE).map(i64::from)
+}
+
+/// Returns the Deployment's Progressing condition.
+pub fn progress<'a>(deployment: &'a DeploymentSync<'_>) -> Option<&'a DeploymentCondition> {
+    conditions::find(&deployment.status.conditions, PROGRESSING)
+}
+
+fn progress_reason<'a>(deployment: &'a DeploymentSync<'_>) -> &'a str {
+    progress(deployment).map_or("", |progress| progress.spec().reason)
 }
 
 /// Sets a condition and moves it to the end of the list. Does nothing if status and reason are unchanged, unless
-/// `renew` is true.
-fn set_condition(
-    deployment: &mut Value,
-    kind: &str,
-    status: &str,
-    reason: &str,
-    message: &str,
-    renew: bool,
-    cx: &ReconcileContext,
-) {
-    let now = cx.time();
-    let mut since = now.clone();
-    if let Some(current) = json::condition(deployment, kind) {
-        let same_status = json::text(current, "status") == status;
-        if same_status && json::text(current, "reason") == reason && !renew {
-            return;
-        }
-        if same_status {
-            since = json::text(current, "lastTransitionTime").to_owned();
-        }
+/// `renew` is true. Upstream: `SetDeploymentCondition`.
+fn set_condition(deployment: &mut DeploymentSync<'_>, desired: &ConditionSpec<'_>, renew: bool) {
+    let (now, all) = (typed::time(deployment.cx.now), &mut deployment.status.conditions);
+    let current = conditions::find(all, desired.kind).filter(|current| current.status == desired.status);
+    if !renew && current.is_some_and(|current| current.spec().reason == desired.reason) {
+        return;
     }
-    let made = condition(kind, status, reason, message, &now, &since);
-    let conditions = json::list(deployment, "status.conditions");
-    conditions.retain(|current| json::text(current, "type") != kind);
-    conditions.push(made);
+    let condition = DeploymentCondition {
+        type_: desired.kind.to_owned(),
+        status: desired.status.to_owned(),
+        reason: Some(desired.reason.to_owned()),
+        message: Some(desired.message.to_owned()),
+        last_transition_time: Some(current.and_then(Condition::since).unwrap_or(&now).clone()),
+        last_update_time: Some(now),
+    };
+    conditions::remove(all, desired.kind);
+    all.get_or_insert_default().push(condition);
+}
+
+fn set_progress(deployment: &mut DeploymentSync<'_>, status: &str, reason: &str, message: &str) {
+    set_condition(deployment, &ConditionSpec { kind: PROGRESSING, status, reason, message }, false);
 }
 
 /// Suspends the progress deadline while the Deployment is paused, and restarts it on resume.
-pub fn sync_paused_condition(deployment: &mut Value, paused: bool, cx: &ReconcileContext) {
-    let reason =
-        json::condition(deployment, PROGRESSING).map_or("", |current| json::text(current, "reason")).to_owned();
-    if deadline_s(deployment).is_none() || reason == TIMED_OUT {
+pub fn sync_paused_condition(deployment: &mut DeploymentSync<'_>, paused: bool) {
+    if deadline_s(deployment).is_none() || progress_reason(deployment) == TIMED_OUT {
         return;
     }
-    if paused && reason != "DeploymentPaused" {
-        set_condition(deployment, PROGRESSING, "Unknown", "DeploymentPaused", "Deployment is paused", false, cx);
-    } else if !paused && reason == "DeploymentPaused" {
-        set_condition(deployment, PROGRESSING, "Unknown", "DeploymentResumed", "Deployment is resumed", false, cx);
+    match (progress_reason(deployment) == "DeploymentPaused", paused) {
+        (false, true) => set_progress(deployment, "Unknown", "DeploymentPaused", "Deployment is paused"),
+        (true, false) => set_progress(deployment, "Unknown", "DeploymentResumed", "Deployment is resumed"),
+        _ => {}
     }
 }
 
 /// Returns whether the Deployment's last rollout was to this ReplicaSet and completed.
-pub fn has_finished(deployment: &Value, set: &OwnedReplicaSet) -> bool {
-    json::condition(deployment, PROGRESSING).is_some_and(|found| {
-        found["reason"] == NEW_SET_AVAILABLE && json::text(found, "message").contains(&set.key.name)
-    })
+pub fn has_finished(deployment: &DeploymentSync<'_>, set: &OwnedReplicaSet) -> bool {
+    let progress = progress(deployment).map(Condition::spec);
+    progress.is_some_and(|progress| progress.reason == NEW_SET_AVAILABLE && progress.message.contains(&set.key.name))
 }
 
 /// Starts the progress deadline when a ReplicaSet for the current template was created, or was found while no deadline
 /// was running.
-pub fn start_progress(deployment: &mut Value, new: &Option<OwnedReplicaSet>, cx: &ReconcileContext) {
-    let (Some(new), true) = (new, deadline_s(deployment).is_some()) else { return };
+pub fn start_progress(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet) {
+    if deadline_s(deployment).is_none() {
+        return;
+    }
     let name = &new.key.name;
     if new.record.is_none() {
-        let message = format!("Created new replica set \"{name}\"");
-        set_condition(deployment, PROGRESSING, "True", "NewReplicaSetCreated", &message, false, cx);
-    } else if json::condition(deployment, PROGRESSING).is_none_or(|found| found["reason"] == NEW_SET_AVAILABLE)
+        set_progress(deployment, "True", "NewReplicaSetCreated", &format!("Created new replica set \"{name}\""));
+    } else if progress(deployment).is_none_or(|progress| progress.spec().reason == NEW_SET_AVAILABLE)
         && !has_finished(deployment, new)
     {
-        let message = format!("Found new replica set \"{name}\"");
-        set_condition(deployment, PROGRESSING, "True", "FoundNewReplicaSet", &message, false, cx);
+        set_progress(deployment, "True", "FoundNewReplicaSet", &format!("Found new replica set \"{name}\""));
     }
 }
 
 /// Sets the Deployment's replica counts and its Available condition.
-pub fn set_counts(deployment: &mut Value, sets: &DeploymentReplicaSets, params: &RolloutParams, cx: &ReconcileContext) {
+pub fn set_counts(deployment: &mut DeploymentSync<'_>, sets: &DeploymentReplicaSets, params: &RolloutParams) {
     let sum = |of: fn(&OwnedReplicaSet) -> i64| sets.all().map(of).sum::<i64>();
-    let available = sum(|set| set.available);
-    let updated = sets.new.as_ref().map_or(0, |new| new.actual);
-    json::set(deployment, "status.observedGeneration", meta::generation(deployment).into());
-    json::set_count(deployment, "status.replicas", sum(|set| set.actual));
-    json::set_count(deployment, "status.updatedReplicas", updated);
-    json::set_count(deployment, "status.readyReplicas", sum(|set| set.ready));
-    json::set_count(deployment, "status.availableReplicas", available);
-    json::set_count(deployment, "status.unavailableReplicas", (sets.size() - available).max(0));
-    if available >= params.replicas - params.max_unavailable {
-        let message = "Deployment has minimum availability.";
-        set_condition(deployment, AVAILABLE, "True", "MinimumReplicasAvailable", message, false, cx);
-    } else {
-        let message = "Deployment does not have minimum availability.";
-        set_condition(deployment, AVAILABLE, "False", "MinimumReplicasUnavailable", message, false, cx);
-    }
+    let (available, status) = (sum(|set| set.available), &mut deployment.status);
+    status.observed_generation = Some(deployment.current.header.generation);
+    status.replicas = typed::nonzero(sum(|set| set.actual));
+    status.updated_replicas = typed::nonzero(sets.new.as_ref().map_or(0, |new| new.actual));
+    status.ready_replicas = typed::nonzero(sum(|set| set.ready));
+    status.available_replicas = typed::nonzero(available);
+    status.unavailable_replicas = typed::nonzero(sets.size() - available);
+    let (status, reason, message) = match available >= params.replicas - params.max_unavailable {
+        true => ("True", "MinimumReplicasAvailable", "Deployment has minimum availability."),
+        false => ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability."),
+    };
+    set_condition(deployment, &ConditionSpec { kind: AVAILABLE, status, reason, message }, false);
 }
 
 /// Returns whether the rollout is complete: all desired pods are updated and available, and no old pods remain.
@@ -121,73 +120,68 @@ pub fn is_complete(sets: &DeploymentReplicaSets, params: &RolloutParams) -> bool
 
 /// Sets the Deployment's counts and conditions, and returns the time until the progress deadline must be checked.
 pub fn sync(
-    deployment: &mut Value,
+    deployment: &mut DeploymentSync<'_>,
     sets: &DeploymentReplicaSets,
     params: &RolloutParams,
     rolling_out: bool,
-    cx: &ReconcileContext,
 ) -> Option<Duration> {
-    let before = RolloutProgress::read(deployment);
-    set_counts(deployment, sets, params, cx);
-    copy_condition(deployment, FAILURE, sets.new.iter().chain(&sets.old), cx);
-    copy_condition(deployment, crate::controllers::apps::start_order::STARTED, sets.new.iter(), cx);
+    let before = RolloutProgress::read(&deployment.status);
+    set_counts(deployment, sets, params);
+    copy_condition(deployment, REPLICA_FAILURE, sets.new.iter().chain(&sets.old));
+    copy_condition(deployment, STARTED, sets.new.iter());
     if !rolling_out {
         return None;
     }
     let Some(deadline_s) = deadline_s(deployment) else {
-        json::remove_condition(deployment, PROGRESSING);
+        conditions::remove(&mut deployment.status.conditions, PROGRESSING);
         return None;
     };
-    let after = RolloutProgress::read(deployment);
-    let reason = json::condition(deployment, PROGRESSING).map_or("", |current| json::text(current, "reason"));
-    if after.total == after.updated && reason == NEW_SET_AVAILABLE {
+    let after = RolloutProgress::read(&deployment.status);
+    if after.total == after.updated && progress_reason(deployment) == NEW_SET_AVAILABLE {
         return None;
     }
     let subject = match &sets.new {
         Some(new) => format!("ReplicaSet \"{}\"", new.key.name),
-        None => format!("Deployment \"{}\"", meta::name(deployment)),
+        None => format!("Deployment \"{}\"", deployment.key.name),
     };
     if is_complete(sets, params) {
-        let message = format!("{subject} has successfully progressed.");
-        set_condition(deployment, PROGRESSING, "True", NEW_SET_AVAILABLE, &message, false, cx);
+        set_progress(deployment, "True", NEW_SET_AVAILABLE, &format!("{subject} has successfully progressed."));
         return None;
     }
     if after.is_ahead_of(&before) {
-        let message = format!("{subject} is progressing.");
-        set_condition(deployment, PROGRESSING, "True", "ReplicaSetUpdated", &message, true, cx);
+        let message = &format!("{subject} is progressing.");
+        let renewed = ConditionSpec { kind: PROGRESSING, status: "True", reason: "ReplicaSetUpdated", message };
+        set_condition(deployment, &renewed, true);
         return Some(Duration::from_secs(u64::try_from(deadline_s).unwrap_or(0) + 1));
     }
-    let left_ms = left_ms(deployment, deadline_s, cx)?;
+    let left_ms = left_ms(deployment, deadline_s)?;
     if left_ms >= 0 {
-        return Some(Duration::from_millis(u64::try_from(left_ms).unwrap_or(0) + 1000));
+        return Some(Duration::from_millis(left_ms.unsigned_abs() + 1000));
     }
-    let message = format!("{subject} has timed out progressing.");
-    set_condition(deployment, PROGRESSING, "False", TIMED_OUT, &message, false, cx);
+    set_progress(deployment, "False", TIMED_OUT, &format!("{subject} has timed out progressing."));
     None
 }
 
 /// Copies a condition from the first ReplicaSet that has it to the Deployment, or removes it if none does.
 fn copy_condition<'a>(
-    deployment: &mut Value,
+    deployment: &mut DeploymentSync<'_>,
     kind: &str,
     mut sets: impl Iterator<Item = &'a OwnedReplicaSet>,
-    cx: &ReconcileContext,
 ) {
-    let Some(found) = sets.find_map(|set| json::condition(&set.object, kind)) else {
-        return json::remove_condition(deployment, kind);
+    let Some(found) = sets.find_map(|set| conditions::find(&set.object.status.as_ref()?.conditions, kind)) else {
+        return conditions::remove(&mut deployment.status.conditions, kind);
     };
-    let [status, reason, message] = ["status", "reason", "message"].map(|name| json::text(found, name));
-    let reworded = json::condition(deployment, kind).is_some_and(|current| json::text(current, "message") != message);
-    set_condition(deployment, kind, status, reason, message, reworded, cx);
+    let current = conditions::find(&deployment.status.conditions, kind);
+    let is_reworded = current.is_some_and(|current| current.spec().message != found.spec().message);
+    set_condition(deployment, &found.spec(), is_reworded);
 }
 
 /// Returns the milliseconds until the progress deadline, or `None` if no deadline is running.
-fn left_ms(deployment: &Value, deadline_s: i64, cx: &ReconcileContext) -> Option<i64> {
-    let current = json::condition(deployment, PROGRESSING)?;
-    if matches!(json::text(current, "reason"), NEW_SET_AVAILABLE | TIMED_OUT) {
+fn left_ms(deployment: &DeploymentSync<'_>, deadline_s: i64) -> Option<i64> {
+    if matches!(progress_reason(deployment), NEW_SET_AVAILABLE | TIMED_OUT) {
         return None;
     }
-    Some(json::time_ms(current, "lastUpdateTime")? + deadline_s * 1000 - cx.now_ms())
+    Some(typed::time_ms(&progress(deployment)?.last_update_time)? + deadline_s * 1000 - deployment.cx.now_ms())
 }
 
 /// The status counts of a Deployment that show whether its rollout has progressed.
@@ -199,13 +193,10 @@ struct RolloutProgress {
 }
 
 impl RolloutProgress {
-    fn read(deployment: &Value) -> Self {
-        Self {
-            total: json::count(deployment, "status.replicas"),
-            updated: json::count(deployment, "status.updatedReplicas"),
-            ready: json::count(deployment, "status.readyReplicas"),
-            available: json::count(deployment, "status.availableReplicas"),
-        }
+    fn read(status: &DeploymentStatus) -> Self {
+        let counts = [status.replicas, status.updated_replicas, status.ready_replicas, status.available_replicas];
+        let [total, updated, ready, available] = counts.map(|count| i64::from(count.unwrap_or(0)));
+        Self { total, updated, ready, available }
     }
 
     fn is_ahead_of(&self, before: &Self) -> bool {

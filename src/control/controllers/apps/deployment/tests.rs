@@ -1,11 +1,14 @@
 use std::time::Duration;
 
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use objects::meta;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use state::Key;
 
 use super::*;
 use crate::harness::{ControlHarness, deployment};
+use crate::object::json;
 
 fn web() -> Key {
     Key::new("apps", "deployments", "default", "web")
@@ -61,9 +64,9 @@ fn a_deployment_comes_up() {
     assert_eq!(counts(&world), [3, 3, 3, 3, 0]);
     assert_eq!(progressing(&world), ("True".into(), "NewReplicaSetAvailable".into()));
     let (_, set) = world.list("apps", "replicasets", "default").remove(0);
-    let hash = json::entry(&set, "metadata.labels", revisions::HASH_LABEL).expect("labelled").to_owned();
+    let hash = json::entry(&set, "metadata.labels", template_hash::HASH_LABEL).expect("labelled").to_owned();
     assert_eq!(meta::name(&set), format!("web-{hash}"));
-    assert_eq!(set["spec"]["selector"]["matchLabels"][revisions::HASH_LABEL], hash.as_str());
+    assert_eq!(set["spec"]["selector"]["matchLabels"][template_hash::HASH_LABEL], hash.as_str());
     assert_eq!(json::entry(&set, "metadata.annotations", revisions::DESIRED_REPLICAS), Some("3"));
     assert_eq!(json::entry(&set, "metadata.annotations", revisions::MAX_REPLICAS), Some("4"));
     let nodes: std::collections::BTreeSet<_> = world.pods().iter().map(|(_, pod)| pod.header.node.clone()).collect();
@@ -211,7 +214,7 @@ fn a_replica_set_name_collision_changes_the_hash() {
     let mut world = running(1, json!({}));
     let mut next = world.object(&web());
     next["spec"]["template"]["spec"]["containers"][0]["image"] = "image:2".into();
-    let name = format!("web-{}", revisions::hash(&next));
+    let name = format!("web-{}", template_hash::hash(&next["spec"]["template"], None));
     let mut stranger = deployment("other", 0);
     stranger["kind"] = "ReplicaSet".into();
     stranger["metadata"]["name"] = name.into();
@@ -232,22 +235,23 @@ fn deleting_a_deployment_deletes_its_replica_sets_and_pods() {
 
 #[test]
 fn percentages_are_rounded_up_or_down() {
+    let percent = |text: &str| Some(IntOrString::String(text.into()));
     for (value, replicas, up, down) in [
-        (json!("25%"), 10, 3, 2),
-        (json!("25%"), 1, 1, 0),
-        (json!("0%"), 5, 0, 0),
-        (json!("100%"), 5, 5, 5),
-        (json!(2), 5, 2, 2),
-        (json!(null), 4, 1, 1),
+        (percent("25%"), 10, 3, 2),
+        (percent("25%"), 1, 1, 0),
+        (percent("0%"), 5, 0, 0),
+        (percent("100%"), 5, 5, 5),
+        (Some(IntOrString::Int(2)), 5, 2, 2),
+        (None, 4, 1, 1),
     ] {
-        assert_eq!(rollout::resolve_int_or_percent(&value, replicas, true), up, "{value} of {replicas} up");
-        assert_eq!(rollout::resolve_int_or_percent(&value, replicas, false), down, "{value} of {replicas} down");
+        let resolved = [Rounding::Up, Rounding::Down].map(|way| resolve_int_or_percent(value.as_ref(), replicas, way));
+        assert_eq!(resolved, [up, down], "{value:?} of {replicas}");
     }
 }
 
 /// Returns the number of ready pods and the sum of the ReplicaSet sizes.
 fn available_and_total(world: &ControlHarness) -> (i64, i64) {
-    let ready = world.pods().iter().filter(|(_, pod)| emit::field(pod, "ready") == "true").count();
+    let ready = world.pods().iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count();
     let total =
         world.list("apps", "replicasets", "default").iter().map(|(_, set)| json::count(set, "spec.replicas")).sum();
     (i64::try_from(ready).expect("few"), total)

@@ -13,20 +13,24 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use k8s_openapi::api::batch::v1::{Job, UncountedTerminatedPods};
+use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 use objects::meta;
-use serde_json::{Value, json};
-use state::{ChangeEvent, Command, Key, Record, State};
+use objects::typed::{self, DecodeError, PartialObjectMetadata};
+use serde_json::Value;
+use state::{ChangeEvent, Key, Record, State};
 
 use crate::budget::MAX_PLAN_COMMANDS;
-use crate::controllers::apps::workload::{self, KeyedRecord, WorkloadSync};
+use crate::controllers::apps::start_order;
+use crate::controllers::apps::workload::{self, KeyedRecord, PODS, WorkloadSync};
 use crate::controllers::keys_of;
 use crate::node::fencing_lease;
-use crate::object::emit::{self, EventSpec};
-use crate::object::json::ConditionSpec;
-use crate::object::{json, record};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::object::conditions::{self, ConditionSpec};
+use crate::object::header::{JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};
+use crate::object::{query, record, write};
+use crate::{Controller, Plan, ReconcileContext, WriteIntent};
 use indexes::CompletionIndexSet;
-use policy::{JobOutcome, PodFailureAction};
+use policy::{JobTermination, PodFailureAction};
 
 /// API group and resource name of Jobs.
 pub const JOBS: (&str, &str) = ("batch", "jobs");
@@ -41,16 +45,11 @@ const MAX_COUNTED_BYTES: usize = 1 << 20;
 const TERMINATION_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The controller that runs the pods of Jobs and deletes finished Jobs after their TTL.
-pub const CONTROLLER: Controller = Controller { name: "job", watches: &[JOBS, ("", "pods")], keys, reconcile, resync };
+pub const CONTROLLER: Controller = Controller { name: "job", watches: &[JOBS, PODS], keys, reconcile, resync };
 
 /// Returns whether a pod has the tracking finalizer, which means that its Job has not counted it yet.
 pub fn is_tracked(pod: &Record) -> bool {
     pod.header.finalizers.iter().any(|finalizer| finalizer == TRACKING_FINALIZER)
-}
-
-/// Returns whether a Job has the Complete or Failed condition.
-pub fn is_finished(job: &Record) -> bool {
-    !emit::field(job, "finished").is_empty()
 }
 
 /// Returns whether a pod has the tracking finalizer but its Job is missing, terminating or finished.
@@ -58,20 +57,22 @@ fn is_abandoned(state: &State, key: &Key, pod: &Record) -> bool {
     let job = || {
         state.get(
             state
-                .by_uid(emit::controller_of(pod)?)
+                .by_uid(query::controller_of(pod)?)
                 .filter(|job| job.resource == JOBS.1 && job.namespace == key.namespace)?,
         )
     };
-    is_tracked(pod) && job().is_none_or(|job| job.header.deletion_ms != 0 || is_finished(job))
+    is_tracked(pod) && job().is_none_or(|job| job.header.deletion_ms != 0 || JobHeader::new(job).is_finished())
 }
 
 fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     let mut keys = workload::keys(state, event, JOBS);
     match (event.key.resource.as_str(), &event.old, &event.new) {
         ("pods", _, Some(pod)) if is_abandoned(state, &event.key, pod) => keys.push(event.key.clone()),
-        ("jobs", Some(job), _) if emit::changes(event, |job| (job.header.deletion_ms, is_finished(job))) => {
+        ("jobs", Some(job), _)
+            if query::changes(event, |job| (job.header.deletion_ms, JobHeader::new(job).is_finished())) =>
+        {
             keys.extend(
-                emit::controlled_by(state, &job.header.uid, "pods")
+                query::controlled_by(state, &job.header.uid, "pods")
                     .filter(|(_, pod)| is_tracked(pod))
                     .map(|(key, _)| key.clone()),
             );
@@ -87,7 +88,7 @@ fn resync(state: &State) -> Vec<Key> {
 }
 
 struct JobSync<'a> {
-    workload: WorkloadSync<'a>,
+    workload: WorkloadSync<'a, Job>,
     pods: Vec<KeyedRecord<'a>>,
     active: Vec<KeyedRecord<'a>>,
     /// The Job's `spec.completions` if it is an Indexed Job.
@@ -100,82 +101,78 @@ struct JobSync<'a> {
     fail_job_message: Option<String>,
     /// The failed indexes that may be retried, each with its failure count and its last pod.
     retries: BTreeMap<usize, (usize, &'a Record)>,
-    /// The operations that are applied atomically with the Job's status update.
-    status_command: Command,
+    /// The writes that are applied atomically with the Job's status update.
+    status_writes: WriteIntent,
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
-    if key.resource == "pods" {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+    if key.resource == PODS.1 {
         let pod = state.get(key).filter(|pod| is_abandoned(state, key, pod));
-        return Plan {
-            commands: pod.and_then(|pod| emit::remove_finalizer(key, pod, TRACKING_FINALIZER)).into_iter().collect(),
-            ..Plan::default()
-        };
+        let release = pod.and_then(|pod| write::remove_finalizer(key, pod, TRACKING_FINALIZER, cx));
+        return Ok(Plan { writes: release.into_iter().collect(), ..Plan::default() });
     }
-    let Some(workload) = WorkloadSync::read(state, key, "job-controller", cx).filter(WorkloadSync::is_alive) else {
-        return Plan::default();
-    };
-    if is_finished(workload.current) {
-        return expire(workload);
+    let workload = WorkloadSync::<Job>::read(state, key, "job-controller", cx)?;
+    let Some(workload) = workload.filter(WorkloadSync::is_alive) else { return Ok(Plan::default()) };
+    if let Some(outcome) = JobHeader::new(workload.current).outcome() {
+        return expire(workload, outcome);
     }
-    if !matches!(json::text(&workload.object, "spec.managedBy"), "" | "kubernetes.io/job-controller") {
-        return Plan::default();
+    if !matches!(workload.spec().managed_by.as_deref(), None | Some("" | "kubernetes.io/job-controller")) {
+        return Ok(Plan::default());
     }
-    let mut job = JobSync::read(workload);
-    let may_run = job.sync_start();
-    let all_counted = job.count_finished_pods();
-    match job.outcome() {
-        Some(end) => job.terminate(&end),
-        None if all_counted => job.manage_pods(may_run),
+    let mut job = JobSync::read(workload)?;
+    let may_run = job.sync_start()?;
+    let all_counted = job.count_finished_pods()?;
+    match job.termination() {
+        Some(termination) => job.terminate(&termination),
+        None if all_counted => job.manage_pods(may_run)?,
         None => {}
     }
-    job.finish()
+    Ok(job.finish())
 }
 
 /// Deletes a finished Job after `ttlSecondsAfterFinished`, but not before the workloads that start after it have
 /// started.
-fn expire(mut workload: WorkloadSync<'_>) -> Plan {
-    let ended_ms = json::condition(&workload.object, emit::field(workload.current, "finished"))
-        .and_then(|end| json::time_ms(end, "lastTransitionTime"));
-    if let Some((ended_ms, seconds)) = ended_ms.zip(json::int(&workload.object, "spec.ttlSecondsAfterFinished"))
-        && workload.plan.is_due(ended_ms + seconds * 1000, workload.cx)
+fn expire(mut job: WorkloadSync<'_, Job>, outcome: JobOutcome) -> Result<Plan, DecodeError> {
+    let ended_ms = conditions::find(&job.status.conditions, outcome.condition_type())
+        .and_then(|condition| typed::time_ms(&condition.last_transition_time));
+    if let Some((ended_ms, seconds)) = ended_ms.zip(job.spec().ttl_seconds_after_finished)
+        && job.plan.is_due(ended_ms + i64::from(seconds) * 1000, job.cx)
     {
-        if emit::field(workload.current, "finished") == "Complete"
-            && crate::controllers::apps::start_order::is_awaited(workload.state, workload.key)
-        {
-            workload.plan.requeue_after(workload::CREATE_RETRY_DELAY);
+        if outcome == JobOutcome::Complete && start_order::is_awaited(job.state, job.key)? {
+            job.plan.requeue_after(workload::CREATE_RETRY_DELAY);
         } else {
-            workload.plan.commands.extend(emit::delete_in_foreground(workload.key, workload.current, workload.cx));
+            job.plan.writes.extend(write::delete_in_foreground(job.key, job.current, job.cx));
         }
     }
-    workload.plan
+    Ok(job.plan)
 }
 
 fn has_succeeded(pod: &Record) -> bool {
-    emit::field(pod, "status.phase") == "Succeeded"
+    PodHeader::new(pod).phase() == Some(PodPhase::Succeeded)
 }
 
 fn is_terminating(pod: &Record) -> bool {
-    pod.header.deletion_ms != 0 && emit::may_run(pod)
+    pod.header.deletion_ms != 0 && PodHeader::new(pod).may_run()
 }
 
 impl<'a> JobSync<'a> {
-    fn read(mut workload: WorkloadSync<'a>) -> Self {
-        let pods = workload.claim(("", "pods"), |_| true);
-        let (status, completions) = (&workload.object["status"], json::size(&workload.object, "spec.completions"));
-        Self {
-            active: pods.iter().filter(|(_, pod)| emit::is_active(pod)).copied().collect(),
+    fn read(mut workload: WorkloadSync<'a, Job>) -> Result<Self, DecodeError> {
+        let pods = workload.claim(PODS, |_| true)?;
+        let (status, completions) = (&workload.status, typed::size(workload.spec().completions));
+        let indexes = |text: Option<&str>| CompletionIndexSet::parse(text.unwrap_or(""), completions);
+        Ok(Self {
+            active: pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_active()).copied().collect(),
             pods,
-            index_count: (workload.object["spec"]["completionMode"] == "Indexed").then_some(completions),
-            succeeded: json::size(status, "succeeded"),
-            failed: json::size(status, "failed"),
-            completed_indexes: CompletionIndexSet::parse(json::text(status, "completedIndexes"), completions),
-            failed_indexes: CompletionIndexSet::parse(json::text(status, "failedIndexes"), completions),
+            index_count: (workload.spec().completion_mode.as_deref() == Some("Indexed")).then_some(completions),
+            succeeded: typed::size(status.succeeded),
+            failed: typed::size(status.failed),
+            completed_indexes: indexes(status.completed_indexes.as_deref()),
+            failed_indexes: indexes(status.failed_indexes.as_deref()),
             fail_job_message: None,
             retries: BTreeMap::new(),
-            status_command: Command::default(),
+            status_writes: WriteIntent::default(),
             workload,
-        }
+        })
     }
 
     /// Returns the pod's completion index if that index has neither completed nor finally failed.
@@ -187,58 +184,55 @@ impl<'a> JobSync<'a> {
 
     /// Returns whether a terminating pod must not be replaced or counted yet, so that it may still succeed.
     fn delays_replacement(&self, pod: &Record) -> bool {
-        is_terminating(pod)
-            && (self.workload.object["spec"]["podReplacementPolicy"] == "Failed" || fencing_lease::is_exclusive(pod))
+        let waits_for_failure = self.workload.spec().pod_replacement_policy.as_deref() == Some("Failed");
+        is_terminating(pod) && (waits_for_failure || fencing_lease::is_exclusive(pod))
     }
 
-    fn with_status(&mut self, command: Option<Command>) {
-        self.status_command = emit::combine(std::mem::take(&mut self.status_command), command);
+    fn with_status(&mut self, intent: Option<WriteIntent>) {
+        self.status_writes = std::mem::take(&mut self.status_writes).and(intent);
+    }
+
+    fn has_condition(&self, kind: &str) -> bool {
+        conditions::is_true(&self.workload.status.conditions, kind)
     }
 
     /// Sets a condition on the Job. If it changed, also records an Event of the given type and reason.
     fn set_condition(&mut self, condition: &ConditionSpec<'_>, event: Option<(&str, &str)>) {
-        let WorkloadSync { state, object, component, cx, .. } = &mut self.workload;
-        if json::set_condition(object, condition, "lastProbeTime", &cx.time())
-            && let Some((kind, reason)) = event
-        {
-            let event_command = emit::record_event(
-                state,
-                object,
-                &EventSpec { component, event_type: kind, reason, message: condition.message },
-                cx,
-            );
-            self.with_status(event_command);
-        }
+        let now = self.workload.cx.now;
+        let Some(changed) = conditions::set(&mut self.workload.status.conditions, condition, now) else { return };
+        changed.last_probe_time = Some(typed::time(now));
+        let event = event.and_then(|(event_type, reason)| self.workload.event(event_type, reason, condition.message));
+        self.with_status(event);
     }
 
     /// Updates the Suspended condition and `status.startTime`, and returns whether the Job may run pods. The active
     /// deadline counts from the last start or resume.
-    fn sync_start(&mut self) -> bool {
-        let (kind, suspended) = ("Suspended", json::flag(&self.workload.object, "spec.suspend"));
+    fn sync_start(&mut self) -> Result<bool, DecodeError> {
+        let (kind, suspended) = ("Suspended", self.workload.spec().suspend == Some(true));
         if suspended {
             self.set_condition(
                 &ConditionSpec { kind, status: "True", reason: "JobSuspended", message: "Job suspended" },
                 Some(("Normal", "Suspended")),
             );
-            json::remove(&mut self.workload.object, "status.startTime");
-        } else if json::condition(&self.workload.object, kind).is_some() {
+            self.workload.status.start_time = None;
+        } else if conditions::find(&self.workload.status.conditions, kind).is_some() {
             self.set_condition(
                 &ConditionSpec { kind, status: "False", reason: "JobResumed", message: "Job resumed" },
                 Some(("Normal", "Resumed")),
             );
         }
-        let may_run = !suspended && self.workload.may_start(!self.pods.is_empty());
+        let may_run = !suspended && self.workload.may_start(!self.pods.is_empty())?;
         if may_run {
-            meta::set_if_absent(&mut self.workload.object, &["status", "startTime"], self.workload.cx.time().into());
+            self.workload.status.start_time.get_or_insert(typed::time(self.workload.cx.now));
         }
-        may_run
+        Ok(may_run)
     }
 
     /// Counts finished pods and removes their tracking finalizers. Returns false if the size limit stopped the counting
     /// early.
-    fn count_finished_pods(&mut self) -> bool {
+    fn count_finished_pods(&mut self) -> Result<bool, DecodeError> {
         let mut ended = self.pods.clone();
-        ended.retain(|(_, pod)| is_tracked(pod) && !emit::is_active(pod) && !self.delays_replacement(pod));
+        ended.retain(|(_, pod)| is_tracked(pod) && !PodHeader::new(pod).is_active() && !self.delays_replacement(pod));
         ended.sort_by_key(|(_, pod)| (!has_succeeded(pod), pod.created));
         let tracked = BTreeSet::from_iter(
             self.pods
@@ -246,86 +240,86 @@ impl<'a> JobSync<'a> {
                 .filter(|(_, pod)| is_tracked(pod))
                 .filter_map(|(_, pod)| Some((self.pending_index(pod)?, pod.created))),
         );
-        let is_over = [false, true].map(|succeeds| {
-            json::condition_status(&self.workload.object, JobOutcome::conditions(succeeds)[0]) == "True"
-        });
+        let [has_failed, has_met_criteria] =
+            [false, true].map(|succeeds| self.has_condition(JobTermination::conditions(succeeds)[0]));
         let mut bytes = 0;
         for (key, pod) in ended {
             if has_succeeded(pod) {
                 self.succeeded += 1;
                 self.pending_index(pod).into_iter().for_each(|index| self.completed_indexes.insert(index));
-            } else if !is_over[1] {
+            } else if !has_met_criteria {
                 let is_followed = |index| tracked.range((index, pod.created + 1)..(index + 1, 0)).next().is_some();
-                if !self.count_failure(pod, is_over[0] || self.pending_index(pod).is_some_and(is_followed)) {
+                if !self.count_failure(pod, has_failed || self.pending_index(pod).is_some_and(is_followed))? {
                     continue;
                 }
             }
-            self.with_status(emit::remove_finalizer(key, pod, TRACKING_FINALIZER));
+            self.with_status(write::remove_finalizer(key, pod, TRACKING_FINALIZER, self.workload.cx));
             bytes += pod.body.len() + pod.managed_fields.len();
             if bytes > MAX_COUNTED_BYTES {
                 break;
             }
         }
         self.succeeded = self.index_count.map_or(self.succeeded, |_| self.completed_indexes.count());
-        bytes <= MAX_COUNTED_BYTES
+        Ok(bytes <= MAX_COUNTED_BYTES)
     }
 
     /// Counts a failed pod, or returns false if it must stay tracked. With `backoffLimitPerIndex`, the pod stores its
     /// index's failure count until that is passed on to the next pod.
-    fn count_failure(&mut self, pod: &'a Record, is_passed_on: bool) -> bool {
-        let object = record::parse(pod);
-        let action = policy::match_failure_policy(&self.workload.object, &object);
+    fn count_failure(&mut self, pod: &'a Record, is_passed_on: bool) -> Result<bool, DecodeError> {
+        let object = record::decode::<Pod>(pod)?;
+        let action = policy::match_failure_policy(self.workload.spec(), &object);
         let weight = usize::from(action != PodFailureAction::Ignore);
-        let limit = self.workload.object["spec"]["backoffLimitPerIndex"].as_u64();
+        let limit = self.workload.spec().backoff_limit_per_index;
         if let PodFailureAction::FailJob(why) = action {
             self.fail_job_message.get_or_insert(why);
-        } else if let Some((index, limit)) = self.pending_index(pod).zip(limit).filter(|_| !is_passed_on) {
-            let failures = weight.saturating_add(meta::annotation(&object, INDEX_FAILURE_COUNT).parse().unwrap_or(0));
-            if action != PodFailureAction::FailIndex && failures as u64 <= limit {
+        } else if let Some(index) = self.pending_index(pod).filter(|_| limit.is_some() && !is_passed_on) {
+            let earlier = typed::annotation(&object.metadata, INDEX_FAILURE_COUNT).and_then(|count| count.parse().ok());
+            let failures = weight.saturating_add(earlier.unwrap_or(0));
+            if action != PodFailureAction::FailIndex && failures <= typed::size(limit) {
                 self.retries.insert(index, (failures, pod));
-                return false;
+                return Ok(false);
             }
             self.failed_indexes.insert(index);
         }
         self.failed += weight;
-        true
+        Ok(true)
     }
 
     /// Deletes the Job's remaining pods, and then sets its terminal condition. It does not wait for pods on nodes that
     /// are not Ready.
-    fn terminate(&mut self, JobOutcome { succeeds, reason, message }: &JobOutcome) {
+    fn terminate(&mut self, JobTermination { succeeds, reason, message }: &JobTermination) {
         let [known, over] =
-            JobOutcome::conditions(*succeeds).map(|kind| ConditionSpec { kind, status: "True", reason, message });
-        let was_known = json::condition_status(&self.workload.object, known.kind) == "True";
+            JobTermination::conditions(*succeeds).map(|kind| ConditionSpec { kind, status: "True", reason, message });
+        let was_known = self.has_condition(known.kind);
         self.set_condition(&known, None);
         self.active.iter().filter(|_| was_known).for_each(|pod| self.workload.delete(*pod));
         let is_node_ready = |pod: &Record| {
-            self.workload.state.get(&Key::node(&pod.header.node)).is_some_and(|node| emit::is_ready(node))
+            self.workload.state.get(&Key::node(&pod.header.node)).is_some_and(|node| NodeHeader::new(node).is_ready())
         };
         if self.pods.iter().any(|(_, pod)| {
-            if is_terminating(pod) { is_node_ready(pod) } else { is_tracked(pod) || emit::is_active(pod) }
+            if is_terminating(pod) { is_node_ready(pod) } else { is_tracked(pod) || PodHeader::new(pod).is_active() }
         }) {
             return self.workload.plan.requeue_after(TERMINATION_POLL_INTERVAL);
         }
         self.pods.clear();
         self.set_condition(&over, Some(if *succeeds { ("Normal", "Completed") } else { ("Warning", reason) }));
         if *succeeds {
-            json::set(&mut self.workload.object, "status.completionTime", self.workload.cx.time().into());
+            self.workload.status.completion_time = Some(typed::time(self.workload.cx.now));
         }
     }
 
     /// Creates or deletes pods to match the Job's parallelism and remaining completions. Upstream: `manageJob`.
-    fn manage_pods(&mut self, may_run: bool) {
-        let spec = &self.workload.object["spec"];
-        let left = match spec["completions"].is_null() {
+    fn manage_pods(&mut self, may_run: bool) -> Result<(), DecodeError> {
+        let spec = self.workload.spec();
+        let left = match spec.completions {
             _ if !may_run => 0,
             // In a work queue Job, a successful pod means that the queue is empty.
-            true if self.succeeded > 0 => self.active.len(),
-            true => usize::MAX,
-            false => json::size(spec, "completions").saturating_sub(self.succeeded),
+            None if self.succeeded > 0 => self.active.len(),
+            None => usize::MAX,
+            completions => typed::size(completions).saturating_sub(self.succeeded),
         };
-        let (desired, mut busy, mut kept) = (left.min(json::size(spec, "parallelism")), BTreeSet::new(), 0);
-        self.active.sort_by_key(|(_, pod)| (!emit::is_ready(pod), pod.header.node.is_empty(), pod.created));
+        let (desired, mut busy, mut kept) = (left.min(typed::size(spec.parallelism)), BTreeSet::new(), 0);
+        self.active.sort_by_key(|(_, pod)| (!PodHeader::new(pod).is_ready(), pod.header.node.is_empty(), pod.created));
         for (key, pod) in self.active.clone() {
             if kept == desired
                 || (self.index_count.is_some() && !self.pending_index(pod).is_some_and(|index| busy.insert(index)))
@@ -335,9 +329,9 @@ impl<'a> JobSync<'a> {
             }
             kept += 1;
             if !is_tracked(pod) && self.workload.has_budget() {
-                let mut adopted = record::parse(pod);
-                json::list(&mut adopted, "metadata.finalizers").push(TRACKING_FINALIZER.into());
-                self.workload.plan.commands.extend(emit::update(key, pod, &adopted));
+                let mut adopted = record::read::<PartialObjectMetadata>(pod)?;
+                adopted.edit().metadata.finalizers.get_or_insert_default().push(TRACKING_FINALIZER.into());
+                self.workload.plan.writes.extend(write::update(key, pod, &adopted.into_json(), self.workload.cx));
             }
         }
         let awaited = Vec::from_iter(
@@ -345,100 +339,111 @@ impl<'a> JobSync<'a> {
         );
         let missing = desired.saturating_sub(kept + awaited.len()).min(MAX_PLAN_COMMANDS);
         busy.extend(awaited.into_iter().flatten());
-        if missing > 0 && self.has_backed_off() {
-            for index in self.next_indexes(missing, busy) {
-                let pod = self.new_pod(index);
-                if !self.workload.create(("", "pods"), pod) {
+        if missing > 0 && self.has_backed_off()? {
+            for index in self.next_indexes(missing, busy)? {
+                if !self.create_pod(index) {
                     break;
                 }
             }
         }
+        Ok(())
     }
 
     /// Deletes a surplus pod without counting it as failed.
     fn delete_surplus_pod(&mut self, key: &Key, pod: &Record) {
+        if !self.workload.has_budget() {
+            return;
+        }
         let mut untracked = pod.clone();
         untracked.header.finalizers.retain(|finalizer| finalizer != TRACKING_FINALIZER);
-        let untrack = |pod: &mut Value| json::list(pod, "metadata.finalizers").retain(|one| one != TRACKING_FINALIZER);
-        if let Some(command) =
-            self.workload.has_budget().then(|| emit::delete_with(key, &untracked, self.workload.cx, untrack)).flatten()
-        {
-            self.workload.push(command, "SuccessfulDelete", &format!("Deleted pod: {}", key.name));
+        let finalizers = Value::from(untracked.header.finalizers.clone());
+        let untrack = |pod: &mut Value| meta::set(pod, &["metadata", "finalizers"], finalizers);
+        if let Some(deletion) = write::delete_with(key, &untracked, self.workload.cx, untrack) {
+            self.workload.push(deletion, "SuccessfulDelete", &format!("Deleted pod: {}", key.name));
         }
     }
 
     /// Returns whether the backoff for the failures since the last success has elapsed, and requeues the Job if not.
-    fn has_backed_off(&mut self) -> bool {
-        let ended =
-            || self.pods.iter().map(|(_, pod)| pod).filter(|pod| emit::is_finished(pod) && pod.header.deletion_ms == 0);
+    fn has_backed_off(&mut self) -> Result<bool, DecodeError> {
+        let pods = || self.pods.iter().map(|(_, pod)| pod);
+        let ended = || pods().filter(|pod| PodHeader::new(pod).is_finished() && pod.header.deletion_ms == 0);
         let success = ended().filter(|pod| has_succeeded(pod)).map(|pod| pod.revision).max();
         let failures = Vec::from_iter(ended().filter(|pod| Some(pod.revision) > success));
-        let last = failures
-            .iter()
-            .max_by_key(|pod| pod.revision)
-            .filter(|_| self.workload.object["spec"]["backoffLimitPerIndex"].is_null());
-        last.is_none_or(|last| self.workload.plan.is_due(policy::retry_at_ms(last, failures.len()), self.workload.cx))
+        match failures.iter().max_by_key(|pod| pod.revision) {
+            Some(last) if self.workload.spec().backoff_limit_per_index.is_none() => {
+                Ok(self.workload.plan.is_due(policy::retry_at_ms(last, failures.len())?, self.workload.cx))
+            }
+            _ => Ok(true),
+        }
     }
 
     /// Returns the lowest completion indexes that can start now, or `None` for each new pod of a non-indexed Job.
-    fn next_indexes(&mut self, count: usize, mut busy: BTreeSet<usize>) -> Vec<Option<usize>> {
-        let Some(end) = self.index_count else { return vec![None; count] };
-        let backing_off = self.retries.iter().filter(|(_, (failures, pod))| {
-            !self.workload.plan.is_due(policy::retry_at_ms(pod, *failures), self.workload.cx)
-        });
-        busy.extend(backing_off.map(|(index, _)| index));
+    fn next_indexes(&mut self, count: usize, mut busy: BTreeSet<usize>) -> Result<Vec<Option<usize>>, DecodeError> {
+        let Some(end) = self.index_count else { return Ok(vec![None; count]) };
+        for (index, (failures, pod)) in &self.retries {
+            if !self.workload.plan.is_due(policy::retry_at_ms(pod, *failures)?, self.workload.cx) {
+                busy.insert(*index);
+            }
+        }
         // Whole ranges are skipped at once, because a status can name two billion indexes in a few bytes.
         let all = std::iter::successors(Some(0), |index| {
             Some(self.failed_indexes.next_missing(self.completed_indexes.next_missing(index + 1)))
         })
         .take_while(|index| *index < end);
-        all.filter(|index| {
+        let free = all.filter(|index| {
             !self.completed_indexes.contains(*index) && !self.failed_indexes.contains(*index) && !busy.contains(index)
-        })
-        .map(Some)
-        .take(count)
-        .collect()
+        });
+        Ok(free.map(Some).take(count).collect())
     }
 
-    fn new_pod(&mut self, index: Option<usize>) -> Value {
-        let name =
-            index.map_or_else(|| self.workload.key.name.clone(), |index| format!("{}-{index}", self.workload.key.name));
-        let mut pod = self.workload.new_pod(None, &format!("{name}-"));
-        json::list(&mut pod, "metadata.finalizers").push(TRACKING_FINALIZER.into());
-        let Some(index) = index else { return pod };
-        pod["spec"]["hostname"] = name.into();
-        for path in ["metadata.labels", "metadata.annotations"] {
-            json::set_entry(&mut pod, path, COMPLETION_INDEX, index.to_string().into());
-        }
-        if !self.workload.object["spec"]["backoffLimitPerIndex"].is_null() {
-            let failures = self.retries.get(&index).map_or(0, |(failures, _)| *failures);
-            json::set_entry(&mut pod, "metadata.annotations", INDEX_FAILURE_COUNT, failures.to_string().into());
-        }
-        let from = json!({"fieldRef": {"fieldPath": format!("metadata.labels['{COMPLETION_INDEX}']")}});
-        for list in ["initContainers", "containers"] {
-            for variables in
-                meta::list_mut(&mut pod, &["spec", list]).iter_mut().map(|container| json::list(container, "env"))
-            {
-                if variables.iter().all(|one| one["name"] != "JOB_COMPLETION_INDEX") {
-                    variables.push(json!({"name": "JOB_COMPLETION_INDEX", "valueFrom": from}));
-                }
+    /// Creates a pod, for a completion index if the Job is indexed. Returns whether it was added to the plan.
+    fn create_pod(&mut self, index: Option<usize>) -> bool {
+        let job = &self.workload.key.name;
+        let name = index.map_or_else(|| job.clone(), |index| format!("{job}-{index}"));
+        let counts_per_index = self.workload.spec().backoff_limit_per_index.is_some();
+        self.workload.create_pod(None, &format!("{name}-"), |pod| {
+            pod.metadata.finalizers.get_or_insert_default().push(TRACKING_FINALIZER.into());
+            let Some(index) = index else { return };
+            set_completion_index(pod, index, name);
+            if counts_per_index {
+                let failures = self.retries.get(&index).map_or(0, |(failures, _)| *failures);
+                typed::set_annotation(&mut pod.metadata, INDEX_FAILURE_COUNT, failures.to_string());
             }
-        }
-        pod
+        })
     }
 
     fn finish(mut self) -> Plan {
-        let ready = self.active.iter().filter(|(_, pod)| emit::is_ready(pod)).count();
+        let ready = self.active.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count();
         let terminating = self.pods.iter().filter(|(_, pod)| is_terminating(pod)).count();
-        let counts = [("active", self.active.len()), ("succeeded", self.succeeded), ("failed", self.failed)];
-        self.workload.set_status_counts(&[("ready", ready), ("terminating", terminating)], &counts);
-        let per_index = !self.workload.object["spec"]["backoffLimitPerIndex"].is_null();
-        let status = &mut self.workload.object["status"];
-        status["completedIndexes"] = json!(Some(self.completed_indexes.text()).filter(|text| !text.is_empty()));
-        status["failedIndexes"] = json!(per_index.then(|| self.failed_indexes.text()));
-        status["uncountedTerminatedPods"] = json!({});
-        self.with_status(emit::update(self.workload.key, self.workload.current, &self.workload.object));
-        self.workload.plan.commands.push_status((!self.status_command.ops.is_empty()).then_some(self.status_command));
+        let counts_per_index = self.workload.spec().backoff_limit_per_index.is_some();
+        let status = &mut self.workload.status;
+        status.ready = Some(typed::int32(ready));
+        status.terminating = Some(typed::int32(terminating));
+        status.active = typed::nonzero(self.active.len());
+        status.succeeded = typed::nonzero(self.succeeded);
+        status.failed = typed::nonzero(self.failed);
+        status.completed_indexes = Some(self.completed_indexes.text()).filter(|text| !text.is_empty());
+        status.failed_indexes = counts_per_index.then(|| self.failed_indexes.text());
+        status.uncounted_terminated_pods = Some(UncountedTerminatedPods::default());
+        let writes = self.status_writes.and(self.workload.status_update());
+        self.workload.plan.writes.push_status((!writes.is_empty()).then_some(writes));
         self.workload.plan
+    }
+}
+
+/// Gives a pod of an Indexed Job its hostname and exposes its index as a label, an annotation and a variable.
+fn set_completion_index(pod: &mut Pod, index: usize, hostname: String) {
+    const VARIABLE: &str = "JOB_COMPLETION_INDEX";
+    workload::set_label(&mut pod.metadata, COMPLETION_INDEX, &index.to_string());
+    typed::set_annotation(&mut pod.metadata, COMPLETION_INDEX, index.to_string());
+    let spec = pod.spec.get_or_insert_default();
+    spec.hostname = Some(hostname);
+    let label = ObjectFieldSelector { field_path: format!("metadata.labels['{COMPLETION_INDEX}']"), api_version: None };
+    let source = EnvVarSource { field_ref: Some(label), ..EnvVarSource::default() };
+    for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
+        let variables = container.env.get_or_insert_default();
+        if variables.iter().all(|variable| variable.name != VARIABLE) {
+            variables.push(EnvVar { name: VARIABLE.into(), value: None, value_from: Some(source.clone()) });
+        }
     }
 }

@@ -1,12 +1,15 @@
 //! Evaluates a Job's pod failure policy, backoff and end conditions, with Kubernetes' reasons and messages.
 
-use objects::meta;
-use serde_json::Value;
+use k8s_openapi::api::batch::v1::JobSpec;
+use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod};
+use objects::typed::{self, DecodeError};
 use state::Record;
 
 use super::JobSync;
 use super::indexes::CompletionIndexSet;
-use crate::object::{emit, json, record};
+use crate::object::conditions::{self, Condition};
+use crate::object::header::PodHeader;
+use crate::object::record;
 
 /// Initial delay before a Job replaces a failed pod, in milliseconds. It doubles with each consecutive failure.
 const INITIAL_BACKOFF_MS: i64 = 10_000;
@@ -25,8 +28,8 @@ pub enum PodFailureAction {
     FailJob(String),
 }
 
-/// The final outcome of a Job, with the reason and message for its conditions.
-pub struct JobOutcome {
+/// The decision that a Job ends, with the reason and message for its conditions.
+pub struct JobTermination {
     /// Whether the Job succeeded.
     pub succeeds: bool,
     /// The reason for the Job's terminal conditions, such as `BackoffLimitExceeded`.
@@ -35,7 +38,7 @@ pub struct JobOutcome {
     pub message: String,
 }
 
-impl JobOutcome {
+impl JobTermination {
     /// Returns two condition types: the one that is set as soon as the outcome is known, and the terminal one that
     /// follows when no pod is running.
     pub fn conditions(succeeds: bool) -> [&'static str; 2] {
@@ -43,30 +46,31 @@ impl JobOutcome {
     }
 }
 
-fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
-    json::items(pod, "status.containerStatuses").iter().chain(json::items(pod, "status.initContainerStatuses"))
+/// Returns the name and final state of each of a pod's containers and init containers that has terminated.
+fn terminated_containers(pod: &Pod) -> impl Iterator<Item = (&str, &ContainerStateTerminated)> {
+    let lists = pod.status.iter().flat_map(|status| [&status.container_statuses, &status.init_container_statuses]);
+    let statuses = lists.flatten().flatten();
+    statuses.filter_map(|status| Some((status.name.as_str(), status.state.as_ref()?.terminated.as_ref()?)))
 }
 
 /// Returns the action of the first `podFailurePolicy` rule that matches a failed pod.
-pub fn match_failure_policy(job: &Value, pod: &Value) -> PodFailureAction {
-    let name = format!("{}/{}", meta::namespace(pod), meta::name(pod));
-    for (at, rule) in json::items(job, "spec.podFailurePolicy.rules").iter().enumerate() {
-        let codes = &rule["onExitCodes"];
-        let exited = statuses(pod)
-            .filter(|status| codes["containerName"].is_null() || codes["containerName"] == status["name"])
-            .find_map(|status| {
-                let code =
-                    json::int(status, "state.terminated.exitCode").filter(|code| *code != 0 && codes.is_object())?;
-                (json::items(codes, "values").contains(&code.into()) == (codes["operator"] == "In")).then(|| {
-                    format!("Container {} for pod {name} failed with exit code {code}", json::text(status, "name"))
-                })
-            });
-        let holding = json::items(rule, "onPodConditions")
-            .iter()
-            .find(|one| one["status"] == json::condition_status(pod, json::text(one, "type")));
-        if let Some(why) = exited.or(holding.map(|one| format!("Pod {name} has condition {}", json::text(one, "type"))))
-        {
-            return match json::text(rule, "action") {
+pub fn match_failure_policy(job: &JobSpec, pod: &Pod) -> PodFailureAction {
+    let name = [&pod.metadata.namespace, &pod.metadata.name].map(|part| part.as_deref().unwrap_or("")).join("/");
+    for (at, rule) in job.pod_failure_policy.iter().flat_map(|policy| &policy.rules).enumerate() {
+        let exited = rule.on_exit_codes.as_ref().and_then(|codes| {
+            let (container, state) = terminated_containers(pod).find(|(container, state)| {
+                codes.container_name.as_deref().is_none_or(|only| only == *container)
+                    && state.exit_code != 0
+                    && codes.values.contains(&state.exit_code) == (codes.operator == "In")
+            })?;
+            Some(format!("Container {container} for pod {name} failed with exit code {}", state.exit_code))
+        });
+        let holding = typed::items(&rule.on_pod_conditions).iter().find(|pattern| {
+            let found = pod.status.as_ref().and_then(|status| conditions::find(&status.conditions, &pattern.type_));
+            found.is_some_and(|condition| pattern.status.as_ref() == Some(&condition.status))
+        });
+        if let Some(why) = exited.or(holding.map(|pattern| format!("Pod {name} has condition {}", pattern.type_))) {
+            return match rule.action.as_str() {
                 "Ignore" => PodFailureAction::Ignore,
                 "FailIndex" => PodFailureAction::FailIndex,
                 "FailJob" => PodFailureAction::FailJob(format!("{why} matching FailJob rule at index {at}")),
@@ -79,45 +83,44 @@ pub fn match_failure_policy(job: &Value, pod: &Value) -> PodFailureAction {
 
 /// Returns the earliest time, in Unix milliseconds, to replace a pod that is the last of `failures` consecutive
 /// failures. A deleted pod causes no backoff.
-pub fn retry_at_ms(pod: &Record, failures: usize) -> i64 {
+///
+/// # Errors
+/// Fails if the pod's record is damaged.
+pub fn retry_at_ms(pod: &Record, failures: usize) -> Result<i64, DecodeError> {
     if pod.header.deletion_ms != 0 {
-        return 0;
+        return Ok(0);
     }
-    let ended_ms =
-        statuses(&record::parse(pod)).filter_map(|status| json::time_ms(status, "state.terminated.finishedAt")).max();
-    ended_ms.unwrap_or(pod.header.creation_ms)
-        + MAX_BACKOFF_MS.min(INITIAL_BACKOFF_MS << failures.saturating_sub(1).min(10))
+    let object = record::decode::<Pod>(pod)?;
+    let ended_ms = terminated_containers(&object).filter_map(|(_, state)| typed::time_ms(&state.finished_at)).max();
+    let backoff_ms = MAX_BACKOFF_MS.min(INITIAL_BACKOFF_MS << failures.saturating_sub(1).min(10));
+    Ok(ended_ms.unwrap_or(pod.header.creation_ms) + backoff_ms)
 }
 
 impl JobSync<'_> {
-    /// Returns the Job's outcome, or `None` while it is still running. An outcome that is already recorded never
-    /// changes.
-    pub fn outcome(&mut self) -> Option<JobOutcome> {
-        let (object, spec) = (&self.workload.object, &self.workload.object["spec"]);
-        let decided = [false, true].into_iter().find_map(|succeeds| {
-            let condition = json::condition(object, JobOutcome::conditions(succeeds)[0])
-                .filter(|condition| condition["status"] == "True")?;
-            Some((succeeds, json::text(condition, "reason"), json::text(condition, "message")))
-        });
-        let restarts: i64 = self.active.iter().map(|(_, pod)| emit::number(pod, "restarts")).sum();
-        let restarted_out = spec["template"]["spec"]["restartPolicy"] == "OnFailure"
-            && restarts >= json::count(spec, "backoffLimit").max(1);
-        let deadline = json::time_ms(object, "status.startTime").zip(json::int(spec, "activeDeadlineSeconds"));
-        let is_late = deadline.is_some_and(|(start_ms, seconds)| {
+    /// Returns how the Job ends, or `None` while it is still running. A recorded decision never changes.
+    pub fn termination(&mut self) -> Option<JobTermination> {
+        let start_ms = typed::time_ms(&self.workload.status.start_time);
+        let is_late = start_ms.zip(self.workload.spec().active_deadline_seconds).is_some_and(|(start_ms, seconds)| {
             self.workload.plan.is_due(start_ms.saturating_add(seconds.saturating_mul(1000)), self.workload.cx)
         });
-        let (lost, completions) = (self.failed_indexes.count(), json::size(spec, "completions"));
-        let is_done = if spec["completions"].is_null() {
-            self.succeeded > 0 && self.active.is_empty()
-        } else {
-            self.succeeded >= completions
+        let (spec, status) = (self.workload.spec(), &self.workload.status);
+        let decided = [false, true].into_iter().find_map(|succeeds| {
+            let condition = conditions::find(&status.conditions, JobTermination::conditions(succeeds)[0])?.spec();
+            (condition.status == "True").then_some((succeeds, condition.reason, condition.message))
+        });
+        let restarts: i64 = self.active.iter().map(|(_, pod)| PodHeader::new(pod).restarts()).sum();
+        let restart_policy = spec.template.spec.as_ref().and_then(|pod| pod.restart_policy.as_deref());
+        let restarted_out =
+            restart_policy == Some("OnFailure") && restarts >= i64::from(spec.backoff_limit.unwrap_or(0).max(1));
+        let (lost, completions) = (self.failed_indexes.count(), typed::size(spec.completions));
+        let is_done = match spec.completions {
+            None => self.succeeded > 0 && self.active.is_empty(),
+            Some(_) => self.succeeded >= completions,
         };
-        let rule = json::items(spec, "successPolicy.rules").iter().position(|rule| {
-            let desired = rule["succeededIndexes"].as_str().map(|text| CompletionIndexSet::parse(text, completions));
-            let needed = rule["succeededCount"]
-                .as_u64()
-                .map(|count| count as usize)
-                .or(desired.as_ref().map(CompletionIndexSet::count));
+        let rule = spec.success_policy.iter().flat_map(|policy| &policy.rules).position(|rule| {
+            let desired = rule.succeeded_indexes.as_deref().map(|text| CompletionIndexSet::parse(text, completions));
+            let count = rule.succeeded_count.map(|count| typed::size(Some(count)));
+            let needed = count.or(desired.as_ref().map(CompletionIndexSet::count));
             Some(desired.map_or(self.succeeded, |desired| desired.intersection_count(&self.completed_indexes)))
                 >= needed
         });
@@ -128,12 +131,12 @@ impl JobSync<'_> {
                 (false, "PodFailurePolicy", self.fail_job_message.as_deref().unwrap_or("")),
             ),
             (
-                self.failed > json::size(spec, "backoffLimit") || restarted_out,
+                self.failed > typed::size(spec.backoff_limit) || restarted_out,
                 (false, "BackoffLimitExceeded", "Job has reached the specified backoff limit"),
             ),
             (is_late && !is_done, (false, "DeadlineExceeded", "Job was active longer than specified deadline")),
             (
-                spec["maxFailedIndexes"].as_u64().is_some_and(|most| lost as u64 > most),
+                spec.max_failed_indexes.is_some() && lost > typed::size(spec.max_failed_indexes),
                 (false, "MaxFailedIndexesExceeded", "Job has exceeded the specified maximal number of failed indexes"),
             ),
             (lost > 0 && lost + self.succeeded >= completions, (false, "FailedIndexes", "Job has failed indexes")),
@@ -141,6 +144,6 @@ impl JobSync<'_> {
             (is_done, (true, "CompletionsReached", "Reached expected number of succeeded pods")),
         ];
         let (succeeds, reason, message) = decided.or(ends.into_iter().find(|(holds, _)| *holds).map(|(_, end)| end))?;
-        Some(JobOutcome { succeeds, reason: reason.into(), message: message.into() })
+        Some(JobTermination { succeeds, reason: reason.into(), message: message.into() })
     }
 }

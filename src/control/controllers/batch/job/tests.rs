@@ -1,5 +1,8 @@
+use serde_json::json;
+
 use super::*;
 use crate::harness::{ControlHarness, job_spec, named, pick};
+use crate::object::json;
 
 const LONG: Duration = Duration::from_secs(700);
 
@@ -95,12 +98,16 @@ fn the_pods_of_a_deleted_job_lose_their_finalizer() {
 proptest::proptest! {
     #![proptest_config(proptest::test_runner::Config::with_cases(48))]
     #[test]
-    fn each_index_succeeds_once_and_each_pod_is_counted_whoever_dies(per_index: bool, steps in proptest::collection::vec(0..usize::MAX, 80)) {
+    fn each_index_succeeds_once_and_each_pod_is_counted_whoever_dies(
+        per_index: bool,
+        steps in proptest::collection::vec(0..usize::MAX, 80)
+    ) {
         let limit = if per_index { "backoffLimitPerIndex" } else { "backoffLimit" };
-        let (mut world, job) = started(json!({"completionMode": "Indexed", "completions": 8, "parallelism": 3, limit: 99}));
+        let spec = json!({"completionMode": "Indexed", "completions": 8, "parallelism": 3, limit: 99});
+        let (mut world, job) = started(spec);
         let (mut done, mut failed) = (BTreeSet::new(), 0);
         for dice in steps {
-            match (dice % 11, pick(world.pods(), dice / 11).filter(|(_, pod)| emit::is_ready(pod))) {
+            match (dice % 11, pick(world.pods(), dice / 11).filter(|(_, pod)| PodHeader::new(pod).is_ready())) {
                 (0, Some((key, pod))) => {
                     assert!(done.insert(index(&pod).to_owned()));
                     world.exit(&key, 0);

@@ -1,0 +1,215 @@
+//! Admits a [`WriteIntent`] and turns it into a command.
+//!
+//! An update arrives encoded, because its author had to find out whether it changes anything. It is parsed again only
+//! for a stage that applies to it or for a webhook, so status writes, bindings, Leases and Events cost nothing here.
+
+use std::sync::LazyLock;
+
+use objects::Kind;
+use serde_json::{Value, json};
+use state::{Command, CommandOp, Key, PutOp, State};
+
+use super::driver::{admit, poll_once};
+use super::stages::{self, PendingWrite, WriteError, Writer};
+use crate::admission::{AdmissionOperation, AdmissionRequest};
+use crate::auth::authorizer::UserIdentity;
+use crate::object::write::{self, PutPurpose, WriteAction};
+use crate::object::{event, record};
+use crate::{ReconcileContext, WriteIntent};
+
+/// The author of a [`WriteIntent`], as whom it is admitted.
+#[derive(Clone, Copy, Debug)]
+pub enum IntentAuthor<'a> {
+    /// A controller, the scheduler or another part of a master. Its size limits are those of [`crate::budget`].
+    ControlPlane,
+    /// A node or an API client, to whom the size limit of API requests applies.
+    User(&'a UserIdentity),
+}
+
+/// Returns the user as which the control plane writes.
+pub fn controller_user() -> &'static UserIdentity {
+    static USER: LazyLock<UserIdentity> = LazyLock::new(|| UserIdentity {
+        name: "system:kube-controller-manager".into(),
+        groups: vec!["system:masters".into(), "system:authenticated".into()],
+        ..UserIdentity::default()
+    });
+    &USER
+}
+
+/// The write of an intent that was rejected, and the reason.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[error("{key}: {error}")]
+pub struct WriteRejection {
+    /// The key of the object that was to be written.
+    pub key: Box<Key>,
+    /// Whether the object was to be created, updated or deleted.
+    pub operation: AdmissionOperation,
+    /// The reason for the rejection.
+    pub error: WriteError,
+}
+
+impl WriteRejection {
+    /// Returns the Warning Event that reports the rejection, unless it exists. The Event is about `subject` if that
+    /// object is stored, and otherwise about the rejected object.
+    pub(super) fn event(
+        &self,
+        state: &State,
+        (component, subject): (&str, &Key),
+        cx: &mut ReconcileContext,
+    ) -> Option<WriteIntent> {
+        let (reason, message) = match (&self.error, self.operation) {
+            (WriteError::OverBudget(limit), _) => ("LimitExceeded", limit.to_string()),
+            (error, AdmissionOperation::Create) => ("FailedCreate", format!("Error creating: {error}")),
+            (error, AdmissionOperation::Update) => ("FailedUpdate", format!("Error updating: {error}")),
+            (error, AdmissionOperation::Delete) => ("FailedDelete", format!("Error deleting: {error}")),
+        };
+        let Key { group, resource, namespace, name } = &*self.key;
+        let object = state.get(subject).map(|stored| record::parse(stored)).unwrap_or_else(|| {
+            let kind = cx.kinds.by_resource(group, resource);
+            json!({
+                "apiVersion": kind.map(Kind::api_version),
+                "kind": kind.map(|kind| &kind.kind),
+                "metadata": {"name": name, "namespace": namespace},
+            })
+        });
+        event::warn_once(state, &object, (component, reason), &message, cx)
+    }
+}
+
+/// Admits every write of an intent against `state`, and returns the command that makes them atomically. The proposer
+/// adds the time and term. An Event that a webhook denies is left out, and does not block the change that it reports.
+///
+/// # Errors
+/// Returns the first write that is rejected.
+pub async fn admit_intent(
+    intent: WriteIntent,
+    author: IntentAuthor<'_>,
+    state: &State,
+    cx: &ReconcileContext,
+) -> Result<Command, WriteRejection> {
+    let user = match author {
+        IntentAuthor::ControlPlane => controller_user(),
+        IntentAuthor::User(user) => user,
+    };
+    let mut ops = Vec::with_capacity(intent.writes.len());
+    for write in intent.writes {
+        let (operation, is_event) = (write.operation(), write.is_event());
+        let admission = WriteAdmission { key: &write.key, operation, user, state, cx };
+        let admitted = admission.run(write.action).await.and_then(|put| match (put, author) {
+            (Some(put), IntentAuthor::User(_)) => stages::check_size(&put).map(|()| Some(put)),
+            (put, _) => Ok(put),
+        });
+        match admitted {
+            Ok(Some(put)) => ops.push(CommandOp::put(put)),
+            Ok(None) => ops.push(CommandOp::delete(write.key)),
+            Err(_) if is_event => {}
+            Err(error) => return Err(WriteRejection { key: write.key.into(), operation, error }),
+        }
+    }
+    Ok(Command { preconditions: intent.preconditions, ops, ..Command::default() })
+}
+
+/// Admits an intent of the control plane without waiting, for offline tools and tests.
+///
+/// # Errors
+/// Fails if a write is rejected, or if a webhook does not respond at once.
+pub fn admit_now(intent: WriteIntent, state: &State, cx: &ReconcileContext) -> Result<Command, WriteError> {
+    let admitted = poll_once(admit_intent(intent, IntentAuthor::ControlPlane, state, cx));
+    admitted.ok_or(WriteError::WebhookPending)?.map_err(|rejection| rejection.error)
+}
+
+/// The admission of one write of an intent.
+struct WriteAdmission<'a> {
+    key: &'a Key,
+    operation: AdmissionOperation,
+    user: &'a UserIdentity,
+    state: &'a State,
+    cx: &'a ReconcileContext,
+}
+
+impl WriteAdmission<'_> {
+    /// Returns the object to store, or `None` if the key is removed.
+    async fn run(&self, action: WriteAction) -> Result<Option<PutOp>, WriteError> {
+        match action {
+            WriteAction::Create { mut object, seed, .. } => {
+                self.admit(Writer::Controller, "", (&mut object, None), seed).await?;
+                stages::encode(self.kind()?, &object).map(Some)
+            }
+            WriteAction::Put(put, purpose) => self.admit_put(put, purpose).await.map(Some),
+            WriteAction::Remove => {
+                if self.has_webhooks("", self.operation)
+                    && let Some(old) = self.stored()
+                {
+                    self.admit(Writer::Trusted, "", (&mut old.clone(), Some(&old)), 0).await?;
+                }
+                Ok(None)
+            }
+            WriteAction::Failed(error) => Err(error),
+        }
+    }
+
+    async fn admit_put(&self, put: PutOp, purpose: PutPurpose) -> Result<PutOp, WriteError> {
+        let subresource = purpose.subresource();
+        let has_webhooks = self.cx.settings.webhooks.is_some() && {
+            let is_stored = self.state.get(self.key).is_some();
+            self.has_webhooks(subresource, if is_stored { self.operation } else { AdmissionOperation::Create })
+        };
+        let (may_change_content, is_report) = match purpose {
+            PutPurpose::NodeReport { mut excerpt, old, .. } if !has_webhooks => {
+                self.admit(Writer::NodeReport, subresource, (&mut excerpt, old.as_ref()), 0).await?;
+                return Ok(put);
+            }
+            PutPurpose::NodeReport { .. } => (false, true),
+            // A node can fill its own Node up to a limit of validation, which must not prevent its failover.
+            PutPurpose::Update if self.kind()?.resource() == ("", "nodes") => (false, false),
+            PutPurpose::Update => (stages::is_validated_for_controllers(self.kind()?), false),
+            _ => (false, false),
+        };
+        if !may_change_content && !has_webhooks {
+            return Ok(put);
+        }
+        let revision = self.state.get(self.key).map_or(0, |stored| stored.revision);
+        let (old, mut object) = (self.stored(), record::parse(&record::from_put(put.clone(), revision)));
+        let writer = match &old {
+            _ if is_report => Writer::NodeReport,
+            Some(old) if may_change_content && !content(old).eq(content(&object)) => Writer::Controller,
+            _ if !has_webhooks => return Ok(put),
+            _ => Writer::Trusted,
+        };
+        self.admit(writer, subresource, (&mut object, old.as_ref()), self.cx.seed).await?;
+        stages::encode(self.kind()?, &object)
+    }
+
+    async fn admit(
+        &self,
+        writer: Writer<'_>,
+        subresource: &str,
+        (object, old): (&mut Value, Option<&Value>),
+        seed: u64,
+    ) -> Result<(), WriteError> {
+        let operation = if old.is_some() { self.operation } else { AdmissionOperation::Create };
+        let (kind, user, now, settings) = (self.kind()?, self.user, self.cx.now, &*self.cx.settings);
+        let request = AdmissionRequest { kind, subresource, operation, object, old, user, now, seed, settings };
+        admit(&mut PendingWrite::new(request, writer, self.state)).await
+    }
+
+    fn kind(&self) -> Result<&Kind, WriteError> {
+        write::kind((&self.key.group, &self.key.resource), self.cx)
+    }
+
+    fn stored(&self) -> Option<Value> {
+        self.state.get(self.key).map(|stored| record::parse(stored))
+    }
+
+    /// Returns whether a webhook applies. None applies to hactl's internal records, which are of no served kind.
+    fn has_webhooks(&self, subresource: &str, operation: AdmissionOperation) -> bool {
+        self.cx.settings.webhooks.as_ref().is_some_and(|webhooks| {
+            self.kind().is_ok_and(|kind| webhooks.matches(kind, subresource, operation, self.state))
+        })
+    }
+}
+
+/// Returns the top-level members of a stored object other than its metadata and status, sorted by name.
+fn content(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten().filter(|(name, _)| !matches!(name.as_str(), "metadata" | "status"))
+}

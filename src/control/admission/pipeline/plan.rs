@@ -1,0 +1,158 @@
+//! Admits the intents of one reconcile, and reports those that are rejected.
+//!
+//! ```text
+//! reconcile ─▶ admit_plan ─ rejection ─▶ propose the intents before it ─▶ reconcile with `cx.rejection` ─▶ admit_plan
+//! ```
+//!
+//! The rest of the first plan is discarded, because its status assumes that the rejected write succeeds. In the second
+//! reconcile a controller either reports the rejection itself, or repeats the intent and gets a Warning Event.
+//!
+//! **Invariant:** a rejection is handed to the second reconcile only. It is not remembered, so a new leader misses
+//! nothing.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use state::{ApplyError, Command, Key, State};
+
+use super::intent::{IntentAuthor, WriteRejection, admit_intent};
+use super::stages::WriteError;
+use crate::admission::AdmissionOperation;
+use crate::budget::{self, MAX_PLAN_BYTES};
+use crate::{Plan, ReconcileContext, WriteIntent};
+
+/// The delay before a key whose write was rejected is reconciled again.
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The result of admitting a [`Plan`].
+#[derive(Debug, Default)]
+pub struct AdmittedPlan {
+    /// The commands to propose. Each has its own outcome.
+    pub commands: Vec<Command>,
+    /// Delay after which the key is reconciled again even if nothing changes.
+    pub requeue_after: Option<Duration>,
+    /// The rejection with which the key must be reconciled again as soon as the commands are applied.
+    pub rejection: Option<WriteRejection>,
+}
+
+/// Admits the plan that a controller returned for `key` in `state`.
+///
+/// The plan of a namespaced key is also held to the limits of [`budget`]. A cluster-scoped reconcile, such as that of a
+/// failed node, is never held up by a tenant's limits.
+pub async fn admit_plan(
+    mut plan: Plan,
+    (controller, key): (&str, &Key),
+    state: &State,
+    cx: &mut ReconcileContext,
+) -> AdmittedPlan {
+    let mut limits = PlanLimits { state, is_tenant: !key.namespace.is_empty(), projected: None };
+    let (mut commands, mut bytes, mut first_rejection) = (Vec::new(), 0, None);
+    let mut rejected_resources = BTreeSet::new();
+    for intent in std::mem::take(&mut plan.writes) {
+        let created = intent.created_key().cloned();
+        if let Some(created) = &created {
+            if rejected_resources.contains(&created.resource) {
+                continue;
+            }
+            // Admission can make a new object much larger than the controller had estimated.
+            if bytes >= MAX_PLAN_BYTES {
+                plan.requeue_after(Duration::ZERO);
+                continue;
+            }
+        }
+        let admitted = admit_intent(intent, IntentAuthor::ControlPlane, state, cx).await;
+        match admitted.and_then(|command| limits.check(&command, created.as_ref()).map(|()| command)) {
+            Ok(command) if command.ops.is_empty() => {}
+            Ok(command) => {
+                bytes += budget::command_bytes(&command);
+                commands.push(command);
+            }
+            Err(rejection) if cx.rejection.is_none() => {
+                return AdmittedPlan { commands, requeue_after: plan.requeue_after, rejection: Some(rejection) };
+            }
+            Err(rejection) => {
+                rejected_resources.extend(created.filter(|_| limits.is_tenant).map(|created| created.resource));
+                first_rejection.get_or_insert(rejection);
+            }
+        }
+    }
+    if let Some(rejection) = first_rejection {
+        commands.extend(report(&rejection, (controller, key), state, cx).await);
+        // The controller may have requested an immediate requeue for the very write that was rejected.
+        plan.requeue_after = plan.requeue_after.filter(|again| !again.is_zero());
+        plan.requeue_after(REJECTED_RETRY_DELAY);
+    }
+    AdmittedPlan { commands, requeue_after: plan.requeue_after, rejection: None }
+}
+
+/// Checks the commands of one plan against the budgets and ResourceQuotas.
+struct PlanLimits<'a> {
+    state: &'a State,
+    is_tenant: bool,
+    /// The state after the plan's creations so far. Kept only for namespaces with a ResourceQuota.
+    projected: Option<State>,
+}
+
+impl PlanLimits<'_> {
+    fn check(&mut self, command: &Command, created: Option<&Key>) -> Result<(), WriteRejection> {
+        let state = self.state;
+        let reject = |error| {
+            let operation = if created.is_some() { AdmissionOperation::Create } else { AdmissionOperation::Update };
+            let key = created.or_else(|| budget::puts(command).next().map(|put| &put.key));
+            WriteRejection { key: key.cloned().unwrap_or_default().into(), operation, error }
+        };
+        if self.is_tenant {
+            budget::check(state, command).map_err(|limit| reject(limit.into()))?;
+        }
+        if created.is_some_and(|key| state.namespace_quotas(&key.namespace).next().is_some()) {
+            let outcome = self.projected.get_or_insert_with(|| state.clone()).apply(state.applied(), command).outcome;
+            if let Some(ApplyError::QuotaExceeded(exceeded)) = outcome.rejection {
+                return Err(reject(WriteError::QuotaExceeded(exceeded)));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The result of admitting independent intents.
+#[derive(Debug, Default)]
+pub struct AdmittedWrites {
+    /// The commands to propose: those of the admitted intents, and the Warning Events about the others.
+    pub commands: Vec<Command>,
+    /// The intents that were rejected. Their author should try again after a delay.
+    pub rejections: Vec<WriteRejection>,
+}
+
+/// Admits the intents of a control loop that has no work queue, such as the scheduler. A rejection is recorded as a
+/// Warning Event of `component` about the object that was to be written.
+pub async fn admit_all(
+    intents: Vec<WriteIntent>,
+    component: &str,
+    state: &State,
+    cx: &mut ReconcileContext,
+) -> AdmittedWrites {
+    let mut admitted = AdmittedWrites::default();
+    for intent in intents {
+        match admit_intent(intent, IntentAuthor::ControlPlane, state, cx).await {
+            Ok(command) if command.ops.is_empty() => {}
+            Ok(command) => admitted.commands.push(command),
+            Err(rejection) => {
+                admitted.commands.extend(report(&rejection, (component, &*rejection.key), state, cx).await);
+                admitted.rejections.push(rejection);
+            }
+        }
+    }
+    admitted
+}
+
+/// Returns the command that records the Warning Event for a rejection, unless the Event exists or cannot be stored.
+async fn report(
+    rejection: &WriteRejection,
+    source: (&str, &Key),
+    state: &State,
+    cx: &mut ReconcileContext,
+) -> Option<Command> {
+    let event = rejection.event(state, source, cx)?;
+    // An intent that holds only an Event is never rejected: it becomes empty.
+    admit_intent(event, IntentAuthor::ControlPlane, state, cx).await.ok().filter(|command| !command.ops.is_empty())
+}

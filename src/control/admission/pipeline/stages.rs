@@ -1,0 +1,315 @@
+//! The stages of the write path, as pure functions.
+//!
+//! **Invariant:** an error that the stored object has as well never blocks the control plane or a kubelet, so objects
+//! that an earlier version accepted can still be scaled, reported on and deleted.
+
+use objects::{FieldError, Kind, RequestingUser, UpdateTarget, apply, meta};
+use serde_json::Value;
+use state::{PutOp, QuotaExceeded, State};
+
+use crate::admission::{self, AdmissionDiagnostics, AdmissionError, AdmissionOperation, AdmissionRequest};
+use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
+use crate::auth::rbac::escalation::{self, RbacEscalationError};
+use crate::auth::rbac::{self, signers};
+use crate::budget::{self, BudgetError};
+use crate::object::record::{self, MAX_OBJECT_BYTES};
+
+const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
+
+/// The reason why the write path rejects a write.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum WriteError {
+    /// An admission plugin or webhook denied the write.
+    #[error(transparent)]
+    Denied(#[from] AdmissionError),
+    /// The object fails validation or cannot be encoded (422).
+    #[error("{}", objects::aggregate(.0))]
+    Invalid(Vec<FieldError>),
+    /// The role that a binding refers to does not exist (404). The text is the complete message.
+    #[error("{0}")]
+    RoleNotFound(String),
+    /// The object exceeds the size limit (413).
+    #[error("Request entity too large: limit is {MAX_OBJECT_BYTES}")]
+    TooLarge,
+    /// The write exceeds a budget of its namespace.
+    #[error(transparent)]
+    OverBudget(#[from] BudgetError),
+    /// The write would exceed a ResourceQuota (403).
+    #[error("{}", admission::quota_exceeded_message(.0))]
+    QuotaExceeded(QuotaExceeded),
+    /// The resource is not served.
+    #[error("{resource} of {group:?} are not known here")]
+    UnknownResource {
+        /// The API group of the resource.
+        group: String,
+        /// The plural name of the resource.
+        resource: String,
+    },
+    /// A webhook must be awaited, but the caller cannot wait.
+    #[error("an admission webhook cannot be awaited here")]
+    WebhookPending,
+}
+
+/// The origin of a write, which decides the built-in stages that apply. Webhooks see the writes of every origin.
+pub enum Writer<'a> {
+    /// A request to the API server. All stages apply.
+    Client(ClientWriter<'a>),
+    /// A controller's new object, or its change to more than metadata and status. An update keeps the defaults that it
+    /// was stored with, so an upgrade changes no template, and may change fields that are immutable for clients.
+    Controller,
+    /// A kubelet's status or Event. It is validated, but no built-in plugin mutates it.
+    NodeReport,
+    /// A status, metadata, binding or deletion that the control plane computed. No built-in stage applies.
+    Trusted,
+}
+
+/// The parts of an API request that the write path needs in addition to its [`AdmissionRequest`].
+pub struct ClientWriter<'a> {
+    /// The field manager and subresource to record in `managedFields`. `None` for a deletion, and for a server-side
+    /// apply, whose result has up-to-date `managedFields`.
+    pub field_manager: Option<(&'a str, &'a str)>,
+    /// The UID that a created object gets.
+    pub uid: String,
+    /// The object's name in the URL; empty for a POST.
+    pub url_name: &'a str,
+    /// Decides whether the user may grant a role or use a signer.
+    pub authorizer: &'a RequestAuthorizer,
+}
+
+/// One write on its way through the stages.
+pub struct PendingWrite<'a> {
+    /// The write as plugins and webhooks see it. The stages change its object in place.
+    pub request: AdmissionRequest<'a>,
+    /// The warnings and audit annotations for a client.
+    pub diagnostics: AdmissionDiagnostics,
+    pub(super) state: &'a State,
+    writer: Writer<'a>,
+    /// A client's `managedFields` from before admission, which cannot change them.
+    managed_fields: Option<Value>,
+    /// The object as it was before a webhook changed it.
+    before_webhooks: Option<Value>,
+}
+
+impl<'a> PendingWrite<'a> {
+    /// Starts a write that is admitted against `state`.
+    pub fn new(request: AdmissionRequest<'a>, writer: Writer<'a>, state: &'a State) -> Self {
+        let diagnostics = AdmissionDiagnostics::default();
+        Self { request, diagnostics, state, writer, managed_fields: None, before_webhooks: None }
+    }
+
+    /// The first stage: applies defaults, records the field manager and runs the mutating plugins.
+    pub(crate) fn mutate(&mut self) -> Result<(), WriteError> {
+        let (target, AdmissionRequest { kind, old, now, operation, .. }) = (self.target(), &self.request);
+        let (kind, old, now, operation) = (*kind, *old, *now, *operation);
+        let object = &mut *self.request.object;
+        match &self.writer {
+            _ if operation == AdmissionOperation::Delete => return Ok(()),
+            Writer::NodeReport | Writer::Trusted => return Ok(()),
+            Writer::Controller if old.is_some() => {}
+            Writer::Controller => kind.default(object),
+            Writer::Client(client) => {
+                kind.default(object);
+                if let Some(old) = old {
+                    let sent = meta::remove(object, MANAGED_FIELDS);
+                    kind.prepare_update(object, old, target);
+                    set_managed_fields(object, sent);
+                }
+                if let Some((manager, subresource)) = client.field_manager {
+                    apply::track_update(old, object, &apply::FieldManagerContext::new(kind, manager, subresource, now));
+                }
+                self.managed_fields = meta::at(object, MANAGED_FIELDS).cloned();
+            }
+        }
+        Ok(admission::mutate(&mut self.request, self.state)?)
+    }
+
+    /// Takes over the object that the mutating webhooks returned. A deletion has no object that could change.
+    pub(super) fn accept_mutation(&mut self, mutated: Value) -> Result<(), WriteError> {
+        if self.request.operation == AdmissionOperation::Delete {
+            return Ok(());
+        }
+        let is_changed = |field: &&str| mutated["metadata"][field] != self.request.object["metadata"][field];
+        if let Some(field) = ["name", "namespace", "uid"].into_iter().find(is_changed) {
+            return Err(AdmissionError::Forbidden(format!("an admission webhook changed metadata.{field}")).into());
+        }
+        self.before_webhooks = Some(std::mem::replace(self.request.object, mutated));
+        Ok(())
+    }
+
+    /// The second stage: applies defaults again, sets the server's fields, validates and runs the validating plugins.
+    pub(super) fn validate(&mut self) -> Result<(), WriteError> {
+        if self.request.operation != AdmissionOperation::Delete {
+            self.prepare();
+            self.validate_object()?;
+            self.authorize_content()?;
+        }
+        self.run_validating_plugins()
+    }
+
+    /// Applies defaults to what admission has added, and sets the fields that only the server writes.
+    pub(crate) fn prepare(&mut self) {
+        let (kind, old, now, target) = (self.request.kind, self.request.old, self.request.now, self.target());
+        let (object, user) = (&mut *self.request.object, self.request.user);
+        match (&self.writer, old, &self.before_webhooks) {
+            (Writer::Client(client), None, _) => {
+                kind.default(object);
+                meta::init_system_fields(object, &client.uid, now);
+                kind.prepare_create(object);
+                let UserIdentity { name, uid, groups, extra } = user;
+                kind.record_requester(object, &RequestingUser { name, uid, groups, extra });
+                set_managed_fields(object, self.managed_fields.take());
+            }
+            (Writer::Client(_), Some(old), before_webhooks) => {
+                kind.default(object);
+                // Admission may have changed the spec, so compute the generation from the final object.
+                if target == UpdateTarget::Main || before_webhooks.is_some() {
+                    kind.prepare_update(object, old, target);
+                    set_managed_fields(object, self.managed_fields.take());
+                }
+                apply::preserve_timestamps_if_unchanged(Some(old), object);
+            }
+            (Writer::Controller, None, _) => {
+                kind.default(object);
+                kind.prepare_create(object);
+            }
+            // A webhook's change counts as a client's update of the object that the webhook received.
+            (_, _, Some(before)) => {
+                kind.default(object);
+                kind.prepare_update(object, before, target);
+            }
+            (_, _, None) => {}
+        }
+    }
+
+    /// Validates the object's fields.
+    pub(crate) fn validate_object(&self) -> Result<(), WriteError> {
+        let (kind, object, target) = (self.request.kind, &*self.request.object, self.target());
+        let without_stored = |mut errors: Vec<FieldError>, stored: &Value, is_same: fn(&_, &_) -> bool| {
+            if !errors.is_empty() {
+                let stored = kind.validate(stored, None);
+                errors.retain(|error| !stored.iter().any(|stored| is_same(stored, error)));
+            }
+            errors
+        };
+        let mut errors = match (&self.writer, self.request.old) {
+            (Writer::Client(_), Some(old)) => kind.validate_update(object, old, target),
+            (Writer::Trusted, _) => Vec::new(),
+            (Writer::Controller, _) if !is_validated_for_controllers(kind) => Vec::new(),
+            // A controller may move an invalid item to another index of its list.
+            (Writer::Controller, Some(old)) => {
+                without_stored(kind.validate(object, None), old, is_same_but_for_indexes)
+            }
+            (Writer::NodeReport, Some(old)) if target == UpdateTarget::Status => {
+                without_stored(kind.validate_update(object, old, target), old, FieldError::eq)
+            }
+            _ => kind.validate(object, None),
+        };
+        if let (Writer::Trusted | Writer::Controller, Some(before)) = (&self.writer, &self.before_webhooks)
+            && self.request.old.is_some()
+        {
+            errors.extend(without_stored(kind.validate_update(object, before, target), before, FieldError::eq));
+        }
+        if errors.is_empty() { Ok(()) } else { Err(WriteError::Invalid(errors)) }
+    }
+
+    /// Checks that a client grants no permissions that it lacks, and that it may approve or sign for the signer of a
+    /// CertificateSigningRequest.
+    fn authorize_content(&self) -> Result<(), WriteError> {
+        let Writer::Client(ClientWriter { authorizer, url_name, .. }) = &self.writer else { return Ok(()) };
+        let AdmissionRequest { kind, subresource, user, old, .. } = self.request;
+        let object = &*self.request.object;
+        if kind.group == rbac::GROUP {
+            let write = escalation::RbacWriteRequest { user, resource: &kind.plural, name: url_name, object, old };
+            escalation::check(&write, &authorizer.index(self.state)).map_err(|rejection| match rejection {
+                RbacEscalationError::Forbidden(reason) => AdmissionError::Forbidden(reason).into(),
+                RbacEscalationError::NotFound(reason) => WriteError::RoleNotFound(reason),
+            })?;
+        }
+        let Some(verb) = old.and_then(|old| signers::required_verb(kind, subresource, object, old)) else {
+            return Ok(());
+        };
+        let signer = meta::text(object, &["spec", "signerName"]);
+        let is_allowed = |attributes| authorizer.decide(user, &attributes, self.state).allowed;
+        if signers::sufficient_permissions(verb, signer).into_iter().any(is_allowed) {
+            return Ok(());
+        }
+        let reason = format!("user not permitted to {verb} requests with signerName {signer:?}");
+        Err(AdmissionError::Forbidden(reason).into())
+    }
+
+    /// Runs the validating plugins, and collects their warnings and audit annotations for a client.
+    pub(crate) fn run_validating_plugins(&mut self) -> Result<(), WriteError> {
+        match self.writer {
+            Writer::Trusted => return Ok(()),
+            Writer::Client(_) => self.diagnostics = admission::diagnostics(&self.request, self.state),
+            Writer::Controller | Writer::NodeReport => {}
+        }
+        let Err(denied) = admission::validate(&self.request, self.state) else { return Ok(()) };
+        if let (Writer::Controller, Some(old)) = (&self.writer, self.request.old) {
+            let unchanged = AdmissionRequest { object: &mut old.clone(), ..self.request };
+            if admission::validate(&unchanged, self.state).is_err_and(|stored| stored == denied) {
+                return Ok(());
+            }
+        }
+        Err(denied.into())
+    }
+
+    /// Returns the part of the object that a write to the request's subresource may change.
+    fn target(&self) -> UpdateTarget {
+        match self.request.subresource {
+            "status" => UpdateTarget::Status,
+            "scale" => UpdateTarget::Scale,
+            "approval" => UpdateTarget::Approval,
+            "ephemeralcontainers" => UpdateTarget::EphemeralContainers,
+            "resize" => UpdateTarget::Resize,
+            _ => UpdateTarget::Main,
+        }
+    }
+}
+
+/// Returns whether the fields of a kind are validated when a controller writes it.
+///
+/// Endpoints repeat the addresses of pods and masters, which may be loopback addresses on a single machine, and must
+/// never stop following their pods. A stored Secret is ciphertext.
+pub(super) fn is_validated_for_controllers(kind: &Kind) -> bool {
+    !matches!(kind.resource(), ("", "endpoints" | "secrets") | ("discovery.k8s.io", "endpointslices"))
+}
+
+/// Returns whether two errors are equal apart from the list indexes in their paths.
+fn is_same_but_for_indexes(a: &FieldError, b: &FieldError) -> bool {
+    let path = |error: &FieldError| error.field.replace(|c: char| c.is_ascii_digit(), "");
+    (&a.reason, &a.message, &a.value) == (&b.reason, &b.message, &b.value) && path(a) == path(b)
+}
+
+fn set_managed_fields(object: &mut Value, managed: Option<Value>) {
+    match managed {
+        Some(managed) => meta::set(object, MANAGED_FIELDS, managed),
+        None => drop(meta::remove(object, MANAGED_FIELDS)),
+    }
+}
+
+/// Encodes a complete object for the store.
+///
+/// # Errors
+/// [`WriteError::Invalid`] if the object has no name or namespace, or is nested too deeply.
+pub fn encode(kind: &Kind, object: &Value) -> Result<PutOp, WriteError> {
+    record::put(kind, object).map_err(|error| WriteError::Invalid(vec![error]))
+}
+
+/// Checks the object of a client or kubelet against the size limit. Controllers get some headroom; see [`budget`].
+///
+/// # Errors
+/// [`WriteError::TooLarge`] if the object exceeds the limit.
+pub fn check_size(put: &PutOp) -> Result<(), WriteError> {
+    if put.body.len() + put.managed_fields.len() > MAX_OBJECT_BYTES { Err(WriteError::TooLarge) } else { Ok(()) }
+}
+
+/// Checks an object against its namespace's share of the store and ResourceQuotas. The state machine has the last word
+/// on ResourceQuotas.
+///
+/// # Errors
+/// [`WriteError::OverBudget`] or [`WriteError::QuotaExceeded`].
+pub fn check_quota(state: &State, put: &PutOp) -> Result<(), WriteError> {
+    budget::check_share(state, put)?;
+    state.exceeded_quota(&put.key, &put.header).map_or(Ok(()), |exceeded| Err(WriteError::QuotaExceeded(exceeded)))
+}

@@ -1,0 +1,120 @@
+//! Tests of the write path for the control plane: webhooks, rejections, and objects that are stored but invalid.
+
+use std::time::Duration;
+
+use objects::meta;
+use serde_json::json;
+use state::Key;
+
+use super::*;
+use crate::harness::{ControlHarness, deployment, named, pod, with};
+use crate::object::write;
+use crate::test_webhooks::PodWebhooks;
+use crate::{Plan, WriteIntent};
+
+fn with_webhooks() -> ControlHarness {
+    let mut world = ControlHarness::new();
+    world.settings.webhooks = PodWebhooks { waits: false }.settings().webhooks;
+    world
+}
+
+#[test]
+fn a_mutating_webhook_sees_the_pod_of_a_replica_set() {
+    let mut world = with_webhooks();
+    world.create("apps", "replicasets", deployment("web", 1));
+    world.settle();
+    let pod = world.object(&world.pods()[0].0);
+    assert_eq!(meta::annotation(&pod, "seen"), controller_user().name);
+}
+
+#[test]
+fn a_denied_pod_becomes_a_condition_and_an_event_and_is_retried() {
+    let mut world = with_webhooks();
+    let key = world.create("apps", "replicasets", deployment("forbidden", 3));
+    world.settle();
+    world.assert_converged();
+    assert_eq!(world.condition(&key, "ReplicaFailure"), "True: FailedCreate");
+    assert_eq!(
+        world.events_about("forbidden"),
+        [("FailedCreate".to_owned(), "Error creating: denied by the webhook".to_owned())]
+    );
+
+    world.settings.webhooks = None;
+    world.advance(Duration::from_secs(10));
+    assert_eq!((world.pods().len(), world.condition(&key, "ReplicaFailure")), (3, String::new()));
+}
+
+#[test]
+fn a_rejection_that_its_controller_ignores_is_reported_by_the_write_path() {
+    let mut world = ControlHarness::new();
+    let key = world.create("", "configmaps", json!({"metadata": {"name": "owner", "namespace": "default"}}));
+    let mut admit = |rejection| {
+        let (mut plan, mut cx) = (Plan::default(), crate::ReconcileContext { rejection, ..world.cx() });
+        for name in ["first", "Not A Name", "skipped"] {
+            plan.create(("", "serviceaccounts"), json!({"metadata": {"name": name, "namespace": "default"}}), &mut cx);
+        }
+        poll_once(admit_plan(plan, ("test", &key), &world.state, &mut cx)).expect("no webhooks")
+    };
+    let first = admit(None);
+    assert_eq!(first.commands.len(), 1);
+    assert_eq!(first.rejection.as_ref().map(|rejection| rejection.key.name.as_str()), Some("Not A Name"));
+
+    let second = admit(first.rejection);
+    assert_eq!((second.commands.len(), second.requeue_after), (2, Some(Duration::from_secs(10))));
+    second.commands.iter().for_each(|command| assert_eq!(world.apply(command).rejection, None));
+    assert!(world.has_event("owner", "FailedCreate"));
+}
+
+#[test]
+fn a_stored_invalid_object_can_be_scaled_reported_on_and_deleted() {
+    let mut world = ControlHarness::new();
+    let mut invalid = with(deployment("old", 1), "spec.minReadySeconds", (-1).into());
+    invalid["metadata"]["finalizers"] = json!(["example.com/first", "not a finalizer"]);
+    let (key, cx) = (world.create("apps", "deployments", invalid), world.cx());
+    let (current, stored) = (world.state.get(&key).expect("stored").clone(), world.object(&key));
+    let set = |path, value: i32| with(stored.clone(), path, value.into());
+    let admit = |intent: Option<WriteIntent>| world.admit(intent.expect("a change"));
+    for intent in [
+        write::update_spec(&key, &current, &mut set("spec.replicas", 2), &cx),
+        write::update_status(&key, &current, &set("status.replicas", 1), &cx),
+        write::remove_finalizer(&key, &current, "example.com/first", &cx),
+        write::delete(&key, &current, &cx),
+    ] {
+        assert_eq!(admit(intent).err(), None);
+    }
+    let new_error = admit(write::update_spec(&key, &current, &mut set("spec.replicas", -1), &cx));
+    assert!(matches!(new_error, Err(WriteError::Invalid(errors)) if errors[0].field == "spec.replicas"));
+}
+
+#[test]
+fn a_node_with_full_annotations_is_still_marked_unreachable() {
+    let mut world = ControlHarness::new();
+    let mut full = crate::harness::node("full");
+    full["metadata"]["annotations"] = json!({"a": "x".repeat(256 * 1024 - 1)});
+    let key = world.create("", "nodes", full);
+    world.observe("full", 600_000, Some(false));
+    assert!(crate::object::header::NodeHeader::new(world.state.get(&key).expect("stored")).is_unknown());
+}
+
+#[test]
+fn a_loop_without_a_queue_gets_an_event_about_the_rejected_object() {
+    let mut world = with_webhooks();
+    let (key, mut cx) = (world.create("", "pods", pod("forbidden-later", json!({}))), world.cx());
+    let intent = write::remove(&key, world.state.get(&key).expect("stored"));
+    let admitted = poll_once(admit_all(vec![intent], "test", &world.state, &mut cx)).expect("no waiting");
+    assert_eq!(admitted.rejections.len(), 1);
+    admitted.commands.iter().for_each(|command| drop(world.apply(command)));
+    assert!(world.has_event("forbidden-later", "FailedDelete") && world.state.get(&key).is_some());
+}
+
+#[test]
+fn nothing_waits_unless_a_webhook_matches() {
+    let mut world = ControlHarness::new();
+    world.settings.webhooks = PodWebhooks { waits: true }.settings().webhooks;
+    let mut cx = world.cx();
+    let service = write::create(("", "services"), named("web", json!({"ports": [{"port": 80}]})), &mut cx);
+    assert_eq!(world.write(service).rejection, None);
+    assert!(world.state.get(&Key::new("", "services", "default", "web")).is_some());
+    let pod = write::create(("", "pods"), pod("web", json!({})), &mut cx);
+    assert_eq!(world.admit(pod), Err(WriteError::WebhookPending));
+}

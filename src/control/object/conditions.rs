@@ -1,0 +1,155 @@
+//! Reads and sets the status conditions of typed objects. Counterpart of `meta.SetStatusCondition`.
+
+use jiff::Timestamp;
+use k8s_openapi::api::{apps, autoscaling, batch, certificates, core};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as metav1, Time};
+use objects::meta;
+use objects::typed::{self, TypedJson};
+use serde_json::Value;
+
+use crate::object::json::truncated;
+
+/// The fields of a status condition other than its timestamps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConditionSpec<'a> {
+    /// The condition's `type`, such as `Ready`.
+    pub kind: &'a str,
+    /// The condition's status: `True`, `False` or `Unknown`.
+    pub status: &'a str,
+    /// The condition's machine-readable reason; omitted if empty.
+    pub reason: &'a str,
+    /// The condition's human-readable message; omitted if empty.
+    pub message: &'a str,
+}
+
+/// The common fields of the condition structs of `k8s-openapi`.
+pub trait Condition {
+    /// Creates a condition whose status last changed at `since`.
+    fn new(spec: &ConditionSpec<'_>, since: Time) -> Self;
+    /// Returns the condition's type, status, reason and message.
+    fn spec(&self) -> ConditionSpec<'_>;
+    /// Returns the condition's `lastTransitionTime`.
+    fn since(&self) -> Option<&Time>;
+}
+
+macro_rules! conditions {
+    ($($condition:ty),+ $(,)?) => {
+        $(impl Condition for $condition {
+            #[allow(clippy::needless_update, reason = "only some condition structs have more fields")]
+            fn new(spec: &ConditionSpec<'_>, since: Time) -> Self {
+                let optional = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+                Self {
+                    type_: spec.kind.to_owned(),
+                    status: spec.status.to_owned(),
+                    reason: optional(spec.reason),
+                    message: optional(spec.message),
+                    last_transition_time: Some(since),
+                    ..Self::default()
+                }
+            }
+
+            fn spec(&self) -> ConditionSpec<'_> {
+                let (reason, message) = (self.reason.as_deref().unwrap_or(""), self.message.as_deref().unwrap_or(""));
+                ConditionSpec { kind: &self.type_, status: &self.status, reason, message }
+            }
+
+            fn since(&self) -> Option<&Time> {
+                self.last_transition_time.as_ref()
+            }
+        })+
+    };
+}
+
+conditions! {
+    apps::v1::DaemonSetCondition,
+    apps::v1::DeploymentCondition,
+    apps::v1::ReplicaSetCondition,
+    apps::v1::StatefulSetCondition,
+    autoscaling::v2::HorizontalPodAutoscalerCondition,
+    batch::v1::JobCondition,
+    certificates::v1::CertificateSigningRequestCondition,
+    core::v1::NamespaceCondition,
+    core::v1::NodeCondition,
+    core::v1::PersistentVolumeClaimCondition,
+    core::v1::PodCondition,
+    core::v1::ReplicationControllerCondition,
+}
+
+impl Condition for metav1::Condition {
+    fn new(spec: &ConditionSpec<'_>, since: Time) -> Self {
+        Self {
+            type_: spec.kind.to_owned(),
+            status: spec.status.to_owned(),
+            reason: spec.reason.to_owned(),
+            message: spec.message.to_owned(),
+            last_transition_time: since,
+            observed_generation: None,
+        }
+    }
+
+    fn spec(&self) -> ConditionSpec<'_> {
+        ConditionSpec { kind: &self.type_, status: &self.status, reason: &self.reason, message: &self.message }
+    }
+
+    fn since(&self) -> Option<&Time> {
+        Some(&self.last_transition_time)
+    }
+}
+
+/// Returns the condition of the given type.
+pub fn find<'a, C: Condition>(conditions: &'a Option<Vec<C>>, kind: &str) -> Option<&'a C> {
+    conditions.iter().flatten().find(|condition| condition.spec().kind == kind)
+}
+
+/// Returns whether the condition of the given type exists and has the status `True`.
+pub fn is_true<C: Condition>(conditions: &Option<Vec<C>>, kind: &str) -> bool {
+    find(conditions, kind).is_some_and(|condition| condition.spec().status == "True")
+}
+
+/// Adds or replaces a condition, unless it is already as desired. `lastTransitionTime` changes only with the status.
+/// Returns the condition if it was written, so that the caller can set fields such as `lastUpdateTime`.
+pub fn set<'a, C: Condition>(
+    conditions: &'a mut Option<Vec<C>>,
+    desired: &ConditionSpec<'_>,
+    now: Timestamp,
+) -> Option<&'a mut C> {
+    let desired = ConditionSpec { message: truncated(desired.message), ..*desired };
+    let conditions = conditions.get_or_insert_default();
+    let Some(index) = conditions.iter().position(|condition| condition.spec().kind == desired.kind) else {
+        conditions.push(C::new(&desired, typed::time(now)));
+        return conditions.last_mut();
+    };
+    let current = &mut conditions[index];
+    if current.spec() == desired {
+        return None;
+    }
+    let since = current.since().filter(|_| current.spec().status == desired.status).cloned();
+    *current = C::new(&desired, since.unwrap_or_else(|| typed::time(now)));
+    Some(current)
+}
+
+/// Returns one condition of a pod's JSON without decoding the pod. A malformed condition counts as absent.
+pub fn find_on_pod(pod: &Value, kind: &str) -> Option<core::v1::PodCondition> {
+    let found = meta::list(pod, &["status", "conditions"]).iter().find(|condition| condition["type"] == kind);
+    found.and_then(|condition| TypedJson::from_json(condition).ok())
+}
+
+/// Like [`set`], for a pod's JSON. It does not decode the pod, and it replaces a malformed condition of the same type.
+pub fn set_on_pod(pod: &mut Value, desired: &ConditionSpec<'_>, now: Timestamp) {
+    let mut current = find_on_pod(pod, desired.kind).map(|condition| vec![condition]);
+    let Some(changed) = set(&mut current, desired, now).map(|condition| condition.to_json()) else { return };
+    match pod.pointer_mut("/status/conditions").and_then(Value::as_array_mut) {
+        Some(all) => match all.iter_mut().find(|condition| condition["type"] == desired.kind) {
+            Some(condition) => *condition = changed,
+            None => all.push(changed),
+        },
+        None => meta::set(pod, &["status", "conditions"], vec![changed].into()),
+    }
+}
+
+/// Removes the condition of the given type, if there is one.
+pub fn remove<C: Condition>(conditions: &mut Option<Vec<C>>, kind: &str) {
+    if let Some(conditions) = conditions {
+        conditions.retain(|condition| condition.spec().kind != kind);
+    }
+}

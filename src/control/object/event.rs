@@ -1,0 +1,144 @@
+//! Builds the intents that record Events, like client-go's `EventRecorder`.
+//!
+//! **Invariant:** an Event never blocks the change that it accompanies.
+
+use objects::kinds::builtin;
+use objects::meta;
+use serde_json::{Value, json};
+use state::{Key, State};
+
+use crate::object::write::{self, PutPurpose};
+use crate::object::{json, record};
+use crate::{ReconcileContext, WriteIntent, admission};
+
+/// An Event larger than this many bytes was not written by a controller, and its count is not incremented.
+const MAX_EVENT_BYTES: u64 = 64 << 10;
+
+/// The source, type, reason and message of an Event to record.
+pub struct EventSpec<'a> {
+    /// The component that reports the Event, such as `node-controller`.
+    pub component: &'a str,
+    /// The type of the Event: `Normal` or `Warning`.
+    pub event_type: &'a str,
+    /// The Event's machine-readable reason, such as `FailedCreate`.
+    pub reason: &'a str,
+    /// The Event's human-readable message.
+    pub message: &'a str,
+}
+
+/// Returns the intent to record a Normal Event about `object`.
+pub fn record_normal_event(
+    state: &State,
+    object: &Value,
+    (component, reason): (&str, &str),
+    message: &str,
+    cx: &mut ReconcileContext,
+) -> Option<WriteIntent> {
+    record_event(state, object, &EventSpec { component, event_type: "Normal", reason, message }, cx)
+}
+
+/// Returns the intent to record a Warning Event about `object`, or `None` if an identical Event exists.
+pub fn warn_once(
+    state: &State,
+    object: &Value,
+    (component, reason): (&str, &str),
+    message: &str,
+    cx: &mut ReconcileContext,
+) -> Option<WriteIntent> {
+    record_event_once(state, object, &EventSpec { component, event_type: "Warning", reason, message }, cx)
+}
+
+/// Returns the intent to record an Event about `object`, or `None` if an identical Event exists.
+pub fn record_event_once(
+    state: &State,
+    object: &Value,
+    spec: &EventSpec<'_>,
+    cx: &mut ReconcileContext,
+) -> Option<WriteIntent> {
+    record_event(state, object, spec, cx).filter(|event| event.keys().all(|key| state.get(key).is_none()))
+}
+
+/// Returns the intent to record an Event about `object`. The Event's name is derived from its content, so recording
+/// it again increments its count.
+///
+/// Returns `None` if the namespace or the store accepts no new objects, so that an Event never blocks the change that
+/// it accompanies.
+pub fn record_event(
+    state: &State,
+    object: &Value,
+    spec: &EventSpec<'_>,
+    cx: &mut ReconcileContext,
+) -> Option<WriteIntent> {
+    let spec = EventSpec { message: json::truncated(spec.message), ..*spec };
+    let namespace = match meta::namespace(object) {
+        "" => "default",
+        namespace => namespace,
+    };
+    let owner_namespace = state.get(&Key::namespace(namespace))?;
+    let full = state.quota() != 0 && state.bytes() > state.quota();
+    if owner_namespace.header.deletion_ms != 0 || full {
+        return None;
+    }
+    let uid = match (meta::uid(object), json::text(object, "kind")) {
+        // Kubernetes uses a Node's name as its UID here, and kubectl searches for both.
+        (uid, _) if !uid.is_empty() => uid,
+        _ => meta::name(object),
+    };
+    let identity = format!("{uid}/{}/{}/{}/{}", spec.component, spec.event_type, spec.reason, spec.message);
+    let base: String = meta::name(object).chars().take(200).collect();
+    // kubectl sorts the Events of one second by name. The leading 0 puts `Scheduled` before the kubelet's Events, which
+    // are named by time.
+    let (all, message) = (json::fnv32(identity.as_bytes()) >> 4, json::fnv32(spec.message.as_bytes()));
+    let name = format!("{base}.0{all:07x}{message:08x}");
+    let key = record::key(&builtin::EVENT, namespace, &name);
+    if let Some(current) = state.get(&key) {
+        if current.stored_bytes() > MAX_EVENT_BYTES {
+            return None;
+        }
+        let mut event = record::parse(current);
+        let count = json::count(&event, "count").saturating_add(1);
+        json::set(&mut event, "count", json::int32(count));
+        json::set(&mut event, "lastTimestamp", cx.time().into());
+        return put(state, &key, &event);
+    }
+    let event = json!({
+        "apiVersion": "v1",
+        "kind": "Event",
+        "metadata": {
+            "name": name,
+            "namespace": namespace,
+            "uid": cx.uid(),
+            "creationTimestamp": cx.time(),
+        },
+        "involvedObject": {
+            "apiVersion": json::text(object, "apiVersion"),
+            "kind": json::text(object, "kind"),
+            "name": meta::name(object),
+            "namespace": meta::namespace(object),
+            "uid": uid,
+            "resourceVersion": meta::resource_version(object),
+        },
+        "type": spec.event_type,
+        "reason": spec.reason,
+        "message": spec.message,
+        "source": { "component": spec.component },
+        "reportingComponent": spec.component,
+        "reportingInstance": "",
+        "firstTimestamp": cx.time(),
+        "lastTimestamp": cx.time(),
+        "eventTime": null,
+        "count": 1,
+    });
+    put(state, &key, &event)
+}
+
+/// Returns the intent to store an Event, or `None` if it would exceed a quota of its namespace.
+fn put(state: &State, key: &Key, event: &Value) -> Option<WriteIntent> {
+    let encoded = admission::encode(&builtin::EVENT, event).and_then(|put| {
+        admission::check_size(&put)?;
+        admission::check_quota(state, &put).map(|()| put)
+    });
+    // An Event that cannot be stored is left out on purpose; see `record_event`.
+    let current = state.get(key).map(|current| &**current);
+    write::put_if_changed(key, current, Ok(encoded.ok()?), PutPurpose::Event)
+}

@@ -1,0 +1,62 @@
+//! Sets single fields of a pod's JSON without decoding the pod.
+//!
+//! Binding is the scheduler's hot path, and failover must not depend on a pod being decodable, because a node writes
+//! its status. All other code edits pods through `Typed<Pod>`. Conditions are set with
+//! [`set_on_pod`](super::conditions::set_on_pod).
+
+use objects::meta;
+use serde_json::Value;
+
+/// Sets the pod's `spec.nodeName`.
+pub fn set_node_name(pod: &mut Value, node: &str) {
+    meta::set(pod, &["spec", "nodeName"], node.into());
+}
+
+/// Sets the pod's `status.nominatedNodeName`, or removes it for `None`.
+pub fn set_nominated_node(pod: &mut Value, node: Option<&str>) {
+    let path = ["status", "nominatedNodeName"];
+    match node {
+        Some(node) => meta::set(pod, &path, node.into()),
+        None => drop(meta::remove(pod, &path)),
+    }
+}
+
+/// Sets the pod's phase to Failed.
+pub fn set_failed(pod: &mut Value) {
+    meta::set(pod, &["status", "phase"], "Failed".into());
+}
+
+/// Sets a terminating pod's `metadata.deletionGracePeriodSeconds` to 0, which marks it as force-deleted.
+pub fn end_grace_period(pod: &mut Value) {
+    meta::set(pod, &["metadata", "deletionGracePeriodSeconds"], 0.into());
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+    use k8s_openapi::api::core::v1::Pod;
+    use objects::typed::TypedJson;
+    use serde_json::json;
+
+    use super::*;
+    use crate::object::conditions::{self, ConditionSpec};
+
+    #[test]
+    fn edits_reach_the_fields_of_the_typed_pod() {
+        let mut json = json!({"status": {"conditions": [{"type": "Other", "status": "True", "newer": 1}]}});
+        set_node_name(&mut json, "a");
+        set_nominated_node(&mut json, Some("b"));
+        set_failed(&mut json);
+        end_grace_period(&mut json);
+        for status in ["False", "True"] {
+            let ready = ConditionSpec { kind: "Ready", status, reason: "", message: "" };
+            conditions::set_on_pod(&mut json, &ready, Timestamp::UNIX_EPOCH);
+        }
+        let pod = Pod::from_json(&json).expect("a pod");
+        let (spec, status) = (pod.spec.expect("a spec"), pod.status.expect("a status"));
+        assert_eq!((spec.node_name.as_deref(), status.nominated_node_name.as_deref()), (Some("a"), Some("b")));
+        assert_eq!((status.phase.as_deref(), pod.metadata.deletion_grace_period_seconds), (Some("Failed"), Some(0)));
+        assert!(conditions::is_true(&status.conditions, "Ready"));
+        assert_eq!(json["status"]["conditions"][0]["newer"], 1, "other conditions are untouched");
+    }
+}

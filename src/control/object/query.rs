@@ -1,0 +1,89 @@
+//! Finds stored objects by owner and by label selector, using only record headers and the state's indexes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use objects::selector::LabelSelector;
+use state::{CompactStringMap, Key, Record, State};
+
+/// The groups of stored records that are not API objects, such as members, join tokens and benchmark data.
+const INTERNAL_GROUPS: [&str; 2] = ["hactl.io", "bench.hactl.io"];
+
+/// Iterates over all API objects of all kinds, in key order.
+pub fn all_objects(state: &State) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
+    state.iter().filter(|(key, _)| !INTERNAL_GROUPS.iter().any(|group| key.group == *group))
+}
+
+/// Returns the objects of a resource whose controller reference has this UID. References across namespaces are ignored.
+pub fn controlled_by<'a>(
+    state: &'a State,
+    uid: &'a str,
+    resource: &'a str,
+) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
+    dependents(state, uid, resource).filter(move |(_, one)| controller_of(one) == Some(uid))
+}
+
+/// The objects of a resource that have this uid among their owners. A reference from another namespace does not count.
+pub fn dependents<'a>(
+    state: &'a State,
+    uid: &'a str,
+    resource: &'a str,
+) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
+    let owner_namespace = state.by_uid(uid).map(|owner| &owner.namespace).filter(|namespace| !namespace.is_empty());
+    state.dependents(uid).filter(move |(key, _)| {
+        key.resource == resource && owner_namespace.is_none_or(|owner_namespace| *owner_namespace == key.namespace)
+    })
+}
+
+/// Returns whether an event creates or deletes the object, or changes the value that `part` extracts from it.
+pub fn changes<'a, T: PartialEq>(event: &'a state::ChangeEvent, part: impl Fn(&'a Record) -> T) -> bool {
+    event.old.as_deref().map(&part) != event.new.as_deref().map(&part)
+}
+
+/// Returns whether the selector matches the object's labels.
+pub fn is_selected(selector: &LabelSelector, record: &Record) -> bool {
+    matches(selector, &record.header.labels)
+}
+
+/// Whether the selector selects these labels. The cost is the sum of their sizes, not the product.
+pub fn matches(selector: &LabelSelector, labels: &CompactStringMap) -> bool {
+    // A look-up in `CompactStringMap` reads through all entries, which is fastest for an ordinary selector.
+    const FEW_REQUIREMENTS: usize = 8;
+    if selector.requirements.len() <= FEW_REQUIREMENTS {
+        return selector.matches_with(|label| labels.get(label));
+    }
+    let labels = BTreeMap::from_iter(labels);
+    selector.matches_with(|label| labels.get(label).copied())
+}
+
+/// Returns the objects of a resource and namespace that match the selector. The cost is proportional to the number of
+/// objects with the selector's rarest label.
+pub fn selected<'a>(
+    state: &'a State,
+    (group, resource): (&'a str, &'a str),
+    namespace: &'a str,
+    selector: &LabelSelector,
+) -> Vec<(&'a Key, &'a Arc<Record>)> {
+    let mut found = candidates(state, (group, resource), namespace, selector);
+    found.retain(|(_, record)| is_selected(selector, record));
+    found
+}
+
+/// A superset of [`selected`]: the objects that have the labels whose exact values the selector requires.
+pub fn candidates<'a>(
+    state: &'a State,
+    (group, resource): (&'a str, &'a str),
+    namespace: &'a str,
+    selector: &LabelSelector,
+) -> Vec<(&'a Key, &'a Arc<Record>)> {
+    let pairs = selector.required_labels();
+    match pairs.is_empty() {
+        true => state.list(group, resource, Some(namespace)).collect(),
+        false => state.list_by_labels(group, resource, namespace, &pairs),
+    }
+}
+
+/// Returns the UID in the object's controller reference.
+pub fn controller_of(record: &Record) -> Option<&str> {
+    record.header.owners.iter().find(|owner| owner.controller).map(|owner| owner.uid.as_str())
+}
