@@ -11,8 +11,14 @@ use serde_json::Value;
 use state::State;
 use tokio_util::sync::CancellationToken;
 
+use crate::filters::limits::ApiServerLimits;
 use crate::metrics_api::usage::UsageSource;
-use crate::streams::pod_stream::{PodStream, PodStreamRequest};
+use crate::streams::pod_stream::{NodeStreamError, PodStream, PodStreamRequest};
+
+/// The Kubernetes major version that `/version` reports. Clients adapt their behaviour to it.
+pub const KUBERNETES_MAJOR: &str = "1";
+/// The Kubernetes minor version that `/version` reports.
+pub const KUBERNETES_MINOR: &str = "36";
 
 /// The dependencies and settings of the API server. This crate gets the wall clock and randomness only from here.
 #[derive(Clone)]
@@ -34,7 +40,7 @@ pub struct Config {
     /// Renders `/metrics`; absent in tests.
     pub metrics: Option<metrics_exporter_prometheus::PrometheusHandle>,
     /// Limits on the size of a request and on concurrent requests, per user and in total.
-    pub limits: crate::ApiServerLimits,
+    pub limits: ApiServerLimits,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
     /// Seeds the generator of uids, names and proposal ids: 64 random bits in a master, a constant in a simulation.
@@ -52,8 +58,8 @@ pub struct Config {
 pub struct HealthCheckResult {
     /// The name of the health check, such as `leader`.
     pub name: &'static str,
-    /// `Ok` if the health check passed, otherwise the reason why it failed.
-    pub result: Result<(), String>,
+    /// The reason why the health check failed, or `None` if it passed.
+    pub failure: Option<String>,
 }
 
 /// Provides the liveness and readiness checks of a master.
@@ -76,7 +82,7 @@ pub trait ServiceAccountTokenKeys: Send + Sync + 'static {
     ///
     /// # Errors
     /// When there is no key yet, or this server cannot use it.
-    async fn sign(&self, claims: &[u8], until: i64) -> Result<String, String>;
+    async fn sign(&self, claims: &[u8], until: i64) -> Result<String, Box<dyn std::error::Error + Send + Sync>>;
     /// Returns the claims of a token that was signed by one of the cluster's keys, or `None` for any other token.
     fn verify(&self, token: &str, state: &State) -> Option<Vec<u8>>;
     /// Returns the public keys as a JSON Web Key Set, and the name of the signing algorithm.
@@ -133,29 +139,6 @@ pub struct PodLogOptions {
 /// The raw bytes of a container log. An error aborts the response, so that the client can tell that the log is
 /// incomplete.
 pub type PodLogStream = BoxStream<'static, Result<Bytes, NodeStreamError>>;
-
-/// The reason why a stream to a node could not be opened or ended early.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum NodeStreamError {
-    /// The container does not exist, or has not started yet (400).
-    #[error("{0}")]
-    BadRequest(String),
-    /// The node does not know the pod or container (404).
-    #[error("{0}")]
-    NotFound(String),
-    /// The stream is temporarily unavailable; clients retry automatically (503).
-    #[error("{0}")]
-    Unavailable(String),
-    /// The master that holds the node's session denied the user access (403).
-    #[error("{0}")]
-    Forbidden(String),
-    /// The node's kubelet cannot be reached, and an immediate retry will not help (500).
-    #[error("{0}")]
-    Unreachable(String),
-    /// The node failed (500).
-    #[error("{0}")]
-    Internal(String),
-}
 
 /// Opens streams to the containers of a node, through whichever master holds the node's session.
 #[async_trait::async_trait]

@@ -7,14 +7,9 @@ use http::{StatusCode, header};
 use serde_json::json;
 use state::State;
 
-use crate::config::HealthCheckResult;
+use crate::config::{HealthCheckResult, KUBERNETES_MAJOR, KUBERNETES_MINOR};
+use crate::context::ApiServer;
 use crate::request::query::QueryParams;
-use crate::server::ApiServer;
-
-/// The Kubernetes major version that `/version` reports. Clients adapt their behaviour to it.
-pub const KUBERNETES_MAJOR: &str = "1";
-/// The Kubernetes minor version that `/version` reports.
-pub const KUBERNETES_MINOR: &str = "36";
 
 /// Serves the health, version and metrics endpoints. Returns `None` for any other path.
 pub fn serve(server: &ApiServer, path: &str, query: &QueryParams) -> Option<Response> {
@@ -83,7 +78,7 @@ fn render_checks(
     query: &QueryParams,
 ) -> Option<Response> {
     let excluded: Vec<&str> = query.all("exclude").collect();
-    let ping = HealthCheckResult { name: "ping", result: Ok(()) };
+    let ping = HealthCheckResult { name: "ping", failure: None };
     let mut all: Vec<HealthCheckResult> = std::iter::once(ping).chain(checks).collect();
     if let Some(only) = only {
         all.retain(|check| check.name == only);
@@ -95,10 +90,10 @@ fn render_checks(
     let mut failed = false;
     for check in &all {
         // Writing into a String cannot fail.
-        let _ = match &check.result {
+        let _ = match &check.failure {
             _ if excluded.contains(&check.name) => writeln!(text, "[+]{} excluded: ok", check.name),
-            Ok(()) => writeln!(text, "[+]{} ok", check.name),
-            Err(reason) => {
+            None => writeln!(text, "[+]{} ok", check.name),
+            Some(reason) => {
                 failed = true;
                 writeln!(text, "[-]{} failed: {reason}", check.name)
             }

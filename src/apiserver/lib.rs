@@ -1,10 +1,11 @@
 //! The Kubernetes HTTP API on top of a replica: routing, content negotiation, discovery, OpenAPI, verbs and watch.
 //!
 //! [`service`] returns a router that behaves like the API server of Kubernetes v1.36. The caller terminates TLS and
-//! passes the user of the client certificate as the request extension [`control::auth::authorizer::User`]. Without that extension,
-//! the request is authenticated by its bearer token. This crate does not depend on Raft, Docker or kubelet sessions:
-//! the store is a [`replica::Replica`], streams to nodes go through [`NodeStreams`], and resource usage comes from a
-//! [`UsageSource`].
+//! passes the user of the client certificate as the request extension [`control::auth::authorizer::UserIdentity`].
+//! Without that extension, the request is authenticated by its bearer token.
+//!
+//! This crate does not depend on Raft, Docker or kubelet sessions: the store is a [`replica::Replica`], streams to
+//! nodes go through [`NodeStreams`], and resource usage comes from a [`UsageSource`].
 //!
 //! ```text
 //! request ─ route ─ authn ─ authorize ─┬─ path: health, discovery, OpenAPI
@@ -18,6 +19,8 @@
 
 pub mod codec;
 mod config;
+mod connection;
+mod context;
 mod discovery;
 pub mod filters;
 #[cfg(any(test, feature = "fuzz"))]
@@ -35,26 +38,25 @@ mod workers;
 use std::sync::Arc;
 
 pub use config::{
-    AuditBackend, Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreams, PodLogOptions, PodLogStream,
+    AuditBackend, Config, HealthCheckResult, HealthChecker, NodeStreams, PodLogOptions, PodLogStream,
     ServiceAccountTokenKeys, StreamTargetPod,
 };
+pub use connection::{ClientConnectionHandle, FiniteResponse};
 pub use filters::authn::AuthenticationCallback;
 pub use filters::limits::{
     ApiServerLimits, ConcurrencyLimitReached, InflightPermit, PermitPool, hold_until_sent, user_limit_key,
 };
+pub use filters::request_metrics::record_panic;
 pub use metrics_api::usage::{CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, UsageSource};
-pub use response::encode::FiniteResponse;
-pub use server::record_panic;
-pub use streams::ClientConnectionHandle;
 pub use streams::pod_stream::{
-    PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
+    NodeStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
     ProxyRequestAttributes, RemoteCommandStdio,
 };
 
-/// Builds the router that serves the whole API. A request with neither the `control::auth::authorizer::User` extension nor a
-/// bearer token is anonymous.
+/// Builds the router that serves the whole API. A request with neither the `UserIdentity` extension nor a bearer token
+/// is anonymous.
 pub fn service(config: Config) -> axum::Router {
-    let server = Arc::new(server::ApiServer::new(config));
+    let server = Arc::new(context::ApiServer::new(config));
     axum::Router::new().fallback(move |request: axum::extract::Request| {
         let server = server.clone();
         async move { server.handle(request).await }

@@ -41,11 +41,31 @@ pub struct ParsedBody {
     pub duplicates: Vec<String>,
 }
 
+/// The reason why a JSON or YAML body cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+pub enum BodyParseError {
+    /// The JSON is malformed or exceeds a limit.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// The YAML is malformed or exceeds a limit.
+    #[error(transparent)]
+    Yaml(#[from] serde_yaml::Error),
+    /// The YAML has a `%TAG` directive.
+    #[error("%TAG directives are not supported")]
+    TagDirective,
+    /// The YAML has too many indicator characters.
+    #[error("it holds more than {} of the characters `[{{,:-?`; send it as JSON", MAX_YAML_INDICATORS)]
+    TooManyIndicators,
+    /// The YAML has both aliases and a very long number.
+    #[error("it holds aliases and more than {} digits in a row; send it as JSON", MAX_YAML_DIGITS)]
+    TooManyDigits,
+}
+
 /// Parses a JSON request body.
 ///
 /// # Errors
 /// Fails if the body is malformed or has too many values.
-pub fn parse_json(bytes: &[u8]) -> Result<ParsedBody, String> {
+pub fn parse_json(bytes: &[u8]) -> Result<ParsedBody, BodyParseError> {
     parse_json_with_budget(&Cell::new(MAX_VALUES), bytes)
 }
 
@@ -53,10 +73,10 @@ pub fn parse_json(bytes: &[u8]) -> Result<ParsedBody, String> {
 ///
 /// # Errors
 /// Fails if the JSON is malformed or exceeds the budget.
-pub fn parse_json_with_budget(values: &Cell<usize>, bytes: &[u8]) -> Result<ParsedBody, String> {
+pub fn parse_json_with_budget(values: &Cell<usize>, bytes: &[u8]) -> Result<ParsedBody, BodyParseError> {
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
     let parsed = deserialize_with_budget(&mut deserializer, bytes.len(), values)?;
-    deserializer.end().map_err(|error| error.to_string())?;
+    deserializer.end()?;
     Ok(parsed)
 }
 
@@ -64,24 +84,24 @@ pub fn parse_json_with_budget(values: &Cell<usize>, bytes: &[u8]) -> Result<Pars
 ///
 /// # Errors
 /// Fails if the body is malformed, has too many values, or would be too expensive to expand.
-pub fn parse_yaml(bytes: &[u8]) -> Result<ParsedBody, String> {
+pub fn parse_yaml(bytes: &[u8]) -> Result<ParsedBody, BodyParseError> {
     check_yaml(bytes)?;
-    deserialize_with_budget(serde_yaml::Deserializer::from_slice(bytes), bytes.len(), &Cell::new(MAX_VALUES))
+    Ok(deserialize_with_budget(serde_yaml::Deserializer::from_slice(bytes), bytes.len(), &Cell::new(MAX_VALUES))?)
 }
 
 /// Rejects input whose cost arises inside the YAML parser, where `BudgetedValueSeed` cannot count it.
-fn check_yaml(bytes: &[u8]) -> Result<(), String> {
+fn check_yaml(bytes: &[u8]) -> Result<(), BodyParseError> {
     // YAML also has line breaks outside ASCII.
     let may_break_line = |byte: u8| matches!(byte, b'\n' | b'\r') || !byte.is_ascii();
     // The prefix of a %TAG directive is copied into every node that uses it.
     if bytes.starts_with(b"%TAG") || bytes.windows(5).any(|text| may_break_line(text[0]) && &text[1..] == b"%TAG") {
-        return Err("%TAG directives are not supported".to_owned());
+        return Err(BodyParseError::TagDirective);
     }
     if bytes.iter().filter(|byte| b"[{,:-?".contains(byte)).count() > MAX_YAML_INDICATORS {
-        return Err(format!("it holds more than {MAX_YAML_INDICATORS} of the characters `[{{,:-?`; send it as JSON"));
+        return Err(BodyParseError::TooManyIndicators);
     }
     if bytes.contains(&b'*') && bytes.split(|byte| !byte.is_ascii_digit()).any(|run| run.len() > MAX_YAML_DIGITS) {
-        return Err(format!("it holds aliases and more than {MAX_YAML_DIGITS} digits in a row; send it as JSON"));
+        return Err(BodyParseError::TooManyDigits);
     }
     Ok(())
 }
@@ -90,12 +110,12 @@ fn deserialize_with_budget<'de, D: Deserializer<'de>>(
     deserializer: D,
     length: usize,
     values: &Cell<usize>,
-) -> Result<ParsedBody, String> {
+) -> Result<ParsedBody, D::Error> {
     let seen = RefCell::new(Vec::new());
     let remaining = Cell::new(length.saturating_mul(MAX_EXPANSION_FACTOR).saturating_add(EXPANSION_ALLOWANCE));
     let seed =
         BudgetedValueSeed { path: None, duplicates: &seen, remaining_size: &remaining, remaining_values: values };
-    let value = seed.deserialize(deserializer).map_err(|error| error.to_string())?;
+    let value = seed.deserialize(deserializer)?;
     Ok(ParsedBody { value, duplicates: seen.into_inner() })
 }
 
@@ -290,7 +310,7 @@ mod tests {
     fn number_of_values_is_limited() {
         let list = |count| format!("[{}]", vec!["0"; count].join(","));
         assert!(parse_json(list(MAX_VALUES - 1).as_bytes()).is_ok());
-        let error = parse_json(list(MAX_VALUES).as_bytes()).expect_err("too many");
+        let error = parse_json(list(MAX_VALUES).as_bytes()).expect_err("too many").to_string();
         assert!(error.contains("values"), "{error}");
     }
 
@@ -302,7 +322,7 @@ mod tests {
             ("[".repeat(MAX_YAML_INDICATORS + 1), "characters"),
             (format!("a: &a 0.{}1\nb: [*a, *a]", "0".repeat(MAX_YAML_DIGITS)), "digits"),
         ] {
-            let error = parse_yaml(body.as_bytes()).expect_err(message);
+            let error = parse_yaml(body.as_bytes()).expect_err(message).to_string();
             assert!(error.contains(message), "{error}");
         }
         assert!(parse_yaml(b"%YAML 1.1\n---\na: |\n  %TAG ! x\n").is_ok());

@@ -1,5 +1,6 @@
 //! The JSON, YAML and Kubernetes protobuf encodings of request and response bodies.
 
+pub(crate) mod go_duration;
 pub(crate) mod json;
 pub mod protobuf;
 pub mod yaml;

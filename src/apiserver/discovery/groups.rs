@@ -2,7 +2,7 @@
 //! resources.
 //!
 //! The `Accept` header selects the format, and clients recognize it by the Content-Type of the response. All documents
-//! are serialized once at startup and served with an `ETag`.
+//! are serialized once per kind registry and served with an `ETag`.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -15,7 +15,7 @@ use objects::Kinds;
 use serde_json::{Value, json};
 
 use crate::discovery::served::{self, ServedResource};
-use crate::metrics_api::{traffic, usage};
+use crate::metrics_api::local_api::LocalApi;
 use crate::response::status::{Result, StatusError};
 
 const AGGREGATED_V2_MEDIA_TYPE: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
@@ -68,17 +68,17 @@ pub struct DiscoveryDocuments {
 }
 
 /// An API group and its versions, with the preferred version first.
-struct DiscoveryGroup {
-    name: &'static str,
-    versions: Vec<&'static str>,
+struct DiscoveryGroup<'a> {
+    name: &'a str,
+    versions: Vec<&'a str>,
 }
 
-fn collect_groups(served: &[ServedResource]) -> Vec<DiscoveryGroup> {
-    let mut groups: Vec<DiscoveryGroup> = Vec::new();
-    for ServedResource { group, version, .. } in served {
-        match groups.iter_mut().find(|known| known.name == *group) {
+fn collect_groups<'a>(served: &[ServedResource<'a>]) -> Vec<DiscoveryGroup<'a>> {
+    let mut groups: Vec<DiscoveryGroup<'a>> = Vec::new();
+    for &ServedResource { group, version, .. } in served {
+        match groups.iter_mut().find(|known| known.name == group) {
             None => groups.push(DiscoveryGroup { name: group, versions: vec![version] }),
-            Some(known) if !known.versions.contains(version) => known.versions.push(version),
+            Some(known) if !known.versions.contains(&version) => known.versions.push(version),
             Some(_) => {}
         }
     }
@@ -87,11 +87,10 @@ fn collect_groups(served: &[ServedResource]) -> Vec<DiscoveryGroup> {
 
 impl DiscoveryDocuments {
     /// Builds the discovery documents for the given kinds and for the metrics APIs.
-    pub fn new(kinds: &'static Kinds) -> Self {
+    pub fn new(kinds: &Kinds) -> Self {
         let served = served::all(kinds);
         let all = collect_groups(&served);
-        let (core, groups): (Vec<&DiscoveryGroup>, Vec<&DiscoveryGroup>) =
-            all.iter().partition(|group| group.name.is_empty());
+        let (core, groups): (Vec<_>, Vec<_>) = all.iter().partition(|group| group.name.is_empty());
         let mut legacy = BTreeMap::new();
         let mut put =
             |path: String, value: &Value| legacy.insert(path, DiscoveryDocument::new(value, "application/json"));
@@ -102,11 +101,9 @@ impl DiscoveryDocuments {
                 "serverAddressByClientCIDRs": [{"clientCIDR": "0.0.0.0/0", "serverAddress": ""}],
             }),
         );
-        let metrics_groups =
-            [(usage::GROUP, usage::VERSION)].into_iter().chain(traffic::GROUPS.map(|one| (one.name, one.version)));
-        let metrics_groups =
-            Vec::from_iter(metrics_groups.map(|(name, version)| DiscoveryGroup { name, versions: vec![version] }));
-        let every = || groups.iter().copied().chain(&metrics_groups);
+        let local_groups = LocalApi::ALL.map(LocalApi::group_version);
+        let local_groups = local_groups.map(|(name, version)| DiscoveryGroup { name, versions: vec![version] });
+        let every = || groups.iter().copied().chain(&local_groups);
         let entries: Vec<Value> = every().map(group_entry).collect();
         put("/apis".into(), &json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": entries}));
         for (group, entry) in every().zip(&entries) {
@@ -123,17 +120,16 @@ impl DiscoveryDocuments {
                 );
             }
         }
-        for group in traffic::GROUPS {
-            put(format!("/apis/{}/{}", group.name, group.version), &group.resource_list());
+        for api in LocalApi::ALL {
+            let (group, version) = api.group_version();
+            put(format!("/apis/{group}/{version}"), &api.resource_list());
         }
-        put(format!("/apis/{}/{}", usage::GROUP, usage::VERSION), &usage::resource_list());
         let mut aggregated = BTreeMap::new();
         for (version, media) in [("v2", AGGREGATED_V2_MEDIA_TYPE), ("v2beta1", AGGREGATED_V2BETA1_MEDIA_TYPE)] {
             for (path, groups) in [("/api", &core), ("/apis", &groups)] {
                 let mut items: Vec<Value> = groups.iter().map(|group| aggregated_group(&served, group)).collect();
                 if path == "/apis" {
-                    items.push(usage::aggregated_group());
-                    items.extend(traffic::GROUPS.map(|group| group.aggregated()));
+                    items.extend(LocalApi::ALL.map(LocalApi::aggregated_group));
                 }
                 let list = json!({
                     "kind": "APIGroupDiscoveryList",
@@ -199,20 +195,20 @@ fn accepted_formats(headers: &HeaderMap) -> Vec<Option<&'static str>> {
 }
 
 fn resources_in<'a>(
-    served: &'a [ServedResource],
+    served: &'a [ServedResource<'a>],
     group: &'a str,
     version: &'a str,
-) -> impl Iterator<Item = &'a ServedResource> {
+) -> impl Iterator<Item = &'a ServedResource<'a>> {
     served.iter().filter(move |resource| resource.group == group && resource.version == version)
 }
 
-fn group_entry(group: &DiscoveryGroup) -> Value {
+fn group_entry(group: &DiscoveryGroup<'_>) -> Value {
     let entry = |version: &str| json!({"groupVersion": format!("{}/{version}", group.name), "version": version});
     let versions: Vec<Value> = group.versions.iter().map(|version| entry(version)).collect();
     json!({"name": group.name, "preferredVersion": versions[0], "versions": versions})
 }
 
-fn resource_list(served: &[ServedResource], group: &str, version: &str) -> Value {
+fn resource_list(served: &[ServedResource<'_>], group: &str, version: &str) -> Value {
     let mut resources = Vec::new();
     for resource in resources_in(served, group, version) {
         let mut out = json!({
@@ -250,7 +246,7 @@ fn storage_hash(storage: &str) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, hash(storage.as_bytes()).to_be_bytes())
 }
 
-fn aggregated_group(served: &[ServedResource], group: &DiscoveryGroup) -> Value {
+fn aggregated_group(served: &[ServedResource<'_>], group: &DiscoveryGroup<'_>) -> Value {
     let metadata = if group.name.is_empty() { json!({}) } else { json!({"name": group.name}) };
     let versions: Vec<Value> = group
         .versions
@@ -263,7 +259,7 @@ fn aggregated_group(served: &[ServedResource], group: &DiscoveryGroup) -> Value 
     json!({"metadata": metadata, "versions": versions})
 }
 
-fn aggregated_resource(resource: &ServedResource) -> Value {
+fn aggregated_resource(resource: &ServedResource<'_>) -> Value {
     let response = |group: &str, version: &str, kind: &str| json!({"group": group, "version": version, "kind": kind});
     let subs: Vec<Value> = resource
         .subresources

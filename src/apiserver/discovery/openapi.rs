@@ -4,7 +4,7 @@
 //! A document is generated on its first request, because documents are large and most are never requested.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use axum::body::Body;
 use axum::response::Response;
@@ -14,6 +14,7 @@ use objects::Kinds;
 use objects::schemas::OpenApiType;
 use serde_json::{Map, Value, json};
 
+use crate::config::{KUBERNETES_MAJOR, KUBERNETES_MINOR};
 use crate::discovery::groups::{etag, hash};
 use crate::discovery::served::{self, ServedResource};
 use crate::discovery::swagger;
@@ -23,18 +24,20 @@ use crate::response::encode::compress;
 use crate::response::status::{Result, StatusError};
 
 const JSON: &str = "application/json";
+const STRATEGIC_MERGE_PATCH: &str = "application/strategic-merge-patch+json";
 const PATCH_MEDIA_TYPES: &[&str] = &[
     "application/apply-patch+yaml",
     "application/json-patch+json",
     "application/merge-patch+json",
-    "application/strategic-merge-patch+json",
+    STRATEGIC_MERGE_PATCH,
 ];
 
 /// The OpenAPI v3 index, one v3 document per group and version, and the v2 document.
 pub struct OpenApiDocuments {
+    kinds: Arc<Kinds>,
     index: CachedOpenApiBody,
     /// The v3 documents, keyed by path such as `api/v1` or `apis/apps/v1`.
-    documents: BTreeMap<String, OpenApiV3Document>,
+    documents: BTreeMap<String, OnceLock<CachedOpenApiBody>>,
     v2: OnceLock<OpenApiV2Document>,
 }
 
@@ -42,17 +45,6 @@ pub struct OpenApiDocuments {
 struct OpenApiV2Document {
     json: CachedOpenApiBody,
     protobuf: CachedOpenApiBody,
-}
-
-struct OpenApiV3Document {
-    served: Vec<ServedResource>,
-    body: OnceLock<CachedOpenApiBody>,
-}
-
-impl OpenApiV3Document {
-    fn body(&self) -> &CachedOpenApiBody {
-        self.body.get_or_init(|| CachedOpenApiBody::new(build_v3_document(&self.served).to_string()))
-    }
 }
 
 /// A serialized OpenAPI document. It is the same for all clients, so its `ETag` and gzip form are computed only once.
@@ -74,30 +66,34 @@ impl CachedOpenApiBody {
 }
 
 impl OpenApiDocuments {
-    /// Builds the OpenAPI index. `build` identifies the binary and is hashed into the document URLs, so that clients do
-    /// not reuse cached documents of another build.
-    pub fn new(kinds: &'static Kinds, build: &str) -> Self {
-        let mut groups: BTreeMap<String, Vec<ServedResource>> = BTreeMap::new();
-        for resource in served::all(kinds) {
-            groups.entry(resource.path_prefix()).or_default().push(resource);
+    /// Builds the OpenAPI index. `build` identifies the binary. It is hashed into the document URLs together with the
+    /// kinds that were defined at run time, so that clients do not reuse outdated documents.
+    pub fn new(kinds: &Arc<Kinds>, build: &str) -> Self {
+        let (mut paths, mut documents) = (Map::new(), BTreeMap::new());
+        for (prefix, resources) in resources_by_prefix(kinds) {
+            let mut content = format!("{build} {prefix}");
+            for one in resources.iter().filter(|resource| resource.is_custom()) {
+                content += &format!(" {} {} {} {}", one.plural, one.kind, one.namespaced, one.has_status());
+            }
+            let url = format!("/openapi/v3/{prefix}?hash={:016X}", hash(content.as_bytes()));
+            paths.insert(prefix.clone(), json!({"serverRelativeURL": url}));
+            documents.insert(prefix, OnceLock::new());
         }
-        let paths: Map<String, Value> = groups
-            .keys()
-            .map(|prefix| {
-                let url = format!("/openapi/v3/{prefix}?hash={:016X}", hash(format!("{build} {prefix}").as_bytes()));
-                (prefix.clone(), json!({"serverRelativeURL": url}))
-            })
-            .collect();
-        let documents = groups
-            .into_iter()
-            .map(|(prefix, served)| (prefix, OpenApiV3Document { served, body: OnceLock::new() }))
-            .collect();
-        Self { index: CachedOpenApiBody::new(json!({"paths": paths}).to_string()), documents, v2: OnceLock::new() }
+        let index = CachedOpenApiBody::new(json!({"paths": paths}).to_string());
+        Self { kinds: kinds.clone(), index, documents, v2: OnceLock::new() }
+    }
+
+    /// Returns the v3 document at a path such as `apis/apps/v1`.
+    fn v3(&self, prefix: &str) -> Option<&CachedOpenApiBody> {
+        Some(self.documents.get(prefix)?.get_or_init(|| {
+            CachedOpenApiBody::new(build_v3_document(&resources_by_prefix(&self.kinds)[prefix]).to_string())
+        }))
     }
 
     fn v2(&self) -> &OpenApiV2Document {
         self.v2.get_or_init(|| {
-            let parts: Vec<Value> = self.documents.values().map(|part| build_v3_document(&part.served)).collect();
+            let parts: Vec<Value> =
+                resources_by_prefix(&self.kinds).values().map(|part| build_v3_document(part)).collect();
             let all = swagger::document(parts.iter());
             OpenApiV2Document {
                 json: CachedOpenApiBody::new(all.to_string()),
@@ -120,13 +116,22 @@ impl OpenApiDocuments {
         let rest = path.strip_prefix("/openapi/v3")?;
         let page = match rest.trim_matches('/') {
             "" => &self.index,
-            prefix => self.documents.get(prefix)?.body(),
+            prefix => self.v3(prefix)?,
         };
         if !json {
             return Some(Err(StatusError::not_acceptable(JSON)));
         }
         Some(Ok(send(page, JSON, query.has("hash"), headers)))
     }
+}
+
+/// Groups the served resources by the URL prefix of their group and version.
+fn resources_by_prefix(kinds: &Kinds) -> BTreeMap<String, Vec<ServedResource<'_>>> {
+    let mut groups: BTreeMap<String, Vec<ServedResource<'_>>> = BTreeMap::new();
+    for resource in served::all(kinds) {
+        groups.entry(resource.path_prefix()).or_default().push(resource);
+    }
+    groups
 }
 
 fn send(page: &CachedOpenApiBody, media: &'static str, hashed: bool, headers: &HeaderMap) -> Response {
@@ -150,7 +155,7 @@ fn send(page: &CachedOpenApiBody, media: &'static str, hashed: bool, headers: &H
     response
 }
 
-fn build_v3_document(resources: &[ServedResource]) -> Value {
+fn build_v3_document(resources: &[ServedResource<'_>]) -> Value {
     let mut paths = Map::new();
     for resource in resources {
         let scope = if resource.namespaced { "namespaces/{namespace}/" } else { "" };
@@ -158,7 +163,7 @@ fn build_v3_document(resources: &[ServedResource]) -> Value {
         let object = format!("{collection}/{{name}}");
         let operations = |actions: &[(&str, &str)]| -> Map<String, Value> {
             let there = actions.iter().filter(|(verb, _)| resource.supports(verb));
-            there.map(|(_, action)| (method(action).to_owned(), operation(resource.schema, action))).collect()
+            there.map(|(_, action)| (method(action).to_owned(), operation(resource, action))).collect()
         };
         for (path, actions) in [
             (collection, &[("list", "list"), ("create", "post")][..]),
@@ -170,10 +175,10 @@ fn build_v3_document(resources: &[ServedResource]) -> Value {
             }
         }
         if resource.has_status() {
-            paths.insert(format!("{object}/status"), json!({"patch": operation(resource.schema, "patch")}));
+            paths.insert(format!("{object}/status"), json!({"patch": operation(resource, "patch")}));
         }
     }
-    let here = |of: &OpenApiType| {
+    let here = |of: &OpenApiType<'_>| {
         resources.first().is_some_and(|resource| (resource.group, resource.version) == (of.gvk().0, of.gvk().1))
     };
     let schemas = resources
@@ -182,7 +187,7 @@ fn build_v3_document(resources: &[ServedResource]) -> Value {
         .chain(served::subresource_body_schemas().into_iter().filter(here));
     json!({
         "openapi": "3.0.0",
-        "info": {"title": "Kubernetes", "version": format!("v{}.{}.0", crate::health::KUBERNETES_MAJOR, crate::health::KUBERNETES_MINOR)},
+        "info": {"title": "Kubernetes", "version": format!("v{KUBERNETES_MAJOR}.{KUBERNETES_MINOR}.0")},
         "paths": paths,
         "components": {"schemas": objects::schemas::schemas(schemas)},
     })
@@ -192,8 +197,8 @@ fn method(action: &str) -> &str {
     if action == "list" { "get" } else { action }
 }
 
-fn operation(of: OpenApiType, action: &str) -> Value {
-    let (group, version, kind) = of.gvk();
+fn operation(resource: &ServedResource<'_>, action: &str) -> Value {
+    let (group, version, kind) = resource.schema.gvk();
     let mut out = json!({
         "x-kubernetes-action": action,
         "x-kubernetes-group-version-kind": {"group": group, "version": version, "kind": kind},
@@ -207,6 +212,7 @@ fn operation(of: OpenApiType, action: &str) -> Value {
     if action == "patch" {
         let content: Map<String, Value> = PATCH_MEDIA_TYPES
             .iter()
+            .filter(|media| **media != STRATEGIC_MERGE_PATCH || !resource.is_custom())
             .map(|media| ((*media).to_owned(), json!({"schema": {"type": "object"}})))
             .collect();
         out["requestBody"] = json!({"content": content, "required": true});
@@ -223,7 +229,7 @@ mod tests {
         let openapi = OpenApiDocuments::new(Kinds::builtin(), "1");
         for resource in served::all(Kinds::builtin()).iter().filter(|resource| resource.supports("create")) {
             let document: Value =
-                serde_json::from_slice(&openapi.documents[&resource.path_prefix()].body().bytes).unwrap_or_default();
+                serde_json::from_slice(&openapi.v3(&resource.path_prefix()).expect("served").bytes).unwrap_or_default();
             let wanted = if resource.supports("patch") { "patch" } else { "post" };
             let found = document["paths"].as_object().into_iter().flatten().any(|(_, path)| {
                 let operation = &path[wanted];

@@ -1,8 +1,9 @@
 //! The list of served API resources: stored kinds, their additional versions, and reviews. Discovery and OpenAPI are
 //! generated from it.
 
+use objects::kinds::UPDATE_SUBRESOURCE_VERBS;
+use objects::kinds::builtin::COMPONENT_STATUS;
 use objects::kinds::reviews::TOKEN_REQUEST;
-use objects::kinds::{COMPONENT_STATUS, UPDATE_SUBRESOURCE_VERBS};
 use objects::schemas::OpenApiType;
 use objects::{Kind, Kinds, ReviewKind, ServedVersion, Subresource};
 
@@ -10,36 +11,36 @@ const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", 
 const DELETE_COLLECTION: &str = "deletecollection";
 
 /// One resource of one API group and version, as described in discovery and OpenAPI.
-pub struct ServedResource {
+pub struct ServedResource<'a> {
     /// The API group, empty for the core group.
-    pub group: &'static str,
+    pub group: &'a str,
     /// The API version, such as `v1`.
-    pub version: &'static str,
+    pub version: &'a str,
     /// The kind of the resource's objects, such as `Pod`.
-    pub kind: &'static str,
+    pub kind: &'a str,
     /// The plural resource name used in URLs, such as `pods`.
-    pub plural: &'static str,
+    pub plural: &'a str,
     /// The singular resource name, such as `pod`.
-    pub singular: &'static str,
+    pub singular: &'a str,
     /// The abbreviations that kubectl accepts for the resource, such as `po`.
-    pub short_names: &'static [&'static str],
+    pub short_names: &'a [String],
     /// The categories that include the resource, such as `all`.
-    pub categories: &'static [&'static str],
+    pub categories: &'a [String],
     /// Whether the resource's objects belong to a namespace.
     pub namespaced: bool,
     /// The verbs that the resource supports.
     pub verbs: Vec<&'static str>,
     /// The subresources of the resource, sorted by name.
-    pub subresources: Vec<Subresource>,
+    pub subresources: Vec<Subresource<'a>>,
     /// The stored group, version and kind, from which `storageVersionHash` is computed. Empty for a resource that is
     /// not stored.
     pub storage: String,
     /// Identifies the resource's OpenAPI schema.
-    pub schema: OpenApiType,
+    pub schema: OpenApiType<'a>,
 }
 
 /// Returns all served resources. The first version listed for a group is its preferred version.
-pub fn all(kinds: &'static Kinds) -> Vec<ServedResource> {
+pub fn all(kinds: &Kinds) -> Vec<ServedResource<'_>> {
     let views = kinds
         .served_versions()
         .filter_map(|view| Some(from_served_version(view, kinds.by_resource(view.storage_group, view.plural)?)));
@@ -48,11 +49,11 @@ pub fn all(kinds: &'static Kinds) -> Vec<ServedResource> {
 }
 
 /// Returns the schemas of request bodies that have no resource of their own, such as `TokenRequest`.
-pub fn subresource_body_schemas() -> [OpenApiType; 1] {
+pub fn subresource_body_schemas<'a>() -> [OpenApiType<'a>; 1] {
     [OpenApiType::Review(&TOKEN_REQUEST)]
 }
 
-impl ServedResource {
+impl ServedResource<'_> {
     /// Returns the URL prefix of the resource's group and version, such as `api/v1` or `apis/apps/v1`.
     pub fn path_prefix(&self) -> String {
         path_prefix(self.group, self.version)
@@ -61,6 +62,11 @@ impl ServedResource {
     /// Returns whether the resource supports a verb.
     pub fn supports(&self, verb: &str) -> bool {
         self.verbs.contains(&verb)
+    }
+
+    /// Returns whether the resource's kind was defined at run time.
+    pub fn is_custom(&self) -> bool {
+        matches!(self.schema, OpenApiType::Kind(kind) if kind.is_custom())
     }
 
     /// Returns whether the resource has a `status` subresource.
@@ -74,15 +80,15 @@ pub fn path_prefix(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-fn from_kind(kind: &'static Kind) -> ServedResource {
+fn from_kind(kind: &Kind) -> ServedResource<'_> {
     ServedResource {
-        group: kind.group,
-        version: kind.version,
-        kind: kind.kind,
-        plural: kind.plural,
-        singular: kind.singular,
-        short_names: kind.short_names,
-        categories: kind.categories,
+        group: &kind.group,
+        version: &kind.version,
+        kind: &kind.kind,
+        plural: &kind.plural,
+        singular: &kind.singular,
+        short_names: &kind.short_names,
+        categories: &kind.categories,
         namespaced: kind.namespaced,
         verbs: VERBS
             .iter()
@@ -95,9 +101,9 @@ fn from_kind(kind: &'static Kind) -> ServedResource {
     }
 }
 
-fn from_served_version(view: &'static ServedVersion, kind: &'static Kind) -> ServedResource {
+fn from_served_version<'a>(view: &'static ServedVersion, kind: &'a Kind) -> ServedResource<'a> {
     let mut subresources = subresources(kind);
-    for sub in subresources.iter_mut().filter(|sub| (sub.group, sub.version) == (kind.group, kind.version)) {
+    for sub in subresources.iter_mut().filter(|sub| sub.group == kind.group && sub.version == kind.version) {
         (sub.group, sub.version) = (view.group, view.version);
     }
     ServedResource {
@@ -110,7 +116,7 @@ fn from_served_version(view: &'static ServedVersion, kind: &'static Kind) -> Ser
     }
 }
 
-fn from_review(review: &'static ReviewKind) -> ServedResource {
+fn from_review<'a>(review: &'static ReviewKind) -> ServedResource<'a> {
     ServedResource {
         group: review.group,
         version: review.version,
@@ -127,9 +133,9 @@ fn from_review(review: &'static ReviewKind) -> ServedResource {
     }
 }
 
-fn subresources(kind: &Kind) -> Vec<Subresource> {
-    let mut out = kind.subresources.to_vec();
-    if kind.scale {
+fn subresources(kind: &Kind) -> Vec<Subresource<'_>> {
+    let mut out: Vec<Subresource<'_>> = kind.subresources.clone();
+    if kind.scale.is_some() {
         out.push(Subresource {
             name: "scale",
             group: "autoscaling",
@@ -139,7 +145,7 @@ fn subresources(kind: &Kind) -> Vec<Subresource> {
         });
     }
     if kind.status {
-        let (group, version, kind) = (kind.group, kind.version, kind.kind);
+        let (group, version, kind) = (&*kind.group, &*kind.version, &*kind.kind);
         out.push(Subresource { name: "status", group, version, kind, verbs: UPDATE_SUBRESOURCE_VERBS });
     }
     out.sort_by_key(|sub| sub.name);

@@ -29,7 +29,7 @@ impl HealthChecker for StubBackend {
     }
 
     fn readiness(&self) -> Vec<HealthCheckResult> {
-        vec![HealthCheckResult { name: "leader", result: Ok(()) }]
+        vec![HealthCheckResult { name: "leader", failure: None }]
     }
 }
 
@@ -116,7 +116,7 @@ async fn serve(listener: tokio::net::TcpListener, router: axum::Router) -> Resul
 }
 
 async fn seed(replica: &replica::Replica, name: &str) -> Result<(), Box<dyn std::error::Error>> {
-    let kind = objects::Kinds::builtin().by_resource("", "namespaces").ok_or("no namespaces")?;
+    let kind = &objects::kinds::builtin::NAMESPACE;
     let object = serde_json::json!({
         "metadata": {"name": name, "uid": name, "creationTimestamp": "2026-01-01T00:00:00Z"},
         "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"},

@@ -19,8 +19,8 @@ use state::State;
 use tokio::time::Instant;
 
 use crate::config::ServiceAccountTokenKeys;
+use crate::context::ApiServer;
 use crate::response::status::{Result, StatusError};
-use crate::server::ApiServer;
 
 /// URL path of the OpenID Connect discovery document of the ServiceAccount token issuer.
 pub const OPENID_CONFIGURATION_PATH: &str = "/.well-known/openid-configuration";
@@ -56,7 +56,7 @@ pub async fn authenticate_bearer(server: &ApiServer, headers: &HeaderMap) -> Res
             Ok((holder.user, Instant::now().checked_add(left)))
         }
         Err(reason) => {
-            tracing::debug!(target: "audit", reason, "rejected bearer token");
+            tracing::debug!(target: "audit", reason = reason.to_string(), "rejected bearer token");
             Err(StatusError::unauthorized())
         }
     }
@@ -85,10 +85,11 @@ pub async fn verify_token(
     server: &ApiServer,
     token: &str,
     audiences: &[String],
-) -> Result<Result<AuthenticatedToken, String>> {
-    let Some(keys) = &server.config.tokens else { return Ok(Err("token authentication is not enabled".to_owned())) };
+) -> Result<Result<AuthenticatedToken, InvalidTokenError>> {
+    let invalid = |reason: &str| Ok(Err(InvalidTokenError::Permanent(reason.to_owned())));
+    let Some(keys) = &server.config.tokens else { return invalid("token authentication is not enabled") };
     if token.len() > MAX_TOKEN_BYTES {
-        return Ok(Err("the token is too long".to_owned()));
+        return invalid("the token is too long");
     }
     let now = (server.config.now)();
     let verify = |state: &State| match bootstrap_tokens::parse_token(token) {
@@ -100,13 +101,13 @@ pub async fn verify_token(
     };
     match verify(&server.config.replica.local_state()) {
         Err(InvalidTokenError::InCurrentState(_)) => {}
-        verified => return Ok(verified.map_err(|invalid| invalid.to_string())),
+        verified => return Ok(verified),
     }
     // The objects or the key behind the token may just have been created through another master, so check again after a
     // linearizable read. The request is still unauthenticated, so it uses a separate limit.
     let _seat = server.limiter.acquire_token_recheck()?;
     let state = server.config.replica.read().await?;
-    Ok(verify(&state).map_err(|invalid| invalid.to_string()))
+    Ok(verify(&state))
 }
 
 fn verify_service_account_token(

@@ -34,7 +34,7 @@ use crate::response::status::{Result, StatusError};
 /// Maximum number of requests that wait for a read index because their token is not valid in the local state.
 const MAX_TOKEN_RECHECKS: usize = 128;
 
-/// The size and concurrency limits of the API server, configured by the `api-*` settings.
+/// The size and concurrency limits of the API server, configured by the settings that the fields name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ApiServerLimits {
     /// Maximum size of a request body, in bytes (`api-body`).
@@ -42,11 +42,12 @@ pub struct ApiServerLimits {
     /// Maximum number of in-flight requests with a body over 64 KiB (`api-large-bodies`). One user may hold half of
     /// them.
     pub large_bodies: usize,
-    /// Maximum number of in-flight requests (`api-requests`).
+    /// Maximum number of in-flight requests (`max-requests-inflight`).
     pub requests: usize,
-    /// Maximum number of in-flight requests of one user (`api-requests-per-user`).
+    /// Maximum number of in-flight requests of one user (`max-requests-inflight-per-user`).
     pub requests_per_user: usize,
-    /// Additional in-flight requests reserved for nodes and for administrators' status reads (`api-requests-system`).
+    /// Additional in-flight requests reserved for nodes and for administrators' status reads
+    /// (`max-requests-inflight-system`).
     pub requests_system: usize,
     /// Number of extra permits that administrators get in each exhausted pool (`api-administrators`).
     pub administrators: usize,
@@ -54,9 +55,10 @@ pub struct ApiServerLimits {
     pub watches: usize,
     /// Maximum number of open watches of one user (`api-watches-per-user`).
     pub watches_per_user: usize,
-    /// Maximum number of open streams to nodes: followed logs, exec, attach and port-forward (`api-logs`).
+    /// Maximum number of open streams to nodes: followed logs, exec, attach and port-forward
+    /// (`api-streaming-sessions`).
     pub logs: usize,
-    /// Maximum number of open streams to nodes of one user (`api-logs-per-user`).
+    /// Maximum number of open streams to nodes of one user (`api-streaming-sessions-per-user`).
     pub logs_per_user: usize,
 }
 
@@ -391,9 +393,10 @@ fn is_system(route: &RequestInfo, user: &UserIdentity) -> bool {
 }
 
 fn limit_error(full: ConcurrencyLimitReached) -> StatusError {
+    // A limit is identified by its metric label, which for these settings is an alias.
+    let setting = full.0.replace("api-requests", "max-requests-inflight").replace("api-logs", "api-streaming-sessions");
     StatusError::too_many_requests(format!(
-        "too many requests, please try again later: the limit `{}` of this master is reached",
-        full.0
+        "too many requests, please try again later: the limit `{setting}` of this master is reached"
     ))
 }
 
@@ -414,7 +417,7 @@ impl<T: Unpin> http_body::Body for GuardedBody<T> {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         catch_unwind(AssertUnwindSafe(|| Pin::new(&mut self.body).poll_frame(cx))).unwrap_or_else(|_| {
-            crate::record_panic("response body");
+            crate::filters::request_metrics::record_panic("response body");
             self.body = Body::empty();
             Poll::Ready(Some(Err(axum::Error::new("the response could not be completed"))))
         })

@@ -1,7 +1,9 @@
 //! Request metrics, with the names and labels of kube-apiserver, so that existing dashboards and alerting rules work.
 //!
-//! **Invariant:** every label value comes from a fixed set; client input never becomes a label value.
+//! **Invariant:** every label value comes from a fixed set or the kind registry; client input never becomes a
+//! label value.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
@@ -21,20 +23,21 @@ const CONNECT_SUBRESOURCES: &[&str] = &["attach", "exec", "log", "portforward", 
 const PROBE_PATHS: &[&str] = &["/healthz", "/livez", "/readyz"];
 
 /// The label values that identify the metric series of a request.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct RequestMetricLabels {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RequestMetricLabels<'a> {
     verb: &'static str,
     dry_run: &'static str,
-    group: &'static str,
-    version: &'static str,
-    resource: &'static str,
+    group: Cow<'a, str>,
+    version: Cow<'a, str>,
+    resource: Cow<'a, str>,
     subresource: &'static str,
     scope: &'static str,
 }
 
-impl RequestMetricLabels {
+impl<'a> RequestMetricLabels<'a> {
     /// Derives the metric labels of a request.
     pub fn from_request(
+        kinds: &'a Kinds,
         route: &RequestInfo,
         method: &Method,
         query: Option<&QueryParams>,
@@ -50,7 +53,7 @@ impl RequestMetricLabels {
                 let probe = PROBE_PATHS.iter().find(|probe| **probe == path.trim_end_matches('/'));
                 Self { subresource: probe.copied().unwrap_or_default(), ..Self::default() }
             }
-            RequestInfo::Resource(resource) => Self::from_resource(resource),
+            RequestInfo::Resource(resource) => Self::from_resource(kinds, resource),
         };
         let verb = match *method {
             _ if CONNECT_SUBRESOURCES.contains(&series.subresource) => "CONNECT",
@@ -74,12 +77,11 @@ impl RequestMetricLabels {
     }
 
     /// Derives the metric labels of a resource request. They are empty for a resource that is not served.
-    fn from_resource(request: &ResourceRequestInfo) -> Self {
+    fn from_resource(kinds: &'a Kinds, request: &ResourceRequestInfo) -> Self {
         let ResourceRequestInfo { group, version, resource: plural, subresource, .. } = request;
-        let kinds = Kinds::builtin();
         let served = if let Some((kind, view)) = kinds.by_version(group, version, plural) {
-            let (group, version) = view.map_or((kind.group, kind.version), |view| (view.group, view.version));
-            Some((group, version, kind.plural, subresource_label(kind, subresource)))
+            let (group, version) = view.map_or((&*kind.group, &*kind.version), |view| (view.group, view.version));
+            Some((group, version, &*kind.plural, subresource_label(kind, subresource)))
         } else if let Some(review) = kinds.review(group, version, plural) {
             Some((review.group, review.version, review.plural, ""))
         } else {
@@ -94,26 +96,33 @@ impl RequestMetricLabels {
             () if !request.namespace.is_empty() => "namespace",
             () => "cluster",
         };
+        let [group, version, resource] = [group, version, resource].map(Cow::Borrowed);
         Self { group, version, resource, subresource, scope, ..Self::default() }
+    }
+
+    fn into_owned(self) -> RequestMetricLabels<'static> {
+        let Self { verb, dry_run, group, version, resource, subresource, scope } = self;
+        let [group, version, resource] = [group, version, resource].map(|value| Cow::Owned(value.into_owned()));
+        RequestMetricLabels { verb, dry_run, group, version, resource, subresource, scope }
     }
 
     /// Returns the common labels of a request, followed by the metric-specific labels in `more`.
     fn labels(&self, more: &[(&'static str, String)]) -> Vec<Label> {
         let fixed = [
             ("verb", self.verb),
-            ("group", self.group),
-            ("version", self.version),
-            ("resource", self.resource),
+            ("group", &*self.group),
+            ("version", &*self.version),
+            ("resource", &*self.resource),
             ("subresource", self.subresource),
             ("scope", self.scope),
             ("component", "apiserver"),
         ];
-        let fixed = fixed.into_iter().map(|(name, value)| Label::from_static_parts(name, value));
+        let fixed = fixed.into_iter().map(|(name, value)| Label::new(name, value.to_owned()));
         fixed.chain(more.iter().map(|(name, value)| Label::new(*name, value.clone()))).collect()
     }
 }
 
-fn subresource_label(kind: &'static Kind, request: &str) -> &'static str {
+fn subresource_label(kind: &Kind, request: &str) -> &'static str {
     let fixed = kind.subresources.iter().map(|subresource| subresource.name).chain(["scale", "status"]);
     fixed.into_iter().find(|name| *name == request).unwrap_or_default()
 }
@@ -123,8 +132,8 @@ pub struct WatchGaugeGuard(Gauge);
 
 impl WatchGaugeGuard {
     /// Increments the gauge of open watches for the requested resource.
-    pub fn new(request: &ResourceRequestInfo) -> Self {
-        let series = RequestMetricLabels { verb: "WATCH", ..RequestMetricLabels::from_resource(request) };
+    pub fn new(kinds: &Kinds, request: &ResourceRequestInfo) -> Self {
+        let series = RequestMetricLabels { verb: "WATCH", ..RequestMetricLabels::from_resource(kinds, request) };
         let gauge = metrics::gauge!("apiserver_longrunning_requests", series.labels(&[]));
         gauge.increment(1.0);
         Self(gauge)
@@ -139,7 +148,7 @@ impl Drop for WatchGaugeGuard {
 
 /// The counters and latency histograms of completed requests. Metric handles are cached per label set and status code.
 #[derive(Default)]
-pub struct RequestMetrics(RwLock<HashMap<(RequestMetricLabels, u16), RequestMetricHandles>>);
+pub struct RequestMetrics(RwLock<HashMap<(RequestMetricLabels<'static>, u16), RequestMetricHandles>>);
 
 struct RequestMetricHandles {
     total: Counter,
@@ -151,22 +160,25 @@ struct RequestMetricHandles {
 
 impl RequestMetrics {
     /// Records the status code and latency of a completed request.
-    pub fn record(&self, series: RequestMetricLabels, status: StatusCode, elapsed: Duration) {
+    pub fn record(&self, series: RequestMetricLabels<'_>, status: StatusCode, elapsed: Duration) {
         // A proxied backend may return any status code, so unknown codes share one label value.
         let code = if status.canonical_reason().is_some() { status.as_u16() } else { 0 };
-        let key = (series, code);
-        let known = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let (verb, key) = (series.verb, (series, code));
+        let guard = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        // Shortening the lifetime of the keys allows a lookup without copying the labels.
+        let known: &HashMap<(RequestMetricLabels<'_>, u16), RequestMetricHandles> = &guard;
         if let Some(handles) = known.get(&key) {
-            return handles.record(series, elapsed);
+            return handles.record(verb, elapsed);
         }
-        drop(known);
+        drop(guard);
         let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        all.entry(key).or_insert_with(|| RequestMetricHandles::new(series, code)).record(series, elapsed);
+        let entry = all.entry((key.0.into_owned(), code));
+        entry.or_insert_with_key(|(series, _)| RequestMetricHandles::new(series, code)).record(verb, elapsed);
     }
 }
 
 impl RequestMetricHandles {
-    fn new(series: RequestMetricLabels, code: u16) -> Self {
+    fn new(series: &RequestMetricLabels<'_>, code: u16) -> Self {
         let dry_run = ("dry_run", series.dry_run.to_owned());
         let coded = series.labels(&[dry_run.clone(), ("code", code.to_string())]);
         Self {
@@ -176,14 +188,20 @@ impl RequestMetricHandles {
         }
     }
 
-    fn record(&self, series: RequestMetricLabels, elapsed: Duration) {
+    fn record(&self, verb: &str, elapsed: Duration) {
         self.total.increment(1);
         // A watch is long-running, so its latency is not recorded.
-        if series.verb != "WATCH" {
+        if verb != "WATCH" {
             self.seconds.record(elapsed.as_secs_f64());
             self.sli_seconds.record(elapsed.as_secs_f64());
         }
     }
+}
+
+/// Logs and counts a panic that was contained to one request. `request` is its path, or the part of it that failed.
+pub fn record_panic(request: &str) {
+    metrics::counter!("hactl_panics_total", "component" => "request").increment(1);
+    tracing::error!(request, "a request panicked");
 }
 
 #[cfg(test)]
@@ -196,7 +214,8 @@ mod tests {
     fn anonymous_requests_name_no_resource() {
         let series = |path| {
             let route = RequestInfo::parse(&Method::GET, path, false);
-            RequestMetricLabels::from_request(&route, &Method::GET, None, &HeaderMap::new()).without_resource()
+            RequestMetricLabels::from_request(Kinds::builtin(), &route, &Method::GET, None, &HeaderMap::new())
+                .without_resource()
         };
         assert_eq!(series("/api/v1/namespaces/a/pods/p/status"), series("/api/v1/nodes/n"));
         assert_eq!(series("/readyz").subresource, "/readyz");
@@ -240,7 +259,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(header::CONTENT_TYPE, "application/apply-patch+yaml".parse().expect("a header"));
             let RequestMetricLabels { verb, dry_run, group, version, resource, subresource, scope } =
-                RequestMetricLabels::from_request(&route, &method, Some(&query), &headers);
+                RequestMetricLabels::from_request(Kinds::builtin(), &route, &method, Some(&query), &headers);
             let got = format!("{verb} {group}/{version} {resource}/{subresource} {scope} {dry_run}");
             assert_eq!(got, want, "{method} {target}");
         }

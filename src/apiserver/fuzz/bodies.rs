@@ -7,7 +7,6 @@ use serde_json::Value;
 
 use crate::codec::json::{ParsedBody, parse_json, parse_yaml};
 use crate::codec::{protobuf, yaml};
-use crate::verbs::write;
 
 /// The fixed current time that the fuzz targets use.
 pub const NOW: jiff::Timestamp = jiff::Timestamp::UNIX_EPOCH;
@@ -74,7 +73,7 @@ fn assert_write_path(mut object: Value) {
         return;
     }
     let Ok(put) = record::put(kind, &object) else { return };
-    let mut stored = record::parse(&write::stored_record(put, 7));
+    let mut stored = record::parse(&record::from_put(put, 7));
     assert_eq!(meta::resource_version(&stored), "7", "{object}");
     meta::remove(&mut stored, &["metadata", "resourceVersion"]);
     assert_eq!(stored, object, "as it was stored");

@@ -6,12 +6,17 @@
 use std::time::Duration;
 
 use axum::response::Response;
+use control::object::header::PodHeader;
 use http::{HeaderMap, StatusCode};
 use jiff::Timestamp;
+use objects::Kind;
+use objects::kinds::builtin;
 use objects::quantity::{self, Quantity};
 use serde_json::{Value, json};
 use state::{Key, Record, State};
 
+use crate::codec::go_duration;
+use crate::context::ApiServer;
 use crate::metrics_api::usage::{
     CpuMemoryUsage, GROUP, MetricsResource, NodeUsageSample, PodUsageSample, ResourceUsageQuery, VERSION,
 };
@@ -20,20 +25,19 @@ use crate::request::query::{ListSelectors, QueryParams};
 use crate::request::route;
 use crate::response::encode::ResponseEncoder;
 use crate::response::status::{Result, StatusError};
-use crate::server::ApiServer;
 
 /// Serves a request for `NodeMetrics` or `PodMetrics`.
 ///
 /// # Errors
 /// 404 for an unknown resource or object, 405 for a verb other than get or list, 503 without a leader.
-pub async fn serve_resource_metrics(
+pub async fn serve(
     server: &ApiServer,
     request: &route::ResourceRequestInfo,
     query: &QueryParams,
     headers: &HeaderMap,
 ) -> Result<Response> {
     let resource = MetricsResource::ALL.into_iter().find(|known| known.plural() == request.resource);
-    let resource = resource.filter(|_| request.version == VERSION).ok_or_else(StatusError::no_such_path)?;
+    let resource = resource.ok_or_else(StatusError::no_such_path)?;
     let has_scope = resource.namespaced() || request.namespace.is_empty();
     let is_single = !request.name.is_empty();
     if !has_scope
@@ -47,11 +51,12 @@ pub async fn serve_resource_metrics(
     }
     let accepted = negotiate::negotiate_response(headers, true)?;
     // Selectors match the labels and fields of the underlying Nodes and pods.
-    let kind = server.kinds.by_resource("", resource.plural()).ok_or_else(StatusError::no_such_path)?;
+    let kind: &Kind = match resource {
+        MetricsResource::Nodes => &builtin::NODE,
+        MetricsResource::Pods => &builtin::POD,
+    };
     let filter = MetricsFilter { request, selectors: ListSelectors::from_query(kind, None, query)? };
-    if !server.config.replica.leadership().borrow().serving {
-        return Err(StatusError::no_leader("this master has not confirmed a leader yet, or lost it"));
-    }
+    server.check_serving()?;
     let usage_query =
         ResourceUsageQuery { pods: resource == MetricsResource::Pods, namespace: request.namespace.clone() };
     let nodes = server.config.usages.usages(&usage_query).await;
@@ -134,7 +139,7 @@ fn node_items(
             object: json!({
                 "metadata": metadata("", &node.node, record, now),
                 "timestamp": format_time(node.timestamp),
-                "window": go_duration(node.window),
+                "window": format_window(node.window),
                 "usage": resource_list(node.usage),
             }),
             used: node.usage,
@@ -148,7 +153,7 @@ fn pod_items(nodes: &[NodeUsageSample], state: &State, filter: &MetricsFilter<'_
     let all = nodes.iter().flat_map(|node| node.pods.iter().map(move |pod| (node, pod)));
     let items = all.filter_map(|(node, pod)| {
         let record = state.get(&Key::new("", "pods", &pod.namespace, &pod.name))?;
-        let same = control::object::emit::uid_on_node(record) == pod.uid && record.header.node == node.node;
+        let same = PodHeader::new(record).uid_on_node() == pod.uid && record.header.node == node.node;
         (same && filter.matches(&pod.namespace, &pod.name, record)).then(|| pod_item(node, pod, record, now))
     });
     items.collect()
@@ -164,7 +169,7 @@ fn pod_item(node: &NodeUsageSample, pod: &PodUsageSample, record: &Record, now: 
         object: json!({
             "metadata": metadata(&pod.namespace, &pod.name, record, now),
             "timestamp": format_time(node.timestamp),
-            "window": go_duration(node.window),
+            "window": format_window(node.window),
             "containers": pod.containers.iter().map(container).collect::<Vec<_>>(),
         }),
         used: CpuMemoryUsage { cpu_nanos: sum(|used| used.cpu_nanos), memory_bytes: sum(|used| used.memory_bytes) },
@@ -202,16 +207,9 @@ fn format_time(time: Timestamp) -> String {
     Timestamp::from_second(time.as_second()).unwrap_or(time).to_string()
 }
 
-/// Formats a duration as Go does: `15s`, `10.003s`, `1m0s`.
-fn go_duration(duration: Duration) -> String {
-    let (minutes, rest) = (duration.as_secs() / 60, duration - Duration::from_secs(duration.as_secs() / 60 * 60));
-    let mut seconds = format!("{}.{:03}", rest.as_secs(), rest.subsec_millis());
-    seconds.truncate(seconds.trim_end_matches('0').trim_end_matches('.').len());
-    match (minutes / 60, minutes % 60) {
-        (0, 0) => format!("{seconds}s"),
-        (0, minutes) => format!("{minutes}m{seconds}s"),
-        (hours, minutes) => format!("{hours}h{minutes}m{seconds}s"),
-    }
+/// Formats the interval of a sample in whole milliseconds, such as `10.003s`.
+fn format_window(window: Duration) -> String {
+    go_duration::format(i64::try_from(window.as_millis() * 1_000_000).unwrap_or(i64::MAX))
 }
 
 /// Builds a Table with the same columns as metrics-server.
@@ -222,7 +220,7 @@ fn table(items: &[MetricsItem], version: &str) -> Value {
             item.namespace_and_name.1,
             cpu(item.used.cpu_nanos),
             memory(item.used.memory_bytes),
-            go_duration(item.window)
+            format_window(item.window)
         ]);
         json!({"cells": cells, "object": partial(item, version)})
     });
@@ -259,9 +257,9 @@ mod tests {
             assert_eq!(memory(bytes), want);
         }
         for (ms, want) in
-            [(15_000, "15s"), (10_003, "10.003s"), (500, "0.5s"), (60_000, "1m0s"), (3_661_500, "1h1m1.5s")]
+            [(15_000, "15s"), (10_003, "10.003s"), (500, "500ms"), (60_000, "1m0s"), (3_661_500, "1h1m1.5s")]
         {
-            assert_eq!(go_duration(Duration::from_millis(ms)), want);
+            assert_eq!(format_window(Duration::from_millis(ms)), want);
         }
     }
 }

@@ -13,11 +13,11 @@ use serde_json::Value;
 
 use crate::codec::json;
 use crate::codec::protobuf;
+use crate::context::{ApiServer, RequestContext};
 use crate::filters::limits::InflightPermit;
 use crate::request::negotiate::{self, RequestEncoding};
 use crate::request::query::FieldValidation;
 use crate::response::status::{Result, StatusError};
-use crate::server::{ApiServer, RequestContext};
 use crate::workers::record_bytes;
 
 /// Time limit for receiving a complete request body.

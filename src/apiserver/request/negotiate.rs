@@ -50,6 +50,18 @@ pub fn negotiate_response(headers: &HeaderMap, printable: bool) -> Result<Negoti
     first_supported(headers, |clause| clause.to_supported(printable)).ok_or_else(served)
 }
 
+/// Selects the media type for objects of a kind that was defined at run time. Only their metadata has a protobuf
+/// encoding.
+///
+/// # Errors
+/// 406 if no accepted media type is supported.
+pub fn negotiate_custom_response(headers: &HeaderMap) -> Result<NegotiatedMediaType> {
+    let unsupported =
+        NegotiatedMediaType { representation: ResponseRepresentation::Object, encoding: ResponseEncoding::Protobuf };
+    first_supported(headers, |clause| clause.to_supported(true).filter(|accepted| *accepted != unsupported))
+        .ok_or_else(|| StatusError::not_acceptable("application/json, application/yaml"))
+}
+
 /// Selects the representation of watch events. Watches are always JSON, which is the stored format and which every
 /// client accepts.
 ///

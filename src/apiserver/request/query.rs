@@ -7,7 +7,6 @@ use serde_json::Value;
 use state::Revision;
 
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 
 const MAX_FIELD_MANAGER_BYTES: usize = 128;
 /// Matching one byte of a selector against a collection counts as this many bytes of input.
@@ -140,14 +139,6 @@ pub struct ListOptions {
 }
 
 impl ListOptions {
-    /// Parses the list options of a request.
-    ///
-    /// # Errors
-    /// 400 for a malformed parameter, 422 for an invalid combination.
-    pub fn parse(call: &RequestContext, watch: bool) -> Result<Self> {
-        Self::from_query(call.kind, call.served_version, &call.query, watch)
-    }
-
     /// Parses list options for a kind. `view` is the requested version if it is not the storage version.
     ///
     /// # Errors

@@ -36,7 +36,7 @@ impl RecordBatch {
 #[derive(Clone)]
 pub struct ListCursor {
     state: Option<Arc<State>>,
-    kind: &'static Kind,
+    kind: Arc<Kind>,
     /// The namespace to list, or empty for all namespaces.
     namespace: String,
     selectors: ListSelectors,
@@ -45,12 +45,12 @@ pub struct ListCursor {
 
 impl ListCursor {
     /// Creates a cursor at the first object of a kind in `namespace` (empty for all namespaces).
-    pub fn new(state: Arc<State>, kind: &'static Kind, namespace: &str, selectors: ListSelectors) -> Self {
+    pub fn new(state: Arc<State>, kind: Arc<Kind>, namespace: &str, selectors: ListSelectors) -> Self {
         Self { state: Some(state), kind, namespace: namespace.to_owned(), selectors, after: None }
     }
 
     /// Creates a cursor that yields no objects.
-    pub fn empty(kind: &'static Kind, selectors: ListSelectors) -> Self {
+    pub fn empty(kind: Arc<Kind>, selectors: ListSelectors) -> Self {
         Self { state: None, kind, namespace: String::new(), selectors, after: None }
     }
 
@@ -71,7 +71,7 @@ impl ListCursor {
     fn fill(&mut self, batch: &mut RecordBatch) {
         let Some(state) = self.state.take() else { return };
         let namespace = Some(self.namespace.as_str()).filter(|namespace| !namespace.is_empty());
-        for (key, record) in state.list_after(self.kind.group, self.kind.plural, namespace, self.after.as_ref()) {
+        for (key, record) in state.list_after(&self.kind.group, &self.kind.plural, namespace, self.after.as_ref()) {
             if self.selectors.matches(record) && !batch.push(record.clone()) {
                 self.after = Some(key.clone());
                 self.state = Some(state.clone());

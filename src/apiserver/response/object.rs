@@ -7,10 +7,10 @@ use axum::response::Response;
 use http::StatusCode;
 use serde_json::Value;
 
-use crate::request::negotiate::{self, ResponseEncoding};
+use crate::context::RequestContext;
+use crate::request::negotiate::ResponseEncoding;
 use crate::response::render::ObjectRenderer;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 
 /// Builds the response for a single object in the negotiated representation and encoding.
 pub struct ObjectResponder<'a> {
@@ -33,7 +33,7 @@ impl<'a> ObjectResponder<'a> {
     /// # Errors
     /// 406 if the client accepts no supported media type.
     pub fn new(call: &'a RequestContext) -> Result<Self> {
-        let accepted = negotiate::negotiate_response(&call.headers, true)?;
+        let accepted = call.negotiate_response()?;
         Ok(Self { call, encoding: accepted.encoding, renderer: ObjectRenderer::new(call, accepted.representation)? })
     }
 

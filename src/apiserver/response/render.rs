@@ -1,15 +1,17 @@
 //! Renders stored records as full objects (by copying their bytes, without parsing), as Table rows, or as metadata
 //! only.
 
+use std::sync::Arc;
+
 use jiff::Timestamp;
 use objects::kinds::scale;
 use objects::{Kind, ServedVersion, meta};
 use serde_json::{Value, json};
 use state::{Record, Revision};
 
+use crate::context::RequestContext;
 use crate::request::negotiate::ResponseRepresentation;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 
 /// Copying an object is taken to be this many times cheaper than parsing it.
 const COPY_DISCOUNT: usize = 16;
@@ -26,10 +28,10 @@ pub enum IncludeObjectPolicy {
 }
 
 /// Renders the objects of one kind as JSON, in the version and representation that a request asked for.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub struct ObjectRenderer {
     /// The kind of the rendered objects, in its storage version.
-    pub kind: &'static Kind,
+    pub kind: Arc<Kind>,
     /// The requested API version, or `None` if it is the storage version.
     pub served_version: Option<&'static ServedVersion>,
     /// Whether to render each object's `Scale` subresource instead of the object.
@@ -80,7 +82,7 @@ impl ObjectRenderer {
         };
         let scale = call.resource.subresource == "scale";
         Ok(Self {
-            kind: call.kind,
+            kind: call.kind.clone(),
             served_version: call.served_version,
             scale,
             representation,
@@ -97,15 +99,15 @@ impl ObjectRenderer {
     /// Returns the cost of writing stored objects of this size as JSON, as bytes of input for the worker pool.
     pub fn cost(&self, bytes: usize) -> usize {
         // Secrets are parsed to be decrypted.
-        if self.is_verbatim() && self.kind.plural != "secrets" { bytes / COPY_DISCOUNT } else { bytes }
+        if self.is_verbatim() && self.kind.resource() != ("", "secrets") { bytes / COPY_DISCOUNT } else { bytes }
     }
 
     fn api_version(&self) -> String {
         self.served_version.map_or_else(|| self.kind.api_version(), ServedVersion::api_version)
     }
 
-    fn kind_name(&self) -> &'static str {
-        self.served_version.map_or(self.kind.kind, |view| view.kind)
+    fn kind_name(&self) -> &str {
+        self.served_version.map_or(self.kind.kind.as_str(), |view| view.kind)
     }
 
     /// Writes a single object with `revision` as its resourceVersion. If `columns` is set, a Table includes its column

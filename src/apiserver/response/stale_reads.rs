@@ -8,7 +8,7 @@ use std::time::Duration;
 use state::Revision;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::server::RequestContext;
+use crate::context::RequestContext;
 
 /// The interval between checks for compaction. It is also the minimum time that a client has to read a list.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

@@ -40,8 +40,8 @@ impl StatusError {
     }
 
     /// Creates a 400 BadRequest error.
-    pub fn bad_request(message: impl Into<String>) -> Self {
-        Self::new(400, "BadRequest", message)
+    pub fn bad_request(message: impl ToString) -> Self {
+        Self::new(400, "BadRequest", message.to_string())
     }
 
     /// Creates a 401 Unauthorized error.
@@ -50,8 +50,8 @@ impl StatusError {
     }
 
     /// Creates a 403 Forbidden error with the authorizer's complete message.
-    pub fn denied(message: impl Into<String>) -> Self {
-        Self::new(403, "Forbidden", message)
+    pub fn denied(message: impl ToString) -> Self {
+        Self::new(403, "Forbidden", message.to_string())
     }
 
     /// Creates a 403 Forbidden error for an object that admission rejected.
@@ -200,7 +200,7 @@ impl StatusError {
 
     /// Creates a 422 Invalid error for an object that failed validation, with one cause per field error.
     pub fn invalid(kind: &Kind, name: &str, errors: &[FieldError]) -> Self {
-        Self::invalid_as(&kind.qualified_kind(), (kind.group, kind.kind), name, errors)
+        Self::invalid_as(&kind.qualified_kind(), (&kind.group, &kind.kind), name, errors)
     }
 
     /// Creates a 422 Invalid error for request options. `options_kind` is their kind, such as `ListOptions`.
@@ -353,7 +353,7 @@ impl IntoResponse for StatusError {
         let status = StatusCode::from_u16(self.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let mut response = (status, self.to_status().to_string()).into_response();
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        response.extensions_mut().insert(crate::FiniteResponse);
+        response.extensions_mut().insert(crate::connection::FiniteResponse);
         if self.retry_after_seconds > 0 {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(self.retry_after_seconds));
         }

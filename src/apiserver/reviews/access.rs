@@ -6,7 +6,7 @@ use objects::selector::{FieldRequirement, FieldSelector};
 use objects::{FieldError, FieldErrorType, meta};
 use serde_json::{Value, json};
 
-use super::ReviewRequest;
+use super::request::ReviewRequest;
 use crate::response::status::{Result, StatusError};
 
 /// Computes the status of a SubjectAccessReview, LocalSubjectAccessReview or SelfSubjectAccessReview.

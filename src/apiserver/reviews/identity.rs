@@ -3,7 +3,7 @@
 use objects::meta;
 use serde_json::{Value, json};
 
-use super::ReviewRequest;
+use super::request::ReviewRequest;
 use crate::filters::audit::user_info;
 use crate::filters::authn;
 use crate::response::status::{Result, StatusError};

@@ -5,6 +5,7 @@
 
 mod access;
 mod identity;
+mod request;
 
 use std::sync::Arc;
 
@@ -15,26 +16,16 @@ use http::{Request, StatusCode};
 use objects::{ReviewKind, meta};
 use serde_json::Value;
 
+use crate::context::ApiServer;
 use crate::request::query::{QueryParams, WriteOptions, WriteVerb};
 use crate::request::route::ResourceRequestInfo;
 use crate::request::{body, negotiate};
 use crate::response::encode::ResponseEncoder;
 use crate::response::status::{Result, StatusError};
 use crate::response::warnings::WarningRecorder;
-use crate::server::ApiServer;
 use crate::verbs::write;
 use crate::workers::WorkerHandle;
-
-/// A decoded request for a review, such as a SubjectAccessReview or a TokenReview.
-struct ReviewRequest<'a> {
-    server: &'a ApiServer,
-    review: &'static ReviewKind,
-    /// The namespace in the URL, or empty for a cluster-scoped review.
-    namespace: &'a str,
-    /// The user who requested the review.
-    user: &'a UserIdentity,
-    object: Value,
-}
+use request::ReviewRequest;
 
 /// Evaluates a review and responds with the review object and its status.
 ///

@@ -15,11 +15,13 @@ use futures::{SinkExt, StreamExt, future};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::websocket::{self, PONG_INTERVAL, WebSocketChannelMessage, channel_message, parse_message};
+use crate::config::StreamTargetPod;
+use crate::context::ApiServer;
 use crate::filters::limits::{InflightPermit, PermitPool};
-use crate::server::ApiServer;
-use crate::streams::pod_stream::{PodInputSink, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest};
+use crate::streams::pod_stream::{
+    NodeStreamError, PodInputSink, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
+};
 use crate::streams::spdy::{self, SpdyConnectionClosed, SpdyStreamEvent};
-use crate::{NodeStreamError, StreamTargetPod};
 
 /// Opens connections to the ports of one pod on behalf of a user.
 pub struct PodPortDialer {

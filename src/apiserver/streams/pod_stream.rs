@@ -10,17 +10,51 @@ use bytes::Bytes;
 use futures::Sink;
 use futures::stream::BoxStream;
 
-use crate::NodeStreamError;
+/// The reason why a stream to a node could not be opened or ended early.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum NodeStreamError {
+    /// The container does not exist, or has not started yet (400).
+    #[error("{0}")]
+    BadRequest(String),
+    /// The node does not know the pod or container (404).
+    #[error("{0}")]
+    NotFound(String),
+    /// The stream is temporarily unavailable; clients retry automatically (503).
+    #[error("{0}")]
+    Unavailable(String),
+    /// The master that holds the node's session denied the user access (403).
+    #[error("{0}")]
+    Forbidden(String),
+    /// The node's kubelet cannot be reached, and an immediate retry will not help (500).
+    #[error("{0}")]
+    Unreachable(String),
+    /// The node failed (500).
+    #[error("{0}")]
+    Internal(String),
+}
 
 /// The operation for which a stream to a node is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PodStreamRequest {
     /// Runs a command in a container (`pods/exec`).
-    Exec { container: String, command: Vec<String>, stdio: RemoteCommandStdio },
+    Exec {
+        /// The name of the container.
+        container: String,
+        /// The program and its arguments.
+        command: Vec<String>,
+        /// The standard streams that the client uses.
+        stdio: RemoteCommandStdio,
+    },
     /// Attaches to the main process of a container (`pods/attach`).
-    Attach { container: String, stdio: RemoteCommandStdio },
+    Attach {
+        /// The name of the container.
+        container: String,
+        /// The standard streams that the client uses.
+        stdio: RemoteCommandStdio,
+    },
     /// One connection to a port of the pod.
     Connect {
+        /// The TCP port in the pod.
         port: u16,
         /// Whether to connect to the port with TLS. The server's certificate is not verified.
         tls: bool,
@@ -28,7 +62,10 @@ pub enum PodStreamRequest {
         proxy_request: Option<ProxyRequestAttributes>,
     },
     /// One connection to the kubelet's own HTTP API. No pod is involved.
-    Node { proxy_request: ProxyRequestAttributes },
+    Node {
+        /// The original request to `nodes/proxy`.
+        proxy_request: ProxyRequestAttributes,
+    },
 }
 
 /// Selects the standard streams of an exec or attach session. With a TTY there is no separate stderr.
@@ -64,7 +101,12 @@ pub enum PodStreamInput {
     /// The client has closed its sending side; no more data follows.
     End,
     /// The client's terminal changed its size, given in characters.
-    Resize { width: u16, height: u16 },
+    Resize {
+        /// The number of columns.
+        width: u16,
+        /// The number of rows.
+        height: u16,
+    },
 }
 
 /// A message from a pod to the client. The end of the message stream means that the connection is closed in both

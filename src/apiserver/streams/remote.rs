@@ -9,10 +9,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::websocket::{self, PONG_INTERVAL, WebSocketChannelMessage, channel_message, parse_message};
-use crate::NodeStreamError;
 use crate::response::status::StatusError;
 use crate::streams::pod_stream::{
-    PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, RemoteCommandStdio,
+    NodeStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, RemoteCommandStdio,
 };
 use crate::streams::spdy::{self, SpdyStreamEvent};
 

@@ -13,13 +13,12 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
+use crate::connection::ClientConnectionHandle;
+use crate::context::RequestContext;
 use crate::filters::authn;
 use crate::filters::limits::UpgradePermit;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 
 /// Maximum size of one WebSocket message from a client, in bytes.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
@@ -28,31 +27,19 @@ const READ_BUFFER_BYTES: usize = 32 * 1024;
 const SPDY: &str = "SPDY/3.1";
 const SPDY_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 
-/// A request extension that links a request to its client connection, so that the listener can track and close the
-/// connection even after an upgrade.
-#[derive(Clone, Default)]
-pub struct ClientConnectionHandle {
-    /// Cancelled to make the listener send GOAWAY, because the client should move to another master.
-    pub goaway: CancellationToken,
-    /// Tracks the upgraded sessions that still run on the connection.
-    pub tasks: TaskTracker,
-    /// Cancelled to end the upgraded sessions and close the connection.
-    pub close: CancellationToken,
-}
-
 /// The WebSocket and SPDY subprotocols that are supported for one kind of stream, in order of preference.
-pub struct Subprotocols {
+pub struct StreamSubprotocols {
     websocket: &'static [&'static str],
     spdy: &'static str,
 }
 
 /// The subprotocols for exec and attach.
-pub const REMOTE_COMMAND: Subprotocols =
-    Subprotocols { websocket: &["v5.channel.k8s.io", "v4.channel.k8s.io"], spdy: "v4.channel.k8s.io" };
+pub const REMOTE_COMMAND: StreamSubprotocols =
+    StreamSubprotocols { websocket: &["v5.channel.k8s.io", "v4.channel.k8s.io"], spdy: "v4.channel.k8s.io" };
 const SPDY_TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
 /// The subprotocols for port forwarding.
-pub const PORT_FORWARD: Subprotocols =
-    Subprotocols { websocket: &[SPDY_TUNNEL_PROTOCOL, "v4.channel.k8s.io"], spdy: "portforward.k8s.io" };
+pub const PORT_FORWARD: StreamSubprotocols =
+    StreamSubprotocols { websocket: &[SPDY_TUNNEL_PROTOCOL, "v4.channel.k8s.io"], spdy: "portforward.k8s.io" };
 
 /// A client connection after a protocol upgrade.
 pub enum UpgradedConnection {
@@ -81,7 +68,7 @@ impl PendingUpgrade {
     ///
     /// # Errors
     /// 400 if the request is not an upgrade, or offers no supported subprotocol.
-    pub async fn negotiate(call: &RequestContext, mut parts: Parts, supported: &Subprotocols) -> Result<Self> {
+    pub async fn negotiate(call: &RequestContext, mut parts: Parts, supported: &StreamSubprotocols) -> Result<Self> {
         parts.headers = call.headers.clone();
         let requested = parts.headers.get(header::UPGRADE).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let spdy = requested.eq_ignore_ascii_case(SPDY);
@@ -149,7 +136,7 @@ impl PendingUpgrade {
             tokio::select! {
                 outcome = AssertUnwindSafe(session(upgraded)).catch_unwind() => {
                     if outcome.is_err() {
-                        crate::record_panic("upgraded connection");
+                        crate::filters::request_metrics::record_panic("upgraded connection");
                     }
                 }
                 () = ended.cancelled() => {}
@@ -186,7 +173,7 @@ impl PendingUpgrade {
     }
 }
 
-impl Subprotocols {
+impl StreamSubprotocols {
     async fn websocket(&self, parts: &mut Parts) -> Result<UpgradeTransport> {
         // Echo only a supported subprotocol, because the client's list may also contain its bearer token.
         let upgrade = websocket_upgrade(parts).await?.protocols(self.websocket.iter().copied());

@@ -2,16 +2,18 @@
 
 use axum::body::Body;
 use axum::response::Response;
+use control::admission::AdmissionOperation;
+use control::object::record;
 use http::StatusCode;
 use objects::meta;
 use serde_json::Value;
 use state::{ApplyError, CommandOp, Precondition, PutOp, State};
 
+use crate::context::RequestContext;
 use crate::request::body;
 use crate::request::query::{WriteOptions, WriteVerb};
 use crate::response::object::{ObjectResponder, WriteResult};
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 use crate::verbs::write::{self, MAX_ATTEMPTS, RequestFieldManager};
 
 /// Maximum number of attempts to find a free name for an object with `generateName`.
@@ -60,14 +62,15 @@ pub async fn create_object(
         }
         let name = meta::name(&object).to_owned();
         let state = write::read_state(call, fresh).await?;
-        match write::admit_create(call, &mut object, field_manager, &mut cx, &state) {
+        let written = (&mut object, None);
+        match write::admit(call, AdmissionOperation::Create, written, Some(field_manager), &mut cx, &state).await {
             Err(error) if !fresh && matches!(error.code, 403 | 404) => {
                 fresh = true;
                 continue;
             }
             admitted => admitted?,
         }
-        let put = write::encode_put(call.kind, &object)?;
+        let put = write::encode_put(&call.kind, &object)?;
         if options.dry_run {
             check_dry_run(call, &put, &state)?;
             return Ok(WriteResult { status: StatusCode::CREATED, json: object.to_string().into_bytes() });
@@ -78,10 +81,7 @@ pub async fn create_object(
         match outcome.rejection {
             None => {
                 let revision = outcome.revisions.first().copied().unwrap_or(outcome.revision);
-                return Ok(WriteResult {
-                    status: StatusCode::CREATED,
-                    json: write::stored_record(put, revision).json(),
-                });
+                return Ok(WriteResult { status: StatusCode::CREATED, json: record::from_put(put, revision).json() });
             }
             // Retry if the generated name, or the address that admission allocated, was taken concurrently.
             Some(ApplyError::AlreadyExists(_)) if generated && attempt < attempts => {}
@@ -94,7 +94,7 @@ pub async fn create_object(
 /// Runs the name and quota checks of the state machine, for a dry run.
 fn check_dry_run(call: &RequestContext, put: &PutOp, state: &State) -> Result<()> {
     if state.get(&put.key).is_some() {
-        return Err(StatusError::already_exists(call.kind, &put.key.name));
+        return Err(StatusError::already_exists(&call.kind, &put.key.name));
     }
     write::check_quota(call, put, state)
 }

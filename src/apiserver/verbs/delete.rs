@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use control::admission::AdmissionOperation;
+use control::admission::{self, AdmissionOperation, IntentAuthor};
 use control::eviction;
 use http::StatusCode;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::{Value, json};
 use state::{ApplyError, CommandOp, Key, Precondition, Record};
 
+use crate::context::RequestContext;
 use crate::request::body;
 use crate::request::query::{self, QueryParams};
 use crate::response::object::ObjectResponder;
 use crate::response::status::{self, Result, StatusError};
-use crate::server::RequestContext;
 use crate::verbs::write::{self, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
 
@@ -141,7 +141,7 @@ pub async fn delete(call: &RequestContext, body: Body) -> Result<Response> {
     let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
     match delete_object(call, &call.key(), &options).await? {
         DeleteOutcome::Removed { uid } => {
-            responder.status(StatusCode::OK, &status::success(call.kind, &call.resource.name, &uid))
+            responder.status(StatusCode::OK, &status::success(&call.kind, &call.resource.name, &uid))
         }
         DeleteOutcome::Terminating { object } => responder.object(object.to_string().into_bytes()),
     }
@@ -168,10 +168,10 @@ pub async fn delete_object(call: &RequestContext, key: &Key, options: &DeleteOpt
         attempt += 1;
         let state = write::read_state(call, fresh).await?;
         let error = match state.get(key) {
-            None => StatusError::not_found(call.kind, &key.name),
+            None => StatusError::not_found(&call.kind, &key.name),
             Some(record) => match try_delete(call, key, &state, record, options).await {
                 Ok(Some(removal)) => return Ok(removal),
-                Ok(None) => StatusError::modified(call.kind, &key.name),
+                Ok(None) => StatusError::modified(&call.kind, &key.name),
                 Err(error) if !fresh && matches!(error.code, 404 | 409) => error,
                 Err(error) => return Err(error),
             },
@@ -191,13 +191,12 @@ async fn try_delete(
     record: &Arc<Record>,
     options: &DeleteOptions,
 ) -> Result<Option<DeleteOutcome>> {
-    check_preconditions(call.kind, key, record, options)?;
+    check_preconditions(&call.kind, key, record, options)?;
     call.work.reserve(record_bytes(record)).await?;
     let old = control::object::record::parse(&*call.decrypt(record)?);
     let mut cx = call.server.context();
-    let mut admitted = old.clone();
-    write::validating_admission(call, AdmissionOperation::Delete, &mut admitted, Some(&old), &mut cx, state)?;
-    let next = plan_deletion(call.kind, &old, options, cx.now);
+    write::admit(call, AdmissionOperation::Delete, (&mut old.clone(), Some(&old)), None, &mut cx, state).await?;
+    let next = plan_deletion(&call.kind, &old, options, cx.now);
     let (op, removal) = match next {
         DeleteAction::Nothing => return Ok(Some(DeleteOutcome::Terminating { object: old })),
         DeleteAction::Remove => {
@@ -207,7 +206,7 @@ async fn try_delete(
             if options.is_eviction {
                 eviction::set_disruption_target(&mut object, &cx);
             }
-            (CommandOp::put(write::encode_put(call.kind, &object)?), DeleteOutcome::Terminating { object })
+            (CommandOp::put(write::encode_put(&call.kind, &object)?), DeleteOutcome::Terminating { object })
         }
     };
     let charged = if options.is_eviction {
@@ -218,10 +217,15 @@ async fn try_delete(
     if options.dry_run {
         return Ok(Some(removal));
     }
-    let mut command = control::object::emit::command(vec![Precondition::revision(key.clone(), record.revision)], op);
+    let (mut preconditions, mut ops) = (vec![Precondition::revision(key.clone(), record.revision)], vec![op]);
     // The pod's deletion and the update of its PodDisruptionBudget are one atomic command.
-    command = control::object::emit::combine(command, charged);
-    let outcome = write::propose(call, &cx, command.preconditions, command.ops).await?;
+    if let Some(charged) = charged {
+        let admitted = admission::admit_intent(charged, IntentAuthor::ControlPlane, state, &cx).await;
+        let command = admitted.map_err(|rejection| write::write_error(&call.kind, &key.name, rejection.error))?;
+        preconditions.extend(command.preconditions);
+        ops.extend(command.ops);
+    }
+    let outcome = write::propose(call, &cx, preconditions, ops).await?;
     Ok(match (outcome.rejection, removal) {
         (None, DeleteOutcome::Terminating { mut object }) => {
             let revision = outcome.revisions.first().copied().unwrap_or(outcome.revision);
@@ -242,6 +246,7 @@ fn eviction_error(rejected: eviction::EvictionError) -> StatusError {
             let reason = format!("The disruption budget {budget} is still being processed by the server.");
             StatusError::disruption_budget_violated(reason, BUDGET_RETRY_AFTER_SECONDS)
         }
+        eviction::EvictionError::DamagedBudget(error) => StatusError::internal(format!("a disruption budget {error}")),
         eviction::EvictionError::MultipleBudgets => StatusError::multiple_disruption_budgets(),
     }
 }
@@ -249,8 +254,8 @@ fn eviction_error(rejected: eviction::EvictionError) -> StatusError {
 fn check_preconditions(kind: &Kind, key: &Key, record: &Record, options: &DeleteOptions) -> Result<()> {
     let failed = |what: &str, requested: &str, found: &str| {
         let reason = format!(
-            "the {what} in the precondition ({requested}) does not match the {what} in record ({found}). The object might \
-             have been deleted and then recreated"
+            "the {what} in the precondition ({requested}) does not match the {what} in record ({found}). The object \
+             might have been deleted and then recreated"
         );
         Err(StatusError::conflict(kind, &key.name, reason))
     };

@@ -3,16 +3,16 @@
 
 use axum::body::Body;
 use axum::response::Response;
+use control::object::header::ObjectHeader;
 use futures::{StreamExt, stream};
 
 use super::delete::{self, DeleteOptions};
 use super::list;
-use crate::request::query::ListOptions;
-use crate::request::{body, negotiate};
-use crate::response::encode::ListItems;
+use crate::context::RequestContext;
+use crate::request::body;
+use crate::response::list::ListItems;
 use crate::response::render::ObjectRenderer;
 use crate::response::status::Result;
-use crate::server::RequestContext;
 use crate::workers::{MAX_USER_BYTES, record_bytes};
 
 /// Maximum number of concurrent deletions of one request.
@@ -23,11 +23,11 @@ const MAX_CONCURRENT_DELETES: usize = 16;
 /// # Errors
 /// Fails for invalid options, or if a deletion fails for any reason other than NotFound.
 pub async fn delete(call: RequestContext, body: Body) -> Result<Response> {
-    let accepted = negotiate::negotiate_response(&call.headers, true)?;
+    let accepted = call.negotiate_response()?;
     let renderer = ObjectRenderer::new(&call, accepted.representation)?;
     let bytes = body::read(&call, body).await?;
     let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
-    let page = list::read_page(&call, &ListOptions::parse(&call, false)?).await?;
+    let page = list::read_page(&call, &call.list_options(false)?).await?;
     let largest = page.records.iter().map(|record| record_bytes(record)).max().unwrap_or(0);
     let parallel = (MAX_USER_BYTES / largest.max(1)).clamp(1, MAX_CONCURRENT_DELETES);
     call.work.reserve(largest * parallel.min(page.records.len())).await?;
@@ -35,8 +35,8 @@ pub async fn delete(call: RequestContext, body: Body) -> Result<Response> {
         .records
         .iter()
         .map(|record| {
-            let field = |name: &str| record.header.fields.get(name).unwrap_or("");
-            control::object::record::key(call.kind, field("metadata.namespace"), field("metadata.name"))
+            let header = ObjectHeader::new(record);
+            control::object::record::key(&call.kind, header.namespace(), header.name())
         })
         .collect();
     let call_ref = &call;

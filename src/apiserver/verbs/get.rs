@@ -2,9 +2,9 @@
 
 use axum::response::Response;
 
+use crate::context::RequestContext;
 use crate::response::object::ObjectResponder;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 use crate::verbs::read;
 use crate::workers::record_bytes;
 
@@ -16,6 +16,6 @@ pub async fn get(call: &RequestContext) -> Result<Response> {
     let responder = ObjectResponder::new(call)?;
     let version = read::get_consistency(&call.query)?;
     let state = read::state_for(call.replica(), version).await?;
-    let record = state.get(&call.key()).ok_or_else(|| StatusError::not_found(call.kind, &call.resource.name))?;
+    let record = state.get(&call.key()).ok_or_else(|| StatusError::not_found(&call.kind, &call.resource.name))?;
     call.work.run(record_bytes(record), || responder.object(call.decrypt(record)?.json())).await
 }

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use axum::response::Response;
 use state::{Key, Record, Revision};
 
-use crate::request::negotiate;
+use crate::context::RequestContext;
 use crate::request::query::{ContinueToken, ListOptions, ReadConsistency};
-use crate::response::encode::ListItems;
+use crate::response::list::ListItems;
 use crate::response::list_cursor::ListCursor;
 use crate::response::render::{ListResponseMeta, ObjectRenderer};
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 use crate::verbs::read;
 
 const TOKEN_EXPIRED: &str = "The provided continue parameter is too old to display a consistent list result. You can \
@@ -24,8 +23,8 @@ const TOKEN_EXPIRED: &str = "The provided continue parameter is too old to displ
 /// # Errors
 /// Fails for invalid options, and with 410 if the requested revision is compacted.
 pub async fn list(call: &RequestContext) -> Result<Response> {
-    let accepted = negotiate::negotiate_response(&call.headers, true)?;
-    let options = ListOptions::parse(call, false)?;
+    let accepted = call.negotiate_response()?;
+    let options = call.list_options(false)?;
     let renderer = ObjectRenderer::new(call, accepted.representation)?;
     // A label selector usually matches few objects, so use the label index instead of streaming the whole collection.
     let by_label = !call.resource.namespace.is_empty() && !options.selectors.labels.required_labels().is_empty();
@@ -35,7 +34,7 @@ pub async fn list(call: &RequestContext) -> Result<Response> {
     let (meta, items) = if is_unpaginated && !by_label {
         let state = read::state_for(call.replica(), options.consistency).await?;
         let meta = ListResponseMeta { revision: state.revision(), ..ListResponseMeta::default() };
-        (meta, ListItems::All(ListCursor::new(state, call.kind, &call.resource.namespace, options.selectors)))
+        (meta, ListItems::All(ListCursor::new(state, call.kind.clone(), &call.resource.namespace, options.selectors)))
     } else {
         let page = read_page(call, &options).await?;
         (page.meta, ListItems::Page(page.records.into_iter()))
@@ -74,12 +73,12 @@ pub async fn read_page(call: &RequestContext, options: &ListOptions) -> Result<L
     let labels = options.selectors.labels.required_labels();
     let Some(revision) = exact else {
         if let Some(namespace) = namespace.filter(|_| !labels.is_empty()) {
-            let labelled = state.list_by_labels(call.kind.group, call.kind.plural, namespace, &labels);
+            let labelled = state.list_by_labels(&call.kind.group, &call.kind.plural, namespace, &labels);
             return Ok(pager.collect(labelled.into_iter()));
         }
-        return Ok(pager.collect(state.list(call.kind.group, call.kind.plural, namespace)));
+        return Ok(pager.collect(state.list(&call.kind.group, &call.kind.plural, namespace)));
     };
-    let old = state.list_at(call.kind.group, call.kind.plural, namespace, revision);
+    let old = state.list_at(&call.kind.group, &call.kind.plural, namespace, revision);
     let old = old.map_err(|compacted| match &options.continue_token {
         Some(token) => {
             StatusError::expired(TOKEN_EXPIRED, Some(ContinueToken { revision: 0, ..token.clone() }.encode()))

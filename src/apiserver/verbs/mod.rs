@@ -12,15 +12,13 @@ pub(crate) mod update;
 pub(crate) mod watch;
 pub(crate) mod write;
 
-pub use crate::metrics_api::resource_metrics::serve_resource_metrics;
-
 use axum::body::Body;
 use axum::response::Response;
 use http::request::Parts;
-use objects::kinds::COMPONENT_STATUS;
+use objects::kinds::builtin::COMPONENT_STATUS;
 
+use crate::context::RequestContext;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 
 /// Calls the handler for a request's verb and subresource. The headers have been moved from `parts` into `call`.
 ///
@@ -36,7 +34,7 @@ pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<
     if named && !has_scope {
         return Err(StatusError::no_such_path());
     }
-    if *call.kind == COMPONENT_STATUS {
+    if *call.kind == *COMPONENT_STATUS {
         return component_status::serve(&call).await;
     }
     let verb = resource.verb;
@@ -54,9 +52,9 @@ pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<
             _ => Err(StatusError::method_not_allowed()),
         },
         "status" if call.kind.status => dispatch_subresource(&call, body).await,
-        "scale" if call.kind.scale => dispatch_subresource(&call, body).await,
+        "scale" if call.kind.scale.is_some() => dispatch_subresource(&call, body).await,
         sub if call.kind.subresources.iter().any(|subresource| subresource.name == sub) => {
-            match (call.kind.plural, sub, verb) {
+            match (call.kind.plural.as_str(), sub, verb) {
                 ("pods", "log", "get") => subresources::log::log(&call, parts).await,
                 ("pods", "exec" | "attach", "create") => subresources::streams::remote_command(&call, parts).await,
                 ("pods", "portforward", "create") => subresources::streams::port_forward(&call, parts).await,

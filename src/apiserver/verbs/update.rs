@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
+use control::admission::AdmissionOperation;
+use control::object::record::from_put;
 use http::StatusCode;
 use objects::kinds::decode_error_message;
 use objects::patch::{self, PatchError};
@@ -17,11 +19,11 @@ use state::{ApplyError, CommandOp, Precondition, Record};
 
 use super::create;
 use crate::codec::json::ParsedBody;
+use crate::context::RequestContext;
 use crate::request::query::{WriteOptions, WriteVerb};
 use crate::request::{body, negotiate};
 use crate::response::object::{ObjectResponder, WriteResult};
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 use crate::verbs::write::{self, MAX_ATTEMPTS, RequestFieldManager};
 use crate::workers::record_bytes;
 
@@ -98,7 +100,7 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
                         .await
                         .map_err(UpdateAttemptError::from_create)
                 }
-                _ => Err(UpdateAttemptError::Final(StatusError::not_found(call.kind, &call.resource.name))),
+                _ => Err(UpdateAttemptError::Final(StatusError::not_found(&call.kind, &call.resource.name))),
             },
         };
         match result {
@@ -144,24 +146,25 @@ async fn try_update(
     let mut object = updated_object(call, change, &old, field_manager, options, &cx)?;
     let has_resource_version = check_preconditions(call, &object, record)?;
     let finalizers = namespace_finalizers(call, &object);
-    write::admit_update(call, field_manager, &mut object, &old, &mut cx, state)?;
+    write::admit(call, AdmissionOperation::Update, (&mut object, Some(&old)), Some(field_manager), &mut cx, state)
+        .await?;
     if let Some(finalizers) = finalizers {
         meta::set(&mut object, &["spec", "finalizers"], finalizers);
     }
-    let put = write::encode_put(call.kind, &object)?;
+    let put = write::encode_put(&call.kind, &object)?;
     let written = |record: Record| WriteResult { status: StatusCode::OK, json: record.json() };
     if options.dry_run {
         write::check_quota(call, &put, state)?;
-        return Ok(written(write::stored_record(put, record.revision)));
+        return Ok(written(from_put(put, record.revision)));
     }
     let key = call.key();
-    let is_removed = super::delete::is_ready_for_removal(call.kind, &object);
+    let is_removed = super::delete::is_ready_for_removal(&call.kind, &object);
     let op = if is_removed { CommandOp::delete(key.clone()) } else { CommandOp::put(put.clone()) };
     let outcome = write::propose(call, &cx, vec![Precondition::revision(key, record.revision)], vec![op]).await?;
     match outcome.rejection {
         None => {
             let revision = outcome.revisions.first().copied().filter(|revision| *revision != 0);
-            Ok(written(write::stored_record(put, revision.unwrap_or(outcome.revision))))
+            Ok(written(from_put(put, revision.unwrap_or(outcome.revision))))
         }
         Some(rejection @ (ApplyError::Conflict(_) | ApplyError::AlreadyAllocated(_))) if !has_resource_version => {
             Err(UpdateAttemptError::Retryable(write::rejection_error(call, &call.resource.name, rejection)))
@@ -189,7 +192,7 @@ fn updated_object(
             (object, parsed.duplicates.clone())
         }
         RequestedUpdate::Apply(applied) => {
-            return field_manager.apply(call.kind, Some(old), applied, options.force, cx);
+            return field_manager.apply(&call.kind, Some(old), applied, options.force, cx);
         }
     };
     if scale {
@@ -210,7 +213,11 @@ fn apply_patch(call: &RequestContext, kind: PatchFormat, object: &mut Value, pat
         PatchFormat::Merge => patch::merge(object, patch),
         // A Scale has no lists, so a strategic merge patch equals a merge patch.
         PatchFormat::Strategic if call.resource.subresource == "scale" => patch::merge(object, patch),
-        PatchFormat::Strategic => patch::strategic(call.kind, object, patch),
+        PatchFormat::Strategic if call.kind.is_custom() => {
+            let message = format!("strategic merge patch is not supported for {}", call.kind.qualified_plural());
+            return Err(StatusError::unsupported_media_type(message));
+        }
+        PatchFormat::Strategic => patch::strategic(&call.kind, object, patch),
     };
     result.map_err(|error| match error {
         PatchError::Malformed(_) => StatusError::bad_request(error.to_string()),
@@ -242,9 +249,10 @@ fn decode_scale(call: &RequestContext, scale: Value) -> Result<Value> {
     };
     if replicas < 0 {
         let error = FieldError::new("spec.replicas", FieldErrorType::Invalid, "must be greater than or equal to 0");
-        return Err(StatusError::invalid(call.kind, &call.resource.name, &[error.with_value(replicas.into())]));
+        return Err(StatusError::invalid(&call.kind, &call.resource.name, &[error.with_value(replicas.into())]));
     }
-    let mut out = serde_json::json!({"metadata": {}, "spec": {"replicas": replicas}});
+    let mut out = serde_json::json!({"metadata": {}});
+    call.kind.set_replicas(&mut out, replicas);
     for field in ["resourceVersion", "uid"] {
         meta::copy(&mut out, &scale, &["metadata", field]);
     }
@@ -264,7 +272,7 @@ fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -
     if !uid.is_empty() && uid != record.header.uid {
         let reason =
             format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", record.header.uid);
-        return Err(StatusError::conflict(call.kind, &call.resource.name, reason));
+        return Err(StatusError::conflict(&call.kind, &call.resource.name, reason));
     }
     // A resourceVersion of "0" means that none is required.
     let version = Some(meta::resource_version(object)).filter(|version| *version != "0").unwrap_or_default();
@@ -273,12 +281,12 @@ fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -
         if put && call.kind.requires_resource_version && call.resource.subresource.is_empty() {
             let error =
                 FieldError::new("metadata.resourceVersion", FieldErrorType::Invalid, "must be specified for an update");
-            return Err(StatusError::invalid(call.kind, &call.resource.name, &[error.with_value(0.into())]));
+            return Err(StatusError::invalid(&call.kind, &call.resource.name, &[error.with_value(0.into())]));
         }
         return Ok(false);
     }
     if version != record.revision.to_string() {
-        return Err(StatusError::modified(call.kind, &call.resource.name));
+        return Err(StatusError::modified(&call.kind, &call.resource.name));
     }
     // A patch starts from the current object, so its resourceVersion comes from the client only if the patch sets it.
     Ok(put)
@@ -292,7 +300,7 @@ async fn create_by_put(
 ) -> Result<WriteResult> {
     call.authorize_create()?;
     if !meta::resource_version(&parsed.value).is_empty() {
-        return Err(StatusError::not_found(call.kind, &call.resource.name));
+        return Err(StatusError::not_found(&call.kind, &call.resource.name));
     }
     let object = write::decode(call, parsed.value.clone(), &parsed.duplicates, options)?;
     create::create_object(call, object, field_manager, options).await
@@ -308,9 +316,9 @@ async fn create_by_apply(
     let uid = meta::uid(applied);
     if !uid.is_empty() {
         let reason = format!("uid mismatch: the provided object specified uid {uid}, and no existing object was found");
-        return Err(StatusError::conflict(call.kind, &call.resource.name, reason));
+        return Err(StatusError::conflict(&call.kind, &call.resource.name, reason));
     }
-    let object = field_manager.apply(call.kind, None, applied, options.force, &call.server.context())?;
+    let object = field_manager.apply(&call.kind, None, applied, options.force, &call.server.context())?;
     create::create_object(call, object, field_manager, options).await
 }
 
@@ -324,7 +332,7 @@ fn decode_apply_configuration(call: &RequestContext, bytes: &[u8], options: &Wri
     if call.resource.subresource == "scale" {
         let mut object = decode_scale(call, value)?;
         meta::set(&mut object, &["apiVersion"], call.kind.api_version().into());
-        meta::set(&mut object, &["kind"], call.kind.kind.into());
+        meta::set(&mut object, &["kind"], call.kind.kind.as_str().into());
         meta::set(&mut object, &["metadata", "name"], call.resource.name.as_str().into());
         return Ok(RequestedUpdate::Apply(object));
     }

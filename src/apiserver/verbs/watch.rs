@@ -14,7 +14,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -29,14 +29,15 @@ use state::{ChangeEvent, CompactedError, Record, Revision};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::context::RequestContext;
 use crate::filters::request_metrics::WatchGaugeGuard;
 use crate::request::negotiate;
-use crate::request::query::{ListOptions, ListSelectors, ReadConsistency};
+use crate::request::query::{ListSelectors, ReadConsistency};
 use crate::response::list_cursor::ListCursor;
 use crate::response::render::ObjectRenderer;
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
+use crate::response::watch_cache::WatchEventCache;
 use crate::streams::{PendingUpgrade, UpgradedConnection, messages};
 use crate::verbs::read;
 use crate::workers::{WorkerHandle, record_bytes};
@@ -52,8 +53,6 @@ const BOOKMARK_BEFORE_END: Duration = Duration::from_secs(2);
 /// Minimum object size for which a watch event is encoded once and shared by all watches. Smaller objects are cheaper
 /// to copy than to look up.
 const MIN_CACHED_EVENT_BYTES: usize = 16 * 1024;
-/// Maximum number of encoded watch events that are cached for slower watches.
-const MAX_CACHED_EVENTS: usize = 16;
 
 /// Serves a watch request, over HTTP or a WebSocket.
 ///
@@ -61,7 +60,7 @@ const MAX_CACHED_EVENTS: usize = 16;
 /// Fails for invalid options, an unsupported media type, or if the requested revision cannot be read.
 pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
     let representation = negotiate::negotiate_watch(&call.headers)?;
-    let options = ListOptions::parse(&call, true)?;
+    let options = call.list_options(true)?;
     let renderer = ObjectRenderer::new(&call, representation)?;
     let state = read::state_for(call.replica(), options.consistency).await?;
     let start = match options.consistency {
@@ -101,9 +100,9 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         shutdown: call.server.config.shutdown.clone(),
         initial_guard: initial.then(|| close_when_compacted(&call, state.revision())),
         initial: if initial {
-            ListCursor::new(state, call.kind, namespace, options.selectors.clone())
+            ListCursor::new(state, call.kind.clone(), namespace, options.selectors.clone())
         } else {
-            ListCursor::empty(call.kind, options.selectors.clone())
+            ListCursor::empty(call.kind.clone(), options.selectors.clone())
         },
         work: call.work.clone(),
         ready: VecDeque::new(),
@@ -117,7 +116,7 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         renderer,
         deadline: end,
         done: false,
-        _gauge: WatchGaugeGuard::new(&call.resource),
+        _gauge: WatchGaugeGuard::new(&call.kinds, &call.resource),
     };
     let body = stream::unfold(frames, |mut frames| async {
         let chunk = frames.next().await?;
@@ -154,11 +153,11 @@ fn replica_filter(call: &RequestContext, selectors: &ListSelectors) -> WatchFilt
         namespace => Some(namespace.to_owned()),
     };
     WatchFilter {
-        group: call.kind.group.to_owned(),
-        resource: call.kind.plural.to_owned(),
+        group: call.kind.group.clone(),
+        resource: call.kind.plural.clone(),
         namespace,
         name: exact("metadata.name"),
-        node: exact("spec.nodeName").filter(|_| call.kind.group.is_empty() && call.kind.plural == "pods"),
+        node: exact("spec.nodeName").filter(|_| call.kind.resource() == ("", "pods")),
     }
 }
 
@@ -243,17 +242,17 @@ impl WatchEventStream {
         let batch = self.initial.next_batch(&self.work).await;
         self.initial_guard.take_if(|_| self.initial.is_exhausted());
         let (renderer, columns, encryptor) = (&self.renderer, &mut self.needs_columns, self.encryptor.as_deref());
-        let write = || -> std::result::Result<(), String> {
+        let write = || -> Result<()> {
             for record in &batch.records {
-                let record = encryption::decrypt_record(record, encryptor)?;
+                let record = encryption::decrypt_record(record, encryptor).map_err(StatusError::internal)?;
                 let columns = std::mem::take(columns);
                 write_event("ADDED", &mut out, |out| renderer.write_object(&record, record.revision, columns, out));
             }
             Ok(())
         };
         let decrypt_error = self.work.run(renderer.cost(batch.bytes), write).await.err();
-        if let Some(reason) = decrypt_error {
-            self.fail(reason, &mut out);
+        if let Some(error) = decrypt_error {
+            self.fail(&error, &mut out);
             return out;
         }
         if self.initial.is_exhausted()
@@ -286,16 +285,16 @@ impl WatchEventStream {
 
     /// Ends the watch with an ERROR event after a decryption failure. The client then reconnects, probably to a master
     /// that has the key.
-    fn fail(&mut self, reason: String, out: &mut Vec<u8>) {
+    fn fail(&mut self, error: &StatusError, out: &mut Vec<u8>) {
         self.done = true;
-        write_error_event(&StatusError::internal(reason), out);
+        write_error_event(error, out);
     }
 
     fn write_object_event(&mut self, kind: &'static str, record: &Record, revision: Revision, out: &mut Vec<u8>) {
         let encryptor = self.encryptor.clone();
         let record = match encryption::decrypt_record(record, encryptor.as_deref()) {
             Ok(record) => record,
-            Err(reason) => return self.fail(reason, out),
+            Err(error) => return self.fail(&StatusError::internal(error), out),
         };
         let columns = std::mem::take(&mut self.needs_columns);
         let renderer = &self.renderer;
@@ -328,32 +327,4 @@ fn write_event(kind: &str, out: &mut Vec<u8>, object: impl FnOnce(&mut Vec<u8>))
 
 fn write_error_event(status: &StatusError, out: &mut Vec<u8>) {
     write_event("ERROR", out, |out| out.extend_from_slice(status.to_status().to_string().as_bytes()));
-}
-
-/// A cache of encoded watch events for large objects, so that a change is encoded only once for all watches.
-#[derive(Clone, Default)]
-pub struct WatchEventCache(Arc<Mutex<VecDeque<CachedWatchEvent>>>);
-
-struct CachedWatchEvent {
-    revision: Revision,
-    kind: &'static str,
-    bytes: Bytes,
-}
-
-impl WatchEventCache {
-    fn get_or_encode(&self, revision: Revision, kind: &'static str, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
-        let mut frames = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // A revision identifies one change of one object.
-        if let Some(known) = frames.iter().rev().find(|frame| (frame.revision, frame.kind) == (revision, kind)) {
-            return known.bytes.clone();
-        }
-        let mut bytes = Vec::new();
-        write(&mut bytes);
-        let bytes = Bytes::from(bytes);
-        if frames.len() == MAX_CACHED_EVENTS {
-            frames.pop_front();
-        }
-        frames.push_back(CachedWatchEvent { revision, kind, bytes: bytes.clone() });
-        bytes
-    }
 }

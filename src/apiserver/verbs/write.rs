@@ -1,25 +1,21 @@
-//! The write path that all verbs share: decode, default, update `managedFields`, mutating admission, default again,
-//! validate, validating admission, propose. It is in one place so that no verb can skip a step.
+//! The API server's end of the write path: decodes a body, passes it to [`admission::admit`], proposes the result, and
+//! converts rejections to API errors.
 
 use std::sync::Arc;
 
-use control::admission::{self, AdmissionError, AdmissionOperation};
-use control::auth::authorizer::UserIdentity;
-use control::auth::rbac;
-use control::auth::rbac::escalation::{self, RbacEscalationError};
-use control::auth::rbac::signers;
+use control::admission::{self, AdmissionError, AdmissionOperation, ClientWriter, PendingWrite, WriteError, Writer};
 use control::budget;
-use control::object::{encryption, record};
+use control::object::encryption;
 use objects::apply::{self, ServerSideApplyError};
 use objects::kinds::decode_error_message;
-use objects::{FieldError, FieldErrorType, Kind, RequestingUser, UpdateTarget, meta};
+use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::Value;
-use state::{ApplyError, Command, CommandOp, CommandOutcome, Precondition, PutOp, Record, State};
+use state::{ApplyError, Command, CommandOp, CommandOutcome, Precondition, PutOp, State};
 
+use crate::context::RequestContext;
 use crate::request::body;
 use crate::request::query::WriteOptions;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 
 /// Maximum number of attempts for a write whose precondition fails because of a concurrent change.
 pub const MAX_ATTEMPTS: usize = 5;
@@ -36,11 +32,11 @@ pub fn decode(
 ) -> Result<Value> {
     let (api_version, kind) = match call.served_version {
         Some(view) => (view.api_version(), view.kind),
-        None => (call.kind.api_version(), call.kind.kind),
+        None => (call.kind.api_version(), call.kind.kind.as_str()),
     };
     check_kind(&api_version, kind, &object)?;
     check_name_and_namespace(call, &mut object)?;
-    let unknown = decode_to_storage_version(call, &mut object).map_err(|error| decode_error(call.kind, &error))?;
+    let unknown = decode_to_storage_version(call, &mut object).map_err(|error| decode_error(&call.kind, &error))?;
     call.warnings.add(body::check_field_validation(
         options.field_validation,
         (&api_version, kind),
@@ -56,7 +52,7 @@ pub fn decode_error(kind: &Kind, error: &FieldError) -> StatusError {
     StatusError::bad_request(if message.contains("cannot be handled") {
         message
     } else {
-        decode_error_message(&kind.api_version(), kind.kind, &message)
+        decode_error_message(&kind.api_version(), &kind.kind, &message)
     })
 }
 
@@ -117,70 +113,47 @@ fn check_name_and_namespace(call: &RequestContext, object: &mut Value) -> Result
     Ok(())
 }
 
-/// Prepares a decoded object for creation: applies defaults, `managedFields`, admission and system metadata, and
-/// validates it.
+/// Passes a client's write through the admission stages and webhooks, which change `object` in place, and records their
+/// warnings and audit annotations. A deletion has no field manager.
 ///
 /// # Errors
-/// Fails if admission or validation rejects the object.
-pub fn admit_create(
+/// Fails if admission or validation rejects the write.
+pub async fn admit(
     call: &RequestContext,
-    object: &mut Value,
-    field_manager: &RequestFieldManager<'_>,
+    operation: AdmissionOperation,
+    (object, old): (&mut Value, Option<&Value>),
+    field_manager: Option<&RequestFieldManager<'_>>,
     cx: &mut control::ReconcileContext,
     state: &State,
 ) -> Result<()> {
-    let kind = call.kind;
-    kind.default(object);
-    field_manager.update_managed_fields(kind, None, object, cx);
-    let managed = meta::at(object, MANAGED_FIELDS).cloned();
-    mutating_admission(call, AdmissionOperation::Create, object, None, cx, state)?;
-    kind.default(object);
-    let uid = cx.uid();
-    meta::init_system_fields(object, &uid, cx.now);
-    kind.prepare_create(object);
-    let UserIdentity { name, uid, groups, extra } = &call.user;
-    kind.record_requester(object, &RequestingUser { name, uid, groups, extra });
-    set_managed_fields(object, managed);
-    validate(call, AdmissionOperation::Create, object, None, field_manager, cx, state)
-}
-
-/// Prepares a decoded object to replace `old`: applies defaults, `managedFields` and admission, and validates it.
-///
-/// # Errors
-/// Fails if admission or validation rejects the object.
-pub fn admit_update(
-    call: &RequestContext,
-    field_manager: &RequestFieldManager<'_>,
-    object: &mut Value,
-    old: &Value,
-    cx: &mut control::ReconcileContext,
-    state: &State,
-) -> Result<()> {
-    let (kind, target) = (call.kind, field_manager.update_target());
-    kind.default(object);
-    let sent = meta::remove(object, MANAGED_FIELDS);
-    kind.prepare_update(object, old, target);
-    set_managed_fields(object, sent);
-    field_manager.update_managed_fields(kind, Some(old), object, cx);
-    let managed = meta::at(object, MANAGED_FIELDS).cloned();
-    mutating_admission(call, AdmissionOperation::Update, object, Some(old), cx, state)?;
-    kind.default(object);
-    // Admission may have changed the spec, so compute the generation from the final object.
-    if target == UpdateTarget::Main {
-        kind.prepare_update(object, old, target);
-        set_managed_fields(object, managed);
+    let seed = cx.next_random();
+    let client = ClientWriter {
+        field_manager: field_manager.filter(|field| !field.is_apply).map(|field| (field.manager, field.subresource)),
+        uid: if operation == AdmissionOperation::Create { cx.uid() } else { String::new() },
+        url_name: &call.resource.name,
+        authorizer: &call.server.authorizer,
+    };
+    let request = admission::AdmissionRequest {
+        kind: &call.kind,
+        subresource: &call.resource.subresource,
+        operation,
+        object: &mut *object,
+        old,
+        user: &call.user,
+        now: cx.now,
+        seed,
+        settings: &cx.settings,
+    };
+    let mut write = PendingWrite::new(request, Writer::Client(client), state);
+    let admitted = admission::admit(&mut write).await;
+    let diagnostics = write.diagnostics;
+    call.audit_annotations.add(diagnostics.audit_annotations);
+    if operation != AdmissionOperation::Delete && !matches!(admitted, Err(WriteError::Invalid(_))) {
+        call.warnings.add(crate::response::warnings::unknown_annotations(&call.kind.plural, object, old));
     }
-    apply::preserve_timestamps_if_unchanged(Some(old), object);
-    validate(call, AdmissionOperation::Update, object, Some(old), field_manager, cx, state)
-}
-
-const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
-
-fn set_managed_fields(object: &mut Value, managed: Option<Value>) {
-    match managed {
-        Some(managed) => meta::set(object, MANAGED_FIELDS, managed),
-        None => drop(meta::remove(object, MANAGED_FIELDS)),
-    }
+    admitted.map_err(|error| write_error(&call.kind, meta::name(object), error))?;
+    call.warnings.add(diagnostics.warnings);
+    Ok(())
 }
 
 /// The field manager and subresource of a write, which are recorded in `managedFields` as the owner of the written
@@ -195,34 +168,6 @@ pub struct RequestFieldManager<'a> {
 }
 
 impl RequestFieldManager<'_> {
-    /// Returns the part of the object that a write to this subresource may change.
-    pub fn update_target(&self) -> UpdateTarget {
-        match self.subresource {
-            "status" => UpdateTarget::Status,
-            "scale" => UpdateTarget::Scale,
-            "approval" => UpdateTarget::Approval,
-            "ephemeralcontainers" => UpdateTarget::EphemeralContainers,
-            "resize" => UpdateTarget::Resize,
-            _ => UpdateTarget::Main,
-        }
-    }
-
-    fn update_managed_fields(
-        &self,
-        kind: &Kind,
-        old: Option<&Value>,
-        object: &mut Value,
-        cx: &control::ReconcileContext,
-    ) {
-        if !self.is_apply {
-            apply::track_update(
-                old,
-                object,
-                &apply::FieldManagerContext::new(kind, self.manager, self.subresource, cx.now),
-            );
-        }
-    }
-
     /// Merges an applied configuration into the live object (server-side apply) and returns the result.
     ///
     /// # Errors
@@ -248,114 +193,25 @@ impl RequestFieldManager<'_> {
     }
 }
 
-fn mutating_admission(
-    call: &RequestContext,
-    operation: AdmissionOperation,
-    object: &mut Value,
-    old: Option<&Value>,
-    cx: &mut control::ReconcileContext,
-    state: &State,
-) -> Result<()> {
-    run_admission_phase(call, operation, object, old, cx, |request| admission::mutate(request, state))
-}
-
-fn validate(
-    call: &RequestContext,
-    operation: AdmissionOperation,
-    object: &mut Value,
-    old: Option<&Value>,
-    field_manager: &RequestFieldManager<'_>,
-    cx: &mut control::ReconcileContext,
-    state: &State,
-) -> Result<()> {
-    let name = meta::name(object).to_owned();
-    let errors = match old {
-        Some(old) => call.kind.validate_update(object, old, field_manager.update_target()),
-        None => call.kind.validate(object, None),
-    };
-    if !errors.is_empty() {
-        return Err(StatusError::invalid(call.kind, &name, &errors));
-    }
-    call.warnings.add(crate::response::warnings::unknown_annotations(call.kind.plural, object, old));
-    if call.kind.group == rbac::GROUP {
-        let (user, resource, path) = (&call.user, call.kind.plural, call.resource.name.as_str());
-        let write = escalation::RbacWriteRequest { user, resource, name: path, object, old };
-        escalation::check(&write, &call.server.authorizer.index(state)).map_err(|rejection| match rejection {
-            RbacEscalationError::Forbidden(reason) => StatusError::forbidden(call.kind, &name, reason),
-            RbacEscalationError::NotFound(reason) => StatusError::role_not_found(reason),
-        })?;
-    }
-    if let Some(old) = old {
-        check_signer(call, object, old, state)?;
-    }
-    validating_admission(call, operation, object, old, cx, state)
-}
-
-/// Checks that a user who approves or signs a CertificateSigningRequest has that permission for its signer.
-fn check_signer(call: &RequestContext, object: &Value, old: &Value, state: &State) -> Result<()> {
-    let Some(verb) = signers::required_verb(call.kind, &call.resource.subresource, object, old) else { return Ok(()) };
-    let signer = meta::text(object, &["spec", "signerName"]);
-    let allowed = |attributes| call.server.authorizer.decide(&call.user, &attributes, state).allowed;
-    if signers::sufficient_permissions(verb, signer).into_iter().any(allowed) {
-        return Ok(());
-    }
-    let reason = format!("user not permitted to {verb} requests with signerName {signer:?}");
-    Err(StatusError::forbidden(call.kind, meta::name(object), reason))
-}
-
-/// Runs the validating admission plugins, and records their warnings and audit annotations. A deletion passes only this
-/// stage.
-///
-/// # Errors
-/// Fails if a plugin rejects the request.
-pub fn validating_admission(
-    call: &RequestContext,
-    operation: AdmissionOperation,
-    object: &mut Value,
-    old: Option<&Value>,
-    cx: &mut control::ReconcileContext,
-    state: &State,
-) -> Result<()> {
-    let warnings = run_admission_phase(call, operation, object, old, cx, |request| {
-        let remarks = admission::diagnostics(request, state);
-        call.audit_annotations.add(remarks.audit_annotations);
-        admission::validate(request, state).map(|()| remarks.warnings)
-    })?;
-    call.warnings.add(warnings);
-    Ok(())
-}
-
-/// Builds the admission request for a write and runs one admission phase on it.
-fn run_admission_phase<T>(
-    call: &RequestContext,
-    operation: AdmissionOperation,
-    object: &mut Value,
-    old: Option<&Value>,
-    cx: &mut control::ReconcileContext,
-    phase: impl FnOnce(&mut admission::AdmissionRequest<'_>) -> Result<T, AdmissionError>,
-) -> Result<T> {
-    let name = meta::name(object).to_owned();
-    let settings = cx.settings.clone();
-    let mut request = admission::AdmissionRequest {
-        kind: call.kind,
-        subresource: &call.resource.subresource,
-        operation,
-        object,
-        old,
-        user: &call.user,
-        now: cx.now,
-        seed: cx.next_random(),
-        settings: &settings,
-    };
-    phase(&mut request).map_err(|denied| admission_error(call.kind, &name, &denied))
-}
-
-fn admission_error(kind: &Kind, name: &str, denied: &AdmissionError) -> StatusError {
-    match denied {
-        AdmissionError::Forbidden(reason) => StatusError::forbidden(kind, name, reason),
-        AdmissionError::Invalid(errors) => StatusError::invalid(kind, name, errors),
-        AdmissionError::NamespaceNotFound(namespace) => StatusError::namespace_not_found(namespace),
-        AdmissionError::NamespaceTerminating(namespace) => StatusError::namespace_terminating(kind, name, namespace),
+/// Converts the write path's rejection of the object `name` to an API error.
+pub fn write_error(kind: &Kind, name: &str, error: WriteError) -> StatusError {
+    match error {
+        WriteError::Invalid(errors) | WriteError::Denied(AdmissionError::Invalid(errors)) => {
+            StatusError::invalid(kind, name, &errors)
+        }
+        WriteError::Denied(AdmissionError::Forbidden(_)) | WriteError::QuotaExceeded(_) => {
+            StatusError::forbidden(kind, name, error.to_string())
+        }
+        WriteError::Denied(AdmissionError::NamespaceNotFound(namespace)) => {
+            StatusError::namespace_not_found(&namespace)
+        }
+        WriteError::Denied(AdmissionError::NamespaceTerminating(namespace)) => {
+            StatusError::namespace_terminating(kind, name, &namespace)
+        }
+        WriteError::RoleNotFound(reason) => StatusError::role_not_found(reason),
+        WriteError::TooLarge => StatusError::too_large(error.to_string()),
+        WriteError::OverBudget(_) => StatusError::insufficient_storage(error.to_string()),
+        WriteError::UnknownResource { .. } | WriteError::WebhookPending => StatusError::internal(error.to_string()),
     }
 }
 
@@ -364,9 +220,8 @@ fn admission_error(kind: &Kind, name: &str, denied: &AdmissionError) -> StatusEr
 /// # Errors
 /// 422 if the object cannot be encoded, 413 if it is too large.
 pub fn encode_put(kind: &Kind, object: &Value) -> Result<PutOp> {
-    let put = record::put(kind, object).map_err(|error| StatusError::invalid(kind, meta::name(object), &[error]))?;
-    record::check_size(&put).map_err(StatusError::too_large)?;
-    Ok(put)
+    let put = admission::encode(kind, object).and_then(|put| admission::check_size(&put).map(|()| put));
+    put.map_err(|error| write_error(kind, meta::name(object), error))
 }
 
 /// Runs the quota checks of a real write, for a dry run.
@@ -374,11 +229,7 @@ pub fn encode_put(kind: &Kind, object: &Value) -> Result<PutOp> {
 /// # Errors
 /// 403 if a ResourceQuota is exceeded, 507 if the namespace's share of the store is exceeded.
 pub fn check_quota(call: &RequestContext, put: &PutOp, state: &State) -> Result<()> {
-    budget::check_share(state, put).map_err(StatusError::insufficient_storage)?;
-    match state.exceeded_quota(&put.key, &put.header) {
-        Some(exceeded) => Err(rejection_error(call, &put.key.name, ApplyError::QuotaExceeded(exceeded))),
-        None => Ok(()),
-    }
+    admission::check_quota(state, put).map_err(|error| write_error(&call.kind, &put.key.name, error))
 }
 
 /// Proposes a write on behalf of the request's user, and returns its outcome once it is applied on this master.
@@ -397,7 +248,7 @@ pub async fn propose(
     let command = Command { time_ms: cx.now_ms(), preconditions, ops, ..Command::default() };
     budget::puts(&command)
         .try_for_each(|put| budget::check_share(&call.replica().local_state(), put))
-        .map_err(StatusError::insufficient_storage)?;
+        .map_err(|share| StatusError::insufficient_storage(share.to_string()))?;
     Ok(call.replica().propose(command).await?)
 }
 
@@ -405,7 +256,7 @@ pub async fn propose(
 fn limit_node(call: &RequestContext, ops: &[CommandOp]) -> Result<()> {
     let Some(node) = call.user.as_node().map(str::to_owned) else { return Ok(()) };
     let bytes: usize = ops.iter().map(prost::Message::encoded_len).sum();
-    let (limiter, bytes) = match call.kind.plural {
+    let (limiter, bytes) = match call.kind.plural.as_str() {
         "events" => (&call.server.node_events, bytes),
         _ => (&call.server.node_writes, bytes.max(crate::filters::rate_limit::MIN_NODE_WRITE_BYTES)),
     };
@@ -421,26 +272,15 @@ fn encrypt_op(call: &RequestContext, mut op: CommandOp) -> Result<CommandOp> {
     if let (Some(state::op::OpKind::Put(put)), Some(encryptor)) = (&mut op.kind, call.encryptor())
         && encryption::is_encrypted_resource(&put.key)
     {
-        *put = encryption::encrypt_put(std::mem::take(put), encryptor).map_err(StatusError::unavailable)?;
+        *put = encryption::encrypt_put(std::mem::take(put), encryptor)
+            .map_err(|error| StatusError::unavailable(error.to_string()))?;
     }
     Ok(op)
 }
 
-/// Builds the record that a `Put` created at `revision`, for use in the response.
-pub fn stored_record(put: PutOp, revision: u64) -> Record {
-    Record {
-        header: put.header,
-        body: put.body,
-        split: put.split,
-        managed_fields: put.managed_fields,
-        created: revision,
-        revision,
-    }
-}
-
 /// Converts the state machine's rejection of a write, which will not be retried, to an API error.
 pub fn rejection_error(call: &RequestContext, name: &str, rejection: ApplyError) -> StatusError {
-    let kind = call.kind;
+    let kind = &*call.kind;
     match rejection {
         ApplyError::AlreadyExists(_) => StatusError::already_exists(kind, name),
         ApplyError::NotFound(_) => StatusError::not_found(kind, name),

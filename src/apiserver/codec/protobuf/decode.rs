@@ -3,40 +3,12 @@
 use std::cell::Cell;
 
 use base64::Engine as _;
-use prost::encoding::{WireType, decode_key, decode_varint};
+use objects::schema::{self, FieldDescriptor, FieldMode, FieldType, MessageDescriptor};
 use serde_json::{Map, Value};
 
-use super::scalar::decode_scalar;
-use super::schema::{
-    ProtobufFieldDescriptor, ProtobufFieldMode, ProtobufFieldType, ProtobufMessageDescriptor, ProtobufSchema,
-};
-use super::{DecodeBudget, MAGIC};
+use super::scalar::{bytes_of, decode_scalar};
+use super::wire::{DecodeBudget, MAGIC, ProtobufDecodeError, ProtobufFieldReader, ProtobufWireValue};
 use crate::codec::json;
-
-/// The reason why a protobuf body could not be decoded. The message is sent to the client.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ProtobufDecodeError {
-    /// The body is not valid Kubernetes protobuf, or exceeds a decoding limit.
-    #[error("the protobuf body is malformed: {0}")]
-    Malformed(String),
-    /// The envelope names a kind that has no protobuf message.
-    #[error("no kind \"{kind}\" is registered for version \"{api_version}\"")]
-    UnknownKind { api_version: String, kind: String },
-}
-
-impl ProtobufDecodeError {
-    /// Creates the error for a malformed protobuf body.
-    pub fn malformed(reason: impl Into<String>) -> Self {
-        Self::Malformed(reason.into())
-    }
-}
-
-/// The content of a decoded Kubernetes protobuf envelope.
-#[derive(Debug)]
-pub struct DecodedEnvelope {
-    /// The decoded object, with `apiVersion` and `kind` taken from the envelope.
-    pub object: Value,
-}
 
 /// Decodes a complete protobuf body, including its envelope, to JSON.
 ///
@@ -44,14 +16,14 @@ pub struct DecodedEnvelope {
 /// Fails if the body is malformed or its kind is unknown.
 pub fn decode(body: &[u8]) -> Result<Value, ProtobufDecodeError> {
     let values = Cell::new(json::MAX_VALUES);
-    decode_envelope(body, DecodeBudget { depth: 0, values: &values }).map(|decoded| decoded.object)
+    decode_envelope(body, DecodeBudget { depth: 0, values: &values })
 }
 
 /// Decodes a `runtime.Unknown` envelope and the object in it, within the given budget.
 ///
 /// # Errors
 /// Fails if the body is malformed or its kind is unknown.
-pub fn decode_envelope(body: &[u8], budget: DecodeBudget<'_>) -> Result<DecodedEnvelope, ProtobufDecodeError> {
+fn decode_envelope(body: &[u8], budget: DecodeBudget<'_>) -> Result<Value, ProtobufDecodeError> {
     let rest = body
         .strip_prefix(MAGIC)
         .ok_or_else(|| ProtobufDecodeError::malformed("it does not begin with the Kubernetes magic"))?;
@@ -81,89 +53,23 @@ pub fn decode_envelope(body: &[u8], budget: DecodeBudget<'_>) -> Result<DecodedE
             _ => {}
         }
     }
-    let Some(message) = ProtobufSchema::get().kind(&api_version, &kind) else {
+    let Some(message) = schema::find_kind(&api_version, &kind) else {
         return Err(ProtobufDecodeError::UnknownKind { api_version, kind });
     };
     let mut object = Map::new();
     object.insert("kind".into(), kind.into());
     object.insert("apiVersion".into(), api_version.into());
     decode_fields(message, raw, &mut object, budget.descend()?)?;
-    Ok(DecodedEnvelope { object: Value::Object(object) })
+    Ok(Value::Object(object))
 }
 
 fn utf8(bytes: &[u8]) -> Result<String, ProtobufDecodeError> {
     String::from_utf8(bytes.to_vec()).map_err(|_| ProtobufDecodeError::malformed("a string is not UTF-8"))
 }
 
-/// The value of one protobuf field, by wire type.
-pub enum ProtobufWireValue<'a> {
-    /// A varint, which holds an integer or a boolean.
-    Varint(u64),
-    /// A fixed 64-bit value, which holds a double.
-    Fixed64(u64),
-    /// A length-delimited value: a string, bytes, a message or a packed list.
-    Bytes(&'a [u8]),
-    /// A fixed 32-bit value, which the schema never uses.
-    Fixed32,
-}
-
-/// Reads the fields of an encoded protobuf message one by one.
-pub struct ProtobufFieldReader<'a> {
-    rest: &'a [u8],
-}
-
-impl<'a> ProtobufFieldReader<'a> {
-    /// Creates a reader at the first field of an encoded message.
-    pub fn new(bytes: &'a [u8]) -> Self {
-        Self { rest: bytes }
-    }
-
-    /// Returns the tag and value of the next field, or `None` at the end of the message.
-    ///
-    /// # Errors
-    /// Fails if the field is truncated or malformed.
-    #[allow(clippy::should_implement_trait)]
-    pub fn next(&mut self) -> Result<Option<(u32, ProtobufWireValue<'a>)>, ProtobufDecodeError> {
-        if self.rest.is_empty() {
-            return Ok(None);
-        }
-        let (tag, wire) = decode_key(&mut self.rest).map_err(|e| ProtobufDecodeError::malformed(e.to_string()))?;
-        let value = match wire {
-            WireType::Varint => ProtobufWireValue::Varint(self.varint()?),
-            WireType::SixtyFourBit => {
-                let bytes = self.take(8)?;
-                ProtobufWireValue::Fixed64(bytes.iter().rev().fold(0, |all, byte| all << 8 | u64::from(*byte)))
-            }
-            WireType::ThirtyTwoBit => self.take(4).map(|_| ProtobufWireValue::Fixed32)?,
-            WireType::LengthDelimited => {
-                let length = usize::try_from(self.varint()?)
-                    .map_err(|_| ProtobufDecodeError::malformed("a length is too large"))?;
-                ProtobufWireValue::Bytes(self.take(length)?)
-            }
-            WireType::StartGroup | WireType::EndGroup => {
-                return Err(ProtobufDecodeError::malformed("groups are not used"));
-            }
-        };
-        Ok(Some((tag, value)))
-    }
-
-    fn varint(&mut self) -> Result<u64, ProtobufDecodeError> {
-        decode_varint(&mut self.rest).map_err(|e| ProtobufDecodeError::malformed(e.to_string()))
-    }
-
-    fn take(&mut self, length: usize) -> Result<&'a [u8], ProtobufDecodeError> {
-        let (head, tail) = self
-            .rest
-            .split_at_checked(length)
-            .ok_or_else(|| ProtobufDecodeError::malformed("it ends inside a field"))?;
-        self.rest = tail;
-        Ok(head)
-    }
-}
-
 /// Decodes the fields of `message` into `out`. Unknown tags are skipped, as usual in protobuf.
 fn decode_fields(
-    message: &ProtobufMessageDescriptor,
+    message: &MessageDescriptor,
     bytes: &[u8],
     out: &mut Map<String, Value>,
     budget: DecodeBudget<'_>,
@@ -172,10 +78,10 @@ fn decode_fields(
     while let Some((tag, wire)) = reader.next()? {
         let Some(field) = message.field(tag) else { continue };
         match (field.mode, field.kind, wire) {
-            (ProtobufFieldMode::Inline, ProtobufFieldType::Message(inner), ProtobufWireValue::Bytes(bytes)) => {
-                decode_fields(&ProtobufSchema::get().messages[inner], bytes, out, budget.descend()?)?;
+            (FieldMode::Inline, FieldType::Message(inner), ProtobufWireValue::Bytes(bytes)) => {
+                decode_fields(inner.descriptor(), bytes, out, budget.descend()?)?;
             }
-            (ProtobufFieldMode::Map, kind, ProtobufWireValue::Bytes(entry)) => {
+            (FieldMode::Map, kind, ProtobufWireValue::Bytes(entry)) => {
                 let (key, value) = decode_map_entry(kind, entry, budget)?;
                 if let Some(Value::Object(map)) =
                     Some(out.entry(field.name).or_insert_with(|| Value::Object(Map::new())))
@@ -183,7 +89,7 @@ fn decode_fields(
                     map.insert(key, value);
                 }
             }
-            (ProtobufFieldMode::Repeated, kind, wire) => {
+            (FieldMode::Repeated, kind, wire) => {
                 let items = decode_repeated(kind, wire, budget)?;
                 if let Value::Array(array) = out.entry(field.name).or_insert_with(|| Value::Array(Vec::new())) {
                     array.extend(items);
@@ -200,31 +106,29 @@ fn decode_fields(
 }
 
 fn decode_singular(
-    field: &ProtobufFieldDescriptor,
+    field: &FieldDescriptor,
     wire: ProtobufWireValue<'_>,
     budget: DecodeBudget<'_>,
 ) -> Result<Option<Value>, ProtobufDecodeError> {
     let empty = match &wire {
         ProtobufWireValue::Bytes(bytes) => {
-            bytes.is_empty()
-                && matches!(field.kind, ProtobufFieldType::String)
-                && field.mode != ProtobufFieldMode::KeepEmpty
+            bytes.is_empty() && matches!(field.kind, FieldType::String) && field.mode != FieldMode::KeepEmpty
         }
-        ProtobufWireValue::Varint(number) => *number == 0 && field.mode == ProtobufFieldMode::ZeroIsUnset,
+        ProtobufWireValue::Varint(number) => *number == 0 && field.mode == FieldMode::ZeroIsUnset,
         _ => false,
     };
     if empty { Ok(None) } else { decode_value(field.kind, wire, budget) }
 }
 
 fn decode_repeated(
-    kind: ProtobufFieldType,
+    kind: FieldType,
     wire: ProtobufWireValue<'_>,
     budget: DecodeBudget<'_>,
 ) -> Result<Vec<Value>, ProtobufDecodeError> {
-    if let (ProtobufFieldType::Integer, ProtobufWireValue::Bytes(packed)) = (kind, &wire) {
+    if let (FieldType::Integer, ProtobufWireValue::Bytes(packed)) = (kind, &wire) {
         let mut reader = ProtobufFieldReader::new(packed);
         let mut out = Vec::new();
-        while !reader.rest.is_empty() {
+        while !reader.is_empty() {
             budget.count_value()?;
             out.push((reader.varint()? as i64).into());
         }
@@ -234,7 +138,7 @@ fn decode_repeated(
 }
 
 fn decode_map_entry(
-    kind: ProtobufFieldType,
+    kind: FieldType,
     entry: &[u8],
     budget: DecodeBudget<'_>,
 ) -> Result<(String, Value), ProtobufDecodeError> {
@@ -249,38 +153,44 @@ fn decode_map_entry(
         }
     }
     let absent = || match kind {
-        ProtobufFieldType::Message(_) => Value::Object(Map::new()),
+        FieldType::Message(_) => Value::Object(Map::new()),
         _ => Value::String(String::new()),
     };
     Ok((key, found.unwrap_or_else(absent)))
 }
 
 fn decode_value(
-    kind: ProtobufFieldType,
+    kind: FieldType,
     wire: ProtobufWireValue<'_>,
     budget: DecodeBudget<'_>,
 ) -> Result<Option<Value>, ProtobufDecodeError> {
     budget.count_value()?;
     Ok(Some(match (kind, wire) {
-        (ProtobufFieldType::String, ProtobufWireValue::Bytes(bytes)) => utf8(bytes)?.into(),
-        (ProtobufFieldType::Bytes, ProtobufWireValue::Bytes(bytes)) => {
+        (FieldType::String, ProtobufWireValue::Bytes(bytes)) => utf8(bytes)?.into(),
+        (FieldType::Bytes, ProtobufWireValue::Bytes(bytes)) => {
             base64::engine::general_purpose::STANDARD.encode(bytes).into()
         }
-        (ProtobufFieldType::Integer, ProtobufWireValue::Varint(number)) => (number as i64).into(),
-        (ProtobufFieldType::Bool, ProtobufWireValue::Varint(number)) => (number != 0).into(),
-        (ProtobufFieldType::Double, ProtobufWireValue::Fixed64(bits)) => f64::from_bits(bits).into(),
-        (ProtobufFieldType::Message(at), ProtobufWireValue::Bytes(bytes)) => {
-            return decode_message(&ProtobufSchema::get().messages[at], bytes, budget.descend()?);
+        (FieldType::Integer, ProtobufWireValue::Varint(number)) => (number as i64).into(),
+        (FieldType::Bool, ProtobufWireValue::Varint(number)) => (number != 0).into(),
+        (FieldType::Double, ProtobufWireValue::Fixed64(bits)) => f64::from_bits(bits).into(),
+        (FieldType::Message(id), ProtobufWireValue::Bytes(bytes)) => {
+            return decode_message(id.descriptor(), bytes, budget.descend()?);
         }
         _ => return Err(ProtobufDecodeError::malformed("a field has the wrong wire type")),
     }))
 }
 
 fn decode_message(
-    message: &ProtobufMessageDescriptor,
+    message: &MessageDescriptor,
     bytes: &[u8],
     budget: DecodeBudget<'_>,
 ) -> Result<Option<Value>, ProtobufDecodeError> {
+    if message.name == "runtime.RawExtension" {
+        let raw = bytes_of(bytes, 1)?;
+        if raw.starts_with(MAGIC) {
+            return decode_envelope(raw, budget.descend()?).map(Some);
+        }
+    }
     if let Some(result) = decode_scalar(message.name, bytes, budget) {
         return result;
     }
@@ -313,7 +223,7 @@ mod tests {
 
     /// Writes one length-delimited field.
     fn put(out: &mut Vec<u8>, tag: u32, bytes: &[u8]) {
-        prost::encoding::encode_key(tag, WireType::LengthDelimited, out);
+        prost::encoding::encode_key(tag, prost::encoding::WireType::LengthDelimited, out);
         prost::encoding::encode_varint(bytes.len() as u64, out);
         out.extend_from_slice(bytes);
     }

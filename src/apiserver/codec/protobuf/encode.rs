@@ -7,15 +7,14 @@ use std::borrow::Cow;
 use std::fmt;
 
 use base64::Engine as _;
+use objects::schema::{self, FieldDescriptor, FieldMode, FieldType, MessageDescriptor};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 
-use super::schema::{
-    ProtobufFieldDescriptor, ProtobufFieldMode, ProtobufFieldType, ProtobufMessageDescriptor, ProtobufSchema,
-};
-use super::{MAGIC, scalar};
+use super::scalar;
+use super::wire::{MAGIC, write_bytes, write_varint};
 
 /// The result of encoding JSON as protobuf.
 pub type Result<T, E = serde_json::Error> = std::result::Result<T, E>;
@@ -41,8 +40,8 @@ pub struct ProtobufListEncoder {
     head: Vec<u8>,
     api_version: String,
     kind: String,
-    message: &'static ProtobufMessageDescriptor,
-    items: &'static ProtobufFieldDescriptor,
+    message: &'static MessageDescriptor,
+    items: &'static FieldDescriptor,
 }
 
 impl ProtobufListEncoder {
@@ -77,12 +76,8 @@ impl ProtobufListEncoder {
     /// Fails if the item does not match the schema.
     pub fn write_item(&self, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
         without_malformed_status(json, out, |json, out| {
-            let item = ProtobufFieldVisitor {
-                tag: self.items.tag,
-                kind: self.items.kind,
-                shape: ProtobufFieldMode::Singular,
-                out,
-            };
+            let item =
+                ProtobufFieldVisitor { tag: self.items.tag, kind: self.items.kind, shape: FieldMode::Singular, out };
             item.deserialize(&mut serde_json::Deserializer::from_slice(json))
         })
     }
@@ -125,8 +120,8 @@ struct JsonTypeMeta<'a> {
     api_version: Cow<'a, str>,
 }
 
-fn find_message(api_version: &str, kind: &str) -> Result<&'static ProtobufMessageDescriptor> {
-    let found = ProtobufSchema::get().kind(api_version, kind);
+fn find_message(api_version: &str, kind: &str) -> Result<&'static MessageDescriptor> {
+    let found = schema::find_kind(api_version, kind);
     found.ok_or_else(|| Error::custom(format!("{kind} of {api_version} has no protobuf form")))
 }
 
@@ -141,21 +136,8 @@ fn write_envelope(api_version: &str, kind: &str, length: usize, out: &mut Vec<u8
     encode_varint(length as u64, out);
 }
 
-fn write_fields(message: &'static ProtobufMessageDescriptor, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
+fn write_fields(message: &'static MessageDescriptor, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
     serde_json::Deserializer::from_slice(json).deserialize_map(ProtobufMessageVisitor { message, out })
-}
-
-/// Writes a length-delimited protobuf field.
-pub fn write_bytes(tag: u32, bytes: &[u8], out: &mut Vec<u8>) {
-    encode_key(tag, WireType::LengthDelimited, out);
-    encode_varint(bytes.len() as u64, out);
-    out.extend_from_slice(bytes);
-}
-
-/// Writes a varint protobuf field.
-pub fn write_varint(tag: u32, number: u64, out: &mut Vec<u8>) {
-    encode_key(tag, WireType::Varint, out);
-    encode_varint(number, out);
 }
 
 /// Writes a length-delimited field whose length is known only after its content has been written.
@@ -171,7 +153,7 @@ fn write_nested<T>(tag: u32, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)
 
 /// A serde visitor that encodes the members of a JSON object as the fields of a protobuf message.
 struct ProtobufMessageVisitor<'o> {
-    message: &'static ProtobufMessageDescriptor,
+    message: &'static MessageDescriptor,
     out: &'o mut Vec<u8>,
 }
 
@@ -197,21 +179,17 @@ impl<'de> Visitor<'de> for ProtobufMessageVisitor<'_> {
 /// Encodes one JSON member if the message, or a message inlined into it, has a field with that name. Returns whether it
 /// did.
 fn write_member<'de, A: MapAccess<'de>>(
-    message: &'static ProtobufMessageDescriptor,
+    message: &'static MessageDescriptor,
     name: &str,
     map: &mut A,
     out: &mut Vec<u8>,
 ) -> Result<bool, A::Error> {
     for field in &message.fields {
         match (field.mode, field.kind) {
-            (ProtobufFieldMode::Inline, ProtobufFieldType::Message(inner))
-                if ProtobufSchema::get().messages[inner].has_json_member(name) =>
-            {
-                return write_nested(field.tag, out, |out| {
-                    write_member(&ProtobufSchema::get().messages[inner], name, map, out)
-                });
+            (FieldMode::Inline, FieldType::Message(inner)) if inner.descriptor().json_field(name).is_some() => {
+                return write_nested(field.tag, out, |out| write_member(inner.descriptor(), name, map, out));
             }
-            (ProtobufFieldMode::Inline, _) => {}
+            (FieldMode::Inline, _) => {}
             (shape, kind) if field.name == name => {
                 map.next_value_seed(ProtobufFieldVisitor { tag: field.tag, kind, shape, out })?;
                 return Ok(true);
@@ -225,15 +203,15 @@ fn write_member<'de, A: MapAccess<'de>>(
 /// A serde visitor that encodes one JSON value as a protobuf field.
 struct ProtobufFieldVisitor<'o> {
     tag: u32,
-    kind: ProtobufFieldType,
-    shape: ProtobufFieldMode,
+    kind: FieldType,
+    shape: FieldMode,
     out: &'o mut Vec<u8>,
 }
 
 impl ProtobufFieldVisitor<'_> {
-    fn message(&self) -> Option<&'static ProtobufMessageDescriptor> {
+    fn message(&self) -> Option<&'static MessageDescriptor> {
         match self.kind {
-            ProtobufFieldType::Message(at) => Some(&ProtobufSchema::get().messages[at]),
+            FieldType::Message(id) => Some(id.descriptor()),
             _ => None,
         }
     }
@@ -250,9 +228,7 @@ impl<'de> DeserializeSeed<'de> for ProtobufFieldVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        if self.shape != ProtobufFieldMode::Repeated
-            && self.message().is_some_and(|message| scalar::is_raw(message.name))
-        {
+        if self.shape != FieldMode::Repeated && self.message().is_some_and(|message| scalar::is_raw(message.name)) {
             let json = Value::deserialize(deserializer)?;
             if !json.is_null() {
                 write_nested(self.tag, self.out, |out| write_bytes(1, json.to_string().as_bytes(), out));
@@ -277,7 +253,7 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
         match self.kind {
-            ProtobufFieldType::Bool => write_varint(self.tag, value.into(), self.out),
+            FieldType::Bool => write_varint(self.tag, value.into(), self.out),
             _ => return Err(self.type_error("a boolean")),
         }
         Ok(())
@@ -286,11 +262,9 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
     fn visit_i64<E: Error>(self, value: i64) -> Result<(), E> {
         match self.kind {
             // A negative integer takes ten bytes, whatever the width of the field.
-            ProtobufFieldType::Integer => write_varint(self.tag, value as u64, self.out),
-            ProtobufFieldType::Double => return self.visit_f64(value as f64),
-            ProtobufFieldType::Message(_)
-                if self.message().is_some_and(|message| message.name == scalar::INT_OR_STRING) =>
-            {
+            FieldType::Integer => write_varint(self.tag, value as u64, self.out),
+            FieldType::Double => return self.visit_f64(value as f64),
+            FieldType::Message(_) if self.message().is_some_and(|message| message.name == scalar::INT_OR_STRING) => {
                 write_nested(self.tag, self.out, |out| write_varint(2, value as u64, out));
             }
             _ => return Err(self.type_error("an integer")),
@@ -303,7 +277,7 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
-        let ProtobufFieldType::Double = self.kind else { return Err(self.type_error("a number")) };
+        let FieldType::Double = self.kind else { return Err(self.type_error("a number")) };
         encode_key(self.tag, WireType::SixtyFourBit, self.out);
         self.out.extend_from_slice(&value.to_le_bytes());
         Ok(())
@@ -311,8 +285,8 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
         match (self.kind, self.message()) {
-            (ProtobufFieldType::String, _) => write_bytes(self.tag, text.as_bytes(), self.out),
-            (ProtobufFieldType::Bytes, _) => {
+            (FieldType::String, _) => write_bytes(self.tag, text.as_bytes(), self.out),
+            (FieldType::Bytes, _) => {
                 let decoded = base64::engine::general_purpose::STANDARD.decode(text).map_err(E::custom)?;
                 write_bytes(self.tag, &decoded, self.out);
             }
@@ -326,22 +300,17 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        if self.shape == ProtobufFieldMode::Repeated {
+        if self.shape == FieldMode::Repeated {
             let ProtobufFieldVisitor { tag, kind, out, .. } = self;
             while items
-                .next_element_seed(ProtobufFieldVisitor {
-                    tag,
-                    kind,
-                    shape: ProtobufFieldMode::Singular,
-                    out: &mut *out,
-                })?
+                .next_element_seed(ProtobufFieldVisitor { tag, kind, shape: FieldMode::Singular, out: &mut *out })?
                 .is_some()
             {}
             return Ok(());
         }
         // A named Go slice type, which protobuf wraps in a message with one repeated field.
         let Some(field) =
-            self.message().and_then(|message| message.fields.first()).filter(|f| f.mode == ProtobufFieldMode::Repeated)
+            self.message().and_then(|message| message.fields.first()).filter(|f| f.mode == FieldMode::Repeated)
         else {
             return Err(self.type_error("a list"));
         };
@@ -352,14 +321,14 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        if self.shape == ProtobufFieldMode::Map {
+        if self.shape == FieldMode::Map {
             while let Some(JsonMemberName(key)) = map.next_key()? {
                 write_nested(self.tag, self.out, |out| {
                     write_bytes(1, key.as_bytes(), out);
                     map.next_value_seed(ProtobufFieldVisitor {
                         tag: 2,
                         kind: self.kind,
-                        shape: ProtobufFieldMode::Singular,
+                        shape: FieldMode::Singular,
                         out,
                     })
                 })?;

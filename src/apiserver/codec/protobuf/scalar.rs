@@ -3,9 +3,8 @@
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use super::DecodeBudget;
-use super::decode::{ProtobufDecodeError, ProtobufFieldReader, ProtobufWireValue};
-use super::encode;
+use super::wire::{self, DecodeBudget, ProtobufDecodeError, ProtobufFieldReader, ProtobufWireValue};
+use crate::codec::go_duration;
 use crate::codec::json::parse_json_with_budget;
 
 /// The schema name of the `IntOrString` message.
@@ -16,29 +15,42 @@ pub fn is_raw(message: &str) -> bool {
     matches!(message, "meta/v1.FieldsV1" | "apiextensions/v1.Json" | "runtime.RawExtension")
 }
 
+/// The reason why a JSON string cannot be encoded as a protobuf message.
+#[derive(Debug, thiserror::Error)]
+pub enum ScalarEncodeError {
+    /// The string is not a valid time or duration.
+    #[error(transparent)]
+    Malformed(#[from] jiff::Error),
+    /// The duration does not fit into 64 bits of nanoseconds.
+    #[error("it is too long")]
+    DurationTooLong,
+    /// The message is not a string in JSON.
+    #[error("the field does not accept a string")]
+    NotAString,
+}
+
 /// Writes the fields of a protobuf message that is a string in JSON.
 ///
 /// # Errors
 /// Fails if the text cannot be parsed, or if the message is not a string in JSON.
-pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), String> {
-    let describe = |error: jiff::Error| error.to_string();
+pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), ScalarEncodeError> {
     match message {
         "meta/v1.Time" | "meta/v1.MicroTime" => {
-            let time: Timestamp = text.parse().map_err(describe)?;
-            encode::write_varint(1, time.as_second() as u64, out);
-            encode::write_varint(2, time.subsec_nanosecond() as u64, out);
+            let time: Timestamp = text.parse()?;
+            wire::write_varint(1, time.as_second() as u64, out);
+            wire::write_varint(2, time.subsec_nanosecond() as u64, out);
         }
         "meta/v1.Duration" => {
-            let duration: SignedDuration = text.parse().map_err(describe)?;
-            let nanos = i64::try_from(duration.as_nanos()).map_err(|_| "it is too long")?;
-            encode::write_varint(1, nanos as u64, out);
+            let duration: SignedDuration = text.parse()?;
+            let nanos = i64::try_from(duration.as_nanos()).map_err(|_| ScalarEncodeError::DurationTooLong)?;
+            wire::write_varint(1, nanos as u64, out);
         }
-        "resource.Quantity" => encode::write_bytes(1, text.as_bytes(), out),
+        "resource.Quantity" => wire::write_bytes(1, text.as_bytes(), out),
         INT_OR_STRING => {
-            encode::write_varint(1, 1, out);
-            encode::write_bytes(3, text.as_bytes(), out);
+            wire::write_varint(1, 1, out);
+            wire::write_bytes(3, text.as_bytes(), out);
         }
-        _ => return Err("the field does not accept a string".into()),
+        _ => return Err(ScalarEncodeError::NotAString),
     }
     Ok(())
 }
@@ -53,17 +65,10 @@ pub fn decode_scalar(
     Some(match message {
         "meta/v1.Time" => time(bytes, false),
         "meta/v1.MicroTime" => time(bytes, true),
-        "meta/v1.Duration" => numbers(bytes).map(|n| Some(Value::String(format_duration(n[0])))),
+        "meta/v1.Duration" => numbers(bytes).map(|n| Some(Value::String(go_duration::format(n[0])))),
         "resource.Quantity" => string(bytes, 1).map(|s| Some(Value::String(if s.is_empty() { "0".into() } else { s }))),
         INT_OR_STRING => int_or_string(bytes),
-        "meta/v1.FieldsV1" | "apiextensions/v1.Json" => raw(bytes).and_then(|raw| json(&raw, budget)),
-        "runtime.RawExtension" => raw(bytes).and_then(|raw| {
-            if raw.starts_with(super::MAGIC) {
-                super::decode::decode_envelope(&raw, budget.descend()?).map(|value| Some(value.object))
-            } else {
-                json(&raw, budget)
-            }
-        }),
+        _ if is_raw(message) => bytes_of(bytes, 1).and_then(|raw| json(raw, budget)),
         _ => return None,
     })
 }
@@ -92,7 +97,8 @@ fn numbers(bytes: &[u8]) -> Result<[i64; 2], ProtobufDecodeError> {
     Ok(out)
 }
 
-fn bytes_of(bytes: &[u8], wanted: u32) -> Result<&[u8], ProtobufDecodeError> {
+/// Returns the last length-delimited field with a tag, or no bytes if there is none.
+pub fn bytes_of(bytes: &[u8], wanted: u32) -> Result<&[u8], ProtobufDecodeError> {
     let mut out: &[u8] = &[];
     let mut reader = ProtobufFieldReader::new(bytes);
     while let Some((tag, wire)) = reader.next()? {
@@ -106,10 +112,6 @@ fn bytes_of(bytes: &[u8], wanted: u32) -> Result<&[u8], ProtobufDecodeError> {
 fn string(bytes: &[u8], tag: u32) -> Result<String, ProtobufDecodeError> {
     let found = bytes_of(bytes, tag)?;
     String::from_utf8(found.to_vec()).map_err(|_| ProtobufDecodeError::malformed("a string is not UTF-8"))
-}
-
-fn raw(bytes: &[u8]) -> Result<Vec<u8>, ProtobufDecodeError> {
-    bytes_of(bytes, 1).map(<[u8]>::to_vec)
 }
 
 fn json(raw: &[u8], budget: DecodeBudget<'_>) -> Result<Option<Value>, ProtobufDecodeError> {
@@ -133,45 +135,4 @@ fn int_or_string(bytes: &[u8]) -> Result<Option<Value>, ProtobufDecodeError> {
         }
     }
     if is_string { string(bytes, 3).map(|s| Some(Value::String(s))) } else { Ok(Some(number.into())) }
-}
-
-/// Formats a duration in nanoseconds as Go does, such as `1h2m3.5s`.
-fn format_duration(nanos: i64) -> String {
-    let total = nanos.unsigned_abs();
-    let sign = if nanos < 0 { "-" } else { "" };
-    if total < 1_000_000_000 {
-        let (value, unit) = match total {
-            0 => return "0s".into(),
-            1..1_000 => (total as f64, "ns"),
-            1_000..1_000_000 => (total as f64 / 1e3, "µs"),
-            _ => (total as f64 / 1e6, "ms"),
-        };
-        return format!("{sign}{value}{unit}");
-    }
-    let (hours, minutes) = (total / 3_600_000_000_000, total / 60_000_000_000 % 60);
-    let seconds = (total % 60_000_000_000) as f64 / 1e9;
-    match (hours, minutes) {
-        (0, 0) => format!("{sign}{seconds}s"),
-        (0, _) => format!("{sign}{minutes}m{seconds}s"),
-        _ => format!("{sign}{hours}h{minutes}m{seconds}s"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_print_as_in_go() {
-        for (nanos, want) in [
-            (0, "0s"),
-            (1_500_000, "1.5ms"),
-            (30_000_000_000, "30s"),
-            (90_000_000_000, "1m30s"),
-            (3_600_000_000_000, "1h0m0s"),
-            (-2_000_000_000, "-2s"),
-        ] {
-            assert_eq!(format_duration(nanos), want);
-        }
-    }
 }

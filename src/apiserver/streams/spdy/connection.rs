@@ -16,8 +16,8 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-use super::SpdyError;
-use super::frame::{self, FRAME_HEADER_BYTES, MAX_CONTROL_BYTES, SpdyControlFrame, SpdyFrameHeader};
+use super::error::{MAX_CONTROL_BYTES, SpdyError};
+use super::frame::{self, FRAME_HEADER_BYTES, SpdyControlFrame, SpdyFrameHeader};
 use super::headers::{EmptyHeaderEncoder, SpdyHeaderInflater, SpdyHeaders};
 
 /// Maximum number of open streams per connection. A forwarded port connection uses two.

@@ -5,13 +5,11 @@
 //! data      0 | stream 31            | flags 8 | length 24 | …
 //! ```
 
-use super::SpdyError;
+use super::error::SpdyError;
 use super::headers::{SpdyHeaderInflater, SpdyHeaders};
 
 /// The size of a SPDY frame header, in bytes.
 pub const FRAME_HEADER_BYTES: usize = 8;
-/// Maximum size of a control frame's payload, in bytes.
-pub const MAX_CONTROL_BYTES: usize = 16 * 1024;
 
 const VERSION: u16 = 3;
 const SYN_STREAM: u16 = 1;

@@ -7,12 +7,7 @@ use std::sync::LazyLock;
 
 use flate2::{Decompress, FlushDecompress, Status};
 
-use super::SpdyError;
-
-/// Maximum size of a decompressed header block, in bytes.
-pub const MAX_BLOCK_BYTES: usize = 64 * 1024;
-/// Maximum number of headers in one SPDY header block.
-pub const MAX_HEADERS: usize = 64;
+use super::error::{MAX_BLOCK_BYTES, MAX_HEADERS, SpdyError};
 
 /// The length-prefixed words at the start of the SPDY/3 zlib dictionary. An underscore stands for a space.
 const DICTIONARY_WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language \

@@ -12,33 +12,8 @@
 //! **Invariant:** no client input makes a connection exceed the named limits; at worst it ends with an error.
 
 mod connection;
+mod error;
 mod frame;
 mod headers;
 
 pub use connection::{SpdyConnectionClosed, SpdyStream, SpdyStreamAcceptor, SpdyStreamEvent, open};
-
-/// The reason why a SPDY connection was aborted.
-#[derive(Debug, thiserror::Error)]
-pub enum SpdyError {
-    /// Reading from or writing to the connection failed.
-    #[error("connection failed: {0}")]
-    Io(#[from] std::io::Error),
-    /// A control frame has a SPDY version other than 3.
-    #[error("unsupported SPDY version {0}, expected 3")]
-    UnsupportedVersion(u16),
-    /// A control frame has this length in bytes, which exceeds the limit.
-    #[error("control frame of {0} bytes exceeds the limit of {max}", max = frame::MAX_CONTROL_BYTES)]
-    FrameTooLarge(usize),
-    /// A frame is shorter than its type requires.
-    #[error("truncated frame")]
-    Truncated,
-    /// A header block could not be decompressed.
-    #[error("failed to decompress headers")]
-    Compression,
-    /// A header block has too many bytes or entries.
-    #[error("headers exceed {max} bytes or {count} entries", max = headers::MAX_BLOCK_BYTES, count = headers::MAX_HEADERS)]
-    HeadersTooLarge,
-    /// The client opened a stream with an ID that is not valid after the previous one.
-    #[error("stream ID {0} is out of order")]
-    InvalidStreamId(u32),
-}

@@ -5,6 +5,9 @@ use serde_json::{Value, json};
 
 use super::{MAPS, PODS, TestApiResponse, TestApiServer};
 
+#[path = "../../../../tests/support/webhooks.rs"]
+mod webhooks;
+
 const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
 
 impl TestApiServer {
@@ -193,4 +196,15 @@ async fn quota_applies_to_updates_and_requires_resource_requests() {
         let reason = "exceeded quota: q, requested: services.nodeports=2, used: services.nodeports=0, limited: services.nodeports=1";
         assert_rejected(&opened, 403, "Forbidden", &format!("services \"s\" is forbidden: {reason}"));
     }
+}
+
+#[tokio::test]
+async fn webhooks_mutate_and_deny_a_create() {
+    let (settings, usages) = (webhooks::PodWebhooks { waits: true }.settings().into(), std::sync::Arc::new(()));
+    let api = TestApiServer::with_settings(replica::memory::start(), Default::default(), usages, settings);
+    api.post("/api/v1/namespaces", json!({"metadata": {"name": "default"}})).await;
+    let created = api.post(PODS, pod("p", json!({}))).await;
+    assert!(created.body["metadata"]["annotations"]["seen"].is_string(), "{}", created.text);
+    let denied = api.post(PODS, pod("forbidden", json!({}))).await;
+    assert_rejected(&denied, 403, "Forbidden", "pods \"forbidden\" is forbidden: denied by the webhook");
 }

@@ -54,7 +54,7 @@ async fn delete_collection_works_for_every_kind() {
         let left = || {
             let prefix = api.replica.local_state();
             prefix
-                .list(kind.group, kind.plural, None)
+                .list(&kind.group, &kind.plural, None)
                 .filter(|(key, object)| ["x", "y"].contains(&key.name.as_str()) && object.header.deletion_ms == 0)
                 .count()
         };

@@ -3,6 +3,7 @@
 mod admission;
 mod apply;
 mod auth;
+mod custom_kinds;
 mod deletion;
 mod hostile;
 mod large_requests;
@@ -37,7 +38,7 @@ impl HealthChecker for FakeNodeBackend {
     }
 
     fn readiness(&self) -> Vec<HealthCheckResult> {
-        vec![HealthCheckResult { name: "leader", result: Err("none is known".into()) }]
+        vec![HealthCheckResult { name: "leader", failure: Some("none is known".into()) }]
     }
 }
 
@@ -69,6 +70,7 @@ impl NodeStreams for FakeNodeBackend {
 struct TestApiServer {
     router: axum::Router,
     replica: replica::Replica,
+    settings: Arc<control::ControlSettings>,
     shutdown: tokio_util::sync::CancellationToken,
     user: Option<UserIdentity>,
     /// The recorded audit log.
@@ -103,11 +105,20 @@ impl TestApiServer {
         limits: apiserver::ApiServerLimits,
         usages: Arc<dyn apiserver::UsageSource>,
     ) -> Self {
+        Self::with_settings(replica, limits, usages, Arc::default())
+    }
+
+    fn with_settings(
+        replica: replica::Replica,
+        limits: apiserver::ApiServerLimits,
+        usages: Arc<dyn apiserver::UsageSource>,
+        settings: Arc<control::ControlSettings>,
+    ) -> Self {
         let shutdown = tokio_util::sync::CancellationToken::new();
         let lines = Arc::new(auth::audit::RecordingAuditBackend::default());
         let config = Config {
             replica: replica.clone(),
-            settings: Arc::default(),
+            settings: settings.clone(),
             streams: Arc::new(FakeNodeBackend),
             usages,
             tokens: Some(Arc::new(auth::tokens::FakeTokenSigner)),
@@ -122,7 +133,7 @@ impl TestApiServer {
             shutdown: shutdown.clone(),
         };
         let user = Some(UserIdentity::authenticated("admin", vec![MASTERS_GROUP.into()]));
-        Self { router: apiserver::service(config), replica, shutdown, user, audit_log: lines }
+        Self { router: apiserver::service(config), replica, settings, shutdown, user, audit_log: lines }
     }
 
     async fn raw(&self, method: &str, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> Response<Body> {
@@ -654,7 +665,7 @@ async fn followed_logs_are_limited_per_user_and_in_total() {
         assert!(body.next().await.is_some_and(|frame| frame.is_ok()), "the log has output");
         open.push(body);
     }
-    rejected(&api.get(&follow).await, "api-logs-per-user");
+    rejected(&api.get(&follow).await, "api-streaming-sessions-per-user");
     let plain = api.get(&one).await;
     assert_eq!(
         (plain.status, plain.text.as_str()),
@@ -665,7 +676,7 @@ async fn followed_logs_are_limited_per_user_and_in_total() {
     let last = api.raw("GET", &follow, &[], Vec::new()).await;
     assert_eq!(last.status(), StatusCode::OK, "another user has room");
     api.user = user("third");
-    rejected(&api.get(&follow).await, "api-logs");
+    rejected(&api.get(&follow).await, "api-streaming-sessions");
     // Closing a stream releases its permit.
     drop(open);
     assert_eq!(api.raw("GET", &follow, &[], Vec::new()).await.status(), StatusCode::OK);

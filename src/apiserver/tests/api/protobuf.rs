@@ -10,16 +10,8 @@ use objects::{Kinds, meta};
 use prost::Message as _;
 use serde_json::{Map, Value, json};
 
-/// Fields that protobuf does not carry: the type metadata of embedded objects, and alpha fields that are newer than the
-/// message table and that hactl never sets.
-const ABSENT: &[&str] = &[
-    "volumeClaimTemplates.apiVersion",
-    "volumeClaimTemplates.kind",
-    "spec.schedulingGroup",
-    "status.nodeAllocatableResourceClaimStatuses",
-    "Statuses.allocatedResourcesStatus.resources.message",
-    "Statuses.volumeMounts.volumeStatus",
-];
+/// Fields that protobuf does not carry: the type metadata of embedded objects.
+const ABSENT: &[&str] = &["volumeClaimTemplates.apiVersion", "volumeClaimTemplates.kind"];
 
 /// Builds a sample value in which every field of the schema is set.
 fn sample(definitions: &Map<String, Value>, schema: &Value) -> Value {

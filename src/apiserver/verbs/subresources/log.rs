@@ -8,9 +8,9 @@ use http::{HeaderValue, StatusCode, header};
 
 use super::target::{ResolvedPod, stream_error};
 use crate::config::PodLogOptions;
+use crate::context::RequestContext;
 use crate::request::query::QueryParams;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 use crate::streams::{PendingUpgrade, UpgradedConnection, messages};
 
 /// Streams the log of a container.

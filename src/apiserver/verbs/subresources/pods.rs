@@ -2,17 +2,18 @@
 
 use axum::body::Body;
 use axum::response::Response;
+use control::admission::{self, IntentAuthor};
 use http::StatusCode;
 use objects::meta;
 use serde_json::{Value, json};
-use state::{ApplyError, CommandOp, Precondition};
+use state::ApplyError;
 
+use crate::context::RequestContext;
 use crate::request::body;
 use crate::request::query::{self, WriteOptions, WriteVerb};
 use crate::response::object::ObjectResponder;
 use crate::response::status::{Result, StatusError};
 use crate::reviews;
-use crate::server::RequestContext;
 use crate::verbs::delete::{self, DeleteOptions};
 use crate::verbs::write::{self, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
@@ -26,7 +27,7 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
     let options = WriteOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
     let bytes = body::read(call, body).await?;
     let parsed = body::decode(&call.headers, &bytes)?;
-    let kind = call.server.kinds.review("", "v1", "bindings").ok_or_else(StatusError::no_such_path)?;
+    let kind = call.kinds.review("", "v1", "bindings").ok_or_else(StatusError::no_such_path)?;
     let (binding, unknown) = reviews::decode(kind, parsed.value)?;
     let of = (kind.api_version(), kind.kind);
     call.warnings.add(body::check_field_validation(
@@ -44,20 +45,21 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
     if meta::text(&binding, &["target", "name"]).is_empty() || !matches!(target, "" | "Node") {
         return Err(StatusError::bad_request("a Binding must have a target of kind Node with a name"));
     }
-    let key = control::object::record::key(call.kind, &call.resource.namespace, name);
+    let key = control::object::record::key(&call.kind, &call.resource.namespace, name);
     for attempt in 1.. {
         let state = write::read_state(call, true).await?;
-        let record = state.get(&key).ok_or_else(|| StatusError::not_found(call.kind, name))?;
+        let record = state.get(&key).ok_or_else(|| StatusError::not_found(&call.kind, name))?;
         call.work.reserve(record_bytes(record)).await?;
         let cx = call.server.context();
         let pod = apply_binding(&state, control::object::record::parse(record), &binding, &cx)
-            .map_err(|reason| StatusError::conflict_on("pods/binding", name, &reason))?;
-        let put = write::encode_put(call.kind, &pod)?;
+            .map_err(|error| StatusError::conflict_on("pods/binding", name, &error.to_string()))?;
+        let Some(bound) = control::object::write::bind(&key, record, &pod, &cx) else { break };
+        let admitted = admission::admit_intent(bound, IntentAuthor::User(&call.user), &state, &cx).await;
+        let command = admitted.map_err(|rejection| write::write_error(&call.kind, name, rejection.error))?;
         if options.dry_run {
             break;
         }
-        let preconditions = vec![Precondition::revision(key.clone(), record.revision)];
-        match write::propose(call, &cx, preconditions, vec![CommandOp::put(put)]).await?.rejection {
+        match write::propose(call, &cx, command.preconditions, command.ops).await?.rejection {
             None => break,
             Some(ApplyError::Conflict(_)) if attempt < MAX_ATTEMPTS => {}
             Some(rejection) => return Err(write::rejection_error(call, name, rejection)),
@@ -66,37 +68,53 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
     created(&responder)
 }
 
+/// The reason why a Binding conflicts with the current state of its pod (HTTP 409).
+#[derive(Debug, thiserror::Error)]
+enum BindingError {
+    #[error("pod {name} has non-empty .spec.schedulingGates")]
+    Gated { name: String },
+    #[error("Precondition failed: {what} in precondition: {expected}, {what} in object meta: {current}")]
+    PreconditionFailed { what: &'static str, expected: String, current: String },
+    #[error("pod {name} is being deleted, cannot be assigned to a host")]
+    Terminating { name: String },
+    #[error("pod {name} is already assigned to node {node:?}")]
+    AlreadyBound { name: String, node: String },
+    #[error(transparent)]
+    ClaimInUse(#[from] control::storage::ClaimInUse),
+    #[error("a binding cannot change the annotation {key}")]
+    ImmutableAnnotation { key: String },
+}
+
 /// Returns the pod with the binding applied, or the reason why it cannot be bound.
 fn apply_binding(
     state: &state::State,
     mut pod: Value,
     binding: &Value,
     cx: &control::ReconcileContext,
-) -> Result<Value, String> {
+) -> Result<Value, BindingError> {
     let name = meta::name(&pod).to_owned();
     if !meta::list(&pod, &["spec", "schedulingGates"]).is_empty() {
-        return Err(format!("pod {name} has non-empty .spec.schedulingGates"));
+        return Err(BindingError::Gated { name });
     }
     for (field, what) in [("uid", "UID"), ("resourceVersion", "ResourceVersion")] {
         let (expected, current) = (meta::text(binding, &["metadata", field]), meta::text(&pod, &["metadata", field]));
         if !expected.is_empty() && expected != current {
-            return Err(format!(
-                "Precondition failed: {what} in precondition: {expected}, {what} in object meta: {current}"
-            ));
+            let (expected, current) = (expected.to_owned(), current.to_owned());
+            return Err(BindingError::PreconditionFailed { what, expected, current });
         }
     }
     if meta::is_deleting(&pod) {
-        return Err(format!("pod {name} is being deleted, cannot be assigned to a host"));
+        return Err(BindingError::Terminating { name });
     }
     let node = meta::text(&pod, &["spec", "nodeName"]);
     if !node.is_empty() {
-        return Err(format!("pod {name} is already assigned to node {node:?}"));
+        return Err(BindingError::AlreadyBound { name, node: node.to_owned() });
     }
     control::storage::check_access_modes(state, &pod, meta::text(binding, &["target", "name"]))?;
     meta::set(&mut pod, &["spec", "nodeName"], binding["target"]["name"].clone());
     for (key, value) in meta::annotations(binding) {
         if objects::kinds::annotations::IMMUTABLE.contains(&key.as_str()) && value != meta::annotation(&pod, &key) {
-            return Err(format!("a binding cannot change the annotation {key}"));
+            return Err(BindingError::ImmutableAnnotation { key: key.to_string() });
         }
         meta::set(&mut pod, &["metadata", "annotations", &key], value.into());
     }
@@ -141,7 +159,7 @@ pub async fn explain_scheduling(call: &RequestContext) -> Result<Response> {
     static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let guard = ONE_AT_A_TIME.lock().await;
     let (state, key) = (call.replica().read().await?, call.key());
-    let pod = state.get(&key).cloned().ok_or_else(|| StatusError::not_found(call.kind, &key.name))?;
+    let pod = state.get(&key).cloned().ok_or_else(|| StatusError::not_found(&call.kind, &key.name))?;
     let explanation = tokio::task::spawn_blocking(move || {
         let _turn = guard;
         serde_json::json!(control::scheduler::explain(&state, &key, &pod)).to_string()

@@ -14,12 +14,12 @@ use objects::meta;
 use serde_json::Value;
 
 use super::target::ResolvedPod;
-use crate::config::{NodeStreamError, StreamTargetPod};
+use crate::config::StreamTargetPod;
+use crate::context::RequestContext;
 use crate::filters::authn;
 use crate::request::query;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
-use crate::streams::pod_stream::{PodStreamRequest, ProxyRequestAttributes};
+use crate::streams::pod_stream::{NodeStreamError, PodStreamRequest, ProxyRequestAttributes};
 use crate::streams::{PendingUpgrade, UpgradedConnection, pod_stream_io, take_on_upgrade};
 use crate::verbs::read;
 use crate::workers::record_bytes;
@@ -195,8 +195,8 @@ async fn resolve_node(call: &RequestContext, name: &ProxyTargetName<'_>) -> Resu
     }
     let state = read::state_for(call.replica(), query::ReadConsistency::MostRecent).await?;
     state
-        .get(&control::object::record::key(call.kind, "", name.name))
-        .ok_or_else(|| StatusError::not_found(call.kind, name.name))?;
+        .get(&control::object::record::key(&call.kind, "", name.name))
+        .ok_or_else(|| StatusError::not_found(&call.kind, name.name))?;
     Ok(StreamTargetPod { node: name.name.to_owned(), ..StreamTargetPod::default() })
 }
 
@@ -225,8 +225,8 @@ fn port_number(value: &Value) -> Option<u16> {
 async fn resolve_service(call: &RequestContext, name: &ProxyTargetName<'_>) -> Result<(StreamTargetPod, u16)> {
     let state = read::state_for(call.replica(), query::ReadConsistency::MostRecent).await?;
     let namespace = &call.resource.namespace;
-    let key = control::object::record::key(call.kind, namespace, name.name);
-    let record = state.get(&key).ok_or_else(|| StatusError::not_found(call.kind, name.name))?;
+    let key = control::object::record::key(&call.kind, namespace, name.name);
+    let record = state.get(&key).ok_or_else(|| StatusError::not_found(&call.kind, name.name))?;
     let port =
         call.work.run(record_bytes(record), || service_port(&control::object::record::parse(record), name.port)).await;
     let port = port.ok_or_else(|| {

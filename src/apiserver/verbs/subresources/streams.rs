@@ -6,9 +6,9 @@ use http::request::Parts;
 use tokio::io::split;
 
 use super::target::{ResolvedPod, stream_error};
+use crate::context::RequestContext;
 use crate::request::query::QueryParams;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
 use crate::streams::pod_stream::{PodStreamRequest, RemoteCommandStdio};
 use crate::streams::{PORT_FORWARD, PendingUpgrade, REMOTE_COMMAND, UpgradedConnection, forward, remote, tunnel};
 

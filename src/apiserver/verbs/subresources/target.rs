@@ -1,12 +1,14 @@
 //! Resolves the pod and container that a log, exec, attach, port-forward or proxy request refers to.
 
+use control::object::header::PodHeader;
 use objects::meta;
 use serde_json::{Value, json};
 
-use crate::config::{NodeStreamError, StreamTargetPod};
+use crate::config::StreamTargetPod;
+use crate::context::RequestContext;
 use crate::request::query::ReadConsistency;
 use crate::response::status::{Result, StatusError};
-use crate::server::RequestContext;
+use crate::streams::pod_stream::NodeStreamError;
 use crate::verbs::read;
 use crate::workers::record_bytes;
 
@@ -36,13 +38,13 @@ impl ResolvedPod {
     /// 404 if it does not exist.
     pub async fn by_name(call: &RequestContext, name: &str) -> Result<Self> {
         let state = read::state_for(call.replica(), ReadConsistency::MostRecent).await?;
-        let pods = call.server.kinds.by_resource("", "pods").ok_or_else(StatusError::no_such_path)?;
+        let pods = &*objects::kinds::builtin::POD;
         let key = control::object::record::key(pods, &call.resource.namespace, name);
         let record = state.get(&key).ok_or_else(|| StatusError::not_found(pods, name))?;
         let pod = StreamTargetPod {
             namespace: call.resource.namespace.clone(),
             name: name.to_owned(),
-            uid: control::object::emit::uid_on_node(record).to_owned(),
+            uid: PodHeader::new(record).uid_on_node().to_owned(),
             node: record.header.node.clone(),
         };
         let object = call.work.run(record_bytes(record), || summary(&control::object::record::parse(record))).await;
@@ -135,7 +137,7 @@ fn resolve_container(requested: &str, pod: &Value) -> Result<String> {
 pub fn stream_error(call: &RequestContext, error: NodeStreamError) -> StatusError {
     match error {
         NodeStreamError::BadRequest(reason) => StatusError::bad_request(reason),
-        NodeStreamError::NotFound(reason) => StatusError::not_found_on_node(call.kind, &call.resource.name, &reason),
+        NodeStreamError::NotFound(reason) => StatusError::not_found_on_node(&call.kind, &call.resource.name, &reason),
         NodeStreamError::Unavailable(reason) => StatusError::unavailable(reason),
         NodeStreamError::Forbidden(reason) => StatusError::denied(reason),
         NodeStreamError::Unreachable(reason) | NodeStreamError::Internal(reason) => StatusError::internal(reason),

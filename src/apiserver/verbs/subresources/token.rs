@@ -8,11 +8,11 @@ use objects::kinds::reviews::TOKEN_REQUEST;
 use objects::{FieldError, FieldErrorType, meta};
 use serde_json::{Value, json};
 
+use crate::context::RequestContext;
 use crate::request::body;
 use crate::request::query::{WriteOptions, WriteVerb};
 use crate::response::status::{Result, StatusError};
 use crate::reviews;
-use crate::server::RequestContext;
 use crate::verbs::read;
 
 /// Issues a token for the named ServiceAccount.
@@ -45,7 +45,7 @@ pub async fn issue(call: &RequestContext, body: Body) -> Result<Response> {
     let token = if options.dry_run {
         String::new()
     } else {
-        keys.sign(&payload, claims.exp).await.map_err(StatusError::unavailable)?
+        keys.sign(&payload, claims.exp).await.map_err(|error| StatusError::unavailable(error.to_string()))?
     };
 
     meta::set(
@@ -101,7 +101,7 @@ fn token_error(call: &RequestContext, rejected: TokenIssueError) -> StatusError 
     match rejected {
         TokenIssueError::Invalid(errors) => StatusError::invalid_review(&TOKEN_REQUEST, "", &errors),
         TokenIssueError::BadRequest(reason) => StatusError::bad_request(reason),
-        TokenIssueError::Forbidden(reason) => StatusError::forbidden(call.kind, &call.resource.name, reason),
+        TokenIssueError::Forbidden(reason) => StatusError::forbidden(&call.kind, &call.resource.name, reason),
         TokenIssueError::NotFound(key) => StatusError::reference_not_found(&key),
         TokenIssueError::UidMismatch { kind, name, reason } => StatusError::conflict_on(&kind, &name, &reason),
     }

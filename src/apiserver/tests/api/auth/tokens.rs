@@ -18,7 +18,7 @@ pub struct FakeTokenSigner;
 
 #[async_trait::async_trait]
 impl ServiceAccountTokenKeys for FakeTokenSigner {
-    async fn sign(&self, claims: &[u8], _: i64) -> Result<String, String> {
+    async fn sign(&self, claims: &[u8], _: i64) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
         Ok(format!("{PREFIX}{}", String::from_utf8_lossy(claims)))
     }
 

@@ -1,0 +1,246 @@
+//! The state that handlers work with: [`ApiServer`], which all requests share, and the [`RequestContext`] of one
+//! request.
+//!
+//! **Invariant:** this module imports no handler. `server` dispatches to the handlers, and they import this module.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use control::SeedGenerator;
+use control::auth::authorizer::{self, AuthorizationAttributes, RequestAuthorizer, UserIdentity};
+use control::object::encryption::{self, SecretEncryptor};
+use futures::future::BoxFuture;
+use http::HeaderMap;
+use objects::selector::FieldSelector;
+use objects::{Kind, Kinds, ServedVersion};
+use serde_json::Value;
+use state::Record;
+use tokio::time::Instant;
+
+use crate::config::Config;
+use crate::connection::ClientConnectionHandle;
+use crate::discovery::catalog::{ApiCatalog, ApiCatalogCache};
+use crate::filters::audit::AuditAnnotations;
+use crate::filters::limits::InflightLimiter;
+use crate::filters::rate_limit::{KeyedRateLimiter, NODE_EVENT_RATE, NODE_WRITE_RATE};
+use crate::filters::request_metrics::RequestMetrics;
+use crate::request::negotiate::{self, NegotiatedMediaType, ResponseEncoding};
+use crate::request::query::{ListOptions, QueryParams};
+use crate::request::route::ResourceRequestInfo;
+use crate::response::encode::ResponseEncoder;
+use crate::response::status::{Result, StatusError};
+use crate::response::warnings::WarningRecorder;
+use crate::response::watch_cache::WatchEventCache;
+use crate::workers::{WorkerHandle, WorkerPool};
+
+/// The state that all requests to one API server share.
+pub struct ApiServer {
+    /// The dependencies and settings that the API server was started with.
+    pub config: Config,
+    catalogs: ApiCatalogCache,
+    /// Recently encoded watch events of large objects, shared by all watches.
+    pub watch_event_cache: WatchEventCache,
+    /// Enforces the limits on concurrent requests.
+    pub limiter: InflightLimiter,
+    /// Limits the rate of each node's writes other than Events, keyed by node name.
+    pub node_writes: KeyedRateLimiter<String>,
+    /// Limits the rate of each node's Event writes, keyed by node name.
+    pub node_events: KeyedRateLimiter<String>,
+    /// The threads that process large requests.
+    pub workers: Arc<WorkerPool>,
+    /// The counters and latency histograms of completed requests.
+    pub request_metrics: RequestMetrics,
+    seeds: SeedGenerator,
+    /// Decides whether a user may make a request.
+    pub authorizer: RequestAuthorizer,
+}
+
+/// The context of one authorized request for a stored kind, passed to the verb handlers.
+pub struct RequestContext {
+    /// The API server that handles the request.
+    pub server: Arc<ApiServer>,
+    /// The kinds that were served when the request arrived.
+    pub kinds: Arc<Kinds>,
+    /// The requested kind, in its storage version.
+    pub kind: Arc<Kind>,
+    /// The requested API version, or `None` if it is the storage version.
+    pub served_version: Option<&'static ServedVersion>,
+    /// The verb, namespace, name and subresource of the request.
+    pub resource: ResourceRequestInfo,
+    /// The query parameters of the request.
+    pub query: QueryParams,
+    /// The HTTP headers of the request.
+    pub headers: HeaderMap,
+    /// The user that the request runs as, after impersonation.
+    pub user: UserIdentity,
+    /// The expiry of the request's bearer token, at which a long-running request must end. `None` for a client
+    /// certificate.
+    pub token_expiry: Option<Instant>,
+    /// The annotations for the request's audit event.
+    pub audit_annotations: AuditAnnotations,
+    /// The warnings that are sent in the `Warning` headers of the response.
+    pub warnings: WarningRecorder,
+    /// The request's handle on the worker pool for large requests.
+    pub work: WorkerHandle,
+    /// The client connection on which the request arrived.
+    pub connection: ClientConnectionHandle,
+}
+
+impl ApiServer {
+    /// Creates an API server from its dependencies and settings.
+    pub fn new(config: Config) -> Self {
+        Self {
+            catalogs: ApiCatalogCache::new(format!("{} {}", config.version, config.commit)),
+            watch_event_cache: WatchEventCache::default(),
+            limiter: InflightLimiter::new(&config.limits),
+            workers: Arc::default(),
+            node_writes: KeyedRateLimiter::new(NODE_WRITE_RATE),
+            node_events: KeyedRateLimiter::new(NODE_EVENT_RATE),
+            request_metrics: RequestMetrics::default(),
+            seeds: SeedGenerator::new(config.seed),
+            authorizer: RequestAuthorizer::default(),
+            config,
+        }
+    }
+
+    /// Returns a context with the current time and a fresh random seed, for one admission or write attempt.
+    pub fn context(&self) -> control::ReconcileContext {
+        let Config { replica, now, settings, .. } = &self.config;
+        control::ReconcileContext::new(&replica.local_state(), now(), self.seeds.next_seed(), settings.clone())
+    }
+
+    /// Returns the kinds, routes and discovery documents that are served in the current local state.
+    pub fn catalog(&self) -> Arc<ApiCatalog> {
+        self.catalogs.get(self.config.settings.kind_registry.kinds(&self.config.replica.local_state()))
+    }
+
+    /// Checks that a user has a permission.
+    ///
+    /// # Errors
+    /// 403 if the user lacks it, or 401 if the user is anonymous.
+    pub fn check_permission(&self, user: &UserIdentity, attributes: &AuthorizationAttributes) -> Result<()> {
+        let anonymous = user.is_in_group(authorizer::UNAUTHENTICATED_GROUP);
+        self.authorizer
+            .authorize(user, attributes, &self.config.replica.local_state())
+            .map_err(|message| if anonymous { StatusError::unauthorized() } else { StatusError::denied(message) })
+    }
+
+    /// Checks that this master has confirmed a leader, so that its state is up to date.
+    ///
+    /// # Errors
+    /// 503 if it has not.
+    pub fn check_serving(&self) -> Result<()> {
+        let leadership = self.config.replica.leadership();
+        if leadership.borrow().serving {
+            return Ok(());
+        }
+        Err(StatusError::no_leader("this master has not confirmed a leader yet, or lost it"))
+    }
+}
+
+/// Returns the attributes by which `verb` on the requested resource is authorized.
+pub fn authorization_attributes(
+    resource: &ResourceRequestInfo,
+    query: &QueryParams,
+    verb: &str,
+) -> AuthorizationAttributes {
+    AuthorizationAttributes {
+        verb: verb.into(),
+        group: resource.group.clone(),
+        resource: resource.resource.clone(),
+        subresource: resource.subresource.clone(),
+        namespace: resource.namespace.clone(),
+        name: resource.name.clone(),
+        path: String::new(),
+        fields: FieldSelector::parse(query.get("fieldSelector")).unwrap_or_default(),
+    }
+}
+
+impl RequestContext {
+    /// Checks that the user may create the object, for an update or apply whose object does not exist.
+    ///
+    /// # Errors
+    /// 403 if the user lacks the `create` permission.
+    pub fn authorize_create(&self) -> Result<()> {
+        self.server.check_permission(&self.user, &authorization_attributes(&self.resource, &self.query, "create"))
+    }
+
+    /// Returns a future that completes when a long-running request must end: when its token expires or the server shuts
+    /// down.
+    pub fn cancelled(&self) -> BoxFuture<'static, ()> {
+        let (shutdown, token_expiry) = (self.server.config.shutdown.clone(), self.token_expiry);
+        Box::pin(async move {
+            match token_expiry {
+                Some(token_expiry) => drop(tokio::time::timeout_at(token_expiry, shutdown.cancelled()).await),
+                None => shutdown.cancelled().await,
+            }
+        })
+    }
+
+    /// Returns the replicated store.
+    pub fn replica(&self) -> &replica::Replica {
+        &self.server.config.replica
+    }
+
+    /// Returns the storage key of the object that the request names.
+    pub fn key(&self) -> state::Key {
+        control::object::record::key(&self.kind, &self.resource.namespace, &self.resource.name)
+    }
+
+    /// Returns the encryptor for Secrets at rest, if one is configured.
+    pub fn encryptor(&self) -> Option<&dyn SecretEncryptor> {
+        self.server.config.settings.encryptor.as_deref()
+    }
+
+    /// Decrypts a record if it is encrypted at rest, as Secrets are.
+    ///
+    /// # Errors
+    /// 500 if decryption fails.
+    pub fn decrypt<'a>(&self, record: &'a Record) -> Result<Cow<'a, Record>> {
+        encryption::decrypt_record(record, self.encryptor()).map_err(StatusError::internal)
+    }
+
+    /// Converts a stored object to the requested API version.
+    pub fn to_served_version(&self, mut object: Value) -> Value {
+        if let Some(view) = self.served_version {
+            view.convert_from_storage(&mut object);
+        }
+        object
+    }
+
+    /// Parses the list options of a list, watch or deletecollection request.
+    ///
+    /// # Errors
+    /// 400 for a malformed parameter, 422 for an invalid combination.
+    pub fn list_options(&self, watch: bool) -> Result<ListOptions> {
+        ListOptions::from_query(&self.kind, self.served_version, &self.query, watch)
+    }
+
+    /// Selects the representation and encoding for a response with objects of the requested kind.
+    ///
+    /// # Errors
+    /// 406 if the client accepts no supported media type.
+    pub fn negotiate_response(&self) -> Result<NegotiatedMediaType> {
+        match self.kind.is_custom() && self.resource.subresource != "scale" {
+            true => negotiate::negotiate_custom_response(&self.headers),
+            false => negotiate::negotiate_response(&self.headers, true),
+        }
+    }
+
+    /// Returns the encoder for a response that is not a stored object, and so has no Table or metadata representation.
+    ///
+    /// # Errors
+    /// 406 if the client accepts no supported media type.
+    pub fn plain_encoder(&self) -> Result<ResponseEncoder<'_>> {
+        Ok(self.encoder(negotiate::negotiate_response(&self.headers, false)?.encoding))
+    }
+
+    /// Returns the response encoder for an encoding, honouring the `pretty` parameter.
+    pub fn encoder(&self, encoding: ResponseEncoding) -> ResponseEncoder<'_> {
+        let indented = encoding == ResponseEncoding::Json && self.query.flag("pretty");
+        ResponseEncoder {
+            headers: &self.headers,
+            encoding: if indented { ResponseEncoding::PrettyJson } else { encoding },
+        }
+    }
+}
