@@ -17,6 +17,7 @@ use control::cloud::model::{
 };
 use control::cloud::spec::CloudClusterSpec;
 use control::cloud::{CloudSettings, ObservedCloudState, RECONCILERS};
+use control::{WriteIntent, admission};
 use futures::StreamExt as _;
 use replica::{Replica, Term};
 use state::{Command, Revision, State};
@@ -126,7 +127,7 @@ impl CloudController {
     ) -> Result<Self> {
         let leadership = replica.leadership();
         let calls = CloudApiClient::with_lease(move || leadership.borrow().leading == Some(term));
-        Ok(Self::with_provider((crate::from_config(settings, calls.clone())?, calls), settings, replica, term, host))
+        Self::with_provider((crate::from_config(settings, calls.clone())?, calls), settings, replica, term, host)
     }
 
     pub(crate) fn with_provider(
@@ -135,28 +136,32 @@ impl CloudController {
         replica: Replica,
         term: Term,
         host: Arc<dyn CloudControllerHost>,
-    ) -> Self {
-        let seen = ObservedCloudState { cloud: settings.clone(), ..ObservedCloudState::default() };
-        let (tasks, running, back_offs, pause, tried, checking, check_ms, members_ms, round_ms, revision) =
-            Default::default();
-        Self {
+    ) -> Result<Self> {
+        let descriptor = crate::providers::find(&settings.provider)?;
+        let observed = ObservedCloudState {
+            cloud: settings.clone(),
+            load_balancer_rules: descriptor.load_balancer_rules,
+            has_instance_identity: descriptor.has_instance_identity(),
+            ..ObservedCloudState::default()
+        };
+        Ok(Self {
             replica,
             term,
             host,
             provider,
             calls,
-            observed: seen,
-            tasks,
-            running,
-            backoffs: back_offs,
-            global_backoff: pause,
-            last_attempts: tried,
-            drift_check_start_count: checking,
-            next_drift_check_ms: check_ms,
-            next_members_poll_ms: members_ms,
-            next_resync_ms: round_ms,
-            revision,
-        }
+            observed,
+            tasks: JoinSet::new(),
+            running: BTreeSet::new(),
+            backoffs: BTreeMap::new(),
+            global_backoff: CloudBackoff::default(),
+            last_attempts: BTreeMap::new(),
+            drift_check_start_count: None,
+            next_drift_check_ms: 0,
+            next_members_poll_ms: 0,
+            next_resync_ms: 0,
+            revision: 0,
+        })
     }
 
     /// Runs the controller until the future is dropped, which cancels all its requests. Pauses while the leader lease
@@ -220,13 +225,21 @@ impl CloudController {
         self.next_resync_ms = times.filter(|at_ms| *at_ms > now_ms).fold(now_ms + RESYNC_INTERVAL_MS, i64::min);
     }
 
-    /// Proposes the commands and returns whether all were applied. A rejected or lost command is planned again later.
-    async fn propose(&self, commands: Vec<Command>) -> bool {
-        let (term, time_ms) = (self.term, self.host.context().now_ms());
-        let proposals = futures::stream::iter(commands)
+    /// Admits and proposes the intents, and returns whether all were applied. A rejected or lost write is planned again
+    /// later.
+    async fn propose(&self, intents: Vec<WriteIntent>) -> bool {
+        let (state, mut cx) = (self.replica.local_state(), self.host.context());
+        let admitted = admission::admit_all(intents, "cloud-controller", &state, &mut cx).await;
+        drop(state);
+        for rejection in &admitted.rejections {
+            tracing::info!(%rejection, "admission rejected a write of the cloud controller; will retry");
+        }
+        let (term, time_ms) = (self.term, cx.now_ms());
+        let proposals = futures::stream::iter(admitted.commands)
             .map(|command| self.replica.propose_as_leader(term, Command { time_ms, system: true, ..command }));
         let outcomes: Vec<_> = proposals.buffered(MAX_CONCURRENT_PROPOSALS).collect().await;
-        outcomes.iter().all(|outcome| outcome.as_ref().is_ok_and(|outcome| outcome.rejection.is_none()))
+        admitted.rejections.is_empty()
+            && outcomes.iter().all(|outcome| outcome.as_ref().is_ok_and(|outcome| outcome.rejection.is_none()))
     }
 
     fn can_start(&self, task: &CloudTaskKey, now_ms: i64) -> bool {

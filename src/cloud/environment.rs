@@ -1,13 +1,11 @@
 //! Reads the AWS profile and the environment variables of the providers' own command-line tools. Flags and settings
 //! take precedence over both.
+//!
+//! The AWS settings are here and not in `aws/`, because S3 snapshots use them in every build and with every provider.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// The AWS services that the provider calls, as named in `AWS_ENDPOINT_URL_<SERVICE>`.
-const AWS_SERVICES: [&str; 4] = ["EC2", "ELASTIC_LOAD_BALANCING_V2", "AUTO_SCALING", "IAM"];
-/// The variable with which gcloud overrides the endpoint of Compute Engine.
-pub(crate) const GCP_ENDPOINT: &str = "CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE";
 /// The keys of an AWS profile that are read here. The SDK reads those for credentials.
 const PROFILE_KEYS: [&str; 4] = ["region", "endpoint_url", "ca_bundle", "ignore_configured_endpoint_urls"];
 
@@ -43,41 +41,13 @@ impl CloudEnvironment {
         self.first(names).or_else(|| self.aws_profile.get(profile_key).map(String::as_str))
     }
 
-    /// Returns the default for `--region`.
-    pub fn region(&self, provider: &str) -> Option<&str> {
-        match provider {
-            "aws" => self.aws(&["AWS_REGION", "AWS_DEFAULT_REGION"], "region"),
-            "azure" => self.first(&["AZURE_DEFAULTS_LOCATION"]),
-            "gcp" => self.first(&["CLOUDSDK_COMPUTE_REGION"]),
-            _ => None,
-        }
+    /// Returns the AWS region that the variables or the profile select.
+    pub fn aws_region(&self) -> Option<&str> {
+        self.aws(&["AWS_REGION", "AWS_DEFAULT_REGION"], "region")
     }
 
-    /// Returns the default for `--project`.
-    pub fn project(&self, provider: &str) -> Option<&str> {
-        match provider {
-            "azure" => self.first(&["AZURE_SUBSCRIPTION_ID"]),
-            "gcp" => self.first(&["CLOUDSDK_CORE_PROJECT", "GOOGLE_CLOUD_PROJECT"]),
-            _ => None,
-        }
-    }
-
-    /// Returns the default for `--endpoint`: the one URL that replaces all of the provider's APIs, without a final slash.
-    pub fn endpoint(&self, provider: &str) -> Option<&str> {
-        match provider {
-            "aws" => {
-                let [first, others @ ..] = AWS_SERVICES.map(|service| self.aws_endpoint(service));
-                first.filter(|_| others.iter().all(|other| *other == first))
-            }
-            "gcp" => {
-                let url = self.first(&[GCP_ENDPOINT])?.trim_end_matches('/');
-                Some(url.strip_suffix("/compute/v1").unwrap_or(url))
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns the URL that replaces the public endpoint of an AWS service such as `EC2` or `S3`, without a final slash.
+    /// Returns the URL that replaces the public endpoint of an AWS service such as `EC2` or `S3`, without a final
+    /// slash.
     pub fn aws_endpoint(&self, service: &str) -> Option<&str> {
         let ignore = self.aws(&["AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"], "ignore_configured_endpoint_urls");
         if ignore.is_some_and(|ignore| ignore.eq_ignore_ascii_case("true")) {
@@ -126,9 +96,6 @@ mod tests {
         environment.aws_profile.insert("endpoint_url", "http://profile".into());
         assert_eq!(environment.aws_endpoint("EC2"), Some("http://ec2"));
         assert_eq!(environment.aws_endpoint("S3"), Some("http://all"));
-        assert_eq!(environment.endpoint("aws"), None, "the services differ");
-        assert_eq!(CloudEnvironment::from_variables([all]).endpoint("aws"), Some("http://all"));
-        assert_eq!(CloudEnvironment::from_variables([all]).endpoint("gcp"), None);
         assert_eq!(
             CloudEnvironment::from_variables([all, ("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true")]).aws_endpoint("S3"),
             None
@@ -136,19 +103,12 @@ mod tests {
     }
 
     #[test]
-    fn each_provider_has_its_own_defaults() {
-        let mut environment = CloudEnvironment::from_variables([
-            ("AZURE_SUBSCRIPTION_ID", "s"),
-            ("GOOGLE_CLOUD_PROJECT", "p"),
-            ("CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE", "https://private/compute/v1/"),
-        ]);
-        environment.aws_profile.insert("region", "eu-west-1".into());
-        assert_eq!([environment.region("aws"), environment.region("gcp")], [Some("eu-west-1"), None]);
-        assert_eq!([environment.project("azure"), environment.project("gcp")], [Some("s"), Some("p")]);
-        assert_eq!(environment.endpoint("gcp"), Some("https://private"));
-        assert_eq!(
-            CloudEnvironment::from_variables([("AWS_DEFAULT_REGION", "a"), ("AWS_REGION", "b")]).region("aws"),
-            Some("b")
-        );
+    fn the_region_variables_take_precedence_over_the_profile() {
+        let both = [("AWS_DEFAULT_REGION", "a"), ("AWS_REGION", "b")];
+        for (variables, expected) in [(&both[..0], "eu-west-1"), (&both[..1], "a"), (&both[..], "b")] {
+            let mut environment = CloudEnvironment::from_variables(variables.iter().copied());
+            environment.aws_profile.insert("region", "eu-west-1".into());
+            assert_eq!(environment.aws_region(), Some(expected));
+        }
     }
 }

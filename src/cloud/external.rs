@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use control::cloud::CloudSettings;
+use control::cloud::annotations::LoadBalancerRules;
 use control::cloud::model::{
     CloudError, CloudErrorKind, CloudInstance, CloudInventory, CloudResource, CloudResourceOutputs, MachineTypeInfo,
 };
@@ -17,7 +18,22 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
 use crate::api_client::{OPERATION_TIMEOUT, unavailable};
+use crate::providers::{LocationDefaults, ProviderDescriptor};
 use crate::{CloudApiClient, CloudProvider, Result};
+
+/// The descriptor of external providers, about which hactl assumes nothing.
+pub(crate) static DESCRIPTOR: ProviderDescriptor = ProviderDescriptor {
+    name: "external",
+    default_machine_type: None,
+    needs_region: false,
+    needs_project: false,
+    variable_prefixes: &[],
+    location_defaults: |_| LocationDefaults::default(),
+    load_balancer_rules: LoadBalancerRules::COMMON,
+    connect: |settings, calls| Ok(Arc::new(ExternalProviderClient::new(settings, calls)?)),
+    identity: None,
+    metadata: None,
+};
 
 const CODES: &[(Code, CloudErrorKind)] = &[
     (Code::Aborted, CloudErrorKind::Pending),

@@ -75,16 +75,9 @@ pub trait InstanceIdentity: Send + Sync {
 pub(crate) fn scheme_for_provider(settings: &CloudSettings) -> Option<Arc<dyn InstanceIdentity>> {
     crate::install_crypto_provider();
     // Verification only reads, so it does not need the leader's lease.
-    let _calls = CloudApiClient::with_lease(|| true);
-    match settings.provider.as_str() {
-        #[cfg(feature = "aws")]
-        "aws" => Some(Arc::new(crate::aws::AwsProvider::new(settings, _calls))),
-        #[cfg(feature = "azure")]
-        "azure" => Some(Arc::new(crate::azure::AzureProvider::new(settings, _calls))),
-        #[cfg(feature = "gcp")]
-        "gcp" => Some(Arc::new(crate::gcp::GcpProvider::new(settings, _calls))),
-        _ => None,
-    }
+    let calls = CloudApiClient::with_lease(|| true);
+    let provider = crate::providers::ALL.iter().find(|provider| provider.name == settings.provider)?;
+    provider.identity.map(|scheme| scheme(settings, calls))
 }
 
 /// Returns the 32 hex digits that a proof is bound to; Azure signs no more.

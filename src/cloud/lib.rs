@@ -2,12 +2,14 @@
 //!
 //! ```text
 //! controller ── control::cloud (desired state) ── replica
-//!     └─▶ provider: aws · azure · gcp ─▶ api_client (lease, throttling) ─▶ HTTPS        agent: a machine's own metadata server
+//!     └─▶ provider: aws · azure · gcp ─▶ api_client (lease, throttling) ─▶ HTTPS
 //!                   external ─▶ gRPC
+//! agent ─▶ the machine's own metadata server
 //! ```
 //!
-//! Credentials and request signing come from the providers' own libraries. Their generated clients are not used,
-//! because hactl needs about sixty of thousands of calls and would have to compile all of them.
+//! [`providers`] lists the providers. Credentials and request signing come from the providers' own libraries. Their
+//! generated clients are not used, because hactl needs about sixty of thousands of calls and would have to compile all
+//! of them.
 //!
 //! **Invariant:** a provider keeps no record of the resources it created, and modifies only resources tagged with the
 //! cluster ID.
@@ -26,6 +28,7 @@ pub mod external;
 #[cfg(feature = "gcp")]
 mod gcp;
 pub mod identity;
+pub mod providers;
 #[cfg(test)]
 mod tests;
 
@@ -60,8 +63,8 @@ pub trait CloudProvider: Send + Sync {
     async fn instances(&self, doubted: &[String]) -> Result<Vec<CloudInstance>>;
     /// Returns the CPU, memory, disk limit and available zones of a machine type.
     async fn shape(&self, machine_type: &str) -> Result<MachineTypeInfo>;
-    /// Creates the resource or updates it to match `resource`. The error [`Cause::Pending`] means that the caller
-    /// should retry.
+    /// Creates the resource or updates it to match `resource`. The error [`CloudErrorKind::Pending`] means that the
+    /// caller should retry.
     async fn ensure(&self, name: &str, resource: &CloudResource) -> Result<CloudResourceOutputs>;
     /// Deletes a resource with all its parts, including those of earlier versions. Deleting a network deletes every
     /// resource of the cluster, starting with the masters.
@@ -76,18 +79,10 @@ pub trait CloudProvider: Send + Sync {
 /// # Errors
 /// Returns an error that names the invalid setting.
 pub fn from_config(settings: &CloudSettings, calls: Arc<CloudApiClient>) -> Result<Arc<dyn CloudProvider>> {
-    validate_settings(settings)?;
+    let provider = providers::find(&settings.provider)?;
+    validate_settings(provider, settings)?;
     install_crypto_provider();
-    Ok(match settings.provider.as_str() {
-        #[cfg(feature = "aws")]
-        "aws" => Arc::new(aws::AwsProvider::new(settings, calls)),
-        #[cfg(feature = "azure")]
-        "azure" => Arc::new(azure::AzureProvider::new(settings, calls)),
-        #[cfg(feature = "gcp")]
-        "gcp" => Arc::new(gcp::GcpProvider::new(settings, calls)),
-        "external" => Arc::new(external::ExternalProviderClient::new(settings, calls)?),
-        other => return Err(CloudErrorKind::Invalid.with_message(format!("cloud-provider: this build has no {other}"))),
-    })
+    (provider.connect)(settings, calls)
 }
 
 /// Sets the process's default for the libraries that fetch credentials.
@@ -96,18 +91,20 @@ fn install_crypto_provider() {
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
-fn validate_settings(CloudSettings { provider, cluster, region, project, .. }: &CloudSettings) -> Result<()> {
+fn validate_settings(provider: &providers::ProviderDescriptor, settings: &CloudSettings) -> Result<()> {
+    let CloudSettings { cluster, region, project, .. } = settings;
     let is_name = |text: &str| objects::names::subdomain(text).is_empty() && !text.contains('.');
-    Err(CloudErrorKind::Invalid.with_message(match provider.as_str() {
-        _ if !is_name(cluster) || cluster.len() > 17 || !cluster.starts_with(char::is_alphabetic) => {
+    Err(CloudErrorKind::Invalid.with_message(match () {
+        () if !is_name(cluster) || cluster.len() > 17 || !cluster.starts_with(char::is_alphabetic) => {
             "cloud-cluster: must be up to 17 of a-z, 0-9 and -, a letter first"
         }
-        "external" => return Ok(()),
-        _ if !is_name(region) => "cloud-region (--region): must be such as eu-central-1, westeurope or europe-west1",
-        "gcp" | "azure" if !is_name(&project.to_lowercase()) => {
+        () if provider.needs_region && !is_name(region) => {
+            "cloud-region (--region): must be such as eu-central-1, westeurope or europe-west1"
+        }
+        () if provider.needs_project && !is_name(&project.to_lowercase()) => {
             "cloud-project: must be the id of Google's project or of Azure's subscription"
         }
-        _ => return Ok(()),
+        () => return Ok(()),
     }))
 }
 

@@ -5,6 +5,7 @@
 //! provider waits until they are listed.
 
 pub mod credentials;
+mod descriptor;
 mod disks;
 mod identity;
 mod load_balancers;
@@ -29,6 +30,7 @@ use crate::{
     retry_transient,
 };
 use credentials::CredentialCache;
+pub use descriptor::DESCRIPTOR;
 use query::EC2;
 
 /// Maximum time to wait for a new AWS resource to appear in list responses.

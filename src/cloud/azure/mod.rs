@@ -1,6 +1,7 @@
 //! Cloud provider for Microsoft Azure. All resources are in one resource group that has the cluster's name. This file
 //! handles the network, routes and managed disks.
 
+mod descriptor;
 mod identity;
 mod load_balancers;
 mod machines;
@@ -20,6 +21,7 @@ use tokio::sync::{Mutex, OnceCell};
 use crate::{
     CloudApiClient, CloudProvider, Result, disk_deleted_error, ignore_not_found, ignore_not_owned, last_segment,
 };
+pub use descriptor::DESCRIPTOR;
 
 /// ID of Azure's built-in Contributor role.
 const CONTRIBUTOR: &str = "b24988ac-6180-42a0-ab88-20f7382dd24c";

@@ -1,5 +1,6 @@
 //! Cloud provider for Google Cloud. This file handles the network, routes and persistent disks.
 
+mod descriptor;
 mod identity;
 mod load_balancers;
 mod machines;
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::{CLUSTER_TAG, CloudApiClient, CloudProvider, Result, disk_deleted_error, ignore_not_owned, last_segment};
+pub use descriptor::DESCRIPTOR;
 use rest::DriftPolicy;
 
 /// Source CIDRs of Google Cloud's load balancer health checks.

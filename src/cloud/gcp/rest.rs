@@ -6,8 +6,9 @@ use control::object::json::{items, text};
 use serde_json::Value;
 
 use super::GcpProvider;
+use super::descriptor::{ENDPOINT_VARIABLE, location_defaults};
 use crate::api_client::{OPERATION_TIMEOUT, classify_status, format_error_chain};
-use crate::environment::{CloudEnvironment, GCP_ENDPOINT};
+use crate::environment::CloudEnvironment;
 use crate::{
     CLUSTER_TAG, Result, ignore_not_found, ignore_not_owned, last_segment, matches_desired, not_owned_error,
     retry_transient,
@@ -81,9 +82,10 @@ impl GcpProvider {
     }
 
     async fn call(&self, method: &str, link: &str, body: Value) -> Result<Value> {
-        let environment = CloudEnvironment::from_variables(std::env::var(GCP_ENDPOINT).map(|url| (GCP_ENDPOINT, url)));
+        let environment =
+            CloudEnvironment::from_variables(std::env::var(ENDPOINT_VARIABLE).map(|url| (ENDPOINT_VARIABLE, url)));
         let endpoint = match self.settings.endpoint.as_str() {
-            "" => environment.endpoint("gcp").unwrap_or("https://compute.googleapis.com"),
+            "" => location_defaults(&environment).endpoint.unwrap_or("https://compute.googleapis.com"),
             given => given,
         };
         self.call_url(method, format!("{endpoint}/compute/v1/{}", resource_path(link)), body).await

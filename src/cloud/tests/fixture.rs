@@ -55,7 +55,12 @@ impl CloudControllerHost for ManualClockHost {
     fn context(&self) -> ReconcileContext {
         let (now_ms, mut settings) = (self.0.fetch_add(1, Relaxed), control::ControlSettings::default());
         settings.network.mode = "cloud".into();
-        ReconcileContext::new(jiff::Timestamp::from_millisecond(now_ms).unwrap(), now_ms as u64, settings.into())
+        ReconcileContext::new(
+            &state::State::default(),
+            jiff::Timestamp::from_millisecond(now_ms).unwrap(),
+            now_ms as u64,
+            settings.into(),
+        )
     }
     fn unresponsive_nodes(&self) -> BTreeMap<String, Duration> {
         BTreeMap::new()
@@ -187,10 +192,12 @@ impl CloudFixture {
     }
 
     pub async fn create(&self, resource: &str, object: Value) {
-        let command =
-            control::object::emit::create(&self.replica.local_state(), "", resource, object, &mut self.clock.context())
-                .unwrap();
-        assert_eq!(self.replica.propose(command).await.unwrap().rejection, None);
+        self.write(control::object::write::create(("", resource), object, &mut self.clock.context())).await;
+    }
+
+    async fn write(&self, intent: control::WriteIntent) {
+        let command = control::admission::admit_now(intent, &self.replica.local_state(), &self.clock.context());
+        assert_eq!(self.replica.propose(command.unwrap()).await.unwrap().rejection, None);
     }
 
     pub async fn create_service(&self) {
@@ -210,6 +217,7 @@ impl CloudFixture {
                 term,
                 clock.clone(),
             )
+            .unwrap()
         })
     }
 
@@ -228,11 +236,11 @@ impl CloudFixture {
     pub async fn execute_effect(&mut self, name: &str, desired: Option<&CloudResource>, fatal: usize) -> bool {
         let (state, cx, term) =
             (self.replica.local_state(), self.clock.context(), self.replica.leadership().borrow().term);
-        let command = desired.map_or_else(
+        let intent = desired.map_or_else(
             || journal::mark_for_deletion(&state, name, &cx),
             |resource| journal::ensure(&state, name, resource.clone(), &cx),
         );
-        self.replica.propose(command.unwrap()).await.unwrap();
+        self.write(intent.unwrap()).await;
         self.calls_left.store(fatal, Relaxed);
         for _ in 0..40 {
             self.clock.0.fetch_add(journal::SETTLE_MS, Relaxed);

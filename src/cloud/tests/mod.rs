@@ -51,7 +51,8 @@ for_each_provider!(
 async fn the_contract_holds_with_a_flaky_api(rig: CloudFixture) {
     rig.control_server("set?rough=yes").await;
     let CloudFixture { provider, machine_type, .. } = &rig;
-    let (instance_identity, limit) = (rig.settings.has_instance_identity(), Duration::from_secs(60));
+    let (instance_identity, limit) =
+        (crate::providers::find(&rig.settings.provider).unwrap().has_instance_identity(), Duration::from_secs(60));
     ProviderContract {
         provider: &**provider,
         cluster: "test",

@@ -1,0 +1,86 @@
+//! The table of cloud providers. A provider is a folder that exports one [`ProviderDescriptor`], and one entry in
+//! [`ALL`].
+//!
+//! **Invariant:** no code outside a provider's folder branches on the name of a provider.
+
+use std::sync::Arc;
+
+use control::cloud::CloudSettings;
+use control::cloud::annotations::LoadBalancerRules;
+use control::cloud::model::CloudErrorKind;
+
+use crate::agent::MetadataService;
+use crate::environment::CloudEnvironment;
+use crate::identity::InstanceIdentity;
+use crate::{CloudApiClient, CloudProvider, Result};
+
+/// The cloud providers of this build.
+pub static ALL: &[&ProviderDescriptor] = &[
+    #[cfg(feature = "aws")]
+    &crate::aws::DESCRIPTOR,
+    #[cfg(feature = "azure")]
+    &crate::azure::DESCRIPTOR,
+    #[cfg(feature = "gcp")]
+    &crate::gcp::DESCRIPTOR,
+    &crate::external::DESCRIPTOR,
+];
+
+/// Creates a client of a cloud provider from the settings, without making any request.
+type Constructor<T> = fn(&CloudSettings, Arc<CloudApiClient>) -> T;
+
+/// Everything that the rest of hactl knows about one cloud provider. The counterpart of Kubernetes'
+/// `cloudprovider.RegisterCloudProvider`.
+pub struct ProviderDescriptor {
+    /// The value of the setting `cloud-provider` that selects the provider.
+    pub name: &'static str,
+    /// The machine type that `hactl cloud up` uses if none is given.
+    pub default_machine_type: Option<&'static str>,
+    /// Whether the setting `cloud-region` must be a valid name.
+    pub needs_region: bool,
+    /// Whether the setting `cloud-project` must be a valid name.
+    pub needs_project: bool,
+    /// Prefixes of the environment variables that the provider's libraries read. A master's systemd unit inherits them.
+    pub variable_prefixes: &'static [&'static str],
+    /// Returns the location that the provider's own command-line tools would use in this environment.
+    pub location_defaults: fn(&CloudEnvironment) -> LocationDefaults<'_>,
+    /// The Service annotations that the provider supports, and the limits of its load balancers.
+    pub load_balancer_rules: LoadBalancerRules,
+    /// Creates the client that manages the provider's resources.
+    pub(crate) connect: Constructor<Result<Arc<dyn CloudProvider>>>,
+    /// Creates the provider's scheme for instance identity proofs, if it has one.
+    pub(crate) identity: Option<Constructor<Arc<dyn InstanceIdentity>>>,
+    /// The protocol of the provider's instance metadata server, if it has one.
+    pub(crate) metadata: Option<&'static dyn MetadataService>,
+}
+
+impl ProviderDescriptor {
+    /// Returns whether the provider's machines can prove their instance identity.
+    pub fn has_instance_identity(&self) -> bool {
+        self.identity.is_some()
+    }
+}
+
+/// The defaults for `--region`, `--project` and `--endpoint` that a cloud provider reads from the environment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LocationDefaults<'a> {
+    /// The default cloud region.
+    pub region: Option<&'a str>,
+    /// The default project or subscription.
+    pub project: Option<&'a str>,
+    /// The one URL that replaces all of the provider's APIs, without a final slash.
+    pub endpoint: Option<&'a str>,
+}
+
+/// Returns the names of the cloud providers of this build.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    ALL.iter().map(|provider| provider.name)
+}
+
+/// Returns the descriptor of the cloud provider with this name.
+///
+/// # Errors
+/// Fails if this build has no such provider.
+pub fn find(name: &str) -> Result<&'static ProviderDescriptor> {
+    let found = ALL.iter().copied().find(|provider| provider.name == name);
+    found.ok_or_else(|| CloudErrorKind::Invalid.with_message(format!("cloud-provider: this build has no {name}")))
+}
