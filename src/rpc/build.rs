@@ -9,6 +9,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = Path::new(&here).join("../../proto");
     let files = [
         "hactl/v1/raft.proto",
+        "hactl/v1/stream.proto",
+        "hactl/v1/usage.proto",
+        "hactl/v1/rotation.proto",
         "hactl/v1/node.proto",
         "hactl/v1/cluster.proto",
         "hactl/v1/network.proto",

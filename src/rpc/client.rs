@@ -145,17 +145,30 @@ impl MasterFailoverClient {
     }
 }
 
+/// The failure of a [`post`] request to produce a complete response.
+#[derive(Debug, thiserror::Error)]
+pub enum PostError {
+    /// The path is not a valid URI, so nothing was sent.
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
+    /// The connection failed before the response began. The request may have taken effect.
+    #[error(transparent)]
+    Transport(#[from] tonic::transport::Error),
+    /// The connection failed while the body of the response was received.
+    #[error("{}", .0.message())]
+    Body(#[from] tonic::Status),
+}
+
 /// Posts JSON to the Kubernetes API over a master's gRPC channel, which shares the port. Returns the status code and
 /// the body.
 ///
 /// # Errors
 /// Fails if the connection breaks before the response is complete.
-pub async fn post(channel: Channel, path: &str, json: Vec<u8>) -> Result<(http::StatusCode, Bytes), String> {
+pub async fn post(channel: Channel, path: &str, json: Vec<u8>) -> Result<(http::StatusCode, Bytes), PostError> {
     let body = tonic::body::Body::new(Full::new(Bytes::from(json)));
     let request = http::Request::post(path).header(http::header::CONTENT_TYPE, "application/json").body(body);
-    let response =
-        channel.oneshot(request.map_err(|error| error.to_string())?).await.map_err(|error| error.to_string())?;
+    let response = channel.oneshot(request?).await?;
     let (head, body) = response.into_parts();
-    let body = body.collect().await.map_err(|status| status.message().to_owned())?;
+    let body = body.collect().await?;
     Ok((head.status, body.to_bytes()))
 }

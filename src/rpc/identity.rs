@@ -5,14 +5,40 @@
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TlsIdentity {
     /// A master, with a certificate of the peer CA that names its Raft member ID and the cluster's epoch.
-    Peer { cluster_id: String, epoch: u64, member: u64 },
+    Peer {
+        /// The ID of the cluster that issued the certificate.
+        cluster_id: String,
+        /// The cluster epoch in which the certificate was issued.
+        epoch: u64,
+        /// The master's Raft member ID.
+        member: u64,
+    },
     /// A kubelet, with a valid certificate of the node CA that names its Node object.
-    Node { cluster_id: String, name: String, uid: String },
+    Node {
+        /// The ID of the cluster that issued the certificate.
+        cluster_id: String,
+        /// The name of the Node object.
+        name: String,
+        /// The UID of the Node object.
+        uid: String,
+    },
     /// A kubelet whose certificate has recently expired or is not valid yet. It may only request a new certificate.
-    ExpiredNode { cluster_id: String, name: String, uid: String },
+    ExpiredNode {
+        /// The ID of the cluster that issued the certificate.
+        cluster_id: String,
+        /// The name of the Node object.
+        name: String,
+        /// The UID of the Node object.
+        uid: String,
+    },
     /// A user, with a certificate of the client CA. The common name is the user name, and the organizations are the
     /// groups.
-    User { name: String, groups: Vec<String> },
+    User {
+        /// The user name.
+        name: String,
+        /// The groups of the user.
+        groups: Vec<String>,
+    },
     /// A client that presented no certificate.
     Anonymous,
 }

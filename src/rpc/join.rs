@@ -27,19 +27,30 @@ pub enum JoinConnectError {
         "cannot reach a master at {address}: {cause}; check the address (host:port of the API, 6443 unless changed) and firewalls between"
     )]
     /// No master responded at the address.
-    Unreachable { address: String, cause: String },
+    Unreachable {
+        /// The API address (`host:port`) that was contacted.
+        address: String,
+        /// The reason why the connection failed.
+        cause: String,
+    },
     #[error(
         "{address} is not a master of the cluster this token was made for (its CAs differ from the token's pin); the secret was \
          not sent. Check the address, and take a token of that cluster from `hactl cluster token create`"
     )]
     /// The server's CA certificates do not match the token's pin, and it does not know the token.
-    WrongCluster { address: String },
+    WrongCluster {
+        /// The API address (`host:port`) that was contacted.
+        address: String,
+    },
     #[error(
         "the cluster at {address} has rotated its CAs since this token was created (`hactl cluster certs rotate-issuers`), so the token \
          is outdated; the secret was not sent. Create a new one with `hactl cluster token create` and revoke this one"
     )]
     /// The server knows the token, but its CAs have been rotated since the token was created.
-    AuthoritiesRotated { address: String },
+    AuthoritiesRotated {
+        /// The API address (`host:port`) that was contacted.
+        address: String,
+    },
     /// A CA certificate is malformed, or TLS cannot be set up.
     #[error(transparent)]
     Pki(#[from] crate::pki::PkiError),

@@ -15,6 +15,9 @@ use tokio::sync::watch::Sender;
 
 use crate::client::MasterFailoverClient;
 
+/// The proxy's latest failure to set up the pod network. The proxy retries by itself; the kubelet only reports it.
+pub type PodNetworkError = Arc<dyn std::error::Error + Send + Sync>;
+
 /// The watch channels through which a node's kubelet and proxy share state.
 #[derive(Default)]
 pub struct KubeletProxyLink {
@@ -32,7 +35,7 @@ pub struct KubeletProxyLink {
     /// pod's first packet.
     pub required_revision: Sender<u64>,
     /// The network settings for pods, or the reason why the pod network is not ready; `None` until that is known.
-    pub pod_network: Sender<Option<Result<PodNetworkSettings, String>>>,
+    pub pod_network: Sender<Option<Result<PodNetworkSettings, PodNetworkError>>>,
     /// The pods and the revision whose NetworkPolicies the kernel enforces. Written by the proxy.
     pub enforced: Sender<EnforcedPolicies>,
     /// The proxy's traffic metrics, in Prometheus text format.

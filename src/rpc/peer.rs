@@ -239,8 +239,7 @@ pub fn check(metadata: &MetadataMap, identity: &TlsIdentity, cluster_id: &str, e
         return denied(format!("you claim to be member `{}`, your certificate says {member}", header(MEMBER)));
     }
     let number = |name| header(name).parse().unwrap_or_default();
-    version::check(&format!("member {member}"), number(WIRE), number(WIRE_NEEDS))
-        .map_err(Status::failed_precondition)?;
+    version::check(&format!("member {member}"), number(WIRE), number(WIRE_NEEDS))?;
     if header(EPOCH).parse() != Ok(epoch) || *certified > epoch {
         let mut status =
             Status::permission_denied(format!("you are in epoch `{}`, this cluster in {epoch}", header(EPOCH)));

@@ -13,23 +13,52 @@ pub const USAGE: u32 = 2;
 /// The oldest wire protocol version that this build supports.
 pub const OLDEST: u32 = 1;
 
+/// An incompatibility between the wire protocols of this build and of `peer`. The variant says which to upgrade.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VersionMismatch {
+    /// This build must be upgraded.
+    #[error(
+        "{peer} speaks version {speaks} of the messages and understands none before {needs}; this hactl knows {WIRE}: \
+         install the newer hactl here"
+    )]
+    LocalTooOld {
+        /// A description of the other side, such as `member 3`.
+        peer: String,
+        /// The other side's wire protocol version.
+        speaks: u32,
+        /// The oldest version that the other side supports.
+        needs: u32,
+    },
+    /// The other side must be upgraded.
+    #[error(
+        "{peer} speaks version {speaks} of the messages; this hactl understands none before {OLDEST}: install the \
+         newer hactl there"
+    )]
+    PeerTooOld {
+        /// A description of the other side, such as `member 3`.
+        peer: String,
+        /// The other side's wire protocol version.
+        speaks: u32,
+    },
+}
+
+impl From<VersionMismatch> for tonic::Status {
+    fn from(mismatch: VersionMismatch) -> Self {
+        Self::failed_precondition(mismatch.to_string())
+    }
+}
+
 /// Checks that this build is compatible with another one. `speaks` is the other side's version, and `needs` the oldest
 /// that it supports. Both are 0 for a build that states no version, which means version 1.
 ///
 /// # Errors
-/// Returns a message that says which side must be upgraded.
-pub fn check(who: &str, speaks: u32, needs: u32) -> Result<(), String> {
+/// Fails if either side must be upgraded.
+pub fn check(peer: &str, speaks: u32, needs: u32) -> Result<(), VersionMismatch> {
     if needs > WIRE {
-        return Err(format!(
-            "{who} speaks version {speaks} of the messages and understands none before {needs}; this hactl knows {WIRE}: install \
-             the newer hactl here"
-        ));
+        return Err(VersionMismatch::LocalTooOld { peer: peer.to_owned(), speaks, needs });
     }
     if speaks.max(1) < OLDEST {
-        return Err(format!(
-            "{who} speaks version {} of the messages; this hactl understands none before {OLDEST}: install the newer hactl there",
-            speaks.max(1)
-        ));
+        return Err(VersionMismatch::PeerTooOld { peer: peer.to_owned(), speaks: speaks.max(1) });
     }
     Ok(())
 }
@@ -43,7 +72,7 @@ mod tests {
         assert_eq!(check("a", 0, 0), Ok(()), "one that does not say");
         assert_eq!(check("a", WIRE, OLDEST), Ok(()));
         assert_eq!(check("a", WIRE + 5, WIRE), Ok(()), "newer, but it understands us");
-        let refused = check("member 3", WIRE + 5, WIRE + 1).expect_err("too new");
+        let refused = check("member 3", WIRE + 5, WIRE + 1).expect_err("too new").to_string();
         assert!(refused.contains("member 3") && refused.contains("install the newer hactl here"), "{refused}");
     }
 }

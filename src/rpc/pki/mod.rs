@@ -62,13 +62,28 @@ impl CaRole {
 pub enum PkiError {
     /// A file of the PKI directory cannot be read or written.
     #[error("{path}: {source}")]
-    File { path: std::path::PathBuf, source: std::io::Error },
+    File {
+        /// The path of the file.
+        path: std::path::PathBuf,
+        /// The I/O error.
+        source: std::io::Error,
+    },
     /// A certificate, key or signing request cannot be parsed.
     #[error("{what} is not a valid certificate, key or request: {cause}")]
-    Malformed { what: String, cause: String },
+    Malformed {
+        /// A description of the input.
+        what: String,
+        /// The parser's error message.
+        cause: String,
+    },
     /// Encrypted data is corrupt, or was encrypted with another key.
     #[error("failed to decrypt {what} with {key}: it was encrypted with another key or is damaged")]
-    Decryption { what: String, key: String },
+    Decryption {
+        /// A description of the encrypted data.
+        what: String,
+        /// A description of the key that was tried.
+        key: String,
+    },
     /// Creating a key, certificate, signature or ciphertext failed.
     #[error("cannot create a certificate: {0}")]
     Issue(String),
