@@ -148,7 +148,7 @@ impl Config {
 
     /// Returns the names that this master's API certificate must have.
     pub fn api_name(&self) -> rpc::pki::ApiCertSubject {
-        let mut hosts = crate::membership::bootstrap::api_hosts(&self.member().api_address, &self.api_names);
+        let mut hosts = api_hosts(&self.member().api_address, &self.api_names);
         hosts.extend(self.tls_sans.iter().cloned());
         rpc::pki::ApiCertSubject { member: self.member_id, hosts, shared_ips: shared_ips(&self.settings) }
     }
@@ -251,8 +251,8 @@ pub fn shared_ips(settings: &control::ControlSettings) -> Vec<IpAddr> {
     settings.service_cidr.hosts().take(1).chain(settings.network.virtual_ip).map(IpAddr::V4).collect()
 }
 
-/// Returns the cluster's network settings under their names in `docs/settings.md`. They are sent to joining machines
-/// and stored in snapshots.
+/// Returns the cluster's network settings under their stored names (`docs/settings.md`). They are sent to joining
+/// machines and stored in snapshots.
 pub fn network_settings(settings: &control::ControlSettings) -> impl Iterator<Item = (String, String)> {
     let network = &settings.network;
     let all = [
@@ -265,6 +265,11 @@ pub fn network_settings(settings: &control::ControlSettings) -> impl Iterator<It
         ("dns-forward", network.dns_forwarders.to_string()),
     ];
     all.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name.to_owned(), value))
+}
+
+/// Returns the hosts for an API serving certificate: the advertised host and the additional names.
+pub(crate) fn api_hosts(advertise_api: &str, extra: &[String]) -> Vec<String> {
+    std::iter::once(host(advertise_api).to_owned()).chain(extra.iter().cloned()).collect()
 }
 
 #[cfg(test)]

@@ -28,10 +28,24 @@ pub enum Error {
         "cannot listen on {address} for the {what} port: {source}; stop the process that uses it, or change `{setting}`"
     )]
     /// The master could not listen on its API or peer port.
-    Port { what: &'static str, setting: &'static str, address: String, source: std::io::Error },
+    Port {
+        /// The name of the port in messages.
+        what: &'static str,
+        /// The setting that chooses the address.
+        setting: &'static str,
+        /// The address (`host:port`) that could not be bound.
+        address: String,
+        /// The I/O error.
+        source: std::io::Error,
+    },
     /// A file could not be read or written.
     #[error("{path}: {source}")]
-    File { path: PathBuf, source: std::io::Error },
+    File {
+        /// The path of the file.
+        path: PathBuf,
+        /// The I/O error.
+        source: std::io::Error,
+    },
     /// Raft or its storage failed.
     #[error(transparent)]
     Consensus(#[from] consensus::Error),

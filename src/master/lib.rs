@@ -7,7 +7,7 @@
 //!        │                                    └─ HTTP  ─▶ apiserver
 //!        │             6444: TLS ─▶ peer      ─── gRPC  ─▶ grpc::peer
 //!        ├─ sessions   the nodes that dialled this master
-//!        ├─ leader     while this member leads
+//!        ├─ leader     while this member leads: the controllers, and the tasks in leader/tasks.rs
 //!        └─ maintenance  own membership, certificate renewal, reports to the leader
 //! ```
 //! Start reading at [`run()`], which lists the start-up steps in order.
@@ -18,6 +18,7 @@
 //! inside a request never overrides it.
 
 mod config;
+mod context;
 mod error;
 mod grpc;
 pub mod leader;
@@ -48,6 +49,10 @@ pub use storage::limits::StoreLimits;
 pub mod membership;
 mod pki;
 pub mod server;
+mod status;
 mod storage;
+#[cfg(test)]
+#[path = "../../tests/support/webhooks.rs"]
+mod test_webhooks;
 #[cfg(test)]
 mod tests;

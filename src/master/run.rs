@@ -8,6 +8,7 @@ use std::time::Duration;
 use apiserver::HealthChecker;
 use control::ControlSettings;
 use control::auth::authorizer::RequestAuthorizer;
+use futures::future::BoxFuture;
 use replica::watch::WatchFilter;
 use rpc::TlsIdentity;
 use rpc::pb;
@@ -19,7 +20,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
+use crate::Error;
 use crate::config::{Config, MasterFile};
+use crate::context::MasterContext;
 use crate::grpc::bench::BenchGrpcService;
 use crate::grpc::cluster::ClusterGrpcService;
 use crate::grpc::node::NodeGrpcService;
@@ -27,23 +30,24 @@ use crate::grpc::peer::PeerGrpcService;
 use crate::grpc::peer_transport::GrpcPeerTransport;
 use crate::grpc::stream_relay::PeerStreamRelay;
 use crate::grpc::usage::ClusterUsageCollector;
-use crate::grpc::{MasterContext, audit_layer, authorization};
+use crate::grpc::{audit_layer, authorization};
 use crate::leader::{LeaderContext, NodeHeartbeats};
-use crate::membership::addresses::MemberAddresses;
-use crate::membership::{fence, hash_check, maintenance, versions};
+use crate::membership::addresses::{MemberAddresses, raft_members};
+use crate::membership::epoch_proof::EpochProofs;
+use crate::membership::{fence, hash_check, maintenance};
 use crate::network::NetworkGrpcService;
-use crate::pki::encryption_keys::{self, EncryptionKeyring};
-use crate::pki::rotation::RotationLock;
-use crate::pki::token_signing::{self, ReplicatedTokenSigner};
+use crate::pki::keyring::EncryptionKeyring;
+use crate::pki::rotation_state::RotationLock;
+use crate::pki::token_signing::ReplicatedTokenSigner;
 use crate::pki::trust::MasterCertificateManager;
-use crate::pki::{ca_rotation, token_secrets};
 use crate::server::health::MasterHealth;
 use crate::server::limits::PortLimits;
-use crate::server::listeners::{self, IdentityCheckFn, PortHandlers, RevocationWatchFn, TlsListener};
+use crate::server::listeners::{
+    self, IdentityCheckFn, IdentityRejection, PortHandlers, RevocationWatchFn, TlsListener,
+};
 use crate::server::{audit, metrics};
 use crate::sessions::{NodeSessionDependencies, NodeSessionManager, NodeStreamDialer, OtherMasterClients};
 use crate::storage::{disk_space, records};
-use crate::{Error, snapshot};
 
 /// Maximum size of a gRPC message on either port, in bytes: a batch of commands, or an assignment with many large
 /// Secrets.
@@ -59,8 +63,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// # Errors
 /// Fails if the master cannot start, is fenced, finds its storage corrupt or loses an essential task. The error names
 /// the cause and the remedy.
-pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
-    run_with(config, shutdown, |_| {}).await
+pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
+    Box::pin(async move { run_with(config, shutdown, |_| {}).await })
 }
 
 /// The socket addresses to which a running master's ports are bound.
@@ -95,7 +99,7 @@ pub(crate) async fn run_with(
     let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
     let me = PeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
     let peers = PeerClients::new(transport.clone(), trust.peer_client.clone(), me);
-    fence::check_no_duplicate(&peers, &config).await.map_err(Error::Invalid)?;
+    fence::check_no_duplicate(&peers, &config).await?;
     // Bind both ports before opening the databases.
     let (api_tls, peer_tls, identifier) =
         (trust.api_server.clone(), trust.peer_server.clone(), trust.identifier.clone());
@@ -140,16 +144,16 @@ pub(crate) async fn run_with(
             config.data_dir.display()
         )));
     }
-    if let Err(reason) = fence::check_with_peers(&consensus, &peers, &config).await {
+    if let Err(error) = fence::check_with_peers(&consensus, &peers, &config).await {
         consensus.shutdown().await;
-        return Err(Error::Fenced(reason));
+        return Err(error);
     }
 
     let replica = consensus.replica();
     keys.attach_replica(replica.clone());
     let heartbeats = NodeHeartbeats::default();
     let seeds = Arc::new(control::SeedGenerator::new(rand::random()));
-    member_addresses.set(maintenance::members(&consensus));
+    member_addresses.set(raft_members(&consensus));
     if member_addresses.api().is_empty() {
         member_addresses.set(vec![config.member()]);
     }
@@ -164,12 +168,9 @@ pub(crate) async fn run_with(
         trust: trust.watch_node_trust(),
         now: now.clone(),
         seeds: seeds.clone(),
+        settings: Arc::new(config.settings.clone()),
         encryptor: keys.clone(),
-        epochs: Some(fence::EpochProofs {
-            trust: trust.clone(),
-            cluster_id: config.cluster_id.clone(),
-            peers: peers.clone(),
-        }),
+        epochs: Some(EpochProofs { trust: trust.clone(), cluster_id: config.cluster_id.clone(), peers: peers.clone() }),
         other_masters: Some(OtherMasterClients {
             own_id: config.member_id,
             clients: peers.clone(),
@@ -197,7 +198,7 @@ pub(crate) async fn run_with(
         authorizer: RequestAuthorizer::default(),
         now: now.clone(),
         consensus,
-        hash_check: Default::default(),
+        hash_mismatch: Default::default(),
         incarnation: rand::random(),
         snapshot_failure: Default::default(),
         runtime: tokio::runtime::Handle::current(),
@@ -280,18 +281,9 @@ pub(crate) async fn run_with(
     if config.settings.network.virtual_ip.is_some() {
         tasks.spawn(stop.clone().run_until_cancelled_owned(MasterHealth { shared: shared.clone() }.publish()));
     }
-    if let Some(cloud) = config.settings.cloud.clone() {
-        tasks
-            .spawn(stop.clone().run_until_cancelled_owned(crate::leader::cloud_controller::run(shared.clone(), cloud)));
-    }
-    tasks.spawn(encryption_keys::run(shared.clone(), stop.clone()));
-    tasks.spawn(token_signing::run(shared.clone(), stop.clone()));
-    tasks.spawn(token_secrets::run(shared.clone(), signer, stop.clone()));
-    tasks.spawn(essential(&panicked, versions::run(shared.clone(), stop.clone())));
     tasks.spawn(essential(&panicked, trust.run(now, stop.clone())));
-    tasks.spawn(ca_rotation::run(shared.clone(), stop.clone()));
-    if let Some(snapshot_config) = config.automatic_snapshots.clone() {
-        tasks.spawn(snapshot::auto::run(shared.clone(), snapshot_config, stop.clone()));
+    for task in crate::leader::all_tasks(&shared, signer) {
+        tasks.spawn(stop.clone().run_until_cancelled_owned(task.run(shared.replica.clone())));
     }
     if let Some(handle) = prometheus {
         tasks.spawn(metrics::run_upkeep(handle, stop.clone()));
@@ -449,7 +441,11 @@ fn identity_check(shared: &Arc<MasterContext>) -> IdentityCheckFn {
             return Ok(());
         };
         if *cluster_id != cluster {
-            return Err(format!("node {name} belongs to cluster {cluster_id}, this is {cluster}"));
+            return Err(IdentityRejection::OtherCluster {
+                node: name.clone(),
+                theirs: cluster_id.clone(),
+                ours: cluster.clone(),
+            });
         }
         // A master that has not caught up cannot decide; its requests are rejected elsewhere.
         if !replica.leadership().borrow().serving {
@@ -458,12 +454,10 @@ fn identity_check(shared: &Arc<MasterContext>) -> IdentityCheckFn {
         let state = replica.local_state();
         match state.get(&state::Key::node(name)) {
             Some(node) if node.header.uid == *uid => Ok(()),
-            Some(_) => Err(format!("node {name} is another machine now; join again under another --node-name")),
+            Some(_) => Err(IdentityRejection::NodeReplaced { node: name.clone() }),
             // The first machine's node can be early; its calls are rejected elsewhere as unavailable.
             None if crate::storage::records::is_cluster_being_created(&state) => Ok(()),
-            None => Err(format!(
-                "node {name} was deleted; run `hactl cluster leave` there, which keeps volume data, then join again"
-            )),
+            None => Err(IdentityRejection::NodeDeleted { node: name.clone() }),
         }
     })
 }
@@ -489,7 +483,7 @@ fn revocation_watch(shared: &Arc<MasterContext>, admitted: IdentityCheckFn) -> R
                 // Check after the watch has started, so that no change is missed.
                 loop {
                     if let Err(reason) = check_not_revoked(&identity, &replica, &admitted) {
-                        return reason;
+                        return reason.to_string();
                     }
                     tokio::select! {
                         // The watch fell behind compaction; restart it.
@@ -507,10 +501,10 @@ fn check_not_revoked(
     identity: &TlsIdentity,
     replica: &replica::Replica,
     admitted: &IdentityCheckFn,
-) -> Result<(), String> {
+) -> Result<(), IdentityRejection> {
     match identity {
         TlsIdentity::Peer { member, .. } if records::is_removed(&replica.local_state(), *member) => {
-            Err(format!("member {member} was removed from this cluster"))
+            Err(IdentityRejection::MemberRemoved { member: *member })
         }
         identity => admitted(identity),
     }

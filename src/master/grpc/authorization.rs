@@ -18,7 +18,8 @@ use rpc::TlsIdentity;
 use tonic::Status;
 
 use super::node::NodeGrpcService;
-use super::{MasterContext, caller, require_admin};
+use super::{caller, require_admin};
+use crate::context::MasterContext;
 use crate::server::connections::ConnectionRegistration;
 
 /// Maximum size of a unary request from anyone but an administrator, in bytes. A `Join` with an instance identity is

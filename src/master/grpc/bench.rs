@@ -16,7 +16,8 @@ use rpc::pb::{self, bench_server::Bench};
 use state::{Command, CommandOp, CommandOutcome, Key, PutOp, Record, RecordHeader};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{MasterContext, require_admin};
+use super::require_admin;
+use crate::context::MasterContext;
 use crate::storage::{fsync_latency, records};
 
 const MAX_RUN_NAME_CHARS: usize = 40;

@@ -12,9 +12,11 @@ use state::{ApplyError, Command, CommandOp, Key, Precondition, State};
 use tonic::{Request, Response, Status};
 
 use super::audit_layer::add_audit_details;
-use super::{MasterContext, caller, join_checks, require_admin, snapshots, status};
+use super::{caller, invalid_argument, join_checks, require_admin, snapshots};
+use crate::context::MasterContext;
 use crate::pki::ca_rotation;
 use crate::pki::rotation::{self, RotationProgressStream};
+use crate::status;
 use crate::storage::records;
 
 const DEFAULT_TOKEN_TTL_SECONDS: u64 = 24 * 3600;
@@ -22,10 +24,6 @@ const MAX_TOKEN_TTL_SECONDS: u64 = 365 * 24 * 3600;
 
 /// The gRPC service behind `hactl cluster`, which manages members, join tokens, snapshots and rotations.
 pub struct ClusterGrpcService(pub Arc<MasterContext>);
-
-pub(super) fn invalid_argument(error: impl std::fmt::Display) -> Status {
-    Status::invalid_argument(error.to_string())
-}
 
 fn roles(master: bool, node: bool) -> &'static str {
     match (master, node) {
@@ -195,7 +193,7 @@ impl Cluster for ClusterGrpcService {
         Ok(Response::new(pb::TransferLeaderResponse {}))
     }
 
-    type SaveSnapshotStream = snapshots::SnapshotPartStream;
+    type SaveSnapshotStream = crate::snapshot::source::SnapshotPartStream;
 
     async fn save_snapshot(
         &self,

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use control::admission::{self, IntentAuthor};
 use rpc::pb;
 use rpc::pki::files::CaGeneration;
 use rpc::pki::{ApiCertSubject, NodeCertSubject, PeerCertSubject, fingerprint};
@@ -14,11 +15,14 @@ use rpc::token;
 use state::{ApplyError, Key, State};
 use tonic::Status;
 
-use super::cluster::{ClusterGrpcService, invalid_argument};
-use super::{MasterContext, join_checks, status};
-use crate::config::shared_ips;
+use super::cluster::ClusterGrpcService;
+use super::join_checks::nonce_fingerprint;
+use super::{invalid_argument, join_checks};
+use crate::config::{api_hosts, shared_ips};
+use crate::context::MasterContext;
 use crate::membership::{bootstrap, port_probe};
 use crate::sessions;
+use crate::status;
 use crate::storage::records;
 
 impl ClusterGrpcService {
@@ -302,7 +306,7 @@ impl ClusterGrpcService {
         let peer = PeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: id };
         let api = ApiCertSubject {
             member: id,
-            hosts: bootstrap::api_hosts(&request.api_address, &[]),
+            hosts: api_hosts(&request.api_address, &[]),
             shared_ips: shared_ips(&config.settings),
         };
         let issuers = self.0.trust.signing_cas();
@@ -334,15 +338,7 @@ async fn probe_master_port(request: &pb::JoinRequest, address: &str) -> String {
     if !request.master || address.is_empty() {
         return String::new();
     }
-    port_probe::connect(address).await.err().unwrap_or_default()
-}
-
-/// Returns the fingerprint of a join request's nonce as it is stored, or an empty string if the request has no nonce.
-pub(super) fn nonce_fingerprint(request: &pb::JoinRequest) -> String {
-    if request.nonce.is_empty() {
-        return String::new();
-    }
-    fingerprint(format!("hactl joiner {}", request.nonce).as_bytes())
+    port_probe::connect(address).await.err().map(|error| error.to_string()).unwrap_or_default()
 }
 
 /// Derives a joining node's UID from its nonce and name, so that a retry gets the same UID without any stored state.
@@ -357,7 +353,7 @@ fn node_uid(cluster_id: &str, request: &pb::JoinRequest) -> String {
     uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
 }
 
-/// Returns the settings that must be equal on all masters, keyed by their names in `docs/settings.md`.
+/// Returns the settings that must be equal on all masters, keyed by their stored names (`docs/settings.md`).
 fn shared_settings(settings: &control::ControlSettings) -> std::collections::HashMap<String, String> {
     let text = |time: Duration| format!("{}ms", time.as_millis());
     let toleration = Duration::from_secs(u64::try_from(settings.default_toleration_seconds).unwrap_or(0));
@@ -385,8 +381,12 @@ fn name_taken_error(name: &str) -> Status {
 /// # Errors
 /// Fails if the name is not a valid Node name or belongs to another machine.
 pub async fn register_node(shared: &MasterContext, name: &str, uid: &str, taint: Option<&str>) -> Result<(), Status> {
-    let mut command =
-        sessions::new_node(name, uid, taint, shared.now()).map_err(|rejected| invalid_argument(rejected.1))?;
+    let (state, cx) = (shared.replica.local_state(), shared.sessions.context());
+    let intent = sessions::new_node_intent(name, uid, taint, shared.now());
+    let mut command = admission::admit_intent(intent, IntentAuthor::ControlPlane, &state, &cx)
+        .await
+        .map_err(|rejection| invalid_argument(sessions::NodeWriteError::from(rejection.error).1))?;
+    drop(state);
     command.time_ms = shared.now().as_millisecond();
     command.system = true;
     match records::propose(&shared.replica, command).await?.rejection {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use state::{Command, CommandOp, Key, Precondition, State};
 use tonic::Status;
 
-use super::cluster::invalid_argument;
+use super::invalid_argument;
 use crate::storage::records;
 
 /// Maximum length of a name, address, version, nonce or token part in a join request, in bytes.
@@ -145,8 +145,7 @@ pub(super) async fn admit_instance(
         return Err(denied("it is that of another machine"));
     }
     let key = joined_instance_key(name);
-    let joined =
-        JoinedInstanceRecord { unique_id: instance.unique_id, joiner: super::join::nonce_fingerprint(request) };
+    let joined = JoinedInstanceRecord { unique_id: instance.unique_id, joiner: nonce_fingerprint(request) };
     let state = replica.local_state();
     let expect = match state.get(&key).map(|record| (record.revision, records::spec::<JoinedInstanceRecord>(record))) {
         None => Precondition::absent(key.clone()),
@@ -190,6 +189,14 @@ pub async fn prune_joined_instances(
     }
     // After a conflict, the next list tries again.
     records::propose(replica, command).await.map(drop)
+}
+
+/// Returns the fingerprint of a join request's nonce as it is stored, or an empty string if the request has no nonce.
+pub(super) fn nonce_fingerprint(request: &pb::JoinRequest) -> String {
+    if request.nonce.is_empty() {
+        return String::new();
+    }
+    rpc::pki::fingerprint(format!("hactl joiner {}", request.nonce).as_bytes())
 }
 
 #[cfg(test)]

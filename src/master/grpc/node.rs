@@ -9,7 +9,8 @@ use rpc::pki::NodeCertSubject;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{MasterContext, caller};
+use super::caller;
+use crate::context::MasterContext;
 use crate::sessions::{MasterMessageStream, NodeWriteClass, check_node};
 
 /// The gRPC metadata key in which a node identifies the requested stream that it is opening.

@@ -15,11 +15,14 @@ use state::{Key, State};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{MasterContext, caller, status};
+use super::caller;
+use crate::context::MasterContext;
 use crate::grpc::peer_transport;
+use crate::membership::addresses::{member_from_proto, member_to_proto};
 use crate::membership::hash_check;
 use crate::pki::ca_rotation;
 use crate::pki::rotation::{self, RotationProgressStream};
+use crate::status;
 use crate::storage::records;
 
 /// The gRPC service on the peer port: Raft messages, forwarded proposals, relayed streams and key distribution.
@@ -197,7 +200,7 @@ impl Peer for PeerGrpcService {
         let requested = request.into_inner().change.ok_or_else(|| Status::invalid_argument("no change"))?;
         let change = match requested {
             RequestedChange::AddLearner(info) if info.id == caller => {
-                MembershipChange::AddLearner(peer_transport::member_from_proto(info))
+                MembershipChange::AddLearner(member_from_proto(info))
             }
             RequestedChange::Promote(id) if id == caller => MembershipChange::Promote(id),
             RequestedChange::AddLearner(_) | RequestedChange::Promote(_) => {
@@ -224,7 +227,7 @@ impl Peer for PeerGrpcService {
         let mut response = status::local_status(&self.0).await;
         response.state_hash_at = self.0.consensus.hash_at(at).map(hash_check::format_hash).unwrap_or_default();
         let members = self.0.consensus.members();
-        response.members = members.iter().map(|known| peer_transport::member_to_proto(&known.member)).collect();
+        response.members = members.iter().map(|known| member_to_proto(&known.member)).collect();
         let known = members.into_iter().find(|known| known.member.id == caller);
         response.acknowledged_index = known.and_then(|known| known.matched).unwrap_or_default();
         Ok(Response::new(response))
@@ -276,7 +279,7 @@ fn authorize_stream(open: &pb::StreamOpen, state: &State, authorizer: &RequestAu
         return Ok(());
     }
     let requested = AuthorizationAttributes { namespace: open.namespace.clone(), ..stream_attributes(open)? };
-    authorizer.authorize(&user, &requested, state).map_err(Status::permission_denied)?;
+    authorizer.authorize(&user, &requested, state).map_err(|error| Status::permission_denied(error.to_string()))?;
     if let Some(node) = &open.itself {
         // `[https:]name[:port]`
         let ours = node.name.split(':').any(|part| part == open.node);

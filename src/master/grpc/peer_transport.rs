@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-use crate::membership::addresses::MemberAddresses;
+use crate::membership::addresses::{MemberAddresses, member_to_proto};
 
 /// Timeout for votes and leadership transfers. It is far above their latency on a slow link, so openraft's own timeouts
 /// normally end a call; only a hung connection reaches it.
@@ -236,19 +236,4 @@ pub fn change_request(change: MembershipChange) -> pb::MembershipRequest {
         MembershipChange::Transfer(id) => membership_request::Change::Transfer(id),
     };
     pb::MembershipRequest { change: Some(change) }
-}
-
-/// Converts a Raft member to its protobuf message.
-pub fn member_to_proto(member: &RaftMember) -> pb::MemberInfo {
-    pb::MemberInfo {
-        id: member.id,
-        name: member.name.clone(),
-        peer_address: member.peer_address.clone(),
-        api_address: member.api_address.clone(),
-    }
-}
-
-/// Converts a protobuf message to a Raft member.
-pub fn member_from_proto(info: pb::MemberInfo) -> RaftMember {
-    RaftMember { id: info.id, name: info.name, peer_address: info.peer_address, api_address: info.api_address }
 }

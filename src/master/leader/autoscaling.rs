@@ -4,15 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use apiserver::ResourceUsageQuery;
-use control::autoscaler::{AUTOSCALERS, AutoscalerSamples, HpaController};
+use control::WriteIntent;
+use control::autoscaler::{AUTOSCALERS, AutoscalerSamples, ContainerUsage, HpaController};
+use control::object::header::AutoscalerHeader;
 use futures::StreamExt as _;
 use replica::Term;
-use state::{Command, Key};
+use state::Key;
 use tokio::time::Instant;
 
 use super::LeaderContext;
 use super::panic_isolation::{PanicBackoff, block_in_place, catch_panic, panic_event};
 
+/// The source of the Events that this loop records.
+const COMPONENT: &str = "horizontal-pod-autoscaler";
 /// Interval between autoscaler evaluations. It matches the interval at which proxies report traffic.
 const SYNC_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_CONCURRENT_SYNCS: usize = 16;
@@ -31,21 +35,29 @@ struct HpaEvaluator {
 }
 
 impl HpaEvaluator {
-    /// Evaluates one HorizontalPodAutoscaler. After a panic, returns the command that records a Warning Event instead.
-    fn evaluate(&mut self, leader: &LeaderContext, key: &Key, samples: &AutoscalerSamples) -> Option<Command> {
+    /// Evaluates one HorizontalPodAutoscaler. After a panic, returns the intent that records a Warning Event instead.
+    fn evaluate(&mut self, leader: &LeaderContext, key: &Key, samples: &AutoscalerSamples) -> Option<WriteIntent> {
         let (started, spent) = (Instant::now(), self.spent.entry(key.namespace.clone()).or_default());
         if *spent >= MAX_TIME_PER_NAMESPACE || self.backoff.is_waiting(key, started) {
             return None;
         }
         let (state, mut context) = (leader.replica.local_state(), leader.context());
-        let command = block_in_place(|| {
+        let intent = block_in_place(|| {
             catch_panic("autoscaler", key, || self.autoscaler.reconcile(&state, key, samples, &mut context))
         });
         *spent += started.elapsed();
-        command.unwrap_or_else(|| {
-            self.backoff.record(key.clone(), started);
-            panic_event(&state, key, "horizontal-pod-autoscaler", &mut context)
-        })
+        match intent {
+            Some(Ok(intent)) => intent,
+            Some(Err(error)) => {
+                self.backoff.record(key.clone(), started);
+                tracing::warn!(%key, %error, "failed to reconcile a HorizontalPodAutoscaler");
+                None
+            }
+            None => {
+                self.backoff.record(key.clone(), started);
+                panic_event(&state, key, COMPONENT, &mut context)
+            }
+        }
     }
 }
 
@@ -64,7 +76,7 @@ pub async fn run(leader: LeaderContext, term: Term) {
         keys.sort_by_cached_key(|key| control::object::json::fnv32(format!("{round} {key}").as_bytes()));
         let measured = keys
             .iter()
-            .filter(|key| state.get(key).is_some_and(|one| control::object::emit::field(one, "usage") != "false"));
+            .filter(|key| state.get(key).is_some_and(|one| AutoscalerHeader::new(one).may_use_resource_metrics()));
         let namespaces = measured.map(|key| key.namespace.clone()).collect();
         if keys.is_empty() {
             continue;
@@ -73,9 +85,10 @@ pub async fn run(leader: LeaderContext, term: Term) {
         let scale = |key: Key| async move {
             for _ in 0..MAX_ATTEMPTS {
                 tokio::task::yield_now().await;
-                let Some(command) = evaluator().evaluate(leader, &key, samples) else { return };
+                let Some(intent) = evaluator().evaluate(leader, &key, samples) else { return };
                 // Only rejections are retried at once; other failures wait for the next round.
-                if !leader.propose(term, command).await.is_ok_and(|outcome| outcome.rejection.is_some()) {
+                let outcomes = leader.write_all(term, COMPONENT, vec![intent]).await;
+                if !outcomes.iter().flatten().any(|outcome| outcome.rejection.is_some()) {
                     return;
                 }
             }
@@ -92,10 +105,11 @@ async fn collect_samples(leader: &LeaderContext, namespaces: BTreeSet<String>) -
     let (nodes, flows) = tokio::join!(usages, leader.usages.traffic(""));
     let pods =
         nodes.into_iter().flat_map(|node| node.pods).filter(|pod| namespaces.contains(&pod.namespace)).map(|pod| {
-            let containers = pod
-                .containers
-                .into_iter()
-                .map(|(name, used)| (name, [used.cpu_nanos as f64 / 1e6, used.memory_bytes as f64 * 1e3]));
+            let containers = pod.containers.into_iter().map(|(name, used)| ContainerUsage {
+                name,
+                cpu_millis: used.cpu_nanos as f64 / 1e6,
+                memory_bytes: used.memory_bytes as f64,
+            });
             (pod.uid, containers.collect())
         });
     let traffic = flows.map(|flows| {

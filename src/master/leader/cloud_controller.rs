@@ -15,8 +15,10 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::context::MasterContext;
 use crate::grpc::cluster::ClusterGrpcService;
-use crate::grpc::{MasterContext, join_checks, status};
+use crate::grpc::join_checks;
+use crate::status;
 use crate::storage::records;
 
 /// Time without a heartbeat after which a node is reported as unresponsive. The heartbeat interval and forwarding by
@@ -26,10 +28,9 @@ const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
 const TOKEN_TTL_SECONDS: i64 = 10 * 60;
 const RESTART_DELAY: Duration = Duration::from_secs(30);
 
-/// Runs the cloud controller whenever this master leads, and restarts it if it fails. Drop the future to stop it.
-pub async fn run(shared: Arc<MasterContext>, cloud: control::cloud::CloudSettings) {
-    let mut leadership = shared.replica.leadership();
-    while let Ok(term) = leadership.wait_for(|now| now.leading.is_some()).await.map(|now| now.term) {
+/// Runs the cloud controller in `term`, and restarts it if it fails. A leader task.
+pub async fn run(shared: Arc<MasterContext>, cloud: control::cloud::CloudSettings, term: replica::Term) {
+    loop {
         let settings = Arc::new(shared.config.settings.clone());
         let host = Arc::new(MasterCloudHost {
             shared: shared.clone(),
@@ -41,10 +42,8 @@ pub async fn run(shared: Arc<MasterContext>, cloud: control::cloud::CloudSetting
             Ok(controller) => AbortOnDropHandle::new(tokio::spawn(controller.run())),
             Err(problem) => return tracing::error!(%problem, "failed to create the cloud controller"),
         };
-        tokio::select! {
-            _ = leadership.wait_for(|now| now.term != term) => continue,
-            ended = controller => tracing::error!(?ended, "the cloud controller failed; restarting it"),
-        }
+        let ended = controller.await;
+        tracing::error!(?ended, "the cloud controller failed; restarting it");
         metrics::counter!("hactl_panics_total", "component" => "cloud").increment(1);
         tokio::time::sleep(RESTART_DELAY).await;
     }
@@ -110,7 +109,8 @@ impl MasterCloudHost {
 #[tonic::async_trait]
 impl cloud::CloudControllerHost for MasterCloudHost {
     fn context(&self) -> ReconcileContext {
-        ReconcileContext::new(self.started.0 + self.started.1.elapsed(), rand::random(), self.settings.clone())
+        let (state, now) = (self.shared.replica.local_state(), self.started.0 + self.started.1.elapsed());
+        ReconcileContext::new(&state, now, rand::random(), self.settings.clone())
     }
 
     fn unresponsive_nodes(&self) -> BTreeMap<String, Duration> {

@@ -1,4 +1,4 @@
-//! Compacts old object versions once they are older than the `history` setting, or earlier if they exceed
+//! Compacts old object versions once they are older than the `history-retention` setting, or earlier if they exceed
 //! `history-bytes`.
 
 use std::collections::VecDeque;
@@ -22,8 +22,8 @@ const HEADROOM_DIVISOR: u64 = 8;
 const MAX_REVISIONS_PER_COMMAND: u64 = 1000;
 /// Minimum interval between warnings that the history exceeds its size limit.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval at which the current revision is sampled to track its age. A quarter of `history` is used if that is
-/// shorter.
+/// Interval at which the current revision is sampled to track its age. A quarter of `history-retention` is used if that
+/// is shorter.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Compacts the history by age and size until the term ends.

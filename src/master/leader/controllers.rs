@@ -1,12 +1,14 @@
 //! The single loop that drives all controllers: it maps events to keys, runs the pure reconcile functions and proposes
-//! their commands concurrently.
+//! their admitted writes concurrently. A key whose write is rejected is reconciled again with the rejection.
 //!
 //! The loop itself only manages the work queue. Controller code runs in batches on a few blocking threads (see
 //! `worker`), so a slow reconcile delays neither other namespaces nor the tasks that serve heartbeats.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use control::Controller;
+use control::admission::{AdmittedPlan, WriteRejection};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use replica::{Error, Term};
@@ -14,10 +16,10 @@ use state::Revision;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::LeaderContext;
-use super::panic_isolation::offload;
+use super::panic_isolation::{block_in_place, offload, panic_event};
 use super::queue::{ControllerWorkQueue, WorkItem};
 use super::worker::{self, ReconcileResult};
+use super::{LeaderContext, count_rejection};
 
 /// Maximum number of reconcile batches that run at the same time.
 const MAX_WORKERS: usize = 4;
@@ -26,6 +28,7 @@ const MAX_WORKERS: usize = 4;
 struct PlanExecutionResult {
     item: WorkItem,
     requeue_after: Option<Duration>,
+    rejection: Option<WriteRejection>,
     failed: bool,
     deposed: bool,
 }
@@ -39,6 +42,8 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
         (FuturesUnordered::new(), FuturesUnordered::new(), FuturesUnordered::new());
     // The revision up to which events are queued; `None` while a resync is due.
     let mut position = None;
+    // The rejected writes that have yet to be handed to their keys.
+    let mut rejections: BTreeMap<WorkItem, WriteRejection> = BTreeMap::new();
 
     loop {
         position = position.and_then(|position| queue_events(&leader, position, &mut queue));
@@ -52,7 +57,9 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
             && let Some(batch) = queue.take()
         {
             let leader = leader.clone();
-            batches.push(offload(move || worker::run(controllers, &leader, batch)));
+            let rejected = batch.items.iter().filter_map(|item| Some((item.clone(), rejections.get(item)?.clone())));
+            let rejected = rejected.collect();
+            batches.push(offload(move || worker::run(controllers, &leader, batch, rejected)));
         }
         metrics::gauge!("hactl_controller_queue").set(queue.ready_count() as f64);
         let timer = queue.next_timer();
@@ -60,11 +67,12 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
             () = term_ended.cancelled() => return,
             Some(result) = batches.next() => {
                 for reconciled in result.reconciled {
-                    queue.charge(&reconciled.item, &reconciled.plan.commands);
+                    rejections.remove(&reconciled.item);
+                    queue.charge(&reconciled.item, reconciled.commands, reconciled.bytes);
                     proposals.push(execute_plan(&leader, term, controllers[reconciled.item.0].name, reconciled));
                 }
                 if !result.warnings.is_empty() {
-                    warnings.push(leader.propose_all(term, result.warnings));
+                    warnings.push(leader.write_all(term, "controller-manager", result.warnings));
                 }
                 let flow = result.unfinished.flow.clone();
                 queue.finish(result.unfinished, result.elapsed);
@@ -78,9 +86,16 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
                     return;
                 }
                 if done.failed {
-                    metrics::counter!("hactl_controller_retries_total", "controller" => controllers[done.item.0].name).increment(1);
+                    let name = controllers[done.item.0].name;
+                    metrics::counter!("hactl_controller_retries_total", "controller" => name).increment(1);
                 }
-                queue.done(done.item, done.failed, done.requeue_after, Instant::now());
+                if let Some(rejection) = done.rejection {
+                    count_rejection(controllers[done.item.0].name, &rejection);
+                    rejections.insert(done.item.clone(), rejection);
+                    queue.repeat(done.item, Instant::now());
+                } else {
+                    queue.done(done.item, done.failed, done.requeue_after, Instant::now());
+                }
             }
             // An Event that could not be written is retried after the object's next panic.
             Some(_) = warnings.next() => {}
@@ -115,17 +130,26 @@ fn queue_events(leader: &LeaderContext, position: Revision, queue: &mut Controll
     Some(state.revision().max(position))
 }
 
-/// Proposes a plan's commands concurrently and in order, then waits for every outcome and for the key's rate-limit
-/// delay.
+/// Waits until a plan is admitted, proposes its commands concurrently and in order, then waits for every outcome and
+/// for the key's rate-limit delay.
 async fn execute_plan(
     leader: &LeaderContext,
     term: Term,
     name: &'static str,
     reconciled: ReconcileResult,
 ) -> PlanExecutionResult {
-    let ReconcileResult { item, plan, panicked, not_before } = reconciled;
-    let outcomes = leader.propose_all(term, plan.commands.into_iter().collect()).await;
-    let (mut failed, mut deposed) = (panicked, false);
+    let ReconcileResult { item, plan, not_before, .. } = reconciled;
+    let Some(AdmittedPlan { commands, requeue_after, rejection }) = plan.await else {
+        let (state, mut context) = (leader.replica.local_state(), leader.context());
+        let event = block_in_place(|| panic_event(&state, &item.1, name, &mut context));
+        drop(state);
+        // An Event that could not be written is retried after the object's next panic.
+        leader.write_all(term, name, Vec::from_iter(event)).await;
+        tokio::time::sleep(worker::MAX_COOLDOWN).await;
+        return PlanExecutionResult { item, requeue_after: None, rejection: None, failed: true, deposed: false };
+    };
+    let outcomes = leader.propose_all(term, commands).await;
+    let (mut failed, mut deposed) = (false, false);
     for outcome in outcomes {
         match outcome {
             Ok(outcome) => {
@@ -142,7 +166,7 @@ async fn execute_plan(
         }
     }
     futures::future::OptionFuture::from(not_before.map(tokio::time::sleep_until)).await;
-    PlanExecutionResult { item, requeue_after: plan.requeue_after, failed, deposed }
+    PlanExecutionResult { item, requeue_after, rejection, failed, deposed }
 }
 
 #[cfg(test)]
@@ -179,13 +203,15 @@ mod tests {
             assert!(event.key.name != "breaks-keys", "a bug");
             vec![event.key.clone()]
         },
-        reconcile: |_, key, _| {
+        reconcile: |_, key, cx| {
             assert!(key.name != "breaks-plan", "a bug");
             if key.name == "slow" {
                 drop(SLOW.lock());
             }
-            let command = create("serviceaccounts", &key.namespace, &key.name);
-            Plan { commands: [command].into_iter().collect(), ..Plan::default() }
+            let mut plan = Plan::default();
+            let account = json!({ "metadata": { "name": key.name, "namespace": key.namespace } });
+            plan.create(("", "serviceaccounts"), account, cx);
+            Ok(plan)
         },
         resync: |root| {
             let keys = Vec::from_iter(root.list("", "configmaps", None).map(|(key, _)| key.clone()));
@@ -246,6 +272,41 @@ mod tests {
         }
         assert!(!running.is_finished(), "the loop goes on");
         assert!(counted() >= before + 2, "the panics are counted");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_loop_awaits_webhooks_and_hands_a_rejection_to_the_next_reconcile() {
+        let replica = memory::start();
+        write(&replica, &[("a", "any")]).await;
+        for name in ["web", "forbidden"] {
+            let labels = json!({ "app": name });
+            let containers = json!([{ "name": "c", "image": "i" }]);
+            let template = json!({ "metadata": { "labels": labels }, "spec": { "containers": containers } });
+            let set = json!({
+                "metadata": { "name": name, "namespace": "a", "uid": name },
+                "spec": { "replicas": 1, "selector": { "matchLabels": labels }, "template": template },
+            });
+            let put = record::put(&objects::kinds::builtin::REPLICA_SET, &set).expect("a record");
+            let command = Command { ops: vec![state::CommandOp::put(put)], ..Command::default() };
+            assert_eq!(replica.propose(command).await.expect("an outcome").rejection, None);
+        }
+        let all = control::controllers::ALL;
+        let at = all.iter().position(|controller| controller.name == "replicaset").expect("a controller");
+        let settings = Arc::new(crate::test_webhooks::PodWebhooks { waits: true }.settings());
+        let (_sender, settings) = tokio::sync::watch::channel(settings);
+        let leader = LeaderContext { settings, ..leader(replica.clone()) };
+        let running = tokio::spawn(run(&all[at..=at], leader, 1, CancellationToken::new()));
+        let any = |state: &State, group, resource, text| {
+            state.list(group, resource, Some("a")).any(|(_, one)| record::parse(one).to_string().contains(text))
+        };
+        wait_for(&replica, |state| {
+            any(state, "", "pods", "system:kube-controller-manager")
+                && any(state, "apps", "replicasets", "ReplicaFailure")
+                && any(state, "", "events", "Error creating: denied by the webhook")
+        })
+        .await;
+        assert!(!any(&replica.local_state(), "", "pods", "forbidden"));
+        running.abort();
     }
 
     #[test]

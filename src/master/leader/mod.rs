@@ -11,6 +11,8 @@
 //! leading changes ─▶ the token is cancelled and every loop awaited before the next term begins
 //! ```
 //!
+//! The leader's tasks that need the components of a running master, such as its keys, are listed in `tasks.rs`.
+//!
 //! **Invariant:** the loops propose only on their own member and with their term, so a deposed leader writes nothing.
 //! They hold no state that a new leader would miss.
 //!
@@ -18,33 +20,34 @@
 //! loop.
 
 mod autoscaling;
-pub(crate) mod cloud_controller;
+mod cloud_controller;
 mod compaction;
 mod controllers;
+mod heartbeats;
 mod node_lifecycle;
 mod panic_isolation;
 mod queue;
 mod quota;
 mod reachability;
 mod scheduling;
+mod tasks;
+mod term;
 mod worker;
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use control::controllers::ALL;
-use control::{ControlSettings, ReconcileContext, SeedGenerator};
-use futures::{FutureExt as _, StreamExt as _};
+use control::admission::{self, AdmittedWrites};
+use control::{ControlSettings, ReconcileContext, SeedGenerator, WriteIntent};
+use futures::StreamExt as _;
 use replica::{Error, Replica, Term};
 use state::{Command, CommandOutcome};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-pub use node_lifecycle::NodeHeartbeats;
+pub use heartbeats::NodeHeartbeats;
 pub(crate) use panic_isolation::count_panic;
 pub use reachability::PodReachabilityTracker;
+pub use tasks::LeaderTask;
+pub(crate) use tasks::all_tasks;
 
 use crate::StoreLimits;
 
@@ -70,7 +73,30 @@ pub struct LeaderContext {
 impl LeaderContext {
     /// Creates the context for one reconcile, with the current time, a new seed and the current settings.
     fn context(&self) -> ReconcileContext {
-        ReconcileContext::new((self.now)(), self.seeds.next_seed(), self.settings.borrow().clone())
+        let state = self.replica.local_state();
+        ReconcileContext::new(&state, (self.now)(), self.seeds.next_seed(), self.settings.borrow().clone())
+    }
+
+    /// Passes the intents of the loop `component` through the write path, and logs those that are rejected.
+    async fn admit(&self, component: &'static str, intents: Vec<WriteIntent>) -> AdmittedWrites {
+        if intents.is_empty() {
+            return AdmittedWrites::default();
+        }
+        let (state, mut context) = (self.replica.local_state(), self.context());
+        let admitted = panic_isolation::poll_in_place(admission::admit_all(intents, component, &state, &mut context));
+        let admitted = admitted.await;
+        admitted.rejections.iter().for_each(|rejection| count_rejection(component, rejection));
+        admitted
+    }
+
+    /// Admits and proposes the intents of a loop that tries again in its next round, whatever their outcomes are.
+    async fn write_all(
+        &self,
+        term: Term,
+        component: &'static str,
+        intents: Vec<WriteIntent>,
+    ) -> Vec<Result<CommandOutcome, Error>> {
+        self.propose_all(term, self.admit(component, intents).await.commands).await
     }
 
     /// Proposes a command in `term` without forwarding it. If the outcome is unknown, waits until the command has been
@@ -108,123 +134,24 @@ impl LeaderContext {
             tokio::time::sleep(BARRIER_RETRY_DELAY).await;
         }
     }
-
-    /// Runs the leader loops whenever this member leads, until `shutdown`. Returns when the last loop has stopped.
-    pub async fn run(self, shutdown: CancellationToken) {
-        let mut leadership = self.replica.leadership();
-        let mut last_term = None;
-        let mut lapsed = None;
-        loop {
-            let leading = tokio::select! {
-                () = shutdown.cancelled() => return,
-                now = leadership.wait_for(|now| now.leading.is_some()) => match now {
-                    Ok(now) => now.leading,
-                    Err(_) => return,
-                },
-            };
-            let Some(term) = leading else { continue };
-            // A lease that lapsed and was renewed keeps its term, so earlier proposals of the loops may still be in
-            // flight.
-            if last_term == Some(term) && !state::mutants::is_chosen("doubled-pod") {
-                let settled = tokio::select! {
-                    () = shutdown.cancelled() => return,
-                    settled = self.commit_barrier(term) => settled,
-                };
-                if !settled {
-                    continue;
-                }
-            }
-            // A new leader gives every node a full grace period. After a lapsed lease only the lapse is excluded, or
-            // repeated lapses would postpone evictions forever.
-            match lapsed.take().filter(|_| last_term == Some(term)) {
-                Some(since) => self.heartbeats.exclude_outage(Instant::now().saturating_duration_since(since)),
-                None if last_term == Some(term) => {}
-                None => self.heartbeats.start_grace_period(&self.replica.local_state()),
-            }
-            last_term = Some(term);
-            let term_ended = shutdown.child_token();
-            let mut loops = self.start(term, &term_ended);
-            let failed = tokio::select! {
-                () = shutdown.cancelled() => false,
-                _ = leadership.wait_for(|now| now.leading != Some(term)) => false,
-                // A loop ends early only when its term is over.
-                Some(result) = loops.join_next() => {
-                    if let Err(failed) = result {
-                        tracing::error!(term, error = %failed, "a leader loop failed; restarting all leader loops");
-                    }
-                    true
-                }
-            };
-            let over = Instant::now();
-            term_ended.cancel();
-            // Abort the loops: without a quorum a proposal may block for a long time, and its outcome is no longer
-            // needed.
-            loops.shutdown().await;
-            tracing::info!(term, "leader loops ended");
-            if !failed || !self.still_leads(term) {
-                lapsed = Some(over);
-                continue;
-            }
-            // The term continues after a failure. A short delay keeps a failing loop from spinning.
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(RESTART_DELAY) => {}
-            }
-        }
-    }
-
-    fn still_leads(&self, term: Term) -> bool {
-        self.replica.leadership().borrow().leading == Some(term)
-    }
-
-    fn start(&self, term: Term, term_ended: &CancellationToken) -> JoinSet<()> {
-        tracing::info!(
-            term,
-            revision = self.replica.local_state().revision(),
-            "leading: starting controllers and scheduler"
-        );
-        let mut loops = JoinSet::new();
-        let controllers = |leader, term, term_ended| controllers::run(ALL, leader, term, term_ended);
-        let autoscaling = |leader, term, _| autoscaling::run(leader, term);
-        loops.spawn(self.clone().supervise("controllers", term, term_ended.clone(), controllers));
-        loops.spawn(self.clone().supervise("scheduling", term, term_ended.clone(), scheduling::run));
-        loops.spawn(self.clone().supervise("autoscaling", term, term_ended.clone(), autoscaling));
-        loops.spawn(self.clone().supervise("nodes", term, term_ended.clone(), node_lifecycle::run));
-        loops.spawn(self.clone().supervise("history", term, term_ended.clone(), compaction::run));
-        loops.spawn(self.clone().supervise("quota", term, term_ended.clone(), quota::run));
-        loops
-    }
-
-    /// Runs one leader loop, and restarts it after a panic while the other loops continue.
-    async fn supervise<F: Future<Output = ()>>(
-        self,
-        name: &'static str,
-        term: Term,
-        term_ended: CancellationToken,
-        run: impl Fn(Self, Term, CancellationToken) -> F,
-    ) {
-        while AssertUnwindSafe(run(self.clone(), term, term_ended.clone())).catch_unwind().await.is_err() {
-            count_panic("leader", name);
-            tokio::time::sleep(RESTART_DELAY).await;
-            // The loop's last proposals may still be applied, and must not be planned a second time.
-            if !self.commit_barrier(term).await {
-                return;
-            }
-        }
-    }
 }
 
 /// Maximum number of commands of one plan that are in flight at once.
 const MAX_CONCURRENT_PROPOSALS: usize = 256;
-/// Delay before a failed leader loop is restarted.
-const RESTART_DELAY: std::time::Duration = std::time::Duration::from_secs(1);
 /// Delay between attempts to commit the barrier command that resolves proposals with unknown outcomes.
 const BARRIER_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
+
+/// Logs and counts a write of the control plane that admission has rejected.
+fn count_rejection(component: &'static str, rejection: &admission::WriteRejection) {
+    tracing::info!(component, %rejection, "admission rejected a write; will retry");
+    metrics::counter!("hactl_controller_rejected_writes_total", "controller" => component).increment(1);
+}
 
 #[cfg(test)]
 mod tests {
     use replica::memory;
     use state::State;
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
 

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use control::ReconcileContext;
-use control::object::{emit, record};
-use state::{Command, Key, State};
+use control::object::{event, record};
+use control::{ReconcileContext, WriteIntent};
+use state::{Key, State};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
+/// Delay before a failed leader loop or task is restarted.
+pub const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Initial delay before an object that caused a panic is retried.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
@@ -29,14 +31,14 @@ pub fn count_panic(component: &'static str, item: impl std::fmt::Display) {
     metrics::counter!("hactl_panics_total", "component" => component).increment(1);
 }
 
-/// Returns the command that records a Warning Event for an object that made `source` panic. Returns `None` if the Event
+/// Returns the intent to record a Warning Event for an object that made `source` panic. Returns `None` if the Event
 /// exists or the object does not.
-pub fn panic_event(state: &State, key: &Key, source: &'static str, cx: &mut ReconcileContext) -> Option<Command> {
+pub fn panic_event(state: &State, key: &Key, source: &'static str, cx: &mut ReconcileContext) -> Option<WriteIntent> {
     // An Event about an Event could cause the same panic in an endless loop.
     let current = state.get(key).filter(|_| key.resource != "events")?;
     let message = "An internal error occurred while this object was processed, and it will be retried. This is a bug \
                    in hactl; the log of the leading master has the details";
-    let event = || emit::warn_once(state, &record::parse(current), (source, "InternalError"), message, cx);
+    let event = || event::warn_once(state, &record::parse(current), (source, "InternalError"), message, cx);
     catch_panic("leader", key, event).flatten()
 }
 
@@ -76,6 +78,12 @@ fn has_threads() -> bool {
 /// Runs work that may be slow, after this thread's other tasks, such as node heartbeats, have moved to another thread.
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     if has_threads() { tokio::task::block_in_place(work) } else { work() }
+}
+
+/// Runs a future whose polls may be slow, each of them like the work of [`block_in_place`].
+pub async fn poll_in_place<F: Future>(future: F) -> F::Output {
+    let mut future = std::pin::pin!(future);
+    std::future::poll_fn(|context| block_in_place(|| future.as_mut().poll(context))).await
 }
 
 /// Runs work that may be slow on a blocking thread, so that the calling task can continue. A panic is propagated to the

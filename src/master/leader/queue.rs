@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use control::Controller;
-use control::budget::{CommandList, MAX_PLAN_BYTES};
+use control::budget::MAX_PLAN_BYTES;
 use state::{Key, Revision};
 use tokio::time::Instant;
 
@@ -239,16 +239,23 @@ impl ControllerWorkQueue {
         });
     }
 
-    /// Accounts for a key's commands as in flight, until [`Self::done`].
-    pub fn charge(&mut self, item: &WorkItem, commands: &CommandList) {
-        let Some(entry) = self.entries.get_mut(item).filter(|_| !commands.is_empty()) else { return };
-        (entry.commands, entry.bytes) = (commands.len(), commands.bytes());
-        self.bytes += commands.bytes();
+    /// Accounts for a key's commands and their bytes as in flight, until [`Self::done`].
+    pub fn charge(&mut self, item: &WorkItem, commands: usize, bytes: u64) {
+        let Some(entry) = self.entries.get_mut(item).filter(|_| commands > 0) else { return };
+        (entry.commands, entry.bytes) = (commands, bytes);
+        self.bytes += bytes;
         self.update_flow(WorkQueueFlowId::for_item(item), |flow| {
-            *flow.commands.entry(item.0).or_default() += commands.len();
-            flow.bytes += commands.bytes();
-            flow.cost += Duration::from_nanos(commands.bytes() * BYTE_COST_NS);
+            *flow.commands.entry(item.0).or_default() += commands;
+            flow.bytes += bytes;
+            flow.cost += Duration::from_nanos(bytes * BYTE_COST_NS);
         });
+    }
+
+    /// Marks a key as done and due at once, because a write of its plan was rejected. Its back-off is not reset.
+    pub fn repeat(&mut self, item: WorkItem, now: Instant) {
+        let failures = self.entries.get(&item).map_or(0, |entry| entry.failures);
+        self.done(item.clone(), false, Some(Duration::ZERO), now);
+        self.entries.entry(item).and_modify(|entry| entry.failures = failures);
     }
 
     /// Marks a key as done once every outcome of its plan is known and applied. Requeues it after a failure or after
@@ -345,7 +352,7 @@ mod tests {
             queue.enqueue(item);
         }
         let large = next(&mut queue).expect("due");
-        queue.charge(&large, &std::iter::repeat_n(state::Command::default(), MAX_INFLIGHT_COMMANDS).collect());
+        queue.charge(&large, MAX_INFLIGHT_COMMANDS, 0);
         assert_eq!(Vec::from_iter(std::iter::from_fn(|| next(&mut queue))), [key_in("b", 0), other_controller]);
         queue.done(large, false, None, Instant::now());
         assert_eq!(next(&mut queue), Some(key_in("a", 1)));

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use control::ControlSettings;
 use control::node::node_health;
-use control::object::emit;
+use control::object::header::NodeHeader;
 use rpc::pb;
 use state::{Key, State};
 use tokio::time::Instant;
@@ -91,7 +91,7 @@ impl PodReachabilityTracker {
         for (name, heartbeat_age_ms) in heartbeat_age_ms {
             let Some(node) = state.get(&Key::node(name)) else { continue };
             let heartbeat_age = Duration::from_millis(*heartbeat_age_ms);
-            if emit::is_ready(node) && heartbeat_age <= settings.node_monitor_grace_period / 2 {
+            if NodeHeader::new(node).is_ready() && heartbeat_age <= settings.node_monitor_grace_period / 2 {
                 continue;
             }
             let pods = node_health::pod_addresses(state, name);
@@ -107,7 +107,8 @@ impl PodReachabilityTracker {
             };
             let reachable_now = match suspect.target.addresses.is_empty() {
                 // Nothing runs there, so pods that have not started may move, unless the kubelet is about to return.
-                true => (!emit::is_ready(node) || node_health::restarting_instance(node).is_none()).then_some(false),
+                true => (!NodeHeader::new(node).is_ready() || NodeHeader::new(node).restarting_instance().is_none())
+                    .then_some(false),
                 false => suspect.is_reachable(now, settings.node_monitor_grace_period),
             };
             results.extend(reachable_now.map(|reachable| (name.clone(), reachable)));

@@ -15,7 +15,11 @@ use tokio_util::sync::CancellationToken;
 use super::LeaderContext;
 use super::panic_isolation::{PanicBackoff, block_in_place, count_panic, panic_event};
 
-/// Delay before scheduling runs again after a rejected or failed binding, even if nothing changed.
+/// The source of the Events that this loop records.
+const COMPONENT: &str = "default-scheduler";
+/// Delay before scheduling runs again after admission has rejected a binding, if nothing changes.
+const ADMISSION_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Delay before scheduling runs again after a conflicting or failed binding, even if nothing changed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay after a scheduler panic that cannot be attributed to an object.
 const PANIC_DELAY: Duration = Duration::from_secs(1);
@@ -47,10 +51,10 @@ impl PanicIsolatedScheduler {
         }
         if let Some(key) = self.scheduler.current_object().cloned() {
             count_panic("scheduler", &key);
-            let event = panic_event(state, &key, "default-scheduler", &mut leader.context());
+            let event = panic_event(state, &key, COMPONENT, &mut leader.context());
             self.backoff.record(key, Instant::now());
             // An Event that cannot be written now is retried after the object's next panic.
-            leader.propose_all(term, Vec::from_iter(event)).await;
+            leader.write_all(term, COMPONENT, Vec::from_iter(event)).await;
         } else {
             count_panic("scheduler", "no single object");
             tokio::time::sleep(PANIC_DELAY).await;
@@ -95,10 +99,10 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             drop(state);
             position = position.filter(|_| evictions.is_some());
             // A rejected eviction is reconsidered in the next round.
-            leader.propose_all(term, evictions.unwrap_or_default()).await;
+            leader.write_all(term, COMPONENT, evictions.unwrap_or_default()).await;
         }
         let state = leader.replica.local_state();
-        let mut retry = false;
+        let (mut retry, mut retry_delay) = (false, RETRY_DELAY);
         if contained.scheduler.has_backlog() || position.is_none_or(|position| has_relevant_events(&state, position)) {
             let started = Instant::now();
             let placements = contained.run((&leader, term), &state, Scheduler::schedule).await;
@@ -108,8 +112,12 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             let bound = placements.iter().filter(|p| matches!(p.decision, SchedulingDecision::Bind(_))).count();
             metrics::counter!("hactl_scheduler_bindings_total").increment(bound as u64);
             metrics::gauge!("hactl_scheduler_unschedulable_pods").set(contained.scheduler.unschedulable() as f64);
-            let commands = placements.into_iter().flat_map(|placement| placement.commands);
-            for outcome in leader.propose_all(term, commands.collect()).await {
+            let writes = placements.into_iter().flat_map(|placement| placement.writes);
+            let admitted = leader.admit(COMPONENT, writes.collect()).await;
+            if !admitted.rejections.is_empty() {
+                (retry, retry_delay) = (true, ADMISSION_RETRY_DELAY);
+            }
+            for outcome in leader.propose_all(term, admitted.commands).await {
                 match outcome {
                     Ok(outcome) => retry |= outcome.rejection.is_some(),
                     Err(Error::Deposed(_)) => return,
@@ -131,7 +139,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
                     return;
                 }
             }
-            () = tokio::time::sleep(RETRY_DELAY), if retry => {}
+            () = tokio::time::sleep(retry_delay), if retry => {}
             () = tokio::task::yield_now(), if contained.scheduler.has_backlog() && !retry => {}
             () = tokio::time::sleep_until(timer) => {}
         }

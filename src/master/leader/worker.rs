@@ -1,17 +1,21 @@
-//! Runs the controllers' code for one batch: maps events to keys and reconciles keys. Every call is isolated against
-//! panics.
+//! Runs the controllers' code for one batch: maps events to keys, reconciles keys and admits their plans. Every call
+//! is isolated against panics.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use control::budget::MAX_PLAN_BYTES;
-use control::object::emit;
-use control::{Controller, Plan};
-use state::{ChangeEvent, Command, Key, Revision, State};
+use control::admission::{self, AdmittedPlan, WriteRejection};
+use control::budget::{self, MAX_PLAN_BYTES};
+use control::object::query;
+use control::{Controller, WriteIntent};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use state::{ChangeEvent, Key, Revision, State};
 use tokio::time::Instant;
 
 use super::LeaderContext;
-use super::panic_isolation::{catch_panic, panic_event};
+use super::panic_isolation::{catch_panic, count_panic, panic_event, poll_in_place};
 use super::queue::{MAX_INFLIGHT_COMMANDS, ReconcileBatch, WorkItem, WorkQueueFlowId};
 
 /// Time that one batch may spend mapping events, and separately the time that it may spend reconciling keys.
@@ -21,16 +25,18 @@ const TIME_SLICE: Duration = Duration::from_millis(10);
 const SLOW_RECONCILE_THRESHOLD: Duration = Duration::from_millis(2);
 const COOLDOWN_FACTOR: u32 = 8;
 /// Maximum delay between two reconciles of a slow key. It is also the delay after a reconcile panicked.
-const MAX_COOLDOWN: Duration = Duration::from_secs(1);
+pub const MAX_COOLDOWN: Duration = Duration::from_secs(1);
 
 /// The result of one reconcile.
 pub struct ReconcileResult {
     /// The key that was reconciled, with its controller's index.
     pub item: WorkItem,
-    /// The reconcile's plan. After a panic it holds only the command that records a Warning Event.
-    pub plan: Plan,
-    /// Whether the controller's reconcile function panicked.
-    pub panicked: bool,
+    /// The admitted plan, or `None` after a panic. It is ready unless admission waits for a webhook.
+    pub plan: BoxFuture<'static, Option<AdmittedPlan>>,
+    /// The number of commands of the plan; an estimate while a webhook is awaited.
+    pub commands: usize,
+    /// The size of those commands, in bytes.
+    pub bytes: u64,
     /// The earliest time at which the key may be reconciled again, even if it is enqueued.
     pub not_before: Option<Instant>,
 }
@@ -45,14 +51,20 @@ pub struct ReconcileBatchResult {
     pub to_enqueue: BTreeSet<WorkItem>,
     /// The results of the keys that were reconciled.
     pub reconciled: Vec<ReconcileResult>,
-    /// Commands that record Warning Events for objects whose event-to-key mapping panicked.
-    pub warnings: Vec<Command>,
+    /// The Warning Events for objects whose event-to-key mapping panicked.
+    pub warnings: Vec<WriteIntent>,
     /// The revision of a resync that has replaced the flow's events, because they had been compacted.
     pub resynced_at: Option<Revision>,
 }
 
-/// Processes a batch until it is done or its time slice or command budget is used up.
-pub fn run(controllers: &[Controller], leader: &LeaderContext, batch: ReconcileBatch) -> ReconcileBatchResult {
+/// Processes a batch until it is done or its time slice or command budget is used up. `rejections` has the
+/// rejected writes that are handed to its keys.
+pub fn run(
+    controllers: &[Controller],
+    leader: &LeaderContext,
+    batch: ReconcileBatch,
+    mut rejections: BTreeMap<WorkItem, WriteRejection>,
+) -> ReconcileBatchResult {
     let started = Instant::now();
     let mut result = ReconcileBatchResult {
         unfinished: batch,
@@ -67,9 +79,10 @@ pub fn run(controllers: &[Controller], leader: &LeaderContext, batch: ReconcileB
     while let Some(item) = result.unfinished.items.pop_front() {
         // This reconcile sees the events that were just mapped.
         result.to_enqueue.remove(&item);
-        let reconciled = reconcile(&controllers[item.0], leader, item);
-        commands += reconciled.plan.commands.len();
-        bytes += reconciled.plan.commands.bytes();
+        let rejection = rejections.remove(&item);
+        let reconciled = reconcile(controllers[item.0], leader, item, rejection);
+        commands += reconciled.commands;
+        bytes += reconciled.bytes;
         result.reconciled.push(reconciled);
         if mapped.elapsed() >= TIME_SLICE || commands >= MAX_INFLIGHT_COMMANDS || bytes >= MAX_PLAN_BYTES {
             break;
@@ -116,24 +129,42 @@ fn may_affect(flow: &WorkQueueFlowId, key: &Key) -> bool {
     }
 }
 
-fn reconcile(controller: &Controller, leader: &LeaderContext, item: WorkItem) -> ReconcileResult {
+fn reconcile(
+    controller: Controller,
+    leader: &LeaderContext,
+    item: WorkItem,
+    rejection: Option<WriteRejection>,
+) -> ReconcileResult {
     let (started, state, mut context) = (Instant::now(), leader.replica.local_state(), leader.context());
-    let key = &item.1;
-    let plan = catch_panic("controller", format_args!("{} {key}", controller.name), || {
-        controller.reconcile_within_budget(&state, key, &mut context)
+    let (name, key) = (controller.name, item.1.clone());
+    context.rejection = rejection;
+    let plan = catch_panic("controller", format_args!("{name} {key}"), || {
+        controller.reconcile_within_budget(&state, &key, &mut context)
     });
     let Some(plan) = plan else {
-        let commands = panic_event(&state, key, controller.name, &mut context).into_iter().collect();
-        let not_before = Some(Instant::now() + MAX_COOLDOWN);
-        return ReconcileResult { item, plan: Plan { commands, requeue_after: None }, panicked: true, not_before };
+        return ReconcileResult { item, plan: async { None }.boxed(), commands: 0, bytes: 0, not_before: None };
     };
-    metrics::histogram!("hactl_controller_plan_seconds", "controller" => controller.name)
-        .record(started.elapsed().as_secs_f64());
+    let (mut commands, mut bytes) = (plan.writes.len(), plan.writes.bytes());
+    let mut admitting = Box::pin(async move {
+        let admitted = admission::admit_plan(plan, (name, &key), &state, &mut context);
+        let admitted = AssertUnwindSafe(admitted).catch_unwind().await;
+        admitted.map_err(|_| count_panic("controller", format_args!("{name} {key}"))).ok()
+    });
+    // Unless a webhook matches, admission finishes here, on the worker's thread.
+    let plan = match admission::poll_once(&mut admitting) {
+        Some(admitted) => {
+            let all = admitted.as_ref().map_or(&[][..], |admitted| &admitted.commands);
+            (commands, bytes) = (all.len(), all.iter().map(budget::command_bytes).sum());
+            std::future::ready(admitted).boxed()
+        }
+        None => poll_in_place(admitting).boxed(),
+    };
+    metrics::histogram!("hactl_controller_plan_seconds", "controller" => name).record(started.elapsed().as_secs_f64());
     // Discount the time of a reconcile that produced many commands, because it went into useful work.
-    let scan_time = started.elapsed() / (1 + plan.commands.len() as u32 / 50);
+    let scan_time = started.elapsed() / (1 + commands as u32 / 50);
     let not_before =
         (scan_time > SLOW_RECONCILE_THRESHOLD).then(|| Instant::now() + MAX_COOLDOWN.min(scan_time * COOLDOWN_FACTOR));
-    ReconcileResult { item, plan, panicked: false, not_before }
+    ReconcileResult { item, plan, commands, bytes, not_before }
 }
 
 /// Returns all keys of all controllers, for a full resync.
@@ -152,7 +183,7 @@ pub fn resync(controllers: &[Controller], state: &State) -> Vec<WorkItem> {
 /// Maps each watched object to keys as if it had just been created. Otherwise one object that makes a controller's
 /// resync panic would hide all of that controller's keys from every new leader.
 fn resync_one_by_one(controller: &Controller, state: &State) -> Vec<Key> {
-    let watched = emit::all_objects(state).filter(|(key, _)| controller.watches(&key.group, &key.resource));
+    let watched = query::all_objects(state).filter(|(key, _)| controller.watches(&key.group, &key.resource));
     let keys = watched.filter_map(|(key, record)| {
         let event = ChangeEvent { revision: record.revision, key: key.clone(), old: None, new: Some(record.clone()) };
         catch_panic("controller", format_args!("{} {key}", controller.name), || (controller.keys)(state, &event))

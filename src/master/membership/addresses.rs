@@ -1,5 +1,6 @@
 //! The current Raft members and their addresses, published to nodes, joining machines and the leader's controllers.
 
+use consensus::{ConsensusNode, RaftMember};
 use rpc::pb::MemberInfo;
 use tokio::sync::watch;
 
@@ -54,4 +55,24 @@ impl MemberAddresses {
     pub fn watch_api(&self) -> watch::Receiver<Vec<String>> {
         self.api.subscribe()
     }
+}
+
+/// Returns the current Raft members as protobuf messages.
+pub fn raft_members(consensus: &ConsensusNode) -> Vec<MemberInfo> {
+    consensus.members().iter().map(|state| member_to_proto(&state.member)).collect()
+}
+
+/// Converts a Raft member to its protobuf message.
+pub fn member_to_proto(member: &RaftMember) -> MemberInfo {
+    MemberInfo {
+        id: member.id,
+        name: member.name.clone(),
+        peer_address: member.peer_address.clone(),
+        api_address: member.api_address.clone(),
+    }
+}
+
+/// Converts a protobuf message to a Raft member.
+pub fn member_from_proto(info: MemberInfo) -> RaftMember {
+    RaftMember { id: info.id, name: info.name, peer_address: info.peer_address, api_address: info.api_address }
 }

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use rpc::pb;
 use rpc::pki::{
     ApiCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, DataEncryptionKeys,
@@ -12,7 +13,7 @@ use rpc::pki::{
 use rpc::token::JoinToken;
 
 use crate::Error;
-use crate::config::{MasterFile, host, shared_ips};
+use crate::config::{MasterFile, api_hosts, shared_ips};
 use crate::membership::port_probe;
 use crate::pki::local_certificates;
 
@@ -162,7 +163,7 @@ pub struct ClusterJoinResult {
     pub member_id: Option<u64>,
     /// The UID of the new Node, if the machine joined as a node.
     pub node_uid: Option<String>,
-    /// The cluster-wide settings, keyed by their names in `docs/settings.md`.
+    /// The cluster-wide settings, keyed by their stored names (`docs/settings.md`).
     pub settings: std::collections::BTreeMap<String, String>,
 }
 
@@ -172,8 +173,8 @@ pub struct ClusterJoinResult {
 /// # Errors
 /// The error names the cause and the remedy. Nothing is written if the request fails. `Error::ResponseLost` means that
 /// the cluster may have registered the machine anyway.
-pub async fn join(options: &ClusterJoinOptions) -> Result<ClusterJoinResult, Error> {
-    join_instance(options, None).await
+pub fn join(options: &ClusterJoinOptions) -> BoxFuture<'_, Result<ClusterJoinResult, Error>> {
+    join_instance(options, None)
 }
 
 /// Joins a cluster like [`join`]. With `cloud`, the request carries a proof of this machine's instance identity in that
@@ -181,96 +182,98 @@ pub async fn join(options: &ClusterJoinOptions) -> Result<ClusterJoinResult, Err
 ///
 /// # Errors
 /// Fails like [`join`], or with [`Error::Invalid`] if the metadata server provides no proof.
-pub async fn join_instance(
-    options: &ClusterJoinOptions,
-    cloud: Option<&control::cloud::CloudSettings>,
-) -> Result<ClusterJoinResult, Error> {
-    let token = JoinToken::parse(&options.token).map_err(|cause| Error::Invalid(cause.to_string()))?;
-    let instance_identity = match cloud {
-        Some(settings) => cloud::identity::prove(settings, &cloud::identity::challenge(&token.pin, &options.nonce))
-            .await
-            .map_err(|problem| Error::Invalid(format!("cannot get this machine's instance identity: {problem}")))?,
-        None => String::new(),
-    };
-    let (peer_key, peer_csr) = signing_request()?;
-    let (api_key, api_csr) = signing_request()?;
-    let (node_key, node_csr) = signing_request()?;
-    let master = options.master.as_ref();
-    let request = pb::JoinRequest {
-        token_id: token.id.clone(),
-        token_secret: token.secret.clone(),
-        master: master.is_some(),
-        node: options.node.is_some(),
-        name: options.node.clone().or_else(|| master.map(|m| m.name.clone())).unwrap_or_default(),
-        member_name: master.map(|m| m.name.clone()).unwrap_or_default(),
-        peer_address: master.map(|m| m.advertise_peer.clone()).unwrap_or_default(),
-        api_address: master.map(|m| m.advertise_api.clone()).unwrap_or_default(),
-        peer_csr_pem: if master.is_some() { peer_csr } else { String::new() },
-        api_csr_pem: if master.is_some() { api_csr } else { String::new() },
-        node_csr_pem: if options.node.is_some() { node_csr } else { String::new() },
-        version: options.version.clone(),
-        nonce: options.nonce.clone(),
-        replaces: options.replaces.clone().unwrap_or_default(),
-        epoch: options.epoch,
-        tunnel_probe_address: String::new(),
-        instance_identity,
-    };
-    let call = |mut client: JoinGrpcClient| {
-        let request = request.clone();
-        async move { client.join(request).await }
-    };
-    let response = call_with_retries(options, &token, call).await?;
-    if response.epoch < options.epoch {
-        return Err(Error::Rejected(stale_epoch_message(response.epoch, options.epoch)));
-    }
-    // These CAs came over the verified connection and may be newer than those that the token pins.
-    let bundles = CaBundles {
-        peer: response.peer_issuer_pem.clone(),
-        node: response.node_issuer_pem.clone(),
-        client: response.client_issuer_pem.clone(),
-    };
-    let dir = PkiDir::new(&options.data_dir);
-    if let Some(master) = master {
-        let keys: [String; 3] = serde_json::from_slice(&response.master_secrets)
-            .map_err(|cause| Error::Rejected(format!("the master's response is invalid: {cause}")))?;
-        dir.write_authorities(&CertificateAuthorities::from_parts(&bundles, &keys)?)?;
-        if !response.previous_secrets.is_empty() {
-            let keys: [String; 3] = serde_json::from_slice(&response.previous_secrets)
-                .map_err(|cause| Error::Rejected(format!("the master's response is invalid: {cause}")))?;
-            dir.write_rotation_keys(files::CaGeneration::Previous, Some(&keys))?;
-        }
-        if !response.data_keys.is_empty() {
-            dir.write_data_keys(&DataEncryptionKeys::from_json(&response.data_keys)?)?;
-        }
-        dir.write_credential(files::PEER, &credential(&response.peer_certificate_pem, peer_key))?;
-        dir.write_credential(files::API, &credential(&response.api_certificate_pem, api_key))?;
-        let file = MasterFile {
-            cluster_id: response.cluster_id.clone(),
-            member_id: response.member_id,
-            members: response.members.into_iter().map(Into::into).collect(),
-            started: false,
+pub fn join_instance<'a>(
+    options: &'a ClusterJoinOptions,
+    cloud: Option<&'a control::cloud::CloudSettings>,
+) -> BoxFuture<'a, Result<ClusterJoinResult, Error>> {
+    Box::pin(async move {
+        let token = JoinToken::parse(&options.token).map_err(|cause| Error::Invalid(cause.to_string()))?;
+        let instance_identity = match cloud {
+            Some(settings) => cloud::identity::prove(settings, &cloud::identity::challenge(&token.pin, &options.nonce))
+                .await
+                .map_err(|problem| Error::Invalid(format!("cannot get this machine's instance identity: {problem}")))?,
+            None => String::new(),
         };
-        file.save(&options.data_dir)?;
-        let mut servers = vec![server("hactl", &master.advertise_api)];
-        servers.extend(response.api_addresses.iter().map(|address| server(&format!("hactl-{address}"), address)));
-        write_kubeconfig(&options.data_dir, &master.kubeconfig, &servers, &CertificateLifetimes::default())?;
-    } else {
-        dir.write_bundles(&bundles)?;
-    }
-    if options.node.is_some() {
-        dir.write_credential(files::NODE, &credential(&response.node_certificate_pem, node_key))?;
-    }
-    let mut settings: std::collections::BTreeMap<String, String> = response.settings.into_iter().collect();
-    if !response.cluster_cidr.is_empty() {
-        settings.insert("cluster-cidr".to_owned(), response.cluster_cidr);
-    }
-    Ok(ClusterJoinResult {
-        cluster_id: response.cluster_id,
-        epoch: response.epoch,
-        masters: response.api_addresses,
-        member_id: master.map(|_| response.member_id),
-        node_uid: options.node.as_ref().map(|_| response.node_uid),
-        settings,
+        let (peer_key, peer_csr) = signing_request()?;
+        let (api_key, api_csr) = signing_request()?;
+        let (node_key, node_csr) = signing_request()?;
+        let master = options.master.as_ref();
+        let request = pb::JoinRequest {
+            token_id: token.id.clone(),
+            token_secret: token.secret.clone(),
+            master: master.is_some(),
+            node: options.node.is_some(),
+            name: options.node.clone().or_else(|| master.map(|m| m.name.clone())).unwrap_or_default(),
+            member_name: master.map(|m| m.name.clone()).unwrap_or_default(),
+            peer_address: master.map(|m| m.advertise_peer.clone()).unwrap_or_default(),
+            api_address: master.map(|m| m.advertise_api.clone()).unwrap_or_default(),
+            peer_csr_pem: if master.is_some() { peer_csr } else { String::new() },
+            api_csr_pem: if master.is_some() { api_csr } else { String::new() },
+            node_csr_pem: if options.node.is_some() { node_csr } else { String::new() },
+            version: options.version.clone(),
+            nonce: options.nonce.clone(),
+            replaces: options.replaces.clone().unwrap_or_default(),
+            epoch: options.epoch,
+            tunnel_probe_address: String::new(),
+            instance_identity,
+        };
+        let call = |mut client: JoinGrpcClient| {
+            let request = request.clone();
+            async move { client.join(request).await }
+        };
+        let response = call_with_retries(options, &token, call).await?;
+        if response.epoch < options.epoch {
+            return Err(Error::Rejected(stale_epoch_message(response.epoch, options.epoch)));
+        }
+        // These CAs came over the verified connection and may be newer than those that the token pins.
+        let bundles = CaBundles {
+            peer: response.peer_issuer_pem.clone(),
+            node: response.node_issuer_pem.clone(),
+            client: response.client_issuer_pem.clone(),
+        };
+        let dir = PkiDir::new(&options.data_dir);
+        if let Some(master) = master {
+            let keys: [String; 3] = serde_json::from_slice(&response.master_secrets)
+                .map_err(|cause| Error::Rejected(format!("the master's response is invalid: {cause}")))?;
+            dir.write_authorities(&CertificateAuthorities::from_parts(&bundles, &keys)?)?;
+            if !response.previous_secrets.is_empty() {
+                let keys: [String; 3] = serde_json::from_slice(&response.previous_secrets)
+                    .map_err(|cause| Error::Rejected(format!("the master's response is invalid: {cause}")))?;
+                dir.write_rotation_keys(files::CaGeneration::Previous, Some(&keys))?;
+            }
+            if !response.data_keys.is_empty() {
+                dir.write_data_keys(&DataEncryptionKeys::from_json(&response.data_keys)?)?;
+            }
+            dir.write_credential(files::PEER, &credential(&response.peer_certificate_pem, peer_key))?;
+            dir.write_credential(files::API, &credential(&response.api_certificate_pem, api_key))?;
+            let file = MasterFile {
+                cluster_id: response.cluster_id.clone(),
+                member_id: response.member_id,
+                members: response.members.into_iter().map(Into::into).collect(),
+                started: false,
+            };
+            file.save(&options.data_dir)?;
+            let mut servers = vec![server("hactl", &master.advertise_api)];
+            servers.extend(response.api_addresses.iter().map(|address| server(&format!("hactl-{address}"), address)));
+            write_kubeconfig(&options.data_dir, &master.kubeconfig, &servers, &CertificateLifetimes::default())?;
+        } else {
+            dir.write_bundles(&bundles)?;
+        }
+        if options.node.is_some() {
+            dir.write_credential(files::NODE, &credential(&response.node_certificate_pem, node_key))?;
+        }
+        let mut settings: std::collections::BTreeMap<String, String> = response.settings.into_iter().collect();
+        if !response.cluster_cidr.is_empty() {
+            settings.insert("cluster-cidr".to_owned(), response.cluster_cidr);
+        }
+        Ok(ClusterJoinResult {
+            cluster_id: response.cluster_id,
+            epoch: response.epoch,
+            masters: response.api_addresses,
+            member_id: master.map(|_| response.member_id),
+            node_uid: options.node.as_ref().map(|_| response.node_uid),
+            settings,
+        })
     })
 }
 
@@ -279,10 +282,16 @@ pub async fn join_instance(
 ///
 /// # Errors
 /// `Error::Rejected` names the closed port and the direction. Other errors are those of [`join`].
-pub async fn check_peer_ports(options: &ClusterJoinOptions, listen_peer: &str) -> Result<(), Error> {
-    let ClosedPeerPorts { incoming, outgoing } = closed_peer_ports(options, listen_peer).await?;
-    let closed = Vec::from_iter(incoming.into_iter().chain(outgoing));
-    if closed.is_empty() { Ok(()) } else { Err(Error::Rejected(format!("{}. Nothing was changed", closed.join("; ")))) }
+pub fn check_peer_ports<'a>(options: &'a ClusterJoinOptions, listen_peer: &'a str) -> BoxFuture<'a, Result<(), Error>> {
+    Box::pin(async move {
+        let ClosedPeerPorts { incoming, outgoing } = closed_peer_ports(options, listen_peer).await?;
+        let closed = Vec::from_iter(incoming.into_iter().chain(outgoing));
+        if closed.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::Rejected(format!("{}. Nothing was changed", closed.join("; "))))
+        }
+    })
 }
 
 /// The peer ports that a joining master found to be unreachable, each as a message with cause and remedy.
@@ -299,75 +308,90 @@ pub struct ClosedPeerPorts {
 ///
 /// # Errors
 /// Fails like [`join`]. A master of an earlier version that cannot run the check yields an empty response instead.
-pub async fn probe(options: &ClusterJoinOptions, probes: pb::JoinRequest) -> Result<pb::CheckPeerPortResponse, Error> {
-    let token = JoinToken::parse(&options.token).map_err(|cause| Error::Invalid(cause.to_string()))?;
-    let request = pb::JoinRequest {
-        token_id: token.id.clone(),
-        token_secret: token.secret.clone(),
-        master: options.master.is_some(),
-        node: options.node.is_some(),
-        name: options.node.clone().unwrap_or_default(),
-        member_name: options.master.as_ref().map(|master| master.name.clone()).unwrap_or_default(),
-        ..probes
-    };
-    let call = |mut client: JoinGrpcClient| {
-        let request = request.clone();
-        async move {
-            match client.check_peer_port(request).await {
-                // Earlier versions lack the call, or reject it for nodes.
-                Err(status) if matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::InvalidArgument) => {
-                    Ok(tonic::Response::new(Default::default()))
+pub fn probe(
+    options: &ClusterJoinOptions,
+    probes: pb::JoinRequest,
+) -> BoxFuture<'_, Result<pb::CheckPeerPortResponse, Error>> {
+    Box::pin(async move {
+        let token = JoinToken::parse(&options.token).map_err(|cause| Error::Invalid(cause.to_string()))?;
+        let request = pb::JoinRequest {
+            token_id: token.id.clone(),
+            token_secret: token.secret.clone(),
+            master: options.master.is_some(),
+            node: options.node.is_some(),
+            name: options.node.clone().unwrap_or_default(),
+            member_name: options.master.as_ref().map(|master| master.name.clone()).unwrap_or_default(),
+            ..probes
+        };
+        let call = |mut client: JoinGrpcClient| {
+            let request = request.clone();
+            async move {
+                match client.check_peer_port(request).await {
+                    // Earlier versions lack the call, or reject it for nodes.
+                    Err(status)
+                        if matches!(status.code(), tonic::Code::Unimplemented | tonic::Code::InvalidArgument) =>
+                    {
+                        Ok(tonic::Response::new(Default::default()))
+                    }
+                    response => response,
                 }
-                response => response,
             }
-        }
-    };
-    call_with_retries(options, &token, call).await
+        };
+        call_with_retries(options, &token, call).await
+    })
 }
 
 /// Probes the peer ports like [`check_peer_ports`], and returns the closed ones instead of an error.
 ///
 /// # Errors
 /// Fails like [`join`], or with [`Error::Port`] if `listen_peer` is in use.
-pub async fn closed_peer_ports(options: &ClusterJoinOptions, listen_peer: &str) -> Result<ClosedPeerPorts, Error> {
-    // Port 0 is chosen only when the master starts.
-    let Some(master) = options.master.as_ref().filter(|master| !master.advertise_peer.ends_with(":0")) else {
-        return Ok(ClosedPeerPorts::default());
-    };
-    let _listener = tokio::net::TcpListener::bind(listen_peer).await.map_err(|source| Error::Port {
-        what: "peer",
-        setting: "listen-peer",
-        address: listen_peer.to_owned(),
-        source,
-    })?;
-    let probes = pb::JoinRequest { peer_address: master.advertise_peer.clone(), ..Default::default() };
-    let response = probe(options, probes).await?;
-    let mut incoming = None;
-    if !response.error.is_empty() {
-        incoming = Some(format!(
-            "the master at {} cannot connect to this machine's peer port {} ({}): allow incoming TCP port {} here, or correct \
-             --advertise",
-            options.address,
-            master.advertise_peer,
-            response.error,
-            port_probe::port(&master.advertise_peer)
-        ));
-    }
-    let probes = response.reachable_members.iter().map(|pb::MemberInfo { name, peer_address, .. }| async move {
-        let reason = port_probe::connect(peer_address).await.err()?;
-        let port = port_probe::port(peer_address);
-        Some(format!(
-            "this machine cannot connect to the peer port {peer_address} of master {name} ({reason}): allow TCP port {port} from \
-             here to there"
-        ))
-    });
-    Ok(ClosedPeerPorts { incoming, outgoing: futures::future::join_all(probes).await.into_iter().flatten().collect() })
+pub fn closed_peer_ports<'a>(
+    options: &'a ClusterJoinOptions,
+    listen_peer: &'a str,
+) -> BoxFuture<'a, Result<ClosedPeerPorts, Error>> {
+    Box::pin(async move {
+        // Port 0 is chosen only when the master starts.
+        let Some(master) = options.master.as_ref().filter(|master| !master.advertise_peer.ends_with(":0")) else {
+            return Ok(ClosedPeerPorts::default());
+        };
+        let _listener = tokio::net::TcpListener::bind(listen_peer).await.map_err(|source| Error::Port {
+            what: "peer",
+            setting: "listen-peer",
+            address: listen_peer.to_owned(),
+            source,
+        })?;
+        let probes = pb::JoinRequest { peer_address: master.advertise_peer.clone(), ..Default::default() };
+        let response = probe(options, probes).await?;
+        let mut incoming = None;
+        if !response.error.is_empty() {
+            incoming = Some(format!(
+                "the master at {} cannot connect to this machine's peer port {} ({}): allow incoming TCP port {} here, or correct \
+                 --advertise",
+                options.address,
+                master.advertise_peer,
+                response.error,
+                port_probe::port(&master.advertise_peer)
+            ));
+        }
+        let probes = response.reachable_members.iter().map(|pb::MemberInfo { name, peer_address, .. }| async move {
+            let reason = port_probe::connect(peer_address).await.err()?;
+            let port = port_probe::port(peer_address);
+            Some(format!(
+                "this machine cannot connect to the peer port {peer_address} of master {name} ({reason}): allow TCP port {port} from \
+                 here to there"
+            ))
+        });
+        Ok(ClosedPeerPorts {
+            incoming,
+            outgoing: futures::future::join_all(probes).await.into_iter().flatten().collect(),
+        })
+    })
 }
 
 /// Returns the error message for a joining machine that knows a later epoch than the master that it contacted.
 pub(crate) fn stale_epoch_message(epoch: u64, known: u64) -> String {
     format!(
-        "the cluster went on in epoch {known}, as this machine knows, and the master that was asked is of epoch {epoch}: stop that one, and \
+        "the cluster moved to epoch {known}, as this machine knows, and the master that was asked is of epoch {epoch}: stop that one, and \
          ask a master of the later epoch"
     )
 }
@@ -452,9 +476,4 @@ fn credential(certificate_pem: &str, key_pem: String) -> CertifiedKeyPem {
 
 fn peer_name(cluster_id: &str, epoch: u64, member: u64) -> PeerCertSubject {
     PeerCertSubject { cluster_id: cluster_id.to_owned(), epoch, member }
-}
-
-/// Returns the hosts for an API serving certificate: the advertised host and the additional names.
-pub(crate) fn api_hosts(advertise_api: &str, extra: &[String]) -> Vec<String> {
-    std::iter::once(host(advertise_api).to_owned()).chain(extra.iter().cloned()).collect()
 }

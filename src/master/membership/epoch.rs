@@ -13,6 +13,8 @@
 use std::path::{Path, PathBuf};
 
 use consensus::recovery;
+use control::node::fencing_lease;
+use futures::future::BoxFuture;
 use rpc::pki::{
     ApiCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, DataEncryptionKeys, NodeCertSubject,
     PeerCertSubject, PkiDir, files, kubeconfig, unix_now,
@@ -20,8 +22,8 @@ use rpc::pki::{
 use serde::{Deserialize, Serialize};
 use state::{Command, CommandOp, Key, RaftEntryId, Revision, State};
 
-use crate::config::{MasterFile, shared_ips};
-use crate::membership::bootstrap::{api_hosts, write_kubeconfig};
+use crate::config::{MasterFile, api_hosts, shared_ips};
+use crate::membership::bootstrap::write_kubeconfig;
 use crate::membership::port_probe;
 use crate::pki::local_certificates;
 use crate::snapshot::DecryptedSnapshot;
@@ -119,7 +121,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         joiner: String::new(),
     };
     let mut commands = vec![records::remove_members(&state, None, now)];
-    commands.extend(control::node::fencing_lease::assume_extended(&state, now));
+    commands.extend(assume_leases_extended(&state, now)?);
     let (member_id, registered) = records::registration(&state, &record, now);
     commands.push(registered);
     let node_uid = match &options.node {
@@ -271,7 +273,7 @@ pub fn recover(
     )?;
     let beginning = recovery::EpochStart { at: offline.next_position(), revision_bump: state::EPOCH_REVISION_BUMP };
     let mut commands = vec![records::remove_members(&offline.state, Some(member.id), now)];
-    commands.extend(control::node::fencing_lease::assume_extended(&offline.state, now));
+    commands.extend(assume_leases_extended(&offline.state, now)?);
     let member_id = member.id;
     let state = recovery::start_new_epoch(data_dir, cluster_id, member, offline.state, beginning, &commands)?;
     let file = MasterFile { cluster_id: cluster_id.to_owned(), member_id, members: Vec::new(), started: true };
@@ -314,44 +316,61 @@ pub struct MemberProbeResult {
 ///
 /// # Errors
 /// Fails if the data directory does not hold a master's CA keys.
-pub async fn probe_other_members(
-    data_dir: &Path,
-    me: &PeerCertSubject,
-    offline: &OfflineState,
-    lifetimes: &CertificateLifetimes,
-) -> Result<Vec<MemberProbeResult>, Error> {
-    let issuers = PkiDir::new(data_dir).authorities()?;
-    let credential = local_certificates::issue_peer(&issuers, me, lifetimes, unix_now())?;
-    let certificate = rpc::tls::ReloadableCertificate::new(&credential, files::PEER)?;
-    let tls = rpc::tls::peer_client(&certificate, &issuers.bundles())?;
-    let peers = rpc::peer::PeerClients::new(std::sync::Arc::new(rpc::transport::TcpTransport), tls, me.clone());
-    let client_issuer = &issuers.bundles().client;
-    let others = offline.members.iter().filter(|member| member.id != me.member).map(|member| {
-        let peers = peers.clone();
-        async move {
-            let mut client = peers.client(member.id, &member.peer_address, rpc::peer::PeerTrafficClass::General);
-            let requested = client.member_status(rpc::pb::MemberStatusRequest::default());
-            let (alive, message) = match tokio::time::timeout(PROBE_TIMEOUT, requested).await {
-                Ok(Ok(_)) => (true, String::new()),
-                Ok(Err(status)) if rpc::channel::NeverConnectedError::is_cause_of(&status) => {
-                    (false, "cannot be reached".into())
-                }
-                Ok(Err(status)) if status.code() == tonic::Code::Unavailable => (false, status.message().to_owned()),
-                Ok(Err(status)) => (true, status.message().to_owned()),
-                Err(_) => (false, format!("does not answer within {} s", PROBE_TIMEOUT.as_secs())),
-            };
-            let (alive, message) = if !alive && port_probe::serves_api(client_issuer, &member.api_address).await {
-                (true, port_probe::peer_port_closed(&member.peer_address))
-            } else {
-                (alive, message)
-            };
-            MemberProbeResult { voter: offline.voters.contains(&member.id), member: member.clone(), alive, message }
-        }
-    });
-    Ok(futures::future::join_all(others).await)
+pub fn probe_other_members<'a>(
+    data_dir: &'a Path,
+    me: &'a PeerCertSubject,
+    offline: &'a OfflineState,
+    lifetimes: &'a CertificateLifetimes,
+) -> BoxFuture<'a, Result<Vec<MemberProbeResult>, Error>> {
+    Box::pin(async move {
+        let issuers = PkiDir::new(data_dir).authorities()?;
+        let credential = local_certificates::issue_peer(&issuers, me, lifetimes, unix_now())?;
+        let certificate = rpc::tls::ReloadableCertificate::new(&credential, files::PEER)?;
+        let tls = rpc::tls::peer_client(&certificate, &issuers.bundles())?;
+        let peers = rpc::peer::PeerClients::new(std::sync::Arc::new(rpc::transport::TcpTransport), tls, me.clone());
+        let client_issuer = &issuers.bundles().client;
+        let others = offline.members.iter().filter(|member| member.id != me.member).map(|member| {
+            let peers = peers.clone();
+            async move {
+                let mut client = peers.client(member.id, &member.peer_address, rpc::peer::PeerTrafficClass::General);
+                let requested = client.member_status(rpc::pb::MemberStatusRequest::default());
+                let (alive, message) = match tokio::time::timeout(PROBE_TIMEOUT, requested).await {
+                    Ok(Ok(_)) => (true, String::new()),
+                    Ok(Err(status)) if rpc::channel::NeverConnectedError::is_cause_of(&status) => {
+                        (false, "cannot be reached".into())
+                    }
+                    Ok(Err(status)) if status.code() == tonic::Code::Unavailable => {
+                        (false, status.message().to_owned())
+                    }
+                    Ok(Err(status)) => (true, status.message().to_owned()),
+                    Err(_) => (false, format!("does not answer within {} s", PROBE_TIMEOUT.as_secs())),
+                };
+                let (alive, message) = if !alive && port_probe::serves_api(client_issuer, &member.api_address).await {
+                    (true, port_probe::peer_port_closed(&member.peer_address))
+                } else {
+                    (alive, message)
+                };
+                MemberProbeResult { voter: offline.voters.contains(&member.id), member: member.clone(), alive, message }
+            }
+        });
+        Ok(futures::future::join_all(others).await)
+    })
 }
 
 const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// Returns the commands that record a restart on every Node with a fenced pod; see [`fencing_lease::assume_extended`].
+fn assume_leases_extended(state: &State, now: jiff::Timestamp) -> Result<Vec<Command>, Error> {
+    let failed =
+        |cause: &dyn std::fmt::Display| Error::Invalid(format!("failed to extend the fencing leases: {cause}"));
+    let cx = control::ReconcileContext::new(state, now, 0, Default::default());
+    let intents = fencing_lease::assume_extended(state, &cx).map_err(|cause| failed(&cause))?;
+    let admit = |intent| {
+        let command = control::admission::admit_now(intent, state, &cx).map_err(|cause| failed(&cause))?;
+        Ok(Command { time_ms: cx.now_ms(), system: true, ..command })
+    };
+    intents.into_iter().map(admit).collect()
+}
 
 #[cfg(test)]
 mod tests {

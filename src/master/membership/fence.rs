@@ -20,14 +20,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::ConsensusNode;
-use rpc::TlsIdentity;
 use rpc::pb;
 use rpc::peer::{PeerClients, PeerRpcClient, PeerTrafficClass, epoch_of, is_removed};
-use rpc::pki::{files, inspect};
+use rpc::pki::files;
 use tonic::Status;
 
-use crate::grpc::MasterContext;
-use crate::pki::trust::MasterCertificateManager;
+use crate::context::MasterContext;
 use crate::{Config, Error};
 
 /// Base timeout for a member's status response. It is short, because masters that start together do not serve each
@@ -65,7 +63,7 @@ async fn response_timeout(address: &str) {
 ///
 /// # Errors
 /// Fails if a process with the same member ID runs there.
-pub async fn check_no_duplicate(peers: &PeerClients, config: &Config) -> Result<(), String> {
+pub async fn check_no_duplicate(peers: &PeerClients, config: &Config) -> Result<(), Error> {
     if config.advertise_peer.ends_with(":0") {
         return Ok(());
     }
@@ -77,7 +75,7 @@ pub async fn check_no_duplicate(peers: &PeerClients, config: &Config) -> Result<
     // Do not cache a connection to a process that may be shutting down.
     peers.forget(config.member_id);
     match response {
-        Ok(_) => Err(duplicate_message(config, &config.advertise_peer)),
+        Ok(_) => Err(Error::Invalid(duplicate_message(config, &config.advertise_peer))),
         Err(_) => Ok(()),
     }
 }
@@ -85,13 +83,13 @@ pub async fn check_no_duplicate(peers: &PeerClients, config: &Config) -> Result<
 /// Asks the other members, before serving, whether this member was removed, superseded, duplicated or rolled back.
 ///
 /// # Errors
-/// Returns the reason and the remedy if this data directory must not participate in Raft.
-pub async fn check_with_peers(consensus: &ConsensusNode, peers: &PeerClients, config: &Config) -> Result<(), String> {
+/// Returns [`Error::Fenced`] if this data directory must not participate in Raft.
+pub async fn check_with_peers(consensus: &ConsensusNode, peers: &PeerClients, config: &Config) -> Result<(), Error> {
     let recorded = consensus.members().into_iter().map(|known| known.member).find(|own| own.id == config.member_id);
     if let Some(former) = recorded.map(|own| own.peer_address).filter(|address| *address != config.advertise_peer)
         && request_status(peers.client(config.member_id, &former, PeerTrafficClass::General), &former).await.is_ok()
     {
-        return Err(duplicate_message(config, &former));
+        return Err(Error::Fenced(duplicate_message(config, &former)));
     }
     let others =
         consensus.members().into_iter().map(|known| known.member).filter(|member| member.id != config.member_id);
@@ -100,14 +98,21 @@ pub async fn check_with_peers(consensus: &ConsensusNode, peers: &PeerClients, co
         request_status(peers.client_by_address(&member.peer_address), &member.peer_address).await
     });
     let responses = futures::future::join_all(requested).await;
-    let own = consensus.status().await.map_err(|error| error.to_string())?;
+    let own = consensus.status().await.map_err(|error| Error::Fenced(error.to_string()))?;
     for response in responses {
         match response {
-            Err(Some(status)) if is_removed(&status, config.member_id) => return Err(removed_message(config)),
+            Err(Some(status)) if is_removed(&status, config.member_id) => {
+                return Err(Error::Fenced(removed_message(config)));
+            }
             Err(Some(status)) => {
                 if let Some(epoch) = epoch_of(&status).filter(|epoch| *epoch > config.epoch) {
                     record_superseding_epoch(config, epoch);
-                    return Err(superseded_message(&config.data_dir, &config.cluster_id, config.epoch, epoch));
+                    return Err(Error::Fenced(superseded_message(
+                        &config.data_dir,
+                        &config.cluster_id,
+                        config.epoch,
+                        epoch,
+                    )));
                 }
             }
             // A leader of an earlier term may know of entries that a later leader truncated.
@@ -116,54 +121,21 @@ pub async fn check_with_peers(consensus: &ConsensusNode, peers: &PeerClients, co
                     && reported.term >= own.term
                     && reported.acknowledged_index > own.last_log_index =>
             {
-                return Err(format!(
-                    "{} had synced its log up to entry {} once, as {} knows, but the log in {} ends at {}: this is an old copy, which \
-                     must not take part any more. A new member takes its place: `hactl cluster replace --data-dir {3}`",
+                return Err(Error::Fenced(format!(
+                    "{} had synced its log up to entry {}, according to {}, but the log in {} ends at {}: this is an \
+                     old copy, which must not rejoin the cluster. Replace it with a new member: `hactl cluster replace \
+                     --data-dir {3}`",
                     config.name,
                     reported.acknowledged_index,
                     reported.name,
                     config.data_dir.display(),
                     own.last_log_index
-                ));
+                )));
             }
             Ok(_) | Err(None) => {}
         }
     }
     Ok(())
-}
-
-/// Creates and verifies proofs of the cluster epoch. A proof is a certificate signed by the peer CA, which only a
-/// master of that epoch holds: a node can relay it, but nobody can forge it.
-#[derive(Clone)]
-pub struct EpochProofs {
-    /// The CAs and this master's certificates, used to create and verify proofs.
-    pub trust: Arc<MasterCertificateManager>,
-    /// ID of this cluster. Proofs from other clusters are ignored.
-    pub cluster_id: String,
-    /// The peer clients, which are notified of every verified epoch.
-    pub peers: PeerClients,
-}
-
-impl EpochProofs {
-    /// Returns the proof of this master's epoch: its peer certificate in PEM format.
-    pub fn proof(&self) -> Vec<u8> {
-        // An empty proof proves nothing. A missing certificate is reported elsewhere.
-        self.trust.dir().credential(files::PEER).map(|own| own.certificate_pem.into_bytes()).unwrap_or_default()
-    }
-
-    /// Verifies an epoch proof that a node relayed, and records the epoch if the proof is valid.
-    pub fn observe(&self, proof: &[u8]) {
-        let Ok(pem) = std::str::from_utf8(proof) else { return };
-        if pem.is_empty() {
-            return;
-        }
-        match inspect::identity_of_pem(pem, &self.trust.bundles()) {
-            Ok(Some(TlsIdentity::Peer { cluster_id, epoch, .. })) if cluster_id == self.cluster_id => {
-                self.peers.record_epoch(epoch);
-            }
-            _ => tracing::debug!("ignoring an invalid epoch proof"),
-        }
-    }
 }
 
 /// Name of the marker file written when a higher epoch supersedes this member, so that it does not start again.
@@ -286,8 +258,8 @@ async fn check_epochs(shared: &MasterContext) -> std::convert::Infallible {
 
 fn duplicate_message(config: &Config, address: &str) -> String {
     format!(
-        "another process runs as member {} ({}) and answers at {address}: {} is a copy of its data dir. One member must never run \
-         twice. Join this machine under an id of its own, with an empty data dir (`hactl cluster join`)",
+        "another process runs as member {} ({}) and responds at {address}: {} is a copy of its data dir. A member must \
+         never run twice. Join this machine as a new member, with an empty data dir (`hactl cluster join`)",
         config.member_id,
         config.name,
         config.data_dir.display()
@@ -296,9 +268,9 @@ fn duplicate_message(config: &Config, address: &str) -> String {
 
 fn removed_message(config: &Config) -> String {
     format!(
-        "{} (member {}) was removed from cluster {} (`hactl cluster remove`, or another took its place); {} must not take part any \
-         more. `hactl cluster replace --data-dir {3}` makes this machine a master again; `hactl cluster leave --force --data-dir {3}` \
-         removes its keys and pods. Both keep volume data",
+        "{} (member {}) was removed from cluster {} (by `hactl cluster remove` or `replace`); {} can no longer be used \
+         for a master. `hactl cluster replace --data-dir {3}` makes this machine a master again; `hactl cluster leave \
+         --force --data-dir {3}` removes its keys and pods. Both keep volume data",
         config.name,
         config.member_id,
         config.cluster_id,
@@ -308,9 +280,9 @@ fn removed_message(config: &Config) -> String {
 
 fn superseded_message(data_dir: &Path, cluster_id: &str, epoch: u64, now: u64) -> String {
     format!(
-        "cluster {cluster_id} went on in epoch {now} without this member, by `hactl cluster recover` or `snapshot restore`; {} is of \
-         epoch {epoch} and must not take part any more. `hactl cluster replace --data-dir {0}` makes this machine a master \
-         again, and keeps its node, pods and volumes",
+        "cluster {cluster_id} moved to epoch {now} without this member, after `hactl cluster recover` or `snapshot \
+         restore`; {} belongs to epoch {epoch} and can no longer be used for a master. `hactl cluster replace \
+         --data-dir {0}` makes this machine a master again, and keeps its node, pods and volumes",
         data_dir.display()
     )
 }

@@ -13,35 +13,16 @@
 //! `consensus` stores the hashes and enforces the quarantine.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use crate::grpc::{MasterContext, status};
+use crate::context::MasterContext;
+use crate::status;
 
 const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The unresolved state hash mismatch that the periodic check found, if any.
-#[derive(Default)]
-pub struct HashCheckStatus(Mutex<Option<String>>);
-
-impl HashCheckStatus {
-    fn lock(&self) -> MutexGuard<'_, Option<String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the hash mismatch as a phrase that follows the member's name. It is cleared only by a restart.
-    pub fn problem(&self) -> Option<String> {
-        self.lock().clone()
-    }
-
-    fn report(&self, problem: String) {
-        tracing::error!("this master {problem}");
-        *self.lock() = Some(problem);
-    }
-}
 
 /// Formats a state hash as members exchange it: 32 hexadecimal digits.
 pub fn format_hash(hash: u128) -> String {
@@ -143,14 +124,22 @@ async fn quarantine_reason(shared: &MasterContext) -> Option<String> {
             None
         }
         HashComparison::NoMajority => {
-            shared.hash_check.report(format!(
-                "has a state hash mismatch with another master at revision {revision} (hash {own}), and no majority is \
+            report_mismatch(
+                shared,
+                format!(
+                    "has a state hash mismatch with another master at revision {revision} (hash {own}), and no majority is \
                  available to resolve it: this is a bug. Keep all data dirs and report it; `hactl cluster snapshot restore` goes back \
                  to one state"
-            ));
+                ),
+            );
             None
         }
     }
+}
+
+fn report_mismatch(shared: &MasterContext, problem: String) {
+    tracing::error!("this master {problem}");
+    shared.hash_mismatch.set(Some(problem));
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::raft::transport::MembershipChange;
-use consensus::{ConsensusNode, MemberProgress, PeerTransport, RaftMember};
+use consensus::{MemberProgress, PeerTransport, RaftMember};
 use control::ControlSettings;
 use rpc::pb::{self, MemberInfo};
 use rpc::peer::PeerTrafficClass;
@@ -16,10 +16,13 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
+use super::error::MembershipError;
 use crate::config::{Config, MasterFile};
+use crate::context::MasterContext;
 use crate::grpc::join::register_node;
-use crate::grpc::peer_transport::{GrpcPeerTransport, member_to_proto};
-use crate::grpc::{MasterContext, status};
+use crate::grpc::peer_transport::GrpcPeerTransport;
+use crate::membership::addresses::{member_from_proto, member_to_proto, raft_members};
+use crate::status;
 use crate::storage::records::{self, MemberRecord};
 
 /// Interval at which the member list is refreshed and node heartbeats are reported to the leader.
@@ -36,11 +39,6 @@ const LEADER_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_LEADER_CANDIDATES: usize = 32;
 /// A node whose last heartbeat is older than this many milliseconds is not reported as alive.
 const MAX_HEARTBEAT_AGE_MS: u64 = 10_000;
-
-/// Returns the current Raft members as protobuf messages.
-pub fn members(consensus: &ConsensusNode) -> Vec<MemberInfo> {
-    consensus.members().iter().map(|state| member_to_proto(&state.member)).collect()
-}
 
 /// Once a second, refreshes the member list and the leader's settings, and reports node heartbeats to the leader.
 pub async fn run(
@@ -201,7 +199,8 @@ pub async fn become_voter(shared: Arc<MasterContext>, file: MasterFile, shutdown
     loop {
         match try_become_voter(&shared, &file).await {
             Ok(()) => break,
-            Err(reason) => {
+            Err(error) => {
+                let reason = error.to_string();
                 if last_error.as_ref() != Some(&reason) {
                     tracing::warn!(%reason, "not a voting member yet; retrying");
                     last_error = Some(reason);
@@ -213,7 +212,7 @@ pub async fn become_voter(shared: Arc<MasterContext>, file: MasterFile, shutdown
             () = tokio::time::sleep(SYNC_INTERVAL) => {}
         }
     }
-    shared.addresses.set(members(&shared.consensus));
+    shared.addresses.set(raft_members(&shared.consensus));
     if !file.started {
         let file = MasterFile { started: true, ..file };
         if let Err(error) = file.save(&shared.config.data_dir) {
@@ -223,36 +222,38 @@ pub async fn become_voter(shared: Arc<MasterContext>, file: MasterFile, shutdown
 }
 
 /// Makes one attempt to become a voter, and returns the reason if this master is not one yet.
-async fn try_become_voter(shared: &MasterContext, file: &MasterFile) -> Result<(), String> {
+async fn try_become_voter(shared: &MasterContext, file: &MasterFile) -> Result<(), MembershipError> {
     let own = member(&shared.config);
     let begins = file.members.is_empty();
     if begins && !file.started {
-        shared.consensus.initialize().await.map_err(|error| error.to_string())?;
+        shared.consensus.initialize().await?;
         register_first_member(shared).await?;
     }
     let current: Option<MemberProgress> =
         shared.consensus.members().into_iter().find(|known| known.member.id == own.id);
     match current {
-        Some(known) if known.member != own => {
-            shared.consensus.add_learner(own).await.map_err(|error| error.to_string())
-        }
+        Some(known) if known.member != own => Ok(shared.consensus.add_learner(own).await?),
         Some(known) if known.voter => Ok(()),
-        Some(_) => shared.consensus.promote(own.id).await.map_err(|error| error.to_string()),
+        Some(_) => Ok(shared.consensus.promote(own.id).await?),
         None => {
             request_add_learner(shared, file, own).await?;
-            Err("admitted as a learner; waiting for the log".to_owned())
+            Err(MembershipError::AwaitingLog)
         }
     }
 }
 
 /// Returns this master as a Raft member, with its currently advertised addresses.
 pub fn member(config: &Config) -> RaftMember {
-    crate::grpc::peer_transport::member_from_proto(config.member())
+    member_from_proto(config.member())
 }
 
 /// Asks each known member in turn to add this master as a learner, until the leader is found. It also tries the members
 /// that those report, because the membership may have changed since the join.
-async fn request_add_learner(shared: &MasterContext, file: &MasterFile, own: RaftMember) -> Result<(), String> {
+async fn request_add_learner(
+    shared: &MasterContext,
+    file: &MasterFile,
+    own: RaftMember,
+) -> Result<(), MembershipError> {
     let transport = GrpcPeerTransport::new(shared.peers.clone());
     let mut known: Vec<RaftMember> = file.members.iter().cloned().map(RaftMember::from).collect();
     let mut reasons = Vec::new();
@@ -267,27 +268,24 @@ async fn request_add_learner(shared: &MasterContext, file: &MasterFile, own: Raf
             .await
             .map(|response| response.members)
             .unwrap_or_default();
-        for other in
-            reported.into_iter().map(crate::grpc::peer_transport::member_from_proto).filter(|other| other.id != own.id)
-        {
+        for other in reported.into_iter().map(member_from_proto).filter(|other| other.id != own.id) {
             let same = |one: &RaftMember| one.id == other.id && one.peer_address == other.peer_address;
             if known.len() < MAX_LEADER_CANDIDATES && !known.iter().any(same) {
                 known.push(other);
             }
         }
     }
-    Err(format!("no master added this one as a learner: {}", reasons.join("; ")))
+    Err(MembershipError::NotAdded(reasons))
 }
 
 /// Registers the first member in the registry of member IDs, together with its machine's Node.
-async fn register_first_member(shared: &MasterContext) -> Result<(), String> {
-    let to_message = |status: tonic::Status| status.message().to_owned();
-    let state = shared.replica.read().await.map_err(|error| error.to_string())?;
+async fn register_first_member(shared: &MasterContext) -> Result<(), MembershipError> {
+    let state = shared.replica.read().await?;
     // The Node comes first: once a member is registered, a missing Node counts as deleted.
     if let Some((name, uid)) = local_node(shared)
         && state.get(&state::Key::node(&name)).is_none()
     {
-        register_node(shared, &name, &uid, None).await.map_err(to_message)?;
+        register_node(shared, &name, &uid, None).await?;
     }
     let own = shared.config.member();
     if records::member(&state, own.id).is_none() {
@@ -298,7 +296,7 @@ async fn register_first_member(shared: &MasterContext) -> Result<(), String> {
             removed: false,
             joiner: String::new(),
         };
-        records::register_member(&shared.replica, &record, shared.now()).await.map_err(to_message)?;
+        records::register_member(&shared.replica, &record, shared.now()).await?;
     }
     Ok(())
 }

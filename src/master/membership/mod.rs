@@ -4,6 +4,8 @@ pub(crate) mod address_change;
 pub(crate) mod addresses;
 pub(crate) mod bootstrap;
 pub mod epoch;
+pub(crate) mod epoch_proof;
+mod error;
 pub(crate) mod fence;
 pub(crate) mod hash_check;
 pub(crate) mod maintenance;

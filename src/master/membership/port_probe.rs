@@ -2,6 +2,7 @@
 //! directions before it is registered, and disaster recovery is not recommended while other masters still serve their
 //! API port.
 
+use std::io;
 use std::time::Duration;
 
 /// Timeout for a TCP connection attempt. It covers a slow link and the retransmission of a lost SYN.
@@ -10,11 +11,13 @@ const CONNECT_TIMEOUT: Duration = rpc::transport::CONNECT_TIMEOUT;
 /// Opens a TCP connection to `address` (`host:port`) and closes it.
 ///
 /// # Errors
-/// Returns the reason for the failure, worded for the user.
-pub async fn connect(address: &str) -> Result<(), String> {
+/// Fails if the connection is refused or times out.
+pub async fn connect(address: &str) -> io::Result<()> {
     match tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
-        Ok(connected) => connected.map(drop).map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no response within {} s", CONNECT_TIMEOUT.as_secs())),
+        Ok(connected) => connected.map(drop),
+        Err(_) => {
+            Err(io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", CONNECT_TIMEOUT.as_secs())))
+        }
     }
 }
 

@@ -10,9 +10,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use replica::Replica;
 use state::{Command, CommandOp, RaiseVersionOp, op};
-use tokio_util::sync::CancellationToken;
 
-use crate::grpc::{MasterContext, status};
+use crate::context::MasterContext;
+use crate::status;
 use crate::storage::records;
 
 /// Delay before the leader checks the state version again after an attempt to raise it.
@@ -32,29 +32,20 @@ pub struct StateVersionUpgrader {
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
 }
 
-/// Raises the state version whenever this master leads and all members support a newer one, until `shutdown`.
-pub(crate) async fn run(shared: Arc<MasterContext>, shutdown: CancellationToken) {
-    let (replica, clock) = (shared.replica.clone(), shared.clone());
-    let ask = Box::new(move || query_supported_versions(shared.clone()).boxed());
-    StateVersionUpgrader { replica, newest: state::VERSION, query_members: ask, now: Arc::new(move || clock.now()) }
-        .run(shutdown)
-        .await;
-}
-
 impl StateVersionUpgrader {
-    /// Raises the state version whenever this member leads and all members support a newer one, until `shutdown`.
-    pub async fn run(self, shutdown: CancellationToken) {
-        let mut leadership = self.replica.leadership();
+    /// Creates the upgrader of a running master.
+    pub(crate) fn new(shared: Arc<MasterContext>) -> Self {
+        let (replica, now) = (shared.replica.clone(), shared.now.clone());
+        let query_members = Box::new(move || query_supported_versions(shared.clone()).boxed());
+        Self { replica, newest: state::VERSION, query_members, now }
+    }
+
+    /// Raises the state version whenever all members support a newer one. A leader task. The first check is immediate,
+    /// so that a new cluster uses the newest version from its first object.
+    pub async fn run(self: Arc<Self>) {
         loop {
-            let leads = leadership.borrow_and_update().leading.is_some();
-            let wait = if leads { self.reconcile().await } else { IDLE_INTERVAL };
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(wait) => {}
-                // Check immediately on becoming leader, so that a new cluster uses the newest version from its first
-                // object.
-                changed = leadership.changed() => if changed.is_err() { return },
-            }
+            let delay = self.reconcile().await;
+            tokio::time::sleep(delay).await;
         }
     }
 

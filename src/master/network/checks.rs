@@ -7,7 +7,7 @@ use prost::Message as _;
 use rpc::pb;
 use tokio::net::TcpStream;
 
-use crate::grpc::MasterContext;
+use crate::context::MasterContext;
 use crate::grpc::stream_relay::PeerStreamRelay;
 use crate::sessions::NodeStreamRelay as _;
 

@@ -10,9 +10,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use control::ControlSettings;
 use control::network::{self, GROUP, SYSTEM_NAMESPACE};
-use control::object::{emit, encryption, record};
+use control::object::header::PodHeader;
+use control::object::query;
+use control::object::{encryption, record};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
+use k8s_openapi::api::networking::v1::Ingress;
 use prost::Message as _;
 use rpc::pb::{self, feed_item::Item};
 use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceCost};
@@ -47,12 +50,6 @@ pub struct NetworkFeedItems {
     pub digest: u64,
 }
 
-/// Returns the first 64 bits of the SHA-256 hash of a feed item's key and encoding.
-pub fn digest(key: &str, bytes: &[u8]) -> u64 {
-    let digest = ring::digest::digest(&ring::digest::SHA256, &[key.as_bytes(), b"\0", bytes].concat());
-    digest.as_ref().first_chunk().map_or(0, |first| u64::from_le_bytes(*first))
-}
-
 impl NetworkFeedItems {
     fn set(&mut self, key: &str, item: Option<Item>) {
         let new = item.map(|item| Bytes::from(pb::FeedItem { item: Some(item) }.encode_to_vec()));
@@ -60,7 +57,7 @@ impl NetworkFeedItems {
         if old == new.as_ref() {
             return;
         }
-        self.digest = old.into_iter().chain(&new).fold(self.digest, |all, bytes| all ^ digest(key, bytes));
+        self.digest = old.into_iter().chain(&new).fold(self.digest, |all, bytes| all ^ items::digest(key, bytes));
         match new {
             Some(new) => self.by_key.insert(key.into(), new),
             None => self.by_key.remove(key),
@@ -142,9 +139,9 @@ fn byte_charge(current: &Record, bytes: usize) -> FeedObjectCost {
 
 /// Returns a pod's IP addresses, separated by commas. The result is empty for a terminated or host-network pod.
 fn addresses(pod: &Record) -> &str {
-    match emit::field(pod, "status.podIPs") {
-        _ if emit::is_finished(pod) || emit::field(pod, "spec.hostNetwork") == "true" => "",
-        "" => emit::field(pod, "status.podIP"),
+    match PodHeader::new(pod).pod_ips() {
+        _ if PodHeader::new(pod).is_finished() || PodHeader::new(pod).uses_host_network() => "",
+        "" => PodHeader::new(pod).pod_ip(),
         all => all,
     }
 }
@@ -154,9 +151,9 @@ pub fn depends_on(event: &ChangeEvent) -> bool {
     match (event.key.group.as_str(), event.key.resource.as_str()) {
         ("", "pods") => {
             event.old.iter().chain(&event.new).any(|pod| !addresses(pod).is_empty())
-                && emit::changes(event, |pod| (addresses(pod), &pod.header.labels))
+                && query::changes(event, |pod| (addresses(pod), &pod.header.labels))
         }
-        ("", "namespaces") => emit::changes(event, |namespace| &namespace.header.labels),
+        ("", "namespaces") => query::changes(event, |namespace| &namespace.header.labels),
         ("", "secrets") | (GROUP, "ingressclasses") => true,
         other => SOURCES.contains(&other),
     }
@@ -240,7 +237,7 @@ impl NetworkFeedCompiler {
     /// Compiles one object. After a panic it counts as absent, except for a policy, which then allows nothing.
     fn compile(&mut self, state: &State, key: &Key) {
         let current = state.get(key).map(|current| &**current);
-        if super::catch_panic(key, || self.compile_version(state, key, current)).is_none() {
+        if super::panic_isolation::catch_panic(key, || self.compile_version(state, key, current)).is_none() {
             if key.resource != "networkpolicies" {
                 self.compile_version(state, key, None);
             }
@@ -356,10 +353,12 @@ impl NetworkFeedCompiler {
     }
 
     fn compile_ingress(&mut self, state: &State, key: &Key, current: Option<&Record>) {
-        let object = current.map(record::parse).filter(|ingress| network::is_builtin_ingress(state, ingress));
-        let item = object.as_ref().map(items::ingress);
+        // A damaged Ingress gets no routes. The Ingress controller reports it.
+        let object = current.and_then(|current| record::read::<Ingress>(current).ok());
+        let object = object.filter(|ingress| network::is_builtin_ingress(state, ingress));
+        let item = object.as_ref().map(|ingress| items::ingress(ingress.raw()));
         let charge = current.zip(item.as_ref()).map(|(current, item)| {
-            let hosts = object.as_ref().map_or(0, |object| control::object::json::items(object, "spec.rules").len())
+            let hosts = object.as_ref().and_then(|ingress| ingress.spec.as_ref()?.rules.as_ref()).map_or(0, Vec::len)
                 + item.tls.iter().map(|tls| 1 + tls.hosts.len()).sum::<usize>();
             byte_charge(current, item.encoded_len() + (item.paths.len() + hosts) * ROUTE_OVERHEAD_BYTES)
         });
@@ -394,8 +393,9 @@ impl NetworkFeedCompiler {
     fn compile_secret(&mut self, key: &Key, current: Option<&Record>) {
         let item = current.filter(|_| self.secret_users.contains_key(key)).and_then(|secret| {
             let decrypted = encryption::decrypt_record(secret, self.settings.encryptor.as_deref());
-            let decrypted =
-                decrypted.inspect_err(|reason| tracing::error!(%key, reason, "failed to decrypt a TLS Secret")).ok()?;
+            let decrypted = decrypted
+                .inspect_err(|reason| tracing::error!(%key, %reason, "failed to decrypt a TLS Secret"))
+                .ok()?;
             items::key_pair(&record::parse(&decrypted))
         });
         let charge = current.zip(item.as_ref()).map(|(current, item)| byte_charge(current, item.encoded_len()));
@@ -431,7 +431,7 @@ mod tests {
             5 => (GROUP, "ingressclasses", json!({"spec": {"controller": network::INGRESS_CONTROLLER}})),
             _ => ("", "secrets", json!({"data": {"tls.crt": "YQ==", "tls.key": "Yg=="}})),
         };
-        let kind = emit::kind(group, resource).expect("a kind");
+        let kind = objects::Kinds::builtin().by_resource(group, resource).expect("a kind");
         let (uid, labels) =
             (record::key(kind, namespace, name).to_string(), json!({"is": one, "kubernetes.io/service-name": one}));
         object["metadata"] = json!({"namespace": namespace, "name": name, "uid": uid, "labels": labels});

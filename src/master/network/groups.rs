@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use control::network::{INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use control::object::json::{items, text};
-use control::object::{emit, record};
+use control::object::query;
+use control::object::record;
 use objects::meta;
 use objects::selector::LabelSelector;
 use prost::Message as _;
@@ -24,6 +25,29 @@ const MAX_POLICY_BYTES: usize = 1 << 20;
 const MAX_POLICY_GROUPS: usize = 1024;
 /// Maximum number of selector requirements in `spec.podSelector`, or in both selectors of one peer.
 const MAX_REQUIREMENTS: usize = 32;
+
+/// The reason why a NetworkPolicy allows nothing. The message completes a sentence in a Warning Event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PolicyLimitError {
+    /// The policy's own selector is too long.
+    #[error("spec.podSelector has more than {MAX_REQUIREMENTS} requirements")]
+    PodSelector,
+    /// The selectors of one peer are too long.
+    #[error("the selectors of a peer have more than {MAX_REQUIREMENTS} requirements")]
+    PeerSelector,
+    /// The compiled policy is too large.
+    #[error("spec exceeds {MAX_POLICY_BYTES} bytes when compiled")]
+    Bytes,
+    /// The policy has too many peer groups.
+    #[error("spec has more than {MAX_POLICY_GROUPS} distinct peers and named ports")]
+    Groups,
+    /// The policy does not fit into what older policies have left of a budget of the namespace.
+    #[error("the policies of its namespace exceed {limit} {unit}")]
+    Namespace { limit: usize, unit: &'static str },
+    /// Compiling the policy panicked.
+    #[error("an internal error occurred")]
+    Panicked,
+}
 
 /// The set of pods that a NetworkPolicy peer or named port selects.
 #[derive(Clone)]
@@ -66,7 +90,7 @@ impl PolicyPeerGroup {
 
     fn includes_namespace(&self, state: &State, namespace: &str) -> bool {
         match self.namespace.as_str() {
-            "" => state.get(&Key::namespace(namespace)).is_some_and(|home| emit::is_selected(&self.namespaces, home)),
+            "" => state.get(&Key::namespace(namespace)).is_some_and(|home| query::is_selected(&self.namespaces, home)),
             own => own == namespace,
         }
     }
@@ -74,7 +98,7 @@ impl PolicyPeerGroup {
     /// Returns the pods that match the group's selectors, without checking the named port.
     pub fn candidates(&self, state: &State) -> Vec<Key> {
         let homes = state.list("", "namespaces", None).filter(|(home, _)| self.includes_namespace(state, &home.name));
-        let pods = homes.flat_map(|(home, _)| emit::selected(state, ("", "pods"), &home.name, &self.pods));
+        let pods = homes.flat_map(|(home, _)| query::selected(state, ("", "pods"), &home.name, &self.pods));
         pods.map(|(key, _)| key.clone()).collect()
     }
 
@@ -82,7 +106,7 @@ impl PolicyPeerGroup {
     /// the caller must have matched the name.
     pub fn selects(&self, home: Option<&Record>, labels: &BTreeMap<&str, &str>) -> bool {
         self.pods.matches_with(|label| labels.get(label).copied())
-            && (!self.namespace.is_empty() || home.is_some_and(|home| emit::is_selected(&self.namespaces, home)))
+            && (!self.namespace.is_empty() || home.is_some_and(|home| query::is_selected(&self.namespaces, home)))
     }
 
     /// Returns whether the group selects the Ingress proxies, which policies see as pods in `kube-system` with one
@@ -117,12 +141,12 @@ pub fn deny_all(policy: &Value) -> pb::Policy {
 /// Compiles a NetworkPolicy, in time linear in its size.
 ///
 /// # Errors
-/// Returns a phrase that names the limit that the policy exceeds.
-pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPolicy, String> {
+/// Returns the limit that the policy exceeds.
+pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPolicy, PolicyLimitError> {
     let (namespace, spec) = (meta::namespace(policy), &policy["spec"]);
     let (own, anywhere) = (PolicyPeerGroup::new(namespace, spec), PolicyPeerGroup::new("", &Value::Null));
     if own.pods.requirements.len() > MAX_REQUIREMENTS {
-        return Err(format!("spec.podSelector has more than {MAX_REQUIREMENTS} requirements"));
+        return Err(PolicyLimitError::PodSelector);
     }
     let (mut item, mut compiled) = (deny_all(policy), CompiledNetworkPolicy::default());
     for (direction, field, peers, servers) in
@@ -140,31 +164,31 @@ pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPo
 }
 
 impl CompiledNetworkPolicy {
-    fn add_bytes(&mut self, bytes: usize) -> Result<(), String> {
+    fn add_bytes(&mut self, bytes: usize) -> Result<(), PolicyLimitError> {
         self.bytes += bytes;
         if self.bytes > MAX_POLICY_BYTES {
-            return Err(format!("spec exceeds {MAX_POLICY_BYTES} bytes when compiled"));
+            return Err(PolicyLimitError::Bytes);
         }
         Ok(())
     }
 
     /// Adds a peer group to the policy and returns its ID.
-    fn add_group(&mut self, group: PolicyPeerGroup) -> Result<u64, String> {
+    fn add_group(&mut self, group: PolicyPeerGroup) -> Result<u64, PolicyLimitError> {
         if group.namespaces.requirements.len() + group.pods.requirements.len() > MAX_REQUIREMENTS {
-            return Err(format!("the selectors of a peer have more than {MAX_REQUIREMENTS} requirements"));
+            return Err(PolicyLimitError::PeerSelector);
         }
         let port = group.port.as_ref().map(|(name, protocol)| format!("{name}/{}", protocol.as_str_name()));
         let definition = format!("{}|{}|{}", group.namespaces, group.pods, port.unwrap_or_default());
         self.add_bytes(definition.len())?;
-        let id = super::compile::digest(&group.namespace, definition.as_bytes());
+        let id = super::items::digest(&group.namespace, definition.as_bytes());
         self.groups.insert(id, Arc::new(group));
         if self.groups.len() > MAX_POLICY_GROUPS {
-            return Err(format!("spec has more than {MAX_POLICY_GROUPS} distinct peers and named ports"));
+            return Err(PolicyLimitError::Groups);
         }
         Ok(id)
     }
 
-    fn peers(&mut self, state: &State, namespace: &str, peers: &[Value]) -> Result<pb::PolicyRule, String> {
+    fn peers(&mut self, state: &State, namespace: &str, peers: &[Value]) -> Result<pb::PolicyRule, PolicyLimitError> {
         let mut rule = pb::PolicyRule { anyone: peers.is_empty(), ..Default::default() };
         for peer in peers {
             if let Some(block) = peer.get("ipBlock") {
@@ -178,7 +202,7 @@ impl CompiledNetworkPolicy {
         Ok(rule)
     }
 
-    fn port(&mut self, port: &Value, servers: &PolicyPeerGroup) -> Result<pb::PolicyPort, String> {
+    fn port(&mut self, port: &Value, servers: &PolicyPeerGroup) -> Result<pb::PolicyPort, PolicyLimitError> {
         let (protocol, first) = (protocol(port), number(port, "port"));
         let last = if first == 0 { u16::MAX.into() } else { first.max(number(port, "endPort")) };
         let named =

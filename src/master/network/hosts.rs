@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use control::network::ingress_claims::{
     self, CERTIFICATE_PREFIX, DEFAULT_BACKEND, IngressClaims, SHARE_ANNOTATION, UNRECORDED,
 };
-use objects::meta;
+use k8s_openapi::api::networking::v1::Ingress;
+use objects::typed;
 use rpc::pb;
-use serde_json::Value;
 use state::{Key, Revision};
 
 /// A compiled Ingress with the hosts and paths that it claims and the namespaces that it shares them with.
@@ -59,8 +59,9 @@ fn covering_names(name: &str) -> Vec<String> {
 
 impl IngressWithHostClaims {
     /// Reads the claims of an Ingress. `item` is its compiled form, and `created` the revision of its creation.
-    pub fn new(ingress: &Value, item: pb::Ingress, created: Revision) -> Self {
-        let namespaces = meta::annotation(ingress, SHARE_ANNOTATION).split_terminator(',');
+    pub fn new(ingress: &Ingress, item: pb::Ingress, created: Revision) -> Self {
+        let namespaces =
+            typed::annotation(&ingress.metadata, SHARE_ANNOTATION).unwrap_or_default().split_terminator(',');
         let shared_with = namespaces.map(|namespace| namespace.trim().to_owned()).collect();
         Self { item, created, claims: ingress_claims::claims(ingress), shared_with }
     }

@@ -7,7 +7,9 @@ use control::admission::node_restriction::WIREGUARD_KEY;
 use control::controllers::network::load_balancer;
 use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use control::object::json::{at, entry, int, items, text};
+use k8s_openapi::api::core::v1::Service;
 use objects::meta;
+use objects::typed::TypedJson as _;
 use rpc::pb;
 use serde_json::Value;
 
@@ -85,6 +87,8 @@ pub fn service(service: &Value, settings: &network::NetworkSettings) -> pb::Serv
         let older = meta::annotation(service, "service.beta.kubernetes.io/load-balancer-source-ranges");
         source_ranges.extend(older.split_terminator(',').map(|range| range.trim().to_owned()));
     }
+    let is_from_pool = !balanced_ips.is_empty()
+        && Service::from_json(service).is_ok_and(|service| load_balancer::is_from_pool(&service));
     pb::Service {
         cluster_ips: strings(spec, "clusterIPs").into_iter().filter(|ip| ip != "None").collect(),
         external_name: if spec["type"] == "ExternalName" { text(spec, "externalName").into() } else { String::new() },
@@ -93,7 +97,7 @@ pub fn service(service: &Value, settings: &network::NetworkSettings) -> pb::Serv
             .into_iter()
             .filter(|ip| settings.external_ips.contains(ip))
             .collect(),
-        floating_ips: if load_balancer::is_from_pool(service) { balanced_ips.clone() } else { Vec::new() },
+        floating_ips: if is_from_pool { balanced_ips.clone() } else { Vec::new() },
         balanced_ips,
         source_ranges,
         internal_local: spec["internalTrafficPolicy"] == "Local",
@@ -171,4 +175,10 @@ pub fn key_pair(secret: &Value) -> Option<pb::KeyPair> {
     let pem =
         |name| String::from_utf8(base64::prelude::BASE64_STANDARD.decode(entry(secret, "data", name)?).ok()?).ok();
     Some(pb::KeyPair { certificate_pem: pem("tls.crt")?, key_pem: pem("tls.key")? })
+}
+
+/// Returns the first 64 bits of the SHA-256 hash of a feed item's key and encoding.
+pub fn digest(key: &str, bytes: &[u8]) -> u64 {
+    let digest = ring::digest::digest(&ring::digest::SHA256, &[key.as_bytes(), b"\0", bytes].concat());
+    digest.as_ref().first_chunk().map_or(0, |first| u64::from_le_bytes(*first))
 }

@@ -17,6 +17,7 @@ mod compile;
 mod groups;
 mod hosts;
 mod items;
+mod panic_isolation;
 mod policies;
 #[cfg(test)]
 mod tests;
@@ -24,19 +25,19 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::{Arc, Once};
 
-use control::ReconcileContext;
-use control::object::emit::{self, EventSpec};
+use control::object::event::{self, EventSpec};
 use control::object::record;
+use control::{ReconcileContext, WriteIntent};
 use rpc::pb;
-use state::{Command, Key, Revision, State};
+use state::{Key, Revision, State};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::grpc::MasterContext;
+use crate::context::MasterContext;
 use crate::grpc::node::NodeGrpcService;
-use crate::sessions::NodeWriteClass;
+use crate::sessions::{NodeWriteClass, StoreQuotaUse};
 use compile::{NetworkFeedCompiler, NetworkFeedItems, NetworkFeedWarning};
 
 /// Maximum number of the feed compiler's Warning Events that wait to be written.
@@ -159,11 +160,10 @@ impl NetworkFeedPublisher {
             let (state, mut cx) = (self.shared.replica.local_state(), self.shared.sessions.context());
             let event = tokio::task::spawn_blocking(move || {
                 let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message: &message };
-                let event = emit::record_event_once(&state, &record::parse(state.get(&key)?), &notice, &mut cx)?;
-                Some(Command { time_ms: cx.now_ms(), ..event })
+                event::record_event_once(&state, &record::parse(state.get(&key)?), &notice, &mut cx)
             });
             if let Ok(Some(event)) = event.await
-                && let Err(error) = self.shared.replica.propose(event).await
+                && let Err(error) = self.shared.sessions.write_for_node(event, StoreQuotaUse::Normal).await
             {
                 tracing::warn!(%error, reason, "failed to write an Event of the network feed");
             }
@@ -235,20 +235,19 @@ impl NetworkFeedPublisher {
                 sessions.record_traffic(node, uid, traffic);
             }
             let mut cx = sessions.context();
-            let time_ms = cx.now_ms();
             if let Some(event) =
                 report.problem.and_then(|problem| problem_event(&replica.local_state(), node, &problem, &mut cx))
-                && sessions.try_charge(node, NodeWriteClass::Event, prost::Message::encoded_len(&event))
+                && sessions.try_charge(node, NodeWriteClass::Event, event.bytes() as usize)
             {
                 // Ignore errors: the proxy reports the problem again for as long as it lasts.
-                let _ = replica.propose(Command { time_ms, ..event }).await;
+                let _ = sessions.write_for_node(event, StoreQuotaUse::Normal).await;
             }
             if !report.wireguard_key.is_empty() {
                 wireguard_key = report.wireguard_key;
             }
             if let Some(update) = sessions.record_wireguard_key(node, &wireguard_key) {
-                replica
-                    .propose(Command { time_ms, ..update })
+                sessions
+                    .write_for_node(update, StoreQuotaUse::Normal)
                     .await
                     .ok()
                     .filter(|outcome| outcome.rejection.is_none())?;
@@ -257,19 +256,9 @@ impl NetworkFeedPublisher {
     }
 }
 
-/// Runs the compilation of one object. Returns `None` if it panics.
-fn catch_panic<T>(key: &Key, work: impl FnOnce() -> T) -> Option<T> {
-    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-    if result.is_err() {
-        tracing::error!(%key, "compiling an object for the network feed panicked");
-        metrics::counter!("hactl_panics_total", "component" => "network").increment(1);
-    }
-    result.ok()
-}
-
-/// Returns the command that records a Warning Event for a proxy's problem. Identical problems from several nodes become
+/// Returns the intent to record a Warning Event for a proxy's problem. Identical problems from several nodes become
 /// one Event.
-fn problem_event(state: &State, node: &str, problem: &pb::Problem, cx: &mut ReconcileContext) -> Option<Command> {
+fn problem_event(state: &State, node: &str, problem: &pb::Problem, cx: &mut ReconcileContext) -> Option<WriteIntent> {
     let key = match Vec::from_iter(problem.about.split('/'))[..] {
         ["service", namespace, name] => Key::new("", "services", namespace, name),
         ["policy", namespace, name] => Key::new(control::network::GROUP, "networkpolicies", namespace, name),
@@ -279,5 +268,5 @@ fn problem_event(state: &State, node: &str, problem: &pb::Problem, cx: &mut Reco
     let [reason, message] =
         [&problem.reason, &problem.message].map(|text| &text[..text.floor_char_boundary(MAX_EVENT_TEXT_BYTES)]);
     let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message };
-    emit::record_event_once(state, &record::parse(state.get(&key)?), &notice, cx)
+    event::record_event_once(state, &record::parse(state.get(&key)?), &notice, cx)
 }

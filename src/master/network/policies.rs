@@ -12,7 +12,7 @@ use rpc::pb;
 use state::{Key, Record, Revision, State};
 
 use super::budget::ITEM_OVERHEAD_BYTES;
-use super::groups::{self, CompiledNetworkPolicy, NamedPorts, PolicyPeerGroup, PolicyPeerGroups};
+use super::groups::{self, CompiledNetworkPolicy, NamedPorts, PolicyLimitError, PolicyPeerGroup, PolicyPeerGroups};
 
 /// Maximum compiled size of all NetworkPolicies of one namespace, in bytes.
 const MAX_NAMESPACE_BYTES: usize = 4 << 20;
@@ -31,14 +31,14 @@ const MAX_SEARCHED_GROUPS: usize = 8;
 enum PolicyBudgetDecision {
     Admitted,
     /// The policy isolates its pods and allows nothing, for the given reason.
-    DenyAll(String),
+    DenyAll(PolicyLimitError),
     /// Not even the policy's selector fits the budget, so all pods of the namespace are isolated instead.
     Omitted,
 }
 
 struct TrackedNetworkPolicy {
     created: Revision,
-    compiled: Result<CompiledNetworkPolicy, String>,
+    compiled: Result<CompiledNetworkPolicy, PolicyLimitError>,
     deny_all: pb::Policy,
     /// The budget decision for this policy, or `None` until the budgets are next applied.
     decision: Option<PolicyBudgetDecision>,
@@ -84,8 +84,8 @@ struct PolicyBudgetUsage {
 }
 
 impl PolicyBudgetUsage {
-    fn admit(&mut self, policy: &CompiledNetworkPolicy) -> Result<(), String> {
-        let exceeds = |limit: usize, unit: &str| Err(format!("the policies of its namespace exceed {limit} {unit}"));
+    fn admit(&mut self, policy: &CompiledNetworkPolicy) -> Result<(), PolicyLimitError> {
+        let exceeds = |limit, unit| Err(PolicyLimitError::Namespace { limit, unit });
         let bytes = self.bytes + policy.bytes + ITEM_OVERHEAD_BYTES;
         if bytes > MAX_NAMESPACE_BYTES {
             return exceeds(MAX_NAMESPACE_BYTES, "bytes");
@@ -104,7 +104,7 @@ impl PolicyBudgetUsage {
     }
 
     fn decide(&mut self, entry: &TrackedNetworkPolicy) -> PolicyBudgetDecision {
-        let admitted = entry.compiled.as_ref().map_err(Clone::clone).and_then(|policy| self.admit(policy));
+        let admitted = entry.compiled.as_ref().map_err(|error| *error).and_then(|policy| self.admit(policy));
         let Err(reason) = admitted else { return PolicyBudgetDecision::Admitted };
         let bytes = self.bytes + entry.deny_all.encoded_len() + ITEM_OVERHEAD_BYTES;
         if bytes > MAX_NAMESPACE_BYTES {
@@ -166,8 +166,8 @@ impl NetworkPolicyIndex {
             return;
         };
         let policy = record::parse(current);
-        let compiled = super::catch_panic(key, || groups::compile_policy(state, &policy));
-        let compiled = compiled.unwrap_or_else(|| Err("an internal error occurred".to_owned()));
+        let compiled = super::panic_isolation::catch_panic(key, || groups::compile_policy(state, &policy));
+        let compiled = compiled.unwrap_or(Err(PolicyLimitError::Panicked));
         let entry = TrackedNetworkPolicy {
             created: current.created,
             compiled,

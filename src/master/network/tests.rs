@@ -6,7 +6,7 @@ use control::network::{GROUP, INGRESS_CONTROLLER};
 use prost::Message as _;
 use rpc::pb::feed_item::Item;
 use serde_json::{Value, json};
-use state::{CommandOp, RaftEntryId};
+use state::{Command, CommandOp, RaftEntryId};
 
 use super::*;
 
@@ -51,13 +51,14 @@ impl NetworkFeedFixture {
     fn store(&mut self, group: &str, resource: &str, mut object: Value) {
         object["metadata"]["uid"] =
             format!("{resource}/{}/{}", objects::meta::namespace(&object), objects::meta::name(&object)).into();
-        let kind = emit::kind(group, resource).expect("a kind");
+        let kind = objects::Kinds::builtin().by_resource(group, resource).expect("a kind");
         self.apply(CommandOp::put(record::put(kind, &object).expect("complete")));
     }
 
     /// Creates or replaces an Ingress as the API does.
     fn admit(&mut self, name: &str, ingress: Value) {
-        let (kind, mut object) = (emit::kind(GROUP, "ingresses").expect("a kind"), named(name, ingress));
+        let (kind, mut object) =
+            (objects::Kinds::builtin().by_resource(GROUP, "ingresses").expect("a kind"), named(name, ingress));
         let key = record::key(kind, objects::meta::namespace(&object), objects::meta::name(&object));
         let old = self.root.get(&key).map(|old| record::parse(old));
         let mut request = admission::AdmissionRequest {
@@ -236,7 +237,7 @@ fn endpoints_lead_neither_to_the_node_itself_nor_into_a_metric() {
 
 #[test]
 fn a_panic_fails_one_object() {
-    assert_eq!(catch_panic(&Key::default(), || -> u8 { panic!("a fault") }), None);
+    assert_eq!(panic_isolation::catch_panic(&Key::default(), || -> u8 { panic!("a fault") }), None);
 }
 
 #[test]

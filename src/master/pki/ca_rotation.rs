@@ -22,12 +22,12 @@ use rpc::pki::files::CaGeneration;
 use rpc::pki::{CaBundles, CertificateAuthorities, PkiError, inspect};
 use state::State;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
-use crate::grpc::{MasterContext, status};
-use crate::pki::rotation::RotationProgressReporter;
+use crate::context::MasterContext;
+use crate::pki::rotation_state::RotationProgressReporter;
 use crate::pki::trust::CaGenerations;
+use crate::status;
 use crate::storage::records;
 
 /// Timeout for all masters and nodes to complete one step of a CA rotation.
@@ -322,15 +322,12 @@ pub async fn renew_locally(shared: &MasterContext) -> Result<Vec<String>, Status
     Ok(shared.sessions.nodes())
 }
 
-/// While this master leads, periodically sends the current CAs to members that lack them, such as one that joined
-/// during a rotation.
-pub async fn run(shared: Arc<MasterContext>, shutdown: CancellationToken) {
+/// Periodically sends the current CAs to members that lack them, such as one that joined during a rotation. A leader
+/// task.
+pub async fn run(shared: Arc<MasterContext>) {
     loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(RESYNC_INTERVAL) => {}
-        }
-        if shared.replica.leadership().borrow().leading.is_none() || shared.rotations.is_in_progress() {
+        tokio::time::sleep(RESYNC_INTERVAL).await;
+        if shared.rotations.is_in_progress() {
             continue;
         }
         if let Err(status) = sync_members(&shared).await {

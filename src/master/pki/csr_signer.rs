@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use control::auth::csr::{ClientCertificateParams, ClientCertificateSigner, CsrSubject};
+use control::auth::csr::{ClientCertificateParams, ClientCertificateSigner, CsrSubject, SignerError};
 use jiff::Timestamp;
 use rpc::pki::request::{self, CertificateKeyUsages};
 
@@ -12,12 +12,12 @@ use crate::pki::trust::MasterCertificateManager;
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(600);
 
 impl ClientCertificateSigner for MasterCertificateManager {
-    fn subject(&self, request: &str) -> Result<CsrSubject, String> {
-        let subject = request::subject(request).map_err(|error| error.to_string())?;
+    fn subject(&self, request: &str) -> Result<CsrSubject, SignerError> {
+        let subject = request::subject(request)?;
         Ok(CsrSubject { user: subject.name, groups: subject.organizations })
     }
 
-    fn issue(&self, order: &ClientCertificateParams<'_>, now: Timestamp) -> Result<String, String> {
+    fn issue(&self, order: &ClientCertificateParams<'_>, now: Timestamp) -> Result<String, SignerError> {
         let max_ttl = self.max_user_certificate_ttl();
         let ttl = order.lifetime.map_or(max_ttl, |ttl| ttl.max(MIN_CERTIFICATE_TTL).min(max_ttl));
         let uses = CertificateKeyUsages {
@@ -25,6 +25,6 @@ impl ClientCertificateSigner for MasterCertificateManager {
             key_encipherment: order.key_encipherment,
         };
         let signed = self.signing_cas().issue_requested(order.request, uses, ttl, now.as_second());
-        signed.map_err(|error| error.to_string())
+        Ok(signed?)
     }
 }

@@ -1,5 +1,4 @@
-//! Encryption at rest: the keys that encrypt Secrets and token signing keys. Every master stores them outside its
-//! databases, and the replicated state names the active key.
+//! Rotates and distributes the keys that encrypt Secrets and token signing keys at rest. Runs on the leader.
 //!
 //! ```text
 //! rotate: new key ─▶ every master has it on disk ─▶ it becomes active ─▶ every Secret is re-encrypted
@@ -10,22 +9,19 @@
 //! **Invariant:** a key becomes active only when all members hold it, and is deleted only when no readable version
 //! needs it.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use control::object::encryption::{self, SecretEncryptor};
-use replica::Replica;
+use control::object::encryption;
 use rpc::pb;
 use rpc::peer::PeerTrafficClass;
-use rpc::pki::{DataEncryptionKeys, PkiDir, PkiError};
 use state::{Command, CommandOp, Precondition, State};
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
-use crate::grpc::{MasterContext, status};
-use crate::pki::rotation::RotationProgressReporter;
+use crate::context::MasterContext;
+use crate::pki::rotation_state::RotationProgressReporter;
 use crate::pki::token_signing;
+use crate::status;
 use crate::storage::records;
 
 /// Interval at which the leader checks for an unfinished encryption key rotation.
@@ -34,122 +30,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECKS_PER_MEMBER_QUERY: u32 = 12;
 /// Timeout for installing encryption keys on another master.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The keys with which this master encrypts and decrypts Secrets at rest.
-#[derive(Debug)]
-pub struct EncryptionKeyring {
-    dir: PkiDir,
-    keys: ArcSwap<DataEncryptionKeys>,
-    store: OnceLock<KeyringReplica>,
-    writing: Mutex<()>,
-}
-
-struct KeyringReplica(Replica);
-
-impl std::fmt::Debug for KeyringReplica {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("KeyringReplica")
-    }
-}
-
-impl EncryptionKeyring {
-    /// Loads the encryption keys from the PKI directory.
-    ///
-    /// # Errors
-    /// Fails if the key file is corrupt.
-    pub fn load(dir: PkiDir) -> Result<Arc<Self>, PkiError> {
-        let keys = ArcSwap::from_pointee(dir.data_keys()?);
-        Ok(Arc::new(Self { dir, keys, store: OnceLock::new(), writing: Mutex::default() }))
-    }
-
-    /// Attaches the replica whose state names the active encryption key from now on.
-    pub fn attach_replica(&self, replica: Replica) {
-        let _ = self.store.set(KeyringReplica(replica));
-    }
-
-    /// Returns the IDs of all encryption keys that this master holds.
-    pub fn ids(&self) -> Vec<String> {
-        self.keys.load().ids().map(str::to_owned).collect()
-    }
-
-    /// Returns the ID of the active encryption key: the one that the state names, or else the cluster's first key.
-    /// `None` if the cluster has no keys.
-    pub fn active(&self) -> Option<String> {
-        let named = self.store.get().and_then(|store| records::active_key(&store.0.local_state()));
-        named.or_else(|| Some(self.keys.load().active().to_owned()).filter(|id| !id.is_empty()))
-    }
-
-    /// Serializes all encryption keys and the ID of the active one, for a joining master or a snapshot.
-    ///
-    /// # Errors
-    /// Fails if serialization fails, which does not happen in practice.
-    pub fn to_json(&self) -> Result<Vec<u8>, PkiError> {
-        let mut keys = DataEncryptionKeys::clone(&self.keys.load());
-        if let Some(active) = self.active() {
-            keys.activate(&active);
-        }
-        keys.to_json()
-    }
-
-    /// Modifies the encryption keys, writing them to disk before they take effect. Blocks.
-    fn update(&self, change: impl FnOnce(&mut DataEncryptionKeys) -> Result<(), PkiError>) -> Result<(), PkiError> {
-        let _one_at_a_time = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = self.keys.load_full();
-        let mut keys = DataEncryptionKeys::clone(&before);
-        change(&mut keys)?;
-        if keys != *before {
-            self.dir.write_data_keys(&keys)?;
-            self.keys.store(Arc::new(keys));
-        }
-        Ok(())
-    }
-
-    /// Generates and stores a new encryption key without activating it, and returns its ID.
-    async fn generate_key(self: &Arc<Self>) -> Result<String, Status> {
-        let keys = self.clone();
-        let added = tokio::task::spawn_blocking(move || {
-            let mut fresh = String::new();
-            keys.update(|keys| keys.add_random_key().map(|id| fresh = id)).map(|()| fresh)
-        });
-        flatten_task_result(added.await)
-    }
-
-    /// Adds the encryption keys sent by the leader. If `only` is not empty, deletes all keys except that one.
-    ///
-    /// # Errors
-    /// Fails if the keys are invalid or cannot be written.
-    pub async fn install(self: &Arc<Self>, json: bytes::Bytes, only: String) -> Result<(), Status> {
-        let keys = self.clone();
-        let installed = tokio::task::spawn_blocking(move || {
-            let theirs = DataEncryptionKeys::from_json(&json)?;
-            keys.update(|keys| {
-                keys.merge(&theirs);
-                if !only.is_empty() {
-                    keys.keep_only(&only);
-                }
-                Ok(())
-            })
-        });
-        flatten_task_result(installed.await)
-    }
-}
-
-fn flatten_task_result<T>(work: Result<Result<T, PkiError>, tokio::task::JoinError>) -> Result<T, Status> {
-    let internal = |error: String| Status::internal(error);
-    work.map_err(|error| internal(error.to_string()))?.map_err(|error| internal(error.to_string()))
-}
-
-impl SecretEncryptor for EncryptionKeyring {
-    fn encrypt(&self, place: &str, plain: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
-        let Some(active) = self.active() else { return Ok(None) };
-        let blob = self.keys.load().encrypt(&active, place, plain).map_err(|error| error.to_string())?;
-        Ok(Some((active, blob)))
-    }
-
-    fn decrypt(&self, key: &str, place: &str, blob: &[u8]) -> Result<Vec<u8>, String> {
-        self.keys.load().decrypt(key, place, blob).map_err(|error| error.to_string())
-    }
-}
 
 /// Rotates the encryption key and re-encrypts all Secrets. Runs on the leader.
 ///
@@ -199,7 +79,8 @@ async fn reencrypt_secrets(shared: &MasterContext) -> Result<usize, Status> {
             return Ok(count);
         }
         for (key, record) in remaining {
-            let put = encryption::reencrypt(&record, &*shared.keys).map_err(Status::internal)?;
+            let put =
+                encryption::reencrypt(&record, &*shared.keys).map_err(|error| Status::internal(error.to_string()))?;
             let Some(put) = put else { return Ok(count) };
             let command = Command {
                 preconditions: vec![Precondition::revision(key, record.revision)],
@@ -243,17 +124,11 @@ async fn install(shared: &MasterContext, member: &pb::MemberInfo, only: &str) ->
     Ok(())
 }
 
-/// While this master leads, completes interrupted key rotations and sends encryption keys to members that lack them.
-pub async fn run(shared: Arc<MasterContext>, shutdown: CancellationToken) {
+/// Completes interrupted key rotations and sends encryption keys to members that lack them. A leader task.
+pub async fn run(shared: Arc<MasterContext>) {
     let mut round = 0_u32;
     loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
-        }
-        if shared.replica.leadership().borrow().leading.is_none() {
-            continue;
-        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
         round = round.wrapping_add(1);
         if let Err(status) = reconcile_keys(&shared, round.is_multiple_of(CHECKS_PER_MEMBER_QUERY)).await {
             tracing::warn!(message = status.message(), "failed to reconcile Secret encryption keys; will retry");

@@ -2,7 +2,6 @@
 //! Any master accepts the request. The leader runs one rotation at a time and streams its progress.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -12,7 +11,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::grpc::MasterContext;
+use crate::context::MasterContext;
+use crate::pki::rotation_state::RotationProgressReporter;
 use crate::pki::{ca_rotation, encryption_keys, token_signing};
 
 /// The stream of progress messages of a key or CA rotation.
@@ -21,29 +21,6 @@ pub type RotationProgressStream = BoxStream<'static, Result<pb::Progress, Status
 /// Maximum number of unread progress messages of a rotation. The rotation does not wait for a client that has
 /// disconnected.
 const MAX_PENDING_STEPS: usize = 64;
-
-/// Ensures that at most one key or CA rotation runs at a time.
-#[derive(Debug, Default)]
-pub struct RotationLock(AtomicBool);
-
-impl RotationLock {
-    /// Returns whether a key or CA rotation is running on this master.
-    pub fn is_in_progress(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// Sends the progress of a rotation to the client that requested it.
-pub struct RotationProgressReporter(mpsc::Sender<Result<pb::Progress, Status>>);
-
-impl RotationProgressReporter {
-    /// Logs a rotation step and sends it to the client.
-    pub async fn report(&self, step: String) {
-        tracing::info!(step, "rotation");
-        // The rotation continues even if the client has disconnected.
-        let _ = self.0.send(Ok(pb::Progress { step, done: false })).await;
-    }
-}
 
 /// Starts a rotation on this master if it leads, or else forwards the request to the leader.
 ///
@@ -69,14 +46,13 @@ pub fn rotate_as_leader(shared: &Arc<MasterContext>, what: What) -> Result<Rotat
     if shared.replica.leadership().borrow().leading.is_none() {
         return Err(Status::failed_precondition("this master is not the leader; try again"));
     }
-    if shared.rotations.0.swap(true, Ordering::AcqRel) {
+    let Some(guard) = shared.rotations.try_lock() else {
         return Err(Status::failed_precondition("another rotation is in progress; wait until it has finished"));
-    }
+    };
     let (sender, steps) = mpsc::channel(MAX_PENDING_STEPS);
     let runtime = shared.runtime.clone();
     let shared = shared.clone();
     runtime.spawn(async move {
-        let guard = RotationLockGuard(&shared.rotations);
         let progress = RotationProgressReporter(sender.clone());
         let result = match what {
             What::DataKey => encryption_keys::rotate(&shared, &progress).await,
@@ -97,13 +73,4 @@ pub fn rotate_as_leader(shared: &Arc<MasterContext>, what: What) -> Result<Rotat
         let _ = sender.send(last).await;
     });
     Ok(ReceiverStream::new(steps).boxed())
-}
-
-/// Releases the `RotationLock` on drop, however the rotation ends.
-struct RotationLockGuard<'a>(&'a RotationLock);
-
-impl Drop for RotationLockGuard<'_> {
-    fn drop(&mut self) {
-        self.0.0.store(false, Ordering::Release);
-    }
 }

@@ -11,47 +11,40 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::ServiceAccountTokenKeys;
-use control::ReconcileContext;
+use control::admission::{self, IntentAuthor};
 use control::auth::token_secrets::{self, SECRET_TYPE, TokenSecretAction};
-use control::object::{emit, encryption, record};
+use control::object::header::SecretHeader;
+use control::object::{encryption, record, write};
 use futures::FutureExt as _;
-use objects::Kinds;
+use k8s_openapi::api::core::v1::Secret;
 use replica::Term;
 use replica::watch::{StateWatcher, WatchFilter};
-use state::{Command, CommandOp, Key, Precondition, Record, Revision, State};
+use state::{Command, Key, Record, Revision, State, op};
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 
-use crate::grpc::MasterContext;
+use crate::context::MasterContext;
 use crate::pki::token_signing::ReplicatedTokenSigner;
 
 /// Interval of a full resync. It detects deleted signing keys, which change neither Secrets nor ServiceAccounts.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Reconciles ServiceAccount token Secrets while this master leads, until `shutdown`.
-pub async fn run(shared: Arc<MasterContext>, signer: Arc<ReplicatedTokenSigner>, shutdown: CancellationToken) {
+/// Reconciles ServiceAccount token Secrets in `term`. A leader task.
+pub async fn run(shared: Arc<MasterContext>, signer: Arc<ReplicatedTokenSigner>, term: Term) {
     let watch = |resource: &str| {
         shared.replica.watch(WatchFilter::resource("", resource), shared.replica.local_state().revision())
     };
     let (mut secrets, mut accounts) = (watch("secrets"), watch("serviceaccounts"));
-    let mut leadership = shared.replica.leadership();
     let mut all = tokio::time::interval(RESYNC_INTERVAL);
     all.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The revisions of Secrets that are up to date, so that not every Secret is decrypted on every change.
     let mut done = BTreeMap::new();
     loop {
-        let term = leadership.borrow_and_update().leading;
-        let failed = match term {
-            Some(term) => reconcile_all(&shared, &signer, term, &mut done).await,
-            None => 0,
-        };
+        let failed = reconcile_all(&shared, &signer, term, &mut done).await;
         let delay = if failed > 0 { RETRY_DELAY } else { RESYNC_INTERVAL };
         tokio::select! {
-            () = shutdown.cancelled() => return,
             () = tokio::time::sleep(delay) => {}
             _ = all.tick() => done.clear(),
-            changed = leadership.changed() => if changed.is_err() { return } else { done.clear() },
             () = next_event(&mut secrets, &watch, "secrets") => {}
             () = next_event(&mut accounts, &watch, "serviceaccounts") => done.clear(),
         }
@@ -74,7 +67,7 @@ async fn reconcile_all(
 ) -> usize {
     let state = shared.replica.local_state();
     let of_type =
-        |record: &Record| record.header.fields.get("type") == Some(SECRET_TYPE) && record.header.deletion_ms == 0;
+        |record: &Record| SecretHeader::new(record).secret_type() == SECRET_TYPE && record.header.deletion_ms == 0;
     let mut failed = 0;
     for (key, record) in state.list("", "secrets", None).filter(|(_, record)| of_type(record)) {
         if done.get(key) == Some(&record.revision) {
@@ -94,7 +87,7 @@ async fn reconcile_all(
                 tracing::info!(secret = %key, "updated ServiceAccount token Secret")
             }
             Err(reason) => {
-                tracing::debug!(secret = %key, reason, "failed to reconcile token Secret; will retry");
+                tracing::debug!(secret = %key, %reason, "failed to reconcile token Secret; will retry");
                 failed += 1;
             }
         }
@@ -102,40 +95,42 @@ async fn reconcile_all(
     failed
 }
 
-/// Reconciles one token Secret, and returns whether a write was needed.
+/// Reconciles one token Secret, and returns whether a write was needed. Every error is retried in the same way.
 async fn reconcile_secret(
     shared: &MasterContext,
     signer: &ReplicatedTokenSigner,
     term: Term,
     (key, record): (&Key, &Arc<Record>),
     state: &State,
-) -> Result<bool, String> {
-    let secret = record::parse(&*encryption::decrypt_record(record, Some(&*shared.keys))?);
-    let token_claims = signer.verify(&token_secrets::token(&secret), state);
+) -> Result<bool, Box<dyn std::error::Error + Send + Sync>> {
+    let mut secret = record::read::<Secret>(&*encryption::decrypt_record(record, Some(&*shared.keys))?)?;
+    let token_claims = signer.verify(token_secrets::token(&secret), state);
     let token_claims = token_claims.and_then(|claims_json| serde_json::from_slice(&claims_json).ok());
     let id = uuid::Uuid::new_v4().to_string();
-    let command = match token_secrets::reconcile(&secret, token_claims.as_ref(), state, shared.now(), id) {
+    let cx = shared.sessions.context();
+    let action = token_secrets::reconcile(&secret, token_claims.as_ref(), state, shared.now(), id);
+    let has_new_token = matches!(action, TokenSecretAction::IssueToken(_));
+    let intent = match action {
         TokenSecretAction::Nothing => return Ok(false),
-        TokenSecretAction::Delete => {
-            let context = ReconcileContext::new(shared.now(), 0, Arc::new(shared.config.settings.clone()));
-            let Some(command) = emit::delete(key, record, &context) else { return Ok(false) };
-            command
-        }
+        TokenSecretAction::Delete => write::delete(key, record, &cx),
         TokenSecretAction::IssueToken(claims) => {
-            let claims_json = serde_json::to_vec(&claims).map_err(|error| error.to_string())?;
+            let claims_json = serde_json::to_vec(&claims)?;
             let token = signer.sign(&claims_json, claims.exp).await?;
-            let full = token_secrets::populate(&secret, &token, &claims, &shared.trust.bundles().client);
-            let kind = Kinds::builtin().by_resource("", "secrets").ok_or("Secret is no kind")?;
-            let put = record::put(kind, &full).map_err(|error| error.to_string())?;
-            let ops = vec![CommandOp::put(encryption::encrypt_put(put, &*shared.keys)?)];
-            Command {
-                preconditions: vec![Precondition::revision(key.clone(), record.revision)],
-                ops,
-                ..Command::default()
-            }
+            token_secrets::populate(secret.edit(), &token, &claims, &shared.trust.bundles().client);
+            write::update(key, record, &secret.into_json(), &cx)
         }
     };
+    let Some(intent) = intent else { return Ok(false) };
+    let admitted = admission::admit_intent(intent, IntentAuthor::ControlPlane, state, &cx).await;
+    let mut command = admitted.map_err(|rejection| rejection.to_string())?;
+    // A Secret that only gets a deletion timestamp is still ciphertext.
+    for op in command.ops.iter_mut().filter(|_| has_new_token) {
+        if let Some(op::OpKind::Put(put)) = &mut op.kind {
+            *put = encryption::encrypt_put(std::mem::take(put), &*shared.keys)?;
+        }
+    }
     let command = Command { time_ms: shared.now().as_millisecond(), ..command };
     // A rejection means a concurrent write, which triggers another reconcile.
-    shared.replica.propose_as_leader(term, command).await.map(|_| true).map_err(|error| error.to_string())
+    shared.replica.propose_as_leader(term, command).await?;
+    Ok(true)
 }

@@ -18,18 +18,18 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use control::object::encryption::SecretEncryptor;
+use control::object::encryption::{EncryptionError, SecretEncryptor};
 use replica::Replica;
+use rpc::pki::PkiError;
 use rpc::pki::jws::{self, TokenSigningKey, TokenVerificationKey};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use state::{ApplyError, Command, CommandOp, Key, Precondition, Record, State};
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::grpc::MasterContext;
-use crate::pki::encryption_keys::EncryptionKeyring;
-use crate::pki::rotation::RotationProgressReporter;
+use crate::context::MasterContext;
+use crate::pki::keyring::EncryptionKeyring;
+use crate::pki::rotation_state::RotationProgressReporter;
 use crate::storage::records::{self, GROUP};
 
 const RESOURCE: &str = "tokenkeys";
@@ -44,6 +44,27 @@ const MAX_ATTEMPTS: usize = 8;
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before a failed reconcile of the signing keys is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The reason why a token signing key cannot be stored or used.
+#[derive(Debug, thiserror::Error)]
+enum SigningKeyError {
+    #[error("the leader has not created a token signing key yet")]
+    NotCreated,
+    #[error("the token signing keys keep changing")]
+    Conflict,
+    #[error("{0} is damaged")]
+    Damaged(Key),
+    #[error(transparent)]
+    InvalidKey(#[from] PkiError),
+    #[error(transparent)]
+    Encryption(#[from] EncryptionError),
+}
+
+impl From<SigningKeyError> for Status {
+    fn from(error: SigningKeyError) -> Self {
+        Status::internal(error.to_string())
+    }
+}
 
 /// A ServiceAccount token signing key as stored in the state. Keys are numbered, and the highest one signs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,19 +104,24 @@ impl SigningKeyEntry {
 
 impl SigningKeyRecord {
     /// Encrypts a private key. The ciphertext is bound to its storage key and cannot be decrypted under another one.
-    fn encrypt(pkcs8: &[u8], storage_key: &Key, until: i64, encryptor: &dyn SecretEncryptor) -> Result<Self, String> {
-        let public = TokenSigningKey::parse(pkcs8).map_err(|error| error.to_string())?.public().clone();
+    fn encrypt(
+        pkcs8: &[u8],
+        storage_key: &Key,
+        until: i64,
+        encryptor: &dyn SecretEncryptor,
+    ) -> Result<Self, SigningKeyError> {
+        let public = TokenSigningKey::parse(pkcs8)?.public().clone();
         let (sealed_with, private) =
             encryptor.encrypt(&storage_key.to_string(), pkcs8)?.unwrap_or_else(|| (String::new(), pkcs8.to_vec()));
         Ok(Self { public: BASE64.encode(public.point()), private: BASE64.encode(private), sealed_with, until })
     }
 
-    fn decrypt(&self, storage_key: &Key, encryptor: &dyn SecretEncryptor) -> Result<Vec<u8>, String> {
-        let private = BASE64.decode(&self.private).map_err(|_| format!("{storage_key} is damaged"))?;
+    fn decrypt(&self, storage_key: &Key, encryptor: &dyn SecretEncryptor) -> Result<Vec<u8>, SigningKeyError> {
+        let private = BASE64.decode(&self.private).map_err(|_| SigningKeyError::Damaged(storage_key.clone()))?;
         if self.sealed_with.is_empty() {
             Ok(private)
         } else {
-            encryptor.decrypt(&self.sealed_with, &storage_key.to_string(), &private)
+            Ok(encryptor.decrypt(&self.sealed_with, &storage_key.to_string(), &private)?)
         }
     }
 
@@ -135,20 +161,19 @@ pub struct ReplicatedTokenSigner {
 
 #[async_trait::async_trait]
 impl apiserver::ServiceAccountTokenKeys for ReplicatedTokenSigner {
-    async fn sign(&self, claims: &[u8], until: i64) -> Result<String, String> {
+    async fn sign(&self, claims: &[u8], until: i64) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
         let mut state = self.replica.local_state();
         for _ in 0..MAX_ATTEMPTS {
-            let entry = list_signing_keys(&state).pop().ok_or("the leader has not created a token signing key yet")?;
+            let entry = list_signing_keys(&state).pop().ok_or(SigningKeyError::NotCreated)?;
             if until <= entry.stored.until {
                 let key = TokenSigningKey::parse(&entry.stored.decrypt(&entry.key, &*self.keys)?);
-                return key.and_then(|key| key.sign(claims)).map_err(|error| error.to_string());
+                return Ok(key?.sign(claims)?);
             }
             let later = SigningKeyRecord { until: until.saturating_add(EXPIRY_MARGIN_SECONDS), ..entry.stored.clone() };
-            let written = self.replica.propose(entry.update_command(&later, (self.now)())).await;
-            written.map_err(|error| error.to_string())?;
-            state = self.replica.read().await.map_err(|error| error.to_string())?;
+            self.replica.propose(entry.update_command(&later, (self.now)())).await?;
+            state = self.replica.read().await?;
         }
-        Err("the token signing keys keep changing".to_owned())
+        Err(SigningKeyError::Conflict.into())
     }
 
     fn verify(&self, token: &str, state: &State) -> Option<Vec<u8>> {
@@ -164,8 +189,7 @@ impl apiserver::ServiceAccountTokenKeys for ReplicatedTokenSigner {
 async fn create_key(shared: &MasterContext, last: u64) -> Result<(), Status> {
     let pkcs8 = TokenSigningKey::generate().map_err(|error| Status::internal(error.to_string()))?;
     let (key, now) = (key(last + 1), shared.now());
-    let stored = SigningKeyRecord::encrypt(&pkcs8, &key, now.as_second() + EXPIRY_MARGIN_SECONDS, &*shared.keys)
-        .map_err(Status::internal)?;
+    let stored = SigningKeyRecord::encrypt(&pkcs8, &key, now.as_second() + EXPIRY_MARGIN_SECONDS, &*shared.keys)?;
     let put = records::put(key.clone(), &stored, false, now);
     match records::propose(&shared.replica, records::command(vec![Precondition::absent(key)], put, now))
         .await?
@@ -251,12 +275,12 @@ pub async fn reencrypt(shared: &MasterContext, active: &str) -> Result<usize, St
         let pkcs8 = match stored.decrypt(key, &*shared.keys) {
             Ok(pkcs8) => pkcs8,
             Err(reason) => {
-                tracing::warn!(%key, reason, "failed to decrypt a token signing key; it cannot sign");
+                tracing::warn!(%key, %reason, "failed to decrypt a token signing key; it cannot sign");
                 damaged.insert(key.clone());
                 continue;
             }
         };
-        let fresh = SigningKeyRecord::encrypt(&pkcs8, key, stored.until, &*shared.keys).map_err(Status::internal)?;
+        let fresh = SigningKeyRecord::encrypt(&pkcs8, key, stored.until, &*shared.keys)?;
         if fresh.sealed_with != active {
             return Ok(count);
         }
@@ -267,24 +291,17 @@ pub async fn reencrypt(shared: &MasterContext, active: &str) -> Result<usize, St
     }
 }
 
-/// While this master leads, creates the first token signing key and deletes old keys whose last token has expired.
-pub async fn run(shared: Arc<MasterContext>, shutdown: CancellationToken) {
-    let mut leadership = shared.replica.leadership();
+/// Creates the first token signing key and deletes old keys whose last token has expired. A leader task.
+pub async fn run(shared: Arc<MasterContext>) {
     loop {
-        let leads = leadership.borrow_and_update().leading.is_some();
-        let result = if leads { reconcile(&shared).await } else { Ok(()) };
-        let pause = match result {
+        let pause = match reconcile(&shared).await {
             Ok(()) => CHECK_INTERVAL,
             Err(status) => {
                 tracing::debug!(message = status.message(), "failed to reconcile token signing keys; will retry");
                 RETRY_DELAY
             }
         };
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(pause) => {}
-            changed = leadership.changed() => if changed.is_err() { return },
-        }
+        tokio::time::sleep(pause).await;
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use apiserver::{HealthCheckResult, HealthChecker};
 
-use crate::grpc::MasterContext;
+use crate::context::MasterContext;
 
 /// Provides the API server with this master's liveness and readiness checks.
 pub struct MasterHealth {
@@ -18,7 +18,7 @@ impl MasterHealth {
     /// Publishes this master's readiness to [`crate::Config::ready`] until the future is dropped.
     pub async fn publish(self) {
         loop {
-            self.shared.config.ready.send_replace(self.readiness().iter().all(|check| check.result.is_ok()));
+            self.shared.config.ready.send_replace(self.readiness().iter().all(|check| check.failure.is_none()));
             tokio::time::sleep(READINESS_POLL_INTERVAL).await;
         }
     }
@@ -36,33 +36,25 @@ impl HealthChecker for MasterHealth {
     fn readiness(&self) -> Vec<HealthCheckResult> {
         let now = self.shared.replica.leadership().borrow().clone();
         let leader = match now.leader {
-            Some(_) => Ok(()),
-            None => Err("no leader: too few masters are running or can reach each other".to_owned()),
+            Some(_) => None,
+            None => Some("no leader: too few masters are running or can reach each other".to_owned()),
         };
         let serving = if now.serving {
-            Ok(())
+            None
         } else {
-            Err("no leader was confirmed within the last 10 s, or what was committed before the start is still being applied"
+            Some("no leader was confirmed within the last 10 s, or what was committed before the start is still being applied"
                 .to_owned())
         };
         vec![
-            HealthCheckResult { name: "leader", result: leader },
-            HealthCheckResult { name: "caught-up", result: serving },
+            HealthCheckResult { name: "leader", failure: leader },
+            HealthCheckResult { name: "caught-up", failure: serving },
             HealthCheckResult {
                 name: "state",
-                result: self
-                    .shared
-                    .consensus
-                    .quarantined()
-                    .map_or(Ok(()), |reason| Err(format!("this master {reason}"))),
+                failure: self.shared.consensus.quarantined().map(|reason| format!("this master {reason}")),
             },
             HealthCheckResult {
                 name: "disk",
-                result: self
-                    .shared
-                    .consensus
-                    .disk_problem()
-                    .map_or(Ok(()), |reason| Err(format!("this master {reason}"))),
+                failure: self.shared.consensus.disk_problem().map(|reason| format!("this master {reason}")),
             },
         ]
     }

@@ -19,15 +19,16 @@ pub struct PortLimits {
     pub connections_per_address: usize,
     /// Maximum number of concurrent TLS handshakes (`api-handshakes`). One IP address may use half of them.
     pub handshakes: usize,
-    /// Timeout for a TLS handshake (`api-handshake-time`).
+    /// Timeout for a TLS handshake (`api-handshake-timeout`).
     pub handshake_timeout: Duration,
-    /// Timeout for receiving a request's headers, and for a connection's first request (`api-header-time`).
+    /// Timeout for receiving a request's headers, and for a connection's first request (`api-header-timeout`).
     pub header_timeout: Duration,
-    /// A connection without a request for this long is closed (`api-idle`).
+    /// A connection without a request for this long is closed (`api-idle-timeout`).
     pub idle_timeout: Duration,
-    /// A connection whose client reads nothing of a response for this long is closed (`api-stalled`).
+    /// A connection whose client reads nothing of a response for this long is closed (`api-stall-timeout`).
     pub stall_timeout: Duration,
-    /// Maximum number of concurrent requests, watches and node streams on one connection (`api-streams`).
+    /// Maximum number of concurrent requests, watches and node streams on one connection
+    /// (`http2-max-streams-per-connection`).
     pub streams: u32,
 }
 

@@ -78,8 +78,25 @@ const MAX_HANDSHAKE_PERMIT_TIME: Duration = Duration::from_millis(100);
 /// Delay after `accept` fails, which most likely means that no file descriptor is free.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The reason why a valid certificate no longer gives access. Retrying with the same certificate does not help.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityRejection {
+    /// The node certificate was issued for another cluster.
+    #[error("node {node} belongs to cluster {theirs}, this is {ours}")]
+    OtherCluster { node: String, theirs: String, ours: String },
+    /// A Node with the same name but another UID exists.
+    #[error("node {node} is another machine now; join again under another --node-name")]
+    NodeReplaced { node: String },
+    /// The Node was deleted.
+    #[error("node {node} was deleted; run `hactl cluster leave` there, which keeps volume data, then join again")]
+    NodeDeleted { node: String },
+    /// The master was removed from the membership.
+    #[error("member {member} was removed from this cluster")]
+    MemberRemoved { member: u64 },
+}
+
 /// Checks whether a client identity may use the port, and returns the reason if not.
-pub type IdentityCheckFn = Arc<dyn Fn(&TlsIdentity) -> Result<(), String> + Send + Sync>;
+pub type IdentityCheckFn = Arc<dyn Fn(&TlsIdentity) -> Result<(), IdentityRejection> + Send + Sync>;
 /// Returns a future that yields the reason when a client's access is revoked. Returns `None` if the client already has
 /// no access; each of its requests then gets the reason.
 pub type RevocationWatchFn = Arc<dyn Fn(&TlsIdentity) -> Option<BoxFuture<'static, String>> + Send + Sync>;
@@ -456,7 +473,7 @@ async fn serve_connection(
         }
         () = stalls.stalled_for(limits.stall_timeout) => {
             metrics::counter!("hactl_api_stalled_total").increment(1);
-            tracing::info!("closing connection: client is not reading the response (setting api-stalled)");
+            tracing::info!("closing connection: client is not reading the response (setting api-stall-timeout)");
             return;
         }
         () = activity.idle_for(limits.idle_timeout) => {
@@ -502,7 +519,7 @@ async fn route_request(
     handlers: PortHandlers,
 ) -> Result<Response<Body>, Infallible> {
     let grpc = is_grpc(&request);
-    let rejection = (handlers.check_identity)(&identity).err();
+    let rejection = (handlers.check_identity)(&identity).err().map(|rejection| rejection.to_string());
     let http = match (grpc, handlers.http, rejection) {
         (true, _, None) => None,
         (true, _, Some(reason)) => return Ok(tonic::Status::permission_denied(reason).into_http()),

@@ -148,6 +148,12 @@ const ALL: &[MetricDescription] = &[
     describe("hactl_controller_queue_seconds", Seconds, "controller", "Time a key waited to be reconciled"),
     describe("hactl_controller_plan_seconds", Seconds, "controller", "Duration of one reconcile"),
     describe(
+        "hactl_controller_rejected_writes_total",
+        Counter,
+        "controller",
+        "Writes of the control plane that admission rejected",
+    ),
+    describe(
         "hactl_controller_retries_total",
         Counter,
         "controller",

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::grpc::MasterContext;
+use crate::context::MasterContext;
 
 /// A master counts as alive if a message from it arrived within this time. Heartbeats and votes arrive several times a
 /// second.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use apiserver::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
 use control::object::encryption::{self, SecretEncryptor};
+use control::object::header::{NodeHeader, PodHeader};
 use control::storage;
 use prost::Message as _;
 use rpc::pb;
@@ -70,7 +71,7 @@ pub struct PendingAssignmentUpdate {
 enum AssignedObjectContent {
     Stored(Arc<Record>),
     /// A pod, and the reason why some of its objects are withheld.
-    OverBudget(Arc<Record>, String),
+    OverBudget(Arc<Record>, budget::ReferenceBudgetError),
 }
 
 impl Default for NodeAssignmentTracker {
@@ -203,7 +204,7 @@ impl NodeAssignmentTracker {
                 }
                 // The pods that need the Secret wait until this or another master can decrypt it.
                 Err(reason) => {
-                    tracing::error!(%key, reason, "failed to decrypt a Secret for a node");
+                    tracing::error!(%key, %reason, "failed to decrypt a Secret for a node");
                     let sent = self.namespaces.get_mut(&key.namespace).and_then(|all| all.sent.get_mut(&key));
                     // The next comparison tries again.
                     sent.into_iter().for_each(|sent| sent.revision = 0);
@@ -219,9 +220,9 @@ impl NodeAssignmentTracker {
         key: &Key,
         content: &AssignedObjectContent,
         (node_name, node): &(String, Option<Arc<Record>>),
-    ) -> Result<pb::AssignedObject, String> {
+    ) -> Result<pb::AssignedObject, encryption::EncryptionError> {
         let (record, json) = match content {
-            AssignedObjectContent::OverBudget(pod, reason) => (pod, json!(reason).to_string().into_bytes()),
+            AssignedObjectContent::OverBudget(pod, reason) => (pod, json!(reason.to_string()).to_string().into_bytes()),
             // Send only the fields that the kubelet reads, because a tenant can inflate the rest of a
             // PersistentVolumeClaim.
             AssignedObjectContent::Stored(claim) if key.resource == storage::CLAIMS => {
@@ -276,7 +277,7 @@ impl NamespaceAssignment {
             configuration_changed |= budget::is_config_map_or_secret(key);
             bytes += record.body.len();
             let content = match reason {
-                Some(reason) => AssignedObjectContent::OverBudget(record.clone(), reason.clone()),
+                Some(reason) => AssignedObjectContent::OverBudget(record.clone(), *reason),
                 None => AssignedObjectContent::Stored(record.clone()),
             };
             update.objects.push_back((key.clone(), content));
@@ -291,10 +292,7 @@ impl NamespaceAssignment {
 
 /// Returns the pod CIDR that the leader allocated to the node, or an empty string if there is none yet.
 pub fn pod_cidr(state: &State, node: &str) -> String {
-    state
-        .get(&Key::node(node))
-        .map(|record| control::object::emit::field(record, "spec.podCIDR").to_owned())
-        .unwrap_or_default()
+    state.get(&Key::node(node)).map(|record| NodeHeader::new(record).pod_cidr().to_owned()).unwrap_or_default()
 }
 
 /// Returns the revision under which an object is sent. A pod's over-budget marker does not change when the pod does.
@@ -305,7 +303,7 @@ fn revision_of(key: &Key, record: &Record) -> Revision {
 fn name_of(key: &Key, record: &Record) -> pb::ObjectName {
     pb::ObjectName {
         // Mirror pods are only for display, and the kubelet must not run them.
-        resource: if control::object::emit::is_mirror(record) { "mirrorpods".to_owned() } else { key.resource.clone() },
+        resource: if PodHeader::new(record).is_mirror() { "mirrorpods".to_owned() } else { key.resource.clone() },
         namespace: key.namespace.clone(),
         name: key.name.clone(),
         uid: record.header.uid.clone(),

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use control::object::emit;
+use control::object::header::{PodHeader, PodPhase};
 use control::storage;
 use state::{Key, Record, Revision, State};
 
@@ -38,7 +38,7 @@ pub struct AssignmentSelection {
     /// The objects that the pods refer to, whether they exist or not.
     pub referenced: BTreeSet<Key>,
     /// The selected pods that lack some of their objects, each with the reason.
-    pub over_budget: BTreeMap<Key, String>,
+    pub over_budget: BTreeMap<Key, ReferenceBudgetError>,
     /// The pods that are not selected and have not finished.
     pub withheld_pods: Vec<Key>,
     /// The bytes that the kubelet reads when it refreshes the volumes of all these pods.
@@ -60,10 +60,11 @@ enum PodLifecycleStage {
 }
 
 fn stage(pod: &Record) -> PodLifecycleStage {
-    let has_started = emit::field(pod, "status.phase") == "Running" || !emit::field(pod, "status.podIP").is_empty();
-    if emit::is_finished(pod) && pod.header.deletion_ms == 0 {
+    let has_started =
+        PodHeader::new(pod).phase() == Some(PodPhase::Running) || !PodHeader::new(pod).pod_ip().is_empty();
+    if PodHeader::new(pod).is_finished() && pod.header.deletion_ms == 0 {
         PodLifecycleStage::Finished
-    } else if (has_started && !emit::is_finished(pod)) || emit::is_mirror(pod) {
+    } else if (has_started && !PodHeader::new(pod).is_finished()) || PodHeader::new(pod).is_mirror() {
         PodLifecycleStage::Started
     } else if pod.header.deletion_ms != 0 {
         PodLifecycleStage::Deleting
@@ -130,12 +131,29 @@ fn select_pods<'a>(
         if is_selected {
             used_bytes = bytes;
             selection.objects.insert((*key).clone());
-        } else if !emit::is_finished(pod) {
+        } else if !PodHeader::new(pod).is_finished() {
             selection.withheld_pods.push((*key).clone());
         }
         is_selected
     });
     pods
+}
+
+/// The limit because of which some of a pod's ConfigMaps and Secrets are not sent to its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReferenceBudgetError {
+    /// The pod itself refers to too much data.
+    #[error(
+        "the ConfigMaps and Secrets of this pod exceed the limit of {} MiB per pod",
+        MAX_POD_REFERENCED_BYTES >> 20
+    )]
+    Pod,
+    /// The pods of the namespace on this node together refer to too much data.
+    #[error(
+        "the ConfigMaps and Secrets of this namespace's pods exceed the limit of {} MiB per node",
+        MAX_NAMESPACE_REFERENCED_BYTES >> 20
+    )]
+    Namespace,
 }
 
 struct PodReferenceBudget<'a> {
@@ -151,7 +169,7 @@ impl PodReferenceBudget<'_> {
     }
 
     /// Selects all references of a pod, or none.
-    fn add_all(&mut self, references: &[Key]) -> Result<(), String> {
+    fn add_all(&mut self, references: &[Key]) -> Result<(), ReferenceBudgetError> {
         self.selection.lookups += references.len();
         let (mut all_bytes, mut new_bytes) = (0, 0);
         for key in references {
@@ -160,14 +178,10 @@ impl PodReferenceBudget<'_> {
             new_bytes += if self.selection.referenced.contains(key) { 0 } else { bytes };
         }
         if all_bytes > MAX_POD_REFERENCED_BYTES {
-            let limit = MAX_POD_REFERENCED_BYTES >> 20;
-            return Err(format!("the ConfigMaps and Secrets of this pod exceed the limit of {limit} MiB per pod"));
+            return Err(ReferenceBudgetError::Pod);
         }
         if new_bytes > 0 && self.used_bytes + new_bytes > MAX_NAMESPACE_REFERENCED_BYTES {
-            let limit = MAX_NAMESPACE_REFERENCED_BYTES >> 20;
-            return Err(format!(
-                "the ConfigMaps and Secrets of this namespace's pods exceed the limit of {limit} MiB per node"
-            ));
+            return Err(ReferenceBudgetError::Namespace);
         }
         self.used_bytes += new_bytes;
         self.selection.refresh_bytes += all_bytes;

@@ -7,17 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::object::{emit, record};
+use control::object::{event, record};
 use futures::stream::{AbortHandle, BoxStream, SelectAll};
 use futures::{FutureExt as _, StreamExt as _};
 use replica::Replica;
 use replica::watch::WatchFilter;
 use rpc::pb;
-use state::{Command, Key, Revision, State};
+use state::{Key, Revision, State};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::assignment::{NodeAssignmentTracker, PendingAssignmentUpdate};
+use super::writes::StoreQuotaUse;
 use super::{NodeSessionManager, budget, change_signals, sleep_until_some};
 
 /// Size at which an assignment message is ended, in bytes. Its last object can add up to 1.5 MiB.
@@ -107,12 +108,12 @@ impl AssignmentFeed {
         let new = withheld.into_iter().filter(|key| reported.insert((*key).clone())).take(MAX_EVENTS_PER_RECHECK);
         let events = Vec::from_iter(new.filter_map(|key| {
             let pod = record::parse(state.get(key)?);
-            emit::warn_once(&state, &pod, ("node-controller", "AssignmentDelayed"), &message, &mut cx)
+            event::warn_once(&state, &pod, ("node-controller", "AssignmentDelayed"), &message, &mut cx)
         }));
         for event in events {
-            let (replica, event) = (self.sessions.replica().clone(), Command { time_ms: cx.now_ms(), ..event });
+            let sessions = self.sessions.clone();
             tokio::spawn(async move {
-                if let Err(error) = replica.propose(event).await {
+                if let Err(error) = sessions.write_for_node(event, StoreQuotaUse::Normal).await {
                     tracing::debug!(%error, "failed to write the Event about a withheld pod");
                 }
             });

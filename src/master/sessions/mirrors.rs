@@ -4,15 +4,17 @@
 //! access through them: they are admitted and validated like other pods, and may refer to no other object.
 
 use control::ReconcileContext;
-use control::admission::node_restriction;
-use control::object::{emit, record};
+use control::admission::{self, node_restriction};
+use control::object::header::PodHeader;
+use control::object::write;
 use objects::kinds::annotations::MIRROR;
+use objects::kinds::builtin;
 use objects::meta;
 use rpc::pb;
 use serde_json::{Value, json};
 use state::{Key, State};
 
-use super::writes::{NodeWriteDecision, NodeWriteError, invalid, kind, parse_object};
+use super::writes::{NodeWriteDecision, NodeWriteError, invalid, parse_object};
 
 /// Maximum number of mirror pods of one node. Further static pods run without a mirror pod.
 const MAX_MIRRORS_PER_NODE: usize = 256;
@@ -30,20 +32,22 @@ pub fn reconcile_mirror_pod(
     let key = Key::new("", "pods", &requested.namespace, &requested.name);
     let static_pod_hash = meta::annotation(&desired, MIRROR);
     match state.get(&key) {
-        Some(current) if !emit::is_mirror(current) || current.header.node != node => {
+        Some(current) if !PodHeader::new(current).is_mirror() || current.header.node != node => {
             return Err(NodeWriteError(409, format!("{key} exists and is not a mirror pod of node {node}")));
         }
-        Some(current) if emit::uid_on_node(current) == static_pod_hash && current.header.deletion_ms == 0 => {
+        Some(current)
+            if PodHeader::new(current).uid_on_node() == static_pod_hash && current.header.deletion_ms == 0 =>
+        {
             return Ok(None);
         }
-        Some(current) => return Ok(Some(emit::remove(&key, current))),
+        Some(current) => return Ok(Some(write::remove(&key, current))),
         None if static_pod_hash.is_empty() => return Ok(None),
         None if !requested.name.ends_with(&format!("-{node}")) => {
             return Err(NodeWriteError(403, format!("{key}: the name of a mirror pod ends with that of its node")));
         }
         None => {}
     }
-    let mirrors = state.on_node(node).filter_map(|key| state.get(key)).filter(|pod| emit::is_mirror(pod));
+    let mirrors = state.on_node(node).filter_map(|key| state.get(key)).filter(|pod| PodHeader::new(pod).is_mirror());
     let sizes = Vec::from_iter(mirrors.map(|pod| pod.body.len()));
     let bytes = sizes.iter().sum::<usize>() + requested.pod_json.len();
     if sizes.len() >= MAX_MIRRORS_PER_NODE || bytes > MAX_MIRROR_BYTES_PER_NODE {
@@ -63,10 +67,8 @@ pub fn reconcile_mirror_pod(
         tracing::info!(%key, "omitting the labels of a mirror pod, because its namespace lacks {annotation}=true");
     }
     meta::set(&mut pod, &["spec", "nodeName"], node.into());
-    let kind = kind("pods")?;
-    kind.decode(&mut pod).map_err(invalid)?;
-    record::check_size(&record::put(kind, &pod).map_err(invalid)?).map_err(|reason| NodeWriteError(413, reason))?;
-    emit::create_as(&control::auth::authorizer::UserIdentity::node(node), state, ("", "pods"), pod, cx)
-        .map(Some)
-        .map_err(|reason| NodeWriteError(403, reason))
+    builtin::POD.decode(&mut pod).map_err(invalid)?;
+    // Decoding can enlarge the pod, and admission must not work on more than a client could send.
+    admission::check_size(&admission::encode(&builtin::POD, &pod)?)?;
+    Ok(Some(write::create(("", "pods"), pod, cx)))
 }

@@ -36,6 +36,7 @@ use std::time::Duration;
 
 use control::node::node_health;
 use control::object::encryption::SecretEncryptor;
+use control::object::header::{NodeHeader, PodHeader};
 use control::{ReconcileContext, SeedGenerator};
 use futures::stream::{BoxStream, FuturesUnordered, PollNext};
 use futures::{FutureExt as _, Stream, StreamExt};
@@ -52,7 +53,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::leader::NodeHeartbeats;
-use crate::membership::fence::EpochProofs;
+use crate::membership::epoch_proof::EpochProofs;
 use assignment::NodeAssignmentTracker;
 use feed::AssignmentFeed;
 use ownership::NodeSessionAdmission;
@@ -62,6 +63,7 @@ pub use ownership::OtherMasterClients;
 pub(crate) use rate_limits::NodeWriteClass;
 pub use streams::{FramesFromNode, NodeStreamDialer, NodeStreamRelay, OpenNodeStream, forward_to_master};
 pub use writes::new_node;
+pub(crate) use writes::{NodeWriteError, StoreQuotaUse, new_node_intent};
 
 /// Maximum number of messages queued for a slow node. Beyond it the session waits, and the next assignment diff is
 /// larger instead.
@@ -101,6 +103,8 @@ pub struct NodeSessionDependencies {
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
     /// The source of random seeds for generated names and UIDs.
     pub seeds: Arc<SeedGenerator>,
+    /// The settings with which the nodes' writes are admitted.
+    pub settings: Arc<control::ControlSettings>,
     /// Decrypts the Secrets that assignments carry.
     pub encryptor: Arc<dyn SecretEncryptor>,
     /// Creates and verifies epoch proofs. `None` in a simulation, which has no certificates.
@@ -207,7 +211,7 @@ impl NodeSessionManager {
     }
 
     pub(crate) fn context(&self) -> ReconcileContext {
-        ReconcileContext::new(self.now(), self.0.deps.seeds.next_seed(), Arc::default())
+        ReconcileContext::new(&self.state(), self.now(), self.0.deps.seeds.next_seed(), self.0.deps.settings.clone())
     }
 
     /// Opens a session for the node that the caller's certificate names.
@@ -235,8 +239,7 @@ impl NodeSessionManager {
         if hello.instance.len() > MAX_INSTANCE_BYTES {
             return Err(Status::invalid_argument(format!("instance: must be at most {MAX_INSTANCE_BYTES} bytes")));
         }
-        rpc::version::check(&format!("node {name}"), hello.wire_version, hello.wire_needs)
-            .map_err(Status::failed_precondition)?;
+        rpc::version::check(&format!("node {name}"), hello.wire_version, hello.wire_needs)?;
         if let Some(epochs) = &self.0.deps.epochs {
             epochs.observe(&hello.epoch_proof);
         }
@@ -386,7 +389,7 @@ impl NodeSessionLoop<'_> {
         let own = WatchFilter::resource("", "nodes").named(self.name);
         let mut node_changes = change_signals(self.sessions.replica(), own, state.revision());
         let node = state.get(&Key::node(self.name));
-        let earlier_restart = node.and_then(|node| node_health::restarting_instance(node)).map(str::to_owned);
+        let earlier_restart = node.and_then(|node| NodeHeader::new(node).restarting_instance()).map(str::to_owned);
         let welcome = pb::Welcome {
             epoch: deps.epoch,
             cluster_id: deps.cluster_id.clone(),
@@ -449,12 +452,12 @@ impl NodeSessionLoop<'_> {
                             if std::mem::take(&mut was_marked_unknown) {
                                 register_at = Some(tokio::time::Instant::now());
                             }
-                            let Ok(restart_write) = self.restart_command(&heartbeat, earlier_restart.as_deref()) else {
+                            let Ok(restart_write) = self.restart_intent(&heartbeat, earlier_restart.as_deref()) else {
                                 return "another kubelet process announced a restart".into();
                             };
                             let restart_pending = heartbeat.restarting && restart_write.is_some();
-                            if let Some(command) = restart_write.filter(|_| restart_writes.is_empty()) {
-                                restart_writes.push(self.sessions.replica().propose(command));
+                            if let Some(intent) = restart_write.filter(|_| restart_writes.is_empty()) {
+                                restart_writes.push(self.sessions.write_for_node(intent, StoreQuotaUse::Reserve));
                             }
                             if !self.send(Down::HeartbeatAck(pb::HeartbeatAck { sequence: heartbeat.sequence, restart_pending })).await {
                                 return "the node disconnected".into();
@@ -554,17 +557,17 @@ impl NodeSessionLoop<'_> {
         (self.sessions.write(self.name, self.uid, write).await, is_node_status)
     }
 
-    /// Returns the command that records the restart which this heartbeat announces, or that removes the record of an earlier
+    /// Returns the intent to record the restart which this heartbeat announces, or to remove the record of an earlier
     /// process. Only `earlier_restart`, the record at the start of this session, is ever removed, so that a delayed heartbeat
     /// cannot hide an extended lease from the leader.
-    fn restart_command(
+    fn restart_intent(
         &self,
         heartbeat: &pb::Heartbeat,
         earlier_restart: Option<&str>,
-    ) -> Result<Option<state::Command>, SupersededSessionError> {
+    ) -> Result<Option<control::WriteIntent>, SupersededSessionError> {
         let (state, key) = (self.sessions.state(), Key::node(self.name));
         let Some(node) = state.get(&key).filter(|node| node.header.uid == self.uid) else { return Ok(None) };
-        let instance = match node_health::restarting_instance(node) {
+        let instance = match NodeHeader::new(node).restarting_instance() {
             Some(recorded) if recorded == self.instance => return Ok(None),
             Some(recorded) if Some(recorded) != earlier_restart => return Err(SupersededSessionError),
             _ if heartbeat.restarting && state.version() >= control::node::fencing_lease::OPT_IN_VERSION => {
@@ -574,8 +577,10 @@ impl NodeSessionLoop<'_> {
             _ => return Ok(None),
         };
         let cx = self.sessions.context();
-        let command = node_health::record_restart(&key, node, instance, &cx);
-        Ok(command.map(|command| state::Command { time_ms: cx.now_ms(), system: true, ..command }))
+        Ok(node_health::record_restart(&key, node, instance, &cx).unwrap_or_else(|error| {
+            tracing::warn!(node = self.name, %error, "failed to record the node's restart");
+            None
+        }))
     }
 
     /// Renews the fencing leases of the node's pods after a read index. Returns `None` without a quorum; the node's
@@ -589,11 +594,11 @@ impl NodeSessionLoop<'_> {
         let mut leases = Vec::from_iter(control::node::fencing_lease::leases_for_node(&state, self.name));
         if self.instance.is_empty() {
             let pods = state.on_node(self.name).filter_map(|key| state.get(key));
-            let unfenced = pods.filter(|pod| control::object::emit::field(pod, "grant-seconds").is_empty());
+            let unfenced = pods.filter(|pod| PodHeader::new(pod).fencing_lease_seconds().is_none());
             leases.extend(unfenced.map(|pod| (pod.header.uid.as_str(), UNLIMITED_LEASE)));
         }
         let is_extended = heartbeat.restarting
-            && node_health::restarting_instance(state.get(&Key::node(self.name))?) == Some(self.instance);
+            && NodeHeader::new(state.get(&Key::node(self.name))?).restarting_instance() == Some(self.instance);
         Some(pb::Grant {
             sequence: heartbeat.sequence,
             pods: leases
@@ -625,9 +630,7 @@ async fn sleep_until_some(at: Option<tokio::time::Instant>) {
 
 /// Returns whether the Node's Ready condition is Unknown.
 fn is_unknown(state: &State, name: &str) -> bool {
-    state
-        .get(&Key::node(name))
-        .is_some_and(|record| record.header.fields.get("ready").is_some_and(|ready| ready == "unknown"))
+    state.get(&Key::node(name)).is_some_and(|record| NodeHeader::new(record).is_unknown())
 }
 
 /// Returns whether a node without a session may reconnect soon: its Node exists and is not Unknown.

@@ -1,9 +1,10 @@
-//! The checks of kubelet admission that need the Node object: node affinity and `NoExecute` taints. The master runs them when it
-//! sends a pending pod, and the kubelet applies the result only to a pod that it has never admitted.
+//! The checks of kubelet admission that need the Node object: node affinity and `NoExecute` taints. The master runs
+//! them when it sends a pending pod, and the kubelet applies the result only to a pod that it has never admitted.
 
 use control::admission::node_restriction;
 use control::node::placement;
-use control::object::{emit, json, record};
+use control::object::header::{NodeHeader, PodHeader, PodPhase};
+use control::object::record;
 use objects::{meta, names, quantity};
 use rpc::pb;
 use state::{CompactStringMap, Record};
@@ -12,18 +13,21 @@ use state::{CompactStringMap, Record};
 /// pods if they remain.
 const NODE_FAILURE_TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
-/// Checks a pod against its node. `reported_labels` are the labels in the kubelet's Hello, which may not be stored yet. Returns
-/// `None` for a pod that is past admission.
+/// Checks a pod against its node. `reported_labels` are the labels in the kubelet's Hello, which may not be stored yet.
+/// Returns `None` for a pod that is past admission.
 pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &CompactStringMap) -> Option<pb::NodeFit> {
-    if !matches!(emit::field(pod, "status.phase"), "" | "Pending") {
+    if !matches!(PodHeader::new(pod).phase(), None | Some(PodPhase::Pending)) {
         return None;
     }
     let pod = record::parse(pod);
-    let spec = &pod["spec"];
     let rejection = |reason: &str, cause: &str| pb::NodeFit {
         reason: reason.to_owned(),
         message: format!("Predicate {reason} failed: {cause}"),
         ..Default::default()
+    };
+    let spec = &match placement::scheduling_spec(&pod["spec"]) {
+        Ok(spec) => spec,
+        Err(error) => return Some(rejection("NodeAffinity", &format!("the pod's spec {error}"))),
     };
     let matches_after_registration = || {
         let mut labels = node.header.labels.clone();
@@ -33,8 +37,8 @@ pub fn check(pod: &Record, name: &str, node: &Record, reported_labels: &CompactS
     if !placement::matches_node(spec, name, &node.header.labels) && !matches_after_registration() {
         return Some(rejection("NodeAffinity", "node(s) didn't match Pod's node affinity/selector"));
     }
-    let mut taints = placement::taints(node);
-    taints.retain(|taint| !NODE_FAILURE_TAINTS.contains(&json::text(taint, "key")));
+    let mut taints = NodeHeader::new(node).taints();
+    taints.retain(|taint| !NODE_FAILURE_TAINTS.contains(&taint.key.as_str()));
     if placement::untolerated(spec, &taints, &["NoExecute"]).next().is_some() {
         return Some(rejection("TaintToleration", "node(s) had taints that the pod didn't tolerate"));
     }

@@ -19,15 +19,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use control::node::node_health;
-use control::object::{emit, json, record};
+use control::object::header::{NodeHeader, PodHeader};
+use control::object::{event, json, record, write};
 use rpc::pb;
 use rpc::pb::rejection::Kind;
 use rpc::peer::{PeerClients, PeerTrafficClass};
-use state::{Command, Key, Record, State};
+use state::{Key, Record, State};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::NodeSessionManager;
+use super::writes::StoreQuotaUse;
 use crate::membership::addresses::MemberAddresses;
 
 /// The annotation of a Node that names its machine, as `<id>@<address>`.
@@ -105,7 +107,7 @@ impl PendingNodeClaims {
         let claim = claims.entry(machine.to_owned()).or_insert(new);
         claim.last_attempt = now;
         let unchanged = claim.unknown.filter(|(revision, _)| *revision == node.revision);
-        claim.unknown = (emit::field(node, "ready") == "unknown").then(|| unchanged.unwrap_or((node.revision, now)));
+        claim.unknown = (NodeHeader::new(node).is_unknown()).then(|| unchanged.unwrap_or((node.revision, now)));
         Ok((now - claim.first_attempt, claim.unknown.map(|(_, since)| now - since)))
     }
 
@@ -174,11 +176,12 @@ fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: NodeOwnerObs
 /// Returns how long a Node must be Unknown before an unrelated machine gets it. An Unknown Node gets no leases.
 fn takeover_delay(state: &State, name: &str, node: &Record) -> Duration {
     let pods = || state.on_node(name).filter_map(|key| state.get(key));
-    let extension = node_health::restarting_instance(node).map_or(Duration::ZERO, |_| node_health::RESTART_GRACE);
+    let extension = NodeHeader::new(node).restarting_instance().map_or(Duration::ZERO, |_| node_health::RESTART_GRACE);
     let lease =
         pods().filter_map(|pod| control::node::fencing_lease::duration(pod)).max().map(|lease| lease + extension);
     let lease = lease.map_or(Duration::ZERO, |lease| lease + lease / 100 + LEASE_MARGIN);
-    let may_run = node_health::unreachable_since_ms(node).is_none() && pods().any(|pod| !emit::is_finished(pod));
+    let may_run = NodeHeader::new(node).pods_unreachable_since_ms().is_none()
+        && pods().any(|pod| !PodHeader::new(pod).is_finished());
     if may_run { lease.max(RUNNING_PODS_DELAY) } else { lease }
 }
 
@@ -240,7 +243,7 @@ impl NodeSessionManager {
             // The node of a restored master has followed no revision yet, and is no clone.
             let may_be_rebooting = is_recent && hello.revision != 0;
             let is_restarting = unknown_for.is_none()
-                && node_health::restarting_instance(current).is_some()
+                && NodeHeader::new(current).restarting_instance().is_some()
                 && !node_health::pod_addresses(state, name).addresses.is_empty()
                 && is_other_boot(&node, &hello.node_json);
             let observed = NodeOwnerObservation {
@@ -269,10 +272,9 @@ impl NodeSessionManager {
             tracing::info!(node = name, from = address, to = claim.address, "the node's machine or address changed");
         }
         json::set_entry(&mut node, ANNOTATIONS, MACHINE, machine.as_str().into());
-        let time_ms = self.now().as_millisecond();
-        let command =
-            emit::update(&key, current, &node).ok_or_else(|| Status::internal("the Node cannot be written"))?;
-        match self.replica().propose(Command { time_ms, system: true, ..command }).await.map(|done| done.rejection) {
+        let intent = write::update(&key, current, &node, &self.context())
+            .ok_or_else(|| Status::internal("the Node cannot be written"))?;
+        match self.write_for_node(intent, StoreQuotaUse::Reserve).await.map(|done| done.rejection) {
             Ok(None) => {
                 self.0.claims.remove(name, &machine);
                 Ok(NodeSessionAdmission::Admitted(Some(machine)))
@@ -293,11 +295,11 @@ impl NodeSessionManager {
     async fn record_duplicate_event(&self, state: &State, node: &serde_json::Value, problem: &str) {
         let mut cx = self.context();
         let message = format!("A master {problem}");
-        let Some(event) = emit::warn_once(state, node, ("node-controller", "DuplicateNode"), &message, &mut cx) else {
+        let Some(event) = event::warn_once(state, node, ("node-controller", "DuplicateNode"), &message, &mut cx) else {
             return;
         };
         tracing::warn!("this master {problem}");
-        if let Err(error) = self.replica().propose(Command { time_ms: cx.now_ms(), ..event }).await {
+        if let Err(error) = self.write_for_node(event, StoreQuotaUse::Normal).await {
             tracing::warn!(%error, "failed to write the Event about a duplicate node; retrying at its next attempt");
         }
     }

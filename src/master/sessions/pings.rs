@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use control::object::header::NodeHeader;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rpc::pb;
 use state::Key;
@@ -64,7 +65,7 @@ impl NodeSessionManager {
         }
         let state = self.state();
         let is_healthy = |name: &str| {
-            state.get(&Key::node(name)).is_some_and(|node| control::object::emit::is_ready(node))
+            state.get(&Key::node(name)).is_some_and(|node| NodeHeader::new(node).is_ready())
                 && targets.binary_search_by(|target| target.node.as_str().cmp(name)).is_err()
         };
         let nodes: Vec<NodeSessionHandle> = {

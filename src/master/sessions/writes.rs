@@ -2,22 +2,26 @@
 //! about them.
 //!
 //! **Invariant:** a node writes nothing but its own Node's labels and status, and about pods that are bound to it under
-//! the uid it names; a pod's phase only advances. Every object passes the API's decoding, validation and node
-//! restriction.
+//! the uid it names; a pod's phase only advances. Every object is decoded as in the API, and passes the
+//! write path of `control::admission` with the node as its user.
 
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use control::ReconcileContext;
 use control::admission::node_restriction::{self, CERTIFICATE_ANNOTATION};
-use control::admission::{self, AdmissionOperation};
+use control::admission::{self, IntentAuthor, WriteError, WriteRejection};
 use control::auth::authorizer::UserIdentity;
-use control::object::{emit, record};
-use objects::{Kind, Kinds, UpdateTarget, meta, names};
+use control::object::header::PodHeader;
+use control::object::{record, write};
+use control::{ReconcileContext, WriteIntent};
+use futures::FutureExt as _;
+use objects::kinds::builtin;
+use objects::{Kind, meta, names};
 use prost::Message as _;
 use rpc::pb;
 use rpc::pb::write::Write as NodeWrite;
 use serde_json::{Value, json};
-use state::{ApplyError, Command, CommandOp, Key, Precondition, Record, State};
+use state::{ApplyError, Command, CommandOutcome, Key, Record, State};
 
 use super::{NodeSessionManager, NodeWriteClass};
 
@@ -57,9 +61,38 @@ fn is_kubelet_condition(condition: &Value) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 pub struct NodeWriteError(pub u32, pub String);
 
-/// The command to propose for a node's write, decided from one state snapshot. `Ok(None)` means that nothing needs to
-/// be written.
-pub type NodeWriteDecision = Result<Option<Command>, NodeWriteError>;
+impl From<WriteError> for NodeWriteError {
+    fn from(error: WriteError) -> Self {
+        match &error {
+            WriteError::Invalid(errors) => errors.first().cloned().map_or(Self(422, error.to_string()), invalid),
+            WriteError::TooLarge => Self(413, error.to_string()),
+            _ => Self(403, error.to_string()),
+        }
+    }
+}
+
+/// The intent for a node's write, decided from one state snapshot. `Ok(None)` means that nothing needs to be written.
+pub type NodeWriteDecision = Result<Option<WriteIntent>, NodeWriteError>;
+
+/// The part of the store's quota that a write may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StoreQuotaUse {
+    /// The write is rejected when the store is full.
+    Normal,
+    /// The write may use the headroom that is reserved for the system.
+    Reserve,
+}
+
+/// The reason why a write that a master makes for a node has no outcome.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MasterWriteError {
+    /// Admission rejected the write.
+    #[error(transparent)]
+    Rejected(#[from] WriteRejection),
+    /// The proposal failed.
+    #[error(transparent)]
+    Proposal(#[from] replica::Error),
+}
 
 impl NodeSessionManager {
     /// Performs a node's write, retrying on conflicts, and returns the result for the node.
@@ -95,22 +128,14 @@ impl NodeSessionManager {
         let _place = if class == NodeWriteClass::Node { None } else { self.0.write_permits.acquire().await.ok() };
         for _ in 0..MAX_ATTEMPTS {
             let mut rejected_address = None;
-            let decision = super::catch_panic(&node, || {
-                let (state, cx) = (self.state(), &mut self.context());
-                match &request {
-                    NodeWrite::NodeStatus(json) => node_status(&state, (node, uid), json, cx, &mut rejected_address),
-                    NodeWrite::PodStatus(status) => pod_status(&state, node, status, cx),
-                    NodeWrite::PodGone(gone) => pod_gone(&state, node, gone),
-                    NodeWrite::VolumeGone(uid) => Ok(control::storage::finish_reclaim(&state, node, uid)),
-                    NodeWrite::Event(json) => event(&state, node, json, cx),
-                    NodeWrite::Mirror(requested) => {
-                        super::mirrors::reconcile_mirror_pod(&state, (node, uid), requested, cx)
-                    }
-                }
+            let (state, mut cx) = (self.state(), self.context());
+            let decided = admit_request(&state, (node, uid), &request, &mut cx, &mut rejected_address);
+            let decision = AssertUnwindSafe(decided).catch_unwind().await.unwrap_or_else(|_| {
+                super::count_panic(&node);
+                // A kubelet would repeat the write for ever after a code of 500 or above.
+                Err(NodeWriteError(422, "internal error; see the master's log".into()))
             });
-            // A kubelet would repeat the write for ever after a code of 500 or above.
-            let decision =
-                decision.unwrap_or_else(|| Err(NodeWriteError(422, "internal error; see the master's log".into())));
+            drop(state);
             let done = || rejected_address.clone().map_or(respond(200, String::new()), |reason| respond(409, reason));
             let mut command = match decision {
                 Ok(Some(command)) => command,
@@ -140,9 +165,22 @@ impl NodeSessionManager {
         respond(409, "the object keeps changing".into())
     }
 
-    /// Returns the command that records the WireGuard key of `node`. There is none if the key is malformed, is recorded
+    /// Admits and proposes a write that this master makes about a node or its pods, as the control plane.
+    pub(crate) async fn write_for_node(
+        &self,
+        intent: WriteIntent,
+        quota: StoreQuotaUse,
+    ) -> Result<CommandOutcome, MasterWriteError> {
+        let (state, cx) = (self.state(), self.context());
+        let command = admission::admit_intent(intent, IntentAuthor::ControlPlane, &state, &cx).await?;
+        drop(state);
+        let system = quota == StoreQuotaUse::Reserve;
+        Ok(self.replica().propose(Command { time_ms: cx.now_ms(), system, ..command }).await?)
+    }
+
+    /// Returns the intent to record the WireGuard key of `node`. There is none if the key is malformed, is recorded
     /// already or belongs to another machine, or if the node has exceeded its write rate.
-    pub(crate) fn record_wireguard_key(&self, node: &str, public_key: &str) -> Option<Command> {
+    pub(crate) fn record_wireguard_key(&self, node: &str, public_key: &str) -> Option<WriteIntent> {
         let (state, key) = (self.state(), Key::node(node));
         let current = state.get(&key).filter(|_| public_key.len() == WIREGUARD_KEY_BYTES)?;
         let mut object = record::parse(current);
@@ -156,14 +194,44 @@ impl NodeSessionManager {
             return None;
         }
         meta::set(&mut object, &["metadata", "annotations", node_restriction::WIREGUARD_KEY], public_key.into());
-        emit::update(&key, current, &object)
+        write::update(&key, current, &object, &self.context())
+    }
+}
+
+/// Decides a node's request from one state snapshot and admits the result. Returns the command to propose, if any.
+async fn admit_request(
+    state: &State,
+    (node, uid): (&str, &str),
+    request: &NodeWrite,
+    cx: &mut ReconcileContext,
+    rejected_address: &mut Option<String>,
+) -> Result<Option<Command>, NodeWriteError> {
+    let intent = match request {
+        NodeWrite::NodeStatus(json) => node_status(state, (node, uid), json, rejected_address)?,
+        NodeWrite::PodStatus(status) => pod_status(state, node, status)?,
+        NodeWrite::PodGone(gone) => pod_gone(state, node, gone, cx)?,
+        NodeWrite::VolumeGone(uid) => control::storage::finish_reclaim(state, node, uid, cx),
+        NodeWrite::Event(json) => event(state, node, json, cx)?,
+        NodeWrite::Mirror(requested) => super::mirrors::reconcile_mirror_pod(state, (node, uid), requested, cx)?,
+    };
+    let Some(intent) = intent else { return Ok(None) };
+    let user = UserIdentity::node(node);
+    // A node may not write PersistentVolumes, so the control plane completes the reclaim.
+    let is_reclaim = matches!(request, NodeWrite::VolumeGone(_));
+    let author = if is_reclaim { IntentAuthor::ControlPlane } else { IntentAuthor::User(&user) };
+    match admission::admit_intent(intent, author, state, cx).await.map_err(|rejection| rejection.error) {
+        Ok(command) => Ok(Some(command)),
+        Err(error @ WriteError::Invalid(_)) if matches!(request, NodeWrite::Mirror(_)) => {
+            Err(NodeWriteError(403, error.to_string()))
+        }
+        Err(error) => Err(error.into()),
     }
 }
 
 /// Creates or replaces an Event of the node's kubelet. Of its metadata only the name is used.
 fn event(state: &State, node: &str, json: &[u8], cx: &mut ReconcileContext) -> NodeWriteDecision {
     let mut event = parse_object(json)?;
-    let kind = kind("events")?;
+    let kind = &*builtin::EVENT;
     let about = |field| meta::text(&event, &["involvedObject", field]);
     let namespace = Some(about("namespace")).filter(|namespace| !namespace.is_empty()).unwrap_or("default");
     let key = record::key(kind, namespace, meta::name(&event));
@@ -190,48 +258,7 @@ fn event(state: &State, node: &str, json: &[u8], cx: &mut ReconcileContext) -> N
     }
     kind.decode(&mut event).map_err(invalid)?;
     kind.default(&mut event);
-    if let Some(error) = kind.validate(&event, None).into_iter().next() {
-        return Err(invalid(error));
-    }
-    restrict(state, node, kind, &mut event, old.as_ref(), cx)?;
-    let expect = match current {
-        Some(current) => Precondition::revision(key, current.revision),
-        None => Precondition::absent(key),
-    };
-    put(kind, &event, expect)
-}
-
-/// Applies the node restriction of the API.
-fn restrict(
-    state: &State,
-    node: &str,
-    kind: &Kind,
-    object: &mut Value,
-    old: Option<&Value>,
-    cx: &ReconcileContext,
-) -> Result<(), NodeWriteError> {
-    let request = admission::AdmissionRequest {
-        kind,
-        subresource: if kind.status { "status" } else { "" },
-        operation: if old.is_some() { AdmissionOperation::Update } else { AdmissionOperation::Create },
-        object,
-        old,
-        user: &UserIdentity::node(node),
-        now: cx.now,
-        seed: 0,
-        settings: &cx.settings,
-    };
-    node_restriction::restrict(&request, state).map_err(|denied| NodeWriteError(403, denied.to_string()))
-}
-
-/// Validates a status update as the API does. Errors that the stored object has as well do not count.
-fn validate_status(kind: &Kind, new: &Value, old: &Value) -> Result<(), NodeWriteError> {
-    let errors = kind.validate_update(new, old, UpdateTarget::Status);
-    if errors.is_empty() {
-        return Ok(());
-    }
-    let stored = kind.validate(old, None);
-    errors.into_iter().find(|error| !stored.contains(error)).map_or(Ok(()), |error| Err(invalid(error)))
+    Ok(write::report(kind, event, current.map(|current| &**current).zip(old)))
 }
 
 /// Decodes the `status` of `reported`, and returns it with the stored conditions that stay.
@@ -254,13 +281,9 @@ fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value,
     Ok(status)
 }
 
-/// Returns the command that creates the Node of a joining machine, with the UID of its certificate, before it first
+/// Returns the intent to create the Node of a joining machine, with the UID of its certificate, before it first
 /// connects.
-///
-/// # Errors
-/// Fails if the name is not a valid Node name.
-pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> Result<Command, NodeWriteError> {
-    let kind = kind("nodes")?;
+pub fn new_node_intent(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> WriteIntent {
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "uid": uid, "creationTimestamp": meta::format_time(now),
@@ -270,12 +293,19 @@ pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp
             "message": "Kubelet never posted node status.", "lastHeartbeatTime": meta::format_time(now),
             "lastTransitionTime": meta::format_time(now)}]},
     });
-    kind.default(&mut node);
-    if let Some(error) = kind.validate(&node, None).into_iter().next() {
-        return Err(invalid(error));
-    }
-    let key = Key::node(name);
-    put(kind, &node, Precondition::absent(key))?.ok_or_else(|| NodeWriteError(500, "nothing to create".into()))
+    builtin::NODE.default(&mut node);
+    // Without a stored object, a report always changes something.
+    write::report(&builtin::NODE, node, None).unwrap_or_default()
+}
+
+/// Returns the command that creates a Node, for a state that no master serves yet and that thus has no webhooks.
+///
+/// # Errors
+/// Fails if the name is not a valid Node name.
+pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> Result<Command, NodeWriteError> {
+    let state = State::default();
+    let cx = ReconcileContext::new(&state, now, 0, Default::default());
+    Ok(admission::admit_now(new_node_intent(name, uid, taint, now), &state, &cx)?)
 }
 
 /// Updates a Node's labels, certificate annotation and status from its kubelet's report, keeping all other fields. An
@@ -285,11 +315,10 @@ fn node_status(
     state: &State,
     (name, uid): (&str, &str),
     json: &[u8],
-    cx: &ReconcileContext,
     rejected_address: &mut Option<String>,
 ) -> NodeWriteDecision {
     let reported = parse_object(json)?;
-    let kind = kind("nodes")?;
+    let kind = &*builtin::NODE;
     let key = Key::node(name);
     let current = state.get(&key).ok_or_else(|| NodeWriteError(404, format!("node {name} was deleted")))?;
     if current.header.uid != uid {
@@ -337,33 +366,31 @@ fn node_status(
     if node_restriction::moves_shared_key(state, &old, &node) {
         meta::remove(&mut node, &["metadata", "annotations", node_restriction::WIREGUARD_KEY]);
     }
-    validate_status(kind, &node, &old)?;
-    restrict(state, name, kind, &mut node, Some(&old), cx)?;
-    put_if_changed(kind, key, current, &node)
+    Ok(write::report(kind, node, Some((current, old))))
 }
 
 /// Returns the new address that the status gives a `hostNetwork` pod, if its Node does not have that address.
 fn unknown_host_address(state: &State, node: &str, status: &pb::PodStatus) -> Option<String> {
     let (_, pod) = pod_on_node(state, node, &status.namespace, &status.name, &status.uid).ok()?;
-    if emit::field(pod, "spec.hostNetwork") != "true" {
+    if !PodHeader::new(pod).uses_host_network() {
         return None;
     }
     let reported = parse_object(&status.status_json).ok()?;
     let ip = meta::text(&reported, &["podIP"]);
-    let is_new = !ip.is_empty() && ip != emit::field(pod, "status.podIP");
+    let is_new = !ip.is_empty() && ip != PodHeader::new(pod).pod_ip();
     (is_new && !node_restriction::may_assign_pod_ip(state, node, true, ip)).then(|| ip.to_owned())
 }
 
 /// Updates a pod's status from its kubelet's report, keeping the conditions that the kubelet does not own.
-fn pod_status(state: &State, node: &str, update: &pb::PodStatus, cx: &ReconcileContext) -> NodeWriteDecision {
-    let kind = kind("pods")?;
+fn pod_status(state: &State, node: &str, update: &pb::PodStatus) -> NodeWriteDecision {
+    let kind = &*builtin::POD;
     let (key, current) = pod_on_node(state, node, &update.namespace, &update.name, &update.uid)?;
     let mut reported = json!({});
     reported["status"] = parse_object(&update.status_json)?;
     if let Some(Value::Array(conditions)) = reported.pointer_mut("/status/conditions") {
         conditions.retain(is_kubelet_condition);
     }
-    let mut pod = record::parse(current);
+    let pod = record::parse(current);
     let phase = meta::text(&pod, &["status", "phase"]);
     if matches!(phase, "Succeeded" | "Failed") && meta::text(&reported, &["status", "phase"]) != phase {
         return Err(NodeWriteError(409, format!("pod {}/{} has ended as {phase}", update.namespace, update.name)));
@@ -379,23 +406,12 @@ fn pod_status(state: &State, node: &str, update: &pb::PodStatus, cx: &ReconcileC
         meta::remove(&mut status, &["podIP"]);
         meta::remove(&mut status, &["podIPs"]);
     }
-    // Only the status changes, so the checks get no more of a pod, however large it is, than they need.
-    let excerpt = |status: Value| {
-        let spec = json!({"nodeName": node, "hostNetwork": emit::field(current, "spec.hostNetwork") == "true"});
-        let mut excerpt = json!({"metadata": {"name": key.name, "namespace": key.namespace}, "spec": spec});
-        excerpt["status"] = status;
-        excerpt
-    };
-    let (old, mut new) = (excerpt(pod["status"].take()), excerpt(status));
-    validate_status(kind, &new, &old)?;
-    restrict(state, node, kind, &mut new, Some(&old), cx)?;
-    pod["status"] = new["status"].take();
-    put_if_changed(kind, key, current, &pod)
+    Ok(write::report_pod_status(&key, current, pod, status))
 }
 
 /// Completes the deletion of a pod whose containers have stopped: deletes it, or leaves it waiting only for its
 /// finalizers.
-fn pod_gone(state: &State, node: &str, gone: &pb::PodGone) -> NodeWriteDecision {
+fn pod_gone(state: &State, node: &str, gone: &pb::PodGone, cx: &ReconcileContext) -> NodeWriteDecision {
     let found = pod_on_node(state, node, &gone.namespace, &gone.name, &gone.uid);
     let (key, current) = match found {
         Ok(found) => found,
@@ -409,10 +425,9 @@ fn pod_gone(state: &State, node: &str, gone: &pb::PodGone) -> NodeWriteDecision 
     if !current.header.finalizers.is_empty() {
         let mut pod = record::parse(current);
         meta::set(&mut pod, &["metadata", "deletionGracePeriodSeconds"], 0.into());
-        return put_if_changed(kind("pods")?, key, current, &pod);
+        return Ok(write::update(&key, current, &pod, cx));
     }
-    let preconditions = vec![Precondition::revision(key.clone(), current.revision)];
-    Ok(Some(Command { preconditions, ops: vec![CommandOp::delete(key)], ..Command::default() }))
+    Ok(Some(write::remove_key(key.clone()).if_unchanged(&key, current)))
 }
 
 /// Returns a pod and its key if it has this UID and is bound to the node.
@@ -425,7 +440,7 @@ pub fn pod_on_node<'a>(
 ) -> Result<(Key, &'a Record), NodeWriteError> {
     let key = Key::new("", "pods", namespace, name);
     let current = state.get(&key).ok_or_else(|| NodeWriteError(404, format!("{key} not found")))?;
-    if emit::uid_on_node(current) != uid {
+    if PodHeader::new(current).uid_on_node() != uid {
         return Err(NodeWriteError(404, format!("{key} is another pod now: it has uid {}", current.header.uid)));
     }
     if current.header.node != node {
@@ -446,33 +461,10 @@ fn kept_conditions<'a>(stored: &'a Value, reported: &'a [Value]) -> impl Iterato
     kept.take(MAX_CONDITIONS)
 }
 
-fn put_if_changed(kind: &Kind, key: Key, current: &Record, object: &Value) -> NodeWriteDecision {
-    let expect = Precondition::revision(key, current.revision);
-    let command = put(kind, object, expect)?;
-    let same = command.as_ref().is_some_and(|command| {
-        command.ops.iter().all(|op| match &op.kind {
-            Some(state::op::OpKind::Put(put)) => put.body == current.body && put.header == current.header,
-            _ => false,
-        })
-    });
-    Ok(command.filter(|_| !same))
-}
-
-fn put(kind: &Kind, object: &Value, expect: Precondition) -> NodeWriteDecision {
-    let put = record::put(kind, object).map_err(invalid)?;
-    record::check_size(&put).map_err(|reason| NodeWriteError(413, reason))?;
-    Ok(Some(Command { preconditions: vec![expect], ops: vec![CommandOp::put(put)], ..Command::default() }))
-}
-
-/// Returns the built-in kind of a core resource, such as `pods`.
-pub fn kind(plural: &str) -> Result<&'static Kind, NodeWriteError> {
-    Kinds::builtin().by_resource("", plural).ok_or_else(|| NodeWriteError(500, format!("{plural} is not a known kind")))
-}
-
 /// Parses a JSON object sent by a node, rejecting it if it exceeds the object size limit.
 pub fn parse_object(json: &[u8]) -> Result<Value, NodeWriteError> {
     if json.len() > record::MAX_OBJECT_BYTES {
-        return Err(NodeWriteError(413, format!("Request entity too large: limit is {}", record::MAX_OBJECT_BYTES)));
+        return Err(WriteError::TooLarge.into());
     }
     let value: Value =
         serde_json::from_slice(json).map_err(|error| NodeWriteError(400, format!("not JSON: {error}")))?;
@@ -487,7 +479,7 @@ pub fn invalid(error: objects::FieldError) -> NodeWriteError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use state::RaftEntryId;
+    use state::{CommandOp, RaftEntryId};
 
     fn fixture_state() -> State {
         let mut state = State::default();
@@ -495,7 +487,8 @@ mod tests {
             ("namespaces", json!({"metadata": {"name": "default", "uid": "ns"}})),
             (
                 "nodes",
-                json!({"metadata": {"name": "n1", "uid": "u1", "labels": {"disk": "ssd"}}, "spec": {"unschedulable": true}}),
+                json!({"metadata": {"name": "n1", "uid": "u1", "labels": {"disk": "ssd"}},
+                "spec": {"unschedulable": true}}),
             ),
             ("nodes", json!({"metadata": {"name": "n2", "uid": "u2"}})),
             (
@@ -515,7 +508,7 @@ mod tests {
             ),
         ];
         for (resource, object) in objects {
-            let put = record::put(kind(resource).unwrap(), &object).unwrap();
+            let put = record::put(objects::Kinds::builtin().by_resource("", resource).unwrap(), &object).unwrap();
             let applied = state.apply(
                 RaftEntryId { term: 1, index: state.revision() + 1 },
                 &Command { ops: vec![CommandOp::put(put)], ..Command::default() },
@@ -534,19 +527,26 @@ mod tests {
         }
     }
 
-    fn context() -> ReconcileContext {
-        ReconcileContext::new(jiff::Timestamp::UNIX_EPOCH, 1, Default::default())
+    type Admitted = Result<Option<Command>, NodeWriteError>;
+
+    fn admit(state: &State, node: (&str, &str), request: &NodeWrite) -> Admitted {
+        let mut cx = ReconcileContext::new(state, jiff::Timestamp::UNIX_EPOCH, 1, Default::default());
+        admission::poll_once(admit_request(state, node, request, &mut cx, &mut None)).expect("no webhooks")
     }
 
-    fn pod_status(state: &State, node: &str, status: &pb::PodStatus) -> NodeWriteDecision {
-        super::pod_status(state, node, status, &context())
+    fn pod_status(state: &State, node: &str, status: &pb::PodStatus) -> Admitted {
+        admit(state, (node, ""), &NodeWrite::PodStatus(status.clone()))
     }
 
-    fn node_status(state: &State, name: &str, uid: &str, json: &[u8]) -> NodeWriteDecision {
-        super::node_status(state, (name, uid), json, &context(), &mut None)
+    fn pod_gone(state: &State, node: &str, gone: &pb::PodGone) -> Admitted {
+        admit(state, (node, ""), &NodeWrite::PodGone(gone.clone()))
     }
 
-    fn code(decision: NodeWriteDecision) -> u32 {
+    fn node_status(state: &State, name: &str, uid: &str, json: &[u8]) -> Admitted {
+        admit(state, (name, uid), &NodeWrite::NodeStatus(json.to_vec().into()))
+    }
+
+    fn code(decision: Admitted) -> u32 {
         decision.err().map_or(200, |rejected| rejected.0)
     }
 
@@ -620,18 +620,7 @@ mod tests {
     fn conditions_of_others_and_users_labels_stay() {
         let state = fixture_state();
         let object = |command: Command| match command.ops.into_iter().next().unwrap().kind {
-            Some(state::op::OpKind::Put(put)) => serde_json::from_slice::<Value>(
-                &Record {
-                    header: put.header,
-                    body: put.body,
-                    split: put.split,
-                    managed_fields: put.managed_fields,
-                    created: 1,
-                    revision: 1,
-                }
-                .json(),
-            )
-            .unwrap(),
+            Some(state::op::OpKind::Put(put)) => record::parse(&record::from_put(put, 1)),
             other => panic!("{other:?}"),
         };
         let conditions = [
@@ -647,7 +636,11 @@ mod tests {
             meta::list(&pod, &["status", "conditions"]).iter().map(|c| meta::text(c, &["type"])).collect();
         assert_eq!(types, ["Ready", "DisruptionTarget", "PodScheduled"]);
 
-        let report = json!({"metadata": {"labels": {"kubernetes.io/os": "linux", "node-role.kubernetes.io/master": ""}}, "spec": {"taints": []}, "status": {"capacity": {"cpu": "2"}}});
+        let report = json!({
+            "metadata": {"labels": {"kubernetes.io/os": "linux", "node-role.kubernetes.io/master": ""}},
+            "spec": {"taints": []},
+            "status": {"capacity": {"cpu": "2"}},
+        });
         let node = object(node_status(&state, "n1", "u1", report.to_string().as_bytes()).unwrap().unwrap());
         assert_eq!(meta::labels(&node).get("disk").map(String::as_str), Some("ssd"));
         assert_eq!(meta::labels(&node).get("kubernetes.io/os").map(String::as_str), Some("linux"));

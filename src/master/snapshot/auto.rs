@@ -1,7 +1,7 @@
 //! Automatic snapshots: the leader saves one periodically and deletes the oldest ones.
 //!
 //! ```text
-//!   leading ─▶ due? ─▶ record the attempt (fenced by term) ─▶ save ─▶ record it ─▶ delete the oldest beyond `snapshot-keep`
+//!   leading ─▶ due? ─▶ record the attempt (fenced by term) ─▶ save ─▶ record it ─▶ apply `snapshot-retention`
 //! ```
 //!
 //! The time of the last snapshot is stored in the replicated state, so that a new leader continues the schedule.
@@ -9,16 +9,15 @@
 //! **Invariant:** only a leader that could record its attempt saves a snapshot, so there is at most one at a time. Only
 //! files with this cluster's automatic snapshot names are ever deleted.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use replica::Term;
-use tokio_util::sync::CancellationToken;
 
-use super::target::SnapshotDestination;
+use super::capture::capture;
+use super::target::AutoSnapshotConfig;
 use crate::Error;
-use crate::grpc::MasterContext;
-use crate::grpc::snapshots::SnapshotSource;
+use crate::context::MasterContext;
 use crate::storage::records::{self, AutomaticSnapshotRecord};
 
 /// Delay before a failed or interrupted automatic snapshot is retried.
@@ -28,63 +27,27 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The schedule, retention and destination of automatic snapshots.
-#[derive(Clone, Debug)]
-pub struct AutoSnapshotConfig {
-    /// Interval between automatic snapshots.
-    pub interval: Duration,
-    /// Number of automatic snapshots to keep; older ones are deleted.
-    pub keep: usize,
-    /// The directory or S3 bucket to which automatic snapshots are saved.
-    pub target: SnapshotDestination,
-}
-
-/// The error of this master's last automatic snapshot, if it failed. It is shown by `cluster status`.
-#[derive(Clone, Debug, Default)]
-pub struct AutoSnapshotFailure(Arc<Mutex<Option<String>>>);
-
-impl AutoSnapshotFailure {
-    /// Returns the error of the last automatic snapshot, or `None` if it succeeded.
-    pub fn get(&self) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn set(&self, what: Option<String>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = what;
-    }
-}
-
-/// Saves automatic snapshots whenever this member leads, until `shutdown`.
-pub async fn run(shared: Arc<MasterContext>, config: AutoSnapshotConfig, shutdown: CancellationToken) {
-    let mut leadership = shared.replica.leadership();
+/// Saves automatic snapshots in `term`. A leader task.
+pub(crate) async fn run(shared: Arc<MasterContext>, config: AutoSnapshotConfig, term: Term) {
+    let _clear_failure = ClearFailureOnDrop(&shared);
     loop {
-        let leading = leadership.borrow_and_update().leading;
-        let wait = match leading {
-            None => {
-                // The current leader reports snapshot failures.
-                shared.snapshot_failure.set(None);
-                Duration::MAX
-            }
-            Some(_) => time_until_next(
-                records::automatic_snapshot(&shared.replica.local_state()),
-                shared.unix_now(),
-                config.interval,
-            ),
-        };
-        if let (Some(term), true) = (leading, wait.is_zero()) {
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                () = attempt(&shared, &config, term) => {}
-            }
+        let last = records::automatic_snapshot(&shared.replica.local_state());
+        let mut delay = time_until_next(last, shared.unix_now(), config.interval);
+        if delay.is_zero() {
+            attempt(&shared, &config, term).await;
             // Avoid spinning if even the attempt could not be recorded.
-            tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
-            continue;
+            delay = MIN_ATTEMPT_INTERVAL;
         }
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            changed = leadership.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(wait.min(MAX_CHECK_INTERVAL)) => {}
-        }
+        tokio::time::sleep(delay.min(MAX_CHECK_INTERVAL)).await;
+    }
+}
+
+/// Clears the last snapshot failure when the term ends, because only the current leader reports one.
+struct ClearFailureOnDrop<'a>(&'a MasterContext);
+
+impl Drop for ClearFailureOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.snapshot_failure.set(None);
     }
 }
 
@@ -128,7 +91,7 @@ async fn save(shared: &MasterContext, config: &AutoSnapshotConfig, term: Term) -
     if !records::record_automatic_snapshot(&shared.replica, term, &attempted, shared.now()).await.map_err(to_error)? {
         return Ok(None);
     }
-    let source = SnapshotSource::capture(shared).await.map_err(to_error)?;
+    let source = capture(shared).await.map_err(to_error)?;
     let (name, created) = (name(&shared.config.cluster_id, source.header.created), source.header.created);
     config.target.put(&name, source).await?;
     let saved = AutomaticSnapshotRecord { saved: created, name: name.clone(), ..attempted };

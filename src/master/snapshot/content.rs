@@ -47,12 +47,12 @@ pub struct SnapshotManifest {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct SnapshotItem {
-    #[prost(oneof = "SnapshotItemKind", tags = "1, 2, 3")]
-    kind: Option<SnapshotItemKind>,
+    #[prost(oneof = "SnapshotFileItemKind", tags = "1, 2, 3")]
+    kind: Option<SnapshotFileItemKind>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
-enum SnapshotItemKind {
+enum SnapshotFileItemKind {
     #[prost(message, tag = "1")]
     Manifest(SnapshotManifest),
     #[prost(message, tag = "2")]
@@ -109,23 +109,23 @@ pub fn write<W: Write>(
         .map_err(io::Error::other)?;
     let mut out = encryptor.wrap_output(SnapshotFileWriter::begin(out, header)?)?;
     let manifest = SnapshotManifest { header_sha256: header.digest(), ..manifest };
-    write_item(&mut out, SnapshotItemKind::Manifest(manifest))?;
+    write_item(&mut out, SnapshotFileItemKind::Manifest(manifest))?;
     let (mut rows, mut bytes, mut count) = (Vec::new(), 0, 0);
     for (key, value) in state.export_rows() {
         bytes += key.len() + value.len();
         count += 1;
         rows.push(SnapshotRow { key: key.into(), value: value.into() });
         if bytes >= ROW_BATCH_BYTES {
-            write_item(&mut out, SnapshotItemKind::Rows(SnapshotRowBatch { rows: std::mem::take(&mut rows) }))?;
+            write_item(&mut out, SnapshotFileItemKind::Rows(SnapshotRowBatch { rows: std::mem::take(&mut rows) }))?;
             bytes = 0;
         }
     }
-    write_item(&mut out, SnapshotItemKind::Rows(SnapshotRowBatch { rows }))?;
-    write_item(&mut out, SnapshotItemKind::End(count))?;
+    write_item(&mut out, SnapshotFileItemKind::Rows(SnapshotRowBatch { rows }))?;
+    write_item(&mut out, SnapshotFileItemKind::End(count))?;
     out.finish()?.finish()
 }
 
-fn write_item(out: &mut impl Write, kind: SnapshotItemKind) -> io::Result<()> {
+fn write_item(out: &mut impl Write, kind: SnapshotFileItemKind) -> io::Result<()> {
     let bytes = SnapshotItem { kind: Some(kind) }.encode_to_vec();
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     out.write_all(&length.to_le_bytes())?;
@@ -176,7 +176,7 @@ pub fn open(input: impl Read, key: &RecoveryKey) -> Result<DecryptedSnapshot, Er
     let mut plain = BufReader::with_capacity(128 << 10, plain);
     let damaged = |error: io::Error| invalid(format!("its content is damaged: {error}"));
 
-    let Some(SnapshotItemKind::Manifest(manifest)) = read_item(&mut plain).map_err(damaged)? else {
+    let Some(SnapshotFileItemKind::Manifest(manifest)) = read_item(&mut plain).map_err(damaged)? else {
         return Err(invalid("its content does not begin with a manifest".into()));
     };
     if manifest.header_sha256 != header.digest() {
@@ -186,15 +186,15 @@ pub fn open(input: impl Read, key: &RecoveryKey) -> Result<DecryptedSnapshot, Er
     let mut count = 0;
     loop {
         match read_item(&mut plain).map_err(damaged)? {
-            Some(SnapshotItemKind::Rows(rows)) => {
+            Some(SnapshotFileItemKind::Rows(rows)) => {
                 for row in rows.rows {
                     restore.add_row(&row.key, &row.value).map_err(|error| invalid(error.to_string()))?;
                     count += 1;
                 }
             }
-            Some(SnapshotItemKind::End(rows)) if rows == count => break,
-            Some(SnapshotItemKind::End(rows)) => return Err(invalid(format!("it holds {count} rows of {rows}"))),
-            Some(SnapshotItemKind::Manifest(_)) | None => {
+            Some(SnapshotFileItemKind::End(rows)) if rows == count => break,
+            Some(SnapshotFileItemKind::End(rows)) => return Err(invalid(format!("it holds {count} rows of {rows}"))),
+            Some(SnapshotFileItemKind::Manifest(_)) | None => {
                 return Err(invalid("this version cannot read its content".into()));
             }
         }
@@ -210,7 +210,7 @@ pub fn open(input: impl Read, key: &RecoveryKey) -> Result<DecryptedSnapshot, Er
     Ok(DecryptedSnapshot { header, manifest, state })
 }
 
-fn read_item(plain: &mut impl Read) -> io::Result<Option<SnapshotItemKind>> {
+fn read_item(plain: &mut impl Read) -> io::Result<Option<SnapshotFileItemKind>> {
     let mut length = [0; 4];
     plain.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length);

@@ -7,17 +7,18 @@
 //! - [`auto`]: the snapshots that the leader saves periodically to a [`target`].
 
 pub mod auto;
+pub(crate) mod capture;
 pub mod content;
 pub mod format;
 pub mod key;
 mod s3;
+pub(crate) mod source;
 pub mod target;
 
-pub use auto::AutoSnapshotConfig;
 pub use content::{DecryptedSnapshot, SnapshotManifest, check, open};
 pub use format::{SnapshotChunkTotals, SnapshotFileHeader};
 pub use key::RecoveryKey;
-pub use target::SnapshotDestination;
+pub use target::{AutoSnapshotConfig, SnapshotDestination};
 
 /// Formats a Unix time in seconds for display, such as `2026-11-21 05:15:00 UTC`.
 pub fn display_time(seconds: i64) -> String {

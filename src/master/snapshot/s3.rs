@@ -32,7 +32,7 @@ pub fn bucket(name: &str) -> Result<AmazonS3, Error> {
     let environment = CloudEnvironment::load();
     // `from_env` also reads object_store's own variables, such as those for server-side encryption.
     let mut settings = AmazonS3Builder::from_env();
-    if let Some(region) = environment.region("aws") {
+    if let Some(region) = environment.aws_region() {
         settings = settings.with_region(region);
     }
     if let Some(endpoint) = environment.aws_endpoint("S3") {
@@ -40,7 +40,7 @@ pub fn bucket(name: &str) -> Result<AmazonS3, Error> {
     }
     #[cfg(feature = "aws")]
     if environment.first(&["AWS_ACCESS_KEY_ID", "AWS_METADATA_ENDPOINT", "AWS_IMDSV1_FALLBACK"]).is_none() {
-        let region = environment.region("aws").unwrap_or("us-east-1");
+        let region = environment.aws_region().unwrap_or("us-east-1");
         let cache = cloud::AwsCredentialCache::new(region, environment.aws_ca_bundle());
         settings = settings.with_credentials(std::sync::Arc::new(AwsSdkCredentialProvider(cache)));
     }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use crate::grpc::{MasterContext, status};
+use crate::context::MasterContext;
+use crate::membership::addresses::member_to_proto;
+use crate::status;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,9 +41,7 @@ async fn best_voter_with_free_space(shared: &MasterContext) -> Option<u64> {
         if id == shared.config.member_id {
             continue;
         }
-        let Some(response) =
-            status::fetch_member_status(shared, &crate::grpc::peer_transport::member_to_proto(&known.member)).await
-        else {
+        let Some(response) = status::fetch_member_status(shared, &member_to_proto(&known.member)).await else {
             continue;
         };
         let full = response.disk.is_some_and(|disk| disk.full);

@@ -8,7 +8,7 @@ pub struct StoreLimits {
     /// Free space in bytes below which this member stops writing and gives up leadership (`disk-reserve`); 0 disables
     /// the check.
     pub disk_reserve: u64,
-    /// Median fsync latency above which the disk is reported as slow (`disk-slow`).
+    /// Median fsync latency above which the disk is reported as slow (`disk-slow-threshold`).
     pub disk_slow: Duration,
     /// Number of Raft log entries after which a snapshot is taken and the log is truncated (`raft-log-entries`).
     pub log_entries: u64,
@@ -16,9 +16,9 @@ pub struct StoreLimits {
     pub log_bytes: u64,
     /// Maximum size of the commands batched into one Raft entry, in bytes (`raft-batch-bytes`).
     pub batch_bytes: u64,
-    /// Time for which old versions of objects stay readable before they are compacted (`history`).
+    /// Time for which old versions of objects stay readable before they are compacted (`history-retention`).
     pub history: Duration,
-    /// Maximum size of old object versions, in bytes (`history-bytes`). It takes precedence over `history`.
+    /// Maximum size of old object versions, in bytes (`history-bytes`). It takes precedence over `history-retention`.
     pub history_bytes: u64,
     /// Maximum total size of all objects, in bytes, like etcd's `--quota-backend-bytes`; 0 means no limit. The leader's
     /// value applies to the whole cluster.

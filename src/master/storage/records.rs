@@ -16,6 +16,8 @@ pub const GROUP: &str = "hactl.io";
 const TOKENS: &str = "jointokens";
 const MEMBERS: &str = "members";
 const RECOVERY: &str = "recovery";
+/// The header field that marks the record of a removed member.
+const REMOVED_FIELD: &str = "removed";
 
 /// Maximum number of attempts to allocate a member ID when other masters take the same one concurrently.
 const MAX_ATTEMPTS: usize = 16;
@@ -136,7 +138,7 @@ pub fn member(state: &State, id: u64) -> Option<MemberRecord> {
 
 /// Returns whether a member was removed. It reads only the record's header, because it runs on every peer call.
 pub fn is_removed(state: &State, id: u64) -> bool {
-    state.get(&member_key(id)).is_some_and(|record| record.header.fields.contains_key("removed"))
+    state.get(&member_key(id)).is_some_and(|record| record.header.fields.contains_key(REMOVED_FIELD))
 }
 
 /// Stores a new join token.
@@ -383,7 +385,7 @@ pub fn put(key: Key, spec: &impl Serialize, removed: bool, now: jiff::Timestamp)
     let mut header =
         RecordHeader { uid: format!("{key}"), creation_ms: now.as_millisecond(), ..RecordHeader::default() };
     if removed {
-        header.fields.insert("removed", "true");
+        header.fields.insert(REMOVED_FIELD, "true");
     }
     let split = u32::try_from(head.len()).unwrap_or(u32::MAX);
     PutOp { key, header, body: format!(r#"{head}}},"spec":{spec}}}"#).into(), split, ..PutOp::default() }

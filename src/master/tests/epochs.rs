@@ -60,7 +60,7 @@ impl RunningTestMaster {
         let ended = tokio::time::timeout(TIMEOUT, self.task).await.expect("it ends").expect("no panic");
         for reason in [ended, crate::run(self.config.clone(), CancellationToken::new()).await] {
             let reason = reason.expect_err("overtaken").to_string();
-            assert!(reason.contains(&format!("went on in epoch {LATER_EPOCH} without this member")), "{reason}");
+            assert!(reason.contains(&format!("moved to epoch {LATER_EPOCH} without this member")), "{reason}");
             assert!(reason.contains("hactl cluster replace"), "the cure: {reason}");
         }
     }
@@ -154,7 +154,7 @@ async fn a_master_rejects_a_join_from_a_later_epoch() {
         epoch: LATER_EPOCH,
     };
     let rejected = join(&options).await.expect_err("refused").to_string();
-    assert!(rejected.contains(&format!("went on in epoch {LATER_EPOCH}")), "{rejected}");
+    assert!(rejected.contains(&format!("moved to epoch {LATER_EPOCH}")), "{rejected}");
     assert_eq!(one.get("/api/v1/nodes/comes-later").await, StatusCode::NOT_FOUND);
     assert_eq!(std::fs::read_dir(data.path()).expect("a dir").count(), 0, "nothing is left");
     // A machine that knows the master's own epoch may join.

@@ -4,6 +4,7 @@
 mod assignments;
 mod node_writes;
 
+use control::object::encryption::EncryptionError;
 use serde_json::{Value, json};
 use state::{Command, CommandOp, RaftEntryId};
 
@@ -13,11 +14,11 @@ use super::*;
 struct PlaintextTestEncryptor;
 
 impl SecretEncryptor for PlaintextTestEncryptor {
-    fn encrypt(&self, _: &str, _: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
+    fn encrypt(&self, _: &str, _: &[u8]) -> Result<Option<(String, Vec<u8>)>, EncryptionError> {
         Ok(None)
     }
 
-    fn decrypt(&self, _: &str, _: &str, blob: &[u8]) -> Result<Vec<u8>, String> {
+    fn decrypt(&self, _: &str, _: &str, blob: &[u8]) -> Result<Vec<u8>, EncryptionError> {
         Ok(blob.to_vec())
     }
 }
@@ -26,6 +27,13 @@ impl SecretEncryptor for PlaintextTestEncryptor {
 pub(super) type SessionWatchSenders = (watch::Sender<Vec<String>>, watch::Sender<pb::Trust>);
 
 pub(super) fn sessions(state: State) -> (NodeSessionManager, SessionWatchSenders) {
+    sessions_with_settings(state, control::ControlSettings::default())
+}
+
+fn sessions_with_settings(
+    state: State,
+    settings: control::ControlSettings,
+) -> (NodeSessionManager, SessionWatchSenders) {
     let senders = SessionWatchSenders::default();
     let parts = NodeSessionDependencies {
         replica: replica::memory::start_with(state),
@@ -36,6 +44,7 @@ pub(super) fn sessions(state: State) -> (NodeSessionManager, SessionWatchSenders
         trust: senders.1.subscribe(),
         now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
         seeds: Arc::new(SeedGenerator::new(1)),
+        settings: Arc::new(settings),
         encryptor: Arc::new(PlaintextTestEncryptor),
         epochs: None,
         other_masters: None,
@@ -45,7 +54,9 @@ pub(super) fn sessions(state: State) -> (NodeSessionManager, SessionWatchSenders
 }
 
 fn put(resource: &str, object: &Value) -> Command {
-    let put = control::object::record::put(writes::kind(resource).expect("a kind"), object).expect("an object");
+    let put =
+        control::object::record::put(objects::Kinds::builtin().by_resource("", resource).expect("a kind"), object)
+            .expect("an object");
     Command { ops: vec![CommandOp::put(put)], ..Command::default() }
 }
 

@@ -116,8 +116,8 @@ async fn a_node_status_is_validated_and_takes_nothing_of_another_node() {
 async fn only_nodes_of_one_machine_share_a_wireguard_key() {
     let (sessions, key) = (start(|_| {}), "k".repeat(44));
     let announce = async |node: &str| {
-        let Some(command) = sessions.record_wireguard_key(node, &key) else { return false };
-        sessions.replica().propose(command).await.is_ok()
+        let Some(intent) = sessions.record_wireguard_key(node, &key) else { return false };
+        sessions.write_for_node(intent, crate::sessions::StoreQuotaUse::Normal).await.is_ok()
     };
     assert_eq!((announce("n2").await, announce("n1").await), (true, false));
     assert_eq!(write(&sessions, node(&json!({"status": node_status("192.0.2.2", "n2")}))).await, 200);
@@ -218,4 +218,15 @@ async fn only_plausible_usage_and_traffic_reach_autoscalers() {
     sessions.record_traffic("n1", "n1", pb::Traffic { window_ms: 3000, flows });
     let kept = sessions.usages(&pb::UsagesRequest { traffic: true, ..Default::default() });
     assert_eq!(kept[0].traffic.as_ref().expect("traffic").flows, [flow("web", 300)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn webhooks_mutate_and_deny_a_pod_status() {
+    let mut state = cluster();
+    store(&mut state, "pods", &pod("tenant", "web", "Pending"));
+    let sessions = sessions_with_settings(state, crate::test_webhooks::PodWebhooks { waits: true }.settings()).0;
+    assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"phase": "Running"}))).await, 200);
+    assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"reason": "forbidden"}))).await, 403);
+    let status = &stored(&sessions, "pods", "tenant", "web")["status"];
+    assert_eq!((status["phase"].as_str(), status["message"].as_str()), (Some("Running"), Some("system:node:n1")));
 }

@@ -7,19 +7,31 @@ use std::io::{self, BufReader, BufWriter};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
 use object_store::{ObjectStore, ObjectStoreExt, WriteMultipart};
 
 use super::content;
 use super::s3;
+use super::source::SnapshotSource;
 use crate::Error;
-use crate::grpc::snapshots::SnapshotSource;
 
 const S3: &str = "s3://";
 /// Size of one part of a multipart S3 upload, in bytes.
 const PART_BYTES: usize = 8 << 20;
 const MAX_CONCURRENT_PARTS: usize = 2;
+
+/// The schedule, retention and destination of automatic snapshots.
+#[derive(Clone, Debug)]
+pub struct AutoSnapshotConfig {
+    /// Interval between automatic snapshots.
+    pub interval: Duration,
+    /// Number of automatic snapshots to keep; older ones are deleted.
+    pub keep: usize,
+    /// The directory or S3 bucket to which automatic snapshots are saved.
+    pub target: SnapshotDestination,
+}
 
 /// The location to which automatic snapshots are saved.
 #[derive(Clone, Debug)]
@@ -27,7 +39,14 @@ pub enum SnapshotDestination {
     /// A directory on the leader's file system.
     Directory(PathBuf),
     /// A prefix in an S3-compatible bucket.
-    ObjectStore { store: Arc<dyn ObjectStore>, folder: object_store::path::Path, url: String },
+    ObjectStore {
+        /// The client for the bucket.
+        store: Arc<dyn ObjectStore>,
+        /// The prefix of the snapshot files in the bucket.
+        folder: object_store::path::Path,
+        /// The `s3://` URL as it was configured, for messages.
+        url: String,
+    },
 }
 
 impl std::fmt::Display for SnapshotDestination {

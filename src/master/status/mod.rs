@@ -1,15 +1,19 @@
 //! Collects the status of this member and of the whole cluster for `hactl cluster status`.
 
+mod address_problems;
+mod node_problems;
+
 use std::time::Duration;
 
+use control::object::header::NodeHeader;
 use rpc::clock::{self, ClockOffset};
 use rpc::pb;
 use rpc::peer::PeerTrafficClass;
 use state::State;
 use tonic::Request;
 
-use super::MasterContext;
-use super::node_problems::{NodeProblemSummary, truncated};
+use self::node_problems::{NodeProblemSummary, truncated};
+use crate::context::MasterContext;
 use crate::membership::port_probe;
 use crate::sessions;
 
@@ -48,7 +52,7 @@ pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
     let issuers = shared.trust.signing_cas();
     let mut problems = Vec::new();
     if !shared.replica.leadership().borrow().serving {
-        problems.push("does not serve: no leader was confirmed lately, or it is still catching up".to_owned());
+        problems.push("does not serve: it has no confirmed leader, or is still catching up".to_owned());
     }
     if let Some(key) = shared.keys.active().filter(|key| !shared.keys.ids().contains(key)) {
         problems.push(format!(
@@ -56,7 +60,7 @@ pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
         ));
     }
     if missed {
-        problems.push("has a certificate that was not renewed in time: its log says why".to_owned());
+        problems.push("has a certificate that was not renewed in time: see its log".to_owned());
     }
     problems.extend(issuers_age.map(str::to_owned));
     problems.extend(shared.snapshot_failure.get());
@@ -106,7 +110,7 @@ pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
             response.applied_index = status.applied_index;
             response.revision = status.revision;
             response.last_log_index = status.last_log_index;
-            problems.extend(shared.hash_check.problem());
+            problems.extend(shared.hash_mismatch.get());
             problems.extend(status.disk_full.clone());
             problems.extend(slow_disk_problem(&status, shared.config.store_limits.disk_slow));
             let disk = disk_status(&status, &shared.replica.local_state());
@@ -144,8 +148,9 @@ fn disk_status(status: &consensus::ConsensusStatus, state: &State) -> pb::DiskSt
 fn slow_disk_problem(status: &consensus::ConsensusStatus, limit: Duration) -> Option<String> {
     let syncs = status.syncs.filter(|syncs| syncs.p50 > limit)?;
     Some(format!(
-        "has a slow disk: of {} syncs in the last minute half took more than {:.0?}, the longest {:.0?}; above {limit:?} (setting \
-         disk-slow) every write that waits for it is slow, though nothing is lost. Give its data dir a disk of its own, or a faster one",
+        "has a slow disk: {} syncs in the last minute took {:.0?} at the median and {:.0?} at most, and the limit is \
+         {limit:?} (setting disk-slow-threshold). Writes that wait for it are slow, but no data is lost. Move its data \
+         dir to a dedicated or faster disk",
         syncs.count, syncs.p50, syncs.max
     ))
 }
@@ -237,9 +242,7 @@ fn node_problems(state: &State) -> Vec<String> {
 async fn address_problems(shared: &MasterContext, masters: usize) -> Vec<String> {
     let (state, api_address) = (shared.replica.local_state(), shared.config.member().api_address);
     let changed_at = shared.config.address.borrow().changed_at.filter(|_| masters == 1);
-    let check = move || {
-        crate::membership::address_change::node_problems(&state, changed_at.map(|at| (api_address.as_str(), at)))
-    };
+    let check = move || address_problems::describe(&state, changed_at.map(|at| (api_address.as_str(), at)));
     let checked = tokio::task::spawn_blocking(check).await;
     checked.unwrap_or_else(|error| vec![format!("failed to check the addresses of the nodes: {error}")])
 }
@@ -318,7 +321,7 @@ pub fn node_summaries(state: &State) -> Vec<pb::NodeSummary> {
             let certificate = node_certificate(&key.name, &node);
             pb::NodeSummary {
                 name: key.name.clone(),
-                ready: record.header.fields.get("ready").unwrap_or("Unknown").to_owned(),
+                ready: NodeHeader::new(record).readiness().as_str().to_owned(),
                 version: truncated(objects::meta::text(&node, &["status", "nodeInfo", "kubeletVersion"])),
                 pods: u32::try_from(state.on_node(&key.name).count()).unwrap_or(u32::MAX),
                 certificate_expires: certificate.as_ref().map_or(0, |certificate| certificate.not_after),
@@ -337,7 +340,7 @@ fn pressure_problem(name: &str, node: &serde_json::Value) -> Option<String> {
         .map(|(_, what)| what)
         .collect();
     (!short.is_empty())
-        .then(|| format!("node {name} is short of {}: it takes no new pods until there is more", short.join(", ")))
+        .then(|| format!("node {name} is short of {}: it accepts no new pods until some is freed", short.join(", ")))
 }
 
 /// Returns the certificate details that a kubelet reports in its Node's annotation, or `None` if it has not reported
@@ -374,8 +377,8 @@ fn describe_problems(
     }
     if voters > 1 && voters % 2 == 0 {
         problems.push(format!(
-            "{voters} voting masters tolerate only as many failures as {} would: add one, or take out one that is lost for good (`hactl cluster \
-             remove NAME`)",
+            "{voters} voting masters tolerate only as many failures as {} would: add one, or remove one that is \
+             permanently lost (`hactl cluster remove NAME`)",
             voters - 1
         ));
     }
@@ -385,15 +388,15 @@ fn describe_problems(
         let peer = info.map_or("", |info| info.peer_address.as_str());
         match &member.status {
             None if leader.is_none() && !rejections.is_empty() => {}
-            None => problems
-                .push(format!("master {name} does not answer at {peer}: is its machine up, and that port open?")),
+            None => problems.push(format!("master {name} does not respond at {peer}: check its machine and that port")),
             Some(status) => problems.extend(status.problems.iter().map(|problem| format!("master {name} {problem}"))),
         }
     }
     let store = members.iter().filter_map(|member| member.status.as_ref()?.disk.as_ref()).max_by_key(|d| d.store_bytes);
     if let Some(disk) = store.filter(|disk| disk.store_quota_bytes > 0 && disk.store_bytes > disk.store_quota_bytes) {
         problems.push(format!(
-            "the store is full: its objects take {} MiB of {} (setting store-quota); nothing is created until some are deleted",
+            "the store is full: its objects take {} MiB of {} (setting store-quota); no object can be created until \
+             some are deleted",
             disk.store_bytes >> 20,
             disk.store_quota_bytes >> 20
         ));
@@ -405,12 +408,11 @@ fn describe_problems(
         if end.is_expired(now) {
             problems.push(format!(
                 "node {} has an expired certificate: it renews it automatically when it runs, within the masters' \
-                 certificate-grace period",
+                 certificate-grace-period",
                 node.name
             ));
         } else if end.is_renewal_overdue(now) {
-            problems
-                .push(format!("node {} has a certificate that was not renewed in time: its log says why", node.name));
+            problems.push(format!("node {} has a certificate that was not renewed in time: see its log", node.name));
         }
     }
     let hashes: std::collections::BTreeMap<u64, std::collections::BTreeSet<&str>> =
@@ -430,17 +432,17 @@ fn describe_problems(
 fn describe_no_leader(members: &[pb::MemberStatus], voters: usize) -> String {
     let responding = members.iter().filter(|member| member.voter && member.reachable).count();
     let missing = (voters / 2 + 1).saturating_sub(responding);
-    let verb = if responding == 1 { "answers" } else { "answer" };
+    let verb = if responding == 1 { "responds" } else { "respond" };
     if missing == 0 {
         return format!(
-            "{responding} of {voters} masters {verb} and none leads: an election usually takes a second; try again, then check \
-             that they can reach each other"
+            "{responding} of {voters} masters {verb}, but none is the leader: an election usually takes a second; try \
+             again, then check that they can reach each other"
         );
     }
     format!(
-        "{responding} of {voters} masters {verb}: no majority, nothing can be changed, and containers run on. Start {missing} more \
-         (`systemctl start hactl` there, `hactl local start NAME`); if those are lost for good, `hactl cluster recover --from-this-member` on \
-         one that answers: see docs/disasters.md"
+        "{responding} of {voters} masters {verb}: without a majority nothing can be changed, but containers keep \
+         running. Start {missing} more (`systemctl start hactl` there, or `hactl local start NAME`); if they are \
+         permanently lost, run `hactl cluster recover --from-this-member` on one that responds: see docs/disasters.md"
     )
 }
 
@@ -462,7 +464,7 @@ mod tests {
         ] } })
         };
         let report = pressure_problem("n1", &node("True")).expect("a problem");
-        assert_eq!(report, "node n1 is short of disk: it takes no new pods until there is more");
+        assert_eq!(report, "node n1 is short of disk: it accepts no new pods until some is freed");
         assert_eq!(pressure_problem("n1", &node("False")), None);
     }
 
@@ -494,12 +496,12 @@ mod tests {
         };
         let one = [member(1, "a", true), member(2, "b", false), member(3, "c", false)];
         let report = describe_problems(&one, &[], None, &[], 0);
-        assert!(report[0].starts_with("1 of 3 masters answers: no majority, nothing can be changed"), "{report:?}");
+        assert!(report[0].starts_with("1 of 3 masters responds: without a majority nothing"), "{report:?}");
         assert!(report[0].contains("Start 1 more") && report[0].contains("hactl cluster recover"), "{report:?}");
-        assert!(report[1].contains("master b does not answer at 10.0.0.2:16444"), "{report:?}");
+        assert!(report[1].contains("master b does not respond at 10.0.0.2:16444"), "{report:?}");
         let two = [member(1, "a", true), member(2, "b", true), member(3, "c", false)];
         let report = describe_problems(&two, &[], None, &[], 0);
-        assert!(report[0].starts_with("2 of 3 masters answer and none leads: an election"), "{report:?}");
+        assert!(report[0].starts_with("2 of 3 masters respond, but none is the leader: an election"), "{report:?}");
         let removed = "master b rejects this master: member 1 was removed".to_owned();
         assert_eq!(
             describe_problems(&one, &[], None, std::slice::from_ref(&removed), 0),

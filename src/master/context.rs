@@ -1,0 +1,93 @@
+//! The components of a running master, which its gRPC services and background tasks share.
+//!
+//! **Invariant:** no component imports [`MasterContext`]; only the code that uses several components does.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use consensus::ConsensusNode;
+use control::auth::authorizer::RequestAuthorizer;
+use replica::Replica;
+use rpc::pb;
+use rpc::peer::PeerClients;
+
+use crate::Config;
+use crate::leader::NodeHeartbeats;
+use crate::membership::addresses::{MemberAddresses, raft_members};
+use crate::pki::keyring::EncryptionKeyring;
+use crate::pki::rotation_state::RotationLock;
+use crate::pki::trust::MasterCertificateManager;
+use crate::sessions::NodeSessionManager;
+
+/// The components of a running master, shared by its gRPC services and background tasks.
+pub struct MasterContext {
+    /// The master's start-up configuration.
+    pub config: Config,
+    /// The local Raft node, for membership changes and status.
+    pub consensus: ConsensusNode,
+    /// The state hash mismatch that the periodic check found. Only a restart clears it.
+    pub hash_mismatch: ReportedProblem,
+    /// The handle for reading, watching and proposing to the replicated state.
+    pub replica: Replica,
+    /// gRPC clients for the other masters.
+    pub peers: PeerClients,
+    /// The sessions of the nodes connected to this master.
+    pub sessions: NodeSessionManager,
+    /// The time of each node's last heartbeat.
+    pub heartbeats: NodeHeartbeats,
+    /// The current masters and their addresses.
+    pub addresses: MemberAddresses,
+    /// This master's CAs, certificates and TLS configurations.
+    pub trust: Arc<MasterCertificateManager>,
+    /// The keys that encrypt Secrets at rest.
+    pub keys: Arc<EncryptionKeyring>,
+    /// The lock that allows only one key or CA rotation at a time.
+    pub rotations: RotationLock,
+    /// Verifies the identity of joining instances; `None` without a cloud provider that has instance identity.
+    pub instance_verifier: Option<cloud::identity::InstanceIdentityVerifier>,
+    /// The authorizer that checks relayed stream requests a second time.
+    pub authorizer: RequestAuthorizer,
+    /// The wall clock.
+    pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
+    /// A random ID chosen at process start, which distinguishes this process from another that runs on a copy of its
+    /// data directory.
+    pub incarnation: u64,
+    /// The last failure of automatic snapshots, shown by `cluster status`.
+    pub snapshot_failure: ReportedProblem,
+    /// The main runtime, for long-running work. Calls on the peer port arrive on the Raft runtime, whose single thread
+    /// must never block.
+    pub runtime: tokio::runtime::Handle,
+}
+
+impl MasterContext {
+    /// Returns the current wall-clock time.
+    pub fn now(&self) -> jiff::Timestamp {
+        (self.now)()
+    }
+
+    /// Returns the current time in Unix seconds.
+    pub fn unix_now(&self) -> i64 {
+        self.now().as_second()
+    }
+
+    /// Refreshes the member list from Raft and returns it. Use it where the list cached up to a second ago is too old.
+    pub fn members(&self) -> Vec<pb::MemberInfo> {
+        self.addresses.set(raft_members(&self.consensus));
+        self.addresses.members()
+    }
+}
+
+/// A problem of this master that a background task found, for `hactl cluster status`.
+#[derive(Debug, Default)]
+pub struct ReportedProblem(Mutex<Option<String>>);
+
+impl ReportedProblem {
+    /// Returns the problem as a phrase that follows the master's name, or `None` if there is none.
+    pub fn get(&self) -> Option<String> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Replaces the problem; `None` clears it.
+    pub fn set(&self, problem: Option<String>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = problem;
+    }
+}

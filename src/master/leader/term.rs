@@ -1,0 +1,120 @@
+//! Starts the leader loops when this member begins to lead, restarts one that panics, and stops them when it no longer
+//! leads.
+
+use std::panic::AssertUnwindSafe;
+
+use control::controllers::ALL;
+use futures::FutureExt as _;
+use replica::Term;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::panic_isolation::{RESTART_DELAY, count_panic};
+use super::{LeaderContext, autoscaling, compaction, controllers, node_lifecycle, quota, scheduling};
+
+impl LeaderContext {
+    /// Runs the leader loops whenever this member leads, until `shutdown`. Returns when the last loop has stopped.
+    pub async fn run(self, shutdown: CancellationToken) {
+        let mut leadership = self.replica.leadership();
+        let mut last_term = None;
+        let mut lapsed = None;
+        loop {
+            let leading = tokio::select! {
+                () = shutdown.cancelled() => return,
+                now = leadership.wait_for(|now| now.leading.is_some()) => match now {
+                    Ok(now) => now.leading,
+                    Err(_) => return,
+                },
+            };
+            let Some(term) = leading else { continue };
+            // A lease that lapsed and was renewed keeps its term, so earlier proposals of the loops may still be in
+            // flight.
+            if last_term == Some(term) && !state::mutants::is_chosen("doubled-pod") {
+                let settled = tokio::select! {
+                    () = shutdown.cancelled() => return,
+                    settled = self.commit_barrier(term) => settled,
+                };
+                if !settled {
+                    continue;
+                }
+            }
+            // A new leader gives every node a full grace period. After a lapsed lease only the lapse is excluded, or
+            // repeated lapses would postpone evictions forever.
+            match lapsed.take().filter(|_| last_term == Some(term)) {
+                Some(since) => self.heartbeats.exclude_outage(Instant::now().saturating_duration_since(since)),
+                None if last_term == Some(term) => {}
+                None => self.heartbeats.start_grace_period(&self.replica.local_state()),
+            }
+            last_term = Some(term);
+            let term_ended = shutdown.child_token();
+            let mut loops = self.start(term, &term_ended);
+            let failed = tokio::select! {
+                () = shutdown.cancelled() => false,
+                _ = leadership.wait_for(|now| now.leading != Some(term)) => false,
+                // A loop ends early only when its term is over.
+                Some(result) = loops.join_next() => {
+                    if let Err(failed) = result {
+                        tracing::error!(term, error = %failed, "a leader loop failed; restarting all leader loops");
+                    }
+                    true
+                }
+            };
+            let over = Instant::now();
+            term_ended.cancel();
+            // Abort the loops: without a quorum a proposal may block for a long time, and its outcome is no longer
+            // needed.
+            loops.shutdown().await;
+            tracing::info!(term, "leader loops ended");
+            if !failed || !self.still_leads(term) {
+                lapsed = Some(over);
+                continue;
+            }
+            // The term continues after a failure. A short delay keeps a failing loop from spinning.
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = tokio::time::sleep(RESTART_DELAY) => {}
+            }
+        }
+    }
+
+    fn still_leads(&self, term: Term) -> bool {
+        self.replica.leadership().borrow().leading == Some(term)
+    }
+
+    fn start(&self, term: Term, term_ended: &CancellationToken) -> JoinSet<()> {
+        tracing::info!(
+            term,
+            revision = self.replica.local_state().revision(),
+            "leading: starting controllers and scheduler"
+        );
+        let mut loops = JoinSet::new();
+        let controllers = |leader, term, term_ended| controllers::run(ALL, leader, term, term_ended);
+        let autoscaling = |leader, term, _| autoscaling::run(leader, term);
+        loops.spawn(self.clone().supervise("controllers", term, term_ended.clone(), controllers));
+        loops.spawn(self.clone().supervise("scheduling", term, term_ended.clone(), scheduling::run));
+        loops.spawn(self.clone().supervise("autoscaling", term, term_ended.clone(), autoscaling));
+        loops.spawn(self.clone().supervise("nodes", term, term_ended.clone(), node_lifecycle::run));
+        loops.spawn(self.clone().supervise("history", term, term_ended.clone(), compaction::run));
+        loops.spawn(self.clone().supervise("quota", term, term_ended.clone(), quota::run));
+        loops
+    }
+
+    /// Runs one leader loop, and restarts it after a panic while the other loops continue.
+    pub(super) async fn supervise<F: Future<Output = ()>>(
+        self,
+        name: &'static str,
+        term: Term,
+        term_ended: CancellationToken,
+        run: impl Fn(Self, Term, CancellationToken) -> F,
+    ) {
+        while AssertUnwindSafe(run(self.clone(), term, term_ended.clone())).catch_unwind().await.is_err() {
+            count_panic("leader", name);
+            tokio::time::sleep(RESTART_DELAY).await;
+            // The loop's last proposals may still be applied, and must not be planned a second time.
+            if !self.commit_barrier(term).await {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Captures everything that a snapshot file holds from a running master.
+
+use tonic::Status;
+
+use super::source::{SNAPSHOT_SEMAPHORE, SnapshotSource};
+use super::{SnapshotManifest, content};
+use crate::context::MasterContext;
+use crate::storage::records;
+
+/// Captures the state with a linearizable read, together with the CAs and encryption keys.
+///
+/// # Errors
+/// Fails without a leader or a recovery key, and while this master is saving another snapshot.
+pub async fn capture(shared: &MasterContext) -> Result<SnapshotSource, Status> {
+    let busy = |_| Status::unavailable("this master is saving a snapshot already; try again when it is done");
+    let permit = SNAPSHOT_SEMAPHORE.try_acquire().map_err(busy)?;
+    let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let recipient = records::recovery_recipient(&state).ok_or_else(|| {
+        Status::failed_precondition(
+            "this cluster has no recovery key to encrypt a snapshot to; make one with `hactl cluster recovery-key rotate`",
+        )
+    })?;
+    let config = &shared.config;
+    let header = content::header(&state, &config.cluster_id, config.epoch, shared.unix_now(), &recipient);
+    let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
+    let bundles = shared.trust.signing_cas().bundles();
+    let manifest = SnapshotManifest {
+        peer_issuer_pem: bundles.peer,
+        node_issuer_pem: bundles.node,
+        client_issuer_pem: bundles.client,
+        master_secrets: serde_json::to_vec(&shared.trust.signing_cas().keys_pem()).map_err(|error| internal(&error))?,
+        data_keys: shared.keys.to_json().map_err(|error| internal(&error))?,
+        settings: crate::config::network_settings(&config.settings).collect(),
+        ..SnapshotManifest::default()
+    };
+    Ok(SnapshotSource { header, state, manifest, _permit: permit })
+}

@@ -1,0 +1,79 @@
+//! The content of one snapshot file before it is written, and its conversion to bytes or gRPC messages.
+
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+
+use rpc::pb;
+use state::State;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::{SnapshotFileHeader, SnapshotManifest, content};
+
+/// Size of one gRPC message of a snapshot download, in bytes.
+const PART_BYTES: usize = 256 << 10;
+const MAX_BUFFERED_PARTS: usize = 4;
+
+/// Allows one snapshot at a time per process, because writing one occupies a CPU core and pins a version of the state.
+pub(super) static SNAPSHOT_SEMAPHORE: Semaphore = Semaphore::const_new(1);
+
+/// A snapshot file as a stream of gRPC messages.
+pub type SnapshotPartStream = ReceiverStream<Result<pb::SnapshotPart, Status>>;
+
+/// The state, header and keys from which one snapshot file is written.
+pub struct SnapshotSource {
+    /// The unencrypted header of the snapshot file.
+    pub header: SnapshotFileHeader,
+    pub(super) state: Arc<State>,
+    pub(super) manifest: SnapshotManifest,
+    pub(super) _permit: SemaphorePermit<'static>,
+}
+
+impl SnapshotSource {
+    /// Creates a snapshot source from a given state, with an empty manifest.
+    #[cfg(test)]
+    pub fn from_state(state: State, header: SnapshotFileHeader) -> Self {
+        let permit = SNAPSHOT_SEMAPHORE.try_acquire().expect("one at a time");
+        Self { header, state: Arc::new(state), manifest: SnapshotManifest::default(), _permit: permit }
+    }
+
+    /// Writes the snapshot file to `out`. Blocks.
+    ///
+    /// # Errors
+    /// Returns the I/O errors of `out`.
+    pub fn write<W: Write>(self, out: W) -> io::Result<W> {
+        content::write(&self.state, &self.header, self.manifest, out)
+    }
+
+    /// Streams the snapshot file in parts, which are produced on demand. Dropping the receiver stops the work.
+    pub fn stream(self) -> SnapshotPartStream {
+        let (parts, stream) = mpsc::channel(MAX_BUFFERED_PARTS);
+        tokio::task::spawn_blocking(move || {
+            let out = BufWriter::with_capacity(PART_BYTES, SnapshotPartWriter(parts.clone()));
+            let written = self.write(out).and_then(|out| out.into_inner().map_err(io::IntoInnerError::into_error));
+            if let Err(error) = written {
+                // The error may be that the receiver was dropped.
+                let _ = parts.blocking_send(Err(Status::aborted(error.to_string())));
+            }
+        });
+        ReceiverStream::new(stream)
+    }
+}
+
+/// A writer that sends its bytes as the messages of a snapshot download.
+struct SnapshotPartWriter(mpsc::Sender<Result<pb::SnapshotPart, Status>>);
+
+impl Write for SnapshotPartWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let taken = bytes.len().min(PART_BYTES);
+        let part = pb::SnapshotPart { data: bytes::Bytes::copy_from_slice(&bytes[..taken]) };
+        let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the receiver disconnected");
+        self.0.blocking_send(Ok(part)).map_err(gone)?;
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
