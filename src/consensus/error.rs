@@ -13,7 +13,10 @@ pub enum Error {
     Mismatch(String),
     /// The operation needs the leader. The caller should retry at `leader`, if one is known.
     #[error("this member does not lead; the leader is {}", match .leader { Some(id) => id.to_string(), None => "unknown".into() })]
-    NotLeader { leader: Option<MemberId> },
+    NotLeader {
+        /// The ID of the current leader, if this member knows one.
+        leader: Option<MemberId>,
+    },
     /// The request is invalid for the current membership.
     #[error("{0}")]
     Invalid(String),

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use prost::Message as _;
@@ -178,32 +179,36 @@ pub struct ConsensusNode {
 /// # Errors
 /// Fails if the data directory is corrupt, belongs to another member or cannot be opened, or if the configuration is
 /// invalid.
-pub async fn start(config: Config, transport: Arc<dyn PeerTransport>) -> Result<ConsensusNode, Error> {
-    start_with_storage(config, transport, RocksStorage::new()).await
+pub fn start(config: Config, transport: Arc<dyn PeerTransport>) -> BoxFuture<'static, Result<ConsensusNode, Error>> {
+    start_with_storage(config, transport, RocksStorage::new())
 }
 
 /// Starts a member like [`start`], but on the given storage backend.
-pub async fn start_with_storage(
+pub fn start_with_storage(
     config: Config,
     transport: Arc<dyn PeerTransport>,
     storage: Arc<dyn StorageBackend>,
-) -> Result<ConsensusNode, Error> {
-    let runtime = ConsensusRuntime::start()?;
-    let handle = runtime.handle().clone();
-    let started = handle.spawn(RaftSupervisor::open(member_context(config, transport, storage))).await;
-    let outcome = started.map_err(|error| Error::Stopped(error.to_string())).and_then(|outcome| outcome);
-    Ok(ConsensusNode { supervisor: outcome?, runtime: Mutex::new(Some(runtime)), handle })
+) -> BoxFuture<'static, Result<ConsensusNode, Error>> {
+    Box::pin(async move {
+        let runtime = ConsensusRuntime::start()?;
+        let handle = runtime.handle().clone();
+        let started = handle.spawn(RaftSupervisor::open(member_context(config, transport, storage))).await;
+        let outcome = started.map_err(|error| Error::Stopped(error.to_string())).and_then(|outcome| outcome);
+        Ok(ConsensusNode { supervisor: outcome?, runtime: Mutex::new(Some(runtime)), handle })
+    })
 }
 
 /// Starts a member on the caller's Tokio runtime instead of a dedicated one, so that a simulation can run many members
 /// on one thread.
-pub async fn start_on_current_runtime(
+pub fn start_on_current_runtime(
     config: Config,
     transport: Arc<dyn PeerTransport>,
     storage: Arc<dyn StorageBackend>,
-) -> Result<ConsensusNode, Error> {
-    let supervisor = RaftSupervisor::open(member_context(config, transport, storage)).await?;
-    Ok(ConsensusNode { supervisor, runtime: Mutex::new(None), handle: Handle::current() })
+) -> BoxFuture<'static, Result<ConsensusNode, Error>> {
+    Box::pin(async move {
+        let supervisor = RaftSupervisor::open(member_context(config, transport, storage)).await?;
+        Ok(ConsensusNode { supervisor, runtime: Mutex::new(None), handle: Handle::current() })
+    })
 }
 
 fn member_context(
@@ -766,7 +771,7 @@ impl ReplicaBackend for RaftInstance {
             leadership.mark_unchanged();
             let reason = match tokio::time::timeout_at(deadline, self.reads.read()).await {
                 Ok(Ok(state)) => return Ok(state),
-                Ok(Err(reason)) => reason,
+                Ok(Err(error)) => error.to_string(),
                 Err(_) => self.stale_reason().unwrap_or_else(|| "no leader confirmed the read in time".to_string()),
             };
             if Instant::now() >= deadline || self.is_stopped() {

@@ -17,6 +17,7 @@
 pub mod bench;
 pub mod dataplane;
 mod dns;
+mod error;
 mod feed;
 pub mod firewall;
 mod floating;
@@ -33,6 +34,7 @@ mod sync;
 mod tables;
 mod traffic;
 
+pub use error::Error;
 pub use floating::api::hold as hold_virtual_ip;
 pub use mesh::tunnel_port;
 pub use run::{run, teardown};
@@ -48,17 +50,6 @@ pub struct Config {
     pub node_name: String,
     /// Name of the node's pod bridge, which may not exist yet. The node's nftables table is named after it.
     pub bridge: String,
-}
-
-/// A failure to configure the host network, with a message for the operator.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct Error(String);
-
-impl Error {
-    fn context<E: std::fmt::Display>(operation: impl std::fmt::Display) -> impl FnOnce(E) -> Self {
-        move |error| Self(format!("{operation}: {error}"))
-    }
 }
 
 /// Returns the first 8 bytes of the SHA-256 hash of `text`, which are the same on every machine.

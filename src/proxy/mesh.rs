@@ -140,7 +140,7 @@ pub fn plan(config: &NodeNetworkConfig, view: &NetworkState, own: IpAddr, networ
 pub fn overlap<'a>(config: &NodeNetworkConfig, mut routes: impl Iterator<Item = (&'a str, IpNet)>) -> Option<String> {
     routes.find_map(|(interface, network)| {
         let (setting, range) = if config.services.contains(&network) {
-            ("service-cidr", config.services)
+            ("service-cluster-ip-range", config.services)
         } else if config.mode != PodNetworkMode::None && config.pods.contains(&network) {
             ("cluster-cidr", config.pods)
         } else {

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use rpc::link::{KubeletProxyLink, PodNetworkSettings, interface_prefix};
 use rpc::node_problems::ProblemType;
 use rpc::pb;
@@ -87,8 +88,16 @@ impl ProxyContext {
     }
 
     /// Gives the kubelet the MTU and DNS address for pods, or the reason why the pod network is not ready.
-    pub fn publish_pod_network(&self, offer: Result<PodNetworkSettings, String>) {
-        publish(&self.link.pod_network, Some(offer));
+    pub fn publish_pod_network(&self, offer: Result<PodNetworkSettings, Error>) {
+        self.link.pod_network.send_if_modified(|current| {
+            let is_same = match (&*current, &offer) {
+                (Some(Ok(old)), Ok(new)) => old == new,
+                (Some(Err(old)), Err(new)) => old.to_string() == new.to_string(),
+                _ => false,
+            };
+            *current = Some(offer.map_err(|error| Arc::new(error) as rpc::link::PodNetworkError));
+            !is_same
+        });
     }
 }
 
@@ -115,10 +124,10 @@ pub fn run(
     config: Config,
     link: Arc<KubeletProxyLink>,
     shutdown: CancellationToken,
-) -> impl Future<Output = Result<(), Error>> {
+) -> BoxFuture<'static, Result<(), Error>> {
     // This must happen before the caller starts roles that spawn child processes.
     let stored = dataplane::systemd::take_stored_listeners();
-    async move {
+    Box::pin(async move {
         dataplane::systemd::warn_if_store_is_missing();
         let (store, (problems, queued_problems)) = (FeedCheckpoint::open(&config.data_dir)?, ProblemReporter::new());
         let (loading, has_stored_sockets) = (store.clone(), stored.is_some());
@@ -164,7 +173,7 @@ pub fn run(
         let view = shared.view.borrow().clone();
         store.save(view).await;
         Ok(())
-    }
+    })
 }
 
 /// Follows the network feed while the kubelet publishes the node's address, and reconnects when the address changes.
@@ -209,7 +218,7 @@ async fn serve_with_restarts(
             _ = moved => continue,
             served = serve(shared, config, &now, address, listening.clone()) => served.err()?,
         };
-        shared.publish_pod_network(Err(failed.0));
+        shared.publish_pod_network(Err(failed));
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
@@ -255,7 +264,7 @@ async fn serve(
         other => other.is_some(),
     };
     let status = listening.wait_for(is_current).await.ok().and_then(|status| status.clone());
-    let (_, own) = status.ok_or_else(|| Error("the dataplane's supervisor has stopped".into()))??;
+    let (_, own) = status.ok_or(Error::SupervisorStopped)??;
     let mut sync = sync::NftablesSyncer::new(shared.clone(), network, own, nft);
     tasks.spawn(sync.watch_for_external_changes(monitor));
     sync.step().await?;
@@ -277,10 +286,7 @@ fn check_service_cidr(range: ipnet::IpNet) -> Result<(), Error> {
     for one in nix::ifaddrs::getifaddrs().map_err(Error::context("failed to list the machine's addresses"))? {
         let address = one.address.and_then(|address| Some(IpAddr::V4(address.as_sockaddr_in()?.ip())));
         if let Some(address) = address.filter(|address| range.contains(address)) {
-            let name = one.interface_name;
-            return Err(Error(format!(
-                "the address {address} of {name} lies in service-cidr {range}; give the machine another"
-            )));
+            return Err(Error::AddressInServiceCidr { address, interface: one.interface_name, range });
         }
     }
     Ok(())
@@ -305,7 +311,7 @@ async fn run_route_sync(shared: Arc<ProxyContext>, mut mesh: PodRouteReconciler,
     loop {
         let mut view = views.borrow_and_update().clone();
         let unreachable =
-            mesh.reconcile(&view).await.map_or_else(|error| vec![error.0], |(_, unreachable)| unreachable);
+            mesh.reconcile(&view).await.map_or_else(|error| vec![error.to_string()], |(_, unreachable)| unreachable);
         for why in &unreachable {
             shared.problems.report("", "PodNetworkIncomplete", why);
         }
@@ -327,16 +333,18 @@ async fn run_route_sync(shared: Arc<ProxyContext>, mut mesh: PodRouteReconciler,
 ///
 /// # Errors
 /// Fails if the dataplane cannot be stopped or the kernel rejects a change.
-pub async fn teardown(config: &Config, pods: ipnet::IpNet) -> Result<(), Error> {
-    dataplane::stop(&config.data_dir).await?;
-    let (table, nft) = (table_name(&config.bridge), NftRunner::default());
-    // If nft does not work here, there is no table to delete.
-    if nft.run(&format!("add table ip {table}")).await.is_ok() {
-        nft.run(&format!("delete table ip {table}")).await?;
-    }
-    // The node must be able to leave even if the firewall rejects a change.
-    if let Err(error) = crate::firewall::remove(&config.bridge).await {
-        tracing::warn!(%error, "failed to remove an exception from the host firewall");
-    }
-    RouteNetlink::open()?.clear(&interface_prefix(&config.cluster_id), pods).await
+pub fn teardown(config: &Config, pods: ipnet::IpNet) -> BoxFuture<'_, Result<(), Error>> {
+    Box::pin(async move {
+        dataplane::stop(&config.data_dir).await?;
+        let (table, nft) = (table_name(&config.bridge), NftRunner::default());
+        // If nft does not work here, there is no table to delete.
+        if nft.run(&format!("add table ip {table}")).await.is_ok() {
+            nft.run(&format!("delete table ip {table}")).await?;
+        }
+        // The node must be able to leave even if the firewall rejects a change.
+        if let Err(error) = crate::firewall::remove(&config.bridge).await {
+            tracing::warn!(%error, "failed to remove an exception from the host firewall");
+        }
+        RouteNetlink::open()?.clear(&interface_prefix(&config.cluster_id), pods).await
+    })
 }

@@ -83,7 +83,7 @@ struct RaftLogWriter {
     disk: Arc<DiskMonitor>,
     /// The committed id that was last written to disk.
     committed: Option<LogId>,
-    failed: Option<String>,
+    failed: Option<LogWriteFailed>,
 }
 
 /// The log writes that are committed together with one sync.
@@ -176,7 +176,7 @@ impl RaftLogWriter {
         Some(WriteGroupResult { outcome, flushed: group.flushed, done: group.done })
     }
 
-    fn try_write(&mut self, writes: Vec<WriteOp>, sync: bool, last: Option<LogId>) -> Result<(), String> {
+    fn try_write(&mut self, writes: Vec<WriteOp>, sync: bool, last: Option<LogId>) -> Result<(), LogWriteFailed> {
         self.guarded(|worker| {
             let durability = if sync { WriteDurability::Synced } else { WriteDurability::Buffered };
             let durability =
@@ -198,7 +198,7 @@ impl RaftLogWriter {
         })
     }
 
-    fn truncate(&mut self, after: Option<LogId>) -> Result<(), String> {
+    fn truncate(&mut self, after: Option<LogId>) -> Result<(), LogWriteFailed> {
         self.guarded(|worker| {
             let from = next_index(after);
             if worker.watermark.next() > from {
@@ -213,7 +213,7 @@ impl RaftLogWriter {
         })
     }
 
-    fn guarded(&mut self, action: impl FnOnce(&mut Self) -> Result<(), Error>) -> Result<(), String> {
+    fn guarded(&mut self, action: impl FnOnce(&mut Self) -> Result<(), Error>) -> Result<(), LogWriteFailed> {
         if let Some(failed) = &self.failed {
             return Err(failed.clone());
         }
@@ -222,17 +222,21 @@ impl RaftLogWriter {
             if let Error::Corrupt(reason) = &error {
                 self.disk.record_corruption(reason);
             }
-            let message = format!("{error}; nothing more is written until the log is opened again");
-            tracing::error!("{message}");
-            self.failed = Some(message.clone());
-            message
+            let failed = LogWriteFailed(Arc::new(error));
+            tracing::error!("{failed}");
+            self.failed.insert(failed).clone()
         })
     }
 }
 
+/// The first failed write or sync of the log, which fails every later write until the log is reopened.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}; nothing more is written until the log is opened again")]
+struct LogWriteFailed(Arc<Error>);
+
 /// The result of a group commit, with the callbacks that must receive it.
 struct WriteGroupResult {
-    outcome: Result<(), String>,
+    outcome: Result<(), LogWriteFailed>,
     flushed: Vec<IOFlushed<RaftTypes>>,
     done: Vec<WriteResultSender>,
 }

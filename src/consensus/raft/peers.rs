@@ -221,7 +221,7 @@ impl RaftPeerService {
         if let Some(reason) = self.0.quarantined() {
             return Err(Status::failed_precondition(reason));
         }
-        self.0.current().reads.leader_index().await.map_err(Status::failed_precondition)
+        self.0.current().reads.leader_index().await.map_err(|error| Status::failed_precondition(error.to_string()))
     }
 
     /// Performs a membership change that another member has forwarded to this leader.

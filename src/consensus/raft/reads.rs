@@ -23,7 +23,36 @@ const MAX_QUEUED_READS: usize = 16 << 10;
 /// Maximum number of ReadIndex rounds in flight.
 const MAX_IN_FLIGHT_ROUNDS: usize = 2;
 
-type ReadIndexResult = Result<u64, String>;
+type ReadIndexResult = Result<u64, ReadIndexError>;
+
+/// The reason why a ReadIndex round failed. The read had no effect, so the caller may retry it.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ReadIndexError {
+    /// This member is shutting down.
+    #[error("this member is stopping")]
+    Stopping,
+    /// No leader is known.
+    #[error("there is no leader")]
+    NoLeader,
+    /// The member with this ID leads, and must confirm the read.
+    #[error("member {0} leads")]
+    OtherLeader(u64),
+    /// The leader did not respond in time.
+    #[error("{leader} did not respond")]
+    LeaderTimeout { leader: String },
+    /// Leadership changed during the round.
+    #[error("{leader} no longer leads")]
+    LeaderChanged { leader: String },
+    /// The call to the leader failed, or the leader rejected it.
+    #[error("{}", .0.message())]
+    Remote(tonic::Status),
+    /// This member could not confirm its leadership with a quorum.
+    #[error("{0}")]
+    Unconfirmed(Arc<dyn std::error::Error + Send + Sync>),
+    /// The entry with this index was confirmed but not applied in time.
+    #[error("entry {0} is not applied here within {REQUEST_TIMEOUT:?}")]
+    NotApplied(u64),
+}
 
 /// Handle to the task that batches linearizable reads into ReadIndex rounds.
 pub struct ReadIndexBatcher {
@@ -54,7 +83,7 @@ impl ReadIndexBatcher {
     }
 
     /// Makes one attempt at a linearizable read and returns the state.
-    pub async fn read(&self) -> Result<Arc<State>, String> {
+    pub async fn read(&self) -> Result<Arc<State>, ReadIndexError> {
         // The round itself waits until the index is applied, once for all its readers.
         self.join(false).await?;
         Ok(self.published.state.load_full())
@@ -67,11 +96,8 @@ impl ReadIndexBatcher {
 
     async fn join(&self, from_follower: bool) -> ReadIndexResult {
         let (done, response) = oneshot::channel();
-        self.readers
-            .send(PendingRead { from_follower, done })
-            .await
-            .map_err(|_| "this member is stopping".to_string())?;
-        response.await.map_err(|_| "this member is stopping".to_string())?
+        self.readers.send(PendingRead { from_follower, done }).await.map_err(|_| ReadIndexError::Stopping)?;
+        response.await.map_err(|_| ReadIndexError::Stopping)?
     }
 }
 
@@ -108,10 +134,7 @@ impl ReadIndexContext {
             self.respond_when_applied(local, index).await;
             return;
         }
-        let reason = match leader {
-            Some(id) => format!("member {id} leads"),
-            None => "there is no leader".to_string(),
-        };
+        let reason = leader.map_or(ReadIndexError::NoLeader, ReadIndexError::OtherLeader);
         respond(from_follower, &Err(reason.clone()));
         if local.is_empty() {
             return;
@@ -121,11 +144,13 @@ impl ReadIndexContext {
             Some(member) => tokio::select! {
                 biased;
                 response = tokio::time::timeout(REQUEST_TIMEOUT, self.transport.read_index(&member)) => match response {
-                    Ok(index) => index.map_err(|status| status.message().to_string()),
-                    Err(_) => Err(format!("{} did not respond", member.name)),
+                    Ok(index) => index.map_err(ReadIndexError::Remote),
+                    Err(_) => Err(ReadIndexError::LeaderTimeout { leader: member.name.clone() }),
                 },
                 // A call to a dead leader may hang for a long time. The readers retry at the next leader.
-                () = wait_leader_change(&self.raft, member.id) => Err(format!("{} no longer leads", member.name)),
+                () = wait_leader_change(&self.raft, member.id) => {
+                    Err(ReadIndexError::LeaderChanged { leader: member.name.clone() })
+                }
             },
         };
         self.respond_when_applied(local, index).await;
@@ -136,7 +161,9 @@ impl ReadIndexContext {
             return Ok(self.published.applied.borrow().next.saturating_sub(1));
         }
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
-        linearizer.map(|linearizer| linearizer.read_log_id().index()).map_err(|error| error.to_string())
+        linearizer
+            .map(|linearizer| linearizer.read_log_id().index())
+            .map_err(|error| ReadIndexError::Unconfirmed(Arc::new(error)))
     }
 
     async fn respond_when_applied(&self, readers: Vec<PendingRead>, index: ReadIndexResult) {
@@ -144,7 +171,7 @@ impl ReadIndexContext {
             Err(error) => Err(error),
             Ok(index) => match tokio::time::timeout(REQUEST_TIMEOUT, self.published.wait_applied(index)).await {
                 Ok(()) => Ok(index),
-                Err(_) => Err(format!("entry {index} is not applied here within {REQUEST_TIMEOUT:?}")),
+                Err(_) => Err(ReadIndexError::NotApplied(index)),
             },
         };
         respond(readers, &outcome);

@@ -76,13 +76,13 @@ pub struct EntryBody {
     #[prost(message, required, tag = "1")]
     pub id: WireLogId,
     /// Content of the entry, or `None` for the blank entry of a new leader.
-    #[prost(oneof = "WireEntryPayload", tags = "2, 3")]
-    pub payload: Option<WireEntryPayload>,
+    #[prost(oneof = "WireRaftEntryPayload", tags = "2, 3")]
+    pub payload: Option<WireRaftEntryPayload>,
 }
 
 /// Protobuf encoding of the content of a Raft log entry.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub enum WireEntryPayload {
+pub enum WireRaftEntryPayload {
     /// An encoded batch of commands.
     #[prost(bytes = "bytes", tag = "2")]
     Batch(Bytes),
@@ -108,8 +108,8 @@ struct AppendMessage {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct AppendReply {
-    #[prost(oneof = "AppendResult", tags = "1, 2, 3, 4")]
-    result: Option<AppendResult>,
+    #[prost(oneof = "WireAppendEntriesResult", tags = "1, 2, 3, 4")]
+    result: Option<WireAppendEntriesResult>,
     /// In a heartbeat response, the reason why the follower rejects new entries. Empty if it accepts them.
     #[prost(string, tag = "5")]
     full: String,
@@ -120,7 +120,7 @@ struct AppendReply {
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
-enum AppendResult {
+enum WireAppendEntriesResult {
     #[prost(message, tag = "1")]
     Matched(WireLogId),
     /// The request was accepted, but the log is still empty. The value is always true.
@@ -246,8 +246,8 @@ fn membership_from(json: &[u8]) -> Result<RaftMembership, WireDecodeError> {
 pub fn encode_entry(entry: &RaftLogEntry) -> Bytes {
     let payload = match &entry.payload {
         EntryPayload::Blank => None,
-        EntryPayload::Normal(batch) => Some(WireEntryPayload::Batch(batch.0.clone())),
-        EntryPayload::Membership(membership) => Some(WireEntryPayload::Membership(membership_json(membership))),
+        EntryPayload::Normal(batch) => Some(WireRaftEntryPayload::Batch(batch.0.clone())),
+        EntryPayload::Membership(membership) => Some(WireRaftEntryPayload::Membership(membership_json(membership))),
     };
     encode_framed(&EntryBody { id: entry.log_id.into(), payload })
 }
@@ -257,8 +257,8 @@ pub fn decode_entry(bytes: &Bytes) -> Result<RaftLogEntry, WireDecodeError> {
     let body: EntryBody = decode_framed(bytes)?;
     let payload = match body.payload {
         None => EntryPayload::Blank,
-        Some(WireEntryPayload::Batch(bytes)) => EntryPayload::Normal(CommandBatch(bytes)),
-        Some(WireEntryPayload::Membership(json)) => EntryPayload::Membership(membership_from(&json)?),
+        Some(WireRaftEntryPayload::Batch(bytes)) => EntryPayload::Normal(CommandBatch(bytes)),
+        Some(WireRaftEntryPayload::Membership(json)) => EntryPayload::Membership(membership_from(&json)?),
     };
     Ok(RaftLogEntry { log_id: body.id.into(), payload })
 }
@@ -339,10 +339,10 @@ pub fn encode_heartbeat_response(response: &RaftHeartbeatResponse) -> Bytes {
 
 fn encode_reply(response: &AppendResponse, full: String, lease_ms: u32) -> Bytes {
     let result = match response {
-        Ok(Some(id)) => AppendResult::Matched((*id).into()),
-        Ok(None) => AppendResult::MatchedNothing(true),
-        Err(StreamAppendError::Conflict(id)) => AppendResult::Conflict((*id).into()),
-        Err(StreamAppendError::HigherVote(vote)) => AppendResult::HigherVote((*vote).into()),
+        Ok(Some(id)) => WireAppendEntriesResult::Matched((*id).into()),
+        Ok(None) => WireAppendEntriesResult::MatchedNothing(true),
+        Err(StreamAppendError::Conflict(id)) => WireAppendEntriesResult::Conflict((*id).into()),
+        Err(StreamAppendError::HigherVote(vote)) => WireAppendEntriesResult::HigherVote((*vote).into()),
     };
     AppendReply { result: Some(result), full, lease_ms }.encode_to_vec().into()
 }
@@ -357,10 +357,10 @@ pub fn decode_heartbeat_response(bytes: Bytes) -> Result<RaftHeartbeatResponse, 
     let reply = AppendReply::decode(bytes).map_err(|_| WireDecodeError("not an append response"))?;
     let full = Some(reply.full).filter(|reason| !reason.is_empty());
     let response = match reply.result.ok_or(WireDecodeError("an empty append response"))? {
-        AppendResult::Matched(id) => Ok(Some(id.into())),
-        AppendResult::MatchedNothing(_) => Ok(None),
-        AppendResult::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
-        AppendResult::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+        WireAppendEntriesResult::Matched(id) => Ok(Some(id.into())),
+        WireAppendEntriesResult::MatchedNothing(_) => Ok(None),
+        WireAppendEntriesResult::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
+        WireAppendEntriesResult::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
     };
     let lease = (reply.lease_ms > 0).then(|| Duration::from_millis(reply.lease_ms.into()));
     Ok(RaftHeartbeatResponse { result: response, full, lease })

@@ -31,6 +31,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use tokio::net::UnixStream;
@@ -89,8 +90,10 @@ pub async fn stop(data_dir: &Path) -> Result<(), Error> {
 ///
 /// # Errors
 /// When the process cannot be reached or signalled, or does not exit.
-pub async fn kill(data_dir: &Path) -> Result<(), Error> {
-    terminate(data_dir, &[Signal::SIGKILL]).await.map_err(Error::context("failed to kill the dataplane"))
+pub fn kill(data_dir: &Path) -> BoxFuture<'_, Result<(), Error>> {
+    Box::pin(async move {
+        terminate(data_dir, &[Signal::SIGKILL]).await.map_err(Error::context("failed to kill the dataplane"))
+    })
 }
 
 async fn terminate(data_dir: &Path, signals: &[Signal]) -> io::Result<()> {

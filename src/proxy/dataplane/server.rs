@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use rpc::pb;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -48,19 +49,21 @@ pub enum DataplaneStopReason {
 ///
 /// # Errors
 /// When no supervisor started it, or one of its tasks panicked.
-pub async fn run(data_dir: PathBuf) -> Result<(), Error> {
-    let log = Arc::new(DataplaneLogBuffer::default());
-    tracing::subscriber::set_global_default(log.clone()).map_err(Error::context("failed to set up logging"))?;
-    let supervisor = detach().map_err(Error::context("the dataplane is started by `hactl run`, not by hand"))?;
-    let listen = |kind| signal(kind).map_err(Error::context("failed to listen for signals"));
-    let (mut terminate, mut replace) = (listen(SignalKind::terminate())?, listen(SignalKind::user_defined1())?);
-    let next_signal = async move || {
-        tokio::select! {
-            _ = terminate.recv() => DataplaneStopReason::Terminated,
-            _ = replace.recv() => DataplaneStopReason::Replaced,
-        }
-    };
-    serve(&data_dir, supervisor, log, next_signal).await
+pub fn run(data_dir: PathBuf) -> BoxFuture<'static, Result<(), Error>> {
+    Box::pin(async move {
+        let log = Arc::new(DataplaneLogBuffer::default());
+        tracing::subscriber::set_global_default(log.clone()).map_err(Error::context("failed to set up logging"))?;
+        let supervisor = detach().map_err(Error::context("the dataplane is started by `hactl run`, not by hand"))?;
+        let listen = |kind| signal(kind).map_err(Error::context("failed to listen for signals"));
+        let (mut terminate, mut replace) = (listen(SignalKind::terminate())?, listen(SignalKind::user_defined1())?);
+        let next_signal = async move || {
+            tokio::select! {
+                _ = terminate.recv() => DataplaneStopReason::Terminated,
+                _ = replace.recv() => DataplaneStopReason::Replaced,
+            }
+        };
+        serve(&data_dir, supervisor, log, next_signal).await
+    })
 }
 
 /// Releases everything that this process inherited, and returns the connection on its standard input.

@@ -178,7 +178,7 @@ impl DataplaneSupervisor {
             matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
         });
         if exited {
-            return Err(Error("it exited".into()));
+            return Err(Error::DataplaneExited);
         }
         self.server = Some(DataplaneConnection { usable: false, ..server });
         result.map_err(Error::context("it does not respond"))

@@ -26,5 +26,5 @@ pub async fn output(program: &str, arguments: &[impl AsRef<OsStr>]) -> Result<St
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
     let message = stderr.lines().find(|line| !line.is_empty() && !line.starts_with('#')).unwrap_or("no message");
-    Err(Error(format!("{program} failed: {}", String::from_iter(message.chars().take(MAX_MESSAGE_CHARS)))))
+    Err(Error::Command { program: program.to_owned(), message: message.chars().take(MAX_MESSAGE_CHARS).collect() })
 }

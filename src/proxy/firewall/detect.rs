@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use futures::future::BoxFuture;
+
 use super::plan;
 use super::ruleset::{self, FirewallBackend, FirewallTable, NetfilterHook};
 
@@ -13,9 +15,19 @@ pub enum HostFirewall {
     /// firewalld, with either of its backends.
     Firewalld,
     /// Rules in this input chain, such as those that `nftables.service` loads.
-    Nftables { family: String, table: String, chain: String },
+    Nftables {
+        /// The address family of the table, such as `inet`.
+        family: String,
+        /// The name of the table.
+        table: String,
+        /// The name of the input chain.
+        chain: String,
+    },
     /// Rules in the INPUT chain of this variant of iptables.
-    Iptables { program: &'static str },
+    Iptables {
+        /// The name of the iptables program.
+        program: &'static str,
+    },
 }
 
 impl HostFirewall {
@@ -51,12 +63,14 @@ impl fmt::Display for HostFirewall {
 /// Returns the firewall that filters this host's incoming connections, judging by the rules in the kernel.
 ///
 /// Returns `None` if there is none, or if the rules cannot be read, which needs root. Runs a few short processes.
-pub async fn detect() -> Option<HostFirewall> {
-    let (tables, listed) = ruleset::read().await;
-    if let Err(error) = listed {
-        tracing::debug!(%error, "failed to read a table of the host firewall");
-    }
-    identify(&tables)
+pub fn detect() -> BoxFuture<'static, Option<HostFirewall>> {
+    Box::pin(async move {
+        let (tables, listed) = ruleset::read().await;
+        if let Err(error) = listed {
+            tracing::debug!(%error, "failed to read a table of the host firewall");
+        }
+        identify(&tables)
+    })
 }
 
 pub(super) fn identify(tables: &[FirewallTable]) -> Option<HostFirewall> {

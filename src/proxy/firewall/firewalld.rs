@@ -99,7 +99,7 @@ impl FirewalldPolicy {
             return Ok(());
         }
         if self.has_reloaded {
-            return Err(Error(format!("firewalld has not loaded the policy {}-fw; see its journal", self.name)));
+            return Err(Error::FirewalldPolicyMissing { name: self.name.clone() });
         }
         let before = command::output(FIREWALL_CMD, &["--list-all-zones"]).await?;
         self.has_reloaded = true;

@@ -118,6 +118,6 @@ async fn apply(table: &FirewallTable, edit: &FirewallEdit) -> Result<(), Error> 
             tracing::info!("changed the host firewall: {program} {}", arguments.join(" "));
             Ok(())
         }
-        Err(error) => Err(Error(format!("table {}: {error}", table.name))),
+        Err(error) => Err(Error::context(format!("table {}", table.name))(error)),
     }
 }

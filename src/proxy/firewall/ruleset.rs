@@ -168,7 +168,11 @@ async fn list_iptables(program: &str, table: &str, chain: Option<&str>) -> Resul
     match command::output(program, &arguments).await {
         // Some versions print only a comment in that case.
         Ok(listing) => Ok(listing.lines().any(|line| line.starts_with('-')).then_some(listing)),
-        Err(error) if error.0.contains("incompatible") || error.0.contains("Parsing nftables rule failed") => Ok(None),
+        Err(Error::Command { message, .. })
+            if message.contains("incompatible") || message.contains("Parsing nftables rule failed") =>
+        {
+            Ok(None)
+        }
         Err(error) => Err(error),
     }
 }

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::process::Stdio;
 
+use futures::future::BoxFuture;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -19,42 +20,44 @@ use crate::run::publish;
 ///
 /// # Errors
 /// Fails if nftables rejects the forwarding rule.
-pub async fn hold(
+pub fn hold(
     cluster_id: &str,
     address: SocketAddrV4,
     api: SocketAddr,
     mut ready: watch::Receiver<bool>,
     shutdown: CancellationToken,
-) -> Result<(), Error> {
-    let (prefix, ip) = (rpc::link::interface_prefix(cluster_id), *address.ip());
-    let script = script(&format!("hactl-{prefix}-api-{}", api.port()), address, api);
-    NftRunner::default().run(&script).await?;
-    let (desired, state) =
-        (watch::Sender::new(DesiredFloatingIps::new()), watch::Sender::new(FloatingIpState::default()));
-    let (election, mut results) = (super::run(&prefix, desired.subscribe(), &state), state.subscribe());
-    let follow = async move {
-        let mut owner = None;
-        while !shutdown.is_cancelled() {
-            let priority = 1 + u8::from(*ready.borrow_and_update());
-            publish(&desired, [(ip, FloatingIpCandidacy { priority, backends_digest: 0 })].into());
-            tokio::select! {
-                () = shutdown.cancelled() => {}
-                Ok(()) = ready.changed() => {}
-                _ = results.changed() => log_state(&results.borrow()),
+) -> BoxFuture<'_, Result<(), Error>> {
+    Box::pin(async move {
+        let (prefix, ip) = (rpc::link::interface_prefix(cluster_id), *address.ip());
+        let script = script(&format!("hactl-{prefix}-api-{}", api.port()), address, api);
+        NftRunner::default().run(&script).await?;
+        let (desired, state) =
+            (watch::Sender::new(DesiredFloatingIps::new()), watch::Sender::new(FloatingIpState::default()));
+        let (election, mut results) = (super::run(&prefix, desired.subscribe(), &state), state.subscribe());
+        let follow = async move {
+            let mut owner = None;
+            while !shutdown.is_cancelled() {
+                let priority = 1 + u8::from(*ready.borrow_and_update());
+                publish(&desired, [(ip, FloatingIpCandidacy { priority, backends_digest: 0 })].into());
+                tokio::select! {
+                    () = shutdown.cancelled() => {}
+                    Ok(()) = ready.changed() => {}
+                    _ = results.changed() => log_state(&results.borrow()),
+                }
+                if results.borrow().held.is_empty() {
+                    owner = None;
+                } else if owner.as_mut().is_none_or(|owner: &mut Child| !matches!(owner.try_wait(), Ok(None))) {
+                    owner = spawn_table_owner(&script)
+                        .await
+                        .inspect_err(|error| tracing::error!(%error, "failed to forward virtual-ip"))
+                        .ok();
+                }
             }
-            if results.borrow().held.is_empty() {
-                owner = None;
-            } else if owner.as_mut().is_none_or(|owner: &mut Child| !matches!(owner.try_wait(), Ok(None))) {
-                owner = spawn_table_owner(&script)
-                    .await
-                    .inspect_err(|error| tracing::error!(%error, "failed to forward virtual-ip"))
-                    .ok();
-            }
-        }
-        desired.send_replace(DesiredFloatingIps::new());
-    };
-    tokio::join!(election, follow);
-    Ok(())
+            desired.send_replace(DesiredFloatingIps::new());
+        };
+        tokio::join!(election, follow);
+        Ok(())
+    })
 }
 
 fn log_state(state: &FloatingIpState) {

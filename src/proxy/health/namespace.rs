@@ -79,7 +79,7 @@ impl ProbeNamespace {
         let probe = Self { bridge, senders: RecentProbeSenders::default(), runtime, _stop_on_drop: stop };
         add_veth(netlink, network, bridge, &namespace).await?;
         let configured = configure(network.clone(), probe.senders.clone());
-        probe.run(configured).await.ok_or_else(|| Error("the probe's thread has ended".into()))??;
+        probe.run(configured).await.ok_or(Error::ProbeStopped)??;
         Ok(probe)
     }
 
@@ -146,7 +146,7 @@ async fn add_veth(
 
 /// Gives the probe its address and route, and starts its responder. Must run inside the namespace.
 async fn configure(network: NodeNetworkConfig, senders: RecentProbeSenders) -> Result<(), Error> {
-    let IpAddr::V4(gateway) = gateway(network.subnet) else { return Err(Error("the pod range is not IPv4".into())) };
+    let IpAddr::V4(gateway) = gateway(network.subnet) else { return Err(Error::PodRangeNotIpv4) };
     let netlink = RouteNetlink::open()?;
     let (handle, index) = (&netlink.handle, netlink.link(INTERFACE).await?.header.index);
     let up = LinkUnspec::new_with_index(index).up().build();

@@ -16,6 +16,15 @@ const SYSTEM_NAMESPACE: &str = "kube-system";
 /// Parsed TLS Secrets by `NAMESPACE/NAME`, each with its source. `None` stands for one that is malformed.
 pub type ParsedTlsSecrets = BTreeMap<String, Arc<(pb::KeyPair, Option<Arc<ServerConfig>>)>>;
 
+/// The reason why the TLS Secret of an Ingress cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum TlsSecretError {
+    #[error("it is missing, or has no tls.crt and tls.key")]
+    Missing,
+    #[error("tls.crt and tls.key are not a certificate and its key, in PEM")]
+    Malformed,
+}
+
 /// The Service and port to which an Ingress rule sends requests.
 #[derive(Clone)]
 pub struct IngressRouteBackend {
@@ -111,8 +120,8 @@ impl IngressRoutingTable {
         secret: String,
         hosts: &[String],
         previous: &ParsedTlsSecrets,
-    ) -> Result<(), &'static str> {
-        let pair = view.secret(&secret).ok_or("it is missing, or has no tls.crt and tls.key")?;
+    ) -> Result<(), TlsSecretError> {
+        let pair = view.secret(&secret).ok_or(TlsSecretError::Missing)?;
         let namespace = namespace_of(&secret).to_owned();
         let parsed = self.key_pairs.entry(secret).or_insert_with_key(|secret| {
             previous.get(secret).filter(|parsed| parsed.0 == *pair).cloned().unwrap_or_else(|| {
@@ -124,7 +133,7 @@ impl IngressRoutingTable {
                 ))
             })
         });
-        let config = parsed.1.clone().ok_or("tls.crt and tls.key are not a certificate and its key, in PEM")?;
+        let config = parsed.1.clone().ok_or(TlsSecretError::Malformed)?;
         for host in hosts.iter().cloned().chain(hosts.is_empty().then(String::new)) {
             self.certificates.entry(host).or_insert_with(|| (namespace.clone(), config.clone()));
         }

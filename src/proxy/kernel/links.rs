@@ -126,7 +126,7 @@ impl RouteNetlink {
     /// Fails if it does not exist.
     pub async fn link(&self, name: &str) -> Result<LinkMessage, Error> {
         let found = self.handle.link().get().match_name(name).execute().try_next().await;
-        found.map_err(Error::context(name))?.ok_or_else(|| Error(format!("{name} is gone")))
+        found.map_err(Error::context(name))?.ok_or_else(|| Error::InterfaceGone { name: name.to_owned() })
     }
 
     /// Removes the cluster's routes and tunnel interface.
@@ -218,7 +218,7 @@ impl PodRouteReconciler {
         let tunnel = match self.config.mode {
             PodNetworkMode::Vxlan | PodNetworkMode::WireGuard => Some(self.ensure_tunnel(&snapshot, mtu).await?),
             _ if peers.values().any(|peer| peer.tunnelled) => {
-                self.ensure_tunnel(&snapshot, mtu).await.map_err(|why| unreachable.push(why.0)).ok()
+                self.ensure_tunnel(&snapshot, mtu).await.map_err(|why| unreachable.push(why.to_string())).ok()
             }
             _ => None,
         };

@@ -85,6 +85,6 @@ impl NftRunner {
         } else {
             "nftables 1.0.6 or newer is needed"
         };
-        Err(Error(format!("nft failed ({}; {advice}): {}", output.status, stderr.trim())))
+        Err(Error::Nft { status: output.status, advice, stderr: stderr.trim().to_owned() })
     }
 }

@@ -248,21 +248,34 @@ fn port_matches(network: &NodeNetworkConfig, rule: &pb::PolicyRule) -> Vec<Polic
     ports
 }
 
+/// The limit at which the rules of a NetworkPolicy were cut off. The message completes a sentence in a Warning Event.
+#[derive(Debug, thiserror::Error)]
+enum PolicyRuleLimit {
+    #[error("the policies of a pod make more than {MAX_RULES_PER_POD} rules")]
+    RulesPerPod,
+    #[error("the rules of its namespace exceed {MAX_NAMESPACE_BYTES} bytes on a node")]
+    NamespaceBytes,
+}
+
 impl PolicyChainWriter<'_> {
     /// Appends the rules of one policy to a chain that has `count` of them.
     ///
     /// # Errors
-    /// Returns a description of the limit that was reached, as the end of a sentence.
-    fn allow(&mut self, allowed: &CompiledPolicyRules, lines: &mut String, count: &mut usize) -> Result<(), String> {
+    /// Returns the limit that was reached.
+    fn allow(
+        &mut self,
+        allowed: &CompiledPolicyRules,
+        lines: &mut String,
+        count: &mut usize,
+    ) -> Result<(), PolicyRuleLimit> {
         for (ports, peers) in &allowed.rules {
             for (port, peer) in ports.iter().flat_map(|port| peers.iter().map(move |peer| (port, peer))) {
                 if *count >= MAX_RULES_PER_POD {
-                    return Err(format!("the policies of a pod make more than {MAX_RULES_PER_POD} rules"));
+                    return Err(PolicyRuleLimit::RulesPerPod);
                 }
                 let bytes = port.text.len() + peer.text.len() + RULE_OVERHEAD_BYTES;
-                self.remaining_bytes = self.remaining_bytes.checked_sub(bytes).ok_or_else(|| {
-                    format!("the rules of its namespace exceed {MAX_NAMESPACE_BYTES} bytes on a node")
-                })?;
+                self.remaining_bytes =
+                    self.remaining_bytes.checked_sub(bytes).ok_or(PolicyRuleLimit::NamespaceBytes)?;
                 for (group, more) in [(port.group, " . inet_service"), (peer.group, "")] {
                     if let Some(id) = group.filter(|id| self.groups.insert(*id)) {
                         self.out.set(&group_set(id), &format!("type {}{more}", self.network.family_keywords().1));
