@@ -1,7 +1,6 @@
 //! The `hactl` binary: parses the command line, runs the command, and prints its error as one line.
 
 mod cli;
-mod memory;
 
 use clap::Parser;
 
@@ -12,7 +11,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
     let cli = cli::HactlCli::parse();
-    memory::disable_huge_pages();
+    daemon::process::memory::disable_huge_pages();
     set_panic_hook();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,

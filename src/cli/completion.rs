@@ -1,8 +1,9 @@
 //! `hactl completion`: prints a shell completion script.
 
 use anyhow::{Context, Result};
-use clap::CommandFactory;
 use clap_complete::Shell;
+
+use super::output;
 
 /// Print a shell completion script: `source <(hactl completion bash)`
 #[derive(Debug, clap::Args)]
@@ -12,10 +13,10 @@ pub struct CompletionArgs {
 }
 
 impl CompletionArgs {
-    /// Writes the completion script to stdout.
-    pub fn run(self) -> Result<()> {
+    /// Writes the completion script for `command` to stdout.
+    pub fn run(self, mut command: clap::Command) -> Result<()> {
         let mut script = Vec::new();
-        clap_complete::generate(self.shell, &mut super::HactlCli::command(), "hactl", &mut script);
-        super::workload::print_all(&script).context("cannot print the completion script")
+        clap_complete::generate(self.shell, &mut command, "hactl", &mut script);
+        output::print_all(&script).context("cannot print the completion script")
     }
 }

@@ -1,28 +1,28 @@
 //! The command-line interface. Each subcommand is one file that declares its arguments and calls the crate that does
 //! the work. Error messages tell the user what to do next.
 //!
-//! This module contains no cluster logic. Only this module and the tests depend on the command-line syntax.
+//! This module contains no cluster logic, and the `daemon` crate manages the machine. Only this module and the tests
+//! depend on the command-line syntax.
 
-mod advertise;
-mod api_client;
 mod bench;
-mod cleanup;
+mod client;
 mod cloud;
 mod cluster;
 mod completion;
-mod credentials;
-mod dataplane;
-mod docker_host;
-mod installation;
+mod flags;
 mod local;
-mod progress;
+mod local_dir;
+mod output;
+mod recovery_key;
 mod run;
 mod settings;
 mod version;
 mod workload;
 
 use anyhow::{Context, Result};
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
+
+pub use output::format_error_chain;
 
 /// A highly available container platform for machines with Docker, with the Kubernetes API
 #[derive(Debug, Parser)]
@@ -48,7 +48,7 @@ enum TopLevelCommand {
         dir: std::path::PathBuf,
     },
     #[command(hide = true)]
-    Dataplane(dataplane::DataplaneArgs),
+    Dataplane(run::DataplaneArgs),
     /// Run a whole cluster as processes on this machine
     #[command(subcommand)]
     Local(local::LocalCommand),
@@ -117,42 +117,16 @@ impl HactlCli {
             TopLevelCommand::Describe(command) => command.run().await,
             TopLevelCommand::Top(command) => command.run().await,
             TopLevelCommand::Bench(command) => command.run().await,
-            TopLevelCommand::Completion(command) => command.run(),
+            TopLevelCommand::Completion(command) => command.run(Self::command()),
             TopLevelCommand::Settings(command) => command.run(),
             TopLevelCommand::Version(command) => command.run(),
         }
     }
 }
 
-/// Formats an error and its causes as one line. Skips a cause that the previous message already ends with, because some
-/// libraries repeat it.
-pub fn format_error_chain(error: &anyhow::Error) -> String {
-    let mut text = String::new();
-    for cause in error.chain().map(ToString::to_string) {
-        if text.is_empty() {
-            text = cause;
-        } else if !text.ends_with(&cause) {
-            text.push_str(": ");
-            text.push_str(&cause);
-        }
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
-
-    #[test]
-    fn a_repeated_cause_is_printed_once() {
-        let file = std::io::Error::from_raw_os_error(2);
-        let error = anyhow::Error::new(file).context("cannot read a: No such file or directory (os error 2)");
-        let error = error.context("cannot use a");
-        assert_eq!(
-            super::format_error_chain(&error),
-            "cannot use a: cannot read a: No such file or directory (os error 2)"
-        );
-    }
 
     #[test]
     fn the_command_line_is_consistent() {

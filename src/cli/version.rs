@@ -9,6 +9,9 @@ macro_rules! kubernetes {
     };
 }
 
+/// The git commit that this binary was built from.
+pub const COMMIT: &str = env!("HACTL_COMMIT");
+
 /// The version text that `hactl --version` prints after the program name.
 pub const VERSION_LINE: &str =
     concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("HACTL_COMMIT"), "), Kubernetes API ", kubernetes!());
@@ -24,7 +27,7 @@ pub struct VersionArgs {
 impl VersionArgs {
     /// Prints the version as text or JSON.
     pub fn run(self) -> Result<()> {
-        let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("HACTL_COMMIT"));
+        let (version, commit) = (env!("CARGO_PKG_VERSION"), COMMIT);
         if self.output.is_some() {
             println!("{}", serde_json::json!({ "version": version, "commit": commit, "kubernetes": kubernetes!() }));
         } else {

@@ -19,9 +19,9 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 use tokio_util::io::StreamReader;
 
-use super::super::cluster;
-use super::super::credentials::{self, KubeconfigFlags};
 use super::options::LoadFlags;
+use crate::cli::client::admin;
+use crate::cli::client::credentials::{self, KubeconfigFlags};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const STREAM_WINDOW: u32 = 4 << 20;
@@ -58,7 +58,7 @@ impl ApiServerEndpoints {
         let (_, tls) = access.masters().await?.into_tls_config()?;
         let mut endpoints = load.addresses();
         if endpoints.is_empty() {
-            let status = cluster::fetch_status(access).await?;
+            let status = admin::fetch_status(access).await?;
             endpoints = status.members.into_iter().filter_map(|member| Some(member.member?.api_address)).collect();
         }
         anyhow::ensure!(!endpoints.is_empty(), "no master is known; name one with --endpoints");

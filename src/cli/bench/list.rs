@@ -5,18 +5,19 @@ use http::Method;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
-use super::super::credentials::KubeconfigFlags;
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::kv::run_name;
 use super::load::{self, LoadClient};
 use super::options::LoadFlags;
 use super::report::BenchReport;
+use crate::cli::client::credentials::KubeconfigFlags;
 
 /// List many objects repeatedly through the Kubernetes API
 #[derive(Debug, clap::Args)]
 pub struct ListBenchArgs {
     /// Number of objects to create; --value-size is the size of each
-    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     objects: u32,
     /// Resource to list. The pods are unschedulable and never run
     #[arg(long, value_name = "RESOURCE", default_value = "configmaps", value_parser = ["configmaps", "pods"])]

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use daemon::process;
 use hdrhistogram::Histogram;
 use tokio_util::sync::CancellationToken;
 
@@ -143,7 +144,7 @@ async fn run_client<C: LoadClient>(
 /// Returns a token that is cancelled on SIGINT or SIGTERM, so that an interrupted benchmark can still delete its data.
 pub fn interrupt_token() -> Result<CancellationToken> {
     let stop = CancellationToken::new();
-    super::super::run::cancel_on_signal(stop.clone())?;
+    process::cancel_on_signal(stop.clone())?;
     Ok(stop)
 }
 

@@ -8,16 +8,18 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use daemon::process;
 use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::Node;
-use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams};
+use kube::api::{Api, DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::super::credentials::KubeconfigFlags;
-use super::super::progress::{ProgressLine, note};
-use super::super::{cluster, run};
+use super::options;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::client::{admin, api};
+use crate::cli::output::{ProgressLine, note};
 
 /// Key of the taint and of the label on hollow nodes.
 const HOLLOW: &str = "hactl.io/hollow";
@@ -32,7 +34,7 @@ pub struct NodesBenchArgs {
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     count: u32,
     /// How long to keep the nodes after all are Ready [default: until Ctrl-C]
-    #[arg(long, value_name = "DURATION", value_parser = super::options::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = options::duration)]
     duration: Option<Duration>,
     #[command(flatten)]
     access: KubeconfigFlags,
@@ -40,7 +42,7 @@ pub struct NodesBenchArgs {
 
 /// The hollow nodes of one benchmark run, and the credentials with which they join.
 struct HollowNodeFleet {
-    api: Api<Node>,
+    api: Api<DynamicObject>,
     id: String,
     dir: PathBuf,
     address: String,
@@ -50,24 +52,24 @@ struct HollowNodeFleet {
 impl NodesBenchArgs {
     /// Joins the hollow nodes, runs them until the duration ends or a signal arrives, and deletes them.
     pub async fn run(self) -> Result<()> {
-        crate::cli::run::raise_open_file_limit()?;
+        process::raise_open_file_limit()?;
         let dir = tempfile::Builder::new()
             .prefix("hactl-hollow-")
             .tempdir_in("/dev/shm")
             .context("cannot write to /dev/shm")?;
         let fleet = HollowNodeFleet {
-            api: Api::all(self.access.kube_client().await?),
+            api: api::untyped_api::<Node>(self.access.kube_client().await?),
             id: objects::meta::suffix(rand::random()),
             dir: dir.path().to_owned(),
-            address: cluster::reachable_master(&self.access).await?,
-            token: cluster::create_token(&self.access, false, true, READY_TIMEOUT, "hactl bench nodes").await?,
+            address: admin::reachable_master(&self.access).await?,
+            token: admin::create_token(&self.access, false, true, READY_TIMEOUT, "hactl bench nodes").await?,
         };
         let (stop, mut kubelets) = (CancellationToken::new(), JoinSet::new());
-        run::cancel_on_signal(stop.clone())?;
+        process::cancel_on_signal(stop.clone())?;
         let ran = stop.run_until_cancelled(self.run_fleet(&fleet, &mut kubelets, &stop)).await;
         stop.cancel();
         kubelets.join_all().await;
-        cluster::revoke_token(&self.access, &rpc::token::JoinToken::parse(&fleet.token)?.id).await?;
+        admin::revoke_token(&self.access, &rpc::token::JoinToken::parse(&fleet.token)?.id).await?;
         let removed =
             futures::stream::iter(0..self.count).map(|number| fleet.remove(number)).buffer_unordered(CONCURRENCY);
         removed
@@ -133,7 +135,9 @@ impl HollowNodeFleet {
             epoch: 0,
         };
         let mut joined = master::join(&request).await?;
-        let marks = json!({"metadata": {"labels": {HOLLOW: "true"}}, "spec": {"taints": [{"key": HOLLOW, "effect": "NoSchedule"}]}});
+        let marks = json!({
+            "metadata": {"labels": {HOLLOW: "true"}}, "spec": {"taints": [{"key": HOLLOW, "effect": "NoSchedule"}]},
+        });
         self.api.patch(&name, &PatchParams::default(), &Patch::Merge(marks)).await?;
         let first = number as usize % joined.masters.len().max(1);
         joined.masters.rotate_left(first);
@@ -151,8 +155,7 @@ impl HollowNodeFleet {
 
     async fn ready(&self) -> Result<usize> {
         let nodes = self.api.list(&ListParams::default().labels(&format!("{HOLLOW}-run={}", self.id))).await?;
-        let conditions = nodes.into_iter().filter_map(|node| node.status?.conditions).flatten();
-        Ok(conditions.filter(|condition| condition.type_ == "Ready" && condition.status == "True").count())
+        Ok(nodes.iter().filter(|node| api::is_node_ready(node)).count())
     }
 
     async fn remove(&self, number: u32) -> Result<()> {

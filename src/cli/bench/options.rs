@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::settings::units;
+use daemon::settings::units::{self, InvalidValue};
 
 /// Flags for the concurrency, duration and target servers of a benchmark.
 #[derive(Clone, Debug, clap::Args)]
@@ -11,7 +11,8 @@ pub struct LoadFlags {
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub clients: u32,
     /// Size of each value, in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
+    #[arg(long, value_name = "BYTES", default_value_t = 256)]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     pub value_size: u32,
     /// Duration of the measurement, in seconds or as 10s, 1m
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
@@ -34,7 +35,8 @@ pub struct LoadFlags {
 #[derive(Clone, Debug, clap::Args)]
 pub struct KeySpaceFlags {
     /// Number of distinct keys
-    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=4_000_000))]
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=4_000_000))]
     pub keys: u64,
     /// Write every key once before measuring (`get` always does)
     #[arg(long)]
@@ -45,16 +47,16 @@ pub struct KeySpaceFlags {
 }
 
 /// Parses a positive duration flag: a number of seconds, or a value with a unit such as `10s`.
-pub fn duration(text: &str) -> Result<Duration, String> {
+pub fn duration(text: &str) -> Result<Duration, InvalidValue> {
     match text.parse::<u32>() {
         Ok(seconds) if seconds > 0 => Ok(Duration::from_secs(u64::from(seconds))),
-        Ok(_) => Err("it must be above zero".to_owned()),
+        Ok(_) => Err(InvalidValue { reason: "it must be above zero".to_owned(), example: "10s" }),
         Err(_) => units::duration(text),
     }
 }
 
 /// Parses a duration flag like [`duration`], but also accepts zero (`0`, `0s`).
-fn duration_or_zero(text: &str) -> Result<Duration, String> {
+fn duration_or_zero(text: &str) -> Result<Duration, InvalidValue> {
     match text.trim_end_matches(char::is_alphabetic) {
         "0" => Ok(Duration::ZERO),
         _ => duration(text),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use daemon::settings::units;
 
 /// Measure the overhead of Services and DNS in an isolated network; needs root but no cluster
 #[derive(Debug, clap::Args)]
@@ -11,7 +12,7 @@ pub struct ProxyBenchArgs {
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=50_000))]
     services: u32,
     /// Duration of each measurement
-    #[arg(long, default_value = "3s", value_parser = crate::cli::settings::units::duration)]
+    #[arg(long, default_value = "3s", value_parser = units::duration)]
     duration: Duration,
 }
 

@@ -5,9 +5,9 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::super::progress::pluralize;
 use super::load::LoadResults;
 use super::options::LoadFlags;
+use crate::cli::output::pluralize;
 
 /// The fsync latency of one server's disk, and the round-trip time to that server.
 #[derive(Clone, Debug, Serialize)]

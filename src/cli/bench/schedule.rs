@@ -9,18 +9,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use control::ReconcileContext;
-use control::object::emit;
+use control::admission::admit_now;
+use control::object::write;
 use control::scheduler::{Scheduler, SchedulingDecision};
+use daemon::process;
 use hyper::Method;
 use serde_json::{Value, json};
 use state::{Command, CommandOp, RaftEntryId, State};
 use tokio_util::sync::CancellationToken;
 
-use super::super::credentials::KubeconfigFlags;
-use super::super::progress::ProgressLine;
-use super::super::run;
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::pods::{median, verdict};
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output::ProgressLine;
 
 const LABEL: &str = "hactl.io/bench-schedule";
 const HOST: &str = "kubernetes.io/hostname";
@@ -93,7 +94,7 @@ impl ScheduleBenchArgs {
         }
         let api = ApiServerEndpoints::from_kubeconfig(&self.access, &[]).await?.connect(0).await?;
         let (run, stop) = (format!("bench-{}", objects::meta::suffix(rand::random())), CancellationToken::new());
-        run::cancel_on_signal(stop.clone())?;
+        process::cancel_on_signal(stop.clone())?;
         api.create_namespace(&run).await?;
         let measured = stop.run_until_cancelled(through_raft(&api, &run, nodes, pods)).await;
         let removed = api.request(Method::DELETE, &format!("{NODES}?labelSelector={LABEL}%3D{run}"), None).await;
@@ -115,7 +116,9 @@ async fn through_raft(api: &ApiServerConnection, run: &str, nodes: usize, pods: 
         Ok(())
     };
     let progress = ProgressLine::start(format!("creating {pods} pods"));
-    let spec = json!({"nodeSelector": {LABEL: run}, "tolerations": [{"operator": "Exists"}], "terminationGracePeriodSeconds": 0});
+    let spec = json!({
+        "nodeSelector": {LABEL: run}, "tolerations": [{"operator": "Exists"}], "terminationGracePeriodSeconds": 0,
+    });
     api.create_all(&path, pods, |number| pod(run, number, spec.clone())).await?;
     until(&format!("/pod-{:06}", pods - 1), |last| last["status"]["conditions"].is_array()).await?;
     progress.done("all pending");
@@ -141,7 +144,7 @@ fn in_memory(nodes: usize, pods: usize) -> Result<()> {
     let times = (0..PREEMPTIONS).map(|number| {
         let spec = json!({"priorityClassName": "system-cluster-critical"});
         full.create("pods", pod("kube-system", number, spec))?;
-        Ok(full.settle().0)
+        Ok(full.settle()?.0)
     });
     let took = median(times.collect::<Result<_>>()?);
     let victims = full.root.list("", "pods", None).filter(|(_, pod)| pod.header.deletion_ms != 0).count();
@@ -164,21 +167,21 @@ struct InMemoryCluster {
 
 impl InMemoryCluster {
     fn new(nodes: usize, pod_capacity: usize) -> Result<Self> {
-        let cx = ReconcileContext::new(jiff::Timestamp::now(), 1, Arc::default());
+        let cx = ReconcileContext::new(&state::State::default(), jiff::Timestamp::now(), 1, Arc::default());
         let mut model = Self { root: State::default(), scheduler: Scheduler::default(), cx, index: 0 };
         let version = state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: state::VERSION });
         model.apply(&Command { ops: vec![CommandOp { kind: Some(version) }], ..Command::default() });
         // Run the controllers twice: first to create the namespaces, then the objects in them.
         for controller in [control::controllers::ALL; 2].into_iter().flatten() {
             for key in (controller.resync)(&model.root) {
-                (controller.reconcile)(&model.root, &key, &mut model.cx)
-                    .commands
-                    .iter()
-                    .for_each(|command| model.apply(command));
+                for intent in (controller.reconcile)(&model.root, &key, &mut model.cx)?.writes {
+                    let command = admit_now(intent, &model.root, &model.cx)?;
+                    model.apply(&command);
+                }
             }
         }
         (0..nodes).try_for_each(|number| model.create("nodes", node("node", number, pod_capacity, "True")))?;
-        model.settle();
+        model.settle()?;
         Ok(model)
     }
 
@@ -188,22 +191,28 @@ impl InMemoryCluster {
     }
 
     fn create(&mut self, resource: &str, object: Value) -> Result<()> {
-        let command = emit::create(&self.root, "", resource, object, &mut self.cx).map_err(anyhow::Error::msg)?;
+        let intent = write::create(("", resource), object, &mut self.cx);
+        let command = admit_now(intent, &self.root, &self.cx)?;
         self.apply(&command);
         Ok(())
     }
 
     /// Runs the scheduler until it is idle. Returns the time spent and the number of pods bound.
-    fn settle(&mut self) -> (Duration, usize) {
+    fn settle(&mut self) -> Result<(Duration, usize)> {
         let (mut took, mut bound) = (Duration::ZERO, 0);
         loop {
             let (since, index) = (Instant::now(), self.index);
             let placements = self.scheduler.schedule(&self.root, &mut self.cx);
             took += since.elapsed();
             bound += placements.iter().filter(|one| matches!(one.decision, SchedulingDecision::Bind(_))).count();
-            placements.iter().flat_map(|one| &one.commands).for_each(|command| self.apply(command));
+            for intent in placements.into_iter().flat_map(|one| one.writes) {
+                let since = Instant::now();
+                let command = admit_now(intent, &self.root, &self.cx)?;
+                took += since.elapsed();
+                self.apply(&command);
+            }
             if self.index == index && !self.scheduler.has_backlog() {
-                return (took, bound);
+                return Ok((took, bound));
             }
         }
     }
@@ -211,7 +220,7 @@ impl InMemoryCluster {
     fn bind(&mut self, mut pods: impl ExactSizeIterator<Item = Value>) -> Result<Duration> {
         let count = pods.len();
         pods.try_for_each(|pod| self.create("pods", pod))?;
-        let (took, bound) = self.settle();
+        let (took, bound) = self.settle()?;
         ensure!(bound == count, "only {bound} of {count} pods found a node");
         Ok(took)
     }

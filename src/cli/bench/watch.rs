@@ -19,12 +19,12 @@ use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::super::credentials::KubeconfigFlags;
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::kv::run_name;
 use super::load::{self, LoadResults, micros};
 use super::options::LoadFlags;
 use super::report::{BenchReport, ms};
+use crate::cli::client::credentials::KubeconfigFlags;
 
 /// Time to wait for outstanding events after the last write.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,6 +98,11 @@ impl WatchBenchArgs {
         if self.whole { WHOLE_MODE_OBJECTS } else { self.watchers.div_ceil(self.per_event) as usize }
     }
 
+    /// Returns the number of watchers that receive a write to an object.
+    fn watchers_of(&self, object: usize) -> u64 {
+        if self.whole { self.watchers.into() } else { group_size(self.watchers, self.per_event, object) }
+    }
+
     /// Returns the query parameter that restricts a watcher to its object, or an empty string with `--whole`.
     fn selector(&self, watcher: usize) -> String {
         match self.whole {
@@ -167,8 +172,7 @@ impl WatchBenchArgs {
         let watchers: Vec<_> = watchers.into_iter().collect::<Result<_>>().context("cannot open all watches")?;
 
         let (written, errors, time) = self.write(first, &path, &payload, &recorder, stop).await;
-        let seen_by = if self.whole { self.watchers } else { self.per_event.min(self.watchers) };
-        let expected = written * u64::from(seen_by);
+        let expected: u64 = written.iter().map(|object| self.watchers_of(*object)).sum();
         let drained = Instant::now();
         while recorder.arrived.load(Ordering::Relaxed) < expected && drained.elapsed() < DRAIN_TIMEOUT {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -191,7 +195,7 @@ impl WatchBenchArgs {
         let after = |part| json!(ms(latencies.after_ack.value_at_quantile(part)));
         more.insert("watchers".into(), self.watchers.into());
         more.insert("connections".into(), connections.len().into());
-        more.insert("writes_per_s".into(), json!((written as f64 / time.as_secs_f64()).round()));
+        more.insert("writes_per_s".into(), json!((written.len() as f64 / time.as_secs_f64()).round()));
         more.insert("events_expected".into(), expected.into());
         more.insert("events_arrived".into(), recorder.arrived.load(Ordering::Relaxed).into());
         more.insert("after_ack_p50_ms".into(), after(0.5));
@@ -200,7 +204,7 @@ impl WatchBenchArgs {
         Ok((measured, more))
     }
 
-    /// Writes at the configured rate. Returns the number of acknowledged writes, the errors and the elapsed time.
+    /// Writes at the configured rate. Returns the object of each acknowledged write, the errors and the elapsed time.
     async fn write(
         &self,
         connection: &ApiServerConnection,
@@ -208,14 +212,14 @@ impl WatchBenchArgs {
         payload: &str,
         recorder: &Arc<WatchEventRecorder>,
         stop: &CancellationToken,
-    ) -> (u64, Vec<String>, Duration) {
+    ) -> (Vec<usize>, Vec<String>, Duration) {
         let started = Instant::now();
         let slots = Arc::new(tokio::sync::Semaphore::new(self.load.clients as usize));
         let mut tasks = tokio::task::JoinSet::new();
         let mut number = 0;
-        let (mut written, mut errors) = (0, Vec::new());
-        let mut count = |response: Result<(), anyhow::Error>| match response {
-            Ok(()) => written += 1,
+        let (mut written, mut errors) = (Vec::new(), Vec::new());
+        let mut count = |response: Result<usize>| match response {
+            Ok(object) => written.push(object),
             Err(error) => errors.push(format!("{error:#}")),
         };
         while started.elapsed() < self.load.duration && !stop.is_cancelled() && number < recorder.acked.len() as u64 {
@@ -230,7 +234,7 @@ impl WatchBenchArgs {
                 let response = connection.json(Method::PUT, &path, Some(&object)).await;
                 recorder.acked[number as usize].store(recorder.now(), Ordering::Relaxed);
                 drop(slot);
-                response.map(drop)
+                response.map(|_| which)
             });
             number += 1;
             while let Some(Ok(response)) = tasks.try_join_next() {
@@ -242,6 +246,11 @@ impl WatchBenchArgs {
         }
         (written, errors, started.elapsed())
     }
+}
+
+/// Returns the size of the group with this index when `total` is split into groups of `size`. The last may be smaller.
+fn group_size(total: u32, size: u32, index: usize) -> u64 {
+    u64::from(total).saturating_sub(index as u64 * u64::from(size)).min(size.into())
 }
 
 fn name(number: usize) -> String {
@@ -298,6 +307,12 @@ fn parse_stamp(line: &[u8]) -> Option<(u64, u64)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_object_has_the_remaining_watchers() {
+        assert_eq!([0, 1, 2].map(|object| group_size(25, 10, object)), [10, 10, 5]);
+        assert_eq!(group_size(3, 10, 0), 3);
+    }
 
     #[test]
     fn the_write_stamp_is_parsed_from_an_event() {

@@ -5,13 +5,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use daemon::installation::{DEFAULT_DATA_DIR, MachineInstallation};
+use daemon::prepare::{self, InitOptions, JoinOptions};
+use daemon::settings::{ResolvedSettings, SettingFlags};
+use daemon::{advertise, config};
 use rpc::pki::{self, kubeconfig};
 
-use super::STEP_TIMEOUT;
-use crate::cli::cluster::{init, prepare};
-use crate::cli::credentials::DEFAULT_DATA_DIR;
-use crate::cli::installation::MachineInstallation;
-use crate::cli::settings::{ResolvedSettings, SettingFlags};
+use super::target::STEP_TIMEOUT;
+use crate::cli::cluster::init;
 
 /// Arguments of `hactl cloud boot`.
 #[derive(Debug, clap::Args)]
@@ -43,22 +44,20 @@ impl CloudBootArgs {
             _ if MachineInstallation::exists(data_dir) => MachineInstallation::load(data_dir)?,
             Some(_) => {
                 let ((advertise_api, advertise_peer), name) =
-                    (init::addresses(None, &settings)?, self.name(&settings).await?);
-                prepare::init(prepare::InitOptions {
+                    (advertise::advertised_addresses(None, None, &settings)?, self.name(&settings).await?);
+                prepare::init(InitOptions {
                     data_dir: data_dir.into(),
                     name,
                     advertise_api,
                     advertise_peer,
                     node: None,
                     flags: self.flags.clone(),
-                })
-                .await?
+                })?
             }
             None => self.join(&settings).await?,
         };
         if let Some(request) = &self.founder {
-            let (issuers, life) =
-                (pki::PkiDir::new(data_dir).authorities()?, crate::cli::run::lifetimes(&settings)?.user);
+            let (issuers, life) = (pki::PkiDir::new(data_dir).authorities()?, config::lifetimes(&settings)?.user);
             let certificate = issuers.issue_user(
                 request,
                 kubeconfig::ADMIN_USER,
@@ -73,11 +72,11 @@ impl CloudBootArgs {
     }
 
     async fn name(&self, settings: &ResolvedSettings) -> Result<String> {
-        match cloud::agent::MetadataClient::for_provider(settings.text("cloud-provider").unwrap_or_default()).await? {
+        match cloud::agent::MetadataClient::for_provider(&settings.cloud_provider).await? {
             Some(metadata) if self.master.is_none() => {
                 Ok(cloud::retry_transient(STEP_TIMEOUT, || metadata.name()).await?)
             }
-            _ => init::machine_name(self.master.as_deref()),
+            _ => Ok(prepare::machine_name(self.master.as_deref())?),
         }
     }
 
@@ -85,21 +84,25 @@ impl CloudBootArgs {
     /// instance list.
     async fn join(&self, settings: &ResolvedSettings) -> Result<MachineInstallation> {
         let (name, since) = (self.name(settings).await?, Instant::now());
-        let cloud = crate::cli::run::cloud_settings(settings)?.filter(|_| self.instance_identity);
+        let cloud = config::cloud_settings(settings)?.filter(|_| self.instance_identity);
         for address in self.join.iter().cycle().take_while(|_| since.elapsed() < STEP_TIMEOUT) {
-            let options = prepare::JoinOptions {
+            let options = JoinOptions {
                 data_dir: DEFAULT_DATA_DIR.into(),
                 name: name.clone(),
                 address: address.clone(),
                 token: self.token.clone(),
-                master: self.master.as_ref().map(|_| init::addresses(None, settings)).transpose()?,
+                master: self
+                    .master
+                    .as_ref()
+                    .map(|_| advertise::advertised_addresses(None, None, settings))
+                    .transpose()?,
                 node: self.master.is_none().then(|| name.clone()),
                 replaces: None,
                 flags: self.flags.clone(),
             };
             match prepare::join_instance(options, cloud.as_ref()).await {
                 Ok(installation) => return Ok(installation),
-                Err(error) => eprintln!("not joined yet: {error:#}"),
+                Err(error) => eprintln!("not joined yet: {}", daemon::format_error_chain(&error)),
             }
             tokio::time::sleep(Duration::from_secs(2)).await;
         }

@@ -5,25 +5,18 @@
 //! always be resumed or cleaned up.
 
 mod boot;
+mod target;
 mod up;
 
 use std::io::IsTerminal as _;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use cloud::{CloudApiClient, CloudProvider, retry_transient};
+use cloud::retry_transient;
 use control::cloud::CloudSettings;
-use control::cloud::model::{CloudErrorKind, CloudInventory, CloudNetwork, CloudResource};
-use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
+use control::cloud::model::{CloudErrorKind, CloudNetwork, CloudResource};
 
-use super::credentials::KubeconfigFlags;
-use super::progress::{ProgressLine, note};
-
-/// Timeout for one provisioning step, including retries.
-const STEP_TIMEOUT: Duration = Duration::from_secs(20 * 60);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+use self::target::{CloudClusterFlags, STEP_TIMEOUT, connect, print_inventory};
+use super::output::{ProgressLine, note};
 
 /// The subcommands of `hactl cloud`.
 #[derive(Debug, clap::Subcommand)]
@@ -57,125 +50,19 @@ impl CloudCommand {
     }
 }
 
-/// Flags that identify a cluster and the cloud that it runs in.
-#[derive(Debug, clap::Args)]
-pub struct CloudClusterFlags {
-    /// Cluster name, up to 10 of a-z, 0-9 and -; its configuration is saved in ~/.hactl/cloud/NAME
-    #[arg(long, default_value = "hactl")]
-    name: String,
-    /// Cloud provider; required the first time, together with --region
-    #[arg(long, value_parser = ["aws", "azure", "gcp", "external"])]
-    provider: Option<String>,
-    /// Region, such as eu-central-1, westeurope or europe-west1 [default: as for the provider's own tools, such as
-    /// $AWS_REGION]
-    #[arg(long)]
-    region: Option<String>,
-    /// Google Cloud project or Azure subscription [default: $GOOGLE_CLOUD_PROJECT, $AZURE_SUBSCRIPTION_ID]
-    #[arg(long, visible_alias = "subscription", value_name = "ID")]
-    project: Option<String>,
-    /// Endpoint of the provider's API [default: $AWS_ENDPOINT_URL, or its public API]
-    #[arg(long, value_name = "URL")]
-    endpoint: Option<String>,
-    /// Cluster ID (the value of the tag hactl-cluster), for `status` and `down` without the saved configuration
-    #[arg(long, requires = "provider")]
-    id: Option<String>,
-}
-
-fn connect(cloud: &CloudSettings) -> Result<Arc<dyn CloudProvider>> {
-    Ok(cloud::from_config(cloud, CloudApiClient::with_lease(|| true))?)
-}
-
-fn print_inventory(cloud: &CloudSettings, inventory: &CloudInventory) {
-    println!(
-        "Cluster {} has in {} {}:{}",
-        cloud.cluster,
-        cloud.provider,
-        cloud.region,
-        if inventory.is_empty() { " nothing" } else { "" }
-    );
-    for (kind, names) in inventory {
-        names.iter().for_each(|name| println!("  {kind:<24}{name}"));
-    }
-}
-
 impl CloudClusterFlags {
-    fn dir(&self) -> Result<PathBuf> {
-        let is_name = self.name.len() <= 10
-            && self.name.starts_with(char::is_alphabetic)
-            && objects::names::subdomain(&self.name).is_empty();
-        ensure!(
-            is_name && !self.name.contains('.'),
-            "--name must be up to 10 of a-z, 0-9 and -, starting with a letter"
-        );
-        Ok(std::env::home_dir().context("there is no home directory; set HOME")?.join(".hactl/cloud").join(&self.name))
-    }
-
-    fn kubeconfig(&self) -> Result<PathBuf> {
-        Ok(self.dir()?.join("kubeconfig"))
-    }
-
-    /// Builds the cloud settings from the flags and the environment. Generates a new cluster ID unless `--id` is given.
-    fn settings_from_flags(&self) -> Result<CloudSettings> {
-        let provider = self.provider.clone().context("--provider and --region are required")?;
-        let environment = cloud::environment::CloudEnvironment::load();
-        let [region, project, endpoint] = [
-            self.region.as_deref().or(environment.region(&provider)),
-            self.project.as_deref().or(environment.project(&provider)),
-            self.endpoint.as_deref().or(environment.endpoint(&provider)),
-        ]
-        .map(|value| value.unwrap_or_default().to_owned());
-        ensure!(!region.is_empty(), "--provider {provider} needs --region");
-        ensure!(
-            !project.is_empty() || !["gcp", "azure"].contains(&provider.as_str()),
-            "--provider {provider} needs --project"
-        );
-        let cluster = self.id.clone().unwrap_or_else(|| format!("{}-{:06x}", self.name, rand::random::<u32>() >> 8));
-        Ok(CloudSettings { provider, cluster, region, project, endpoint })
-    }
-
     fn existing_settings(&self) -> Result<CloudSettings> {
         if self.id.is_some() {
             return self.settings_from_flags();
         }
         let none = || {
             format!(
-                "no cluster named {:?} was created from this machine; give its --name, or --id with --provider and --region",
+                "no cluster named {:?} was created from this machine; give its --name, or --id with --provider and \
+                 --region",
                 self.name
             )
         };
         Ok(up::SavedCloudCluster::load(self)?.with_context(none)?.cloud)
-    }
-
-    async fn config_maps(&self) -> Result<kube::Api<ConfigMap>> {
-        Ok(kube::Api::namespaced(
-            KubeconfigFlags::from_path(self.kubeconfig()?).kube_client().await?,
-            control::network::SYSTEM_NAMESPACE,
-        ))
-    }
-
-    /// Reads the cloud controller's status ConfigMap and returns its `ready`, `machines` and `problems` entries.
-    async fn controller_status(&self) -> Result<[String; 3]> {
-        let map =
-            tokio::time::timeout(REQUEST_TIMEOUT, self.config_maps().await?.get(control::cloud::STATUS_CONFIG_MAP))
-                .await
-                .context("no master responds")??;
-        let mut data = map.data.unwrap_or_default();
-        Ok(["ready", "machines", "problems"].map(|key| data.remove(key).unwrap_or_default()))
-    }
-
-    /// Returns the names of the PersistentVolumes whose data may be stored on the machines themselves, and would be
-    /// lost with them.
-    async fn local_volumes(&self) -> Result<Vec<String>> {
-        let api: kube::Api<PersistentVolume> =
-            kube::Api::all(KubeconfigFlags::from_path(self.kubeconfig()?).kube_client().await?);
-        let all = tokio::time::timeout(REQUEST_TIMEOUT, api.list(&Default::default()))
-            .await
-            .context("no master responds")??;
-        let is_disk = |volume: &PersistentVolume| {
-            let csi = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref());
-            csi.is_some_and(|csi| csi.driver == objects::kinds::CLOUD_DRIVER)
-        };
-        Ok(all.into_iter().filter(|volume| !is_disk(volume)).filter_map(|volume| volume.metadata.name).collect())
     }
 
     async fn status(self) -> Result<()> {
@@ -223,7 +110,8 @@ impl CloudDownArgs {
             match volumes {
                 Some(names) => ensure!(
                     names.is_empty(),
-                    "its machines hold the data of the PersistentVolumes {}: save that, and add --delete-disks. Nothing was changed",
+                    "its machines hold the data of the PersistentVolumes {}: save that, and add --delete-disks. \
+                     Nothing was changed",
                     names.join(", ")
                 ),
                 None => ensure!(
@@ -286,7 +174,8 @@ impl CloudCheckArgs {
         let cloud = self.cluster.settings_from_flags()?;
         let (provider, machine_type) = (connect(&cloud)?, up::machine_type(self.node_type.as_deref(), &cloud)?);
         note(format!(
-            "If this is interrupted, `hactl cloud down --delete-disks --id {}` with the same flags removes its resources.",
+            "If this is interrupted, `hactl cloud down --delete-disks --id {}` with the same flags removes its \
+             resources.",
             cloud.cluster
         ));
         let passed = &|what: &str| println!("ok  {what}");
@@ -294,7 +183,7 @@ impl CloudCheckArgs {
             provider: &*provider,
             cluster: &cloud.cluster,
             machine_type: &machine_type,
-            instance_identity: cloud.has_instance_identity(),
+            instance_identity: cloud::providers::find(&cloud.provider)?.has_instance_identity(),
             step_timeout: STEP_TIMEOUT,
             on_passed: passed,
         }

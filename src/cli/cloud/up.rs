@@ -17,10 +17,10 @@ use ipnet::Ipv4Net;
 use rpc::pki::{CertifiedKeyPem, files, kubeconfig};
 use serde::{Deserialize, Serialize};
 
-use super::{CloudClusterFlags, REQUEST_TIMEOUT, STEP_TIMEOUT, connect, print_inventory};
-use crate::cli::cluster::recovery::recovery_key;
-use crate::cli::credentials::KubeconfigFlags;
-use crate::cli::progress::{ProgressLine, note, pluralize};
+use super::target::{CloudClusterFlags, REQUEST_TIMEOUT, STEP_TIMEOUT, connect, print_inventory};
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output::{ProgressLine, note, pluralize};
+use crate::cli::recovery_key::{self, RecoveryKeyFlag};
 
 const FILE: &str = "cluster.json";
 const ZONES: usize = 3;
@@ -87,13 +87,8 @@ pub struct SavedCloudCluster {
 /// # Errors
 /// Fails if none is given and the provider has no default.
 pub fn machine_type(given: Option<&str>, cloud: &CloudSettings) -> Result<String> {
-    let defaults = [("aws", "m6i.large"), ("azure", "Standard_D2s_v5"), ("gcp", "e2-standard-2")]
-        .into_iter()
-        .find(|(of, _)| *of == cloud.provider);
-    Ok(given
-        .or(defaults.map(|(_, defaults)| defaults))
-        .context("this provider has no default machine type; name one")?
-        .to_owned())
+    let default = cloud::providers::find(&cloud.provider)?.default_machine_type;
+    Ok(given.or(default).context("this provider has no default machine type; name one")?.to_owned())
 }
 
 impl CloudUpArgs {
@@ -102,8 +97,8 @@ impl CloudUpArgs {
         ensure!(self.cluster.id.is_none(), "--id is for `status` and `down`");
         if let Some(saved) = SavedCloudCluster::load(&self.cluster)? {
             note(format!(
-                "Cluster {} keeps its saved configuration; flags are ignored. To change its machines: kubectl -n kube-system edit \
-                 configmap hactl-cloud. To start over: hactl cloud down",
+                "Cluster {} keeps its saved configuration; flags are ignored. To change its machines: kubectl -n \
+                 kube-system edit configmap hactl-cloud. To start over: hactl cloud down",
                 saved.cloud.cluster
             ));
             return Ok(saved);
@@ -172,10 +167,11 @@ impl CloudUpArgs {
             install,
             masters,
             groups: [("nodes".into(), nodes)].into(),
-            instance_identity: cloud.has_instance_identity(),
+            instance_identity: cloud::providers::find(&cloud.provider)?.has_instance_identity(),
             namespace_limits: Default::default(),
         };
-        CloudClusterSpec::from_config_map(&spec.config_map()).map_err(|why| anyhow!(why))
+        spec.validate()?;
+        Ok(spec)
     }
 
     fn install(&self) -> Result<MachineInstallSpec> {
@@ -225,7 +221,8 @@ impl CloudUpArgs {
         files::write_private(&dir.join(FILE), &serde_json::to_vec_pretty(&saved)?)?;
         let next_steps = || {
             format!(
-                "the cluster is incomplete (`hactl cloud up --name {0}` resumes, `hactl cloud down --name {0}` removes it)",
+                "the cluster is incomplete (`hactl cloud up --name {0}` resumes, `hactl cloud down --name {0}` \
+                 removes it)",
                 self.cluster.name
             )
         };
@@ -295,17 +292,12 @@ impl SavedCloudCluster {
         if !key_file.try_exists()? {
             recovery_key::write(&key_file, &master::snapshot::RecoveryKey::generate())?;
         }
-        let key = recovery_key::RecoveryKeyFlag { recovery_key_file: Some(key_file) }.require()?;
+        let key = RecoveryKeyFlag { recovery_key_file: Some(key_file) }.require()?;
         wait("the API", async || {
             recovery_key::set(&KubeconfigFlags::from_path(flags.kubeconfig()?), &key, true)
                 .await
                 .map_err(|_| anyhow!("there is no leader yet"))?;
-            match flags
-                .config_maps()
-                .await?
-                .create(&Default::default(), &serde_json::from_value(self.spec.config_map())?)
-                .await
-            {
+            match flags.config_maps().await?.create(&Default::default(), &self.spec.config_map()?).await {
                 Err(kube::Error::Api(rejected)) if rejected.code == 409 => Ok(()),
                 created => Ok(created.map(drop)?),
             }

@@ -4,14 +4,19 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use daemon::installation::{ADMIN_KUBECONFIG, MachineInstallation};
+use daemon::prepare::{self, InitOptions};
+use daemon::settings::SettingFlags;
+use daemon::systemd::{self, environment};
+use daemon::{advertise, config, roles};
 
-use super::super::credentials::{ADMIN_KUBECONFIG, KubeconfigFlags};
-use super::super::installation::MachineInstallation;
-use super::super::progress::ProgressLine;
-use super::super::run;
-use super::super::settings::SettingFlags;
 use super::preflight::PreflightFlags;
-use super::{DataDirFlag, prepare, readiness, systemd};
+use super::{init_secrets, readiness};
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::flags::{self, DataDirFlag};
+use crate::cli::output::{ProgressLine, note};
+use crate::cli::version::COMMIT;
 
 /// Timeout for the first master to become leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -45,13 +50,14 @@ impl ClusterInitArgs {
     /// Runs the preflight checks, creates the cluster, starts the master and prints the join commands.
     pub async fn run(mut self) -> Result<()> {
         if self.node {
-            super::super::docker_host::select(&mut self.flags)?;
+            flags::select_docker_host(&mut self.flags)?;
         }
         let settings = self.flags.resolve(&Default::default())?;
-        let (advertise_api, advertise_peer) = addresses(self.advertise.as_deref(), &settings)?;
-        let name = machine_name(self.node_name.as_deref())?;
+        let (advertise_api, advertise_peer) =
+            advertise::advertised_addresses(self.advertise.as_deref(), None, &settings)?;
+        let name = prepare::machine_name(self.node_name.as_deref())?;
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        let options = prepare::InitOptions {
+        let options = InitOptions {
             data_dir: data_dir.clone(),
             name: name.clone(),
             advertise_api,
@@ -59,15 +65,17 @@ impl ClusterInitArgs {
             node: self.node.then_some(name),
             flags: self.flags.clone(),
         };
-        self.preflight.init(&options, self.foreground).await?;
+        self.preflight
+            .run(&data_dir, |ignored| daemon::preflight::check_init(&options, self.foreground, ignored))
+            .await?;
         let progress = ProgressLine::start("creating the cluster");
         let installation = prepare::init_after_preflight(options)?;
         progress.done("created");
-        let has_unit = uses_systemd(self.foreground);
+        let has_unit = systemd::is_used(self.foreground);
         let mut is_announced = false;
         let announce = async {
-            let announce = announce_first(&data_dir, run::virtual_api(&settings));
-            let announced = super::init_secrets::explain_failure(announce, &data_dir, has_unit).await;
+            let announce = announce_first(&data_dir, config::virtual_api(&settings));
+            let announced = init_secrets::explain_failure(announce, &data_dir, has_unit).await;
             is_announced = true;
             announced?;
             // The first node has no peers whose checks would be worth waiting for.
@@ -75,20 +83,10 @@ impl ClusterInitArgs {
         };
         let outcome = serve(&data_dir, &installation, self.foreground, &self.flags, announce).await;
         if !is_announced {
-            eprintln!("{}", super::init_secrets::next_steps(&data_dir));
+            eprintln!("{}", init_secrets::next_steps(&data_dir));
         }
         outcome
     }
-}
-
-/// Returns whether hactl will run as a systemd unit rather than in this process.
-pub fn uses_systemd(foreground: bool) -> bool {
-    !foreground && systemd::is_systemd_running()
-}
-
-/// Checks that the systemd unit can be installed, if one is needed, before anything is created.
-pub fn check_can_install(data_dir: &Path, foreground: bool) -> Result<()> {
-    if uses_systemd(foreground) { systemd::check(data_dir) } else { Ok(()) }
 }
 
 /// Starts the installation as a systemd unit or in this process, and runs `announce` while it starts up.
@@ -99,23 +97,30 @@ pub async fn serve(
     flags: &SettingFlags,
     announce: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    if uses_systemd(foreground) {
-        super::systemd_env::write(installation, flags).and_then(|()| systemd::install(data_dir)).with_context(|| {
+    if systemd::is_used(foreground) {
+        let installed = environment::write(installation, flags).and_then(|variables| {
+            if !variables.is_empty() {
+                note(format!("saved {} for the unit in {}", variables.join(", "), environment::FILE));
+            }
+            systemd::install(data_dir)
+        });
+        installed.with_context(|| {
             format!(
-                "{} is prepared but not started: fix the error below and run `hactl run --data-dir` on it, or undo it with `hactl cluster leave`",
+                "{} is prepared but not started: fix the error below and run `hactl run --data-dir` on it, or undo it \
+                 with `hactl cluster leave`",
                 data_dir.display()
             )
         })?;
         return announce.await;
     }
-    let roles = run::run_roles(data_dir, installation, flags);
+    let roles = roles::run(data_dir, installation, flags, COMMIT);
     let announce = async {
         announce.await?;
         // From here on this process is the server, and it exits only when its roles do.
         std::future::pending::<Result<()>>().await
     };
     tokio::select! {
-        ended = roles => ended,
+        ended = roles => Ok(ended?),
         failed = announce => failed,
     }
 }
@@ -127,8 +132,8 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
     let mut progress = ProgressLine::start("waiting until this master is leader");
     let since = Instant::now();
     let status = loop {
-        match super::fetch_status(&access).await {
-            Ok(status) if super::leader_name(&status).is_some() => break status,
+        match admin::fetch_status(&access).await {
+            Ok(status) if admin::leader_name(&status).is_some() => break status,
             Ok(_) => progress.update("no leader yet"),
             Err(_) => progress.update("no response yet"),
         }
@@ -138,8 +143,8 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     progress.done("done");
-    let master = super::init_secrets::create_token(&access, true, "printed by init, for masters").await?;
-    let node = super::init_secrets::create_token(&access, false, "printed by init, for nodes").await?;
+    let master = init_secrets::create_token(&access, true, "printed by init, for masters").await?;
+    let node = init_secrets::create_token(&access, false, "printed by init, for nodes").await?;
     let info =
         status.members.first().and_then(|member| member.member.as_ref()).context("the status names no master")?;
     println!("kubeconfig: {}", kubeconfig.display());
@@ -153,51 +158,5 @@ async fn announce_first(data_dir: &Path, virtual_api: Option<std::net::SocketAdd
     println!("  hactl cluster join {} --master --token {master}", info.api_address);
     println!("On every machine that should run pods:");
     println!("  hactl cluster join {} --node --token {node}", info.api_address);
-    super::init_secrets::create_recovery_key(&access).await
-}
-
-/// Returns the `host:port` that a first master advertises for its API and for its peer port.
-pub fn addresses(
-    advertise: Option<&str>,
-    settings: &super::super::settings::ResolvedSettings,
-) -> Result<(String, String)> {
-    super::super::advertise::advertised_addresses(advertise, None, settings)
-}
-
-/// Returns the name of this machine in the cluster: `given`, or the lowercase host name.
-///
-/// # Errors
-/// Fails if the name is not a valid DNS subdomain.
-pub fn machine_name(given: Option<&str>) -> Result<String> {
-    let name = match given {
-        Some(name) => name.to_owned(),
-        None => {
-            run::host_name().context("this machine has no usable host name; give one with --node-name")?.to_lowercase()
-        }
-    };
-    let part = |part: &str| !part.is_empty() && !part.starts_with('-') && !part.ends_with('-');
-    let letters = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'));
-    if name.len() > 253 || !letters || !name.split('.').all(part) {
-        bail!("`{name}` cannot be a node's name (letters a-z, digits, `-`, `.`); give another with --node-name");
-    }
-    Ok(name)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_and_addresses() {
-        assert!(machine_name(Some("node-1.example")).is_ok());
-        for wrong in ["", "Node", "a_b", "-a", "a..b"] {
-            assert!(machine_name(Some(wrong)).is_err(), "{wrong}");
-        }
-        let settings = SettingFlags::default().resolve(&Default::default()).expect("defaults");
-        for (given, api, peer) in
-            [("127.0.0.1", "127.0.0.1:6443", "127.0.0.1:6444"), ("m.example:8443", "m.example:8443", "m.example:6444")]
-        {
-            assert_eq!(addresses(Some(given), &settings).expect(given), (api.to_owned(), peer.to_owned()));
-        }
-    }
+    init_secrets::create_recovery_key(&access).await
 }

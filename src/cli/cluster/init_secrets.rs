@@ -10,8 +10,9 @@ use anyhow::{Result, anyhow};
 use master::snapshot::RecoveryKey;
 use tokio::time::Instant;
 
-use super::super::credentials::KubeconfigFlags;
-use super::recovery::recovery_key::{self, SetRecoveryKeyError};
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::recovery_key::{self, SetRecoveryKeyError};
 
 /// Lifetime of the join tokens that `init` prints.
 const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
@@ -26,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn create_token(access: &KubeconfigFlags, master: bool, description: &str) -> Result<String> {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        match super::create_token(access, master, true, TOKEN_TTL, description).await {
+        match admin::create_token(access, master, true, TOKEN_TTL, description).await {
             Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
             outcome => return outcome,
         }
@@ -59,13 +60,14 @@ pub async fn create_recovery_key(access: &KubeconfigFlags) -> Result<()> {
 pub fn next_steps(data_dir: &Path) -> String {
     let data_dir = data_dir.display();
     format!(
-        "The cluster exists; do not run `init` again. Once its master responds, these commands create whatever was not shown \
-         above:\n  hactl cluster token create --master --node --data-dir {data_dir}\n  hactl cluster token create --node \
-         --data-dir {data_dir}\n  hactl cluster recovery-key rotate --data-dir {data_dir}"
+        "The cluster exists; do not run `init` again. Once its master responds, these commands create whatever was \
+         not shown above:\n  hactl cluster token create --master --node --data-dir {data_dir}\n  hactl cluster token \
+         create --node --data-dir {data_dir}\n  hactl cluster recovery-key rotate --data-dir {data_dir}"
     )
 }
 
-/// Runs the step that shows the secrets. Its failure also says that the cluster exists, and how to get what was not shown.
+/// Runs the step that shows the secrets. Its failure also says that the cluster exists, and how to get what was not
+/// shown.
 ///
 /// # Errors
 /// Returns the step's error if the master runs as a systemd unit (`is_unit`). Otherwise this process is the master and

@@ -4,14 +4,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use daemon::installation::{ADMIN_KUBECONFIG, MachineInstallation};
+use daemon::prepare::{self, JoinOptions};
+use daemon::settings::SettingFlags;
+use daemon::{advertise, systemd};
 
-use super::super::advertise;
-use super::super::credentials::{ADMIN_KUBECONFIG, KubeconfigFlags};
-use super::super::installation::MachineInstallation;
-use super::super::progress::ProgressLine;
-use super::super::settings::SettingFlags;
 use super::preflight::PreflightFlags;
-use super::{DataDirFlag, init, prepare, readiness};
+use super::{init, readiness};
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::flags::{self, DataDirFlag};
+use crate::cli::output::ProgressLine;
 
 /// Timeout for a new master to catch up and become a Raft voter.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -53,10 +56,10 @@ impl ClusterJoinArgs {
     /// Runs the preflight checks, joins the cluster, starts hactl and waits until this machine is ready.
     pub async fn run(mut self) -> Result<()> {
         if self.node || !self.master {
-            super::super::docker_host::select(&mut self.flags)?;
+            flags::select_docker_host(&mut self.flags)?;
         }
         let settings = self.flags.resolve(&Default::default())?;
-        let name = init::machine_name(self.node_name.as_deref())?;
+        let name = prepare::machine_name(self.node_name.as_deref())?;
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         let address = advertise::master_address(&self.address)?;
         let master = match self.master {
@@ -67,7 +70,7 @@ impl ClusterJoinArgs {
         };
         // Validate the token first: the most common mistake is an incomplete copy.
         rpc::token::JoinToken::parse(&self.token)?;
-        let options = prepare::JoinOptions {
+        let options = JoinOptions {
             data_dir: data_dir.clone(),
             name: name.clone(),
             address,
@@ -77,13 +80,15 @@ impl ClusterJoinArgs {
             replaces: None,
             flags: self.flags.clone(),
         };
-        self.preflight.join(&options, self.foreground).await?;
+        self.preflight
+            .run(&data_dir, |ignored| daemon::preflight::check_join(&options, self.foreground, ignored))
+            .await?;
         let progress = ProgressLine::start(format!("joining through {}", options.address));
         let installation = prepare::join_after_preflight(options).await?;
         progress.done("registered");
         let announce = async {
             announce(&data_dir, &installation).await?;
-            readiness::wait(&data_dir, &installation, !init::uses_systemd(self.foreground), readiness::PROBLEM_WATCH)
+            readiness::wait(&data_dir, &installation, !systemd::is_used(self.foreground), readiness::PROBLEM_WATCH)
                 .await
         };
         init::serve(&data_dir, &installation, self.foreground, &self.flags, announce).await
@@ -97,7 +102,7 @@ pub async fn announce(data_dir: &Path, installation: &MachineInstallation) -> Re
     let mut progress = ProgressLine::start("waiting until this master is a voter");
     let since = Instant::now();
     loop {
-        match super::fetch_status(&access).await {
+        match admin::fetch_status(&access).await {
             Ok(status) => {
                 let own = |member: &&rpc::pb::MemberStatus| {
                     member.member.as_ref().is_some_and(|info| info.id == role.member_id) && member.voter

@@ -3,17 +3,17 @@
 //! is given.
 
 use anyhow::{Result, ensure};
+use daemon::installation::{ADMIN_KUBECONFIG, MachineInstallation};
+use daemon::{advertise, cleanup, lock, roles, systemd};
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
 use rpc::pki;
 use tonic::transport::Channel;
 
-use super::super::credentials::{ADMIN_KUBECONFIG, KubeconfigFlags};
-use super::super::installation::MachineInstallation;
-use super::super::progress::{ProgressLine, note};
-use super::super::settings::SettingFlags;
-use super::super::{cleanup, run};
-use super::{DataDirFlag, systemd};
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::flags::DataDirFlag;
+use crate::cli::output::{ProgressLine, note};
 
 /// Remove this machine from its cluster and delete its pods and keys; volume data is kept
 #[derive(Debug, clap::Args)]
@@ -37,11 +37,11 @@ impl ClusterLeaveArgs {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         let installation = MachineInstallation::load(&data_dir)?;
         let has_copied_node = installation.node.is_some() && kubelet::is_copy(&data_dir);
-        let is_copy = has_copied_node || super::super::advertise::is_copied_master(&data_dir);
+        let is_copy = has_copied_node || advertise::is_copied_master(&data_dir);
         if is_copy {
             note(format!(
-                "this data dir is a copy from another machine, so {0} stays in the cluster. If that machine is gone too, remove it \
-                 with `kubectl delete node {0}`, or a master with `hactl cluster remove {0}`",
+                "this data dir is a copy from another machine, so {0} stays in the cluster. If that machine is gone \
+                 too, remove it with `kubectl delete node {0}`, or a master with `hactl cluster remove {0}`",
                 installation.name
             ));
         } else if let Err(error) = self.deregister(&installation).await {
@@ -56,13 +56,13 @@ impl ClusterLeaveArgs {
         }
         let progress = ProgressLine::start("stopping");
         systemd::remove(&data_dir)?;
-        run::stop_daemon(&data_dir).await?;
+        lock::stop_daemon(&data_dir).await?;
         progress.done("stopped");
         if let Some(node) = &installation.node {
             let progress = ProgressLine::start("removing the pods of this machine");
-            let settings = SettingFlags::default().resolve(&installation.settings)?;
-            let docker = settings.text("docker-host").unwrap_or_default();
-            run::remove_network(&data_dir, &installation, node).await?;
+            let settings = installation.resolve_settings()?;
+            let docker = &settings.docker_host;
+            roles::remove_network(&data_dir, &installation, node).await?;
             match kubelet::teardown(docker, &installation.cluster_id, &node.uid, &data_dir).await {
                 Ok(()) => progress.done("removed"),
                 Err(error) if self.force => {
@@ -74,7 +74,8 @@ impl ClusterLeaveArgs {
                 }
                 Err(error) => {
                     return Err(anyhow::Error::new(error).context(
-                        "cannot remove the pods of this machine; run this again when Docker runs, or with --force to leave them",
+                        "cannot remove the pods of this machine; run this again when Docker runs, or with --force to \
+                         leave them",
                     ));
                 }
             }
@@ -85,7 +86,7 @@ impl ClusterLeaveArgs {
         } else {
             println!("{} left cluster {}", installation.name, installation.cluster_id);
         }
-        kept.print();
+        print!("{kept}");
         if let Some(node) = installation.node.filter(|_| !is_copy && kept.volumes.is_some()) {
             println!(
                 "Their claims find the data again if this machine joins as node {} with this data dir.",
@@ -100,7 +101,7 @@ impl ClusterLeaveArgs {
         let mut member_id = 0;
         if let Some(master) = &installation.master {
             let status =
-                client.status(super::with_timeout(pb::ClusterStatusRequest {})).await.map_err(super::rpc_error)?;
+                client.status(admin::with_timeout(pb::ClusterStatusRequest {})).await.map_err(admin::rpc_error)?;
             let epoch = status.into_inner().epoch;
             ensure!(epoch >= installation.epoch, "the master that responded is in the earlier epoch {epoch}; stop it");
             // A member of an earlier epoch has been removed already, and its id may be another member's now.
@@ -113,7 +114,7 @@ impl ClusterLeaveArgs {
             node: installation.node.as_ref().map(|node| node.name.clone()).unwrap_or_default(),
         };
         let progress = ProgressLine::start("leaving the cluster");
-        match client.leave(super::with_timeout(request)).await {
+        match client.leave(admin::with_timeout(request)).await {
             Ok(_) => {}
             // A node certificate is valid only while its Node exists, so the Node is already deleted.
             Err(status)
@@ -121,7 +122,7 @@ impl ClusterLeaveArgs {
             {
                 note(format!("this machine was already removed from the cluster: {}", status.message()));
             }
-            Err(status) => return Err(super::rpc_error(status)),
+            Err(status) => return Err(admin::rpc_error(status)),
         }
         progress.done("left");
         Ok(())
@@ -141,7 +142,7 @@ impl ClusterLeaveArgs {
             Some(node) if self.uses_node_certificate(installation) => node,
             _ => {
                 let path = self.kubeconfig.clone().unwrap_or_else(|| self.own_kubeconfig());
-                return super::connect(&KubeconfigFlags::from_path(path)).await;
+                return admin::connect(&KubeconfigFlags::from_path(path)).await;
             }
         };
         let data_dir = &self.data_dir.data_dir;

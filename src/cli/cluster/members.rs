@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use rpc::pb;
 
-use super::super::credentials::KubeconfigFlags;
-use super::super::progress::{ProgressLine, note};
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output::{ProgressLine, note};
 
 /// Timeout for a membership change, which may include a leadership transfer and a commit by a majority.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +35,7 @@ pub struct TransferLeadershipArgs {
 impl RemoveMasterArgs {
     /// Removes the master from the Raft membership and waits until it is no longer listed.
     pub async fn run(self) -> Result<()> {
-        let status = super::fetch_status(&self.access).await?;
+        let status = admin::fetch_status(&self.access).await?;
         let member = find(&status, &self.member)?;
         let mut progress = ProgressLine::start(format!("removing {}", member.name));
         if status.leader == member.id {
@@ -42,15 +43,15 @@ impl RemoveMasterArgs {
         }
         let since = Instant::now();
         loop {
-            let mut client = super::connect(&self.access).await?;
+            let mut client = admin::connect(&self.access).await?;
             let request = pb::LeaveRequest { member_id: member.id, node: String::new() };
-            match client.leave(super::with_timeout(request)).await {
+            match client.leave(admin::with_timeout(request)).await {
                 Ok(_) => break,
                 // The leader may be changing. The request is idempotent, so retry it.
                 Err(status) if is_transient(&status) && since.elapsed() < CHANGE_TIMEOUT => {
                     progress.update(status.message())
                 }
-                Err(status) => return Err(super::rpc_error(status)),
+                Err(status) => return Err(admin::rpc_error(status)),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -72,7 +73,7 @@ impl RemoveMasterArgs {
 impl TransferLeadershipArgs {
     /// Requests the leadership transfer and waits until the new leader is elected.
     pub async fn run(self) -> Result<()> {
-        let status = super::fetch_status(&self.access).await?;
+        let status = admin::fetch_status(&self.access).await?;
         let to = match &self.member {
             Some(name_or_id) => Some(find(&status, name_or_id)?),
             None => None,
@@ -87,8 +88,8 @@ impl TransferLeadershipArgs {
         let what = to.as_ref().map_or_else(|| "another master".to_owned(), |to| to.name.clone());
         let mut progress = ProgressLine::start(format!("transferring leadership to {what}"));
         let request = pb::TransferLeaderRequest { to: to.as_ref().map_or(0, |to| to.id) };
-        let mut client = super::connect(&self.access).await?;
-        client.transfer_leader(super::with_timeout(request)).await.map_err(super::rpc_error)?;
+        let mut client = admin::connect(&self.access).await?;
+        client.transfer_leader(admin::with_timeout(request)).await.map_err(admin::rpc_error)?;
         let status = wait_for_status(&self.access, &mut progress, |status| {
             let there = match &to {
                 Some(to) => status.leader == to.id,
@@ -98,7 +99,7 @@ impl TransferLeadershipArgs {
         })
         .await?;
         progress.done("done");
-        println!("{} leads", super::leader_name(&status).unwrap_or_default());
+        println!("{} leads", admin::leader_name(&status).unwrap_or_default());
         Ok(())
     }
 }
@@ -138,12 +139,12 @@ async fn wait_for_status(
     missing: impl Fn(&pb::ClusterStatusResponse) -> Option<String>,
 ) -> Result<pb::ClusterStatusResponse> {
     let since = Instant::now();
-    let masters = super::masters_client(access).await?;
+    let masters = admin::masters_client(access).await?;
     loop {
         let name_or_id = async {
             let (_, channel) = masters.connect().await.ok()?;
             let mut client = pb::cluster_client::ClusterClient::new(channel);
-            Some(client.status(super::with_timeout(pb::ClusterStatusRequest {})).await.ok()?.into_inner())
+            Some(client.status(admin::with_timeout(pb::ClusterStatusRequest {})).await.ok()?.into_inner())
         };
         let what = match name_or_id.await {
             Some(status) => match missing(&status) {

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use control::object::json;
+use daemon::installation::{MachineInstallation, NodeRole};
 use http_body_util::BodyExt;
 use rpc::client::MasterFailoverClient;
 use rpc::pki;
 use serde_json::Value;
 use tower::ServiceExt;
 
-use super::super::installation::{MachineInstallation, NodeRole};
-use super::super::progress::{ProgressLine, note};
+use crate::cli::output::{ProgressLine, note};
 
 /// Timeout for a node that has not reported its status yet, which can take long on a slow machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -29,8 +29,8 @@ pub const PROBLEM_WATCH: Duration = Duration::from_secs(15);
 /// Waits until the installation's node, if it has one, is Ready. Then monitors it for the duration `watch` and prints
 /// its problems.
 ///
-/// With `is_server`, this process runs the node. It then prints the error instead of returning it, so that the node stays up and
-/// becomes Ready once the cause is fixed.
+/// With `is_server`, this process runs the node. It then prints the error instead of returning it, so that the node
+/// stays up and becomes Ready once the cause is fixed.
 ///
 /// # Errors
 /// Fails with the Node's reported reason if it does not become Ready in time.
@@ -70,8 +70,8 @@ async fn wait_until_ready(reader: &NodeReader) -> Result<Value> {
         }
         if started.elapsed() > READY_TIMEOUT || is_reported && unchanged_since.elapsed() > SAME_REASON_TIMEOUT {
             bail!(
-                "node {} is registered but not Ready after {} s: {last}. hactl keeps running, and the node becomes Ready once that is \
-                 fixed (see `journalctl -u hactl`); `hactl cluster leave` removes it",
+                "node {} is registered but not Ready after {} s: {last}. hactl keeps running, and the node becomes \
+                 Ready once that is fixed (see `journalctl -u hactl`); `hactl cluster leave` removes it",
                 reader.name,
                 started.elapsed().as_secs()
             );

@@ -1,12 +1,11 @@
-//! `hactl cluster set-address`: corrects the address that this machine advertises or dials. It works without the masters, and a
-//! running `hactl run` follows within seconds.
+//! `hactl cluster set-address`: corrects the address that this machine advertises or dials. It works without the
+//! masters, and a running `hactl run` follows within seconds.
 
 use anyhow::{Context, Result};
+use daemon::advertise;
+use daemon::installation::MachineInstallation;
 
-use super::super::advertise;
-use super::super::installation::MachineInstallation;
-use super::super::settings::SettingFlags;
-use super::DataDirFlag;
+use crate::cli::flags::DataDirFlag;
 
 /// Change the address of this master, or tell this node where the masters are now
 #[derive(Debug, clap::Args)]
@@ -29,7 +28,7 @@ impl SetAddressArgs {
     pub fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         if let Some(host) = &self.advertise {
-            let settings = SettingFlags::default().resolve(&MachineInstallation::load(&data_dir)?.settings)?;
+            let settings = MachineInstallation::load(&data_dir)?.resolve_settings()?;
             let (api, peer) = advertise::advertised_addresses(Some(host.as_str()), None, &settings)?;
             advertise::set_advertised(&data_dir, (api.clone(), peer))?;
             println!("This master advertises {api} now; no restart is needed.");

@@ -17,9 +17,9 @@ use anyhow::{Context, Result};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use super::super::credentials::client_for_master;
 use super::layout::LocalCluster;
 use super::ports::PortReservations;
+use crate::cli::client::credentials::client_for_master;
 
 /// Delay before the next master is tried in parallel. On loopback a running master accepts immediately; only a
 /// suspended process makes a connect wait.

@@ -4,18 +4,17 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use daemon::installation::MachineInstallation;
 use serde::{Deserialize, Serialize};
 
-use super::super::installation::MachineInstallation;
 use super::ports::LocalPortAllocator;
 use super::process::BackgroundProcess;
-
-const FILE: &str = "local.json";
+use crate::cli::local_dir::{self, SPEC_FILE};
 
 /// Whether hactl creates a file of this name in the directory of a local cluster, beside the machines' data dirs.
 pub fn is_cluster_file(name: &str) -> bool {
     let name = name.strip_suffix(".new").unwrap_or(name);
-    [FILE, ".local.json", ".lock", "admin.kubeconfig"].contains(&name) || is_recovery_key(name)
+    [SPEC_FILE, ".local.json", ".lock", "admin.kubeconfig"].contains(&name) || is_recovery_key(name)
 }
 
 /// Whether a file of this name in the directory of a local cluster holds its recovery key, or an earlier one.
@@ -61,23 +60,12 @@ impl LocalMaster {
 }
 
 impl LocalCluster {
-    /// Returns the default directory of a local cluster, `~/.hactl/local`.
-    pub fn default_dir() -> PathBuf {
-        // Without `RUNTIME_DIR`, the user database is asked.
-        std::env::home_dir().unwrap_or_else(|| PathBuf::from("/root")).join(".hactl/local")
-    }
-
-    /// Returns whether `dir` contains a local cluster.
-    pub fn exists(dir: &Path) -> bool {
-        dir.join(FILE).exists()
-    }
-
     /// Loads the local cluster in `dir`.
     ///
     /// # Errors
     /// Fails if `local.json` is missing, unreadable or corrupt.
     pub fn load(dir: &Path) -> Result<Self> {
-        let path = dir.join(FILE);
+        let path = dir.join(SPEC_FILE);
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -87,8 +75,8 @@ impl LocalCluster {
         };
         let plan = serde_json::from_slice(&text).with_context(|| {
             format!(
-                "{} is damaged; restore it. To start over, end the processes that NAME/process.json beside it name, remove \
-                 their containers, and move the directory away: NAME/volumes holds the data of claims",
+                "{} is damaged; restore it. To start over, end the processes that NAME/process.json beside it name, \
+                 remove their containers, and move the directory away: NAME/volumes holds the data of claims",
                 path.display()
             )
         })?;
@@ -102,7 +90,7 @@ impl LocalCluster {
     /// returned allocator is dropped. A master of an existing cluster that lost its data rejoins on its previous ports,
     /// where the others expect it.
     pub fn load_or_create(dir: &Path, masters: usize, nodes: usize) -> Result<(Self, LocalPortAllocator)> {
-        let mut layout = if Self::exists(dir) {
+        let mut layout = if local_dir::has_cluster(dir) {
             Self::load(dir)?
         } else {
             Self { dir: std::fs::canonicalize(dir)?, spec: LocalClusterSpec::default() }
@@ -141,7 +129,7 @@ impl LocalCluster {
 
     fn save(&self) -> Result<()> {
         let text = serde_json::to_vec_pretty(&self.spec)?;
-        let path = self.dir.join(FILE);
+        let path = self.dir.join(SPEC_FILE);
         let temp_path = self.dir.join(".local.json");
         std::fs::write(&temp_path, text)
             .and_then(|()| std::fs::rename(&temp_path, &path))
@@ -196,6 +184,29 @@ impl LocalClusterSpec {
     fn used_ports(&self) -> Vec<u16> {
         let masters = self.masters.iter().flat_map(|master| [master.api, master.peer]);
         masters.chain([self.port]).collect()
+    }
+}
+
+/// The `--dir` flag that selects a local cluster.
+#[derive(Clone, Debug, clap::Args)]
+pub struct LocalDirFlag {
+    /// The cluster's directory [default: ~/.hactl/local]
+    #[arg(long, value_name = "DIR", env = "HACTL_LOCAL_DIR", hide_env = true)]
+    dir: Option<PathBuf>,
+}
+
+impl LocalDirFlag {
+    /// Returns the local cluster's directory: `--dir` or the default.
+    pub fn path(&self) -> PathBuf {
+        self.dir.clone().unwrap_or_else(local_dir::default_dir)
+    }
+
+    /// Loads the local cluster in the selected directory.
+    ///
+    /// # Errors
+    /// Fails if the directory holds no local cluster.
+    pub fn load(&self) -> Result<LocalCluster> {
+        LocalCluster::load(&self.path())
     }
 }
 

@@ -2,7 +2,7 @@
 //! tests.
 //!
 //! ```text
-//! D/local.json          names and ports, chosen once          D/admin.kubeconfig  names the forwarder, then each master
+//! D/local.json          names and ports, chosen once          D/admin.kubeconfig  the forwarder, then each master
 //! D/recovery.key        what `cluster init` would show once
 //! D/<name>/hactl.json   what joined, as on a real machine     D/<name>/hactl.log  its output
 //! D/<name>/process.json pid and start time                    D/forwarder/        the TCP forwarder
@@ -19,11 +19,11 @@ mod status;
 mod stop;
 mod up;
 
-use std::path::PathBuf;
-
 use anyhow::Result;
+use daemon::process::cancel_on_signal;
 use tokio_util::sync::CancellationToken;
 
+use layout::LocalDirFlag;
 pub use layout::{LocalCluster, LocalMaster};
 pub use status::collect;
 pub use stop::{kill, start, start_and_wait};
@@ -46,29 +46,6 @@ pub enum LocalCommand {
     Forward(LocalForwardArgs),
 }
 
-/// The `--dir` flag that selects a local cluster.
-#[derive(Clone, Debug, clap::Args)]
-pub struct LocalDirFlag {
-    /// The cluster's directory [default: ~/.hactl/local]
-    #[arg(long, value_name = "DIR", env = "HACTL_LOCAL_DIR", hide_env = true)]
-    dir: Option<PathBuf>,
-}
-
-impl LocalDirFlag {
-    /// Returns the local cluster's directory: `--dir` or the default.
-    pub fn path(&self) -> PathBuf {
-        self.dir.clone().unwrap_or_else(LocalCluster::default_dir)
-    }
-
-    /// Loads the local cluster in the selected directory.
-    ///
-    /// # Errors
-    /// Fails if the directory holds no local cluster.
-    pub fn load(&self) -> Result<LocalCluster> {
-        LocalCluster::load(&self.path())
-    }
-}
-
 /// Arguments of the hidden `hactl local forward` command.
 #[derive(Debug, clap::Args)]
 pub struct LocalForwardArgs {
@@ -87,7 +64,7 @@ impl LocalCommand {
             LocalCommand::Status(command) => command.run().await,
             LocalCommand::Forward(command) => {
                 let shutdown = CancellationToken::new();
-                super::run::cancel_on_signal(shutdown.clone())?;
+                cancel_on_signal(shutdown.clone())?;
                 forward::run(command.dir.path(), shutdown).await
             }
         }

@@ -3,11 +3,10 @@
 use anyhow::{Result, bail};
 use serde::Serialize;
 
-use super::super::cluster;
-use super::super::credentials::KubeconfigFlags;
-use super::super::progress::pluralize;
-use super::LocalDirFlag;
-use super::layout::LocalCluster;
+use super::layout::{LocalCluster, LocalDirFlag};
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output::pluralize;
 
 /// Show the processes of the cluster
 #[derive(Debug, clap::Args)]
@@ -72,8 +71,8 @@ pub async fn collect(layout: &LocalCluster) -> LocalClusterStatus {
     let mut status = LocalClusterStatus { masters, nodes };
     if status.masters.iter().any(|master| master.pid.is_some()) && layout.kubeconfig().exists() {
         // If no master responds, no leader is reported.
-        if let Ok(response) = cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await {
-            let leader = cluster::leader_name(&response);
+        if let Ok(response) = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await {
+            let leader = admin::leader_name(&response);
             for master in &mut status.masters {
                 master.leader = master.pid.is_some() && leader.as_deref() == Some(&master.name);
             }
@@ -101,7 +100,7 @@ impl LocalStatusArgs {
             let (all, living) = (status.masters.len(), status.masters.iter().filter(|one| one.pid.is_some()).count());
             let needed = all / 2 + 1;
             println!(
-                "\nNobody leads: {living} of {} {}, {needed} {} needed (`hactl local start NAME`).",
+                "\nThere is no leader: {living} of {} {}, {needed} {} needed (`hactl local start NAME`).",
                 pluralize(all, "master"),
                 if living == 1 { "runs" } else { "run" },
                 if needed == 1 { "is" } else { "are" }
@@ -142,7 +141,10 @@ mod tests {
             }],
             nodes: vec![LocalNodeStatus { name: "node-1".into(), pid: None }],
         };
-        let expected = r#"{"masters":[{"name":"master-1","pid":7,"api":"https://127.0.0.1:1","leader":true}],"nodes":[{"name":"node-1","pid":null}]}"#;
+        let expected = concat!(
+            r#"{"masters":[{"name":"master-1","pid":7,"api":"https://127.0.0.1:1","leader":true}],"#,
+            r#""nodes":[{"name":"node-1","pid":null}]}"#
+        );
         assert_eq!(serde_json::to_string(&status).expect("json"), expected);
         assert!(render(&status).contains("node-1       dead\n"));
     }

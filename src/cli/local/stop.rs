@@ -3,15 +3,17 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use daemon::cleanup::{self, KeptPaths};
+use daemon::installation::MachineInstallation;
+use daemon::roles;
 use rpc::pki;
 
-use super::super::credentials::KubeconfigFlags;
-use super::super::installation::MachineInstallation;
-use super::super::progress::{ProgressLine, note};
-use super::super::settings::SettingFlags;
-use super::super::{cleanup, cluster};
-use super::layout::{self, LocalCluster, LocalMaster};
-use super::{LocalDirFlag, up};
+use super::layout::{self, LocalCluster, LocalDirFlag, LocalMaster};
+use super::up;
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::local_dir;
+use crate::cli::output::{ProgressLine, note};
 
 /// Timeout for a started process to begin serving; a master first loads its whole state.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,7 +63,7 @@ impl LocalDownArgs {
     /// Stops all processes, removes the pods, and with `--delete` also deletes the cluster's files.
     pub async fn run(self) -> Result<()> {
         let path = self.dir.path();
-        if !LocalCluster::exists(&path) {
+        if !local_dir::has_cluster(&path) {
             note(format!("there is no local cluster in {}; nothing to do", path.display()));
             return Ok(());
         }
@@ -106,9 +108,9 @@ fn delete(layout: &LocalCluster, delete_volumes: bool) -> Result<()> {
     for name in &names {
         let kept = cleanup::empty_data_dir(&layout.data_dir(name), delete_volumes)?;
         has_unknown_files |= !kept.others.is_empty();
-        kept.print();
+        print!("{kept}");
     }
-    let (mut others, mut keys) = (cleanup::KeptPaths::default(), Vec::new());
+    let (mut others, mut keys) = (KeptPaths::default(), Vec::new());
     for path in cleanup::children(&layout.dir)? {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if layout::is_recovery_key(&name) {
@@ -119,7 +121,7 @@ fn delete(layout: &LocalCluster, delete_volumes: bool) -> Result<()> {
             others.others.push(path);
         }
     }
-    others.print();
+    print!("{others}");
     for key in keys {
         if has_unknown_files || !others.others.is_empty() {
             keep_recovery_key(key)?;
@@ -132,7 +134,8 @@ fn delete(layout: &LocalCluster, delete_volumes: bool) -> Result<()> {
     Ok(())
 }
 
-/// Keeps a recovery key for snapshots that may be among the kept files, under a name that the next cluster does not write to.
+/// Keeps a recovery key for snapshots that may be among the kept files, under a name that the next cluster does not
+/// write to.
 fn keep_recovery_key(mut key: std::path::PathBuf) -> Result<()> {
     if key.ends_with("recovery.key") {
         let now = master::snapshot::compact_time(pki::unix_now());
@@ -152,16 +155,11 @@ async fn teardown(layout: &LocalCluster, name: &str) -> Result<()> {
     }
     let installation = MachineInstallation::load(&data_dir)?;
     let Some(node) = &installation.node else { return Ok(()) };
-    let docker = docker_host(&installation)?;
-    crate::cli::run::remove_network(&data_dir, &installation, node).await?;
+    let docker = installation.resolve_settings()?.docker_host.clone();
+    roles::remove_network(&data_dir, &installation, node).await?;
     kubelet::teardown(&docker, &installation.cluster_id, &node.uid, &data_dir)
         .await
         .with_context(|| format!("cannot remove the pods of {name}; is Docker running?"))
-}
-
-fn docker_host(installation: &MachineInstallation) -> Result<String> {
-    let settings = SettingFlags::default().resolve(&installation.settings)?;
-    Ok(settings.text("docker-host").unwrap_or_default().to_owned())
 }
 
 impl LocalKillArgs {
@@ -180,7 +178,7 @@ impl LocalKillArgs {
             proxy::dataplane::kill(&layout.data_dir(&self.name)).await?;
             let installation = MachineInstallation::load(&layout.data_dir(&self.name))?;
             let Some(node) = &installation.node else { return Ok(()) };
-            let docker = docker_host(&installation)?;
+            let docker = installation.resolve_settings()?.docker_host.clone();
             let count = kubelet::kill_containers(&docker, &installation.cluster_id, &node.uid).await?;
             note(format!("{count} of its containers killed"));
         }
@@ -235,11 +233,11 @@ pub async fn start_and_wait(layout: &LocalCluster, name: &str) -> Result<()> {
             bail!("{name} ended: {} (its log: {})", process.last_error(log_offset), process.log().display());
         }
         let missing = match found {
-            Ok(result) => {
+            StartupState::Serving(result) => {
                 progress.done(result);
                 return Ok(());
             }
-            Err(missing) => missing,
+            StartupState::Waiting(missing) => missing,
         };
         if since.elapsed() > START_TIMEOUT {
             drop(progress);
@@ -250,13 +248,19 @@ pub async fn start_and_wait(layout: &LocalCluster, name: &str) -> Result<()> {
                 process.log().display()
             );
         }
-        progress.update(&missing);
+        progress.update(missing);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Checks that a master accepts TLS connections. Returns the progress text for success or failure.
-async fn accepts_connections(layout: &LocalCluster, master: &LocalMaster) -> Result<&'static str, String> {
+/// Whether a started process serves, with the text for the progress line.
+enum StartupState {
+    Serving(&'static str),
+    Waiting(&'static str),
+}
+
+/// Checks that a master accepts TLS connections.
+async fn accepts_connections(layout: &LocalCluster, master: &LocalMaster) -> StartupState {
     let address = format!("127.0.0.1:{}", master.api);
     let connected = async {
         // Connect without a client certificate, because ours may have expired.
@@ -266,21 +270,23 @@ async fn accepts_connections(layout: &LocalCluster, master: &LocalMaster) -> Res
             rpc::client::MasterFailoverClient::new(vec![address.clone()], tls).connect_to(&address).await.map(drop)?,
         )
     };
-    connected.await.map(|()| "serves").map_err(|_| "no response yet".to_owned())
+    if connected.await.is_ok() { StartupState::Serving("serves") } else { StartupState::Waiting("no response yet") }
 }
 
-/// Checks that a master has a session with this node. Returns the progress text for success or failure. Without a
-/// leader no session is expected, and a short uptime is enough.
-async fn has_session(layout: &LocalCluster, name: &str, since: Duration) -> Result<&'static str, String> {
-    let status = cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await.ok();
-    let status = status.filter(|status| cluster::leader_name(status).is_some());
+/// Checks that a master has a session with this node. Without a leader no session is expected, and a short uptime is
+/// enough.
+async fn has_session(layout: &LocalCluster, name: &str, since: Duration) -> StartupState {
+    let status = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await.ok();
+    let status = status.filter(|status| admin::leader_name(status).is_some());
     let Some(status) = status else {
-        let settled = since >= SETTLED_AFTER;
-        return settled.then_some("runs, and no master leads").ok_or_else(|| "no master leads".to_owned());
+        return match since >= SETTLED_AFTER {
+            true => StartupState::Serving("runs, and no master leads"),
+            false => StartupState::Waiting("no master leads"),
+        };
     };
     let sessions = status.members.iter().filter_map(|member| member.status.as_ref()).flat_map(|own| &own.nodes);
     let found = sessions.into_iter().any(|node| node == name);
-    found.then_some("serves").ok_or_else(|| "no master has a session of it yet".to_owned())
+    if found { StartupState::Serving("serves") } else { StartupState::Waiting("no master has a session of it yet") }
 }
 
 /// Starts the process of one machine.

@@ -7,19 +7,18 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use daemon::installation::MachineInstallation;
+use daemon::prepare::{self, InitOptions, JoinOptions};
+use daemon::settings::SettingFlags;
+use daemon::{config, docker_host, setting};
 use nix::fcntl::{Flock, FlockArg};
 
-use super::super::cluster::recovery::recovery_key;
-use super::super::cluster::{self, prepare};
-use super::super::credentials::KubeconfigFlags;
-use super::super::docker_host;
-use super::super::installation::MachineInstallation;
-use super::super::progress::{ProgressLine, note, pluralize};
-use super::super::run;
-use super::super::settings::SettingFlags;
-use super::LocalDirFlag;
-use super::layout::{LocalCluster, LocalMaster};
+use super::layout::{LocalCluster, LocalDirFlag, LocalMaster};
 use super::process::BackgroundProcess;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::client::{admin, api};
+use crate::cli::output::{ProgressLine, note, pluralize};
+use crate::cli::{flags, local_dir, recovery_key};
 
 /// Interval between checks of a condition that `up` waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,14 +52,17 @@ impl LocalUpArgs {
         if self.masters.is_some_and(|count| count == 0 || count.is_multiple_of(2) || count > 7) {
             bail!("--masters must be 1, 3, 5 or 7: an even number survives no more failures than one less");
         }
-        let given = self.flags.given();
-        if let Some(name) = ["listen-api", "listen-peer"].into_iter().find(|name| given.contains_key(*name)) {
-            bail!("--{name}: a local cluster chooses its ports itself; `hactl local status` shows them");
+        for setting in [setting!(listen_api), setting!(listen_peer)] {
+            let name = setting.name;
+            anyhow::ensure!(
+                !self.flags.is_given(setting),
+                "--{name}: a local cluster chooses its ports itself; `hactl local status` shows them"
+            );
         }
         // Validate the settings before anything is created or recorded.
         self.flags.resolve(&std::collections::BTreeMap::new())?;
         let dir = self.dir.path();
-        let current = if LocalCluster::exists(&dir) { Some(LocalCluster::load(&dir)?) } else { None };
+        let current = if local_dir::has_cluster(&dir) { Some(LocalCluster::load(&dir)?) } else { None };
         let size = |flag: Option<usize>, first: usize| flag.unwrap_or(if current.is_some() { 0 } else { first });
         let (masters, nodes) = (size(self.masters, 3), size(self.nodes, 2));
         if nodes > 0 || current.as_ref().is_some_and(|layout| !layout.spec.nodes.is_empty()) {
@@ -100,14 +102,14 @@ impl LocalUpArgs {
         let mut nodes =
             current.into_iter().flat_map(|layout| layout.spec.nodes.iter().map(|node| layout.data_dir(&node.name)));
         let existing = nodes.find(|data_dir| MachineInstallation::exists(data_dir));
-        let Some(data_dir) = existing.filter(|_| !self.flags.given().contains_key("docker-host")) else {
-            return docker_host::select(&mut self.flags);
+        let Some(data_dir) = existing.filter(|_| !self.flags.is_given(setting!(docker_host))) else {
+            return flags::select_docker_host(&mut self.flags);
         };
         let settings = self.flags.resolve(&MachineInstallation::load(&data_dir)?.settings)?;
         if let Some(warning) = docker_host::mismatch_warning(&settings) {
             note(format!("warning: {warning}"));
         }
-        self.flags.set("docker-host", settings.text("docker-host").unwrap_or_default());
+        self.flags.set(setting!(docker_host), &settings.docker_host);
         Ok(())
     }
 
@@ -122,8 +124,8 @@ impl LocalUpArgs {
 
     fn master_settings(&self, master: &LocalMaster) -> SettingFlags {
         let mut flags = self.settings();
-        flags.set("listen-api", format!("127.0.0.1:{}", master.api));
-        flags.set("listen-peer", format!("127.0.0.1:{}", master.peer));
+        flags.set(setting!(listen_api), format!("127.0.0.1:{}", master.api));
+        flags.set(setting!(listen_peer), format!("127.0.0.1:{}", master.peer));
         flags
     }
 
@@ -133,27 +135,25 @@ impl LocalUpArgs {
             let progress = ProgressLine::start(format!("creating the cluster with {}", first.name));
             let mut flags = self.master_settings(first);
             let settings = flags.resolve(&Default::default())?;
-            if settings.is_default("cluster-cidr") {
-                let services = settings.text("service-cidr").unwrap_or_default();
-                flags.set("cluster-cidr", prepare::free_range(services)?);
+            if settings.is_default(setting!(cluster_cidr)) {
+                flags.set(setting!(cluster_cidr), prepare::free_range(settings.service_cluster_ip_range)?.to_string());
             }
-            prepare::init(prepare::InitOptions {
+            prepare::init(InitOptions {
                 data_dir: data_dir.clone(),
                 name: first.name.clone(),
                 advertise_api: format!("127.0.0.1:{}", first.api),
                 advertise_peer: format!("127.0.0.1:{}", first.peer),
                 node: None,
                 flags,
-            })
-            .await?;
+            })?;
             progress.done("created");
         }
         start_machine(layout, &first.name)?;
         write_kubeconfig(layout)?;
         self.wait("waiting for a leader", &[layout.process(&first.name)], async || {
-            let response = cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await;
+            let response = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await;
             Ok(match response {
-                Ok(response) if cluster::leader_name(&response).is_some() => None,
+                Ok(response) if admin::leader_name(&response).is_some() => None,
                 Ok(_) => Some("no leader yet".to_owned()),
                 Err(_) => Some("no response yet".to_owned()),
             })
@@ -196,7 +196,7 @@ impl LocalUpArgs {
             let progress = ProgressLine::start(format!("joining {}", master.name));
             let token = LocalJoinToken::create(layout, true).await?;
             let replaces = self.lost_member(layout, master).await?;
-            let joined = prepare::join(prepare::JoinOptions {
+            let joined = prepare::join(JoinOptions {
                 data_dir,
                 name: master.name.clone(),
                 address: format!("127.0.0.1:{}", self.running_master(layout)?.api),
@@ -217,7 +217,7 @@ impl LocalUpArgs {
     /// Returns the ID of the unreachable member that this master was before it lost its data directory. Unless
     /// replaced, that member would remain a voter.
     async fn lost_member(&self, layout: &LocalCluster, master: &LocalMaster) -> Result<Option<String>> {
-        let status = cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await?;
+        let status = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await?;
         let same = |info: &&rpc::pb::MemberInfo| info.name == master.name;
         let unreachable = status.members.iter().filter(|member| !member.reachable);
         Ok(unreachable.filter_map(|member| member.member.as_ref()).find(same).map(|info| info.id.to_string()))
@@ -230,7 +230,7 @@ impl LocalUpArgs {
             let mut flags = self.settings();
             split_node_capacity(&mut flags, layout.spec.nodes.len())?;
             let token = LocalJoinToken::create(layout, false).await?;
-            let joined = prepare::join(prepare::JoinOptions {
+            let joined = prepare::join(JoinOptions {
                 data_dir,
                 name: name.to_owned(),
                 address: format!("127.0.0.1:{}", self.running_master(layout)?.api),
@@ -266,12 +266,12 @@ impl LocalUpArgs {
             layout.spec.masters.iter().map(|master| layout.process(&master.name)).collect();
         let (who, predicate) = (pluralize(all, "master"), if all == 1 { "votes" } else { "vote" });
         self.wait(&format!("waiting until {who} {predicate}"), &processes, async || {
-            let response = match cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await {
+            let response = match admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await {
                 Ok(response) => response,
                 Err(error) => return Ok(Some(first_line(&error))),
             };
             let voting = response.members.iter().filter(|member| member.voter && member.reachable).count();
-            let leads = cluster::leader_name(&response).is_some();
+            let leads = admin::leader_name(&response).is_some();
             Ok(match (voting >= all, leads) {
                 (true, true) => None,
                 (_, false) => Some("no leader yet".to_owned()),
@@ -336,14 +336,14 @@ impl LocalJoinToken {
     /// Creates a join token for a master if `master` is set, and for a node otherwise.
     async fn create(layout: &LocalCluster, master: bool) -> Result<Self> {
         let access = KubeconfigFlags::from_path(layout.kubeconfig());
-        cluster::create_token(&access, master, !master, TOKEN_TTL, "hactl local up").await.map(Self)
+        admin::create_token(&access, master, !master, TOKEN_TTL, "hactl local up").await.map(Self)
     }
 
     /// Revokes the token. If that fails, prints a note; the token then expires on its own.
     async fn revoke(self, layout: &LocalCluster) {
         let revoked = async {
             let id = rpc::token::JoinToken::parse(&self.0)?.id;
-            cluster::revoke_token(&KubeconfigFlags::from_path(layout.kubeconfig()), &id).await
+            admin::revoke_token(&KubeconfigFlags::from_path(layout.kubeconfig()), &id).await
         };
         if let Err(error) = revoked.await {
             note(format!(
@@ -360,12 +360,9 @@ fn first_line(error: &anyhow::Error) -> String {
 
 async fn unready(client: &kube::Client, names: &[&str]) -> Result<Vec<String>> {
     use k8s_openapi::api::core::v1::Node;
-    let nodes = kube::Api::<Node>::all(client.clone()).list(&kube::api::ListParams::default()).await?;
+    let nodes = api::untyped_api::<Node>(client.clone()).list(&kube::api::ListParams::default()).await?;
     let ready = |name: &str| {
-        nodes.items.iter().filter(|node| node.metadata.name.as_deref() == Some(name)).any(|node| {
-            let conditions = node.status.as_ref().and_then(|status| status.conditions.as_ref());
-            conditions.is_some_and(|all| all.iter().any(|one| one.type_ == "Ready" && one.status == "True"))
-        })
+        nodes.items.iter().filter(|node| node.metadata.name.as_deref() == Some(name)).any(api::is_node_ready)
     };
     Ok(names.iter().filter(|name| !ready(name)).map(|name| (*name).to_owned()).collect())
 }
@@ -406,14 +403,15 @@ fn reject_orphaned_cluster(layout: &LocalCluster) -> Result<()> {
     let dir = layout.dir.display();
     let first = layout.spec.masters.first().map_or("master-1", |master| master.name.as_str());
     bail!(
-        "no master of the cluster in {dir} has its data any more. From a snapshot: `hactl cluster snapshot restore FILE \
-         --recovery-key-file {dir}/recovery.key --data-dir {dir}/{first} --start`; or start over: `hactl local down --delete --dir {dir}`"
+        "no master of the cluster in {dir} has its data any more. From a snapshot: `hactl cluster snapshot restore \
+         FILE --recovery-key-file {dir}/recovery.key --data-dir {dir}/{first} --start`; or start over: `hactl local \
+         down --delete --dir {dir}`"
     );
 }
 
 async fn check_docker(flags: &SettingFlags) -> Result<()> {
     let settings = flags.resolve(&std::collections::BTreeMap::new())?;
-    let host = settings.text("docker-host").unwrap_or_default();
+    let host = &settings.docker_host;
     let Some(path) = host.strip_prefix("unix://") else { return Ok(()) };
     let response = tokio::time::timeout(Duration::from_secs(5), tokio::net::UnixStream::connect(path)).await;
     match response {
@@ -428,20 +426,19 @@ async fn check_docker(flags: &SettingFlags) -> Result<()> {
 
 /// Gives each node an equal share of the machine's CPU and memory, unless the user has set them.
 fn split_node_capacity(flags: &mut SettingFlags, nodes: usize) -> Result<()> {
-    let given = flags.given();
     let nodes = nodes.max(1) as u64;
-    if !given.contains_key("node-cpu") {
+    if !flags.is_given(setting!(node_cpu)) {
         let cores = std::thread::available_parallelism().map_or(1, |count| count.get() as u64);
-        flags.set("node-cpu", format!("{}m", cores * 1000 / nodes));
+        flags.set(setting!(node_cpu), format!("{}m", cores * 1000 / nodes));
     }
-    if !given.contains_key("node-memory") {
+    if !flags.is_given(setting!(node_memory)) {
         let text = std::fs::read_to_string("/proc/meminfo").context("cannot read /proc/meminfo")?;
         let total = text
             .lines()
             .find_map(|line| line.strip_prefix("MemTotal:"))
             .and_then(|rest| rest.trim().trim_end_matches(" kB").trim().parse::<u64>().ok())
             .context("/proc/meminfo does not say how much memory there is")?;
-        flags.set("node-memory", format!("{}KiB", total / nodes));
+        flags.set(setting!(node_memory), format!("{}KiB", total / nodes));
     }
     Ok(())
 }
@@ -456,7 +453,7 @@ fn write_kubeconfig(layout: &LocalCluster) -> Result<()> {
         .map(|(context, url)| rpc::pki::kubeconfig::KubeconfigServer { context, url, tls_name: None })
         .collect();
     let installation = MachineInstallation::load(&layout.data_dir(&first.name))?;
-    let lifetimes = run::lifetimes(&SettingFlags::default().resolve(&installation.settings)?)?;
+    let lifetimes = config::lifetimes(&installation.resolve_settings()?)?;
     master::write_kubeconfig(&layout.data_dir(&first.name), &layout.kubeconfig(), &servers, &lifetimes)?;
     chown_to_sudo_user(&layout.kubeconfig())
 }

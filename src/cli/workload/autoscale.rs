@@ -3,13 +3,15 @@
 use anyhow::{Result, bail};
 use control::network::traffic;
 use control::object::json::items;
+use k8s_openapi::api::networking::v1::Ingress;
 use objects::meta;
+use objects::typed::TypedJson as _;
 use serde_json::{Value, json};
 
+use super::client::{NamespaceFlags, read};
 use super::discovery::ResourceCatalog;
 use super::dry_run::CreateFlags;
-use super::{NamespaceFlags, read};
-use crate::cli::progress::note;
+use crate::cli::output::note;
 
 /// Scale the number of pods automatically with the load
 #[derive(Debug, clap::Args)]
@@ -72,11 +74,15 @@ impl AutoscaleArgs {
             if metric == traffic::REQUESTS
                 && !items(&list("ingresses").await?, "items")
                     .iter()
+                    .map(Ingress::from_json)
+                    .collect::<Result<Vec<_>, _>>()?
+                    .iter()
                     .flat_map(control::network::ingress_backends)
                     .any(|one| one == service)
             {
                 note(format!(
-                    "warning: requests are counted at an Ingress, and none leads to {service}: it keeps its pods until one does; --connections-per-second needs none"
+                    "warning: requests are counted at an Ingress, and none leads to {service}: it keeps its pods \
+                     until one does; --connections-per-second needs none"
                 ));
             }
             metrics.push(json!({"type": "Object", "object": {

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use super::NamespaceFlags;
+use super::client::NamespaceFlags;
 use super::discovery::ResourceCatalog;
 use super::dry_run::CreateFlags;
 

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 
-use super::super::format_error_chain;
-use super::super::progress::{ProgressLine, note};
+use super::client::{NamespaceFlags, is_code, json as request_json, request, try_request, user_error};
 use super::discovery::ResourceCatalog;
-use super::{ManifestFlags, NamespaceFlags, is_code, json as request_json, request, try_request, user_error};
+use super::manifests::ManifestFlags;
+use crate::cli::output::{ProgressLine, format_error_chain, note};
 
 /// Interval between checks of whether a deleted object is gone.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -5,7 +5,8 @@ use anyhow::{Context, Result, bail};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIResource, APIResourceList};
 use serde_json::Value;
 
-use super::{user_error, with_retries};
+use super::client::user_error;
+use super::retry::with_retries;
 
 /// An API resource, as reported by the server's discovery.
 #[derive(Clone, Debug)]

@@ -3,9 +3,9 @@
 use anyhow::Result;
 use serde_json::Value;
 
+use super::client::send;
 use super::discovery::DiscoveredResource;
 use super::inspect::get::print_objects;
-use super::send;
 
 /// The `--dry-run` and `--output` flags of the commands that create an object.
 #[derive(Debug, clap::Args)]

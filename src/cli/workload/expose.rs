@@ -3,9 +3,9 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
 
+use super::client::{NamespaceFlags, read};
 use super::discovery::ResourceCatalog;
 use super::dry_run::CreateFlags;
-use super::{NamespaceFlags, read};
 
 /// Create a service for the pods of a deployment, a pod or another service
 #[derive(Debug, clap::Args)]

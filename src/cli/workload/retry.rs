@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use tokio::time::Instant;
 
-use super::super::progress::ProgressLine;
+use crate::cli::output::ProgressLine;
 
 /// Delay before progress is shown. A normal failover completes sooner.
 const PROGRESS_DELAY: Duration = Duration::from_millis(1500);
@@ -39,7 +39,9 @@ async fn retry_until_timeout<T>(
                     biased;
                     outcome = &mut attempt => break Some(outcome),
                     () = tokio::time::sleep_until(deadline) => break None,
-                    () = tokio::time::sleep(RETRY_INTERVAL) => show_progress(started, seconds, &mut progress, last_message.as_deref()),
+                    () = tokio::time::sleep(RETRY_INTERVAL) => {
+                        show_progress(started, seconds, &mut progress, last_message.as_deref());
+                    }
                 }
             }
         };

@@ -3,8 +3,8 @@
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 
+use super::client::{NamespaceFlags, read, send};
 use super::discovery::ResourceCatalog;
-use super::{NamespaceFlags, read, send};
 
 /// Set the number of replicas of a deployment
 #[derive(Debug, clap::Args)]

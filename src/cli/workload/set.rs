@@ -3,8 +3,8 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
+use super::client::{NamespaceFlags, read, send};
 use super::discovery::ResourceCatalog;
-use super::{NamespaceFlags, read, send};
 
 /// The subcommands of `hactl set`.
 #[derive(Debug, clap::Subcommand)]

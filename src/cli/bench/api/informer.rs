@@ -15,7 +15,7 @@ use k8s_openapi::{List, ListableResource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::super::http::{ApiServerConnection, ApiServerEndpoints};
+use crate::cli::bench::http::{ApiServerConnection, ApiServerEndpoints};
 
 /// Number of runs per sync method; the median is reported.
 const RUNS: usize = 3;
@@ -97,7 +97,8 @@ where
     T: ListableResource + Metadata<Ty = ObjectMeta> + DeserializeOwned,
 {
     let watch = format!(
-        "{path}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true&resourceVersion="
+        "{path}?watch=1&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&\
+         allowWatchBookmarks=true&resourceVersion="
     );
     let mut lines = match connection.lines(&watch).await {
         Ok(lines) => lines,

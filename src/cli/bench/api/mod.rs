@@ -22,15 +22,17 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use serde_json::{Map, Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::super::credentials::KubeconfigFlags;
-use super::super::progress::ProgressLine;
+use targets::ApiBenchResults;
+
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::kv::{self, run_name};
 use super::load::{self, LoadClient, LoadResults};
 use super::options::{LoadFlags, duration};
 use super::report::{ms, summary_json};
-use super::{etcd, list, watch};
-use targets::ApiBenchResults;
+use super::watch::WatchBenchArgs;
+use super::{etcd, list};
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output::ProgressLine;
 
 /// Prefix of the metrics line that holds a server's resident memory.
 const RESIDENT_MEMORY_METRIC: &str = "process_resident_memory_bytes ";
@@ -50,7 +52,8 @@ pub struct ApiBenchArgs {
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1000))]
     connections: u32,
     /// Number of objects that an informer syncs
-    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(long, value_name = "N", default_value_t = 10_000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     objects: u32,
     /// Resource that an informer syncs. The pods are unschedulable and never run
     #[arg(long, value_name = "RESOURCE", default_value = "pods", value_parser = ["configmaps", "pods"])]
@@ -59,7 +62,8 @@ pub struct ApiBenchArgs {
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: u32,
     /// Payload size of each object, in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
+    #[arg(long, value_name = "BYTES", default_value_t = 256)]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     value_size: u32,
     /// Duration of each measurement, in seconds or as 10s, 1m
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
@@ -229,7 +233,7 @@ impl ApiBenchRun<'_> {
 
     async fn watch(&mut self) -> Result<()> {
         let progress = ProgressLine::start(format!("watching {} events per second", self.options.rate));
-        let watch = watch::WatchBenchArgs {
+        let watch = WatchBenchArgs {
             watchers: 1,
             per_event: 1,
             whole: true,

@@ -1,13 +1,13 @@
-//! The performance targets of `hactl bench api`. Each result is marked `good` or `MISSED_HEARTBEAT_THRESHOLD`, or left unmarked if the load
-//! was smaller than the target assumes.
+//! The performance targets of `hactl bench api`. Each result is marked `good` or `MISSED_HEARTBEAT_THRESHOLD`, or left
+//! unmarked if the load was smaller than the target assumes.
 
 use std::fmt::Write;
 
 use serde::Serialize;
 
-use super::super::load::LoadResults;
-use super::super::report::ms;
 use super::informer::InformerSyncTimes;
+use crate::cli::bench::load::LoadResults;
+use crate::cli::bench::report::ms;
 
 const STORE_FACTOR: f64 = 1.5;
 const MIN_CREATES_PER_S: f64 = 5_000.0;

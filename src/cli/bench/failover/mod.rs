@@ -13,13 +13,14 @@ use anyhow::{Context, Result, bail};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use super::super::cluster;
-use super::super::credentials::{KubeconfigFlags, client_for_master};
-use super::super::local::{self, LocalCluster};
-use super::super::progress::{ProgressLine, pluralize};
-use super::failover::writer::{FailoverWriter, WriteLedger};
+use self::writer::{FailoverWriter, WriteLedger};
 use super::options::duration;
 use super::report::summary_json;
+use crate::cli::client::admin;
+use crate::cli::client::credentials::{KubeconfigFlags, client_for_master};
+use crate::cli::local::{self, LocalCluster};
+use crate::cli::local_dir;
+use crate::cli::output::{self, ProgressLine, pluralize};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -115,7 +116,9 @@ impl FailoverBenchArgs {
         }
         let gaps = tokio::select! {
             gaps = self.kill_leader_repeatedly(&layout, &ledger) => gaps,
-            Some(ended) = writers.join_next() => Err(ended?.err().unwrap_or_else(|| anyhow::anyhow!("a writer stopped early"))),
+            Some(ended) = writers.join_next() => {
+                Err(ended?.err().unwrap_or_else(|| anyhow::anyhow!("a writer stopped early")))
+            }
         };
         stop.cancel();
         while let Some(ended) = writers.join_next().await {
@@ -156,7 +159,7 @@ impl FailoverBenchArgs {
             let gap = self.gap(ledger, killed).await;
             local::start(layout, &leader)?;
             let gap = gap.with_context(|| format!("after {leader} was killed"))?;
-            super::super::progress::note(format!("kill {round}/{}: {leader}, gap {} ms", self.kills, gap.as_millis()));
+            output::note(format!("kill {round}/{}: {leader}, gap {} ms", self.kills, gap.as_millis()));
             gaps.push(gap);
             wait_until_healthy(layout, &format!("after kill {round}")).await?;
             tokio::time::sleep(SETTLE_TIME).await;
@@ -220,13 +223,14 @@ async fn leader(layout: &LocalCluster) -> Result<String> {
 /// commands.
 fn local_cluster(kubeconfig: Option<OsString>) -> Result<LocalCluster> {
     let Some(list) = kubeconfig.filter(|list| !list.is_empty()) else {
-        return LocalCluster::load(&LocalCluster::default_dir());
+        return LocalCluster::load(&local_dir::default_dir());
     };
     let file = std::env::split_paths(&list).next().unwrap_or_default();
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if !LocalCluster::exists(dir) {
+    if !local_dir::has_cluster(dir) {
         bail!(
-            "$KUBECONFIG names {}, which is not a local cluster's; this kills processes, so select one with --dir, or unset KUBECONFIG",
+            "$KUBECONFIG names {}, which is not a local cluster's; this kills processes, so select one with --dir, or \
+             unset KUBECONFIG",
             file.display()
         );
     }
@@ -238,14 +242,14 @@ async fn wait_until_healthy(layout: &LocalCluster, when: &str) -> Result<()> {
     let since = Instant::now();
     let mut progress = None;
     loop {
-        let why = match cluster::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await {
+        let why = match admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await {
             Err(error) => format!("{error:#}"),
             Ok(status) => {
                 let ready =
                     |member: &&rpc::pb::MemberStatus| member.voter && member.reachable && member.lag <= MAX_LAG_ENTRIES;
                 let count = status.members.iter().filter(ready).count();
                 let all = layout.spec.masters.len();
-                if count >= all && cluster::leader_name(&status).is_some() {
+                if count >= all && admin::leader_name(&status).is_some() {
                     return Ok(());
                 }
                 format!("{count} of {all} masters have caught up")

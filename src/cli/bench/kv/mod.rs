@@ -12,12 +12,12 @@ use rpc::pb::bench_response::Answer;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use super::super::cluster;
-use super::super::credentials::KubeconfigFlags;
-use super::kv::session::BenchSession;
-use super::load::{self, LoadClient, micros};
+use self::session::BenchSession;
+use super::load::{self, LoadClient, LoadResults, micros};
 use super::options::{KeySpaceFlags, LoadFlags};
 use super::report::{BenchReport, DiskLatency, ms};
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
 
 /// Maximum number of keys that one pre-population call writes; `FILL_BYTES` limits their total size.
 const FILL_KEYS: u64 = 500;
@@ -80,8 +80,8 @@ struct KvBenchConnections {
 impl KvBenchConnections {
     async fn open(load: &LoadFlags, access: &KubeconfigFlags) -> Result<Self> {
         let mut endpoints = load.addresses();
-        let masters = cluster::masters_client(access).await?;
-        let status = cluster::fetch_status(access).await?;
+        let masters = admin::masters_client(access).await?;
+        let status = admin::fetch_status(access).await?;
         let info = || status.members.iter().filter_map(|member| member.member.as_ref());
         if endpoints.is_empty() {
             endpoints = info().map(|member| member.api_address.clone()).collect();
@@ -136,7 +136,7 @@ impl KvBenchConnections {
                     let count = (keys - first).min(step) as u32;
                     let value = value.clone().into();
                     let request = pb::BenchFillRequest { run: run.clone(), first, count, value };
-                    client.fill(with_timeout(request)).await.map_err(cluster::rpc_error)?;
+                    client.fill(with_timeout(request)).await.map_err(admin::rpc_error)?;
                     first += FILL_CONCURRENCY * step;
                 }
                 anyhow::Ok(())
@@ -152,7 +152,7 @@ impl KvBenchConnections {
         let mut client = self.client(0);
         loop {
             let request = pb::BenchClearRequest { run: self.run.clone() };
-            let cleared = client.clear(with_timeout(request)).await.map_err(cluster::rpc_error);
+            let cleared = client.clear(with_timeout(request)).await.map_err(admin::rpc_error);
             if cleared.context("cannot remove the benchmark data; it expires in an hour")?.into_inner().deleted == 0 {
                 return Ok(());
             }
@@ -168,11 +168,11 @@ impl KvBenchConnections {
             for _ in 0..ROUND_TRIPS {
                 let sent = Instant::now();
                 let nothing = pb::BenchDiskRequest { syncs: 0, bytes: 0 };
-                client.disk(with_timeout(nothing)).await.map_err(cluster::rpc_error)?;
+                client.disk(with_timeout(nothing)).await.map_err(admin::rpc_error)?;
                 load::record(&mut trips, micros(sent.elapsed()));
             }
             let request = pb::BenchDiskRequest { syncs: SYNCS, bytes: SYNC_BYTES };
-            let response = client.disk(with_timeout(request)).await.map_err(cluster::rpc_error)?.into_inner();
+            let response = client.disk(with_timeout(request)).await.map_err(admin::rpc_error)?.into_inner();
             disks.push(disk_latency(endpoint, &response.microseconds, ms(trips.value_at_quantile(0.5))));
         }
         Ok(disks)
@@ -216,7 +216,7 @@ impl KvLoadClient {
     async fn put(&mut self, put: pb::BenchPutRequest) -> Result<()> {
         match &mut self.transport {
             KvBenchTransport::Session(session) => session.request(Ask::Put(put)).await.map(drop),
-            KvBenchTransport::Unary(client) => client.put(put).await.map(drop).map_err(cluster::rpc_error),
+            KvBenchTransport::Unary(client) => client.put(put).await.map(drop).map_err(admin::rpc_error),
         }
     }
 
@@ -225,9 +225,7 @@ impl KvLoadClient {
             KvBenchTransport::Session(session) => {
                 Ok(matches!(session.request(Ask::Get(get)).await?, Answer::Get(got) if got.found))
             }
-            KvBenchTransport::Unary(client) => {
-                Ok(client.get(get).await.map_err(cluster::rpc_error)?.into_inner().found)
-            }
+            KvBenchTransport::Unary(client) => Ok(client.get(get).await.map_err(admin::rpc_error)?.into_inner().found),
         }
     }
 }
@@ -297,7 +295,7 @@ pub async fn measure_writes(
     keys: u64,
     access: &KubeconfigFlags,
     stop: &CancellationToken,
-) -> Result<load::LoadResults> {
+) -> Result<LoadResults> {
     let store = KvBenchConnections::open(load, access).await?;
     let keys = KeySpaceFlags { keys, fill: false, keep: false };
     let value = random_value(load.value_size);
@@ -313,7 +311,7 @@ pub async fn measure_writes(
 /// Deletes the benchmark data, even if the measurement failed, and prints the report.
 async fn finish(
     name: &'static str,
-    measured: Result<load::LoadResults>,
+    measured: Result<LoadResults>,
     store: KvBenchConnections,
     load: &LoadFlags,
     keys: &KeySpaceFlags,

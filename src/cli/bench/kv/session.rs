@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::cli::cluster;
+use crate::cli::client::admin;
 
 /// Maximum number of requests queued for sending.
 const MAX_QUEUED_REQUESTS: usize = 1024;
@@ -34,7 +34,7 @@ impl BenchSession {
     pub async fn open(channel: Channel) -> Result<Self> {
         let (requests, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let responses =
-            BenchClient::new(channel).session(ReceiverStream::new(queue)).await.map_err(cluster::rpc_error)?;
+            BenchClient::new(channel).session(ReceiverStream::new(queue)).await.map_err(admin::rpc_error)?;
         let waiting = PendingResponses::default();
         tokio::spawn(receive(responses.into_inner(), waiting.clone()));
         Ok(Self { requests, waiting, next: Arc::default() })
@@ -51,7 +51,7 @@ impl BenchSession {
         // If the stream has ended, all waiters are dropped, which the receive below reports.
         let _ = self.requests.send(BenchRequest { id, ask: Some(ask) }).await;
         match response.await.context("the master ended the stream")? {
-            Answer::Failed(failed) => Err(cluster::rpc_error(Status::new(Code::from(failed.code), failed.message))),
+            Answer::Failed(failed) => Err(admin::rpc_error(Status::new(Code::from(failed.code), failed.message))),
             response => Ok(response),
         }
     }

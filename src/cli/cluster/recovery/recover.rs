@@ -5,22 +5,25 @@ use std::io::{BufRead, IsTerminal};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use daemon::installation::{ADMIN_KUBECONFIG, MachineInstallation, MasterRole};
+use daemon::{config, lock, roles, systemd};
 use master::membership::epoch::{self, MemberProbeResult, OfflineState};
 use rpc::pki::{CertificateLifetimes, PeerCertSubject};
 
-use crate::cli::cluster::DataDirFlag;
-use crate::cli::credentials::{ADMIN_KUBECONFIG, KubeconfigFlags};
-use crate::cli::installation::{MachineInstallation, MasterRole};
-use crate::cli::progress::{ProgressLine, pluralize};
-use crate::cli::run;
-use crate::cli::settings::SettingFlags;
+use super::{next_steps, replace};
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::flags::DataDirFlag;
+use crate::cli::output::{ProgressLine, pluralize};
 
-const NEEDS_YES: &str = "nothing was changed, and there is no terminal for confirmation: add --yes if the other masters are permanently lost";
+const NEEDS_YES: &str = "nothing was changed, and there is no terminal for confirmation: add --yes if the other \
+                         masters are permanently lost";
 
-const CONSEQUENCES: &str = "What may be lost: writes that the others acknowledged and this member had not received when they were lost.\n\
-     What happens: a new epoch begins with this member alone. The other masters are locked out until `hactl cluster replace`\n\
-     is run on them. The revision increases by 1000000000 and history is compacted (watches relist). Objects, kubeconfigs,\n\
-     certificates, nodes and volumes stay, and containers keep running.\n";
+const CONSEQUENCES: &str = "What may be lost: writes that the others acknowledged and this member had not received \
+                            when they were lost.\n\
+     What happens: a new epoch begins with this member alone. The other masters are locked out until `hactl cluster \
+     replace`\nis run on them. The revision increases by 1000000000 and history is compacted (watches relist). \
+     Objects, kubeconfigs,\ncertificates, nodes and volumes stay, and containers keep running.\n";
 
 /// Continue with only this master after a majority of masters is permanently lost
 #[derive(Debug, clap::Args)]
@@ -43,38 +46,38 @@ impl ClusterRecoverArgs {
         let installation = MachineInstallation::load(&data_dir)?;
         let role =
             installation.master.clone().context("this machine is not a master; run this on one that survived")?;
-        let lifetimes = run::lifetimes(&SettingFlags::default().resolve(&installation.settings)?)?;
-        run::reject_interrupted_restore(&data_dir)?;
+        let lifetimes = config::lifetimes(&installation.resolve_settings()?)?;
+        roles::reject_interrupted_restore(&data_dir)?;
         let known_epoch = master::known_epoch(&data_dir)?;
         if known_epoch > installation.epoch {
             bail!(
-                "the cluster went on in epoch {known_epoch} without this member, and a recovery would undo all changes since. \
-                 Rejoin it with `hactl cluster replace --data-dir {}`; if its masters are all lost, restore a snapshot. Nothing \
-                 was changed",
+                "the cluster moved to epoch {known_epoch} without this member, and a recovery would undo all \
+                 changes since. Rejoin it with `hactl cluster replace --data-dir {}`; if its masters are all lost, \
+                 restore a snapshot. Nothing was changed",
                 data_dir.display()
             );
         }
-        let was_running = run::is_daemon_running(&data_dir)?;
+        let was_running = lock::is_daemon_running(&data_dir)?;
         if was_running {
             self.stop(&data_dir, &installation, &role).await?;
         }
-        let lock = run::lock_data_dir(&data_dir).context("cannot recover a running master")?;
+        let lock = lock::lock_data_dir(&data_dir).context("cannot recover a running master")?;
         let survey = match self.inspect_and_confirm(&data_dir, &installation, &role, &lifetimes).await {
             Ok(survey) => survey,
             Err(error) if was_running => {
                 // Nothing has been changed yet, so undo the stop too.
                 drop(lock);
-                return Err(super::next_steps::restart_after_error(&data_dir, error).await);
+                return Err(next_steps::restart_after_error(&data_dir, error).await);
             }
             Err(error) => return Err(error),
         };
         recover(&data_dir, installation, &role, survey, lifetimes).await?;
         drop(lock);
-        let started = if was_running { super::next_steps::start_now(&data_dir).await } else { Ok(false) };
+        let started = if was_running { next_steps::start_now(&data_dir).await } else { Ok(false) };
         if matches!(started, Ok(false)) {
-            super::next_steps::print_start_command(&data_dir);
+            next_steps::print_start_command(&data_dir);
         }
-        super::next_steps::print_rejoin_commands(&data_dir, &role.advertise_api);
+        next_steps::print_rejoin_commands(&data_dir, &role.advertise_api);
         started.map(drop).context("the recovery succeeded (do not repeat it), but the master does not start")
     }
 
@@ -106,7 +109,7 @@ impl ClusterRecoverArgs {
         print!("{}", describe(installation, role, &survey, &others));
         if interrupted {
             println!("\nA recovery of this member was interrupted; this completes it.");
-            super::replace::reject_if_another_leads(data_dir, installation).await?;
+            replace::reject_if_another_leads(data_dir, installation).await?;
         } else {
             reject_if_quorum_is_reachable(&survey, &others)?;
         }
@@ -116,24 +119,24 @@ impl ClusterRecoverArgs {
 
     /// Stops the master that runs on this machine, after checking that the cluster has no leader.
     async fn stop(&self, data_dir: &Path, installation: &MachineInstallation, role: &MasterRole) -> Result<()> {
-        let Ok(status) =
-            crate::cli::cluster::status_with_leader(&KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG))).await
+        let Ok(status) = admin::status_with_leader(&KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG))).await
         else {
             bail!("the master of {} is running but does not respond; stop it, then run this again", data_dir.display());
         };
-        if let Some(leader) = crate::cli::cluster::leader_name(&status) {
+        if let Some(leader) = admin::leader_name(&status) {
             bail!(
-                "{leader} is the leader, so a majority of the masters is alive and no recovery is needed. Nothing was changed"
+                "{leader} is the leader, so a majority of the masters is alive and no recovery is needed. Nothing was \
+                 changed"
             );
         }
         if !self.can_confirm() {
             print!("{}", describe_running(installation, role, &status));
             bail!("{NEEDS_YES}");
         }
-        run::reject_container_init(data_dir)?;
+        lock::reject_container_init(data_dir)?;
         let progress = ProgressLine::start("no leader: stopping the local master");
-        crate::cli::cluster::systemd::stop(data_dir)?;
-        run::stop_daemon(data_dir).await?;
+        systemd::stop(data_dir)?;
+        lock::stop_daemon(data_dir).await?;
         progress.done("stopped");
         Ok(())
     }
@@ -167,15 +170,17 @@ fn reject_if_quorum_is_reachable(survey: &OfflineState, others: &[MemberProbeRes
     // The others may already be a majority; with this member started, they certainly are.
     if (alive.len() + 1) * 2 > survey.voters.len() && !alive.is_empty() {
         bail!(
-            "{} can be reached: with this member that is a majority of the {} masters, which can continue without data loss. Start this \
-             one (`hactl run`, `systemctl start hactl`), and replace only what is lost. Nothing was changed",
+            "{} can be reached: with this member that is a majority of the {} masters, which can continue without \
+             data loss. Start this one (`hactl run`, `systemctl start hactl`), and replace only what is lost. Nothing \
+             was changed",
             alive.join(", "),
             survey.voters.len()
         );
     }
     if survey.voters.len() == 1 && others.is_empty() {
         bail!(
-            "this is the only master of its cluster: there is nothing to recover from. Start it (`hactl run`). Nothing was changed"
+            "this is the only master of its cluster: there is nothing to recover from. Start it (`hactl run`). \
+             Nothing was changed"
         );
     }
     Ok(())

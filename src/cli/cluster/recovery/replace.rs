@@ -1,7 +1,8 @@
 //! `hactl cluster replace`: replaces a failed master with this machine, as a new member with a new ID. On the machine
 //! whose database is corrupt it needs no arguments; on an empty machine it needs a master's address and a token.
 //!
-//! It is also how a master of an earlier epoch rejoins after a recovery or a restore. The machine's node is not touched.
+//! It is also how a master of an earlier epoch rejoins after a recovery or a restore. The machine's node is not
+//! touched.
 //!
 //! The old database is moved aside, not deleted, because it may hold the last copy of some data.
 
@@ -9,18 +10,21 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use daemon::installation::{self, ADMIN_KUBECONFIG, MachineInstallation, MasterRole, NodeRole};
+use daemon::prepare::{self, JoinOptions};
+use daemon::settings::SettingFlags;
+use daemon::{advertise, cleanup, config, lock, systemd};
 use k8s_openapi::api::core::v1::Node;
 use rpc::pb;
 use rpc::pb::cluster_client::ClusterClient;
 use rpc::pki;
 
 use super::next_steps;
-use crate::cli::cluster::{DataDirFlag, init, join, prepare, systemd};
-use crate::cli::credentials::{self, ADMIN_KUBECONFIG, KubeconfigFlags};
-use crate::cli::installation::{self, MachineInstallation, MasterRole, NodeRole};
-use crate::cli::progress::{ProgressLine, note};
-use crate::cli::settings::SettingFlags;
-use crate::cli::{cleanup, run};
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::client::{admin, api};
+use crate::cli::cluster::{init, join};
+use crate::cli::flags::DataDirFlag;
+use crate::cli::output::{ProgressLine, note};
 
 const TOKEN_TTL: Duration = Duration::from_secs(600);
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -89,18 +93,18 @@ impl ReplaceMasterArgs {
         let settings = self.flags.resolve(&Default::default())?;
         let (Some(dead), Some(from), Some(token)) = (&self.dead, &self.from, &self.token) else {
             bail!(
-                "{} is empty, so name the master to replace, a running master, and a token from `hactl cluster token create --master`: \
-                 hactl cluster replace <dead> --from <host:port> --token hactl-…",
+                "{} is empty, so name the master to replace, a running master, and a token from `hactl cluster token \
+                 create --master`: hactl cluster replace <dead> --from <host:port> --token hactl-…",
                 data_dir.display()
             );
         };
         let progress = ProgressLine::start(format!("replacing {dead}"));
-        let installation = prepare::join(prepare::JoinOptions {
+        let installation = prepare::join(JoinOptions {
             data_dir: data_dir.to_owned(),
-            name: init::machine_name(self.node_name.as_deref())?,
+            name: prepare::machine_name(self.node_name.as_deref())?,
             address: from.clone(),
             token: token.clone(),
-            master: Some(init::addresses(self.advertise.as_deref(), &settings)?),
+            master: Some(advertise::advertised_addresses(self.advertise.as_deref(), None, &settings)?),
             node: None,
             replaces: Some(dead.clone()),
             flags: self.flags.clone(),
@@ -114,24 +118,24 @@ impl ReplaceMasterArgs {
     async fn repair(&self, data_dir: &Path, current: MachineInstallation) -> Result<MachineInstallation> {
         let Some(role) = current.master.clone() else {
             bail!(
-                "{} belongs to a machine that is only a node. To make it a master too, run `hactl cluster leave`, which removes its pods \
-                 and keeps volume data, then `hactl cluster join … --master --node`",
+                "{} belongs to a machine that is only a node. To make it a master too, run `hactl cluster leave`, \
+                 which removes its pods and keeps volume data, then `hactl cluster join … --master --node`",
                 data_dir.display()
             );
         };
         let name = self.node_name.clone().unwrap_or_else(|| current.name.clone());
         let settings = self.flags.resolve(&current.settings)?;
         let (advertise_api, advertise_peer) = match &self.advertise {
-            Some(_) => init::addresses(self.advertise.as_deref(), &settings)?,
+            Some(_) => advertise::advertised_addresses(self.advertise.as_deref(), None, &settings)?,
             None => (role.advertise_api.clone(), role.advertise_peer.clone()),
         };
-        run::check_snapshot_dir(data_dir, &settings)?;
+        config::check_snapshot_dir(data_dir, &settings)?;
         let mut access = known_masters(data_dir, &current).await?;
         access.extra_masters.extend(self.from.clone());
-        let was_running = run::is_daemon_running(data_dir)?;
+        let was_running = lock::is_daemon_running(data_dir)?;
         if was_running {
             reject_if_healthy(data_dir, &access, &current).await?;
-            run::reject_container_init(data_dir)?;
+            lock::reject_container_init(data_dir)?;
         }
         // Before anything is stopped, so that the node is not down while the masters are searched for.
         let known_epoch = current.epoch.max(master::known_epoch(data_dir)?);
@@ -156,12 +160,12 @@ impl ReplaceMasterArgs {
         };
         let progress = ProgressLine::start("stopping hactl");
         systemd::stop(data_dir)?;
-        run::stop_daemon(data_dir).await?;
+        lock::stop_daemon(data_dir).await?;
         progress.done("stopped");
 
         let progress = ProgressLine::start(format!("replacing {}", self.dead.as_deref().unwrap_or(&current.name)));
         let checked_join = async {
-            master::check_peer_ports(&join, settings.text("listen-peer").unwrap_or_default()).await?;
+            master::check_peer_ports(&join, &settings.listen_peer.to_string()).await?;
             anyhow::Ok(master::join(&join).await?)
         };
         let joined = match checked_join.await {
@@ -207,9 +211,10 @@ impl ReplaceMasterArgs {
             match is_registered(data_dir, address, node).await {
                 Ok(true) => {}
                 Ok(false) => note(format!(
-                    "warning: the cluster does not know this machine's node {name}, so it is rejected and gets no pods. When this \
-                     master votes, run `hactl cluster leave` here, which removes the pods and keeps volume data, and then `hactl \
-                     cluster join {address} --master --node --node-name {name} --token …` with the same data dir"
+                    "warning: the cluster does not know this machine's node {name}, so it is rejected and gets no \
+                     pods. When this master votes, run `hactl cluster leave` here, which removes the pods and keeps \
+                     volume data, and then `hactl cluster join {address} --master --node --node-name {name} --token \
+                     …` with the same data dir"
                 )),
                 Err(error) => note(format!("cannot check that the cluster knows node {name}: {error:#}")),
             }
@@ -235,8 +240,8 @@ impl ReplaceMasterArgs {
                 Ok(found) => return Ok(found),
                 Err(error) if since.elapsed() > TOKEN_TIMEOUT => {
                     return Err(error.context(
-                        "nothing was changed; give --from <host:port> and --token (`hactl cluster token create --master` on \
-                         another master)",
+                        "nothing was changed; give --from <host:port> and --token (`hactl cluster token create \
+                         --master` on another master)",
                     ));
                 }
                 Err(_) => tokio::time::sleep(TOKEN_RETRY_INTERVAL).await,
@@ -251,7 +256,7 @@ impl ReplaceMasterArgs {
         role: &MasterRole,
         known_epoch: u64,
     ) -> Result<(String, String)> {
-        let mut statuses = crate::cli::cluster::all_statuses(access).await?.into_iter();
+        let mut statuses = admin::all_statuses(access).await?.into_iter();
         let found = statuses.find(|(address, status)| {
             status.epoch >= known_epoch
                 && self.from.as_ref().map_or(*address != role.advertise_api, |from| from == address)
@@ -260,8 +265,7 @@ impl ReplaceMasterArgs {
         if let Some(token) = &self.token {
             return Ok((address, token.clone()));
         }
-        let mut client =
-            ClusterClient::new(crate::cli::cluster::masters_client(access).await?.connect_to(&address).await?);
+        let mut client = ClusterClient::new(admin::masters_client(access).await?.connect_to(&address).await?);
         let request = pb::CreateTokenRequest {
             master: true,
             node: false,
@@ -269,10 +273,7 @@ impl ReplaceMasterArgs {
             nodes_max: 0,
             description: "for `hactl cluster replace`".to_owned(),
         };
-        let created = client
-            .create_token(crate::cli::cluster::with_timeout(request))
-            .await
-            .map_err(crate::cli::cluster::rpc_error);
+        let created = client.create_token(admin::with_timeout(request)).await.map_err(admin::rpc_error);
         Ok((address, created.context("cannot create a token")?.into_inner().token))
     }
 }
@@ -301,7 +302,7 @@ pub(crate) async fn other_masters(
     current: &MachineInstallation,
 ) -> Result<Vec<(String, pb::ClusterStatusResponse)>> {
     let access = known_masters(data_dir, current).await?;
-    let mut statuses = crate::cli::cluster::all_statuses(&access).await.unwrap_or_else(|error| {
+    let mut statuses = admin::all_statuses(&access).await.unwrap_or_else(|error| {
         note(format!("cannot ask the other masters: {error:#}"));
         Vec::new()
     });
@@ -314,22 +315,23 @@ pub(crate) async fn other_masters(
 pub(crate) async fn reject_if_another_leads(data_dir: &Path, present: &MachineInstallation) -> Result<()> {
     let statuses = other_masters(data_dir, present).await?;
     let mut current = statuses.iter().filter(|(_, status)| status.epoch >= present.epoch);
-    if let Some(leader) = current.find_map(|(_, status)| crate::cli::cluster::leader_name(status)) {
+    if let Some(leader) = current.find_map(|(_, status)| admin::leader_name(status)) {
         bail!(
-            "{leader} is the leader, so the cluster has kept serving since the interruption, and completing this would undo its \
-             changes. Rejoin it with `hactl cluster replace --data-dir {}`; a snapshot can be restored after that. Nothing was \
-             changed",
+            "{leader} is the leader, so the cluster has kept serving since the interruption, and completing this \
+             would undo its changes. Rejoin it with `hactl cluster replace --data-dir {}`; a snapshot can be restored \
+             after that. Nothing was changed",
             data_dir.display()
         );
     }
     Ok(())
 }
 
-/// Whether the master at `address` has this machine's Node, under its uid. A restored snapshot may be older than the node.
+/// Whether the master at `address` has this machine's Node, under its uid. A restored snapshot may be older than the
+/// node.
 async fn is_registered(data_dir: &Path, address: &str, node: &NodeRole) -> Result<bool> {
     let mut config = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)).config().await?;
     config.cluster_url = format!("https://{address}").parse()?;
-    let nodes: kube::Api<Node> = kube::Api::all(credentials::client(config)?);
+    let nodes = api::untyped_api::<Node>(api::client(config)?);
     let found = tokio::time::timeout(NODE_CHECK_TIMEOUT, nodes.get_opt(&node.name)).await.context("no response")??;
     Ok(found.is_some_and(|found| found.metadata.uid.as_ref() == Some(&node.uid)))
 }
@@ -337,14 +339,15 @@ async fn is_registered(data_dir: &Path, address: &str, node: &NodeRole) -> Resul
 /// Fails if this machine's master is running and healthy. If its health cannot be determined, the replacement is
 /// allowed.
 async fn reject_if_healthy(data_dir: &Path, access: &KubeconfigFlags, current: &MachineInstallation) -> Result<()> {
-    let statuses = crate::cli::cluster::all_statuses(access).await.unwrap_or_default();
+    let statuses = admin::all_statuses(access).await.unwrap_or_default();
     let (Some((_, status)), Some(role)) = (statuses.first(), &current.master) else { return Ok(()) };
     let own = status.members.iter().find(|one| one.member.as_ref().is_some_and(|info| info.id == role.member_id));
     let is_healthy =
         own.filter(|one| one.reachable).and_then(|one| one.status.as_ref()).is_some_and(|one| one.problems.is_empty());
-    if is_healthy && status.epoch == current.epoch && crate::cli::cluster::leader_name(status).is_some() {
+    if is_healthy && status.epoch == current.epoch && admin::leader_name(status).is_some() {
         bail!(
-            "the master of {} is running and healthy; `hactl cluster leave` removes it from the cluster. Nothing was changed",
+            "the master of {} is running and healthy; `hactl cluster leave` removes it from the cluster. Nothing was \
+             changed",
             data_dir.display()
         );
     }

@@ -8,18 +8,21 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use daemon::installation::{self, ADMIN_KUBECONFIG, MachineInstallation, MasterRole, NodeRole, PendingDataDir};
+use daemon::settings::SettingFlags;
+use daemon::{advertise, cleanup, config, lock, prepare, setting, systemd};
 use master::membership::epoch;
 use master::snapshot::{self, DecryptedSnapshot, SnapshotChunkTotals, SnapshotFileHeader};
 use rpc::{pb, pki};
 use serde_json::json;
 
-use super::{recovery_key, replace};
-use crate::cli::cluster::{DataDirFlag, init, prepare, systemd};
-use crate::cli::credentials::{ADMIN_KUBECONFIG, KubeconfigFlags};
-use crate::cli::installation::{self, MachineInstallation, MasterRole, NodeRole, PendingDataDir};
-use crate::cli::progress::{ProgressLine, note, pluralize};
-use crate::cli::settings::SettingFlags;
-use crate::cli::{cleanup, run};
+use super::{next_steps, replace};
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::cluster::init;
+use crate::cli::flags::{self, DataDirFlag};
+use crate::cli::output::{ProgressLine, note, pluralize};
+use crate::cli::recovery_key::RecoveryKeyFlag;
 
 /// Time without data from the master after which a snapshot download fails.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,9 +32,10 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The entries that a restore moves aside, including the keys: the database can be read only with these keys.
 const DATABASE_KEYS: [&str; 2] = ["pki", "master.json"];
 /// Warning about restoring a snapshot that was saved under other certificate authorities than the cluster has now.
-const REJOIN_WARNING: &str = "The snapshot has other issuers than the cluster had last, so present certificates and kubeconfigs may be \
-     rejected. Every other machine must rejoin: `hactl cluster leave --force` there, which removes its pods and keeps volume \
-     data, `kubectl delete node NAME`, and `hactl cluster join` under the same name";
+const REJOIN_WARNING: &str = "The snapshot has other issuers than the cluster had last, so present certificates and \
+    kubeconfigs may be \
+     rejected. Every other machine must rejoin: `hactl cluster leave --force` there, which removes its pods and keeps \
+     volume data, `kubectl delete node NAME`, and `hactl cluster join` under the same name";
 
 /// The subcommands of `hactl cluster snapshot`.
 #[derive(Debug, clap::Subcommand)]
@@ -109,19 +113,15 @@ impl SnapshotSaveArgs {
     }
 
     async fn receive(&self, mut file: File, pending: &Path) -> Result<()> {
-        let mut client = crate::cli::cluster::connect(&self.access).await?;
+        let mut client = admin::connect(&self.access).await?;
         let mut progress = ProgressLine::start("saving a snapshot");
-        let mut parts = client
-            .save_snapshot(pb::SaveSnapshotRequest {})
-            .await
-            .map_err(crate::cli::cluster::rpc_error)?
-            .into_inner();
+        let mut parts = client.save_snapshot(pb::SaveSnapshotRequest {}).await.map_err(admin::rpc_error)?.into_inner();
         let write_failed = || format!("cannot write {}", pending.display());
         let mut bytes = 0;
         loop {
             let part = tokio::time::timeout(RECEIVE_TIMEOUT, parts.message()).await;
             let part = part.context("timed out waiting for the master; try again")?;
-            let Some(part) = part.map_err(crate::cli::cluster::rpc_error)? else { break };
+            let Some(part) = part.map_err(admin::rpc_error)? else { break };
             file.write_all(&part.data).with_context(write_failed)?;
             bytes += part.data.len() as u64;
             progress.update(&format!("{} KiB", bytes >> 10));
@@ -174,7 +174,7 @@ fn check(file: &Path) -> Result<(SnapshotFileHeader, SnapshotChunkTotals)> {
 pub struct SnapshotVerifyArgs {
     file: PathBuf,
     #[command(flatten)]
-    key: recovery_key::RecoveryKeyFlag,
+    key: RecoveryKeyFlag,
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
@@ -227,7 +227,7 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + '
 pub struct SnapshotRestoreArgs {
     file: PathBuf,
     #[command(flatten)]
-    key: recovery_key::RecoveryKeyFlag,
+    key: RecoveryKeyFlag,
     #[command(flatten)]
     data_dir: DataDirFlag,
     /// Address or name at which users, nodes and other masters reach this machine [default: unchanged, or the address
@@ -254,14 +254,14 @@ impl SnapshotRestoreArgs {
     async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         // A master of a local cluster keeps its name and ports, and is started like the others there.
-        let local = super::next_steps::local_master(&data_dir);
+        let local = next_steps::local_master(&data_dir);
         if self.start && local.is_none() {
-            init::check_can_install(&data_dir, false)?;
+            systemd::check(&data_dir, false)?;
         }
         let current =
             if MachineInstallation::exists(&data_dir) { Some(MachineInstallation::load(&data_dir)?) } else { None };
         let former_name = current.as_ref().map(|current| &current.name).or(local.as_ref().map(|master| &master.name));
-        let name = init::machine_name(self.node_name.as_ref().or(former_name).map(String::as_str))?;
+        let name = prepare::machine_name(self.node_name.as_ref().or(former_name).map(String::as_str))?;
         let pending = if current.is_none() { Some(PendingDataDir::begin(&data_dir)?) } else { None };
         let key = self.key.require()?;
         let progress = ProgressLine::start("reading and checking the snapshot");
@@ -274,25 +274,25 @@ impl SnapshotRestoreArgs {
         progress.done("intact");
 
         let mut flags = self.flags.clone();
-        apply_snapshot_settings(&mut flags, &opened)?;
+        flags.add_from_snapshot(&opened.manifest.settings)?;
         if self.node && current.as_ref().is_none_or(|current| current.node.is_none()) {
-            crate::cli::docker_host::select(&mut flags)?;
+            flags::select_docker_host(&mut flags)?;
         }
         if let Some(master) = &local {
-            for (setting, port) in [("listen-api", master.api), ("listen-peer", master.peer)] {
-                if !flags.given().contains_key(setting) {
+            for (setting, port) in [(setting!(listen_api), master.api), (setting!(listen_peer), master.peer)] {
+                if !flags.is_given(setting) {
                     flags.set(setting, format!("127.0.0.1:{port}"));
                 }
             }
         }
         let mut recorded = current.as_ref().map(|current| current.settings.clone()).unwrap_or_default();
         let settings = flags.resolve(&recorded)?;
-        run::check_snapshot_dir(&data_dir, &settings)?;
+        config::check_snapshot_dir(&data_dir, &settings)?;
         recorded.extend(flags.given());
         let advertise = self.advertise.as_deref().or(local.as_ref().map(|_| "127.0.0.1"));
         let (advertise_api, advertise_peer) = match current.as_ref().and_then(|current| current.master.as_ref()) {
             Some(role) if self.advertise.is_none() => (role.advertise_api.clone(), role.advertise_peer.clone()),
-            _ => init::addresses(advertise, &settings)?,
+            _ => advertise::advertised_addresses(advertise, None, &settings)?,
         };
         let present_node = current.as_ref().and_then(|current| current.node.as_ref());
         let node_name = present_node.map(|node| node.name.clone()).or_else(|| self.node.then(|| name.clone()));
@@ -303,12 +303,12 @@ impl SnapshotRestoreArgs {
             name: name.clone(),
             advertise_api: advertise_api.clone(),
             advertise_peer: advertise_peer.clone(),
-            api_names: run::api_names(),
+            api_names: config::api_names(),
             node: node_name.clone(),
             node_uid: present_node.map(|node| node.uid.clone()),
             known_epoch: master::known_epoch(&data_dir)?.max(current.as_ref().map_or(0, |current| current.epoch)),
-            settings: run::control_settings(&settings)?,
-            lifetimes: run::lifetimes(&settings)?,
+            settings: config::control_settings(&settings)?,
+            lifetimes: config::lifetimes(&settings)?,
         };
         let issuers_differ = current.as_ref().is_some_and(|current| has_other_issuers(&data_dir, current, &opened));
         let in_place = match &current {
@@ -362,7 +362,8 @@ impl SnapshotRestoreArgs {
                 new_epoch.member_id
             );
             println!(
-                "\nThe other masters are locked out until they are replaced. Nodes that know {advertise_api} reconnect automatically and keep"
+                "\nThe other masters are locked out until they are replaced. Nodes that know {advertise_api} \
+                 reconnect automatically and keep"
             );
             println!(
                 "their volumes and the pods that the snapshot knows. Changes to objects after it was saved are gone."
@@ -372,7 +373,7 @@ impl SnapshotRestoreArgs {
             if issuers_differ {
                 println!("{REJOIN_WARNING}.")
             } else {
-                super::next_steps::print_rejoin_commands(&data_dir, &advertise_api)
+                next_steps::print_rejoin_commands(&data_dir, &advertise_api)
             }
         };
         let announce = async {
@@ -380,11 +381,11 @@ impl SnapshotRestoreArgs {
             print_next_steps();
             Ok(())
         };
-        let started = if self.start || was_running { super::next_steps::start_now(&data_dir).await } else { Ok(false) };
+        let started = if self.start || was_running { next_steps::start_now(&data_dir).await } else { Ok(false) };
         match started {
             Ok(false) if self.start => init::serve(&data_dir, &installation, false, &self.flags, announce).await,
             Ok(false) => {
-                super::next_steps::print_start_command(&data_dir);
+                next_steps::print_start_command(&data_dir);
                 print_next_steps();
                 Ok(())
             }
@@ -428,13 +429,14 @@ impl SnapshotRestoreArgs {
             replace::reject_if_another_leads(data_dir, current).await?;
         }
         if issuers_differ {
-            // They could not verify the restored master, so they would never learn of its epoch and would keep their majority.
+            // They could not verify the restored master, so they would never learn of its epoch and would keep their
+            // majority.
             let others = replace::other_masters(data_dir, current).await?;
             let addresses: Vec<String> = others.into_iter().map(|(address, _)| address).collect();
             if !addresses.is_empty() {
                 bail!(
-                    "the masters at {} would not notice the restore and would keep serving: stop hactl there first. {REJOIN_WARNING}. \
-                     Nothing was changed",
+                    "the masters at {} would not notice the restore and would keep serving: stop hactl there first. \
+                     {REJOIN_WARNING}. Nothing was changed",
                     addresses.join(", ")
                 );
             }
@@ -444,8 +446,8 @@ impl SnapshotRestoreArgs {
             return Ok(());
         }
         let effect = format!(
-            "{belongs}. Restoring undoes all changes to objects since {} and locks out the other masters. This machine's node, pods \
-             and volumes are kept",
+            "{belongs}. Restoring undoes all changes to objects since {} and locks out the other masters. This \
+             machine's node, pods and volumes are kept",
             snapshot::display_time(opened.header.created)
         );
         if !std::io::stdin().is_terminal() {
@@ -474,7 +476,8 @@ fn has_other_issuers(data_dir: &Path, current: &MachineInstallation, opened: &De
     own.and_then(|own| own.pin()).is_ok_and(|own| saved.pin().is_ok_and(|saved| saved != own))
 }
 
-/// A restore into the data dir of a machine of the same cluster. Until it is finished, `hactl run` rejects the data dir.
+/// A restore into the data dir of a machine of the same cluster. Until it is finished, `hactl run` rejects the data
+/// dir.
 struct InPlaceRestore {
     _lock: nix::fcntl::Flock<File>,
     was_running: bool,
@@ -484,14 +487,14 @@ struct InPlaceRestore {
 impl InPlaceRestore {
     /// Stops hactl and moves the database and its keys aside. The node's files and containers are not touched.
     async fn begin(data_dir: &Path, current: &MachineInstallation) -> Result<Self> {
-        let was_running = run::is_daemon_running(data_dir)?;
+        let was_running = lock::is_daemon_running(data_dir)?;
         if was_running {
-            run::reject_container_init(data_dir)?;
+            lock::reject_container_init(data_dir)?;
         }
         let progress = ProgressLine::start("stopping hactl");
         systemd::stop(data_dir)?;
-        run::stop_daemon(data_dir).await?;
-        let lock = run::lock_data_dir(data_dir)?;
+        lock::stop_daemon(data_dir).await?;
+        let lock = lock::lock_data_dir(data_dir)?;
         progress.done("stopped");
         installation::write_private(&data_dir.join(cleanup::RESTORE_MARKER), b"")?;
         File::open(data_dir)?.sync_all()?;
@@ -514,26 +517,11 @@ impl InPlaceRestore {
 /// Waits until the restored master is leader, so that the next command on another machine finds the new epoch.
 async fn wait_for_leader(data_dir: &Path) -> Result<()> {
     let (access, since) = (KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)), Instant::now());
-    while !crate::cli::cluster::fetch_status(&access).await.is_ok_and(|status| status.leader != 0) {
+    while !admin::fetch_status(&access).await.is_ok_and(|status| status.leader != 0) {
         if since.elapsed() > LEADER_TIMEOUT {
             bail!("this master is not leader after {} s; check `journalctl -u hactl`", LEADER_TIMEOUT.as_secs());
         }
         tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-    }
-    Ok(())
-}
-
-/// Applies the snapshot's settings to `flags`. Fails if a flag conflicts with an immutable setting.
-fn apply_snapshot_settings(flags: &mut SettingFlags, opened: &DecryptedSnapshot) -> Result<()> {
-    for (name, value) in &opened.manifest.settings {
-        let Some(setting) = crate::cli::settings::find(name) else { continue };
-        match flags.given().get(name) {
-            Some(_) if !crate::cli::settings::IMMUTABLE_SETTINGS.contains(&setting.name) => {}
-            Some(given) if given != value => {
-                bail!("--{name} {given}: the snapshot's cluster has {value}, which cannot be changed; leave it out")
-            }
-            _ => flags.set(setting.name, value.clone()),
-        }
     }
     Ok(())
 }

@@ -3,19 +3,18 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use daemon::installation::{ADMIN_KUBECONFIG, MachineInstallation};
+use daemon::{config, lock};
 use rpc::pb;
 use rpc::pb::rotate_request::What;
 use rpc::pki::{CertificateValidity, CertifiedKeyPem, kubeconfig, signing_request, summarize, unix_now};
 use serde_json::json;
 
 use super::secrets::run_rotation;
+use crate::cli::client::admin::{connect, fetch_status, rpc_error, with_timeout};
+use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::cluster::status::{format_time_left, table};
-use crate::cli::cluster::{connect, fetch_status, rpc_error, with_timeout};
-use crate::cli::credentials::{ADMIN_KUBECONFIG, KubeconfigFlags};
-use crate::cli::installation::MachineInstallation;
-use crate::cli::progress::note;
-use crate::cli::run;
-use crate::cli::settings::SettingFlags;
+use crate::cli::output::note;
 
 /// The subcommands of `hactl cluster certs`.
 #[derive(Debug, clap::Subcommand)]
@@ -135,8 +134,10 @@ fn to_json(all: &[pb::CertificateInfo], now: i64) -> serde_json::Value {
     all.iter()
         .map(|info| {
             json!({
-                "holder": info.holder, "purpose": info.name, "issuer": info.issuer, "serial": info.serial, "file": info.file,
-                "notBefore": time(info.not_before), "notAfter": time(info.not_after), "expiresInSeconds": info.not_after - now,
+                "holder": info.holder, "purpose": info.name, "issuer": info.issuer, "serial": info.serial,
+                "file": info.file,
+                "notBefore": time(info.not_before), "notAfter": time(info.not_after),
+                "expiresInSeconds": info.not_after - now,
             })
         })
         .collect()
@@ -196,9 +197,9 @@ impl CertsRenewArgs {
         let role = installation.master.clone().context(
             "this machine is not a master: a node gets a new certificate from a running master, even after expiry",
         )?;
-        let _lock = run::lock_data_dir(&data_dir).context("a running master renews its certificates automatically")?;
-        let settings = SettingFlags::default().resolve(&installation.settings)?;
-        let config = run::master_config(&data_dir, &installation, &role, &settings)?;
+        let _lock = lock::lock_data_dir(&data_dir).context("a running master renews its certificates automatically")?;
+        let settings = installation.resolve_settings()?;
+        let config = config::master_config(&data_dir, &installation, &role, &settings)?;
         let node = installation.node.as_ref().map(|node| (node.name.clone(), node.uid.clone()));
         let path = self.output.unwrap_or_else(|| data_dir.join(ADMIN_KUBECONFIG));
         let offline = master::OfflineRenewalOptions { config, node };
@@ -209,14 +210,15 @@ impl CertsRenewArgs {
         let is_expired = |info: &&pb::CertificateInfo| info.holder == "cluster" && info.not_after <= unix_now();
         if let Some(issuer) = all.iter().find(is_expired) {
             println!(
-                "The {} itself has expired. Masters, nodes and hactl still accept it, kubectl and others do not: once the masters run, create new \
-                 ones with `hactl cluster certs rotate-issuers` and then `hactl cluster certs rotate-issuers --finish`.",
+                "The {} itself has expired. Masters, nodes and hactl still accept it, kubectl and others do not: once \
+                 the masters run, create new ones with `hactl cluster certs rotate-issuers` and then `hactl cluster \
+                 certs rotate-issuers --finish`.",
                 issuer.name
             );
         }
         println!("Now start this master, and run this on the other masters that do not start or are rejected.");
         println!(
-            "Nodes renew their certificates automatically from a running master, within its certificate-grace period."
+            "Nodes renew their certificates automatically from a running master, within its certificate-grace-period."
         );
         Ok(())
     }
@@ -254,7 +256,8 @@ impl RotateIssuersArgs {
         renew_by_masters(&self.access, true).await?;
         println!("The new issuers sign, and the previous ones are still trusted. {} was updated.", path.display());
         println!(
-            "Give every other user a new kubeconfig (`hactl cluster kubeconfig -o FILE` on a master), then drop the previous issuers:"
+            "Give every other user a new kubeconfig (`hactl cluster kubeconfig -o FILE` on a master), then drop the \
+             previous issuers:"
         );
         println!("  hactl cluster certs rotate-issuers --finish");
         Ok(())

@@ -4,12 +4,12 @@
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use daemon::config;
+use daemon::installation::MachineInstallation;
+use daemon::settings::DEFAULT_CONFIG_FILE;
 
-use crate::cli::credentials::KubeconfigFlags;
-use crate::cli::installation::MachineInstallation;
-use crate::cli::progress::note;
-use crate::cli::run;
-use crate::cli::settings::SettingFlags;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output::note;
 
 /// Print the path of the kubeconfig that commands use, or write a new one
 #[derive(Debug, clap::Args)]
@@ -42,11 +42,11 @@ impl ClusterKubeconfigArgs {
         };
         let data_dir = &self.access.data_dir();
         let installation = MachineInstallation::load(data_dir)?;
-        let master = installation.master.context("this machine is not a master; run this on a master")?;
-        let settings = SettingFlags::default().resolve(&installation.settings)?;
-        let address = run::virtual_api(&settings).map_or(master.advertise_api, |address| address.to_string());
+        let master = installation.master.clone().context("this machine is not a master; run this on a master")?;
+        let settings = installation.resolve_settings()?;
+        let address = config::virtual_api(&settings).map_or(master.advertise_api, |address| address.to_string());
         if let Some(url) = &self.server {
-            check_server(url, data_dir, settings.hosts("tls-san"))?;
+            check_server(url, data_dir, settings.tls_san.clone())?;
         }
         let url = self.server.unwrap_or_else(|| format!("https://{address}"));
         let server = rpc::pki::kubeconfig::KubeconfigServer {
@@ -55,14 +55,15 @@ impl ClusterKubeconfigArgs {
             // Every master's certificate carries this name, whatever address a user reaches it by.
             tls_name: Some(rpc::tls::API_NAME.to_owned()),
         };
-        let lifetimes = run::lifetimes(&settings)?;
+        let lifetimes = config::lifetimes(&settings)?;
         master::write_kubeconfig(data_dir, output, &[server], &lifetimes)?;
         println!("{}", std::path::absolute(output)?.display());
         Ok(())
     }
 }
 
-/// Warns if the certificate of this master does not cover the host of `url`. `tls_sans` is the current value of `tls-san`.
+/// Warns if the certificate of this master does not cover the host of `url`. `tls_sans` is the current value of
+/// `tls-san`.
 fn check_server(url: &str, data_dir: &std::path::Path, tls_sans: Vec<String>) -> Result<()> {
     let uri: http::Uri = url.parse().with_context(|| format!("--server {url} is not a URL"))?;
     let host = uri.host().filter(|_| uri.scheme_str() == Some("https"));
@@ -74,7 +75,7 @@ fn check_server(url: &str, data_dir: &std::path::Path, tls_sans: Vec<String>) ->
              `tls-server-name`, as kubectl does. For others, set `{}` in {} on every master (create the file if it is \
              missing) and restart hactl. That list replaces the names given to `init` or `join`, so keep all of them",
             tls_san_line(tls_sans, host),
-            crate::cli::settings::DEFAULT_CONFIG_FILE
+            DEFAULT_CONFIG_FILE
         );
     }
     Ok(())

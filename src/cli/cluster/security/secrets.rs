@@ -4,8 +4,9 @@ use anyhow::Result;
 use rpc::pb;
 use rpc::pb::rotate_request::What;
 
-use crate::cli::credentials::KubeconfigFlags;
-use crate::cli::progress::note;
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output::note;
 
 /// The subcommands of `hactl cluster secrets`.
 #[derive(Debug, clap::Subcommand)]
@@ -57,10 +58,10 @@ impl SecretsCommand {
 
 /// Requests a key or CA rotation and prints its steps until it completes.
 pub async fn run_rotation(access: &KubeconfigFlags, what: What) -> Result<()> {
-    let mut client = crate::cli::cluster::connect(access).await?;
+    let mut client = admin::connect(access).await?;
     let request = pb::RotateRequest { what: what.into() };
-    let mut steps = client.rotate(request).await.map_err(crate::cli::cluster::rpc_error)?.into_inner();
-    while let Some(progress) = steps.message().await.map_err(crate::cli::cluster::rpc_error)? {
+    let mut steps = client.rotate(request).await.map_err(admin::rpc_error)?.into_inner();
+    while let Some(progress) = steps.message().await.map_err(admin::rpc_error)? {
         if progress.done {
             return Ok(());
         }

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use daemon::settings::units;
 use rpc::pb;
 use serde_json::json;
 
-use crate::cli::credentials::KubeconfigFlags;
-use crate::cli::progress::note;
-use crate::cli::settings::units;
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::cluster::status;
+use crate::cli::output::note;
 
 /// Shown as the validity of a token that is unusable because the certificate authorities were rotated.
 const OUTDATED: &str = "nothing: other issuers";
@@ -34,7 +36,7 @@ pub struct TokenCreateArgs {
     #[arg(long)]
     node: bool,
     /// Lifetime of the token
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = units::duration)]
     ttl: Duration,
     /// Maximum number of nodes that may join with the token [default: unlimited]
     #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u32).range(1..))]
@@ -68,10 +70,6 @@ pub struct TokenRevokeArgs {
     access: KubeconfigFlags,
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
-    units::duration(text)
-}
-
 impl TokenCommand {
     /// Runs the selected `hactl cluster token` subcommand.
     pub async fn run(self) -> Result<()> {
@@ -93,7 +91,7 @@ impl TokenCreateArgs {
             description: self.description,
             nodes_max: self.max_nodes.unwrap_or(0),
         };
-        let token = crate::cli::cluster::request_token(&self.access, request).await?;
+        let token = admin::request_token(&self.access, request).await?;
         if self.output.is_some() {
             println!(
                 "{}",
@@ -115,11 +113,9 @@ impl TokenCreateArgs {
 
 impl TokenListArgs {
     async fn run(self) -> Result<()> {
-        let mut client = crate::cli::cluster::connect(&self.access).await?;
-        let response = client
-            .list_tokens(crate::cli::cluster::with_timeout(pb::ListTokensRequest {}))
-            .await
-            .map_err(crate::cli::cluster::rpc_error)?;
+        let mut client = admin::connect(&self.access).await?;
+        let response =
+            client.list_tokens(admin::with_timeout(pb::ListTokensRequest {})).await.map_err(admin::rpc_error)?;
         let tokens = response.into_inner().tokens;
         if self.output.is_some() {
             let rows: Vec<_> = tokens
@@ -149,7 +145,7 @@ impl TokenListArgs {
             let left = if token.outdated { OUTDATED.to_owned() } else { format_lifetime(token.expires - now) };
             rows.push(vec![token.id, roles.to_owned(), left, token.description]);
         }
-        print!("{}", crate::cli::cluster::status::table(&rows));
+        print!("{}", status::table(&rows));
         Ok(())
     }
 }
@@ -169,7 +165,7 @@ fn format_lifetime(seconds: i64) -> String {
 
 impl TokenRevokeArgs {
     async fn run(self) -> Result<()> {
-        crate::cli::cluster::revoke_token(&self.access, &self.id).await?;
+        admin::revoke_token(&self.access, &self.id).await?;
         println!("token {} revoked", self.id);
         Ok(())
     }

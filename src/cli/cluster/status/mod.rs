@@ -8,7 +8,8 @@ use anyhow::Result;
 use rpc::pb;
 use serde_json::json;
 
-use super::super::credentials::KubeconfigFlags;
+use crate::cli::client::admin;
+use crate::cli::client::credentials::KubeconfigFlags;
 
 /// Time to wait for a leader election in progress; a healthy cluster elects a leader sooner.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,7 +42,7 @@ impl ClusterStatusArgs {
         } else {
             print!("{}", render(&status, rpc::pki::unix_now()));
         }
-        anyhow::ensure!(super::leader_name(&status).is_some(), "no master leads, so nothing can be changed now");
+        anyhow::ensure!(admin::leader_name(&status).is_some(), "there is no leader, so nothing can be changed now");
         anyhow::ensure!(!self.strict || status.problems.is_empty(), "the cluster has problems");
         Ok(())
     }
@@ -53,8 +54,8 @@ impl ClusterStatusArgs {
     async fn fetch_after_election(&self) -> Result<pb::ClusterStatusResponse> {
         let started = Instant::now();
         loop {
-            let status = super::status_with_leader(&self.access).await?;
-            if super::leader_name(&status).is_some() || !has_majority(&status) || started.elapsed() > ELECTION_TIMEOUT {
+            let status = admin::status_with_leader(&self.access).await?;
+            if admin::leader_name(&status).is_some() || !has_majority(&status) || started.elapsed() > ELECTION_TIMEOUT {
                 return Ok(status);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -64,7 +65,7 @@ impl ClusterStatusArgs {
 
 /// Marks the readiness of all nodes as unknown if there is no leader, because only the leader records node failures.
 fn mark_unconfirmed_nodes(status: &mut pb::ClusterStatusResponse) {
-    if super::leader_name(status).is_none() {
+    if admin::leader_name(status).is_none() {
         status.nodes.iter_mut().for_each(|node| node.ready = "unknown".to_owned());
     }
 }
@@ -84,11 +85,14 @@ fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
             let own = member.status.clone().unwrap_or_default();
             json!({
                 "id": info.id, "name": info.name, "api": info.api_address, "peer": info.peer_address,
-                "leader": info.id == status.leader && info.id != 0, "voter": member.voter, "reachable": member.reachable,
+                "leader": info.id == status.leader && info.id != 0, "voter": member.voter,
+                "reachable": member.reachable,
                 "role": own.role, "term": own.term, "appliedIndex": own.applied_index, "revision": own.revision,
-                "lag": member.lag, "diskBytes": own.disk_bytes, "diskFreeBytes": own.disk_free_bytes, "version": own.version,
+                "lag": member.lag, "diskBytes": own.disk_bytes, "diskFreeBytes": own.disk_free_bytes,
+                "version": own.version,
                 "disk": disk_to_json(&own.disk.unwrap_or_default()),
-                "certificateExpires": own.certificate_expires, "stateHash": own.state_hash, "sealingKey": own.sealing_key,
+                "certificateExpires": own.certificate_expires, "stateHash": own.state_hash,
+                "sealingKey": own.sealing_key,
                 "stateVersion": own.state_version, "supportedVersion": own.supported_version,
                 "wireVersion": own.wire_version, "problems": own.problems,
                 "roundTripUs": round_trips::member_round_trip(status, info.id),
@@ -108,15 +112,17 @@ fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
         })
         .collect();
     json!({
-        "clusterId": status.cluster_id, "epoch": status.epoch, "leader": super::leader_name(status),
+        "clusterId": status.cluster_id, "epoch": status.epoch, "leader": admin::leader_name(status),
         "members": members, "nodes": nodes, "problems": status.problems,
     })
 }
 
 fn disk_to_json(disk: &pb::DiskStatus) -> serde_json::Value {
     json!({
-        "logBytes": disk.log_bytes, "stateBytes": disk.state_bytes, "snapshotBytes": disk.snapshot_bytes, "full": disk.full,
-        "syncs": disk.syncs, "syncP50Us": disk.sync_p50_us, "syncP99Us": disk.sync_p99_us, "syncMaxUs": disk.sync_max_us,
+        "logBytes": disk.log_bytes, "stateBytes": disk.state_bytes, "snapshotBytes": disk.snapshot_bytes,
+        "full": disk.full,
+        "syncs": disk.syncs, "syncP50Us": disk.sync_p50_us, "syncP99Us": disk.sync_p99_us,
+        "syncMaxUs": disk.sync_max_us,
         "storeBytes": disk.store_bytes, "storeQuotaBytes": disk.store_quota_bytes, "historyBytes": disk.history_bytes,
     })
 }
@@ -173,14 +179,14 @@ fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     }
     text.push('\n');
     text.push_str(&round_trips::summary(status));
-    match super::leader_name(status) {
-        Some(name) => text.push_str(&format!("{name} leads.")),
-        None => text.push_str("Nobody leads."),
+    match admin::leader_name(status) {
+        Some(name) => text.push_str(&format!("{name} is the leader.")),
+        None => text.push_str("There is no leader."),
     }
     if status.problems.is_empty() {
         text.push_str(" Nothing is wrong.\n");
     } else {
-        text.push_str(" What is wrong:\n");
+        text.push_str(" Problems:\n");
         for problem in &status.problems {
             text.push_str(&format!("- {}\n", printable(problem)));
         }
@@ -277,13 +283,13 @@ mod tests {
         let status = pb::ClusterStatusResponse {
             leader: 2,
             members: vec![member(1, "a", "follower", false), member(2, "b", "leader", true)],
-            problems: vec!["master a does not answer".into()],
+            problems: vec!["master a does not respond".into()],
             ..Default::default()
         };
         let text = render(&status, 0);
         assert!(text.contains("a        unreachable   -"), "{text}");
         assert!(text.contains("b        leader        3"), "{text}");
-        assert!(text.ends_with("b leads. What is wrong:\n- master a does not answer\n"), "{text}");
+        assert!(text.ends_with("b is the leader. Problems:\n- master a does not respond\n"), "{text}");
         assert_eq!(to_json(&status)["leader"], "b");
         assert!(!has_majority(&status), "one of two is not a majority");
         let three = [true, true, false].map(|reachable| member(3, "c", "follower", reachable)).to_vec();

@@ -69,7 +69,8 @@ mod tests {
         let status = pb::ClusterStatusResponse { leader: 1, members, ..Default::default() };
         assert_eq!(
             summary(&status),
-            "Round trips to the other masters: b 0.4 ms, c 200 ms.\nThe election timeout is raised to 2500 ms for these links.\n"
+            "Round trips to the other masters: b 0.4 ms, c 200 ms.\nThe election timeout is raised to 2500 ms for \
+             these links.\n"
         );
         assert_eq!(by_node(&status), BTreeMap::from([("node-1", 300_000)]));
         assert_eq!(summary(&pb::ClusterStatusResponse::default()), "");

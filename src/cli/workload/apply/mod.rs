@@ -5,11 +5,11 @@ pub(crate) mod merge;
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use super::super::format_error_chain;
-use super::super::progress::note;
-use super::apply::merge::LAST_APPLIED;
+use self::merge::LAST_APPLIED;
+use super::client::{NamespaceFlags, is_code, json as request_json, request, try_request, user_error};
 use super::discovery::{DiscoveredResource, ResourceCatalog};
-use super::{ManifestFlags, NamespaceFlags, is_code, json as request_json, request, try_request, user_error};
+use super::manifests::ManifestFlags;
+use crate::cli::output::{format_error_chain, note};
 
 /// Create or update objects from manifest files
 #[derive(Debug, clap::Args)]

@@ -5,9 +5,12 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result};
 use serde_json::{Map, Value, json};
 
+use super::events;
 use super::get::{ACCEPT_TABLE, render};
+use crate::cli::workload::client::{
+    NamespaceFlags, json as request_json, label_selector, percent_encode, read, request,
+};
 use crate::cli::workload::discovery::{DiscoveredResource, ResourceCatalog};
-use crate::cli::workload::{NamespaceFlags, json as request_json, label_selector, percent_encode, read, request};
 
 /// The resources that are searched for dependents. Each comes after the resources that may own it.
 const DEPENDENT_RESOURCES: [&str; 4] = ["replicasets.apps", "jobs.batch", "pods", "endpointslices.discovery.k8s.io"];
@@ -133,7 +136,7 @@ impl ObjectDescriber<'_> {
         let collection = events.collection_path(object["metadata"]["namespace"].as_str());
         let mut table = self.table(&format!("{collection}?includeObject=Object&fieldSelector={selector}")).await?;
         if let Some(rows) = table["rows"].as_array_mut() {
-            rows.sort_by_key(|row| super::events::last_seen(&row["object"]));
+            rows.sort_by_key(|row| events::last_seen(&row["object"]));
         }
         Ok(render(&table, false, false, None, true))
     }
@@ -222,7 +225,8 @@ mod tests {
             "status": {
                 "phase": "Pending",
                 "conditions": [
-                    {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/2 nodes are available"},
+                    {"type": "PodScheduled", "status": "False", "reason": "Unschedulable",
+                    "message": "0/2 nodes are available"},
                     {"type": "Initialized", "status": "True"},
                 ],
                 "containerStatuses": [

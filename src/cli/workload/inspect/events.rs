@@ -5,9 +5,10 @@ use futures::{AsyncBufReadExt, TryStreamExt};
 use serde_json::Value;
 
 use super::get::{ACCEPT_TABLE, render};
-use crate::cli::progress::note;
+use crate::cli::output::note;
+use crate::cli::workload::client::{NamespaceFlags, json, percent_encode, request, user_error};
 use crate::cli::workload::discovery::ResourceCatalog;
-use crate::cli::workload::{NamespaceFlags, json, percent_encode, request, user_error, with_retries};
+use crate::cli::workload::retry::with_retries;
 
 /// List Events, oldest first
 #[derive(Debug, clap::Args)]

@@ -3,10 +3,10 @@
 use anyhow::{Result, bail};
 use serde_json::Value;
 
-use crate::cli::format_error_chain;
-use crate::cli::progress::note;
+use crate::cli::output::{format_error_chain, note};
+use crate::cli::workload::client::{NamespaceFlags, is_code, percent_encode, request, try_request, user_error};
 use crate::cli::workload::discovery::{DiscoveredResource, ResourceCatalog};
-use crate::cli::workload::{NamespaceFlags, is_code, percent_encode, request, try_request, user_error, with_retries};
+use crate::cli::workload::retry::with_retries;
 
 /// `Accept` header that requests a Table, with plain JSON as the fallback.
 pub const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
@@ -60,14 +60,14 @@ impl GetArgs {
                     continue;
                 }
             };
+            if self.watch {
+                self.print_watched(&response, resource, true)?;
+                return self.follow(&client, resource, &path, accept, &response).await;
+            }
             match tables.last_mut() {
                 _ if objects.is_some() => documents.push(response),
                 Some((last, table)) if std::ptr::eq(*last, *resource) => append(table, response),
                 _ => tables.push((resource, response)),
-            }
-            if let (true, Some((_, table))) = (self.watch, tables.last()) {
-                print!("{}", self.table(table, resource, None, true));
-                self.follow(&client, resource, &path, table).await?;
             }
         }
         match objects {
@@ -167,26 +167,44 @@ impl GetArgs {
         render(table, wide, self.all_namespaces && resource.namespaced, prefix, header)
     }
 
+    /// Prints the first response of `--watch`, or the object of an event. As in kubectl, JSON and YAML output is a
+    /// stream of single objects.
+    fn print_watched(&self, response: &Value, resource: &DiscoveredResource, is_first: bool) -> Result<()> {
+        let Some(format) = self.output.as_deref().filter(|format| *format != "wide") else {
+            print!("{}", self.table(response, resource, None, is_first));
+            return Ok(());
+        };
+        for object in single_objects(response) {
+            if format == "yaml" {
+                println!("---");
+            }
+            print_objects(format, vec![object], false)?;
+        }
+        Ok(())
+    }
+
+    /// Prints the changes after the response `first`, until the watch fails.
     async fn follow(
         &self,
         client: &kube::Client,
         resource: &DiscoveredResource,
         path: &str,
-        table: &Value,
+        accept: &str,
+        first: &Value,
     ) -> Result<()> {
         use futures::{AsyncBufReadExt, TryStreamExt};
         let (path, name) = match path.rsplit_once('/') {
             Some((collection, name)) if collection.ends_with(&resource.plural) => (collection, Some(name)),
             _ => (path, None),
         };
-        let mut revision = table["metadata"]["resourceVersion"].as_str().unwrap_or("0").to_owned();
+        let mut revision = first["metadata"]["resourceVersion"].as_str().unwrap_or("0").to_owned();
         loop {
             let joint = if path.contains('?') { '&' } else { '?' };
             let mut path = format!("{path}{joint}watch=true&allowWatchBookmarks=true&resourceVersion={revision}");
             if let Some(name) = name {
                 path.push_str(&format!("&fieldSelector=metadata.name%3D{name}"));
             }
-            let request = request("GET", &path, ACCEPT_TABLE, None)?;
+            let request = request("GET", &path, accept, None)?;
             let stream =
                 with_retries(async || client.request_stream(request.clone()).await).await?.map_err(user_error)?;
             let mut lines = stream.lines();
@@ -196,7 +214,7 @@ impl GetArgs {
                 match event["type"].as_str() {
                     Some("ERROR") => bail!("{}", object["message"].as_str().unwrap_or("the watch ended")),
                     Some("BOOKMARK") => {}
-                    _ => print!("{}", self.table(object, resource, None, false)),
+                    _ => self.print_watched(object, resource, false)?,
                 }
                 if let Some(newer) = object["rows"][0]["object"]["metadata"]["resourceVersion"]
                     .as_str()
@@ -231,6 +249,20 @@ fn targets<'a>(catalog: &'a ResourceCatalog, what: &[String]) -> Result<Vec<(&'a
         }
     }
     Ok(found)
+}
+
+/// Returns the items of a list, each with its `apiVersion` and `kind`, or else the object itself.
+fn single_objects(response: &Value) -> Vec<Value> {
+    let kind = response["kind"].as_str().and_then(|kind| kind.strip_suffix("List"));
+    let Some((kind, items)) = kind.zip(response["items"].as_array()) else { return vec![response.clone()] };
+    let with_type = |item: &Value| {
+        let mut object = serde_json::Map::new();
+        object.insert("apiVersion".to_owned(), response["apiVersion"].clone());
+        object.insert("kind".to_owned(), kind.into());
+        object.extend(item.as_object().cloned().unwrap_or_default());
+        Value::Object(object)
+    };
+    items.iter().map(with_type).collect()
 }
 
 /// Appends the rows of another Table of the same kind.
@@ -314,6 +346,14 @@ pub fn render(table: &Value, wide: bool, namespaces: bool, prefix: Option<&str>,
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_watched_list_is_printed_as_single_objects() {
+        let pod = serde_json::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}});
+        let list = serde_json::json!({"apiVersion": "v1", "kind": "PodList", "items": [{"metadata": {"name": "a"}}]});
+        assert_eq!(single_objects(&list), std::slice::from_ref(&pod));
+        assert_eq!(single_objects(&pod), std::slice::from_ref(&pod));
+    }
 
     #[test]
     fn a_table_is_printed_with_the_servers_columns() {

@@ -4,8 +4,8 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use super::get::render;
-use crate::cli::progress::note;
-use crate::cli::workload::{NamespaceFlags, percent_encode, read};
+use crate::cli::output::note;
+use crate::cli::workload::client::{NamespaceFlags, percent_encode, read};
 
 const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 

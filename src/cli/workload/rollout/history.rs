@@ -4,9 +4,9 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
 
-use super::{RolloutClient, RolloutTarget, is_paused};
+use super::target::{RolloutClient, RolloutTarget, is_paused};
+use crate::cli::workload::client::{label_selector, percent_encode, read};
 use crate::cli::workload::discovery::DiscoveredResource;
-use crate::cli::workload::{label_selector, percent_encode, read};
 
 const REVISION: &str = "deployment.kubernetes.io/revision";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
@@ -279,8 +279,8 @@ mod tests {
         assert_eq!(
             template(&all[0].1["spec"]["template"]),
             "Pod Template:\n  Labels:\tapp=web\n\tpod-template-hash=1\n  Containers:\n   c:\n    Image:\ti:1\n    \
-             Port:\t80/TCP\n    Host Port:\t0/TCP\n    Args:\n      -v\n    Environment:\n      A:\t1\n    Mounts:\t<none>\n  \
-             Volumes:\t<none>\n  Node-Selectors:\t<none>\n  Tolerations:\t<none>\n\n"
+             Port:\t80/TCP\n    Host Port:\t0/TCP\n    Args:\n      -v\n    Environment:\n      A:\t1\n    \
+             Mounts:\t<none>\n  Volumes:\t<none>\n  Node-Selectors:\t<none>\n  Tolerations:\t<none>\n\n"
         );
     }
 

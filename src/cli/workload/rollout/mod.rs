@@ -5,12 +5,12 @@
 
 mod history;
 mod status;
+mod target;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use super::discovery::{DiscoveredResource, ResourceCatalog};
-use super::{NamespaceFlags, read, send};
+use self::target::{RolloutTarget, check_supports_rollout, is_paused};
 
 const RESTARTED: &str = "kubectl.kubernetes.io/restartedAt";
 
@@ -28,28 +28,11 @@ pub enum RolloutCommand {
     Resume(RolloutPatchArgs),
 }
 
-/// The arguments that name the workload of a `hactl rollout` subcommand.
-#[derive(Debug, clap::Args)]
-pub struct RolloutTarget {
-    /// The workload: `deployment/web`, `deployment web`
-    #[arg(required = true, value_name = "RESOURCE NAME")]
-    what: Vec<String>,
-    #[command(flatten)]
-    scope: NamespaceFlags,
-}
-
 /// Arguments of `hactl rollout restart`, `pause` and `resume`.
 #[derive(Debug, clap::Args)]
 pub struct RolloutPatchArgs {
     #[command(flatten)]
     target: RolloutTarget,
-}
-
-/// An API client with the namespace and discovery data for the `hactl rollout` subcommands.
-struct RolloutClient {
-    client: kube::Client,
-    namespace: String,
-    catalog: ResourceCatalog,
 }
 
 impl RolloutCommand {
@@ -63,32 +46,6 @@ impl RolloutCommand {
             Self::Pause(args) => args.patch_each("paused", |object| pause(object, true)).await,
             Self::Resume(args) => args.patch_each("resumed", |object| pause(object, false)).await,
         }
-    }
-}
-
-impl RolloutTarget {
-    async fn connect(&self) -> Result<RolloutClient> {
-        let client = self.scope.client().await?;
-        let catalog = ResourceCatalog::load(&client).await?;
-        let namespace = self.scope.namespace(&client).to_owned();
-        Ok(RolloutClient { client, namespace, catalog })
-    }
-}
-
-impl RolloutClient {
-    fn workload<'a>(&self, what: &'a [String]) -> Result<(&DiscoveredResource, &'a str)> {
-        let (resource, name) = self.catalog.resolve_object(what)?;
-        check_supports_rollout(resource, name)?;
-        Ok((resource, name))
-    }
-
-    async fn get(&self, resource: &DiscoveredResource, name: &str) -> Result<Value> {
-        read(&self.client, &resource.object_path(&self.namespace, name)).await
-    }
-
-    async fn patch(&self, resource: &DiscoveredResource, name: &str, kind: &str, patch: &Value) -> Result<Value> {
-        let path = format!("{}?fieldManager=hactl-rollout", resource.object_path(&self.namespace, name));
-        send(&self.client, "PATCH", &path, &format!("application/{kind}"), patch).await
     }
 }
 
@@ -108,17 +65,6 @@ impl RolloutPatchArgs {
         }
         Ok(())
     }
-}
-
-fn check_supports_rollout(resource: &DiscoveredResource, name: &str) -> Result<()> {
-    if !["deployments", "daemonsets", "statefulsets"].contains(&resource.plural.as_str()) {
-        bail!("{} has no rollout", resource.display_name(name));
-    }
-    Ok(())
-}
-
-fn is_paused(object: &Value) -> bool {
-    object["spec"]["paused"].as_bool().unwrap_or(false)
 }
 
 fn restart(object: &Value) -> Result<Value> {

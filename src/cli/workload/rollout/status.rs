@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use daemon::settings::units;
 use futures::{AsyncBufReadExt, TryStreamExt};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::super::{request, user_error, with_retries};
-use super::{RolloutClient, RolloutTarget};
+use super::history;
+use super::target::{RolloutClient, RolloutTarget};
+use crate::cli::workload::client::{request, user_error};
 use crate::cli::workload::discovery::DiscoveredResource;
+use crate::cli::workload::retry::with_retries;
 
 /// Watch a rollout until it completes
 #[derive(Debug, clap::Args)]
@@ -17,10 +20,11 @@ pub struct RolloutStatusArgs {
     #[command(flatten)]
     target: RolloutTarget,
     /// Wait for completion; with --watch=false, only print the current status
-    #[arg(long, value_name = "BOOL", default_value_t = true, num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set)]
+    #[arg(long, value_name = "BOOL", default_value_t = true, num_args = 0..=1)]
+    #[arg(default_missing_value = "true", action = clap::ArgAction::Set)]
     watch: bool,
     /// Maximum time to wait, such as 30s or 5m [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = crate::cli::settings::units::duration)]
+    #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     timeout: Option<Duration>,
     /// Fail if the current revision is not this one
     #[arg(long, value_name = "N")]
@@ -110,7 +114,7 @@ fn rollout_status(object: &Value, revision: Option<i64>) -> RolloutStatus {
         return RolloutStatus::Failed("with the strategy OnDelete there is no rollout to follow".into());
     }
     if let Some(desired) = revision {
-        let current = super::history::revision_of(object).unwrap_or(0);
+        let current = history::revision_of(object).unwrap_or(0);
         if desired != current {
             return RolloutStatus::Failed(format!(
                 "desired revision ({desired}) is different from the running revision ({current})"
@@ -158,9 +162,11 @@ mod tests {
     fn messages_match_kubectl() {
         let object = |generation: i64, updated: i64, all: i64, available: i64| {
             json!({
-                "metadata": {"name": "web", "generation": generation, "annotations": {"deployment.kubernetes.io/revision": "3"}},
+                "metadata": {"name": "web", "generation": generation,
+                "annotations": {"deployment.kubernetes.io/revision": "3"}},
                 "spec": {"replicas": 3},
-                "status": {"observedGeneration": 2, "updatedReplicas": updated, "replicas": all, "availableReplicas": available},
+                "status": {"observedGeneration": 2, "updatedReplicas": updated, "replicas": all,
+                "availableReplicas": available},
             })
         };
         let wait =

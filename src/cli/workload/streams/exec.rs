@@ -10,7 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use super::pods;
 use super::terminal::{self, RawModeGuard};
-use crate::cli::workload::{NamespaceFlags, user_error, with_retries};
+use crate::cli::workload::client::{NamespaceFlags, user_error};
+use crate::cli::workload::retry::with_retries;
 
 const BUFFER_BYTES: usize = 32 * 1024;
 

@@ -2,10 +2,12 @@
 
 use anyhow::{Context, Result};
 use futures::AsyncReadExt;
-use std::io::Write;
 
 use super::pods;
-use crate::cli::workload::{NamespaceFlags, percent_encode, request, user_error, with_retries};
+use crate::cli::workload::client::{NamespaceFlags, percent_encode, request, user_error};
+use crate::cli::workload::retry::with_retries;
+
+use std::io::Write;
 
 /// Print the log of a pod's container
 #[derive(Debug, clap::Args)]

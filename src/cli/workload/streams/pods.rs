@@ -3,8 +3,8 @@
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
+use crate::cli::workload::client::{label_selector, percent_encode, read};
 use crate::cli::workload::discovery::ResourceCatalog;
-use crate::cli::workload::{label_selector, percent_encode, read};
 
 /// The pod that a command-line reference resolves to.
 pub struct SelectedPod {

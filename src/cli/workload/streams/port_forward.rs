@@ -11,7 +11,8 @@ use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::pods::{SelectedPod, resolve_pod};
-use crate::cli::workload::{NamespaceFlags, print_all, read, user_error};
+use crate::cli::output::{format_error_chain, print_all};
+use crate::cli::workload::client::{NamespaceFlags, read, user_error};
 
 /// Forward local ports to a pod
 #[derive(Debug, clap::Args)]
@@ -60,10 +61,7 @@ async fn accept(listener: TcpListener, api: Api<Pod>, pod: String, port: u16) ->
         let (api, pod) = (api.clone(), pod.clone());
         tokio::spawn(async move {
             if let Err(error) = forward_connection(connection, &api, &pod, port).await {
-                eprintln!(
-                    "error: a connection to port {port} of {pod} ended: {}",
-                    crate::cli::format_error_chain(&error)
-                );
+                eprintln!("error: a connection to port {port} of {pod} ended: {}", format_error_chain(&error));
             }
         });
     }

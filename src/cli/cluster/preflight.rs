@@ -1,0 +1,53 @@
+//! The flags and the output of the preflight checks of `init` and `join`.
+
+use std::path::Path;
+
+use anyhow::{Result, bail};
+use daemon::installation::MachineInstallation;
+use daemon::preflight::{PreflightCheck, PreflightFindings};
+use futures::future::LocalBoxFuture;
+
+use crate::cli::output::{ProgressLine, note};
+
+/// The flags of the preflight checks.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct PreflightFlags {
+    /// Checks whose errors are only shown as warnings
+    #[arg(
+        long,
+        value_name = "CHECKS",
+        value_delimiter = ',',
+        ignore_case = true,
+        env = "HACTL_IGNORE_PREFLIGHT_ERRORS",
+        hide_env = true
+    )]
+    ignore_preflight_errors: Vec<PreflightCheck>,
+}
+
+impl PreflightFlags {
+    /// Runs the checks that `check` starts for the ignored checks, and prints their warnings.
+    ///
+    /// # Errors
+    /// Fails if `data_dir` already belongs to a cluster, or with a list of all findings that are errors.
+    pub async fn run<'a>(
+        &self,
+        data_dir: &Path,
+        check: impl FnOnce(Vec<PreflightCheck>) -> LocalBoxFuture<'a, daemon::Result<PreflightFindings>>,
+    ) -> Result<()> {
+        MachineInstallation::reject_existing(data_dir)?;
+        let progress = ProgressLine::start("checking this machine");
+        let PreflightFindings { errors, warnings, .. } = check(self.ignore_preflight_errors.clone()).await?;
+        progress.done(if errors.is_empty() { "passed" } else { "failed" });
+        for warning in warnings {
+            note(format!("warning: {warning}"));
+        }
+        if errors.is_empty() {
+            return Ok(());
+        }
+        let hint = match errors.iter().any(|error| error.starts_with('[')) {
+            true => "\nIf a [check] is wrong about this machine, add --ignore-preflight-errors=CHECK",
+            false => "",
+        };
+        bail!("the preflight checks failed, and nothing was changed:\n  - {}{hint}", errors.join("\n  - "))
+    }
+}

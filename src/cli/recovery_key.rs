@@ -1,0 +1,223 @@
+//! Generates and reads the recovery key. The private key is generated locally and shown once; the cluster receives only
+//! the public key.
+
+use std::io::{IsTerminal, Read};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use daemon::installation::{self, ADMIN_KUBECONFIG};
+use master::snapshot::RecoveryKey;
+use rpc::pb;
+
+use super::client::admin;
+use super::client::credentials::KubeconfigFlags;
+use super::local_dir;
+
+/// File in a local cluster's directory in which `hactl local up` stores the recovery key.
+pub const LOCAL_FILE: &str = "recovery.key";
+/// Maximum number of bytes read from a key file; more than any valid key needs.
+const MAX_KEY_FILE_BYTES: u64 = 64 << 10;
+
+/// Manage the key that snapshots are encrypted to
+#[derive(Debug, clap::Subcommand)]
+pub enum RecoveryKeyCommand {
+    /// Create a new recovery key, if the current one is lost or leaked; older snapshots still need the older key
+    Rotate(RotateRecoveryKeyArgs),
+}
+
+/// Create a new recovery key
+#[derive(Debug, clap::Args)]
+pub struct RotateRecoveryKeyArgs {
+    /// Write the key to this file (mode 0600) instead of printing it. Without this flag, a local cluster's
+    /// `recovery.key` is replaced
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    #[command(flatten)]
+    access: KubeconfigFlags,
+}
+
+impl RecoveryKeyCommand {
+    /// Runs the selected `hactl cluster recovery-key` subcommand.
+    pub async fn run(self) -> Result<()> {
+        match self {
+            RecoveryKeyCommand::Rotate(command) => command.run().await,
+        }
+    }
+}
+
+impl RotateRecoveryKeyArgs {
+    async fn run(self) -> Result<()> {
+        let key = RecoveryKey::generate();
+        let local = local_file(&self.access)?;
+        // The new key replaces the file only after the cluster has accepted it.
+        let temp_file = local.as_ref().map(|file| file.with_extension("key.new"));
+        let file = self.output.as_ref().or(temp_file.as_ref());
+        if let Some(file) = file {
+            // Write the key before the cluster uses it, so that no snapshot is encrypted to a lost key.
+            write(file, &key)?;
+        }
+        if let Err(error) = set(&self.access, &key, false).await {
+            return Err(handle_set_failure(file.map(PathBuf::as_path), error));
+        }
+        println!("From now on snapshots are encrypted to a new recovery key; older ones still need the previous key.");
+        match (&self.output, local, temp_file) {
+            (Some(file), None, _) => println!("recovery key: {}", file.display()),
+            (None, Some(file), Some(temp_file)) => {
+                let previous = replace_key_file(&file, &temp_file)?;
+                println!("recovery key: {} (previous key: {})", file.display(), previous.display());
+            }
+            (Some(file), Some(stale), _) => {
+                println!("recovery key: {}", file.display());
+                println!("{} holds the previous key, which decrypts older snapshots only", stale.display());
+            }
+            _ => show(&key),
+        }
+        Ok(())
+    }
+}
+
+/// Handles a failure to set a new recovery key. If the cluster rejected the key, deletes its file. Otherwise the
+/// cluster may already use the key, so the file is kept and the returned error says so.
+pub fn handle_set_failure(file: Option<&Path>, error: SetRecoveryKeyError) -> anyhow::Error {
+    match (error, file) {
+        (SetRecoveryKeyError::Rejected(error), Some(file)) => {
+            let _ = std::fs::remove_file(file);
+            error
+        }
+        (SetRecoveryKeyError::Rejected(error), None) | (SetRecoveryKeyError::Unknown(error), None) => error,
+        (SetRecoveryKeyError::Unknown(error), Some(file)) => {
+            let file = file.display();
+            error.context(format!(
+                "it is not known whether the new key is in use; {file} has it: keep it, and once the cluster responds \
+                 create another with `hactl cluster recovery-key rotate`"
+            ))
+        }
+    }
+}
+
+/// Error from setting the cluster's recovery key, which tells whether the key may be in use nevertheless.
+#[derive(Debug, thiserror::Error)]
+pub enum SetRecoveryKeyError {
+    /// The cluster rejected the key, or the request was never sent.
+    #[error(transparent)]
+    Rejected(anyhow::Error),
+    /// The request was sent but no definite response arrived, so the key may be in use.
+    #[error(transparent)]
+    Unknown(anyhow::Error),
+}
+
+/// Returns the recovery key file of the local cluster that the credentials belong to, if there is such a file.
+fn local_file(access: &KubeconfigFlags) -> Result<Option<PathBuf>> {
+    let kubeconfig = std::path::absolute(access.path()?)?;
+    // Any other kubeconfig or context may belong to another cluster.
+    if kubeconfig.file_name().is_none_or(|name| name != ADMIN_KUBECONFIG) || access.context.is_some() {
+        return Ok(None);
+    }
+    // The cluster's own kubeconfig, or that of one of its masters.
+    let dirs = kubeconfig.ancestors().skip(1).take(2);
+    let file = dirs.filter(|dir| local_dir::has_cluster(dir)).map(|dir| dir.join(LOCAL_FILE)).next();
+    Ok(file.filter(|file| file.exists()))
+}
+
+/// Replaces the key file with the new key and keeps its owner. The previous key is kept under a timestamped name, which
+/// is returned.
+fn replace_key_file(file: &Path, temp_file: &Path) -> Result<PathBuf> {
+    use std::os::unix::fs::{MetadataExt, chown};
+    let until = ::master::snapshot::compact_time(rpc::pki::unix_now());
+    let previous = file.with_file_name(format!("recovery-until-{until}.key"));
+    let moved = || {
+        // In this order neither key is ever missing, and no other file is overwritten.
+        std::fs::hard_link(file, &previous)?;
+        let owner = std::fs::metadata(file)?;
+        chown(temp_file, Some(owner.uid()), Some(owner.gid()))?;
+        std::fs::rename(temp_file, file)
+    };
+    moved().with_context(|| {
+        format!("the new recovery key is in {} and cannot take the place of {}", temp_file.display(), file.display())
+    })?;
+    Ok(previous)
+}
+
+/// Sends the public recovery key to the cluster. Returns `false` if `only_first` is set and the cluster already has
+/// another key.
+pub async fn set(access: &KubeconfigFlags, key: &RecoveryKey, only_first: bool) -> Result<bool, SetRecoveryKeyError> {
+    let mut client = admin::connect(access).await.map_err(SetRecoveryKeyError::Rejected)?;
+    let request = pb::SetRecoveryKeyRequest { recipient: key.recipient(), only_first };
+    match client.set_recovery_key(admin::with_timeout(request)).await {
+        Ok(response) => Ok(response.into_inner().changed),
+        Err(status) if is_definite_rejection(status.code()) => {
+            Err(SetRecoveryKeyError::Rejected(admin::rpc_error(status)))
+        }
+        Err(status) => Err(SetRecoveryKeyError::Unknown(admin::rpc_error(status))),
+    }
+}
+
+/// Returns whether a gRPC code proves that the server did nothing. Other codes may also come from a broken connection
+/// or a late response.
+fn is_definite_rejection(code: tonic::Code) -> bool {
+    use tonic::Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented};
+    matches!(code, FailedPrecondition | InvalidArgument | PermissionDenied | Unauthenticated | Unimplemented)
+}
+
+/// Prints the private recovery key with a warning that it is shown only once.
+pub fn show(key: &RecoveryKey) {
+    println!(
+        "\nRecovery key, shown this once and stored nowhere. Whoever has it can read every snapshot of this cluster; \
+         without"
+    );
+    println!("it no snapshot can be restored. Keep it away from the masters:");
+    println!("  {}", key.secret());
+}
+
+/// Writes the key to a new file that only its owner can read.
+pub fn write(file: &Path, key: &RecoveryKey) -> Result<()> {
+    if file.exists() {
+        bail!("{} exists; a recovery key is not overwritten, give another file", file.display());
+    }
+    Ok(installation::write_private(file, key.file().as_bytes())?)
+}
+
+/// The `--recovery-key-file` flag of the commands that need the private recovery key.
+#[derive(Clone, Debug, clap::Args)]
+pub struct RecoveryKeyFlag {
+    /// The file with the recovery key, `-` for standard input
+    #[arg(long, value_name = "FILE")]
+    pub recovery_key_file: Option<PathBuf>,
+}
+
+impl RecoveryKeyFlag {
+    /// Reads the recovery key from `--recovery-key-file`, or returns `None` if the flag is not given.
+    pub fn find(&self) -> Result<Option<RecoveryKey>> {
+        let text = match &self.recovery_key_file {
+            None => return Ok(None),
+            Some(path) if path == Path::new("-") => stdin()?,
+            Some(path) => {
+                let mut text = String::new();
+                std::fs::File::open(path)
+                    .and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text))
+                    .with_context(|| format!("cannot read {}", path.display()))?;
+                text
+            }
+        };
+        Ok(Some(RecoveryKey::parse(&text)?))
+    }
+
+    /// Reads the recovery key from `--recovery-key-file`, or from standard input if the flag is not given.
+    pub fn require(&self) -> Result<RecoveryKey> {
+        match self.find()? {
+            Some(key) => Ok(key),
+            None => Ok(RecoveryKey::parse(&stdin()?)?),
+        }
+    }
+}
+
+fn stdin() -> Result<String> {
+    let mut text = String::new();
+    if std::io::stdin().is_terminal() {
+        eprintln!("recovery key (what `hactl cluster init` showed, AGE-SECRET-KEY-1…):");
+        std::io::stdin().read_line(&mut text)?;
+    } else {
+        std::io::stdin().take(MAX_KEY_FILE_BYTES).read_to_string(&mut text)?;
+    }
+    Ok(text)
+}

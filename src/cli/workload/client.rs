@@ -1,0 +1,104 @@
+//! The namespace flags and the JSON requests that all workload commands share.
+
+use anyhow::{Context, Result};
+use http::Request;
+use serde_json::Value;
+
+use super::retry::with_retries;
+use crate::cli::client::api;
+use crate::cli::client::credentials::{self, KubeconfigFlags};
+
+/// Flags that select the cluster and the namespace for a workload command.
+#[derive(Debug, clap::Args)]
+pub struct NamespaceFlags {
+    /// The namespace [default: the context's, else `default`]
+    #[arg(short, long, value_name = "NAME")]
+    pub namespace: Option<String>,
+    #[command(flatten)]
+    pub access: KubeconfigFlags,
+}
+
+impl NamespaceFlags {
+    /// Creates an API client for the selected cluster.
+    pub async fn client(&self) -> Result<kube::Client> {
+        let mut config = self.access.config().await?;
+        // Retries are done by `with_retries`, which also shows progress.
+        config.default_retry = false;
+        api::client(config)
+    }
+
+    /// Returns the selected namespace, or else that of the context.
+    pub fn namespace<'a>(&'a self, client: &'a kube::Client) -> &'a str {
+        self.namespace.as_deref().unwrap_or_else(|| client.default_namespace())
+    }
+}
+
+/// Builds a request. `content` is the media type and the body.
+pub fn request(method: &str, path: &str, accept: &str, content: Option<(&str, Vec<u8>)>) -> Result<Request<Vec<u8>>> {
+    let mut builder = Request::builder().method(method).uri(path).header(http::header::ACCEPT, accept);
+    let body = match content {
+        Some((kind, body)) => {
+            builder = builder.header(http::header::CONTENT_TYPE, kind);
+            body
+        }
+        None => Vec::new(),
+    };
+    builder.body(body).with_context(|| format!("cannot build a request for {path}"))
+}
+
+/// Gets `path` as JSON, with retries.
+pub async fn read(client: &kube::Client, path: &str) -> Result<Value> {
+    json(client, request("GET", path, "application/json", None)?).await
+}
+
+/// Sends an object or a patch with the given media type, and returns the response.
+pub async fn send(client: &kube::Client, method: &str, path: &str, media: &str, body: &Value) -> Result<Value> {
+    let content = Some((media, serde_json::to_vec(body)?));
+    json(client, request(method, path, "application/json", content)?).await
+}
+
+/// Percent-encodes a value for use in a URL query.
+pub fn percent_encode(text: &str) -> String {
+    let byte = |byte| match byte {
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' => char::from(byte).to_string(),
+        other => format!("%{other:02X}"),
+    };
+    text.bytes().map(byte).collect()
+}
+
+/// Formats labels as a `key=value,key=value` label selector.
+pub fn label_selector(labels: &serde_json::Map<String, Value>) -> String {
+    let pairs = labels.iter().map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
+    pairs.collect::<Vec<_>>().join(",")
+}
+
+/// Sends a request with retries, and returns the JSON response.
+pub async fn json(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Value> {
+    try_request(client, request).await?.map_err(user_error)
+}
+
+/// Sends a request with retries. The outer error is a timeout; the inner result is the server's response or the
+/// client's error.
+pub async fn try_request(client: &kube::Client, request: Request<Vec<u8>>) -> Result<Result<Value, kube::Error>> {
+    with_retries(async || client.request::<Value>(request.clone()).await).await
+}
+
+/// Converts a kube error into a user-facing one: the server's message if it responded, or a hint about the connection
+/// if it did not.
+pub fn user_error(error: kube::Error) -> anyhow::Error {
+    match error {
+        kube::Error::Api(status) => anyhow::anyhow!("{}", status.message),
+        kube::Error::HyperError(_) | kube::Error::Service(_) => {
+            let error = anyhow::Error::new(error);
+            let default_hint = "no master responds; check `hactl cluster status` or `hactl local status`";
+            let remedy = credentials::wrong_cluster_hint(&format!("{error:#}")).unwrap_or(default_hint);
+            error.context(remedy)
+        }
+        other => anyhow::Error::new(other),
+    }
+}
+
+/// Returns whether the error is an API response with this HTTP status code.
+pub fn is_code(error: &kube::Error, code: u16) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == code)
+}

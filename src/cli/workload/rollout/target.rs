@@ -1,0 +1,67 @@
+//! Resolves, reads and patches the workload that a `hactl rollout` subcommand names.
+
+use anyhow::{Result, bail};
+use serde_json::Value;
+
+use crate::cli::workload::client::{NamespaceFlags, read, send};
+use crate::cli::workload::discovery::{DiscoveredResource, ResourceCatalog};
+
+/// The arguments that name the workload of a `hactl rollout` subcommand.
+#[derive(Debug, clap::Args)]
+pub struct RolloutTarget {
+    /// The workload: `deployment/web`, `deployment web`
+    #[arg(required = true, value_name = "RESOURCE NAME")]
+    pub what: Vec<String>,
+    #[command(flatten)]
+    scope: NamespaceFlags,
+}
+
+/// An API client with the namespace and discovery data for the `hactl rollout` subcommands.
+pub struct RolloutClient {
+    pub client: kube::Client,
+    pub namespace: String,
+    pub catalog: ResourceCatalog,
+}
+
+impl RolloutTarget {
+    /// Creates a client for the selected cluster and loads its discovery data.
+    pub async fn connect(&self) -> Result<RolloutClient> {
+        let client = self.scope.client().await?;
+        let catalog = ResourceCatalog::load(&client).await?;
+        let namespace = self.scope.namespace(&client).to_owned();
+        Ok(RolloutClient { client, namespace, catalog })
+    }
+}
+
+impl RolloutClient {
+    /// Resolves the arguments to one workload that supports rollouts.
+    pub fn workload<'a>(&self, what: &'a [String]) -> Result<(&DiscoveredResource, &'a str)> {
+        let (resource, name) = self.catalog.resolve_object(what)?;
+        check_supports_rollout(resource, name)?;
+        Ok((resource, name))
+    }
+
+    /// Gets a workload.
+    pub async fn get(&self, resource: &DiscoveredResource, name: &str) -> Result<Value> {
+        read(&self.client, &resource.object_path(&self.namespace, name)).await
+    }
+
+    /// Patches a workload. `kind` is the media type without `application/`.
+    pub async fn patch(&self, resource: &DiscoveredResource, name: &str, kind: &str, patch: &Value) -> Result<Value> {
+        let path = format!("{}?fieldManager=hactl-rollout", resource.object_path(&self.namespace, name));
+        send(&self.client, "PATCH", &path, &format!("application/{kind}"), patch).await
+    }
+}
+
+/// Fails unless the resource is a Deployment, a DaemonSet or a StatefulSet.
+pub fn check_supports_rollout(resource: &DiscoveredResource, name: &str) -> Result<()> {
+    if !["deployments", "daemonsets", "statefulsets"].contains(&resource.plural.as_str()) {
+        bail!("{} has no rollout", resource.display_name(name));
+    }
+    Ok(())
+}
+
+/// Returns whether a workload's `spec.paused` is set.
+pub fn is_paused(object: &Value) -> bool {
+    object["spec"]["paused"].as_bool().unwrap_or(false)
+}

@@ -1,0 +1,453 @@
+//! The address that a master advertises: its default, its validation, and following a change of the machine's address.
+//!
+//! A master adopts a new address automatically only if it is still on the same machine, and its address was the first
+//! one of an interface that now has another. A cloned VM, a floating address or an interface that comes up late
+//! therefore never changes a master's address. In the other cases `cluster status` suggests `hactl cluster
+//! set-address`.
+//!
+//! **Invariant:** `hactl.json` holds the advertised address. A running process reads it again, so that command needs no
+//! restart.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kubelet::node::interfaces::{InterfaceAddresses, source_towards};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::error::{AddressError, Context, DataDirError, Result, format_error_chain};
+use crate::installation::{ADMIN_KUBECONFIG, MachineInstallation, write_private};
+use crate::settings::Settings;
+
+/// The file in the data dir that holds the [`AddressRecord`].
+const RECORD_FILE: &str = "address.json";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of consecutive polls that must find a new machine address before the master advertises it.
+const STABLE_POLLS: u32 = 3;
+/// Number of polls between connection probes of an advertised address that is not on the machine.
+const POLLS_PER_PROBE: u32 = 10;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_API_PORT: u16 = 6443;
+
+/// Splits `host`, `host:port`, an IPv6 address or `[address]:port`. An IPv6 host is returned in brackets.
+///
+/// # Errors
+/// Fails if the text has none of these forms.
+pub fn split_host_port(text: &str) -> Result<(String, Option<u16>)> {
+    if let Ok(address) = text.trim_start_matches('[').trim_end_matches(']').parse::<std::net::Ipv6Addr>() {
+        return Ok((format!("[{address}]"), None));
+    }
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) => (host, Some(port.parse::<u16>().ok())),
+        None => (text, None),
+    };
+    let is_name = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+    let is_valid = (is_name || text.parse::<SocketAddr>().is_ok()) && port != Some(None);
+    if !is_valid {
+        return Err(AddressError::Malformed(text.to_owned()).into());
+    }
+    Ok((host.to_owned(), port.flatten()))
+}
+
+/// Returns the address of a master as `host:port`, with the API's default port unless it has one.
+///
+/// # Errors
+/// Fails if [`split_host_port`] rejects the text.
+pub fn master_address(text: &str) -> Result<String> {
+    let (host, port) = split_host_port(text.trim_start_matches("https://").trim_end_matches('/'))?;
+    Ok(format!("{host}:{}", port.unwrap_or(DEFAULT_API_PORT)))
+}
+
+/// Returns the `host:port` of the API and of the peer port for `--advertise`. `host:port` names the API's port, for a
+/// machine behind a port mapping. The default is the address towards `master`, or else that of the default route.
+///
+/// # Errors
+/// Fails if the address cannot reach this machine, or the machine has no usable address.
+pub fn advertised_addresses(
+    advertise: Option<&str>,
+    master: Option<&str>,
+    settings: &Settings,
+) -> Result<(String, String)> {
+    let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
+    let (listen_api, listen_peer) = (settings.listen_api, settings.listen_peer);
+    let (host, port) = match advertise {
+        Some(text) => split_host_port(text).context("--advertise cannot be used")?,
+        None => (default_address(&interfaces, master, settings.node_ip)?.to_string(), None),
+    };
+    if let Ok(address) = master::host(&host).parse() {
+        validate_advertised_ip(&interfaces, address, listen_api.is_ipv6() && listen_peer.is_ipv6())?;
+    }
+    Ok((format!("{host}:{}", port.unwrap_or(listen_api.port())), format!("{host}:{}", listen_peer.port())))
+}
+
+fn default_address(
+    interfaces: &InterfaceAddresses,
+    master: Option<&str>,
+    node_ip: Option<Ipv4Addr>,
+) -> Result<Ipv4Addr> {
+    // The join itself reports a name that does not resolve.
+    let resolved = master.and_then(|master| master.to_socket_addrs().ok()).into_iter().flatten();
+    let towards_master = resolved.filter_map(|master| match master.ip() {
+        IpAddr::V4(master) => source_towards(master),
+        IpAddr::V6(_) => None,
+    });
+    let preferred = node_ip.into_iter().chain(towards_master).find(|address| interfaces.is_usable(*address));
+    Ok(preferred.or_else(|| interfaces.default_address()).ok_or(AddressError::NoDefault)?)
+}
+
+fn validate_advertised_ip(interfaces: &InterfaceAddresses, address: IpAddr, listens_on_ipv6: bool) -> Result<()> {
+    if address.is_unspecified() || address.is_multicast() {
+        return Err(AddressError::NotUnicast(address).into());
+    }
+    match address {
+        IpAddr::V6(_) if !listens_on_ipv6 => Err(AddressError::NotListeningOnIpv6(address).into()),
+        IpAddr::V4(address) if !address.is_loopback() && interfaces.name_of(address).is_none() => {
+            match interfaces.on_link_with(address) {
+                Some(own) => Err(AddressError::OtherMachine { address, own }.into()),
+                // The address may reach this machine through NAT.
+                None => Ok(()),
+            }
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the local address of this machine's API server, which works regardless of the advertised address. Returns
+/// `None` if the port is not fixed.
+pub fn local_api(settings: &Settings) -> Option<String> {
+    let mut listen = Some(settings.listen_api).filter(|listen| listen.port() != 0)?;
+    if listen.ip().is_unspecified() {
+        listen.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    Some(listen.to_string())
+}
+
+/// Returns the master addresses that the kubelet must never forget: the local master (`local_api`) and the first master
+/// recorded at join.
+fn pinned_masters(installation: &MachineInstallation, local_api: Option<&str>) -> Vec<String> {
+    let own = local_api.filter(|_| installation.master.is_some()).map(str::to_owned);
+    own.into_iter().chain(installation.node.as_ref().and_then(|node| node.masters.first().cloned())).collect()
+}
+
+/// Contents of `address.json`: the machine and interface on which a master last saw its advertised address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct AddressRecord {
+    /// The machine ID, as returned by `kubelet::machine_id`.
+    machine: String,
+    /// The advertised host, if it was an address of the machine.
+    address: Option<Ipv4Addr>,
+    /// The network interface that had the advertised address as its first address.
+    interface: Option<String>,
+    /// Whether the advertised address was a /32. If it was not, a /32 that remains on the interface is a floating
+    /// address and not a replacement.
+    #[serde(default)]
+    has_no_subnet: bool,
+    /// When the advertised address last changed, in seconds since 1970.
+    changed_at: Option<i64>,
+}
+
+impl AddressRecord {
+    /// Reads `address.json`. A missing or corrupt file yields an empty record, which disables automatic address
+    /// changes.
+    fn load(data_dir: &Path) -> Self {
+        let bytes = std::fs::read(data_dir.join(RECORD_FILE)).ok();
+        bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+    }
+
+    fn save(&self, data_dir: &Path) -> Result<()> {
+        write_private(
+            &data_dir.join(RECORD_FILE),
+            &serde_json::to_vec_pretty(self).context("cannot encode address.json")?,
+        )
+    }
+}
+
+/// Returns whether the data directory belongs to a master that last ran on another machine, as after cloning a VM.
+pub fn is_copied_master(data_dir: &Path) -> bool {
+    let recorded = AddressRecord::load(data_dir).machine;
+    !recorded.is_empty() && kubelet::machine_id(data_dir).is_ok_and(|own| own != recorded)
+}
+
+/// Makes `advertised` (API and peer port) the addresses of this machine's master, in `hactl.json` and in its
+/// kubeconfig.
+///
+/// # Errors
+/// Fails if this machine is not a master, or a file cannot be written.
+pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<()> {
+    let mut installation = MachineInstallation::load(data_dir)?;
+    let role = installation.master.as_mut().ok_or(DataDirError::NotAMaster)?;
+    let previous = std::mem::replace(&mut role.advertise_api, api.clone());
+    role.advertise_peer = peer;
+    for known in installation.node.iter_mut().flat_map(|node| &mut node.masters).filter(|known| **known == previous) {
+        known.clone_from(&api);
+    }
+    // `hactl.json` comes last, so that an interrupted change is repeated.
+    let kubeconfig = data_dir.join(ADMIN_KUBECONFIG);
+    match std::fs::read_to_string(&kubeconfig) {
+        Ok(text) => {
+            let [previous, current] = [&previous, &api].map(|address| format!("\"https://{address}\""));
+            write_private(&kubeconfig, text.replace(&previous, &current).as_bytes())?;
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error).with_context(|| format!("failed to read {}", kubeconfig.display())),
+    }
+    AddressRecord { changed_at: Some(rpc::pki::unix_now()), ..AddressRecord::load(data_dir) }.save(data_dir)?;
+    installation.save(data_dir)
+}
+
+/// Whether a master's advertised IPv4 address is still assigned to its machine.
+#[derive(Debug, PartialEq, Eq)]
+enum AddressPresence {
+    /// The address is on the machine. Holds the interface name if it is that interface's first address.
+    Present(Option<String>),
+    ReplacedBy(Ipv4Addr),
+    /// The address should be on the machine but is not.
+    Missing,
+    /// The address has never been on the machine and may be its public address behind NAT.
+    BehindNat,
+}
+
+fn address_presence(
+    address: Ipv4Addr,
+    record: &AddressRecord,
+    machine: &str,
+    interfaces: &InterfaceAddresses,
+) -> AddressPresence {
+    if let Some(interface) = interfaces.name_of(address) {
+        return AddressPresence::Present(
+            (interfaces.primary(interface) == Some(address)).then(|| interface.to_owned()),
+        );
+    }
+    if record.address != Some(address) {
+        return if interfaces.may_be_nat(address) { AddressPresence::BehindNat } else { AddressPresence::Missing };
+    }
+    let interface = record.interface.as_ref().filter(|_| record.machine == machine);
+    let primary = interface.and_then(|interface| interfaces.primary(interface));
+    let replacement = primary.filter(|new| record.has_no_subnet || !interfaces.has_no_subnet(*new));
+    replacement.map_or(AddressPresence::Missing, AddressPresence::ReplacedBy)
+}
+
+/// Polls for address changes and publishes them to the master and the kubelet of the running process.
+pub(crate) struct AddressWatcher {
+    data_dir: PathBuf,
+    local_api: Option<String>,
+    /// The addresses with which the master started.
+    initial: Option<(String, String)>,
+    /// The address that has replaced the advertised one, and the number of polls in a row that have found it.
+    replacement: Option<(Ipv4Addr, u32)>,
+    /// The number of polls in a row that have not found the advertised address.
+    missing_polls: u32,
+    /// Publishes the master's advertised addresses and any problem with them to the master role.
+    pub master: watch::Sender<master::AdvertisedAddressState>,
+    /// Publishes the master addresses that the kubelet must never forget.
+    pub pinned_masters: watch::Sender<Vec<String>>,
+}
+
+impl AddressWatcher {
+    /// Creates a watcher for a process that starts with this installation and these settings.
+    pub fn new(data_dir: &Path, installation: &MachineInstallation, settings: &Settings) -> Self {
+        let local_api = local_api(settings);
+        Self {
+            data_dir: data_dir.to_owned(),
+            pinned_masters: watch::Sender::new(pinned_masters(installation, local_api.as_deref())),
+            local_api,
+            initial: installation.master.as_ref().map(|role| (role.advertise_api.clone(), role.advertise_peer.clone())),
+            replacement: None,
+            missing_polls: 0,
+            master: watch::Sender::default(),
+        }
+    }
+
+    /// Polls for address changes until the future is dropped.
+    pub async fn run(mut self) {
+        let mut last_error = None;
+        loop {
+            let polled = tokio::task::spawn_blocking(move || (self.poll(), self)).await;
+            let Ok((result, watcher)) = polled else {
+                return tracing::error!("failed to watch this machine's address; restart hactl");
+            };
+            self = watcher;
+            let error = result.err().map(|error| format_error_chain(&error));
+            if let Some(error) = error.as_ref().filter(|error| Some(*error) != last_error.as_ref()) {
+                tracing::warn!(%error, "failed to check this machine's address; retrying");
+            }
+            last_error = error;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Checks the addresses once and publishes any change. Performs blocking IO.
+    fn poll(&mut self) -> Result<()> {
+        let installation = MachineInstallation::load(&self.data_dir)?;
+        let pinned = pinned_masters(&installation, self.local_api.as_deref());
+        self.pinned_masters.send_if_modified(|known| std::mem::replace(known, pinned) != *known);
+        let Some(role) = installation.master else { return Ok(()) };
+        let record = AddressRecord::load(&self.data_dir);
+        let advertised = (role.advertise_api, role.advertise_peer);
+        let state = master::AdvertisedAddressState {
+            problem: self.check_master(&advertised, &record)?,
+            advertised: Some(advertised).filter(|advertised| Some(advertised) != self.initial.as_ref()),
+            changed_at: record.changed_at,
+        };
+        self.master.send_if_modified(|known| std::mem::replace(known, state) != *known);
+        Ok(())
+    }
+
+    /// Switches the master to a new machine address if there is one; otherwise returns the problem with the current
+    /// address, if any.
+    fn check_master(&mut self, (api, peer): &(String, String), record: &AddressRecord) -> Result<Option<String>> {
+        let (replacement, missing_polls) = (self.replacement.take(), std::mem::take(&mut self.missing_polls));
+        let Some(address) = master::host(api).parse::<Ipv4Addr>().ok().filter(|address| !address.is_loopback()) else {
+            return Ok(None);
+        };
+        let machine = kubelet::machine_id(&self.data_dir).context("failed to read this machine's ID")?;
+        let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
+        match address_presence(address, record, &machine, &interfaces) {
+            AddressPresence::Present(interface) => {
+                let (has_no_subnet, changed_at) = (interfaces.has_no_subnet(address), record.changed_at);
+                let current = AddressRecord { machine, address: Some(address), interface, has_no_subnet, changed_at };
+                if current != *record {
+                    current.save(&self.data_dir)?;
+                }
+            }
+            AddressPresence::ReplacedBy(new) => {
+                let polls = replacement.filter(|(known, _)| *known == new).map_or(0, |(_, polls)| polls) + 1;
+                self.replacement = Some((new, polls));
+                if polls >= STABLE_POLLS {
+                    let moved = |text: &String| text.replacen(&address.to_string(), &new.to_string(), 1);
+                    set_advertised(&self.data_dir, (moved(api), moved(peer)))?;
+                    tracing::warn!(
+                        "this master's address changed from {address} to {new}. Copies of its kubeconfig need the new \
+                         address. On nodes that know no other master, run `hactl cluster set-address --master {}`",
+                        moved(api)
+                    );
+                }
+            }
+            AddressPresence::Missing => {
+                self.missing_polls = missing_polls.wrapping_add(1);
+                return Ok(self.missing_problem(api, missing_polls, &interfaces));
+            }
+            AddressPresence::BehindNat => {}
+        }
+        Ok(None)
+    }
+
+    /// Returns the problem with an API address that is not on the machine, unless a port mapping makes it work.
+    fn missing_problem(&self, api: &str, polls: u32, interfaces: &InterfaceAddresses) -> Option<String> {
+        let known = self.master.borrow().problem.clone();
+        if polls % POLLS_PER_PROBE != STABLE_POLLS {
+            return known;
+        }
+        let is_reachable = |address: SocketAddr| std::net::TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok();
+        if api.parse().is_ok_and(is_reachable) {
+            return None;
+        }
+        let own = interfaces.default_address().map_or("HOST".to_owned(), |address| address.to_string());
+        let problem = format!(
+            "advertises {api}, which is not an address of its machine and does not respond: give the machine that \
+             address again, or run `hactl cluster set-address --advertise {own}` there"
+        );
+        if known.as_ref() != Some(&problem) {
+            tracing::error!("this master {problem}");
+        }
+        Some(problem)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn interfaces(all: &[(&str, &str)]) -> InterfaceAddresses {
+        InterfaceAddresses(
+            all.iter().map(|(name, network)| ((*name).to_owned(), network.parse().expect("a network"))).collect(),
+        )
+    }
+
+    #[test]
+    fn addresses_of_masters_get_a_port_and_brackets() {
+        for (given, expected) in [
+            ("m.example", "m.example:6443"),
+            ("https://10.0.0.1:8443/", "10.0.0.1:8443"),
+            ("fd00::1", "[fd00::1]:6443"),
+            ("[fd00::1]", "[fd00::1]:6443"),
+            ("[fd00::1]:8443", "[fd00::1]:8443"),
+        ] {
+            assert_eq!(master_address(given).expect(given), expected);
+        }
+        for wrong in ["", "10.0.0.0/24", "m:port", ":6443", "a b"] {
+            assert!(master_address(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_advertised_host_gets_the_listen_ports_unless_it_has_one() {
+        let settings = crate::settings::SettingFlags::default().resolve(&Default::default()).expect("defaults");
+        for (given, api, peer) in
+            [("127.0.0.1", "127.0.0.1:6443", "127.0.0.1:6444"), ("m.example:8443", "m.example:8443", "m.example:6444")]
+        {
+            let addresses = advertised_addresses(Some(given), None, &settings).expect(given);
+            assert_eq!(addresses, (api.to_owned(), peer.to_owned()));
+        }
+    }
+
+    #[test]
+    fn an_address_that_cannot_lead_here_is_rejected() {
+        let machine = interfaces(&[("lo", "127.0.0.1/8"), ("eth0", "10.0.0.5/24")]);
+        for (address, is_accepted) in [
+            ("10.0.0.5", true),
+            ("127.0.0.2", true),
+            ("203.0.113.1", true),
+            ("10.0.0.6", false),
+            ("0.0.0.0", false),
+            ("fd00::1", false),
+        ] {
+            assert_eq!(
+                validate_advertised_ip(&machine, address.parse().expect(address), false).is_ok(),
+                is_accepted,
+                "{address}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_the_first_address_of_an_interface_of_the_same_machine_is_followed() {
+        let (old, new) = (Ipv4Addr::new(10, 0, 0, 5), Ipv4Addr::new(10, 0, 0, 6));
+        let record = |interface: Option<&str>| AddressRecord {
+            machine: "m".into(),
+            address: Some(old),
+            interface: interface.map(str::to_owned),
+            ..AddressRecord::default()
+        };
+        let renumbered = interfaces(&[("eth0", "10.0.0.6/24")]);
+        assert_eq!(address_presence(old, &record(Some("eth0")), "m", &renumbered), AddressPresence::ReplacedBy(new));
+        assert_eq!(address_presence(old, &record(Some("eth0")), "clone", &renumbered), AddressPresence::Missing);
+        assert_eq!(
+            address_presence(old, &record(Some("eth1")), "m", &renumbered),
+            AddressPresence::Missing,
+            "it comes up late"
+        );
+        let link_local = interfaces(&[("eth0", "169.254.0.6/16")]);
+        assert_eq!(
+            address_presence(old, &record(Some("eth0")), "m", &link_local),
+            AddressPresence::Missing,
+            "DHCP has failed"
+        );
+        let only_virtual = interfaces(&[("eth0", "10.0.0.9/32")]);
+        assert_eq!(
+            address_presence(old, &record(Some("eth0")), "m", &only_virtual),
+            AddressPresence::Missing,
+            "the lease has ended"
+        );
+        let floating = interfaces(&[("eth0", "10.0.0.6/24"), ("eth0", "10.0.0.5/24")]);
+        assert_eq!(address_presence(old, &AddressRecord::default(), "m", &floating), AddressPresence::Present(None));
+        assert_eq!(
+            address_presence(old, &record(None), "m", &renumbered),
+            AddressPresence::Missing,
+            "it has floated away"
+        );
+        let public = Ipv4Addr::new(203, 0, 113, 1);
+        assert_eq!(address_presence(public, &AddressRecord::default(), "m", &renumbered), AddressPresence::BehindNat);
+    }
+}

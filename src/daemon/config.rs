@@ -1,0 +1,303 @@
+//! Builds the configuration of each role from the installation and the settings, and checks the constraints that only
+//! apply to that role.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddrV4;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::error::{Context, Error, Result};
+use crate::installation::{ADMIN_KUBECONFIG, MachineInstallation, MasterRole, NodeRole};
+use crate::settings::{ResolvedSettings, SettingDefinition, Settings};
+use crate::{cleanup, setting};
+
+const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
+
+/// Validates the `snapshot-dir` setting.
+///
+/// # Errors
+/// Fails if `snapshot-dir` is a directory that hactl removes or replaces.
+pub fn check_snapshot_dir(data_dir: &Path, settings: &Settings) -> Result<()> {
+    let Some(dir) = settings.snapshot_dir.as_deref().map(Path::new).filter(|dir| dir.is_absolute()) else {
+        return Ok(());
+    };
+    cleanup::reject_owned_path(dir, Some(data_dir)).context("snapshot-dir cannot be used")
+}
+
+/// Builds the master's configuration from the installation and the settings.
+///
+/// # Errors
+/// Fails if a setting is out of range or conflicts with another.
+pub fn master_config(
+    data_dir: &Path,
+    installation: &MachineInstallation,
+    role: &MasterRole,
+    settings: &ResolvedSettings,
+) -> Result<master::Config> {
+    check_snapshot_dir(data_dir, settings)?;
+    let mut config = master::Config::new(data_dir, &installation.cluster_id, role.member_id);
+    config.epoch = installation.epoch;
+    config.name = installation.name.clone();
+    config.listen_api = settings.listen_api.to_string();
+    config.listen_peer = settings.listen_peer.to_string();
+    config.advertise_api = role.advertise_api.clone();
+    config.advertise_peer = role.advertise_peer.clone();
+    config.settings = control_settings(settings)?;
+    if let Some((interval, target)) = settings.snapshot_interval.zip(settings.snapshot_dir.as_deref()) {
+        let target = master::snapshot::SnapshotDestination::parse(target).context("snapshot-dir cannot be used")?;
+        let keep = settings.snapshot_retention;
+        config.automatic_snapshots = Some(master::snapshot::AutoSnapshotConfig { interval, keep, target });
+    }
+    config.timing = master::RaftTimeoutConfig {
+        heartbeat: settings.raft_heartbeat_interval,
+        election_min: settings.raft_election_timeout_min,
+        election_max: settings.raft_election_timeout_max,
+    };
+    config.audit = settings.audit_log_path.clone().map(|path| master::server::audit::AuditLogConfig {
+        path,
+        max_bytes: settings.audit_log_maxsize,
+        max_backups: settings.audit_log_maxbackup,
+    });
+    config.store_limits = store_limits(settings)?;
+    (config.api_limits, config.port_limits) = api_limits(settings)?;
+    config.lifetimes = lifetimes(settings)?;
+    config.certificate_grace = settings.certificate_grace_period;
+    config.kubeconfig = Some(data_dir.join(ADMIN_KUBECONFIG));
+    config.api_names = api_names();
+    config.tls_sans = settings.tls_san.clone();
+    // Only the first master of a cloud cluster has this file.
+    config.founder = std::fs::read_to_string(data_dir.join(rpc::join::FOUNDER_FILE)).unwrap_or_default();
+    config.version = env!("CARGO_PKG_VERSION").to_owned();
+    Ok(config)
+}
+
+/// Returns the lifetimes of the certificates that a master signs.
+///
+/// # Errors
+/// Fails if a lifetime is too short, or a certificate would outlive its authority.
+pub fn lifetimes(settings: &ResolvedSettings) -> Result<rpc::pki::CertificateLifetimes> {
+    let (ttl, user, issuer) = (settings.certificate_ttl, settings.kubeconfig_ttl, settings.ca_ttl);
+    let too_short = "must be at least 10s, or nothing could be renewed in time";
+    settings.require(ttl >= MIN_CERTIFICATE_TTL, setting!(certificate_ttl), too_short)?;
+    settings.require(user >= MIN_CERTIFICATE_TTL, setting!(kubeconfig_ttl), too_short)?;
+    settings.require(
+        issuer >= ttl.saturating_mul(2).max(user),
+        setting!(ca_ttl),
+        "must be at least twice certificate-ttl, and at least kubeconfig-ttl",
+    )?;
+    Ok(rpc::pki::CertificateLifetimes { issuer, peer: ttl, node: ttl, api: ttl, user })
+}
+
+/// Returns the validated size and retention limits of the replicated store.
+fn store_limits(settings: &ResolvedSettings) -> Result<master::StoreLimits> {
+    let limits = master::StoreLimits {
+        disk_reserve: settings.disk_reserve,
+        disk_slow: settings.disk_slow_threshold,
+        log_entries: settings.raft_log_entries,
+        log_bytes: settings.raft_log_bytes,
+        batch_bytes: settings.raft_batch_bytes,
+        history: settings.history_retention,
+        history_bytes: settings.history_bytes,
+        quota: settings.store_quota,
+    };
+    settings.require(
+        limits.history >= Duration::from_secs(300),
+        setting!(history_retention),
+        "must be at least 5m: clients resume from resource versions of that age",
+    )?;
+    settings.require(
+        (64 << 10..=8 << 20).contains(&limits.batch_bytes),
+        setting!(raft_batch_bytes),
+        "must be from 64KiB to 8MiB: each log entry is sent to the other masters in one message",
+    )?;
+    settings.require(
+        limits.log_entries >= 100,
+        setting!(raft_log_entries),
+        "must be at least 100, or slightly lagging members would need full snapshots",
+    )?;
+    Ok(limits)
+}
+
+/// Returns the API server's limits on concurrent requests and connections.
+fn api_limits(settings: &ResolvedSettings) -> Result<(master::ApiServerLimits, master::PortLimits)> {
+    const ZERO: &str = "= 0 would reject all clients; use at least 1";
+    let positive =
+        |count: usize, setting: &SettingDefinition| settings.require(count > 0, setting, ZERO).map(|()| count);
+    let streams = settings.http2_max_streams_per_connection;
+    settings.require(streams > 0, setting!(http2_max_streams_per_connection), ZERO)?;
+    let requests = master::ApiServerLimits {
+        body_bytes: usize::try_from(settings.api_body).context("api-body is too large")?,
+        large_bodies: positive(settings.api_large_bodies, setting!(api_large_bodies))?,
+        requests: positive(settings.max_requests_inflight, setting!(max_requests_inflight))?,
+        requests_per_user: positive(settings.max_requests_inflight_per_user, setting!(max_requests_inflight_per_user))?,
+        requests_system: positive(settings.max_requests_inflight_system, setting!(max_requests_inflight_system))?,
+        administrators: positive(settings.api_administrators, setting!(api_administrators))?,
+        watches: positive(settings.api_watches, setting!(api_watches))?,
+        watches_per_user: positive(settings.api_watches_per_user, setting!(api_watches_per_user))?,
+        logs: positive(settings.api_streaming_sessions, setting!(api_streaming_sessions))?,
+        logs_per_user: positive(settings.api_streaming_sessions_per_user, setting!(api_streaming_sessions_per_user))?,
+    };
+    let port = master::PortLimits {
+        connections: positive(settings.api_connections, setting!(api_connections))?,
+        connections_per_address: positive(settings.api_connections_per_address, setting!(api_connections_per_address))?,
+        handshakes: positive(settings.api_handshakes, setting!(api_handshakes))?,
+        handshake_timeout: settings.api_handshake_timeout,
+        header_timeout: settings.api_header_timeout,
+        idle_timeout: settings.api_idle_timeout,
+        stall_timeout: settings.api_stall_timeout,
+        streams,
+    };
+    Ok((requests, port))
+}
+
+/// Builds the kubelet's configuration, without its links to the other roles.
+pub(crate) fn node_config(
+    data_dir: &Path,
+    installation: &MachineInstallation,
+    role: &NodeRole,
+    settings: &Settings,
+) -> kubelet::Config {
+    let mut masters = role.masters.clone();
+    if let Some(own) = &installation.master {
+        masters.insert(0, own.advertise_api.clone());
+        masters.dedup();
+    }
+    kubelet::Config {
+        data_dir: data_dir.to_owned(),
+        cluster_id: installation.cluster_id.clone(),
+        epoch: installation.epoch,
+        node_name: role.name.clone(),
+        node_uid: role.uid.clone(),
+        runtime_endpoint: settings.docker_host.clone(),
+        masters,
+        pinned_masters: Default::default(),
+        node_ip: settings.node_ip.map(Into::into),
+        proxy: None,
+        capacity: kubelet::NodeCapacity {
+            cpu_millis: settings.node_cpu,
+            memory_bytes: settings.node_memory,
+            pods: Some(settings.max_pods),
+        },
+        images: kubelet::ImageGcPolicy {
+            high_threshold_percent: settings.image_gc_high_threshold,
+            low_threshold_percent: settings.image_gc_low_threshold,
+            min_age: settings.minimum_image_ttl_duration,
+        },
+        pressure: kubelet::EvictionThresholds {
+            memory_bytes: settings.eviction_hard_memory,
+            disk_percent: settings.eviction_hard_disk,
+            pids_percent: settings.eviction_hard_pids,
+            transition_period: settings.eviction_pressure_transition_period,
+        },
+        labels: node_labels(settings),
+        reserved: kubelet::ReservedResources {
+            cpu_millis: settings.system_reserved_cpu.unwrap_or_default(),
+            memory_bytes: settings.system_reserved_memory.unwrap_or_default(),
+        },
+        static_pods: settings.pod_manifest_path.clone(),
+        shutdown_grace: Some(settings.shutdown_grace_period),
+        interrupted: Default::default(),
+        restart: Default::default(),
+        metrics: Some(master::render_metrics),
+    }
+}
+
+/// Builds the node proxy's configuration.
+pub(crate) fn proxy_config(data_dir: &Path, installation: &MachineInstallation, role: &NodeRole) -> proxy::Config {
+    proxy::Config {
+        data_dir: data_dir.to_owned(),
+        cluster_id: installation.cluster_id.clone(),
+        node_name: role.name.clone(),
+        bridge: kubelet::bridge_interface(&installation.cluster_id, &role.uid),
+    }
+}
+
+/// Returns the API address on the virtual IP, which any healthy master may serve, if `virtual-ip` is set.
+pub fn virtual_api(settings: &Settings) -> Option<SocketAddrV4> {
+    settings.virtual_ip.map(|address| SocketAddrV4::new(address, 6443))
+}
+
+fn network_settings(settings: &ResolvedSettings) -> Result<control::network::NetworkSettings> {
+    let pool = settings.load_balancer_pool.clone().unwrap_or_default();
+    for (other, range) in [
+        (setting!(cluster_cidr).name, settings.cluster_cidr),
+        (setting!(service_cluster_ip_range).name, settings.service_cluster_ip_range),
+    ] {
+        let rule = format!("and {other} {range} overlap: choose free addresses of the machines' own link");
+        settings.require(!pool.overlaps(range), setting!(load_balancer_pool), &rule)?;
+        settings.require(settings.virtual_ip.is_none_or(|ip| !range.contains(&ip)), setting!(virtual_ip), &rule)?;
+    }
+    if let Some(address) = settings.virtual_ip {
+        let rule = format!("{address} is in load-balancer-pool: remove it from the pool");
+        settings.require(!pool.overlaps(address.into()), setting!(virtual_ip), &rule)?;
+    }
+    Ok(control::network::NetworkSettings {
+        mode: settings.pod_network.clone(),
+        load_balancer_pool: pool,
+        external_ips: settings.external_ips.clone().unwrap_or_default(),
+        virtual_ip: settings.virtual_ip,
+        dns_forwarders: settings.dns_forward.clone().unwrap_or_default(),
+    })
+}
+
+/// Returns the settings of the cloud provider, or `None` if there is none.
+///
+/// # Errors
+/// Fails if the provider lacks a setting that it needs, or another setting conflicts with it.
+pub fn cloud_settings(settings: &ResolvedSettings) -> Result<Option<control::cloud::CloudSettings>> {
+    if settings.cloud_provider == "none" {
+        settings.require(settings.pod_network != "cloud", setting!(pod_network), "cloud needs a cloud-provider")?;
+        return Ok(None);
+    }
+    let has_no_pool = settings.load_balancer_pool.is_none();
+    settings.require(has_no_pool, setting!(load_balancer_pool), "is for cloud-provider none")?;
+    let cloud = control::cloud::CloudSettings {
+        provider: settings.cloud_provider.clone(),
+        cluster: settings.cloud_cluster.clone().unwrap_or_default(),
+        region: settings.cloud_region.clone().unwrap_or_default(),
+        project: settings.cloud_project.clone().unwrap_or_default(),
+        endpoint: settings.cloud_endpoint.clone().unwrap_or_default(),
+    };
+    cloud::from_config(&cloud, cloud::CloudApiClient::with_lease(|| false))
+        .map_err(|error| Error::Cloud(error.into()))?;
+    Ok(Some(cloud))
+}
+
+fn node_labels(settings: &Settings) -> BTreeMap<String, String> {
+    let mut labels = settings.node_labels.clone().unwrap_or_default();
+    for (key, value) in [("zone", &settings.node_zone), ("region", &settings.node_region)] {
+        labels.extend(value.clone().map(|value| (format!("topology.kubernetes.io/{key}"), value)));
+    }
+    labels
+}
+
+/// Builds the settings for the controllers and the scheduler.
+///
+/// # Errors
+/// Fails if the network or cloud settings conflict with each other.
+pub fn control_settings(settings: &ResolvedSettings) -> Result<control::ControlSettings> {
+    Ok(control::ControlSettings {
+        node_monitor_grace_period: settings.node_monitor_grace_period,
+        event_ttl: settings.event_ttl,
+        default_toleration_seconds: i64::try_from(settings.pod_eviction_timeout.as_secs()).unwrap_or(i64::MAX),
+        cluster_cidr: settings.cluster_cidr,
+        service_cidr: settings.service_cluster_ip_range,
+        eviction_nodes: settings.node_eviction_limit,
+        network: network_settings(settings)?,
+        cloud: cloud_settings(settings)?,
+        ..control::ControlSettings::default()
+    })
+}
+
+/// Returns the local names of this machine, which are added as SANs to the API server's certificate.
+pub fn api_names() -> Vec<String> {
+    let mut names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
+    names.extend(host_name());
+    names
+}
+
+/// Returns this machine's host name.
+pub(crate) fn host_name() -> Option<String> {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    Some(name.trim().to_owned()).filter(|name| !name.is_empty())
+}

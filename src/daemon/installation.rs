@@ -1,0 +1,316 @@
+//! `<data-dir>/hactl.json`: the cluster membership and roles that `init` or `join` set up for this machine. The file is
+//! written last, so a data directory without it does not belong to any cluster.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::Flock;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Context, DataDirError, Result};
+use crate::settings::{ResolvedSettings, SettingFlags};
+use crate::{cleanup, lock};
+
+/// Default data directory of a master or node.
+pub const DEFAULT_DATA_DIR: &str = "/var/lib/hactl";
+/// File name of the administrator's kubeconfig, which `init` writes into the data directory.
+pub const ADMIN_KUBECONFIG: &str = "admin.kubeconfig";
+const FILE: &str = "hactl.json";
+/// File in the data directory that holds the nonce by which the masters recognize a retried join.
+pub const JOIN_NONCE_FILE: &str = "join.nonce";
+/// Marker file that exists while a data directory is being prepared.
+const DRAFT_MARKER: &str = "draft";
+
+/// Contents of `hactl.json`: the cluster that this machine belongs to, its roles, and its recorded settings.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MachineInstallation {
+    /// ID of the cluster.
+    pub cluster_id: String,
+    /// Epoch of the cluster when this machine joined, or was last restored or recovered.
+    pub epoch: u64,
+    /// Name of this machine in the cluster.
+    pub name: String,
+    /// The master role, if this machine has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub master: Option<MasterRole>,
+    /// The node role, if this machine has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeRole>,
+    /// Settings given to `init` or `join`, by their stored names.
+    #[serde(default)]
+    pub settings: BTreeMap<String, String>,
+}
+
+/// The master role of a machine, as recorded in `hactl.json`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MasterRole {
+    /// Raft member ID of this master.
+    pub member_id: u64,
+    /// Address (`host:port`) at which users and nodes reach this master's API.
+    pub advertise_api: String,
+    /// Address (`host:port`) at which the other masters reach this master.
+    pub advertise_peer: String,
+}
+
+/// The node role of a machine, as recorded in `hactl.json`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NodeRole {
+    /// Name of the Node object.
+    pub name: String,
+    /// UID of the Node object.
+    pub uid: String,
+    /// API addresses of the masters at the time the node joined. The node discovers later masters automatically.
+    pub masters: Vec<String>,
+}
+
+impl MachineInstallation {
+    /// Checks that `dir` holds no installation.
+    ///
+    /// # Errors
+    /// Fails if `dir` already belongs to a cluster.
+    pub fn reject_existing(dir: &Path) -> Result<()> {
+        if Self::exists(dir) {
+            let Self { cluster_id, name, .. } = Self::load(dir)?;
+            return Err(DataDirError::AlreadyInstalled { dir: dir.to_owned(), cluster_id, name }.into());
+        }
+        Ok(())
+    }
+
+    /// Returns whether `data_dir` contains `hactl.json`.
+    pub fn exists(data_dir: &Path) -> bool {
+        data_dir.join(FILE).exists()
+    }
+
+    /// Reads `hactl.json` from `data_dir`.
+    ///
+    /// # Errors
+    /// Fails if the file is missing, unreadable or corrupt.
+    pub fn load(data_dir: &Path) -> Result<Self> {
+        let path = data_dir.join(FILE);
+        let text = match std::fs::read(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                return Err(DataDirError::NotInstalled(data_dir.to_owned()).into());
+            }
+            Err(error) => return Err(error).with_context(|| format!("cannot read {}; are you root?", path.display())),
+        };
+        serde_json::from_slice(&text).with_context(|| {
+            format!(
+                "{} is damaged; restore it, or remove everything in the data dir except `volumes`, which holds the \
+                 data of claims, and join this machine again under the same name",
+                path.display()
+            )
+        })
+    }
+
+    /// Writes `hactl.json` to `data_dir` atomically.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn save(&self, data_dir: &Path) -> Result<()> {
+        write_private(&data_dir.join(FILE), &serde_json::to_vec_pretty(self).context("cannot encode hactl.json")?)
+    }
+
+    /// Resolves this machine's settings for a command that has no flags for settings.
+    ///
+    /// # Errors
+    /// Fails if a recorded setting or the settings file is invalid.
+    pub fn resolve_settings(&self) -> Result<ResolvedSettings> {
+        Ok(SettingFlags::default().resolve(&self.settings)?)
+    }
+}
+
+/// Guard for a data directory that `init` or `join` is preparing. Unless committed, it removes the created files on
+/// drop. If the process is killed first, the next `init` or `join` removes them.
+pub struct PendingDataDir {
+    /// Keeps other processes from preparing the same directory.
+    _lock: Flock<File>,
+    dir: PathBuf,
+    created: bool,
+    committed: bool,
+}
+
+impl PendingDataDir {
+    /// Creates and locks the data directory, and removes the leftovers of an interrupted command.
+    ///
+    /// # Errors
+    /// Fails if the directory is in use, or holds something other than what `hactl cluster leave` keeps.
+    pub fn begin(dir: &Path) -> Result<Self> {
+        MachineInstallation::reject_existing(dir)?;
+        let created = !dir.exists();
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+            .with_context(|| format!("cannot create {}; are you root?", dir.display()))?;
+        let lock = lock::lock_data_dir(dir)?;
+        let (leftovers, unknown) = (leftovers(dir)?, cleanup::list_entries(dir)?.unknown);
+        let unexpected = (unknown.first().filter(|_| !dir.join(cleanup::FORMER_DATA_DIR_MARKER).exists()))
+            .or(leftovers.first().filter(|_| !dir.join(DRAFT_MARKER).exists()));
+        if let Some(name) = unexpected {
+            return Err(DataDirError::NotEmpty { dir: dir.to_owned(), entry: name.clone() }.into());
+        }
+        for name in leftovers {
+            cleanup::remove_entry(dir, &name).context("cannot clean up after an interrupted command")?;
+        }
+        let started =
+            File::create(dir.join(DRAFT_MARKER)).and_then(|mark| mark.sync_all()).and_then(|()| sync_dir(dir));
+        started.with_context(|| format!("cannot write to {}; are you root?", dir.display()))?;
+        Ok(Self { _lock: lock, dir: dir.to_owned(), created, committed: false })
+    }
+
+    /// Marks the data directory as complete, so that its contents are not removed on drop.
+    pub fn commit(mut self) {
+        self.committed = true;
+        let _ = std::fs::remove_file(self.dir.join(DRAFT_MARKER));
+        // The nonce is used up: a later join counts as a new machine.
+        let _ = std::fs::remove_file(self.dir.join(JOIN_NONCE_FILE));
+    }
+
+    /// Returns the random nonce by which the masters recognize a retried join from this machine. It stays the same
+    /// until a join succeeds.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn nonce(&self) -> Result<String> {
+        load_or_create_nonce(&self.dir)
+    }
+
+    /// Removes the created files except the nonce, because the join may have succeeded on the master and must be
+    /// retried.
+    pub fn keep_nonce(mut self) {
+        self.created = false;
+    }
+}
+
+impl Drop for PendingDataDir {
+    fn drop(&mut self) {
+        if self.committed {
+            return;
+        }
+        // Best effort: the error that led here is what the user must see.
+        if self.created {
+            let _ = cleanup::empty_data_dir(&self.dir, false);
+            return;
+        }
+        for name in leftovers(&self.dir).unwrap_or_default() {
+            let _ = cleanup::remove_entry(&self.dir, &name);
+        }
+        let _ = std::fs::remove_file(self.dir.join(DRAFT_MARKER));
+    }
+}
+
+/// Returns the entries that hactl has created in a data directory, except those that may exist before the first start:
+/// a local cluster's process log and record, the lock, the markers and the join nonce.
+fn leftovers(dir: &Path) -> Result<Vec<String>> {
+    let allowed = ["hactl.log", "process.json", "lock", DRAFT_MARKER, JOIN_NONCE_FILE, cleanup::FORMER_DATA_DIR_MARKER];
+    let mut names = cleanup::list_entries(dir)?.owned;
+    names.retain(|name| !allowed.contains(&name.as_str()));
+    Ok(names)
+}
+
+fn sync_dir(dir: &Path) -> std::io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+/// Returns the join nonce stored in `dir`, and generates it first if there is none.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn load_or_create_nonce(dir: &Path) -> Result<String> {
+    let path = dir.join(JOIN_NONCE_FILE);
+    if let Ok(text) = std::fs::read_to_string(&path)
+        && !text.is_empty()
+    {
+        return Ok(text);
+    }
+    let fresh = rpc::pki::encryption::FileEncryptionKey::generate().context("cannot generate a join nonce")?.to_hex();
+    write_private(&path, fresh.as_bytes())?;
+    Ok(fresh)
+}
+
+/// Atomically writes a file that only its owner can read.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
+    let pending = path.with_extension("new");
+    let write = || -> std::io::Result<()> {
+        let mut file =
+            std::fs::OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&pending)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        std::fs::rename(&pending, path)
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_uncommitted_data_dir_is_removed() {
+        let dir = tempfile::tempdir().expect("dir");
+        let data = dir.path().join("data");
+        let pending = PendingDataDir::begin(&data).expect("begin");
+        std::fs::create_dir(data.join("pki")).expect("pki");
+        drop(pending);
+        assert!(!data.exists());
+    }
+
+    #[test]
+    fn only_leftovers_of_an_interrupted_command_are_removed() {
+        let dir = tempfile::tempdir().expect("dir");
+        let mut pending = PendingDataDir::begin(dir.path()).expect("begin");
+        let nonce = pending.nonce().expect("nonce");
+        std::fs::create_dir(dir.path().join("pki")).expect("pki");
+        std::fs::write(dir.path().join("hactl.log"), "said").expect("write");
+        // Simulate a kill: the lock is released and all files remain.
+        pending.committed = true;
+        drop(pending);
+        let again = PendingDataDir::begin(dir.path()).expect("begin again");
+        assert!(!dir.path().join("pki").exists() && dir.path().join("hactl.log").exists());
+        assert_eq!(again.nonce().expect("nonce"), nonce, "the masters recognise it");
+        again.commit();
+        assert!(!dir.path().join(DRAFT_MARKER).exists());
+    }
+
+    #[test]
+    fn files_kept_by_leave_survive_a_failed_or_interrupted_join() {
+        let dir = tempfile::tempdir().expect("dir");
+        let kept = ["volumes/pvc-1", "backups"].map(|name| dir.path().join(name));
+        kept.iter().for_each(|path| std::fs::create_dir_all(path).expect("directory"));
+        cleanup::empty_data_dir(dir.path(), false).expect("left");
+        for is_killed in [true, false] {
+            let mut pending = PendingDataDir::begin(dir.path()).expect("begin");
+            std::fs::create_dir(dir.path().join("pki")).expect("pki");
+            pending.committed = is_killed;
+        }
+        assert!(kept.iter().all(|path| path.exists()) && !dir.path().join("pki").exists());
+    }
+
+    #[test]
+    fn a_used_or_foreign_directory_is_rejected() {
+        let dir = tempfile::tempdir().expect("dir");
+        std::fs::write(dir.path().join("letters.txt"), "dear").expect("write");
+        let error = PendingDataDir::begin(dir.path()).err().expect("refused").to_string();
+        assert!(error.contains("letters.txt"), "{error}");
+        std::fs::remove_file(dir.path().join("letters.txt")).expect("remove");
+        let installation = MachineInstallation {
+            cluster_id: "c1".into(),
+            epoch: 1,
+            name: "m".into(),
+            master: None,
+            node: None,
+            settings: BTreeMap::new(),
+        };
+        installation.save(dir.path()).expect("save");
+        let error = PendingDataDir::begin(dir.path()).err().expect("refused").to_string();
+        assert!(error.contains("belongs to cluster c1"), "{error}");
+    }
+}

@@ -1,0 +1,63 @@
+//! The set-up of a long-running hactl process: logging, signals, the limit on open files, and memory.
+
+pub mod memory;
+
+use std::io::IsTerminal;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio_util::sync::CancellationToken;
+
+use crate::error::{Context, Result};
+use crate::settings::Settings;
+use crate::settings::units::LoggingFormat;
+
+/// Returns whether stderr is a terminal that supports ANSI escape sequences.
+pub fn stderr_supports_ansi() -> bool {
+    std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
+}
+
+/// Raises the soft limit on open files to the hard limit. A shell's default of 1,024 would let idle connections starve
+/// all roles.
+///
+/// # Errors
+/// Fails if the kernel rejects the limit.
+pub fn raise_open_file_limit() -> Result<()> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).context("cannot raise the limit of open files")
+}
+
+/// Cancels `shutdown` on the first SIGTERM or SIGINT, and exits the process immediately on the second.
+///
+/// # Errors
+/// Fails if the signal handlers cannot be installed.
+pub fn cancel_on_signal(shutdown: CancellationToken) -> Result<()> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let mut terminate = signal(SignalKind::terminate()).context("cannot listen for signals")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for signals")?;
+    tokio::spawn(async move {
+        tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+        shutdown.cancel();
+        tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+        std::process::exit(130);
+    });
+    Ok(())
+}
+
+/// Sends log lines to stderr, filtered and formatted as the settings say.
+pub(crate) fn init_logging(settings: &Settings) -> Result<()> {
+    let filter = &settings.log;
+    let filter = tracing_subscriber::EnvFilter::try_new(filter)
+        .with_context(|| format!("log = {filter:?} is not a valid filter; use for example `info,consensus=debug`"))?;
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(std::io::stderr)
+        .with_ansi(stderr_supports_ansi() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()));
+    // A line that cannot be written (full disk, closed pipe) is lost. Reporting that to stderr would panic in the
+    // caller.
+    let builder = builder.log_internal_errors(false);
+    let set = match settings.logging_format {
+        LoggingFormat::Json => builder.json().try_init(),
+        LoggingFormat::Text => builder.try_init(),
+    };
+    set.context("cannot set up logging")
+}

@@ -1,0 +1,205 @@
+//! Runs the roles recorded in a data directory until a signal arrives. This is the process that systemd, Docker
+//! Compose, tests and `hactl local` start as `hactl run`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::future::LocalBoxFuture;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::advertise::AddressWatcher;
+use crate::config::{cloud_settings, master_config, node_config, proxy_config, virtual_api};
+use crate::error::{Context, DataDirError, Error, Result};
+use crate::installation::{MachineInstallation, NodeRole};
+use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
+use crate::process::{cancel_on_signal, init_logging, memory, raise_open_file_limit};
+use crate::settings::SettingFlags;
+use crate::{cleanup, docker_host};
+
+/// Environment variable that names a deliberate bug to enable, in builds that contain them (`state::mutants`). Used to
+/// verify that the chaos checkers detect the bug.
+const MUTANT_ENV: &str = "HACTL_MUTANT";
+
+/// Runs every role of the installation until a signal arrives. If one role exits, all others are stopped.
+///
+/// Shutdown is ordered: the kubelet announces the restart, then the master and the proxy drain, and the heartbeat stops
+/// last. `commit` is the git commit that a master reports as its build.
+///
+/// # Errors
+/// Fails if a setting is invalid, the data directory is locked or needs repair, or a role fails.
+pub fn run<'a>(
+    data_dir: &'a Path,
+    installation: &'a MachineInstallation,
+    flags: &'a SettingFlags,
+    commit: &'a str,
+) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(run_roles(data_dir, installation, flags, commit))
+}
+
+async fn run_roles(
+    data_dir: &Path,
+    installation: &MachineInstallation,
+    flags: &SettingFlags,
+    commit: &str,
+) -> Result<()> {
+    let settings = flags.resolve(&installation.settings)?;
+    init_logging(&settings)?;
+    if let Some(warning) = installation.node.as_ref().and_then(|_| docker_host::mismatch_warning(&settings)) {
+        tracing::warn!("{warning}");
+    }
+    if state::mutants::ARE_PLANTED
+        && let Ok(name) = std::env::var(MUTANT_ENV)
+    {
+        state::mutants::choose(&name);
+        tracing::warn!(name, "a deliberate bug is enabled for testing");
+    }
+    raise_open_file_limit()?;
+    let _lock = lock_data_dir(data_dir)?;
+    reject_interrupted_restore(data_dir)?;
+    if master::membership::epoch::is_recovery_interrupted(data_dir) {
+        return Err(DataDirError::RecoveryInterrupted(data_dir.to_owned()).into());
+    }
+    let [signalled, shutdown, stop_kubelet] = std::array::from_fn(|_| CancellationToken::new());
+    cancel_on_signal(signalled.clone())?;
+    let (mut roles, mut kubelet) = (JoinSet::new(), JoinSet::new());
+    let restart = kubelet::RestartAnnouncement::default();
+    let addresses = AddressWatcher::new(data_dir, installation, &settings);
+    if let Some(role) = &installation.master {
+        let mut config = master_config(data_dir, installation, role, &settings)?;
+        config.commit = commit.to_owned();
+        config.address = addresses.master.clone();
+        let virtual_ip = virtual_api(&settings).map(|address| (address, settings.listen_api));
+        roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
+    }
+    if let Some(role) = &installation.node {
+        let link = std::sync::Arc::<rpc::link::KubeletProxyLink>::default();
+        let config =
+            kubelet::Config { proxy: Some(link.clone()), ..node_config(data_dir, installation, role, &settings) };
+        if let Some(cloud) = cloud_settings(&settings)? {
+            tokio::spawn(cloud::agent::run(cloud.provider, config.interrupted.clone()));
+        }
+        let config = kubelet::Config { pinned_masters: addresses.pinned_masters.clone(), ..config };
+        // Install the metrics recorder, so that metrics are recorded from here on.
+        master::render_metrics();
+        let proxy = proxy::run(proxy_config(data_dir, installation, role), link, shutdown.clone());
+        roles.spawn(async move { proxy.await.context("the proxy stopped") });
+        let (config, stop) = (kubelet::Config { restart: restart.clone(), ..config }, stop_kubelet.clone());
+        kubelet.spawn(async move { kubelet::run(config, stop).await.context("the node stopped") });
+    }
+    if roles.is_empty() {
+        return Err(DataDirError::NoRole(data_dir.to_owned()).into());
+    }
+    tracing::info!(name = installation.name, cluster = installation.cluster_id, "started");
+    tokio::spawn(memory::release_code_pages());
+    tokio::spawn(signalled.clone().run_until_cancelled_owned(addresses.run()));
+    let result = tokio::select! {
+        () = signalled.cancelled() => Ok(()),
+        Some(ended) = roles.join_next() => ended_early(ended),
+        Some(ended) = kubelet.join_next() => ended_early(ended),
+    };
+    if !kubelet.is_empty() {
+        match restart.announce().await {
+            true => tracing::info!("announced a restart to the masters; pods keep running"),
+            false => tracing::warn!(
+                "no master acknowledged the restart; pods keep running, but fencing leases are not extended"
+            ),
+        }
+    }
+    shutdown.cancel();
+    let result = result.and(drain(roles, DRAIN_TIMEOUT).await);
+    stop_kubelet.cancel();
+    result.and(drain(kubelet, KUBELET_STOP_TIMEOUT).await)
+}
+
+/// Returns the error for a role that exited before shutdown was requested.
+fn ended_early(ended: Result<Result<()>, tokio::task::JoinError>) -> Result<()> {
+    flatten_join_result(ended)?;
+    Err(Error::RoleExited)
+}
+
+/// Waits for the tasks and returns their first error. Tasks that still run after `timeout` are aborted.
+async fn drain(mut tasks: JoinSet<Result<()>>, timeout: Duration) -> Result<()> {
+    let (mut result, deadline) = (Ok(()), tokio::time::Instant::now() + timeout);
+    while let Ok(Some(ended)) = tokio::time::timeout_at(deadline, tasks.join_next()).await {
+        result = result.and(flatten_join_result(ended));
+    }
+    result
+}
+
+/// Runs the master, and holds `virtual_ip` (the address, and where the API listens) for as long as it runs.
+///
+/// If the master needs to be replaced and the machine `has_node`, the process keeps running: pods must not depend on
+/// the local master.
+async fn run_master(
+    config: master::Config,
+    virtual_ip: Option<(std::net::SocketAddrV4, std::net::SocketAddr)>,
+    has_node: bool,
+    shutdown: CancellationToken,
+) -> Result<()> {
+    let stop = shutdown.child_token();
+    let (cluster, ready) = (config.cluster_id.clone(), config.ready.subscribe());
+    let virtual_ip_holder = async {
+        let Some((address, api)) = virtual_ip else { return Ok(()) };
+        let _stop_master = stop.clone().drop_guard();
+        proxy::hold_virtual_ip(&cluster, address, api, ready, stop.clone()).await
+    };
+    let ran = async {
+        let _release_virtual_ip = stop.clone().drop_guard();
+        master::run(config, stop.clone()).await
+    };
+    let (virtual_ip_holder, ran) = tokio::join!(virtual_ip_holder, ran);
+    virtual_ip_holder.context("failed to assign virtual-ip")?;
+    match ran {
+        Err(error) if has_node && error.needs_replacement() => {
+            tracing::error!("the master stopped, and the node keeps running: {error}");
+            shutdown.cancelled().await;
+            Ok(())
+        }
+        ran => ran.context("the master stopped"),
+    }
+}
+
+/// Checks that no snapshot restore was interrupted in this data directory.
+///
+/// # Errors
+/// Fails if `hactl cluster snapshot restore` began to replace the database and did not finish.
+pub fn reject_interrupted_restore(data_dir: &Path) -> Result<()> {
+    if data_dir.join(cleanup::RESTORE_MARKER).exists() {
+        return Err(DataDirError::RestoreInterrupted(data_dir.to_owned()).into());
+    }
+    Ok(())
+}
+
+fn flatten_join_result(ended: Result<Result<()>, tokio::task::JoinError>) -> Result<()> {
+    match ended {
+        Ok(result) => result,
+        Err(panic) => Err(panic).context("a role panicked; this is a bug in hactl, please report it with the log"),
+    }
+}
+
+/// Runs the dataplane process of a node, which serves DNS and Ingress while `hactl run` restarts, until it is replaced
+/// or stopped.
+///
+/// # Errors
+/// Fails if the node's proxy did not start this process, or one of its tasks panics.
+pub fn run_dataplane(data_dir: PathBuf) -> LocalBoxFuture<'static, Result<(), proxy::Error>> {
+    tokio::spawn(memory::release_code_pages());
+    proxy::dataplane::run(data_dir)
+}
+
+/// Removes the nftables rules and routes of a stopped node from this machine.
+///
+/// # Errors
+/// Fails if a setting is invalid, or the kernel rejects a change.
+pub fn remove_network<'a>(
+    data_dir: &'a Path,
+    installation: &'a MachineInstallation,
+    role: &'a NodeRole,
+) -> LocalBoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let pods = installation.resolve_settings()?.cluster_cidr.into();
+        let config = proxy_config(data_dir, installation, role);
+        proxy::teardown(&config, pods).await.context("cannot remove the node's rules and routes")
+    })
+}

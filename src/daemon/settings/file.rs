@@ -1,0 +1,85 @@
+//! Reads the settings file, a flat YAML mapping of settings to values.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde_yaml::Value;
+
+use super::catalog::{definitions, find};
+use super::error::SettingsError;
+
+/// Path of the settings file when `--config` is not given.
+pub const DEFAULT_CONFIG_FILE: &str = "/etc/hactl/hactl.yaml";
+
+/// The unparsed value of a setting.
+#[derive(Clone, Debug)]
+pub(super) struct SettingValue {
+    pub text: String,
+    /// The flag, the variable or the `file:line` that set the value.
+    pub origin: String,
+}
+
+/// Unparsed values by the current names of their settings.
+pub(super) type SettingValues = BTreeMap<&'static str, SettingValue>;
+
+/// Adds a value to one level of precedence. Fails if another name of the same setting has given it another value.
+pub(super) fn insert_once(
+    values: &mut SettingValues,
+    name: &'static str,
+    value: SettingValue,
+) -> Result<(), SettingsError> {
+    match values.insert(name, value.clone()) {
+        Some(other) if other.text != value.text => {
+            Err(SettingsError::Ambiguous { origin: value.origin, other: other.origin, name })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Reads the file at `path`, or else the default file if it exists.
+pub(super) fn read(path: Option<&Path>) -> Result<SettingValues, SettingsError> {
+    let default = || Some(Path::new(DEFAULT_CONFIG_FILE)).filter(|path| path.exists());
+    let Some(path) = path.or_else(default) else { return Ok(SettingValues::new()) };
+    let text =
+        std::fs::read_to_string(path).map_err(|source| SettingsError::Unreadable { path: path.to_owned(), source })?;
+    parse(&text, &path.display().to_string())
+}
+
+fn parse(text: &str, file: &str) -> Result<SettingValues, SettingsError> {
+    let mapping: Option<BTreeMap<String, Value>> =
+        serde_yaml::from_str(text).map_err(|source| SettingsError::Malformed { file: file.to_owned(), source })?;
+    let mut values = SettingValues::new();
+    for (name, value) in mapping.unwrap_or_default() {
+        let has_key = |line: &str| line.split(':').next().is_some_and(|key| key.trim_matches([' ', '"', '\'']) == name);
+        let origin = format!("{file}:{}", text.lines().position(has_key).map_or(1, |index| index + 1));
+        let Some(setting) = find(&name) else {
+            return Err(SettingsError::Unknown { origin, similar: similar_name(&name), name });
+        };
+        let text = match value {
+            Value::String(text) => text,
+            Value::Number(number) => number.to_string(),
+            Value::Bool(flag) => flag.to_string(),
+            Value::Sequence(items) if setting.is_list => {
+                let items: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
+                let Some(items) = items else {
+                    return Err(SettingsError::WrongShape { origin, name, expected: "a list of strings" });
+                };
+                items.join(",")
+            }
+            _ => return Err(SettingsError::WrongShape { origin, name, expected: "one value" }),
+        };
+        insert_once(&mut values, setting.name, SettingValue { text, origin })?;
+    }
+    Ok(values)
+}
+
+/// Returns the name of a setting that `unknown` may be a misspelling of.
+fn similar_name(unknown: &str) -> Option<&'static str> {
+    let letters = |name: &str| -> String { name.to_lowercase().chars().filter(char::is_ascii_alphanumeric).collect() };
+    let wanted = letters(unknown);
+    let all = definitions().iter().flat_map(|setting| setting.names.iter().map(move |name| (setting.name, name.key)));
+    all.map(|(name, key)| (name, letters(key)))
+        .filter(|(_, known)| known.starts_with(&wanted) || wanted.starts_with(known))
+        .min_by_key(|(_, known)| known.len().abs_diff(wanted.len()))
+        .map(|(name, _)| name)
+}

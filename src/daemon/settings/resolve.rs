@@ -1,0 +1,242 @@
+//! Collects settings from flags and environment variables, merges them with the other sources, and validates the
+//! result.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+use super::catalog::{self, SettingDefinition, definitions, find};
+use super::error::SettingsError;
+use super::fields::Settings;
+use super::file::{self, DEFAULT_CONFIG_FILE, SettingValue, SettingValues};
+use super::units::InvalidValue;
+use crate::setting;
+
+/// Footer of `--help` that points to the hidden settings.
+const HELP_FOOTER: &str = "Every other setting is a flag too: `hactl settings` lists them with their defaults.";
+
+/// The settings given as flags or environment variables, and `--config`, for `#[command(flatten)]`. The values are not
+/// validated until [`resolve`](Self::resolve) is called.
+#[derive(Clone, Debug, Default)]
+pub struct SettingFlags {
+    config: Option<PathBuf>,
+    given: SettingValues,
+}
+
+impl clap::Args for SettingFlags {
+    fn augment_args(command: Command) -> Command {
+        let config = Arg::new("config")
+            .long("config")
+            .value_name("FILE")
+            .help_heading("Settings")
+            .help(format!("The settings file [default: {DEFAULT_CONFIG_FILE} where it exists]"));
+        let mut command = command.arg(config).after_help(HELP_FOOTER);
+        for setting in definitions() {
+            let default = setting.default.map(|default| format!(" [default: {default}]")).unwrap_or_default();
+            // An alias is an argument of its own, because an argument can have only one environment variable.
+            for name in &setting.names {
+                let arg = Arg::new(name.key)
+                    .long(name.key)
+                    .env(name.variable.as_str())
+                    .hide_env(true)
+                    .action(if setting.is_list { ArgAction::Append } else { ArgAction::Set })
+                    .value_name(setting.value_name)
+                    .help_heading("Settings")
+                    .hide(!setting.is_common || name.key != setting.name)
+                    .help(format!("{}{default}", setting.help));
+                command = command.arg(arg);
+            }
+        }
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for SettingFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let (mut variables, mut flags) = (SettingValues::new(), SettingValues::new());
+        for setting in definitions() {
+            for name in &setting.names {
+                let Some(values) = matches.get_many::<String>(name.key) else { continue };
+                let text = Vec::from_iter(values.map(String::as_str)).join(",");
+                let (level, origin) = match matches.value_source(name.key) {
+                    Some(ValueSource::EnvVariable) => (&mut variables, name.variable.clone()),
+                    _ => (&mut flags, format!("--{}", name.key)),
+                };
+                file::insert_once(level, setting.name, SettingValue { text, origin })
+                    .map_err(|error| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, error))?;
+            }
+        }
+        variables.extend(flags);
+        Ok(Self { config: matches.get_one::<String>("config").map(PathBuf::from), given: variables })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl SettingFlags {
+    /// Returns the given values by their stored names, as `init` and `join` record them in the data directory.
+    pub fn given(&self) -> BTreeMap<String, String> {
+        let entry = |setting: &SettingDefinition| {
+            Some((setting.stored_name.to_owned(), self.given.get(setting.name)?.text.clone()))
+        };
+        definitions().iter().filter_map(entry).collect()
+    }
+
+    /// Returns whether a flag or an environment variable sets this setting.
+    pub fn is_given(&self, setting: &SettingDefinition) -> bool {
+        self.given.contains_key(setting.name)
+    }
+
+    /// Sets a flag as if the user had passed it.
+    pub fn set(&mut self, setting: &SettingDefinition, value: impl Into<String>) {
+        self.given.insert(setting.name, SettingValue { text: value.into(), origin: format!("--{}", setting.name) });
+    }
+
+    /// Adds the settings that a snapshot has `saved`, except those that are given. Skips settings of a newer version.
+    ///
+    /// # Errors
+    /// Fails if a given value differs from that of an immutable setting in the snapshot.
+    pub fn add_from_snapshot(&mut self, saved: &BTreeMap<String, String>) -> Result<(), SettingsError> {
+        for (setting, fixed) in saved.iter().filter_map(|(name, value)| Some((find(name)?, value))) {
+            match self.given.get(setting.name) {
+                Some(given) if setting.is_immutable && given.text != *fixed => {
+                    let (value, fixed) = (given.text.clone(), fixed.clone());
+                    return Err(SettingsError::ImmutableInSnapshot { name: setting.name, value, fixed });
+                }
+                Some(_) => {}
+                None => self.set(setting, fixed),
+            }
+        }
+        Ok(())
+    }
+
+    /// Merges the flags, the environment variables, the settings file, the `recorded` values and the defaults, and
+    /// validates the result.
+    ///
+    /// # Errors
+    /// Fails with the origin of the first setting that is unknown, invalid, or different from the value that `init`
+    /// fixed.
+    pub fn resolve(&self, recorded: &BTreeMap<String, String>) -> Result<ResolvedSettings, SettingsError> {
+        let mut explicit = SettingValues::new();
+        for (name, text) in recorded {
+            // Ignoring a setting of a newer version could change what the machine does.
+            let setting = find(name).ok_or_else(|| SettingsError::RecordedByNewerVersion(name.clone()))?;
+            let origin = "hactl.json in the data dir".to_owned();
+            explicit.insert(setting.name, SettingValue { text: text.clone(), origin });
+        }
+        explicit.extend(file::read(self.config.as_deref())?);
+        explicit.extend(self.given.clone());
+        let settings = ResolvedSettings { values: parse(&explicit)?, explicit };
+        settings.check_constraints()?;
+        settings.check_immutable(recorded)?;
+        Ok(settings)
+    }
+}
+
+/// Parses all values. Each is first parsed alone, so that an error can name its origin.
+fn parse(explicit: &SettingValues) -> Result<Settings, SettingsError> {
+    for (&name, SettingValue { text, origin }) in explicit {
+        let Err(error) = catalog::parse(&[(name, text.as_str())]) else { continue };
+        let invalid = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<InvalidValue>());
+        return Err(match invalid.cloned() {
+            Some(invalid) => SettingsError::Invalid { origin: origin.clone(), name, value: text.clone(), invalid },
+            None => error.into(),
+        });
+    }
+    Ok(catalog::parse(&Vec::from_iter(explicit.iter().map(|(name, value)| (*name, value.text.as_str()))))?)
+}
+
+/// The validated [`Settings`] of a machine, to which it dereferences, with the origin of each value.
+#[derive(Clone, Debug)]
+pub struct ResolvedSettings {
+    values: Settings,
+    /// The values that do not come from a default.
+    explicit: SettingValues,
+}
+
+impl std::ops::Deref for ResolvedSettings {
+    type Target = Settings;
+
+    fn deref(&self) -> &Settings {
+        &self.values
+    }
+}
+
+impl ResolvedSettings {
+    fn check_constraints(&self) -> Result<(), SettingsError> {
+        self.require(
+            self.raft_election_timeout_min <= self.raft_election_timeout_max,
+            setting!(raft_election_timeout_min),
+            "is above raft-election-timeout-max; make it smaller",
+        )?;
+        self.require(
+            self.image_gc_low_threshold <= self.image_gc_high_threshold,
+            setting!(image_gc_low_threshold),
+            "is above image-gc-high-threshold; make it smaller",
+        )?;
+        self.require(
+            self.snapshot_interval.is_none() || self.snapshot_dir.is_some(),
+            setting!(snapshot_interval),
+            "needs snapshot-dir, such as /var/backups/hactl",
+        )?;
+        self.require(self.snapshot_retention > 0, setting!(snapshot_retention), "must be at least 1")?;
+        self.require(
+            self.raft_heartbeat_interval.saturating_mul(2) <= self.raft_election_timeout_min,
+            setting!(raft_heartbeat_interval),
+            "must be at most half of raft-election-timeout-min, or leadership changes needlessly",
+        )
+    }
+
+    /// Checks a constraint on a setting. `rule` continues a sentence that starts with the setting's name.
+    ///
+    /// # Errors
+    /// Fails with the origin of the setting unless the constraint `holds`.
+    pub fn require(&self, holds: bool, setting: &SettingDefinition, rule: &str) -> Result<(), SettingsError> {
+        if holds {
+            return Ok(());
+        }
+        let origin = self.explicit.get(setting.name).map_or("the default", |value| value.origin.as_str());
+        Err(SettingsError::Constraint { origin: origin.to_owned(), rule: format!("{} {rule}", setting.name) })
+    }
+
+    /// Checks that no immutable setting is set to a value other than the one that `init` `fixed`. A default never
+    /// conflicts.
+    ///
+    /// # Errors
+    /// Fails with the origin of the conflicting value.
+    pub fn check_immutable(&self, fixed: &BTreeMap<String, String>) -> Result<(), SettingsError> {
+        for (name, fixed) in fixed {
+            if let Some(setting) = find(name).filter(|setting| setting.is_immutable)
+                && let Some(SettingValue { text, origin }) = self.explicit.get(setting.name)
+                && text != fixed
+            {
+                let (origin, value, fixed) = (origin.clone(), text.clone(), fixed.clone());
+                return Err(SettingsError::Immutable { origin, name: setting.name, value, fixed });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the values of the settings that `init` fixes, by their stored names.
+    pub fn immutable_values(&self) -> BTreeMap<String, String> {
+        let entry = |setting: &SettingDefinition| {
+            let text = self.explicit.get(setting.name).map(|value| value.text.as_str()).or(setting.default)?;
+            Some((setting.stored_name.to_owned(), text.to_owned()))
+        };
+        definitions().iter().filter(|setting| setting.is_immutable).filter_map(entry).collect()
+    }
+
+    /// Returns whether no flag, variable, file or recorded value sets this setting.
+    pub fn is_default(&self, setting: &SettingDefinition) -> bool {
+        !self.explicit.contains_key(setting.name)
+    }
+}

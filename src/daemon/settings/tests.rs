@@ -1,0 +1,154 @@
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::{Args, FromArgMatches};
+
+use super::*;
+use crate::{format_error_chain, setting};
+
+/// Names that existing files, units and data directories use. None of them may ever stop working.
+const ALIASES: &str = "\
+    log-format service-cidr node-silence eviction-after eviction-nodes heartbeat election-min election-max disk-slow \
+    history snapshot-every snapshot-keep certificate-life certificate-grace kubeconfig-life issuer-life audit-file \
+    audit-size audit-keep api-requests api-requests-per-user api-requests-system api-logs api-logs-per-user \
+    api-streams api-handshake-time api-header-time api-idle api-stalled node-pods reserved-cpu reserved-memory \
+    static-pods shutdown-grace image-gc-high image-gc-low image-gc-age pressure-memory pressure-disk pressure-pids \
+    pressure-hold";
+
+fn command() -> clap::Command {
+    SettingFlags::augment_args(clap::Command::new("hactl").no_binary_name(true))
+}
+
+fn flags(arguments: &[&str]) -> SettingFlags {
+    SettingFlags::from_arg_matches(&command().try_get_matches_from(arguments).expect("known flags")).expect("flags")
+}
+
+fn map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}
+
+/// Resolves a settings file with this text together with flags and recorded values.
+fn resolve_all(text: &str, arguments: &[&str], recorded: &[(&str, &str)]) -> Result<ResolvedSettings, SettingsError> {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("hactl.yaml");
+    std::fs::write(&path, text).expect("write");
+    flags(&[arguments, &["--config", path.to_str().expect("text")]].concat()).resolve(&map(recorded))
+}
+
+fn resolve(text: &str) -> Result<ResolvedSettings, SettingsError> {
+    resolve_all(text, &[], &[])
+}
+
+#[test]
+fn every_default_is_valid_and_every_setting_is_described() {
+    let settings = resolve("").expect("defaults");
+    assert_eq!((settings.node_monitor_grace_period, settings.max_pods), (Duration::from_secs(5), 110));
+    assert!(definitions().iter().all(|setting| !setting.help.is_empty() && !setting.section.is_empty()));
+}
+
+#[test]
+fn tls_san_takes_a_list_of_names_and_addresses() {
+    let settings = resolve("tls-san: [API.example.com, '*.example.org', 'fd00::1']").expect("valid");
+    assert_eq!(settings.tls_san, ["api.example.com", "*.example.org", "fd00::1"]);
+    let repeated = resolve_all("", &["--tls-san", "a,b", "--tls-san", "c"], &[]).expect("valid");
+    assert_eq!(repeated.tls_san, ["a", "b", "c"]);
+    for wrong in ["https://api.example.com", "api.example.com:6443", "10.0.0.256", "a,,b"] {
+        assert!(resolve(&format!("tls-san: '{wrong}'")).is_err(), "{wrong}");
+    }
+}
+
+#[test]
+fn errors_in_the_config_file_name_their_line() {
+    for (text, expected) in [
+        ("# first\nheartbeet: 40ms\n", "hactl.yaml:2: unknown setting `heartbeet`"),
+        ("node_cpu: 2\n", "did you mean `node-cpu`?"),
+        ("event-ttl: soon\n", "hactl.yaml:1: event-ttl = \"soon\": it must begin with a number; write for example 5s"),
+        ("\nnode-memory: 12\n", "hactl.yaml:2: node-memory = \"12\": a size needs a unit"),
+        ("api-watches-per-user: 1\napi-watches: x\n", "hactl.yaml:2: api-watches = \"x\""),
+        ("log: ''\n", "hactl.yaml:1: log = \"\": it is empty"),
+        ("logging-format: xml\n", "one of text, json"),
+        ("node-cpu: [1]\n", "hactl.yaml:1: node-cpu must be one value"),
+        ("snapshot-interval: 1h\n", "hactl.yaml:1: snapshot-interval needs snapshot-dir"),
+        ("raft-heartbeat-interval: 90ms\n", "at most half of raft-election-timeout-min"),
+        ("max-pods: 1\nnode-pods: 2\n", "give different values to max-pods"),
+    ] {
+        let error = format_error_chain(&resolve(text).expect_err(text));
+        assert!(error.contains(expected), "{text:?}: {error}");
+    }
+}
+
+#[test]
+fn help_shows_common_flags_and_points_to_the_others() {
+    let help = command().render_long_help().to_string();
+    assert!(help.contains("--docker-host") && help.contains("--service-cluster-ip-range <CIDR>"), "{help}");
+    assert!(!help.contains("--event-ttl") && !help.contains("--service-cidr"), "{help}");
+    assert!(help.ends_with("lists them with their defaults.\n"), "{help}");
+    assert!(flags(&["--event-ttl", "20s"]).is_given(setting!(event_ttl)));
+}
+
+#[test]
+fn immutable_settings_cannot_be_overridden() {
+    let (file, recorded) = ("log: info\nservice-cluster-ip-range: 10.97.0.0/16\n", [("service-cidr", "10.96.0.0/16")]);
+    let error = resolve_all(file, &[], &recorded).expect_err("another value").to_string();
+    assert!(error.contains("hactl.yaml:2: service-cluster-ip-range = 10.97.0.0/16"), "{error}");
+    assert!(error.contains("fixed it at 10.96.0.0/16"), "{error}");
+    resolve_all(file, &["--service-cluster-ip-range=10.96.0.0/16"], &recorded).expect("the same value");
+
+    let other = [("service-cidr", "10.55.0.0/16")];
+    resolve("").expect("defaults").check_immutable(&map(&other)).expect("a default never conflicts");
+    let settings = resolve_all("", &[], &other).expect("recorded");
+    let fixed = map(&[("cluster-cidr", "10.244.0.0/16"), ("pod-network", "auto"), other[0]]);
+    assert_eq!(settings.immutable_values(), fixed);
+    assert!(settings.is_default(setting!(cluster_cidr)) && !settings.is_default(setting!(service_cluster_ip_range)));
+}
+
+#[test]
+fn a_snapshot_provides_the_settings_that_are_not_given() {
+    let saved = map(&[("service-cidr", "10.55.0.0/16"), ("virtual-ip", "192.0.2.1"), ("of-a-newer-version", "1")]);
+    let mut given = flags(&["--virtual-ip=192.0.2.2"]);
+    given.add_from_snapshot(&saved).expect("no conflict");
+    assert_eq!(given.given(), map(&[("service-cidr", "10.55.0.0/16"), ("virtual-ip", "192.0.2.2")]));
+    assert!(flags(&["--service-cluster-ip-range=10.56.0.0/16"]).add_from_snapshot(&saved).is_err());
+}
+
+#[test]
+fn a_flag_overrides_the_file_which_overrides_a_recorded_value() {
+    let pods = |file, arguments: &[&str]| resolve_all(file, arguments, &[("node-pods", "20")]).expect("valid").max_pods;
+    assert_eq!(pods("", &[]), 20);
+    assert_eq!(pods("max-pods: 30", &[]), 30);
+    assert_eq!(pods("max-pods: 30", &["--node-pods=40"]), 40);
+    assert_eq!(pods("node-pods: 30", &["--max-pods=40"]), 40);
+}
+
+#[test]
+fn a_flag_overrides_a_variable_under_either_name() {
+    // A test cannot safely change its environment, so the argument reads a variable that is always set.
+    let path = std::env::var("PATH").expect("PATH is set");
+    for (variable_of, flag) in [("node-pods", "--max-pods=7"), ("max-pods", "--node-pods=7")] {
+        let given = |arguments: &[&str]| {
+            let matches = command().mut_arg(variable_of, |arg| arg.env("PATH")).try_get_matches_from(arguments);
+            SettingFlags::from_arg_matches(&matches.expect("known flags")).expect("flags").given()
+        };
+        assert_eq!(given(&[]), map(&[("node-pods", path.as_str())]));
+        assert_eq!(given(&[flag]), map(&[("node-pods", "7")]));
+    }
+}
+
+#[test]
+fn an_alias_is_a_flag_a_variable_a_key_and_the_stored_name() {
+    let command = command();
+    for alias in ALIASES.split_whitespace() {
+        let setting = find(alias).expect(alias);
+        assert_ne!(setting.name, alias);
+        for key in [alias, setting.name] {
+            let arg = command.get_arguments().find(|arg| arg.get_long() == Some(key)).expect(key);
+            let variable = format!("HACTL_{}", key.to_uppercase().replace('-', "_"));
+            assert_eq!(arg.get_env().and_then(|name| name.to_str()), Some(variable.as_str()));
+            assert!(arg.is_hide_set() || key != alias, "{alias} is hidden");
+            assert_eq!(flags(&[&format!("--{key}=1")]).given(), map(&[(alias, "1")]));
+        }
+        // The file's key reaches the field's parser, which rejects the empty value.
+        let error = resolve(&format!("{alias}: ''")).expect_err(alias).to_string();
+        assert!(error.contains(&format!("hactl.yaml:1: {} = \"\"", setting.name)), "{error}");
+    }
+}

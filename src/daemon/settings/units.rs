@@ -1,0 +1,246 @@
+//! The parsers for the values of settings: durations, sizes, CPU amounts, addresses and names.
+//!
+//! Each parser fails with an [`InvalidValue`] if the text does not have the form that its comment describes.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use control::network::{DnsForwarders, Ipv4Ranges};
+use ipnet::Ipv4Net;
+use objects::names;
+
+/// The error for a text that is not a valid value of a setting or flag.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct InvalidValue {
+    /// What is wrong with the text.
+    pub reason: String,
+    /// A valid value of the same type.
+    pub example: &'static str,
+}
+
+fn invalid(reason: impl ToString, example: &'static str) -> InvalidValue {
+    InvalidValue { reason: reason.to_string(), example }
+}
+
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoggingFormat {
+    /// One line of text per event.
+    Text,
+    /// One JSON object per event.
+    Json,
+}
+
+/// Parses `text` or `json`.
+pub(super) fn logging_format(text: &str) -> Result<LoggingFormat, InvalidValue> {
+    Ok(if one_of(text, &["text", "json"])? == "json" { LoggingFormat::Json } else { LoggingFormat::Text })
+}
+
+/// Parses the name of a pod network mode.
+pub(super) fn pod_network(text: &str) -> Result<String, InvalidValue> {
+    one_of(text, &["auto", "routes", "vxlan", "wireguard", "cloud", "none"])
+}
+
+/// Parses the name of a cloud provider, or `none`.
+pub(super) fn cloud_provider(text: &str) -> Result<String, InvalidValue> {
+    one_of(text, &Vec::from_iter(std::iter::once("none").chain(cloud::providers::names())))
+}
+
+fn one_of(text: &str, words: &[&'static str]) -> Result<String, InvalidValue> {
+    if !words.contains(&text) {
+        return Err(invalid(format!("it must be one of {}", words.join(", ")), words[0]));
+    }
+    Ok(text.to_owned())
+}
+
+/// Accepts any text that is not empty.
+pub(super) fn text(text: &str) -> Result<String, InvalidValue> {
+    if text.is_empty() { Err(invalid("it is empty", "info")) } else { Ok(text.to_owned()) }
+}
+
+/// Accepts any path that is not empty.
+pub(super) fn path(text: &str) -> Result<PathBuf, InvalidValue> {
+    if text.is_empty() { Err(invalid("it is empty", "/srv/hactl")) } else { Ok(text.into()) }
+}
+
+/// Parses a whole number that fits into `T`.
+pub(super) fn count<T: FromStr>(text: &str) -> Result<T, InvalidValue> {
+    text.parse().map_err(|_| invalid("it must be a whole number", "110"))
+}
+
+/// Parses a socket address, such as `0.0.0.0:6443`.
+pub(super) fn socket_address(text: &str) -> Result<SocketAddr, InvalidValue> {
+    text.parse().map_err(|_| invalid("it must be an address and a port", "0.0.0.0:6443"))
+}
+
+/// Parses an IPv4 address.
+pub(super) fn ip(text: &str) -> Result<Ipv4Addr, InvalidValue> {
+    text.parse().map_err(|_| invalid("it must be an IPv4 address", "192.0.2.5"))
+}
+
+/// Parses IPv4 address ranges, such as `192.0.2.10-20,192.0.2.64/28`.
+pub(super) fn ranges(text: &str) -> Result<Ipv4Ranges, InvalidValue> {
+    text.parse::<Ipv4Ranges>().map_err(|reason| invalid(reason, "192.0.2.10-20"))
+}
+
+/// Parses upstream DNS servers with optional stub domains.
+pub(super) fn forwarders(text: &str) -> Result<DnsForwarders, InvalidValue> {
+    text.parse::<DnsForwarders>().map_err(|reason| invalid(reason, "corp.example=10.0.0.53,9.9.9.9"))
+}
+
+/// Parses the value of a Kubernetes label.
+pub(super) fn label_value(text: &str) -> Result<String, InvalidValue> {
+    names::label_value(text).pop().map_or(Ok(text.to_owned()), |reason| Err(invalid(reason, "west-1")))
+}
+
+/// Parses comma-separated `name=value` labels, and rejects those that a node may not set on itself.
+pub(super) fn labels(text: &str) -> Result<BTreeMap<String, String>, InvalidValue> {
+    const EXAMPLE: &str = "disk=ssd,rack=7";
+    let label = |pair: &str| {
+        let (name, value) =
+            pair.trim().split_once('=').ok_or_else(|| invalid(format!("{pair:?} is not name=value"), EXAMPLE))?;
+        if !names::is_kubelet_label(name) {
+            return Err(invalid(format!("no node may set {name} on itself, `kubectl label node` does"), EXAMPLE));
+        }
+        let reason = names::qualified_name(name).pop().or_else(|| names::label_value(value).pop());
+        reason.map_or(Ok((name.to_owned(), value.to_owned())), |reason| Err(invalid(reason, EXAMPLE)))
+    };
+    text.split(',').map(label).collect()
+}
+
+/// Parses an IP address, or a DNS name that may start with `*.`. Names are returned in lower case.
+pub(super) fn host(text: &str) -> Result<String, InvalidValue> {
+    let host = text.trim().to_ascii_lowercase();
+    let name = host.strip_prefix("*.").unwrap_or(&host);
+    // A mistyped address such as 10.0.0.256 has the form of a DNS name.
+    let is_numeric = name.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
+    if host.parse::<IpAddr>().is_ok() || (!is_numeric && names::subdomain(name).is_empty()) {
+        return Ok(host);
+    }
+    let reason = format!("{text:?} is neither an IP address nor a DNS name (give no scheme and no port)");
+    Err(invalid(reason, "api.example.com,203.0.113.5"))
+}
+
+/// Splits `1.5GiB` into 1.5 and `GiB`.
+fn number<'a>(text: &'a str, example: &'static str) -> Result<(f64, &'a str), InvalidValue> {
+    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let value = text[..end].parse::<f64>().map_err(|_| invalid("it must begin with a number", example))?;
+    Ok((value, text[end..].trim()))
+}
+
+/// Parses a positive duration with the unit `ms`, `s`, `m`, `h` or `d`.
+///
+/// # Errors
+/// Fails if the number or the unit is missing, or the duration is zero or too long.
+pub fn duration(text: &str) -> Result<Duration, InvalidValue> {
+    const EXAMPLE: &str = "5s";
+    let (value, unit) = number(text, EXAMPLE)?;
+    let seconds = match unit {
+        "ms" => value / 1000.0,
+        "s" => value,
+        "m" => value * 60.0,
+        "h" => value * 3600.0,
+        "d" => value * 86_400.0,
+        "" => return Err(invalid("a duration needs a unit: ms, s, m, h or d", EXAMPLE)),
+        other => return Err(invalid(format!("`{other}` is not a unit of time (ms, s, m, h, d)"), EXAMPLE)),
+    };
+    let duration = Duration::try_from_secs_f64(seconds).map_err(|_| invalid("it is too long", EXAMPLE))?;
+    if duration.is_zero() {
+        return Err(invalid("it must be above zero", EXAMPLE));
+    }
+    Ok(duration)
+}
+
+/// Parses a size with a decimal or binary unit, such as `10MB` or `1.5GiB`, into bytes.
+pub(super) fn size(text: &str) -> Result<u64, InvalidValue> {
+    const EXAMPLE: &str = "64MiB";
+    let (value, unit) = number(text, EXAMPLE)?;
+    let factor = match unit {
+        "B" => 1.0,
+        "kB" | "KB" => 1e3,
+        "MB" => 1e6,
+        "GB" => 1e9,
+        "TB" => 1e12,
+        "KiB" | "Ki" => 1024.0,
+        "MiB" | "Mi" => 1024.0 * 1024.0,
+        "GiB" | "Gi" => 1024.0 * 1024.0 * 1024.0,
+        "TiB" | "Ti" => 1024.0 * 1024.0 * 1024.0 * 1024.0,
+        "" => return Err(invalid("a size needs a unit: MiB, GiB, MB, GB", EXAMPLE)),
+        other => return Err(invalid(format!("`{other}` is not a unit of size (MiB, GiB, MB, GB)"), EXAMPLE)),
+    };
+    let bytes = value * factor;
+    if !(1.0..9e18).contains(&bytes) {
+        return Err(invalid("it is out of range", EXAMPLE));
+    }
+    Ok(bytes as u64)
+}
+
+/// Parses a whole percentage from `0%` to `100%`.
+pub(super) fn percent(text: &str) -> Result<u64, InvalidValue> {
+    const EXAMPLE: &str = "85%";
+    match text.strip_suffix('%').map(str::parse::<u64>) {
+        Some(Ok(number @ 0..=100)) => Ok(number),
+        Some(_) => Err(invalid("it must be a whole number up to 100%", EXAMPLE)),
+        None => Err(invalid("it needs a percent sign", EXAMPLE)),
+    }
+}
+
+/// Parses a CPU amount, such as `1.5` or `500m`, into millicores.
+pub(super) fn cpu(text: &str) -> Result<u64, InvalidValue> {
+    const EXAMPLE: &str = "1.5";
+    let (value, unit) = number(text, EXAMPLE)?;
+    let millis = match unit {
+        "" => value * 1000.0,
+        "m" => value,
+        other => {
+            return Err(invalid(format!("`{other}` is not a unit of cores (none, or m for thousandths)"), EXAMPLE));
+        }
+    };
+    if !(1.0..1e9).contains(&millis) {
+        return Err(invalid("it is out of range", EXAMPLE));
+    }
+    Ok(millis as u64)
+}
+
+/// Parses an IPv4 CIDR range from /8 to /28.
+pub(super) fn cidr(text: &str) -> Result<Ipv4Net, InvalidValue> {
+    const EXAMPLE: &str = "10.244.0.0/16";
+    let malformed = || invalid("it must be an IPv4 range such as 10.244.0.0/16", EXAMPLE);
+    let (address, length) = text.split_once('/').ok_or_else(malformed)?;
+    let address: Ipv4Addr = address.parse().map_err(|_| malformed())?;
+    let length: u8 = length.parse().map_err(|_| malformed())?;
+    if !(8..=28).contains(&length) {
+        return Err(invalid("its length must be between /8 and /28", EXAMPLE));
+    }
+    if u32::from(address) << length != 0 {
+        return Err(invalid(format!("{address} has bits set beyond /{length}"), EXAMPLE));
+    }
+    Ipv4Net::new(address, length).map_err(|_| malformed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_with_units() {
+        assert_eq!(duration("40ms"), Ok(Duration::from_millis(40)));
+        assert_eq!(duration("1.5h"), Ok(Duration::from_secs(5400)));
+        assert_eq!(size("1.5MiB"), Ok(1_572_864));
+        assert_eq!(size("2GB"), Ok(2_000_000_000));
+        assert_eq!(cpu("500m"), Ok(500));
+        assert_eq!(cpu("1.5"), Ok(1500));
+    }
+
+    #[test]
+    fn invalid_values_are_rejected() {
+        assert!(["5", "0s", "5 parsecs"].into_iter().all(|text| duration(text).is_err()));
+        assert!(["64", "-1MiB"].into_iter().all(|text| size(text).is_err()));
+        assert!(["10.244.0.1/16", "10.244.0.0"].into_iter().all(|text| cidr(text).is_err()));
+        assert!(cpu("0").is_err() && socket_address("6443").is_err() && count::<u64>("1.5").is_err());
+    }
+}

@@ -1,0 +1,209 @@
+//! Installs, starts, stops and removes the systemd unit that runs `hactl run`.
+
+pub mod environment;
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::error::{Context, Result, SystemdError};
+
+const TEMPLATE: &str = include_str!("../../../deploy/hactl.service");
+const UNIT: &str = "/etc/systemd/system/hactl.service";
+const PROGRAM: &str = "/usr/local/bin/hactl";
+/// Directory for a logind drop-in, without which logind waits only 5 s for a node's pods at shutdown. The file name
+/// sorts last, to override that of `unattended-upgrades`.
+const LOGIND_DIR: &str = "/etc/systemd/logind.conf.d";
+const LOGIND: (&str, &str) = ("zz-hactl.conf", "[Login]\nInhibitDelayMaxSec=300\n");
+
+/// Returns whether this machine was booted with systemd.
+pub fn is_systemd_running() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+/// Returns whether hactl will run as a systemd unit rather than in the process of `init` or `join`.
+pub fn is_used(foreground: bool) -> bool {
+    !foreground && is_systemd_running()
+}
+
+/// Checks that [`install`] can succeed if the unit [`is_used`], before anything is created.
+///
+/// # Errors
+/// Fails if the user is not root, or the unit already runs another data directory.
+pub fn check(data_dir: &Path, foreground: bool) -> Result<()> {
+    if !is_used(foreground) {
+        return Ok(());
+    }
+    if !nix::unistd::geteuid().is_root() {
+        return Err(SystemdError::NotRoot.into());
+    }
+    let wanted = render(data_dir)?;
+    match std::fs::read_to_string(UNIT) {
+        Ok(current) if exec_start(&current) != exec_start(&wanted) => {
+            Err(SystemdError::UnitInUse { unit: UNIT, command: exec_start(&current).to_owned() }.into())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn exec_start(unit: &str) -> &str {
+    unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap_or_default()
+}
+
+/// Returns the text of the unit file for this data directory.
+fn render(data_dir: &Path) -> Result<String> {
+    let path = data_dir.to_str().filter(|path| !path.contains(char::is_control));
+    let path = path.ok_or(SystemdError::InvalidPath)?;
+    Ok(TEMPLATE.replace("@program@", PROGRAM).replace("@data-dir@", &quote(path)))
+}
+
+/// Quotes one argument for a unit's command line; see systemd.service(5), "Command lines", and systemd.unit(5),
+/// "Specifiers".
+fn quote(word: &str) -> String {
+    let mut text = String::from("\"");
+    for letter in word.chars() {
+        match letter {
+            '"' | '\\' => text.extend(['\\', letter]),
+            '%' | '$' => text.extend([letter, letter]),
+            _ => text.push(letter),
+        }
+    }
+    text.push('"');
+    text
+}
+
+/// Installs the hactl binary and the systemd unit, and starts the unit.
+///
+/// # Errors
+/// Fails if a file cannot be written, or `systemctl` fails.
+pub fn install(data_dir: &Path) -> Result<()> {
+    let program = std::env::current_exe().context("cannot find the path of this program")?;
+    if program != Path::new(PROGRAM) {
+        // Copy and rename, because a running binary cannot be overwritten.
+        let temp_path = format!("{PROGRAM}.new");
+        std::fs::copy(&program, &temp_path)
+            .and_then(|_| std::fs::rename(&temp_path, PROGRAM))
+            .with_context(|| format!("cannot install {PROGRAM}; are you root? (--foreground needs no installation)"))?;
+    }
+    std::fs::write(UNIT, render(data_dir)?).with_context(|| format!("cannot write {UNIT}; are you root?"))?;
+    std::fs::create_dir_all(LOGIND_DIR)
+        .and_then(|()| std::fs::write(Path::new(LOGIND_DIR).join(LOGIND.0), LOGIND.1))
+        .with_context(|| format!("cannot write to {LOGIND_DIR}"))?;
+    // Make logind reload its configuration. The error is ignored because logind may not be running.
+    let _ = systemctl(&["kill", "--signal=HUP", "systemd-logind.service"]);
+    systemctl(&["daemon-reload"])?;
+    systemctl(&["enable", "--now", "hactl.service"])
+}
+
+/// Returns whether the installed unit runs this data directory. The unit of another installation on this machine is
+/// never touched.
+fn is_installed(data_dir: &Path) -> Result<bool> {
+    if !is_systemd_running() {
+        return Ok(false);
+    }
+    match std::fs::read_to_string(UNIT) {
+        Ok(current) => uses_data_dir(&current, data_dir),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error).with_context(|| format!("cannot read {UNIT}")),
+    }
+}
+
+/// Returns whether the unit file's text refers to this data directory, which must be an absolute path.
+fn uses_data_dir(unit: &str, data_dir: &Path) -> Result<bool> {
+    if exec_start(unit) == exec_start(&render(data_dir)?) {
+        return Ok(true);
+    }
+    // One of the two paths may lead through a symbolic link.
+    let named = exec_start(unit).split_once("--data-dir ").map(|(_, word)| word.trim_matches('"'));
+    let resolved = named.and_then(|path| Path::new(path).canonicalize().ok());
+    Ok(resolved.is_some() && resolved == data_dir.canonicalize().ok())
+}
+
+/// Stops the unit of this data directory, if there is one. It stays installed.
+///
+/// # Errors
+/// Fails if the unit file cannot be accessed, or `systemctl` fails.
+pub fn stop(data_dir: &Path) -> Result<()> {
+    if is_installed(data_dir)? { systemctl(&["stop", "hactl.service"]) } else { Ok(()) }
+}
+
+/// Starts the unit of this data directory. Returns `false` if there is none.
+///
+/// # Errors
+/// Fails if the unit file cannot be accessed, or `systemctl` fails.
+pub fn start(data_dir: &Path) -> Result<bool> {
+    if !is_installed(data_dir)? {
+        return Ok(false);
+    }
+    systemctl(&["start", "hactl.service"])?;
+    Ok(true)
+}
+
+/// Stops and removes the unit of this data directory, if there is one.
+///
+/// # Errors
+/// Fails if the unit file cannot be accessed, or `systemctl` fails.
+pub fn remove(data_dir: &Path) -> Result<()> {
+    if !is_installed(data_dir)? {
+        return Ok(());
+    }
+    systemctl(&["disable", "--now", "hactl.service"])?;
+    std::fs::remove_file(UNIT).with_context(|| format!("cannot remove {UNIT}"))?;
+    environment::remove()?;
+    // An older hactl did not write this file.
+    let _ = std::fs::remove_file(Path::new(LOGIND_DIR).join(LOGIND.0));
+    systemctl(&["daemon-reload"])
+}
+
+fn systemctl(arguments: &[&str]) -> Result<()> {
+    let output = Command::new("systemctl").args(arguments).output().context("cannot run systemctl")?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(SystemdError::Systemctl { arguments: arguments.join(" "), stderr }.into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_unit_names_program_and_data_dir() {
+        for (dir, word) in [
+            ("/var/lib/hactl", "\"/var/lib/hactl\""),
+            ("/srv/my data/100%", "\"/srv/my data/100%%\""),
+            ("/a\"b\\c$d", "\"/a\\\"b\\\\c$$d\""),
+        ] {
+            let unit = render(Path::new(dir)).expect(dir);
+            assert_eq!(exec_start(&unit), format!("/usr/local/bin/hactl run --data-dir {word}"));
+            assert!(!unit.contains('@'), "{unit}");
+            assert!(uses_data_dir(&unit, Path::new(dir)).expect(dir));
+            assert!(!uses_data_dir(&unit, Path::new("/var/lib/hactl-2")).expect("another"));
+        }
+        assert!(render(Path::new("/a\nb")).is_err());
+    }
+
+    #[test]
+    fn a_data_dir_is_recognized_through_a_symbolic_link() {
+        let dir = tempfile::tempdir().expect("dir");
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink(dir.path(), &link).expect("link");
+        assert!(uses_data_dir(&render(&link).expect("rendered"), dir.path()).expect("compared"));
+    }
+
+    /// Validates the unit with `systemd-analyze verify`.
+    #[test]
+    fn systemd_accepts_the_unit() {
+        let dir = tempfile::tempdir().expect("dir");
+        // The program need not be installed for this.
+        let unit = render(Path::new("/srv/my data/100%")).expect("rendered").replace(PROGRAM, "/bin/sh");
+        let path = dir.path().join("hactl.service");
+        std::fs::write(&path, unit).expect("write");
+        let verified = Command::new("systemd-analyze").arg("--man=no").arg("verify").arg(&path).output();
+        let output = verified.expect("systemd-analyze is installed; deploy/setup installs it");
+        // Units it names, such as docker.service, need not be there either.
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        let about: Vec<&str> = stderr.lines().filter(|line| line.contains("hactl.service")).collect();
+        assert_eq!(about, Vec::<&str>::new());
+    }
+}
