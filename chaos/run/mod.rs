@@ -241,7 +241,7 @@ fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisSpec]) -> Targe
         plan.settings.push(("disk-reserve".into(), "16MiB".into()));
     }
     if has("certificates") {
-        plan.settings.push(("certificate-life".into(), format!("{}s", nemeses::CERTIFICATE_LIFE.as_secs())));
+        plan.settings.push(("certificate-ttl".into(), format!("{}s", nemeses::CERTIFICATE_LIFE.as_secs())));
     }
     plan
 }

@@ -5,10 +5,15 @@ use super::workloads;
 
 /// A named combination of cluster size, workloads and nemeses for `chaos run`.
 pub struct ChaosScenario {
+    /// The name by which the scenario is selected and reported.
     pub name: &'static str,
+    /// A one-line description of the scenario.
     pub about: &'static str,
+    /// Number of masters in the cluster.
     pub masters: usize,
+    /// Number of nodes in the cluster.
     pub nodes: usize,
+    /// Names of the workloads that run during the scenario.
     pub workloads: &'static [&'static str],
     /// Names of the nemeses, in groups that scenarios share.
     pub nemeses: &'static [&'static [&'static str]],

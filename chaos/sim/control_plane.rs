@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
-use ::control::object::encryption::SecretEncryptor;
+use ::control::object::encryption::{EncryptionError, SecretEncryptor};
 use ::control::{ControlSettings, SeedGenerator};
 use apiserver::{
     HealthCheckResult, HealthChecker, NodeStreamError, NodeStreams, PodLogOptions, PodLogStream, PodStream,
@@ -19,7 +19,7 @@ use futures::future::BoxFuture;
 use http::{Method, Request};
 use http_body_util::BodyExt as _;
 use master::StoreLimits;
-use master::leader::{LeaderContext, NodeHeartbeats};
+use master::leader::{LeaderContext, LeaderTask, NodeHeartbeats};
 use master::membership::versions::StateVersionUpgrader;
 use master::sessions::{NodeSessionDependencies, NodeSessionManager};
 use replica::Replica;
@@ -51,12 +51,12 @@ pub struct SimControlPlane {
 struct SimPlaintextEncryption;
 
 impl SecretEncryptor for SimPlaintextEncryption {
-    fn encrypt(&self, _: &str, _: &[u8]) -> Result<Option<(String, Vec<u8>)>, String> {
+    fn encrypt(&self, _: &str, _: &[u8]) -> Result<Option<(String, Vec<u8>)>, EncryptionError> {
         Ok(None)
     }
 
-    fn decrypt(&self, _: &str, _: &str, _: &[u8]) -> Result<Vec<u8>, String> {
-        Err("nothing is encrypted in a simulation".into())
+    fn decrypt(&self, _: &str, _: &str, _: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+        Err(EncryptionError::Cipher("nothing is encrypted in a simulation".into()))
     }
 }
 
@@ -154,6 +154,7 @@ impl SimControlPlane {
             trust: trust.subscribe(),
             now: now.clone(),
             seeds: seeds.clone(),
+            settings: settings.clone(),
             encryptor: Arc::new(SimPlaintextEncryption),
             epochs: None,
             other_masters: None,
@@ -206,7 +207,7 @@ impl SimControlPlane {
             };
             tokio::join!(
                 leader.run(shutdown.clone()),
-                raise.run(shutdown.clone()),
+                shutdown.run_until_cancelled(LeaderTask::state_version(raise).run(replica.clone())),
                 reporting.report(&cluster, id, &replica, &masters, &shutdown),
                 shutdown.run_until_cancelled(reporting.sessions.run_pings(exchange)),
             );

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use control::controllers::node::node_lifecycle::OUT_OF_SERVICE;
 use control::node::node_health;
-use control::object::emit;
+use control::object::header::NodeHeader;
 use futures::future::BoxFuture;
 use http::Method;
 use kubelet::runtime::label;
@@ -29,7 +29,9 @@ const OBSERVATION_PERIOD: Duration = Duration::from_secs(20);
 
 /// A scripted failure scenario for the simulation. It needs three masters and three nodes.
 pub struct FailureDrill {
+    /// The name by which the drill is selected and reported.
     pub name: &'static str,
+    /// A one-line description of the drill.
     pub about: &'static str,
     /// Runs the drill against the node with the given id, which runs a pod of every application. An error names the
     /// violated guarantee.
@@ -107,7 +109,12 @@ async fn planned_restart(cluster: &Arc<SimCluster>, node: u64) -> Result<(), Str
     let before = containers();
     begin_restart(cluster, node).await?;
     sleep(Duration::from_secs(60)).await;
-    if !cluster.stability.state().get(&Key::node(nodes::name(node))).is_some_and(|node| emit::is_ready(node)) {
+    if !cluster
+        .stability
+        .state()
+        .get(&Key::node(nodes::name(node)))
+        .is_some_and(|node| NodeHeader::new(node).is_ready())
+    {
         return Err("the Node did not stay Ready during its restart".into());
     }
     cluster.start_node(node);

@@ -61,8 +61,11 @@ const FAULT_COMPLETION_TIMEOUT: Duration = Duration::from_secs(120);
 /// The parameters of one simulation. They determine its result completely.
 #[derive(Clone, Debug)]
 pub struct SimulationOptions {
+    /// The seed that determines all random choices of the simulation.
     pub seed: u64,
+    /// Number of masters in the cluster.
     pub masters: u64,
+    /// Number of nodes in the cluster.
     pub nodes: u64,
     /// Duration of the fault phase, in virtual time.
     pub duration: Duration,
@@ -83,7 +86,9 @@ pub struct SimulationOptions {
 /// The result of one simulation: its statistics and invariant violations.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SimulationReport {
+    /// The seed that determines all random choices of the simulation.
     pub seed: u64,
+    /// Virtual time that the simulation covered, in seconds.
     pub virtual_seconds: f64,
     /// CPU time that the simulation used, in seconds.
     pub cpu_seconds: f64,
@@ -93,13 +98,18 @@ pub struct SimulationReport {
     pub effective: Vec<String>,
     /// Number of writes that were rejected because the store was over its quota.
     pub over_quota: u64,
+    /// Number of client operations with a known outcome.
     pub answered: u64,
+    /// Number of client operations whose outcome is unknown.
     pub unknown: u64,
+    /// Number of messages on the simulated network.
     pub messages: u64,
+    /// A hash of the trace in hexadecimal, which is equal for equal runs.
     pub digest: String,
     /// Descriptions of the invariant violations. Empty if the simulation passed.
     #[serde(rename = "broken")]
     pub violations: Vec<String>,
+    /// The text of the trace, if it was recorded.
     #[serde(skip)]
     pub trace: String,
 }
@@ -171,7 +181,11 @@ pub fn run(options: &SimulationOptions) -> SimulationReport {
         }
         report
     });
-    thread.expect("a thread").join().unwrap_or_default()
+    thread.expect("a thread").join().unwrap_or_else(|panic| {
+        let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        let violation = format!("nothing panics: the simulation panicked: {}", message.unwrap_or("no message"));
+        SimulationReport { violations: vec![violation], ..SimulationReport::default() }
+    })
 }
 
 async fn simulate(options: &SimulationOptions) -> SimulationReport {

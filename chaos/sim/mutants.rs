@@ -14,11 +14,17 @@ const NO_MUTANTS_MESSAGE: &str =
 
 /// A deliberately injected bug, with the parameters of a simulation that detects it.
 pub struct InjectedBug {
+    /// The name by which the bug is selected and reported.
     pub name: &'static str,
+    /// A one-line description of the bug.
     pub about: &'static str,
+    /// The seed that determines all random choices of the simulation.
     pub seed: u64,
+    /// Number of masters in the cluster.
     pub masters: u64,
+    /// Number of nodes in the cluster.
     pub nodes: u64,
+    /// Duration of the fault phase, in virtual time.
     pub duration: Duration,
     /// Names of the faults that expose the bug best. Empty means all.
     pub faults: &'static [&'static str],

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use control::node::{fencing_lease, node_health};
-use control::object::{emit, json, record};
+use control::node::fencing_lease;
+use control::object::header::{NodeHeader, PodHeader};
+use control::object::{json, record};
 use kubelet::runtime::{RuntimeContainer, label};
 use state::{ChangeEvent, Key, Record, State};
 use tokio::time::Instant;
@@ -152,12 +153,13 @@ impl StabilityCheckerState {
     /// Returns `None` if the running pod with this uid is fenced, unhealthy or under a fault.
     fn track(&self, uid: &str, container_ids: BTreeSet<String>) -> Option<TrackedPod> {
         let key = self.state.by_uid(uid)?;
-        let pod = self.state.get(key).filter(|pod| emit::is_active(pod) && emit::is_ready(pod))?;
+        let pod =
+            self.state.get(key).filter(|pod| PodHeader::new(pod).is_active() && PodHeader::new(pod).is_ready())?;
         let node = self.state.get(&Key::node(&pod.header.node))?;
         let faults = Vec::from_iter(targets(uid, &pod.header.node).iter().filter_map(|one| self.faults.get(one)));
         // Without a fault of the machine, "unreachable" is a false verdict and no reason to leave a pod unprotected.
         let is_recovering =
-            faults.iter().any(|fault| fault.active > 0 || node_health::unreachable_since_ms(node).is_some());
+            faults.iter().any(|fault| fault.active > 0 || NodeHeader::new(node).pods_unreachable_since_ms().is_some());
         (fencing_lease::duration(pod).is_none() && !is_recovering).then(|| TrackedPod {
             key: key.clone(),
             node: pod.header.node.clone(),
@@ -168,7 +170,7 @@ impl StabilityCheckerState {
 
     fn check_event(&mut self, event: &ChangeEvent) -> Option<String> {
         if event.key.resource == "nodes" {
-            if event.new.as_deref().is_some_and(|node| !emit::is_ready(node)) {
+            if event.new.as_deref().is_some_and(|node| !NodeHeader::new(node).is_ready()) {
                 self.not_ready_since.entry(event.key.name.clone()).or_insert_with(Instant::now);
             } else {
                 self.not_ready_since.remove(&event.key.name);
@@ -177,7 +179,7 @@ impl StabilityCheckerState {
         }
         let old = event.old.as_deref().filter(|_| event.key.resource == "pods")?;
         let new = event.new.as_deref();
-        if new.is_some_and(|pod| emit::is_active(pod) && emit::is_ready(pod)) {
+        if new.is_some_and(|pod| PodHeader::new(pod).is_active() && PodHeader::new(pod).is_ready()) {
             return None;
         }
         let pod = self.pods.remove(&old.header.uid)?;
@@ -213,7 +215,7 @@ fn is_evicted(pod: &Record) -> bool {
 #[cfg(test)]
 mod tests {
     use kubelet::runtime::hollow::HollowRuntime;
-    use kubelet::runtime::{ContainerConfig, ContainerRuntime as _};
+    use kubelet::runtime::{ContainerConfig, ImageService as _, RuntimeService as _};
     use state::{Command, CommandOp, PutOp, RaftEntryId, RecordHeader};
 
     use super::*;
@@ -231,12 +233,15 @@ mod tests {
         state.apply(RaftEntryId { term: 1, index: 1 }, &Command { ops, ..Command::default() });
         let engine = HollowRuntime::new("cluster", "n1");
         engine.publish("image");
-        engine.pull("image", None, &mut |_, _| {}).await.expect("it is published");
+        engine.pull_image("image", None, &mut |_, _| {}).await.expect("it is published");
         for name in ["sandbox", "app"] {
             let labels = [(label::POD_UID.to_owned(), "a".to_owned())].into();
             let spec =
                 ContainerConfig { name: name.into(), image: "image".into(), labels, ..ContainerConfig::default() };
-            engine.start(&engine.create(&spec).await.expect("its image is here")).await.expect("it was created");
+            engine
+                .start_container(&engine.create_container(&spec).await.expect("its image is here"))
+                .await
+                .expect("it was created");
         }
         let checker = StabilityChecker::default();
         assert!(checker.check_state(&Arc::new(state)).is_empty());

@@ -40,6 +40,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("master", &["apiserver", "cloud", "consensus", "control", "objects", "replica", "rpc", "state"]),
     ("kubelet", &["objects", "rpc"]),
     ("proxy", &["objects", "rpc"]),
+    ("daemon", &["cloud", "control", "kubelet", "master", "objects", "proxy", "rpc", "state"]),
 ];
 
 /// Heavy dependencies, each with the only crates that may depend on it.
@@ -100,6 +101,33 @@ fn pure_crates_depend_on_no_runtime_or_randomness() {
             assert!(!dependencies.contains(banned), "{name} is pure and must not use {banned}");
         }
         assert!(root().join("src").join(name).join("clippy.toml").exists(), "{name} has its list of banned things");
+    }
+}
+
+#[test]
+fn only_its_own_folder_of_the_kubelet_names_docker() {
+    // The lines that select the runtime, and names that do not depend on it: Docker Hub, the formats of pull Secrets,
+    // and the bridge of any Docker Engine on the machine.
+    const ALLOWED: &[(&str, &[&str])] = &[
+        ("runtime/mod.rs", &["pub mod docker;"]),
+        ("runtime/select.rs", &["docker::DockerRuntime", "DockerRuntime::new"]),
+        ("image/registry.rs", &["docker.io", "dockerconfigjson", "dockercfg", "Docker configuration"]),
+        ("node/interfaces.rs", &["\"docker\""]),
+    ];
+    let (kubelet, mut found) = (root().join("src/kubelet"), Vec::new());
+    sources(&kubelet, &mut found);
+    for path in found {
+        let name = path.strip_prefix(&kubelet).expect("a file of the kubelet");
+        if name.starts_with("runtime/docker") || name.iter().any(|part| part == "tests" || part == "tests.rs") {
+            continue;
+        }
+        let allowed = ALLOWED.iter().filter(|(file, _)| name == Path::new(file)).flat_map(|(_, words)| *words);
+        let text = std::fs::read_to_string(&path).expect("a source");
+        let code = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+        for line in code.filter(|line| !line.trim_start().starts_with("//")) {
+            let rest = allowed.clone().fold(line.to_owned(), |rest, word| rest.replace(word, "")).to_lowercase();
+            assert!(!rest.contains("docker") && !rest.contains("bollard"), "{}: {line}", name.display());
+        }
     }
 }
 

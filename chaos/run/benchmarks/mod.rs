@@ -29,6 +29,7 @@ use crate::{SeededRng, parse_duration};
 /// The kind of cluster that an availability benchmark needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterRequirement {
+    /// Only masters.
     Masters,
     /// Masters and two nodes.
     Nodes,
@@ -43,9 +44,11 @@ type MeasureFn =
 
 /// A benchmark that measures the cluster's availability under one kind of failure.
 pub struct AvailabilityBenchmark {
+    /// The name by which the benchmark is selected and reported.
     pub name: &'static str,
     /// Description of the target that the result must meet.
     pub objective: &'static str,
+    /// The kind of cluster that the benchmark needs.
     pub requires: ClusterRequirement,
     /// Settings that differ from the defaults for this benchmark.
     settings: &'static [(&'static str, &'static str)],
@@ -98,9 +101,9 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     },
     AvailabilityBenchmark {
         name: "node-killed-tuned",
-        objective: "the same within 5 s, with node-silence and eviction-after at 1 s",
+        objective: "the same within 5 s, with node-monitor-grace-period and pod-eviction-timeout at 1 s",
         requires: ClusterRequirement::Nodes,
-        settings: &[("node-silence", "1s"), ("eviction-after", "1s")],
+        settings: &[("node-monitor-grace-period", "1s"), ("pod-eviction-timeout", "1s")],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(node_killed::measure(bench, false, Duration::from_secs(5))),
     },

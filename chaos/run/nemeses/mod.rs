@@ -22,6 +22,7 @@ pub use process::certificates::LIFE as CERTIFICATE_LIFE;
 
 /// The description of a fault that a nemesis has injected.
 pub struct InjectedFault {
+    /// The text that describes the fault in the output and the report.
     pub description: String,
     /// Whether the fault affects the leader, so that a write gap is expected.
     pub leader: bool,
@@ -53,13 +54,17 @@ pub trait Nemesis: Send {
 
 /// A registry entry that describes a nemesis and creates instances of it.
 pub struct NemesisSpec {
+    /// The name by which the nemesis is selected and reported.
     pub name: &'static str,
+    /// A one-line description of the nemesis.
     pub about: &'static str,
+    /// The capabilities that the nemesis needs from the target.
     pub needs: &'static [TargetCapability],
     /// Whether no other fault may be active at the same time, because this one needs the other masters or is slow.
     pub exclusive: bool,
     /// Range of the fault's duration, in milliseconds.
     pub duration_ms: (u64, u64),
+    /// Creates an instance of the nemesis.
     pub create: fn() -> Box<dyn Nemesis>,
 }
 

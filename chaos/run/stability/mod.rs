@@ -44,7 +44,9 @@ const FAILOVER_LIMIT: Duration = Duration::from_secs(15);
 
 /// A fixed sequence of faults under the workload `database`.
 pub struct StabilityScenario {
+    /// The name by which the scenario is selected and reported.
     pub name: &'static str,
+    /// A one-line description of the scenario.
     pub about: &'static str,
     disruptions: fn() -> Vec<StabilityDisruption>,
     power_off: Option<PowerOffTest>,

@@ -32,7 +32,9 @@ type WorkloadFn = for<'a> fn(&'a mut WorkloadClient) -> Pin<Box<dyn Future<Outpu
 
 /// A kind of API client that runs during a chaos test on a real cluster.
 pub struct ApiWorkload {
+    /// The name by which the workload is selected and reported.
     pub name: &'static str,
+    /// A one-line description of the workload.
     pub about: &'static str,
     /// Number of concurrent clients.
     pub clients: usize,

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use control::object::header::PodHeader;
 use control::object::record;
 use state::{ChangeEvent, Key, Record, Revision, State};
 
@@ -36,7 +37,7 @@ struct TrackedReplicaSet {
 }
 
 fn is_active(pod: &Record) -> bool {
-    let finished = matches!(pod.header.fields.get("status.phase"), Some("Succeeded" | "Failed"));
+    let finished = PodHeader::new(pod).is_finished();
     pod.header.deletion_ms == 0 && !finished
 }
 

@@ -17,7 +17,9 @@ use crate::SeededRng;
 
 /// A kind of fault that the simulation can inject.
 pub struct SimFault {
+    /// The name by which the fault is selected and reported.
     pub name: &'static str,
+    /// A one-line description of the fault.
     pub about: &'static str,
     /// Relative probability with which the fault is chosen.
     pub weight: u64,

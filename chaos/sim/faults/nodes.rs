@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kubelet::runtime::{ContainerRuntime as _, RuntimeContainerState, label};
+use kubelet::runtime::{RuntimeContainerState, RuntimeService as _, label};
 
 use crate::SeededRng;
 use crate::sim::cluster::SimCluster;
@@ -123,7 +123,9 @@ pub async fn container(cluster: Arc<SimCluster>, mut random: SeededRng, _: Durat
     let Some(runtime) = random.pick(&cluster.nodes.ids()).and_then(|id| cluster.nodes.runtime(*id)) else {
         return false;
     };
-    let Ok(listed) = tokio::time::timeout(Duration::from_secs(1), runtime.list(None)).await else { return false };
+    let Ok(listed) = tokio::time::timeout(Duration::from_secs(1), runtime.list_containers(None)).await else {
+        return false;
+    };
     let running: Vec<_> =
         listed.unwrap_or_default().into_iter().filter(|one| one.state == RuntimeContainerState::Running).collect();
     let Some(container) = random.pick(&running) else { return false };

@@ -22,8 +22,11 @@ use crate::SeededRng;
 
 /// A client workload of the simulation. It runs until the workloads are stopped.
 pub struct SimWorkload {
+    /// The name by which the workload is selected and reported.
     pub name: &'static str,
+    /// A one-line description of the workload.
     pub about: &'static str,
+    /// Runs the workload against a simulated cluster.
     pub run: fn(Arc<SimCluster>, SeededRng) -> BoxFuture<'static, ()>,
 }
 

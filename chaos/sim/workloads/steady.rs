@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use control::object::header::{NodeHeader, PodHeader};
 use http::Method;
 use serde_json::{Value, json};
 use state::Record;
@@ -36,8 +37,12 @@ pub fn owns(pod: &Record) -> bool {
 pub async fn deploy(cluster: &SimCluster) -> Result<(), String> {
     let master = cluster.process(1).ok_or("the first master does not run")?;
     let ready = |resource: &str| {
+        let is_ready = |record: &state::Record| match resource {
+            "nodes" => NodeHeader::new(record).is_ready(),
+            _ => PodHeader::new(record).is_ready(),
+        };
         let state = master.replica.local_state();
-        state.list("", resource, None).filter(|(_, record)| control::object::emit::is_ready(record)).count()
+        state.list("", resource, None).filter(|(_, record)| is_ready(record)).count()
     };
     // Otherwise all pods would go to the node that registers first.
     cluster.wait_until("all nodes are Ready", START_TIMEOUT, || ready("nodes") == cluster.nodes.ids().len()).await?;

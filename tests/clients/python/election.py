@@ -1,4 +1,4 @@
-"""One of several candidates for a Lease: says when it leads."""
+"""A candidate in a Lease-based leader election. Prints a line when it becomes the leader."""
 import logging
 import sys
 import time

@@ -1,4 +1,4 @@
-"""Tells the changes of the ConfigMaps in a namespace, and each time it lists them, until its standard input ends."""
+"""Prints every change of the ConfigMaps in a namespace, and every relist, until its standard input is closed."""
 import logging
 import sys
 

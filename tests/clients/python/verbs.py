@@ -1,4 +1,6 @@
-"""What programs do with the `kubernetes` client: every verb, typed and dynamic. The pod `tools` runs, and says a line each second."""
+"""Exercises every verb of the `kubernetes` client, typed and dynamic.
+
+Expects the pod `tools` to be running and to log one line per second."""
 import json
 
 from kubernetes import client, config, dynamic, utils, watch

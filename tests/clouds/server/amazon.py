@@ -1,4 +1,6 @@
-"""AWS: moto's server, behind what moto lets pass: signatures, botocore's models, client tokens, a second attachment, and the masters' policy."""
+"""Fake AWS: moto's server, with the checks that moto omits.
+
+These are signatures, botocore's models, client tokens, double attachment of a volume, and the masters' IAM policy."""
 import base64
 import fnmatch
 import functools

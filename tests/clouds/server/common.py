@@ -1,4 +1,4 @@
-"""What all three clouds share: HTTP, the faults, and what a test may see and do behind the API (/_/…)."""
+"""Code shared by the three fake clouds: the HTTP server, fault injection, and the control API for tests (/_/…)."""
 import json
 import random
 import threading
@@ -15,11 +15,11 @@ TOKEN = "of-the-tests"
 
 
 class Refused(Exception):
-    """Status, code, message."""
+    """An API error. Its arguments are the HTTP status, the error code and the message."""
 
 
 class Malformed(Exception):
-    """Not as the provider's description says."""
+    """A request that does not match the provider's API description."""
 
 
 def demand(holds, what):
@@ -28,7 +28,7 @@ def demand(holds, what):
 
 
 def serve(answer, host="127.0.0.1", port=0):
-    """`answer` gives (status, body[, headers]), or None to hang up."""
+    """Starts an HTTP server. `answer` returns (status, body[, headers]), or None to close the connection."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
@@ -58,7 +58,7 @@ def serve(answer, host="127.0.0.1", port=0):
 
 
 def credentials(request, account=None):
-    """The token of a Google service account names it."""
+    """Responds to a request for credentials. The token of a Google service account contains the account's name."""
     token = {"access_token": f"{TOKEN}:{account}" if account else TOKEN, "token_type": "Bearer"}
     if request.path.endswith("/default/token"):
         return 200, {**token, "expires_in": 3600}
@@ -73,7 +73,7 @@ def credentials(request, account=None):
 
 
 def texts(value):
-    """All that stand anywhere in it."""
+    """Returns all strings in a JSON value, at any depth."""
     if isinstance(value, str):
         return [value]
     inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else []
@@ -81,11 +81,14 @@ def texts(value):
 
 
 class Base:
-    """A cloud has `read` (a request's operation, and "write", "list" or "get"), `carry_out`, `error`, REFUSALS, and for the tests
-    `view`, `kill`, `disown` and `drop_balancers`. Its `identity` answers a machine's request for its signed identity."""
+    """Base class of the fake clouds.
+
+    A subclass provides `read` (which returns a request's operation, and "write", "list" or "get"), `carry_out`,
+    `error` and REFUSALS, and for the tests `view`, `kill`, `disown` and `drop_balancers`. Its `identity` responds to a
+    machine's request for its signed identity."""
 
     def __init__(self):
-        # `rough`: some calls are throttled, some answers lost, operations are slow, and lists lag. `refuse`: one of REFUSALS.
+        # `rough`: some calls are throttled, some responses are lost, operations are slow, and lists lag. `refuse`: one of REFUSALS.
         self.faults, self.random = {}, random.Random(1)
         self.calls = self.writes = self.made = 0
         self.malformed, self.lists, self.noticed = [], {}, set()
@@ -93,7 +96,7 @@ class Base:
         self.proven, self.key_fetches = set(), 0
 
     def metadata(self, name, path, request, flaw="none"):
-        """Answers for the metadata server of one machine; None for a path that is not about who the machine is."""
+        """Responds as the metadata server of one machine. Returns None for a path that is not about its identity."""
         if path == "/latest/api/token":
             return 200, "session", {"x-aws-ec2-metadata-token-ttl-seconds": request.headers["x-aws-ec2-metadata-token-ttl-seconds"]}
         if path == "/metadata/instance/compute/name":

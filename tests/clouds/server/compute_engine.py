@@ -1,4 +1,4 @@
-"""Google's Compute Engine: takes only what its discovery document describes, and keeps what it is given."""
+"""Fake Compute Engine: validates requests against Google's discovery document, and stores the resources."""
 import copy
 import importlib.resources
 import json
@@ -31,7 +31,7 @@ def check(schema, value, method, path):
 
 
 def links(thing):
-    """To what must be there as long as it is."""
+    """Returns the links to the resources that must exist as long as this one does."""
     inner = {name: field for name, field in thing.items() if name not in ("selfLink", "zone", "nextHopInstance", "users") and name[0] != "_"}
     return [text for text in texts(inner) if text.startswith(LINK) and not re.search("Types/|/images/", text)]
 

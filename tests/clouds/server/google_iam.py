@@ -1,4 +1,4 @@
-"""Google's IAM and Resource Manager APIs, as far as service accounts, custom roles and policies go."""
+"""Fake Google IAM and Resource Manager APIs, limited to service accounts, custom roles and policies."""
 import json
 
 from common import Refused, demand

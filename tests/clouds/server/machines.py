@@ -1,5 +1,7 @@
-"""Makes a cloud real, inside this process's own network: each instance is a set of namespaces that runs its user data, a disk is a
-loop device, and a load balancer leads to the first of its targets that passes the health check."""
+"""Runs the resources of a fake cloud inside this process's network namespace.
+
+An instance is a set of namespaces that runs its user data, a disk is a loop device, and a load balancer forwards to the
+first of its targets that passes the health check."""
 import os
 import pathlib
 import socket
@@ -36,7 +38,7 @@ class Lab:
             ip link add hub address 02:00:00:00:00:01 type bridge; ip address add {HUB}/16 dev hub; ip link set hub up
             ip route add 198.18.0.0/16 dev hub
             cd {directory}; cat /etc/hosts >hosts; echo {METADATA} metadata.google.internal >>hosts; mount --bind hosts /etc/hosts
-            # One that refuses at once: the machine's own is out of reach, and Docker would wait for it.
+            # A name server that refuses at once: the host's own is unreachable, and Docker would wait for it.
             echo nameserver {HUB} >resolv.conf; mount --bind resolv.conf /etc/resolv.conf""")
         common.serve(self.metadata, METADATA, 80)
 
@@ -80,10 +82,10 @@ class Lab:
     def boot(self, name, machine):
         (self.dir / name).mkdir()
         (self.dir / name / "user-data").write_text(machine["script"])
-        # All share the cores with each other.
-        calm = {"HACTL_ELECTION_MIN": "1s", "HACTL_ELECTION_MAX": "1500ms", "HACTL_HEARTBEAT": "200ms", "HACTL_PRESSURE_DISK": "0%"}
-        # So that only the cloud's word moves a pod.
-        environment = {**os.environ, **calm, "HACTL_NODE_SILENCE": "1h", "HACTL_NODE_CPU": "2", "ADDRESS": machine["address"],
+        # All machines share the host's cores.
+        calm = {"HACTL_RAFT_ELECTION_TIMEOUT_MIN": "1s", "HACTL_RAFT_ELECTION_TIMEOUT_MAX": "1500ms", "HACTL_RAFT_HEARTBEAT_INTERVAL": "200ms", "HACTL_EVICTION_HARD_DISK": "0%"}
+        # A pod then moves only because the cloud reports its machine as gone.
+        environment = {**os.environ, **calm, "HACTL_NODE_MONITOR_GRACE_PERIOD": "1h", "HACTL_NODE_CPU": "2", "ADDRESS": machine["address"],
                        "SSL_CERT_FILE": str(signing.ROOT_FILE)}
         process = self.running[name] = subprocess.Popen(
             ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", BOOT],
@@ -95,7 +97,7 @@ class Lab:
     def plug(self, disk, link):
         if disk not in self.disks:
             self.disks[disk] = open(sh(f"truncate -s 32M {self.dir}/{disk}; losetup --find --show {self.dir}/{disk}"))
-            # It goes when nobody has it open any more.
+            # The device is released when its last user closes it.
             sh(f"losetup --detach {self.disks[disk].name}")
         if not link.is_symlink():
             link.parent.mkdir(parents=True, exist_ok=True)
@@ -120,7 +122,7 @@ class Lab:
             else:
                 ways.append(f"ip route replace {address} via {target}")
             if port.get("local"):
-                # As Google's guest agent does.
+                # Google's guest agent does the same.
                 ways.append(f"nsenter -n -t {pids[target]} ip route replace local {address} dev eth0")
         ways.append(f"nft '{'; '.join(rules)}'")
         if ways != self.ways:

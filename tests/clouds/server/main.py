@@ -1,6 +1,6 @@
-"""Clouds for the tests. Prints its port, and ends with its input.
+"""Serves fake clouds for the tests. Prints its port, and exits when its standard input is closed.
 
-That port gives credentials as metadata servers do, and at /new/PROVIDER the port of a new, empty cloud.
+That port serves credentials as a metadata server does. /new/PROVIDER creates an empty cloud and returns its port.
 """
 import importlib
 import sys

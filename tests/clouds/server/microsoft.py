@@ -1,6 +1,6 @@
-"""Azure Resource Manager: takes only the paths, versions and bodies of Microsoft's own clients, and keeps what it is given.
+"""Fake Azure Resource Manager: accepts only the paths, versions and bodies of Microsoft's clients, and stores resources.
 
-Identities and role assignments, which those three packages do not describe, are taken as they come."""
+Identities and role assignments, which those three packages do not describe, are not validated."""
 import base64
 import copy
 import functools
@@ -20,7 +20,7 @@ SKU = {"resourceType": "virtualMachines", "name": "Standard_D2s_v5", "locationIn
 
 
 def operations(package):
-    """Method, path, version, query parameters and model of the body, read off the generated source."""
+    """Returns each operation's method, path, version, query parameters and body model, from the generated source."""
     source = (pathlib.Path(importlib.util.find_spec(package).origin).parent / "operations/_operations.py").read_text()
     bodies = {}
     for method in source.split("\n    def ")[1:]:
@@ -37,7 +37,7 @@ OPERATIONS = [one for package in ("compute", "network", "resource.resources") fo
 
 @functools.cache
 def fields(model):
-    """By their names on the wire: type, and whether it is required."""
+    """Returns the fields of a model by their JSON names, each with its type and whether it is required."""
     model.__new__(model)
     said = {name: (kind, " Required." in text) for name, text, kind in re.findall(r":ivar (\w+):(.*?):vartype \w+:\s+(.*?)\s*(?=:ivar|\Z)", model.__doc__, re.S)}
     return {field._rest_name: said[name] for name, field in model._attr_to_rest_field.items()}
@@ -51,7 +51,7 @@ def check(models, kind, value, path):
     elif kind in TYPES:
         demand(type(value) is TYPES[kind], f"{path} is no {kind}")
     elif kind.startswith("str or"):
-        # That list is retired, says its description.
+        # The API description marks that list as deprecated.
         demand(kind.endswith("VirtualMachineSizeTypes") or getattr(models, kind.split(".")[-1])(value), path)
     else:
         known = fields(getattr(models, kind.split(".")[-1]))
@@ -75,7 +75,7 @@ class Cloud(Base):
 
     def __init__(self):
         super().__init__()
-        # Until which call each is being changed, and what goes with a machine.
+        # The call number at which each pending change ends, and the resources that are deleted with a machine.
         self.all, self.busy, self.owned = {}, {}, {}
 
     def error(self, status, code, message):
@@ -104,7 +104,7 @@ class Cloud(Base):
         return 200, {"encoding": "pkcs7", "signature": signing.attested_document(claims, domain, issuer_url, flaw == "forged")}
 
     def place(self, id):
-        """The list in which a part stands."""
+        """Returns the list that contains a sub-resource."""
         whole, collection, _ = id.rsplit("/", 2)
         return self.get(whole)["properties"].setdefault(collection, [])
 

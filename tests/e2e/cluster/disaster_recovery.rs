@@ -155,7 +155,7 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
         let output = c.hactl(&["cluster", "status"]);
         let said = text(&output.stdout);
         assert!(!said.contains("recover"), "{said}");
-        if output.status.success() && said.contains("master c does not answer") { Ok(()) } else { Err(said) }
+        if output.status.success() && said.contains("master c does not respond") { Ok(()) } else { Err(said) }
     });
     c.kill_hactl();
     let refused = c.hactl(&["cluster", "recover", "--from-this-member", "--yes"]);

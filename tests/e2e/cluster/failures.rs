@@ -43,7 +43,7 @@ pub fn deploy_web(local: &LocalTestCluster, replicas: &str) {
 
 #[test]
 fn containers_outlive_everything_but_their_node() {
-    let local = LocalTestCluster::up_with(3, 2, &["--node-silence", "15s"]);
+    let local = LocalTestCluster::up_with(3, 2, &["--node-monitor-grace-period", "15s"]);
     deploy_web(&local, "4");
 
     // A killed container is restarted in place, and the others are not touched.

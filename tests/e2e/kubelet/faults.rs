@@ -35,7 +35,7 @@ fn a_node_converges_after_pod_disk_clock_docker_and_master_faults() {
     node.load(IMAGE);
     std::fs::create_dir(node.data_dir()).expect("a directory");
     run("mount", &["-t", "tmpfs", "-o", "size=32m", "none", node.data_dir().to_str().expect("a path")]);
-    node.environment = vec![("LD_PRELOAD", shim), ("HACTL_PRESSURE_HOLD", "2s".into())];
+    node.environment = vec![("LD_PRELOAD", shim), ("HACTL_EVICTION_PRESSURE_TRANSITION_PERIOD", "2s".into())];
     node.join(&master, &[]);
     kubectl.wait_for("node/a", READY, "True");
     kubectl.run("cordon host", &[]);

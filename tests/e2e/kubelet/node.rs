@@ -14,15 +14,15 @@ fn static_pods_follow_their_files_and_a_shutdown_ends_the_others_by_priority() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().to_str().expect("a path");
     let flags = [
-        "--node-silence",
+        "--node-monitor-grace-period",
         "30s",
-        "--static-pods",
+        "--pod-manifest-path",
         path,
         "--node-zone",
         "west",
         "--node-labels",
         "disk=ssd",
-        "--shutdown-grace",
+        "--shutdown-grace-period",
         "2m",
     ];
     let local = LocalTestCluster::up_with(1, 1, &flags);

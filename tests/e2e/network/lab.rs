@@ -90,8 +90,12 @@ impl NetworkLab {
         let lab = Self { dir: dir.display().to_string(), kubectl: KubectlRunner(dir.join("kubeconfig")), home };
         run(
             "env",
-            &[variables, &[&format!("HACTL={HACTL}"), SCRIPT, "up", &lab.dir, "--node-silence", "15s"], settings]
-                .concat(),
+            &[
+                variables,
+                &[&format!("HACTL={HACTL}"), SCRIPT, "up", &lab.dir, "--node-monitor-grace-period", "15s"],
+                settings,
+            ]
+            .concat(),
         );
         setns(lab.machine("router").0, CloneFlags::CLONE_NEWNET).expect("entered");
         lab

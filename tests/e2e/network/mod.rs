@@ -131,5 +131,5 @@ fn wireguard_carries_pod_traffic_or_the_node_reports_why_not() {
     lab.act("kill", "w1");
     lab.sh("w1", "ip address add 10.96.5.1/24 dev eth0");
     lab.act("start", "w1");
-    lab.kubectl.wait_for_output("describe node w1", "10.96.5.1 of eth0 lies in service-cidr");
+    lab.kubectl.wait_for_output("describe node w1", "10.96.5.1 of eth0 lies in service-cluster-ip-range");
 }

@@ -194,7 +194,7 @@ async fn the_first_master_finds_the_others_when_its_database_is_lost() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_joining_master_that_knows_only_a_follower_finds_the_leader() {
-    let local = LocalTestCluster::up_with(3, 0, &["--service-cidr", "10.55.0.0/16"]);
+    let local = LocalTestCluster::up_with(3, 0, &["--service-cluster-ip-range", "10.55.0.0/16"]);
     local.ok(&["local", "kill", "master-2"]);
     let data = local.dir().join("master-2");
     std::fs::remove_dir_all(&data).expect("remove");

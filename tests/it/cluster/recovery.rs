@@ -47,8 +47,18 @@ async fn write(local: &LocalTestCluster, through: &str, names: std::ops::Range<u
 /// must stop.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejected_recovery_leaves_the_master_running() {
-    let local =
-        LocalTestCluster::up_with(3, 0, &["--heartbeat", "500ms", "--election-min", "3s", "--election-max", "6s"]);
+    let local = LocalTestCluster::up_with(
+        3,
+        0,
+        &[
+            "--raft-heartbeat-interval",
+            "500ms",
+            "--raft-election-timeout-min",
+            "3s",
+            "--raft-election-timeout-max",
+            "6s",
+        ],
+    );
     write(&local, "local", 0..3).await;
     let leader = local.leader();
     let other = local.masters().into_iter().find(|name| *name != leader).expect("a follower");
@@ -123,12 +133,12 @@ async fn recovery_from_one_survivor_fences_the_other_masters() {
     // Together, the other masters would be a quorum of the previous epoch.
     for old in [&leader, &third] {
         let error = local.fails(&["local", "start", old]);
-        assert!(error.contains("went on in epoch"), "{error}");
+        assert!(error.contains("moved to epoch"), "{error}");
     }
     for old in [&leader, &third] {
         eventually(&format!("{old} is refused"), || {
             let log = local.log(old);
-            let reported = log.contains("went on in epoch") && log.contains("hactl cluster replace --data-dir");
+            let reported = log.contains("moved to epoch") && log.contains("hactl cluster replace --data-dir");
             let pid = &local.status()["masters"].as_array().expect("masters").clone();
             let dead = pid.iter().any(|one| one["name"] == **old && one["pid"].is_null());
             if reported && dead { Ok(()) } else { Err(log) }
@@ -165,7 +175,7 @@ async fn a_cloned_data_dir_is_rejected() {
     let clone = copy_data_dir(&local, &original, "clone");
     let elsewhere = ["--listen-api", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0"];
     let error = run_rejected(&clone, &elsewhere);
-    assert!(error.contains("is a copy of its data dir") && error.contains("under an id of its own"), "{error}");
+    assert!(error.contains("is a copy of its data dir") && error.contains("as a new member"), "{error}");
 
     // A copy that started while the original was down stops when the original returns.
     local.ok(&["local", "kill", &original]);

@@ -56,16 +56,18 @@ fn failed_starts_name_the_cause_and_the_remedy() {
             assert!(error.contains(&taken.1) && error.contains("ss -ltnp") && error.contains(port), "{error}");
         }
     }
-    let error = with(&["--cluster-cidr", "198.18.0.0/16", "--service-cidr", "198.18.255.0/24"]);
-    assert!(error.contains("overlap") && error.contains("--service-cidr"), "{error}");
+    let error = with(&["--cluster-cidr", "198.18.0.0/16", "--service-cluster-ip-range", "198.18.255.0/24"]);
+    assert!(error.contains("overlap") && error.contains("--service-cluster-ip-range"), "{error}");
     if let Some(network) = network_of_this_host() {
-        for (setting, other) in [("--cluster-cidr", "--service-cidr"), ("--service-cidr", "--cluster-cidr")] {
+        for (setting, other) in
+            [("--cluster-cidr", "--service-cluster-ip-range"), ("--service-cluster-ip-range", "--cluster-cidr")]
+        {
             let error = with(&[setting, &network, other, "198.18.0.0/16"]);
             assert!(error.contains("overlaps") && error.contains(setting), "{error}");
         }
     }
-    let error = with(&["--heartbeat", "soon"]);
-    assert!(error.contains("--heartbeat"), "{error}");
+    let error = with(&["--raft-heartbeat-interval", "soon"]);
+    assert!(error.contains("--raft-heartbeat-interval"), "{error}");
 
     let file = dir.path().join("hactl.yaml");
     std::fs::write(&file, "log: info\nheartbeet: 40ms\n").expect("write");
@@ -112,20 +114,17 @@ async fn every_limit_setting_is_exported_as_a_metric() {
         let name = format!("hactl_bound{{setting=\"{setting}\"}} ");
         metrics.lines().find_map(|line| line.strip_prefix(&name)).and_then(|value| value.parse().ok())
     };
-    let page = include_str!("../../../docs/settings.md");
-    let rows = page.lines().filter_map(|line| {
-        let cells: Vec<&str> = line.split(" | ").collect();
-        let [setting, _, value, _] = cells.as_slice() else { return None };
-        Some((setting.trim_start_matches("| `--").trim_end_matches('`'), value.trim_matches('`')))
-    });
     let bounds = ["disk-", "raft-", "history", "store-quota", "event-ttl", "api-"];
     let mut count = 0;
-    for (setting, value) in rows.filter(|(setting, _)| bounds.iter().any(|bound| setting.starts_with(bound))) {
-        let wanted = if setting == "api-watches" { 1234.0 } else { number(value) };
-        assert_eq!(shown(setting), Some(wanted), "{setting}");
-        count += 1;
+    for setting in daemon::settings::definitions() {
+        let label = setting.stored_name;
+        if bounds.iter().any(|bound| label.starts_with(bound)) {
+            let wanted = if label == "api-watches" { 1234.0 } else { number(setting.default.expect(label)) };
+            assert_eq!(shown(label), Some(wanted), "{label}");
+            count += 1;
+        }
     }
-    assert!(count > 20, "{count} bounds are in the page");
+    assert!(count > 20, "{count} settings are limits");
 }
 
 #[test]
@@ -191,7 +190,7 @@ fn a_data_dir_of_another_cluster_is_rejected() {
     // Neither `init` nor `join` accepts a data directory that is in use.
     let token = rpc::token::JoinToken::generate(&"0".repeat(64)).expect("a token").to_string();
     let name = ["--foreground", "--node-name", "m"];
-    let ranges = ["--cluster-cidr", "198.18.0.0/16", "--service-cidr", "198.19.0.0/16"];
+    let ranges = ["--cluster-cidr", "198.18.0.0/16", "--service-cluster-ip-range", "198.19.0.0/16"];
     let free = [&["--listen-api", "127.0.0.1:0", "--listen-peer", "127.0.0.1:0"][..], &ranges].concat();
     let init = [&["cluster", "init", "--advertise", "127.0.0.1"][..], &free[..]].concat();
     let join = ["cluster", "join", "127.0.0.1:1", "--token", &token];
@@ -218,7 +217,8 @@ fn settings_fixed_by_init_cannot_be_changed_on_any_machine() {
     let file = local.dir().join("hactl.yaml");
     std::fs::write(&file, "log: info\nservice-cidr: 10.97.0.0/16\n").expect("write");
     let file = file.to_str().expect("a path");
-    let place = "hactl.yaml:2: service-cidr = 10.97.0.0/16, but `hactl cluster init` fixed it at 10.96.0.0/16";
+    let place =
+        "hactl.yaml:2: service-cluster-ip-range = 10.97.0.0/16, but `hactl cluster init` fixed it at 10.96.0.0/16";
 
     let response: serde_json::Value =
         serde_json::from_str(&local.ok(&["cluster", "token", "create", "--node", "-o", "json"])).expect("JSON");

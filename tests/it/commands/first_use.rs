@@ -79,12 +79,12 @@ async fn without_a_quorum_every_error_names_the_cause_and_the_next_step() {
     let shown = local.hactl(&["cluster", "status"]);
     assert_eq!(shown.status.code(), Some(1), "{shown:?}");
     let reported = text(&shown.stdout);
-    assert!(reported.contains("Nobody leads."), "{reported}");
-    assert!(reported.contains("1 of 3 masters answers: no majority"), "{reported}");
+    assert!(reported.contains("There is no leader."), "{reported}");
+    assert!(reported.contains("1 of 3 masters responds: without a majority"), "{reported}");
     assert!(reported.contains("docs/disasters.md"), "{reported}");
     let peer = format!("127.0.0.1:{}", local.plan()["masters"][0]["peer"]);
-    assert!(reported.contains(&format!("master-1 does not answer at {peer}")), "the true port: {reported}");
-    assert!(local.ok(&["local", "status"]).contains("Nobody leads: 1 of 3 masters runs, 2 are needed"));
+    assert!(reported.contains(&format!("master-1 does not respond at {peer}")), "the true port: {reported}");
+    assert!(local.ok(&["local", "status"]).contains("There is no leader: 1 of 3 masters runs, 2 are needed"));
 
     let waited = local.fails(&["get", "ns"]);
     assert!(waited.contains("waiting for the masters to answer, at most 20 s"), "{waited}");

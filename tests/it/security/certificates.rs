@@ -160,7 +160,7 @@ fn expire_kubeconfig(local: &LocalTestCluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_renew_while_masters_and_nodes_run() {
     const TTL_SECONDS: i64 = 24;
-    let local = LocalTestCluster::up_with(3, 0, &["--certificate-life", "24s"]);
+    let local = LocalTestCluster::up_with(3, 0, &["--certificate-ttl", "24s"]);
     let machine = NodeProcessWithoutDocker::join(&local, "late-1");
     wait_for_session(&local, "late-1");
     eventually("the node says what it has", || serial(&local, "late-1", "node"));
@@ -259,7 +259,7 @@ async fn a_cluster_with_expired_certificates_can_be_restarted() {
     machine.start();
     eventually("the node says what to do", || {
         let log = machine.log();
-        if log.contains("certificate-grace") { Ok(()) } else { Err(log) }
+        if log.contains("certificate-grace-period") { Ok(()) } else { Err(log) }
     });
     machine.stop();
     expire_node_certificate(&local, &machine.data(), 3600);

@@ -24,7 +24,7 @@ fn the_leader_saves_and_keeps_the_newest() {
     let local = LocalTestCluster::up_with(
         3,
         0,
-        &["--snapshot-every", "1s", "--snapshot-keep", "2", "--snapshot-dir", directory_name],
+        &["--snapshot-interval", "1s", "--snapshot-retention", "2", "--snapshot-dir", directory_name],
     );
     let own = || names(&directory).into_iter().filter(|name| name.starts_with("hactl-auto-")).collect::<Vec<_>>();
     let first = eventually("two are there", || match own() {
@@ -57,7 +57,7 @@ fn a_failed_automatic_snapshot_is_shown_in_the_status() {
     // A file at this path makes creating the directory fail.
     std::fs::write(&directory, "a file").expect("write");
     let directory_name = directory.to_str().expect("a path");
-    let local = LocalTestCluster::up_with(1, 0, &["--snapshot-every", "1s", "--snapshot-dir", directory_name]);
+    let local = LocalTestCluster::up_with(1, 0, &["--snapshot-interval", "1s", "--snapshot-dir", directory_name]);
     eventually("the status says so", || {
         let status = local.ok(&["cluster", "status"]);
         if status.contains("cannot save automatic snapshots to") && status.contains(directory_name) {
@@ -159,7 +159,7 @@ fn a_bucket_keeps_the_newest_snapshots_and_they_can_be_restored() {
     let mut environment: Vec<(String, String)> =
         environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     environment.push(("AWS_ENDPOINT_URL".to_owned(), format!("http://{}", s3.address)));
-    let settings = ["--snapshot-every", "1s", "--snapshot-keep", "2", "--snapshot-dir", "s3://backups/nightly"];
+    let settings = ["--snapshot-interval", "1s", "--snapshot-retention", "2", "--snapshot-dir", "s3://backups/nightly"];
     let local = LocalTestCluster::up_with_environment(LocalTestCluster::fresh(), 1, 0, &settings, environment);
     let two = || match s3.names() {
         names if names.len() == 2 => Ok(names),

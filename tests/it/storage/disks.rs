@@ -18,17 +18,13 @@ use crate::support::{LocalTestCluster, eventually, eventually_async};
 struct SmallTmpfs(PathBuf);
 
 impl SmallTmpfs {
-    /// Mounts a tmpfs of `mib` MiB at `dir`. Returns `None` if the tests lack permission to mount.
-    fn at(dir: PathBuf, mib: u64) -> Option<Self> {
+    /// Mounts a tmpfs of `mib` MiB at `dir`.
+    fn at(dir: PathBuf, mib: u64) -> Self {
         std::fs::create_dir_all(&dir).expect("dir");
         let size = format!("size={mib}m");
-        match mount(Some("tmpfs"), &dir, Some("tmpfs"), MsFlags::empty(), Some(size.as_str())) {
-            Ok(()) => Some(Self(dir)),
-            Err(error) => {
-                eprintln!("skipped: cannot mount a small file system ({error}); run as root");
-                None
-            }
-        }
+        mount(Some("tmpfs"), &dir, Some("tmpfs"), MsFlags::empty(), Some(size.as_str()))
+            .expect("mounting a tmpfs needs root; `make test` uses sudo");
+        Self(dir)
     }
 
     fn filler(&self) -> PathBuf {
@@ -98,7 +94,7 @@ async fn create(local: &LocalTestCluster, master: &str, name: &str, value: &str)
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space() {
     let dir = LocalTestCluster::fresh();
-    let Some(small) = SmallTmpfs::at(dir.path().join("master-1"), 96) else { return };
+    let small = SmallTmpfs::at(dir.path().join("master-1"), 96);
     let local = LocalTestCluster::up_in(dir, 3, 0, &["--disk-reserve", "16MiB"]);
     let small = small;
     let before = pid(&local, "master-1");
@@ -161,8 +157,7 @@ async fn a_leader_with_a_full_disk_steps_down_and_recovers_when_there_is_space()
 async fn writes_survive_one_full_disk_and_are_rejected_while_a_majority_is_full() {
     let dir = LocalTestCluster::fresh();
     let full = ["master-2", "master-3"];
-    let mounted: Option<Vec<SmallTmpfs>> = full.iter().map(|name| SmallTmpfs::at(dir.path().join(name), 96)).collect();
-    let Some(mounted) = mounted else { return };
+    let mounted: Vec<SmallTmpfs> = full.iter().map(|name| SmallTmpfs::at(dir.path().join(name), 96)).collect();
     let local = LocalTestCluster::up_in(dir, 3, 0, &["--disk-reserve", "16MiB"]);
     let mounted = mounted;
     local.ok(&["cluster", "transfer-leadership", "master-1"]);
@@ -244,7 +239,7 @@ fn noise(len: usize) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_fills_up_in_the_middle_of_a_write_loses_nothing_acknowledged() {
     let dir = LocalTestCluster::fresh();
-    let Some(small) = SmallTmpfs::at(dir.path().join("master-1"), 128) else { return };
+    let small = SmallTmpfs::at(dir.path().join("master-1"), 128);
     // The reserve is too small to stop writes before the disk is full.
     let local = LocalTestCluster::up_in(dir, 1, 0, &["--disk-reserve", "1MiB"]);
     let small = small;
@@ -300,7 +295,7 @@ pub fn with_shim(dir: &Path) -> Vec<(String, String)> {
 async fn a_slow_disk_is_reported_and_causes_no_election() {
     let dir = LocalTestCluster::fresh();
     let environment = with_shim(dir.path());
-    let local = LocalTestCluster::up_with_environment(dir, 3, 0, &["--disk-slow", "200ms"], environment);
+    let local = LocalTestCluster::up_with_environment(dir, 3, 0, &["--disk-slow-threshold", "200ms"], environment);
     let leader = local.leader();
     let term = member(&local, &leader)["term"].as_u64().expect("a term");
     let slow = |names: &[String]| {

@@ -217,12 +217,20 @@ impl Drop for SingleMachineCluster {
     }
 }
 
+/// Hides systemd from the processes that this thread starts, so that `--start` installs no unit on the test machine.
+fn hide_systemd() {
+    use nix::mount::{MsFlags, mount};
+
+    if std::path::Path::new("/run/systemd/system").is_dir() {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("a mount namespace needs root");
+        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).expect("mount");
+        mount(Some("tmpfs"), "/run/systemd", Some("tmpfs"), MsFlags::empty(), None::<&str>).expect("mount");
+    }
+}
+
 #[test]
 fn restore_keeps_the_uid_of_the_local_node() {
-    if std::path::Path::new("/run/systemd/system").is_dir() {
-        eprintln!("skipped: where systemd runs, --start installs a unit");
-        return;
-    }
+    hide_systemd();
     let mut machine = SingleMachineCluster::new();
     // No network is created from this CIDR, but it must not overlap with another cluster on the same host.
     machine.start(&["cluster", "init", "--foreground", "--cluster-cidr", "10.127.0.0/16"], "init");

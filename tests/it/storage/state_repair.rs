@@ -60,7 +60,7 @@ async fn a_lost_state_is_fetched_from_the_other_masters() {
 /// The master requests the state with its peer certificate, which must not expire before the other masters respond.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_master_that_waits_for_its_state_renews_its_certificates() {
-    let local = LocalTestCluster::up_with(3, 0, &["--raft-log-entries", "100", "--certificate-life", "15s"]);
+    let local = LocalTestCluster::up_with(3, 0, &["--raft-log-entries", "100", "--certificate-ttl", "15s"]);
     let victim = local.masters().into_iter().find(|name| *name != local.leader()).expect("a follower");
     write(&local, &victim, 0..150).await;
     let data_dir = local.dir().join(&victim);

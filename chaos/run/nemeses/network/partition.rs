@@ -25,13 +25,17 @@ const FLAP_MS: (u64, u64) = (300, 2_000);
 /// The topology of a network partition between masters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartitionShape {
+    /// The masters are split into a minority and a majority.
     Halves,
     /// The other masters drop the packets from one master.
     OneWay,
     /// One master drops the packets from all others.
     InboundBlocked,
+    /// Two groups of masters cannot reach each other, but one master reaches both.
     Bridge,
+    /// The leader is cut off from all other masters.
     IsolatedLeader,
+    /// A split into halves is repeatedly applied and healed.
     Flapping,
 }
 
