@@ -1,6 +1,8 @@
 # make cluster   build hactl, start a highly available cluster on this machine, deploy the sample application
 # make test      every test of the workspace; with FILTER=text, those whose name contains the text
-# make lint      check the format and the lints
+# make test-pure the tests of the pure crates (objects, state, control), which need no Docker, RocksDB or root; takes FILTER
+# make lint      check the format, the lints and the API documentation
+# make deny      check the dependencies' licenses, sources and advisories with cargo-deny (needs the internet)
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/network.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/fuzzing.md)
@@ -21,12 +23,12 @@ export ROCKSDB_LIB_DIR := $(abspath $(CARGO_TARGET_DIR))/rocksdb-$(ROCKSDB_KEY)
 export ROCKSDB_STATIC := 1
 export PATH := $(HOME)/.cargo/bin:$(PATH)
 HACTL = $(CARGO_TARGET_DIR)/release/hactl
-# Whoever may not talk to Docker gets root for the cluster's processes; they write iptables rules as well.
+# The cluster's processes need root, because they use Docker and write firewall rules.
 ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
-# The tests make network namespaces and mounts, besides; what is compiled stays its user's.
+# The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-.PHONY: setup rocksdb cluster test container-suites other-suites lint test-stability test-hosts fuzz image clean
+.PHONY: setup rocksdb cluster test container-suites other-suites test-pure lint deny test-stability test-hosts fuzz image clean
 
 setup:
 	@sh deploy/setup
@@ -58,11 +60,20 @@ container-suites:
 other-suites:
 	$(CARGO_TEST) --lib --bins $(addprefix --test ,$(or $(OTHER_SUITES),$(error cargo metadata lists no tests))) $(FILTER)
 
-lint: rocksdb
+test-pure:
+	cargo test --locked --package objects --package state --package control $(FILTER)
+
+# Nothing is linked here, so RocksDB need not be compiled yet.
+lint: setup
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
+	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --document-private-items --locked
 
-# It judges a limit of 15 s, so run it on a machine that has nothing else to do. `--all-targets` reuses what `make test` compiled.
+deny:
+	@command -v cargo-deny >/dev/null || cargo install --locked cargo-deny
+	cargo deny --locked check
+
+# It checks a limit of 15 s, so run it on an idle machine. `--all-targets` reuses what `make test` compiled.
 test-stability: rocksdb
 	cargo build --workspace --all-targets --locked
 	$(ROOT) $(CARGO_TARGET_DIR)/debug/chaos run --scenario stability --target systemd

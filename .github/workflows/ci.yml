@@ -5,12 +5,35 @@ on:
   pull_request:
 
 jobs:
-  test:
+  # These checks need neither RocksDB nor a cluster, so most mistakes are reported within minutes.
+  quick:
     runs-on: ubuntu-latest
-    timeout-minutes: 120
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
-      # RocksDB is most of a cold build; it changes only with the lock file.
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cargo/registry
+            ~/.cache/hactl/target
+          key: quick-${{ runner.os }}-${{ hashFiles('Cargo.lock') }}
+      - run: make lint
+      - run: make test-pure
+
+  dependencies:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: EmbarkStudios/cargo-deny-action@v2
+
+  test:
+    needs: quick
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      # Dependencies are most of a cold build, and change only with the lock file.
       - uses: actions/cache@v4
         with:
           path: |

@@ -1,24 +1,26 @@
-//! In place of the library `base2histogram`, which openraft counts the sizes of its batches with: the names that openraft
-//! uses, over one bucket per power of two.
+//! Replaces the crate `base2histogram`, with which openraft records batch sizes. It provides the items that openraft
+//! uses, with one bucket per power of two.
 //!
-//! At its first use the library makes tables for all sixteen of its resolutions, 26 MB that stay resident, though openraft
-//! takes the default one and shows it only with its feature `runtime-stats`, which is off here. That was most of an idle
-//! master's memory. Remove this crate once the library makes its tables one by one.
+//! On first use the original builds lookup tables for all sixteen resolutions, and those 26 MB stay resident. openraft
+//! exposes the histograms only with its feature `runtime-stats`, which is off here. openraft 0.10.2 no longer builds
+//! the tables, so remove this crate when upgrading to that version.
+
+#![allow(missing_docs, reason = "the items mirror the original crate, which documents them")]
 
 use std::fmt;
 use std::marker::PhantomData;
 
 const BUCKETS: usize = u64::BITS as usize + 1;
 
-/// Counts per power of two.
+/// A histogram with one bucket per power of two.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
-    /// Bucket `b` counts the values below 2^b and not below half of that.
+    /// Bucket `b` counts the values from 2^(b-1) up to but excluding 2^b.
     counts: Box<[u64; BUCKETS]>,
     of: PhantomData<T>,
 }
 
-/// Upper ends of the buckets that the percentiles lie in.
+/// Percentiles of a histogram, each rounded up to the end of its bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PercentileStats {
     pub samples: u64,
@@ -86,7 +88,7 @@ impl<T> Histogram<T> {
     }
 }
 
-/// Named histograms, a line each.
+/// A text rendering of named histograms, with one line for each.
 #[derive(Clone, Debug, Default)]
 pub struct AsciiChart(Vec<(String, PercentileStats)>);
 
