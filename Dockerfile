@@ -1,5 +1,5 @@
-# A small image of hactl, compiled in a container: needs nothing but Docker, and minutes. `make image` takes the program that was
-# built on this machine instead. A node in a container needs the host's Docker socket, network and process ids; see
+# Builds a small hactl image by compiling in a container, which needs only Docker and takes several minutes. `make image` uses the
+# locally built binary instead. A node in a container needs the host's Docker socket, network and PID namespace; see
 # docker-compose.yml.
 FROM rust:1-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends clang libclang-dev mold iptables nftables netbase && rm -rf /var/lib/apt/lists/*

@@ -1,10 +1,10 @@
-# Three masters and two nodes as containers. All share the host's network, so each master has ports of its own on loopback. The
-# first one leaves tokens in a shared volume, the others join with them:
+# Three masters and two nodes as containers. All share the host's network, so each master has its own loopback ports. The
+# first master writes join tokens to a shared volume, and the others join with them:
 #
-#   docker-compose up -d                                (`make image` before it spares compiling in a container)
+#   docker-compose up -d                                (run `make image` first to avoid compiling in a container)
 #   docker-compose exec master-1 hactl get nodes
 #
-# and away with all of it, the pods too:
+# To remove everything, including the pods:
 #
 #   docker-compose stop node-1 node-2
 #   for node in node-1 node-2; do docker-compose run --rm --entrypoint "hactl cluster leave" $node; done
@@ -17,10 +17,10 @@ x-hactl: &hactl
   restart: unless-stopped
   stop_grace_period: 30s
 
-# A node makes containers, rules and mounts on the host: it sees the host's processes, and its data dir has the same absolute
-# path inside and outside. What it mounts there the engine must see: on a machine without systemd, first
+# A node creates containers, nftables rules and mounts on the host. It therefore shares the host's PID namespace, and its data dir has
+# the same absolute path inside and outside. Docker must see the node's mounts there, so on a machine without systemd first run
 #   mkdir -p /var/lib/hactl-compose; mount --bind --make-shared /var/lib/hactl-compose /var/lib/hactl-compose
-# and where Docker has not done so, modprobe br_netfilter.
+# Also run `modprobe br_netfilter` if Docker has not loaded that module.
 x-node: &node
   <<: *hactl
   cap_add: [NET_ADMIN, SYS_ADMIN, SYS_PTRACE]
