@@ -2,22 +2,22 @@
 //! `cargo run -p chaos -- sim --seeds 100`.
 
 use anyhow::Result;
-use chaos::run::{DelayRelayArgs, RunArgs, benchmarks, nemeses, scenarios, stability, workloads};
+use chaos::run::{ChaosRunArgs, TcpDelayRelayArgs, benchmarks, nemeses, scenarios, stability, workloads};
 use clap::Parser;
 
 /// Run faults and workloads against a real or a simulated cluster
 #[derive(Debug, Parser)]
 enum ChaosCommand {
     /// Run one scenario on a real cluster and check the results
-    Run(Box<RunArgs>),
+    Run(Box<ChaosRunArgs>),
     /// Measure how long the cluster is unavailable when a part of it fails
-    Figures(Box<benchmarks::BenchmarkArgs>),
+    Figures(Box<benchmarks::AvailabilityBenchmarkArgs>),
     /// Forward TCP traffic with added latency, for the `delay` nemesis
     #[command(hide = true)]
-    Relay(DelayRelayArgs),
+    Relay(TcpDelayRelayArgs),
     /// Run the client of the `database` workload inside a pod
     #[command(hide = true)]
-    Probe(stability::DatabaseProbeArgs),
+    Probe(stability::ChaosDatabaseProbeArgs),
     /// Simulate clusters in virtual time, one per seed
     Sim(chaos::sim::command::SimulationArgs),
     /// Inject known bugs one at a time and check that the simulation finds each; an optimized build needs `--features

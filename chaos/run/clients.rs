@@ -10,8 +10,8 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::history::{HistoryRecorder, ObservedRevision, OperationOutcome, OperationRequest};
-use super::targets::TargetMachine;
+use super::history::{ChaosClientRequest, ChaosClientRequestOutcome, ChaosHistoryRecorder, ObservedRevision};
+use super::targets::ChaosTargetMachine;
 use crate::SeededRng;
 
 /// Timeout for a request, after which its outcome is unknown.
@@ -40,11 +40,11 @@ pub enum ApiRequestError {
 
 impl ApiRequestError {
     /// Converts the error into the outcome that is recorded in the history.
-    pub fn outcome(self) -> OperationOutcome {
+    pub fn outcome(self) -> ChaosClientRequestOutcome {
         match self {
-            Self::Rejected(code, message) => OperationOutcome::Rejected(format!("{code} {message}")),
-            Self::Failed(message) => OperationOutcome::Failed(message),
-            Self::Unknown(message) => OperationOutcome::Unknown(message),
+            Self::Rejected(code, message) => ChaosClientRequestOutcome::Rejected(format!("{code} {message}")),
+            Self::Failed(message) => ChaosClientRequestOutcome::Failed(message),
+            Self::Unknown(message) => ChaosClientRequestOutcome::Unknown(message),
         }
     }
 }
@@ -62,7 +62,7 @@ impl std::fmt::Display for ApiRequestError {
 impl std::error::Error for ApiRequestError {}
 
 impl MasterApiClient {
-    async fn open(kubeconfig: &Kubeconfig, master: &TargetMachine) -> Result<Self> {
+    async fn open(kubeconfig: &Kubeconfig, master: &ChaosTargetMachine) -> Result<Self> {
         let mut config =
             kube::Config::from_custom_kubeconfig(kubeconfig.clone(), &KubeConfigOptions::default()).await?;
         config.cluster_url = master.api.parse().with_context(|| format!("{} is no URL", master.api))?;
@@ -172,7 +172,7 @@ impl MasterApiClients {
     ///
     /// # Errors
     /// Fails if the kubeconfig cannot be read or is invalid.
-    pub async fn open(kubeconfig: &std::path::Path, masters: &[TargetMachine]) -> Result<Self> {
+    pub async fn open(kubeconfig: &std::path::Path, masters: &[ChaosTargetMachine]) -> Result<Self> {
         let read = Kubeconfig::read_from(kubeconfig)
             .with_context(|| format!("cannot use the kubeconfig {}", kubeconfig.display()))?;
         let mut master_clients = Vec::new();
@@ -190,14 +190,14 @@ impl MasterApiClients {
 
 /// One client of a workload. It uses one master until a request fails, then moves to the next, and records every
 /// operation.
-pub struct WorkloadClient {
+pub struct ChaosWorkloadClient {
     pub name: String,
     pub workload: &'static str,
     pub namespace: String,
     pub random: SeededRng,
     /// Index of this client, unique within its workload.
     pub number: usize,
-    pub history: Arc<HistoryRecorder>,
+    pub history: Arc<ChaosHistoryRecorder>,
     pub stop: CancellationToken,
     /// Factor by which the pauses between requests are multiplied.
     pub pace: u64,
@@ -213,14 +213,14 @@ pub fn revision(object: &Value) -> ObservedRevision {
     object["metadata"]["resourceVersion"].as_str().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
 
-impl WorkloadClient {
+impl ChaosWorkloadClient {
     /// Creates client `number` of a workload. Clients with different numbers start on different masters.
     pub fn new(
         workload: &'static str,
         number: usize,
         namespace: String,
         master_clients: MasterApiClients,
-        history: Arc<HistoryRecorder>,
+        history: Arc<ChaosHistoryRecorder>,
         random: SeededRng,
         stop: CancellationToken,
     ) -> Self {
@@ -323,10 +323,10 @@ impl WorkloadClient {
     pub async fn call(
         &mut self,
         object: &str,
-        call: OperationRequest,
+        call: ChaosClientRequest,
         request: (Method, String, Option<Value>),
-        interpret: impl FnOnce(&Value) -> OperationOutcome,
-    ) -> (OperationOutcome, Value) {
+        interpret: impl FnOnce(&Value) -> ChaosClientRequestOutcome,
+    ) -> (ChaosClientRequestOutcome, Value) {
         let master_client = self.master_client().clone();
         let number = self.history.begin(self.workload, &self.name, &master_client.master, object, call.clone());
         let (method, path, body) = request;
@@ -334,13 +334,13 @@ impl WorkloadClient {
         let (outcome, value) = match response {
             Ok(value) => (interpret(&value), value),
             // A 404 is a valid result for a read.
-            Err(ApiRequestError::Rejected(404, _)) if call == OperationRequest::Read => {
-                (OperationOutcome::Value(None, 0), Value::Null)
+            Err(ApiRequestError::Rejected(404, _)) if call == ChaosClientRequest::Read => {
+                (ChaosClientRequestOutcome::Value(None, 0), Value::Null)
             }
             Err(error) => (error.outcome(), Value::Null),
         };
         self.history.end(number, outcome.clone());
-        if matches!(outcome, OperationOutcome::Failed(_) | OperationOutcome::Unknown(_)) {
+        if matches!(outcome, ChaosClientRequestOutcome::Failed(_) | ChaosClientRequestOutcome::Unknown(_)) {
             self.fail_over().await;
         }
         (outcome, value)
@@ -350,10 +350,10 @@ impl WorkloadClient {
     pub async fn write(
         &mut self,
         object: &str,
-        call: OperationRequest,
+        call: ChaosClientRequest,
         request: (Method, String, Option<Value>),
-    ) -> OperationOutcome {
-        self.call(object, call, request, |response| OperationOutcome::Done(revision(response))).await.0
+    ) -> ChaosClientRequestOutcome {
+        self.call(object, call, request, |response| ChaosClientRequestOutcome::Done(revision(response))).await.0
     }
 
     /// Reads one object and records the value that `value` extracts. Also returns the object, for a following
@@ -363,9 +363,9 @@ impl WorkloadClient {
         object: &str,
         path: String,
         value: impl FnOnce(&Value) -> Option<String>,
-    ) -> (OperationOutcome, Value) {
-        self.call(object, OperationRequest::Read, (Method::GET, path, None), |response| {
-            OperationOutcome::Value(value(response), revision(response))
+    ) -> (ChaosClientRequestOutcome, Value) {
+        self.call(object, ChaosClientRequest::Read, (Method::GET, path, None), |response| {
+            ChaosClientRequestOutcome::Value(value(response), revision(response))
         })
         .await
     }

@@ -7,16 +7,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tokio_util::sync::CancellationToken;
 
-use super::report::{RunDescription, RunReport};
+use super::report::{ChaosReportHeader, ChaosRunReport};
 use super::scenarios::ChaosScenario;
-use super::stability::{self, StabilityScenario};
-use super::targets::{ChaosTarget, TargetArgs, systemd};
-use super::{ChaosSession, RunSpec, check_capabilities, cluster_spec, nemeses, run_spec, take_record};
+use super::stability::{self, StabilityTestScenario};
+use super::targets::{ChaosTarget, ChaosTargetArgs, systemd};
+use super::{ChaosRunSpec, ChaosSession, check_capabilities, cluster_spec, nemeses, run_spec, take_record};
 use crate::{SeededRng, parse_duration};
 
 /// Arguments of `chaos run`.
 #[derive(Debug, clap::Args)]
-pub struct RunArgs {
+pub struct ChaosRunArgs {
     /// Name of the scenario, as shown by `chaos list`
     #[arg(long, value_name = "NAME")]
     scenario: String,
@@ -27,7 +27,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
     #[command(flatten)]
-    target_args: TargetArgs,
+    target_args: ChaosTargetArgs,
     /// Number of masters (targets local and lab) [default: set by the scenario]
     #[arg(long, value_name = "N")]
     masters: Option<usize>,
@@ -73,8 +73,8 @@ pub fn interrupted() -> CancellationToken {
     token
 }
 
-impl RunArgs {
-    fn spec(&self, scenario: &ChaosScenario) -> Result<RunSpec> {
+impl ChaosRunArgs {
+    fn spec(&self, scenario: &ChaosScenario) -> Result<ChaosRunSpec> {
         for name in &self.without {
             nemeses::find(name)?;
         }
@@ -87,7 +87,7 @@ impl RunArgs {
             selected.retain(|nemesis| nemesis.name != "upgrade");
         }
         let at_once = self.at_once.unwrap_or(scenario.max_concurrent_faults).max(1);
-        Ok(RunSpec {
+        Ok(ChaosRunSpec {
             workloads: scenario.workloads()?,
             nemeses: selected,
             max_concurrent_faults: at_once,
@@ -120,7 +120,7 @@ impl RunArgs {
         self.run_and_report(&*target, seed, self.run_on_target(&target, &script, scenario, seed)).await
     }
 
-    async fn run_stability(&self, scenario: &StabilityScenario) -> Result<()> {
+    async fn run_stability(&self, scenario: &StabilityTestScenario) -> Result<()> {
         if self.target_args.target != "systemd" {
             bail!("the scenario {} needs --target systemd", scenario.name);
         }
@@ -134,14 +134,14 @@ impl RunArgs {
         &self,
         target: &dyn ChaosTarget,
         seed: u64,
-        run: impl Future<Output = Result<RunReport>>,
+        run: impl Future<Output = Result<ChaosRunReport>>,
     ) -> Result<()> {
         let directory =
             self.report.clone().unwrap_or_else(|| std::env::temp_dir().join(format!("hactl-chaos-report-{seed}")));
         std::fs::create_dir_all(&directory).with_context(|| format!("failed to create {}", directory.display()))?;
         eprintln!("scenario {} on {}, seed {seed}", self.scenario, target.name());
         let performed = run.await;
-        let holds = performed.as_ref().is_ok_and(RunReport::passed);
+        let holds = performed.as_ref().is_ok_and(ChaosRunReport::passed);
         let ended = target.down(!holds).await.context("cannot clean up");
         let report = performed.with_context(|| format!("seed {seed}; the cluster's data is kept"))?;
         report.write(&directory)?;
@@ -181,10 +181,10 @@ impl RunArgs {
     async fn run_on_target(
         &self,
         target: &Arc<dyn ChaosTarget>,
-        script: &RunSpec,
+        script: &ChaosRunSpec,
         scenario: &ChaosScenario,
         seed: u64,
-    ) -> Result<RunReport> {
+    ) -> Result<ChaosRunReport> {
         target.up().await?;
         let mut session = ChaosSession::begin(target.clone(), SeededRng::new(seed), seed).await?;
         session.pace = self.pace;
@@ -196,7 +196,7 @@ impl RunArgs {
         let history = session.context.history.clone();
         session.end().await?;
         performed?;
-        let title = RunDescription {
+        let title = ChaosReportHeader {
             scenario: scenario.name.to_owned(),
             about: scenario.about.to_owned(),
             target: target.name().to_owned(),
@@ -207,6 +207,6 @@ impl RunArgs {
             workloads: script.workloads.iter().map(|one| (one.name.to_owned(), one.about.to_owned())).collect(),
             repeat: self.repeat_command(scenario, target.name(), seed),
         };
-        Ok(RunReport::new(title, take_record(&history)))
+        Ok(ChaosRunReport::new(title, take_record(&history)))
     }
 }

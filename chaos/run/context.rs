@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 use super::clients::MasterApiClients;
-use super::history::{HistoryRecorder, LeadershipSample};
-use super::targets::{ChaosTarget, TargetMachine};
+use super::history::{ChaosHistoryRecorder, LeadershipSample};
+use super::targets::{ChaosTarget, ChaosTargetMachine};
 use crate::SeededRng;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -20,7 +20,7 @@ const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The cluster under test and the shared state that nemeses use to choose their victims.
 pub struct NemesisContext {
     pub target: Arc<dyn ChaosTarget>,
-    pub history: Arc<HistoryRecorder>,
+    pub history: Arc<ChaosHistoryRecorder>,
     pub master_clients: MasterApiClients,
     pub random: SeededRng,
     /// The hactl binary to which masters are upgraded.
@@ -34,7 +34,7 @@ pub struct NemesisContext {
 
 /// Which master a nemesis prefers as its victim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VictimPreference {
+pub enum NemesisVictimPreference {
     Follower,
     /// The leader or a follower, chosen by the seed.
     Any,
@@ -44,7 +44,7 @@ impl NemesisContext {
     /// Creates a context in which no machine is under a fault.
     pub fn new(
         target: Arc<dyn ChaosTarget>,
-        history: Arc<HistoryRecorder>,
+        history: Arc<ChaosHistoryRecorder>,
         master_clients: MasterApiClients,
         random: SeededRng,
     ) -> Self {
@@ -72,18 +72,18 @@ impl NemesisContext {
     }
 
     /// Returns the masters of the target.
-    pub fn masters(&self) -> Vec<TargetMachine> {
+    pub fn masters(&self) -> Vec<ChaosTargetMachine> {
         self.target.masters()
     }
 
     /// Reserves a master that is not under another fault, until it is released. Returns `None` if there is none.
-    pub fn reserve_master(&mut self, prefer: VictimPreference) -> Option<String> {
+    pub fn reserve_master(&mut self, prefer: NemesisVictimPreference) -> Option<String> {
         let leader = self.leader();
         let free: Vec<String> =
             self.masters().into_iter().map(|master| master.name).filter(|name| !self.busy.contains(name)).collect();
         let wants_leader = match prefer {
-            VictimPreference::Follower => false,
-            VictimPreference::Any => self.random.between(0, 2) == 0,
+            NemesisVictimPreference::Follower => false,
+            NemesisVictimPreference::Any => self.random.between(0, 2) == 0,
         };
         let chosen = match leader.filter(|leader| free.contains(leader)) {
             Some(leader) if wants_leader => Some(leader),

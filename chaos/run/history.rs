@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use super::stability::record::{ApplicationRecord, FailoverRecord};
+use super::stability::record::{PowerOffTestObservations, StabilityTestWorkloadResults};
 
 /// Microseconds since the run began.
 pub type Micros = u64;
@@ -21,7 +21,7 @@ pub type ObservedRevision = u64;
 /// The request that a workload client made. Each value is written only once, so a value identifies its write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum OperationRequest {
+pub enum ChaosClientRequest {
     /// Reads one object.
     Read,
     /// Lists all objects of the workload.
@@ -41,7 +41,7 @@ pub enum OperationRequest {
     Scale(u32, u64),
 }
 
-impl OperationRequest {
+impl ChaosClientRequest {
     /// Returns whether the request changes the state if it succeeds.
     pub fn is_write(&self) -> bool {
         !matches!(self, Self::Read | Self::List)
@@ -51,7 +51,7 @@ impl OperationRequest {
 /// The result of a workload client's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum OperationOutcome {
+pub enum ChaosClientRequestOutcome {
     /// The write succeeded at this revision.
     Done(ObservedRevision),
     /// The read returned this value and revision. `None` means that the object does not exist.
@@ -66,7 +66,7 @@ pub enum OperationOutcome {
     Unknown(String),
 }
 
-impl OperationOutcome {
+impl ChaosClientRequestOutcome {
     /// Returns whether the request succeeded.
     pub fn is_ok(&self) -> bool {
         matches!(self, Self::Done(_) | Self::Value(..) | Self::Names(..))
@@ -75,28 +75,28 @@ impl OperationOutcome {
 
 /// One request of a workload client, with its start time, end time and outcome.
 #[derive(Clone, Debug, Serialize)]
-pub struct RecordedOperation {
+pub struct RecordedChaosClientOperation {
     pub workload: &'static str,
     pub client: String,
     /// Name of the master that received the request.
     pub on: String,
     pub object: String,
-    pub call: OperationRequest,
+    pub call: ChaosClientRequest,
     pub begun: Micros,
     /// Time of the response, or `None` if there was none before the run ended.
     pub ended: Option<Micros>,
-    pub outcome: OperationOutcome,
+    pub outcome: ChaosClientRequestOutcome,
 }
 
-impl RecordedOperation {
+impl RecordedChaosClientOperation {
     /// Returns whether this is a write that the API acknowledged.
     pub fn is_acknowledged_write(&self) -> bool {
-        self.call.is_write() && matches!(self.outcome, OperationOutcome::Done(_))
+        self.call.is_write() && matches!(self.outcome, ChaosClientRequestOutcome::Done(_))
     }
 
     /// Returns whether it is unknown if the request took effect.
     pub fn is_unknown(&self) -> bool {
-        matches!(self.outcome, OperationOutcome::Unknown(_))
+        matches!(self.outcome, ChaosClientRequestOutcome::Unknown(_))
     }
 
     /// Returns the time of the response, or the maximum time if there was none.
@@ -124,7 +124,7 @@ pub struct RecordedFault {
 /// A restore of the cluster from a snapshot. Writes acknowledged between `saved` and `restored` may be missing after
 /// `lost`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct RecordedRestore {
+pub struct RecordedSnapshotRestore {
     /// Time at which the snapshot was requested.
     pub saved: Micros,
     /// Time at which the last master of the old cluster was gone.
@@ -156,15 +156,15 @@ pub struct WatchedChange {
 
 /// The changes that one watch client received, as segments that must each be free of gaps.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct WatchHistory {
-    pub parts: Vec<WatchSegment>,
+pub struct ChaosWatchClientHistory {
+    pub parts: Vec<GaplessWatchHistorySegment>,
     /// Number of times that the client switched to another master.
     pub moves: usize,
 }
 
 /// A range of revisions that a watch client followed without interruption, with the changes that it received.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct WatchSegment {
+pub struct GaplessWatchHistorySegment {
     /// The revision after which the watch started.
     pub after: ObservedRevision,
     /// The revision up to which the client must have seen every change.
@@ -186,11 +186,11 @@ pub struct PodObservation {
 
 /// The objects and containers of the cluster after the faults are healed and it has converged.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct FinalClusterState {
+pub struct ChaosFinalClusterState {
     /// For each master, the uid and revision of every object that it lists.
     pub views: BTreeMap<String, BTreeMap<String, String>>,
     /// All objects, as listed by the first master.
-    pub objects: Vec<ObjectSummary>,
+    pub objects: Vec<ChaosFinalObjectSummary>,
     /// For each Deployment, the desired replica count and the number of its pods that match the template and are ready.
     pub replicas: BTreeMap<String, (u64, u64)>,
     /// The names of the running pods, by uid.
@@ -204,7 +204,7 @@ pub struct FinalClusterState {
 
 /// The identity, owners and exclusive allocations of an API object in the final state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct ObjectSummary {
+pub struct ChaosFinalObjectSummary {
     /// The plural resource name, such as `pods`.
     pub resource: String,
     pub namespace: String,
@@ -219,7 +219,7 @@ pub struct ObjectSummary {
     pub allocations: Vec<String>,
 }
 
-impl ObjectSummary {
+impl ChaosFinalObjectSummary {
     /// Returns the resource, namespace and name, for messages.
     pub fn name(&self) -> String {
         let slash = if self.namespace.is_empty() { "" } else { "/" };
@@ -239,7 +239,7 @@ pub struct PodStartupSample {
 
 /// The observations of a run with a hostile tenant.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct TenantRecord {
+pub struct HostileTenantTestObservations {
     /// The number of the hostile tenant's objects that the API accepted.
     pub hostile_objects: usize,
     pub pod_starts: Vec<PodStartupSample>,
@@ -251,7 +251,7 @@ pub struct TenantRecord {
 /// The workloads and nemeses that a run was configured with. A checker that had nothing to check passes only if no
 /// input was expected.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct RunIntent {
+pub struct ConfiguredWorkloadsAndNemeses {
     pub workloads: Vec<&'static str>,
     pub nemeses: Vec<&'static str>,
     pub nodes: bool,
@@ -259,18 +259,18 @@ pub struct RunIntent {
 
 /// Everything that was recorded during a chaos run; the input of the checkers.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct RunRecord {
-    pub intended: RunIntent,
+pub struct ChaosRunHistory {
+    pub intended: ConfiguredWorkloadsAndNemeses,
     #[serde(skip)]
-    pub operations: Vec<RecordedOperation>,
+    pub operations: Vec<RecordedChaosClientOperation>,
     pub faults: Vec<RecordedFault>,
     #[serde(rename = "seats")]
     pub leadership: Vec<LeadershipSample>,
-    pub restores: Vec<RecordedRestore>,
-    pub followers: BTreeMap<String, WatchHistory>,
+    pub restores: Vec<RecordedSnapshotRestore>,
+    pub followers: BTreeMap<String, ChaosWatchClientHistory>,
     pub pods: Vec<PodObservation>,
     #[serde(rename = "rest")]
-    pub final_state: FinalClusterState,
+    pub final_state: ChaosFinalClusterState,
     /// Number of times that running containers were inspected during the faults.
     #[serde(rename = "looks")]
     pub container_inspections: usize,
@@ -278,10 +278,10 @@ pub struct RunRecord {
     #[serde(rename = "doubles")]
     pub duplicate_containers: Vec<String>,
     /// The results of the workload `database` while hactl was disrupted.
-    pub applications: Option<ApplicationRecord>,
+    pub applications: Option<StabilityTestWorkloadResults>,
     /// The observations after a machine was powered off.
-    pub failover: Option<FailoverRecord>,
-    pub tenants: TenantRecord,
+    pub failover: Option<PowerOffTestObservations>,
+    pub tenants: HostileTenantTestObservations,
     /// Violations that the runner or a nemesis found itself, such as a cluster that did not recover.
     #[serde(rename = "found")]
     pub violations: Vec<String>,
@@ -292,32 +292,39 @@ pub struct RunRecord {
 }
 
 /// Thread-safe recorder of a chaos run, with the run's clock.
-pub struct HistoryRecorder {
+pub struct ChaosHistoryRecorder {
     begun: Instant,
-    record: Mutex<RunRecord>,
+    record: Mutex<ChaosRunHistory>,
 }
 
-impl Default for HistoryRecorder {
+impl Default for ChaosHistoryRecorder {
     fn default() -> Self {
         Self { begun: Instant::now(), record: Mutex::default() }
     }
 }
 
-impl HistoryRecorder {
+impl ChaosHistoryRecorder {
     /// Returns the time since the run began, in microseconds.
     pub fn now(&self) -> Micros {
         u64::try_from(self.begun.elapsed().as_micros()).unwrap_or(Micros::MAX)
     }
 
     /// Locks and returns the recorded data.
-    pub fn record(&self) -> MutexGuard<'_, RunRecord> {
+    pub fn record(&self) -> MutexGuard<'_, ChaosRunHistory> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the start of an operation and returns its index, which is passed to `end`.
-    pub fn begin(&self, workload: &'static str, client: &str, on: &str, object: &str, call: OperationRequest) -> usize {
+    pub fn begin(
+        &self,
+        workload: &'static str,
+        client: &str,
+        on: &str,
+        object: &str,
+        call: ChaosClientRequest,
+    ) -> usize {
         let mut record = self.record();
-        let operation = RecordedOperation {
+        let operation = RecordedChaosClientOperation {
             workload,
             client: client.to_owned(),
             on: on.to_owned(),
@@ -325,14 +332,14 @@ impl HistoryRecorder {
             call,
             begun: self.now(),
             ended: None,
-            outcome: OperationOutcome::Unknown("the run ended".to_owned()),
+            outcome: ChaosClientRequestOutcome::Unknown("the run ended".to_owned()),
         };
         record.operations.push(operation);
         record.operations.len() - 1
     }
 
     /// Records the outcome and end time of the operation with index `number`.
-    pub fn end(&self, number: usize, outcome: OperationOutcome) {
+    pub fn end(&self, number: usize, outcome: ChaosClientRequestOutcome) {
         let mut record = self.record();
         let now = self.now();
         let operation = &mut record.operations[number];
@@ -347,7 +354,7 @@ impl HistoryRecorder {
     }
 
     /// Records the start of the fault phase and the run's configuration.
-    pub fn record_intent(&self, from: Micros, intended: RunIntent) {
+    pub fn record_intent(&self, from: Micros, intended: ConfiguredWorkloadsAndNemeses) {
         let mut record = self.record();
         (record.faults_from, record.intended) = (from, intended);
     }
@@ -388,10 +395,10 @@ mod tests {
 
     #[test]
     fn an_operation_without_a_response_is_unknown() {
-        let history = HistoryRecorder::default();
-        let first = history.begin("w", "c", "m", "o", OperationRequest::Write("1".into()));
-        let second = history.begin("w", "c", "m", "o", OperationRequest::Read);
-        history.end(second, OperationOutcome::Value(None, 1));
+        let history = ChaosHistoryRecorder::default();
+        let first = history.begin("w", "c", "m", "o", ChaosClientRequest::Write("1".into()));
+        let second = history.begin("w", "c", "m", "o", ChaosClientRequest::Read);
+        history.end(second, ChaosClientRequestOutcome::Value(None, 1));
         let record = history.record();
         assert!(record.operations[first].is_unknown() && record.operations[first].ended.is_none());
         assert!(record.operations[second].begun >= record.operations[first].begun);

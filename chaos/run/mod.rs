@@ -37,17 +37,17 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use clients::{MasterApiClients, WorkloadClient};
+use clients::{ChaosWorkloadClient, MasterApiClients};
 use context::NemesisContext;
-use history::{HistoryRecorder, ObservedRevision, RunIntent, RunRecord};
+use history::{ChaosHistoryRecorder, ChaosRunHistory, ConfiguredWorkloadsAndNemeses, ObservedRevision};
 use nemeses::NemesisSpec;
 use scheduler::NemesisScheduler;
-use targets::{ChaosTarget, TargetClusterSpec};
-use workloads::ApiWorkload;
+use targets::{ChaosTarget, ChaosTargetClusterSpec};
+use workloads::ChaosApiClientWorkload;
 
 pub use checkers::ALL as CHECKERS;
-pub use command::RunArgs;
-pub use relay::DelayRelayArgs;
+pub use command::ChaosRunArgs;
+pub use relay::TcpDelayRelayArgs;
 
 use crate::SeededRng;
 
@@ -66,12 +66,12 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A group of client or observer tasks that record into the history until they are cancelled.
-struct RecorderTasks {
+struct ChaosHistoryRecorderTasks {
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
 
-impl RecorderTasks {
+impl ChaosHistoryRecorderTasks {
     fn new() -> Self {
         Self { stop: CancellationToken::new(), tasks: JoinSet::new() }
     }
@@ -98,7 +98,7 @@ pub struct ChaosSession {
     namespace: String,
     /// Factor by which the clients' pauses between requests are multiplied.
     pace: u64,
-    observers: RecorderTasks,
+    observers: ChaosHistoryRecorderTasks,
 }
 
 impl ChaosSession {
@@ -111,12 +111,12 @@ impl ChaosSession {
         if master_clients.0.is_empty() {
             bail!("the target {} has no masters", target.name());
         }
-        let history = Arc::new(HistoryRecorder::default());
+        let history = Arc::new(ChaosHistoryRecorder::default());
         let namespace = format!("chaos-{seed:x}");
         let context = NemesisContext::new(target, history, master_clients, random.fork());
         context.wait_until_healthy(STARTUP_TIMEOUT).await?;
         create_namespace(&context, &namespace).await?;
-        let mut observers = RecorderTasks::new();
+        let mut observers = ChaosHistoryRecorderTasks::new();
         for master_client in context.master_clients.0.iter() {
             let (master_client, history, stop) =
                 (master_client.clone(), context.history.clone(), observers.stop.clone());
@@ -133,10 +133,15 @@ impl ChaosSession {
         Ok(Self { context, namespace, pace: 1, observers })
     }
 
-    fn client(&mut self, workload: &ApiWorkload, number: usize, stop: &CancellationToken) -> WorkloadClient {
+    fn client(
+        &mut self,
+        workload: &ChaosApiClientWorkload,
+        number: usize,
+        stop: &CancellationToken,
+    ) -> ChaosWorkloadClient {
         let (master_clients, history) = (self.context.master_clients.clone(), self.context.history.clone());
         let random = self.context.random.fork();
-        let mut client = WorkloadClient::new(
+        let mut client = ChaosWorkloadClient::new(
             workload.name,
             number,
             self.namespace.clone(),
@@ -150,8 +155,8 @@ impl ChaosSession {
     }
 
     /// Starts the clients of those workloads whose `stops_last` flag equals `last`.
-    fn start(&mut self, workloads: &[&'static ApiWorkload], last: bool) -> RecorderTasks {
-        let mut tasks = RecorderTasks::new();
+    fn start(&mut self, workloads: &[&'static ChaosApiClientWorkload], last: bool) -> ChaosHistoryRecorderTasks {
+        let mut tasks = ChaosHistoryRecorderTasks::new();
         for workload in workloads.iter().copied().filter(|workload| workload.stops_last == last) {
             for number in 0..workload.clients {
                 let mut client = self.client(workload, number, &tasks.stop);
@@ -173,7 +178,7 @@ impl ChaosSession {
     }
 
     /// Performs the final reads of every workload, through each master.
-    async fn finish(&mut self, workloads: &[&'static ApiWorkload]) {
+    async fn finish(&mut self, workloads: &[&'static ChaosApiClientWorkload]) {
         let stop = CancellationToken::new();
         for workload in workloads {
             for master in 0..self.context.master_clients.0.len() {
@@ -223,17 +228,17 @@ async fn create_namespace(context: &NemesisContext, name: &str) -> Result<()> {
 }
 
 /// The workloads, nemeses and duration of one chaos run.
-struct RunSpec {
-    workloads: Vec<&'static ApiWorkload>,
+struct ChaosRunSpec {
+    workloads: Vec<&'static ChaosApiClientWorkload>,
     nemeses: Vec<&'static NemesisSpec>,
     max_concurrent_faults: usize,
     duration: Duration,
 }
 
 /// Returns the cluster configuration that the given nemeses require.
-fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisSpec]) -> TargetClusterSpec {
+fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisSpec]) -> ChaosTargetClusterSpec {
     let has = |name: &str| nemeses.iter().any(|nemesis| nemesis.name == name);
-    let mut plan = TargetClusterSpec { masters, nodes, ..TargetClusterSpec::default() };
+    let mut plan = ChaosTargetClusterSpec { masters, nodes, ..ChaosTargetClusterSpec::default() };
     plan.shim = has("slow-disk") || has("clock");
     plan.small_disks = has("disk-full");
     plan.private_docker = has("docker");
@@ -268,7 +273,7 @@ fn check_capabilities(target: &dyn ChaosTarget, nemeses: &[&NemesisSpec]) -> Res
 }
 
 /// Runs the workloads and nemeses on a running cluster and records the history.
-async fn run_spec(session: &mut ChaosSession, script: &RunSpec, interrupted: CancellationToken) -> Result<()> {
+async fn run_spec(session: &mut ChaosSession, script: &ChaosRunSpec, interrupted: CancellationToken) -> Result<()> {
     let has_hostile_tenant = script.workloads.iter().any(|workload| workload.name == workloads::HOSTILE_TENANT);
     if has_hostile_tenant {
         let processes = observe::processes(&*session.context.target).await;
@@ -280,7 +285,7 @@ async fn run_spec(session: &mut ChaosSession, script: &RunSpec, interrupted: Can
     tokio::time::sleep(FAULT_FREE_PERIOD).await;
     let history = session.context.history.clone();
     let from = history.now();
-    let intended = RunIntent {
+    let intended = ConfiguredWorkloadsAndNemeses {
         workloads: script.workloads.iter().map(|workload| workload.name).collect(),
         nemeses: script.nemeses.iter().map(|nemesis| nemesis.name).collect(),
         nodes: !session.context.target.nodes().is_empty(),
@@ -322,6 +327,6 @@ async fn run_spec(session: &mut ChaosSession, script: &RunSpec, interrupted: Can
 }
 
 /// Takes the recorded data out of the history.
-fn take_record(history: &HistoryRecorder) -> RunRecord {
+fn take_record(history: &ChaosHistoryRecorder) -> ChaosRunHistory {
     std::mem::take(&mut *history.record())
 }

@@ -16,7 +16,9 @@ use tokio_util::sync::CancellationToken;
 use super::checkers::pods::find_duplicates as doubled;
 use super::clients::{MasterApiClient, MasterApiClients, revision};
 use super::context::NemesisContext;
-use super::history::{FinalClusterState, HistoryRecorder, LeadershipSample, ObjectSummary, PodObservation};
+use super::history::{
+    ChaosFinalClusterState, ChaosFinalObjectSummary, ChaosHistoryRecorder, LeadershipSample, PodObservation,
+};
 use super::targets::ChaosTarget;
 use super::workloads;
 
@@ -33,7 +35,11 @@ const SANDBOX: &str = "-sandbox-";
 const SKIPPED_GROUPS: [&str; 2] = ["metrics.k8s.io", "events.k8s.io"];
 
 /// Records a master's leadership status whenever it changes, until stopped.
-pub async fn record_leadership(master_client: MasterApiClient, history: &HistoryRecorder, stop: CancellationToken) {
+pub async fn record_leadership(
+    master_client: MasterApiClient,
+    history: &ChaosHistoryRecorder,
+    stop: CancellationToken,
+) {
     let mut last: Option<LeadershipSample> = None;
     let same = |one: &LeadershipSample, other: &LeadershipSample| {
         (one.reachable, one.leads, one.term) == (other.reachable, other.leads, other.term)
@@ -51,7 +57,7 @@ pub async fn record_leadership(master_client: MasterApiClient, history: &History
     }
 }
 
-async fn sample_leadership(master_client: &MasterApiClient, history: &HistoryRecorder) -> LeadershipSample {
+async fn sample_leadership(master_client: &MasterApiClient, history: &ChaosHistoryRecorder) -> LeadershipSample {
     let text = master_client.text("/metrics", METRICS_TIMEOUT).await;
     let metric = |name: &str| {
         let text = text.as_deref().unwrap_or_default();
@@ -71,7 +77,7 @@ async fn sample_leadership(master_client: &MasterApiClient, history: &HistoryRec
 pub async fn record_pods(
     master_clients: MasterApiClients,
     namespace: String,
-    history: &HistoryRecorder,
+    history: &ChaosHistoryRecorder,
     stop: CancellationToken,
 ) {
     let mut at = 0;
@@ -93,7 +99,7 @@ type LatestPodObservations = BTreeMap<String, PodObservation>;
 async fn follow_pods(
     master_client: &MasterApiClient,
     namespace: &str,
-    history: &HistoryRecorder,
+    history: &ChaosHistoryRecorder,
     last: &mut LatestPodObservations,
 ) -> Result<()> {
     let path = format!("/api/v1/namespaces/{namespace}/pods");
@@ -111,7 +117,7 @@ async fn follow_pods(
     Ok(())
 }
 
-fn record_pod(history: &HistoryRecorder, last: &mut LatestPodObservations, pod: Pod) {
+fn record_pod(history: &ChaosHistoryRecorder, last: &mut LatestPodObservations, pod: Pod) {
     let node = pod.spec.and_then(|spec| spec.node_name).unwrap_or_default();
     let phase = pod.status.and_then(|status| status.phase).unwrap_or_default();
     let ending = pod.metadata.deletion_timestamp.is_some();
@@ -130,7 +136,7 @@ pub async fn wait_for_final_state(
     context: &NemesisContext,
     namespace: &str,
     within: Duration,
-) -> Result<FinalClusterState> {
+) -> Result<ChaosFinalClusterState> {
     let since = Instant::now();
     loop {
         let (converged, looked) = match read_cluster_state(context, namespace).await {
@@ -147,16 +153,16 @@ pub async fn wait_for_final_state(
     }
 }
 
-fn has_converged(final_state: FinalClusterState) -> (bool, FinalClusterState) {
-    let record = super::history::RunRecord { final_state, ..Default::default() };
+fn has_converged(final_state: ChaosFinalClusterState) -> (bool, ChaosFinalClusterState) {
+    let record = super::history::ChaosRunHistory { final_state, ..Default::default() };
     use super::checkers::final_state::{check_containers_match_pods, check_replicas, check_views_equal};
     use super::checkers::objects::check_objects as objects_are_well;
     let mut converged = [check_views_equal, check_replicas, check_containers_match_pods, objects_are_well].iter();
     (converged.all(|checker| checker(&record).violations.is_empty()), record.final_state)
 }
 
-async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result<FinalClusterState> {
-    let mut final_state = FinalClusterState::default();
+async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result<ChaosFinalClusterState> {
+    let mut final_state = ChaosFinalClusterState::default();
     let Some(master_client) = context.master_clients.0.first() else { return Ok(final_state) };
     // List each resource on all masters before the next resource, so that the responses are close in time.
     for (path, resource) in resources(master_client).await? {
@@ -225,7 +231,7 @@ async fn resources(master_client: &MasterApiClient) -> Result<Vec<(String, Strin
     Ok(all)
 }
 
-fn summarize(resource: &str, item: &Value) -> ObjectSummary {
+fn summarize(resource: &str, item: &Value) -> ChaosFinalObjectSummary {
     let (meta, spec) = (&item["metadata"], &item["spec"]);
     let all = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let mut allocations = Vec::new();
@@ -244,7 +250,7 @@ fn summarize(resource: &str, item: &Value) -> ObjectSummary {
         }
         _ => {}
     }
-    ObjectSummary {
+    ChaosFinalObjectSummary {
         resource: resource.to_owned(),
         namespace: text(&meta["namespace"]).to_owned(),
         name: text(&meta["name"]).to_owned(),
@@ -278,7 +284,7 @@ pub async fn processes(target: &dyn ChaosTarget) -> BTreeMap<String, Option<Stri
     all
 }
 
-async fn containers(context: &NemesisContext, final_state: &mut FinalClusterState) -> Result<()> {
+async fn containers(context: &NemesisContext, final_state: &mut ChaosFinalClusterState) -> Result<()> {
     if context.target.nodes().is_empty() {
         return Ok(());
     }
@@ -306,7 +312,7 @@ async fn running_containers(target: &dyn ChaosTarget, cluster: &str) -> Result<O
 /// none.
 pub async fn record_duplicate_containers(
     target: Arc<dyn ChaosTarget>,
-    history: &HistoryRecorder,
+    history: &ChaosHistoryRecorder,
     stop: CancellationToken,
 ) {
     let mut cluster = None;

@@ -181,7 +181,7 @@ impl ChaosScenario {
     }
 
     /// Looks up the scenario's workloads. Fails if a name is unknown.
-    pub fn workloads(&self) -> anyhow::Result<Vec<&'static workloads::ApiWorkload>> {
+    pub fn workloads(&self) -> anyhow::Result<Vec<&'static workloads::ChaosApiClientWorkload>> {
         self.workloads.iter().map(|name| workloads::find(name)).collect()
     }
 }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use consensus::storage::StorageBackend as _;
+use consensus::storage::RaftStorageBackend as _;
 use consensus::storage::sim::SimStorage;
 use consensus::{Config, ConsensusNode, Error, RaftMember};
 use replica::Replica;
@@ -27,7 +27,7 @@ use super::entropy;
 use super::network::SimNetwork;
 use super::nodes::SimNodes;
 use super::observe;
-use super::stability::StabilityChecker;
+use super::stability::StaticStabilityChecker;
 use super::trace::SimulationTrace;
 use crate::SeededRng;
 
@@ -53,7 +53,7 @@ pub struct SimCluster {
     /// Cancelled when the fault phase is over.
     pub healed: CancellationToken,
     pub nodes: SimNodes,
-    pub stability: StabilityChecker,
+    pub stability: StaticStabilityChecker,
     machines: Mutex<BTreeMap<u64, SimMasterMachine>>,
     /// The clock errors of masters, by member id.
     clocks: Mutex<BTreeMap<u64, ClockSkew>>,
@@ -137,7 +137,7 @@ impl SimCluster {
             stop_workloads: CancellationToken::new(),
             healed: CancellationToken::new(),
             nodes: SimNodes::default(),
-            stability: StabilityChecker::default(),
+            stability: StaticStabilityChecker::default(),
             machines: Mutex::default(),
             clocks: Mutex::default(),
             snapshot_entries,

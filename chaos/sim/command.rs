@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use futures::StreamExt as _;
 use futures::stream;
 
-use super::mutants::InjectedBug;
+use super::mutants::MutationTestBug;
 use super::{SimulationOptions, SimulationReport};
 use crate::parse_duration;
 
@@ -17,11 +17,11 @@ const WALL_CLOCK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A possibly empty list of indexes into a simulation's fault schedule.
 #[derive(Clone, Debug)]
-struct FaultIndexes(Vec<usize>);
+struct SimFaultScheduleIndexes(Vec<usize>);
 
-fn parse_fault_indexes(text: &str) -> Result<FaultIndexes, String> {
+fn parse_fault_indexes(text: &str) -> Result<SimFaultScheduleIndexes, String> {
     let numbers = text.split(',').filter(|one| !one.is_empty()).map(str::parse).collect::<Result<_, _>>();
-    numbers.map(FaultIndexes).map_err(|_| "write for example 0,4,7".to_owned())
+    numbers.map(SimFaultScheduleIndexes).map_err(|_| "write for example 0,4,7".to_owned())
 }
 
 fn parse_fault_name(name: &str) -> Result<String, String> {
@@ -62,7 +62,7 @@ pub struct SimulationArgs {
     faults: Vec<String>,
     /// Inject only these of the seed's faults, by index, such as `0,4,7`
     #[arg(long, value_name = "NUMBERS", value_parser = parse_fault_indexes)]
-    only: Option<FaultIndexes>,
+    only: Option<SimFaultScheduleIndexes>,
     /// Run this scripted failure instead of random faults and clients, as `chaos list` shows them
     #[arg(long, value_name = "NAME", value_parser = parse_drill_name, conflicts_with = "faults")]
     drill: Option<String>,
@@ -201,7 +201,7 @@ impl SimulationArgs {
     }
 
     /// Returns the arguments of a mutant's simulation, with or without its bug.
-    pub(super) fn for_mutant(mutant: &InjectedBug, planted: bool) -> Self {
+    pub(super) fn for_mutant(mutant: &MutationTestBug, planted: bool) -> Self {
         Self {
             seed: Some(mutant.seed),
             seeds: 1,

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use ::control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use ::control::object::encryption::{EncryptionError, SecretEncryptor};
-use ::control::{ControlSettings, SeedGenerator};
+use ::control::{ControlSettings, ReconcileRandomSeedGenerator};
 use apiserver::{
-    HealthCheckResult, HealthChecker, NodeStreamError, NodeStreams, PodLogOptions, PodLogStream, PodStream,
+    HealthCheckResult, HealthChecker, NodeStreamError, NodeStreamOpener, PodLogOptions, PodLogStream, PodStream,
     PodStreamRequest, StreamTargetPod,
 };
 use axum::body::Body;
@@ -73,7 +73,7 @@ impl HealthChecker for StubApiBackend {
 }
 
 #[async_trait::async_trait]
-impl NodeStreams for StubApiBackend {
+impl NodeStreamOpener for StubApiBackend {
     async fn logs(
         &self,
         _: &UserIdentity,
@@ -142,7 +142,7 @@ impl SimControlPlane {
         let clock = cluster.clone();
         let now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync> = Arc::new(move || clock.wall_clock(id));
         let heartbeats = NodeHeartbeats::default();
-        let seeds = Arc::new(SeedGenerator::new(random.next_u64()));
+        let seeds = Arc::new(ReconcileRandomSeedGenerator::new(random.next_u64()));
         let masters = watch::Sender::new(addresses.into_iter().map(address).collect::<Vec<_>>());
         let trust = watch::Sender::new(pb::Trust::default());
         let sessions = NodeSessionManager::new(NodeSessionDependencies {

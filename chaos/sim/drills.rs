@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::cluster::SimCluster;
 use super::nodes;
-use super::stability::FaultTarget;
+use super::stability::SimFaultTarget;
 use super::workloads::steady::{self, FENCED, STATEFUL, STATELESS};
 use crate::SeededRng;
 
@@ -28,7 +28,7 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(20);
 
 /// A scripted failure scenario for the simulation. It needs three masters and three nodes.
-pub struct FailureDrill {
+pub struct ScriptedSimFailureScenario {
     /// The name by which the drill is selected and reported.
     pub name: &'static str,
     /// A one-line description of the drill.
@@ -41,40 +41,40 @@ pub struct FailureDrill {
 type DrillFn = for<'a> fn(&'a Arc<SimCluster>, u64) -> BoxFuture<'a, Result<(), String>>;
 
 /// All drills of `chaos sim --drill`.
-pub const ALL: &[FailureDrill] = &[
-    FailureDrill {
+pub const ALL: &[ScriptedSimFailureScenario] = &[
+    ScriptedSimFailureScenario {
         name: "machine-failure",
         about: "stateless and opted-in pods move within 15 s; a default StatefulSet pod waits for the out-of-service taint",
         run: |world, node| Box::pin(machine_failure(world, node)),
     },
-    FailureDrill {
+    ScriptedSimFailureScenario {
         name: "leader-failure",
         about: "the same, when the leader dies with the machine",
         run: |world, node| Box::pin(leader_failure(world, node)),
     },
-    FailureDrill {
+    ScriptedSimFailureScenario {
         name: "planned-restart",
         about: "every pod survives a restart of 60 s, opted-in ones too; afterwards failover takes 15 s again",
         run: |world, node| Box::pin(planned_restart(world, node)),
     },
-    FailureDrill {
+    ScriptedSimFailureScenario {
         name: "failed-restart",
         about: "a machine is cut off during a restart: stateless pods move within 15 s, opted-in ones after their extended lease",
         run: |world, node| Box::pin(failed_restart(world, node)),
     },
-    FailureDrill {
+    ScriptedSimFailureScenario {
         name: "kubelet-outage",
         about: "a kubelet is down for 4 minutes, and only its opted-in pod moves",
         run: |world, node| Box::pin(kubelet_outage(world, node)),
     },
-    FailureDrill {
+    ScriptedSimFailureScenario {
         name: "master-outage",
         about: "the quorum is lost for 2 minutes, then all masters are down, and they return before one kubelet does",
         run: |world, node| Box::pin(master_outage(world, node)),
     },
 ];
 
-impl FailureDrill {
+impl ScriptedSimFailureScenario {
     /// Runs the drill on a cluster in which the [`steady`] applications are Ready.
     pub(super) async fn run(&self, cluster: &Arc<SimCluster>, mut random: SeededRng) -> Result<(), String> {
         // The seed decides where the failure falls between heartbeats, pings and the leader's checks.
@@ -87,7 +87,7 @@ impl FailureDrill {
 }
 
 async fn machine_failure(cluster: &Arc<SimCluster>, node: u64) -> Result<(), String> {
-    let _exemption = cluster.stability.exempt(FaultTarget::Machine(nodes::name(node)));
+    let _exemption = cluster.stability.exempt(SimFaultTarget::Machine(nodes::name(node)));
     cluster.stop_machine(node).await;
     wait_for_failover(cluster, node, &[STATELESS, FENCED], FAILOVER_TIMEOUT).await?;
     sleep(OBSERVATION_PERIOD).await;
@@ -129,7 +129,7 @@ async fn failed_restart(cluster: &Arc<SimCluster>, node: u64) -> Result<(), Stri
     begin_restart(cluster, node).await?;
     sleep(Duration::from_secs(10)).await;
     // A partition is the harder case for the opted-in pod, which keeps running under its extended lease.
-    let _exemption = cluster.stability.exempt(FaultTarget::Machine(nodes::name(node)));
+    let _exemption = cluster.stability.exempt(SimFaultTarget::Machine(nodes::name(node)));
     cluster.net.block(&cluster.links_of(node));
     wait_for_failover(cluster, node, &[STATELESS], FAILOVER_TIMEOUT).await?;
     wait_for_failover(cluster, node, &[FENCED], node_health::RESTART_GRACE + FAILOVER_TIMEOUT).await

@@ -13,7 +13,7 @@ const NO_MUTANTS_MESSAGE: &str =
     "this build has no injected bugs; use a development build, or an optimized one with --features mutants";
 
 /// A deliberately injected bug, with the parameters of a simulation that detects it.
-pub struct InjectedBug {
+pub struct MutationTestBug {
     /// The name by which the bug is selected and reported.
     pub name: &'static str,
     /// A one-line description of the bug.
@@ -30,8 +30,8 @@ pub struct InjectedBug {
     pub faults: &'static [&'static str],
 }
 
-const fn mutant(name: &'static str, about: &'static str, seed: u64) -> InjectedBug {
-    InjectedBug { name, about, seed, masters: 3, nodes: 0, duration: Duration::from_secs(30), faults: &[] }
+const fn mutant(name: &'static str, about: &'static str, seed: u64) -> MutationTestBug {
+    MutationTestBug { name, about, seed, masters: 3, nodes: 0, duration: Duration::from_secs(30), faults: &[] }
 }
 
 const fn exposed_by(
@@ -40,12 +40,12 @@ const fn exposed_by(
     name: &'static str,
     about: &'static str,
     seed: u64,
-) -> InjectedBug {
-    InjectedBug { faults, duration: Duration::from_secs(seconds), ..mutant(name, about, seed) }
+) -> MutationTestBug {
+    MutationTestBug { faults, duration: Duration::from_secs(seconds), ..mutant(name, about, seed) }
 }
 
 /// All injected bugs. An entry that names its faults keeps working when other faults are added.
-pub const ALL: &[InjectedBug] = &[
+pub const ALL: &[MutationTestBug] = &[
     exposed_by(&["power", "power-all"], 10, "unsynced-ack", "a write is acknowledged before it is synced", 5),
     exposed_by(
         &["isolate-leader", "halves"],
@@ -85,7 +85,7 @@ pub const ALL: &[InjectedBug] = &[
         "the state version is raised before all masters support it",
         32,
     ),
-    InjectedBug {
+    MutationTestBug {
         nodes: 1,
         ..exposed_by(
             &["lapse"],
@@ -95,12 +95,12 @@ pub const ALL: &[InjectedBug] = &[
             37,
         )
     },
-    InjectedBug {
+    MutationTestBug {
         masters: 1,
         nodes: 2,
         ..exposed_by(&["cut-node"], 40, "hasty-fence", "a pod is replaced before its fencing lease has expired", 1)
     },
-    InjectedBug {
+    MutationTestBug {
         masters: 1,
         nodes: 2,
         ..exposed_by(&["cut-node"], 20, "silence-is-death", "the pods of a silent kubelet count as dead", 1)
@@ -173,7 +173,7 @@ impl MutationTestArgs {
 
 /// Returns the first seed that detects the bug, with the first violation. Fails if that seed also fails without the
 /// bug.
-async fn find_detecting_seed(mutant: &InjectedBug, seeds: u64) -> Result<Option<(u64, String)>> {
+async fn find_detecting_seed(mutant: &MutationTestBug, seeds: u64) -> Result<Option<(u64, String)>> {
     let (with, without) = (SimulationArgs::for_mutant(mutant, true), SimulationArgs::for_mutant(mutant, false));
     for seed in mutant.seed..mutant.seed + seeds {
         let report = with.run_child(seed, None).await?;

@@ -1,4 +1,4 @@
-//! The simulated network, which implements [`PeerTransport`]: real messages are delivered late, twice or not at all.
+//! The simulated network, which implements [`RaftPeerTransport`]: real messages are delivered late, twice or not at all.
 //!
 //! ```text
 //!   call ──travel──▶ the other process (a task of its own) ──travel──▶ response
@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensus::raft::transport::{ForwardedOutcomes, MembershipChange};
-use consensus::{PeerTransport, RaftMember, RaftPeerService, RaftSnapshotChunk};
+use consensus::raft::transport::{ForwardedProposalOutcomes, MembershipChange};
+use consensus::{RaftMember, RaftPeerService, RaftPeerTransport, RaftSnapshotChunk};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
 use tokio::sync::{Notify, mpsc};
@@ -101,7 +101,7 @@ impl SimNetwork {
     }
 
     /// Returns the peer transport for one master process.
-    pub fn link(self: &Arc<Self>, from: u64, shutdown: CancellationToken) -> Arc<dyn PeerTransport> {
+    pub fn link(self: &Arc<Self>, from: u64, shutdown: CancellationToken) -> Arc<dyn RaftPeerTransport> {
         Arc::new(SimPeerTransport { net: self.clone(), from, shutdown })
     }
 
@@ -346,7 +346,7 @@ fn spawn_stream<T: Send + 'static>(
 }
 
 #[async_trait::async_trait]
-impl PeerTransport for SimPeerTransport {
+impl RaftPeerTransport for SimPeerTransport {
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         self.call(to, "vote", body.len(), move |peers| {
             let body = body.clone();
@@ -421,7 +421,7 @@ impl PeerTransport for SimPeerTransport {
         .await
     }
 
-    async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedOutcomes, Status> {
+    async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedProposalOutcomes, Status> {
         let bytes = commands.iter().map(Bytes::len).sum();
         self.call(to, "propose", bytes, move |peers| {
             let commands = commands.clone();

@@ -2,7 +2,7 @@
 //!
 //! A pod is *protected* once it runs and is Ready. From then on its containers must keep running, it must stay Ready, and it must
 //! not be evicted before its node has been not Ready for 300 s. Protection ends when a workload deletes the pod, or a fault hits
-//! the pod or its machine. Such a fault declares itself with [`StabilityChecker::exempt`]; every other fault must be harmless.
+//! the pod or its machine. Such a fault declares itself with [`StaticStabilityChecker::exempt`]; every other fault must be harmless.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,7 +28,7 @@ const CONTAINERS_PER_POD: usize = 2;
 
 /// The component that a fault affects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FaultTarget {
+pub enum SimFaultTarget {
     /// The machine of the node with this name, or its link to the other nodes.
     Machine(String),
     /// A container of the pod with this uid.
@@ -39,20 +39,20 @@ pub enum FaultTarget {
 
 /// Checks the static stability invariant against every state change and the containers that really run.
 #[derive(Default)]
-pub struct StabilityChecker(Mutex<StabilityCheckerState>);
+pub struct StaticStabilityChecker(Mutex<StaticStabilityCheckerState>);
 
 #[derive(Default)]
-struct StabilityCheckerState {
+struct StaticStabilityCheckerState {
     /// The newest state that any master has published.
     state: Arc<State>,
     /// The protected and recovering pods, by uid.
-    pods: BTreeMap<String, TrackedPod>,
-    faults: BTreeMap<FaultTarget, FaultHistory>,
+    pods: BTreeMap<String, StabilityCheckedPod>,
+    faults: BTreeMap<SimFaultTarget, SimFaultActivity>,
     /// The time since which each node has been not Ready, by node name.
     not_ready_since: BTreeMap<String, Instant>,
 }
 
-struct TrackedPod {
+struct StabilityCheckedPod {
     key: Key,
     node: String,
     container_ids: BTreeSet<String>,
@@ -60,18 +60,18 @@ struct TrackedPod {
 }
 
 #[derive(Default)]
-struct FaultHistory {
+struct SimFaultActivity {
     active: u32,
     last_end: Option<Instant>,
 }
 
 /// Suspends the protection of the pods that a fault hits, until it is dropped.
-pub struct StabilityExemptionGuard<'a> {
-    checker: &'a StabilityChecker,
-    target: FaultTarget,
+pub struct StabilityCheckExemptionGuard<'a> {
+    checker: &'a StaticStabilityChecker,
+    target: SimFaultTarget,
 }
 
-impl Drop for StabilityExemptionGuard<'_> {
+impl Drop for StabilityCheckExemptionGuard<'_> {
     fn drop(&mut self) {
         let mut inner = self.checker.lock();
         let history = inner.faults.entry(self.target.clone()).or_default();
@@ -80,17 +80,17 @@ impl Drop for StabilityExemptionGuard<'_> {
     }
 }
 
-impl StabilityChecker {
-    fn lock(&self) -> MutexGuard<'_, StabilityCheckerState> {
+impl StaticStabilityChecker {
+    fn lock(&self) -> MutexGuard<'_, StaticStabilityCheckerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Declares a fault that may harm pods. Call it before the fault takes effect.
-    pub fn exempt(&self, target: FaultTarget) -> StabilityExemptionGuard<'_> {
+    pub fn exempt(&self, target: SimFaultTarget) -> StabilityCheckExemptionGuard<'_> {
         let mut inner = self.lock();
         inner.pods.retain(|uid, pod| !targets(uid, &pod.node).contains(&target));
         inner.faults.entry(target.clone()).or_default().active += 1;
-        StabilityExemptionGuard { checker: self, target }
+        StabilityCheckExemptionGuard { checker: self, target }
     }
 
     /// Returns the newest state that any master has published.
@@ -139,19 +139,19 @@ impl StabilityChecker {
 }
 
 /// Returns the fault targets that may harm this pod.
-fn targets(uid: &str, node: &str) -> [FaultTarget; 2] {
-    [FaultTarget::Pod(uid.to_owned()), FaultTarget::Machine(node.to_owned())]
+fn targets(uid: &str, node: &str) -> [SimFaultTarget; 2] {
+    [SimFaultTarget::Pod(uid.to_owned()), SimFaultTarget::Machine(node.to_owned())]
 }
 
-impl TrackedPod {
+impl StabilityCheckedPod {
     fn violation(&self, harm: &str) -> Option<String> {
         (self.protected_from <= Instant::now()).then(|| format!("pod {} on {} {harm}", self.key.name, self.node))
     }
 }
 
-impl StabilityCheckerState {
+impl StaticStabilityCheckerState {
     /// Returns `None` if the running pod with this uid is fenced, unhealthy or under a fault.
-    fn track(&self, uid: &str, container_ids: BTreeSet<String>) -> Option<TrackedPod> {
+    fn track(&self, uid: &str, container_ids: BTreeSet<String>) -> Option<StabilityCheckedPod> {
         let key = self.state.by_uid(uid)?;
         let pod =
             self.state.get(key).filter(|pod| PodHeader::new(pod).is_active() && PodHeader::new(pod).is_ready())?;
@@ -160,7 +160,7 @@ impl StabilityCheckerState {
         // Without a fault of the machine, "unreachable" is a false verdict and no reason to leave a pod unprotected.
         let is_recovering =
             faults.iter().any(|fault| fault.active > 0 || NodeHeader::new(node).pods_unreachable_since_ms().is_some());
-        (fencing_lease::duration(pod).is_none() && !is_recovering).then(|| TrackedPod {
+        (fencing_lease::duration(pod).is_none() && !is_recovering).then(|| StabilityCheckedPod {
             key: key.clone(),
             node: pod.header.node.clone(),
             container_ids,
@@ -199,7 +199,7 @@ impl StabilityCheckerState {
 
     fn may_evict(&self, node: &str) -> bool {
         self.not_ready_since.get(node).is_some_and(|since| {
-            let clock = self.faults.get(&FaultTarget::Clock);
+            let clock = self.faults.get(&SimFaultTarget::Clock);
             since.elapsed() >= MIN_EVICTION_DELAY
                 || clock.is_some_and(|clock| {
                     clock.active > 0 || clock.last_end.is_some_and(|end| end + RECOVERY_PERIOD >= *since)
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     /// Returns a checker that knows one Ready pod on node n1, and the running containers of that pod.
-    async fn one_pod() -> (StabilityChecker, Vec<RuntimeContainer>) {
+    async fn one_pod() -> (StaticStabilityChecker, Vec<RuntimeContainer>) {
         let put = |key: Key, node: &str| {
             let mut header = RecordHeader { uid: key.name.clone(), node: node.to_owned(), ..RecordHeader::default() };
             header.fields = [("ready".to_owned(), "true".to_owned())].into_iter().collect();
@@ -243,7 +243,7 @@ mod tests {
                 .await
                 .expect("it was created");
         }
-        let checker = StabilityChecker::default();
+        let checker = StaticStabilityChecker::default();
         assert!(checker.check_state(&Arc::new(state)).is_empty());
         assert!(checker.check_containers(&engine.all_running()).is_empty());
         (checker, engine.all_running())
@@ -252,10 +252,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stopped_container_is_a_violation_unless_a_fault_hit_its_pod_or_machine() {
         for (target, is_excused) in [
-            (FaultTarget::Machine("n1".into()), true),
-            (FaultTarget::Pod("a".into()), true),
-            (FaultTarget::Machine("n2".into()), false),
-            (FaultTarget::Clock, false),
+            (SimFaultTarget::Machine("n1".into()), true),
+            (SimFaultTarget::Pod("a".into()), true),
+            (SimFaultTarget::Machine("n2".into()), false),
+            (SimFaultTarget::Clock, false),
         ] {
             let (checker, containers) = one_pod().await;
             let _exemption = checker.exempt(target.clone());
@@ -267,7 +267,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_pod_is_protected_again_after_it_has_recovered() {
         let (checker, containers) = one_pod().await;
-        drop(checker.exempt(FaultTarget::Machine("n1".into())));
+        drop(checker.exempt(SimFaultTarget::Machine("n1".into())));
         assert!(checker.check_containers(&containers).is_empty());
         assert_eq!(checker.protected_pods(), 0);
         tokio::time::sleep(RECOVERY_PERIOD).await;

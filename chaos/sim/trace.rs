@@ -10,10 +10,10 @@ use tokio::time::Instant;
 /// Records the events and messages of a simulation, to show that it is deterministic and to debug it.
 pub struct SimulationTrace {
     began: Instant,
-    inner: Mutex<TraceBuffer>,
+    inner: Mutex<SimTraceBuffer>,
 }
 
-struct TraceBuffer {
+struct SimTraceBuffer {
     keep: bool,
     text: String,
     /// FNV-1a of all lines and messages so far.
@@ -21,7 +21,7 @@ struct TraceBuffer {
     messages: u64,
 }
 
-impl TraceBuffer {
+impl SimTraceBuffer {
     fn mix(&mut self, bytes: &[u8]) {
         for byte in bytes {
             self.digest = (self.digest ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
@@ -32,7 +32,7 @@ impl TraceBuffer {
 impl SimulationTrace {
     /// Starts a trace. With `keep` it stores the lines, and otherwise only their digest.
     pub fn new(keep: bool) -> Self {
-        let inner = TraceBuffer { keep, text: String::new(), digest: 0xcbf2_9ce4_8422_2325, messages: 0 };
+        let inner = SimTraceBuffer { keep, text: String::new(), digest: 0xcbf2_9ce4_8422_2325, messages: 0 };
         Self { began: Instant::now(), inner: Mutex::new(inner) }
     }
 

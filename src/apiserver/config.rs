@@ -12,7 +12,7 @@ use state::State;
 use tokio_util::sync::CancellationToken;
 
 use crate::filters::limits::ApiServerLimits;
-use crate::metrics_api::usage::UsageSource;
+use crate::metrics_api::usage::ResourceUsageSource;
 use crate::streams::pod_stream::{NodeStreamError, PodStream, PodStreamRequest};
 
 /// The Kubernetes major version that `/version` reports. Clients adapt their behaviour to it.
@@ -28,9 +28,9 @@ pub struct Config {
     /// Cluster settings that admission needs, such as the service CIDR and the default tolerations.
     pub settings: Arc<control::ControlSettings>,
     /// Opens streams to kubelets for logs, exec, attach and port forwarding.
-    pub streams: Arc<dyn NodeStreams>,
+    pub streams: Arc<dyn NodeStreamOpener>,
     /// Provides the current resource usage of nodes and pods for `metrics.k8s.io`.
-    pub usages: Arc<dyn UsageSource>,
+    pub usages: Arc<dyn ResourceUsageSource>,
     /// Signs and verifies ServiceAccount tokens. `None` disables token authentication.
     pub tokens: Option<Arc<dyn ServiceAccountTokenKeys>>,
     /// Receives audit events. `None` disables audit logging.
@@ -142,7 +142,7 @@ pub type PodLogStream = BoxStream<'static, Result<Bytes, NodeStreamError>>;
 
 /// Opens streams to the containers of a node, through whichever master holds the node's session.
 #[async_trait::async_trait]
-pub trait NodeStreams: Send + Sync + 'static {
+pub trait NodeStreamOpener: Send + Sync + 'static {
     /// Opens the log of a container. `user` is already authorized, and is authorized again by any master that the
     /// request is relayed to.
     ///

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use control::SeedGenerator;
+use control::ReconcileRandomSeedGenerator;
 use control::auth::authorizer::{self, AuthorizationAttributes, RequestAuthorizer, UserIdentity};
 use control::object::encryption::{self, SecretEncryptor};
 use futures::future::BoxFuture;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::connection::ClientConnectionHandle;
-use crate::discovery::catalog::{ApiCatalog, ApiCatalogCache};
+use crate::discovery::catalog::{ApiDiscoveryCatalog, ApiDiscoveryCatalogCache};
 use crate::filters::audit::AuditAnnotations;
 use crate::filters::limits::InflightLimiter;
 use crate::filters::rate_limit::{KeyedRateLimiter, NODE_EVENT_RATE, NODE_WRITE_RATE};
@@ -29,15 +29,15 @@ use crate::request::query::{ListOptions, QueryParams};
 use crate::request::route::ResourceRequestInfo;
 use crate::response::encode::ResponseEncoder;
 use crate::response::status::{Result, StatusError};
-use crate::response::warnings::WarningRecorder;
+use crate::response::warnings::ApiWarningRecorder;
 use crate::response::watch_cache::WatchEventCache;
-use crate::workers::{WorkerHandle, WorkerPool};
+use crate::workers::{LargeRequestWorkerHandle, LargeRequestWorkerPool};
 
 /// The state that all requests to one API server share.
 pub struct ApiServer {
     /// The dependencies and settings that the API server was started with.
     pub config: Config,
-    catalogs: ApiCatalogCache,
+    catalogs: ApiDiscoveryCatalogCache,
     /// Recently encoded watch events of large objects, shared by all watches.
     pub watch_event_cache: WatchEventCache,
     /// Enforces the limits on concurrent requests.
@@ -47,10 +47,10 @@ pub struct ApiServer {
     /// Limits the rate of each node's Event writes, keyed by node name.
     pub node_events: KeyedRateLimiter<String>,
     /// The threads that process large requests.
-    pub workers: Arc<WorkerPool>,
+    pub workers: Arc<LargeRequestWorkerPool>,
     /// The counters and latency histograms of completed requests.
     pub request_metrics: RequestMetrics,
-    seeds: SeedGenerator,
+    seeds: ReconcileRandomSeedGenerator,
     /// Decides whether a user may make a request.
     pub authorizer: RequestAuthorizer,
 }
@@ -79,9 +79,9 @@ pub struct RequestContext {
     /// The annotations for the request's audit event.
     pub audit_annotations: AuditAnnotations,
     /// The warnings that are sent in the `Warning` headers of the response.
-    pub warnings: WarningRecorder,
+    pub warnings: ApiWarningRecorder,
     /// The request's handle on the worker pool for large requests.
-    pub work: WorkerHandle,
+    pub work: LargeRequestWorkerHandle,
     /// The client connection on which the request arrived.
     pub connection: ClientConnectionHandle,
 }
@@ -90,14 +90,14 @@ impl ApiServer {
     /// Creates an API server from its dependencies and settings.
     pub fn new(config: Config) -> Self {
         Self {
-            catalogs: ApiCatalogCache::new(format!("{} {}", config.version, config.commit)),
+            catalogs: ApiDiscoveryCatalogCache::new(format!("{} {}", config.version, config.commit)),
             watch_event_cache: WatchEventCache::default(),
             limiter: InflightLimiter::new(&config.limits),
             workers: Arc::default(),
             node_writes: KeyedRateLimiter::new(NODE_WRITE_RATE),
             node_events: KeyedRateLimiter::new(NODE_EVENT_RATE),
             request_metrics: RequestMetrics::default(),
-            seeds: SeedGenerator::new(config.seed),
+            seeds: ReconcileRandomSeedGenerator::new(config.seed),
             authorizer: RequestAuthorizer::default(),
             config,
         }
@@ -110,7 +110,7 @@ impl ApiServer {
     }
 
     /// Returns the kinds, routes and discovery documents that are served in the current local state.
-    pub fn catalog(&self) -> Arc<ApiCatalog> {
+    pub fn catalog(&self) -> Arc<ApiDiscoveryCatalog> {
         self.catalogs.get(self.config.settings.kind_registry.kinds(&self.config.replica.local_state()))
     }
 

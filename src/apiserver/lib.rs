@@ -5,7 +5,7 @@
 //! Without that extension, the request is authenticated by its bearer token.
 //!
 //! This crate does not depend on Raft, Docker or kubelet sessions: the store is a [`replica::Replica`], streams to
-//! nodes go through [`NodeStreams`], and resource usage comes from a [`UsageSource`].
+//! nodes go through [`NodeStreamOpener`], and resource usage comes from a [`ResourceUsageSource`].
 //!
 //! ```text
 //! request ─ route ─ authn ─ authorize ─┬─ path: health, discovery, OpenAPI
@@ -38,16 +38,18 @@ mod workers;
 use std::sync::Arc;
 
 pub use config::{
-    AuditBackend, Config, HealthCheckResult, HealthChecker, NodeStreams, PodLogOptions, PodLogStream,
+    AuditBackend, Config, HealthCheckResult, HealthChecker, NodeStreamOpener, PodLogOptions, PodLogStream,
     ServiceAccountTokenKeys, StreamTargetPod,
 };
 pub use connection::{ClientConnectionHandle, FiniteResponse};
-pub use filters::authn::AuthenticationCallback;
+pub use filters::authn::TokenAuthenticatedCallback;
 pub use filters::limits::{
-    ApiServerLimits, ConcurrencyLimitReached, InflightPermit, PermitPool, hold_until_sent, user_limit_key,
+    ApiServerLimits, ConcurrencyLimitReached, ConcurrencyPermitPool, InflightPermit, hold_until_sent, user_limit_key,
 };
 pub use filters::request_metrics::record_panic;
-pub use metrics_api::usage::{CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, UsageSource};
+pub use metrics_api::usage::{
+    CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, ResourceUsageSource,
+};
 pub use streams::pod_stream::{
     NodeStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
     ProxyRequestAttributes, RemoteCommandStdio,

@@ -15,18 +15,18 @@ use tokio::time::Instant;
 
 use crate::connection::ClientConnectionHandle;
 use crate::context::{ApiServer, RequestContext, authorization_attributes};
-use crate::discovery::catalog::{ApiBackend, ApiCatalog};
+use crate::discovery::catalog::{ApiDiscoveryCatalog, ApiGroupVersionBackend};
 use crate::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent};
 use crate::filters::limits::{hold_until_sent, user_limit_key};
 use crate::filters::request_metrics::{RequestMetricLabels, record_panic};
 use crate::filters::{audit, authn, impersonation};
-use crate::metrics_api::local_api::LocalApi;
+use crate::metrics_api::local_api::ComputedApiGroup;
 use crate::metrics_api::{resource_metrics, traffic_metrics};
 use crate::request::query::QueryParams;
 use crate::request::route::{RequestInfo, ResourceRequestInfo};
 use crate::response::status::{Result, StatusError};
-use crate::response::warnings::WarningRecorder;
-use crate::workers::WorkerHandle;
+use crate::response::warnings::ApiWarningRecorder;
+use crate::workers::LargeRequestWorkerHandle;
 use crate::{health, reviews, verbs};
 
 /// An authorized request for a resource, before its API group and version are resolved.
@@ -36,8 +36,8 @@ struct AuthorizedRequest<'a> {
     user: UserIdentity,
     token_expiry: Option<Instant>,
     audit_annotations: AuditAnnotations,
-    warnings: WarningRecorder,
-    work: WorkerHandle,
+    warnings: ApiWarningRecorder,
+    work: LargeRequestWorkerHandle,
 }
 
 impl ApiServer {
@@ -53,7 +53,7 @@ impl ApiServer {
         let labels =
             RequestMetricLabels::from_request(&catalog.kinds, &route, &method, query.as_ref().ok(), request.headers());
         let mut audit_context = AuditContext::default();
-        let warnings = WarningRecorder::default();
+        let warnings = ApiWarningRecorder::default();
         // Non-resource requests (health, version, metrics, discovery) are not audited.
         let audited = match (&self.config.audit, &route) {
             (Some(audit), RequestInfo::Resource(resource)) => {
@@ -94,11 +94,11 @@ impl ApiServer {
 
     async fn authenticate_and_dispatch(
         self: &Arc<Self>,
-        catalog: &ApiCatalog,
+        catalog: &ApiDiscoveryCatalog,
         route: &RequestInfo,
         query: &QueryParams,
         audit_context: &mut AuditContext,
-        warnings: &WarningRecorder,
+        warnings: &ApiWarningRecorder,
         request: Request<Body>,
     ) -> Result<Response> {
         // The listener closes a connection when its certificate expires. A token's expiry applies to the request.
@@ -107,7 +107,7 @@ impl ApiServer {
             None => authn::authenticate_bearer(self, request.headers()).await?,
         };
         audit_context.user = user.clone();
-        if let Some(authn::AuthenticationCallback(notify)) = request.extensions().get()
+        if let Some(authn::TokenAuthenticatedCallback(notify)) = request.extensions().get()
             && !user.is_in_group(authorizer::UNAUTHENTICATED_GROUP)
         {
             notify(&user);
@@ -126,7 +126,7 @@ impl ApiServer {
                 self.handle_non_resource(catalog, request.method(), path, query, request.headers())?
             }
             RequestInfo::Resource(resource) => {
-                let work = WorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
+                let work = LargeRequestWorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
                 let authorized = AuthorizedRequest {
                     resource,
                     query,
@@ -175,7 +175,7 @@ impl ApiServer {
 
     fn handle_non_resource(
         &self,
-        catalog: &ApiCatalog,
+        catalog: &ApiDiscoveryCatalog,
         method: &Method,
         path: &str,
         query: &QueryParams,
@@ -203,17 +203,17 @@ impl ApiServer {
 
     async fn handle_resource(
         self: &Arc<Self>,
-        catalog: &ApiCatalog,
+        catalog: &ApiDiscoveryCatalog,
         authorized: AuthorizedRequest<'_>,
         request: Request<Body>,
     ) -> Result<Response> {
         let (resource, query) = (authorized.resource, authorized.query);
         match catalog.backend(&resource.group, &resource.version).ok_or_else(StatusError::no_such_path)? {
-            ApiBackend::Stored => self.handle_stored(&catalog.kinds, authorized, request).await,
-            ApiBackend::Local(LocalApi::ResourceMetrics) => {
+            ApiGroupVersionBackend::Stored => self.handle_stored(&catalog.kinds, authorized, request).await,
+            ApiGroupVersionBackend::Local(ComputedApiGroup::ResourceMetrics) => {
                 resource_metrics::serve(self, resource, query, request.headers()).await
             }
-            ApiBackend::Local(LocalApi::Traffic(group)) => {
+            ApiGroupVersionBackend::Local(ComputedApiGroup::Traffic(group)) => {
                 traffic_metrics::serve(self, group, resource, query, request.headers()).await
             }
         }

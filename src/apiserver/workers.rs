@@ -44,85 +44,90 @@ pub fn record_bytes(record: &Record) -> usize {
 }
 
 /// Limits the threads and input bytes that large API requests use, per user and in total.
-pub struct WorkerPool {
-    total: WorkerCapacity,
+pub struct LargeRequestWorkerPool {
+    total: LargeRequestWorkerCapacity,
     workers_per_user: usize,
-    users: Mutex<HashMap<String, Weak<WorkerCapacity>>>,
+    users: Mutex<HashMap<String, Weak<LargeRequestWorkerCapacity>>>,
 }
 
-struct WorkerCapacity {
+struct LargeRequestWorkerCapacity {
     workers: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
 }
 
-impl WorkerCapacity {
+impl LargeRequestWorkerCapacity {
     fn new(workers: usize, bytes: usize) -> Self {
         Self { workers: Arc::new(Semaphore::new(workers)), bytes: Arc::new(Semaphore::new(bytes)) }
     }
 }
 
 /// A permit for part of one user's worker capacity and of the total capacity, released on drop.
-struct WorkerPermit {
+struct LargeRequestWorkerPermit {
     _permits: [Option<OwnedSemaphorePermit>; 2],
-    _user: Arc<WorkerCapacity>,
+    _user: Arc<LargeRequestWorkerCapacity>,
 }
 
-impl Default for WorkerPool {
+impl Default for LargeRequestWorkerPool {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(MIN_WORKERS, usize::from);
         Self::new(cores.clamp(MIN_WORKERS, MAX_WORKERS))
     }
 }
 
-impl WorkerPool {
+impl LargeRequestWorkerPool {
     fn new(workers: usize) -> Self {
         Self {
-            total: WorkerCapacity::new(workers, MAX_TOTAL_BYTES),
+            total: LargeRequestWorkerCapacity::new(workers, MAX_TOTAL_BYTES),
             workers_per_user: workers / 2,
             users: Mutex::default(),
         }
     }
 
-    fn capacity_of(&self, user: &str) -> Arc<WorkerCapacity> {
+    fn capacity_of(&self, user: &str) -> Arc<LargeRequestWorkerCapacity> {
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(capacity) = users.get(user).and_then(Weak::upgrade) {
             return capacity;
         }
         users.retain(|_, capacity| capacity.strong_count() > 0);
-        let capacity = Arc::new(WorkerCapacity::new(self.workers_per_user, MAX_USER_BYTES));
+        let capacity = Arc::new(LargeRequestWorkerCapacity::new(self.workers_per_user, MAX_USER_BYTES));
         users.insert(user.to_owned(), Arc::downgrade(&capacity));
         capacity
     }
 
-    async fn acquire(&self, user: &str, resource: fn(&WorkerCapacity) -> &Arc<Semaphore>, amount: u32) -> WorkerPermit {
+    async fn acquire(
+        &self,
+        user: &str,
+        resource: fn(&LargeRequestWorkerCapacity) -> &Arc<Semaphore>,
+        amount: u32,
+    ) -> LargeRequestWorkerPermit {
         let user = self.capacity_of(user);
         // Acquiring fails only on a closed semaphore, and these are never closed.
         let own = resource(&user).clone().acquire_many_owned(amount).await.ok();
         let shared = resource(&self.total).clone().acquire_many_owned(amount).await.ok();
-        WorkerPermit { _permits: [own, shared], _user: user }
+        LargeRequestWorkerPermit { _permits: [own, shared], _user: user }
     }
 }
 
 /// One request's handle on the worker pool for large requests. Clones share their state.
 #[derive(Clone)]
-pub struct WorkerHandle(Arc<WorkerHandleState>);
+pub struct LargeRequestWorkerHandle(Arc<WorkerHandleState>);
 
 struct WorkerHandleState {
-    pool: Arc<WorkerPool>,
+    pool: Arc<LargeRequestWorkerPool>,
     user: String,
-    /// Whether [`WorkerHandle::drive`] polls the request on the pool.
+    /// Whether [`LargeRequestWorkerHandle::drive`] polls the request on the pool.
     is_large: AtomicBool,
-    bytes: Mutex<Option<WorkerPermit>>,
+    bytes: Mutex<Option<LargeRequestWorkerPermit>>,
 }
 
-impl WorkerHandle {
+impl LargeRequestWorkerHandle {
     /// Creates the handle for one request. `user` is the key by which the pool is shared fairly.
-    pub fn new(pool: Arc<WorkerPool>, user: &str) -> Self {
+    pub fn new(pool: Arc<LargeRequestWorkerPool>, user: &str) -> Self {
         let (is_large, bytes) = (AtomicBool::new(false), Mutex::default());
         Self(Arc::new(WorkerHandleState { pool, user: user.to_owned(), is_large, bytes }))
     }
 
-    /// Runs a request: in place at first, and on the pool once it has called [`WorkerHandle::reserve`] with a large
+    /// Runs a request: in place at first, and on the pool once it has called [`LargeRequestWorkerHandle::reserve`] with a large
     /// size.
     pub async fn drive<T>(&self, request: impl Future<Output = T>) -> T {
         let mut request = std::pin::pin!(request);
@@ -177,11 +182,11 @@ impl WorkerHandle {
         self.0.is_large.load(Ordering::Relaxed)
     }
 
-    fn set_bytes(&self, permit: Option<WorkerPermit>) {
+    fn set_bytes(&self, permit: Option<LargeRequestWorkerPermit>) {
         *self.0.bytes.lock().unwrap_or_else(PoisonError::into_inner) = permit;
     }
 
-    async fn worker(&self) -> WorkerPermit {
+    async fn worker(&self) -> LargeRequestWorkerPermit {
         self.0.pool.acquire(&self.0.user, |capacity| &capacity.workers, 1).await
     }
 }
@@ -219,10 +224,10 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_busy_user_blocks_neither_the_runtime_nor_other_users() {
-        let pool = Arc::new(WorkerPool::new(2));
+        let pool = Arc::new(LargeRequestWorkerPool::new(2));
         let (started, has_started) = oneshot::channel();
         let (release, released) = std::sync::mpsc::channel::<()>();
-        let work = WorkerHandle::new(pool.clone(), "busy");
+        let work = LargeRequestWorkerHandle::new(pool.clone(), "busy");
         let busy = tokio::spawn(async move {
             let inner = work.clone();
             let request = async move {
@@ -235,10 +240,10 @@ mod tests {
         });
         has_started.await.expect("started");
 
-        let other = WorkerHandle::new(pool.clone(), "other");
+        let other = LargeRequestWorkerHandle::new(pool.clone(), "other");
         let other = tokio::spawn(async move { other.run(LARGE, || 1).await });
         assert_eq!(tokio::time::timeout(QUEUE_TIMEOUT, other).await.expect("in time").expect("no panic"), 1);
-        let again = WorkerHandle::new(pool, "busy");
+        let again = LargeRequestWorkerHandle::new(pool, "busy");
         assert!(again.run(LARGE, || ()).now_or_never().is_none(), "the user's half is taken");
         assert!(again.run(MAX_INLINE_BYTES, || ()).now_or_never().is_some(), "small work never waits");
         release.send(()).expect("the request waits");
@@ -247,8 +252,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn bytes_in_progress_are_limited_per_user() {
-        let pool = Arc::new(WorkerPool::new(2));
-        let [first, second, other] = ["a", "a", "b"].map(|user| WorkerHandle::new(pool.clone(), user));
+        let pool = Arc::new(LargeRequestWorkerPool::new(2));
+        let [first, second, other] = ["a", "a", "b"].map(|user| LargeRequestWorkerHandle::new(pool.clone(), user));
         assert!(first.reserve(usize::MAX).await.is_ok());
         assert_eq!(second.reserve(LARGE).await.err().map(|failure| failure.code), Some(429));
         assert!(other.reserve(LARGE).await.is_ok());
@@ -258,7 +263,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_panic_returns_its_worker() {
-        let work = WorkerHandle::new(Arc::new(WorkerPool::new(2)), "a");
+        let work = LargeRequestWorkerHandle::new(Arc::new(LargeRequestWorkerPool::new(2)), "a");
         let failing = work.clone();
         assert!(tokio::spawn(async move { failing.run::<()>(LARGE, || panic!("on purpose")).await }).await.is_err());
         assert_eq!(work.0.pool.total.workers.available_permits(), 2);

@@ -7,12 +7,12 @@ use super::output;
 
 /// Print a shell completion script: `source <(hactl completion bash)`
 #[derive(Debug, clap::Args)]
-pub struct CompletionArgs {
+pub struct ShellCompletionArgs {
     #[arg(value_name = "SHELL")]
     shell: Shell,
 }
 
-impl CompletionArgs {
+impl ShellCompletionArgs {
     /// Writes the completion script for `command` to stdout.
     pub fn run(self, mut command: clap::Command) -> Result<()> {
         let mut script = Vec::new();

@@ -51,7 +51,7 @@ enum TopLevelCommand {
     Dataplane(run::DataplaneArgs),
     /// Run a whole cluster as processes on this machine
     #[command(subcommand)]
-    Local(local::LocalCommand),
+    Local(local::LocalClusterCommand),
     Get(workload::GetArgs),
     Apply(workload::ApplyArgs),
     Delete(workload::DeleteArgs),
@@ -64,7 +64,7 @@ enum TopLevelCommand {
     Create(workload::CreateCommand),
     Scale(workload::ScaleArgs),
     Autoscale(workload::AutoscaleArgs),
-    Why(workload::WhyArgs),
+    Why(workload::ExplainPendingPodArgs),
     /// Change one property of an object
     #[command(subcommand)]
     Set(workload::SetCommand),
@@ -80,7 +80,7 @@ enum TopLevelCommand {
     /// Run benchmarks against a cluster
     #[command(subcommand)]
     Bench(bench::BenchCommand),
-    Completion(completion::CompletionArgs),
+    Completion(completion::ShellCompletionArgs),
     /// List all settings with their defaults and descriptions
     Settings(settings::SettingsArgs),
     /// Show the version, the commit and the Kubernetes version

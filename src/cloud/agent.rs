@@ -24,22 +24,22 @@ const BLOCK_METADATA_RULES: &str = "add table ip hactl-metadata; \
 
 /// The protocol of one cloud provider's instance metadata server.
 #[async_trait::async_trait]
-pub(crate) trait MetadataService: Send + Sync {
+pub(crate) trait CloudMetadataService: Send + Sync {
     /// Returns the base URL that an environment variable sets in place of the usual one.
     fn server_override(&self) -> Option<String> {
         None
     }
     /// Returns the name and value of the header that authorizes one request.
-    async fn header(&self, metadata: &MetadataClient) -> Result<(&'static str, String)>;
+    async fn header(&self, metadata: &CloudMetadataClient) -> Result<(&'static str, String)>;
     /// Returns the path at which the server has the instance's name.
     fn name_path(&self) -> &'static str;
     /// Returns whether the cloud has announced that it is about to stop this instance.
-    async fn has_termination_notice(&self, metadata: &MetadataClient) -> Result<bool>;
+    async fn has_termination_notice(&self, metadata: &CloudMetadataClient) -> Result<bool>;
 }
 
 /// Client for the instance metadata server of the local machine.
-pub struct MetadataClient {
-    service: &'static dyn MetadataService,
+pub struct CloudMetadataClient {
+    service: &'static dyn CloudMetadataService,
     /// The base URL of the metadata server.
     server: String,
     client: reqwest::Client,
@@ -50,7 +50,7 @@ pub(crate) fn node_name(name: &str) -> String {
     name.to_lowercase().replace('_', "-")
 }
 
-impl MetadataClient {
+impl CloudMetadataClient {
     /// Creates a client for the provider's metadata server, or returns `None` if hactl knows of none.
     ///
     /// # Errors
@@ -110,7 +110,7 @@ pub async fn run(provider: String, interrupted: Arc<Notify>) {
     if !nft_output.as_ref().is_ok_and(|output| output.status.success()) {
         tracing::error!(?nft_output, "failed to block pod access to the metadata server");
     }
-    let metadata = MetadataClient::for_provider(&provider)
+    let metadata = CloudMetadataClient::for_provider(&provider)
         .await
         .inspect_err(|error| tracing::error!(%error, "failed to read termination notices from instance metadata"))
         .ok()

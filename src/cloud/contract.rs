@@ -7,14 +7,14 @@
 use std::time::Duration;
 
 use control::cloud::model::{
-    CloudDisk, CloudErrorKind, CloudInstance, CloudInventory, CloudLoadBalancer, CloudMachineSpec, CloudNetwork,
-    CloudResource, CloudResourceOutputs, InstancePool, LoadBalancerListener, LoadBalancerOptions, PodCidrRoute,
+    CloudDisk, CloudErrorKind, CloudInstance, CloudInstancePool, CloudInventory, CloudLoadBalancer, CloudMachineSpec,
+    CloudNetwork, CloudResource, CloudResourceOutputs, LoadBalancerListener, LoadBalancerOptions, PodCidrRoute,
 };
 
 use crate::{CloudProvider, Result, retry_transient};
 
 /// Parameters of one run of the cloud provider contract test.
-pub struct ProviderContract<'a> {
+pub struct CloudProviderContractTest<'a> {
     /// The cloud provider under test.
     pub provider: &'a dyn CloudProvider,
     /// ID of a cluster that has no cloud resources yet.
@@ -48,7 +48,7 @@ pub(crate) fn listener(protocol: &str, port: u16) -> LoadBalancerListener {
     }
 }
 
-impl ProviderContract<'_> {
+impl CloudProviderContractTest<'_> {
     /// Runs the contract test. Deletes the resources that it created, even if it fails.
     ///
     /// # Errors
@@ -101,8 +101,11 @@ impl ProviderContract<'_> {
             && listed.zone == machine.zone
             && listed.machine_type == machine.machine_type;
         require(is_it, "a machine is listed with its id, name, zone and type")?;
-        let mut pool =
-            InstancePool { machine: CloudMachineSpec { spot: true, ..machine }, size: 2, ..InstancePool::default() };
+        let mut pool = CloudInstancePool {
+            machine: CloudMachineSpec { spot: true, ..machine },
+            size: 2,
+            ..CloudInstancePool::default()
+        };
         self.ensure("-pool", &CloudResource::Pool(pool.clone())).await?;
         let nodes = self.wait_for_instances(&self.name("-pool"), 2).await?;
         let before = retry_transient(self.step_timeout, || self.provider.inventory()).await?;
@@ -114,7 +117,7 @@ impl ProviderContract<'_> {
         self.ensure("-pool", &CloudResource::Pool(pool.clone())).await?;
         self.wait_until_gone(&nodes[1]).await?;
         require(self.wait_for_instances(&self.name("-pool"), 1).await? == nodes[..1], "a pool ends only the doomed")?;
-        self.ensure("-pool", &CloudResource::Pool(InstancePool { size: 2, ..pool.clone() })).await?;
+        self.ensure("-pool", &CloudResource::Pool(CloudInstancePool { size: 2, ..pool.clone() })).await?;
         self.wait_for_instances(&self.name("-pool"), 2).await?;
         for (name, resource, instance) in
             [("-pool", CloudResource::Pool(pool), &nodes[0]), ("-master", master, &listed)]

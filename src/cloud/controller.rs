@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::ReconcileContext;
-use control::cloud::boot::{self, AdmittedMachines};
+use control::cloud::boot::{self, JoinTokenAllowedMachines};
 use control::cloud::journal::{self, CloudJournalEntry, CloudResourcePhase};
-use control::cloud::masters::{self, ObservedMaster};
+use control::cloud::masters::{self, ObservedMasterHealth};
 use control::cloud::model::{
-    CloudError, CloudErrorKind, CloudInstance, CloudResource, CloudResourceOutputs, InstancePool, MachineTypeInfo,
+    CloudError, CloudErrorKind, CloudInstance, CloudInstancePool, CloudResource, CloudResourceOutputs, MachineTypeInfo,
 };
 use control::cloud::spec::CloudClusterSpec;
 use control::cloud::{CloudSettings, ObservedCloudState, RECONCILERS};
@@ -39,19 +39,19 @@ const DRIFT_CHECK_DELAY_MS_PER_CALL: i64 = 12_000;
 
 /// Services that the cloud controller needs from the master in which it runs.
 #[async_trait::async_trait]
-pub trait CloudControllerHost: Send + Sync {
+pub trait CloudControllerDependencies: Send + Sync {
     /// Returns a reconcile context whose clock never jumps.
     fn context(&self) -> ReconcileContext;
     /// Returns the nodes whose heartbeats are missing, with the time since the last one.
     fn unresponsive_nodes(&self) -> BTreeMap<String, Duration>;
     /// Returns the current Raft members.
-    async fn members(&self) -> Vec<ObservedMaster>;
+    async fn members(&self) -> Vec<ObservedMasterHealth>;
     /// Removes a master from the Raft cluster. If that master is the leader, transfers leadership instead.
-    async fn remove_member(&self, member: &ObservedMaster);
+    async fn remove_member(&self, member: &ObservedMasterHealth);
     /// Returns the join token of a pool or machine. All masters derive the same token.
     fn join_token(&self, owner: &str) -> rpc::token::JoinToken;
     /// Makes the join tokens of these pools and machines valid, and those of all others invalid.
-    async fn set_pending_joins(&self, awaited: BTreeMap<String, AdmittedMachines>);
+    async fn set_pending_joins(&self, awaited: BTreeMap<String, JoinTokenAllowedMachines>);
     /// Deletes the records of instances that once joined and have since ended. `listed` names those that exist.
     async fn prune_joined_instances(&self, listed: BTreeSet<String>);
 }
@@ -68,7 +68,7 @@ enum CloudTaskKey {
 enum CloudTaskResult {
     /// The time of the request in Unix milliseconds, the instance IDs that were looked up, and the listed instances.
     List(i64, Vec<String>, Result<Vec<CloudInstance>>),
-    Members(Vec<ObservedMaster>),
+    Members(Vec<ObservedMasterHealth>),
     Shape(String, Result<MachineTypeInfo>),
     Effect(String, Box<CloudJournalEntry>, Result<CloudResourceOutputs>),
 }
@@ -95,7 +95,7 @@ impl CloudBackoff {
 pub struct CloudController {
     replica: Replica,
     term: Term,
-    host: Arc<dyn CloudControllerHost>,
+    host: Arc<dyn CloudControllerDependencies>,
     provider: Arc<dyn CloudProvider>,
     calls: Arc<CloudApiClient>,
     observed: ObservedCloudState,
@@ -123,7 +123,7 @@ impl CloudController {
         settings: &CloudSettings,
         replica: Replica,
         term: Term,
-        host: Arc<dyn CloudControllerHost>,
+        host: Arc<dyn CloudControllerDependencies>,
     ) -> Result<Self> {
         let leadership = replica.leadership();
         let calls = CloudApiClient::with_lease(move || leadership.borrow().leading == Some(term));
@@ -135,7 +135,7 @@ impl CloudController {
         settings: &CloudSettings,
         replica: Replica,
         term: Term,
-        host: Arc<dyn CloudControllerHost>,
+        host: Arc<dyn CloudControllerDependencies>,
     ) -> Result<Self> {
         let descriptor = crate::providers::find(&settings.provider)?;
         let observed = ObservedCloudState {
@@ -338,7 +338,8 @@ impl CloudController {
 
     fn start_effect(&mut self, name: String, effect: CloudJournalEntry) {
         let (provider, mut resource) = (self.provider.clone(), effect.resource.clone());
-        if let CloudResource::Machine(machine) | CloudResource::Pool(InstancePool { machine, .. }) = &mut resource {
+        if let CloudResource::Machine(machine) | CloudResource::Pool(CloudInstancePool { machine, .. }) = &mut resource
+        {
             machine.user_data =
                 machine.user_data.replace(boot::TOKEN_PLACEHOLDER, &self.host.join_token(&name).to_string());
         }

@@ -12,12 +12,12 @@ const PROFILE_KEYS: [&str; 4] = ["region", "endpoint_url", "ca_bundle", "ignore_
 /// Snapshot of the non-empty environment variables and the AWS profile. It does not implement `Debug`, because it
 /// contains secrets.
 #[derive(Clone, Default)]
-pub struct CloudEnvironment {
+pub struct CloudEnvironmentVariables {
     variables: BTreeMap<String, String>,
     aws_profile: BTreeMap<&'static str, String>,
 }
 
-impl CloudEnvironment {
+impl CloudEnvironmentVariables {
     /// Reads the process's variables and the selected profile of the AWS configuration files. Blocks briefly.
     pub fn load() -> Self {
         let variables =
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn the_most_specific_aws_endpoint_wins() {
         let all = ("AWS_ENDPOINT_URL", "http://all/");
-        let mut environment = CloudEnvironment::from_variables([
+        let mut environment = CloudEnvironmentVariables::from_variables([
             all,
             ("AWS_ENDPOINT_URL_EC2", "http://ec2"),
             ("AWS_ENDPOINT_URL_S3", ""),
@@ -97,7 +97,8 @@ mod tests {
         assert_eq!(environment.aws_endpoint("EC2"), Some("http://ec2"));
         assert_eq!(environment.aws_endpoint("S3"), Some("http://all"));
         assert_eq!(
-            CloudEnvironment::from_variables([all, ("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true")]).aws_endpoint("S3"),
+            CloudEnvironmentVariables::from_variables([all, ("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true")])
+                .aws_endpoint("S3"),
             None
         );
     }
@@ -106,7 +107,7 @@ mod tests {
     fn the_region_variables_take_precedence_over_the_profile() {
         let both = [("AWS_DEFAULT_REGION", "a"), ("AWS_REGION", "b")];
         for (variables, expected) in [(&both[..0], "eu-west-1"), (&both[..1], "a"), (&both[..], "b")] {
-            let mut environment = CloudEnvironment::from_variables(variables.iter().copied());
+            let mut environment = CloudEnvironmentVariables::from_variables(variables.iter().copied());
             environment.aws_profile.insert("region", "eu-west-1".into());
             assert_eq!(environment.aws_region(), Some(expected));
         }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use control::cloud::CloudSettings;
-use control::cloud::annotations::LoadBalancerRules;
+use control::cloud::annotations::CloudLoadBalancerCapabilities;
 use control::cloud::model::{
     CloudError, CloudErrorKind, CloudInstance, CloudInventory, CloudResource, CloudResourceOutputs, MachineTypeInfo,
 };
@@ -18,19 +18,19 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
 use crate::api_client::{OPERATION_TIMEOUT, unavailable};
-use crate::providers::{LocationDefaults, ProviderDescriptor};
+use crate::providers::{CloudLocationDefaults, CloudProviderDescriptor};
 use crate::{CloudApiClient, CloudProvider, Result};
 
 /// The descriptor of external providers, about which hactl assumes nothing.
-pub(crate) static DESCRIPTOR: ProviderDescriptor = ProviderDescriptor {
+pub(crate) static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
     name: "external",
     default_machine_type: None,
     needs_region: false,
     needs_project: false,
     variable_prefixes: &[],
-    location_defaults: |_| LocationDefaults::default(),
-    load_balancer_rules: LoadBalancerRules::COMMON,
-    connect: |settings, calls| Ok(Arc::new(ExternalProviderClient::new(settings, calls)?)),
+    location_defaults: |_| CloudLocationDefaults::default(),
+    load_balancer_rules: CloudLoadBalancerCapabilities::COMMON,
+    connect: |settings, calls| Ok(Arc::new(ExternalCloudProviderClient::new(settings, calls)?)),
     identity: None,
     metadata: None,
 };
@@ -65,13 +65,13 @@ fn from_grpc_result<T>(response: GrpcResult<T>) -> Result<T> {
     })
 }
 
-pub(crate) struct ExternalProviderClient {
+pub(crate) struct ExternalCloudProviderClient {
     client: ProviderClient<Channel>,
     settings: CloudSettings,
     calls: Arc<CloudApiClient>,
 }
 
-impl ExternalProviderClient {
+impl ExternalCloudProviderClient {
     /// Creates a client that connects on first use. Fails unless the endpoint is a Unix socket or a loopback address.
     pub fn new(settings: &CloudSettings, calls: Arc<CloudApiClient>) -> Result<Self> {
         let url = &settings.endpoint;
@@ -99,7 +99,7 @@ impl ExternalProviderClient {
 }
 
 #[async_trait::async_trait]
-impl CloudProvider for ExternalProviderClient {
+impl CloudProvider for ExternalCloudProviderClient {
     async fn instances(&self, doubted: &[String]) -> Result<Vec<CloudInstance>> {
         convert(
             from_grpc_result(self.client.clone().instances(self.request(json!({"doubted": doubted})).await?).await)?
@@ -137,7 +137,7 @@ impl CloudProvider for ExternalProviderClient {
 }
 
 /// gRPC server that exposes a `CloudProvider` written in Rust as the external provider of one cluster.
-pub struct ExternalProviderServer(pub Arc<dyn CloudProvider>);
+pub struct ExternalCloudProviderServer(pub Arc<dyn CloudProvider>);
 
 fn to_grpc_status(error: CloudError) -> Status {
     Status::new(
@@ -151,7 +151,7 @@ fn to_grpc_result<T: serde::de::DeserializeOwned>(result: Result<impl serde::Ser
 }
 
 #[tonic::async_trait]
-impl provider_server::Provider for ExternalProviderServer {
+impl provider_server::Provider for ExternalCloudProviderServer {
     async fn instances(&self, request: Request<pb::InstancesRequest>) -> GrpcResult<pb::InstancesResponse> {
         to_grpc_result(self.0.instances(&request.get_ref().doubted).await.map(|all| json!({"instances": all})))
     }

@@ -17,7 +17,7 @@ use control::cloud::CloudSettings;
 use control::cloud::model::{CloudError, CloudErrorKind};
 use tokio::sync::Semaphore;
 
-use crate::agent::MetadataClient;
+use crate::agent::CloudMetadataClient;
 use crate::{CloudApiClient, Result};
 
 /// Maximum size of an instance identity proof, in bytes. Azure's is the largest: about 9 KiB with two intermediate
@@ -32,7 +32,7 @@ pub(crate) const MAX_CLOCK_SKEW_SECONDS: i64 = 120;
 
 /// An instance that has proven its identity, exists now, is not stopping and carries the cluster's id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VerifiedInstance {
+pub struct VerifiedCloudInstance {
     /// The provider's id that no other instance ever has, even if it gets the same name.
     pub unique_id: String,
     /// Name of the instance's Node or master.
@@ -65,10 +65,14 @@ pub(crate) const NOT_A_MEMBER: VerifyIdentityError =
 #[async_trait::async_trait]
 pub trait InstanceIdentity: Send + Sync {
     /// Runs on the new machine and returns a proof that is valid for `challenge` only. It needs no credentials.
-    async fn prove(&self, metadata: &MetadataClient, challenge: &str) -> Result<String>;
+    async fn prove(&self, metadata: &CloudMetadataClient, challenge: &str) -> Result<String>;
     /// Runs on a master and returns the instance that created `proof`, which is untrusted input of at most
     /// `MAX_PROOF_BYTES`.
-    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyIdentityError>;
+    async fn verify(
+        &self,
+        proof: &str,
+        challenge: &str,
+    ) -> std::result::Result<VerifiedCloudInstance, VerifyIdentityError>;
 }
 
 /// Returns the instance identity scheme of the configured provider, or `None` if it has none. Makes no request.
@@ -95,7 +99,7 @@ pub fn challenge(pin: &str, nonce: &str) -> String {
 /// # Errors
 /// Fails if the provider has no instance identity, or if the request to the metadata server fails.
 pub async fn prove(settings: &CloudSettings, challenge: &str) -> Result<String> {
-    match scheme_for_provider(settings).zip(MetadataClient::for_provider(&settings.provider).await?) {
+    match scheme_for_provider(settings).zip(CloudMetadataClient::for_provider(&settings.provider).await?) {
         Some((identity, metadata)) => identity.prove(&metadata, challenge).await,
         None => Err(CloudErrorKind::Invalid
             .with_message(format!("cloud provider {:?} has no instance identity", settings.provider))),
@@ -127,7 +131,7 @@ impl InstanceIdentityVerifier {
         &self,
         proof: &str,
         challenge: &str,
-    ) -> std::result::Result<VerifiedInstance, VerifyIdentityError> {
+    ) -> std::result::Result<VerifiedCloudInstance, VerifyIdentityError> {
         if proof.len() > MAX_PROOF_BYTES {
             return Err(VerifyIdentityError::Rejected("the proof is too large"));
         }

@@ -41,7 +41,7 @@ use control::cloud::CloudSettings;
 use control::cloud::model::{
     CloudError, CloudErrorKind, CloudInstance, CloudInventory, CloudResource, CloudResourceOutputs, MachineTypeInfo,
 };
-pub use controller::{CloudController, CloudControllerHost};
+pub use controller::{CloudController, CloudControllerDependencies};
 use serde_json::Value;
 
 /// Result of a call to a cloud provider.
@@ -91,7 +91,7 @@ fn install_crypto_provider() {
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
-fn validate_settings(provider: &providers::ProviderDescriptor, settings: &CloudSettings) -> Result<()> {
+fn validate_settings(provider: &providers::CloudProviderDescriptor, settings: &CloudSettings) -> Result<()> {
     let CloudSettings { cluster, region, project, .. } = settings;
     let is_name = |text: &str| objects::names::subdomain(text).is_empty() && !text.contains('.');
     Err(CloudErrorKind::Invalid.with_message(match () {

@@ -1,4 +1,4 @@
-//! The table of cloud providers. A provider is a folder that exports one [`ProviderDescriptor`], and one entry in
+//! The table of cloud providers. A provider is a folder that exports one [`CloudProviderDescriptor`], and one entry in
 //! [`ALL`].
 //!
 //! **Invariant:** no code outside a provider's folder branches on the name of a provider.
@@ -6,16 +6,16 @@
 use std::sync::Arc;
 
 use control::cloud::CloudSettings;
-use control::cloud::annotations::LoadBalancerRules;
+use control::cloud::annotations::CloudLoadBalancerCapabilities;
 use control::cloud::model::CloudErrorKind;
 
-use crate::agent::MetadataService;
-use crate::environment::CloudEnvironment;
+use crate::agent::CloudMetadataService;
+use crate::environment::CloudEnvironmentVariables;
 use crate::identity::InstanceIdentity;
 use crate::{CloudApiClient, CloudProvider, Result};
 
 /// The cloud providers of this build.
-pub static ALL: &[&ProviderDescriptor] = &[
+pub static ALL: &[&CloudProviderDescriptor] = &[
     #[cfg(feature = "aws")]
     &crate::aws::DESCRIPTOR,
     #[cfg(feature = "azure")]
@@ -30,7 +30,7 @@ type Constructor<T> = fn(&CloudSettings, Arc<CloudApiClient>) -> T;
 
 /// Everything that the rest of hactl knows about one cloud provider. The counterpart of Kubernetes'
 /// `cloudprovider.RegisterCloudProvider`.
-pub struct ProviderDescriptor {
+pub struct CloudProviderDescriptor {
     /// The value of the setting `cloud-provider` that selects the provider.
     pub name: &'static str,
     /// The machine type that `hactl cloud up` uses if none is given.
@@ -42,18 +42,18 @@ pub struct ProviderDescriptor {
     /// Prefixes of the environment variables that the provider's libraries read. A master's systemd unit inherits them.
     pub variable_prefixes: &'static [&'static str],
     /// Returns the location that the provider's own command-line tools would use in this environment.
-    pub location_defaults: fn(&CloudEnvironment) -> LocationDefaults<'_>,
+    pub location_defaults: fn(&CloudEnvironmentVariables) -> CloudLocationDefaults<'_>,
     /// The Service annotations that the provider supports, and the limits of its load balancers.
-    pub load_balancer_rules: LoadBalancerRules,
+    pub load_balancer_rules: CloudLoadBalancerCapabilities,
     /// Creates the client that manages the provider's resources.
     pub(crate) connect: Constructor<Result<Arc<dyn CloudProvider>>>,
     /// Creates the provider's scheme for instance identity proofs, if it has one.
     pub(crate) identity: Option<Constructor<Arc<dyn InstanceIdentity>>>,
     /// The protocol of the provider's instance metadata server, if it has one.
-    pub(crate) metadata: Option<&'static dyn MetadataService>,
+    pub(crate) metadata: Option<&'static dyn CloudMetadataService>,
 }
 
-impl ProviderDescriptor {
+impl CloudProviderDescriptor {
     /// Returns whether the provider's machines can prove their instance identity.
     pub fn has_instance_identity(&self) -> bool {
         self.identity.is_some()
@@ -62,7 +62,7 @@ impl ProviderDescriptor {
 
 /// The defaults for `--region`, `--project` and `--endpoint` that a cloud provider reads from the environment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LocationDefaults<'a> {
+pub struct CloudLocationDefaults<'a> {
     /// The default cloud region.
     pub region: Option<&'a str>,
     /// The default project or subscription.
@@ -80,7 +80,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 ///
 /// # Errors
 /// Fails if this build has no such provider.
-pub fn find(name: &str) -> Result<&'static ProviderDescriptor> {
+pub fn find(name: &str) -> Result<&'static CloudProviderDescriptor> {
     let found = ALL.iter().copied().find(|provider| provider.name == name);
     found.ok_or_else(|| CloudErrorKind::Invalid.with_message(format!("cloud-provider: this build has no {name}")))
 }

@@ -13,35 +13,37 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use replica::hub::WatchHub;
-use replica::{LeadershipStatus, MemberId, Replica, ReplicaBackend, Term};
-use state::{ApplyError, Command, CommandOutcome, Revision, State};
+use replica::{LeadershipStatus, MemberId, Replica, StoreReplicaBackend, Term};
+use state::{ApplyError, Command, Revision, State, StateCommandOutcome};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::Error;
-use crate::log::retention::LogRetention;
-use crate::log::{LogOwner, RaftLogStore};
-use crate::raft::batcher::{BatcherContext, MAX_COMMAND_BYTES, ProposalBatcher, ProposalResult, REQUEST_TIMEOUT};
-use crate::raft::leadership::{LeaderContact, LeadershipWatcher};
+use crate::log::retention::RaftLogRetention;
+use crate::log::{RaftLogOwner, RaftLogStore};
+use crate::raft::batcher::{
+    MAX_COMMAND_BYTES, ProposalBatcher, ProposalBatcherContext, ProposalResult, REQUEST_TIMEOUT,
+};
+use crate::raft::leadership::{LastLeaderContact, LeadershipWatcher};
 use crate::raft::members::{ConsensusStatus, MemberProgress};
-use crate::raft::network::PeerConnectionFactory;
+use crate::raft::network::RaftPeerConnectionFactory;
 use crate::raft::peer_disks::PeerDiskStatus;
 use crate::raft::peers::RaftPeerService;
 use crate::raft::reads::ReadIndexBatcher;
 use crate::raft::ticks::RaftTicker;
-use crate::raft::timers::{AdaptiveTimers, MeasuredRaftTiming};
-use crate::raft::transport::{MembershipChange, PeerTransport};
+use crate::raft::timers::{AdaptiveRaftTimers, MeasuredRaftTiming};
+use crate::raft::transport::{MembershipChange, RaftPeerTransport};
 use crate::raft::types::{RaftHandle, RaftMember};
 use crate::recovery::quarantine;
 use crate::runtime::ConsensusRuntime;
 use crate::state_machine::repair;
 use crate::state_machine::snapshot::RaftSnapshotStore;
-use crate::state_machine::store::{self, LoadedState, RebuildSources, StateStore};
-use crate::state_machine::{ClusterStateMachine, PublishedState};
+use crate::state_machine::store::{self, LoadedStateDatabase, StateDatabaseHandle, StateDatabaseRebuildSources};
+use crate::state_machine::{ClusterStateMachine, PublishedStateMachineState};
 use crate::storage::disk_space::DiskMonitor;
-use crate::storage::{StorageBackend, rocks::RocksStorage};
-use crate::supervisor::{MemberContext, RaftSupervisor};
+use crate::storage::{RaftStorageBackend, rocks::RocksStorage};
+use crate::supervisor::{RaftMemberContext, RaftSupervisor};
 
 /// Interval between retries of a proposal or read while there is no leader. A leadership change ends the wait early.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -138,19 +140,19 @@ pub(crate) struct RaftInstance {
     /// Handle to openraft.
     pub raft: RaftHandle,
     /// Transport for the RPCs to other members.
-    pub transport: Arc<dyn PeerTransport>,
+    pub transport: Arc<dyn RaftPeerTransport>,
     /// The storage backend: RocksDB or a simulated disk.
-    pub storage: Arc<dyn StorageBackend>,
+    pub storage: Arc<dyn RaftStorageBackend>,
     /// Directory that holds the log, the state and the snapshots.
     pub data_dir: PathBuf,
     /// The applied state that readers see.
-    pub published: Arc<PublishedState>,
+    pub published: Arc<PublishedStateMachineState>,
     /// The snapshots on disk.
     pub snapshots: Arc<RaftSnapshotStore>,
     /// Time of the last message from a leader.
-    pub contact: Arc<LeaderContact>,
+    pub contact: Arc<LastLeaderContact>,
     /// The adaptive Raft timers.
-    pub timers: Arc<AdaptiveTimers>,
+    pub timers: Arc<AdaptiveRaftTimers>,
     /// Batches proposals into log entries.
     pub batcher: ProposalBatcher,
     /// Serves linearizable reads.
@@ -162,7 +164,7 @@ pub(crate) struct RaftInstance {
     random: Arc<Mutex<StdRng>>,
     member: RaftMember,
     log: RaftLogStore,
-    store: StateStore,
+    store: StateDatabaseHandle,
 }
 
 /// Handle to a running Raft member: membership changes, status and shutdown.
@@ -179,15 +181,18 @@ pub struct ConsensusNode {
 /// # Errors
 /// Fails if the data directory is corrupt, belongs to another member or cannot be opened, or if the configuration is
 /// invalid.
-pub fn start(config: Config, transport: Arc<dyn PeerTransport>) -> BoxFuture<'static, Result<ConsensusNode, Error>> {
+pub fn start(
+    config: Config,
+    transport: Arc<dyn RaftPeerTransport>,
+) -> BoxFuture<'static, Result<ConsensusNode, Error>> {
     start_with_storage(config, transport, RocksStorage::new())
 }
 
 /// Starts a member like [`start`], but on the given storage backend.
 pub fn start_with_storage(
     config: Config,
-    transport: Arc<dyn PeerTransport>,
-    storage: Arc<dyn StorageBackend>,
+    transport: Arc<dyn RaftPeerTransport>,
+    storage: Arc<dyn RaftStorageBackend>,
 ) -> BoxFuture<'static, Result<ConsensusNode, Error>> {
     Box::pin(async move {
         let runtime = ConsensusRuntime::start()?;
@@ -202,8 +207,8 @@ pub fn start_with_storage(
 /// on one thread.
 pub fn start_on_current_runtime(
     config: Config,
-    transport: Arc<dyn PeerTransport>,
-    storage: Arc<dyn StorageBackend>,
+    transport: Arc<dyn RaftPeerTransport>,
+    storage: Arc<dyn RaftStorageBackend>,
 ) -> BoxFuture<'static, Result<ConsensusNode, Error>> {
     Box::pin(async move {
         let supervisor = RaftSupervisor::open(member_context(config, transport, storage)).await?;
@@ -213,24 +218,24 @@ pub fn start_on_current_runtime(
 
 fn member_context(
     config: Config,
-    transport: Arc<dyn PeerTransport>,
-    storage: Arc<dyn StorageBackend>,
-) -> MemberContext {
+    transport: Arc<dyn RaftPeerTransport>,
+    storage: Arc<dyn RaftStorageBackend>,
+) -> RaftMemberContext {
     let disk = DiskMonitor::new(storage.clone(), &config.data_dir, config.disk_reserve);
     let leadership = Arc::new(watch::Sender::new(LeadershipStatus::default()));
     let random = Arc::new(Mutex::new(StdRng::seed_from_u64(config.seed)));
-    MemberContext { config, transport, storage, disk, leadership, random }
+    RaftMemberContext { config, transport, storage, disk, leadership, random }
 }
 
 /// Opens the storage and starts openraft on it. `published` is the applied state of the previous instance, if the
 /// storage is being reopened.
 pub(crate) async fn open(
-    context: MemberContext,
-    published: Option<Arc<PublishedState>>,
+    context: RaftMemberContext,
+    published: Option<Arc<PublishedStateMachineState>>,
 ) -> Result<Arc<RaftInstance>, Error> {
-    let MemberContext { config, transport, storage, disk, leadership: out, random } = context;
+    let RaftMemberContext { config, transport, storage, disk, leadership: out, random } = context;
     let id = config.member.id;
-    let owner = LogOwner { cluster_id: config.cluster_id.clone(), member_id: id };
+    let owner = RaftLogOwner { cluster_id: config.cluster_id.clone(), member_id: id };
     let (dir, files, watched) = (config.data_dir.clone(), storage.clone(), disk.clone());
     let executor = storage.executor();
     let opened = executor.call(move || {
@@ -257,16 +262,16 @@ pub(crate) async fn open(
         return Err(error);
     }
     let published = published.unwrap_or_else(|| {
-        let retention = LogRetention::new(config.keep_entries, config.snapshot_bytes / 2);
-        Arc::new(PublishedState::new(&loaded, config.snapshot_bytes, retention))
+        let retention = RaftLogRetention::new(config.keep_entries, config.snapshot_bytes / 2);
+        Arc::new(PublishedStateMachineState::new(&loaded, config.snapshot_bytes, retention))
     });
     let covered = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
     published.init_log_sizes(&log.take_sizes(), covered, loaded.applied);
     let machine = ClusterStateMachine::new(loaded, published.clone(), store.clone(), snapshots.clone());
     let peer_disks = Arc::new(PeerDiskStatus::default());
-    let timers = Arc::new(AdaptiveTimers::new(&config));
+    let timers = Arc::new(AdaptiveRaftTimers::new(&config));
     let raft_config = Arc::new(config.to_openraft()?);
-    let network = PeerConnectionFactory {
+    let network = RaftPeerConnectionFactory {
         transport: transport.clone(),
         peer_disks: peer_disks.clone(),
         timers: timers.clone(),
@@ -289,7 +294,7 @@ pub(crate) async fn open(
     let known = raft.metrics().wait_until(|metrics| metrics.membership_config.nodes().count() >= members).await;
     known.map_err(|_| stopped("while starting".into()))?;
 
-    let contact = Arc::new(LeaderContact::new());
+    let contact = Arc::new(LastLeaderContact::new());
     let leadership = out.subscribe();
     let lease = Duration::from_millis(config.election_ms_max);
     if published.quarantined.get().is_some() {
@@ -315,7 +320,7 @@ pub(crate) async fn open(
     tokio::spawn(watcher.run());
     tokio::spawn(snapshot_by_bytes(raft.clone(), published.clone()));
     tokio::spawn(purge_behind_snapshots(raft.clone(), published.clone()));
-    let parts = BatcherContext {
+    let parts = ProposalBatcherContext {
         id,
         raft: raft.clone(),
         transport: transport.clone(),
@@ -352,11 +357,11 @@ pub(crate) async fn open(
 /// snapshot.
 async fn load_state(
     config: &Config,
-    storage: &Arc<dyn StorageBackend>,
-    transport: &Arc<dyn PeerTransport>,
+    storage: &Arc<dyn RaftStorageBackend>,
+    transport: &Arc<dyn RaftPeerTransport>,
     log: &RaftLogStore,
     snapshots: &Arc<RaftSnapshotStore>,
-) -> Result<(StateStore, LoadedState), Error> {
+) -> Result<(StateDatabaseHandle, LoadedStateDatabase), Error> {
     let (id, data_dir, newest) = (config.member.id, config.data_dir.as_path(), config.newest_version);
     // Read the recorded membership before opening the store overwrites it.
     let (files, dir) = (storage.clone(), data_dir.to_owned());
@@ -366,9 +371,12 @@ async fn load_state(
         let (storage, dir, log, snapshots) = (storage.clone(), data_dir.to_owned(), log.clone(), snapshots.clone());
         let open = storage.executor().call(move || {
             let from_the_start = log.is_complete();
-            let rebuild =
-                RebuildSources { log_is_complete: from_the_start, purged: log.purged(), snapshots: &snapshots };
-            StateStore::open(storage, &dir, &rebuild, newest)
+            let rebuild = StateDatabaseRebuildSources {
+                log_is_complete: from_the_start,
+                purged: log.purged(),
+                snapshots: &snapshots,
+            };
+            StateDatabaseHandle::open(storage, &dir, &rebuild, newest)
         });
         async move { open.await? }
     };
@@ -407,7 +415,7 @@ async fn complete_membership_changes(
 }
 
 /// Triggers a snapshot when the log has grown by `snapshot_bytes`. openraft itself counts only entries.
-async fn snapshot_by_bytes(raft: RaftHandle, published: Arc<PublishedState>) {
+async fn snapshot_by_bytes(raft: RaftHandle, published: Arc<PublishedStateMachineState>) {
     loop {
         published.snapshot_wanted.notified().await;
         if raft.trigger().snapshot().await.is_err() {
@@ -420,7 +428,7 @@ async fn snapshot_by_bytes(raft: RaftHandle, published: Arc<PublishedState>) {
 
 /// After each snapshot, purges the log entries that it covers except the retained ones, and requests the next snapshot
 /// if one is already due.
-async fn purge_behind_snapshots(raft: RaftHandle, published: Arc<PublishedState>) {
+async fn purge_behind_snapshots(raft: RaftHandle, published: Arc<PublishedStateMachineState>) {
     let mut metrics = raft.metrics();
     loop {
         let upto = published.snapshot_taken().await;
@@ -703,8 +711,8 @@ impl RaftInstance {
 }
 
 #[async_trait::async_trait]
-impl ReplicaBackend for RaftInstance {
-    async fn propose(&self, command: Command) -> Result<CommandOutcome, replica::Error> {
+impl StoreReplicaBackend for RaftInstance {
+    async fn propose(&self, command: Command) -> Result<StateCommandOutcome, replica::Error> {
         self.ensure_writable()?;
         let bytes = self.encode(command)?;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
@@ -736,7 +744,7 @@ impl ReplicaBackend for RaftInstance {
         }
     }
 
-    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<CommandOutcome, replica::Error> {
+    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<StateCommandOutcome, replica::Error> {
         let leads = || self.leadership.borrow().leading == Some(term);
         if !leads() {
             return Err(replica::Error::Deposed(term));

@@ -18,17 +18,17 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use rand::rngs::StdRng;
 use replica::hub::WatchHub;
-use replica::{LeadershipStatus, ReplicaBackend, Term};
-use state::{Command, CommandOutcome, Revision, State};
+use replica::{LeadershipStatus, StoreReplicaBackend, Term};
+use state::{Command, Revision, State, StateCommandOutcome};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::Error;
 use crate::node::{Config, RaftInstance, open};
-use crate::raft::transport::PeerTransport;
+use crate::raft::transport::RaftPeerTransport;
 use crate::recovery::quarantine;
-use crate::state_machine::PublishedState;
-use crate::storage::StorageBackend;
+use crate::state_machine::PublishedStateMachineState;
+use crate::storage::RaftStorageBackend;
 use crate::storage::disk_space::DiskMonitor;
 
 /// Initial back-off between attempts to reopen failed storage.
@@ -40,13 +40,13 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration and handles of a member that persist when its storage is reopened.
 #[derive(Clone)]
-pub(crate) struct MemberContext {
+pub(crate) struct RaftMemberContext {
     /// Configuration of the member.
     pub config: Config,
     /// Transport for the RPCs to other members.
-    pub transport: Arc<dyn PeerTransport>,
+    pub transport: Arc<dyn RaftPeerTransport>,
     /// The storage backend: RocksDB or a simulated disk.
-    pub storage: Arc<dyn StorageBackend>,
+    pub storage: Arc<dyn RaftStorageBackend>,
     /// Monitor of the member's disk.
     pub disk: Arc<DiskMonitor>,
     /// The channel on which leadership changes are published.
@@ -59,7 +59,7 @@ pub(crate) struct MemberContext {
 pub(crate) struct RaftSupervisor {
     current: ArcSwap<RaftInstance>,
     /// The applied state, which stays readable while the storage is closed.
-    pub published: Arc<PublishedState>,
+    pub published: Arc<PublishedStateMachineState>,
     /// Monitor of the member's disk.
     pub disk: Arc<DiskMonitor>,
     leadership: watch::Receiver<LeadershipStatus>,
@@ -74,7 +74,7 @@ pub(crate) struct RaftSupervisor {
 
 impl RaftSupervisor {
     /// Opens the storage for the first time and starts supervising it.
-    pub async fn open(context: MemberContext) -> Result<Arc<Self>, Error> {
+    pub async fn open(context: RaftMemberContext) -> Result<Arc<Self>, Error> {
         let (storage, data_dir) = (context.storage.clone(), context.config.data_dir.clone());
         let disk = context.disk.clone();
         let checked = context.storage.executor().call(move || {
@@ -152,7 +152,7 @@ impl RaftSupervisor {
 }
 
 /// Quarantines the member if `error` reports corruption, and returns the error with the remedy added.
-async fn quarantine_if_corrupt(context: &MemberContext, error: Error) -> Error {
+async fn quarantine_if_corrupt(context: &RaftMemberContext, error: Error) -> Error {
     let Error::Corrupt(reason) = error else { return error };
     let (storage, config) = (context.storage.clone(), context.config.clone());
     let executor = storage.executor();
@@ -162,7 +162,7 @@ async fn quarantine_if_corrupt(context: &MemberContext, error: Error) -> Error {
 }
 
 /// Reopens the storage, with back-off, whenever it fails.
-async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: MemberContext) {
+async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: RaftMemberContext) {
     let mut backoff = MIN_BACKOFF;
     loop {
         let opened = Instant::now();
@@ -230,12 +230,12 @@ async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: MemberConte
 }
 
 #[async_trait::async_trait]
-impl ReplicaBackend for RaftSupervisor {
-    async fn propose(&self, command: Command) -> Result<CommandOutcome, replica::Error> {
+impl StoreReplicaBackend for RaftSupervisor {
+    async fn propose(&self, command: Command) -> Result<StateCommandOutcome, replica::Error> {
         self.current().propose(command).await
     }
 
-    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<CommandOutcome, replica::Error> {
+    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateCommandOutcome, replica::Error> {
         self.current().propose_as_leader(term, command).await
     }
 

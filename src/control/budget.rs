@@ -2,7 +2,7 @@
 //!
 //! | Budget | Enforced by |
 //! |---|---|
-//! | commands and bytes that one reconcile writes | `WriteList`, while the plan is built |
+//! | commands and bytes that one reconcile writes | `BoundedWriteIntentList`, while the plan is built |
 //! | bytes of related objects that one reconcile keeps parsed | `readable_count` |
 //! | size of a command, and of an object that a controller grows | `check`, when the plan is admitted |
 //! | a namespace's share of the store | [`check_share`], for controllers and API clients |
@@ -32,7 +32,7 @@ const MIN_SHARE_BYTES: u64 = 8 << 20;
 
 /// The budget that a write exceeds. The messages hold no current figures, so that Events with them are aggregated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BudgetError {
+pub enum WriteBudgetError {
     /// A controller's command is too large for one Raft entry.
     #[error("one change would write more than {MAX_COMMAND_BYTES} bytes")]
     CommandTooLarge,
@@ -55,12 +55,12 @@ pub enum BudgetError {
 /// The intents of one plan, limited in number and size. A full list accepts no more and does not consume the iterators
 /// passed to it.
 #[derive(Debug, Default)]
-pub struct WriteList {
+pub struct BoundedWriteIntentList {
     list: Vec<WriteIntent>,
     bytes: u64,
 }
 
-impl WriteList {
+impl BoundedWriteIntentList {
     /// Returns whether the plan's budget is used up. The controller should then stop building intents; its key is
     /// requeued immediately.
     pub fn is_full(&self) -> bool {
@@ -94,7 +94,7 @@ impl WriteList {
     }
 }
 
-impl std::ops::Deref for WriteList {
+impl std::ops::Deref for BoundedWriteIntentList {
     type Target = [WriteIntent];
 
     fn deref(&self) -> &[WriteIntent] {
@@ -102,7 +102,7 @@ impl std::ops::Deref for WriteList {
     }
 }
 
-impl FromIterator<WriteIntent> for WriteList {
+impl FromIterator<WriteIntent> for BoundedWriteIntentList {
     fn from_iter<I: IntoIterator<Item = WriteIntent>>(intents: I) -> Self {
         let mut all = Self::default();
         all.extend(intents);
@@ -110,7 +110,7 @@ impl FromIterator<WriteIntent> for WriteList {
     }
 }
 
-impl IntoIterator for WriteList {
+impl IntoIterator for BoundedWriteIntentList {
     type Item = WriteIntent;
     type IntoIter = std::vec::IntoIter<WriteIntent>;
 
@@ -119,7 +119,7 @@ impl IntoIterator for WriteList {
     }
 }
 
-impl<'a> IntoIterator for &'a WriteList {
+impl<'a> IntoIterator for &'a BoundedWriteIntentList {
     type Item = &'a WriteIntent;
     type IntoIter = std::slice::Iter<'a, WriteIntent>;
 
@@ -160,8 +160,8 @@ pub(crate) fn readable_count<'a>(records: impl IntoIterator<Item = &'a Record>) 
 /// size.
 ///
 /// # Errors
-/// [`BudgetError::ShareUsedUp`] if the write would exceed the share.
-pub fn check_share(state: &State, put: &PutOp) -> Result<(), BudgetError> {
+/// [`WriteBudgetError::ShareUsedUp`] if the write would exceed the share.
+pub fn check_share(state: &State, put: &PutOp) -> Result<(), WriteBudgetError> {
     let (namespace, quota) = (put.key.namespace.as_str(), state.quota());
     if quota == 0 || matches!(namespace, "" | "kube-system" | "kube-node-lease") {
         return Ok(());
@@ -175,16 +175,16 @@ pub fn check_share(state: &State, put: &PutOp) -> Result<(), BudgetError> {
     if growth == 0 || starts_deletion || state.namespace_bytes(namespace) + growth <= share {
         return Ok(());
     }
-    Err(BudgetError::ShareUsedUp { namespace: namespace.to_owned(), quota })
+    Err(WriteBudgetError::ShareUsedUp { namespace: namespace.to_owned(), quota })
 }
 
 /// Checks the size of a controller's command, the size of its objects, and their namespace's share of the store.
 ///
 /// # Errors
 /// Returns the first limit that is exceeded.
-pub(crate) fn check(state: &State, command: &Command) -> Result<(), BudgetError> {
+pub(crate) fn check(state: &State, command: &Command) -> Result<(), WriteBudgetError> {
     if command_bytes(command) > MAX_COMMAND_BYTES {
-        return Err(BudgetError::CommandTooLarge);
+        return Err(WriteBudgetError::CommandTooLarge);
     }
     puts(command).try_for_each(|put| {
         let allowed = state.get(&put.key).map_or(MAX_OBJECT_BYTES, |old| {
@@ -194,7 +194,7 @@ pub(crate) fn check(state: &State, command: &Command) -> Result<(), BudgetError>
             if is_deletion { usize::MAX } else { limit }
         });
         if put.body.len() + put.managed_fields.len() > allowed {
-            return Err(BudgetError::ObjectTooLarge(put.key.resource.clone()));
+            return Err(WriteBudgetError::ObjectTooLarge(put.key.resource.clone()));
         }
         check_share(state, put)
     })

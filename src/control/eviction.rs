@@ -15,7 +15,7 @@ use objects::typed::{DecodeError, Typed};
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::{ReconcileContext, WriteIntent};
@@ -82,8 +82,8 @@ pub fn decrement_budget(
 }
 
 /// Returns the `DisruptionTarget` condition for a pod that is about to be deleted for this reason.
-pub(crate) fn disruption_target<'a>(reason: &'a str, message: &'a str) -> ConditionSpec<'a> {
-    ConditionSpec { kind: "DisruptionTarget", status: "True", reason, message }
+pub(crate) fn disruption_target<'a>(reason: &'a str, message: &'a str) -> StatusConditionFields<'a> {
+    StatusConditionFields { kind: "DisruptionTarget", status: "True", reason, message }
 }
 
 /// Sets the `DisruptionTarget` condition on a pod that is about to be evicted.
@@ -148,8 +148,12 @@ pub(crate) fn set_allowed_condition(
     message: &str,
     cx: &ReconcileContext,
 ) {
-    let desired =
-        ConditionSpec { kind: DISRUPTION_ALLOWED, status: if is_allowed { "True" } else { "False" }, reason, message };
+    let desired = StatusConditionFields {
+        kind: DISRUPTION_ALLOWED,
+        status: if is_allowed { "True" } else { "False" },
+        reason,
+        message,
+    };
     conditions::set(&mut status.conditions, &desired, cx.now);
     let observed_generation = Some(status.observed_generation.unwrap_or(0));
     let condition = status.conditions.iter_mut().flatten().find(|condition| condition.type_ == DISRUPTION_ALLOWED);

@@ -326,13 +326,13 @@ fn deletions_stay(event: &ChangeEvent) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use state::{Command, CommandOp, RaftEntryId, RaiseVersionOp, op};
+    use state::{Command, CommandOp, RaftEntryId, RaiseStateVersionOp, op};
 
     use super::*;
 
     #[test]
     fn a_quota_that_was_exceeded_is_found_and_one_set_below_what_is_used_is_not() {
-        let raise = |version: u32| CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version })) };
+        let raise = |version: u32| CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version })) };
         let put = |resource: &str, object: Value| {
             CommandOp::put(
                 record::put(objects::Kinds::builtin().by_resource("", resource).expect("a kind"), &object)

@@ -121,9 +121,9 @@ impl Default for ControlSettings {
 /// A context advances its seed by a fixed increment. This generator uses a different increment, so that sequences of
 /// thousands of draws do not overlap within 10¹⁵ contexts.
 #[derive(Debug)]
-pub struct SeedGenerator(AtomicU64);
+pub struct ReconcileRandomSeedGenerator(AtomicU64);
 
-impl SeedGenerator {
+impl ReconcileRandomSeedGenerator {
     const STEP: u64 = 0xa076_1d64_78bd_642f;
 
     /// Creates a generator whose first seed is `first`.
@@ -150,7 +150,7 @@ pub struct ReconcileContext {
     /// The kinds that are served in the state that is reconciled.
     pub kinds: Arc<Kinds>,
     /// The write of this key's previous plan that admission has just rejected, if any.
-    pub rejection: Option<admission::WriteRejection>,
+    pub rejection: Option<admission::WriteAdmissionRejection>,
 }
 
 impl ReconcileContext {
@@ -161,8 +161,8 @@ impl ReconcileContext {
 
     /// Returns the reason why admission has just rejected this key's creation of an object of `resource`, if it has. A
     /// controller that then creates no such object reports the rejection itself, for example in a condition.
-    pub fn rejected_create(&self, resource: (&str, &str)) -> Option<&admission::WriteError> {
-        let admission::WriteRejection { key, operation, error } = self.rejection.as_ref()?;
+    pub fn rejected_create(&self, resource: (&str, &str)) -> Option<&admission::WriteAdmissionError> {
+        let admission::WriteAdmissionRejection { key, operation, error } = self.rejection.as_ref()?;
         let is_create = *operation == admission::AdmissionOperation::Create;
         (is_create && (key.group.as_str(), key.resource.as_str()) == resource).then_some(error)
     }
@@ -207,7 +207,7 @@ impl ReconcileContext {
 pub struct Plan {
     /// The writes to make, most important first, because those beyond the budget are left to the next reconciliation.
     /// Each intent is admitted and proposed separately and has its own outcome.
-    pub writes: budget::WriteList,
+    pub writes: budget::BoundedWriteIntentList,
     /// Delay after which the key is reconciled again even if nothing changes.
     pub requeue_after: Option<Duration>,
 }
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn contexts_generate_distinct_random_numbers() {
-        let (seeds, state) = (SeedGenerator::new(7), State::default());
+        let (seeds, state) = (ReconcileRandomSeedGenerator::new(7), State::default());
         let mut drawn = std::collections::BTreeSet::new();
         for _ in 0..2000 {
             let mut context = ReconcileContext::new(&state, Timestamp::UNIX_EPOCH, seeds.next_seed(), Arc::default());

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-use objects::{Kind, KindConflict, Kinds};
+use objects::{Kind, KindNameConflict, Kinds};
 use state::State;
 
 /// Provides the kinds that a master serves: the built-in kinds and those registered at run time.
@@ -32,7 +32,7 @@ impl KindRegistry {
     ///
     /// # Errors
     /// Returns a conflict if the kind's API group already has a resource or a kind of the same name.
-    pub fn register(&self, kind: Kind) -> Result<(), KindConflict> {
+    pub fn register(&self, kind: Kind) -> Result<(), KindNameConflict> {
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
         *current = Arc::new(current.with(kind)?);
         Ok(())

@@ -153,7 +153,7 @@ pub(crate) fn pods_using<'a>(state: &'a State, claim: &'a Key) -> impl Iterator<
 #[error(
     "persistentvolumeclaim {claim:?} is used by pod {pod} on node {node}, and its access mode lets no other have it"
 )]
-pub struct ClaimInUse {
+pub struct VolumeClaimInUse {
     /// The name of the PersistentVolumeClaim.
     pub claim: String,
     /// The name of the pod that holds the claim.
@@ -167,15 +167,15 @@ pub struct ClaimInUse {
 ///
 /// # Errors
 /// Fails if another pod holds one of the claims exclusively.
-pub fn check_access_modes(state: &State, pod: &Value, node: &str) -> Result<(), ClaimInUse> {
+pub fn check_access_modes(state: &State, pod: &Value, node: &str) -> Result<(), VolumeClaimInUse> {
     for name in objects::kinds::pod_references(pod).claims {
         let key = claim_key(meta::namespace(pod), &name);
         let sharing = match state.get(&key).map(|claim| record::decode(claim)) {
-            Some(Ok(claim)) => ClaimSharing::from_claim(&claim),
-            Some(Err(_)) | None => ClaimSharing::OneNode,
+            Some(Ok(claim)) => VolumeClaimSharingMode::from_claim(&claim),
+            Some(Err(_)) | None => VolumeClaimSharingMode::OneNode,
         };
         if let Some((holder, pod)) = pods_using(state, &key).find(|(_, pod)| !sharing.allows(&pod.header.node, node)) {
-            return Err(ClaimInUse {
+            return Err(VolumeClaimInUse {
                 claim: key.name.clone(),
                 pod: holder.name.clone(),
                 node: pod.header.node.clone(),
@@ -187,13 +187,13 @@ pub fn check_access_modes(state: &State, pod: &Value, node: &str) -> Result<(), 
 
 /// Which pods may use a PersistentVolumeClaim at the same time, according to its access modes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClaimSharing {
+pub(crate) enum VolumeClaimSharingMode {
     OnePod,
     OneNode,
     Any,
 }
 
-impl ClaimSharing {
+impl VolumeClaimSharingMode {
     /// Derives the sharing rule from a claim's `spec.accessModes`.
     pub fn from_claim(claim: &PersistentVolumeClaim) -> Self {
         let has = |mode: &str| claim.spec.iter().flat_map(|spec| items(&spec.access_modes)).any(|one| one == mode);
@@ -297,8 +297,8 @@ pub(crate) fn waits_for_consumer(state: &State, claim: &PersistentVolumeClaim) -
 ///
 /// # Errors
 /// Fails if the class does not exist or is damaged.
-pub(crate) fn class_of(state: &State, name: &str) -> Result<StorageClass, NotProvisionable> {
-    let class = state.get(&Key::new(CLASSES.0, CLASSES.1, "", name)).ok_or(NotProvisionable::NoClass)?;
+pub(crate) fn class_of(state: &State, name: &str) -> Result<StorageClass, VolumeNotProvisionableReason> {
+    let class = state.get(&Key::new(CLASSES.0, CLASSES.1, "", name)).ok_or(VolumeNotProvisionableReason::NoClass)?;
     Ok(record::decode(class)?)
 }
 
@@ -309,7 +309,7 @@ pub(crate) fn is_builtin_provisioner(provisioner: &str) -> bool {
 
 /// The reason why no volume can be provisioned for a claim, which can then only be bound to an existing one.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NotProvisionable {
+pub(crate) enum VolumeNotProvisionableReason {
     #[error("there is no such class")]
     NoClass,
     #[error("the class {0}")]
@@ -337,18 +337,22 @@ pub(crate) enum NotProvisionable {
 pub(crate) fn provisioning_class(
     state: &State,
     claim: &PersistentVolumeClaim,
-) -> Result<StorageClass, NotProvisionable> {
+) -> Result<StorageClass, VolumeNotProvisionableReason> {
     let (class, spec) = (class_of(state, class_name(claim))?, claim.spec.as_ref());
     let has_parameters = class.parameters.as_ref().is_some_and(|parameters| !parameters.is_empty());
     match class.provisioner.as_str() {
-        _ if !named_volume(claim).is_empty() => Err(NotProvisionable::NamesVolume),
-        "kubernetes.io/no-provisioner" => Err(NotProvisionable::NoProvisioner),
+        _ if !named_volume(claim).is_empty() => Err(VolumeNotProvisionableReason::NamesVolume),
+        "kubernetes.io/no-provisioner" => Err(VolumeNotProvisionableReason::NoProvisioner),
         provisioner if !is_builtin_provisioner(provisioner) && provisioner != CLOUD_DRIVER => Ok(class),
-        _ if spec.is_some_and(|spec| spec.selector.is_some()) => Err(NotProvisionable::HasSelector),
-        _ if spec.is_some_and(|spec| spec.data_source_ref.is_some()) => Err(NotProvisionable::HasDataSource),
-        _ if spec.is_some_and(|spec| text(&spec.volume_mode) == "Block") => Err(NotProvisionable::BlockMode),
-        _ if !items(&class.mount_options).is_empty() => Err(NotProvisionable::HasMountOptions),
-        LOCAL_DRIVER if has_parameters => Err(NotProvisionable::HasParameters),
+        _ if spec.is_some_and(|spec| spec.selector.is_some()) => Err(VolumeNotProvisionableReason::HasSelector),
+        _ if spec.is_some_and(|spec| spec.data_source_ref.is_some()) => {
+            Err(VolumeNotProvisionableReason::HasDataSource)
+        }
+        _ if spec.is_some_and(|spec| text(&spec.volume_mode) == "Block") => {
+            Err(VolumeNotProvisionableReason::BlockMode)
+        }
+        _ if !items(&class.mount_options).is_empty() => Err(VolumeNotProvisionableReason::HasMountOptions),
+        LOCAL_DRIVER if has_parameters => Err(VolumeNotProvisionableReason::HasParameters),
         _ => Ok(class),
     }
 }

@@ -20,7 +20,7 @@ use crate::error::{AddressError, Context, DataDirError, Result, format_error_cha
 use crate::installation::{ADMIN_KUBECONFIG, MachineInstallation, write_private};
 use crate::settings::Settings;
 
-/// The file in the data dir that holds the [`AddressRecord`].
+/// The file in the data dir that holds the [`AdvertisedAddressRecord`].
 const RECORD_FILE: &str = "address.json";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive polls that must find a new machine address before the master advertises it.
@@ -132,7 +132,7 @@ fn pinned_masters(installation: &MachineInstallation, local_api: Option<&str>) -
 
 /// Contents of `address.json`: the machine and interface on which a master last saw its advertised address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct AddressRecord {
+struct AdvertisedAddressRecord {
     /// The machine ID, as returned by `kubelet::machine_id`.
     machine: String,
     /// The advertised host, if it was an address of the machine.
@@ -147,7 +147,7 @@ struct AddressRecord {
     changed_at: Option<i64>,
 }
 
-impl AddressRecord {
+impl AdvertisedAddressRecord {
     /// Reads `address.json`. A missing or corrupt file yields an empty record, which disables automatic address
     /// changes.
     fn load(data_dir: &Path) -> Self {
@@ -165,7 +165,7 @@ impl AddressRecord {
 
 /// Returns whether the data directory belongs to a master that last ran on another machine, as after cloning a VM.
 pub fn is_copied_master(data_dir: &Path) -> bool {
-    let recorded = AddressRecord::load(data_dir).machine;
+    let recorded = AdvertisedAddressRecord::load(data_dir).machine;
     !recorded.is_empty() && kubelet::machine_id(data_dir).is_ok_and(|own| own != recorded)
 }
 
@@ -192,13 +192,14 @@ pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).with_context(|| format!("failed to read {}", kubeconfig.display())),
     }
-    AddressRecord { changed_at: Some(rpc::pki::unix_now()), ..AddressRecord::load(data_dir) }.save(data_dir)?;
+    AdvertisedAddressRecord { changed_at: Some(rpc::pki::unix_now()), ..AdvertisedAddressRecord::load(data_dir) }
+        .save(data_dir)?;
     installation.save(data_dir)
 }
 
 /// Whether a master's advertised IPv4 address is still assigned to its machine.
 #[derive(Debug, PartialEq, Eq)]
-enum AddressPresence {
+enum AdvertisedAddressPresence {
     /// The address is on the machine. Holds the interface name if it is that interface's first address.
     Present(Option<String>),
     ReplacedBy(Ipv4Addr),
@@ -210,26 +211,30 @@ enum AddressPresence {
 
 fn address_presence(
     address: Ipv4Addr,
-    record: &AddressRecord,
+    record: &AdvertisedAddressRecord,
     machine: &str,
     interfaces: &InterfaceAddresses,
-) -> AddressPresence {
+) -> AdvertisedAddressPresence {
     if let Some(interface) = interfaces.name_of(address) {
-        return AddressPresence::Present(
+        return AdvertisedAddressPresence::Present(
             (interfaces.primary(interface) == Some(address)).then(|| interface.to_owned()),
         );
     }
     if record.address != Some(address) {
-        return if interfaces.may_be_nat(address) { AddressPresence::BehindNat } else { AddressPresence::Missing };
+        return if interfaces.may_be_nat(address) {
+            AdvertisedAddressPresence::BehindNat
+        } else {
+            AdvertisedAddressPresence::Missing
+        };
     }
     let interface = record.interface.as_ref().filter(|_| record.machine == machine);
     let primary = interface.and_then(|interface| interfaces.primary(interface));
     let replacement = primary.filter(|new| record.has_no_subnet || !interfaces.has_no_subnet(*new));
-    replacement.map_or(AddressPresence::Missing, AddressPresence::ReplacedBy)
+    replacement.map_or(AdvertisedAddressPresence::Missing, AdvertisedAddressPresence::ReplacedBy)
 }
 
 /// Polls for address changes and publishes them to the master and the kubelet of the running process.
-pub(crate) struct AddressWatcher {
+pub(crate) struct HostAddressWatcher {
     data_dir: PathBuf,
     local_api: Option<String>,
     /// The addresses with which the master started.
@@ -244,7 +249,7 @@ pub(crate) struct AddressWatcher {
     pub pinned_masters: watch::Sender<Vec<String>>,
 }
 
-impl AddressWatcher {
+impl HostAddressWatcher {
     /// Creates a watcher for a process that starts with this installation and these settings.
     pub fn new(data_dir: &Path, installation: &MachineInstallation, settings: &Settings) -> Self {
         let local_api = local_api(settings);
@@ -283,7 +288,7 @@ impl AddressWatcher {
         let pinned = pinned_masters(&installation, self.local_api.as_deref());
         self.pinned_masters.send_if_modified(|known| std::mem::replace(known, pinned) != *known);
         let Some(role) = installation.master else { return Ok(()) };
-        let record = AddressRecord::load(&self.data_dir);
+        let record = AdvertisedAddressRecord::load(&self.data_dir);
         let advertised = (role.advertise_api, role.advertise_peer);
         let state = master::AdvertisedAddressState {
             problem: self.check_master(&advertised, &record)?,
@@ -296,7 +301,11 @@ impl AddressWatcher {
 
     /// Switches the master to a new machine address if there is one; otherwise returns the problem with the current
     /// address, if any.
-    fn check_master(&mut self, (api, peer): &(String, String), record: &AddressRecord) -> Result<Option<String>> {
+    fn check_master(
+        &mut self,
+        (api, peer): &(String, String),
+        record: &AdvertisedAddressRecord,
+    ) -> Result<Option<String>> {
         let (replacement, missing_polls) = (self.replacement.take(), std::mem::take(&mut self.missing_polls));
         let Some(address) = master::host(api).parse::<Ipv4Addr>().ok().filter(|address| !address.is_loopback()) else {
             return Ok(None);
@@ -304,14 +313,15 @@ impl AddressWatcher {
         let machine = kubelet::machine_id(&self.data_dir).context("failed to read this machine's ID")?;
         let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
         match address_presence(address, record, &machine, &interfaces) {
-            AddressPresence::Present(interface) => {
+            AdvertisedAddressPresence::Present(interface) => {
                 let (has_no_subnet, changed_at) = (interfaces.has_no_subnet(address), record.changed_at);
-                let current = AddressRecord { machine, address: Some(address), interface, has_no_subnet, changed_at };
+                let current =
+                    AdvertisedAddressRecord { machine, address: Some(address), interface, has_no_subnet, changed_at };
                 if current != *record {
                     current.save(&self.data_dir)?;
                 }
             }
-            AddressPresence::ReplacedBy(new) => {
+            AdvertisedAddressPresence::ReplacedBy(new) => {
                 let polls = replacement.filter(|(known, _)| *known == new).map_or(0, |(_, polls)| polls) + 1;
                 self.replacement = Some((new, polls));
                 if polls >= STABLE_POLLS {
@@ -324,11 +334,11 @@ impl AddressWatcher {
                     );
                 }
             }
-            AddressPresence::Missing => {
+            AdvertisedAddressPresence::Missing => {
                 self.missing_polls = missing_polls.wrapping_add(1);
                 return Ok(self.missing_problem(api, missing_polls, &interfaces));
             }
-            AddressPresence::BehindNat => {}
+            AdvertisedAddressPresence::BehindNat => {}
         }
         Ok(None)
     }
@@ -414,40 +424,52 @@ mod tests {
     #[test]
     fn only_the_first_address_of_an_interface_of_the_same_machine_is_followed() {
         let (old, new) = (Ipv4Addr::new(10, 0, 0, 5), Ipv4Addr::new(10, 0, 0, 6));
-        let record = |interface: Option<&str>| AddressRecord {
+        let record = |interface: Option<&str>| AdvertisedAddressRecord {
             machine: "m".into(),
             address: Some(old),
             interface: interface.map(str::to_owned),
-            ..AddressRecord::default()
+            ..AdvertisedAddressRecord::default()
         };
         let renumbered = interfaces(&[("eth0", "10.0.0.6/24")]);
-        assert_eq!(address_presence(old, &record(Some("eth0")), "m", &renumbered), AddressPresence::ReplacedBy(new));
-        assert_eq!(address_presence(old, &record(Some("eth0")), "clone", &renumbered), AddressPresence::Missing);
+        assert_eq!(
+            address_presence(old, &record(Some("eth0")), "m", &renumbered),
+            AdvertisedAddressPresence::ReplacedBy(new)
+        );
+        assert_eq!(
+            address_presence(old, &record(Some("eth0")), "clone", &renumbered),
+            AdvertisedAddressPresence::Missing
+        );
         assert_eq!(
             address_presence(old, &record(Some("eth1")), "m", &renumbered),
-            AddressPresence::Missing,
+            AdvertisedAddressPresence::Missing,
             "it comes up late"
         );
         let link_local = interfaces(&[("eth0", "169.254.0.6/16")]);
         assert_eq!(
             address_presence(old, &record(Some("eth0")), "m", &link_local),
-            AddressPresence::Missing,
+            AdvertisedAddressPresence::Missing,
             "DHCP has failed"
         );
         let only_virtual = interfaces(&[("eth0", "10.0.0.9/32")]);
         assert_eq!(
             address_presence(old, &record(Some("eth0")), "m", &only_virtual),
-            AddressPresence::Missing,
+            AdvertisedAddressPresence::Missing,
             "the lease has ended"
         );
         let floating = interfaces(&[("eth0", "10.0.0.6/24"), ("eth0", "10.0.0.5/24")]);
-        assert_eq!(address_presence(old, &AddressRecord::default(), "m", &floating), AddressPresence::Present(None));
+        assert_eq!(
+            address_presence(old, &AdvertisedAddressRecord::default(), "m", &floating),
+            AdvertisedAddressPresence::Present(None)
+        );
         assert_eq!(
             address_presence(old, &record(None), "m", &renumbered),
-            AddressPresence::Missing,
+            AdvertisedAddressPresence::Missing,
             "it has floated away"
         );
         let public = Ipv4Addr::new(203, 0, 113, 1);
-        assert_eq!(address_presence(public, &AddressRecord::default(), "m", &renumbered), AddressPresence::BehindNat);
+        assert_eq!(
+            address_presence(public, &AdvertisedAddressRecord::default(), "m", &renumbered),
+            AdvertisedAddressPresence::BehindNat
+        );
     }
 }

@@ -84,7 +84,7 @@ pub struct DataDirEntries {
 
 /// The paths that [`empty_data_dir`] did not remove.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct KeptPaths {
+pub struct PathsKeptByCleanup {
     /// The directory with the data of local PersistentVolumes, if it holds any.
     pub volumes: Option<PathBuf>,
     /// Entries that hactl did not create, and the targets of symbolic links that it removed.
@@ -92,7 +92,7 @@ pub struct KeptPaths {
 }
 
 /// Writes one line for each path that was not removed.
-impl std::fmt::Display for KeptPaths {
+impl std::fmt::Display for PathsKeptByCleanup {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if let Some(volumes) = self.volumes.as_deref().map(Path::display) {
             writeln!(f, "kept the data of local volumes in {volumes}; remove that directory by hand to delete it")?;
@@ -184,8 +184,8 @@ pub fn remove_entry(data_dir: &Path, name: &str) -> Result<Option<PathBuf>> {
 ///
 /// # Errors
 /// Fails if something cannot be unmounted or removed. The call can be retried.
-pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<KeptPaths> {
-    let mut kept = KeptPaths::default();
+pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<PathsKeptByCleanup> {
+    let mut kept = PathsKeptByCleanup::default();
     if !data_dir.exists() {
         return Ok(kept);
     }
@@ -323,7 +323,7 @@ mod tests {
         let data_dir = temp_dir.path().join("data");
         write(&data_dir, &["hactl.json", "pki/node.key"]);
         fs::create_dir(data_dir.join("volumes")).expect("directory");
-        assert_eq!(empty_data_dir(&data_dir, false).expect("emptied"), KeptPaths::default());
+        assert_eq!(empty_data_dir(&data_dir, false).expect("emptied"), PathsKeptByCleanup::default());
         assert!(!data_dir.exists());
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::error::{Context, Error, Result};
-use crate::installation::{ADMIN_KUBECONFIG, MachineInstallation, MasterRole, NodeRole};
+use crate::installation::{ADMIN_KUBECONFIG, InstalledMasterConfig, InstalledNodeConfig, MachineInstallation};
 use crate::settings::{ResolvedSettings, SettingDefinition, Settings};
 use crate::{cleanup, setting};
 
@@ -31,7 +31,7 @@ pub fn check_snapshot_dir(data_dir: &Path, settings: &Settings) -> Result<()> {
 pub fn master_config(
     data_dir: &Path,
     installation: &MachineInstallation,
-    role: &MasterRole,
+    role: &InstalledMasterConfig,
     settings: &ResolvedSettings,
 ) -> Result<master::Config> {
     check_snapshot_dir(data_dir, settings)?;
@@ -119,7 +119,7 @@ fn store_limits(settings: &ResolvedSettings) -> Result<master::StoreLimits> {
 }
 
 /// Returns the API server's limits on concurrent requests and connections.
-fn api_limits(settings: &ResolvedSettings) -> Result<(master::ApiServerLimits, master::PortLimits)> {
+fn api_limits(settings: &ResolvedSettings) -> Result<(master::ApiServerLimits, master::ListenerConnectionLimits)> {
     const ZERO: &str = "= 0 would reject all clients; use at least 1";
     let positive =
         |count: usize, setting: &SettingDefinition| settings.require(count > 0, setting, ZERO).map(|()| count);
@@ -137,7 +137,7 @@ fn api_limits(settings: &ResolvedSettings) -> Result<(master::ApiServerLimits, m
         logs: positive(settings.api_streaming_sessions, setting!(api_streaming_sessions))?,
         logs_per_user: positive(settings.api_streaming_sessions_per_user, setting!(api_streaming_sessions_per_user))?,
     };
-    let port = master::PortLimits {
+    let port = master::ListenerConnectionLimits {
         connections: positive(settings.api_connections, setting!(api_connections))?,
         connections_per_address: positive(settings.api_connections_per_address, setting!(api_connections_per_address))?,
         handshakes: positive(settings.api_handshakes, setting!(api_handshakes))?,
@@ -154,7 +154,7 @@ fn api_limits(settings: &ResolvedSettings) -> Result<(master::ApiServerLimits, m
 pub(crate) fn node_config(
     data_dir: &Path,
     installation: &MachineInstallation,
-    role: &NodeRole,
+    role: &InstalledNodeConfig,
     settings: &Settings,
 ) -> kubelet::Config {
     let mut masters = role.masters.clone();
@@ -173,7 +173,7 @@ pub(crate) fn node_config(
         pinned_masters: Default::default(),
         node_ip: settings.node_ip.map(Into::into),
         proxy: None,
-        capacity: kubelet::NodeCapacity {
+        capacity: kubelet::NodeCapacityOverrides {
             cpu_millis: settings.node_cpu,
             memory_bytes: settings.node_memory,
             pods: Some(settings.max_pods),
@@ -203,7 +203,11 @@ pub(crate) fn node_config(
 }
 
 /// Builds the node proxy's configuration.
-pub(crate) fn proxy_config(data_dir: &Path, installation: &MachineInstallation, role: &NodeRole) -> proxy::Config {
+pub(crate) fn proxy_config(
+    data_dir: &Path,
+    installation: &MachineInstallation,
+    role: &InstalledNodeConfig,
+) -> proxy::Config {
     proxy::Config {
         data_dir: data_dir.to_owned(),
         cluster_id: installation.cluster_id.clone(),

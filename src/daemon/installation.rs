@@ -36,10 +36,10 @@ pub struct MachineInstallation {
     pub name: String,
     /// The master role, if this machine has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub master: Option<MasterRole>,
+    pub master: Option<InstalledMasterConfig>,
     /// The node role, if this machine has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node: Option<NodeRole>,
+    pub node: Option<InstalledNodeConfig>,
     /// Settings given to `init` or `join`, by their stored names.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
@@ -47,7 +47,7 @@ pub struct MachineInstallation {
 
 /// The master role of a machine, as recorded in `hactl.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MasterRole {
+pub struct InstalledMasterConfig {
     /// Raft member ID of this master.
     pub member_id: u64,
     /// Address (`host:port`) at which users and nodes reach this master's API.
@@ -58,7 +58,7 @@ pub struct MasterRole {
 
 /// The node role of a machine, as recorded in `hactl.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct NodeRole {
+pub struct InstalledNodeConfig {
     /// Name of the Node object.
     pub name: String,
     /// UID of the Node object.
@@ -126,7 +126,7 @@ impl MachineInstallation {
 
 /// Guard for a data directory that `init` or `join` is preparing. Unless committed, it removes the created files on
 /// drop. If the process is killed first, the next `init` or `join` removes them.
-pub struct PendingDataDir {
+pub struct DataDirSetupGuard {
     /// Keeps other processes from preparing the same directory.
     _lock: Flock<File>,
     dir: PathBuf,
@@ -134,7 +134,7 @@ pub struct PendingDataDir {
     committed: bool,
 }
 
-impl PendingDataDir {
+impl DataDirSetupGuard {
     /// Creates and locks the data directory, and removes the leftovers of an interrupted command.
     ///
     /// # Errors
@@ -187,7 +187,7 @@ impl PendingDataDir {
     }
 }
 
-impl Drop for PendingDataDir {
+impl Drop for DataDirSetupGuard {
     fn drop(&mut self) {
         if self.committed {
             return;
@@ -257,7 +257,7 @@ mod tests {
     fn an_uncommitted_data_dir_is_removed() {
         let dir = tempfile::tempdir().expect("dir");
         let data = dir.path().join("data");
-        let pending = PendingDataDir::begin(&data).expect("begin");
+        let pending = DataDirSetupGuard::begin(&data).expect("begin");
         std::fs::create_dir(data.join("pki")).expect("pki");
         drop(pending);
         assert!(!data.exists());
@@ -266,14 +266,14 @@ mod tests {
     #[test]
     fn only_leftovers_of_an_interrupted_command_are_removed() {
         let dir = tempfile::tempdir().expect("dir");
-        let mut pending = PendingDataDir::begin(dir.path()).expect("begin");
+        let mut pending = DataDirSetupGuard::begin(dir.path()).expect("begin");
         let nonce = pending.nonce().expect("nonce");
         std::fs::create_dir(dir.path().join("pki")).expect("pki");
         std::fs::write(dir.path().join("hactl.log"), "said").expect("write");
         // Simulate a kill: the lock is released and all files remain.
         pending.committed = true;
         drop(pending);
-        let again = PendingDataDir::begin(dir.path()).expect("begin again");
+        let again = DataDirSetupGuard::begin(dir.path()).expect("begin again");
         assert!(!dir.path().join("pki").exists() && dir.path().join("hactl.log").exists());
         assert_eq!(again.nonce().expect("nonce"), nonce, "the masters recognise it");
         again.commit();
@@ -287,7 +287,7 @@ mod tests {
         kept.iter().for_each(|path| std::fs::create_dir_all(path).expect("directory"));
         cleanup::empty_data_dir(dir.path(), false).expect("left");
         for is_killed in [true, false] {
-            let mut pending = PendingDataDir::begin(dir.path()).expect("begin");
+            let mut pending = DataDirSetupGuard::begin(dir.path()).expect("begin");
             std::fs::create_dir(dir.path().join("pki")).expect("pki");
             pending.committed = is_killed;
         }
@@ -298,7 +298,7 @@ mod tests {
     fn a_used_or_foreign_directory_is_rejected() {
         let dir = tempfile::tempdir().expect("dir");
         std::fs::write(dir.path().join("letters.txt"), "dear").expect("write");
-        let error = PendingDataDir::begin(dir.path()).err().expect("refused").to_string();
+        let error = DataDirSetupGuard::begin(dir.path()).err().expect("refused").to_string();
         assert!(error.contains("letters.txt"), "{error}");
         std::fs::remove_file(dir.path().join("letters.txt")).expect("remove");
         let installation = MachineInstallation {
@@ -310,7 +310,7 @@ mod tests {
             settings: BTreeMap::new(),
         };
         installation.save(dir.path()).expect("save");
-        let error = PendingDataDir::begin(dir.path()).err().expect("refused").to_string();
+        let error = DataDirSetupGuard::begin(dir.path()).err().expect("refused").to_string();
         assert!(error.contains("belongs to cluster c1"), "{error}");
     }
 }

@@ -9,7 +9,9 @@ use futures::future::LocalBoxFuture;
 use ipnet::Ipv4Net;
 
 use crate::error::{AddressError, Context, Result};
-use crate::installation::{ADMIN_KUBECONFIG, MachineInstallation, MasterRole, NodeRole, PendingDataDir};
+use crate::installation::{
+    ADMIN_KUBECONFIG, DataDirSetupGuard, InstalledMasterConfig, InstalledNodeConfig, MachineInstallation,
+};
 use crate::settings::{self, SettingFlags, Settings};
 use crate::{config, routes, setting};
 
@@ -17,7 +19,7 @@ use crate::{config, routes, setting};
 pub(crate) const INCOMPATIBLE_SETTINGS: &str = "this machine cannot run in that cluster; fix this and join again";
 
 /// Parameters for creating the first master of a new cluster.
-pub struct InitOptions {
+pub struct ClusterInitOptions {
     /// The data directory to prepare.
     pub data_dir: PathBuf,
     /// Name of this machine in the cluster.
@@ -79,7 +81,7 @@ impl JoinOptions {
 ///
 /// # Errors
 /// Fails if a check fails, a setting is invalid, or the directory is in use or cannot be written.
-pub fn init(options: InitOptions) -> Result<MachineInstallation> {
+pub fn init(options: ClusterInitOptions) -> Result<MachineInstallation> {
     let settings = options.flags.resolve(&Default::default())?;
     check_ports(&settings)?;
     check_ranges(&settings)?;
@@ -90,10 +92,10 @@ pub fn init(options: InitOptions) -> Result<MachineInstallation> {
 ///
 /// # Errors
 /// Fails if a setting is invalid, or the directory is in use or cannot be written.
-pub fn init_after_preflight(options: InitOptions) -> Result<MachineInstallation> {
+pub fn init_after_preflight(options: ClusterInitOptions) -> Result<MachineInstallation> {
     let settings = options.flags.resolve(&Default::default())?;
     config::check_snapshot_dir(&options.data_dir, &settings)?;
-    let pending = PendingDataDir::begin(&options.data_dir)?;
+    let pending = DataDirSetupGuard::begin(&options.data_dir)?;
     let created = master::create(&master::CreateClusterOptions {
         data_dir: options.data_dir.clone(),
         kubeconfig: options.data_dir.join(ADMIN_KUBECONFIG),
@@ -103,7 +105,7 @@ pub fn init_after_preflight(options: InitOptions) -> Result<MachineInstallation>
         settings: config::control_settings(&settings)?,
         lifetimes: config::lifetimes(&settings)?,
     })?;
-    let node = options.node.zip(created.node_uid).map(|(name, uid)| NodeRole {
+    let node = options.node.zip(created.node_uid).map(|(name, uid)| InstalledNodeConfig {
         name,
         uid,
         masters: vec![options.advertise_api.clone()],
@@ -112,7 +114,7 @@ pub fn init_after_preflight(options: InitOptions) -> Result<MachineInstallation>
         cluster_id: created.cluster_id,
         epoch: created.epoch,
         name: options.name,
-        master: Some(MasterRole {
+        master: Some(InstalledMasterConfig {
             member_id: created.member_id,
             advertise_api: options.advertise_api,
             advertise_peer: options.advertise_peer,
@@ -165,7 +167,7 @@ async fn register(options: JoinOptions, cloud: Option<&control::cloud::CloudSett
     if options.master.is_some() {
         config::check_snapshot_dir(&options.data_dir, &settings)?;
     }
-    let pending = PendingDataDir::begin(&options.data_dir)?;
+    let pending = DataDirSetupGuard::begin(&options.data_dir)?;
     let request = options.request(pending.nonce()?);
     let joined = match master::join_instance(&request, cloud).await {
         Ok(joined) => joined,
@@ -184,11 +186,9 @@ async fn register(options: JoinOptions, cloud: Option<&control::cloud::CloudSett
     // The node keeps the first address permanently: behind NAT or a load balancer it may be the only one that works.
     let mut masters = vec![options.address.clone()];
     masters.extend(joined.masters.iter().filter(|address| **address != options.address).cloned());
-    let node = options.node.zip(joined.node_uid).map(|(name, uid)| NodeRole { name, uid, masters });
-    let master = options.master.zip(joined.member_id).map(|((advertise_api, advertise_peer), member_id)| MasterRole {
-        member_id,
-        advertise_api,
-        advertise_peer,
+    let node = options.node.zip(joined.node_uid).map(|(name, uid)| InstalledNodeConfig { name, uid, masters });
+    let master = options.master.zip(joined.member_id).map(|((advertise_api, advertise_peer), member_id)| {
+        InstalledMasterConfig { member_id, advertise_api, advertise_peer }
     });
     let mut shared = settings.immutable_values();
     shared.extend(joined.settings);

@@ -8,10 +8,10 @@ use futures::future::LocalBoxFuture;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::advertise::AddressWatcher;
+use crate::advertise::HostAddressWatcher;
 use crate::config::{cloud_settings, master_config, node_config, proxy_config, virtual_api};
 use crate::error::{Context, DataDirError, Error, Result};
-use crate::installation::{MachineInstallation, NodeRole};
+use crate::installation::{InstalledNodeConfig, MachineInstallation};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::process::{cancel_on_signal, init_logging, memory, raise_open_file_limit};
 use crate::settings::SettingFlags;
@@ -63,8 +63,8 @@ async fn run_roles(
     let [signalled, shutdown, stop_kubelet] = std::array::from_fn(|_| CancellationToken::new());
     cancel_on_signal(signalled.clone())?;
     let (mut roles, mut kubelet) = (JoinSet::new(), JoinSet::new());
-    let restart = kubelet::RestartAnnouncement::default();
-    let addresses = AddressWatcher::new(data_dir, installation, &settings);
+    let restart = kubelet::KubeletRestartAnnouncement::default();
+    let addresses = HostAddressWatcher::new(data_dir, installation, &settings);
     if let Some(role) = &installation.master {
         let mut config = master_config(data_dir, installation, role, &settings)?;
         config.commit = commit.to_owned();
@@ -195,7 +195,7 @@ pub fn run_dataplane(data_dir: PathBuf) -> LocalBoxFuture<'static, Result<(), pr
 pub fn remove_network<'a>(
     data_dir: &'a Path,
     installation: &'a MachineInstallation,
-    role: &'a NodeRole,
+    role: &'a InstalledNodeConfig,
 ) -> LocalBoxFuture<'a, Result<()>> {
     Box::pin(async move {
         let pods = installation.resolve_settings()?.cluster_cidr.into();

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
+use crate::client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
 use crate::config::Config;
 use crate::fencing::guard;
 use crate::network::BENCHMARK_SUBNET;
@@ -33,20 +33,20 @@ pub fn run_hollow(config: Config, shutdown: CancellationToken) -> BoxFuture<'sta
     Box::pin(async move {
         let runtime = Arc::new(HollowRuntime::new(&config.cluster_id, &config.node_uid));
         runtime.publish("*");
-        let guard = Arc::new(guard::HollowGuard::start(runtime.clone()));
+        let guard = Arc::new(guard::HollowNodeFencingGuard::start(runtime.clone()));
         let dependencies = |masters| KubeletDependencies {
             services: RuntimeServices::new(runtime),
-            uplink: Arc::new(HollowUplink(masters)),
-            host: Arc::new(HollowHost),
+            uplink: Arc::new(HollowNodeMasterConnector(masters)),
+            host: Arc::new(HollowNodeHost),
             guard,
         };
         run_with_certificates(config, dependencies, shutdown).await
     })
 }
 
-struct HollowHost;
+struct HollowNodeHost;
 
-impl HostMachine for HollowHost {
+impl HostMachine for HollowNodeHost {
     fn stats(&self, _: &Path) -> HostStats {
         HostStats {
             cores: 32,
@@ -64,7 +64,7 @@ impl HostMachine for HollowHost {
 
 /// Uplink of a hollow node. Strips volumes, probes and hooks from assigned pods, since they would use this machine or
 /// its network.
-struct HollowUplink(Arc<dyn MasterConnector>);
+struct HollowNodeMasterConnector(Arc<dyn MasterConnector>);
 
 fn strip_host_access(mut message: pb::MasterMessage) -> pb::MasterMessage {
     let Some(Down::Assignment(assignment)) = &mut message.message else { return message };
@@ -88,15 +88,15 @@ fn strip_host_access(mut message: pb::MasterMessage) -> pb::MasterMessage {
 }
 
 #[async_trait]
-impl MasterConnector for HollowUplink {
+impl MasterConnector for HollowNodeMasterConnector {
     async fn open(
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,
-    ) -> Result<(String, IncomingMasterMessages), ConnectError> {
+    ) -> Result<(String, IncomingMasterMessages), MasterConnectError> {
         // Limit concurrent TLS handshakes. Thousands of hollow nodes share the same CPUs and would all time out
         // together.
         static HANDSHAKE_PERMITS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(64);
-        let _turn = HANDSHAKE_PERMITS.try_acquire().map_err(|_| ConnectError::Throttled)?;
+        let _turn = HANDSHAKE_PERMITS.try_acquire().map_err(|_| MasterConnectError::Throttled)?;
         let (address, down) = self.0.open(up).await?;
         Ok((address, down.map_ok(strip_host_access).boxed()))
     }

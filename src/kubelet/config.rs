@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::client::restart_announcement::RestartAnnouncement;
+use crate::client::restart_announcement::KubeletRestartAnnouncement;
 use crate::image::gc::ImageGcPolicy;
 use crate::node::pressure::EvictionThresholds;
 
@@ -32,7 +32,7 @@ pub struct Config {
     /// Link to this node's proxy. Without one, pods have no Services, network policies or cluster DNS.
     pub proxy: Option<std::sync::Arc<rpc::link::KubeletProxyLink>>,
     /// Overrides for the detected CPU, memory and pod capacity of the node.
-    pub capacity: NodeCapacity,
+    pub capacity: NodeCapacityOverrides,
     /// Resources reserved for system processes and subtracted from the node's allocatable amounts.
     pub reserved: ReservedResources,
     /// Directory that contains the manifests of static pods.
@@ -42,7 +42,7 @@ pub struct Config {
     /// Notified when the cloud provider is about to terminate this machine.
     pub interrupted: std::sync::Arc<tokio::sync::Notify>,
     /// Lets the caller announce a restart before it stops the kubelet.
-    pub restart: RestartAnnouncement,
+    pub restart: KubeletRestartAnnouncement,
     /// Thresholds for the garbage collection of unused images.
     pub images: ImageGcPolicy,
     /// Thresholds at which the node reports pressure, rejects new pods and evicts running ones.
@@ -55,7 +55,7 @@ pub struct Config {
 
 /// Overrides for the detected capacity of a node. `hactl local` uses them to divide one machine between its nodes.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub struct NodeCapacity {
+pub struct NodeCapacityOverrides {
     /// CPU capacity of the node, in millicores.
     pub cpu_millis: Option<u64>,
     /// Memory capacity of the node, in bytes.

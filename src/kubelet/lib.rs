@@ -30,9 +30,9 @@ mod streams;
 pub mod util;
 mod volumes;
 
-pub use client::restart_announcement::RestartAnnouncement;
-pub use client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
-pub use config::{Config, NodeCapacity, ReservedResources};
+pub use client::restart_announcement::KubeletRestartAnnouncement;
+pub use client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
+pub use config::{Config, NodeCapacityOverrides, ReservedResources};
 pub use image::gc::ImageGcPolicy;
 pub use network::bridge_interface;
 pub use node::host::{HostIdentity, HostMachine, HostStats};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rpc::pb;
-use rpc::pki::CertificateReport;
+use rpc::pki::NodeCertificateReport;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -22,31 +22,31 @@ use crate::fencing::lease::FencingLeaseManager;
 use crate::image::gc::ImageGarbageCollector;
 use crate::image::pull::ImageManager;
 use crate::image::unpack::ImageUnpacker;
-use crate::network::bridge_manager::{BridgeError, BridgeManager, PodBridge};
+use crate::network::bridge_manager::{PodBridge, PodBridgeError, PodBridgeManager};
 use crate::network::proxy::NodeProxyClient;
-use crate::node::address::{AddressListeners, AddressTracker};
+use crate::node::address::{NodeAddressSubscribers, NodeAddressTracker};
 use crate::node::certificate::{NodeCertificateManager, UnusableCertificate};
 use crate::node::host::{HostMachine, LinuxHost};
 use crate::node::ownership::NodeOwnershipClaim;
 use crate::node::pressure::EvictionManager;
 use crate::node::{self, MachineInfo, NodeStatusInputs};
-use crate::pod::checkpoint::{CheckpointError, CheckpointStore, KubeletCheckpoint};
+use crate::pod::checkpoint::{CheckpointStore, KubeletCheckpoint, KubeletCheckpointError};
 use crate::pod::manager::{CHECKPOINT_START_DELAY, PodManager, adopt};
 use crate::pod::static_pods;
 use crate::pod::worker::PodWorkerContext;
 use crate::runtime::{self, RuntimeServices};
 use crate::spec::podspec;
 use crate::stats::disk_usage::DiskUsageMeter;
-use crate::stats::endpoint::StatsSources;
+use crate::stats::endpoint::KubeletStatsSources;
 use crate::stats::usage;
 use crate::store::KubeletStore;
 use crate::streams::StreamServer;
 use crate::util::blocking;
 use crate::util::containment::restart_on_panic;
-use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS, NamespaceLimiter};
+use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS, PerNamespaceSemaphore};
 use crate::volumes::limits::StorageLimitEnforcer;
 use crate::volumes::manager::VolumeManager;
-use crate::volumes::plugins::{self, cloud_disk::CloudDisks};
+use crate::volumes::plugins::{self, cloud_disk::MountedCloudDisks};
 use crate::volumes::tokens::ServiceAccountTokenClient;
 use crate::volumes::{self, VolumeError};
 
@@ -69,7 +69,7 @@ pub enum Error {
     Certificate(#[from] UnusableCertificate),
     /// The checkpoint's key cannot be read or created.
     #[error(transparent)]
-    Checkpoint(#[from] CheckpointError),
+    Checkpoint(#[from] KubeletCheckpointError),
     /// A call to the container runtime failed.
     #[error(transparent)]
     Runtime(#[from] runtime::Error),
@@ -88,7 +88,7 @@ pub enum Error {
 /// error.
 pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
     let services = runtime::select::connect(&config.runtime_endpoint, &config.cluster_id, &config.node_uid);
-    let guard = Arc::new(guard::GuardProcess::for_node(&config.cluster_id, &config.node_uid));
+    let guard = Arc::new(guard::FencingGuardProcess::for_node(&config.cluster_id, &config.node_uid));
     let dependencies = move |uplink| KubeletDependencies { services, uplink, host: Arc::new(LinuxHost), guard };
     Box::pin(run_with_certificates(config, dependencies, shutdown))
 }
@@ -138,7 +138,7 @@ pub fn run_with_dependencies(
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), Error>> {
     Box::pin(async move {
-        let reported = watch::Sender::new(CertificateReport::default());
+        let reported = watch::Sender::new(NodeCertificateReport::default());
         run_tasks(config, dependencies, watch::Sender::new(None), reported.subscribe(), shutdown).await
     })
 }
@@ -158,17 +158,17 @@ fn load_checkpoint(file: &CheckpointStore, config: &Config, boot_id: &str) -> (K
 }
 
 /// The parts of one kubelet that its tasks have in common. Each task is given only those that it uses.
-pub(crate) struct KubeletParts {
+pub(crate) struct KubeletSharedComponents {
     pub workers: Arc<PodWorkerContext>,
     pub storage: Arc<StorageLimitEnforcer>,
     pub garbage_collector: Arc<ImageGarbageCollector>,
     pub eviction: Arc<EvictionManager>,
-    disks: CloudDisks,
+    disks: MountedCloudDisks,
     host_ip: watch::Sender<String>,
     shutting_down: watch::Sender<bool>,
 }
 
-impl KubeletParts {
+impl KubeletSharedComponents {
     /// Creates and connects the parts. It starts no task.
     pub fn new(
         config: &Config,
@@ -182,10 +182,10 @@ impl KubeletParts {
         let RuntimeServices { runtime, images, network, .. } = services.clone();
         let (data_dir, name_prefix) = (&config.data_dir, podspec::short_hash(&config.cluster_id, &config.node_uid));
         let (host_ip, shutting_down) = (watch::Sender::new(host_ip), watch::Sender::new(false));
-        let (pressures, disks) = (watch::Sender::new(BTreeSet::new()), CloudDisks::default());
+        let (pressures, disks) = (watch::Sender::new(BTreeSet::new()), MountedCloudDisks::default());
         let outbox = Arc::new(StatusOutbox::default());
         let recorder = Arc::new(KubeletEventRecorder::new(&store.node_name, outbox.clone()));
-        let operations = Arc::new(NamespaceLimiter::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
+        let operations = Arc::new(PerNamespaceSemaphore::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
         let unpacker = Arc::new(ImageUnpacker::new(services, host.clone(), data_dir.clone(), name_prefix.clone()));
         let volumes = Arc::new(VolumeManager {
             data_dir: data_dir.clone(),
@@ -226,7 +226,7 @@ impl KubeletParts {
             ),
             leases: Arc::new(FencingLeaseManager::new(guard)),
             proxy: NodeProxyClient(config.proxy.clone()),
-            bridge: PodBridge::new(Err(BridgeError::Starting)),
+            bridge: PodBridge::new(Err(PodBridgeError::Starting)),
             host_ip: host_ip.subscribe(),
             pressures: pressures.subscribe(),
             shutting_down: shutting_down.subscribe(),
@@ -250,7 +250,7 @@ impl KubeletParts {
     /// Returns the server for the masters' stream requests.
     fn stream_server(&self, config: &Config, usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>) -> StreamServer {
         let PodWorkerContext { runtime, store, proxy, host, host_ip, .. } = &*self.workers;
-        let stats = StatsSources {
+        let stats = KubeletStatsSources {
             runtime: runtime.clone(),
             store: store.clone(),
             proxy: proxy.clone(),
@@ -303,7 +303,7 @@ async fn run_tasks(
     mut config: Config,
     KubeletDependencies { services, uplink, host, guard }: KubeletDependencies,
     trust_updates: watch::Sender<Option<pb::Trust>>,
-    certificate_report: watch::Receiver<CertificateReport>,
+    certificate_report: watch::Receiver<NodeCertificateReport>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     // The container runtime needs absolute paths.
@@ -313,14 +313,23 @@ async fn run_tasks(
     let identity = host.identity();
     let (checkpoint, rebooted) = load_checkpoint(&file, &config, &identity.boot_id);
     uplink.set_addresses(known_masters(&config, &checkpoint));
-    let mut address = AddressTracker::new(host.clone(), uplink.clone(), config.node_ip, &checkpoint.machine.address);
+    let mut address =
+        NodeAddressTracker::new(host.clone(), uplink.clone(), config.node_ip, &checkpoint.machine.address);
     address.start().await;
     let claim = Arc::new(NodeOwnershipClaim::new(host.machine_id(&config.data_dir), address.local(), &checkpoint));
     let machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
     let (cidr, cidr_rx) = watch::channel(checkpoint.pod_cidr.clone());
     let store = Arc::new(KubeletStore::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
     let tokens = ServiceAccountTokenClient::new(uplink.client());
-    let parts = KubeletParts::new(&config, &services, host.clone(), guard, store.clone(), tokens, address.announced());
+    let parts = KubeletSharedComponents::new(
+        &config,
+        &services,
+        host.clone(),
+        guard,
+        store.clone(),
+        tokens,
+        address.announced(),
+    );
     let PodWorkerContext { runtime, outbox, recorder, proxy, bridge, leases, name_prefix, .. } = &*parts.workers;
     let problems = config.proxy.as_ref().map(|link| link.problems.clone()).unwrap_or_default();
 
@@ -374,7 +383,7 @@ async fn run_tasks(
     let (manifests, manifests_rx) = watch::channel(Vec::new());
     let pods = PodManager::new(parts.workers.clone(), claim.clone(), cidr, runtime_error);
     tasks.spawn(pods.run(assigned, manifests_rx, alive, CHECKPOINT_START_DELAY, shutdown.clone()));
-    let network = BridgeManager {
+    let network = PodBridgeManager {
         network: services.network,
         proxy: proxy.clone(),
         bridge: bridge.clone(),
@@ -409,7 +418,7 @@ async fn run_tasks(
         shutdown.clone(),
     ));
     parts.spawn_housekeeping(&config, &mut tasks, &shutdown);
-    let listeners = AddressListeners {
+    let listeners = NodeAddressSubscribers {
         host_ip: parts.host_ip.clone(),
         claim,
         proxy: proxy.clone(),
@@ -498,7 +507,7 @@ pub fn kill_containers<'a>(
                 removed?;
             }
         }
-        guard::GuardProcess::for_node(cluster_id, node_uid).remove();
+        guard::FencingGuardProcess::for_node(cluster_id, node_uid).remove();
         Ok(containers.len())
     })
 }

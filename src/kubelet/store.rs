@@ -11,10 +11,10 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use tokio::sync::Notify;
 
 use crate::network::PodIpAllocator;
-use crate::pod::allocation::{InsufficientResource, PodAllocation};
-use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint, PodCheckpoint, STATIC_PODS};
+use crate::pod::allocation::{InsufficientResource, PodResourceAllocation};
+use crate::pod::checkpoint::{KubeletCachedApiObject, KubeletCheckpoint, KubeletPodCheckpoint, STATIC_PODS};
 use crate::pod::pod_failure::PodFailure;
-use crate::spec::env::{NodeResourceAmounts, PodObjectSource};
+use crate::spec::env::{NodeResourceAmounts, PodReferencedObjectSource};
 use crate::volumes::tokens::ProjectedTokenSpec;
 
 /// The in-memory state of one kubelet, from which its checkpoint is written.
@@ -36,7 +36,7 @@ pub struct KubeletStore {
 
 struct KubeletState {
     checkpoint: KubeletCheckpoint,
-    objects: BTreeMap<(String, String, String), CachedObject>,
+    objects: BTreeMap<(String, String, String), KubeletCachedApiObject>,
     addresses: PodIpAllocator,
     /// Pod failures that the pods' workers have not picked up yet, by pod UID.
     pending_failures: BTreeMap<String, PodFailure>,
@@ -86,7 +86,7 @@ impl KubeletStore {
     /// Modifies the checkpoint and the assigned objects, and schedules a write to disk.
     pub fn update_checkpoint<T>(
         &self,
-        change: impl FnOnce(&mut KubeletCheckpoint, &mut BTreeMap<(String, String, String), CachedObject>) -> T,
+        change: impl FnOnce(&mut KubeletCheckpoint, &mut BTreeMap<(String, String, String), KubeletCachedApiObject>) -> T,
     ) -> T {
         let result = {
             let mut state = self.state();
@@ -116,13 +116,13 @@ impl KubeletStore {
     }
 
     /// Returns the assigned objects of one resource, such as `pods`.
-    pub fn objects_of(&self, resource: &str) -> Vec<CachedObject> {
+    pub fn objects_of(&self, resource: &str) -> Vec<KubeletCachedApiObject> {
         let state = self.state();
         state.objects.values().filter(|object| object.resource == resource).cloned().collect()
     }
 
     /// Returns all pods of this node, including static pods.
-    pub fn pods(&self) -> Vec<CachedObject> {
+    pub fn pods(&self) -> Vec<KubeletCachedApiObject> {
         [self.objects_of("pods"), self.objects_of(STATIC_PODS)].concat()
     }
 
@@ -131,7 +131,7 @@ impl KubeletStore {
     ///
     /// # Errors
     /// Returns the first resource that is insufficient.
-    pub fn allocate(&self, uid: &str, requested: &PodAllocation) -> Result<(), InsufficientResource> {
+    pub fn allocate(&self, uid: &str, requested: &PodResourceAllocation) -> Result<(), InsufficientResource> {
         let mut state = self.state();
         let given = |uid: &str| state.checkpoint.pods.get(uid)?.allocated_resources();
         let others = state.objects.values().filter(|object| object.resource == "pods" && object.uid != uid);
@@ -158,12 +158,12 @@ impl KubeletStore {
     }
 
     /// Returns a copy of a pod's checkpoint, or an empty one for an unknown pod.
-    pub fn pod_checkpoint(&self, uid: &str) -> PodCheckpoint {
+    pub fn pod_checkpoint(&self, uid: &str) -> KubeletPodCheckpoint {
         self.state().checkpoint.pods.get(uid).cloned().unwrap_or_default()
     }
 
     /// Replaces a pod's checkpoint, and schedules a write to disk if it has changed.
-    pub fn set_pod_checkpoint(&self, uid: &str, record: PodCheckpoint) {
+    pub fn set_pod_checkpoint(&self, uid: &str, record: KubeletPodCheckpoint) {
         let changed = {
             let mut state = self.state();
             let old = state.checkpoint.pods.insert(uid.to_owned(), record.clone());
@@ -217,23 +217,23 @@ impl KubeletStore {
     }
 
     /// Returns a view of the assigned objects that pods of this namespace may use.
-    pub fn source<'a>(&'a self, namespace: &'a str) -> NamespacedObjectSource<'a> {
-        NamespacedObjectSource { store: self, namespace }
+    pub fn source<'a>(&'a self, namespace: &'a str) -> NamespacedPodObjectSource<'a> {
+        NamespacedPodObjectSource { store: self, namespace }
     }
 }
 
 /// Returns the resource, namespace and name that identify an assigned object.
-pub fn key(object: &CachedObject) -> (String, String, String) {
+pub fn key(object: &KubeletCachedApiObject) -> (String, String, String) {
     (object.resource.clone(), object.namespace.clone(), object.name.clone())
 }
 
 /// The assigned objects that a pod of this namespace may use.
-pub struct NamespacedObjectSource<'a> {
+pub struct NamespacedPodObjectSource<'a> {
     store: &'a KubeletStore,
     namespace: &'a str,
 }
 
-impl PodObjectSource for NamespacedObjectSource<'_> {
+impl PodReferencedObjectSource for NamespacedPodObjectSource<'_> {
     fn config_map(&self, name: &str) -> Option<core::ConfigMap> {
         self.store.object("configmaps", self.namespace, name)
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rpc::pb::MemberInfo;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, PortLimits, StoreLimits};
+use crate::{Error, ListenerConnectionLimits, StoreLimits};
 
 /// The Raft heartbeat interval and election timeout range.
 #[derive(Clone, Copy, Debug)]
@@ -87,7 +87,7 @@ pub struct Config {
     /// The API server's limits on concurrent requests.
     pub api_limits: apiserver::ApiServerLimits,
     /// Connection limits and timeouts of the API port.
-    pub port_limits: PortLimits,
+    pub port_limits: ListenerConnectionLimits,
     /// Additional DNS names and IP addresses for the API serving certificate.
     pub api_names: Vec<String>,
     /// Additional names for the API serving certificate from the `tls-san` setting. Joining masters inherit them.
@@ -127,7 +127,7 @@ impl Config {
             key_retirement_delay: Duration::from_secs(60),
             audit: None,
             api_limits: apiserver::ApiServerLimits::default(),
-            port_limits: PortLimits::default(),
+            port_limits: ListenerConnectionLimits::default(),
             api_names: Vec::new(),
             tls_sans: Vec::new(),
             address: Default::default(),
@@ -157,13 +157,13 @@ impl Config {
 /// The contents of `master.json`, which `create` or `join` writes for the first start. Later starts read the members
 /// from the Raft state.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MasterFile {
+pub struct MasterBootstrapFile {
     /// Unique ID of the cluster to which this data directory belongs.
     pub cluster_id: String,
     /// The Raft member ID that owns this data directory.
     pub member_id: u64,
     /// The members at the time of joining. Empty for the first master, which bootstraps the cluster.
-    pub members: Vec<InitialMember>,
+    pub members: Vec<InitialRaftMember>,
     /// Whether the member has participated in Raft. If so, it must never start under this ID without its log.
     #[serde(default)]
     pub started: bool,
@@ -171,7 +171,7 @@ pub struct MasterFile {
 
 /// A Raft member as stored in `master.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct InitialMember {
+pub struct InitialRaftMember {
     /// The Raft member ID.
     pub id: u64,
     /// The master's name.
@@ -182,21 +182,21 @@ pub struct InitialMember {
     pub api_address: String,
 }
 
-impl From<InitialMember> for consensus::RaftMember {
-    fn from(member: InitialMember) -> Self {
-        let InitialMember { id, name, peer_address, api_address } = member;
+impl From<InitialRaftMember> for consensus::RaftMember {
+    fn from(member: InitialRaftMember) -> Self {
+        let InitialRaftMember { id, name, peer_address, api_address } = member;
         Self { id, name, peer_address, api_address }
     }
 }
 
-impl From<MemberInfo> for InitialMember {
+impl From<MemberInfo> for InitialRaftMember {
     fn from(info: MemberInfo) -> Self {
         let MemberInfo { id, name, peer_address, api_address } = info;
         Self { id, name, peer_address, api_address }
     }
 }
 
-impl MasterFile {
+impl MasterBootstrapFile {
     const NAME: &str = "master.json";
 
     /// Reads `master.json` from the data directory.
@@ -279,9 +279,9 @@ mod tests {
     #[test]
     fn a_missing_or_damaged_master_file_needs_replacement() {
         let dir = tempfile::tempdir().expect("dir");
-        assert!(MasterFile::load(dir.path()).expect_err("missing").needs_replacement());
-        std::fs::write(dir.path().join(MasterFile::NAME), "{").expect("write");
-        assert!(MasterFile::load(dir.path()).expect_err("damaged").needs_replacement());
+        assert!(MasterBootstrapFile::load(dir.path()).expect_err("missing").needs_replacement());
+        std::fs::write(dir.path().join(MasterBootstrapFile::NAME), "{").expect("write");
+        assert!(MasterBootstrapFile::load(dir.path()).expect_err("damaged").needs_replacement());
     }
 
     #[test]

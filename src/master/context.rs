@@ -8,13 +8,13 @@ use consensus::ConsensusNode;
 use control::auth::authorizer::RequestAuthorizer;
 use replica::Replica;
 use rpc::pb;
-use rpc::peer::PeerClients;
+use rpc::peer::RaftPeerClientPool;
 
 use crate::Config;
 use crate::leader::NodeHeartbeats;
 use crate::membership::addresses::{MemberAddresses, raft_members};
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::rotation_state::RotationLock;
+use crate::pki::rotation_state::KeyRotationLock;
 use crate::pki::trust::MasterCertificateManager;
 use crate::sessions::NodeSessionManager;
 
@@ -25,11 +25,11 @@ pub struct MasterContext {
     /// The local Raft node, for membership changes and status.
     pub consensus: ConsensusNode,
     /// The state hash mismatch that the periodic check found. Only a restart clears it.
-    pub hash_mismatch: ReportedProblem,
+    pub hash_mismatch: ReportedMasterProblem,
     /// The handle for reading, watching and proposing to the replicated state.
     pub replica: Replica,
     /// gRPC clients for the other masters.
-    pub peers: PeerClients,
+    pub peers: RaftPeerClientPool,
     /// The sessions of the nodes connected to this master.
     pub sessions: NodeSessionManager,
     /// The time of each node's last heartbeat.
@@ -41,7 +41,7 @@ pub struct MasterContext {
     /// The keys that encrypt Secrets at rest.
     pub keys: Arc<EncryptionKeyring>,
     /// The lock that allows only one key or CA rotation at a time.
-    pub rotations: RotationLock,
+    pub rotations: KeyRotationLock,
     /// Verifies the identity of joining instances; `None` without a cloud provider that has instance identity.
     pub instance_verifier: Option<cloud::identity::InstanceIdentityVerifier>,
     /// The authorizer that checks relayed stream requests a second time.
@@ -52,7 +52,7 @@ pub struct MasterContext {
     /// data directory.
     pub incarnation: u64,
     /// The last failure of automatic snapshots, shown by `cluster status`.
-    pub snapshot_failure: ReportedProblem,
+    pub snapshot_failure: ReportedMasterProblem,
     /// The main runtime, for long-running work. Calls on the peer port arrive on the Raft runtime, whose single thread
     /// must never block.
     pub runtime: tokio::runtime::Handle,
@@ -78,9 +78,9 @@ impl MasterContext {
 
 /// A problem of this master that a background task found, for `hactl cluster status`.
 #[derive(Debug, Default)]
-pub struct ReportedProblem(Mutex<Option<String>>);
+pub struct ReportedMasterProblem(Mutex<Option<String>>);
 
-impl ReportedProblem {
+impl ReportedMasterProblem {
     /// Returns the problem as a phrase that follows the master's name, or `None` if there is none.
     pub fn get(&self) -> Option<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()

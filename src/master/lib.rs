@@ -28,20 +28,20 @@ pub mod sessions;
 pub mod snapshot;
 
 pub use apiserver::ApiServerLimits;
-pub use config::{AdvertisedAddressState, Config, MasterFile, RaftTimeoutConfig, host};
+pub use config::{AdvertisedAddressState, Config, MasterBootstrapFile, RaftTimeoutConfig, host};
 pub use consensus::THREAD_NAME as CONSENSUS_THREAD;
 pub use error::Error;
 pub use membership::bootstrap::{
-    ClosedPeerPorts, ClusterJoinOptions, ClusterJoinResult, CreateClusterOptions, CreateClusterResult,
-    MasterJoinOptions, check_peer_ports, closed_peer_ports, create, join, join_instance, last_known_masters, probe,
+    ClusterJoinOptions, ClusterJoinResult, CreateClusterOptions, CreateClusterResult, MasterJoinOptions,
+    UnreachablePeerPorts, check_peer_ports, closed_peer_ports, create, join, join_instance, last_known_masters, probe,
     write_kubeconfig,
 };
 pub use membership::fence::known_epoch;
 pub use membership::port_probe::connect as probe_tcp;
 pub use membership::tunnel_probe::TUNNEL_PROBE;
-pub use pki::trust::{OfflineRenewalOptions, renew_offline};
+pub use pki::trust::{OfflineCertificateRenewalOptions, renew_offline};
 pub use run::run;
-pub use server::limits::PortLimits;
+pub use server::limits::ListenerConnectionLimits;
 pub use server::metrics::render as render_metrics;
 pub use storage::fsync_latency::measure_fsync_latency;
 pub use storage::limits::StoreLimits;

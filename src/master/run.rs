@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use replica::watch::WatchFilter;
 use rpc::TlsIdentity;
 use rpc::pb;
-use rpc::peer::PeerClients;
+use rpc::peer::RaftPeerClientPool;
 use rpc::pki::{CaBundles, PeerCertSubject, PkiDir, files, inspect};
 use rpc::transport::{TcpTransport, Transport};
 use tokio::sync::watch;
@@ -21,29 +21,29 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use crate::Error;
-use crate::config::{Config, MasterFile};
+use crate::config::{Config, MasterBootstrapFile};
 use crate::context::MasterContext;
 use crate::grpc::bench::BenchGrpcService;
 use crate::grpc::cluster::ClusterGrpcService;
 use crate::grpc::node::NodeGrpcService;
 use crate::grpc::peer::PeerGrpcService;
 use crate::grpc::peer_transport::GrpcPeerTransport;
-use crate::grpc::stream_relay::PeerStreamRelay;
+use crate::grpc::stream_relay::InterMasterPodStreamRelay;
 use crate::grpc::usage::ClusterUsageCollector;
 use crate::grpc::{audit_layer, authorization};
 use crate::leader::{LeaderContext, NodeHeartbeats};
 use crate::membership::addresses::{MemberAddresses, raft_members};
-use crate::membership::epoch_proof::EpochProofs;
+use crate::membership::epoch_proof::ClusterEpochProofAuthority;
 use crate::membership::{fence, hash_check, maintenance};
 use crate::network::NetworkGrpcService;
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::rotation_state::RotationLock;
+use crate::pki::rotation_state::KeyRotationLock;
 use crate::pki::token_signing::ReplicatedTokenSigner;
 use crate::pki::trust::MasterCertificateManager;
 use crate::server::health::MasterHealth;
-use crate::server::limits::PortLimits;
+use crate::server::limits::ListenerConnectionLimits;
 use crate::server::listeners::{
-    self, IdentityCheckFn, IdentityRejection, PortHandlers, RevocationWatchFn, TlsListener,
+    self, ClientCertificateRejection, IdentityCheckFn, ListenerRequestHandlers, RevocationWatchFn, TlsListener,
 };
 use crate::server::{audit, metrics};
 use crate::sessions::{NodeSessionDependencies, NodeSessionManager, NodeStreamDialer, OtherMasterClients};
@@ -83,7 +83,7 @@ pub(crate) async fn run_with(
     on_listening: impl FnOnce(ListenAddresses) + Send,
 ) -> Result<(), Error> {
     let now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync> = Arc::new(jiff::Timestamp::now);
-    let file = MasterFile::load(&config.data_dir)?;
+    let file = MasterBootstrapFile::load(&config.data_dir)?;
     let dir = PkiDir::new(&config.data_dir);
     check_owner(&config, &file, &dir, &dir.bundles()?)?;
     fence::check_not_superseded(&config)?;
@@ -98,7 +98,7 @@ pub(crate) async fn run_with(
     let prometheus = metrics::install();
     let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
     let me = PeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
-    let peers = PeerClients::new(transport.clone(), trust.peer_client.clone(), me);
+    let peers = RaftPeerClientPool::new(transport.clone(), trust.peer_client.clone(), me);
     fence::check_no_duplicate(&peers, &config).await?;
     // Bind both ports before opening the databases.
     let (api_tls, peer_tls, identifier) =
@@ -118,7 +118,7 @@ pub(crate) async fn run_with(
         &config.listen_peer,
         peer_tls,
         identifier,
-        PortLimits::for_peer_port(),
+        ListenerConnectionLimits::for_peer_port(),
     )
     .await?;
     let unknown = |source| Error::File { path: "the port's own address".into(), source };
@@ -152,7 +152,7 @@ pub(crate) async fn run_with(
     let replica = consensus.replica();
     keys.attach_replica(replica.clone());
     let heartbeats = NodeHeartbeats::default();
-    let seeds = Arc::new(control::SeedGenerator::new(rand::random()));
+    let seeds = Arc::new(control::ReconcileRandomSeedGenerator::new(rand::random()));
     member_addresses.set(raft_members(&consensus));
     if member_addresses.api().is_empty() {
         member_addresses.set(vec![config.member()]);
@@ -170,7 +170,11 @@ pub(crate) async fn run_with(
         seeds: seeds.clone(),
         settings: Arc::new(config.settings.clone()),
         encryptor: keys.clone(),
-        epochs: Some(EpochProofs { trust: trust.clone(), cluster_id: config.cluster_id.clone(), peers: peers.clone() }),
+        epochs: Some(ClusterEpochProofAuthority {
+            trust: trust.clone(),
+            cluster_id: config.cluster_id.clone(),
+            peers: peers.clone(),
+        }),
         other_masters: Some(OtherMasterClients {
             own_id: config.member_id,
             clients: peers.clone(),
@@ -189,7 +193,7 @@ pub(crate) async fn run_with(
         addresses: member_addresses.clone(),
         trust: trust.clone(),
         keys,
-        rotations: RotationLock::default(),
+        rotations: KeyRotationLock::default(),
         instance_verifier: config
             .settings
             .cloud
@@ -211,7 +215,7 @@ pub(crate) async fn run_with(
         addresses: member_addresses.clone(),
         now: now.clone(),
     });
-    let relay = Arc::new(PeerStreamRelay { member_id: config.member_id, peers, addresses: member_addresses });
+    let relay = Arc::new(InterMasterPodStreamRelay { member_id: config.member_id, peers, addresses: member_addresses });
     let health: Arc<dyn HealthChecker> = Arc::new(MasterHealth { shared: shared.clone() });
     let signer =
         Arc::new(ReplicatedTokenSigner { replica: replica.clone(), keys: shared.keys.clone(), now: now.clone() });
@@ -239,7 +243,7 @@ pub(crate) async fn run_with(
     if let Some(audit) = audit.clone() {
         grpc = audit_layer::with_audit_log(grpc, audit, now.clone());
     }
-    let api = PortHandlers {
+    let api = ListenerRequestHandlers {
         grpc,
         http: Some(http),
         check_identity: admitted,
@@ -247,7 +251,7 @@ pub(crate) async fn run_with(
         bulk: None,
     };
     let bulk = Some(tokio::runtime::Handle::current());
-    let peer = PortHandlers {
+    let peer = ListenerRequestHandlers {
         grpc: peer_grpc(&shared),
         http: None,
         check_identity: Arc::new(|_| Ok(())),
@@ -345,7 +349,7 @@ fn essential<F: Future>(panicked: &CancellationToken, task: F) -> impl Future<Ou
 
 /// Checks that the data directory, its peer certificate and the configuration all belong to the same member and
 /// cluster.
-fn check_owner(config: &Config, file: &MasterFile, dir: &PkiDir, bundles: &CaBundles) -> Result<(), Error> {
+fn check_owner(config: &Config, file: &MasterBootstrapFile, dir: &PkiDir, bundles: &CaBundles) -> Result<(), Error> {
     let theirs = |what: &str, cluster: &str, member: u64| {
         Error::Invalid(format!(
             "{what} in {} is of member {member} of cluster {cluster}, this machine is configured as member {} of {}: the data dir \
@@ -441,7 +445,7 @@ fn identity_check(shared: &Arc<MasterContext>) -> IdentityCheckFn {
             return Ok(());
         };
         if *cluster_id != cluster {
-            return Err(IdentityRejection::OtherCluster {
+            return Err(ClientCertificateRejection::OtherCluster {
                 node: name.clone(),
                 theirs: cluster_id.clone(),
                 ours: cluster.clone(),
@@ -454,10 +458,10 @@ fn identity_check(shared: &Arc<MasterContext>) -> IdentityCheckFn {
         let state = replica.local_state();
         match state.get(&state::Key::node(name)) {
             Some(node) if node.header.uid == *uid => Ok(()),
-            Some(_) => Err(IdentityRejection::NodeReplaced { node: name.clone() }),
+            Some(_) => Err(ClientCertificateRejection::NodeReplaced { node: name.clone() }),
             // The first machine's node can be early; its calls are rejected elsewhere as unavailable.
             None if crate::storage::records::is_cluster_being_created(&state) => Ok(()),
-            None => Err(IdentityRejection::NodeDeleted { node: name.clone() }),
+            None => Err(ClientCertificateRejection::NodeDeleted { node: name.clone() }),
         }
     })
 }
@@ -501,10 +505,10 @@ fn check_not_revoked(
     identity: &TlsIdentity,
     replica: &replica::Replica,
     admitted: &IdentityCheckFn,
-) -> Result<(), IdentityRejection> {
+) -> Result<(), ClientCertificateRejection> {
     match identity {
         TlsIdentity::Peer { member, .. } if records::is_removed(&replica.local_state(), *member) => {
-            Err(IdentityRejection::MemberRemoved { member: *member })
+            Err(ClientCertificateRejection::MemberRemoved { member: *member })
         }
         identity => admitted(identity),
     }

@@ -31,5 +31,7 @@ pub mod typed;
 
 pub use error::{FieldError, FieldErrorType, FieldErrors, aggregate};
 pub use field_ref::FieldRef;
-pub use kinds::{Kind, RequestingUser, ReviewKind, ServedVersion, Subresource, TableColumn, UpdateTarget};
-pub use registry::{KindConflict, Kinds};
+pub use kinds::{
+    Kind, RequestOnlyApiKind, RequestingUser, ServedVersion, Subresource, TableColumn, UpdatedSubresource,
+};
+pub use registry::{KindNameConflict, Kinds};

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use json_patch::PatchOperation;
 use serde_json::{Map, Value};
 
-use crate::schema::{self, FieldDescriptor, FieldMode, MessageDescriptor};
+use crate::schema::{self, ProtobufFieldCardinality, ProtobufFieldDescriptor, ProtobufMessageDescriptor};
 use crate::{Kind, meta, size};
 
 /// Maximum number of operations in a JSON Patch.
@@ -158,7 +158,7 @@ pub fn strategic(kind: &Kind, doc: &mut Value, patch: &Value) -> Result<(), Patc
 fn merge_map(
     mut doc: Map<String, Value>,
     patch: &Map<String, Value>,
-    schema: Option<&MessageDescriptor>,
+    schema: Option<&ProtobufMessageDescriptor>,
     remerged: &mut usize,
 ) -> Result<Map<String, Value>, PatchError> {
     match patch.get(DIRECTIVE).map(|directive| directive.as_str().unwrap_or("")) {
@@ -184,7 +184,9 @@ fn merge_map(
             continue;
         }
         let field = schema.and_then(|schema| schema.json_field(key));
-        let inner = field.filter(|field| field.mode == FieldMode::Singular).and_then(FieldDescriptor::struct_type);
+        let inner = field
+            .filter(|field| field.mode == ProtobufFieldCardinality::Singular)
+            .and_then(ProtobufFieldDescriptor::struct_type);
         let slot = doc.entry(key.as_str()).or_insert(Value::Null);
         *slot = match (slot.take(), value) {
             (_, Value::Object(value)) if field.is_some_and(|field| field.has_patch_strategy("replace")) => {
@@ -239,7 +241,7 @@ fn set_element_order(
     patch: &Map<String, Value>,
     key: &str,
     order: &Value,
-    schema: Option<&MessageDescriptor>,
+    schema: Option<&ProtobufMessageDescriptor>,
     remerged: &mut usize,
 ) -> Result<(), PatchError> {
     let order = order.as_array().ok_or_else(|| malformed(format!("{ELEMENT_ORDER}{key} must be a list")))?;
@@ -266,7 +268,7 @@ fn set_element_order(
 fn merge_list(
     original: &[Value],
     patch: &[Value],
-    field: Option<&FieldDescriptor>,
+    field: Option<&ProtobufFieldDescriptor>,
     remerged: &mut usize,
 ) -> Result<Vec<Value>, PatchError> {
     let Some(field) = field.filter(|field| field.has_patch_strategy("merge")) else { return Ok(patch.to_vec()) };
@@ -276,12 +278,12 @@ fn merge_list(
         return Ok(sort_merged_list(merged, patch, original, None));
     };
     Ok(match merge_items(original, patch, key, field.struct_type(), remerged)? {
-        MergedList::Replaced(list) => list,
-        MergedList::Items(list, changed) => sort_merged_list(list, &changed, original, Some(key)),
+        StrategicMergeListResult::Replaced(list) => list,
+        StrategicMergeListResult::Items(list, changed) => sort_merged_list(list, &changed, original, Some(key)),
     })
 }
 
-enum MergedList {
+enum StrategicMergeListResult {
     Replaced(Vec<Value>),
     /// The merged list, and the patch items that were merged into it.
     Items(Vec<Value>, Vec<Value>),
@@ -291,9 +293,9 @@ fn merge_items(
     original: &[Value],
     patch: &[Value],
     key: &str,
-    schema: Option<&MessageDescriptor>,
+    schema: Option<&ProtobufMessageDescriptor>,
     remerged: &mut usize,
-) -> Result<MergedList, PatchError> {
+) -> Result<StrategicMergeListResult, PatchError> {
     let mut deleted = BTreeSet::new();
     let mut changes = Vec::new();
     let mut replace = false;
@@ -311,7 +313,7 @@ fn merge_items(
         }
     }
     if replace {
-        return Ok(MergedList::Replaced(changes));
+        return Ok(StrategicMergeListResult::Replaced(changes));
     }
     let is_kept = |item: &&Value| identity(item, Some(key)).is_none_or(|identity| !deleted.contains(&identity));
     let mut list: Vec<Value> = original.iter().filter(is_kept).cloned().collect();
@@ -334,7 +336,7 @@ fn merge_items(
             *current = merge_map(std::mem::take(current), change, schema, remerged)?;
         }
     }
-    Ok(MergedList::Items(list, changes))
+    Ok(StrategicMergeListResult::Items(list, changes))
 }
 
 /// Returns a patch item's merge key value. Null is rejected, because each application of the patch would add another

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use crate::kinds::{builtin, reviews, served_versions};
-use crate::{Kind, ReviewKind, ServedVersion};
+use crate::{Kind, RequestOnlyApiKind, ServedVersion};
 
 /// An immutable set of served kinds. Upstream: `RESTMapper` together with `runtime.Scheme`.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub struct Kinds {
 /// The error for a kind whose resource name or kind name is already in use in its API group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the names of {resource} are already in use")]
-pub struct KindConflict {
+pub struct KindNameConflict {
     /// The group-qualified resource name of the rejected kind, such as `widgets.example.com`.
     pub resource: String,
 }
@@ -48,7 +48,7 @@ impl Kinds {
     ///
     /// # Errors
     /// Returns a conflict if the kind's API group already has a resource or a kind of the same name.
-    pub fn with(&self, kind: Kind) -> Result<Self, KindConflict> {
+    pub fn with(&self, kind: Kind) -> Result<Self, KindNameConflict> {
         let (group, plural) = kind.resource();
         let is_taken = self.by_resource(group, plural).is_some()
             || self.by_kind(group, &kind.kind).is_some()
@@ -56,7 +56,7 @@ impl Kinds {
             || self.served_versions().any(|served| (served.group, served.plural) == (group, plural))
             || self.reviews().any(|review| (review.group, review.plural) == (group, plural));
         if is_taken {
-            return Err(KindConflict { resource: kind.qualified_plural() });
+            return Err(KindNameConflict { resource: kind.qualified_plural() });
         }
         let mut kinds = self.clone();
         kinds.insert(kind);
@@ -129,12 +129,12 @@ impl Kinds {
     }
 
     /// Iterates over the request-only kinds, such as TokenReview, that have their own URL path.
-    pub fn reviews(&self) -> impl Iterator<Item = &'static ReviewKind> {
+    pub fn reviews(&self) -> impl Iterator<Item = &'static RequestOnlyApiKind> {
         reviews::ALL.iter()
     }
 
     /// Looks up a request-only kind, such as TokenReview, by group, version and resource.
-    pub fn review(&self, group: &str, version: &str, plural: &str) -> Option<&'static ReviewKind> {
+    pub fn review(&self, group: &str, version: &str, plural: &str) -> Option<&'static RequestOnlyApiKind> {
         self.reviews().find(|review| (review.group, review.version, review.plural) == (group, version, plural))
     }
 }
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn a_scale_target_is_found_in_its_api_group() {
         let mut custom = Kind::custom("example.com", "v1", "Deployment", "deployments");
-        custom.scale = Some(crate::kinds::ScalePaths::default());
+        custom.scale = Some(crate::kinds::ScaleSubresourceFieldPaths::default());
         let kinds = Kinds::builtin().with(custom).expect("new names");
         for (api_version, kind, group) in [
             ("apps/v1", "Deployment", Some("apps")),

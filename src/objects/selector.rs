@@ -33,7 +33,7 @@ pub enum LabelSelectorError {
     },
     /// A value is not a valid label value.
     #[error("unable to parse requirement: values[0][{key}]: Invalid value: {value:?}: {message}")]
-    InvalidValue {
+    InvalidSettingValue {
         /// The label key of the requirement.
         key: String,
         /// The rejected label value.
@@ -269,7 +269,7 @@ struct LabelSelectorParser<'a> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum SelectorToken<'a> {
+enum LabelSelectorToken<'a> {
     End,
     Comma,
     Open,
@@ -281,24 +281,24 @@ enum SelectorToken<'a> {
     Other(char),
 }
 
-impl SelectorToken<'_> {
+impl LabelSelectorToken<'_> {
     fn unexpected(&self, expected: &'static str) -> LabelSelectorError {
         LabelSelectorError::UnexpectedToken { found: self.to_string(), expected }
     }
 }
 
-impl std::fmt::Display for SelectorToken<'_> {
+impl std::fmt::Display for LabelSelectorToken<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            SelectorToken::End => f.write_str("''"),
-            SelectorToken::Comma => f.write_str("','"),
-            SelectorToken::Open => f.write_str("'('"),
-            SelectorToken::Close => f.write_str("')'"),
-            SelectorToken::Not => f.write_str("'!'"),
-            SelectorToken::Equal => f.write_str("'='"),
-            SelectorToken::NotEqual => f.write_str("'!='"),
-            SelectorToken::Word(word) => write!(f, "'{word}'"),
-            SelectorToken::Other(c) => write!(f, "'{c}'"),
+            LabelSelectorToken::End => f.write_str("''"),
+            LabelSelectorToken::Comma => f.write_str("','"),
+            LabelSelectorToken::Open => f.write_str("'('"),
+            LabelSelectorToken::Close => f.write_str("')'"),
+            LabelSelectorToken::Not => f.write_str("'!'"),
+            LabelSelectorToken::Equal => f.write_str("'='"),
+            LabelSelectorToken::NotEqual => f.write_str("'!='"),
+            LabelSelectorToken::Word(word) => write!(f, "'{word}'"),
+            LabelSelectorToken::Other(c) => write!(f, "'{c}'"),
         }
     }
 }
@@ -308,35 +308,35 @@ impl<'a> LabelSelectorParser<'a> {
         Self { rest: text }
     }
 
-    fn next(&mut self) -> SelectorToken<'a> {
+    fn next(&mut self) -> LabelSelectorToken<'a> {
         self.rest = self.rest.trim_start();
-        let Some(first) = self.rest.chars().next() else { return SelectorToken::End };
+        let Some(first) = self.rest.chars().next() else { return LabelSelectorToken::End };
         let (token, length) = match first {
-            ',' => (SelectorToken::Comma, 1),
-            '(' => (SelectorToken::Open, 1),
-            ')' => (SelectorToken::Close, 1),
-            '=' if self.rest.starts_with("==") => (SelectorToken::Equal, 2),
-            '=' => (SelectorToken::Equal, 1),
-            '!' if self.rest.starts_with("!=") => (SelectorToken::NotEqual, 2),
-            '!' => (SelectorToken::Not, 1),
-            '<' | '>' => (SelectorToken::Other(first), 1),
+            ',' => (LabelSelectorToken::Comma, 1),
+            '(' => (LabelSelectorToken::Open, 1),
+            ')' => (LabelSelectorToken::Close, 1),
+            '=' if self.rest.starts_with("==") => (LabelSelectorToken::Equal, 2),
+            '=' => (LabelSelectorToken::Equal, 1),
+            '!' if self.rest.starts_with("!=") => (LabelSelectorToken::NotEqual, 2),
+            '!' => (LabelSelectorToken::Not, 1),
+            '<' | '>' => (LabelSelectorToken::Other(first), 1),
             _ => {
                 let end =
                     self.rest.find(|c: char| c.is_whitespace() || ",()=!<>".contains(c)).unwrap_or(self.rest.len());
-                (SelectorToken::Word(&self.rest[..end]), end)
+                (LabelSelectorToken::Word(&self.rest[..end]), end)
             }
         };
         self.rest = &self.rest[length..];
         token
     }
 
-    fn peek(&self) -> SelectorToken<'a> {
+    fn peek(&self) -> LabelSelectorToken<'a> {
         LabelSelectorParser { rest: self.rest }.next()
     }
 
     fn selector(mut self) -> Result<LabelSelector, LabelSelectorError> {
         let mut requirements = Vec::new();
-        if self.peek() == SelectorToken::End {
+        if self.peek() == LabelSelectorToken::End {
             return Ok(LabelSelector::everything());
         }
         loop {
@@ -345,11 +345,11 @@ impl<'a> LabelSelectorParser<'a> {
                 return Err(LabelSelectorError::TooManyRequirements);
             }
             match self.next() {
-                SelectorToken::End => break,
-                SelectorToken::Comma if self.peek() == SelectorToken::End => {
-                    return Err(SelectorToken::End.unexpected("identifier after ','"));
+                LabelSelectorToken::End => break,
+                LabelSelectorToken::Comma if self.peek() == LabelSelectorToken::End => {
+                    return Err(LabelSelectorToken::End.unexpected("identifier after ','"));
                 }
-                SelectorToken::Comma => {}
+                LabelSelectorToken::Comma => {}
                 other => return Err(other.unexpected("',' or 'end of string'")),
             }
         }
@@ -358,12 +358,12 @@ impl<'a> LabelSelectorParser<'a> {
     }
 
     fn requirement(&mut self) -> Result<LabelRequirement, LabelSelectorError> {
-        let negated = self.peek() == SelectorToken::Not;
+        let negated = self.peek() == LabelSelectorToken::Not;
         if negated {
             self.next();
         }
         let key = match self.next() {
-            SelectorToken::Word(word) => word.to_owned(),
+            LabelSelectorToken::Word(word) => word.to_owned(),
             other => return Err(other.unexpected("identifier")),
         };
         if let Some(message) = names::qualified_name(&key).into_iter().next() {
@@ -374,20 +374,20 @@ impl<'a> LabelSelectorParser<'a> {
             return Ok(LabelRequirement { key, operator: LabelOperator::DoesNotExist, values: none });
         }
         let (operator, values) = match self.peek() {
-            SelectorToken::End | SelectorToken::Comma => (LabelOperator::Exists, none),
-            SelectorToken::Equal => {
+            LabelSelectorToken::End | LabelSelectorToken::Comma => (LabelOperator::Exists, none),
+            LabelSelectorToken::Equal => {
                 self.next();
                 (LabelOperator::In, BTreeSet::from([self.value()]))
             }
-            SelectorToken::NotEqual => {
+            LabelSelectorToken::NotEqual => {
                 self.next();
                 (LabelOperator::NotIn, BTreeSet::from([self.value()]))
             }
-            SelectorToken::Word("in") => {
+            LabelSelectorToken::Word("in") => {
                 self.next();
                 (LabelOperator::In, self.values()?)
             }
-            SelectorToken::Word("notin") => {
+            LabelSelectorToken::Word("notin") => {
                 self.next();
                 (LabelOperator::NotIn, self.values()?)
             }
@@ -397,7 +397,7 @@ impl<'a> LabelSelectorParser<'a> {
         };
         for value in &values {
             if let Some(message) = names::label_value(value).into_iter().next() {
-                return Err(LabelSelectorError::InvalidValue { key, value: value.clone(), message });
+                return Err(LabelSelectorError::InvalidSettingValue { key, value: value.clone(), message });
             }
         }
         Ok(LabelRequirement { key, operator, values })
@@ -406,7 +406,7 @@ impl<'a> LabelSelectorParser<'a> {
     /// Parses the label value after `=`. A missing value is the empty string.
     fn value(&mut self) -> String {
         match self.peek() {
-            SelectorToken::Word(word) => {
+            LabelSelectorToken::Word(word) => {
                 self.next();
                 word.to_owned()
             }
@@ -416,15 +416,15 @@ impl<'a> LabelSelectorParser<'a> {
 
     fn values(&mut self) -> Result<BTreeSet<String>, LabelSelectorError> {
         match self.next() {
-            SelectorToken::Open => {}
+            LabelSelectorToken::Open => {}
             other => return Err(other.unexpected("'('")),
         }
         let mut values = BTreeSet::new();
         loop {
             values.insert(self.value());
             match self.next() {
-                SelectorToken::Comma => {}
-                SelectorToken::Close => return Ok(values),
+                LabelSelectorToken::Comma => {}
+                LabelSelectorToken::Close => return Ok(values),
                 other => return Err(other.unexpected("',', or ')'")),
             }
         }
@@ -433,7 +433,7 @@ impl<'a> LabelSelectorParser<'a> {
 
 /// One equality or inequality requirement of a field selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FieldRequirement {
+pub struct FieldSelectorRequirement {
     /// Path of the selected field, such as `spec.nodeName`.
     pub field: String,
     /// True for `=` and `==`, false for `!=`.
@@ -446,7 +446,7 @@ pub struct FieldRequirement {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSelector {
     /// Requirements that an object's fields must all satisfy.
-    pub terms: Vec<FieldRequirement>,
+    pub terms: Vec<FieldSelectorRequirement>,
 }
 
 impl FieldSelector {
@@ -471,7 +471,11 @@ impl FieldSelector {
             } else {
                 return Err(bad());
             };
-            terms.push(FieldRequirement { field: field.to_owned(), equal, value: unescape(value).ok_or_else(bad)? });
+            terms.push(FieldSelectorRequirement {
+                field: field.to_owned(),
+                equal,
+                value: unescape(value).ok_or_else(bad)?,
+            });
             if terms.len() > MAX_REQUIREMENTS {
                 return Err(FieldSelectorError::TooManyTerms);
             }

@@ -12,13 +12,13 @@ use hickory_proto::rr::{Name, RecordType};
 use nix::sched::{CloneFlags, unshare};
 use rpc::pb::{self, feed_item::Item};
 
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::kernel::{netfilter::NftablesMonitor, nft::NftRunner};
 use crate::mesh::PodNetworkMode;
-use crate::problems::ProblemReporter;
-use crate::run::{ProxyContext, blocking};
+use crate::problems::ProxyProblemReporter;
+use crate::run::{NodeProxyContext, blocking};
 use crate::sync::NftablesSyncer;
-use crate::tables::{DataplanePorts, NftablesRuleSet, NodeNetworkConfig, RuleInputs, gateway};
+use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, gateway};
 use crate::{dns, sockets};
 
 type Result<T> = std::result::Result<T, tower::BoxError>;
@@ -71,11 +71,12 @@ pub(crate) fn test_network_config() -> NodeNetworkConfig {
 /// When the feed cannot be decoded, or computing a rule panics.
 pub fn rules_for(feed: pb::FeedUpdate, namespace: &str) -> Result<String> {
     let (address, (labels, host_ports)) = (IpAddr::from([10, 244, 0, 2]), Default::default());
-    let pod = Arc::new(rpc::link::LocalPod { namespace: namespace.into(), labels, address, host_ports });
-    let inputs = RuleInputs {
-        view: NetworkState::default().updated(feed)?,
+    let pod =
+        Arc::new(rpc::link::LocalPodNetworkProperties { namespace: namespace.into(), labels, address, host_ports });
+    let inputs = NftablesRuleInputs {
+        view: ProxyClusterNetworkState::default().updated(feed)?,
         pods: [(String::new(), pod)].into(),
-        ..RuleInputs::default()
+        ..NftablesRuleInputs::default()
     };
     let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
     rules.update(&inputs);
@@ -138,7 +139,7 @@ async fn in_pod<T: Send + 'static>(
     blocking(|| isolated(async move || shell(&plug).and_then(|()| work()))).await
 }
 
-fn set_endpoints(view: &mut NetworkState, service: u32, count: u32) {
+fn set_endpoints(view: &mut ProxyClusterNetworkState, service: u32, count: u32) {
     let addresses = (0..count).map(|at| std::net::Ipv4Addr::from(0x0af5_0000 + service * ENDPOINTS + at).to_string());
     view.set(&format!("slice/bench/s{service}/1"), Some(Item::Slice(slice(addresses))));
 }
@@ -153,10 +154,10 @@ pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
             "ip link set lo up; ip link add hbenchn0 address 02:00:00:00:00:01 up type bridge; ip address add 10.244.0.1/24 dev hbenchn0",
         )?;
         crate::kernel::prepare().await?;
-        let shared = ProxyContext::new(
+        let shared = NodeProxyContext::new(
             Arc::default(),
             synthetic_network_state(services),
-            ProblemReporter::new().0,
+            ProxyProblemReporter::new().0,
             Default::default(),
         );
         let own = (gateway(test_network_config().subnet), 53).into();
@@ -185,8 +186,8 @@ pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
     })
 }
 
-fn synthetic_network_state(services: u32) -> NetworkState {
-    let mut view = NetworkState::default();
+fn synthetic_network_state(services: u32) -> ProxyClusterNetworkState {
+    let mut view = ProxyClusterNetworkState::default();
     for at in 0..services {
         view.set(
             &format!("service/bench/s{at}"),

@@ -10,7 +10,7 @@ use rand::seq::SliceRandom as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
-use crate::run::ProxyContext;
+use crate::run::NodeProxyContext;
 use crate::sockets;
 
 const MAX_CONNECTIONS: usize = 8192;
@@ -41,7 +41,7 @@ impl RecentlyFailedServers {
     }
 }
 
-pub(crate) async fn serve_api(shared: Arc<ProxyContext>, listener: TcpListener) {
+pub(crate) async fn serve_api(shared: Arc<NodeProxyContext>, listener: TcpListener) {
     let recently_failed = Arc::new(RecentlyFailedServers::default());
     let forward = |client| {
         let (views, recently_failed) = (shared.view.subscribe(), recently_failed.clone());

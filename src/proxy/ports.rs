@@ -22,14 +22,14 @@ use http::{Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use imbl::ordmap::DiffItem;
 use rpc::link::HostPortClaims;
-use rpc::node_problems::ProblemType;
+use rpc::node_problems::NodeProblemType;
 use rpc::pb::{self, Builtin, Protocol, feed_item::Item};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::feed::network_state::{NetworkState, ServiceIndexKey, parse_valid};
-use crate::run::ProxyContext;
+use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey, parse_valid};
+use crate::run::NodeProxyContext;
 use crate::tables::protocol_name;
 use crate::tables::services::node_ports;
 use crate::{forward, sockets};
@@ -61,7 +61,7 @@ impl ServiceHostPort {
         sockets::bound((Ipv4Addr::UNSPECIFIED, self.number).into(), kind, shared)
     }
 
-    fn report_in_use(self, shared: &ProxyContext, node: &str, service: &str, error: &io::Error) {
+    fn report_in_use(self, shared: &NodeProxyContext, node: &str, service: &str, error: &io::Error) {
         let why =
             format!("port {} of node {node} cannot be bound, so the Service does not use it: {error}", self.number);
         shared.problems.report(&format!("service/{service}"), "NodePortInUse", why);
@@ -70,9 +70,9 @@ impl ServiceHostPort {
 
 /// Tracks which node ports are free on this machine and publishes them for the dataplane to bind.
 pub struct NodePortTracker {
-    shared: Arc<ProxyContext>,
+    shared: Arc<NodeProxyContext>,
     node: String,
-    view: NetworkState,
+    view: ProxyClusterNetworkState,
     /// Services to check again, because one of their ports is in use or is unbound and may be taken at any time.
     waiting: BTreeSet<String>,
     claims: HostPortClaims,
@@ -86,7 +86,7 @@ pub struct NodePortTracker {
 
 impl NodePortTracker {
     /// Creates a tracker for `node` that starts from the ports the dataplane already holds.
-    pub fn new(shared: Arc<ProxyContext>, node: String) -> Self {
+    pub fn new(shared: Arc<NodeProxyContext>, node: String) -> Self {
         // The dataplane may hold ports of Services that were deleted meanwhile.
         let waiting = shared.node_ports.borrow().keys().cloned().collect();
         let (view, claims, yielded, ingress_held_at) = Default::default();
@@ -99,7 +99,7 @@ impl NodePortTracker {
     }
 
     /// Updates the set of free node ports from `view`, and returns the ports that a pod or another program uses.
-    pub fn reconcile(&mut self, view: &NetworkState) -> BTreeSet<(Protocol, u16)> {
+    pub fn reconcile(&mut self, view: &ProxyClusterNetworkState) -> BTreeSet<(Protocol, u16)> {
         let changes = view.changes_since(&std::mem::replace(&mut self.view, view.clone()));
         let mut services = std::mem::take(&mut self.waiting);
         services.extend(
@@ -217,7 +217,7 @@ impl NodePortTracker {
         // With an address of its own, the Ingress proxy does not depend on the node's ports.
         let service = self.view.service(INGRESS_SERVICE).filter(|service| service.balanced_ips.is_empty());
         let Some(service) = service.filter(|_| !self.yielded.is_empty()) else {
-            problems.clear(ProblemType::IngressPort);
+            problems.clear(NodeProblemType::IngressPort);
             return;
         };
         let is_https =
@@ -229,7 +229,7 @@ impl NodePortTracker {
             "Ingresses of the class hactl are not served on port {numbers}, which a pod, a Service or a program uses: free the port, \
              give the Ingresses another class, set load-balancer-pool, or change the ports of the Service {INGRESS_SERVICE}"
         );
-        problems.raise(ProblemType::IngressPort, reason, message);
+        problems.raise(NodeProblemType::IngressPort, reason, message);
     }
 
     fn desired_ports(&self, name: &str) -> Vec<ServiceHostPort> {
@@ -276,7 +276,7 @@ impl NodePortTracker {
 
 /// Holds and serves the ports in `shared.node_ports`. Dropping it releases them; open connections go on.
 pub struct NodePortServers {
-    shared: Arc<ProxyContext>,
+    shared: Arc<NodeProxyContext>,
     node: String,
     applied: NodePortsByService,
     /// The task that serves each bound port, by Service.
@@ -290,7 +290,7 @@ pub struct NodePortServers {
 impl NodePortServers {
     /// Binds the current ports. `inherited` are the listening sockets of the previous dataplane; using them instead of new ones
     /// keeps the connections in their queues.
-    pub fn start(shared: Arc<ProxyContext>, node: String, inherited: Vec<Arc<OwnedFd>>) -> Self {
+    pub fn start(shared: Arc<NodeProxyContext>, node: String, inherited: Vec<Arc<OwnedFd>>) -> Self {
         let address = |socket: &OwnedFd| socket2::SockRef::from(socket).local_addr().ok()?.as_socket();
         let listeners =
             inherited.iter().filter_map(|socket| Some((address(socket)?, Arc::downgrade(socket)))).collect();
@@ -384,7 +384,7 @@ impl NodePortServers {
 }
 
 /// Builds the response of a Service's health check node port, in the same format as kube-proxy.
-fn health_check_response(view: &NetworkState, node: &str, service: &str) -> http::Result<Response<String>> {
+fn health_check_response(view: &ProxyClusterNetworkState, node: &str, service: &str) -> http::Result<Response<String>> {
     let local =
         view.endpoints(service).filter(|endpoint| endpoint.ready && view.share_machine(&endpoint.node, node)).count();
     let local = local + usize::from(view.service(service).is_some_and(|one| one.builtin() != rpc::pb::Builtin::None));

@@ -19,12 +19,12 @@ const MAX_PER_NAMESPACE: usize = 64;
 
 /// Logs the proxy's problems and queues them for a master to record as Events, with rate limits.
 #[derive(Clone)]
-pub struct ProblemReporter {
+pub struct ProxyProblemReporter {
     reported: Arc<Mutex<BTreeMap<String, Instant>>>,
     sender: mpsc::Sender<pb::Problem>,
 }
 
-impl ProblemReporter {
+impl ProxyProblemReporter {
     /// Creates a reporter, and the receiver from which its problems are sent to a master.
     pub fn new() -> (Self, mpsc::Receiver<pb::Problem>) {
         let (up, problems) = mpsc::channel(MAX_PROBLEMS);

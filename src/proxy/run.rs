@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use rpc::link::{KubeletProxyLink, PodNetworkSettings, interface_prefix};
-use rpc::node_problems::ProblemType;
+use rpc::node_problems::NodeProblemType;
 use rpc::pb;
 use tokio::sync::watch::{Receiver, Sender};
 use tokio::task::JoinSet;
@@ -14,15 +14,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use crate::dataplane::supervisor::{DataplaneListenStatus, DataplaneSupervisor};
-use crate::feed::network_state::{NetworkState, parse_valid};
-use crate::feed::{self, FeedCheckpoint};
+use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid};
+use crate::feed::{self, ProxyNetworkConfigCheckpoint};
 use crate::floating::FloatingIpState;
 use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler, RouteNetlink};
 use crate::kernel::netfilter::NftablesMonitor;
 use crate::kernel::{self, nft::NftRunner};
 use crate::mesh::PodNetworkMode;
 use crate::ports::NodePortsByService;
-use crate::problems::ProblemReporter;
+use crate::problems::ProxyProblemReporter;
 use crate::tables::{NodeNetworkConfig, gateway, table_name};
 use crate::{Config, Error, dataplane, dns, sync, traffic};
 
@@ -35,15 +35,15 @@ const MIN_ROUTE_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state shared by all components of the proxy. `hactl run` and the dataplane process each have one, and
 /// `dataplane` keeps the two in sync.
-pub struct ProxyContext {
+pub struct NodeProxyContext {
     /// The channels to the kubelet in the same process.
     pub link: Arc<KubeletProxyLink>,
     /// The current network state, built from the network feed.
-    pub view: Sender<NetworkState>,
+    pub view: Sender<ProxyClusterNetworkState>,
     /// Whether a master currently keeps the network state up to date.
     pub feed_is_current: Sender<bool>,
     /// Reports problems to the log and as Events.
-    pub problems: ProblemReporter,
+    pub problems: ProxyProblemReporter,
     /// The latest traffic measurement, to be sent to a master.
     pub traffic: Sender<Option<pb::Traffic>>,
     /// This machine's public WireGuard key, to be sent to a master; empty without WireGuard.
@@ -62,12 +62,12 @@ pub struct ProxyContext {
     pub draining: TaskTracker,
 }
 
-impl ProxyContext {
+impl NodeProxyContext {
     /// Creates the shared proxy state with `view` as the initial network state.
     pub fn new(
         link: Arc<KubeletProxyLink>,
-        view: NetworkState,
-        problems: ProblemReporter,
+        view: ProxyClusterNetworkState,
+        problems: ProxyProblemReporter,
         shutdown: CancellationToken,
     ) -> Arc<Self> {
         let (informed, traffic, wireguard_key, requests, draining) = Default::default();
@@ -129,7 +129,8 @@ pub fn run(
     let stored = dataplane::systemd::take_stored_listeners();
     Box::pin(async move {
         dataplane::systemd::warn_if_store_is_missing();
-        let (store, (problems, queued_problems)) = (FeedCheckpoint::open(&config.data_dir)?, ProblemReporter::new());
+        let (store, (problems, queued_problems)) =
+            (ProxyNetworkConfigCheckpoint::open(&config.data_dir)?, ProxyProblemReporter::new());
         let (loading, has_stored_sockets) = (store.clone(), stored.is_some());
         let (attached, checkpoint) =
             tokio::join!(DataplaneSupervisor::attach(&config, stored), blocking(move || loading.load()));
@@ -137,7 +138,7 @@ pub fn run(
         // Both processes were killed: the kernel's rules still work, and may be newer than the checkpoint.
         let wait_for_feed = has_stored_sockets && running.is_none();
         let running = running.unwrap_or_default();
-        let shared = ProxyContext::new(link, checkpoint.or_newer(running.view), problems, shutdown.clone());
+        let shared = NodeProxyContext::new(link, checkpoint.or_newer(running.view), problems, shutdown.clone());
         shared.node_ports.send_replace(running.node_ports);
         shared.floating.send_replace(running.floating);
 
@@ -177,7 +178,7 @@ pub fn run(
 }
 
 /// Follows the network feed while the kubelet publishes the node's address, and reconnects when the address changes.
-async fn follow_feed(shared: Arc<ProxyContext>, mut problems: tokio::sync::mpsc::Receiver<pb::Problem>) {
+async fn follow_feed(shared: Arc<NodeProxyContext>, mut problems: tokio::sync::mpsc::Receiver<pb::Problem>) {
     let mut sites = shared.link.registration.subscribe();
     loop {
         let site = sites.borrow_and_update().clone();
@@ -196,7 +197,7 @@ async fn follow_feed(shared: Arc<ProxyContext>, mut problems: tokio::sync::mpsc:
 }
 
 /// Waits until a master keeps the view current, for at most [`FEED_TIMEOUT`].
-async fn await_feed(shared: &ProxyContext) {
+async fn await_feed(shared: &NodeProxyContext) {
     let mut informed = shared.feed_is_current.subscribe();
     // Without a master the checkpoint is the best there is.
     let _ = tokio::time::timeout(FEED_TIMEOUT, informed.wait_for(|is| *is)).await;
@@ -204,7 +205,7 @@ async fn await_feed(shared: &ProxyContext) {
 
 /// Runs [`serve`], and restarts it when it fails or the node's network configuration changes.
 async fn serve_with_restarts(
-    shared: &Arc<ProxyContext>,
+    shared: &Arc<NodeProxyContext>,
     config: &Config,
     address: IpAddr,
     listening: Receiver<DataplaneListenStatus>,
@@ -225,7 +226,7 @@ async fn serve_with_restarts(
 
 /// Derives this node's network configuration. Returns `None` until the feed holds the cluster's ranges and the node's
 /// pod CIDR.
-pub fn network_config(config: &Config, view: &NetworkState) -> Option<NodeNetworkConfig> {
+pub fn network_config(config: &Config, view: &ProxyClusterNetworkState) -> Option<NodeNetworkConfig> {
     let cluster = view.cluster()?;
     Some(NodeNetworkConfig {
         node: config.node_name.clone(),
@@ -243,7 +244,7 @@ pub fn network_config(config: &Config, view: &NetworkState) -> Option<NodeNetwor
 /// # Errors
 /// Fails if the setup fails or a task panics. Tasks report and retry their other errors themselves.
 async fn serve(
-    shared: &Arc<ProxyContext>,
+    shared: &Arc<NodeProxyContext>,
     config: &Config,
     network: &NodeNetworkConfig,
     address: IpAddr,
@@ -292,7 +293,7 @@ fn check_service_cidr(range: ipnet::IpNet) -> Result<(), Error> {
     Ok(())
 }
 
-async fn run_pod_network_publisher(shared: Arc<ProxyContext>, mtu: u32) {
+async fn run_pod_network_publisher(shared: Arc<NodeProxyContext>, mtu: u32) {
     let (mut views, mut dns) = (shared.view.subscribe(), None);
     views.mark_changed();
     while views.changed().await.is_ok() {
@@ -306,7 +307,7 @@ async fn run_pod_network_publisher(shared: Arc<ProxyContext>, mtu: u32) {
     }
 }
 
-async fn run_route_sync(shared: Arc<ProxyContext>, mut mesh: PodRouteReconciler, mut changes: HostNetworkWatcher) {
+async fn run_route_sync(shared: Arc<NodeProxyContext>, mut mesh: PodRouteReconciler, mut changes: HostNetworkWatcher) {
     let mut views = shared.view.subscribe();
     loop {
         let mut view = views.borrow_and_update().clone();
@@ -316,8 +317,8 @@ async fn run_route_sync(shared: Arc<ProxyContext>, mut mesh: PodRouteReconciler,
             shared.problems.report("", "PodNetworkIncomplete", why);
         }
         match &mesh.overlap {
-            Some(message) => shared.link.problems.raise(ProblemType::NetworkOverlap, "RangeInUse", message.clone()),
-            None => shared.link.problems.clear(ProblemType::NetworkOverlap),
+            Some(message) => shared.link.problems.raise(NodeProblemType::NetworkOverlap, "RangeInUse", message.clone()),
+            None => shared.link.problems.clear(NodeProblemType::NetworkOverlap),
         }
         publish(&shared.wireguard_key, mesh.wireguard_key.clone());
         tokio::time::sleep(MIN_ROUTE_SYNC_INTERVAL).await;

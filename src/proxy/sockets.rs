@@ -124,29 +124,29 @@ impl Connection for KeepaliveTcpStream {
 /// Limits concurrent operations fairly: a client gets a permit only while it holds fewer than are still free, so no
 /// client can take all.
 #[derive(Clone)]
-pub struct FairLimiter<K = IpAddr>(Arc<Mutex<(usize, BTreeMap<K, usize>)>>);
+pub struct FairConcurrencyLimiter<K = IpAddr>(Arc<Mutex<(usize, BTreeMap<K, usize>)>>);
 
-/// One slot of a `FairLimiter`, released on drop.
-pub struct FairLimiterPermit<K: Clone + Ord = IpAddr>(FairLimiter<K>, K);
+/// One slot of a `FairConcurrencyLimiter`, released on drop.
+pub struct FairConcurrencyPermit<K: Clone + Ord = IpAddr>(FairConcurrencyLimiter<K>, K);
 
-impl<K: Clone + Ord> FairLimiter<K> {
+impl<K: Clone + Ord> FairConcurrencyLimiter<K> {
     /// Creates a limiter with `count` permits.
     pub fn new(count: usize) -> Self {
         Self(Arc::new(Mutex::new((count, BTreeMap::new()))))
     }
 
     /// Returns a permit for `client`, or `None` if the client already has its fair share.
-    pub fn try_acquire(&self, client: K) -> Option<FairLimiterPermit<K>> {
+    pub fn try_acquire(&self, client: K) -> Option<FairConcurrencyPermit<K>> {
         let (free, taken) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (taken.get(&client).unwrap_or(&0) < free).then(|| {
             *free -= 1;
             *taken.entry(client.clone()).or_default() += 1;
-            FairLimiterPermit(self.clone(), client)
+            FairConcurrencyPermit(self.clone(), client)
         })
     }
 }
 
-impl<K: Clone + Ord> Drop for FairLimiterPermit<K> {
+impl<K: Clone + Ord> Drop for FairConcurrencyPermit<K> {
     fn drop(&mut self) {
         let (free, taken) = &mut *self.0.0.lock().unwrap_or_else(PoisonError::into_inner);
         *free += 1;
@@ -162,7 +162,7 @@ pub async fn serve<F>(listener: TcpListener, max_connections: usize, serve: impl
 where
     F: Future + Send + 'static,
 {
-    let limiter = FairLimiter::new(max_connections);
+    let limiter = FairConcurrencyLimiter::new(max_connections);
     loop {
         match listener.accept().await {
             Ok((stream, client)) => {

@@ -11,9 +11,9 @@ use rpc::pb::{self, feed_item::Item};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::feed::network_state::{NetworkState, ServiceIndexKey};
+use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey};
 use crate::kernel::netfilter;
-use crate::run::{ProxyContext, blocking};
+use crate::run::{NodeProxyContext, blocking};
 use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
 
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);
@@ -107,15 +107,15 @@ impl IngressTrafficCounters {
 }
 
 #[derive(Default)]
-struct TrafficMeter {
+struct ServiceTrafficMeter {
     /// The kernel's counter values at the last reading.
     last_values: BTreeMap<(usize, SocketAddr, IpAddr), u64>,
     totals: ByServiceAndPod<[u64; 5]>,
 }
 
 /// Measures traffic periodically, and publishes it for the masters and as Prometheus metrics.
-pub async fn run(shared: Arc<ProxyContext>, network: NodeNetworkConfig) {
-    let (mut meter, mut since) = (TrafficMeter::default(), Instant::now());
+pub async fn run(shared: Arc<NodeProxyContext>, network: NodeNetworkConfig) {
+    let (mut meter, mut since) = (ServiceTrafficMeter::default(), Instant::now());
     loop {
         tokio::time::sleep(MEASUREMENT_INTERVAL).await;
         shared.requests.collect().await;
@@ -155,7 +155,7 @@ pub fn to_wire(((service, pod), counts): ((String, String), [u64; 5])) -> pb::Fl
     }
 }
 
-fn service_and_pod(view: &NetworkState, frontend: SocketAddr, backend: IpAddr) -> Option<(String, String)> {
+fn service_and_pod(view: &ProxyClusterNetworkState, frontend: SocketAddr, backend: IpAddr) -> Option<(String, String)> {
     let has_port = |item: &Item| matches!(item, Item::Service(one) if one.ports.iter().any(|one| one.port == u32::from(frontend.port())));
     let by_address = view.lookup(ServiceIndexKey::Address(frontend.ip())).find(|(_, item)| has_port(item));
     let (service, _) = by_address.or_else(|| view.lookup(ServiceIndexKey::NodePort(frontend.port().into())).next())?;
@@ -163,11 +163,11 @@ fn service_and_pod(view: &NetworkState, frontend: SocketAddr, backend: IpAddr) -
     Some((service.to_owned(), pod.unwrap_or_default()))
 }
 
-impl TrafficMeter {
+impl ServiceTrafficMeter {
     fn read_kernel(
         &mut self,
         network: &NodeNetworkConfig,
-        view: &NetworkState,
+        view: &ProxyClusterNetworkState,
         flows: &mut ByServiceAndPod<[u64; 5]>,
     ) -> std::io::Result<()> {
         let mut now = BTreeMap::new();
@@ -199,7 +199,7 @@ impl TrafficMeter {
 
     /// Adds `flows` to the totals and renders them in Prometheus text format. The process's metrics recorder is not
     /// used, because it would keep the series of deleted pods forever.
-    fn update_and_render(&mut self, view: &NetworkState, flows: &ByServiceAndPod<[u64; 5]>) -> String {
+    fn update_and_render(&mut self, view: &ProxyClusterNetworkState, flows: &ByServiceAndPod<[u64; 5]>) -> String {
         for (flow, counts) in flows {
             self.totals
                 .entry(flow.clone())

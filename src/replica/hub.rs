@@ -48,11 +48,11 @@ impl WatchHub {
         self.topics().values().for_each(|(_, notify)| notify.notify_waiters());
     }
 
-    pub(crate) fn subscribe(&self, topic: WatchTopic) -> TopicSubscription {
+    pub(crate) fn subscribe(&self, topic: WatchTopic) -> WatchTopicSubscription {
         let mut topics = self.topics();
         let (waiting, notify) = topics.entry(topic).or_default();
         *waiting += 1;
-        TopicSubscription { hub: self.clone(), topic, notify: notify.clone() }
+        WatchTopicSubscription { hub: self.clone(), topic, notify: notify.clone() }
     }
 
     /// Returns the number of topics that have at least one subscriber.
@@ -68,19 +68,19 @@ impl WatchHub {
 
 /// A watcher's registration for one topic of the watch hub. Dropping it unsubscribes.
 #[derive(Debug)]
-pub(crate) struct TopicSubscription {
+pub(crate) struct WatchTopicSubscription {
     hub: WatchHub,
     topic: WatchTopic,
     notify: Arc<Notify>,
 }
 
-impl TopicSubscription {
+impl WatchTopicSubscription {
     pub(crate) fn notify(&self) -> &Notify {
         &self.notify
     }
 }
 
-impl Drop for TopicSubscription {
+impl Drop for WatchTopicSubscription {
     fn drop(&mut self) {
         let mut topics = self.hub.topics();
         if let Entry::Occupied(mut entry) = topics.entry(self.topic) {

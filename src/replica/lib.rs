@@ -14,7 +14,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use state::{Command, CommandOutcome, Revision, State};
+use state::{Command, Revision, State, StateCommandOutcome};
 use tokio::sync::watch::Receiver;
 
 use crate::hub::WatchHub;
@@ -60,11 +60,11 @@ pub struct LeadershipStatus {
 
 /// The implementation behind a [`Replica`]: Raft in a master, or an in-memory store in tests.
 #[async_trait::async_trait]
-pub trait ReplicaBackend: Send + Sync + 'static {
+pub trait StoreReplicaBackend: Send + Sync + 'static {
     /// Proposes a command through the current leader; see [`Replica::propose`].
-    async fn propose(&self, command: Command) -> Result<CommandOutcome, Error>;
+    async fn propose(&self, command: Command) -> Result<StateCommandOutcome, Error>;
     /// Proposes a command only if this member leads `term`; see [`Replica::propose_as_leader`].
-    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<CommandOutcome, Error>;
+    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateCommandOutcome, Error>;
     /// Performs a linearizable read; see [`Replica::read`].
     async fn read(&self) -> Result<Arc<State>, Error>;
     /// Returns the latest locally applied state, which may lag behind the leader.
@@ -80,11 +80,11 @@ pub trait ReplicaBackend: Send + Sync + 'static {
 
 /// A handle to one member of the replicated store. Cloning it is cheap.
 #[derive(Clone)]
-pub struct Replica(Arc<dyn ReplicaBackend>);
+pub struct Replica(Arc<dyn StoreReplicaBackend>);
 
 impl Replica {
     /// Creates a replica handle for the given backend.
-    pub fn new(backend: Arc<dyn ReplicaBackend>) -> Self {
+    pub fn new(backend: Arc<dyn StoreReplicaBackend>) -> Self {
         Self(backend)
     }
 
@@ -95,7 +95,7 @@ impl Replica {
     /// # Errors
     /// Fails if no leader is reachable, the command is too large, or its outcome is unknown. A rejected command is an
     /// `Ok` outcome.
-    pub async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
+    pub async fn propose(&self, command: Command) -> Result<StateCommandOutcome, Error> {
         self.0.propose(command).await
     }
 
@@ -104,7 +104,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`Error::Deposed`] if this member does not lead `term`; otherwise fails like [`Self::propose`].
-    pub async fn propose_as_leader(&self, term: Term, command: Command) -> Result<CommandOutcome, Error> {
+    pub async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateCommandOutcome, Error> {
         self.0.propose_as_leader(term, command).await
     }
 

@@ -1,7 +1,7 @@
 //! An in-memory, single-member replica for the tests of other crates.
 //!
 //! A proposal is applied immediately as the next log entry and published in the same order as in `consensus`: state,
-//! applied revision, watch hub. [`ReplicaTestControls`] can remove leadership and pause proposals. Proposal IDs come
+//! applied revision, watch hub. [`StoreReplicaTestControls`] can remove leadership and pause proposals. Proposal IDs come
 //! from a counter, so tests are reproducible.
 //!
 //! **Invariant:** the member leads from the start (term 1 for an empty state) until a test changes that.
@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use state::{Command, CommandOutcome, ProposalId, RaftEntryId, Revision, State};
+use state::{Command, ProposalId, RaftEntryId, Revision, State, StateCommandOutcome};
 use tokio::sync::watch;
 
 use crate::hub::WatchHub;
-use crate::{Error, LeadershipStatus, MemberId, Replica, ReplicaBackend, Term};
+use crate::{Error, LeadershipStatus, MemberId, Replica, StoreReplicaBackend, Term};
 
 /// Member ID of the in-memory replica's only member.
 pub const MEMBER: MemberId = 1;
@@ -30,24 +30,24 @@ pub fn start_with(state: State) -> Replica {
 }
 
 /// Starts an in-memory replica and returns it with the controls that let a test pause or depose it.
-pub fn start_controlled(state: State) -> (Replica, ReplicaTestControls) {
+pub fn start_controlled(state: State) -> (Replica, StoreReplicaTestControls) {
     let term = state.applied().term.max(1);
-    let memory = Arc::new(InMemoryBackend {
+    let memory = Arc::new(InMemoryStoreBackend {
         hub: WatchHub::new(),
         applied: watch::Sender::new(state.revision()),
         published: ArcSwap::from_pointee(state.clone()),
-        writer: Mutex::new(InMemoryWriter { state, last_proposal_id: 0 }),
+        writer: Mutex::new(InMemoryStoreWriter { state, last_proposal_id: 0 }),
         leadership: watch::Sender::new(leadership_status(Some(term), term)),
         paused: watch::Sender::new(false),
     });
-    (Replica::new(memory.clone()), ReplicaTestControls(memory))
+    (Replica::new(memory.clone()), StoreReplicaTestControls(memory))
 }
 
 /// Lets a test change the leadership of an in-memory replica and pause its proposals and reads.
 #[derive(Clone)]
-pub struct ReplicaTestControls(Arc<InMemoryBackend>);
+pub struct StoreReplicaTestControls(Arc<InMemoryStoreBackend>);
 
-impl ReplicaTestControls {
+impl StoreReplicaTestControls {
     /// Makes the in-memory member the leader of `term`.
     pub fn lead(&self, term: Term) {
         self.0.leadership.send_replace(leadership_status(Some(term), term));
@@ -73,24 +73,24 @@ fn leadership_status(leading: Option<Term>, term: Term) -> LeadershipStatus {
     LeadershipStatus { leader: leading.map(|_| MEMBER), term, leading, serving: leading.is_some() }
 }
 
-struct InMemoryBackend {
+struct InMemoryStoreBackend {
     hub: WatchHub,
     published: ArcSwap<State>,
     applied: watch::Sender<Revision>,
     /// Serializes writes. Locked while a command is applied and published.
-    writer: Mutex<InMemoryWriter>,
+    writer: Mutex<InMemoryStoreWriter>,
     leadership: watch::Sender<LeadershipStatus>,
     paused: watch::Sender<bool>,
 }
 
-struct InMemoryWriter {
+struct InMemoryStoreWriter {
     /// The mutable state, of which the published state is a clone.
     state: State,
     /// Counter from which proposal IDs are generated.
     last_proposal_id: ProposalId,
 }
 
-impl InMemoryBackend {
+impl InMemoryStoreBackend {
     async fn wait_until_resumed(&self) {
         // The sender lives in `self`, so waiting cannot fail.
         let _ = self.paused.subscribe().wait_for(|paused| !paused).await;
@@ -100,9 +100,9 @@ impl InMemoryBackend {
         self.leadership.borrow().leading.ok_or_else(|| Error::Unavailable("no leader".into()))
     }
 
-    fn apply(&self, term: Term, mut command: Command) -> CommandOutcome {
+    fn apply(&self, term: Term, mut command: Command) -> StateCommandOutcome {
         let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        let InMemoryWriter { state, last_proposal_id: fresh } = &mut *writer;
+        let InMemoryStoreWriter { state, last_proposal_id: fresh } = &mut *writer;
         if command.proposal.is_empty() {
             *fresh += 1;
             while state.outcome_of(*fresh).is_some() {
@@ -121,13 +121,13 @@ impl InMemoryBackend {
 }
 
 #[async_trait::async_trait]
-impl ReplicaBackend for InMemoryBackend {
-    async fn propose(&self, command: Command) -> Result<CommandOutcome, Error> {
+impl StoreReplicaBackend for InMemoryStoreBackend {
+    async fn propose(&self, command: Command) -> Result<StateCommandOutcome, Error> {
         self.wait_until_resumed().await;
         Ok(self.apply(self.term()?, command))
     }
 
-    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<CommandOutcome, Error> {
+    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<StateCommandOutcome, Error> {
         self.wait_until_resumed().await;
         if self.leadership.borrow().leading != Some(term) {
             return Err(Error::Deposed(term));

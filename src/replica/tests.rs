@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use proptest::prelude::*;
-use state::{ApplyError, Command, CommandOp, CompactOp, Key, Precondition, PutOp, RecordHeader, State, op};
+use state::{ApplyError, Command, CommandOp, CompactHistoryOp, Key, Precondition, PutOp, RecordHeader, State, op};
 
 use crate::watch::{MAX_BATCH_EVENTS, StateWatcher, WatchBatch, WatchFilter};
 use crate::{Error, Replica, memory};
@@ -163,13 +163,13 @@ async fn ready_or_wait(watcher: &mut StateWatcher) {
 /// A future that a test polls manually and that records whether it was woken.
 struct ManuallyPolledTask<'a> {
     future: std::pin::Pin<Box<dyn Future<Output = ()> + 'a>>,
-    woken: Arc<WakeFlag>,
+    woken: Arc<TestWakerFlag>,
 }
 
 #[derive(Default)]
-struct WakeFlag(std::sync::atomic::AtomicBool);
+struct TestWakerFlag(std::sync::atomic::AtomicBool);
 
-impl std::task::Wake for WakeFlag {
+impl std::task::Wake for TestWakerFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, std::sync::atomic::Ordering::SeqCst);
     }
@@ -208,7 +208,7 @@ async fn slow_watcher_gets_a_compacted_error() {
     assert_eq!(settled.advance_if_idle(), 5);
     propose(&replica, vec![pod("a", "x", "", 1)]).await;
     assert_eq!(settled.advance_if_idle(), 5);
-    let compact = CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision: 5 })) };
+    let compact = CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision: 5 })) };
     replica.propose(command(vec![compact])).await.expect("leads");
     assert!(slow.next().await.is_err_and(|error| (error.requested, error.compacted) == (4, 5)));
     assert_eq!(slow.advance_if_idle(), 4);
@@ -224,7 +224,7 @@ async fn an_idle_watcher_is_not_overtaken_by_compaction() {
         let revision = propose(&replica, vec![put(Key::node("n1"), "", body)]).await;
         // Paused time advances as soon as all tasks are idle.
         tokio::time::sleep(std::time::Duration::from_secs(60)).await;
-        let compact = CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision })) };
+        let compact = CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) };
         replica.propose(command(vec![compact])).await.expect("leads");
     }
     let revision = propose(&replica, vec![pod("a", "x", "", 1)]).await;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use state::{ChangeEvent, CompactedError, Record, Revision, State, WatchTopic};
 
 use crate::Replica;
-use crate::hub::TopicSubscription;
+use crate::hub::WatchTopicSubscription;
 
 /// Maximum number of events in one watch batch. Remaining events follow in the next batch without waiting.
 pub const MAX_BATCH_EVENTS: usize = 1024;
@@ -102,7 +102,7 @@ pub struct StateWatcher {
     replica: Replica,
     filter: WatchFilter,
     topic: WatchTopic,
-    subscription: TopicSubscription,
+    subscription: WatchTopicSubscription,
     position: Revision,
 }
 

@@ -60,7 +60,7 @@ impl std::error::Error for NeverConnectedError {}
 
 /// The address, TLS configuration and timeouts from which a gRPC channel is created.
 #[derive(Clone)]
-pub struct ChannelConfig {
+pub struct GrpcChannelConfig {
     /// The transport that opens connections.
     pub transport: Arc<dyn Transport>,
     /// The TLS client configuration, which is read again for each connection.
@@ -129,7 +129,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CancellableStream<S> {
     }
 }
 
-impl ChannelConfig {
+impl GrpcChannelConfig {
     fn endpoint(&self) -> Endpoint {
         // The `http` scheme keeps tonic from setting up its own TLS. The authority is not used.
         Endpoint::from_static("http://hactl")
@@ -152,7 +152,7 @@ impl ChannelConfig {
         service_fn(move |_: Uri| {
             let target = target.clone();
             async move {
-                let ChannelConfig {
+                let GrpcChannelConfig {
                     transport,
                     tls,
                     address,

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::channel::ChannelConfig;
+use crate::channel::GrpcChannelConfig;
 use crate::dial::{ATTEMPT_DELAY, first_success_with_retries};
 use crate::tls::ReloadableTlsConfig;
 use crate::transport::{CONNECT_TIMEOUT, TcpTransport, Transport};
@@ -131,7 +131,7 @@ impl MasterFailoverClient {
     /// # Errors
     /// Fails if the connection or the TLS handshake fails. The error names the address.
     pub async fn connect_to(&self, address: &str) -> std::io::Result<Channel> {
-        let target = ChannelConfig {
+        let target = GrpcChannelConfig {
             transport: self.transport.clone(),
             tls: self.tls.clone(),
             address: address.to_owned(),
@@ -147,7 +147,7 @@ impl MasterFailoverClient {
 
 /// The failure of a [`post`] request to produce a complete response.
 #[derive(Debug, thiserror::Error)]
-pub enum PostError {
+pub enum HttpPostError {
     /// The path is not a valid URI, so nothing was sent.
     #[error(transparent)]
     InvalidRequest(#[from] http::Error),
@@ -164,7 +164,7 @@ pub enum PostError {
 ///
 /// # Errors
 /// Fails if the connection breaks before the response is complete.
-pub async fn post(channel: Channel, path: &str, json: Vec<u8>) -> Result<(http::StatusCode, Bytes), PostError> {
+pub async fn post(channel: Channel, path: &str, json: Vec<u8>) -> Result<(http::StatusCode, Bytes), HttpPostError> {
     let body = tonic::body::Body::new(Full::new(Bytes::from(json)));
     let request = http::Request::post(path).header(http::header::CONTENT_TYPE, "application/json").body(body);
     let response = channel.oneshot(request?).await?;

@@ -23,7 +23,7 @@ pub type PodNetworkError = Arc<dyn std::error::Error + Send + Sync>;
 pub struct KubeletProxyLink {
     /// The node's address and its client for the masters. It is first set once `pods` holds the pods that already run,
     /// and again when the address changes. `None` while another machine uses this Node object.
-    pub registration: Sender<Option<NodeRegistration>>,
+    pub registration: Sender<Option<NodeNetworkRegistration>>,
     /// The pods that have an IP address on this node. Written by the kubelet.
     pub pods: Sender<LocalPods>,
     /// The host ports that pods request, including pods on the host network. The proxy does not use these ports.
@@ -37,7 +37,7 @@ pub struct KubeletProxyLink {
     /// The network settings for pods, or the reason why the pod network is not ready; `None` until that is known.
     pub pod_network: Sender<Option<Result<PodNetworkSettings, PodNetworkError>>>,
     /// The pods and the revision whose NetworkPolicies the kernel enforces. Written by the proxy.
-    pub enforced: Sender<EnforcedPolicies>,
+    pub enforced: Sender<EnforcedNetworkPolicies>,
     /// The proxy's traffic metrics, in Prometheus text format.
     pub metrics: Sender<String>,
     /// The state of the proxy's network probe, for other nodes; `None` while it does not run.
@@ -54,7 +54,7 @@ impl std::fmt::Debug for KubeletProxyLink {
 
 /// The information that the proxy needs from a registered kubelet to join the cluster's network.
 #[derive(Clone)]
-pub struct NodeRegistration {
+pub struct NodeNetworkRegistration {
     /// Connects to the masters with the node's certificate.
     pub masters: MasterFailoverClient,
     /// The IP address at which other machines reach this node.
@@ -62,11 +62,11 @@ pub struct NodeRegistration {
 }
 
 /// The pods that have an IP address on this node, by UID.
-pub type LocalPods = BTreeMap<String, Arc<LocalPod>>;
+pub type LocalPods = BTreeMap<String, Arc<LocalPodNetworkProperties>>;
 
 /// The network properties of a pod on this node, as the kubelet reports them to the proxy.
 #[derive(Debug, PartialEq, Eq)]
-pub struct LocalPod {
+pub struct LocalPodNetworkProperties {
     /// The pod's namespace.
     pub namespace: String,
     /// The pod's labels, which NetworkPolicies select.
@@ -115,7 +115,7 @@ pub struct PodNetworkSettings {
 
 /// The proxy's confirmation that the kernel enforces the NetworkPolicies of a revision for a set of pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EnforcedPolicies {
+pub struct EnforcedNetworkPolicies {
     /// The revision of the network feed whose policies are applied.
     pub revision: u64,
     /// The pods to which the policies are applied.

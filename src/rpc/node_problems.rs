@@ -16,11 +16,11 @@ macro_rules! problem_types {
     ($($(#[$doc:meta])* $name:ident,)*) => {
         /// The type of a Node condition that hactl owns. One task raises and clears each type.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum ProblemType {
+        pub enum NodeProblemType {
             $($(#[$doc])* $name,)*
         }
 
-        impl ProblemType {
+        impl NodeProblemType {
             /// All types.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
@@ -77,7 +77,7 @@ pub struct NodeProblem {
 }
 
 /// The problems that a node currently reports, by condition type.
-pub type ActiveNodeProblems = BTreeMap<ProblemType, NodeProblem>;
+pub type ActiveNodeProblems = BTreeMap<NodeProblemType, NodeProblem>;
 
 /// A handle to the problems of one node. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -86,7 +86,7 @@ pub struct NodeProblems(watch::Sender<ActiveNodeProblems>);
 impl NodeProblems {
     /// Sets the condition to True. Repeating a call costs nothing, but every new message is a write of the Node and an Event,
     /// so the message must not contain a counter or a time. It should not name this node: equal messages are grouped.
-    pub fn raise(&self, kind: ProblemType, reason: &'static str, message: impl Into<String>) {
+    pub fn raise(&self, kind: NodeProblemType, reason: &'static str, message: impl Into<String>) {
         let mut message = message.into();
         message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
         let problem = NodeProblem { reason, message };
@@ -94,7 +94,7 @@ impl NodeProblems {
     }
 
     /// Sets the condition to False if it is True.
-    pub fn clear(&self, kind: ProblemType) {
+    pub fn clear(&self, kind: NodeProblemType) {
         self.0.send_if_modified(|raised| raised.remove(&kind).is_some());
     }
 

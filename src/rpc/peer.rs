@@ -1,6 +1,6 @@
 //! gRPC clients for the peer port of other Raft members, and authentication of their calls.
 //!
-//! There are several connections to each member, one per [`PeerTrafficClass`], so that neither a large append nor a snapshot delays
+//! There are several connections to each member, one per [`RaftPeerTrafficClass`], so that neither a large append nor a snapshot delays
 //! a heartbeat.
 
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::channel::ChannelConfig;
+use crate::channel::GrpcChannelConfig;
 use crate::identity::TlsIdentity;
 use crate::pb::peer_client::PeerClient;
 use crate::pki::PeerCertSubject;
@@ -37,7 +37,7 @@ const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// The kind of traffic to another Raft member. Each kind has its own connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PeerTrafficClass {
+pub enum RaftPeerTrafficClass {
     /// Raft votes and heartbeats.
     Heartbeat,
     /// Raft log replication (AppendEntries with entries).
@@ -86,11 +86,11 @@ impl Interceptor for PeerMetadataInterceptor {
 }
 
 /// The gRPC channel for each member and traffic class, with the address that it connects to.
-type PeerChannels = BTreeMap<(u64, PeerTrafficClass), (String, Channel)>;
+type PeerChannels = BTreeMap<(u64, RaftPeerTrafficClass), (String, Channel)>;
 
 /// A pool of gRPC clients for the other Raft members. It is cheap to clone.
 #[derive(Clone)]
-pub struct PeerClients {
+pub struct RaftPeerClientPool {
     transport: Arc<dyn Transport>,
     tls: ReloadableTlsConfig<ClientConfig>,
     me: Arc<LocalPeerName>,
@@ -103,7 +103,7 @@ pub struct PeerClients {
     last_contact: Arc<Mutex<BTreeMap<u64, Instant>>>,
 }
 
-impl PeerClients {
+impl RaftPeerClientPool {
     /// Creates an empty client pool. `tls` comes from [`crate::tls::peer_client`].
     pub fn new(
         transport: Arc<dyn Transport>,
@@ -129,16 +129,18 @@ impl PeerClients {
     /// Returns a client for member `id` at `address` (`host:port`). It connects on the first call and after a failure,
     /// and all callers of a traffic class share the connection. Call this in the runtime that should drive the
     /// connection.
-    pub fn client(&self, id: u64, address: &str, lane: PeerTrafficClass) -> PeerRpcClient {
+    pub fn client(&self, id: u64, address: &str, lane: RaftPeerTrafficClass) -> PeerRpcClient {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let channel = match channels.get(&(id, lane)) {
             Some((known, channel)) if known == address => channel.clone(),
             _ => {
                 let name = PeerCertSubject::dns(&self.me.cluster_id, id);
                 let severed = self.lock_cancel_tokens().entry(id).or_default().clone();
-                let channel =
-                    ChannelConfig { bulk: lane == PeerTrafficClass::Relay, ..self.target(address, name, severed) }
-                        .connect_lazy();
+                let channel = GrpcChannelConfig {
+                    bulk: lane == RaftPeerTrafficClass::Relay,
+                    ..self.target(address, name, severed)
+                }
+                .connect_lazy();
                 channels.insert((id, lane), (address.to_owned(), channel.clone()));
                 channel
             }
@@ -157,8 +159,8 @@ impl PeerClients {
         self.cancel_tokens.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn target(&self, address: &str, name: String, severed: CancellationToken) -> ChannelConfig {
-        ChannelConfig {
+    fn target(&self, address: &str, name: String, severed: CancellationToken) -> GrpcChannelConfig {
+        GrpcChannelConfig {
             transport: self.transport.clone(),
             tls: self.tls.clone(),
             address: address.to_owned(),

@@ -430,7 +430,7 @@ async fn a_client_fails_over_to_a_reachable_master() {
 async fn a_failure_to_connect_is_distinguishable_from_a_broken_connection() {
     let pki = TestPki::new();
     let closed = TcpTransport.listen("127.0.0.1:0").await.expect("a port").local_address().expect("bound");
-    let target = crate::channel::ChannelConfig {
+    let target = crate::channel::GrpcChannelConfig {
         transport: Arc::new(TcpTransport),
         tls: tls::api_client(&pki.bundles.client, None).expect("a configuration").into(),
         address: closed.to_string(),

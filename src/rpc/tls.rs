@@ -23,7 +23,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
 use crate::identity::TlsIdentity;
-use crate::pki::{CaBundles, CaRole, CertifiedKeyPem, PkiError, inspect};
+use crate::pki::{CaBundles, CertificateAuthorityRole, CertifiedKeyPem, PkiError, inspect};
 
 /// The server name by which hactl's clients verify the API port of any master.
 pub const API_NAME: &str = "kubernetes";
@@ -436,7 +436,7 @@ impl ServerCertVerifier for InsecureServerCertVerifier {
 #[derive(Clone, Debug)]
 pub struct CertificateAuthenticator(Arc<ArcSwap<CaCertificatesByRole>>);
 
-type CaCertificatesByRole = Vec<(CaRole, Vec<CertificateDer<'static>>)>;
+type CaCertificatesByRole = Vec<(CertificateAuthorityRole, Vec<CertificateDer<'static>>)>;
 
 impl CertificateAuthenticator {
     /// Creates an authenticator that trusts the CA certificates in `bundles`.
@@ -473,7 +473,7 @@ impl CertificateAuthenticator {
 
 fn parse_ca_certificates(bundles: &CaBundles) -> Result<CaCertificatesByRole, PkiError> {
     let mut issuers = Vec::new();
-    for role in CaRole::ALL {
+    for role in CertificateAuthorityRole::ALL {
         issuers.push((role, inspect::certificates(bundles.for_role(role), &format!("the {} issuer", role.name()))?));
     }
     Ok(issuers)

@@ -15,7 +15,7 @@ pub const OLDEST: u32 = 1;
 
 /// An incompatibility between the wire protocols of this build and of `peer`. The variant says which to upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum VersionMismatch {
+pub enum WireProtocolVersionMismatch {
     /// This build must be upgraded.
     #[error(
         "{peer} speaks version {speaks} of the messages and understands none before {needs}; this hactl knows {WIRE}: \
@@ -42,8 +42,8 @@ pub enum VersionMismatch {
     },
 }
 
-impl From<VersionMismatch> for tonic::Status {
-    fn from(mismatch: VersionMismatch) -> Self {
+impl From<WireProtocolVersionMismatch> for tonic::Status {
+    fn from(mismatch: WireProtocolVersionMismatch) -> Self {
         Self::failed_precondition(mismatch.to_string())
     }
 }
@@ -53,12 +53,12 @@ impl From<VersionMismatch> for tonic::Status {
 ///
 /// # Errors
 /// Fails if either side must be upgraded.
-pub fn check(peer: &str, speaks: u32, needs: u32) -> Result<(), VersionMismatch> {
+pub fn check(peer: &str, speaks: u32, needs: u32) -> Result<(), WireProtocolVersionMismatch> {
     if needs > WIRE {
-        return Err(VersionMismatch::LocalTooOld { peer: peer.to_owned(), speaks, needs });
+        return Err(WireProtocolVersionMismatch::LocalTooOld { peer: peer.to_owned(), speaks, needs });
     }
     if speaks.max(1) < OLDEST {
-        return Err(VersionMismatch::PeerTooOld { peer: peer.to_owned(), speaks: speaks.max(1) });
+        return Err(WireProtocolVersionMismatch::PeerTooOld { peer: peer.to_owned(), speaks: speaks.max(1) });
     }
     Ok(())
 }

@@ -15,16 +15,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::index::size;
-use crate::key::SharedKey;
+use crate::key::RefCountedObjectKey;
 use crate::{
-    AppliedCommand, ApplyError, ChangeEvent, Command, CommandOp, CommandOutcome, Key, Precondition, PreconditionKind,
-    ProposalId, PutOp, RaftEntryId, Record, RecordHeader, Revision, State, op,
+    AppliedCommandEffects, ApplyError, ChangeEvent, Command, CommandOp, Key, Precondition, PreconditionKind,
+    ProposalId, PutOp, RaftEntryId, Record, RecordHeader, Revision, State, StateCommandOutcome, op,
 };
 
 impl State {
     /// Applies one command of the Raft log entry `entry`. A repeated proposal ID changes nothing and returns the
     /// original outcome.
-    pub fn apply(&mut self, entry: RaftEntryId, command: &Command) -> AppliedCommand {
+    pub fn apply(&mut self, entry: RaftEntryId, command: &Command) -> AppliedCommandEffects {
         self.applied = entry;
         let id = match proposal_id(&command.proposal) {
             Ok(id) => id,
@@ -32,7 +32,7 @@ impl State {
         };
         if let Some(outcome) = id.and_then(|id| self.outcome_of(id)) {
             let outcome = outcome.clone();
-            return AppliedCommand {
+            return AppliedCommandEffects {
                 outcome,
                 events: Vec::new(),
                 compacted_events: Vec::new(),
@@ -47,12 +47,13 @@ impl State {
         applied
     }
 
-    fn rejected(&self, rejection: ApplyError) -> AppliedCommand {
-        let outcome = CommandOutcome { revision: self.revision, revisions: Vec::new(), rejection: Some(rejection) };
-        AppliedCommand { outcome, events: Vec::new(), compacted_events: Vec::new(), recorded_outcome: None }
+    fn rejected(&self, rejection: ApplyError) -> AppliedCommandEffects {
+        let outcome =
+            StateCommandOutcome { revision: self.revision, revisions: Vec::new(), rejection: Some(rejection) };
+        AppliedCommandEffects { outcome, events: Vec::new(), compacted_events: Vec::new(), recorded_outcome: None }
     }
 
-    fn execute(&mut self, entry: RaftEntryId, command: &Command) -> Result<AppliedCommand, ApplyError> {
+    fn execute(&mut self, entry: RaftEntryId, command: &Command) -> Result<AppliedCommandEffects, ApplyError> {
         let ops = command.ops.iter().map(|op| validate_op(op, self.version)).collect::<Result<Vec<_>, _>>()?;
         if command.term != 0 && command.term != entry.term {
             return Err(ApplyError::Deposed(command.term));
@@ -84,8 +85,8 @@ impl State {
                 op::OpKind::Put(_) | op::OpKind::Delete(_) => {}
             }
         }
-        let outcome = CommandOutcome { revision: self.revision, revisions, rejection: None };
-        Ok(AppliedCommand { outcome, events, compacted_events, recorded_outcome: None })
+        let outcome = StateCommandOutcome { revision: self.revision, revisions, rejection: None };
+        Ok(AppliedCommandEffects { outcome, events, compacted_events, recorded_outcome: None })
     }
 
     fn check_precondition(&self, precondition: &Precondition) -> Result<(), ApplyError> {
@@ -122,7 +123,7 @@ impl State {
                 let revision = self.revision + 1;
                 let new = build_record(put, old.map_or(revision, |old| old.created), revision);
                 self.check_store_quota(&put.key, old, &new, is_system)?;
-                (key.cloned().unwrap_or_else(|| SharedKey::new(put.key.clone())), Some(Arc::new(new)))
+                (key.cloned().unwrap_or_else(|| RefCountedObjectKey::new(put.key.clone())), Some(Arc::new(new)))
             }
             op::OpKind::Delete(key) => match self.get_entry(key) {
                 Some((key, _)) => (key.clone(), None),
@@ -138,7 +139,7 @@ impl State {
 
     fn undo(&mut self, events: &[Arc<ChangeEvent>]) {
         for event in events.iter().rev() {
-            self.replace(&SharedKey::new(event.key.clone()), event.old.clone());
+            self.replace(&RefCountedObjectKey::new(event.key.clone()), event.old.clone());
         }
         self.revision -= events.len() as u64;
     }

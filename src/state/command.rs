@@ -85,13 +85,13 @@ pub mod op {
         Delete(crate::Key),
         /// Discards the change history up to a revision.
         #[prost(message, tag = "3")]
-        Compact(super::CompactOp),
+        Compact(super::CompactHistoryOp),
         /// Raises the state version, which enables newer apply rules.
         #[prost(message, tag = "4")]
-        RaiseVersion(super::RaiseVersionOp),
+        RaiseVersion(super::RaiseStateVersionOp),
         /// Sets the store's byte quota. Since state version 2.
         #[prost(message, tag = "5")]
-        SetQuota(super::SetQuotaOp),
+        SetQuota(super::SetStoreSizeQuotaOp),
     }
 }
 
@@ -117,7 +117,7 @@ pub struct PutOp {
 
 /// An operation that discards old change history, like etcd's compaction.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct CompactOp {
+pub struct CompactHistoryOp {
     /// History up to and including this revision is discarded.
     #[prost(uint64, tag = "1")]
     pub revision: Revision,
@@ -125,7 +125,7 @@ pub struct CompactOp {
 
 /// An operation that raises the state version once all members support it.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct RaiseVersionOp {
+pub struct RaiseStateVersionOp {
     /// New state version. A value below the current version has no effect.
     #[prost(uint32, tag = "1")]
     pub version: u32,
@@ -134,7 +134,7 @@ pub struct RaiseVersionOp {
 /// An operation that limits the total size of all current objects, as [`crate::State::bytes`] counts it. The limit is
 /// in the Raft log, so that every member rejects the same commands regardless of its local settings.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct SetQuotaOp {
+pub struct SetStoreSizeQuotaOp {
     /// The store's quota in bytes; 0 means unlimited.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
@@ -176,7 +176,7 @@ impl Precondition {
 
 /// The result of applying a command, which is identical on every replica. A rejection is a normal outcome.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct CommandOutcome {
+pub struct StateCommandOutcome {
     /// The store's revision after the command, even if nothing changed.
     #[prost(uint64, tag = "1")]
     pub revision: Revision,

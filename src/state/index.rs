@@ -6,7 +6,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
-use crate::key::{LookupKey, SharedKey};
+use crate::key::{BorrowedObjectKey, RefCountedObjectKey};
 use crate::{ChangeEvent, Key, PutOp, Record, RecordHeader, State, hash, visits};
 
 /// Bytes charged per object or event in addition to its content, for keys, pointers and index entries.
@@ -14,16 +14,16 @@ const OVERHEAD_BYTES: u64 = 256;
 
 impl State {
     /// Sets the current version of `key`, or removes the object if `new` is `None`. Returns the previous version.
-    pub(crate) fn replace(&mut self, key: &SharedKey, new: Option<Arc<Record>>) -> Option<Arc<Record>> {
+    pub(crate) fn replace(&mut self, key: &RefCountedObjectKey, new: Option<Arc<Record>>) -> Option<Arc<Record>> {
         let old = match &new {
             Some(record) => self.objects.insert(key.clone(), record.clone()),
-            None => self.objects.remove(&LookupKey::new(key)),
+            None => self.objects.remove(&BorrowedObjectKey::new(key)),
         };
         self.reindex(key, old.as_deref(), new.as_deref());
         old
     }
 
-    fn reindex(&mut self, key: &SharedKey, old: Option<&Record>, new: Option<&Record>) {
+    fn reindex(&mut self, key: &RefCountedObjectKey, old: Option<&Record>, new: Option<&Record>) {
         let (old_bytes, new_bytes) = (old.map_or(0, size), new.map_or(0, size));
         self.bytes = self.bytes - old_bytes + new_bytes;
         if !key.namespace.is_empty() && old_bytes != new_bytes {
@@ -47,7 +47,7 @@ impl State {
     }
 
     /// Updates only the secondary index entries that differ. Most changes affect only status and touch no entry.
-    fn update_index(&mut self, key: &SharedKey, old: Option<&RecordHeader>, new: Option<&RecordHeader>) {
+    fn update_index(&mut self, key: &RefCountedObjectKey, old: Option<&RecordHeader>, new: Option<&RecordHeader>) {
         if let (Some(old), Some(new)) = (old, new)
             && has_same_index_keys(old, new)
         {
@@ -128,9 +128,9 @@ pub(crate) fn history_size(event: &ChangeEvent) -> u64 {
 
 /// A hashed secondary index key: an object's UID, an owner, its node, a label, or the label that its selector requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct IndexKey(u64);
+pub(crate) struct SecondaryIndexKey(u64);
 
-impl IndexKey {
+impl SecondaryIndexKey {
     /// Returns the index key of the object with this UID.
     pub fn uid(uid: &str) -> Self {
         Self(hash::index_key(b'u', &[uid]))
@@ -163,28 +163,28 @@ const SELECTOR: &str = "selector";
 
 /// All secondary index entries in one ordered set. A separate set per index key would cost a tree node for only a few
 /// objects.
-pub(crate) type SecondaryIndex = OrdSet<(IndexKey, SharedKey)>;
+pub(crate) type SecondaryIndex = OrdSet<(SecondaryIndexKey, RefCountedObjectKey)>;
 
 /// Iterates over the object keys under an index key, in key order. Hashes can collide, so the caller must check each
 /// object.
-pub(crate) fn keys(index: &SecondaryIndex, entry: IndexKey) -> impl Iterator<Item = &Key> {
-    let from = index.range((entry, SharedKey::first())..).inspect(|_| visits::increment());
+pub(crate) fn keys(index: &SecondaryIndex, entry: SecondaryIndexKey) -> impl Iterator<Item = &Key> {
+    let from = index.range((entry, RefCountedObjectKey::first())..).inspect(|_| visits::increment());
     from.take_while(move |(found, _)| *found == entry).map(|(_, key)| &**key)
 }
 
 /// Returns all secondary index keys of one object.
-fn index_keys(key: &Key, header: &RecordHeader) -> Vec<IndexKey> {
+fn index_keys(key: &Key, header: &RecordHeader) -> Vec<SecondaryIndexKey> {
     let mut all = Vec::with_capacity(8);
     if !header.uid.is_empty() {
-        all.push(IndexKey::uid(&header.uid));
+        all.push(SecondaryIndexKey::uid(&header.uid));
     }
-    all.extend(header.owners.iter().map(|owner| IndexKey::owner(&owner.uid)));
+    all.extend(header.owners.iter().map(|owner| SecondaryIndexKey::owner(&owner.uid)));
     if !header.node.is_empty() {
-        all.push(IndexKey::node(&header.node));
+        all.push(SecondaryIndexKey::node(&header.node));
     }
     let (group, resource, namespace) = (&key.group, &key.resource, &key.namespace);
-    all.extend(header.labels.iter().map(|label| IndexKey::label(group, resource, namespace, label)));
-    all.extend(header.fields.get(SELECTOR).map(|pair| IndexKey::selector(group, resource, namespace, pair)));
+    all.extend(header.labels.iter().map(|label| SecondaryIndexKey::label(group, resource, namespace, label)));
+    all.extend(header.fields.get(SELECTOR).map(|pair| SecondaryIndexKey::selector(group, resource, namespace, pair)));
     all
 }
 
@@ -203,8 +203,8 @@ fn allocations(header: Option<&RecordHeader>) -> impl Iterator<Item = &str> + Cl
 
 /// Updates a unique index, in which each entry maps to exactly one object.
 fn update_unique_index<'a>(
-    index: &mut OrdMap<Arc<str>, SharedKey>,
-    key: &SharedKey,
+    index: &mut OrdMap<Arc<str>, RefCountedObjectKey>,
+    key: &RefCountedObjectKey,
     old: impl Iterator<Item = &'a str> + Clone,
     new: impl Iterator<Item = &'a str> + Clone,
 ) {

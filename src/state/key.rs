@@ -77,9 +77,9 @@ fn sort_prefix(key: &Key) -> KeySortPrefix {
 /// A reference-counted object key with an inline sort prefix. Comparing the prefix first avoids reading four separate
 /// strings, and cache misses dominate lookups in a large map.
 #[derive(Clone, Debug)]
-pub(crate) struct SharedKey(Arc<(KeySortPrefix, Key)>);
+pub(crate) struct RefCountedObjectKey(Arc<(KeySortPrefix, Key)>);
 
-impl SharedKey {
+impl RefCountedObjectKey {
     /// Wraps an object key and computes its sort prefix.
     pub fn new(key: Key) -> Self {
         Self(Arc::new((sort_prefix(&key), key)))
@@ -91,7 +91,7 @@ impl SharedKey {
     }
 }
 
-impl Deref for SharedKey {
+impl Deref for RefCountedObjectKey {
     type Target = Key;
 
     fn deref(&self) -> &Key {
@@ -99,45 +99,45 @@ impl Deref for SharedKey {
     }
 }
 
-impl PartialEq for SharedKey {
+impl PartialEq for RefCountedObjectKey {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for SharedKey {}
+impl Eq for RefCountedObjectKey {}
 
-impl PartialOrd for SharedKey {
+impl PartialOrd for RefCountedObjectKey {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for SharedKey {
+impl Ord for RefCountedObjectKey {
     fn cmp(&self, other: &Self) -> Ordering {
         let ((head, key), (other_head, other_key)) = (&*self.0, &*other.0);
         head.cmp(other_head).then_with(|| key.cmp(other_key))
     }
 }
 
-/// A borrowed object key with its sort prefix, for lookups in maps of `SharedKey`.
-pub(crate) struct LookupKey<'a>(KeySortPrefix, &'a Key);
+/// A borrowed object key with its sort prefix, for lookups in maps of `RefCountedObjectKey`.
+pub(crate) struct BorrowedObjectKey<'a>(KeySortPrefix, &'a Key);
 
-impl<'a> LookupKey<'a> {
+impl<'a> BorrowedObjectKey<'a> {
     /// Borrows an object key and computes its sort prefix.
     pub fn new(key: &'a Key) -> Self {
         Self(sort_prefix(key), key)
     }
 }
 
-impl Equivalent<SharedKey> for LookupKey<'_> {
-    fn equivalent(&self, key: &SharedKey) -> bool {
+impl Equivalent<RefCountedObjectKey> for BorrowedObjectKey<'_> {
+    fn equivalent(&self, key: &RefCountedObjectKey) -> bool {
         self.compare(key).is_eq()
     }
 }
 
-impl Comparable<SharedKey> for LookupKey<'_> {
-    fn compare(&self, key: &SharedKey) -> Ordering {
+impl Comparable<RefCountedObjectKey> for BorrowedObjectKey<'_> {
+    fn compare(&self, key: &RefCountedObjectKey) -> Ordering {
         self.0.cmp(&key.0.0).then_with(|| self.1.cmp(&key.0.1))
     }
 }
@@ -154,8 +154,8 @@ mod tests {
             let [a, b, c, d, e, f, g, h] = parts;
             let (left, right) = (Key::new(a, b, c, d), Key::new(e, f, g, h));
             let expected = left.cmp(&right);
-            prop_assert_eq!(SharedKey::new(left.clone()).cmp(&SharedKey::new(right.clone())), expected);
-            prop_assert_eq!(LookupKey::new(&left).compare(&SharedKey::new(right)), expected);
+            prop_assert_eq!(RefCountedObjectKey::new(left.clone()).cmp(&RefCountedObjectKey::new(right.clone())), expected);
+            prop_assert_eq!(BorrowedObjectKey::new(&left).compare(&RefCountedObjectKey::new(right)), expected);
         }
     }
 }

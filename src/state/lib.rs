@@ -34,15 +34,15 @@ mod tests;
 pub use codec::export::EPOCH_REVISION_BUMP;
 pub use codec::restore::{CorruptStateError, StateRestorer};
 pub use command::{
-    ApplyError, Command, CommandOp, CommandOutcome, CompactOp, Precondition, PreconditionKind, ProposalId, PutOp,
-    RaiseVersionOp, SetQuotaOp, op,
+    ApplyError, Command, CommandOp, CompactHistoryOp, Precondition, PreconditionKind, ProposalId, PutOp,
+    RaiseStateVersionOp, SetStoreSizeQuotaOp, StateCommandOutcome, op,
 };
 pub use event::{ChangeEvent, ChangeEventKind, WatchTopic};
 pub use key::Key;
 pub use namespace_quota::{ExceededQuotaLimit, QuotaExceeded, QuotaLimit, QuotaLimits};
-pub use outcomes::{MAX_OUTCOMES, RecordedOutcome};
-pub use record::{Record, RecordHeader, RecordOwner};
-pub use store::{AppliedCommand, CompactedError, RaftEntryId, State};
+pub use outcomes::{MAX_OUTCOMES, RecordedProposalOutcome};
+pub use record::{Record, RecordHeader, StoredOwnerReference};
+pub use store::{AppliedCommandEffects, CompactedError, RaftEntryId, State};
 pub use string_map::CompactStringMap;
 
 /// The store-wide change counter. An object's `resourceVersion` is a revision in decimal form.

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use equivalent::{Comparable, Equivalent};
 use imbl::OrdMap;
 
-use crate::key::SharedKey;
+use crate::key::RefCountedObjectKey;
 use crate::{ApplyError, Key, RecordHeader, State};
 
 /// Prefix of the header fields that hold an object's quota usage. The resource name follows it.
@@ -52,12 +52,12 @@ pub struct QuotaLimit {
 pub struct QuotaLimits {
     /// The quota's limits, sorted by name.
     pub limits: Vec<QuotaLimit>,
-    scope: Vec<ScopeTagMatcher>,
+    scope: Vec<QuotaScopeTagMatcher>,
 }
 
 /// A quota scope requirement: an object must have one of the tags or, if negated, none of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct ScopeTagMatcher {
+struct QuotaScopeTagMatcher {
     negated: bool,
     tags: Vec<String>,
 }
@@ -75,7 +75,7 @@ impl QuotaLimits {
             })
             .collect();
         let scope =
-            header.fields.get(SCOPE_FIELD).unwrap_or("").split_whitespace().map(ScopeTagMatcher::parse).collect();
+            header.fields.get(SCOPE_FIELD).unwrap_or("").split_whitespace().map(QuotaScopeTagMatcher::parse).collect();
         (!all.is_empty()).then_some(Self { limits: all, scope })
     }
 
@@ -85,7 +85,7 @@ impl QuotaLimits {
     }
 }
 
-impl ScopeTagMatcher {
+impl QuotaScopeTagMatcher {
     fn parse(text: &str) -> Self {
         let words = text.strip_prefix('!');
         Self { negated: words.is_some(), tags: words.unwrap_or(text).split('|').map(str::to_owned).collect() }
@@ -150,7 +150,7 @@ impl Comparable<QuotaUsageKey> for QuotaUsageKeyRef<'_> {
 /// Total quota usage per namespace, resource and scope tags. Entries with zero usage are removed.
 pub(crate) type QuotaUsageTotals = OrdMap<QuotaUsageKey, u128>;
 /// The quota objects of each namespace with their limits, in key order.
-pub(crate) type QuotasByNamespace = OrdMap<Arc<str>, Arc<Vec<(SharedKey, QuotaLimits)>>>;
+pub(crate) type QuotasByNamespace = OrdMap<Arc<str>, Arc<Vec<(RefCountedObjectKey, QuotaLimits)>>>;
 
 /// Iterates over the quota usage in a record header, which does not include the object count.
 pub fn usage(header: &RecordHeader) -> impl Iterator<Item = (&str, u64)> + Clone {
@@ -243,7 +243,7 @@ impl State {
     /// Updates usage totals and quota limits when one version of a namespaced object replaces another.
     pub(crate) fn update_quota_accounting(
         &mut self,
-        key: &SharedKey,
+        key: &RefCountedObjectKey,
         old: Option<&RecordHeader>,
         new: Option<&RecordHeader>,
     ) {
@@ -293,7 +293,7 @@ impl State {
         }
     }
 
-    fn set_quota_limits(&mut self, key: &SharedKey, limits: Option<QuotaLimits>) {
+    fn set_quota_limits(&mut self, key: &RefCountedObjectKey, limits: Option<QuotaLimits>) {
         let namespace = key.namespace.as_str();
         let mut all: Vec<_> = self.quotas.get(namespace).map_or_else(Vec::new, |all| all.to_vec());
         all.retain(|(other, _)| other != key);

@@ -7,14 +7,14 @@ use std::sync::{Arc, OnceLock};
 use imbl::OrdMap;
 use siphasher::sip::SipHasher13;
 
-use crate::{CommandOutcome, ProposalId, State};
+use crate::{ProposalId, State, StateCommandOutcome};
 
 /// Maximum number of proposal outcomes that the state retains for deduplication.
 pub const MAX_OUTCOMES: usize = 65_536;
 
 /// An entry that was added to the table of proposal outcomes, and the entry it evicted.
 #[derive(Clone, Debug, PartialEq)]
-pub struct RecordedOutcome {
+pub struct RecordedProposalOutcome {
     /// Sequence number of the new entry in the outcome table. Numbers are consecutive.
     pub number: u64,
     /// ID of the proposal whose outcome was recorded.
@@ -24,7 +24,7 @@ pub struct RecordedOutcome {
 }
 
 /// Proposal outcomes in the order they were applied, keyed by an increasing sequence number.
-pub(crate) type OutcomeTable = OrdMap<u64, (ProposalId, Arc<CommandOutcome>)>;
+pub(crate) type OutcomeTable = OrdMap<u64, (ProposalId, Arc<StateCommandOutcome>)>;
 
 /// A lazily built index from proposal ID to sequence number in the outcome table.
 ///
@@ -32,25 +32,25 @@ pub(crate) type OutcomeTable = OrdMap<u64, (ProposalId, Arc<CommandOutcome>)>;
 /// never do. A hash map is used because IDs are random, so a persistent or ordered map would cost a path copy or cache
 /// misses per ID.
 #[derive(Debug, Default)]
-pub(crate) struct LazyProposalIndex(OnceLock<OutcomeNumberByProposal>);
+pub(crate) struct LazyProposalOutcomeIndex(OnceLock<OutcomeNumberByProposal>);
 
 /// Map from proposal ID to outcome sequence number. A fixed hash key is safe, because only masters choose the IDs.
 #[expect(clippy::disallowed_types, reason = "used only for lookups, so nothing depends on its order")]
 type OutcomeNumberByProposal = std::collections::HashMap<ProposalId, u64, BuildHasherDefault<SipHasher13>>;
 
-impl Clone for LazyProposalIndex {
+impl Clone for LazyProposalOutcomeIndex {
     fn clone(&self) -> Self {
         Self::default()
     }
 }
 
-impl PartialEq for LazyProposalIndex {
+impl PartialEq for LazyProposalOutcomeIndex {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl LazyProposalIndex {
+impl LazyProposalOutcomeIndex {
     fn get_or_build(&self, outcomes: &OutcomeTable) -> &OutcomeNumberByProposal {
         self.0.get_or_init(|| outcomes.iter().map(|(number, (proposal, _))| (*proposal, *number)).collect())
     }
@@ -63,12 +63,16 @@ impl LazyProposalIndex {
 
 impl State {
     /// Returns the outcome of a proposal if it was applied recently enough to be still retained.
-    pub fn outcome_of(&self, proposal: ProposalId) -> Option<&CommandOutcome> {
+    pub fn outcome_of(&self, proposal: ProposalId) -> Option<&StateCommandOutcome> {
         let number = self.proposal_index.get_or_build(&self.outcomes).get(&proposal)?;
         self.outcomes.get(number).map(|(_, outcome)| outcome.as_ref())
     }
 
-    pub(crate) fn record_outcome(&mut self, proposal: ProposalId, outcome: &CommandOutcome) -> RecordedOutcome {
+    pub(crate) fn record_outcome(
+        &mut self,
+        proposal: ProposalId,
+        outcome: &StateCommandOutcome,
+    ) -> RecordedProposalOutcome {
         let number = self.proposals_next;
         self.proposals_next += 1;
         self.insert_outcome(number, proposal, outcome.clone());
@@ -76,11 +80,11 @@ impl State {
         if let Some((oldest, _)) = evicted.and_then(|oldest| self.outcomes.remove(&oldest)) {
             self.proposal_index.get_or_build_mut(&self.outcomes).remove(&oldest);
         }
-        RecordedOutcome { number, proposal, evicted }
+        RecordedProposalOutcome { number, proposal, evicted }
     }
 
     /// Inserts an outcome into the table. Returns false if the proposal already had one.
-    pub(crate) fn insert_outcome(&mut self, number: u64, proposal: ProposalId, outcome: CommandOutcome) -> bool {
+    pub(crate) fn insert_outcome(&mut self, number: u64, proposal: ProposalId, outcome: StateCommandOutcome) -> bool {
         let new = self.proposal_index.get_or_build_mut(&self.outcomes).insert(proposal, number).is_none();
         self.outcomes.insert(number, (proposal, Arc::new(outcome)));
         new

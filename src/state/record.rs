@@ -10,7 +10,7 @@ use crate::{CompactStringMap, Revision};
 
 /// One entry of `metadata.ownerReferences`, reduced to the fields that controllers and the garbage collector need.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct RecordOwner {
+pub struct StoredOwnerReference {
     /// UID of the owner object.
     #[prost(string, tag = "1")]
     pub uid: String,
@@ -31,7 +31,7 @@ pub struct RecordHeader {
     /// The object's `metadata.labels`.
     pub labels: CompactStringMap,
     /// The object's `metadata.ownerReferences`, in reduced form.
-    pub owners: Vec<RecordOwner>,
+    pub owners: Vec<StoredOwnerReference>,
     /// Values extracted from the body for field selectors and controllers, keyed by names such as `status.phase` or
     /// `spec.nodeName`.
     pub fields: CompactStringMap,
@@ -51,7 +51,7 @@ pub struct RecordHeader {
 }
 
 /// Protobuf encoding of a record header. Fields 2 and 4 are `map<string, string>`, and field 3 is a repeated
-/// [`RecordOwner`].
+/// [`StoredOwnerReference`].
 impl prost::Message for RecordHeader {
     fn encode_raw(&self, out: &mut impl BufMut) {
         encode_text(1, &self.uid, out);

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 
-use crate::index::{IndexKey, SecondaryIndex, keys};
-use crate::key::{LookupKey, SharedKey};
+use crate::index::{SecondaryIndex, SecondaryIndexKey, keys};
+use crate::key::{BorrowedObjectKey, RefCountedObjectKey};
 use crate::namespace_quota::{QuotaUsageTotals, QuotasByNamespace};
-use crate::outcomes::{LazyProposalIndex, OutcomeTable};
+use crate::outcomes::{LazyProposalOutcomeIndex, OutcomeTable};
 use crate::{
-    ChangeEvent, CommandOutcome, CompactStringMap, Key, Record, RecordedOutcome, Revision, WatchTopic, visits,
+    ChangeEvent, CompactStringMap, Key, Record, RecordedProposalOutcome, Revision, StateCommandOutcome, WatchTopic,
+    visits,
 };
 
 /// The term and index that identify an entry in the Raft log.
@@ -35,28 +36,28 @@ pub struct CompactedError {
 
 /// The effects of applying one command. [`crate::codec::rows`] converts them into storage writes.
 #[derive(Clone, Debug, PartialEq)]
-pub struct AppliedCommand {
+pub struct AppliedCommandEffects {
     /// Result to return to the proposer.
-    pub outcome: CommandOutcome,
+    pub outcome: StateCommandOutcome,
     /// Change events that the command produced, in revision order.
     pub events: Vec<Arc<ChangeEvent>>,
     /// Events that a compaction in the command dropped from history.
     pub compacted_events: Vec<Arc<ChangeEvent>>,
     /// The entry added to the outcome table. `None` if the command has no proposal ID or is a duplicate of an earlier
     /// proposal.
-    pub recorded_outcome: Option<RecordedOutcome>,
+    pub recorded_outcome: Option<RecordedProposalOutcome>,
 }
 
 /// The complete cluster state at one revision. Cloning takes O(1): a writer changes its own copy and publishes a clone.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
-    pub(crate) objects: OrdMap<SharedKey, Arc<Record>>,
+    pub(crate) objects: OrdMap<RefCountedObjectKey, Arc<Record>>,
     /// All change events after `compacted`, without gaps.
     pub(crate) events: OrdMap<Revision, Arc<ChangeEvent>>,
     /// Index of the change history by watch topic.
     pub(crate) topics: OrdSet<(WatchTopic, Revision)>,
     pub(crate) index: SecondaryIndex,
-    pub(crate) allocations: OrdMap<Arc<str>, SharedKey>,
+    pub(crate) allocations: OrdMap<Arc<str>, RefCountedObjectKey>,
     /// Number of objects in each non-empty namespace.
     pub(crate) namespace_object_counts: OrdMap<Arc<str>, u64>,
     /// Total object size in each non-empty namespace, in bytes. Derived from the objects and never stored.
@@ -64,7 +65,7 @@ pub struct State {
     pub(crate) quota_usage: QuotaUsageTotals,
     pub(crate) quotas: QuotasByNamespace,
     pub(crate) outcomes: OutcomeTable,
-    pub(crate) proposal_index: LazyProposalIndex,
+    pub(crate) proposal_index: LazyProposalOutcomeIndex,
     pub(crate) proposals_next: u64,
     pub(crate) revision: Revision,
     pub(crate) compacted: Revision,
@@ -90,7 +91,7 @@ impl Default for State {
             quota_usage: QuotaUsageTotals::new(),
             quotas: QuotasByNamespace::new(),
             outcomes: OrdMap::new(),
-            proposal_index: LazyProposalIndex::default(),
+            proposal_index: LazyProposalOutcomeIndex::default(),
             proposals_next: 0,
             revision: 0,
             compacted: 0,
@@ -166,9 +167,9 @@ impl State {
     }
 
     /// Returns an object's record together with the shared key under which the maps hold it.
-    pub(crate) fn get_entry(&self, key: &Key) -> Option<(&SharedKey, &Arc<Record>)> {
+    pub(crate) fn get_entry(&self, key: &Key) -> Option<(&RefCountedObjectKey, &Arc<Record>)> {
         visits::increment();
-        self.objects.get_key_value(&LookupKey::new(key))
+        self.objects.get_key_value(&BorrowedObjectKey::new(key))
     }
 
     /// Iterates over all objects in key order.
@@ -197,8 +198,8 @@ impl State {
         let want = Key::new(group, resource, namespace.unwrap_or(""), "");
         let one = namespace.is_some();
         let start = match after {
-            Some(after) => Bound::Excluded(LookupKey::new(after)),
-            None => Bound::Included(LookupKey::new(&want)),
+            Some(after) => Bound::Excluded(BorrowedObjectKey::new(after)),
+            None => Bound::Included(BorrowedObjectKey::new(&want)),
         };
         let from = self.objects.range((start, Bound::Unbounded)).inspect(|_| visits::increment());
         from.map(|(key, record)| (&**key, record)).take_while(move |(key, _)| {
@@ -208,7 +209,7 @@ impl State {
 
     /// Returns the key of the object with this UID.
     pub fn by_uid(&self, uid: &str) -> Option<&Key> {
-        self.lookup_index(IndexKey::uid(uid)).find(|(_, record)| record.header.uid == uid).map(|(key, _)| key)
+        self.lookup_index(SecondaryIndexKey::uid(uid)).find(|(_, record)| record.header.uid == uid).map(|(key, _)| key)
     }
 
     /// Iterates over the keys of the objects that have an owner with this UID, in key order.
@@ -218,13 +219,13 @@ impl State {
 
     /// Iterates over the keys and records of the objects that have an owner with this UID, in key order.
     pub fn dependents<'a>(&'a self, uid: &'a str) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
-        self.lookup_index(IndexKey::owner(uid))
+        self.lookup_index(SecondaryIndexKey::owner(uid))
             .filter(move |(_, record)| record.header.owners.iter().any(|owner| owner.uid == uid))
     }
 
     /// Iterates over the keys of the pods bound to this node, in key order.
     pub fn on_node<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Key> {
-        self.lookup_index(IndexKey::node(node))
+        self.lookup_index(SecondaryIndexKey::node(node))
             .filter(move |(_, record)| record.header.node == node)
             .map(|(key, _)| key)
     }
@@ -238,7 +239,8 @@ impl State {
         namespace: &'a str,
         labels: &[(&str, &str)],
     ) -> Vec<(&'a Key, &'a Arc<Record>)> {
-        let of_label = |label: &(&str, &str)| keys(&self.index, IndexKey::label(group, resource, namespace, *label));
+        let of_label =
+            |label: &(&str, &str)| keys(&self.index, SecondaryIndexKey::label(group, resource, namespace, *label));
         let mut sets: Vec<_> = labels.iter().map(|label| (of_label(label), Vec::new())).collect();
         // Advance all index scans in lockstep and stop when the shortest one ends.
         let rarest = 'shortest: {
@@ -272,7 +274,7 @@ impl State {
     ) -> Vec<(&Key, &Arc<Record>)> {
         let pairs = labels.iter().map(|(name, value)| format!("{name}={value}")).chain([String::new()]);
         let mut found: Vec<_> = pairs
-            .flat_map(|pair| self.lookup_index(IndexKey::selector(group, resource, namespace, &pair)))
+            .flat_map(|pair| self.lookup_index(SecondaryIndexKey::selector(group, resource, namespace, &pair)))
             .filter(|(key, _)| key.group == group && key.resource == resource && key.namespace == namespace)
             .collect();
         found.sort_unstable_by_key(|(key, _)| *key);
@@ -280,7 +282,7 @@ impl State {
         found
     }
 
-    fn lookup_index(&self, entry: IndexKey) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
+    fn lookup_index(&self, entry: SecondaryIndexKey) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
         keys(&self.index, entry).filter_map(|key| Some((key, self.get(key)?)))
     }
 

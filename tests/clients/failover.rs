@@ -6,14 +6,14 @@ use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube_runtime::watcher;
 use serde_json::{Value, json};
 
-use crate::program::{BackgroundClient, CapturedLines};
+use crate::program::{BackgroundClientProcess, CapturedProcessOutput};
 use crate::support::{LocalTestCluster, eventually_async};
-use crate::tools::InstalledClients;
+use crate::tools::InstalledTestClientPrograms;
 
 const NAMESPACE: &str = "default";
 
 /// Runs the kube crate's watcher and records one line for each event.
-async fn informer(maps: Api<ConfigMap>, output: CapturedLines) {
+async fn informer(maps: Api<ConfigMap>, output: CapturedProcessOutput) {
     let line = |kind: &str, map: &ConfigMap| {
         let value = map.data.as_ref().and_then(|data| data.get("k")).cloned().unwrap_or_default();
         format!("{kind} {} {value}", map.metadata.name.as_deref().unwrap_or_default())
@@ -32,25 +32,26 @@ async fn informer(maps: Api<ConfigMap>, output: CapturedLines) {
 }
 
 /// Kills and restarts each master once, starting with the leader, while objects are created, updated and deleted.
-pub async fn informers_miss_no_event(local: &LocalTestCluster, tools: &InstalledClients) {
+pub async fn informers_miss_no_event(local: &LocalTestCluster, tools: &InstalledTestClientPrograms) {
     let maps: Api<ConfigMap> = Api::namespaced(local.client("local").await, NAMESPACE);
-    let output: [CapturedLines; 3] = Default::default();
-    let start = |(script, output): (&&str, &CapturedLines)| {
-        BackgroundClient::start(tools.command(local, script).arg(NAMESPACE), output)
+    let output: [CapturedProcessOutput; 3] = Default::default();
+    let start = |(script, output): (&&str, &CapturedProcessOutput)| {
+        BackgroundClientProcess::start(tools.command(local, script).arg(NAMESPACE), output)
     };
-    let programs: Vec<BackgroundClient> = ["informer.py", "informer.js"].iter().zip(&output).map(start).collect();
+    let programs: Vec<BackgroundClientProcess> =
+        ["informer.py", "informer.js"].iter().zip(&output).map(start).collect();
     let watching = tokio::spawn(informer(maps.clone(), output[2].clone()));
     // An informer that reports this object has started its watch.
     eventually_async("all informers watch", async || {
         change(&maps, "first", &["0"]).await;
-        let watches = |output: &CapturedLines| output.lines().iter().any(|line| line.contains("first"));
+        let watches = |output: &CapturedProcessOutput| output.lines().iter().any(|line| line.contains("first"));
         if output.iter().all(watches) { Ok(()) } else { Err("some have reported nothing yet") }
     })
     .await;
     let seen = output.each_ref().map(|output| output.lines().len());
 
     // kubectl waits like Kubernetes' own controllers, with a watch that starts with the existing objects.
-    let rollout = CapturedLines::default();
+    let rollout = CapturedProcessOutput::default();
     local.kubectl(&["create", "deployment", "late", "--image=hactl.local/sample:1"]);
     let waits = |far: Value| {
         let spec = json!({"spec": {"template": {"spec": {"nodeSelector": {"far": far}}}}});
@@ -59,7 +60,7 @@ pub async fn informers_miss_no_event(local: &LocalTestCluster, tools: &Installed
     waits(json!("away"));
     let mut kubectl = std::process::Command::new(tools.program("kubectl"));
     kubectl.args(["rollout", "status", "deployment/late"]).env("KUBECONFIG", local.kubeconfig());
-    let waiting = BackgroundClient::start(&mut kubectl, &rollout);
+    let waiting = BackgroundClientProcess::start(&mut kubectl, &rollout);
     rollout.wait_for_line("Waiting for deployment");
 
     let leader = local.leader();

@@ -9,9 +9,9 @@ mod program;
 mod support;
 mod tools;
 
-use crate::program::{BackgroundClient, CapturedLines};
+use crate::program::{BackgroundClientProcess, CapturedProcessOutput};
 use crate::support::{LocalTestCluster, text};
-use crate::tools::InstalledClients;
+use crate::tools::InstalledTestClientPrograms;
 
 /// A pod with a shell, which logs one line each second.
 const POD: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"tools"},"spec":{
@@ -21,8 +21,8 @@ const POD: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"tools"}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn third_party_clients_work_unmodified() {
-    let _image = support::tools::ToolsImage::load();
-    let tools = std::thread::spawn(InstalledClients::install);
+    let _image = support::tools::TestToolsImage::load();
+    let tools = std::thread::spawn(InstalledTestClientPrograms::install);
     let local = LocalTestCluster::up_with_long_grace(3, 1);
     let tools = tools.join().expect("the clients are installed");
     let manifest = local.dir().join("pod.json");
@@ -39,16 +39,16 @@ async fn third_party_clients_work_unmodified() {
 }
 
 /// Runs a client script that makes its own assertions, and expects it to succeed.
-fn run_script(local: &LocalTestCluster, tools: &InstalledClients, name: &str) {
+fn run_script(local: &LocalTestCluster, tools: &InstalledTestClientPrograms, name: &str) {
     let output = tools.command(local, name).output().expect("run it");
     assert!(output.status.success(), "{name}: {}{}", text(&output.stdout), text(&output.stderr));
 }
 
 /// Checks that the Python client's leader election hands its Lease to a second candidate.
-fn leader_election_fails_over(local: &LocalTestCluster, tools: &InstalledClients) {
-    let output: [CapturedLines; 2] = Default::default();
-    let start = |name: &str, output: &CapturedLines| {
-        BackgroundClient::start(tools.command(local, "election.py").arg(name), output)
+fn leader_election_fails_over(local: &LocalTestCluster, tools: &InstalledTestClientPrograms) {
+    let output: [CapturedProcessOutput; 2] = Default::default();
+    let start = |name: &str, output: &CapturedProcessOutput| {
+        BackgroundClientProcess::start(tools.command(local, "election.py").arg(name), output)
     };
     let first = start("first", &output[0]);
     output[0].wait_for_line("leads");

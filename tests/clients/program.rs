@@ -8,9 +8,9 @@ use crate::support::eventually;
 
 /// The lines that a background client has printed so far. Clones share them.
 #[derive(Clone, Default)]
-pub struct CapturedLines(Arc<Mutex<Vec<String>>>);
+pub struct CapturedProcessOutput(Arc<Mutex<Vec<String>>>);
 
-impl CapturedLines {
+impl CapturedProcessOutput {
     pub fn add(&self, line: String) {
         self.0.lock().expect("no panic").push(line);
     }
@@ -31,10 +31,10 @@ impl CapturedLines {
 }
 
 /// A client process that runs in the background and is killed on drop.
-pub struct BackgroundClient(Child);
+pub struct BackgroundClientProcess(Child);
 
-impl BackgroundClient {
-    pub fn start(command: &mut Command, output: &CapturedLines) -> Self {
+impl BackgroundClientProcess {
+    pub fn start(command: &mut Command, output: &CapturedProcessOutput) -> Self {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run it");
         let (lines, output) = (BufReader::new(child.stdout.take().expect("stdout")).lines(), output.clone());
         std::thread::spawn(move || lines.map_while(Result::ok).for_each(|line| output.add(line)));
@@ -42,7 +42,7 @@ impl BackgroundClient {
     }
 }
 
-impl Drop for BackgroundClient {
+impl Drop for BackgroundClientProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

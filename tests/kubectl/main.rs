@@ -17,9 +17,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::support::tools::ToolsImage;
+use crate::support::tools::TestToolsImage;
 use crate::support::{LocalTestCluster, kubectls, run, text};
-use crate::transcript::{CommandRecording, TranscriptCase};
+use crate::transcript::{KubectlCommandRecording, KubectlTranscriptCase};
 
 const RELEASES: &[&str] = &["1.29", "1.31", "1.33"];
 const COMMAND_TIMEOUT: &str = "300s";
@@ -30,14 +30,14 @@ cat $HOME/last
 ";
 
 /// One kubectl version, with its own home directory and node.
-struct KubectlRelease<'a> {
+struct KubectlVersionUnderTest<'a> {
     name: &'a str,
     home: PathBuf,
     node: String,
     kubeconfig: PathBuf,
 }
 
-impl<'a> KubectlRelease<'a> {
+impl<'a> KubectlVersionUnderTest<'a> {
     fn new(local: &LocalTestCluster, name: &'a str, program: &Path, node: String) -> Self {
         let home = local.dir().join(format!("kubectl-{name}"));
         let bin = home.join("bin");
@@ -70,7 +70,7 @@ impl<'a> KubectlRelease<'a> {
         (text(&output.stdout), output.status.code().unwrap_or(-1))
     }
 
-    fn run(&mut self, transcript: &str, cases: &[TranscriptCase]) -> Vec<CommandRecording> {
+    fn run(&mut self, transcript: &str, cases: &[KubectlTranscriptCase]) -> Vec<KubectlCommandRecording> {
         let namespace = format!("{transcript}-{}", self.name.replace('.', ""));
         let kubeconfig = self.home.join(transcript);
         std::fs::copy(&self.kubeconfig, &kubeconfig).expect("copied");
@@ -81,12 +81,12 @@ impl<'a> KubectlRelease<'a> {
         ));
         assert_eq!(code, 0, "{printed_text}");
         let replacements = [(namespace.clone(), "NS"), (self.home.display().to_string(), "HOME")];
-        let seen = cases.iter().filter_map(TranscriptCase::command).map(|command| {
+        let seen = cases.iter().filter_map(KubectlTranscriptCase::command).map(|command| {
             let (printed, code) = self.shell(&format!("NS={namespace}\n{command}"));
             let (printed, requests) = normalize::requests(&printed);
             let mut output = normalize::lines(&printed, &replacements);
             output.extend((code != 0).then(|| format!("exit {code}")));
-            CommandRecording {
+            KubectlCommandRecording {
                 requests: requests
                     .iter()
                     .map(|request| normalize::replace_variable_parts(request, &replacements))
@@ -145,19 +145,19 @@ fn difference(dir: &Path, recorded: &Path, now: &str) -> String {
 
 #[test]
 fn requests_and_output_match_the_recorded_transcripts() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let programs = programs();
     let local = LocalTestCluster::up_with_long_grace(1, programs.len());
     let files = transcripts();
-    let mut parsed: BTreeMap<&str, Vec<TranscriptCase>> = BTreeMap::new();
+    let mut parsed: BTreeMap<&str, Vec<KubectlTranscriptCase>> = BTreeMap::new();
     for (name, file) in &files {
         parsed.insert(name, transcript::parse(&std::fs::read_to_string(file).expect("a transcript"), RELEASES));
     }
-    let seen: Vec<(&str, Vec<Vec<CommandRecording>>)> = std::thread::scope(|scope| {
+    let seen: Vec<(&str, Vec<Vec<KubectlCommandRecording>>)> = std::thread::scope(|scope| {
         let (local, parsed) = (&local, &parsed);
         let start = |(at, (name, program)): (usize, (&'static str, PathBuf))| {
             scope.spawn(move || {
-                let mut release = KubectlRelease::new(local, name, &program, format!("node-{}", at + 1));
+                let mut release = KubectlVersionUnderTest::new(local, name, &program, format!("node-{}", at + 1));
                 (name, parsed.iter().map(|(name, cases)| release.run(name, cases)).collect())
             })
         };

@@ -18,23 +18,23 @@ use std::collections::BTreeMap;
 
 /// The API requests and the output of one command in a transcript.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CommandRecording {
+pub struct KubectlCommandRecording {
     pub requests: Vec<String>,
     /// The printed lines, followed by `exit N` if the command failed.
     pub output: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct TranscriptCase {
+pub struct KubectlTranscriptCase {
     /// The comments and empty lines above the command.
     above: Vec<String>,
     /// The lines of the command; empty for comments after the last command.
     lines: Vec<String>,
     /// The command's requests and output, by kubectl version.
-    pub recordings: BTreeMap<String, CommandRecording>,
+    pub recordings: BTreeMap<String, KubectlCommandRecording>,
 }
 
-impl TranscriptCase {
+impl KubectlTranscriptCase {
     /// Returns the command as a shell script, if this case has one.
     pub fn command(&self) -> Option<String> {
         (!self.lines.is_empty()).then(|| self.lines.join("\n"))
@@ -52,8 +52,8 @@ impl TranscriptCase {
 ///
 /// # Panics
 /// If a line has none of the known forms.
-pub fn parse(text: &str, releases: &[&str]) -> Vec<TranscriptCase> {
-    let mut cases = vec![TranscriptCase::default()];
+pub fn parse(text: &str, releases: &[&str]) -> Vec<KubectlTranscriptCase> {
+    let mut cases = vec![KubectlTranscriptCase::default()];
     // The versions to which the next lines apply, and whether the previous line was a request.
     let (mut about, mut asking) = (releases.to_vec(), false);
     // Empty lines belong to what follows them, unless that is another command.
@@ -86,7 +86,7 @@ pub fn parse(text: &str, releases: &[&str]) -> Vec<TranscriptCase> {
             let command = line.strip_prefix("$ ");
             assert!(command.is_some() || line.starts_with('#'), "neither a remark nor a command: {line}");
             if !case.lines.is_empty() {
-                cases.push(TranscriptCase::default());
+                cases.push(KubectlTranscriptCase::default());
             } else if !case.above.is_empty() {
                 case.above.extend(gap);
             }
@@ -101,7 +101,7 @@ pub fn parse(text: &str, releases: &[&str]) -> Vec<TranscriptCase> {
     cases
 }
 
-pub fn render(cases: &[TranscriptCase]) -> String {
+pub fn render(cases: &[KubectlTranscriptCase]) -> String {
     let mut lines: Vec<String> = Vec::new();
     for case in cases {
         if !lines.is_empty() {
@@ -111,7 +111,7 @@ pub fn render(cases: &[TranscriptCase]) -> String {
         lines.extend(
             case.lines.iter().enumerate().map(|(at, line)| format!("{} {line}", if at == 0 { '$' } else { '|' })),
         );
-        let all = |of: fn(&CommandRecording) -> &Vec<String>| -> Vec<(&str, &[String])> {
+        let all = |of: fn(&KubectlCommandRecording) -> &Vec<String>| -> Vec<(&str, &[String])> {
             case.recordings.iter().map(|(release, seen)| (release.as_str(), of(seen).as_slice())).collect()
         };
         merge(&mut lines, all(|seen| &seen.requests), |line| format!("> {line}"));
@@ -172,7 +172,7 @@ fn parsing_and_rendering_round_trips() {
         > GET /c 200\n  NAME\n\n    a\n\n$ kubectl version\n  zero\n\n[1.29]\n  one\n[1.31 1.33]\n\n  two\n[*]\n  three\nexit 1\n";
     let cases = parse(text, &["1.29", "1.31", "1.33"]);
     assert_eq!(render(&cases), text);
-    let commands: Vec<String> = cases.iter().filter_map(TranscriptCase::command).collect();
+    let commands: Vec<String> = cases.iter().filter_map(KubectlTranscriptCase::command).collect();
     assert_eq!(commands, ["kubectl get pods\nmore", "kubectl version"]);
     assert_eq!(cases[0].recordings["1.31"].output, ["NAME", "", "  a"]);
     assert_eq!(cases[1].recordings["1.29"].output, ["zero", "", "one", "three", "exit 1"]);

@@ -4,13 +4,13 @@ use std::io::{Read, Write};
 use std::process::Stdio;
 
 use crate::support::{eventually, text};
-use crate::{ContextKubectl, IMAGE, KillOnDropChild};
+use crate::{IMAGE, KillOnDropChild, KubectlWithContext};
 
 /// Extra arguments for `kubectl debug`, so that it uses the local tools image.
 const IMAGE_ARGS: &[&str] = &["--image", IMAGE, "--image-pull-policy", "IfNotPresent"];
 
 /// Runs all `kubectl debug` scenarios. Every round uses the same pod, so `round` makes the container names unique.
-pub fn check_all(kubectl: &ContextKubectl<'_>, round: usize) {
+pub fn check_all(kubectl: &KubectlWithContext<'_>, round: usize) {
     into_a_pod(kubectl, &format!("debugger-{round}"));
     attached_to_later(kubectl, &format!("later-{round}"));
     on_a_copy(kubectl);
@@ -19,14 +19,14 @@ pub fn check_all(kubectl: &ContextKubectl<'_>, round: usize) {
 
 /// Runs `script` with `kubectl debug` and returns its output. The script first waits for a line of input, because
 /// kubectl does not show output from before it attached.
-fn debug(kubectl: &ContextKubectl<'_>, arguments: &[&str], script: &str) -> String {
+fn debug(kubectl: &KubectlWithContext<'_>, arguments: &[&str], script: &str) -> String {
     let script = format!("read line; {script}");
     send_line(kubectl, &[&["debug"], arguments, IMAGE_ARGS, &["-i", "--", "sh", "-c", &script]].concat(), b"\n")
 }
 
 /// Sends kubectl one line of input and returns its output. The input stays open, because closing it also ends the
 /// attached output.
-fn send_line(kubectl: &ContextKubectl<'_>, arguments: &[&str], line: &[u8]) -> String {
+fn send_line(kubectl: &KubectlWithContext<'_>, arguments: &[&str], line: &[u8]) -> String {
     let mut command = kubectl.command(arguments);
     let mut client =
         KillOnDropChild(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run kubectl"));
@@ -38,7 +38,7 @@ fn send_line(kubectl: &ContextKubectl<'_>, arguments: &[&str], line: &[u8]) -> S
     output
 }
 
-fn into_a_pod(kubectl: &ContextKubectl<'_>, name: &str) {
+fn into_a_pod(kubectl: &KubectlWithContext<'_>, name: &str) {
     // The debug container shares the target's processes and the pod's network.
     let script = "cat /proc/1/cmdline; exec cat /proc/net/tcp";
     let output = debug(kubectl, &["two", "--target=tools", "-c", name], script);
@@ -53,7 +53,7 @@ fn into_a_pod(kubectl: &ContextKubectl<'_>, name: &str) {
     assert!(kubectl.ok(&["describe", "pod", "two"]).contains("Ephemeral Containers:"));
 }
 
-fn attached_to_later(kubectl: &ContextKubectl<'_>, name: &str) {
+fn attached_to_later(kubectl: &KubectlWithContext<'_>, name: &str) {
     let command = ["debug", "two", "-c", name, "--stdin", "--attach=false"];
     let program = ["--", "sh", "-c", "read line; echo said $line"];
     let added = kubectl.output(&[&command, IMAGE_ARGS, &program].concat());
@@ -67,7 +67,7 @@ fn attached_to_later(kubectl: &ContextKubectl<'_>, name: &str) {
     assert!(output.contains("said this"), "{output}");
 }
 
-fn on_a_copy(kubectl: &ContextKubectl<'_>) {
+fn on_a_copy(kubectl: &KubectlWithContext<'_>) {
     // All containers of a copy see each other's processes.
     let script =
         "while ! cat /proc/[0-9]*/cmdline | tr '\\0' ' ' | grep -q 'while :; do sleep'; do sleep 0.1; done; echo seen";
@@ -76,7 +76,7 @@ fn on_a_copy(kubectl: &ContextKubectl<'_>) {
     kubectl.ok(&["delete", "pod", "copy", "--grace-period=1"]);
 }
 
-fn on_a_node(kubectl: &ContextKubectl<'_>) {
+fn on_a_node(kubectl: &KubectlWithContext<'_>) {
     // The debug pod sees the node's files, processes and network.
     let output = debug(kubectl, &["node/node-1"], "cat /host/etc/os-release /proc/1/comm; exec cat /proc/net/dev");
     for path in ["/etc/os-release", "/proc/1/comm"] {

@@ -8,7 +8,7 @@ use kube::api::{Api, AttachParams, AttachedProcess, Portforwarder};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream};
 
 use crate::support::{LocalTestCluster, eventually, eventually_async, text};
-use crate::{ContextKubectl, IMAGE, count_processes};
+use crate::{IMAGE, KubectlWithContext, count_processes};
 
 const EXECS: usize = 50;
 const FORWARDS: usize = 50;
@@ -18,7 +18,7 @@ while(accept(my $c,S)){syswrite($c,"hello");push @all,$c}"#;
 /// The command line of the exec processes, which echo their input.
 const ECHO_COMMAND: &str = "cat -u";
 
-pub async fn check_no_leaks(local: &LocalTestCluster, kubectl: &ContextKubectl<'_>) {
+pub async fn check_no_leaks(local: &LocalTestCluster, kubectl: &KubectlWithContext<'_>) {
     let container = serde_json::json!({"name": "server", "image": IMAGE, "imagePullPolicy": "IfNotPresent",
         "command": ["perl", "-e", SERVER]});
     let pod = serde_json::json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "busy"},
@@ -167,14 +167,14 @@ async fn until_end(from: &mut (impl AsyncRead + Unpin)) {
 }
 
 /// Returns the numbers of streams, tasks, sockets and pipes that the masters and the node hold.
-fn resource_counts(local: &LocalTestCluster, kubectl: &ContextKubectl<'_>) -> BTreeMap<String, usize> {
+fn resource_counts(local: &LocalTestCluster, kubectl: &KubectlWithContext<'_>) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     let metric = |page: &str, name: &str| -> usize {
         let line = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
         line.map_or(0, |value| value as usize)
     };
     for master in local.masters() {
-        let page = ContextKubectl { context: &master, ..*kubectl }.ok(&["get", "--raw", "/metrics"]);
+        let page = KubectlWithContext { context: &master, ..*kubectl }.ok(&["get", "--raw", "/metrics"]);
         counts.insert(format!("streams of {master}"), metric(&page, "hactl_bound_used{setting=\"api-logs\"}"));
         counts.insert(format!("tasks of {master}"), metric(&page, "hactl_tasks"));
         counts.insert(format!("descriptors of {master}"), descriptors(local.dir(), &master));

@@ -11,7 +11,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually, kubectls, run, text};
 
 const POD: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"two","labels":{"app":"two"}},"spec":{
@@ -22,14 +22,14 @@ const POD: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"two","l
 const SERVICE: &str = r#"{"apiVersion":"v1","kind":"Service","metadata":{"name":"two"},
     "spec":{"selector":{"app":"two"},"ports":[{"port":80,"targetPort":8080}]}}"#;
 
-struct ContextKubectl<'a> {
+struct KubectlWithContext<'a> {
     local: &'a LocalTestCluster,
     program: &'a Path,
     /// The kubeconfig context: `local` or a master's name.
     context: &'a str,
 }
 
-impl ContextKubectl<'_> {
+impl KubectlWithContext<'_> {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.program);
         command.args(["--context", self.context]).args(arguments);
@@ -64,23 +64,23 @@ impl ContextKubectl<'_> {
 
 #[test]
 fn exec_logs_and_port_forward_work_through_every_master() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up_with_long_grace(3, 1);
     let programs = kubectls();
-    let first = ContextKubectl { local: &local, program: &programs[0], context: "local" };
+    let first = KubectlWithContext { local: &local, program: &programs[0], context: "local" };
     for manifest in [POD, SERVICE] {
         let made = first.output_with_stdin(&["apply", "-f", "-"], manifest.as_bytes());
         assert!(made.status.success(), "{}", text(&made.stderr));
     }
     first.ok(&["wait", "--for=condition=Ready", "pod/two", "--timeout=180s"]);
     for master in local.masters() {
-        exit_codes(&ContextKubectl { local: &local, program: &programs[0], context: &master });
+        exit_codes(&KubectlWithContext { local: &local, program: &programs[0], context: &master });
     }
     for master in local.masters() {
-        node_endpoints_are_proxied(&ContextKubectl { local: &local, program: &programs[0], context: &master });
+        node_endpoints_are_proxied(&KubectlWithContext { local: &local, program: &programs[0], context: &master });
     }
     for (round, program) in programs.iter().enumerate() {
-        let kubectl = ContextKubectl { local: &local, program, context: "local" };
+        let kubectl = KubectlWithContext { local: &local, program, context: "local" };
         exit_codes(&kubectl);
         stdin_reaches_a_program(&kubectl);
         files_are_copied(&kubectl);
@@ -96,7 +96,7 @@ fn exec_logs_and_port_forward_work_through_every_master() {
     runtime.block_on(leaks::check_no_leaks(&local, &first));
 }
 
-fn node_endpoints_are_proxied(kubectl: &ContextKubectl<'_>) {
+fn node_endpoints_are_proxied(kubectl: &KubectlWithContext<'_>) {
     for (path, want) in [
         ("healthz", "ok"),
         ("metrics", "hactl_kubelet_containers_started_total"),
@@ -111,7 +111,7 @@ fn node_endpoints_are_proxied(kubectl: &ContextKubectl<'_>) {
     }
 }
 
-fn logs_have_all_their_options(kubectl: &ContextKubectl<'_>) {
+fn logs_have_all_their_options(kubectl: &KubectlWithContext<'_>) {
     let script = "echo one; echo two; echo three; read line";
     let container = |name: &str| {
         format!(
@@ -154,7 +154,7 @@ fn logs_have_all_their_options(kubectl: &ContextKubectl<'_>) {
     kubectl.ok(&["delete", "pod", "says"]);
 }
 
-fn exit_codes(kubectl: &ContextKubectl<'_>) {
+fn exit_codes(kubectl: &KubectlWithContext<'_>) {
     let printed = kubectl.output(&["exec", "two", "-c", "tools", "--", "sh", "-c", "echo out; echo err >&2; exit 3"]);
     assert_eq!(text(&printed.stdout), "out\n", "{}", text(&printed.stderr));
     let error = text(&printed.stderr);
@@ -175,13 +175,13 @@ fn bytes() -> Vec<u8> {
     (0..3_000_000_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect()
 }
 
-fn stdin_reaches_a_program(kubectl: &ContextKubectl<'_>) {
+fn stdin_reaches_a_program(kubectl: &KubectlWithContext<'_>) {
     let repeated = kubectl.output_with_stdin(&["exec", "-i", "two", "-c", "tools", "--", "cat"], &bytes());
     assert!(repeated.status.success(), "{}", text(&repeated.stderr));
     assert!(repeated.stdout == bytes(), "{} bytes came back", repeated.stdout.len());
 }
 
-fn files_are_copied(kubectl: &ContextKubectl<'_>) {
+fn files_are_copied(kubectl: &KubectlWithContext<'_>) {
     let (there, back) = (kubectl.local.dir().join("there"), kubectl.local.dir().join("back"));
     std::fs::write(&there, bytes()).expect("written");
     kubectl.ok(&["cp", &there.display().to_string(), "two:/tmp/copy", "-c", "tools"]);
@@ -199,7 +199,7 @@ impl Drop for KillOnDropChild {
     }
 }
 
-fn ports_are_forwarded(kubectl: &ContextKubectl<'_>) {
+fn ports_are_forwarded(kubectl: &KubectlWithContext<'_>) {
     let mut command = kubectl.command(&["port-forward", "service/two", ":80"]);
     let mut forward =
         KillOnDropChild(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run kubectl"));
@@ -219,7 +219,7 @@ fn ports_are_forwarded(kubectl: &ContextKubectl<'_>) {
     drop((forward, printed));
 }
 
-fn requests_are_proxied(kubectl: &ContextKubectl<'_>) {
+fn requests_are_proxied(kubectl: &KubectlWithContext<'_>) {
     for path in ["pods/two/proxy/", "pods/two:8080/proxy/", "services/two/proxy/", "services/two:80/proxy/"] {
         eventually("the proxy answers", || {
             let output = kubectl.output(&["get", "--raw", &format!("/api/v1/namespaces/default/{path}")]);
@@ -229,7 +229,7 @@ fn requests_are_proxied(kubectl: &ContextKubectl<'_>) {
     }
 }
 
-fn exec_process_ends_when_its_client_disconnects(kubectl: &ContextKubectl<'_>) {
+fn exec_process_ends_when_its_client_disconnects(kubectl: &KubectlWithContext<'_>) {
     let id = container(kubectl);
     let sleeps = || count_processes(&id, "sleep 4321");
     let mut command = kubectl.command(&["exec", "two", "-c", "tools", "--", "sh", "-c", "sleep 4321; true"]);
@@ -239,7 +239,7 @@ fn exec_process_ends_when_its_client_disconnects(kubectl: &ContextKubectl<'_>) {
     eventually("it has ended", || if sleeps() == 0 { Ok(()) } else { Err("it runs") });
 }
 
-fn stalled_clients_do_not_block_others(kubectl: &ContextKubectl<'_>) {
+fn stalled_clients_do_not_block_others(kubectl: &KubectlWithContext<'_>) {
     let clients: Vec<KillOnDropChild> = (0..8)
         .map(|_| {
             let mut command = kubectl.command(&["exec", "two", "-c", "tools", "--", "cat", "/dev/zero"]);
@@ -268,7 +268,7 @@ fn stalled_clients_do_not_block_others(kubectl: &ContextKubectl<'_>) {
 }
 
 /// Returns the ID of the container `tools`.
-fn container(kubectl: &ContextKubectl<'_>) -> String {
+fn container(kubectl: &KubectlWithContext<'_>) -> String {
     let path = "jsonpath={.status.containerStatuses[?(@.name==\"tools\")].containerID}";
     kubectl.ok(&["get", "pod", "two", "-o", path]).trim_start_matches("docker://").to_owned()
 }

@@ -64,10 +64,10 @@ fn count(bytes: isize) -> bool {
     in_use <= ABORT_BYTES
 }
 
-struct BudgetAllocator;
+struct MemoryLimitedTestAllocator;
 
 // SAFETY: every call either goes to the system's allocator unchanged or reports failure with a null pointer.
-unsafe impl GlobalAlloc for BudgetAllocator {
+unsafe impl GlobalAlloc for MemoryLimitedTestAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller's guarantees are those that `System` needs.
         if count(layout.size() as isize) { unsafe { System.alloc(layout) } } else { std::ptr::null_mut() }
@@ -89,4 +89,4 @@ unsafe impl GlobalAlloc for BudgetAllocator {
 }
 
 #[global_allocator]
-static ALLOCATOR: BudgetAllocator = BudgetAllocator;
+static ALLOCATOR: MemoryLimitedTestAllocator = MemoryLimitedTestAllocator;

@@ -13,9 +13,9 @@ const PROGRAMS: &[&str] = &["sh", "cat", "grep", "perl", "sleep", "tar", "test",
 static USERS: Mutex<usize> = Mutex::new(0);
 
 /// A guard that keeps the test image loaded in Docker until it is dropped.
-pub struct ToolsImage;
+pub struct TestToolsImage;
 
-impl ToolsImage {
+impl TestToolsImage {
     pub fn load() -> Self {
         let mut users = USERS.lock().unwrap_or_else(PoisonError::into_inner);
         *users += 1;
@@ -35,7 +35,7 @@ impl ToolsImage {
     }
 }
 
-impl Drop for ToolsImage {
+impl Drop for TestToolsImage {
     fn drop(&mut self) {
         let mut users = USERS.lock().unwrap_or_else(PoisonError::into_inner);
         *users -= 1;

@@ -12,12 +12,12 @@ use state::State;
 /// Webhooks for pods. The mutating one writes the user's name into the annotation `seen` of a new pod, and into the
 /// `status.message` of an updated one. The validating one denies a pod that contains the text `forbidden`.
 #[derive(Debug)]
-pub struct PodWebhooks {
+pub struct FakePodAdmissionWebhooks {
     /// Whether each call waits once, like a call over the network.
     pub waits: bool,
 }
 
-impl PodWebhooks {
+impl FakePodAdmissionWebhooks {
     /// Returns default settings with these webhooks.
     pub fn settings(self) -> ControlSettings {
         ControlSettings { webhooks: Some(Arc::new(self)), ..ControlSettings::default() }
@@ -25,7 +25,7 @@ impl PodWebhooks {
 }
 
 #[async_trait::async_trait]
-impl AdmissionWebhooks for PodWebhooks {
+impl AdmissionWebhooks for FakePodAdmissionWebhooks {
     fn matches(&self, kind: &Kind, _: &str, _: AdmissionOperation, _: &State) -> bool {
         kind.plural == "pods"
     }

@@ -7,7 +7,10 @@ use anyhow::{Context as _, Result, bail};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::{BenchmarkContext, BenchmarkResult, POLL_INTERVAL, WRITE_RECOVERY_TIMEOUT, format_distribution};
+use super::{
+    AvailabilityBenchmarkContext, AvailabilityBenchmarkResult, POLL_INTERVAL, WRITE_RECOVERY_TIMEOUT,
+    format_distribution,
+};
 use crate::run::clients::MasterApiClient;
 use crate::run::history::Micros;
 use crate::run::targets::ProcessSignal;
@@ -17,7 +20,7 @@ const MAX_RESUME_TIME_US: Micros = 1_000_000;
 const MAX_LEADER_KILLS: usize = 30;
 
 /// Kills the leader repeatedly and measures how soon the controllers act again.
-pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
+pub async fn measure(bench: &mut AvailabilityBenchmarkContext) -> Result<AvailabilityBenchmarkResult> {
     let probe = bench.probe();
     bench.session.wait_for_first_write().await?;
     let mut times = Vec::new();
@@ -35,11 +38,14 @@ pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
     bench.wait_until_settled().await?;
     probe.stop_all("a writer").await?;
     let message = format!("after {} killed leaders: {}", times.len(), format_distribution(&mut times));
-    Ok(BenchmarkResult { summary: message, passed: times.last().is_some_and(|longest| *longest <= MAX_RESUME_TIME_US) })
+    Ok(AvailabilityBenchmarkResult {
+        summary: message,
+        passed: times.last().is_some_and(|longest| *longest <= MAX_RESUME_TIME_US),
+    })
 }
 
 /// Creates a Deployment through a live master and returns the time at which its first pod appears.
-async fn time_of_first_pod(bench: &BenchmarkContext, dead: &str, number: usize) -> Result<Micros> {
+async fn time_of_first_pod(bench: &AvailabilityBenchmarkContext, dead: &str, number: usize) -> Result<Micros> {
     let context = &bench.session.context;
     let master_client = context
         .master_clients

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Result;
 
-use super::{BenchmarkContext, BenchmarkResult, node_killed};
+use super::{AvailabilityBenchmarkContext, AvailabilityBenchmarkResult, node_killed};
 use crate::run::nemeses::network::loss;
 use crate::run::nemeses::network::partition::{UndoScripts, run_undo_scripts};
 
@@ -50,12 +50,12 @@ fn cpu_times() -> Result<(u64, u64)> {
 }
 
 /// Runs pods under packet loss and CPU load, and counts how many are replaced.
-pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
+pub async fn measure(bench: &mut AvailabilityBenchmarkContext) -> Result<AvailabilityBenchmarkResult> {
     let probe = bench.probe();
     bench.session.wait_for_first_write().await?;
     node_killed::deploy_and_wait(bench).await?;
     bench.wait_until_settled().await?;
-    let uids = |bench: &BenchmarkContext| -> BTreeSet<String> {
+    let uids = |bench: &AvailabilityBenchmarkContext| -> BTreeSet<String> {
         bench.session.context.history.record().pods.iter().map(|seen| seen.uid.clone()).collect()
     };
     let before = uids(bench);
@@ -78,5 +78,8 @@ pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
         bench.duration.as_secs(),
         100 - idle.min(100)
     );
-    Ok(BenchmarkResult { summary: message, passed: moved == 0 && !before.is_empty() && idle <= MAX_IDLE_PERCENT })
+    Ok(AvailabilityBenchmarkResult {
+        summary: message,
+        passed: moved == 0 && !before.is_empty() && idle <= MAX_IDLE_PERCENT,
+    })
 }

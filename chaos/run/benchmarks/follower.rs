@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 
-use super::{BenchmarkContext, BenchmarkResult};
-use crate::run::context::VictimPreference;
-use crate::run::history::{Micros, RunRecord};
+use super::{AvailabilityBenchmarkContext, AvailabilityBenchmarkResult};
+use crate::run::context::NemesisVictimPreference;
+use crate::run::history::{ChaosRunHistory, Micros};
 use crate::run::report::{format_micros, quantile};
 use crate::run::targets::ProcessSignal;
 
@@ -18,15 +18,16 @@ const ACCEPTABLE_P99_US: Micros = 50_000;
 const MAX_WRITE_GAP_US: Micros = 500_000;
 
 /// Restarts a follower after a long downtime and compares write performance before and during its catch-up.
-pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
+pub async fn measure(bench: &mut AvailabilityBenchmarkContext) -> Result<AvailabilityBenchmarkResult> {
     let probe = bench.probe();
     bench.session.wait_for_first_write().await?;
     bench.wait_until_settled().await?;
     let away = bench.follower_downtime;
     let context = &mut bench.session.context;
     let history = context.history.clone();
-    let follower =
-        context.reserve_master(VictimPreference::Follower).ok_or_else(|| anyhow::anyhow!("there is no follower"))?;
+    let follower = context
+        .reserve_master(NemesisVictimPreference::Follower)
+        .ok_or_else(|| anyhow::anyhow!("there is no follower"))?;
     context.target.signal(&follower, ProcessSignal::Kill).await?;
     tokio::time::sleep(away).await;
     let from = history.now();
@@ -51,19 +52,19 @@ pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
         format_micros(after.gap)
     );
     let quick = after.p99 <= ACCEPTABLE_P99_US.max(MAX_P99_FACTOR * before.p99);
-    Ok(BenchmarkResult {
+    Ok(AvailabilityBenchmarkResult {
         summary: message,
         passed: after.rate >= MIN_RATE_RATIO * before.rate && quick && after.gap <= MAX_WRITE_GAP_US,
     })
 }
 
-struct WriteWindowStats {
+struct BenchWriteRateAndLatency {
     rate: f64,
     p99: Micros,
     gap: Micros,
 }
 
-fn window(record: &RunRecord, from: Micros, to: Micros) -> WriteWindowStats {
+fn window(record: &ChaosRunHistory, from: Micros, to: Micros) -> BenchWriteRateAndLatency {
     let writes = record.operations.iter().filter(|one| one.is_acknowledged_write() && (from..to).contains(&one.end()));
     let (mut times, mut ends): (Vec<Micros>, Vec<Micros>) =
         writes.map(|one| (one.end() - one.begun, one.end())).unzip();
@@ -71,5 +72,5 @@ fn window(record: &RunRecord, from: Micros, to: Micros) -> WriteWindowStats {
     ends.sort_unstable();
     let gap = ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(to - from);
     let rate = ends.len() as f64 / ((to - from).max(1) as f64 / 1e6);
-    WriteWindowStats { rate, p99: quantile(&times, 0.99), gap }
+    BenchWriteRateAndLatency { rate, p99: quantile(&times, 0.99), gap }
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::{BenchmarkContext, BenchmarkResult, format_distribution};
+use super::{AvailabilityBenchmarkContext, AvailabilityBenchmarkResult, format_distribution};
 use crate::run::history::Micros;
 use crate::run::report::quantile;
 use crate::run::targets::ProcessSignal;
@@ -11,7 +11,7 @@ const MAX_MEDIAN_GAP_US: Micros = 500_000;
 const MAX_P99_GAP_US: Micros = 1_500_000;
 
 /// Kills the leader repeatedly and measures each write gap.
-pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
+pub async fn measure(bench: &mut AvailabilityBenchmarkContext) -> Result<AvailabilityBenchmarkResult> {
     let probe = bench.probe();
     bench.session.wait_for_first_write().await?;
     let mut gaps = Vec::new();
@@ -28,5 +28,5 @@ pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
     probe.stop_all("a writer").await?;
     let message = format_distribution(&mut gaps);
     let good = quantile(&gaps, 0.5) <= MAX_MEDIAN_GAP_US && quantile(&gaps, 0.99) <= MAX_P99_GAP_US;
-    Ok(BenchmarkResult { summary: message, passed: good })
+    Ok(AvailabilityBenchmarkResult { summary: message, passed: good })
 }

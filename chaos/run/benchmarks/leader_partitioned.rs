@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::{BenchmarkContext, BenchmarkResult, format_distribution};
+use super::{AvailabilityBenchmarkContext, AvailabilityBenchmarkResult, format_distribution};
 use crate::run::checkers;
 use crate::run::history::Micros;
 use crate::run::nemeses::network::partition::{UndoScripts, between, block_links, run_undo_scripts};
@@ -18,7 +18,7 @@ const PARTITION_DURATION: Duration = Duration::from_secs(7);
 const TABLE: &str = "hactl_chaos_figure";
 
 /// Partitions the leader repeatedly, measures the write gaps and checks for stale reads.
-pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
+pub async fn measure(bench: &mut AvailabilityBenchmarkContext) -> Result<AvailabilityBenchmarkResult> {
     let probe = bench.probe();
     let registers = bench.session.start(&[workloads::find("registers")?], false);
     bench.session.wait_for_first_write().await?;
@@ -62,7 +62,7 @@ pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
     };
     let fresh = result.violations.is_empty() && result.inconclusive.is_empty();
     let message = format!("{}; {stale}", format_distribution(&mut gaps));
-    Ok(BenchmarkResult {
+    Ok(AvailabilityBenchmarkResult {
         summary: message,
         passed: fresh && least > 0 && gaps.last().is_some_and(|longest| *longest <= MAX_WRITE_GAP_US),
     })

@@ -22,13 +22,13 @@ use anyhow::{Context as _, Result, bail};
 
 use super::history::Micros;
 use super::report::{format_micros, gap_at, quantile};
-use super::targets::{ChaosTarget, TargetArgs, TargetCapability, TargetClusterSpec};
-use super::{ChaosSession, RecorderTasks, command};
+use super::targets::{ChaosTarget, ChaosTargetArgs, ChaosTargetCapability, ChaosTargetClusterSpec};
+use super::{ChaosHistoryRecorderTasks, ChaosSession, command};
 use crate::{SeededRng, parse_duration};
 
 /// The kind of cluster that an availability benchmark needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterRequirement {
+pub enum BenchmarkClusterRequirement {
     /// Only masters.
     Masters,
     /// Masters and two nodes.
@@ -39,8 +39,9 @@ pub enum ClusterRequirement {
     MachinesAndNodes,
 }
 
-type MeasureFn =
-    for<'a> fn(&'a mut BenchmarkContext) -> Pin<Box<dyn Future<Output = Result<BenchmarkResult>> + Send + 'a>>;
+type MeasureFn = for<'a> fn(
+    &'a mut AvailabilityBenchmarkContext,
+) -> Pin<Box<dyn Future<Output = Result<AvailabilityBenchmarkResult>> + Send + 'a>>;
 
 /// A benchmark that measures the cluster's availability under one kind of failure.
 pub struct AvailabilityBenchmark {
@@ -49,7 +50,7 @@ pub struct AvailabilityBenchmark {
     /// Description of the target that the result must meet.
     pub objective: &'static str,
     /// The kind of cluster that the benchmark needs.
-    pub requires: ClusterRequirement,
+    pub requires: BenchmarkClusterRequirement,
     /// Settings that differ from the defaults for this benchmark.
     settings: &'static [(&'static str, &'static str)],
     /// Default duration, for benchmarks that run for a fixed time.
@@ -62,7 +63,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "leader-killed",
         objective: "last to next accepted write: median at most 500 ms, p99 at most 1.5 s",
-        requires: ClusterRequirement::Masters,
+        requires: BenchmarkClusterRequirement::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(leader_killed::measure(bench)),
@@ -70,7 +71,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "restarts",
         objective: "planned restart of every master under load: no request fails with retries, none takes more than 500 ms",
-        requires: ClusterRequirement::Masters,
+        requires: BenchmarkClusterRequirement::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(restarts::measure(bench)),
@@ -78,7 +79,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "controllers",
         objective: "after loss of the leader controllers act within 1 s of the new leader's first write",
-        requires: ClusterRequirement::Masters,
+        requires: BenchmarkClusterRequirement::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(controllers::measure(bench)),
@@ -86,7 +87,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "follower",
         objective: "a follower that was down under load catches up without slowing writes",
-        requires: ClusterRequirement::Masters,
+        requires: BenchmarkClusterRequirement::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(follower::measure(bench)),
@@ -94,7 +95,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "node-killed",
         objective: "a dead node's pods run elsewhere within 15 s",
-        requires: ClusterRequirement::Nodes,
+        requires: BenchmarkClusterRequirement::Nodes,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(node_killed::measure(bench, false, Duration::from_secs(15))),
@@ -102,7 +103,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "node-killed-tuned",
         objective: "the same within 5 s, with node-monitor-grace-period and pod-eviction-timeout at 1 s",
-        requires: ClusterRequirement::Nodes,
+        requires: BenchmarkClusterRequirement::Nodes,
         settings: &[("node-monitor-grace-period", "1s"), ("pod-eviction-timeout", "1s")],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(node_killed::measure(bench, false, Duration::from_secs(5))),
@@ -110,7 +111,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "machine-killed",
         objective: "a machine that leads and runs pods dies: pods elsewhere within 15 s, and the gap of a killed leader",
-        requires: ClusterRequirement::Nodes,
+        requires: BenchmarkClusterRequirement::Nodes,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(node_killed::measure(bench, true, Duration::from_secs(15))),
@@ -118,7 +119,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "cut-off",
         objective: "the leader is cut off: a write is accepted within 2 s, and the old leader serves no stale read",
-        requires: ClusterRequirement::Machines,
+        requires: BenchmarkClusterRequirement::Machines,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(leader_partitioned::measure(bench)),
@@ -126,7 +127,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "topology",
         objective: "one-way and flapping partitions: at most one change of leader per change of topology",
-        requires: ClusterRequirement::Machines,
+        requires: BenchmarkClusterRequirement::Machines,
         settings: &[],
         default_duration: Duration::from_secs(1_800),
         measure: |bench| Box::pin(topology::measure(bench)),
@@ -134,7 +135,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "needless",
         objective: "10 % of packets lost, every core busy: no pod is moved",
-        requires: ClusterRequirement::MachinesAndNodes,
+        requires: BenchmarkClusterRequirement::MachinesAndNodes,
         settings: &[],
         default_duration: Duration::from_secs(3_600),
         measure: |bench| Box::pin(false_evictions::measure(bench)),
@@ -142,14 +143,14 @@ pub const ALL: &[AvailabilityBenchmark] = &[
 ];
 
 /// The result of one availability benchmark.
-pub struct BenchmarkResult {
+pub struct AvailabilityBenchmarkResult {
     summary: String,
     /// Whether the result meets the benchmark's objective.
     passed: bool,
 }
 
 /// The cluster and parameters with which an availability benchmark runs.
-pub struct BenchmarkContext {
+pub struct AvailabilityBenchmarkContext {
     session: ChaosSession,
     kills: usize,
     duration: Duration,
@@ -159,7 +160,7 @@ pub struct BenchmarkContext {
 
 /// Arguments of `chaos figures`.
 #[derive(Debug, clap::Args)]
-pub struct BenchmarkArgs {
+pub struct AvailabilityBenchmarkArgs {
     /// Run only these benchmarks, as named by `chaos list` [default: all that the target supports]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     only: Vec<String>,
@@ -182,10 +183,10 @@ pub struct BenchmarkArgs {
     #[arg(long, value_name = "FILE")]
     json: Option<std::path::PathBuf>,
     #[command(flatten)]
-    target_args: TargetArgs,
+    target_args: ChaosTargetArgs,
 }
 
-impl BenchmarkArgs {
+impl AvailabilityBenchmarkArgs {
     /// Runs the selected benchmarks and prints their results.
     ///
     /// # Errors
@@ -229,19 +230,30 @@ impl BenchmarkArgs {
         Ok(())
     }
 
-    async fn run_benchmark(&self, figure: &AvailabilityBenchmark, seed: u64) -> Result<Option<BenchmarkResult>> {
-        let nodes = if matches!(figure.requires, ClusterRequirement::Nodes | ClusterRequirement::MachinesAndNodes) {
+    async fn run_benchmark(
+        &self,
+        figure: &AvailabilityBenchmark,
+        seed: u64,
+    ) -> Result<Option<AvailabilityBenchmarkResult>> {
+        let nodes = if matches!(
+            figure.requires,
+            BenchmarkClusterRequirement::Nodes | BenchmarkClusterRequirement::MachinesAndNodes
+        ) {
             2
         } else {
             0
         };
         let settings = figure.settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        let target = self
-            .target_args
-            .create(TargetClusterSpec { masters: 3, nodes, settings, ..TargetClusterSpec::default() }, seed)?;
+        let target = self.target_args.create(
+            ChaosTargetClusterSpec { masters: 3, nodes, settings, ..ChaosTargetClusterSpec::default() },
+            seed,
+        )?;
         let abilities = target.capabilities();
-        let machines = matches!(figure.requires, ClusterRequirement::Machines | ClusterRequirement::MachinesAndNodes);
-        if machines && !abilities.contains(&TargetCapability::Partitions) {
+        let machines = matches!(
+            figure.requires,
+            BenchmarkClusterRequirement::Machines | BenchmarkClusterRequirement::MachinesAndNodes
+        );
+        if machines && !abilities.contains(&ChaosTargetCapability::Partitions) {
             return Ok(None);
         }
         eprintln!("measuring {}", figure.name);
@@ -255,10 +267,10 @@ impl BenchmarkArgs {
         figure: &AvailabilityBenchmark,
         target: &Arc<dyn ChaosTarget>,
         seed: u64,
-    ) -> Result<BenchmarkResult> {
+    ) -> Result<AvailabilityBenchmarkResult> {
         target.up().await?;
         let session = ChaosSession::begin(target.clone(), SeededRng::new(seed), seed).await?;
-        let mut bench = BenchmarkContext {
+        let mut bench = AvailabilityBenchmarkContext {
             session,
             kills: self.kills,
             duration: self.duration.unwrap_or(figure.default_duration),
@@ -281,8 +293,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const SETTLE_TIME: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-impl BenchmarkContext {
-    fn probe(&mut self) -> RecorderTasks {
+impl AvailabilityBenchmarkContext {
+    fn probe(&mut self) -> ChaosHistoryRecorderTasks {
         self.session.start(&[&probe::PROBE], false)
     }
 

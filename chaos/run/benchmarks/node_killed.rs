@@ -7,7 +7,9 @@ use anyhow::{Result, bail};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::{BenchmarkContext, BenchmarkResult, POLL_INTERVAL, RECOVERY_TIMEOUT, format_distribution};
+use super::{
+    AvailabilityBenchmarkContext, AvailabilityBenchmarkResult, POLL_INTERVAL, RECOVERY_TIMEOUT, format_distribution,
+};
 use crate::run::history::Micros;
 use crate::run::report::format_micros;
 use crate::run::targets::ProcessSignal;
@@ -17,7 +19,11 @@ const REPLICAS: usize = 4;
 const MAX_ROUNDS: usize = 5;
 
 /// Kills a node repeatedly and checks that its pods are replaced within `objective`.
-pub async fn measure(bench: &mut BenchmarkContext, leader_too: bool, objective: Duration) -> Result<BenchmarkResult> {
+pub async fn measure(
+    bench: &mut AvailabilityBenchmarkContext,
+    leader_too: bool,
+    objective: Duration,
+) -> Result<AvailabilityBenchmarkResult> {
     let probe = bench.probe();
     bench.session.wait_for_first_write().await?;
     deploy(bench).await?;
@@ -56,20 +62,20 @@ pub async fn measure(bench: &mut BenchmarkContext, leader_too: bool, objective: 
     }
     let objective = Micros::try_from(objective.as_micros()).unwrap_or(Micros::MAX);
     let good = times.last().is_some_and(|longest| *longest <= objective) && gaps.iter().all(|gap| *gap <= 1_500_000);
-    Ok(BenchmarkResult { summary: message, passed: good })
+    Ok(AvailabilityBenchmarkResult { summary: message, passed: good })
 }
 
 /// Creates the Deployment and waits until its pods are ready. Used by other benchmarks.
-pub async fn deploy_and_wait(bench: &BenchmarkContext) -> Result<()> {
+pub async fn deploy_and_wait(bench: &AvailabilityBenchmarkContext) -> Result<()> {
     deploy(bench).await?;
     ready_without(bench, None, None).await.map(drop)
 }
 
-fn base(bench: &BenchmarkContext) -> String {
+fn base(bench: &AvailabilityBenchmarkContext) -> String {
     format!("namespaces/{}", bench.session.namespace)
 }
 
-async fn deploy(bench: &BenchmarkContext) -> Result<()> {
+async fn deploy(bench: &AvailabilityBenchmarkContext) -> Result<()> {
     let object = json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "web" },
         "spec": {
@@ -93,14 +99,14 @@ async fn deploy(bench: &BenchmarkContext) -> Result<()> {
 }
 
 /// Rolls out new pods, so that they spread over all nodes.
-async fn redeploy(bench: &BenchmarkContext, round: usize) -> Result<()> {
+async fn redeploy(bench: &AvailabilityBenchmarkContext, round: usize) -> Result<()> {
     let path = format!("/apis/apps/v1/{}/deployments/web", base(bench));
     let patch = json!([{ "op": "add", "path": "/spec/template/metadata/annotations", "value": { "round": round.to_string() } }]);
     bench.session.context.master_clients.0[0].request(Method::PATCH, &path, Some(&patch)).await?;
     Ok(())
 }
 
-async fn nodes_ready(bench: &BenchmarkContext, node: &str) -> Result<()> {
+async fn nodes_ready(bench: &AvailabilityBenchmarkContext, node: &str) -> Result<()> {
     let since = Instant::now();
     loop {
         let found = bench.session.context.master_clients.0[0].get(&format!("/api/v1/nodes/{node}")).await;
@@ -121,7 +127,11 @@ fn condition(object: &Value, name: &str) -> bool {
 
 /// Waits until the rollout of `round` is complete and all replicas are ready on nodes other than `dead`. Returns that
 /// time.
-async fn ready_without(bench: &BenchmarkContext, dead: Option<&str>, round: Option<usize>) -> Result<Micros> {
+async fn ready_without(
+    bench: &AvailabilityBenchmarkContext,
+    dead: Option<&str>,
+    round: Option<usize>,
+) -> Result<Micros> {
     let context = &bench.session.context;
     let since = Instant::now();
     let round = round.map(|round| round.to_string());

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::{BenchmarkContext, BenchmarkResult};
+use super::{AvailabilityBenchmarkContext, AvailabilityBenchmarkResult};
 use crate::run::history::Micros;
 use crate::run::report::{format_micros, quantile};
 use crate::run::targets::ProcessSignal;
@@ -11,7 +11,7 @@ use crate::run::targets::ProcessSignal;
 const MAX_WRITE_LATENCY_US: Micros = 500_000;
 
 /// Restarts each master in turn and checks that no write fails or is slow.
-pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
+pub async fn measure(bench: &mut AvailabilityBenchmarkContext) -> Result<AvailabilityBenchmarkResult> {
     let probe = bench.probe();
     bench.session.wait_for_first_write().await?;
     bench.wait_until_settled().await?;
@@ -42,7 +42,7 @@ pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
         format_micros(p99),
         format_micros(longest)
     );
-    Ok(BenchmarkResult {
+    Ok(AvailabilityBenchmarkResult {
         summary: message,
         passed: failed.is_empty() && longest <= MAX_WRITE_LATENCY_US && !times.is_empty(),
     })

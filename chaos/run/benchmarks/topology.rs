@@ -5,20 +5,21 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::time::Instant;
 
-use super::{BenchmarkContext, BenchmarkResult};
+use super::{AvailabilityBenchmarkContext, AvailabilityBenchmarkResult};
 use crate::run::history::Micros;
 use crate::run::nemeses::network::partition::{
-    PartitionShape, UndoScripts, block_links, blocked_links, run_undo_scripts,
+    NetworkPartitionShape, UndoScripts, block_links, blocked_links, run_undo_scripts,
 };
 use crate::run::report::leader_changes;
 
-const SHAPES: [PartitionShape; 3] = [PartitionShape::OneWay, PartitionShape::InboundBlocked, PartitionShape::Flapping];
+const SHAPES: [NetworkPartitionShape; 3] =
+    [NetworkPartitionShape::OneWay, NetworkPartitionShape::InboundBlocked, NetworkPartitionShape::Flapping];
 const TABLE: &str = "hactl_chaos_figure";
 /// Range of the duration of one topology, in milliseconds.
 const TOPOLOGY_DURATION_MS: (u64, u64) = (1_000, 6_000);
 
 /// Changes the network topology repeatedly and checks that each change causes at most one leader change.
-pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
+pub async fn measure(bench: &mut AvailabilityBenchmarkContext) -> Result<AvailabilityBenchmarkResult> {
     let probe = bench.probe();
     bench.session.wait_for_first_write().await?;
     bench.wait_until_settled().await?;
@@ -28,9 +29,9 @@ pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
     while Instant::now() < end {
         let names = context.masters().into_iter().map(|master| master.name).collect();
         let names = context.shuffled(names);
-        let shape = *context.random.pick(&SHAPES).unwrap_or(&PartitionShape::Flapping);
+        let shape = *context.random.pick(&SHAPES).unwrap_or(&NetworkPartitionShape::Flapping);
         // A flapping partition is applied and healed several times, and each step is a topology change.
-        let times = if shape == PartitionShape::Flapping { 3 } else { 1 };
+        let times = if shape == NetworkPartitionShape::Flapping { 3 } else { 1 };
         for _ in 0..times {
             let Some(cuts) = blocked_links(shape, &names, None) else { continue };
             let mut undo = UndoScripts::new();
@@ -54,7 +55,7 @@ pub async fn measure(bench: &mut BenchmarkContext) -> Result<BenchmarkResult> {
     let (leaders, most) = per_topology(&changes, &leader_changes(&samples));
     let message =
         format!("{leaders} changes of leader in {} changes of topology, at most {most} in one", changes.len());
-    Ok(BenchmarkResult { summary: message, passed: most <= 1 && !changes.is_empty() })
+    Ok(AvailabilityBenchmarkResult { summary: message, passed: most <= 1 && !changes.is_empty() })
 }
 
 /// Returns the number of leader changes after the first topology change, and the maximum within one topology.

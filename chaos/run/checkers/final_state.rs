@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::CheckResult;
-use crate::run::history::{OperationOutcome, OperationRequest, RunRecord};
+use super::ChaosCheckerFindings;
+use crate::run::history::{ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory};
 
 /// Checks that every master lists the same objects at the same revisions.
-pub fn check_views_equal(record: &RunRecord) -> CheckResult {
-    let mut result = CheckResult { checked: record.final_state.views.len(), ..CheckResult::default() };
+pub fn check_views_equal(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    let mut result =
+        ChaosCheckerFindings { checked: record.final_state.views.len(), ..ChaosCheckerFindings::default() };
     let mut views = record.final_state.views.iter();
     let Some((first, expected)) = views.next() else { return result };
     for (master, view) in views {
@@ -22,7 +23,7 @@ pub fn check_views_equal(record: &RunRecord) -> CheckResult {
 
 /// Checks that every acknowledged Deployment exists, has the replica count that was last requested, and has that many
 /// pods.
-pub fn check_replicas(record: &RunRecord) -> CheckResult {
+pub fn check_replicas(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     let rest = &record.final_state.replicas;
     let short = rest.iter().filter(|(_, (wanted, there))| wanted != there);
     let mut broken: Vec<String> =
@@ -36,29 +37,30 @@ pub fn check_replicas(record: &RunRecord) -> CheckResult {
             _ => {}
         }
     }
-    CheckResult { checked: rest.len(), violations: broken, ..CheckResult::default() }
+    ChaosCheckerFindings { checked: rest.len(), violations: broken, ..ChaosCheckerFindings::default() }
 }
 
 /// The replica counts that a Deployment may have, given the requests in the history.
 #[derive(Default)]
-struct ExpectedReplicas {
+struct ChaosExpectedReplicaCounts {
     replicas: BTreeSet<u64>,
     certainly_there: bool,
 }
 
 /// Returns the expected replicas of each Deployment, from the requests of the one client that owns it. After a restore
 /// only later requests count, because the snapshot may hold any earlier value.
-fn expected_replicas(record: &RunRecord) -> BTreeMap<&str, ExpectedReplicas> {
-    let mut all: BTreeMap<&str, ExpectedReplicas> = BTreeMap::new();
+fn expected_replicas(record: &ChaosRunHistory) -> BTreeMap<&str, ChaosExpectedReplicaCounts> {
+    let mut all: BTreeMap<&str, ChaosExpectedReplicaCounts> = BTreeMap::new();
     let restored = record.restores.last().map(|restore| restore.restored);
     for one in record.operations.iter().filter(|one| one.begun >= restored.unwrap_or_default()) {
-        let OperationRequest::Scale(replicas, _) = one.call else { continue };
+        let ChaosClientRequest::Scale(replicas, _) = one.call else { continue };
         match one.outcome {
-            OperationOutcome::Done(_) => {
-                let expected = ExpectedReplicas { replicas: [u64::from(replicas)].into(), certainly_there: true };
+            ChaosClientRequestOutcome::Done(_) => {
+                let expected =
+                    ChaosExpectedReplicaCounts { replicas: [u64::from(replicas)].into(), certainly_there: true };
                 all.insert(&one.object, expected);
             }
-            OperationOutcome::Unknown(_) if restored.is_none() || all.contains_key(one.object.as_str()) => {
+            ChaosClientRequestOutcome::Unknown(_) if restored.is_none() || all.contains_key(one.object.as_str()) => {
                 all.entry(&one.object).or_default().replicas.insert(u64::from(replicas));
             }
             _ => {}
@@ -68,9 +70,9 @@ fn expected_replicas(record: &RunRecord) -> BTreeMap<&str, ExpectedReplicas> {
 }
 
 /// Checks that every container has a pod, every running pod has a sandbox, and none runs twice.
-pub fn check_containers_match_pods(record: &RunRecord) -> CheckResult {
+pub fn check_containers_match_pods(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     let rest = &record.final_state;
-    let mut result = CheckResult { checked: rest.containers.len(), ..CheckResult::default() };
+    let mut result = ChaosCheckerFindings { checked: rest.containers.len(), ..ChaosCheckerFindings::default() };
     if !rest.engines {
         return result;
     }
@@ -97,10 +99,10 @@ pub fn check_containers_match_pods(record: &RunRecord) -> CheckResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::FinalClusterState;
+    use crate::run::history::ChaosFinalClusterState;
 
-    fn record(rest: FinalClusterState) -> RunRecord {
-        RunRecord { final_state: rest, ..RunRecord::default() }
+    fn record(rest: ChaosFinalClusterState) -> ChaosRunHistory {
+        ChaosRunHistory { final_state: rest, ..ChaosRunHistory::default() }
     }
 
     #[test]
@@ -110,7 +112,8 @@ mod tests {
                 entries.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
             };
             let views = views.iter().enumerate().map(|(at, entries)| (format!("m{at}"), view(entries))).collect();
-            let result = check_views_equal(&record(FinalClusterState { views, ..FinalClusterState::default() }));
+            let result =
+                check_views_equal(&record(ChaosFinalClusterState { views, ..ChaosFinalClusterState::default() }));
             assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
         };
         check(&[], 0);
@@ -124,7 +127,7 @@ mod tests {
         let check = |wanted: u64, there: u64, broken: usize| {
             let replicas = [("d".to_owned(), (wanted, there))].into();
             assert_eq!(
-                check_replicas(&record(FinalClusterState { replicas, ..FinalClusterState::default() }))
+                check_replicas(&record(ChaosFinalClusterState { replicas, ..ChaosFinalClusterState::default() }))
                     .violations
                     .len(),
                 broken
@@ -139,42 +142,52 @@ mod tests {
     fn replicas_must_match_the_last_request() {
         use super::super::testing::{operation, rejected, unknown};
         let scale = |replicas, outcome| {
-            operation("deployments", "c", "d", (0, 1), OperationRequest::Scale(replicas, 1), outcome)
+            operation("deployments", "c", "d", (0, 1), ChaosClientRequest::Scale(replicas, 1), outcome)
         };
         let check = |operations: Vec<_>, there: Option<u64>, broken: usize| {
             let replicas = there.map(|there| ("d".to_owned(), (there, there))).into_iter().collect();
-            let rest = FinalClusterState { replicas, ..FinalClusterState::default() };
-            let result = check_replicas(&RunRecord { operations, final_state: rest, ..RunRecord::default() });
+            let rest = ChaosFinalClusterState { replicas, ..ChaosFinalClusterState::default() };
+            let result =
+                check_replicas(&ChaosRunHistory { operations, final_state: rest, ..ChaosRunHistory::default() });
             assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
         };
         check(vec![scale(2, unknown())], None, 0);
-        check(vec![scale(2, OperationOutcome::Done(1)), scale(3, rejected())], Some(2), 0);
-        check(vec![scale(2, OperationOutcome::Done(1)), scale(3, unknown())], Some(3), 0);
-        check(vec![scale(2, OperationOutcome::Done(1)), scale(3, OperationOutcome::Done(2))], Some(2), 1);
-        check(vec![scale(2, OperationOutcome::Done(1))], None, 1);
+        check(vec![scale(2, ChaosClientRequestOutcome::Done(1)), scale(3, rejected())], Some(2), 0);
+        check(vec![scale(2, ChaosClientRequestOutcome::Done(1)), scale(3, unknown())], Some(3), 0);
+        check(
+            vec![scale(2, ChaosClientRequestOutcome::Done(1)), scale(3, ChaosClientRequestOutcome::Done(2))],
+            Some(2),
+            1,
+        );
+        check(vec![scale(2, ChaosClientRequestOutcome::Done(1))], None, 1);
     }
 
     #[test]
     fn after_a_restore_only_later_requests_count() {
         use super::super::testing::operation;
-        use crate::run::history::RecordedRestore;
+        use crate::run::history::RecordedSnapshotRestore;
         let scale = |at, replicas| {
             operation(
                 "deployments",
                 "c",
                 "d",
                 (at, at + 1),
-                OperationRequest::Scale(replicas, 1),
-                OperationOutcome::Done(at),
+                ChaosClientRequest::Scale(replicas, 1),
+                ChaosClientRequestOutcome::Done(at),
             )
         };
         let check = |operations: Vec<_>, there: u64, broken: usize| {
-            let rest = FinalClusterState {
+            let rest = ChaosFinalClusterState {
                 replicas: [("d".to_owned(), (there, there))].into(),
-                ..FinalClusterState::default()
+                ..ChaosFinalClusterState::default()
             };
-            let restores = vec![RecordedRestore { saved: 10, lost: 20, restored: 21 }];
-            let result = check_replicas(&RunRecord { operations, final_state: rest, restores, ..RunRecord::default() });
+            let restores = vec![RecordedSnapshotRestore { saved: 10, lost: 20, restored: 21 }];
+            let result = check_replicas(&ChaosRunHistory {
+                operations,
+                final_state: rest,
+                restores,
+                ..ChaosRunHistory::default()
+            });
             assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
         };
         check(vec![scale(1, 2), scale(15, 4)], 2, 0);
@@ -187,7 +200,7 @@ mod tests {
         let check = |pods: &[&str], containers: &[(&str, &str)], broken: usize| {
             let pods = pods.iter().map(|uid| ((*uid).to_owned(), format!("pod-{uid}"))).collect();
             let containers = containers.iter().map(|(uid, name)| ((*uid).to_owned(), (*name).to_owned())).collect();
-            let rest = FinalClusterState { pods, containers, engines: true, ..FinalClusterState::default() };
+            let rest = ChaosFinalClusterState { pods, containers, engines: true, ..ChaosFinalClusterState::default() };
             let result = check_containers_match_pods(&record(rest));
             assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
         };

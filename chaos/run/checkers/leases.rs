@@ -3,30 +3,32 @@
 
 use std::collections::BTreeMap;
 
-use super::CheckResult;
-use crate::run::history::{Micros, OperationOutcome, OperationRequest, RecordedOperation, RunRecord};
+use super::ChaosCheckerFindings;
+use crate::run::history::{
+    ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, Micros, RecordedChaosClientOperation,
+};
 
 /// An interval in which a client certainly held a lock.
 #[derive(Debug)]
-struct LockInterval<'a> {
+struct LeaseLockHeldInterval<'a> {
     client: &'a str,
     from: Micros,
     to: Micros,
 }
 
 /// Checks every lock of the `leases` workload.
-pub fn check_locks(record: &RunRecord) -> CheckResult {
-    let mut locks: BTreeMap<&str, Vec<&RecordedOperation>> = BTreeMap::new();
+pub fn check_locks(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    let mut locks: BTreeMap<&str, Vec<&RecordedChaosClientOperation>> = BTreeMap::new();
     for one in record.operations.iter().filter(|one| one.workload == "leases") {
         locks.entry(&one.object).or_default().push(one);
     }
-    let mut result = CheckResult::default();
+    let mut result = ChaosCheckerFindings::default();
     for (lock, mut history) in locks {
         history.sort_by_key(|one| one.begun);
         let mut held = lock_intervals(&history);
         held.sort_by_key(|one| one.from);
         result.checked += held.len();
-        let mut last: Option<&LockInterval> = None;
+        let mut last: Option<&LeaseLockHeldInterval> = None;
         for one in &held {
             if let Some(before) = last
                 && before.to > one.from
@@ -49,25 +51,27 @@ pub fn check_locks(record: &RunRecord) -> CheckResult {
 
 /// Returns the intervals in which clients held a lock. One begins with the response to an acquisition or read that
 /// names the client, and ends when the client requests the release. Unknown outcomes do not count as held.
-fn lock_intervals<'a>(history: &[&'a RecordedOperation]) -> Vec<LockInterval<'a>> {
+fn lock_intervals<'a>(history: &[&'a RecordedChaosClientOperation]) -> Vec<LeaseLockHeldInterval<'a>> {
     let mut open: BTreeMap<&str, Micros> = BTreeMap::new();
     let mut held = Vec::new();
     for one in history {
         let client = one.client.as_str();
         match (&one.call, &one.outcome) {
-            (OperationRequest::Acquire, OperationOutcome::Done(_)) => drop(open.entry(client).or_insert(one.end())),
-            (OperationRequest::Read, OperationOutcome::Value(Some(holder), _)) if holder == client => {
+            (ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(_)) => {
+                drop(open.entry(client).or_insert(one.end()))
+            }
+            (ChaosClientRequest::Read, ChaosClientRequestOutcome::Value(Some(holder), _)) if holder == client => {
                 open.entry(client).or_insert(one.end());
             }
-            (OperationRequest::Release, _) => {
+            (ChaosClientRequest::Release, _) => {
                 if let Some(from) = open.remove(client) {
-                    held.push(LockInterval { client, from, to: one.begun });
+                    held.push(LeaseLockHeldInterval { client, from, to: one.begun });
                 }
             }
             _ => {}
         }
     }
-    held.extend(open.into_iter().map(|(client, from)| LockInterval { client, from, to: Micros::MAX }));
+    held.extend(open.into_iter().map(|(client, from)| LeaseLockHeldInterval { client, from, to: Micros::MAX }));
     held
 }
 
@@ -76,7 +80,12 @@ mod tests {
     use super::super::testing::{assert_violations, operation, rejected, unknown, value};
     use super::*;
 
-    fn call(client: &str, times: (u64, u64), call: OperationRequest, outcome: OperationOutcome) -> RecordedOperation {
+    fn call(
+        client: &str,
+        times: (u64, u64),
+        call: ChaosClientRequest,
+        outcome: ChaosClientRequestOutcome,
+    ) -> RecordedChaosClientOperation {
         operation("leases", client, "l", times, call, outcome)
     }
 
@@ -84,14 +93,14 @@ mod tests {
     fn good_histories_pass() {
         assert_violations(check_locks, vec![], 0);
         let usual = vec![
-            call("a", (0, 1), OperationRequest::Acquire, OperationOutcome::Done(1)),
-            call("b", (0, 2), OperationRequest::Acquire, rejected()),
-            call("a", (3, 6), OperationRequest::Release, OperationOutcome::Done(2)),
+            call("a", (0, 1), ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(1)),
+            call("b", (0, 2), ChaosClientRequest::Acquire, rejected()),
+            call("a", (3, 6), ChaosClientRequest::Release, ChaosClientRequestOutcome::Done(2)),
             // The lock may be acquired as soon as the release has begun.
-            call("b", (4, 5), OperationRequest::Acquire, unknown()),
-            call("b", (7, 8), OperationRequest::Read, value("b")),
-            call("b", (9, 10), OperationRequest::Release, unknown()),
-            call("a", (11, 12), OperationRequest::Acquire, OperationOutcome::Done(5)),
+            call("b", (4, 5), ChaosClientRequest::Acquire, unknown()),
+            call("b", (7, 8), ChaosClientRequest::Read, value("b")),
+            call("b", (9, 10), ChaosClientRequest::Release, unknown()),
+            call("a", (11, 12), ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(5)),
         ];
         assert_violations(check_locks, usual, 0);
     }
@@ -99,21 +108,21 @@ mod tests {
     #[test]
     fn known_bad_histories_fail() {
         let both = vec![
-            call("a", (0, 1), OperationRequest::Acquire, OperationOutcome::Done(1)),
-            call("b", (2, 3), OperationRequest::Acquire, OperationOutcome::Done(2)),
-            call("a", (4, 5), OperationRequest::Release, rejected()),
+            call("a", (0, 1), ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(1)),
+            call("b", (2, 3), ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(2)),
+            call("a", (4, 5), ChaosClientRequest::Release, rejected()),
         ];
         assert_violations(check_locks, both, 1);
         let shown = vec![
-            call("a", (0, 1), OperationRequest::Acquire, OperationOutcome::Done(1)),
-            call("b", (2, 3), OperationRequest::Read, value("b")),
-            call("a", (4, 5), OperationRequest::Release, OperationOutcome::Done(2)),
+            call("a", (0, 1), ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(1)),
+            call("b", (2, 3), ChaosClientRequest::Read, value("b")),
+            call("a", (4, 5), ChaosClientRequest::Release, ChaosClientRequestOutcome::Done(2)),
         ];
         assert_violations(check_locks, shown, 1);
         let never_given_back = vec![
-            call("a", (0, 1), OperationRequest::Acquire, OperationOutcome::Done(1)),
-            call("b", (20, 30), OperationRequest::Acquire, OperationOutcome::Done(2)),
-            call("b", (40, 50), OperationRequest::Release, OperationOutcome::Done(2)),
+            call("a", (0, 1), ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(1)),
+            call("b", (20, 30), ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(2)),
+            call("b", (40, 50), ChaosClientRequest::Release, ChaosClientRequestOutcome::Done(2)),
         ];
         assert_violations(check_locks, never_given_back, 1);
     }

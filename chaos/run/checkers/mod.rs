@@ -23,7 +23,7 @@ use serde::Serialize;
 
 use std::collections::BTreeMap;
 
-use super::history::{Micros, RecordedOperation, RunIntent, RunRecord};
+use super::history::{ChaosRunHistory, ConfiguredWorkloadsAndNemeses, Micros, RecordedChaosClientOperation};
 use super::stability;
 use super::workloads::HOSTILE_TENANT;
 
@@ -32,7 +32,7 @@ const MAX_REPORTED_VIOLATIONS: usize = 10;
 
 /// The findings of one checker on the history of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CheckResult {
+pub struct ChaosCheckerFindings {
     /// Number of items that were checked, in the checker's own unit.
     pub checked: usize,
     pub violations: Vec<String>,
@@ -43,7 +43,7 @@ pub struct CheckResult {
 /// The input that a checker needs. If a run should have produced it but nothing was checked, the result is
 /// inconclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CheckerInput {
+pub enum ChaosCheckerRequiredInput {
     Always,
     /// The workload with this name.
     Workload(&'static str),
@@ -56,8 +56,8 @@ pub enum CheckerInput {
     PowerOff,
 }
 
-impl CheckerInput {
-    fn is_expected(self, intended: &RunIntent) -> bool {
+impl ChaosCheckerRequiredInput {
+    fn is_expected(self, intended: &ConfiguredWorkloadsAndNemeses) -> bool {
         let works = |name: &str| intended.workloads.contains(&name);
         match self {
             Self::Always => true,
@@ -71,114 +71,149 @@ impl CheckerInput {
 }
 
 /// A named property that is checked on the history of a chaos run.
-pub struct HistoryChecker {
+pub struct ChaosHistoryChecker {
     pub name: &'static str,
-    pub input: CheckerInput,
+    pub input: ChaosCheckerRequiredInput,
     /// The unit of `checked`, such as `pods` or `writes`.
     pub unit: &'static str,
-    pub check: fn(&RunRecord) -> CheckResult,
+    pub check: fn(&ChaosRunHistory) -> ChaosCheckerFindings,
 }
 
 /// All checkers that run on the history of a chaos run.
-pub const ALL: &[HistoryChecker] = &[
-    checker("registers are linearizable", CheckerInput::Workload("registers"), "registers", registers::check_registers),
-    checker("sets have no lost or unexpected elements", CheckerInput::Workload("set"), "elements", set::check_sets),
+pub const ALL: &[ChaosHistoryChecker] = &[
+    checker(
+        "registers are linearizable",
+        ChaosCheckerRequiredInput::Workload("registers"),
+        "registers",
+        registers::check_registers,
+    ),
+    checker(
+        "sets have no lost or unexpected elements",
+        ChaosCheckerRequiredInput::Workload("set"),
+        "elements",
+        set::check_sets,
+    ),
     checker(
         "lists are append-only and consistently ordered",
-        CheckerInput::Workload("append"),
+        ChaosCheckerRequiredInput::Workload("append"),
         "lists",
         append::check_lists,
     ),
     checker(
         "counters include each increment exactly once",
-        CheckerInput::Workload("counter"),
+        ChaosCheckerRequiredInput::Workload("counter"),
         "reads",
         counter::check_counters,
     ),
-    checker("a lock has one holder at a time", CheckerInput::Workload("leases"), "times held", leases::check_locks),
+    checker(
+        "a lock has one holder at a time",
+        ChaosCheckerRequiredInput::Workload("leases"),
+        "times held",
+        leases::check_locks,
+    ),
     checker(
         "a node port has one holder at a time",
-        CheckerInput::Workload("services"),
+        ChaosCheckerRequiredInput::Workload("services"),
         "times held",
         node_ports::check_node_ports,
     ),
     checker(
         "followers see every change once and in order",
-        CheckerInput::Workload("followers"),
+        ChaosCheckerRequiredInput::Workload("followers"),
         "changes",
         watches::check_watches,
     ),
     checker(
         "revisions never repeat and follow the order of calls",
-        CheckerInput::ApiClients,
+        ChaosCheckerRequiredInput::ApiClients,
         "writes",
         revisions::check_revisions,
     ),
-    checker("one master leads in a term", CheckerInput::ApiClients, "terms", leaders::check_one_leader_per_term),
+    checker(
+        "one master leads in a term",
+        ChaosCheckerRequiredInput::ApiClients,
+        "terms",
+        leaders::check_one_leader_per_term,
+    ),
     checker(
         "bound pods never move and terminal phases are final",
-        CheckerInput::Pods,
+        ChaosCheckerRequiredInput::Pods,
         "pods",
         pods::check_pod_transitions,
     ),
-    checker("no pod runs twice during faults", CheckerInput::Pods, "inspections", pods::check_no_duplicate_containers),
-    checker("all masters converge to the same state", CheckerInput::Always, "masters", final_state::check_views_equal),
+    checker(
+        "no pod runs twice during faults",
+        ChaosCheckerRequiredInput::Pods,
+        "inspections",
+        pods::check_no_duplicate_containers,
+    ),
+    checker(
+        "all masters converge to the same state",
+        ChaosCheckerRequiredInput::Always,
+        "masters",
+        final_state::check_views_equal,
+    ),
     checker(
         "uids and allocations are unique, and references resolve",
-        CheckerInput::Always,
+        ChaosCheckerRequiredInput::Always,
         "objects",
         objects::check_objects,
     ),
     checker(
         "desired replicas are reached",
-        CheckerInput::Workload("deployments"),
+        ChaosCheckerRequiredInput::Workload("deployments"),
         "deployments",
         final_state::check_replicas,
     ),
     checker(
         "containers match the pods in the API",
-        CheckerInput::Pods,
+        ChaosCheckerRequiredInput::Pods,
         "containers",
         final_state::check_containers_match_pods,
     ),
     checker(
         "applications are undisturbed",
-        CheckerInput::Workload(stability::WORKLOAD),
+        ChaosCheckerRequiredInput::Workload(stability::WORKLOAD),
         "attempts",
         undisturbed::check_undisturbed,
     ),
     checker(
         "pods leave a dead machine in time, and never run twice",
-        CheckerInput::PowerOff,
+        ChaosCheckerRequiredInput::PowerOff,
         "pods",
         failover::check_failover,
     ),
     checker(
         "another tenant's pods start within 10 s",
-        CheckerInput::Workload(HOSTILE_TENANT),
+        ChaosCheckerRequiredInput::Workload(HOSTILE_TENANT),
         "pods",
         tenants::pods_start_in_time,
     ),
-    checker("no process restarts", CheckerInput::Workload(HOSTILE_TENANT), "processes", tenants::no_process_restarts),
-    checker("faults were injected", CheckerInput::Nemeses, "faults", check_faults_injected),
-    checker("a healed cluster converges", CheckerInput::Always, "runs", |record| CheckResult {
+    checker(
+        "no process restarts",
+        ChaosCheckerRequiredInput::Workload(HOSTILE_TENANT),
+        "processes",
+        tenants::no_process_restarts,
+    ),
+    checker("faults were injected", ChaosCheckerRequiredInput::Nemeses, "faults", check_faults_injected),
+    checker("a healed cluster converges", ChaosCheckerRequiredInput::Always, "runs", |record| ChaosCheckerFindings {
         checked: 1,
         violations: record.violations.clone(),
-        ..CheckResult::default()
+        ..ChaosCheckerFindings::default()
     }),
 ];
 
 const fn checker(
     name: &'static str,
-    input: CheckerInput,
+    input: ChaosCheckerRequiredInput,
     unit: &'static str,
-    check: fn(&RunRecord) -> CheckResult,
-) -> HistoryChecker {
-    HistoryChecker { name, input, unit, check }
+    check: fn(&ChaosRunHistory) -> ChaosCheckerFindings,
+) -> ChaosHistoryChecker {
+    ChaosHistoryChecker { name, input, unit, check }
 }
 
 /// Reports nemeses that were tried repeatedly but never injected their fault, because they prove nothing.
-fn check_faults_injected(record: &RunRecord) -> CheckResult {
+fn check_faults_injected(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     let mut tries: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     for fault in &record.faults {
         let (all, good) = tries.entry(fault.nemesis).or_default();
@@ -186,18 +221,18 @@ fn check_faults_injected(record: &RunRecord) -> CheckResult {
         *good += usize::from(fault.effective);
     }
     let unknown = tries.iter().filter(|(_, (all, good))| *all > 1 && *good == 0);
-    CheckResult {
+    ChaosCheckerFindings {
         checked: tries.values().map(|(_, good)| good).sum(),
         inconclusive: unknown
             .map(|(name, (all, _))| format!("{name} was tried {all} times and never injected a fault"))
             .collect(),
-        ..CheckResult::default()
+        ..ChaosCheckerFindings::default()
     }
 }
 
 /// The result of one checker, as shown in the report of a run.
 #[derive(Clone, Debug, Serialize)]
-pub struct CheckerVerdict {
+pub struct ChaosCheckerVerdict {
     #[serde(rename = "law")]
     pub checker: &'static str,
     pub checked: usize,
@@ -207,7 +242,7 @@ pub struct CheckerVerdict {
     pub unknown: Vec<String>,
 }
 
-impl CheckerVerdict {
+impl ChaosCheckerVerdict {
     /// Returns whether the checker found no violation and nothing inconclusive.
     pub fn passed(&self) -> bool {
         self.broken.is_empty() && self.unknown.is_empty()
@@ -223,22 +258,23 @@ impl CheckerVerdict {
 pub use registers::check_registers as registers;
 
 /// Runs all checkers on the history of a run.
-pub fn check_all(record: &RunRecord) -> Vec<CheckerVerdict> {
+pub fn check_all(record: &ChaosRunHistory) -> Vec<ChaosCheckerVerdict> {
     // A restore may roll back a register or list, so only its operations before the restore can be checked.
     let kept;
     let record = if record.restores.is_empty() {
         record
     } else {
-        kept = RunRecord { operations: before_restores(record), ..record.clone() };
+        kept = ChaosRunHistory { operations: before_restores(record), ..record.clone() };
         &kept
     };
     ALL.iter()
         .map(|checker| {
-            let CheckResult { checked, violations: broken, inconclusive: mut unknown } = (checker.check)(record);
+            let ChaosCheckerFindings { checked, violations: broken, inconclusive: mut unknown } =
+                (checker.check)(record);
             if checked == 0 && broken.is_empty() && checker.input.is_expected(&record.intended) {
                 unknown.push("there was nothing to check".to_owned());
             }
-            CheckerVerdict {
+            ChaosCheckerVerdict {
                 checker: checker.name,
                 checked,
                 unit: checker.unit,
@@ -260,13 +296,13 @@ fn truncate_findings(mut found: Vec<String>) -> Vec<String> {
 
 /// Returns the operations without those that touch an object from before a restore after that restore. Sets and
 /// Deployments are checked across restores, so theirs are all kept.
-fn before_restores(record: &RunRecord) -> Vec<RecordedOperation> {
+fn before_restores(record: &ChaosRunHistory) -> Vec<RecordedChaosClientOperation> {
     let epoch = |at: Micros| record.restores.iter().filter(|restore| restore.lost <= at).count();
     let mut epochs: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     for one in &record.operations {
         epochs.entry((one.workload, &one.object)).or_insert(epoch(one.begun));
     }
-    let own = |one: &&RecordedOperation| {
+    let own = |one: &&RecordedChaosClientOperation| {
         matches!(one.workload, "set" | "deployments")
             || epochs[&(one.workload, one.object.as_str())] == epoch(one.begun)
     };
@@ -277,8 +313,10 @@ fn before_restores(record: &RunRecord) -> Vec<RecordedOperation> {
 mod testing {
     //! Helpers for writing test histories.
 
-    use super::super::history::{OperationOutcome, OperationRequest, RecordedOperation, RunRecord};
-    use super::CheckResult;
+    use super::super::history::{
+        ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, RecordedChaosClientOperation,
+    };
+    use super::ChaosCheckerFindings;
 
     /// Returns an operation of `client` on `object` with the given start and end times.
     pub fn operation(
@@ -286,41 +324,50 @@ mod testing {
         client: &str,
         object: &str,
         (begun, ended): (u64, u64),
-        call: OperationRequest,
-        outcome: OperationOutcome,
-    ) -> RecordedOperation {
+        call: ChaosClientRequest,
+        outcome: ChaosClientRequestOutcome,
+    ) -> RecordedChaosClientOperation {
         let (client, object) = (client.to_owned(), object.to_owned());
-        RecordedOperation { workload, client, on: "master-1".into(), object, call, begun, ended: Some(ended), outcome }
+        RecordedChaosClientOperation {
+            workload,
+            client,
+            on: "master-1".into(),
+            object,
+            call,
+            begun,
+            ended: Some(ended),
+            outcome,
+        }
     }
 
     /// Returns the outcome of a request whose response was lost.
-    pub fn unknown() -> OperationOutcome {
-        OperationOutcome::Unknown("lost".into())
+    pub fn unknown() -> ChaosClientRequestOutcome {
+        ChaosClientRequestOutcome::Unknown("lost".into())
     }
 
     /// Returns the outcome of a request that was rejected with a conflict.
-    pub fn rejected() -> OperationOutcome {
-        OperationOutcome::Rejected("409".into())
+    pub fn rejected() -> ChaosClientRequestOutcome {
+        ChaosClientRequestOutcome::Rejected("409".into())
     }
 
     /// Returns the outcome of a request that certainly had no effect.
-    pub fn failed() -> OperationOutcome {
-        OperationOutcome::Failed("503".into())
+    pub fn failed() -> ChaosClientRequestOutcome {
+        ChaosClientRequestOutcome::Failed("503".into())
     }
 
     /// Returns the outcome of a read. An empty text means that the object does not exist.
-    pub fn value(text: &str) -> OperationOutcome {
-        OperationOutcome::Value((!text.is_empty()).then(|| text.to_owned()), 0)
+    pub fn value(text: &str) -> ChaosClientRequestOutcome {
+        ChaosClientRequestOutcome::Value((!text.is_empty()).then(|| text.to_owned()), 0)
     }
 
     /// Asserts that a checker finds the expected number of violations in the operations.
     #[track_caller]
     pub fn assert_violations(
-        checker_fn: fn(&RunRecord) -> CheckResult,
-        operations: Vec<RecordedOperation>,
+        checker_fn: fn(&ChaosRunHistory) -> ChaosCheckerFindings,
+        operations: Vec<RecordedChaosClientOperation>,
         broken: usize,
     ) {
-        let record = RunRecord { operations, ..RunRecord::default() };
+        let record = ChaosRunHistory { operations, ..ChaosRunHistory::default() };
         let result = checker_fn(&record);
         assert_eq!(result.violations.len(), broken, "{:?} of {:?}", result.violations, record.operations);
     }
@@ -332,37 +379,45 @@ mod tests {
 
     #[test]
     fn a_register_is_checked_only_up_to_the_next_restore() {
-        use super::super::history::{OperationOutcome, OperationRequest, RecordedRestore};
+        use super::super::history::{ChaosClientRequest, ChaosClientRequestOutcome, RecordedSnapshotRestore};
         use super::testing::{operation, value};
         let operations = vec![
-            operation("registers", "c", "old", (0, 1), OperationRequest::Create("1".into()), OperationOutcome::Done(1)),
-            operation("registers", "c", "old", (10, 11), OperationRequest::Read, value("")),
+            operation(
+                "registers",
+                "c",
+                "old",
+                (0, 1),
+                ChaosClientRequest::Create("1".into()),
+                ChaosClientRequestOutcome::Done(1),
+            ),
+            operation("registers", "c", "old", (10, 11), ChaosClientRequest::Read, value("")),
             operation(
                 "registers",
                 "c",
                 "new",
                 (12, 13),
-                OperationRequest::Create("2".into()),
-                OperationOutcome::Done(9),
+                ChaosClientRequest::Create("2".into()),
+                ChaosClientRequestOutcome::Done(9),
             ),
-            operation("registers", "c", "new", (14, 15), OperationRequest::Read, value("")),
+            operation("registers", "c", "new", (14, 15), ChaosClientRequest::Read, value("")),
         ];
-        let mut record = RunRecord { operations, ..RunRecord::default() };
-        let broken = |record: &RunRecord| check_all(record)[0].broken.len();
+        let mut record = ChaosRunHistory { operations, ..ChaosRunHistory::default() };
+        let broken = |record: &ChaosRunHistory| check_all(record)[0].broken.len();
         assert_eq!(broken(&record), 2);
-        record.restores.push(RecordedRestore { saved: 2, lost: 5, restored: 6 });
+        record.restores.push(RecordedSnapshotRestore { saved: 2, lost: 5, restored: 6 });
         assert_eq!(broken(&record), 1, "what is lost after a restore is lost");
     }
 
     #[test]
     fn a_checker_without_input_passes_only_if_none_was_expected() {
-        let names = |record: &RunRecord| -> Vec<&'static str> {
+        let names = |record: &ChaosRunHistory| -> Vec<&'static str> {
             check_all(record).into_iter().filter(|verdict| !verdict.passed()).map(|verdict| verdict.checker).collect()
         };
-        let mut record = RunRecord::default();
+        let mut record = ChaosRunHistory::default();
         let always = names(&record);
         assert!(always.contains(&"all masters converge to the same state"), "{always:?}");
-        record.intended = RunIntent { workloads: vec!["deployments"], nemeses: vec!["kill"], nodes: true };
+        record.intended =
+            ConfiguredWorkloadsAndNemeses { workloads: vec!["deployments"], nemeses: vec!["kill"], nodes: true };
         let more: Vec<&str> = names(&record).into_iter().filter(|checker| !always.contains(checker)).collect();
         let pods = ["bound pods never move and terminal phases are final", "no pod runs twice during faults"];
         let rest = ["desired replicas are reached", "containers match the pods in the API", "faults were injected"];
@@ -381,7 +436,7 @@ mod tests {
             effective,
         };
         let check = |faults: Vec<RecordedFault>, expected: (usize, usize)| {
-            let result = check_faults_injected(&RunRecord { faults, ..RunRecord::default() });
+            let result = check_faults_injected(&ChaosRunHistory { faults, ..ChaosRunHistory::default() });
             assert_eq!((result.checked, result.inconclusive.len()), expected);
         };
         check(vec![fault("kill", true), fault("damage", false)], (1, 0));
@@ -392,7 +447,7 @@ mod tests {
     #[test]
     fn violations_beyond_the_limit_are_only_counted() {
         let found = (0..15).map(|number| number.to_string()).collect();
-        let record = RunRecord { violations: found, ..RunRecord::default() };
+        let record = ChaosRunHistory { violations: found, ..ChaosRunHistory::default() };
         let verdicts = check_all(&record);
         let last = verdicts.last().expect("a verdict");
         assert_eq!((last.broken.len(), last.broken.last().map(String::as_str)), (11, Some("and 5 more")));

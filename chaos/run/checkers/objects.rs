@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::CheckResult;
-use crate::run::history::{ObjectSummary, RunRecord};
+use super::ChaosCheckerFindings;
+use crate::run::history::{ChaosFinalObjectSummary, ChaosRunHistory};
 
 /// Checks that uids and allocations (ClusterIP, node port, pod CIDR) are unique, and that referenced owners, nodes and
 /// namespaces exist.
-pub fn check_objects(record: &RunRecord) -> CheckResult {
+pub fn check_objects(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     let all = &record.final_state.objects;
-    let mut result = CheckResult { checked: all.len(), ..CheckResult::default() };
-    let mut holders: BTreeMap<String, &ObjectSummary> = BTreeMap::new();
+    let mut result = ChaosCheckerFindings { checked: all.len(), ..ChaosCheckerFindings::default() };
+    let mut holders: BTreeMap<String, &ChaosFinalObjectSummary> = BTreeMap::new();
     for one in all {
         for claim in one.allocations.iter().cloned().chain([format!("the uid {}", one.uid)]) {
             if let Some(other) = holders.insert(claim.clone(), one) {
@@ -41,16 +41,16 @@ pub fn check_objects(record: &RunRecord) -> CheckResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::FinalClusterState;
+    use crate::run::history::ChaosFinalClusterState;
 
-    fn shown(resource: &str, name: &str, change: impl FnOnce(&mut ObjectSummary)) -> ObjectSummary {
+    fn shown(resource: &str, name: &str, change: impl FnOnce(&mut ChaosFinalObjectSummary)) -> ChaosFinalObjectSummary {
         let namespace = if matches!(resource, "nodes" | "namespaces") { "" } else { "default" };
-        let mut one = ObjectSummary {
+        let mut one = ChaosFinalObjectSummary {
             resource: resource.into(),
             namespace: namespace.into(),
             name: name.into(),
             uid: format!("{resource}-{name}"),
-            ..ObjectSummary::default()
+            ..ChaosFinalObjectSummary::default()
         };
         change(&mut one);
         one
@@ -58,16 +58,16 @@ mod tests {
 
     #[test]
     fn each_invariant_violation_is_found() {
-        let check = |more: Vec<ObjectSummary>, broken: usize| {
+        let check = |more: Vec<ChaosFinalObjectSummary>, broken: usize| {
             let mut objects = vec![
                 shown("namespaces", "default", |_| {}),
                 shown("nodes", "n1", |one| one.allocations = vec!["the pod range 10.1.0.0/24".into()]),
                 shown("services", "a", |one| one.allocations = vec!["the ClusterIP 10.0.0.1".into()]),
             ];
             objects.extend(more);
-            let result = check_objects(&RunRecord {
-                final_state: FinalClusterState { objects, ..FinalClusterState::default() },
-                ..RunRecord::default()
+            let result = check_objects(&ChaosRunHistory {
+                final_state: ChaosFinalClusterState { objects, ..ChaosFinalClusterState::default() },
+                ..ChaosRunHistory::default()
             });
             assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
         };

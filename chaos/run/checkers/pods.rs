@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::CheckResult;
-use crate::run::history::{PodObservation, RunRecord};
+use super::ChaosCheckerFindings;
+use crate::run::history::{ChaosRunHistory, PodObservation};
 
 /// Checks that a pod's node, terminal phase and deletion timestamp never change once set.
-pub fn check_pod_transitions(record: &RunRecord) -> CheckResult {
+pub fn check_pod_transitions(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     let mut pods: BTreeMap<&str, &PodObservation> = BTreeMap::new();
-    let mut result = CheckResult::default();
+    let mut result = ChaosCheckerFindings::default();
     let mut restores = record.restores.iter().map(|restore| restore.restored).peekable();
     for seen in &record.pods {
         // A restored cluster schedules again the pods that were unbound in its snapshot.
@@ -38,11 +38,11 @@ fn is_final(phase: &str) -> bool {
 }
 
 /// Checks that no pod ever had two running sandboxes, or two running containers with the same name.
-pub fn check_no_duplicate_containers(record: &RunRecord) -> CheckResult {
-    CheckResult {
+pub fn check_no_duplicate_containers(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    ChaosCheckerFindings {
         checked: record.container_inspections,
         violations: record.duplicate_containers.clone(),
-        ..CheckResult::default()
+        ..ChaosCheckerFindings::default()
     }
 }
 
@@ -71,8 +71,11 @@ mod tests {
         };
         assert_eq!(find_duplicates(&all(&[("1", ""), ("1", "web"), ("2", "")])), Vec::<String>::new());
         assert_eq!(find_duplicates(&all(&[("1", ""), ("1", "")])), ["the sandbox of pod 1 runs 2 times"]);
-        let record =
-            RunRecord { container_inspections: 3, duplicate_containers: vec!["x".into()], ..RunRecord::default() };
+        let record = ChaosRunHistory {
+            container_inspections: 3,
+            duplicate_containers: vec!["x".into()],
+            ..ChaosRunHistory::default()
+        };
         assert_eq!(
             (check_no_duplicate_containers(&record).checked, check_no_duplicate_containers(&record).violations.len()),
             (3, 1)
@@ -90,7 +93,7 @@ mod tests {
             ending: false,
         };
         let judge = |pods: Vec<PodObservation>, broken: usize| {
-            let record = RunRecord { pods, ..RunRecord::default() };
+            let record = ChaosRunHistory { pods, ..ChaosRunHistory::default() };
             assert_eq!(check_pod_transitions(&record).violations.len(), broken, "{:?}", record.pods);
         };
         let check = |all: &[(&str, &str)], broken: usize| {

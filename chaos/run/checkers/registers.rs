@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use super::CheckResult;
-use crate::run::history::{OperationOutcome, OperationRequest, RecordedOperation, RunRecord};
+use super::ChaosCheckerFindings;
+use crate::run::history::{
+    ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, RecordedChaosClientOperation,
+};
 use crate::sim::checkers as search;
 use crate::sim::checkers::linearizability;
 
 /// Checks every register of the `registers` workload.
-pub fn check_registers(record: &RunRecord) -> CheckResult {
-    let mut histories: BTreeMap<&str, Vec<&RecordedOperation>> = BTreeMap::new();
+pub fn check_registers(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    let mut histories: BTreeMap<&str, Vec<&RecordedChaosClientOperation>> = BTreeMap::new();
     for one in record.operations.iter().filter(|one| one.workload == "registers") {
         histories.entry(&one.object).or_default().push(one);
     }
-    let mut result = CheckResult { checked: histories.len(), ..CheckResult::default() };
+    let mut result = ChaosCheckerFindings { checked: histories.len(), ..ChaosCheckerFindings::default() };
     for (name, history) in histories {
         let translated = translate(&history);
         match linearizability::describe(
@@ -30,27 +32,36 @@ pub fn check_registers(record: &RunRecord) -> CheckResult {
 }
 
 /// Converts recorded operations into the input of the linearizability search.
-fn translate(history: &[&RecordedOperation]) -> Vec<search::RegisterOperation> {
+fn translate(history: &[&RecordedChaosClientOperation]) -> Vec<search::LinearizabilityHistoryOperation> {
     history
         .iter()
         .filter_map(|one| {
             let call = match &one.call {
-                OperationRequest::Read => search::RegisterRequest::Read,
-                OperationRequest::Create(value) => search::RegisterRequest::Create(value.clone()),
-                OperationRequest::Write(value) => search::RegisterRequest::Write(value.clone()),
-                OperationRequest::Swap(from, to) => search::RegisterRequest::Swap(from.clone(), to.clone()),
-                OperationRequest::Delete => search::RegisterRequest::Delete,
+                ChaosClientRequest::Read => search::SimRegisterOperation::Read,
+                ChaosClientRequest::Create(value) => search::SimRegisterOperation::Create(value.clone()),
+                ChaosClientRequest::Write(value) => search::SimRegisterOperation::Write(value.clone()),
+                ChaosClientRequest::Swap(from, to) => search::SimRegisterOperation::Swap(from.clone(), to.clone()),
+                ChaosClientRequest::Delete => search::SimRegisterOperation::Delete,
                 _ => return None,
             };
             let response = match &one.outcome {
-                OperationOutcome::Done(revision) => search::RegisterResponse::Done(*revision),
-                OperationOutcome::Value(value, revision) => search::RegisterResponse::Value(value.clone(), *revision),
-                OperationOutcome::Rejected(_) => search::RegisterResponse::Rejected(0),
-                OperationOutcome::Unknown(_) => search::RegisterResponse::Unknown,
-                OperationOutcome::Failed(_) | OperationOutcome::Names(..) => return None,
+                ChaosClientRequestOutcome::Done(revision) => search::SimRegisterOperationResult::Done(*revision),
+                ChaosClientRequestOutcome::Value(value, revision) => {
+                    search::SimRegisterOperationResult::Value(value.clone(), *revision)
+                }
+                ChaosClientRequestOutcome::Rejected(_) => search::SimRegisterOperationResult::Rejected(0),
+                ChaosClientRequestOutcome::Unknown(_) => search::SimRegisterOperationResult::Unknown,
+                ChaosClientRequestOutcome::Failed(_) | ChaosClientRequestOutcome::Names(..) => return None,
             };
             let (client, name) = (one.client.clone(), one.object.clone());
-            Some(search::RegisterOperation { client, name, call, begun: one.begun, ended: one.ended, response })
+            Some(search::LinearizabilityHistoryOperation {
+                client,
+                name,
+                call,
+                begun: one.begun,
+                ended: one.ended,
+                response,
+            })
         })
         .collect()
 }
@@ -60,47 +71,47 @@ mod tests {
     use super::super::testing::{assert_violations, failed, operation, rejected, unknown, value};
     use super::*;
 
-    fn calls(all: &[((u64, u64), OperationRequest, OperationOutcome)]) -> Vec<RecordedOperation> {
+    fn calls(all: &[((u64, u64), ChaosClientRequest, ChaosClientRequestOutcome)]) -> Vec<RecordedChaosClientOperation> {
         all.iter()
             .map(|(times, call, outcome)| operation("registers", "c", "r", *times, call.clone(), outcome.clone()))
             .collect()
     }
 
-    fn create(value: &str) -> OperationRequest {
-        OperationRequest::Create(value.into())
+    fn create(value: &str) -> ChaosClientRequest {
+        ChaosClientRequest::Create(value.into())
     }
 
-    fn swap(from: &str, to: &str) -> OperationRequest {
-        OperationRequest::Swap(from.into(), to.into())
+    fn swap(from: &str, to: &str) -> ChaosClientRequest {
+        ChaosClientRequest::Swap(from.into(), to.into())
     }
 
     #[test]
     fn good_histories_pass() {
         assert_violations(check_registers, vec![], 0);
         let swapped = calls(&[
-            ((0, 1), create("1"), OperationOutcome::Done(1)),
-            ((2, 5), swap("1", "2"), OperationOutcome::Done(2)),
+            ((0, 1), create("1"), ChaosClientRequestOutcome::Done(1)),
+            ((2, 5), swap("1", "2"), ChaosClientRequestOutcome::Done(2)),
             ((3, 4), swap("1", "3"), rejected()),
-            ((6, 7), OperationRequest::Read, value("2")),
-            ((8, 9), OperationRequest::Delete, OperationOutcome::Done(3)),
-            ((10, 11), OperationRequest::Read, value("")),
+            ((6, 7), ChaosClientRequest::Read, value("2")),
+            ((8, 9), ChaosClientRequest::Delete, ChaosClientRequestOutcome::Done(3)),
+            ((10, 11), ChaosClientRequest::Read, value("")),
         ]);
         assert_violations(check_registers, swapped, 0);
         // A write whose response was lost becomes visible later.
         let late = calls(&[
-            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((0, 1), create("1"), ChaosClientRequestOutcome::Done(1)),
             ((2, 3), swap("1", "2"), unknown()),
-            ((4, 5), OperationRequest::Read, value("1")),
-            ((6, 7), OperationRequest::Read, value("2")),
+            ((4, 5), ChaosClientRequest::Read, value("1")),
+            ((6, 7), ChaosClientRequest::Read, value("2")),
         ]);
         assert_violations(check_registers, late, 0);
         // A write with an unknown outcome is never seen, and a blind write may have overwritten it.
         let hidden = calls(&[
-            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((0, 1), create("1"), ChaosClientRequestOutcome::Done(1)),
             ((2, 3), swap("1", "2"), unknown()),
             ((4, 5), swap("1", "3"), rejected()),
-            ((6, 7), OperationRequest::Write("4".into()), OperationOutcome::Done(3)),
-            ((8, 9), OperationRequest::Read, value("4")),
+            ((6, 7), ChaosClientRequest::Write("4".into()), ChaosClientRequestOutcome::Done(3)),
+            ((8, 9), ChaosClientRequest::Read, value("4")),
         ]);
         assert_violations(check_registers, hidden, 0);
     }
@@ -108,31 +119,33 @@ mod tests {
     #[test]
     fn known_bad_histories_fail() {
         let stale = calls(&[
-            ((0, 1), create("1"), OperationOutcome::Done(1)),
-            ((2, 3), swap("1", "2"), OperationOutcome::Done(2)),
-            ((4, 5), OperationRequest::Read, value("1")),
+            ((0, 1), create("1"), ChaosClientRequestOutcome::Done(1)),
+            ((2, 3), swap("1", "2"), ChaosClientRequestOutcome::Done(2)),
+            ((4, 5), ChaosClientRequest::Read, value("1")),
         ]);
         assert_violations(check_registers, stale, 1);
         let failed_did_it = calls(&[
-            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((0, 1), create("1"), ChaosClientRequestOutcome::Done(1)),
             ((2, 3), swap("1", "2"), failed()),
-            ((4, 5), OperationRequest::Read, value("2")),
+            ((4, 5), ChaosClientRequest::Read, value("2")),
         ]);
         assert_violations(check_registers, failed_did_it, 1);
         let both_won = calls(&[
-            ((0, 1), create("1"), OperationOutcome::Done(1)),
-            ((2, 5), swap("1", "2"), OperationOutcome::Done(2)),
-            ((3, 4), swap("1", "3"), OperationOutcome::Done(3)),
+            ((0, 1), create("1"), ChaosClientRequestOutcome::Done(1)),
+            ((2, 5), swap("1", "2"), ChaosClientRequestOutcome::Done(2)),
+            ((3, 4), swap("1", "3"), ChaosClientRequestOutcome::Done(3)),
         ]);
         assert_violations(check_registers, both_won, 1);
         let refused_for_nothing = calls(&[
-            ((0, 1), create("1"), OperationOutcome::Done(1)),
+            ((0, 1), create("1"), ChaosClientRequestOutcome::Done(1)),
             ((2, 3), swap("1", "2"), rejected()),
-            ((4, 5), OperationRequest::Read, value("1")),
+            ((4, 5), ChaosClientRequest::Read, value("1")),
         ]);
         assert_violations(check_registers, refused_for_nothing, 1);
-        let lost =
-            calls(&[((0, 1), create("1"), OperationOutcome::Done(1)), ((2, 3), OperationRequest::Read, value(""))]);
+        let lost = calls(&[
+            ((0, 1), create("1"), ChaosClientRequestOutcome::Done(1)),
+            ((2, 3), ChaosClientRequest::Read, value("")),
+        ]);
         assert_violations(check_registers, lost, 1);
     }
 }

@@ -3,20 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use super::CheckResult;
-use crate::run::history::{ObservedRevision, OperationOutcome, RecordedOperation, RunRecord};
+use super::ChaosCheckerFindings;
+use crate::run::history::{ChaosClientRequestOutcome, ChaosRunHistory, ObservedRevision, RecordedChaosClientOperation};
 
 /// Checks that the revisions of acknowledged writes are unique and follow real-time order.
-pub fn check_revisions(record: &RunRecord) -> CheckResult {
-    let revision = |one: &RecordedOperation| match one.outcome {
+pub fn check_revisions(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    let revision = |one: &RecordedChaosClientOperation| match one.outcome {
         // The response to a deletion may have no revision.
-        OperationOutcome::Done(revision) if one.call.is_write() && revision > 0 => Some(revision),
+        ChaosClientRequestOutcome::Done(revision) if one.call.is_write() && revision > 0 => Some(revision),
         _ => None,
     };
-    let mut writes: Vec<(&RecordedOperation, ObservedRevision)> =
+    let mut writes: Vec<(&RecordedChaosClientOperation, ObservedRevision)> =
         record.operations.iter().filter_map(|one| Some((one, revision(one)?))).collect();
-    let mut result = CheckResult { checked: writes.len(), ..CheckResult::default() };
-    let mut taken: BTreeMap<ObservedRevision, &RecordedOperation> = BTreeMap::new();
+    let mut result = ChaosCheckerFindings { checked: writes.len(), ..ChaosCheckerFindings::default() };
+    let mut taken: BTreeMap<ObservedRevision, &RecordedChaosClientOperation> = BTreeMap::new();
     for (one, revision) in &writes {
         if let Some(other) = taken.insert(*revision, one)
             && !same_change(other, one)
@@ -37,7 +37,7 @@ pub fn check_revisions(record: &RunRecord) -> CheckResult {
             at += 1;
         }
         // A write that changes nothing returns the object's existing revision.
-        if *revision < highest && !matches!(one.call, crate::run::history::OperationRequest::Scale(..)) {
+        if *revision < highest && !matches!(one.call, crate::run::history::ChaosClientRequest::Scale(..)) {
             result.violations.push(format!(
                 "{:?} of {} took revision {revision} after {highest} had been acknowledged",
                 one.call, one.object
@@ -48,7 +48,7 @@ pub fn check_revisions(record: &RunRecord) -> CheckResult {
 }
 
 /// Returns whether two operations write the same thing, in which case they may return the same revision.
-fn same_change(one: &RecordedOperation, other: &RecordedOperation) -> bool {
+fn same_change(one: &RecordedChaosClientOperation, other: &RecordedChaosClientOperation) -> bool {
     one.object == other.object && one.call == other.call
 }
 
@@ -56,10 +56,17 @@ fn same_change(one: &RecordedOperation, other: &RecordedOperation) -> bool {
 mod tests {
     use super::super::testing::{assert_violations, operation};
     use super::*;
-    use crate::run::history::OperationRequest;
+    use crate::run::history::ChaosClientRequest;
 
-    fn wrote(times: (u64, u64), value: &str, revision: ObservedRevision) -> RecordedOperation {
-        operation("registers", "c", "o", times, OperationRequest::Write(value.into()), OperationOutcome::Done(revision))
+    fn wrote(times: (u64, u64), value: &str, revision: ObservedRevision) -> RecordedChaosClientOperation {
+        operation(
+            "registers",
+            "c",
+            "o",
+            times,
+            ChaosClientRequest::Write(value.into()),
+            ChaosClientRequestOutcome::Done(revision),
+        )
     }
 
     #[test]

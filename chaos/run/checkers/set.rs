@@ -3,12 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use super::CheckResult;
-use crate::run::history::{Micros, OperationOutcome, OperationRequest, RecordedOperation, RecordedRestore, RunRecord};
+use super::ChaosCheckerFindings;
+use crate::run::history::{
+    ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, Micros, RecordedChaosClientOperation,
+    RecordedSnapshotRestore,
+};
 
 /// The creation history of one element of a set.
 #[derive(Default)]
-struct SetElementHistory {
+struct ChaosSetElementHistory {
     begun: Micros,
     acknowledged: Option<Micros>,
     possible: bool,
@@ -16,12 +19,12 @@ struct SetElementHistory {
 }
 
 /// Checks every set of the `set` workload.
-pub fn check_sets(record: &RunRecord) -> CheckResult {
-    let mut sets: BTreeMap<&str, Vec<&RecordedOperation>> = BTreeMap::new();
+pub fn check_sets(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    let mut sets: BTreeMap<&str, Vec<&RecordedChaosClientOperation>> = BTreeMap::new();
     for one in record.operations.iter().filter(|one| one.workload == "set") {
         sets.entry(&one.object).or_default().push(one);
     }
-    let mut result = CheckResult::default();
+    let mut result = ChaosCheckerFindings::default();
     for (set, history) in sets {
         check_set(set, &history, &record.restores, &mut result);
     }
@@ -29,24 +32,29 @@ pub fn check_sets(record: &RunRecord) -> CheckResult {
 }
 
 /// Returns whether a restore may have removed a write acknowledged at `acknowledged` from a list that began at `begun`.
-fn may_be_rolled_back(restores: &[RecordedRestore], acknowledged: Micros, begun: Micros) -> bool {
+fn may_be_rolled_back(restores: &[RecordedSnapshotRestore], acknowledged: Micros, begun: Micros) -> bool {
     restores.iter().any(|restore| (restore.saved..restore.restored).contains(&acknowledged) && restore.lost <= begun)
 }
 
-fn check_set(set: &str, history: &[&RecordedOperation], restores: &[RecordedRestore], result: &mut CheckResult) {
-    let mut elements: BTreeMap<&str, SetElementHistory> = BTreeMap::new();
+fn check_set(
+    set: &str,
+    history: &[&RecordedChaosClientOperation],
+    restores: &[RecordedSnapshotRestore],
+    result: &mut ChaosCheckerFindings,
+) {
+    let mut elements: BTreeMap<&str, ChaosSetElementHistory> = BTreeMap::new();
     for one in history {
-        let OperationRequest::Create(name) = &one.call else { continue };
+        let ChaosClientRequest::Create(name) = &one.call else { continue };
         let element = elements
             .entry(name)
-            .or_insert_with(|| SetElementHistory { begun: one.begun, ..SetElementHistory::default() });
+            .or_insert_with(|| ChaosSetElementHistory { begun: one.begun, ..ChaosSetElementHistory::default() });
         match &one.outcome {
-            OperationOutcome::Done(_) => {
+            ChaosClientRequestOutcome::Done(_) => {
                 element.times += 1;
                 element.acknowledged = Some(element.acknowledged.unwrap_or(Micros::MAX).min(one.end()));
                 element.possible = true;
             }
-            OperationOutcome::Unknown(_) => element.possible = true,
+            ChaosClientRequestOutcome::Unknown(_) => element.possible = true,
             _ => {}
         }
     }
@@ -57,7 +65,7 @@ fn check_set(set: &str, history: &[&RecordedOperation], restores: &[RecordedRest
     let mut lost: BTreeMap<&str, String> = BTreeMap::new();
     let mut strange: BTreeSet<String> = BTreeSet::new();
     for list in history {
-        let OperationOutcome::Names(names, _) = &list.outcome else { continue };
+        let ChaosClientRequestOutcome::Names(names, _) = &list.outcome else { continue };
         let names: HashSet<&str> = names.iter().map(String::as_str).collect();
         for (name, element) in &elements {
             let must = |at: Micros| at < list.begun && !may_be_rolled_back(restores, at, list.begun);
@@ -88,25 +96,26 @@ mod tests {
     use super::super::testing::{assert_violations, failed, operation, rejected, unknown};
     use super::*;
 
-    fn calls(all: &[((u64, u64), &str, OperationOutcome)]) -> Vec<RecordedOperation> {
-        let call =
-            |name: &str| if name.is_empty() { OperationRequest::List } else { OperationRequest::Create(name.into()) };
+    fn calls(all: &[((u64, u64), &str, ChaosClientRequestOutcome)]) -> Vec<RecordedChaosClientOperation> {
+        let call = |name: &str| {
+            if name.is_empty() { ChaosClientRequest::List } else { ChaosClientRequest::Create(name.into()) }
+        };
         all.iter()
             .map(|(times, name, outcome)| operation("set", "c", "s", *times, call(name), outcome.clone()))
             .collect()
     }
 
-    fn names(all: &[&str]) -> OperationOutcome {
-        OperationOutcome::Names(all.iter().map(|name| (*name).to_owned()).collect(), 9)
+    fn names(all: &[&str]) -> ChaosClientRequestOutcome {
+        ChaosClientRequestOutcome::Names(all.iter().map(|name| (*name).to_owned()).collect(), 9)
     }
 
     #[test]
     fn good_histories_pass() {
         assert_violations(check_sets, vec![], 0);
         let usual = [
-            ((0, 1), "a", OperationOutcome::Done(1)),
+            ((0, 1), "a", ChaosClientRequestOutcome::Done(1)),
             ((2, 3), "b", unknown()),
-            ((2, 6), "c", OperationOutcome::Done(2)),
+            ((2, 6), "c", ChaosClientRequestOutcome::Done(2)),
             ((4, 5), "", names(&["a", "b"])),
             ((7, 8), "a", rejected()),
             ((9, 10), "d", failed()),
@@ -118,39 +127,48 @@ mod tests {
     #[test]
     fn a_restore_rolls_back_only_writes_after_its_snapshot() {
         let all = [
-            ((0, 1), "a", OperationOutcome::Done(1)),
-            ((4, 5), "b", OperationOutcome::Done(2)),
+            ((0, 1), "a", ChaosClientRequestOutcome::Done(1)),
+            ((4, 5), "b", ChaosClientRequestOutcome::Done(2)),
             ((6, 7), "", names(&["a", "b"])),
             ((20, 21), "", names(&["a"])),
         ];
-        let result = |restores: Vec<RecordedRestore>, all: &[((u64, u64), &str, OperationOutcome)]| {
-            check_sets(&RunRecord { operations: calls(all), restores, ..RunRecord::default() }).violations.len()
+        let result = |restores: Vec<RecordedSnapshotRestore>, all: &[((u64, u64), &str, ChaosClientRequestOutcome)]| {
+            check_sets(&ChaosRunHistory { operations: calls(all), restores, ..ChaosRunHistory::default() })
+                .violations
+                .len()
         };
         assert_eq!(result(vec![], &all), 1);
-        let restore = |saved, lost| RecordedRestore { saved, lost, restored: lost + 1 };
+        let restore = |saved, lost| RecordedSnapshotRestore { saved, lost, restored: lost + 1 };
         assert_eq!(result(vec![restore(3, 10)], &all), 0);
         // An element that the snapshot must contain, and one that was missing before the cluster was lost.
-        let early = [((0, 1), "a", OperationOutcome::Done(1)), ((20, 21), "", names(&[]))];
+        let early = [((0, 1), "a", ChaosClientRequestOutcome::Done(1)), ((20, 21), "", names(&[]))];
         assert_eq!(result(vec![restore(3, 10)], &early), 1);
         assert_eq!(result(vec![restore(0, 30)], &early), 1);
         // Writes that the restored cluster acknowledged must not be lost.
-        let late = [((12, 13), "a", OperationOutcome::Done(1)), ((20, 21), "", names(&[]))];
+        let late = [((12, 13), "a", ChaosClientRequestOutcome::Done(1)), ((20, 21), "", names(&[]))];
         assert_eq!(result(vec![restore(3, 10)], &late), 1);
     }
 
     #[test]
     fn known_bad_histories_fail() {
-        assert_violations(check_sets, calls(&[((0, 1), "a", OperationOutcome::Done(1)), ((2, 3), "", names(&[]))]), 1);
+        assert_violations(
+            check_sets,
+            calls(&[((0, 1), "a", ChaosClientRequestOutcome::Done(1)), ((2, 3), "", names(&[]))]),
+            1,
+        );
         assert_violations(check_sets, calls(&[((0, 1), "a", failed()), ((2, 3), "", names(&["a"]))]), 1);
         assert_violations(check_sets, calls(&[((0, 1), "", names(&["x"]))]), 1);
         assert_violations(
             check_sets,
-            calls(&[((0, 1), "", names(&["a"])), ((2, 3), "a", OperationOutcome::Done(1))]),
+            calls(&[((0, 1), "", names(&["a"])), ((2, 3), "a", ChaosClientRequestOutcome::Done(1))]),
             1,
         );
         assert_violations(
             check_sets,
-            calls(&[((0, 1), "a", OperationOutcome::Done(1)), ((2, 3), "a", OperationOutcome::Done(2))]),
+            calls(&[
+                ((0, 1), "a", ChaosClientRequestOutcome::Done(1)),
+                ((2, 3), "a", ChaosClientRequestOutcome::Done(2)),
+            ]),
             1,
         );
     }

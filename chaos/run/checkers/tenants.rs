@@ -1,14 +1,14 @@
 //! Checks that a hostile tenant does not harm others: their pods start in time, and no hactl process exits.
 
-use super::CheckResult;
-use crate::run::history::{Micros, RunRecord};
+use super::ChaosCheckerFindings;
+use crate::run::history::{ChaosRunHistory, Micros};
 
 /// Maximum time from the first attempt to create a pod until it is Ready, in microseconds.
 const MAX_POD_STARTUP_US: Micros = 10_000_000;
 
 /// Checks the startup time of every bystander pod except the first, which starts before the attacks.
-pub fn pods_start_in_time(record: &RunRecord) -> CheckResult {
-    let mut result = CheckResult::default();
+pub fn pods_start_in_time(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    let mut result = ChaosCheckerFindings::default();
     for start in record.tenants.pod_starts.iter().skip(1) {
         // The end of the run may have cut the wait short.
         result.checked += usize::from(start.is_ready);
@@ -25,8 +25,8 @@ pub fn pods_start_in_time(record: &RunRecord) -> CheckResult {
 }
 
 /// Compares each machine's process before and after the attacks.
-pub fn no_process_restarts(record: &RunRecord) -> CheckResult {
-    let mut result = CheckResult::default();
+pub fn no_process_restarts(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    let mut result = ChaosCheckerFindings::default();
     for (machine, before) in &record.tenants.processes_before {
         result.checked += 1;
         match (before, record.tenants.processes_after.get(machine).and_then(Option::as_ref)) {
@@ -44,10 +44,13 @@ pub fn no_process_restarts(record: &RunRecord) -> CheckResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::{PodStartupSample, TenantRecord};
+    use crate::run::history::{HostileTenantTestObservations, PodStartupSample};
 
-    fn counts(judge: fn(&RunRecord) -> CheckResult, tenants: TenantRecord) -> [usize; 3] {
-        let result = judge(&RunRecord { tenants, ..RunRecord::default() });
+    fn counts(
+        judge: fn(&ChaosRunHistory) -> ChaosCheckerFindings,
+        tenants: HostileTenantTestObservations,
+    ) -> [usize; 3] {
+        let result = judge(&ChaosRunHistory { tenants, ..ChaosRunHistory::default() });
         [result.checked, result.violations.len(), result.inconclusive.len()]
     }
 
@@ -60,7 +63,14 @@ mod tests {
                 ..PodStartupSample::default()
             };
             let pod_starts = starts.iter().map(start).collect();
-            counts(pods_start_in_time, TenantRecord { hostile_objects, pod_starts, ..TenantRecord::default() })
+            counts(
+                pods_start_in_time,
+                HostileTenantTestObservations {
+                    hostile_objects,
+                    pod_starts,
+                    ..HostileTenantTestObservations::default()
+                },
+            )
         };
         assert_eq!(check(1, &[(30, true), (10, true), (2, false)]), [1, 0, 0]);
         assert_eq!(check(1, &[(1, true), (11, true), (60, false)]), [1, 2, 0]);
@@ -72,7 +82,14 @@ mod tests {
         let check = |before: Option<&str>, after: Option<&str>| {
             let [processes_before, processes_after] =
                 [before, after].map(|process| [("node-1".to_owned(), process.map(str::to_owned))].into());
-            counts(no_process_restarts, TenantRecord { processes_before, processes_after, ..TenantRecord::default() })
+            counts(
+                no_process_restarts,
+                HostileTenantTestObservations {
+                    processes_before,
+                    processes_after,
+                    ..HostileTenantTestObservations::default()
+                },
+            )
         };
         assert_eq!(check(Some("7 100"), Some("7 100")), [1, 0, 0]);
         assert_eq!(check(Some("7 100"), Some("7 900")), [1, 1, 0]);

@@ -1,22 +1,24 @@
 //! Static stability: whatever happens to hactl, no container restarts, no pod is replaced, no session breaks and no connection
-//! or lookup fails. `ExemptionKind` lists the only failures that do not count.
+//! or lookup fails. `ToleratedClientFailureCause` lists the only failures that do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::CheckResult;
-use crate::run::history::{Micros, RunRecord};
+use super::ChaosCheckerFindings;
+use crate::run::history::{ChaosRunHistory, Micros};
 use crate::run::report::format_micros;
-use crate::run::stability::record::{ApplicationRecord, ClientProbeAttempt, ClientProbeKind, micros};
+use crate::run::stability::record::{
+    StabilityTestRequestAttempt, StabilityTestRequestKind, StabilityTestWorkloadResults, micros,
+};
 
 /// Maximum pause between a client's attempts, in microseconds. After a longer one it may have missed an outage.
 const MAX_PAUSE_US: Micros = 10_000_000;
 
 /// Reports any disturbance of the application as a violation. The result is inconclusive if a client made fewer than
 /// half of its attempts, paused, or never succeeded.
-pub fn check_undisturbed(record: &RunRecord) -> CheckResult {
-    let Some(record) = &record.applications else { return CheckResult::default() };
+pub fn check_undisturbed(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    let Some(record) = &record.applications else { return ChaosCheckerFindings::default() };
     let mut result =
-        CheckResult { checked: record.attempts.len(), violations: changes(record), inconclusive: Vec::new() };
+        ChaosCheckerFindings { checked: record.attempts.len(), violations: changes(record), inconclusive: Vec::new() };
     let baseline = record.inventories.first().filter(|first| !first.pods.is_empty() && !first.containers.is_empty());
     let last_fault = record.faults.last().map_or(record.from, |(at, _)| *at);
     if baseline.is_none() || record.inventories.last().is_none_or(|last| last.at <= last_fault) {
@@ -24,8 +26,8 @@ pub fn check_undisturbed(record: &RunRecord) -> CheckResult {
     }
     result.violations.extend(failures(record));
     for machine in &record.machines {
-        for kind in ClientProbeKind::ALL {
-            let attempts: Vec<&ClientProbeAttempt> =
+        for kind in StabilityTestRequestKind::ALL {
+            let attempts: Vec<&StabilityTestRequestAttempt> =
                 record.attempts.iter().filter(|one| one.machine == *machine && one.kind == kind).collect();
             let shortfall = insufficient_evidence(record, kind, &attempts);
             result.inconclusive.extend(shortfall.map(|reason| format!("{machine}: {}: {reason}", kind.description())));
@@ -35,16 +37,16 @@ pub fn check_undisturbed(record: &RunRecord) -> CheckResult {
 }
 
 /// Returns the index of the latest fault that began before `at`.
-fn fault_index(record: &ApplicationRecord, at: Micros) -> Option<usize> {
+fn fault_index(record: &StabilityTestWorkloadResults, at: Micros) -> Option<usize> {
     record.faults.iter().rposition(|(begun, _)| *begun <= at)
 }
 
-fn fault_name(record: &ApplicationRecord, index: Option<usize>) -> &str {
+fn fault_name(record: &StabilityTestWorkloadResults, index: Option<usize>) -> &str {
     index.map_or("before any fault", |index| &record.faults[index].1)
 }
 
 /// Returns, for each fault, one finding if the API shows a changed pod and one if Docker shows a changed container.
-fn changes(record: &ApplicationRecord) -> Vec<String> {
+fn changes(record: &StabilityTestWorkloadResults) -> Vec<String> {
     let mut found = Vec::new();
     for (before, after) in record.inventories.iter().zip(record.inventories.iter().skip(1)) {
         let fault = fault_name(record, fault_index(record, after.at));
@@ -66,32 +68,34 @@ fn differences(what: &str, old: &BTreeMap<String, String>, new: &BTreeMap<String
 }
 
 /// Returns one finding for each fault and kind of client with failures that are not exempt.
-fn failures(record: &ApplicationRecord) -> Vec<String> {
-    let mut groups: BTreeMap<(Option<usize>, ClientProbeKind), Vec<&ClientProbeAttempt>> = BTreeMap::new();
+fn failures(record: &StabilityTestWorkloadResults) -> Vec<String> {
+    let mut groups: BTreeMap<(Option<usize>, StabilityTestRequestKind), Vec<&StabilityTestRequestAttempt>> =
+        BTreeMap::new();
     for attempt in record.attempts.iter().filter(|one| one.failure.is_some() && !record.is_exempt(one)) {
         groups.entry((fault_index(record, attempt.ended), attempt.kind)).or_default().push(attempt);
     }
-    let describe = |((fault, kind), attempts): ((Option<usize>, ClientProbeKind), Vec<&ClientProbeAttempt>)| {
-        let first = attempts.iter().min_by_key(|one| one.ended)?;
-        let machines: BTreeSet<&str> = attempts.iter().map(|one| one.machine.as_str()).collect();
-        let begun = fault.map_or(record.from, |index| record.faults[index].0);
-        Some(format!(
-            "{}: {} {} failed on {machines:?}, the first after {} with {:?}",
-            fault_name(record, fault),
-            attempts.len(),
-            kind.description(),
-            format_micros(first.ended.saturating_sub(begun)),
-            first.failure.as_ref()?
-        ))
-    };
+    let describe =
+        |((fault, kind), attempts): ((Option<usize>, StabilityTestRequestKind), Vec<&StabilityTestRequestAttempt>)| {
+            let first = attempts.iter().min_by_key(|one| one.ended)?;
+            let machines: BTreeSet<&str> = attempts.iter().map(|one| one.machine.as_str()).collect();
+            let begun = fault.map_or(record.from, |index| record.faults[index].0);
+            Some(format!(
+                "{}: {} {} failed on {machines:?}, the first after {} with {:?}",
+                fault_name(record, fault),
+                attempts.len(),
+                kind.description(),
+                format_micros(first.ended.saturating_sub(begun)),
+                first.failure.as_ref()?
+            ))
+        };
     groups.into_iter().filter_map(describe).collect()
 }
 
 /// Returns the reason why one client's attempts are not enough to show that nothing failed.
 fn insufficient_evidence(
-    record: &ApplicationRecord,
-    kind: ClientProbeKind,
-    attempts: &[&ClientProbeAttempt],
+    record: &StabilityTestWorkloadResults,
+    kind: StabilityTestRequestKind,
+    attempts: &[&StabilityTestRequestAttempt],
 ) -> Option<String> {
     let expected = record.to.saturating_sub(record.from) / micros(kind.period());
     if (attempts.len() as u64) < expected / 2 {
@@ -109,16 +113,21 @@ fn insufficient_evidence(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::stability::record::{ClientProbeFailure, ExemptionKind, FailureExemption, WorkloadInventory};
+    use crate::run::stability::record::{
+        PodAndContainerInventory, StabilityTestRequestFailure, ToleratedClientFailureCause,
+        ToleratedClientFailureWindow,
+    };
 
     const SECOND: Micros = 1_000_000;
 
     /// Returns a history of one minute on two machines, in which a fault at 10 s disturbs nothing.
-    fn undisturbed() -> ApplicationRecord {
+    fn undisturbed() -> StabilityTestWorkloadResults {
         let machines = vec!["a".to_owned(), "b".to_owned()];
         let mut attempts = Vec::new();
-        for (machine, kind) in machines.iter().flat_map(|machine| ClientProbeKind::ALL.map(|kind| (machine, kind))) {
-            let attempt = |begun| ClientProbeAttempt {
+        for (machine, kind) in
+            machines.iter().flat_map(|machine| StabilityTestRequestKind::ALL.map(|kind| (machine, kind)))
+        {
+            let attempt = |begun| StabilityTestRequestAttempt {
                 machine: machine.clone(),
                 kind,
                 begun,
@@ -127,12 +136,12 @@ mod tests {
             };
             attempts.extend((0..60 * SECOND).step_by(micros(kind.period()) as usize).map(attempt));
         }
-        let inventory = |at| WorkloadInventory {
+        let inventory = |at| PodAndContainerInventory {
             at,
             pods: [("pg-0".into(), "uid on a, 0 restarts".into())].into(),
             containers: [("a/pg".into(), "id, running, started 1".into())].into(),
         };
-        ApplicationRecord {
+        StabilityTestWorkloadResults {
             machines,
             from: 0,
             to: 60 * SECOND,
@@ -144,10 +153,11 @@ mod tests {
     }
 
     /// Returns the numbers of violations and inconclusive findings after applying `change` to the good history.
-    fn findings(change: impl FnOnce(&mut ApplicationRecord)) -> (usize, usize) {
+    fn findings(change: impl FnOnce(&mut StabilityTestWorkloadResults)) -> (usize, usize) {
         let mut applications = undisturbed();
         change(&mut applications);
-        let result = check_undisturbed(&RunRecord { applications: Some(applications), ..RunRecord::default() });
+        let result =
+            check_undisturbed(&ChaosRunHistory { applications: Some(applications), ..ChaosRunHistory::default() });
         (result.violations.len(), result.inconclusive.len())
     }
 
@@ -169,11 +179,11 @@ mod tests {
 
     #[test]
     fn one_failure_is_a_violation_unless_it_is_exempt() {
-        use ClientProbeKind::{Api, Database, Ingress, Session};
-        use ExemptionKind::{ApiServerEnds, Killed, NoMaster, Stopped};
-        let lookup = || ClientProbeFailure::Lookup(String::new());
-        let rejected = || ClientProbeFailure::Unavailable(String::new());
-        let reset = || ClientProbeFailure::Interrupted(String::new());
+        use StabilityTestRequestKind::{Api, Database, Ingress, Session};
+        use ToleratedClientFailureCause::{ApiServerEnds, Killed, NoMaster, Stopped};
+        let lookup = || StabilityTestRequestFailure::Lookup(String::new());
+        let rejected = || StabilityTestRequestFailure::Unavailable(String::new());
+        let reset = || StabilityTestRequestFailure::Interrupted(String::new());
         // The exemption lasts from 10 s to 30 s, and the attempt fails on machine `a`.
         for (exemption, kind, failure, second, broken) in [
             (Stopped("a".into()), Ingress, rejected(), 20, 0),
@@ -193,7 +203,11 @@ mod tests {
         ] {
             let case = format!("{exemption:?}, {kind:?}, {failure:?} at {second} s");
             let found = findings(|all| {
-                all.exemptions.push(FailureExemption { kind: exemption, from: 10 * SECOND, to: 30 * SECOND });
+                all.exemptions.push(ToleratedClientFailureWindow {
+                    kind: exemption,
+                    from: 10 * SECOND,
+                    to: 30 * SECOND,
+                });
                 let attempt = all.attempts.iter_mut().find(|one| one.kind == kind && one.begun == second * SECOND);
                 attempt.expect("an attempt").failure = Some(failure);
             });
@@ -205,8 +219,9 @@ mod tests {
     fn too_little_evidence_is_unknown() {
         let without = |dropped: fn(Micros) -> bool| {
             findings(|all| {
-                all.attempts
-                    .retain(|one| one.machine == "a" || one.kind != ClientProbeKind::Database || !dropped(one.begun))
+                all.attempts.retain(|one| {
+                    one.machine == "a" || one.kind != StabilityTestRequestKind::Database || !dropped(one.begun)
+                })
             })
         };
         assert_eq!(without(|_| true), (0, 1));

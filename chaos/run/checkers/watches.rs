@@ -3,15 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::CheckResult;
-use crate::run::history::{ObservedRevision, OperationOutcome, OperationRequest, RunRecord, WatchedChange};
+use super::ChaosCheckerFindings;
+use crate::run::history::{
+    ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, ObservedRevision, WatchedChange,
+};
 
 /// The workloads whose objects the watch clients follow.
 const WATCHED_WORKLOADS: [&str; 4] = ["registers", "set", "append", "counter"];
 
 /// Checks the changes that the clients of the `followers` workload received.
-pub fn check_watches(record: &RunRecord) -> CheckResult {
-    let mut result = CheckResult::default();
+pub fn check_watches(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    let mut result = ChaosCheckerFindings::default();
     // Every change that any client saw, as the first client saw it.
     let mut known: BTreeMap<ObservedRevision, &WatchedChange> = BTreeMap::new();
     for (name, followed) in &record.followers {
@@ -31,11 +33,14 @@ pub fn check_watches(record: &RunRecord) -> CheckResult {
     }
     result.checked = known.len();
     for one in &record.operations {
-        let (OperationOutcome::Done(revision), true) = (&one.outcome, WATCHED_WORKLOADS.contains(&one.workload)) else {
+        let (ChaosClientRequestOutcome::Done(revision), true) =
+            (&one.outcome, WATCHED_WORKLOADS.contains(&one.workload))
+        else {
             continue;
         };
-        let covered =
-            |part: &crate::run::history::WatchSegment| (part.after..part.until).contains(&revision.saturating_sub(1));
+        let covered = |part: &crate::run::history::GaplessWatchHistorySegment| {
+            (part.after..part.until).contains(&revision.saturating_sub(1))
+        };
         match known.get(revision) {
             Some(change) => {
                 if let Some(written) = written(&one.call)
@@ -69,9 +74,9 @@ pub fn check_watches(record: &RunRecord) -> CheckResult {
 }
 
 /// Returns the object and value that a request writes, if the request alone determines them.
-fn written(call: &OperationRequest) -> Option<(Option<&String>, Option<&String>)> {
+fn written(call: &ChaosClientRequest) -> Option<(Option<&String>, Option<&String>)> {
     match call {
-        OperationRequest::Write(value) | OperationRequest::Swap(_, value) => Some((None, Some(value))),
+        ChaosClientRequest::Write(value) | ChaosClientRequest::Swap(_, value) => Some((None, Some(value))),
         _ => None,
     }
 }
@@ -80,7 +85,7 @@ fn written(call: &OperationRequest) -> Option<(Option<&String>, Option<&String>)
 mod tests {
     use super::super::testing::operation;
     use super::*;
-    use crate::run::history::{RecordedOperation, WatchHistory, WatchSegment};
+    use crate::run::history::{ChaosWatchClientHistory, GaplessWatchHistorySegment, RecordedChaosClientOperation};
 
     fn change(revision: ObservedRevision, value: &str) -> WatchedChange {
         WatchedChange { revision, object: "o".into(), value: Some(value.into()) }
@@ -89,25 +94,25 @@ mod tests {
     /// A test watch segment: its start revision, its end revision and the changes received.
     type TestWatchSegment<'a> = (u64, u64, &'a [(ObservedRevision, &'a str)]);
 
-    fn check(followers: &[TestWatchSegment<'_>], operations: Vec<RecordedOperation>, broken: usize) {
-        let mut record = RunRecord { operations, ..RunRecord::default() };
+    fn check(followers: &[TestWatchSegment<'_>], operations: Vec<RecordedChaosClientOperation>, broken: usize) {
+        let mut record = ChaosRunHistory { operations, ..ChaosRunHistory::default() };
         for (number, (after, until, changes)) in followers.iter().enumerate() {
             let changes = changes.iter().map(|(revision, value)| change(*revision, value)).collect();
-            let part = WatchSegment { after: *after, until: *until, changes };
-            record.followers.insert(format!("f{number}"), WatchHistory { parts: vec![part], moves: 0 });
+            let part = GaplessWatchHistorySegment { after: *after, until: *until, changes };
+            record.followers.insert(format!("f{number}"), ChaosWatchClientHistory { parts: vec![part], moves: 0 });
         }
         let result = check_watches(&record);
         assert_eq!(result.violations.len(), broken, "{:?}", result.violations);
     }
 
-    fn wrote(revision: ObservedRevision, value: &str) -> RecordedOperation {
+    fn wrote(revision: ObservedRevision, value: &str) -> RecordedChaosClientOperation {
         operation(
             "registers",
             "c",
             "o",
             (0, 1),
-            OperationRequest::Write(value.into()),
-            OperationOutcome::Done(revision),
+            ChaosClientRequest::Write(value.into()),
+            ChaosClientRequestOutcome::Done(revision),
         )
     }
 

@@ -15,7 +15,7 @@ use anyhow::{Result, bail};
 use async_trait::async_trait;
 
 use super::context::NemesisContext;
-use super::targets::TargetCapability;
+use super::targets::ChaosTargetCapability;
 
 pub use disk::corruption::{is_quarantined, replace};
 pub use process::certificates::LIFE as CERTIFICATE_LIFE;
@@ -59,7 +59,7 @@ pub struct NemesisSpec {
     /// A one-line description of the nemesis.
     pub about: &'static str,
     /// The capabilities that the nemesis needs from the target.
-    pub needs: &'static [TargetCapability],
+    pub needs: &'static [ChaosTargetCapability],
     /// Whether no other fault may be active at the same time, because this one needs the other masters or is slow.
     pub exclusive: bool,
     /// Range of the fault's duration, in milliseconds.
@@ -71,7 +71,7 @@ pub struct NemesisSpec {
 const fn nemesis(
     name: &'static str,
     about: &'static str,
-    needs: &'static [TargetCapability],
+    needs: &'static [ChaosTargetCapability],
     duration: (u64, u64),
     make: fn() -> Box<dyn Nemesis>,
 ) -> NemesisSpec {
@@ -82,7 +82,9 @@ const fn exclusive(spec: NemesisSpec) -> NemesisSpec {
     NemesisSpec { exclusive: true, ..spec }
 }
 
-use TargetCapability::{Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks};
+use ChaosTargetCapability::{
+    Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks,
+};
 
 /// All nemeses that scenarios can use.
 pub const ALL: &[NemesisSpec] = &[
@@ -97,25 +99,25 @@ pub const ALL: &[NemesisSpec] = &[
         Box::new(admin::transfer::LeaderTransferNemesis)
     }),
     exclusive(nemesis("blackout", "kill -9 of all masters", &[], (0, 2_000), || {
-        Box::new(process::blackout::BlackoutNemesis::default())
+        Box::new(process::blackout::KillAllMastersNemesis::default())
     })),
     nemesis("halves", "a partition into two parts", &[Partitions], (1_000, 8_000), || {
-        network::partition::create(network::partition::PartitionShape::Halves)
+        network::partition::create(network::partition::NetworkPartitionShape::Halves)
     }),
     nemesis("one-way", "one master's outgoing packets are dropped", &[Partitions], (1_000, 8_000), || {
-        network::partition::create(network::partition::PartitionShape::OneWay)
+        network::partition::create(network::partition::NetworkPartitionShape::OneWay)
     }),
     nemesis("deaf", "one master's incoming packets are dropped", &[Partitions], (1_000, 8_000), || {
-        network::partition::create(network::partition::PartitionShape::InboundBlocked)
+        network::partition::create(network::partition::NetworkPartitionShape::InboundBlocked)
     }),
     nemesis("bridge", "a partition in which one master reaches both sides", &[Partitions], (1_000, 8_000), || {
-        network::partition::create(network::partition::PartitionShape::Bridge)
+        network::partition::create(network::partition::NetworkPartitionShape::Bridge)
     }),
     nemesis("cut-off", "the leader is cut off from the others", &[Partitions], (1_000, 8_000), || {
-        network::partition::create(network::partition::PartitionShape::IsolatedLeader)
+        network::partition::create(network::partition::NetworkPartitionShape::IsolatedLeader)
     }),
     nemesis("flapping", "a partition that comes and goes", &[Partitions], (3_000, 12_000), || {
-        network::partition::create(network::partition::PartitionShape::Flapping)
+        network::partition::create(network::partition::NetworkPartitionShape::Flapping)
     }),
     nemesis("loss", "a part of all packets between masters is lost", &[Partitions], (2_000, 10_000), || {
         Box::new(network::loss::PacketLossNemesis::default())

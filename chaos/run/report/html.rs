@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::chart::{self, ChartSeries, TimeAxis, TimelineBar, escape_html};
-use super::{BUCKET_US, PerSecondStats, RunReport, format_micros, quantile};
+use super::{BUCKET_US, ChaosRunReport, PerSecondRequestStats, format_micros, quantile};
 use crate::run::history::{LeadershipSample, Micros};
 
 const STYLE: &str = "
@@ -30,7 +30,7 @@ svg { width: 100%; height: auto; display: block; } svg text { fill: var(--text);
 summary { cursor: pointer; color: var(--soft); }";
 
 /// Renders the HTML page for a report.
-pub fn page(report: &RunReport) -> String {
+pub fn page(report: &ChaosRunReport) -> String {
     let title = &report.title;
     let mut page = format!(
         "<!doctype html><html lang=en><head><meta charset=utf-8><meta name=viewport content=\"width=device-width\">\
@@ -52,7 +52,7 @@ pub fn page(report: &RunReport) -> String {
     page + "</body></html>\n"
 }
 
-fn head(page: &mut String, report: &RunReport) {
+fn head(page: &mut String, report: &ChaosRunReport) {
     let (title, figures) = (&report.title, &report.figures);
     let broken = report.verdicts.iter().filter(|verdict| verdict.has_violations()).count();
     let nodes = match title.nodes {
@@ -107,13 +107,13 @@ fn head(page: &mut String, report: &RunReport) {
     page.push_str("</div>");
 }
 
-fn sorted_gaps(report: &RunReport) -> Vec<Micros> {
+fn sorted_gaps(report: &ChaosRunReport) -> Vec<Micros> {
     let mut gaps: Vec<Micros> = report.gaps.iter().filter_map(|gap| gap.gap).collect();
     gaps.sort_unstable();
     gaps
 }
 
-fn write_verdicts(page: &mut String, report: &RunReport) {
+fn write_verdicts(page: &mut String, report: &ChaosRunReport) {
     page.push_str("<h2>Checks</h2><table><tr><th></th><th>Property</th><th>Checked</th></tr>");
     for verdict in &report.verdicts {
         let (class, sign) = match verdict.checked {
@@ -139,7 +139,7 @@ fn write_verdicts(page: &mut String, report: &RunReport) {
 }
 
 /// Returns one timeline lane per master with its leadership status.
-fn leadership_lanes(report: &RunReport) -> Vec<(String, Vec<TimelineBar>)> {
+fn leadership_lanes(report: &ChaosRunReport) -> Vec<(String, Vec<TimelineBar>)> {
     let mut lanes: BTreeMap<&str, Vec<&LeadershipSample>> =
         report.title.masters.iter().map(|name| (name.as_str(), Vec::new())).collect();
     for sample in &report.leadership {
@@ -163,7 +163,7 @@ fn leadership_lanes(report: &RunReport) -> Vec<(String, Vec<TimelineBar>)> {
         .collect()
 }
 
-fn faults(report: &RunReport) -> Vec<(String, Vec<TimelineBar>)> {
+fn faults(report: &ChaosRunReport) -> Vec<(String, Vec<TimelineBar>)> {
     let mut lanes: BTreeMap<&str, Vec<TimelineBar>> = BTreeMap::new();
     for fault in &report.faults {
         let to = fault.ended.unwrap_or(report.ended);
@@ -179,7 +179,7 @@ fn faults(report: &RunReport) -> Vec<(String, Vec<TimelineBar>)> {
     lanes.into_iter().map(|(name, bars)| (name.to_owned(), bars)).collect()
 }
 
-fn write_timeline(page: &mut String, report: &RunReport) {
+fn write_timeline(page: &mut String, report: &ChaosRunReport) {
     let scale = TimeAxis { end: report.ended };
     page.push_str(
         "<h2>What happened</h2><p class=soft>Minutes and seconds from the beginning; point at a bar to read more. \
@@ -191,7 +191,7 @@ fn write_timeline(page: &mut String, report: &RunReport) {
     );
     let mut lanes = faults(report);
     lanes.extend(leadership_lanes(report));
-    let gap = |gap: &super::WriteGap| {
+    let gap = |gap: &super::WriteUnavailabilityWindow| {
         let length = gap.gap.unwrap_or(report.ended.saturating_sub(gap.at));
         let label = format!("no write was accepted for {} after: {}", format_micros(length), gap.what);
         TimelineBar { from: gap.at, to: gap.at + length, class: "gap", tooltip: label }
@@ -204,7 +204,7 @@ fn write_timeline(page: &mut String, report: &RunReport) {
          <span class=key style=\"background:var(--bad)\"></span>failed <span class=key style=\"background:var(--second)\"></span>outcome \
          unknown</p>",
     );
-    let of = |value: fn(&PerSecondStats) -> usize| -> Vec<f64> {
+    let of = |value: fn(&PerSecondRequestStats) -> usize| -> Vec<f64> {
         report.moments.iter().map(|one| value(one) as f64).collect()
     };
     let curve = |name, class, values| ChartSeries { name, class, values };
@@ -220,7 +220,7 @@ fn write_timeline(page: &mut String, report: &RunReport) {
         "<h2>Request latency</h2><p class=soft><span class=key style=\"background:var(--leads)\"></span>half of the answers came \
          within this <span class=key style=\"background:var(--bad)\"></span>99 of 100 did</p>",
     );
-    let ms = |value: fn(&PerSecondStats) -> Micros| -> Vec<f64> {
+    let ms = |value: fn(&PerSecondRequestStats) -> Micros| -> Vec<f64> {
         // In tenths of a millisecond, so that the scale begins at 0.1 ms.
         let tenths = |one| if value(one) == 0 { f64::NAN } else { value(one) as f64 / 100.0 };
         report.moments.iter().map(tenths).collect()
@@ -231,7 +231,7 @@ fn write_timeline(page: &mut String, report: &RunReport) {
     page.push_str(&chart::curves(scale, BUCKET_US, 150.0, &marks, chart::logarithmic, &times));
 }
 
-fn gaps(page: &mut String, report: &RunReport) {
+fn gaps(page: &mut String, report: &ChaosRunReport) {
     if report.gaps.is_empty() {
         return;
     }
@@ -259,7 +259,7 @@ fn gaps(page: &mut String, report: &RunReport) {
     page.push_str("</table></details>");
 }
 
-fn details(page: &mut String, report: &RunReport) {
+fn details(page: &mut String, report: &ChaosRunReport) {
     let title = &report.title;
     let table = |page: &mut String, name: &str, rows: &[(String, String)]| {
         let _ = write!(page, "<h2>{name}</h2><table>");

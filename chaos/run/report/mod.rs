@@ -10,8 +10,10 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use super::checkers::{self, CheckerVerdict};
-use super::history::{LeadershipSample, Micros, OperationOutcome, RecordedFault, RecordedOperation, RunRecord};
+use super::checkers::{self, ChaosCheckerVerdict};
+use super::history::{
+    ChaosClientRequestOutcome, ChaosRunHistory, LeadershipSample, Micros, RecordedChaosClientOperation, RecordedFault,
+};
 
 /// Time without an accepted write above which the cluster counts as unavailable, in microseconds.
 const OUTAGE_THRESHOLD_US: Micros = 500_000;
@@ -20,7 +22,7 @@ const BUCKET_US: Micros = 1_000_000;
 
 /// The scenario, target and seed of a run, shown at the top of its report.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct RunDescription {
+pub struct ChaosReportHeader {
     pub scenario: String,
     pub about: String,
     pub target: String,
@@ -36,7 +38,7 @@ pub struct RunDescription {
 
 /// Request counts and latencies during one second of a run.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct PerSecondStats {
+pub struct PerSecondRequestStats {
     pub answered: usize,
     pub refused: usize,
     pub failed: usize,
@@ -48,7 +50,7 @@ pub struct PerSecondStats {
 
 /// The time without accepted writes around a fault that affected the leader.
 #[derive(Clone, Debug, Serialize)]
-pub struct WriteGap {
+pub struct WriteUnavailabilityWindow {
     pub nemesis: &'static str,
     pub what: String,
     pub at: Micros,
@@ -58,7 +60,7 @@ pub struct WriteGap {
 
 /// Request counts, latency and availability over a whole run.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct RunStatistics {
+pub struct ChaosRunStatistics {
     pub operations: usize,
     pub acknowledged_writes: usize,
     pub answered_reads: usize,
@@ -78,23 +80,23 @@ pub struct RunStatistics {
 
 /// The results of a chaos run: checker verdicts, statistics, faults and leadership.
 #[derive(Debug, Serialize)]
-pub struct RunReport {
-    pub title: RunDescription,
-    pub verdicts: Vec<CheckerVerdict>,
-    pub figures: RunStatistics,
-    pub gaps: Vec<WriteGap>,
+pub struct ChaosRunReport {
+    pub title: ChaosReportHeader,
+    pub verdicts: Vec<ChaosCheckerVerdict>,
+    pub figures: ChaosRunStatistics,
+    pub gaps: Vec<WriteUnavailabilityWindow>,
     pub faults: Vec<RecordedFault>,
     #[serde(rename = "seats")]
     pub leadership: Vec<LeadershipSample>,
-    pub moments: Vec<PerSecondStats>,
+    pub moments: Vec<PerSecondRequestStats>,
     pub faults_from: Micros,
     pub healed: Micros,
     pub ended: Micros,
     #[serde(skip)]
-    operations: Vec<RecordedOperation>,
+    operations: Vec<RecordedChaosClientOperation>,
     /// The rest of the recorded data: watch events, pod observations and the final state.
     #[serde(skip)]
-    record: RunRecord,
+    record: ChaosRunHistory,
 }
 
 /// Returns the quantile `part` (0 to 1) of sorted values by the nearest-rank method, or 0 if there are none.
@@ -104,7 +106,7 @@ pub fn quantile(sorted: &[Micros], part: f64) -> Micros {
 }
 
 /// Returns the end times of the acknowledged writes, sorted.
-fn write_ack_times(operations: &[RecordedOperation]) -> Vec<Micros> {
+fn write_ack_times(operations: &[RecordedChaosClientOperation]) -> Vec<Micros> {
     let mut ends: Vec<Micros> =
         operations.iter().filter(|one| one.is_acknowledged_write()).filter_map(|one| one.ended).collect();
     ends.sort_unstable();
@@ -116,24 +118,24 @@ const GAP_ATTRIBUTION_WINDOW_US: Micros = 2_000_000;
 
 /// Returns the longest gap between consecutive accepted writes that a fault at time `at` may have caused, or `None` if
 /// no later write was accepted.
-pub fn gap_at(operations: &[RecordedOperation], at: Micros) -> Option<Micros> {
+pub fn gap_at(operations: &[RecordedChaosClientOperation], at: Micros) -> Option<Micros> {
     let ends = write_ack_times(operations);
     let near = ends.windows(2).filter(|pair| pair[1] > at && pair[0] < at + GAP_ATTRIBUTION_WINDOW_US);
     near.map(|pair| pair[1] - pair[0]).max()
 }
 
-fn per_second_stats(record: &RunRecord) -> Vec<PerSecondStats> {
+fn per_second_stats(record: &ChaosRunHistory) -> Vec<PerSecondRequestStats> {
     let count = usize::try_from(record.ended / BUCKET_US + 1).unwrap_or(1);
-    let mut moments = vec![PerSecondStats::default(); count];
+    let mut moments = vec![PerSecondRequestStats::default(); count];
     let mut times: Vec<Vec<Micros>> = vec![Vec::new(); count];
     for one in &record.operations {
         let Some(ended) = one.ended else { continue };
         let at = usize::try_from(ended / BUCKET_US).unwrap_or(usize::MAX);
         let Some(moment) = moments.get_mut(at) else { continue };
         match &one.outcome {
-            OperationOutcome::Rejected(_) => moment.refused += 1,
-            OperationOutcome::Failed(_) => moment.failed += 1,
-            OperationOutcome::Unknown(_) => moment.unknown += 1,
+            ChaosClientRequestOutcome::Rejected(_) => moment.refused += 1,
+            ChaosClientRequestOutcome::Failed(_) => moment.failed += 1,
+            ChaosClientRequestOutcome::Unknown(_) => moment.unknown += 1,
             _ => {
                 moment.answered += 1;
                 times[at].push(ended - one.begun);
@@ -162,10 +164,11 @@ pub fn leader_changes(samples: &[LeadershipSample]) -> Vec<Micros> {
     changes
 }
 
-fn compute_statistics(record: &RunRecord) -> RunStatistics {
+fn compute_statistics(record: &ChaosRunHistory) -> ChaosRunStatistics {
     let operations = &record.operations;
     let ends = write_ack_times(operations);
-    let count = |check: &dyn Fn(&RecordedOperation) -> bool| operations.iter().filter(|one| check(one)).count();
+    let count =
+        |check: &dyn Fn(&RecordedChaosClientOperation) -> bool| operations.iter().filter(|one| check(one)).count();
     let mut times: Vec<Micros> =
         operations.iter().filter(|one| one.outcome.is_ok()).filter_map(|one| Some(one.ended? - one.begun)).collect();
     times.sort_unstable();
@@ -175,13 +178,13 @@ fn compute_statistics(record: &RunRecord) -> RunStatistics {
     let gaps: Vec<Micros> = edges.windows(2).map(|pair| pair[1] - pair[0]).collect();
     let out: Micros = gaps.iter().filter(|gap| **gap > OUTAGE_THRESHOLD_US).sum();
     let time = (to - from).max(1) as f64;
-    RunStatistics {
+    ChaosRunStatistics {
         operations: operations.len(),
         acknowledged_writes: ends.len(),
         answered_reads: count(&|one| !one.call.is_write() && one.outcome.is_ok()),
-        refused: count(&|one| matches!(one.outcome, OperationOutcome::Rejected(_))),
-        failed: count(&|one| matches!(one.outcome, OperationOutcome::Failed(_))),
-        unknown: count(&RecordedOperation::is_unknown),
+        refused: count(&|one| matches!(one.outcome, ChaosClientRequestOutcome::Rejected(_))),
+        failed: count(&|one| matches!(one.outcome, ChaosClientRequestOutcome::Failed(_))),
+        unknown: count(&RecordedChaosClientOperation::is_unknown),
         writes_per_second: ends.len() as f64 / (record.ended.max(1) as f64 / 1e6),
         p50: quantile(&times, 0.5),
         p99: quantile(&times, 0.99),
@@ -202,13 +205,13 @@ pub fn format_micros(micros: Micros) -> String {
     }
 }
 
-impl RunReport {
+impl ChaosRunReport {
     /// Runs all checkers on the record and computes the statistics.
-    pub fn new(title: RunDescription, mut record: RunRecord) -> Self {
+    pub fn new(title: ChaosReportHeader, mut record: ChaosRunHistory) -> Self {
         let verdicts = checkers::check_all(&record);
         let hits = record.faults.iter().filter(|fault| fault.leader);
         let gaps = hits
-            .map(|fault| WriteGap {
+            .map(|fault| WriteUnavailabilityWindow {
                 nemesis: fault.nemesis,
                 what: fault.what.clone(),
                 at: fault.begun,
@@ -233,12 +236,12 @@ impl RunReport {
 
     /// Returns whether every checker passed.
     pub fn passed(&self) -> bool {
-        self.verdicts.iter().all(CheckerVerdict::passed)
+        self.verdicts.iter().all(ChaosCheckerVerdict::passed)
     }
 
     /// Returns whether any checker found a violation.
     pub fn has_violations(&self) -> bool {
-        self.verdicts.iter().any(CheckerVerdict::has_violations)
+        self.verdicts.iter().any(ChaosCheckerVerdict::has_violations)
     }
 
     /// Writes `report.json`, `report.html`, `record.json` and `history.jsonl` into `directory`.
@@ -318,32 +321,38 @@ impl RunReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::OperationRequest;
+    use crate::run::history::ChaosClientRequest;
 
-    fn write(begun: Micros, ended: Micros, outcome: OperationOutcome) -> RecordedOperation {
-        RecordedOperation {
+    fn write(begun: Micros, ended: Micros, outcome: ChaosClientRequestOutcome) -> RecordedChaosClientOperation {
+        RecordedChaosClientOperation {
             workload: "set",
             client: "c".into(),
             on: "m".into(),
             object: "o".into(),
-            call: OperationRequest::Create("x".into()),
+            call: ChaosClientRequest::Create("x".into()),
             begun,
             ended: Some(ended),
             outcome,
         }
     }
 
-    fn record() -> RunRecord {
-        let done = || OperationOutcome::Done(1);
+    fn record() -> ChaosRunHistory {
+        let done = || ChaosClientRequestOutcome::Done(1);
         let operations = vec![
             write(0, 1_000, done()),
             // In flight when the fault was injected; the response came later.
             write(900_000, 1_100_000, done()),
-            write(1_050_000, 1_200_000, OperationOutcome::Failed("no".into())),
+            write(1_050_000, 1_200_000, ChaosClientRequestOutcome::Failed("no".into())),
             write(1_300_000, 2_100_000, done()),
-            write(2_200_000, 2_300_000, OperationOutcome::Unknown("lost".into())),
+            write(2_200_000, 2_300_000, ChaosClientRequestOutcome::Unknown("lost".into())),
         ];
-        RunRecord { operations, faults_from: 500_000, healed: 2_500_000, ended: 3_000_000, ..RunRecord::default() }
+        ChaosRunHistory {
+            operations,
+            faults_from: 500_000,
+            healed: 2_500_000,
+            ended: 3_000_000,
+            ..ChaosRunHistory::default()
+        }
     }
 
     #[test]
@@ -353,9 +362,9 @@ mod tests {
         assert_eq!(gap_at(&operations, 2_150_000), None);
         // A write accepted just before the fault took effect does not hide the gap, and a later gap belongs to another
         // fault.
-        operations.push(write(1_105_000, 1_110_000, OperationOutcome::Done(1)));
+        operations.push(write(1_105_000, 1_110_000, ChaosClientRequestOutcome::Done(1)));
         for ended in [2_600_000, 3_200_000, 9_100_000] {
-            operations.push(write(ended - 10_000, ended, OperationOutcome::Done(1)));
+            operations.push(write(ended - 10_000, ended, ChaosClientRequestOutcome::Done(1)));
         }
         assert_eq!(gap_at(&operations, 1_100_000), Some(990_000));
     }
@@ -393,13 +402,16 @@ mod tests {
 
     #[test]
     fn an_inconclusive_check_neither_passes_nor_is_a_violation() {
-        let crowd = (0..200).map(|number| RecordedOperation {
+        let crowd = (0..200).map(|number| RecordedChaosClientOperation {
             workload: "registers",
             object: "r".into(),
-            call: OperationRequest::Write(number.to_string()),
-            ..write(0, 1_000, OperationOutcome::Done(number))
+            call: ChaosClientRequest::Write(number.to_string()),
+            ..write(0, 1_000, ChaosClientRequestOutcome::Done(number))
         });
-        let report = RunReport::new(RunDescription::default(), RunRecord { operations: crowd.collect(), ..record() });
+        let report = ChaosRunReport::new(
+            ChaosReportHeader::default(),
+            ChaosRunHistory { operations: crowd.collect(), ..record() },
+        );
         assert!(!report.passed() && !report.has_violations());
         assert!(report.summary().contains("UNKNOWN registers are linearizable"), "{}", report.summary());
         let page = html::page(&report);
@@ -411,7 +423,10 @@ mod tests {
     #[test]
     fn all_report_files_are_written() {
         let dir = tempfile::tempdir().expect("dir");
-        let report = RunReport::new(RunDescription { scenario: "s<1>".into(), ..RunDescription::default() }, record());
+        let report = ChaosRunReport::new(
+            ChaosReportHeader { scenario: "s<1>".into(), ..ChaosReportHeader::default() },
+            record(),
+        );
         report.write(dir.path()).expect("written");
         let page = std::fs::read_to_string(dir.path().join("report.html")).expect("page");
         assert!(page.contains("s&lt;1&gt;") && !page.contains("s<1>"), "words are escaped");

@@ -11,8 +11,8 @@ use serde::de::DeserializeOwned;
 use crate::SeededRng;
 use crate::run::clients::MasterApiClients;
 use crate::run::context::NemesisContext;
-use crate::run::history::HistoryRecorder;
-use crate::run::targets::systemd::{MACHINES, SystemdLabTarget};
+use crate::run::history::ChaosHistoryRecorder;
+use crate::run::targets::systemd::{MACHINES, SystemdChaosTarget};
 use crate::run::targets::{ChaosTarget as _, shell_quote};
 
 /// Timeout for every wait for a condition. It only detects what never happens; the checkers decide what is too slow.
@@ -34,22 +34,22 @@ pub async fn eventually<T>(condition: &str, check: impl AsyncFn() -> Result<T>) 
 }
 
 /// The installed cluster of a stability run. Queries go to the first machine and use the namespace `default`.
-pub struct StabilityCluster {
-    pub lab: Arc<SystemdLabTarget>,
+pub struct StabilityTestCluster {
+    pub lab: Arc<SystemdChaosTarget>,
     pub context: NemesisContext,
 }
 
-impl StabilityCluster {
+impl StabilityTestCluster {
     /// Boots the machines, installs hactl and waits until the cluster is healthy.
     ///
     /// # Errors
     /// When a step of the installation fails, or the cluster does not become healthy.
-    pub async fn install(lab: Arc<SystemdLabTarget>, seed: u64) -> Result<Self> {
+    pub async fn install(lab: Arc<SystemdChaosTarget>, seed: u64) -> Result<Self> {
         lab.up().await?;
         let master_clients = MasterApiClients::open(&lab.kubeconfig(), &lab.masters()).await?;
         let context = NemesisContext::new(
             lab.clone(),
-            Arc::new(HistoryRecorder::default()),
+            Arc::new(ChaosHistoryRecorder::default()),
             master_clients,
             SeededRng::new(seed),
         );

@@ -10,9 +10,9 @@ use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::task::JoinSet;
 
-use super::cluster::{StabilityCluster, eventually};
+use super::cluster::{StabilityTestCluster, eventually};
 use super::probes;
-use super::record::{ClientProbeAttempt, ClientProbeKind, WorkloadInventory, now};
+use super::record::{PodAndContainerInventory, StabilityTestRequestAttempt, StabilityTestRequestKind, now};
 use crate::run::history::Micros;
 use crate::run::targets::ChaosTarget as _;
 use crate::run::targets::systemd::{MACHINES, POSTGRES_ARCHIVE};
@@ -24,18 +24,18 @@ const POD_COUNT: usize = 1 + 2 * MACHINES.len();
 const ATTEMPT_LOG: &str = "/var/log/chaos/attempts.jsonl";
 
 /// The running PostgreSQL workload of a stability run. Its Ingress clients stop when it is dropped.
-pub struct DatabaseWorkload<'a> {
-    cluster: &'a StabilityCluster,
-    ingress_attempts: Arc<Mutex<Vec<ClientProbeAttempt>>>,
+pub struct PostgresTestWorkload<'a> {
+    cluster: &'a StabilityTestCluster,
+    ingress_attempts: Arc<Mutex<Vec<StabilityTestRequestAttempt>>>,
     _ingress_clients: JoinSet<()>,
 }
 
-impl<'a> DatabaseWorkload<'a> {
+impl<'a> PostgresTestWorkload<'a> {
     /// Deploys the workload and waits until every client succeeds.
     ///
     /// # Errors
     /// When a pod does not become ready, or a client keeps failing.
-    pub async fn start(cluster: &'a StabilityCluster) -> Result<Self> {
+    pub async fn start(cluster: &'a StabilityTestCluster) -> Result<Self> {
         let import = format!("docker import {POSTGRES_ARCHIVE} hactl.local/postgres:17");
         try_join_all(MACHINES.map(|machine| cluster.lab.shell(machine, &import))).await?;
         cluster.apply(include_str!("database.yaml")).await?;
@@ -97,7 +97,7 @@ impl<'a> DatabaseWorkload<'a> {
     ///
     /// # Errors
     /// When a machine's log cannot be read.
-    pub async fn attempts(&self) -> Result<Vec<ClientProbeAttempt>> {
+    pub async fn attempts(&self) -> Result<Vec<StabilityTestRequestAttempt>> {
         let script = format!("cat {ATTEMPT_LOG}");
         let logs = try_join_all(MACHINES.map(|machine| self.cluster.lab.shell(machine, &script))).await?;
         let mut attempts = lock(&self.ingress_attempts).clone();
@@ -112,7 +112,7 @@ impl<'a> DatabaseWorkload<'a> {
     ///
     /// # Errors
     /// When the API or a Docker daemon does not respond.
-    pub async fn inventory(&self) -> Result<WorkloadInventory> {
+    pub async fn inventory(&self) -> Result<PodAndContainerInventory> {
         let pods = eventually("the API lists the pods", async || self.cluster.pods().await).await?;
         let script = "docker ps --all --quiet --filter label=hactl.io/pod-namespace=default | \
                       xargs -r docker inspect --format '{{.Name}} {{slice .Id 0 12}}, {{.State.Status}}, started {{.State.StartedAt}}'";
@@ -125,18 +125,18 @@ impl<'a> DatabaseWorkload<'a> {
                 containers.insert(format!("{machine}{name}"), state.to_owned());
             }
         }
-        Ok(WorkloadInventory { at: now(), pods: pods.into_iter().map(describe).collect(), containers })
+        Ok(PodAndContainerInventory { at: now(), pods: pods.into_iter().map(describe).collect(), containers })
     }
 }
 
-fn lock(attempts: &Mutex<Vec<ClientProbeAttempt>>) -> MutexGuard<'_, Vec<ClientProbeAttempt>> {
+fn lock(attempts: &Mutex<Vec<StabilityTestRequestAttempt>>) -> MutexGuard<'_, Vec<StabilityTestRequestAttempt>> {
     attempts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the latest attempt of every client. Fails if one of them began before `since`.
-fn latest_since(attempts: &[ClientProbeAttempt], since: Micros) -> Result<Vec<&ClientProbeAttempt>> {
-    let clients = MACHINES.into_iter().flat_map(|machine| ClientProbeKind::ALL.map(|kind| (machine, kind)));
-    let latest = |(machine, kind): (&str, ClientProbeKind)| {
+fn latest_since(attempts: &[StabilityTestRequestAttempt], since: Micros) -> Result<Vec<&StabilityTestRequestAttempt>> {
+    let clients = MACHINES.into_iter().flat_map(|machine| StabilityTestRequestKind::ALL.map(|kind| (machine, kind)));
+    let latest = |(machine, kind): (&str, StabilityTestRequestKind)| {
         let latest = attempts.iter().rfind(|one| one.machine == machine && one.kind == kind);
         latest.filter(|one| one.begun >= since).with_context(|| format!("{machine}: no new {}", kind.description()))
     };

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::Result;
 use futures::future::try_join_all;
 
-use super::cluster::{StabilityCluster, eventually};
-use super::database::DatabaseWorkload;
-use super::record::{ExemptionKind, FailureExemption, now};
+use super::cluster::{StabilityTestCluster, eventually};
+use super::database::PostgresTestWorkload;
+use super::record::{ToleratedClientFailureCause, ToleratedClientFailureWindow, now};
 use crate::run::targets::ChaosTarget as _;
 use crate::run::targets::systemd::{MACHINES, RECOVERY_KEY};
 
@@ -18,7 +18,7 @@ const NO_RESTART_FILE: &str = "/run/systemd/system/hactl.service.d/no-restart.co
 
 /// One disruption of hactl in a stability scenario, during which the machines stay up.
 #[derive(Clone, Copy, Debug)]
-pub enum StabilityDisruption {
+pub enum StabilityTestDisruption {
     /// Runs `systemctl restart hactl` on a machine.
     Restart(&'static str),
     /// Kills hactl with SIGKILL, after which systemd restarts it.
@@ -32,7 +32,7 @@ pub enum StabilityDisruption {
     Restore,
 }
 
-impl StabilityDisruption {
+impl StabilityTestDisruption {
     /// Returns the name under which the disruption appears in the report.
     pub fn name(self) -> &'static str {
         match self {
@@ -57,26 +57,26 @@ impl StabilityDisruption {
 }
 
 /// Performs disruptions, and records which client failures each one makes unavoidable.
-pub struct DisruptionRunner<'a> {
-    pub cluster: &'a StabilityCluster,
-    pub workload: &'a DatabaseWorkload<'a>,
-    pub exemptions: Vec<FailureExemption>,
+pub struct StabilityTestDisruptionRunner<'a> {
+    pub cluster: &'a StabilityTestCluster,
+    pub workload: &'a PostgresTestWorkload<'a>,
+    pub exemptions: Vec<ToleratedClientFailureWindow>,
 }
 
-impl DisruptionRunner<'_> {
+impl StabilityTestDisruptionRunner<'_> {
     /// Performs the disruption and waits until the cluster is healthy again.
     ///
     /// # Errors
     /// When a command fails or the cluster does not recover.
-    pub async fn perform(&mut self, disruption: StabilityDisruption) -> Result<()> {
+    pub async fn perform(&mut self, disruption: StabilityTestDisruption) -> Result<()> {
         match disruption {
-            StabilityDisruption::Restart(machine) => self.end_process(machine, "systemctl restart hactl").await?,
-            StabilityDisruption::Kill(machine) => {
-                let killed = self.open(ExemptionKind::Killed(machine.to_owned()));
+            StabilityTestDisruption::Restart(machine) => self.end_process(machine, "systemctl restart hactl").await?,
+            StabilityTestDisruption::Kill(machine) => {
+                let killed = self.open(ToleratedClientFailureCause::Killed(machine.to_owned()));
                 self.end_process(machine, KILL).await?;
                 self.exemptions[killed].to = now();
             }
-            StabilityDisruption::Crash(machine, outage) => {
+            StabilityTestDisruption::Crash(machine, outage) => {
                 let stop = format!(
                     "printf '[Service]\\nRestart=no\\n' | install -D -m 644 /dev/stdin {NO_RESTART_FILE} && \
                      systemctl daemon-reload && {KILL}"
@@ -84,22 +84,22 @@ impl DisruptionRunner<'_> {
                 let start = format!("rm {NO_RESTART_FILE} && systemctl daemon-reload && systemctl start hactl");
                 self.outage(&[machine], outage, &stop, &start).await?;
             }
-            StabilityDisruption::Stop(machines, outage) => {
+            StabilityTestDisruption::Stop(machines, outage) => {
                 self.outage(machines, outage, "systemctl stop hactl", "systemctl start hactl").await?;
             }
-            StabilityDisruption::Restore => self.restore().await?,
+            StabilityTestDisruption::Restore => self.restore().await?,
         }
         self.cluster.await_healthy().await
     }
 
     /// Begins an exemption, which lasts until the caller sets its end. Returns its index.
-    fn open(&mut self, kind: ExemptionKind) -> usize {
-        self.exemptions.push(FailureExemption { kind, from: now(), to: u64::MAX });
+    fn open(&mut self, kind: ToleratedClientFailureCause) -> usize {
+        self.exemptions.push(ToleratedClientFailureWindow { kind, from: now(), to: u64::MAX });
         self.exemptions.len() - 1
     }
 
     async fn end_process(&mut self, machine: &str, script: &str) -> Result<()> {
-        let ends = self.open(ExemptionKind::ApiServerEnds);
+        let ends = self.open(ToleratedClientFailureCause::ApiServerEnds);
         self.cluster.lab.shell(machine, script).await?;
         self.exemptions[ends].to = now();
         Ok(())
@@ -107,10 +107,10 @@ impl DisruptionRunner<'_> {
 
     async fn outage(&mut self, machines: &[&str], outage: Duration, stop: &str, start: &str) -> Result<()> {
         let lab = &self.cluster.lab;
-        let no_master = (machines.len() == MACHINES.len()).then(|| self.open(ExemptionKind::NoMaster));
+        let no_master = (machines.len() == MACHINES.len()).then(|| self.open(ToleratedClientFailureCause::NoMaster));
         let stopped: Vec<usize> =
-            machines.iter().map(|name| self.open(ExemptionKind::Stopped((*name).into()))).collect();
-        let ends = self.open(ExemptionKind::ApiServerEnds);
+            machines.iter().map(|name| self.open(ToleratedClientFailureCause::Stopped((*name).into()))).collect();
+        let ends = self.open(ToleratedClientFailureCause::ApiServerEnds);
         try_join_all(machines.iter().map(|machine| lab.shell(machine, stop))).await?;
         self.exemptions[ends].to = now();
         tokio::time::sleep(outage).await;
@@ -136,11 +136,11 @@ impl DisruptionRunner<'_> {
         let restore = format!(
             "hactl cluster snapshot restore /root/all.snapshot --recovery-key-file {RECOVERY_KEY} --yes --start"
         );
-        let ends = self.open(ExemptionKind::ApiServerEnds);
+        let ends = self.open(ToleratedClientFailureCause::ApiServerEnds);
         for (machine, command) in
             [(first, restore.as_str())].into_iter().chain(others.map(|m| (m, "hactl cluster replace")))
         {
-            let stopped = self.open(ExemptionKind::Stopped(machine.to_owned()));
+            let stopped = self.open(ToleratedClientFailureCause::Stopped(machine.to_owned()));
             lab.shell(machine, command).await?;
             self.exemptions[stopped].to = self.workload.await_ingress(machine).await?;
         }

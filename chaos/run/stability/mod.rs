@@ -16,17 +16,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use tokio_util::sync::CancellationToken;
 
-use super::history::{HistoryRecorder, RecordedFault, RunIntent};
-use super::report::{RunDescription, RunReport};
-use super::targets::systemd::{MACHINES, SystemdLabTarget};
+use super::history::{ChaosHistoryRecorder, ConfiguredWorkloadsAndNemeses, RecordedFault};
+use super::report::{ChaosReportHeader, ChaosRunReport};
+use super::targets::systemd::{MACHINES, SystemdChaosTarget};
 use super::{CONVERGENCE_TIMEOUT, FAULT_FREE_PERIOD, observe, take_record};
-use cluster::StabilityCluster;
-use database::{DATABASE_MACHINE, DatabaseWorkload};
-use disruptions::{DisruptionRunner, StabilityDisruption};
-use power_off::{PowerOffTest, VICTIM};
-use record::{ApplicationRecord, now};
+use cluster::StabilityTestCluster;
+use database::{DATABASE_MACHINE, PostgresTestWorkload};
+use disruptions::{StabilityTestDisruption, StabilityTestDisruptionRunner};
+use power_off::{PowerOffTestTimeLimits, VICTIM};
+use record::{StabilityTestWorkloadResults, now};
 
-pub use probes::DatabaseProbeArgs;
+pub use probes::ChaosDatabaseProbeArgs;
 
 /// The name of the workload that all stability scenarios run.
 pub const WORKLOAD: &str = "database";
@@ -43,82 +43,83 @@ const SHORT_OUTAGE: Duration = Duration::from_secs(20);
 const FAILOVER_LIMIT: Duration = Duration::from_secs(15);
 
 /// A fixed sequence of faults under the workload `database`.
-pub struct StabilityScenario {
+pub struct StabilityTestScenario {
     /// The name by which the scenario is selected and reported.
     pub name: &'static str,
     /// A one-line description of the scenario.
     pub about: &'static str,
-    disruptions: fn() -> Vec<StabilityDisruption>,
-    power_off: Option<PowerOffTest>,
+    disruptions: fn() -> Vec<StabilityTestDisruption>,
+    power_off: Option<PowerOffTestTimeLimits>,
 }
 
 /// The stability scenarios.
-pub const SCENARIOS: &[StabilityScenario] = &[
-    StabilityScenario {
+pub const SCENARIOS: &[StabilityTestScenario] = &[
+    StabilityTestScenario {
         name: "stability",
         about: "hactl is restarted, killed, stopped for minutes and restored under a database; then a machine loses power",
         disruptions: || every_disruption([240, 120, 60].map(Duration::from_secs)),
-        power_off: Some(PowerOffTest { limit: FAILOVER_LIMIT, wait: Duration::from_secs(30) }),
+        power_off: Some(PowerOffTestTimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(30) }),
     },
-    StabilityScenario {
+    StabilityTestScenario {
         name: "stability-short",
         about: "the same with outages of 20 s, and a limit for failover that a busy machine can keep",
         disruptions: || every_disruption([SHORT_OUTAGE; 3]),
-        power_off: Some(PowerOffTest { limit: Duration::from_secs(60), wait: Duration::from_secs(3) }),
+        power_off: Some(PowerOffTestTimeLimits { limit: Duration::from_secs(60), wait: Duration::from_secs(3) }),
     },
-    StabilityScenario {
+    StabilityTestScenario {
         name: "silent-node",
         about: "hactl on the database's machine is killed and stays down for 30 s",
-        disruptions: || vec![StabilityDisruption::Crash(DATABASE_MACHINE, Duration::from_secs(30))],
+        disruptions: || vec![StabilityTestDisruption::Crash(DATABASE_MACHINE, Duration::from_secs(30))],
         power_off: None,
     },
-    StabilityScenario {
+    StabilityTestScenario {
         name: "power-off",
         about: "a machine loses power, and its pods must run elsewhere within 15 s",
         disruptions: Vec::new,
-        power_off: Some(PowerOffTest { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
+        power_off: Some(PowerOffTestTimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
     },
 ];
 
 /// Returns every kind of disruption. The durations are those of the outages of one node, of the quorum and of all
 /// masters.
-fn every_disruption([node, quorum, all]: [Duration; 3]) -> Vec<StabilityDisruption> {
+fn every_disruption([node, quorum, all]: [Duration; 3]) -> Vec<StabilityTestDisruption> {
     let outages = [
-        StabilityDisruption::Crash(DATABASE_MACHINE, SHORT_OUTAGE),
-        StabilityDisruption::Stop(&[DATABASE_MACHINE], node),
-        StabilityDisruption::Stop(&["m1", "m3"], quorum),
-        StabilityDisruption::Stop(&MACHINES, all),
-        StabilityDisruption::Restore,
+        StabilityTestDisruption::Crash(DATABASE_MACHINE, SHORT_OUTAGE),
+        StabilityTestDisruption::Stop(&[DATABASE_MACHINE], node),
+        StabilityTestDisruption::Stop(&["m1", "m3"], quorum),
+        StabilityTestDisruption::Stop(&MACHINES, all),
+        StabilityTestDisruption::Restore,
     ];
-    [&MACHINES.map(StabilityDisruption::Restart)[..], &MACHINES.map(StabilityDisruption::Kill), &outages].concat()
+    [&MACHINES.map(StabilityTestDisruption::Restart)[..], &MACHINES.map(StabilityTestDisruption::Kill), &outages]
+        .concat()
 }
 
-impl StabilityScenario {
+impl StabilityTestScenario {
     /// Installs the cluster, runs the scenario and checks the results. The caller shuts the lab down.
     ///
     /// # Errors
     /// Fails if the cluster or the workload does not start. Later errors are findings in the report.
     pub(super) async fn perform(
         &self,
-        lab: Arc<SystemdLabTarget>,
+        lab: Arc<SystemdChaosTarget>,
         seed: u64,
         stop: CancellationToken,
-    ) -> Result<RunReport> {
+    ) -> Result<ChaosRunReport> {
         let run = stop.run_until_cancelled(self.run(lab, seed));
         run.await.unwrap_or_else(|| Err(anyhow!("interrupted")))
     }
 
-    async fn run(&self, lab: Arc<SystemdLabTarget>, seed: u64) -> Result<RunReport> {
-        let cluster = StabilityCluster::install(lab, seed).await?;
+    async fn run(&self, lab: Arc<SystemdChaosTarget>, seed: u64) -> Result<ChaosRunReport> {
+        let cluster = StabilityTestCluster::install(lab, seed).await?;
         let history = &cluster.context.history;
         log(history, "three masters and three nodes are installed");
-        let workload = DatabaseWorkload::start(&cluster).await?;
-        let mut faults: Vec<&str> = (self.disruptions)().into_iter().map(StabilityDisruption::name).collect();
+        let workload = PostgresTestWorkload::start(&cluster).await?;
+        let mut faults: Vec<&str> = (self.disruptions)().into_iter().map(StabilityTestDisruption::name).collect();
         faults.extend(self.power_off.map(|_| POWER_OFF));
         faults.dedup();
         history.record_intent(
             history.now(),
-            RunIntent { workloads: vec![WORKLOAD], nemeses: faults.clone(), nodes: true },
+            ConfiguredWorkloadsAndNemeses { workloads: vec![WORKLOAD], nemeses: faults.clone(), nodes: true },
         );
 
         let mut result = self.disrupt(&cluster, workload).await;
@@ -138,7 +139,7 @@ impl StabilityScenario {
             }
         }
         history.record().ended = history.now();
-        let title = RunDescription {
+        let title = ChaosReportHeader {
             scenario: self.name.to_owned(),
             about: self.about.to_owned(),
             target: "systemd".to_owned(),
@@ -149,16 +150,16 @@ impl StabilityScenario {
             workloads: vec![(WORKLOAD.to_owned(), WORKLOAD_ABOUT.to_owned())],
             repeat: format!("chaos run --scenario {} --target systemd", self.name),
         };
-        Ok(RunReport::new(title, take_record(history)))
+        Ok(ChaosRunReport::new(title, take_record(history)))
     }
 
     /// Performs the disruptions. The workload's results are recorded even if one of them fails.
-    async fn disrupt(&self, cluster: &StabilityCluster, workload: DatabaseWorkload<'_>) -> Result<()> {
+    async fn disrupt(&self, cluster: &StabilityTestCluster, workload: PostgresTestWorkload<'_>) -> Result<()> {
         let history = &cluster.context.history;
         let inventories = vec![workload.inventory().await?];
         let machines = MACHINES.map(str::to_owned).to_vec();
-        let mut record = ApplicationRecord { machines, from: now(), inventories, ..Default::default() };
-        let mut disruptor = DisruptionRunner { cluster, workload: &workload, exemptions: Vec::new() };
+        let mut record = StabilityTestWorkloadResults { machines, from: now(), inventories, ..Default::default() };
+        let mut disruptor = StabilityTestDisruptionRunner { cluster, workload: &workload, exemptions: Vec::new() };
         let all = async {
             for disruption in (self.disruptions)() {
                 record.faults.push((now(), disruption.description()));
@@ -183,7 +184,7 @@ impl StabilityScenario {
 
 /// Runs `action` and records it in the history as a fault.
 async fn fault(
-    history: &HistoryRecorder,
+    history: &ChaosHistoryRecorder,
     name: &'static str,
     what: String,
     action: impl Future<Output = Result<()>>,
@@ -203,6 +204,6 @@ async fn fault(
     Ok(())
 }
 
-fn log(history: &HistoryRecorder, what: &str) {
+fn log(history: &ChaosHistoryRecorder, what: &str) {
     eprintln!("{:>8.1} s  {what}", history.now() as f64 / 1e6);
 }

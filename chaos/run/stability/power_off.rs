@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::cluster::{StabilityCluster, eventually};
-use super::record::{ContainerStartEvent, FailoverRecord, PodRole, micros, now};
+use super::cluster::{StabilityTestCluster, eventually};
+use super::record::{ContainerStartEvent, PowerOffTestObservations, PowerOffTestPodRole, micros, now};
 use crate::run::history::Micros;
 use crate::run::targets::ChaosTarget as _;
 use crate::run::targets::systemd::MACHINES;
@@ -18,23 +18,23 @@ const WAITING_POD: &str = "waiting-0";
 
 /// The time limits of the test that powers a machine off.
 #[derive(Clone, Copy, Debug)]
-pub struct PowerOffTest {
+pub struct PowerOffTestTimeLimits {
     /// How long a pod may take to run elsewhere.
     pub limit: Duration,
     /// How long the default StatefulSet pod is left waiting after the others have moved.
     pub wait: Duration,
 }
 
-impl PowerOffTest {
+impl PowerOffTestTimeLimits {
     /// Powers the machine off, runs the command that hactl advises, and powers it on again. Observations are recorded
     /// even after an error.
     ///
     /// # Errors
     /// When a pod never moves, hactl prints no command, or the machine does not rejoin.
-    pub async fn perform(self, cluster: &StabilityCluster) -> Result<()> {
+    pub async fn perform(self, cluster: &StabilityTestCluster) -> Result<()> {
         place_stateful_pods(cluster).await?;
         let since = now();
-        let mut record = FailoverRecord {
+        let mut record = PowerOffTestObservations {
             machine: VICTIM.into(),
             powered_off: since,
             limit: micros(self.limit),
@@ -51,7 +51,7 @@ impl PowerOffTest {
         result
     }
 
-    async fn fail_over(self, cluster: &StabilityCluster, record: &mut FailoverRecord) -> Result<()> {
+    async fn fail_over(self, cluster: &StabilityTestCluster, record: &mut PowerOffTestObservations) -> Result<()> {
         eventually("the stateless pod and the at-most-once pod run elsewhere", async || {
             let mut ready = cluster.ready_pods().await?;
             ready.retain(|_, node| node != VICTIM);
@@ -75,7 +75,7 @@ impl PowerOffTest {
     }
 }
 
-async fn place_stateful_pods(cluster: &StabilityCluster) -> Result<()> {
+async fn place_stateful_pods(cluster: &StabilityTestCluster) -> Result<()> {
     let survivors = SURVIVORS.join(" ");
     cluster.lab.workstation(&format!("kubectl cordon {survivors}")).await?;
     cluster.apply(include_str!("failover.yaml")).await?;
@@ -92,7 +92,7 @@ async fn place_stateful_pods(cluster: &StabilityCluster) -> Result<()> {
 }
 
 /// Waits until `command` prints how to release the waiting pod, which either it or its output must name. Returns the printed command.
-async fn advice(cluster: &StabilityCluster, command: &str) -> Result<String> {
+async fn advice(cluster: &StabilityTestCluster, command: &str) -> Result<String> {
     let (printed, advice) = eventually(&format!("`{command}` says how to release {WAITING_POD}"), async || {
         // Both commands may report a problem through their exit code.
         let printed = cluster.lab.shell(SURVIVORS[0], &format!("{command} 2>&1 || true")).await?;
@@ -114,7 +114,7 @@ fn taint_command(printed: &str) -> Option<String> {
 
 /// Powers the machine on, waits until it has removed its old containers, and records all container starts in the
 /// meantime.
-async fn rejoin(cluster: &StabilityCluster, record: &mut FailoverRecord) -> Result<()> {
+async fn rejoin(cluster: &StabilityTestCluster, record: &mut PowerOffTestObservations) -> Result<()> {
     cluster.lab.power_on(VICTIM).await?;
     eventually(&format!("{VICTIM} has removed the containers of the pods that moved"), async || {
         let script = r#"docker ps --all --format '{{.Label "hactl.io/container"}}'"#;
@@ -130,10 +130,10 @@ async fn rejoin(cluster: &StabilityCluster, record: &mut FailoverRecord) -> Resu
 
 /// Adds the container starts that Docker reports on the machines and that the record lacks.
 async fn collect_starts(
-    cluster: &StabilityCluster,
+    cluster: &StabilityTestCluster,
     machines: &[&str],
     since: Micros,
-    record: &mut FailoverRecord,
+    record: &mut PowerOffTestObservations,
 ) -> Result<()> {
     let script = format!(
         r#"docker events --since {}.{:06} --until "$(date +%s.%N)" --filter type=container --filter event=start \
@@ -155,11 +155,11 @@ async fn collect_starts(
 }
 
 /// Returns the role of a container, by its name in the manifests.
-fn role(container: &str) -> Option<PodRole> {
+fn role(container: &str) -> Option<PowerOffTestPodRole> {
     match container {
-        "web" => Some(PodRole::Stateless),
-        "fenced" => Some(PodRole::AtMostOnce),
-        "waiting" => Some(PodRole::DefaultStateful),
+        "web" => Some(PowerOffTestPodRole::Stateless),
+        "fenced" => Some(PowerOffTestPodRole::AtMostOnce),
+        "waiting" => Some(PowerOffTestPodRole::DefaultStateful),
         _ => None,
     }
 }

@@ -22,7 +22,7 @@ pub fn micros(duration: Duration) -> Micros {
 
 /// The kind of request that a client of the database workload repeats, on or through every machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum ClientProbeKind {
+pub enum StabilityTestRequestKind {
     /// A query in the one PostgreSQL session that a pod keeps open.
     Session,
     /// A lookup of PostgreSQL's Service, a new connection and a query, from a pod.
@@ -33,7 +33,7 @@ pub enum ClientProbeKind {
     Ingress,
 }
 
-impl ClientProbeKind {
+impl StabilityTestRequestKind {
     /// All kinds of client probe.
     pub const ALL: [Self; 4] = [Self::Session, Self::Database, Self::Api, Self::Ingress];
 
@@ -55,7 +55,7 @@ impl ClientProbeKind {
 
 /// The reason why a request of the database workload failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClientProbeFailure {
+pub enum StabilityTestRequestFailure {
     /// The name did not resolve.
     Lookup(String),
     /// The connection was refused, the time limit passed, or the response was an error.
@@ -66,17 +66,17 @@ pub enum ClientProbeFailure {
 
 /// One request of a client of the database workload, with its times and its failure, if any.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct ClientProbeAttempt {
+pub struct StabilityTestRequestAttempt {
     pub machine: String,
-    pub kind: ClientProbeKind,
+    pub kind: StabilityTestRequestKind,
     pub begun: Micros,
     pub ended: Micros,
-    pub failure: Option<ClientProbeFailure>,
+    pub failure: Option<StabilityTestRequestFailure>,
 }
 
 /// A condition under which certain client failures are unavoidable and therefore allowed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub enum ExemptionKind {
+pub enum ToleratedClientFailureCause {
     /// hactl is stopped on this machine, so its Ingress may fail.
     Stopped(String),
     /// hactl is killed on this machine, so the Ingress requests that it has accepted may be interrupted.
@@ -89,23 +89,23 @@ pub enum ExemptionKind {
 
 /// A period in which certain client failures do not count as violations.
 #[derive(Clone, Debug, Serialize)]
-pub struct FailureExemption {
-    pub kind: ExemptionKind,
+pub struct ToleratedClientFailureWindow {
+    pub kind: ToleratedClientFailureCause,
     pub from: Micros,
     pub to: Micros,
 }
 
-impl FailureExemption {
+impl ToleratedClientFailureWindow {
     /// Whether the attempt overlaps the period and failed in a way that is allowed in it.
-    pub fn covers(&self, attempt: &ClientProbeAttempt) -> bool {
-        use ClientProbeFailure::{Interrupted, Unavailable};
-        use ExemptionKind::{ApiServerEnds, Killed, NoMaster, Stopped};
+    pub fn covers(&self, attempt: &StabilityTestRequestAttempt) -> bool {
+        use StabilityTestRequestFailure::{Interrupted, Unavailable};
+        use ToleratedClientFailureCause::{ApiServerEnds, Killed, NoMaster, Stopped};
         let Some(failure) = &attempt.failure else { return false };
         let is_allowed = match (&self.kind, attempt.kind, failure) {
-            (Stopped(machine), ClientProbeKind::Ingress, _)
-            | (Killed(machine), ClientProbeKind::Ingress, Interrupted(_)) => *machine == attempt.machine,
-            (ApiServerEnds | NoMaster, ClientProbeKind::Api, Interrupted(_))
-            | (NoMaster, ClientProbeKind::Api, Unavailable(_)) => true,
+            (Stopped(machine), StabilityTestRequestKind::Ingress, _)
+            | (Killed(machine), StabilityTestRequestKind::Ingress, Interrupted(_)) => *machine == attempt.machine,
+            (ApiServerEnds | NoMaster, StabilityTestRequestKind::Api, Interrupted(_))
+            | (NoMaster, StabilityTestRequestKind::Api, Unavailable(_)) => true,
             _ => false,
         };
         is_allowed && attempt.begun <= self.to && self.from <= attempt.ended
@@ -114,7 +114,7 @@ impl FailureExemption {
 
 /// The workload's pods and containers at one moment. A restart or a replacement changes an entry.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct WorkloadInventory {
+pub struct PodAndContainerInventory {
     pub at: Micros,
     /// For each pod name, its uid, node, restart count and deletion state according to the API.
     pub pods: BTreeMap<String, String>,
@@ -124,30 +124,30 @@ pub struct WorkloadInventory {
 
 /// The workload's results while hactl was restarted, killed, stopped and restored.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct ApplicationRecord {
+pub struct StabilityTestWorkloadResults {
     pub machines: Vec<String>,
     /// Start of the period that is checked.
     pub from: Micros,
     pub to: Micros,
     /// When each fault began, and its description, in order.
     pub faults: Vec<(Micros, String)>,
-    pub exemptions: Vec<FailureExemption>,
+    pub exemptions: Vec<ToleratedClientFailureWindow>,
     /// The attempts that began in the period; those of one client are in order.
-    pub attempts: Vec<ClientProbeAttempt>,
+    pub attempts: Vec<StabilityTestRequestAttempt>,
     /// One inventory from before the first fault and one from after each fault.
-    pub inventories: Vec<WorkloadInventory>,
+    pub inventories: Vec<PodAndContainerInventory>,
 }
 
-impl ApplicationRecord {
+impl StabilityTestWorkloadResults {
     /// Whether a failed attempt is covered by an exemption.
-    pub fn is_exempt(&self, attempt: &ClientProbeAttempt) -> bool {
+    pub fn is_exempt(&self, attempt: &StabilityTestRequestAttempt) -> bool {
         self.exemptions.iter().any(|exemption| exemption.covers(attempt))
     }
 
     /// Returns one line of counts for each kind of client.
     pub fn summary(&self) -> Vec<String> {
-        let line = |kind: ClientProbeKind| {
-            let (good, bad): (Vec<&ClientProbeAttempt>, Vec<&ClientProbeAttempt>) =
+        let line = |kind: StabilityTestRequestKind| {
+            let (good, bad): (Vec<&StabilityTestRequestAttempt>, Vec<&StabilityTestRequestAttempt>) =
                 self.attempts.iter().filter(|one| one.kind == kind).partition(|one| one.failure.is_none());
             let exempt = bad.iter().filter(|one| self.is_exempt(one)).count();
             let slowest = good.iter().map(|one| one.ended.saturating_sub(one.begun)).max().unwrap_or_default();
@@ -158,13 +158,13 @@ impl ApplicationRecord {
                 format_micros(slowest)
             )
         };
-        ClientProbeKind::ALL.map(line).to_vec()
+        StabilityTestRequestKind::ALL.map(line).to_vec()
     }
 }
 
 /// The three kinds of pod on the machine that is powered off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub enum PodRole {
+pub enum PowerOffTestPodRole {
     /// A Deployment's pod.
     Stateless,
     /// A StatefulSet's pod with `hactl.io/at-most-once: "true"`.
@@ -173,7 +173,7 @@ pub enum PodRole {
     DefaultStateful,
 }
 
-impl PodRole {
+impl PowerOffTestPodRole {
     /// All pod roles.
     pub const ALL: [Self; 3] = [Self::Stateless, Self::AtMostOnce, Self::DefaultStateful];
 
@@ -192,12 +192,12 @@ impl PodRole {
 pub struct ContainerStartEvent {
     pub at: Micros,
     pub machine: String,
-    pub role: PodRole,
+    pub role: PowerOffTestPodRole,
 }
 
 /// The observations after a machine with one pod of each role was powered off.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct FailoverRecord {
+pub struct PowerOffTestObservations {
     pub machine: String,
     pub powered_off: Micros,
     /// How long a pod may take to run elsewhere.
@@ -208,14 +208,14 @@ pub struct FailoverRecord {
     pub starts: Vec<ContainerStartEvent>,
 }
 
-impl FailoverRecord {
+impl PowerOffTestObservations {
     /// Returns the time from which the pod is allowed to run elsewhere.
-    pub fn free_to_move(&self, role: PodRole) -> Option<Micros> {
-        if role == PodRole::DefaultStateful { self.released } else { Some(self.powered_off) }
+    pub fn free_to_move(&self, role: PowerOffTestPodRole) -> Option<Micros> {
+        if role == PowerOffTestPodRole::DefaultStateful { self.released } else { Some(self.powered_off) }
     }
 
     /// Returns the time at which the pod first started on another machine.
-    pub fn moved(&self, role: PodRole) -> Option<Micros> {
+    pub fn moved(&self, role: PowerOffTestPodRole) -> Option<Micros> {
         self.starts
             .iter()
             .filter(|start| start.role == role && start.machine != self.machine)
@@ -225,9 +225,10 @@ impl FailoverRecord {
 
     /// Returns one line with the measured time for each pod that moved.
     pub fn summary(&self) -> Vec<String> {
-        let line = |role: PodRole| {
+        let line = |role: PowerOffTestPodRole| {
             let took = self.moved(role)?.checked_sub(self.free_to_move(role)?)?;
-            let cause = if role == PodRole::DefaultStateful { "the printed command" } else { "the power-off" };
+            let cause =
+                if role == PowerOffTestPodRole::DefaultStateful { "the printed command" } else { "the power-off" };
             Some(format!(
                 "{} ran elsewhere {} after {cause} (limit {})",
                 role.description(),
@@ -235,6 +236,6 @@ impl FailoverRecord {
                 format_micros(self.limit)
             ))
         };
-        PodRole::ALL.into_iter().filter_map(line).collect()
+        PowerOffTestPodRole::ALL.into_iter().filter_map(line).collect()
     }
 }

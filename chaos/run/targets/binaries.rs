@@ -8,9 +8,9 @@ use anyhow::Result;
 
 /// The hactl binaries that replace the default one, by machine name.
 #[derive(Default)]
-pub struct BinaryOverrides(Mutex<BTreeMap<String, PathBuf>>);
+pub struct HactlBinaryOverrides(Mutex<BTreeMap<String, PathBuf>>);
 
-impl BinaryOverrides {
+impl HactlBinaryOverrides {
     /// Makes the machine run `program` from its next start.
     ///
     /// # Errors

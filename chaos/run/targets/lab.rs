@@ -12,10 +12,10 @@ use async_trait::async_trait;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
-use super::binaries::BinaryOverrides;
+use super::binaries::HactlBinaryOverrides;
 use super::docker_daemon::{PrivateDockerDaemon, command_in_namespace};
 use super::{
-    ChaosTarget, ProcessSignal, TargetCapability, TargetClusterSpec, TargetMachine, remove_cluster_dir,
+    ChaosTarget, ChaosTargetCapability, ChaosTargetClusterSpec, ChaosTargetMachine, ProcessSignal, remove_cluster_dir,
     restore_arguments, run, run_hactl, shim,
 };
 
@@ -28,15 +28,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Chaos target whose machines are network namespaces on this host.
-pub struct NetnsLabTarget {
+pub struct NetworkNamespaceChaosTarget {
     program: PathBuf,
     dir: PathBuf,
-    spec: TargetClusterSpec,
+    spec: ChaosTargetClusterSpec,
     /// Name of the bridge, and prefix of the names of the namespaces and links.
     name: String,
     network: [u8; 3],
     preload: Mutex<Option<PathBuf>>,
-    binaries: BinaryOverrides,
+    binaries: HactlBinaryOverrides,
     running: tokio::sync::Mutex<BTreeMap<String, Child>>,
     docker_daemons: tokio::sync::Mutex<BTreeMap<String, PrivateDockerDaemon>>,
 }
@@ -46,9 +46,9 @@ fn number() -> u32 {
     std::process::id()
 }
 
-impl NetnsLabTarget {
+impl NetworkNamespaceChaosTarget {
     /// Creates the target without starting it. Fails without root, `ip` or `nft`, or if `dir` exists.
-    pub fn new(program: PathBuf, dir: PathBuf, spec: TargetClusterSpec) -> Result<Self> {
+    pub fn new(program: PathBuf, dir: PathBuf, spec: ChaosTargetClusterSpec) -> Result<Self> {
         // SAFETY: geteuid(2) cannot fail.
         if unsafe { libc::geteuid() } != 0 {
             bail!("the target lab makes network namespaces: run it as root");
@@ -71,7 +71,7 @@ impl NetnsLabTarget {
             // Use the carrier-grade NAT range, which is unlikely to be in use.
             network: [100, 126, third],
             preload: Mutex::default(),
-            binaries: BinaryOverrides::default(),
+            binaries: HactlBinaryOverrides::default(),
             running: tokio::sync::Mutex::default(),
             docker_daemons: tokio::sync::Mutex::default(),
         })
@@ -98,12 +98,12 @@ impl NetnsLabTarget {
         format!("{}-{machine}", self.name)
     }
 
-    fn machine(&self, name: &str) -> TargetMachine {
+    fn machine(&self, name: &str) -> ChaosTargetMachine {
         let address = self.address_of(name);
         let is_master = name.starts_with("master");
         let port = |port: u16| if is_master { format!("{address}:{port}") } else { String::new() };
         let api = if is_master { format!("https://{}", port(API_PORT)) } else { String::new() };
-        TargetMachine { name: name.to_owned(), api, peer: port(PEER_PORT), address }
+        ChaosTargetMachine { name: name.to_owned(), api, peer: port(PEER_PORT), address }
     }
 
     async fn network(&self) -> Result<()> {
@@ -262,7 +262,7 @@ async fn ip(arguments: &[&str]) -> Result<String> {
     run(Command::new("ip").args(arguments)).await
 }
 
-impl Drop for NetnsLabTarget {
+impl Drop for NetworkNamespaceChaosTarget {
     /// Removes the network if the run ended without `down`. The processes exit together with this one.
     fn drop(&mut self) {
         for (machine, _) in self.host_numbers() {
@@ -279,13 +279,13 @@ impl Drop for NetnsLabTarget {
 }
 
 #[async_trait]
-impl ChaosTarget for NetnsLabTarget {
+impl ChaosTarget for NetworkNamespaceChaosTarget {
     fn name(&self) -> &'static str {
         "lab"
     }
 
-    fn capabilities(&self) -> Vec<TargetCapability> {
-        use TargetCapability::{
+    fn capabilities(&self) -> Vec<ChaosTargetCapability> {
+        use ChaosTargetCapability::{
             Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks,
         };
         vec![Partitions, Relay, Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Program, Nodes]
@@ -320,7 +320,7 @@ impl ChaosTarget for NetnsLabTarget {
     }
 
     async fn down(&self, keep: bool) -> Result<()> {
-        let machines: Vec<TargetMachine> = self.nodes().into_iter().chain(self.masters()).collect();
+        let machines: Vec<ChaosTargetMachine> = self.nodes().into_iter().chain(self.masters()).collect();
         for machine in &machines {
             self.signal(&machine.name, ProcessSignal::Kill).await?;
             self.kill_dataplane(&machine.name).await?;
@@ -341,12 +341,12 @@ impl ChaosTarget for NetnsLabTarget {
         Ok(())
     }
 
-    fn masters(&self) -> Vec<TargetMachine> {
+    fn masters(&self) -> Vec<ChaosTargetMachine> {
         let names = self.host_numbers().into_iter().map(|(name, _)| name);
         names.filter(|name| name.starts_with("master")).map(|name| self.machine(&name)).collect()
     }
 
-    fn nodes(&self) -> Vec<TargetMachine> {
+    fn nodes(&self) -> Vec<ChaosTargetMachine> {
         let names = self.host_numbers().into_iter().map(|(name, _)| name);
         names.filter(|name| name.starts_with("node")).map(|name| self.machine(&name)).collect()
     }

@@ -10,10 +10,10 @@ use async_trait::async_trait;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::binaries::BinaryOverrides;
+use super::binaries::HactlBinaryOverrides;
 use super::docker_daemon::PrivateDockerDaemon;
 use super::{
-    ChaosTarget, ProcessSignal, TargetCapability, TargetClusterSpec, TargetMachine, remove_cluster_dir,
+    ChaosTarget, ChaosTargetCapability, ChaosTargetClusterSpec, ChaosTargetMachine, ProcessSignal, remove_cluster_dir,
     restore_arguments, run, run_hactl, shim,
 };
 
@@ -23,20 +23,20 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Chaos target for a cluster of local processes, managed by `hactl local`.
-pub struct LocalProcessTarget {
+pub struct LocalProcessChaosTarget {
     program: PathBuf,
     dir: PathBuf,
     /// Whether the user chose the directory, in which case it is never removed.
     keep_dir: bool,
-    spec: TargetClusterSpec,
+    spec: ChaosTargetClusterSpec,
     preload: Mutex<Option<PathBuf>>,
-    binaries: BinaryOverrides,
+    binaries: HactlBinaryOverrides,
     docker_daemon: tokio::sync::Mutex<PrivateDockerDaemon>,
 }
 
-impl LocalProcessTarget {
+impl LocalProcessChaosTarget {
     /// Creates the target without starting it. Fails if `dir` holds a cluster and the scenario needs special features.
-    pub fn new(program: PathBuf, dir: PathBuf, keep_dir: bool, spec: TargetClusterSpec) -> Result<Self> {
+    pub fn new(program: PathBuf, dir: PathBuf, keep_dir: bool, spec: ChaosTargetClusterSpec) -> Result<Self> {
         let dir = std::path::absolute(dir)?;
         if dir.join("local.json").exists() && (spec.shim || spec.small_disks || spec.private_docker) {
             bail!("the cluster in {} was made without what this scenario needs; leave --dir out", dir.display());
@@ -48,7 +48,7 @@ impl LocalProcessTarget {
             keep_dir,
             spec,
             preload: Mutex::default(),
-            binaries: BinaryOverrides::default(),
+            binaries: HactlBinaryOverrides::default(),
             docker_daemon: engine,
         })
     }
@@ -149,13 +149,13 @@ pub fn send_signal(pid: u32, signal: i32) -> Result<()> {
 }
 
 #[async_trait]
-impl ChaosTarget for LocalProcessTarget {
+impl ChaosTarget for LocalProcessChaosTarget {
     fn name(&self) -> &'static str {
         "local"
     }
 
-    fn capabilities(&self) -> Vec<TargetCapability> {
-        use TargetCapability::{Files, Join, Nodes, PrivateDocker, Program, Settings, Shim, SmallDisks};
+    fn capabilities(&self) -> Vec<ChaosTargetCapability> {
+        use ChaosTargetCapability::{Files, Join, Nodes, PrivateDocker, Program, Settings, Shim, SmallDisks};
         vec![Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Program, Nodes]
     }
 
@@ -189,11 +189,11 @@ impl ChaosTarget for LocalProcessTarget {
         Ok(())
     }
 
-    fn masters(&self) -> Vec<TargetMachine> {
+    fn masters(&self) -> Vec<ChaosTargetMachine> {
         let address = |port: &Value| format!("127.0.0.1:{}", port.as_u64().unwrap_or_default());
         let masters = self.names("masters").into_iter();
         masters
-            .map(|master| TargetMachine {
+            .map(|master| ChaosTargetMachine {
                 name: master["name"].as_str().unwrap_or_default().to_owned(),
                 api: format!("https://{}", address(&master["api"])),
                 peer: address(&master["peer"]),
@@ -202,10 +202,10 @@ impl ChaosTarget for LocalProcessTarget {
             .collect()
     }
 
-    fn nodes(&self) -> Vec<TargetMachine> {
+    fn nodes(&self) -> Vec<ChaosTargetMachine> {
         let nodes = self.names("nodes").into_iter();
         nodes
-            .map(|node| TargetMachine {
+            .map(|node| ChaosTargetMachine {
                 name: node["name"].as_str().unwrap_or_default().to_owned(),
                 api: String::new(),
                 peer: String::new(),

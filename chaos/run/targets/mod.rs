@@ -29,7 +29,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A kind of manipulation that a chaos target supports and that a nemesis may require.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum TargetCapability {
+pub enum ChaosTargetCapability {
     /// Each machine has its own address and nftables, so it can be partitioned.
     Partitions,
     /// A delaying relay can be put between two machines.
@@ -52,7 +52,7 @@ pub enum TargetCapability {
     Nodes,
 }
 
-impl TargetCapability {
+impl ChaosTargetCapability {
     /// Returns a description of the capability, for error messages.
     pub fn description(self) -> &'static str {
         match self {
@@ -72,7 +72,7 @@ impl TargetCapability {
 
 /// The name and addresses of one machine of a chaos target.
 #[derive(Clone, Debug)]
-pub struct TargetMachine {
+pub struct ChaosTargetMachine {
     pub name: String,
     /// URL of the Kubernetes API. Empty if the machine is not a master.
     pub api: String,
@@ -95,7 +95,7 @@ pub enum ProcessSignal {
 
 /// The size, settings and optional features of the cluster that a target creates for a scenario.
 #[derive(Clone, Debug, Default)]
-pub struct TargetClusterSpec {
+pub struct ChaosTargetClusterSpec {
     pub masters: usize,
     pub nodes: usize,
     /// Settings for every machine, as flag names without dashes and their values.
@@ -110,7 +110,7 @@ pub struct TargetClusterSpec {
 pub trait ChaosTarget: Send + Sync {
     fn name(&self) -> &'static str;
 
-    fn capabilities(&self) -> Vec<TargetCapability>;
+    fn capabilities(&self) -> Vec<ChaosTargetCapability>;
 
     /// Creates the cluster, or verifies that it exists.
     async fn up(&self) -> Result<()>;
@@ -118,9 +118,9 @@ pub trait ChaosTarget: Send + Sync {
     /// Removes everything that `up` created. With `keep`, the data is left in place.
     async fn down(&self, keep: bool) -> Result<()>;
 
-    fn masters(&self) -> Vec<TargetMachine>;
+    fn masters(&self) -> Vec<ChaosTargetMachine>;
 
-    fn nodes(&self) -> Vec<TargetMachine>;
+    fn nodes(&self) -> Vec<ChaosTargetMachine>;
 
     fn kubeconfig(&self) -> PathBuf;
 
@@ -175,7 +175,7 @@ pub trait ChaosTarget: Send + Sync {
 
 /// Command-line arguments that select and configure the chaos target.
 #[derive(Clone, Debug, clap::Args)]
-pub struct TargetArgs {
+pub struct ChaosTargetArgs {
     /// `local`: processes of this machine; `lab`: network namespaces of this machine; `systemd`: containers with systemd
     /// and Docker on this machine; `compose`: docker-compose.yml; `ssh`: your hosts
     #[arg(long, value_name = "TARGET", default_value = "local", value_parser = ["local", "lab", "systemd", "compose", "ssh"])]
@@ -200,7 +200,7 @@ pub struct TargetArgs {
     pub settings: Vec<String>,
 }
 
-impl TargetArgs {
+impl ChaosTargetArgs {
     /// Returns the absolute path of the hactl binary. Fails if it does not exist.
     pub fn program(&self) -> Result<PathBuf> {
         let path = match &self.hactl {
@@ -227,27 +227,27 @@ impl TargetArgs {
     ///
     /// # Errors
     /// When the program is missing, a setting is malformed or the directory exists.
-    pub fn create_systemd(&self, seed: u64) -> Result<systemd::SystemdLabTarget> {
-        systemd::SystemdLabTarget::new(self.program()?, &self.directory(seed), &self.parsed_settings()?)
+    pub fn create_systemd(&self, seed: u64) -> Result<systemd::SystemdChaosTarget> {
+        systemd::SystemdChaosTarget::new(self.program()?, &self.directory(seed), &self.parsed_settings()?)
     }
 
     /// Creates the selected target. Nothing is started yet.
     ///
     /// # Errors
     /// Fails if an argument, program or privilege that the target needs is missing.
-    pub fn create(&self, mut spec: TargetClusterSpec, seed: u64) -> Result<Arc<dyn ChaosTarget>> {
+    pub fn create(&self, mut spec: ChaosTargetClusterSpec, seed: u64) -> Result<Arc<dyn ChaosTarget>> {
         spec.settings.extend(self.parsed_settings()?);
         let dir = || self.directory(seed);
         Ok(match self.target.as_str() {
-            "local" => Arc::new(local::LocalProcessTarget::new(self.program()?, dir(), self.dir.is_some(), spec)?),
-            "lab" => Arc::new(lab::NetnsLabTarget::new(self.program()?, dir(), spec)?),
+            "local" => Arc::new(local::LocalProcessChaosTarget::new(self.program()?, dir(), self.dir.is_some(), spec)?),
+            "lab" => Arc::new(lab::NetworkNamespaceChaosTarget::new(self.program()?, dir(), spec)?),
             "systemd" => Arc::new(self.create_systemd(seed)?),
-            "compose" => Arc::new(compose::ComposeTarget::new(self.program()?, self.compose_file.clone())?),
+            "compose" => Arc::new(compose::DockerComposeChaosTarget::new(self.program()?, self.compose_file.clone())?),
             _ => {
                 // Report missing arguments before looking for the binary.
                 let hosts = self.hosts.as_ref().context("the target ssh needs --hosts FILE")?;
                 let kubeconfig = self.kubeconfig.clone().context("the target ssh needs --kubeconfig FILE")?;
-                Arc::new(ssh::SshTarget::new(self.program()?, hosts, kubeconfig)?)
+                Arc::new(ssh::SshChaosTarget::new(self.program()?, hosts, kubeconfig)?)
             }
         })
     }
@@ -278,8 +278,8 @@ fn restore_arguments(
     file: &Path,
     key: &Path,
     data_dir: &str,
-    machine: &TargetMachine,
-    spec: &TargetClusterSpec,
+    machine: &ChaosTargetMachine,
+    spec: &ChaosTargetClusterSpec,
 ) -> Vec<String> {
     let mut arguments: Vec<String> = ["cluster", "snapshot", "restore"].map(str::to_owned).to_vec();
     arguments.push(file.display().to_string());

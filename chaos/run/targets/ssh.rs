@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use tokio::process::Command;
 
 use super::hosts::{self, SshHost};
-use super::{ChaosTarget, ProcessSignal, TargetCapability, TargetMachine, run, run_hactl, shell_quote};
+use super::{ChaosTarget, ChaosTargetCapability, ChaosTargetMachine, ProcessSignal, run, run_hactl, shell_quote};
 
 const API_PORT: u16 = 6443;
 const PEER_PORT: u16 = 6444;
@@ -18,13 +18,13 @@ const PROGRAM: &str = "/usr/local/bin/hactl";
 const CONNECT_TIMEOUT_OPTION: &str = "ConnectTimeout=10";
 
 /// Chaos target for an existing cluster whose hosts are reached over SSH.
-pub struct SshTarget {
+pub struct SshChaosTarget {
     program: PathBuf,
     hosts: Vec<SshHost>,
     kubeconfig: PathBuf,
 }
 
-impl SshTarget {
+impl SshChaosTarget {
     /// Creates the target from a hosts file. Fails if the file cannot be read or parsed.
     pub fn new(program: PathBuf, hosts: &Path, kubeconfig: PathBuf) -> Result<Self> {
         let text = std::fs::read_to_string(hosts).with_context(|| format!("cannot read {}", hosts.display()))?;
@@ -36,10 +36,10 @@ impl SshTarget {
         self.hosts.iter().find(|host| host.name == machine).with_context(|| format!("there is no host {machine}"))
     }
 
-    fn machine(host: &SshHost) -> TargetMachine {
+    fn machine(host: &SshHost) -> ChaosTargetMachine {
         let port = |port: u16| if host.master { format!("{}:{port}", host.address) } else { String::new() };
         let api = if host.master { format!("https://{}", port(API_PORT)) } else { String::new() };
-        TargetMachine { name: host.name.clone(), api, peer: port(PEER_PORT), address: host.address.clone() }
+        ChaosTargetMachine { name: host.name.clone(), api, peer: port(PEER_PORT), address: host.address.clone() }
     }
 }
 
@@ -64,15 +64,15 @@ pub(super) fn signal_script(signal: ProcessSignal) -> &'static str {
 }
 
 #[async_trait]
-impl ChaosTarget for SshTarget {
+impl ChaosTarget for SshChaosTarget {
     fn name(&self) -> &'static str {
         "ssh"
     }
 
-    fn capabilities(&self) -> Vec<TargetCapability> {
-        let mut capabilities = vec![TargetCapability::Partitions, TargetCapability::Files];
+    fn capabilities(&self) -> Vec<ChaosTargetCapability> {
+        let mut capabilities = vec![ChaosTargetCapability::Partitions, ChaosTargetCapability::Files];
         if self.hosts.iter().any(|host| !host.master) {
-            capabilities.push(TargetCapability::Nodes);
+            capabilities.push(ChaosTargetCapability::Nodes);
         }
         capabilities
     }
@@ -90,11 +90,11 @@ impl ChaosTarget for SshTarget {
         Ok(())
     }
 
-    fn masters(&self) -> Vec<TargetMachine> {
+    fn masters(&self) -> Vec<ChaosTargetMachine> {
         self.hosts.iter().filter(|host| host.master).map(Self::machine).collect()
     }
 
-    fn nodes(&self) -> Vec<TargetMachine> {
+    fn nodes(&self) -> Vec<ChaosTargetMachine> {
         self.hosts.iter().filter(|host| !host.master).map(Self::machine).collect()
     }
 

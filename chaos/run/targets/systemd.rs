@@ -11,7 +11,8 @@ use futures::future::try_join_all;
 use tokio::process::{Child, Command};
 
 use super::{
-    ChaosTarget, ProcessSignal, TargetCapability, TargetMachine, remove_cluster_dir, run, run_hactl, shell_quote, ssh,
+    ChaosTarget, ChaosTargetCapability, ChaosTargetMachine, ProcessSignal, remove_cluster_dir, run, run_hactl,
+    shell_quote, ssh,
 };
 
 /// The machines' names, which are also their names as masters and as nodes.
@@ -48,7 +49,7 @@ pub fn prepare_process() -> Result<()> {
 }
 
 /// Chaos target of three Debian machines on this host, on which systemd runs hactl.
-pub struct SystemdLabTarget {
+pub struct SystemdChaosTarget {
     program: PathBuf,
     dir: PathBuf,
     /// The settings as flags of `init` and `join`, quoted for a shell.
@@ -57,7 +58,7 @@ pub struct SystemdLabTarget {
     watchdog: OnceLock<Child>,
 }
 
-impl SystemdLabTarget {
+impl SystemdChaosTarget {
     /// Creates the target without starting it.
     ///
     /// # Errors
@@ -166,13 +167,13 @@ fn join_command(printed: &str) -> Option<String> {
 }
 
 #[async_trait]
-impl ChaosTarget for SystemdLabTarget {
+impl ChaosTarget for SystemdChaosTarget {
     fn name(&self) -> &'static str {
         "systemd"
     }
 
-    fn capabilities(&self) -> Vec<TargetCapability> {
-        vec![TargetCapability::Partitions, TargetCapability::Nodes]
+    fn capabilities(&self) -> Vec<ChaosTargetCapability> {
+        vec![ChaosTargetCapability::Partitions, ChaosTargetCapability::Nodes]
     }
 
     async fn up(&self) -> Result<()> {
@@ -202,16 +203,16 @@ impl ChaosTarget for SystemdLabTarget {
         if keep { Ok(()) } else { remove_cluster_dir(&self.dir).await }
     }
 
-    fn masters(&self) -> Vec<TargetMachine> {
+    fn masters(&self) -> Vec<ChaosTargetMachine> {
         let machine = |name: &str| {
             let address = format!("192.0.2.{}", number(name));
             let (api, peer) = (format!("https://{address}:6443"), format!("{address}:6444"));
-            TargetMachine { name: name.to_owned(), api, peer, address }
+            ChaosTargetMachine { name: name.to_owned(), api, peer, address }
         };
         MACHINES.map(machine).to_vec()
     }
 
-    fn nodes(&self) -> Vec<TargetMachine> {
+    fn nodes(&self) -> Vec<ChaosTargetMachine> {
         self.masters()
     }
 

@@ -5,15 +5,15 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::{LABEL, create};
-use crate::run::clients::WorkloadClient;
-use crate::run::history::{OperationOutcome, OperationRequest};
+use crate::run::clients::ChaosWorkloadClient;
+use crate::run::history::{ChaosClientRequest, ChaosClientRequestOutcome};
 
 const MAX_REPLICAS: u64 = 4;
 /// The pod label that holds the number of the pod's template.
 pub const TEMPLATE_LABEL: &str = "hactl.local/template";
 
 /// Scales and rolls out the client's Deployment until stopped.
-pub async fn run(client: &mut WorkloadClient) {
+pub async fn run(client: &mut ChaosWorkloadClient) {
     let name = format!("web-{}", client.number);
     let mut template = 1;
     while !client.is_stopped() {
@@ -21,18 +21,18 @@ pub async fn run(client: &mut WorkloadClient) {
         if client.random.between(0, 3) == 0 {
             template += 1;
         }
-        let call = OperationRequest::Scale(u32::try_from(replicas).unwrap_or(1), template);
+        let call = ChaosClientRequest::Scale(u32::try_from(replicas).unwrap_or(1), template);
         let object = deployment(client, &name, replicas, template);
         let path = client.path("deployments", &name);
         let outcome = client.write(&name, call.clone(), (Method::PUT, path, Some(object.clone()))).await;
-        if matches!(&outcome, OperationOutcome::Rejected(message) if message.starts_with("404")) {
+        if matches!(&outcome, ChaosClientRequestOutcome::Rejected(message) if message.starts_with("404")) {
             client.write(&name, call, create(client, "deployments", object)).await;
         }
         client.pause(1_500, 6_000).await;
     }
 }
 
-fn deployment(client: &WorkloadClient, name: &str, replicas: u64, template: u64) -> Value {
+fn deployment(client: &ChaosWorkloadClient, name: &str, replicas: u64, template: u64) -> Value {
     let labels = json!({ "app": name, LABEL: client.workload });
     let mut of_pods = labels.clone();
     of_pods[TEMPLATE_LABEL] = json!(template.to_string());

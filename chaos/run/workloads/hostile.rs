@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use http::Method;
 use serde_json::{Value, json};
 
-use crate::run::clients::{ApiRequestError, WorkloadClient};
+use crate::run::clients::{ApiRequestError, ChaosWorkloadClient};
 use crate::run::history::PodStartupSample;
 use crate::run::observe::is_ready;
 
@@ -31,7 +31,7 @@ type AttackGeneratorFn = fn(u64) -> Vec<Value>;
 const ATTACKS: &[AttackGeneratorFn] =
     &[doubling_variables, extreme_objects, large_policy, large_template, extreme_objects, large_volumes, image_path];
 
-fn namespace(client: &WorkloadClient) -> String {
+fn namespace(client: &ChaosWorkloadClient) -> String {
     format!("{}-hostile", client.namespace)
 }
 
@@ -130,7 +130,7 @@ fn collection(namespace: &str, object: &Value) -> Option<String> {
 }
 
 /// Creates the tenant's namespace, rights and quota.
-async fn set_up(client: &WorkloadClient) -> Result<(), ApiRequestError> {
+async fn set_up(client: &ChaosWorkloadClient) -> Result<(), ApiRequestError> {
     let name = namespace(client);
     let labels = json!({"pod-security.kubernetes.io/enforce": "restricted"});
     let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}});
@@ -146,7 +146,7 @@ async fn set_up(client: &WorkloadClient) -> Result<(), ApiRequestError> {
 }
 
 /// Attacks until the run stops.
-pub async fn attack(client: &mut WorkloadClient) {
+pub async fn attack(client: &mut ChaosWorkloadClient) {
     if let Err(error) = set_up(client).await {
         return client.history.record_violation(format!("cannot set up the hostile tenant: {error}"));
     }
@@ -179,7 +179,7 @@ pub async fn attack(client: &mut WorkloadClient) {
 }
 
 /// Deletes the tenant's namespace, which must finish whatever it holds.
-pub async fn clean_up(client: &mut WorkloadClient) {
+pub async fn clean_up(client: &mut ChaosWorkloadClient) {
     let (path, since) = (format!("/api/v1/namespaces/{}", namespace(client)), Instant::now());
     while !matches!(
         client.master_client().request(Method::DELETE, &path, None).await,
@@ -196,7 +196,7 @@ pub async fn clean_up(client: &mut WorkloadClient) {
 }
 
 /// Starts one pod after another in the run's own namespace, and records how long each takes to become Ready.
-pub async fn start_pods(client: &mut WorkloadClient) {
+pub async fn start_pods(client: &mut ChaosWorkloadClient) {
     while !client.is_stopped() {
         let name = format!("bystander-{}", client.unique());
         let (path, object, begun) = (client.path("pods", &name), pod(&name, json!({})), client.history.now());

@@ -8,8 +8,8 @@ use http::Method;
 use serde_json::Value;
 
 use super::{config_map, create, generation, read_all, replace};
-use crate::run::clients::WorkloadClient;
-use crate::run::history::{OperationOutcome, OperationRequest};
+use crate::run::clients::ChaosWorkloadClient;
+use crate::run::history::{ChaosClientRequest, ChaosClientRequestOutcome};
 
 /// Number of registers in use at a time.
 const REGISTERS: u64 = 4;
@@ -20,7 +20,7 @@ fn value(object: &Value) -> Option<String> {
 }
 
 /// Reads and writes random registers until stopped.
-pub async fn run(client: &mut WorkloadClient) {
+pub async fn run(client: &mut ChaosWorkloadClient) {
     // The object that this client last read, by register name.
     let mut last_read: BTreeMap<String, Value> = BTreeMap::new();
     if client.number < client.masters() {
@@ -34,13 +34,13 @@ pub async fn run(client: &mut WorkloadClient) {
         let object = config_map(client, &name, KEY, &new);
         match last_read.get(&name).cloned() {
             Some(Value::Null) if dice < 50 => {
-                client.write(&name, OperationRequest::Create(new), create(client, "configmaps", object)).await;
+                client.write(&name, ChaosClientRequest::Create(new), create(client, "configmaps", object)).await;
                 last_read.remove(&name);
             }
             Some(current_object) if !current_object.is_null() && dice < 40 => {
                 let before = value(&current_object).unwrap_or_default();
                 let request = replace(client, "configmaps", &name, object, Some(&current_object));
-                client.write(&name, OperationRequest::Swap(before, new), request).await;
+                client.write(&name, ChaosClientRequest::Swap(before, new), request).await;
                 // Sometimes reuse the now stale version, which must be rejected.
                 if dice < 35 {
                     last_read.remove(&name);
@@ -48,17 +48,17 @@ pub async fn run(client: &mut WorkloadClient) {
             }
             Some(current_object) if !current_object.is_null() && dice < 50 && number.is_multiple_of(2) => {
                 client
-                    .write(&name, OperationRequest::Write(new), replace(client, "configmaps", &name, object, None))
+                    .write(&name, ChaosClientRequest::Write(new), replace(client, "configmaps", &name, object, None))
                     .await;
             }
             Some(current_object) if !current_object.is_null() && dice < 50 => {
                 let request = (Method::DELETE, client.path("configmaps", &name), None);
-                client.write(&name, OperationRequest::Delete, request).await;
+                client.write(&name, ChaosClientRequest::Delete, request).await;
                 last_read.remove(&name);
             }
             _ => {
                 let (outcome, object) = client.read(&name, client.path("configmaps", &name), value).await;
-                if matches!(outcome, OperationOutcome::Value(..)) {
+                if matches!(outcome, ChaosClientRequestOutcome::Value(..)) {
                     last_read.insert(name, object);
                 }
             }
@@ -68,7 +68,7 @@ pub async fn run(client: &mut WorkloadClient) {
 }
 
 /// Reads every register one last time.
-pub async fn finish(client: &mut WorkloadClient) {
+pub async fn finish(client: &mut ChaosWorkloadClient) {
     read_all(client, |client, name| {
         Box::pin(async move { client.read(name, client.path("configmaps", name), value).await.0 })
     })

@@ -18,11 +18,11 @@ const DELETION_MARK_BYTES: u64 = 64 << 10;
 
 /// Checks each state change against the invariants on allocations, ReplicaSet pods and the store quota.
 #[derive(Default)]
-pub struct ChangeSequenceChecker {
+pub struct StateChangeInvariantChecker {
     /// The revision up to which changes have been checked.
     position: Revision,
     allocations: BTreeMap<String, Key>,
-    replica_sets: BTreeMap<String, TrackedReplicaSet>,
+    replica_sets: BTreeMap<String, SimCheckedReplicaSet>,
     /// The quota of the last state that was checked, in bytes.
     quota: u64,
     bytes: u64,
@@ -30,7 +30,7 @@ pub struct ChangeSequenceChecker {
 
 /// The recent desired replica counts and the active pods of one ReplicaSet.
 #[derive(Default)]
-struct TrackedReplicaSet {
+struct SimCheckedReplicaSet {
     /// The recent desired replica counts, each with the time at which it was set.
     desired: VecDeque<(Duration, usize)>,
     pods: BTreeSet<Key>,
@@ -41,7 +41,7 @@ fn is_active(pod: &Record) -> bool {
     pod.header.deletion_ms == 0 && !finished
 }
 
-impl ChangeSequenceChecker {
+impl StateChangeInvariantChecker {
     /// Checks the changes in a state that have not been checked yet. Returns the name and description of each
     /// violation.
     pub fn check_new_changes(&mut self, state: &State, now: Duration) -> Vec<(&'static str, String)> {
@@ -129,7 +129,7 @@ mod tests {
     use std::sync::Arc;
 
     use serde_json::json;
-    use state::{RecordHeader, RecordOwner};
+    use state::{RecordHeader, StoredOwnerReference};
 
     use super::*;
 
@@ -145,7 +145,7 @@ mod tests {
     }
 
     fn pod(name: &str) -> Option<Arc<Record>> {
-        let owners = vec![RecordOwner { uid: "set".into(), controller: true, block_deletion: false }];
+        let owners = vec![StoredOwnerReference { uid: "set".into(), controller: true, block_deletion: false }];
         record(RecordHeader { uid: name.into(), owners, ..RecordHeader::default() }, &json!({}))
     }
 
@@ -157,7 +157,7 @@ mod tests {
 
     /// Applies one change per second and asserts which invariants are violated.
     fn check(changes: &[TestChange<'_>], broken: &[&str]) {
-        let mut all = ChangeSequenceChecker::default();
+        let mut all = StateChangeInvariantChecker::default();
         let mut found = Vec::new();
         for (at, (resource, name, old, new)) in changes.iter().enumerate() {
             let key = Key::new("", *resource, "default", *name);
@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_store_over_its_quota_does_not_grow() {
-        let mut all = ChangeSequenceChecker::default();
+        let mut all = StateChangeInvariantChecker::default();
         for (quota, bytes, is_broken) in [
             (0, 9 << 20, false),
             (1 << 20, 9 << 20, false),

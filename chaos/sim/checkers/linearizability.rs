@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::{RegisterOperation, RegisterRequest, RegisterResponse, SimulationHistory};
+use super::{LinearizabilityHistoryOperation, SimRegisterOperation, SimRegisterOperationResult, SimulationHistory};
 
 /// Maximum number of configurations that the search tries before it gives up.
 const MAX_SEARCH_STEPS: usize = 20_000_000;
@@ -31,12 +31,12 @@ pub enum LinearizabilityResult {
 /// Checks the history of every register in a simulation, and describes those that are not linearizable or undecided.
 pub fn histories_are_linearizable(record: &SimulationHistory) -> Vec<String> {
     let written: HashSet<&str> = record.events.values().filter_map(|seen| seen.value.as_deref()).collect();
-    let mut histories: BTreeMap<&str, Vec<&RegisterOperation>> = BTreeMap::new();
+    let mut histories: BTreeMap<&str, Vec<&LinearizabilityHistoryOperation>> = BTreeMap::new();
     for one in &record.operations {
         // A write with an unknown outcome that no watcher ever saw had no effect.
-        let vanished = one.response == RegisterResponse::Unknown
+        let vanished = one.response == SimRegisterOperationResult::Unknown
             && one.call.written_value().is_some_and(|value| !written.contains(value));
-        if !vanished && one.call != RegisterRequest::List {
+        if !vanished && one.call != SimRegisterOperation::List {
             histories.entry(&one.name).or_default().push(one);
         }
     }
@@ -68,7 +68,7 @@ const UNOBSERVED: InternedValue = 1;
 
 /// The effect that an operation has on a register, including the condition that it requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum RegisterEffect {
+enum LinearizabilityRegisterEffect {
     Read(InternedValue),
     Write(InternedValue),
     Create(InternedValue),
@@ -82,7 +82,7 @@ enum RegisterEffect {
     Never,
 }
 
-impl RegisterEffect {
+impl LinearizabilityRegisterEffect {
     /// Returns the register's value after this effect, or `None` if the effect is impossible for the current value.
     fn apply_to(self, current_value: InternedValue) -> Option<InternedValue> {
         let (applies, after) = match self {
@@ -107,17 +107,18 @@ impl RegisterEffect {
 }
 
 /// Maps register values to numbers. All values that no operation reads or compares share one number.
-struct ValueInterner<'a>(HashMap<&'a str, InternedValue>);
+struct LinearizabilityValueInterner<'a>(HashMap<&'a str, InternedValue>);
 
-impl<'a> ValueInterner<'a> {
-    fn from_history(history: &[&'a RegisterOperation]) -> Self {
+impl<'a> LinearizabilityValueInterner<'a> {
+    fn from_history(history: &[&'a LinearizabilityHistoryOperation]) -> Self {
         let mut values = HashMap::new();
         for one in history {
             let asked = match (&one.call, &one.response) {
-                (RegisterRequest::Swap(from, _), _) => Some(from.as_str()),
+                (SimRegisterOperation::Swap(from, _), _) => Some(from.as_str()),
                 (
-                    RegisterRequest::Read,
-                    RegisterResponse::Value(Some(value), _) | RegisterResponse::ValueWithoutRevision(Some(value)),
+                    SimRegisterOperation::Read,
+                    SimRegisterOperationResult::Value(Some(value), _)
+                    | SimRegisterOperationResult::ValueWithoutRevision(Some(value)),
                 ) => Some(value.as_str()),
                 _ => None,
             };
@@ -134,39 +135,42 @@ impl<'a> ValueInterner<'a> {
     }
 
     /// Returns the effect of an operation, or `None` if it says nothing about the register.
-    fn effect(&self, one: &RegisterOperation) -> Option<RegisterEffect> {
+    fn effect(&self, one: &LinearizabilityHistoryOperation) -> Option<LinearizabilityRegisterEffect> {
         let rejected = match &one.response {
-            RegisterResponse::Failed | RegisterResponse::Listed(..) => return None,
-            RegisterResponse::Rejected(_) | RegisterResponse::RejectedWithoutRevision => true,
-            RegisterResponse::Done(_)
-            | RegisterResponse::DoneWithoutRevision
-            | RegisterResponse::Value(..)
-            | RegisterResponse::ValueWithoutRevision(_)
-            | RegisterResponse::Unknown => false,
+            SimRegisterOperationResult::Failed | SimRegisterOperationResult::Listed(..) => return None,
+            SimRegisterOperationResult::Rejected(_) | SimRegisterOperationResult::RejectedWithoutRevision => true,
+            SimRegisterOperationResult::Done(_)
+            | SimRegisterOperationResult::DoneWithoutRevision
+            | SimRegisterOperationResult::Value(..)
+            | SimRegisterOperationResult::ValueWithoutRevision(_)
+            | SimRegisterOperationResult::Unknown => false,
         };
         Some(match (&one.call, rejected) {
-            (RegisterRequest::Read, _) => match &one.response {
-                RegisterResponse::Value(value, _) | RegisterResponse::ValueWithoutRevision(value) => {
-                    RegisterEffect::Read(value.as_deref().map_or(ABSENT, |value| self.number(value)))
+            (SimRegisterOperation::Read, _) => match &one.response {
+                SimRegisterOperationResult::Value(value, _)
+                | SimRegisterOperationResult::ValueWithoutRevision(value) => {
+                    LinearizabilityRegisterEffect::Read(value.as_deref().map_or(ABSENT, |value| self.number(value)))
                 }
                 _ => return None,
             },
-            (RegisterRequest::List, _) => return None,
-            (RegisterRequest::Write(value), false) => RegisterEffect::Write(self.number(value)),
-            (RegisterRequest::Write(_), true) => RegisterEffect::Never,
-            (RegisterRequest::Create(value), false) => RegisterEffect::Create(self.number(value)),
-            (RegisterRequest::Create(_), true) => RegisterEffect::NoCreate,
-            (RegisterRequest::Swap(from, to), false) => RegisterEffect::Swap(self.number(from), self.number(to)),
-            (RegisterRequest::Swap(from, _), true) => RegisterEffect::NoSwap(self.number(from)),
-            (RegisterRequest::Delete, false) => RegisterEffect::Delete,
-            (RegisterRequest::Delete, true) => RegisterEffect::NoDelete,
+            (SimRegisterOperation::List, _) => return None,
+            (SimRegisterOperation::Write(value), false) => LinearizabilityRegisterEffect::Write(self.number(value)),
+            (SimRegisterOperation::Write(_), true) => LinearizabilityRegisterEffect::Never,
+            (SimRegisterOperation::Create(value), false) => LinearizabilityRegisterEffect::Create(self.number(value)),
+            (SimRegisterOperation::Create(_), true) => LinearizabilityRegisterEffect::NoCreate,
+            (SimRegisterOperation::Swap(from, to), false) => {
+                LinearizabilityRegisterEffect::Swap(self.number(from), self.number(to))
+            }
+            (SimRegisterOperation::Swap(from, _), true) => LinearizabilityRegisterEffect::NoSwap(self.number(from)),
+            (SimRegisterOperation::Delete, false) => LinearizabilityRegisterEffect::Delete,
+            (SimRegisterOperation::Delete, true) => LinearizabilityRegisterEffect::NoDelete,
         })
     }
 }
 
 /// One possible state of the linearizability search: a register value and the operations that have taken effect.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct SearchConfiguration {
+struct LinearizabilitySearchState {
     value: InternedValue,
     /// Bit set of the pending operations that have taken effect, by slot.
     done: u128,
@@ -174,7 +178,7 @@ struct SearchConfiguration {
     used: Vec<(u32, u32)>,
 }
 
-impl SearchConfiguration {
+impl LinearizabilitySearchState {
     fn uses(&self, kind: u32) -> u32 {
         self.used.binary_search_by_key(&kind, |(kind, _)| *kind).map_or(0, |at| self.used[at].1)
     }
@@ -195,11 +199,11 @@ impl SearchConfiguration {
 
 /// A set of search configurations in which none is made redundant by another.
 #[derive(Default)]
-struct SearchFrontier(HashMap<(InternedValue, u128), Vec<SearchConfiguration>>);
+struct LinearizabilitySearchFrontier(HashMap<(InternedValue, u128), Vec<LinearizabilitySearchState>>);
 
-impl SearchFrontier {
+impl LinearizabilitySearchFrontier {
     /// Adds a configuration. Returns false if an existing one makes it redundant.
-    fn insert(&mut self, one: SearchConfiguration) -> bool {
+    fn insert(&mut self, one: LinearizabilitySearchState) -> bool {
         let alike = self.0.entry((one.value, one.done)).or_default();
         if alike.iter().any(|known| known.uses_no_more_than(&one.used)) {
             return false;
@@ -209,7 +213,7 @@ impl SearchFrontier {
         true
     }
 
-    fn into_configurations(self) -> impl Iterator<Item = SearchConfiguration> {
+    fn into_configurations(self) -> impl Iterator<Item = LinearizabilitySearchState> {
         self.0.into_values().flatten()
     }
 }
@@ -217,10 +221,10 @@ impl SearchFrontier {
 #[derive(Default)]
 struct LinearizabilitySearch {
     /// The effects of the pending operations, by slot. `None` is a free slot.
-    pending: Vec<Option<RegisterEffect>>,
+    pending: Vec<Option<LinearizabilityRegisterEffect>>,
     /// Each kind of unknown operation, with the number that have started.
-    unknown: Vec<(RegisterEffect, u32)>,
-    numbers: HashMap<RegisterEffect, usize>,
+    unknown: Vec<(LinearizabilityRegisterEffect, u32)>,
+    numbers: HashMap<LinearizabilityRegisterEffect, usize>,
     /// The kinds of unknown compare-and-swap, by the value that they expect. The other kinds are in `others`.
     swaps_by_value: HashMap<InternedValue, Vec<usize>>,
     others: Vec<usize>,
@@ -229,7 +233,7 @@ struct LinearizabilitySearch {
 
 impl LinearizabilitySearch {
     /// Linearizes every pending read-only operation that is possible now, which never rules out a solution.
-    fn linearize_reads(&self, one: &mut SearchConfiguration) {
+    fn linearize_reads(&self, one: &mut LinearizabilitySearchState) {
         for (slot, effect) in self.pending.iter().enumerate() {
             if effect.is_some_and(|effect| effect.is_read_only() && effect.apply_to(one.value).is_some()) {
                 one.done |= 1 << slot;
@@ -238,7 +242,7 @@ impl LinearizabilitySearch {
     }
 
     /// Assigns a slot to an operation that starts. Returns `None` if too many are pending.
-    fn begin(&mut self, effect: RegisterEffect) -> Option<usize> {
+    fn begin(&mut self, effect: LinearizabilityRegisterEffect) -> Option<usize> {
         let slot = self.pending.iter().position(Option::is_none).unwrap_or(self.pending.len());
         if slot >= MAX_CONCURRENT_OPERATIONS {
             return None;
@@ -250,13 +254,15 @@ impl LinearizabilitySearch {
         Some(slot)
     }
 
-    fn begin_unknown(&mut self, effect: RegisterEffect) {
+    fn begin_unknown(&mut self, effect: LinearizabilityRegisterEffect) {
         let next = self.unknown.len();
         let number = *self.numbers.entry(effect).or_insert(next);
         if number == next {
             self.unknown.push((effect, 0));
             match effect {
-                RegisterEffect::Swap(from, _) => self.swaps_by_value.entry(from).or_default().push(number),
+                LinearizabilityRegisterEffect::Swap(from, _) => {
+                    self.swaps_by_value.entry(from).or_default().push(number)
+                }
                 _ => self.others.push(number),
             }
         }
@@ -265,9 +271,10 @@ impl LinearizabilitySearch {
 
     /// Ends the operation in `slot`. Returns all configurations in which it has taken effect, or `None` if the search
     /// gave up.
-    fn end(&mut self, slot: usize, all: Vec<SearchConfiguration>) -> Option<Vec<SearchConfiguration>> {
+    fn end(&mut self, slot: usize, all: Vec<LinearizabilitySearchState>) -> Option<Vec<LinearizabilitySearchState>> {
         let mask = 1u128 << slot;
-        let (mut after, mut tried, mut next) = (SearchFrontier::default(), SearchFrontier::default(), Vec::new());
+        let (mut after, mut tried, mut next) =
+            (LinearizabilitySearchFrontier::default(), LinearizabilitySearchFrontier::default(), Vec::new());
         for mut one in all {
             if one.done & mask == 0 {
                 tried.insert(one.clone());
@@ -283,7 +290,7 @@ impl LinearizabilitySearch {
                 return None;
             }
             let mut reach = |current_value: InternedValue, done: u128, used: Vec<(u32, u32)>| {
-                let mut reached = SearchConfiguration { value: current_value, done: one.done | done, used };
+                let mut reached = LinearizabilitySearchState { value: current_value, done: one.done | done, used };
                 self.linearize_reads(&mut reached);
                 if reached.done & mask != 0 {
                     reached.done &= !mask;
@@ -314,20 +321,20 @@ impl LinearizabilitySearch {
 }
 
 /// Searches for a linearization of one register's operations.
-pub fn check_linearizable(history: &[&RegisterOperation]) -> LinearizabilityResult {
-    let values = ValueInterner::from_history(history);
-    let effects: Vec<Option<RegisterEffect>> = history.iter().map(|one| values.effect(one)).collect();
+pub fn check_linearizable(history: &[&LinearizabilityHistoryOperation]) -> LinearizabilityResult {
+    let values = LinearizabilityValueInterner::from_history(history);
+    let effects: Vec<Option<LinearizabilityRegisterEffect>> = history.iter().map(|one| values.effect(one)).collect();
     let mut times: Vec<(u64, bool, usize)> = Vec::new();
     for (call, one) in history.iter().enumerate().filter(|(call, _)| effects[*call].is_some()) {
         times.push((one.begun, false, call));
-        if one.response != RegisterResponse::Unknown {
+        if one.response != SimRegisterOperationResult::Unknown {
             times.push((one.ended.unwrap_or(u64::MAX), true, call));
         }
     }
     times.sort_unstable();
     let mut search = LinearizabilitySearch::default();
     let mut slots: HashMap<usize, usize> = HashMap::new();
-    let mut all = vec![SearchConfiguration { value: ABSENT, done: 0, used: Vec::new() }];
+    let mut all = vec![LinearizabilitySearchState { value: ABSENT, done: 0, used: Vec::new() }];
     for (_, is_end, call) in times {
         let Some(effect) = effects[call] else { continue };
         if is_end {
@@ -337,7 +344,7 @@ pub fn check_linearizable(history: &[&RegisterOperation]) -> LinearizabilityResu
                 Some(none) if none.is_empty() => return LinearizabilityResult::NotLinearizable,
                 Some(after) => all = after,
             }
-        } else if history[call].response == RegisterResponse::Unknown {
+        } else if history[call].response == SimRegisterOperationResult::Unknown {
             search.begin_unknown(effect);
         } else {
             let Some(slot) = search.begin(effect) else { return LinearizabilityResult::Unknown };
@@ -353,10 +360,10 @@ mod tests {
     use super::*;
 
     /// Asserts the result for operations given as `(begun, ended, request, response)`.
-    fn check(history: &[(u64, u64, RegisterRequest, RegisterResponse)], good: bool) {
-        let operations: Vec<RegisterOperation> = history
+    fn check(history: &[(u64, u64, SimRegisterOperation, SimRegisterOperationResult)], good: bool) {
+        let operations: Vec<LinearizabilityHistoryOperation> = history
             .iter()
-            .map(|(begun, ended, call, response)| RegisterOperation {
+            .map(|(begun, ended, call, response)| LinearizabilityHistoryOperation {
                 client: "c".into(),
                 name: "r".into(),
                 call: call.clone(),
@@ -365,55 +372,67 @@ mod tests {
                 response: response.clone(),
             })
             .collect();
-        let all: Vec<&RegisterOperation> = operations.iter().collect();
+        let all: Vec<&LinearizabilityHistoryOperation> = operations.iter().collect();
         let expected = if good { LinearizabilityResult::Linearizable } else { LinearizabilityResult::NotLinearizable };
         assert_eq!(check_linearizable(&all), expected, "{history:?}");
     }
 
-    fn write(value: &str) -> RegisterRequest {
-        RegisterRequest::Write(value.into())
+    fn write(value: &str) -> SimRegisterOperation {
+        SimRegisterOperation::Write(value.into())
     }
 
-    fn swap(from: &str, to: &str) -> RegisterRequest {
-        RegisterRequest::Swap(from.into(), to.into())
+    fn swap(from: &str, to: &str) -> SimRegisterOperation {
+        SimRegisterOperation::Swap(from.into(), to.into())
     }
 
-    fn read(value: &str) -> RegisterResponse {
-        RegisterResponse::Value(if value.is_empty() { None } else { Some(value.into()) }, 0)
+    fn read(value: &str) -> SimRegisterOperationResult {
+        SimRegisterOperationResult::Value(if value.is_empty() { None } else { Some(value.into()) }, 0)
     }
 
     #[test]
     fn good_histories_pass() {
         check(&[], true);
-        check(&[(0, 1, write("a"), RegisterResponse::Done(0)), (2, 3, RegisterRequest::Read, read("a"))], true);
+        check(
+            &[(0, 1, write("a"), SimRegisterOperationResult::Done(0)), (2, 3, SimRegisterOperation::Read, read("a"))],
+            true,
+        );
         // Concurrent operations may be ordered either way.
-        check(&[(0, 3, write("a"), RegisterResponse::Done(0)), (1, 2, RegisterRequest::Read, read(""))], true);
-        check(&[(0, 3, write("a"), RegisterResponse::Done(0)), (1, 2, RegisterRequest::Read, read("a"))], true);
+        check(
+            &[(0, 3, write("a"), SimRegisterOperationResult::Done(0)), (1, 2, SimRegisterOperation::Read, read(""))],
+            true,
+        );
+        check(
+            &[(0, 3, write("a"), SimRegisterOperationResult::Done(0)), (1, 2, SimRegisterOperation::Read, read("a"))],
+            true,
+        );
         // An unknown write may be seen late or never.
         check(
             &[
-                (0, 1, write("a"), RegisterResponse::Unknown),
-                (2, 3, RegisterRequest::Read, read("")),
-                (4, 5, RegisterRequest::Read, read("a")),
-            ],
-            true,
-        );
-        check(&[(0, 1, write("a"), RegisterResponse::Unknown), (2, 3, RegisterRequest::Read, read(""))], true);
-        check(
-            &[
-                (0, 1, RegisterRequest::Create("a".into()), RegisterResponse::Done(0)),
-                (2, 3, RegisterRequest::Create("b".into()), RegisterResponse::Rejected(0)),
+                (0, 1, write("a"), SimRegisterOperationResult::Unknown),
+                (2, 3, SimRegisterOperation::Read, read("")),
+                (4, 5, SimRegisterOperation::Read, read("a")),
             ],
             true,
         );
         check(
+            &[(0, 1, write("a"), SimRegisterOperationResult::Unknown), (2, 3, SimRegisterOperation::Read, read(""))],
+            true,
+        );
+        check(
             &[
-                (0, 1, write("a"), RegisterResponse::Done(0)),
-                (2, 5, swap("a", "b"), RegisterResponse::Done(0)),
-                (3, 4, swap("a", "c"), RegisterResponse::Rejected(0)),
-                (6, 7, RegisterRequest::Delete, RegisterResponse::Done(0)),
-                (8, 9, RegisterRequest::Delete, RegisterResponse::Rejected(0)),
-                (10, 11, RegisterRequest::Read, read("")),
+                (0, 1, SimRegisterOperation::Create("a".into()), SimRegisterOperationResult::Done(0)),
+                (2, 3, SimRegisterOperation::Create("b".into()), SimRegisterOperationResult::Rejected(0)),
+            ],
+            true,
+        );
+        check(
+            &[
+                (0, 1, write("a"), SimRegisterOperationResult::Done(0)),
+                (2, 5, swap("a", "b"), SimRegisterOperationResult::Done(0)),
+                (3, 4, swap("a", "c"), SimRegisterOperationResult::Rejected(0)),
+                (6, 7, SimRegisterOperation::Delete, SimRegisterOperationResult::Done(0)),
+                (8, 9, SimRegisterOperation::Delete, SimRegisterOperationResult::Rejected(0)),
+                (10, 11, SimRegisterOperation::Read, read("")),
             ],
             true,
         );
@@ -422,78 +441,84 @@ mod tests {
     #[test]
     fn known_bad_histories_fail() {
         // A stale read.
-        check(&[(0, 1, write("a"), RegisterResponse::Done(0)), (2, 3, RegisterRequest::Read, read(""))], false);
+        check(
+            &[(0, 1, write("a"), SimRegisterOperationResult::Done(0)), (2, 3, SimRegisterOperation::Read, read(""))],
+            false,
+        );
         // A lost write.
         check(
             &[
-                (0, 1, write("a"), RegisterResponse::Done(0)),
-                (2, 3, write("b"), RegisterResponse::Done(0)),
-                (4, 5, RegisterRequest::Read, read("a")),
+                (0, 1, write("a"), SimRegisterOperationResult::Done(0)),
+                (2, 3, write("b"), SimRegisterOperationResult::Done(0)),
+                (4, 5, SimRegisterOperation::Read, read("a")),
             ],
             false,
         );
         // Two readers see two orders.
         check(
             &[
-                (0, 9, write("a"), RegisterResponse::Done(0)),
-                (0, 9, write("b"), RegisterResponse::Done(0)),
-                (1, 2, RegisterRequest::Read, read("a")),
-                (3, 4, RegisterRequest::Read, read("b")),
-                (5, 6, RegisterRequest::Read, read("a")),
+                (0, 9, write("a"), SimRegisterOperationResult::Done(0)),
+                (0, 9, write("b"), SimRegisterOperationResult::Done(0)),
+                (1, 2, SimRegisterOperation::Read, read("a")),
+                (3, 4, SimRegisterOperation::Read, read("b")),
+                (5, 6, SimRegisterOperation::Read, read("a")),
             ],
             false,
         );
         // Two swaps of one value.
         check(
             &[
-                (0, 1, write("a"), RegisterResponse::Done(0)),
-                (2, 5, swap("a", "b"), RegisterResponse::Done(0)),
-                (3, 4, swap("a", "c"), RegisterResponse::Done(0)),
+                (0, 1, write("a"), SimRegisterOperationResult::Done(0)),
+                (2, 5, swap("a", "b"), SimRegisterOperationResult::Done(0)),
+                (3, 4, swap("a", "c"), SimRegisterOperationResult::Done(0)),
             ],
             false,
         );
         // A value that was never written, and a deleted one that returns.
-        check(&[(0, 1, RegisterRequest::Read, read("x"))], false);
+        check(&[(0, 1, SimRegisterOperation::Read, read("x"))], false);
         check(
             &[
-                (0, 1, write("a"), RegisterResponse::Done(0)),
-                (2, 3, RegisterRequest::Delete, RegisterResponse::Done(0)),
-                (4, 5, RegisterRequest::Read, read("a")),
+                (0, 1, write("a"), SimRegisterOperationResult::Done(0)),
+                (2, 3, SimRegisterOperation::Delete, SimRegisterOperationResult::Done(0)),
+                (4, 5, SimRegisterOperation::Read, read("a")),
             ],
             false,
         );
         // A create that was rejected although the register did not exist.
-        check(&[(0, 1, RegisterRequest::Create("a".into()), RegisterResponse::Rejected(0))], false);
+        check(&[(0, 1, SimRegisterOperation::Create("a".into()), SimRegisterOperationResult::Rejected(0))], false);
         // An unknown write takes effect after its beginning, not before.
-        check(&[(0, 1, RegisterRequest::Read, read("a")), (2, 3, write("a"), RegisterResponse::Unknown)], false);
+        check(
+            &[(0, 1, SimRegisterOperation::Read, read("a")), (2, 3, write("a"), SimRegisterOperationResult::Unknown)],
+            false,
+        );
     }
 
     /// Checks linearizability by trying every order.
-    fn some_order_explains(history: &[RegisterOperation]) -> bool {
-        fn go(left: &[&RegisterOperation], current_value: Option<&str>) -> bool {
-            if left.iter().all(|one| one.response == RegisterResponse::Unknown) {
+    fn some_order_explains(history: &[LinearizabilityHistoryOperation]) -> bool {
+        fn go(left: &[&LinearizabilityHistoryOperation], current_value: Option<&str>) -> bool {
+            if left.iter().all(|one| one.response == SimRegisterOperationResult::Unknown) {
                 return true;
             }
             (0..left.len()).any(|at| {
                 let one = left[at];
                 // Operations that ended before this one began must come first.
-                let is_next = left
-                    .iter()
-                    .all(|other| other.response == RegisterResponse::Unknown || other.ended >= Some(one.begun));
+                let is_next = left.iter().all(|other| {
+                    other.response == SimRegisterOperationResult::Unknown || other.ended >= Some(one.begun)
+                });
                 let (is_done, after) = match &one.call {
-                    RegisterRequest::Read | RegisterRequest::List => (true, current_value),
-                    RegisterRequest::Write(value) => (true, Some(value.as_str())),
-                    RegisterRequest::Create(value) => (current_value.is_none(), Some(value.as_str())),
-                    RegisterRequest::Swap(from, to) => (current_value == Some(from), Some(to.as_str())),
-                    RegisterRequest::Delete => (current_value.is_some(), None),
+                    SimRegisterOperation::Read | SimRegisterOperation::List => (true, current_value),
+                    SimRegisterOperation::Write(value) => (true, Some(value.as_str())),
+                    SimRegisterOperation::Create(value) => (current_value.is_none(), Some(value.as_str())),
+                    SimRegisterOperation::Swap(from, to) => (current_value == Some(from), Some(to.as_str())),
+                    SimRegisterOperation::Delete => (current_value.is_some(), None),
                 };
                 let is_right = match &one.response {
-                    RegisterResponse::Value(value, _) => value.as_deref() == current_value,
-                    RegisterResponse::Done(_) => is_done,
-                    RegisterResponse::Rejected(_) => !is_done,
+                    SimRegisterOperationResult::Value(value, _) => value.as_deref() == current_value,
+                    SimRegisterOperationResult::Done(_) => is_done,
+                    SimRegisterOperationResult::Rejected(_) => !is_done,
                     _ => true,
                 };
-                let rest: Vec<&RegisterOperation> =
+                let rest: Vec<&LinearizabilityHistoryOperation> =
                     left.iter().enumerate().filter(|(other, _)| *other != at).map(|(_, one)| *one).collect();
                 // An unknown operation may also never take effect, which the base case allows.
                 is_next && is_right && go(&rest, if is_done { after } else { current_value })
@@ -512,27 +537,29 @@ mod tests {
             for _ in 0..6 {
                 let (value, other) = (some(&["a", "b", "c"]), some(&["a", "b", "c"]));
                 let call = match some(&["read", "read", "write", "create", "swap", "delete"]).as_str() {
-                    "read" => RegisterRequest::Read,
-                    "write" => RegisterRequest::Write(value.clone()),
-                    "create" => RegisterRequest::Create(value.clone()),
-                    "swap" => RegisterRequest::Swap(other, value.clone()),
-                    _ => RegisterRequest::Delete,
+                    "read" => SimRegisterOperation::Read,
+                    "write" => SimRegisterOperation::Write(value.clone()),
+                    "create" => SimRegisterOperation::Create(value.clone()),
+                    "swap" => SimRegisterOperation::Swap(other, value.clone()),
+                    _ => SimRegisterOperation::Delete,
                 };
                 let response = match (&call, some(&["done", "done", "refused", "unknown"]).as_str()) {
-                    (RegisterRequest::Read, "refused") => RegisterResponse::Value(None, 0),
-                    (RegisterRequest::Read, _) => RegisterResponse::Value(Some(value), 0),
-                    (RegisterRequest::Write(_), "done" | "refused") | (_, "done") => RegisterResponse::Done(0),
-                    (_, "refused") => RegisterResponse::Rejected(0),
-                    _ => RegisterResponse::Unknown,
+                    (SimRegisterOperation::Read, "refused") => SimRegisterOperationResult::Value(None, 0),
+                    (SimRegisterOperation::Read, _) => SimRegisterOperationResult::Value(Some(value), 0),
+                    (SimRegisterOperation::Write(_), "done" | "refused") | (_, "done") => {
+                        SimRegisterOperationResult::Done(0)
+                    }
+                    (_, "refused") => SimRegisterOperationResult::Rejected(0),
+                    _ => SimRegisterOperationResult::Unknown,
                 };
                 drawn.push((call, response));
             }
-            let operation = |(call, response): (RegisterRequest, RegisterResponse)| {
+            let operation = |(call, response): (SimRegisterOperation, SimRegisterOperationResult)| {
                 let begun = random.between(0, 12);
                 let ended = Some(begun + random.between(0, 6));
-                RegisterOperation { client: "c".into(), name: "r".into(), call, begun, ended, response }
+                LinearizabilityHistoryOperation { client: "c".into(), name: "r".into(), call, begun, ended, response }
             };
-            let history: Vec<RegisterOperation> = drawn.into_iter().map(operation).collect();
+            let history: Vec<LinearizabilityHistoryOperation> = drawn.into_iter().map(operation).collect();
             let expected = some_order_explains(&history);
             *if expected { &mut good } else { &mut bad } += 1;
             let verdict = check_linearizable(&history.iter().collect::<Vec<_>>());
@@ -549,32 +576,40 @@ mod tests {
     #[test]
     fn a_long_history_with_many_unknown_operations_is_decided() {
         let mut operations = Vec::new();
-        let mut one = |begun: u64, ended: u64, call: RegisterRequest, response: RegisterResponse| {
+        let mut one = |begun: u64, ended: u64, call: SimRegisterOperation, response: SimRegisterOperationResult| {
             let (client, name) = ("c".into(), "r".into());
-            operations.push(RegisterOperation { client, name, call, begun, ended: Some(ended), response });
+            operations.push(LinearizabilityHistoryOperation {
+                client,
+                name,
+                call,
+                begun,
+                ended: Some(ended),
+                response,
+            });
         };
         for round in 0..100 {
             let at = round * 100;
             for client in 0..5 {
-                one(at, at + 50, write(&format!("{round}-{client}")), RegisterResponse::Done(0));
+                one(at, at + 50, write(&format!("{round}-{client}")), SimRegisterOperationResult::Done(0));
                 one(
                     at,
                     at + 50,
                     swap(&format!("{round}-{client}"), &format!("lost-{round}-{client}")),
-                    RegisterResponse::Unknown,
+                    SimRegisterOperationResult::Unknown,
                 );
             }
-            one(at + 10, at + 60, RegisterRequest::Delete, RegisterResponse::Unknown);
-            one(at + 70, at + 80, RegisterRequest::Read, read(&format!("{round}-{}", round % 5)));
-            one(at + 90, at + 95, RegisterRequest::Create("no".into()), RegisterResponse::Rejected(0));
+            one(at + 10, at + 60, SimRegisterOperation::Delete, SimRegisterOperationResult::Unknown);
+            one(at + 70, at + 80, SimRegisterOperation::Read, read(&format!("{round}-{}", round % 5)));
+            one(at + 90, at + 95, SimRegisterOperation::Create("no".into()), SimRegisterOperationResult::Rejected(0));
         }
-        let check = |operations: &[RegisterOperation]| check_linearizable(&operations.iter().collect::<Vec<_>>());
+        let check =
+            |operations: &[LinearizabilityHistoryOperation]| check_linearizable(&operations.iter().collect::<Vec<_>>());
         assert_eq!(check(&operations), LinearizabilityResult::Linearizable);
         let (client, name) = ("c".into(), "r".into());
-        let stale = RegisterOperation {
+        let stale = LinearizabilityHistoryOperation {
             client,
             name,
-            call: RegisterRequest::Read,
+            call: SimRegisterOperation::Read,
             begun: 20_000,
             ended: Some(20_001),
             response: read("1-1"),
@@ -585,14 +620,14 @@ mod tests {
 
     #[test]
     fn too_many_concurrent_operations_give_an_unknown_result() {
-        let crowd: Vec<RegisterOperation> = (0..=MAX_CONCURRENT_OPERATIONS as u64)
-            .map(|number| RegisterOperation {
+        let crowd: Vec<LinearizabilityHistoryOperation> = (0..=MAX_CONCURRENT_OPERATIONS as u64)
+            .map(|number| LinearizabilityHistoryOperation {
                 client: format!("c{number}"),
                 name: "r".into(),
                 call: write("a"),
                 begun: 0,
                 ended: Some(1),
-                response: RegisterResponse::Done(0),
+                response: SimRegisterOperationResult::Done(0),
             })
             .collect();
         let verdict = check_linearizable(&crowd.iter().collect::<Vec<_>>());

@@ -4,17 +4,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{RegisterOperation, RegisterRequest, RegisterResponse, SimulationHistory, is_listed};
+use super::{
+    LinearizabilityHistoryOperation, SimRegisterOperation, SimRegisterOperationResult, SimulationHistory, is_listed,
+};
 
 /// The version of each key that one list response showed, as the number of changes that the key had had.
-struct ListCut<'a> {
-    operation: &'a RegisterOperation,
+struct KeyVersionsInListResponse<'a> {
+    operation: &'a LinearizabilityHistoryOperation,
     versions: BTreeMap<&'a str, usize>,
 }
 
 /// Checks all list responses in a simulation, and describes each violation.
 pub fn lists_are_linearizable(record: &SimulationHistory) -> Vec<String> {
-    let lists = record.operations.iter().filter(|one| one.call == RegisterRequest::List);
+    let lists = record.operations.iter().filter(|one| one.call == SimRegisterOperation::List);
     let scopes: BTreeSet<&str> = lists.map(|one| one.name.as_str()).collect();
     scopes.into_iter().flat_map(|scope| check_scope(record, scope)).collect()
 }
@@ -36,9 +38,9 @@ fn check_scope(record: &SimulationHistory, scope: &str) -> Vec<String> {
         }
     }
     let mut found = Vec::new();
-    let mut cuts: Vec<ListCut<'_>> = Vec::new();
+    let mut cuts: Vec<KeyVersionsInListResponse<'_>> = Vec::new();
     for one in record.operations.iter().filter(|one| one.name == scope) {
-        let RegisterResponse::Listed(listed, _) = &one.response else { continue };
+        let SimRegisterOperationResult::Listed(listed, _) = &one.response else { continue };
         let mut versions = BTreeMap::new();
         for (name, value) in listed {
             match places.get(value.as_str()) {
@@ -46,7 +48,7 @@ fn check_scope(record: &SimulationHistory, scope: &str) -> Vec<String> {
                 None => found.push(format!("{one:?} lists {value}, which nobody ever saw written")),
             }
         }
-        cuts.push(ListCut { operation: one, versions });
+        cuts.push(KeyVersionsInListResponse { operation: one, versions });
     }
     for pair in 0..cuts.len() {
         // The cuts are in order of their start. Compare each with the next few, which overlap or follow it.
@@ -57,7 +59,7 @@ fn check_scope(record: &SimulationHistory, scope: &str) -> Vec<String> {
     // A write that had ended before a list began is in it, or was overwritten.
     let mut written: Vec<(u64, &str, usize)> = Vec::new();
     for one in record.operations.iter().filter(|one| is_listed(scope, &one.name)) {
-        if let (RegisterResponse::Done(_), Some(ended), Some(value)) =
+        if let (SimRegisterOperationResult::Done(_), Some(ended), Some(value)) =
             (&one.response, one.ended, one.call.written_value())
             && let Some(version) = places.get(value)
         {
@@ -94,7 +96,7 @@ fn check_scope(record: &SimulationHistory, scope: &str) -> Vec<String> {
 const COMPARISON_WINDOW: usize = 16;
 
 /// Describes a violation if two cuts are not ordered, or if their order contradicts real time.
-fn disagree(one: &ListCut<'_>, other: &ListCut<'_>) -> Option<String> {
+fn disagree(one: &KeyVersionsInListResponse<'_>, other: &KeyVersionsInListResponse<'_>) -> Option<String> {
     let both = || one.versions.iter().filter_map(|(name, version)| Some((version, other.versions.get(name)?)));
     let (is_before, is_after) = (both().any(|(a, b)| a < b), both().any(|(a, b)| a > b));
     let apart = one.operation.ended.is_some_and(|ended| ended < other.operation.begun);

@@ -14,27 +14,27 @@ use tokio_util::sync::CancellationToken;
 
 use super::trace::SimulationTrace;
 use super::workloads::registers;
-use changes::ChangeSequenceChecker;
+use changes::StateChangeInvariantChecker;
 
 /// Maximum number of violations that are reported in full. The rest are only counted.
 const MAX_REPORTED_VIOLATIONS: usize = 20;
 
 /// An invariant of a simulation's whole history. Its function returns a description of each violation.
-struct HistoryInvariant {
+struct SimHistoryInvariant {
     name: &'static str,
     check: fn(&SimulationHistory) -> Vec<String>,
 }
 
-const ALL: &[HistoryInvariant] = &[
-    HistoryInvariant { name: "what was acknowledged stays", check: order::check_acknowledged_writes },
-    HistoryInvariant { name: "what certainly failed did nothing", check: order::check_failed_writes },
-    HistoryInvariant { name: "nothing happens twice", check: order::check_no_duplicate_writes },
-    HistoryInvariant { name: "revisions follow the order of calls", check: order::check_real_time_order },
-    HistoryInvariant { name: "an answer is true at its revision", check: order::check_responses },
-    HistoryInvariant { name: "a deposed leader writes nothing", check: order::check_terms_increase },
-    HistoryInvariant { name: "a follower sees every change once and in order", check: check_watchers },
-    HistoryInvariant { name: "histories are linearizable", check: linearizability::histories_are_linearizable },
-    HistoryInvariant { name: "lists are linearizable", check: lists::lists_are_linearizable },
+const ALL: &[SimHistoryInvariant] = &[
+    SimHistoryInvariant { name: "what was acknowledged stays", check: order::check_acknowledged_writes },
+    SimHistoryInvariant { name: "what certainly failed did nothing", check: order::check_failed_writes },
+    SimHistoryInvariant { name: "nothing happens twice", check: order::check_no_duplicate_writes },
+    SimHistoryInvariant { name: "revisions follow the order of calls", check: order::check_real_time_order },
+    SimHistoryInvariant { name: "an answer is true at its revision", check: order::check_responses },
+    SimHistoryInvariant { name: "a deposed leader writes nothing", check: order::check_terms_increase },
+    SimHistoryInvariant { name: "a follower sees every change once and in order", check: check_watchers },
+    SimHistoryInvariant { name: "histories are linearizable", check: linearizability::histories_are_linearizable },
+    SimHistoryInvariant { name: "lists are linearizable", check: lists::lists_are_linearizable },
 ];
 
 /// One change to an object, as a watcher in the simulation received it.
@@ -51,7 +51,7 @@ pub struct SimWatchEvent {
 
 /// A request that a simulated client makes on a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RegisterRequest {
+pub enum SimRegisterOperation {
     Read,
     Write(String),
     /// Writes the value only if the register does not exist.
@@ -63,7 +63,7 @@ pub enum RegisterRequest {
     List,
 }
 
-impl RegisterRequest {
+impl SimRegisterOperation {
     /// Returns the value that the request writes. No other request writes the same value.
     pub fn written_value(&self) -> Option<&str> {
         match self {
@@ -75,7 +75,7 @@ impl RegisterRequest {
 
 /// The response to a simulated client's request on a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RegisterResponse {
+pub enum SimRegisterOperationResult {
     Value(Option<String>, Revision),
     /// The read returned this value, at an unknown revision.
     ValueWithoutRevision(Option<String>),
@@ -96,15 +96,15 @@ pub enum RegisterResponse {
 
 /// One request of a client with its response. The start and end times are positions in one total order.
 #[derive(Clone, Debug)]
-pub struct RegisterOperation {
+pub struct LinearizabilityHistoryOperation {
     pub client: String,
     /// Name of the object, or the scope of a list. It is `TOPIC/NAME`, or just the name for objects written directly to
     /// the store.
     pub name: String,
-    pub call: RegisterRequest,
+    pub call: SimRegisterOperation,
     pub begun: u64,
     pub ended: Option<u64>,
-    pub response: RegisterResponse,
+    pub response: SimRegisterOperationResult,
 }
 
 /// Returns the topic of an object or watcher, which is the prefix of its name. A watcher sees the changes of one topic.
@@ -119,7 +119,7 @@ fn is_listed(scope: &str, name: &str) -> bool {
 }
 
 #[derive(Default)]
-struct WatcherProgress {
+struct SimWatcherProgress {
     position: Revision,
     revisions: Vec<Revision>,
     /// The ranges of revisions that were compacted before the watcher reached them.
@@ -133,10 +133,10 @@ pub struct SimulationHistory {
     leaders: BTreeMap<u64, u64>,
     /// The term, revision and state hash at each log index.
     states: BTreeMap<u64, (u64, Revision, u128)>,
-    changes: ChangeSequenceChecker,
+    changes: StateChangeInvariantChecker,
     events: BTreeMap<Revision, SimWatchEvent>,
-    followers: BTreeMap<String, WatcherProgress>,
-    operations: Vec<RegisterOperation>,
+    followers: BTreeMap<String, SimWatcherProgress>,
+    operations: Vec<LinearizabilityHistoryOperation>,
     logical_time: u64,
 }
 
@@ -224,24 +224,24 @@ impl SimulationChecker {
     }
 
     /// Records the start of a client operation and returns its index, which is passed to `end`.
-    pub fn begin(&self, client: &str, name: &str, call: RegisterRequest) -> usize {
+    pub fn begin(&self, client: &str, name: &str, call: SimRegisterOperation) -> usize {
         let mut record = self.record();
         let begun = record.logical_time;
         record.logical_time += 1;
         let (client, name) = (client.to_owned(), name.to_owned());
-        record.operations.push(RegisterOperation {
+        record.operations.push(LinearizabilityHistoryOperation {
             client,
             name,
             call,
             begun,
             ended: None,
-            response: RegisterResponse::Unknown,
+            response: SimRegisterOperationResult::Unknown,
         });
         record.operations.len() - 1
     }
 
     /// Records the response to the operation with the given index.
-    pub fn end(&self, operation: usize, response: RegisterResponse) {
+    pub fn end(&self, operation: usize, response: SimRegisterOperationResult) {
         let mut record = self.record();
         let ended = record.logical_time;
         record.logical_time += 1;
@@ -254,8 +254,10 @@ impl SimulationChecker {
     /// Returns the number of operations that were acknowledged or rejected, and the number with an unknown outcome.
     pub fn operation_counts(&self) -> (u64, u64) {
         let record = self.record();
-        let unknown = record.operations.iter().filter(|one| one.response == RegisterResponse::Unknown).count() as u64;
-        let failed = record.operations.iter().filter(|one| one.response == RegisterResponse::Failed).count() as u64;
+        let unknown =
+            record.operations.iter().filter(|one| one.response == SimRegisterOperationResult::Unknown).count() as u64;
+        let failed =
+            record.operations.iter().filter(|one| one.response == SimRegisterOperationResult::Failed).count() as u64;
         (record.operations.len() as u64 - unknown - failed, unknown)
     }
 

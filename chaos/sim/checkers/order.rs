@@ -4,21 +4,23 @@ use std::collections::BTreeMap;
 
 use state::Revision;
 
-use super::{RegisterOperation, RegisterRequest, RegisterResponse, SimulationHistory, is_listed};
+use super::{
+    LinearizabilityHistoryOperation, SimRegisterOperation, SimRegisterOperationResult, SimulationHistory, is_listed,
+};
 
-impl RegisterOperation {
+impl LinearizabilityHistoryOperation {
     /// Returns the revision in the response, if it has one.
     fn revision(&self) -> Option<Revision> {
         match self.response {
-            RegisterResponse::Value(_, revision)
-            | RegisterResponse::Listed(_, revision)
-            | RegisterResponse::Done(revision)
-            | RegisterResponse::Rejected(revision) => Some(revision),
-            RegisterResponse::ValueWithoutRevision(_)
-            | RegisterResponse::DoneWithoutRevision
-            | RegisterResponse::RejectedWithoutRevision
-            | RegisterResponse::Failed
-            | RegisterResponse::Unknown => None,
+            SimRegisterOperationResult::Value(_, revision)
+            | SimRegisterOperationResult::Listed(_, revision)
+            | SimRegisterOperationResult::Done(revision)
+            | SimRegisterOperationResult::Rejected(revision) => Some(revision),
+            SimRegisterOperationResult::ValueWithoutRevision(_)
+            | SimRegisterOperationResult::DoneWithoutRevision
+            | SimRegisterOperationResult::RejectedWithoutRevision
+            | SimRegisterOperationResult::Failed
+            | SimRegisterOperationResult::Unknown => None,
         }
     }
 }
@@ -26,7 +28,7 @@ impl RegisterOperation {
 /// Checks that every acknowledged write appears in the watch history at its revision.
 pub fn check_acknowledged_writes(record: &SimulationHistory) -> Vec<String> {
     let done = record.operations.iter().filter_map(|one| match one.response {
-        RegisterResponse::Done(revision) => Some((one, revision)),
+        SimRegisterOperationResult::Done(revision) => Some((one, revision)),
         _ => None,
     });
     done.filter(|(one, revision)| {
@@ -43,10 +45,12 @@ pub fn check_acknowledged_writes(record: &SimulationHistory) -> Vec<String> {
 pub fn check_failed_writes(record: &SimulationHistory) -> Vec<String> {
     let written: BTreeMap<&str, Revision> =
         record.events.values().filter_map(|seen| Some((seen.value.as_deref()?, seen.revision))).collect();
-    let did_nothing = |response: &RegisterResponse| {
+    let did_nothing = |response: &SimRegisterOperationResult| {
         matches!(
             response,
-            RegisterResponse::Failed | RegisterResponse::Rejected(_) | RegisterResponse::RejectedWithoutRevision
+            SimRegisterOperationResult::Failed
+                | SimRegisterOperationResult::Rejected(_)
+                | SimRegisterOperationResult::RejectedWithoutRevision
         )
     };
     let failed = record.operations.iter().filter(|one| did_nothing(&one.response));
@@ -72,31 +76,31 @@ pub fn check_no_duplicate_writes(record: &SimulationHistory) -> Vec<String> {
 
 /// Checks strict serializability over all keys: an operation that begins after another has ended sees a later revision.
 pub fn check_real_time_order(record: &SimulationHistory) -> Vec<String> {
-    enum OperationBoundary<'a> {
+    enum SimOperationStartOrEnd<'a> {
         Begin(usize),
-        End(&'a RegisterOperation),
+        End(&'a LinearizabilityHistoryOperation),
     }
-    let mut moments: BTreeMap<u64, OperationBoundary<'_>> = BTreeMap::new();
+    let mut moments: BTreeMap<u64, SimOperationStartOrEnd<'_>> = BTreeMap::new();
     for (at, one) in record.operations.iter().enumerate() {
-        moments.insert(one.begun, OperationBoundary::Begin(at));
+        moments.insert(one.begun, SimOperationStartOrEnd::Begin(at));
         if let (Some(ended), Some(_)) = (one.ended, one.revision()) {
-            moments.insert(ended, OperationBoundary::End(one));
+            moments.insert(ended, SimOperationStartOrEnd::End(one));
         }
     }
     let mut found = Vec::new();
-    let mut latest: (Revision, Option<&RegisterOperation>) = (0, None);
+    let mut latest: (Revision, Option<&LinearizabilityHistoryOperation>) = (0, None);
     for moment in moments.values() {
         match moment {
-            OperationBoundary::End(one) => {
+            SimOperationStartOrEnd::End(one) => {
                 let revision = one.revision().unwrap_or_default();
                 if revision > latest.0 {
                     latest = (revision, Some(one));
                 }
             }
-            OperationBoundary::Begin(at) => {
+            SimOperationStartOrEnd::Begin(at) => {
                 let one = &record.operations[*at];
                 let late = match one.response {
-                    RegisterResponse::Done(revision) => revision <= latest.0,
+                    SimRegisterOperationResult::Done(revision) => revision <= latest.0,
                     _ => one.revision().is_some_and(|revision| revision < latest.0),
                 };
                 if late {
@@ -124,7 +128,7 @@ pub fn check_responses(record: &SimulationHistory) -> Vec<String> {
     let mut found = Vec::new();
     for one in &record.operations {
         let Some(revision) = one.revision() else { continue };
-        if let RegisterResponse::Listed(listed, _) = &one.response {
+        if let SimRegisterOperationResult::Listed(listed, _) = &one.response {
             let shown = histories.iter().filter(|(name, _)| is_listed(&one.name, name));
             let actual = shown.filter_map(|(name, history)| Some((*name, value_at(history, revision)?)));
             if !listed.iter().map(|(name, value)| (name.as_str(), value.as_str())).eq(actual) {
@@ -134,11 +138,13 @@ pub fn check_responses(record: &SimulationHistory) -> Vec<String> {
         }
         let actual = histories.get(one.name.as_str()).and_then(|history| value_at(history, revision));
         let is_true = match (&one.call, &one.response) {
-            (_, RegisterResponse::Value(value, _)) => value.as_deref() == actual,
-            (RegisterRequest::Create(_), RegisterResponse::Rejected(_)) => actual.is_some(),
-            (RegisterRequest::Swap(expected, _), RegisterResponse::Rejected(_)) => actual != Some(expected.as_str()),
-            (RegisterRequest::Delete, RegisterResponse::Rejected(_)) => actual.is_none(),
-            (_, RegisterResponse::Rejected(_)) => false,
+            (_, SimRegisterOperationResult::Value(value, _)) => value.as_deref() == actual,
+            (SimRegisterOperation::Create(_), SimRegisterOperationResult::Rejected(_)) => actual.is_some(),
+            (SimRegisterOperation::Swap(expected, _), SimRegisterOperationResult::Rejected(_)) => {
+                actual != Some(expected.as_str())
+            }
+            (SimRegisterOperation::Delete, SimRegisterOperationResult::Rejected(_)) => actual.is_none(),
+            (_, SimRegisterOperationResult::Rejected(_)) => false,
             _ => true,
         };
         if !is_true {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensus::storage::DatabaseKind;
+use consensus::storage::RaftDatabaseKind;
 
 use crate::SeededRng;
 use crate::sim::cluster::SimCluster;
@@ -44,7 +44,7 @@ pub async fn failing(cluster: Arc<SimCluster>, mut random: SeededRng, duration: 
     let Some(id) = random.pick(&cluster.master_ids()).copied() else { return false };
     let Some(disk) = cluster.disk(id) else { return false };
     let runs = cluster.process(id).is_some();
-    let purpose = if random.between(0, 2) == 0 { DatabaseKind::Log } else { DatabaseKind::State };
+    let purpose = if random.between(0, 2) == 0 { RaftDatabaseKind::Log } else { RaftDatabaseKind::State };
     disk.fail_syncs(purpose);
     tokio::time::sleep(duration).await;
     disk.fail_syncs(None);
@@ -53,12 +53,12 @@ pub async fn failing(cluster: Arc<SimCluster>, mut random: SeededRng, duration: 
 
 /// Makes a row of one master's Raft log unreadable, and replaces the master.
 pub async fn damaged_log(cluster: Arc<SimCluster>, random: SeededRng, duration: Duration) -> bool {
-    corrupt_row(cluster, random, duration, DatabaseKind::Log).await
+    corrupt_row(cluster, random, duration, RaftDatabaseKind::Log).await
 }
 
 /// Makes a row of one master's state unreadable, and replaces the master.
 pub async fn damaged_state(cluster: Arc<SimCluster>, random: SeededRng, duration: Duration) -> bool {
-    corrupt_row(cluster, random, duration, DatabaseKind::State).await
+    corrupt_row(cluster, random, duration, RaftDatabaseKind::State).await
 }
 
 /// Corrupts a row on one master and then replaces it. Only one master at a time, because data that a majority has lost
@@ -67,7 +67,7 @@ async fn corrupt_row(
     cluster: Arc<SimCluster>,
     mut random: SeededRng,
     duration: Duration,
-    purpose: DatabaseKind,
+    purpose: RaftDatabaseKind,
 ) -> bool {
     let Some(id) = random.pick(&cluster.master_ids()).copied().filter(|_| cluster.begin_replacing()) else {
         return false;
@@ -87,12 +87,12 @@ async fn corrupt_row(
 
 /// Misdirects a write to one master's Raft log, and replaces the master.
 pub async fn misdirected_log(cluster: Arc<SimCluster>, random: SeededRng, duration: Duration) -> bool {
-    misdirect_write(cluster, random, duration, DatabaseKind::Log).await
+    misdirect_write(cluster, random, duration, RaftDatabaseKind::Log).await
 }
 
 /// Misdirects a write to one master's state, and replaces the master.
 pub async fn misdirected_state(cluster: Arc<SimCluster>, random: SeededRng, duration: Duration) -> bool {
-    misdirect_write(cluster, random, duration, DatabaseKind::State).await
+    misdirect_write(cluster, random, duration, RaftDatabaseKind::State).await
 }
 
 /// Misdirects a write on one master, cuts its power and then replaces it. On restart it detects the corruption or
@@ -101,7 +101,7 @@ async fn misdirect_write(
     cluster: Arc<SimCluster>,
     mut random: SeededRng,
     duration: Duration,
-    purpose: DatabaseKind,
+    purpose: RaftDatabaseKind,
 ) -> bool {
     let Some(id) = random.pick(&cluster.master_ids()).copied().filter(|_| cluster.begin_replacing()) else {
         return false;

@@ -9,7 +9,7 @@ use kubelet::runtime::{RuntimeContainerState, RuntimeService as _, label};
 use crate::SeededRng;
 use crate::sim::cluster::SimCluster;
 use crate::sim::nodes::name;
-use crate::sim::stability::FaultTarget;
+use crate::sim::stability::SimFaultTarget;
 
 /// The range of a slow restart in seconds, on both sides of the time for which the Node stays Ready.
 const SLOW_RESTART_SECONDS: (u64, u64) = (20, 150);
@@ -34,7 +34,7 @@ pub async fn machine(cluster: Arc<SimCluster>, mut random: SeededRng, duration: 
 }
 
 async fn power_off(cluster: &Arc<SimCluster>, id: u64, duration: Duration) -> bool {
-    let _exemption = cluster.stability.exempt(FaultTarget::Machine(name(id)));
+    let _exemption = cluster.stability.exempt(SimFaultTarget::Machine(name(id)));
     cluster.hold_node(id);
     let ran = cluster.stop_machine(id).await;
     tokio::time::sleep(duration).await;
@@ -49,7 +49,7 @@ pub async fn isolate(cluster: Arc<SimCluster>, mut random: SeededRng, duration: 
 }
 
 async fn disconnect(cluster: &SimCluster, id: u64, duration: Duration) -> bool {
-    let _exemption = cluster.stability.exempt(FaultTarget::Machine(name(id)));
+    let _exemption = cluster.stability.exempt(SimFaultTarget::Machine(name(id)));
     cluster.trace.log(format_args!("{} is isolated", name(id)));
     let links = cluster.links_of(id);
     let before = cluster.net.blocked_count(&links);
@@ -129,7 +129,7 @@ pub async fn container(cluster: Arc<SimCluster>, mut random: SeededRng, _: Durat
     let running: Vec<_> =
         listed.unwrap_or_default().into_iter().filter(|one| one.state == RuntimeContainerState::Running).collect();
     let Some(container) = random.pick(&running) else { return false };
-    let _exemption = cluster.stability.exempt(FaultTarget::Pod(container.label(label::POD_UID).to_owned()));
+    let _exemption = cluster.stability.exempt(SimFaultTarget::Pod(container.label(label::POD_UID).to_owned()));
     runtime.exit_container(&container.id, random.between(0, 2) as i32);
     true
 }
@@ -138,7 +138,7 @@ pub async fn container(cluster: Arc<SimCluster>, mut random: SeededRng, _: Durat
 pub async fn clock(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
     let Some(id) = random.pick(&cluster.master_ids()).copied() else { return false };
     let seconds = random.between(1, 7200) as i64;
-    let _exemption = cluster.stability.exempt(FaultTarget::Clock);
+    let _exemption = cluster.stability.exempt(SimFaultTarget::Clock);
     cluster.set_clock_offset(id, if random.between(0, 2) == 0 { seconds } else { -seconds });
     let runs = cluster.process(id).is_some();
     tokio::time::sleep(duration).await;
@@ -150,7 +150,7 @@ pub async fn clock(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Du
 pub async fn pressure(cluster: Arc<SimCluster>, mut random: SeededRng, duration: Duration) -> bool {
     let Some(id) = random.pick(&cluster.nodes.ids()).copied() else { return false };
     let Some(machine) = cluster.nodes.machine(id) else { return false };
-    let _exemption = cluster.stability.exempt(FaultTarget::Machine(name(id)));
+    let _exemption = cluster.stability.exempt(SimFaultTarget::Machine(name(id)));
     let before = machine.disk_pressure_reports();
     machine.set_disk_full(true);
     tokio::time::sleep(duration * random.between(1, 8) as u32).await;

@@ -12,8 +12,8 @@ use kubelet::fencing::guard;
 use kubelet::runtime::hollow::HollowRuntime;
 use kubelet::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeService as _, RuntimeServices, label};
 use kubelet::{
-    Config, ConnectError, HostIdentity, HostMachine, HostStats, IncomingMasterMessages, KubeletDependencies,
-    MasterConnector, NodeCapacity, RestartAnnouncement,
+    Config, HostIdentity, HostMachine, HostStats, IncomingMasterMessages, KubeletDependencies,
+    KubeletRestartAnnouncement, MasterConnectError, MasterConnector, NodeCapacityOverrides,
 };
 use rpc::client::MasterFailoverClient;
 use rpc::pb;
@@ -43,17 +43,17 @@ const PING_ROUND_TRIP: Duration = Duration::from_millis(1);
 pub struct SimNodes(Mutex<BTreeMap<u64, SimNode>>);
 
 struct SimNode {
-    guard: Arc<guard::HollowGuard>,
+    guard: Arc<guard::HollowNodeFencingGuard>,
     runtime: Arc<HollowRuntime>,
     machine: Arc<SimNodeMachine>,
     data_dir: PathBuf,
-    running: Option<RunningKubelet>,
+    running: Option<SimKubeletProcess>,
     holds: u32,
 }
 
 impl SimNode {
     fn new(runtime: Arc<HollowRuntime>, data_dir: PathBuf) -> Self {
-        let guard = Arc::new(guard::HollowGuard::start(runtime.clone()));
+        let guard = Arc::new(guard::HollowNodeFencingGuard::start(runtime.clone()));
         Self { guard, runtime, machine: Arc::default(), data_dir, running: None, holds: 0 }
     }
 }
@@ -142,9 +142,9 @@ impl HostMachine for SimKubeletHost {
     }
 }
 
-struct RunningKubelet {
-    uplink: Arc<SimUplink>,
-    restart: RestartAnnouncement,
+struct SimKubeletProcess {
+    uplink: Arc<SimKubeletMasterConnection>,
+    restart: KubeletRestartAnnouncement,
     shutdown: CancellationToken,
     task: tokio::task::JoinHandle<()>,
 }
@@ -260,7 +260,7 @@ impl SimCluster {
 
             masters: addresses.clone(),
             node_ip: Some(std::net::Ipv4Addr::new(198, 51, 100, (id - FIRST_NODE_ID + 1) as u8).into()),
-            capacity: NodeCapacity { cpu_millis: Some(4000), memory_bytes: Some(8 << 30), pods: Some(110) },
+            capacity: NodeCapacityOverrides { cpu_millis: Some(4000), memory_bytes: Some(8 << 30), pods: Some(110) },
             images: kubelet::ImageGcPolicy::default(),
             pressure: kubelet::EvictionThresholds {
                 transition_period: Duration::from_secs(20),
@@ -269,7 +269,7 @@ impl SimCluster {
             ..Config::default()
         };
         let restart = config.restart.clone();
-        let uplink = Arc::new(SimUplink {
+        let uplink = Arc::new(SimKubeletMasterConnection {
             world: self.clone(),
             node: id,
             shutdown: shutdown.clone(),
@@ -290,7 +290,7 @@ impl SimCluster {
                 cluster.checker.report_violation("a kubelet runs", format!("{}: {error}", name(id)));
             }
         });
-        node.running = Some(RunningKubelet { uplink, restart, shutdown, task });
+        node.running = Some(SimKubeletProcess { uplink, restart, shutdown, task });
     }
 
     /// Makes a running kubelet announce a restart, as on SIGTERM. Returns whether the masters acknowledged it.
@@ -334,7 +334,7 @@ impl SimCluster {
             node.runtime.exit_container(&container.id, 137);
         }
         // Fencing leases do not survive a reboot.
-        node.guard = Arc::new(guard::HollowGuard::start(node.runtime.clone()));
+        node.guard = Arc::new(guard::HollowNodeFencingGuard::start(node.runtime.clone()));
         ran
     }
 
@@ -404,7 +404,7 @@ fn has_ended(pod: &state::Record) -> bool {
 }
 
 /// A kubelet's connection to the masters over the simulated network.
-struct SimUplink {
+struct SimKubeletMasterConnection {
     world: Arc<SimCluster>,
     node: u64,
     shutdown: CancellationToken,
@@ -417,11 +417,11 @@ fn closed() -> Status {
 }
 
 #[async_trait]
-impl MasterConnector for SimUplink {
+impl MasterConnector for SimKubeletMasterConnection {
     async fn open(
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,
-    ) -> Result<(String, IncomingMasterMessages), ConnectError> {
+    ) -> Result<(String, IncomingMasterMessages), MasterConnectError> {
         let addresses = MasterConnector::addresses(self);
         let net = &self.world.net;
         let mut up = Some(up);
@@ -440,7 +440,7 @@ impl MasterConnector for SimUplink {
                 () = process.shutdown.cancelled() => Err(closed()),
                 opened = process.control_plane.sessions.open(name(self.node), uid(self.node), up) => opened,
             };
-            let down = opened.map_err(|status| ConnectError::rejected(address, &status))?;
+            let down = opened.map_err(|status| MasterConnectError::rejected(address, &status))?;
             let down = net.deliver_stream((id, self.node), "down", down, ends).map(|message| message?);
             return Ok((address.clone(), down.boxed()));
         }

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use state::Revision;
 
 use crate::SeededRng;
-use crate::sim::checkers::{RegisterRequest, RegisterResponse, SimWatchEvent};
+use crate::sim::checkers::{SimRegisterOperation, SimRegisterOperationResult, SimWatchEvent};
 use crate::sim::cluster::{SimCluster, SimMasterProcess};
 
 /// The resource that this workload writes.
@@ -102,21 +102,21 @@ impl SimConfigMapClient {
         let one = format!("{COLLECTION_PATH}/{config}");
         let known = self.known.get(config).cloned();
         let (call, method, path, body) = match (self.random.between(0, 100), known) {
-            (0..15, _) => (RegisterRequest::List, Method::GET, COLLECTION_PATH, None),
+            (0..15, _) => (SimRegisterOperation::List, Method::GET, COLLECTION_PATH, None),
             (15..45, Some((before, revision))) => {
                 let body = object(config, &fresh, Some(revision));
-                (RegisterRequest::Swap(before, fresh), Method::PUT, one.as_str(), Some(body))
+                (SimRegisterOperation::Swap(before, fresh), Method::PUT, one.as_str(), Some(body))
             }
             (45..65, _) => (
-                RegisterRequest::Create(fresh.clone()),
+                SimRegisterOperation::Create(fresh.clone()),
                 Method::POST,
                 COLLECTION_PATH,
                 Some(object(config, &fresh, None)),
             ),
-            (65..80, _) => (RegisterRequest::Delete, Method::DELETE, one.as_str(), None),
-            _ => (RegisterRequest::Read, Method::GET, one.as_str(), None),
+            (65..80, _) => (SimRegisterOperation::Delete, Method::DELETE, one.as_str(), None),
+            _ => (SimRegisterOperation::Read, Method::GET, one.as_str(), None),
         };
-        let name = if call == RegisterRequest::List { SCOPE.to_owned() } else { format!("{SCOPE}{config}") };
+        let name = if call == SimRegisterOperation::List { SCOPE.to_owned() } else { format!("{SCOPE}{config}") };
         let number = self.world.checker.begin(&self.name, &name, call.clone());
         let (status, response_body) = tokio::select! {
             biased;
@@ -129,12 +129,11 @@ impl SimConfigMapClient {
         }
         let response = classify_response(&call, status, &response_body);
         match &response {
-            RegisterResponse::Done(_) | RegisterResponse::ValueWithoutRevision(Some(_)) => {
+            SimRegisterOperationResult::Done(_) | SimRegisterOperationResult::ValueWithoutRevision(Some(_)) => {
                 self.known.insert(config.to_owned(), (value(&response_body), revision(&response_body)));
             }
-            RegisterResponse::ValueWithoutRevision(None) | RegisterResponse::DoneWithoutRevision => {
-                drop(self.known.remove(config))
-            }
+            SimRegisterOperationResult::ValueWithoutRevision(None)
+            | SimRegisterOperationResult::DoneWithoutRevision => drop(self.known.remove(config)),
             _ => {}
         }
         self.world.checker.end(number, response);
@@ -154,21 +153,23 @@ fn object(name: &str, value: &str, revision: Option<Revision>) -> Value {
 /// Classifies an API response for the history. A 4xx rejection means that nothing was done, and some also show that a
 /// precondition failed. A server without a leader, capacity or space reports that it did nothing: 503 or 429 with a
 /// retry delay, or 507. Anything else, or no response, is an unknown outcome.
-fn classify_response(call: &RegisterRequest, status: u16, body: &Value) -> RegisterResponse {
+fn classify_response(call: &SimRegisterOperation, status: u16, body: &Value) -> SimRegisterOperationResult {
     let retry_after = body.pointer("/details/retryAfterSeconds").is_some();
     match (call, status) {
-        (RegisterRequest::Read, 200) => RegisterResponse::ValueWithoutRevision(Some(value(body))),
-        (RegisterRequest::Read, 404) => RegisterResponse::ValueWithoutRevision(None),
-        (RegisterRequest::List, 200) => RegisterResponse::Listed(items(body), revision(body)),
-        (RegisterRequest::Create(_), 201) | (RegisterRequest::Swap(..), 200) => RegisterResponse::Done(revision(body)),
-        (RegisterRequest::Delete, 200) => RegisterResponse::DoneWithoutRevision,
-        (RegisterRequest::Create(_), 409) | (RegisterRequest::Swap(..), 404 | 409) | (RegisterRequest::Delete, 404) => {
-            RegisterResponse::RejectedWithoutRevision
+        (SimRegisterOperation::Read, 200) => SimRegisterOperationResult::ValueWithoutRevision(Some(value(body))),
+        (SimRegisterOperation::Read, 404) => SimRegisterOperationResult::ValueWithoutRevision(None),
+        (SimRegisterOperation::List, 200) => SimRegisterOperationResult::Listed(items(body), revision(body)),
+        (SimRegisterOperation::Create(_), 201) | (SimRegisterOperation::Swap(..), 200) => {
+            SimRegisterOperationResult::Done(revision(body))
         }
+        (SimRegisterOperation::Delete, 200) => SimRegisterOperationResult::DoneWithoutRevision,
+        (SimRegisterOperation::Create(_), 409)
+        | (SimRegisterOperation::Swap(..), 404 | 409)
+        | (SimRegisterOperation::Delete, 404) => SimRegisterOperationResult::RejectedWithoutRevision,
         // The namespace is missing or terminating, or concurrent writes kept changing the object.
-        (_, 403 | 404 | 409 | 507) => RegisterResponse::Failed,
-        (_, 429 | 503) if retry_after => RegisterResponse::Failed,
-        _ => RegisterResponse::Unknown,
+        (_, 403 | 404 | 409 | 507) => SimRegisterOperationResult::Failed,
+        (_, 429 | 503) if retry_after => SimRegisterOperationResult::Failed,
+        _ => SimRegisterOperationResult::Unknown,
     }
 }
 
@@ -251,32 +252,38 @@ mod tests {
 
     #[test]
     fn responses_are_classified_as_succeeded_failed_or_unknown() {
-        let (create, swap) = (RegisterRequest::Create("b".into()), RegisterRequest::Swap("a".into(), "b".into()));
+        let (create, swap) =
+            (SimRegisterOperation::Create("b".into()), SimRegisterOperation::Swap("a".into(), "b".into()));
         let object = json!({"metadata": {"name": "k1", "resourceVersion": "7"}, "data": {"v": "b"}});
         let list = json!({"metadata": {"resourceVersion": "9"}, "items": [object, {"metadata": {"name": "kube"}}]});
         let retry_after = json!({"details": {"retryAfterSeconds": 1}});
         let all = vec![("configmaps/k1".to_owned(), "b".to_owned())];
         for (call, status, body, expected) in [
-            (&create, 201, &object, RegisterResponse::Done(7)),
-            (&swap, 200, &object, RegisterResponse::Done(7)),
-            (&RegisterRequest::Delete, 200, &Value::Null, RegisterResponse::DoneWithoutRevision),
-            (&RegisterRequest::Read, 200, &object, RegisterResponse::ValueWithoutRevision(Some("b".into()))),
-            (&RegisterRequest::Read, 404, &Value::Null, RegisterResponse::ValueWithoutRevision(None)),
-            (&RegisterRequest::List, 200, &list, RegisterResponse::Listed(all, 9)),
-            (&create, 409, &Value::Null, RegisterResponse::RejectedWithoutRevision),
-            (&swap, 409, &Value::Null, RegisterResponse::RejectedWithoutRevision),
-            (&swap, 404, &Value::Null, RegisterResponse::RejectedWithoutRevision),
-            (&RegisterRequest::Delete, 404, &Value::Null, RegisterResponse::RejectedWithoutRevision),
-            (&RegisterRequest::Delete, 409, &Value::Null, RegisterResponse::Failed),
-            (&create, 404, &Value::Null, RegisterResponse::Failed),
-            (&create, 403, &Value::Null, RegisterResponse::Failed),
-            (&create, 507, &Value::Null, RegisterResponse::Failed),
-            (&create, 429, &retry_after, RegisterResponse::Failed),
-            (&swap, 503, &retry_after, RegisterResponse::Failed),
-            (&swap, 503, &Value::Null, RegisterResponse::Unknown),
-            (&swap, 504, &retry_after, RegisterResponse::Unknown),
-            (&swap, 500, &Value::Null, RegisterResponse::Unknown),
-            (&create, 0, &Value::Null, RegisterResponse::Unknown),
+            (&create, 201, &object, SimRegisterOperationResult::Done(7)),
+            (&swap, 200, &object, SimRegisterOperationResult::Done(7)),
+            (&SimRegisterOperation::Delete, 200, &Value::Null, SimRegisterOperationResult::DoneWithoutRevision),
+            (
+                &SimRegisterOperation::Read,
+                200,
+                &object,
+                SimRegisterOperationResult::ValueWithoutRevision(Some("b".into())),
+            ),
+            (&SimRegisterOperation::Read, 404, &Value::Null, SimRegisterOperationResult::ValueWithoutRevision(None)),
+            (&SimRegisterOperation::List, 200, &list, SimRegisterOperationResult::Listed(all, 9)),
+            (&create, 409, &Value::Null, SimRegisterOperationResult::RejectedWithoutRevision),
+            (&swap, 409, &Value::Null, SimRegisterOperationResult::RejectedWithoutRevision),
+            (&swap, 404, &Value::Null, SimRegisterOperationResult::RejectedWithoutRevision),
+            (&SimRegisterOperation::Delete, 404, &Value::Null, SimRegisterOperationResult::RejectedWithoutRevision),
+            (&SimRegisterOperation::Delete, 409, &Value::Null, SimRegisterOperationResult::Failed),
+            (&create, 404, &Value::Null, SimRegisterOperationResult::Failed),
+            (&create, 403, &Value::Null, SimRegisterOperationResult::Failed),
+            (&create, 507, &Value::Null, SimRegisterOperationResult::Failed),
+            (&create, 429, &retry_after, SimRegisterOperationResult::Failed),
+            (&swap, 503, &retry_after, SimRegisterOperationResult::Failed),
+            (&swap, 503, &Value::Null, SimRegisterOperationResult::Unknown),
+            (&swap, 504, &retry_after, SimRegisterOperationResult::Unknown),
+            (&swap, 500, &Value::Null, SimRegisterOperationResult::Unknown),
+            (&create, 0, &Value::Null, SimRegisterOperationResult::Unknown),
         ] {
             assert_eq!(classify_response(call, status, body), expected, "{call:?} {status}");
         }

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use state::{ApplyError, Command, CommandOp, CommandOutcome, Precondition, Revision};
+use state::{ApplyError, Command, CommandOp, Precondition, Revision, StateCommandOutcome};
 
 use super::{key, put, value};
 use crate::SeededRng;
-use crate::sim::checkers::{RegisterRequest, RegisterResponse};
+use crate::sim::checkers::{SimRegisterOperation, SimRegisterOperationResult};
 use crate::sim::cluster::{SimCluster, SimMasterProcess};
 use crate::sim::observe::{GROUP, RESOURCE};
 
@@ -26,7 +26,7 @@ pub fn is_register(name: &str) -> bool {
 /// Runs the register clients until the workloads are stopped.
 pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
     let clients = (1..=CLIENTS).map(|number| {
-        let client = SimRegisterClient {
+        let client = SimLinearizabilityTestClient {
             world: cluster.clone(),
             name: format!("c{number}"),
             random: random.fork(),
@@ -38,7 +38,7 @@ pub async fn run(cluster: Arc<SimCluster>, mut random: SeededRng) {
     join_all(clients).await;
 }
 
-struct SimRegisterClient {
+struct SimLinearizabilityTestClient {
     world: Arc<SimCluster>,
     name: String,
     random: SeededRng,
@@ -47,7 +47,7 @@ struct SimRegisterClient {
     write_count: u64,
 }
 
-impl SimRegisterClient {
+impl SimLinearizabilityTestClient {
     async fn run(mut self) {
         while !self.world.stop_workloads.is_cancelled() {
             let register = format!("r{}", self.random.between(1, REGISTERS + 1));
@@ -70,7 +70,7 @@ impl SimRegisterClient {
             8..35 => return self.read(process, register).await,
             35..60 => {
                 let value = self.next_value();
-                (RegisterRequest::Write(value.clone()), put(register, &value))
+                (SimRegisterOperation::Write(value.clone()), put(register, &value))
             }
             60..85 => {
                 let Some((known, revision)) = self.known.get(register).cloned() else {
@@ -78,16 +78,17 @@ impl SimRegisterClient {
                 };
                 let value = self.next_value();
                 let preconditions = vec![Precondition::revision(key(register), revision)];
-                (RegisterRequest::Swap(known, value.clone()), Command { preconditions, ..put(register, &value) })
+                (SimRegisterOperation::Swap(known, value.clone()), Command { preconditions, ..put(register, &value) })
             }
             85..93 => {
                 let value = self.next_value();
                 let preconditions = vec![Precondition::absent(key(register))];
-                (RegisterRequest::Create(value.clone()), Command { preconditions, ..put(register, &value) })
+                (SimRegisterOperation::Create(value.clone()), Command { preconditions, ..put(register, &value) })
             }
-            _ => {
-                (RegisterRequest::Delete, Command { ops: vec![CommandOp::delete(key(register))], ..Command::default() })
-            }
+            _ => (
+                SimRegisterOperation::Delete,
+                Command { ops: vec![CommandOp::delete(key(register))], ..Command::default() },
+            ),
         };
         let number = self.world.checker.begin(&self.name, register, call.clone());
         let outcome = tokio::select! {
@@ -96,37 +97,37 @@ impl SimRegisterClient {
             outcome = process.replica.propose(command) => outcome,
         };
         let response = classify_outcome(&call, outcome);
-        if let (Some(value), RegisterResponse::Done(revision)) = (call.written_value(), &response) {
+        if let (Some(value), SimRegisterOperationResult::Done(revision)) = (call.written_value(), &response) {
             self.known.insert(register.to_owned(), (value.to_owned(), *revision));
         }
         self.world.checker.end(number, response);
     }
 
     async fn list(&mut self, process: &SimMasterProcess) {
-        let number = self.world.checker.begin(&self.name, "", RegisterRequest::List);
+        let number = self.world.checker.begin(&self.name, "", SimRegisterOperation::List);
         let state = tokio::select! {
             biased;
             () = process.shutdown.cancelled() => None,
             state = process.replica.read() => state.ok(),
         };
-        let Some(state) = state else { return self.world.checker.end(number, RegisterResponse::Failed) };
+        let Some(state) = state else { return self.world.checker.end(number, SimRegisterOperationResult::Failed) };
         let things = state.list(GROUP, RESOURCE, None).filter(|(key, _)| is_register(&key.name));
         let all = things.map(|(key, record)| (key.name.clone(), value(record))).collect();
-        self.world.checker.end(number, RegisterResponse::Listed(all, state.revision()));
+        self.world.checker.end(number, SimRegisterOperationResult::Listed(all, state.revision()));
     }
 
     async fn read(&mut self, process: &SimMasterProcess, register: &str) {
-        let number = self.world.checker.begin(&self.name, register, RegisterRequest::Read);
+        let number = self.world.checker.begin(&self.name, register, SimRegisterOperation::Read);
         let state = tokio::select! {
             biased;
             () = process.shutdown.cancelled() => None,
             state = process.replica.read() => state.ok(),
         };
-        let Some(state) = state else { return self.world.checker.end(number, RegisterResponse::Failed) };
+        let Some(state) = state else { return self.world.checker.end(number, SimRegisterOperationResult::Failed) };
         let stored = state.get(&key(register)).map(|record| (value(record), record.revision));
         self.world
             .checker
-            .end(number, RegisterResponse::Value(stored.clone().map(|(value, _)| value), state.revision()));
+            .end(number, SimRegisterOperationResult::Value(stored.clone().map(|(value, _)| value), state.revision()));
         match stored {
             Some(stored) => self.known.insert(register.to_owned(), stored),
             None => self.known.remove(register),
@@ -134,16 +135,19 @@ impl SimRegisterClient {
     }
 }
 
-fn classify_outcome(call: &RegisterRequest, outcome: Result<CommandOutcome, replica::Error>) -> RegisterResponse {
+fn classify_outcome(
+    call: &SimRegisterOperation,
+    outcome: Result<StateCommandOutcome, replica::Error>,
+) -> SimRegisterOperationResult {
     match outcome {
-        Ok(CommandOutcome { rejection: Some(ApplyError::StoreFull(_)), .. }) => RegisterResponse::Failed,
-        Ok(outcome) if outcome.rejection.is_some() => RegisterResponse::Rejected(outcome.revision),
+        Ok(StateCommandOutcome { rejection: Some(ApplyError::StoreFull(_)), .. }) => SimRegisterOperationResult::Failed,
+        Ok(outcome) if outcome.rejection.is_some() => SimRegisterOperationResult::Rejected(outcome.revision),
         // Nothing was there to delete.
-        Ok(outcome) if *call == RegisterRequest::Delete && outcome.revisions.first() == Some(&0) => {
-            RegisterResponse::Rejected(outcome.revision)
+        Ok(outcome) if *call == SimRegisterOperation::Delete && outcome.revisions.first() == Some(&0) => {
+            SimRegisterOperationResult::Rejected(outcome.revision)
         }
-        Ok(outcome) => RegisterResponse::Done(outcome.revisions.first().copied().unwrap_or_default()),
-        Err(replica::Error::Unknown(_)) => RegisterResponse::Unknown,
-        Err(_) => RegisterResponse::Failed,
+        Ok(outcome) => SimRegisterOperationResult::Done(outcome.revisions.first().copied().unwrap_or_default()),
+        Err(replica::Error::Unknown(_)) => SimRegisterOperationResult::Unknown,
+        Err(_) => SimRegisterOperationResult::Failed,
     }
 }

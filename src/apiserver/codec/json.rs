@@ -34,7 +34,7 @@ pub fn consume_budget(remaining: &Cell<usize>, amount: usize) -> Option<()> {
 
 /// A decoded request body and the paths of its duplicate fields.
 #[derive(Debug, Default)]
-pub struct ParsedBody {
+pub struct ParsedRequestBody {
     /// The decoded value. For a duplicate key, the last occurrence wins.
     pub value: Value,
     /// The paths of the fields that occurred more than once, such as `spec.ports[0].name`.
@@ -65,7 +65,7 @@ pub enum BodyParseError {
 ///
 /// # Errors
 /// Fails if the body is malformed or has too many values.
-pub fn parse_json(bytes: &[u8]) -> Result<ParsedBody, BodyParseError> {
+pub fn parse_json(bytes: &[u8]) -> Result<ParsedRequestBody, BodyParseError> {
     parse_json_with_budget(&Cell::new(MAX_VALUES), bytes)
 }
 
@@ -73,7 +73,7 @@ pub fn parse_json(bytes: &[u8]) -> Result<ParsedBody, BodyParseError> {
 ///
 /// # Errors
 /// Fails if the JSON is malformed or exceeds the budget.
-pub fn parse_json_with_budget(values: &Cell<usize>, bytes: &[u8]) -> Result<ParsedBody, BodyParseError> {
+pub fn parse_json_with_budget(values: &Cell<usize>, bytes: &[u8]) -> Result<ParsedRequestBody, BodyParseError> {
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
     let parsed = deserialize_with_budget(&mut deserializer, bytes.len(), values)?;
     deserializer.end()?;
@@ -84,12 +84,12 @@ pub fn parse_json_with_budget(values: &Cell<usize>, bytes: &[u8]) -> Result<Pars
 ///
 /// # Errors
 /// Fails if the body is malformed, has too many values, or would be too expensive to expand.
-pub fn parse_yaml(bytes: &[u8]) -> Result<ParsedBody, BodyParseError> {
+pub fn parse_yaml(bytes: &[u8]) -> Result<ParsedRequestBody, BodyParseError> {
     check_yaml(bytes)?;
     Ok(deserialize_with_budget(serde_yaml::Deserializer::from_slice(bytes), bytes.len(), &Cell::new(MAX_VALUES))?)
 }
 
-/// Rejects input whose cost arises inside the YAML parser, where `BudgetedValueSeed` cannot count it.
+/// Rejects input whose cost arises inside the YAML parser, where `SizeLimitedJsonDeserializeSeed` cannot count it.
 fn check_yaml(bytes: &[u8]) -> Result<(), BodyParseError> {
     // YAML also has line breaks outside ASCII.
     let may_break_line = |byte: u8| matches!(byte, b'\n' | b'\r') || !byte.is_ascii();
@@ -110,13 +110,17 @@ fn deserialize_with_budget<'de, D: Deserializer<'de>>(
     deserializer: D,
     length: usize,
     values: &Cell<usize>,
-) -> Result<ParsedBody, D::Error> {
+) -> Result<ParsedRequestBody, D::Error> {
     let seen = RefCell::new(Vec::new());
     let remaining = Cell::new(length.saturating_mul(MAX_EXPANSION_FACTOR).saturating_add(EXPANSION_ALLOWANCE));
-    let seed =
-        BudgetedValueSeed { path: None, duplicates: &seen, remaining_size: &remaining, remaining_values: values };
+    let seed = SizeLimitedJsonDeserializeSeed {
+        path: None,
+        duplicates: &seen,
+        remaining_size: &remaining,
+        remaining_values: values,
+    };
     let value = seed.deserialize(deserializer)?;
-    Ok(ParsedBody { value, duplicates: seen.into_inner() })
+    Ok(ParsedRequestBody { value, duplicates: seen.into_inner() })
 }
 
 /// The path of the value being decoded, as a linked list to the root, so that a string is built only for a duplicate
@@ -147,7 +151,7 @@ impl fmt::Display for JsonDecodePath<'_> {
 }
 
 #[derive(Clone, Copy)]
-struct BudgetedValueSeed<'a> {
+struct SizeLimitedJsonDeserializeSeed<'a> {
     path: Option<&'a JsonDecodePath<'a>>,
     duplicates: &'a RefCell<Vec<String>>,
     /// The remaining budget for values and text bytes together, which limits alias expansion.
@@ -156,14 +160,14 @@ struct BudgetedValueSeed<'a> {
     remaining_values: &'a Cell<usize>,
 }
 
-impl BudgetedValueSeed<'_> {
+impl SizeLimitedJsonDeserializeSeed<'_> {
     fn spend<E: serde::de::Error>(&self, amount: usize) -> Result<(), E> {
         consume_budget(self.remaining_size, amount)
             .ok_or_else(|| E::custom("it is too large when its aliases are expanded"))
     }
 }
 
-impl<'de> DeserializeSeed<'de> for BudgetedValueSeed<'_> {
+impl<'de> DeserializeSeed<'de> for SizeLimitedJsonDeserializeSeed<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
@@ -173,7 +177,7 @@ impl<'de> DeserializeSeed<'de> for BudgetedValueSeed<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for BudgetedValueSeed<'_> {
+impl<'de> Visitor<'de> for SizeLimitedJsonDeserializeSeed<'_> {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -222,7 +226,7 @@ impl<'de> Visitor<'de> for BudgetedValueSeed<'_> {
         let mut list = Vec::new();
         loop {
             let path = JsonDecodePath { parent: self.path, step: JsonPathSegment::Index(list.len()) };
-            match access.next_element_seed(BudgetedValueSeed { path: Some(&path), ..self })? {
+            match access.next_element_seed(SizeLimitedJsonDeserializeSeed { path: Some(&path), ..self })? {
                 Some(value) => list.push(value),
                 None => return Ok(Value::Array(list)),
             }
@@ -231,10 +235,10 @@ impl<'de> Visitor<'de> for BudgetedValueSeed<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
-        while let Some(MappingKey(key)) = access.next_key()? {
+        while let Some(YamlMappingKey(key)) = access.next_key()? {
             self.spend(key.len())?;
             let path = JsonDecodePath { parent: self.path, step: JsonPathSegment::Key(&key) };
-            let value = access.next_value_seed(BudgetedValueSeed { path: Some(&path), ..self })?;
+            let value = access.next_value_seed(SizeLimitedJsonDeserializeSeed { path: Some(&path), ..self })?;
             if map.contains_key(&key) && self.duplicates.borrow().len() < MAX_DUPLICATES {
                 self.duplicates.borrow_mut().push(path.to_string());
             }
@@ -245,43 +249,43 @@ impl<'de> Visitor<'de> for BudgetedValueSeed<'_> {
 }
 
 /// The key of a mapping. YAML also allows a number or a boolean as a key; these are converted to strings.
-struct MappingKey(String);
+struct YamlMappingKey(String);
 
-impl<'de> serde::Deserialize<'de> for MappingKey {
+impl<'de> serde::Deserialize<'de> for YamlMappingKey {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct MappingKeyVisitor;
-        impl Visitor<'_> for MappingKeyVisitor {
-            type Value = MappingKey;
+        struct YamlMappingKeyVisitor;
+        impl Visitor<'_> for YamlMappingKeyVisitor {
+            type Value = YamlMappingKey;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a key")
             }
 
-            fn visit_str<E>(self, value: &str) -> Result<MappingKey, E> {
-                Ok(MappingKey(value.to_owned()))
+            fn visit_str<E>(self, value: &str) -> Result<YamlMappingKey, E> {
+                Ok(YamlMappingKey(value.to_owned()))
             }
 
-            fn visit_string<E>(self, value: String) -> Result<MappingKey, E> {
-                Ok(MappingKey(value))
+            fn visit_string<E>(self, value: String) -> Result<YamlMappingKey, E> {
+                Ok(YamlMappingKey(value))
             }
 
-            fn visit_bool<E>(self, value: bool) -> Result<MappingKey, E> {
-                Ok(MappingKey(value.to_string()))
+            fn visit_bool<E>(self, value: bool) -> Result<YamlMappingKey, E> {
+                Ok(YamlMappingKey(value.to_string()))
             }
 
-            fn visit_i64<E>(self, value: i64) -> Result<MappingKey, E> {
-                Ok(MappingKey(value.to_string()))
+            fn visit_i64<E>(self, value: i64) -> Result<YamlMappingKey, E> {
+                Ok(YamlMappingKey(value.to_string()))
             }
 
-            fn visit_u64<E>(self, value: u64) -> Result<MappingKey, E> {
-                Ok(MappingKey(value.to_string()))
+            fn visit_u64<E>(self, value: u64) -> Result<YamlMappingKey, E> {
+                Ok(YamlMappingKey(value.to_string()))
             }
 
-            fn visit_f64<E: serde::de::Error>(self, _: f64) -> Result<MappingKey, E> {
+            fn visit_f64<E: serde::de::Error>(self, _: f64) -> Result<YamlMappingKey, E> {
                 Err(E::custom("a key must be a string"))
             }
         }
-        deserializer.deserialize_any(MappingKeyVisitor).map_err(D::Error::custom)
+        deserializer.deserialize_any(YamlMappingKeyVisitor).map_err(D::Error::custom)
     }
 }
 

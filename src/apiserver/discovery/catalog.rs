@@ -10,19 +10,19 @@ use objects::Kinds;
 use crate::discovery::groups::DiscoveryDocuments;
 use crate::discovery::openapi::OpenApiDocuments;
 use crate::discovery::served;
-use crate::metrics_api::local_api::LocalApi;
+use crate::metrics_api::local_api::ComputedApiGroup;
 
 /// The part of the API server that serves one API group and version. Upstream: the target of an `APIService`.
 #[derive(Clone, Copy)]
-pub enum ApiBackend {
+pub enum ApiGroupVersionBackend {
     /// The generic verbs serve the kinds of the registry from the store.
     Stored,
     /// A dedicated handler computes the objects for each request.
-    Local(LocalApi),
+    Local(ComputedApiGroup),
 }
 
 /// The API groups, versions and documents that are served for one kind registry.
-pub struct ApiCatalog {
+pub struct ApiDiscoveryCatalog {
     /// The kind registry from which the catalog was derived.
     pub kinds: Arc<Kinds>,
     /// The discovery documents.
@@ -30,14 +30,15 @@ pub struct ApiCatalog {
     /// The OpenAPI documents, generated on first use.
     pub openapi: OpenApiDocuments,
     /// The backends by API group and then by version.
-    backends: BTreeMap<String, BTreeMap<String, ApiBackend>>,
+    backends: BTreeMap<String, BTreeMap<String, ApiGroupVersionBackend>>,
 }
 
-impl ApiCatalog {
+impl ApiDiscoveryCatalog {
     fn new(kinds: Arc<Kinds>, build: &str) -> Self {
-        let stored = served::all(&kinds).into_iter().map(|one| ((one.group, one.version), ApiBackend::Stored));
-        let local = LocalApi::ALL.map(|api| (api.group_version(), ApiBackend::Local(api)));
-        let mut backends: BTreeMap<String, BTreeMap<String, ApiBackend>> = BTreeMap::new();
+        let stored =
+            served::all(&kinds).into_iter().map(|one| ((one.group, one.version), ApiGroupVersionBackend::Stored));
+        let local = ComputedApiGroup::ALL.map(|api| (api.group_version(), ApiGroupVersionBackend::Local(api)));
+        let mut backends: BTreeMap<String, BTreeMap<String, ApiGroupVersionBackend>> = BTreeMap::new();
         for ((group, version), backend) in stored.chain(local) {
             backends.entry(group.to_owned()).or_default().insert(version.to_owned(), backend);
         }
@@ -46,32 +47,33 @@ impl ApiCatalog {
     }
 
     /// Returns the backend of an API group and version, or `None` if it is not served.
-    pub fn backend(&self, group: &str, version: &str) -> Option<ApiBackend> {
+    pub fn backend(&self, group: &str, version: &str) -> Option<ApiGroupVersionBackend> {
         self.backends.get(group)?.get(version).copied()
     }
 }
 
 /// Keeps the catalog of the most recently used kind registry.
-pub struct ApiCatalogCache {
+pub struct ApiDiscoveryCatalogCache {
     build: String,
-    latest: RwLock<Option<Arc<ApiCatalog>>>,
+    latest: RwLock<Option<Arc<ApiDiscoveryCatalog>>>,
 }
 
-impl ApiCatalogCache {
+impl ApiDiscoveryCatalogCache {
     /// Creates an empty cache. `build` identifies the binary in the URLs of OpenAPI documents.
     pub fn new(build: String) -> Self {
         Self { build, latest: RwLock::default() }
     }
 
     /// Returns the catalog of a kind registry. It is built only if the registry differs from that of the last call.
-    pub fn get(&self, kinds: Arc<Kinds>) -> Arc<ApiCatalog> {
-        let cached = |latest: &Option<Arc<ApiCatalog>>| latest.clone().filter(|one| Arc::ptr_eq(&one.kinds, &kinds));
+    pub fn get(&self, kinds: Arc<Kinds>) -> Arc<ApiDiscoveryCatalog> {
+        let cached =
+            |latest: &Option<Arc<ApiDiscoveryCatalog>>| latest.clone().filter(|one| Arc::ptr_eq(&one.kinds, &kinds));
         if let Some(catalog) = cached(&self.latest.read().unwrap_or_else(PoisonError::into_inner)) {
             return catalog;
         }
         let mut latest = self.latest.write().unwrap_or_else(PoisonError::into_inner);
         // Another request may have built the catalog while this one waited for the lock.
-        let catalog = cached(&latest).unwrap_or_else(|| Arc::new(ApiCatalog::new(kinds.clone(), &self.build)));
+        let catalog = cached(&latest).unwrap_or_else(|| Arc::new(ApiDiscoveryCatalog::new(kinds.clone(), &self.build)));
         *latest = Some(catalog.clone());
         catalog
     }

@@ -15,7 +15,7 @@ use objects::Kinds;
 use serde_json::{Value, json};
 
 use crate::discovery::served::{self, ServedResource};
-use crate::metrics_api::local_api::LocalApi;
+use crate::metrics_api::local_api::ComputedApiGroup;
 use crate::response::status::{Result, StatusError};
 
 const AGGREGATED_V2_MEDIA_TYPE: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
@@ -101,7 +101,7 @@ impl DiscoveryDocuments {
                 "serverAddressByClientCIDRs": [{"clientCIDR": "0.0.0.0/0", "serverAddress": ""}],
             }),
         );
-        let local_groups = LocalApi::ALL.map(LocalApi::group_version);
+        let local_groups = ComputedApiGroup::ALL.map(ComputedApiGroup::group_version);
         let local_groups = local_groups.map(|(name, version)| DiscoveryGroup { name, versions: vec![version] });
         let every = || groups.iter().copied().chain(&local_groups);
         let entries: Vec<Value> = every().map(group_entry).collect();
@@ -120,7 +120,7 @@ impl DiscoveryDocuments {
                 );
             }
         }
-        for api in LocalApi::ALL {
+        for api in ComputedApiGroup::ALL {
             let (group, version) = api.group_version();
             put(format!("/apis/{group}/{version}"), &api.resource_list());
         }
@@ -129,7 +129,7 @@ impl DiscoveryDocuments {
             for (path, groups) in [("/api", &core), ("/apis", &groups)] {
                 let mut items: Vec<Value> = groups.iter().map(|group| aggregated_group(&served, group)).collect();
                 if path == "/apis" {
-                    items.extend(LocalApi::ALL.map(LocalApi::aggregated_group));
+                    items.extend(ComputedApiGroup::ALL.map(ComputedApiGroup::aggregated_group));
                 }
                 let list = json!({
                     "kind": "APIGroupDiscoveryList",

@@ -5,7 +5,7 @@ use objects::kinds::UPDATE_SUBRESOURCE_VERBS;
 use objects::kinds::builtin::COMPONENT_STATUS;
 use objects::kinds::reviews::TOKEN_REQUEST;
 use objects::schemas::OpenApiType;
-use objects::{Kind, Kinds, ReviewKind, ServedVersion, Subresource};
+use objects::{Kind, Kinds, RequestOnlyApiKind, ServedVersion, Subresource};
 
 const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 const DELETE_COLLECTION: &str = "deletecollection";
@@ -116,7 +116,7 @@ fn from_served_version<'a>(view: &'static ServedVersion, kind: &'a Kind) -> Serv
     }
 }
 
-fn from_review<'a>(review: &'static ReviewKind) -> ServedResource<'a> {
+fn from_review<'a>(review: &'static RequestOnlyApiKind) -> ServedResource<'a> {
     ServedResource {
         group: review.group,
         version: review.version,

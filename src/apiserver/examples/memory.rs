@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use apiserver::{
-    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreams, PodLogOptions, PodLogStream, PodStream,
-    PodStreamRequest, StreamTargetPod,
+    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreamOpener, PodLogOptions, PodLogStream,
+    PodStream, PodStreamRequest, StreamTargetPod,
 };
 use axum::extract::Request;
 use axum::middleware::{self, Next};
@@ -34,7 +34,7 @@ impl HealthChecker for StubBackend {
 }
 
 #[async_trait::async_trait]
-impl NodeStreams for StubBackend {
+impl NodeStreamOpener for StubBackend {
     async fn logs(
         &self,
         _: &UserIdentity,

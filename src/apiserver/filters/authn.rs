@@ -35,7 +35,7 @@ pub(crate) const BEARER_PROTOCOL_PREFIX: &str = "base64url.bearer.authorization.
 /// A request extension that is called when the request's bearer token is valid, so that the listener can tell the
 /// connections of token users from anonymous ones.
 #[derive(Clone)]
-pub struct AuthenticationCallback(pub Arc<dyn Fn(&UserIdentity) + Send + Sync>);
+pub struct TokenAuthenticatedCallback(pub Arc<dyn Fn(&UserIdentity) + Send + Sync>);
 
 /// Returns the user of the connection's client certificate, or `None` if the connection is unauthenticated.
 pub fn certificate_user(user: Option<&UserIdentity>) -> Option<&UserIdentity> {

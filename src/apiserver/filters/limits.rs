@@ -82,14 +82,14 @@ impl Default for ApiServerLimits {
 /// A non-blocking semaphore with a total limit, a limit per key (a user or an address), and permits reserved for system
 /// traffic.
 #[derive(Clone, Debug)]
-pub struct PermitPool(Arc<PermitPoolInner>);
+pub struct ConcurrencyPermitPool(Arc<ConcurrencyPermitPoolState>);
 
 #[derive(Debug)]
-struct PermitPoolInner {
+struct ConcurrencyPermitPoolState {
     total: ConcurrencyLimit,
     per_key: ConcurrencyLimit,
     system: ConcurrencyLimit,
-    counts: Mutex<PermitCounts>,
+    counts: Mutex<ConcurrencyPermitCounts>,
 }
 
 /// One concurrency limit, with the name of its setting and its metrics.
@@ -120,7 +120,7 @@ impl ConcurrencyLimit {
 }
 
 #[derive(Debug, Default)]
-struct PermitCounts {
+struct ConcurrencyPermitCounts {
     total: usize,
     system: usize,
     per_key: HashMap<String, usize>,
@@ -130,25 +130,25 @@ struct PermitCounts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConcurrencyLimitReached(pub &'static str);
 
-/// A permit from a [`PermitPool`], released when dropped.
+/// A permit from a [`ConcurrencyPermitPool`], released when dropped.
 #[derive(Debug)]
 pub struct InflightPermit {
-    pool: PermitPool,
+    pool: ConcurrencyPermitPool,
     /// The key that the permit counts against, or `None` for a reserved system permit.
     key: Option<String>,
 }
 
-impl PermitPool {
+impl ConcurrencyPermitPool {
     /// Creates a pool from a total limit and a per-key limit, each with the setting name under which `/metrics` shows
     /// it. A limit with an empty name exports no metrics.
     pub fn new(all: (&'static str, usize), each: (&'static str, usize)) -> Self {
         Self::with_system(all, each, ("", 0))
     }
 
-    /// Creates a pool with additional reserved permits that only [`PermitPool::try_acquire_system`] hands out.
+    /// Creates a pool with additional reserved permits that only [`ConcurrencyPermitPool::try_acquire_system`] hands out.
     pub fn with_system(all: (&'static str, usize), each: (&'static str, usize), system: (&'static str, usize)) -> Self {
         let [all, each, system] = [all, each, system].map(ConcurrencyLimit::new);
-        Self(Arc::new(PermitPoolInner { total: all, per_key: each, system, counts: Mutex::default() }))
+        Self(Arc::new(ConcurrencyPermitPoolState { total: all, per_key: each, system, counts: Mutex::default() }))
     }
 
     /// Acquires a permit for `key` without waiting.
@@ -224,7 +224,7 @@ impl PermitPool {
         self.0.total.used.set(counts.total as f64);
     }
 
-    fn lock_counts(&self) -> MutexGuard<'_, PermitCounts> {
+    fn lock_counts(&self) -> MutexGuard<'_, ConcurrencyPermitCounts> {
         self.0.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -237,15 +237,15 @@ impl Drop for InflightPermit {
 
 /// Enforces the API server's concurrency limits, with one permit pool per kind of request.
 pub(crate) struct InflightLimiter {
-    requests: PermitPool,
-    watches: PermitPool,
-    logs: PermitPool,
-    large_bodies: PermitPool,
+    requests: ConcurrencyPermitPool,
+    watches: ConcurrencyPermitPool,
+    logs: ConcurrencyPermitPool,
+    large_bodies: ConcurrencyPermitPool,
     /// Permits for token rechecks. They are separate from `requests`, so that invalid tokens take no capacity from
     /// authenticated users.
-    token_rechecks: PermitPool,
+    token_rechecks: ConcurrencyPermitPool,
     /// Extra permits for administrators when another pool is exhausted, keyed by that pool's setting name.
-    administrators: PermitPool,
+    administrators: ConcurrencyPermitPool,
 }
 
 /// The concurrency permits that one request holds while it runs.
@@ -261,22 +261,22 @@ impl InflightLimiter {
     pub fn new(limits: &ApiServerLimits) -> Self {
         metrics::gauge!("hactl_bound", "setting" => "api-body").set(limits.body_bytes as f64);
         Self {
-            requests: PermitPool::with_system(
+            requests: ConcurrencyPermitPool::with_system(
                 ("api-requests", limits.requests),
                 ("api-requests-per-user", limits.requests_per_user),
                 ("api-requests-system", limits.requests_system),
             ),
-            watches: PermitPool::new(
+            watches: ConcurrencyPermitPool::new(
                 ("api-watches", limits.watches),
                 ("api-watches-per-user", limits.watches_per_user),
             ),
-            logs: PermitPool::new(("api-logs", limits.logs), ("api-logs-per-user", limits.logs_per_user)),
-            large_bodies: PermitPool::new(
+            logs: ConcurrencyPermitPool::new(("api-logs", limits.logs), ("api-logs-per-user", limits.logs_per_user)),
+            large_bodies: ConcurrencyPermitPool::new(
                 ("api-large-bodies", limits.large_bodies),
                 ("", limits.large_bodies.div_ceil(2)),
             ),
-            token_rechecks: PermitPool::new(("", MAX_TOKEN_RECHECKS), ("", MAX_TOKEN_RECHECKS)),
-            administrators: PermitPool::new(("", usize::MAX), ("api-administrators", limits.administrators)),
+            token_rechecks: ConcurrencyPermitPool::new(("", MAX_TOKEN_RECHECKS), ("", MAX_TOKEN_RECHECKS)),
+            administrators: ConcurrencyPermitPool::new(("", usize::MAX), ("api-administrators", limits.administrators)),
         }
     }
 
@@ -336,7 +336,11 @@ impl InflightLimiter {
         Ok(RequestPermits { request, long_running: long })
     }
 
-    fn acquire_from(&self, pool: &PermitPool, user: &UserIdentity) -> Result<InflightPermit, ConcurrencyLimitReached> {
+    fn acquire_from(
+        &self,
+        pool: &ConcurrencyPermitPool,
+        user: &UserIdentity,
+    ) -> Result<InflightPermit, ConcurrencyLimitReached> {
         pool.try_acquire_fair(user_limit_key(user)).or_else(|full| {
             let reserved =
                 user.is_in_group(MASTERS_GROUP).then(|| self.administrators.try_acquire(pool.0.total.setting));
@@ -358,7 +362,7 @@ impl RequestPermits {
     /// connection has closed.
     pub fn hold_until_sent(mut self, response: Response) -> Response {
         let Some(permit) = self.long_running.take().or_else(|| self.request.take()) else { return response };
-        match response.extensions().get::<UpgradePermit>() {
+        match response.extensions().get::<UpgradedConnectionPermit>() {
             // `set` cannot fail: each response has its own slot.
             Some(slot) => drop(slot.0.set(permit)),
             None => return hold_until_sent(response, permit),
@@ -369,7 +373,7 @@ impl RequestPermits {
 
 /// A response extension that holds the request's permit for as long as its upgraded connection is in use.
 #[derive(Clone, Default)]
-pub(crate) struct UpgradePermit(Arc<OnceLock<InflightPermit>>);
+pub(crate) struct UpgradedConnectionPermit(Arc<OnceLock<InflightPermit>>);
 
 /// Returns whether a request is for a health or version endpoint. These respond at once from local data and are never
 /// limited.
@@ -403,15 +407,15 @@ fn limit_error(full: ConcurrencyLimitReached) -> StatusError {
 /// Keeps a guard alive until the response body has been handed to the connection or dropped. A panic while the body is
 /// produced aborts only this response.
 pub fn hold_until_sent<T: Send + Unpin + 'static>(response: Response, guard: T) -> Response {
-    response.map(|body| Body::new(GuardedBody { body, _guard: guard }))
+    response.map(|body| Body::new(GuardHoldingResponseBody { body, _guard: guard }))
 }
 
-struct GuardedBody<T> {
+struct GuardHoldingResponseBody<T> {
     body: Body,
     _guard: T,
 }
 
-impl<T: Unpin> http_body::Body for GuardedBody<T> {
+impl<T: Unpin> http_body::Body for GuardHoldingResponseBody<T> {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -436,8 +440,8 @@ impl<T: Unpin> http_body::Body for GuardedBody<T> {
 mod tests {
     use super::*;
 
-    fn pool() -> PermitPool {
-        PermitPool::with_system(("all", 3), ("each", 2), ("system", 1))
+    fn pool() -> ConcurrencyPermitPool {
+        ConcurrencyPermitPool::with_system(("all", 3), ("each", 2), ("system", 1))
     }
 
     #[test]

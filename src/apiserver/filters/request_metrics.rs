@@ -85,7 +85,7 @@ impl<'a> RequestMetricLabels<'a> {
         } else if let Some(review) = kinds.review(group, version, plural) {
             Some((review.group, review.version, review.plural, ""))
         } else {
-            let known = usage::MetricsResource::ALL.into_iter().find(|known| known.plural() == plural);
+            let known = usage::MetricsApiResource::ALL.into_iter().find(|known| known.plural() == plural);
             known
                 .filter(|_| group == usage::GROUP && version == usage::VERSION)
                 .map(|known| (usage::GROUP, usage::VERSION, known.plural(), ""))

@@ -2,10 +2,10 @@
 //! stored.
 
 use control::object::record;
-use objects::{Kind, Kinds, UpdateTarget, meta};
+use objects::{Kind, Kinds, UpdatedSubresource, meta};
 use serde_json::Value;
 
-use crate::codec::json::{ParsedBody, parse_json, parse_yaml};
+use crate::codec::json::{ParsedRequestBody, parse_json, parse_yaml};
 use crate::codec::{protobuf, yaml};
 
 /// The fixed current time that the fuzz targets use.
@@ -21,17 +21,17 @@ pub fn kind_of(object: &Value) -> Option<&'static Kind> {
 pub fn json(bytes: &[u8]) {
     let parsed = parse_json(bytes);
     let plain = serde_json::from_slice::<Value>(bytes);
-    if let Ok(ParsedBody { value, .. }) = &parsed {
+    if let Ok(ParsedRequestBody { value, .. }) = &parsed {
         assert_eq!(Some(value), plain.ok().as_ref(), "differs from serde_json");
     }
-    let Ok(ParsedBody { value, .. }) = parsed else { return };
+    let Ok(ParsedRequestBody { value, .. }) = parsed else { return };
     assert_round_trip(&value);
     assert_write_path(value);
 }
 
 /// Fuzzes the YAML decoder.
 pub fn yaml(bytes: &[u8]) {
-    let Ok(ParsedBody { value, .. }) = parse_yaml(bytes) else { return };
+    let Ok(ParsedRequestBody { value, .. }) = parse_yaml(bytes) else { return };
     assert_round_trip(&value);
     assert_write_path(value);
 }
@@ -79,7 +79,7 @@ fn assert_write_path(mut object: Value) {
     assert_eq!(stored, object, "as it was stored");
     assert_eq!(kind.row(&object, NOW).len(), kind.columns().len());
     let mut same = object.clone();
-    kind.prepare_update(&mut same, &object, UpdateTarget::Main);
+    kind.prepare_update(&mut same, &object, UpdatedSubresource::Main);
     assert_eq!(same, object, "a no-op update must change nothing");
     assert_eq!(kind.validate(&same, Some(&object)), Vec::new(), "{object}");
 }

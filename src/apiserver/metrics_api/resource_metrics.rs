@@ -18,7 +18,7 @@ use state::{Key, Record, State};
 use crate::codec::go_duration;
 use crate::context::ApiServer;
 use crate::metrics_api::usage::{
-    CpuMemoryUsage, GROUP, MetricsResource, NodeUsageSample, PodUsageSample, ResourceUsageQuery, VERSION,
+    CpuMemoryUsage, GROUP, MetricsApiResource, NodeUsageSample, PodUsageSample, ResourceUsageQuery, VERSION,
 };
 use crate::request::negotiate::{self, ResponseRepresentation};
 use crate::request::query::{ListSelectors, QueryParams};
@@ -36,7 +36,7 @@ pub async fn serve(
     query: &QueryParams,
     headers: &HeaderMap,
 ) -> Result<Response> {
-    let resource = MetricsResource::ALL.into_iter().find(|known| known.plural() == request.resource);
+    let resource = MetricsApiResource::ALL.into_iter().find(|known| known.plural() == request.resource);
     let resource = resource.ok_or_else(StatusError::no_such_path)?;
     let has_scope = resource.namespaced() || request.namespace.is_empty();
     let is_single = !request.name.is_empty();
@@ -52,19 +52,19 @@ pub async fn serve(
     let accepted = negotiate::negotiate_response(headers, true)?;
     // Selectors match the labels and fields of the underlying Nodes and pods.
     let kind: &Kind = match resource {
-        MetricsResource::Nodes => &builtin::NODE,
-        MetricsResource::Pods => &builtin::POD,
+        MetricsApiResource::Nodes => &builtin::NODE,
+        MetricsApiResource::Pods => &builtin::POD,
     };
-    let filter = MetricsFilter { request, selectors: ListSelectors::from_query(kind, None, query)? };
+    let filter = ResourceMetricsFilter { request, selectors: ListSelectors::from_query(kind, None, query)? };
     server.check_serving()?;
     let usage_query =
-        ResourceUsageQuery { pods: resource == MetricsResource::Pods, namespace: request.namespace.clone() };
+        ResourceUsageQuery { pods: resource == MetricsApiResource::Pods, namespace: request.namespace.clone() };
     let nodes = server.config.usages.usages(&usage_query).await;
     let state = server.config.replica.local_state();
     let now = (server.config.now)();
     let mut items = match resource {
-        MetricsResource::Nodes => node_items(&nodes, &state, &filter, now),
-        MetricsResource::Pods => pod_items(&nodes, &state, &filter, now),
+        MetricsApiResource::Nodes => node_items(&nodes, &state, &filter, now),
+        MetricsApiResource::Pods => pod_items(&nodes, &state, &filter, now),
     };
     items.sort_by(|a, b| a.namespace_and_name.cmp(&b.namespace_and_name));
     let body = match accepted.representation {
@@ -94,12 +94,12 @@ pub async fn serve(
 }
 
 /// Selects metrics objects by name, namespace, labels and fields.
-struct MetricsFilter<'a> {
+struct ResourceMetricsFilter<'a> {
     request: &'a route::ResourceRequestInfo,
     selectors: ListSelectors,
 }
 
-impl MetricsFilter<'_> {
+impl ResourceMetricsFilter<'_> {
     fn matches(&self, namespace: &str, name: &str, record: &Record) -> bool {
         (self.request.name.is_empty() || self.request.name == name)
             && (self.request.namespace.is_empty() || self.request.namespace == namespace)
@@ -108,16 +108,16 @@ impl MetricsFilter<'_> {
 }
 
 /// One `NodeMetrics` or `PodMetrics` object, with the totals that its Table row shows.
-struct MetricsItem {
+struct NodeOrPodMetrics {
     namespace_and_name: (String, String),
     object: Value,
     used: CpuMemoryUsage,
     window: Duration,
 }
 
-impl MetricsItem {
+impl NodeOrPodMetrics {
     /// Returns the metrics object with `kind` and `apiVersion`, as needed outside a list.
-    fn object(&self, resource: MetricsResource) -> Value {
+    fn object(&self, resource: MetricsApiResource) -> Value {
         let mut object = json!({"kind": resource.kind(), "apiVersion": format!("{GROUP}/{VERSION}")});
         if let (Some(object), Some(fields)) = (object.as_object_mut(), self.object.as_object()) {
             object.extend(fields.clone());
@@ -129,12 +129,12 @@ impl MetricsItem {
 fn node_items(
     nodes: &[NodeUsageSample],
     state: &State,
-    filter: &MetricsFilter<'_>,
+    filter: &ResourceMetricsFilter<'_>,
     now: Timestamp,
-) -> Vec<MetricsItem> {
+) -> Vec<NodeOrPodMetrics> {
     let items = nodes.iter().filter_map(|node| {
         let record = state.get(&Key::node(&node.node)).filter(|record| record.header.uid == node.uid)?;
-        filter.matches("", &node.node, record).then(|| MetricsItem {
+        filter.matches("", &node.node, record).then(|| NodeOrPodMetrics {
             namespace_and_name: (String::new(), node.node.clone()),
             object: json!({
                 "metadata": metadata("", &node.node, record, now),
@@ -149,7 +149,12 @@ fn node_items(
     items.collect()
 }
 
-fn pod_items(nodes: &[NodeUsageSample], state: &State, filter: &MetricsFilter<'_>, now: Timestamp) -> Vec<MetricsItem> {
+fn pod_items(
+    nodes: &[NodeUsageSample],
+    state: &State,
+    filter: &ResourceMetricsFilter<'_>,
+    now: Timestamp,
+) -> Vec<NodeOrPodMetrics> {
     let all = nodes.iter().flat_map(|node| node.pods.iter().map(move |pod| (node, pod)));
     let items = all.filter_map(|(node, pod)| {
         let record = state.get(&Key::new("", "pods", &pod.namespace, &pod.name))?;
@@ -159,12 +164,12 @@ fn pod_items(nodes: &[NodeUsageSample], state: &State, filter: &MetricsFilter<'_
     items.collect()
 }
 
-fn pod_item(node: &NodeUsageSample, pod: &PodUsageSample, record: &Record, now: Timestamp) -> MetricsItem {
+fn pod_item(node: &NodeUsageSample, pod: &PodUsageSample, record: &Record, now: Timestamp) -> NodeOrPodMetrics {
     let sum = |field: fn(&CpuMemoryUsage) -> u64| {
         pod.containers.iter().map(|(_, used)| field(used)).fold(0, u64::saturating_add)
     };
     let container = |(name, used): &(String, CpuMemoryUsage)| json!({"name": name, "usage": resource_list(*used)});
-    MetricsItem {
+    NodeOrPodMetrics {
         namespace_and_name: (pod.namespace.clone(), pod.name.clone()),
         object: json!({
             "metadata": metadata(&pod.namespace, &pod.name, record, now),
@@ -213,7 +218,7 @@ fn format_window(window: Duration) -> String {
 }
 
 /// Builds a Table with the same columns as metrics-server.
-fn table(items: &[MetricsItem], version: &str) -> Value {
+fn table(items: &[NodeOrPodMetrics], version: &str) -> Value {
     let column = |name: &str, format: &str, description: &str| json!({"name": name, "type": "string", "format": format, "description": description, "priority": 0});
     let rows = items.iter().map(|item| {
         let cells = json!([
@@ -236,7 +241,7 @@ fn table(items: &[MetricsItem], version: &str) -> Value {
     })
 }
 
-fn partial(item: &MetricsItem, version: &str) -> Value {
+fn partial(item: &NodeOrPodMetrics, version: &str) -> Value {
     json!({
         "kind": "PartialObjectMetadata", "apiVersion": format!("meta.k8s.io/{version}"),
         "metadata": item.object["metadata"],

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
-use control::network::traffic::{self, METRICS, TrafficFlow};
+use control::network::traffic::{self, METRICS, NodeToPodTrafficRate};
 use http::{HeaderMap, StatusCode};
 use objects::quantity::Quantity;
 use objects::selector::LabelSelector;
 use serde_json::json;
 
 use crate::context::ApiServer;
-use crate::metrics_api::traffic::{CUSTOM, DESCRIBED_RESOURCES, TrafficMetricsGroup};
+use crate::metrics_api::traffic::{CUSTOM, DESCRIBED_RESOURCES, TrafficMetricsApiGroup};
 use crate::request::negotiate::ResponseEncoding;
 use crate::request::query::QueryParams;
 use crate::request::route::ResourceRequestInfo;
@@ -24,7 +24,7 @@ use crate::response::status::{Result, StatusError};
 /// without a leader.
 pub async fn serve(
     server: &ApiServer,
-    group: TrafficMetricsGroup,
+    group: TrafficMetricsApiGroup,
     request: &ResourceRequestInfo,
     query: &QueryParams,
     headers: &HeaderMap,
@@ -48,7 +48,7 @@ pub async fn serve(
     }
     server.check_serving()?;
     let flows = server.config.usages.traffic(&request.namespace).await;
-    let mut by_name: BTreeMap<&str, Vec<&TrafficFlow>> = BTreeMap::new();
+    let mut by_name: BTreeMap<&str, Vec<&NodeToPodTrafficRate>> = BTreeMap::new();
     for flow in flows.iter().flatten().filter(|flow| traffic::selects(&services, &flow.service)) {
         by_name.entry(if resource == "pods" { &flow.pod } else { &flow.service }).or_default().push(flow);
     }

@@ -52,7 +52,7 @@ pub struct PodUsageSample {
     pub containers: Vec<(String, CpuMemoryUsage)>,
 }
 
-/// Selects which resource usage samples a `UsageSource` returns.
+/// Selects which resource usage samples a `ResourceUsageSource` returns.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResourceUsageQuery {
     /// Whether to include the usage of each node's pods.
@@ -63,21 +63,21 @@ pub struct ResourceUsageQuery {
 
 /// Provides the resource usage and traffic statistics that nodes have reported to the masters.
 #[async_trait::async_trait]
-pub trait UsageSource: Send + Sync + 'static {
+pub trait ResourceUsageSource: Send + Sync + 'static {
     /// Returns the latest sample of every node that reported recently, in any order. Samples that are not available
     /// quickly are left out.
     async fn usages(&self, query: &ResourceUsageQuery) -> Vec<NodeUsageSample>;
 
     /// Returns the recent traffic to the Services of a namespace (empty for all namespaces), or `None` if no proxy has
     /// reported.
-    async fn traffic(&self, _namespace: &str) -> Option<Vec<control::network::traffic::TrafficFlow>> {
+    async fn traffic(&self, _namespace: &str) -> Option<Vec<control::network::traffic::NodeToPodTrafficRate>> {
         None
     }
 }
 
 /// A usage source without any nodes.
 #[async_trait::async_trait]
-impl UsageSource for () {
+impl ResourceUsageSource for () {
     async fn usages(&self, _: &ResourceUsageQuery) -> Vec<NodeUsageSample> {
         Vec::new()
     }
@@ -85,14 +85,14 @@ impl UsageSource for () {
 
 /// A resource of the `metrics.k8s.io` API group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MetricsResource {
+pub enum MetricsApiResource {
     /// The `nodes` resource, of kind `NodeMetrics`.
     Nodes,
     /// The `pods` resource, of kind `PodMetrics`.
     Pods,
 }
 
-impl MetricsResource {
+impl MetricsApiResource {
     /// All resources of the `metrics.k8s.io` group.
     pub const ALL: [Self; 2] = [Self::Nodes, Self::Pods];
 
@@ -120,7 +120,7 @@ impl MetricsResource {
 
 /// Returns the `APIResourceList` of `metrics.k8s.io` for legacy discovery.
 pub fn resource_list() -> Value {
-    let entry = |resource: MetricsResource| {
+    let entry = |resource: MetricsApiResource| {
         json!({
             "name": resource.plural(), "singularName": "", "namespaced": resource.namespaced(),
             "kind": resource.kind(), "verbs": VERBS,
@@ -128,13 +128,13 @@ pub fn resource_list() -> Value {
     };
     json!({
         "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": format!("{GROUP}/{VERSION}"),
-        "resources": MetricsResource::ALL.map(entry),
+        "resources": MetricsApiResource::ALL.map(entry),
     })
 }
 
 /// Returns the entry of `metrics.k8s.io` for aggregated discovery.
 pub fn aggregated_group() -> Value {
-    let entry = |resource: MetricsResource| {
+    let entry = |resource: MetricsApiResource| {
         json!({
             "resource": resource.plural(),
             "responseKind": {"group": GROUP, "version": VERSION, "kind": resource.kind()},
@@ -143,6 +143,6 @@ pub fn aggregated_group() -> Value {
             "verbs": VERBS,
         })
     };
-    let version = json!({"version": VERSION, "resources": MetricsResource::ALL.map(entry), "freshness": "Current"});
+    let version = json!({"version": VERSION, "resources": MetricsApiResource::ALL.map(entry), "freshness": "Current"});
     json!({"metadata": {"name": GROUP}, "versions": [version]})
 }

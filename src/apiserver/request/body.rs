@@ -100,7 +100,7 @@ async fn collect(server: &ApiServer, user: &UserIdentity, mut body: Body) -> Res
 ///
 /// # Errors
 /// 415 for an unsupported content type, 400 if the body is malformed or not an object.
-pub fn decode(headers: &HeaderMap, bytes: &[u8]) -> Result<json::ParsedBody> {
+pub fn decode(headers: &HeaderMap, bytes: &[u8]) -> Result<json::ParsedRequestBody> {
     let parsed = match negotiate::request_encoding(headers)? {
         RequestEncoding::Json => json::parse_json(bytes)
             .map_err(|error| StatusError::bad_request(format!("the body of the request is not valid JSON: {error}")))?,
@@ -108,7 +108,7 @@ pub fn decode(headers: &HeaderMap, bytes: &[u8]) -> Result<json::ParsedBody> {
             .map_err(|error| StatusError::bad_request(format!("the body of the request is not valid YAML: {error}")))?,
         RequestEncoding::Protobuf => {
             let value = protobuf::decode(bytes).map_err(|error| StatusError::bad_request(error.to_string()))?;
-            json::ParsedBody { value, duplicates: Vec::new() }
+            json::ParsedRequestBody { value, duplicates: Vec::new() }
         }
     };
     if !parsed.value.is_object() {

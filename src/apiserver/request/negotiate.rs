@@ -68,7 +68,7 @@ pub fn negotiate_custom_response(headers: &HeaderMap) -> Result<NegotiatedMediaT
 /// # Errors
 /// 406 if the client does not accept JSON.
 pub fn negotiate_watch(headers: &HeaderMap) -> Result<ResponseRepresentation> {
-    let json = |clause: &AcceptClause<'_>| {
+    let json = |clause: &AcceptHeaderClause<'_>| {
         clause.to_supported(true).filter(|accepted| accepted.encoding == ResponseEncoding::Json)
     };
     first_supported(headers, json)
@@ -78,7 +78,7 @@ pub fn negotiate_watch(headers: &HeaderMap) -> Result<ResponseRepresentation> {
 
 fn first_supported(
     headers: &HeaderMap,
-    serve: impl Fn(&AcceptClause<'_>) -> Option<NegotiatedMediaType>,
+    serve: impl Fn(&AcceptHeaderClause<'_>) -> Option<NegotiatedMediaType>,
 ) -> Option<NegotiatedMediaType> {
     let text: Vec<&str> = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect();
     let text = text.join(",");
@@ -88,18 +88,18 @@ fn first_supported(
             encoding: ResponseEncoding::Json,
         });
     }
-    let mut clauses: Vec<AcceptClause<'_>> = text.split(',').map(AcceptClause::parse).collect();
+    let mut clauses: Vec<AcceptHeaderClause<'_>> = text.split(',').map(AcceptHeaderClause::parse).collect();
     clauses.sort_by(|a, b| b.quality.total_cmp(&a.quality));
     clauses.iter().find_map(serve)
 }
 
-struct AcceptClause<'a> {
+struct AcceptHeaderClause<'a> {
     media_type: &'a str,
     parameters: Vec<(&'a str, &'a str)>,
     quality: f32,
 }
 
-impl<'a> AcceptClause<'a> {
+impl<'a> AcceptHeaderClause<'a> {
     fn parse(text: &'a str) -> Self {
         let mut parts = text.split(';').map(str::trim);
         let media = parts.next().unwrap_or("");
@@ -180,7 +180,7 @@ pub fn accepts_gzip(headers: &HeaderMap) -> bool {
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
-        .map(AcceptClause::parse)
+        .map(AcceptHeaderClause::parse)
         .any(|clause| clause.media_type == "gzip" && clause.quality > 0.0)
 }
 

@@ -16,11 +16,11 @@ use crate::context::RequestContext;
 use crate::filters::limits::hold_until_sent;
 use crate::request::negotiate::{self, ResponseEncoding};
 use crate::response::encode::{JSON, MIN_GZIP_BYTES, ResponseEncoder, YAML, pretty_print};
-use crate::response::list_cursor::{ListCursor, RecordBatch};
+use crate::response::list_cursor::{ListCursor, ListResponseObjectBatch};
 use crate::response::render::{ListResponseMeta, ObjectRenderer};
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
-use crate::workers::WorkerHandle;
+use crate::workers::LargeRequestWorkerHandle;
 
 impl ResponseEncoder<'_> {
     /// Builds the response for a list, which is streamed unless it is small.
@@ -32,7 +32,7 @@ impl ResponseEncoder<'_> {
         call: &RequestContext,
         renderer: ObjectRenderer,
         meta: &ListResponseMeta,
-        items: ListItems,
+        items: ListResponseItemSource,
     ) -> Result<Response> {
         let media = match self.encoding {
             ResponseEncoding::Json | ResponseEncoding::PrettyJson => JSON,
@@ -68,18 +68,18 @@ impl ResponseEncoder<'_> {
 
 /// The source of the objects in a list response.
 #[derive(Clone)]
-pub enum ListItems {
+pub enum ListResponseItemSource {
     /// The objects of one page of a paginated list.
     Page(std::vec::IntoIter<Arc<Record>>),
     /// All matching objects, read from the state in batches.
     All(ListCursor),
 }
 
-impl ListItems {
-    async fn next_batch(&mut self, work: &WorkerHandle) -> RecordBatch {
+impl ListResponseItemSource {
+    async fn next_batch(&mut self, work: &LargeRequestWorkerHandle) -> ListResponseObjectBatch {
         match self {
             Self::Page(records) => {
-                let mut batch = RecordBatch::default();
+                let mut batch = ListResponseObjectBatch::default();
                 while records.next().is_some_and(|record| batch.push(record)) {}
                 batch
             }
@@ -105,13 +105,13 @@ enum ListEncoding {
 
 /// Encodes a list one chunk at a time, so that a list of any length needs only one chunk of memory besides the state.
 struct ListChunkEncoder {
-    work: WorkerHandle,
+    work: LargeRequestWorkerHandle,
     encryptor: Option<Arc<dyn SecretEncryptor>>,
     renderer: ObjectRenderer,
     format: ListEncoding,
     /// The bytes before the first item, until they are written.
     head: Vec<u8>,
-    items: ListItems,
+    items: ListResponseItemSource,
     has_items: bool,
     gzip: Option<GzEncoder<Vec<u8>>>,
 }
@@ -122,7 +122,7 @@ impl ListChunkEncoder {
         encoding: ResponseEncoding,
         renderer: ObjectRenderer,
         meta: &ListResponseMeta,
-        items: ListItems,
+        items: ListResponseItemSource,
     ) -> Result<Self> {
         let mut head = Vec::new();
         renderer.write_head(meta, &mut head);
@@ -174,7 +174,7 @@ impl ListChunkEncoder {
         work.run(cost, || self.encode(&batch).and_then(|chunk| self.compress(chunk))).await
     }
 
-    fn encode(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
+    fn encode(&mut self, batch: &ListResponseObjectBatch) -> Result<Vec<u8>> {
         let mut out = std::mem::take(&mut self.head);
         if self.renderer.is_verbatim() {
             out.reserve(batch.bytes + batch.bytes / 8);

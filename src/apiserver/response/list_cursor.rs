@@ -9,21 +9,21 @@ use objects::Kind;
 use state::{Key, Record, State};
 
 use crate::request::query::ListSelectors;
-use crate::workers::{WorkerHandle, record_bytes};
+use crate::workers::{LargeRequestWorkerHandle, record_bytes};
 
 /// A batch ends with the object that brings it to this size.
 const BATCH_BYTES: usize = 64 * 1024;
 
 /// Objects that are encoded in one step.
 #[derive(Default)]
-pub struct RecordBatch {
+pub struct ListResponseObjectBatch {
     /// The records of the batch, in key order.
     pub records: Vec<Arc<Record>>,
     /// The total stored size of the records, in bytes.
     pub bytes: usize,
 }
 
-impl RecordBatch {
+impl ListResponseObjectBatch {
     /// Adds a record, and returns whether the batch can take another one.
     pub fn push(&mut self, record: Arc<Record>) -> bool {
         self.bytes += record_bytes(&record);
@@ -60,15 +60,15 @@ impl ListCursor {
     }
 
     /// Returns the next objects that match. The batch is empty only at the end.
-    pub async fn next_batch(&mut self, work: &WorkerHandle) -> RecordBatch {
-        let mut batch = RecordBatch::default();
+    pub async fn next_batch(&mut self, work: &LargeRequestWorkerHandle) -> ListResponseObjectBatch {
+        let mut batch = ListResponseObjectBatch::default();
         if !self.is_exhausted() {
             work.run(self.selectors.cost, || self.fill(&mut batch)).await;
         }
         batch
     }
 
-    fn fill(&mut self, batch: &mut RecordBatch) {
+    fn fill(&mut self, batch: &mut ListResponseObjectBatch) {
         let Some(state) = self.state.take() else { return };
         let namespace = Some(self.namespace.as_str()).filter(|namespace| !namespace.is_empty());
         for (key, record) in state.list_after(&self.kind.group, &self.kind.plural, namespace, self.after.as_ref()) {

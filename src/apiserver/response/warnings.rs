@@ -48,9 +48,9 @@ pub fn unknown_annotations(plural: &str, new: &Value, old: Option<&Value>) -> Ve
 
 /// The warnings for one response, in order and without duplicates. Clones share the same list.
 #[derive(Clone, Debug, Default)]
-pub struct WarningRecorder(Arc<Mutex<Vec<String>>>);
+pub struct ApiWarningRecorder(Arc<Mutex<Vec<String>>>);
 
-impl WarningRecorder {
+impl ApiWarningRecorder {
     /// Records warnings, skipping duplicates and any beyond the limit.
     pub fn add(&self, more: impl IntoIterator<Item = String>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -13,7 +13,7 @@ use axum::body::Body;
 use axum::response::Response;
 use control::auth::authorizer::UserIdentity;
 use http::{Request, StatusCode};
-use objects::{ReviewKind, meta};
+use objects::{RequestOnlyApiKind, meta};
 use serde_json::Value;
 
 use crate::context::ApiServer;
@@ -22,10 +22,10 @@ use crate::request::route::ResourceRequestInfo;
 use crate::request::{body, negotiate};
 use crate::response::encode::ResponseEncoder;
 use crate::response::status::{Result, StatusError};
-use crate::response::warnings::WarningRecorder;
+use crate::response::warnings::ApiWarningRecorder;
 use crate::verbs::write;
-use crate::workers::WorkerHandle;
-use request::ReviewRequest;
+use crate::workers::LargeRequestWorkerHandle;
+use request::AuthReviewRequest;
 
 /// Evaluates a review and responds with the review object and its status.
 ///
@@ -33,11 +33,11 @@ use request::ReviewRequest;
 /// 405 for a verb other than create, 404 for the wrong scope, 400 or 422 for an invalid review.
 pub async fn serve(
     server: &Arc<ApiServer>,
-    review: &'static ReviewKind,
+    review: &'static RequestOnlyApiKind,
     resource: &ResourceRequestInfo,
     query: &QueryParams,
-    (user, warnings): (&UserIdentity, &WarningRecorder),
-    work: &WorkerHandle,
+    (user, warnings): (&UserIdentity, &ApiWarningRecorder),
+    work: &LargeRequestWorkerHandle,
     request: Request<Body>,
 ) -> Result<Response> {
     if review.namespaced == resource.namespace.is_empty() {
@@ -56,7 +56,7 @@ pub async fn serve(
     let of = (review.api_version(), review.kind);
     warnings.add(body::check_field_validation(options.field_validation, (&of.0, of.1), &parsed.duplicates, &unknown)?);
     meta::remove(&mut object, &["status"]);
-    let review_request = ReviewRequest { server, review, namespace: &resource.namespace, user, object };
+    let review_request = AuthReviewRequest { server, review, namespace: &resource.namespace, user, object };
     let status = match review.kind {
         "SelfSubjectReview" => identity::self_subject_review(&review_request),
         "TokenReview" => identity::token_review(&review_request).await?,
@@ -74,7 +74,7 @@ pub async fn serve(
 ///
 /// # Errors
 /// 400 if the kind does not match or a value has the wrong type.
-pub fn decode(review: &'static ReviewKind, mut object: Value) -> Result<(Value, Vec<String>)> {
+pub fn decode(review: &'static RequestOnlyApiKind, mut object: Value) -> Result<(Value, Vec<String>)> {
     write::check_kind(&review.api_version(), review.kind, &object)?;
     let unknown = review.decode(&mut object).map_err(|error| StatusError::bad_request(error.message))?;
     Ok((object, unknown))

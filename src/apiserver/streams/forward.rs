@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::websocket::{self, PONG_INTERVAL, WebSocketChannelMessage, channel_message, parse_message};
 use crate::config::StreamTargetPod;
 use crate::context::ApiServer;
-use crate::filters::limits::{InflightPermit, PermitPool};
+use crate::filters::limits::{ConcurrencyPermitPool, InflightPermit};
 use crate::streams::pod_stream::{
     NodeStreamError, PodInputSink, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
 };
@@ -29,13 +29,13 @@ pub struct PodPortDialer {
     user: UserIdentity,
     pod: StreamTargetPod,
     /// A single permit that lets one connection use the permit that the request itself already holds.
-    request_permit: PermitPool,
+    request_permit: ConcurrencyPermitPool,
 }
 
 impl PodPortDialer {
     /// Creates a dialer for the ports of a pod.
     pub fn new(server: Arc<ApiServer>, user: UserIdentity, pod: StreamTargetPod) -> Self {
-        Self { server, user, pod, request_permit: PermitPool::new(("", 1), ("", 1)) }
+        Self { server, user, pod, request_permit: ConcurrencyPermitPool::new(("", 1), ("", 1)) }
     }
 
     /// Connects to a port of the pod. Each connection counts against the user's limit of open streams.

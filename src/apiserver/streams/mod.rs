@@ -24,4 +24,4 @@ mod upgrade;
 mod websocket;
 
 pub use io::{pod_stream_io, tunnel};
-pub use upgrade::{PORT_FORWARD, PendingUpgrade, REMOTE_COMMAND, UpgradedConnection, take_on_upgrade};
+pub use upgrade::{PORT_FORWARD, PendingProtocolUpgrade, REMOTE_COMMAND, UpgradedConnection, take_on_upgrade};

@@ -1,6 +1,6 @@
 //! Transport-independent types for a stream to a pod: the request to the node, and the messages in each direction.
 //!
-//! Client framing is in `streams`. The implementation of [`crate::NodeStreams`] carries the stream to the node.
+//! Client framing is in `streams`. The implementation of [`crate::NodeStreamOpener`] carries the stream to the node.
 //!
 //! **Invariant:** dropping a [`PodStream`] kills its command or closes its connection.
 

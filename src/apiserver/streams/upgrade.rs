@@ -17,7 +17,7 @@ use hyper_util::rt::TokioIo;
 use crate::connection::ClientConnectionHandle;
 use crate::context::RequestContext;
 use crate::filters::authn;
-use crate::filters::limits::UpgradePermit;
+use crate::filters::limits::UpgradedConnectionPermit;
 use crate::response::status::{Result, StatusError};
 
 /// Maximum size of one WebSocket message from a client, in bytes.
@@ -52,18 +52,18 @@ pub enum UpgradedConnection {
 }
 
 /// A protocol upgrade that has been negotiated but not yet confirmed with a 101 response.
-pub struct PendingUpgrade {
-    transport: UpgradeTransport,
+pub struct PendingProtocolUpgrade {
+    transport: ProtocolUpgradeTransport,
     connection: ClientConnectionHandle,
     cancelled: BoxFuture<'static, ()>,
 }
 
-enum UpgradeTransport {
+enum ProtocolUpgradeTransport {
     WebSocket(Box<WebSocketUpgrade>),
     Raw { on_upgrade: OnUpgrade, response: Response },
 }
 
-impl PendingUpgrade {
+impl PendingProtocolUpgrade {
     /// Negotiates a WebSocket or SPDY upgrade with one of the supported subprotocols.
     ///
     /// # Errors
@@ -82,7 +82,7 @@ impl PendingUpgrade {
     /// Creates the upgrade that relays a proxied backend's 101 response to the client.
     pub fn from_backend(call: &RequestContext, on_upgrade: OnUpgrade, response: Response) -> Self {
         Self {
-            transport: UpgradeTransport::Raw { on_upgrade, response },
+            transport: ProtocolUpgradeTransport::Raw { on_upgrade, response },
             connection: call.connection.clone(),
             cancelled: call.cancelled(),
         }
@@ -111,14 +111,14 @@ impl PendingUpgrade {
         }
         let chosen = chosen.cloned();
         let upgrade = websocket_upgrade(&mut parts).await?.protocols(chosen.clone());
-        let transport = UpgradeTransport::WebSocket(Box::new(upgrade));
+        let transport = ProtocolUpgradeTransport::WebSocket(Box::new(upgrade));
         let pending = Self { transport, connection: call.connection.clone(), cancelled: call.cancelled() };
         Ok(Some((pending, chosen.unwrap_or_default())))
     }
 
     /// Returns whether the forwarded ports must be given in the query. Over SPDY, the stream headers name them instead.
     pub fn needs_ports_in_query(&self) -> bool {
-        matches!(&self.transport, UpgradeTransport::WebSocket(upgrade) if upgrade.selected_protocol().is_some_and(|name| name != SPDY_TUNNEL_PROTOCOL))
+        matches!(&self.transport, ProtocolUpgradeTransport::WebSocket(upgrade) if upgrade.selected_protocol().is_some_and(|name| name != SPDY_TUNNEL_PROTOCOL))
     }
 
     /// Returns the 101 response and runs `session` on the upgraded connection. The session is cancelled when the
@@ -128,7 +128,7 @@ impl PendingUpgrade {
         S: FnOnce(UpgradedConnection) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let permit = UpgradePermit::default();
+        let permit = UpgradedConnectionPermit::default();
         let guards = (permit.clone(), self.connection.tasks.token());
         let (ended, cancelled) = (self.connection.close, self.cancelled);
         let run = move |upgraded: UpgradedConnection| async move {
@@ -144,7 +144,7 @@ impl PendingUpgrade {
             }
         };
         let mut response = match self.transport {
-            UpgradeTransport::WebSocket(upgrade) => {
+            ProtocolUpgradeTransport::WebSocket(upgrade) => {
                 let tunnel = upgrade.selected_protocol().is_some_and(|protocol| protocol == SPDY_TUNNEL_PROTOCOL);
                 (*upgrade)
                     .max_message_size(MAX_MESSAGE_BYTES)
@@ -158,7 +158,7 @@ impl PendingUpgrade {
                         })
                     })
             }
-            UpgradeTransport::Raw { on_upgrade, response: answer } => {
+            ProtocolUpgradeTransport::Raw { on_upgrade, response: answer } => {
                 tokio::spawn(async move {
                     match on_upgrade.await {
                         Ok(upgraded) => run(UpgradedConnection::Raw(TokioIo::new(upgraded))).await,
@@ -174,16 +174,16 @@ impl PendingUpgrade {
 }
 
 impl StreamSubprotocols {
-    async fn websocket(&self, parts: &mut Parts) -> Result<UpgradeTransport> {
+    async fn websocket(&self, parts: &mut Parts) -> Result<ProtocolUpgradeTransport> {
         // Echo only a supported subprotocol, because the client's list may also contain its bearer token.
         let upgrade = websocket_upgrade(parts).await?.protocols(self.websocket.iter().copied());
         if upgrade.selected_protocol().is_none() {
             return Err(unsupported_subprotocol(self.websocket));
         }
-        Ok(UpgradeTransport::WebSocket(Box::new(upgrade)))
+        Ok(ProtocolUpgradeTransport::WebSocket(Box::new(upgrade)))
     }
 
-    fn spdy(&self, parts: &mut Parts) -> Result<UpgradeTransport> {
+    fn spdy(&self, parts: &mut Parts) -> Result<ProtocolUpgradeTransport> {
         let offered = offered_protocols(&parts.headers, &SPDY_PROTOCOL);
         if !offered.iter().any(|protocol| protocol == self.spdy) {
             return Err(StatusError::bad_request(format!(
@@ -192,7 +192,10 @@ impl StreamSubprotocols {
                 self.spdy
             )));
         }
-        Ok(UpgradeTransport::Raw { on_upgrade: take_on_upgrade(parts)?, response: spdy_upgrade_response(self.spdy) })
+        Ok(ProtocolUpgradeTransport::Raw {
+            on_upgrade: take_on_upgrade(parts)?,
+            response: spdy_upgrade_response(self.spdy),
+        })
     }
 }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use apiserver::{
-    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreams, PodLogOptions, PodLogStream, PodStream,
-    PodStreamRequest, StreamTargetPod,
+    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreamOpener, PodLogOptions, PodLogStream,
+    PodStream, PodStreamRequest, StreamTargetPod,
 };
 use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
@@ -24,9 +24,9 @@ mod counting;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-struct NoNodesBackend;
+struct StubBackendWithoutNodes;
 
-impl HealthChecker for NoNodesBackend {
+impl HealthChecker for StubBackendWithoutNodes {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
@@ -37,7 +37,7 @@ impl HealthChecker for NoNodesBackend {
 }
 
 #[async_trait::async_trait]
-impl NodeStreams for NoNodesBackend {
+impl NodeStreamOpener for StubBackendWithoutNodes {
     async fn logs(
         &self,
         _: &UserIdentity,
@@ -57,22 +57,22 @@ impl NodeStreams for NoNodesBackend {
     }
 }
 
-struct MemoryTestApi {
+struct MemoryUsageTestApiServer {
     router: axum::Router,
     replica: replica::Replica,
 }
 
-impl MemoryTestApi {
+impl MemoryUsageTestApiServer {
     fn new() -> Self {
         let replica = replica::memory::start();
         let config = Config {
             replica: replica.clone(),
             settings: Arc::default(),
-            streams: Arc::new(NoNodesBackend),
+            streams: Arc::new(StubBackendWithoutNodes),
             usages: Arc::new(()),
             tokens: None,
             audit: None,
-            health: Arc::new(NoNodesBackend),
+            health: Arc::new(StubBackendWithoutNodes),
             metrics: None,
             limits: apiserver::ApiServerLimits::default(),
             now: Arc::new(|| "2026-01-01T00:00:00Z".parse().expect("a time")),
@@ -113,7 +113,7 @@ async fn has_event(stream: &mut BodyDataStream) -> bool {
 
 #[tokio::test]
 async fn watchers_and_lists_stay_small() {
-    let api = MemoryTestApi::new();
+    let api = MemoryUsageTestApiServer::new();
     api.put("namespaces", &json!({"metadata": {"name": "default", "uid": "default"}})).await;
     let revision = api.replica.local_state().revision();
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use control::admission::{self, AdmissionOperation, IntentAuthor};
+use control::admission::{self, AdmissionOperation, WriteIntentAuthor};
 use control::eviction;
 use http::StatusCode;
 use objects::{FieldError, FieldErrorType, Kind, meta};
@@ -220,7 +220,7 @@ async fn try_delete(
     let (mut preconditions, mut ops) = (vec![Precondition::revision(key.clone(), record.revision)], vec![op]);
     // The pod's deletion and the update of its PodDisruptionBudget are one atomic command.
     if let Some(charged) = charged {
-        let admitted = admission::admit_intent(charged, IntentAuthor::ControlPlane, state, &cx).await;
+        let admitted = admission::admit_intent(charged, WriteIntentAuthor::ControlPlane, state, &cx).await;
         let command = admitted.map_err(|rejection| write::write_error(&call.kind, &key.name, rejection.error))?;
         preconditions.extend(command.preconditions);
         ops.extend(command.ops);

@@ -10,7 +10,7 @@ use super::delete::{self, DeleteOptions};
 use super::list;
 use crate::context::RequestContext;
 use crate::request::body;
-use crate::response::list::ListItems;
+use crate::response::list::ListResponseItemSource;
 use crate::response::render::ObjectRenderer;
 use crate::response::status::Result;
 use crate::workers::{MAX_USER_BYTES, record_bytes};
@@ -53,5 +53,7 @@ pub async fn delete(call: RequestContext, body: Body) -> Result<Response> {
             result => result?,
         }
     }
-    call.encoder(accepted.encoding).list(&call, renderer, &page.meta, ListItems::Page(page.records.into_iter())).await
+    call.encoder(accepted.encoding)
+        .list(&call, renderer, &page.meta, ListResponseItemSource::Page(page.records.into_iter()))
+        .await
 }

@@ -7,7 +7,7 @@ use state::{Key, Record, Revision};
 
 use crate::context::RequestContext;
 use crate::request::query::{ContinueToken, ListOptions, ReadConsistency};
-use crate::response::list::ListItems;
+use crate::response::list::ListResponseItemSource;
 use crate::response::list_cursor::ListCursor;
 use crate::response::render::{ListResponseMeta, ObjectRenderer};
 use crate::response::status::{Result, StatusError};
@@ -34,10 +34,18 @@ pub async fn list(call: &RequestContext) -> Result<Response> {
     let (meta, items) = if is_unpaginated && !by_label {
         let state = read::state_for(call.replica(), options.consistency).await?;
         let meta = ListResponseMeta { revision: state.revision(), ..ListResponseMeta::default() };
-        (meta, ListItems::All(ListCursor::new(state, call.kind.clone(), &call.resource.namespace, options.selectors)))
+        (
+            meta,
+            ListResponseItemSource::All(ListCursor::new(
+                state,
+                call.kind.clone(),
+                &call.resource.namespace,
+                options.selectors,
+            )),
+        )
     } else {
         let page = read_page(call, &options).await?;
-        (page.meta, ListItems::Page(page.records.into_iter()))
+        (page.meta, ListResponseItemSource::Page(page.records.into_iter()))
     };
     call.encoder(accepted.encoding).list(call, renderer, &meta, items).await
 }

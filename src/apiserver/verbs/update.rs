@@ -18,7 +18,7 @@ use serde_json::Value;
 use state::{ApplyError, CommandOp, Precondition, Record};
 
 use super::create;
-use crate::codec::json::ParsedBody;
+use crate::codec::json::ParsedRequestBody;
 use crate::context::RequestContext;
 use crate::request::query::{WriteOptions, WriteVerb};
 use crate::request::{body, negotiate};
@@ -28,9 +28,9 @@ use crate::verbs::write::{self, MAX_ATTEMPTS, RequestFieldManager};
 use crate::workers::record_bytes;
 
 /// The change that an update or patch request makes to the current object.
-enum RequestedUpdate {
-    Put(ParsedBody),
-    Patch(PatchFormat, ParsedBody),
+enum RequestedObjectUpdate {
+    Put(ParsedRequestBody),
+    Patch(PatchFormat, ParsedRequestBody),
     /// The decoded configuration of a server-side apply.
     Apply(Value),
 }
@@ -64,11 +64,11 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
     let options = WriteOptions::parse(&call.query, &call.headers, verb)?;
     let bytes = body::read(call, body).await?;
     let change = match patch {
-        Some(kind) => RequestedUpdate::Patch(kind, decode_patch(&bytes)?),
+        Some(kind) => RequestedObjectUpdate::Patch(kind, decode_patch(&bytes)?),
         None if is_patch => decode_apply_configuration(call, &bytes, &options)?,
-        None => RequestedUpdate::Put(body::decode(&call.headers, &bytes)?),
+        None => RequestedObjectUpdate::Put(body::decode(&call.headers, &bytes)?),
     };
-    if let RequestedUpdate::Patch(PatchFormat::Json, patch) = &change
+    if let RequestedObjectUpdate::Patch(PatchFormat::Json, patch) = &change
         && meta::list(&patch.value, &[]).iter().any(|operation| operation["op"] == "copy")
     {
         call.work.reserve(COPY_BYTES).await?;
@@ -90,12 +90,12 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
         let result = match state.get(&call.key()) {
             Some(record) => try_update(call, &state, record, &change, &field_manager, &options).await,
             None => match (&change, fresh) {
-                (RequestedUpdate::Put(parsed), true)
+                (RequestedObjectUpdate::Put(parsed), true)
                     if call.kind.create_on_update && call.resource.subresource.is_empty() =>
                 {
                     create_by_put(call, parsed, &field_manager, &options).await.map_err(UpdateAttemptError::from_create)
                 }
-                (RequestedUpdate::Apply(applied), true) if call.resource.subresource.is_empty() => {
+                (RequestedObjectUpdate::Apply(applied), true) if call.resource.subresource.is_empty() => {
                     create_by_apply(call, applied, &field_manager, &options)
                         .await
                         .map_err(UpdateAttemptError::from_create)
@@ -135,7 +135,7 @@ async fn try_update(
     call: &RequestContext,
     state: &state::State,
     record: &Arc<Record>,
-    change: &RequestedUpdate,
+    change: &RequestedObjectUpdate,
     field_manager: &RequestFieldManager<'_>,
     options: &WriteOptions,
 ) -> Result<WriteResult, UpdateAttemptError> {
@@ -176,7 +176,7 @@ async fn try_update(
 /// Computes and decodes the updated object that the client requests.
 fn updated_object(
     call: &RequestContext,
-    change: &RequestedUpdate,
+    change: &RequestedObjectUpdate,
     old: &Value,
     field_manager: &RequestFieldManager<'_>,
     options: &WriteOptions,
@@ -185,13 +185,13 @@ fn updated_object(
     let scale = call.resource.subresource == "scale";
     let served = if scale { call.kind.scale(old) } else { call.to_served_version(old.clone()) };
     let (object, duplicates) = match change {
-        RequestedUpdate::Put(parsed) => (parsed.value.clone(), parsed.duplicates.clone()),
-        RequestedUpdate::Patch(kind, parsed) => {
+        RequestedObjectUpdate::Put(parsed) => (parsed.value.clone(), parsed.duplicates.clone()),
+        RequestedObjectUpdate::Patch(kind, parsed) => {
             let mut object = served;
             apply_patch(call, *kind, &mut object, &parsed.value)?;
             (object, parsed.duplicates.clone())
         }
-        RequestedUpdate::Apply(applied) => {
+        RequestedObjectUpdate::Apply(applied) => {
             return field_manager.apply(&call.kind, Some(old), applied, options.force, cx);
         }
     };
@@ -200,7 +200,7 @@ fn updated_object(
     }
     write::decode(call, object, &duplicates, options).map_err(|error| match change {
         // The stored object is valid, so a decoding error must come from the patch.
-        RequestedUpdate::Patch(_, patch) if error.code == 400 => {
+        RequestedObjectUpdate::Patch(_, patch) if error.code == 400 => {
             StatusError::invalid_patch(&patch.value, error.message)
         }
         _ => error,
@@ -294,7 +294,7 @@ fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -
 
 async fn create_by_put(
     call: &RequestContext,
-    parsed: &ParsedBody,
+    parsed: &ParsedRequestBody,
     field_manager: &RequestFieldManager<'_>,
     options: &WriteOptions,
 ) -> Result<WriteResult> {
@@ -324,9 +324,13 @@ async fn create_by_apply(
 
 /// Decodes the YAML or JSON configuration of a server-side apply, checks it against the URL, and drops unknown fields.
 /// A `Scale` is converted to a configuration of the scaled object.
-fn decode_apply_configuration(call: &RequestContext, bytes: &[u8], options: &WriteOptions) -> Result<RequestedUpdate> {
+fn decode_apply_configuration(
+    call: &RequestContext,
+    bytes: &[u8],
+    options: &WriteOptions,
+) -> Result<RequestedObjectUpdate> {
     // Most clients send JSON, which is valid YAML but much faster to parse as JSON.
-    let ParsedBody { value, duplicates } = crate::codec::json::parse_json(bytes)
+    let ParsedRequestBody { value, duplicates } = crate::codec::json::parse_json(bytes)
         .or_else(|_| crate::codec::json::parse_yaml(bytes))
         .map_err(|error| StatusError::bad_request(format!("error decoding YAML: {error}")))?;
     if call.resource.subresource == "scale" {
@@ -334,14 +338,14 @@ fn decode_apply_configuration(call: &RequestContext, bytes: &[u8], options: &Wri
         meta::set(&mut object, &["apiVersion"], call.kind.api_version().into());
         meta::set(&mut object, &["kind"], call.kind.kind.as_str().into());
         meta::set(&mut object, &["metadata", "name"], call.resource.name.as_str().into());
-        return Ok(RequestedUpdate::Apply(object));
+        return Ok(RequestedObjectUpdate::Apply(object));
     }
     for field in ["apiVersion", "kind"] {
         if meta::text(&value, &[field]).is_empty() {
             return Err(StatusError::bad_request(format!("{field} must be set in an applied configuration")));
         }
     }
-    write::decode(call, value, &duplicates, options).map(RequestedUpdate::Apply)
+    write::decode(call, value, &duplicates, options).map(RequestedObjectUpdate::Apply)
 }
 
 /// Returns the patch format for a Content-Type, or `None` for server-side apply.
@@ -357,7 +361,7 @@ fn patch_type(content_type: &str) -> Result<Option<PatchFormat>> {
     }
 }
 
-fn decode_patch(bytes: &[u8]) -> Result<ParsedBody> {
+fn decode_patch(bytes: &[u8]) -> Result<ParsedRequestBody> {
     crate::codec::json::parse_json(bytes)
         .map_err(|error| StatusError::bad_request(format!("error decoding patch: {error}")))
 }

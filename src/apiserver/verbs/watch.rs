@@ -38,9 +38,9 @@ use crate::response::render::ObjectRenderer;
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
 use crate::response::watch_cache::WatchEventCache;
-use crate::streams::{PendingUpgrade, UpgradedConnection, messages};
+use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, messages};
 use crate::verbs::read;
-use crate::workers::{WorkerHandle, record_bytes};
+use crate::workers::{LargeRequestWorkerHandle, record_bytes};
 
 /// A watch without `timeoutSeconds` ends after a random time between this and twice this, so that clients do not all
 /// reconnect at once.
@@ -131,7 +131,7 @@ async fn stream_response(
     parts: Parts,
     frames: impl Stream<Item = std::result::Result<Bytes, Infallible>> + Send + 'static,
 ) -> Result<Response> {
-    if let Some((upgrade, _)) = PendingUpgrade::negotiate_send_only(call, parts, &[]).await? {
+    if let Some((upgrade, _)) = PendingProtocolUpgrade::negotiate_send_only(call, parts, &[]).await? {
         return Ok(upgrade.accept(|upgraded| async {
             let UpgradedConnection::WebSocket(socket) = upgraded else { return };
             let messages =
@@ -184,7 +184,7 @@ struct WatchEventStream {
     initial: ListCursor,
     /// Held while `initial` keeps its state in memory.
     initial_guard: Option<DropGuard>,
-    work: WorkerHandle,
+    work: LargeRequestWorkerHandle,
     /// Encoded chunks that have not been sent yet. A large event is a chunk of its own.
     ready: VecDeque<Bytes>,
     cache: WatchEventCache,

@@ -3,14 +3,16 @@
 
 use std::sync::Arc;
 
-use control::admission::{self, AdmissionError, AdmissionOperation, ClientWriter, PendingWrite, WriteError, Writer};
+use control::admission::{
+    self, AdmissionError, AdmissionOperation, ClientWriteContext, WriteAdmissionError, WriteUnderAdmission, Writer,
+};
 use control::budget;
 use control::object::encryption;
 use objects::apply::{self, ServerSideApplyError};
 use objects::kinds::decode_error_message;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::Value;
-use state::{ApplyError, Command, CommandOp, CommandOutcome, Precondition, PutOp, State};
+use state::{ApplyError, Command, CommandOp, Precondition, PutOp, State, StateCommandOutcome};
 
 use crate::context::RequestContext;
 use crate::request::body;
@@ -127,7 +129,7 @@ pub async fn admit(
     state: &State,
 ) -> Result<()> {
     let seed = cx.next_random();
-    let client = ClientWriter {
+    let client = ClientWriteContext {
         field_manager: field_manager.filter(|field| !field.is_apply).map(|field| (field.manager, field.subresource)),
         uid: if operation == AdmissionOperation::Create { cx.uid() } else { String::new() },
         url_name: &call.resource.name,
@@ -144,11 +146,11 @@ pub async fn admit(
         seed,
         settings: &cx.settings,
     };
-    let mut write = PendingWrite::new(request, Writer::Client(client), state);
+    let mut write = WriteUnderAdmission::new(request, Writer::Client(client), state);
     let admitted = admission::admit(&mut write).await;
     let diagnostics = write.diagnostics;
     call.audit_annotations.add(diagnostics.audit_annotations);
-    if operation != AdmissionOperation::Delete && !matches!(admitted, Err(WriteError::Invalid(_))) {
+    if operation != AdmissionOperation::Delete && !matches!(admitted, Err(WriteAdmissionError::Invalid(_))) {
         call.warnings.add(crate::response::warnings::unknown_annotations(&call.kind.plural, object, old));
     }
     admitted.map_err(|error| write_error(&call.kind, meta::name(object), error))?;
@@ -194,24 +196,26 @@ impl RequestFieldManager<'_> {
 }
 
 /// Converts the write path's rejection of the object `name` to an API error.
-pub fn write_error(kind: &Kind, name: &str, error: WriteError) -> StatusError {
+pub fn write_error(kind: &Kind, name: &str, error: WriteAdmissionError) -> StatusError {
     match error {
-        WriteError::Invalid(errors) | WriteError::Denied(AdmissionError::Invalid(errors)) => {
+        WriteAdmissionError::Invalid(errors) | WriteAdmissionError::Denied(AdmissionError::Invalid(errors)) => {
             StatusError::invalid(kind, name, &errors)
         }
-        WriteError::Denied(AdmissionError::Forbidden(_)) | WriteError::QuotaExceeded(_) => {
+        WriteAdmissionError::Denied(AdmissionError::Forbidden(_)) | WriteAdmissionError::QuotaExceeded(_) => {
             StatusError::forbidden(kind, name, error.to_string())
         }
-        WriteError::Denied(AdmissionError::NamespaceNotFound(namespace)) => {
+        WriteAdmissionError::Denied(AdmissionError::NamespaceNotFound(namespace)) => {
             StatusError::namespace_not_found(&namespace)
         }
-        WriteError::Denied(AdmissionError::NamespaceTerminating(namespace)) => {
+        WriteAdmissionError::Denied(AdmissionError::NamespaceTerminating(namespace)) => {
             StatusError::namespace_terminating(kind, name, &namespace)
         }
-        WriteError::RoleNotFound(reason) => StatusError::role_not_found(reason),
-        WriteError::TooLarge => StatusError::too_large(error.to_string()),
-        WriteError::OverBudget(_) => StatusError::insufficient_storage(error.to_string()),
-        WriteError::UnknownResource { .. } | WriteError::WebhookPending => StatusError::internal(error.to_string()),
+        WriteAdmissionError::RoleNotFound(reason) => StatusError::role_not_found(reason),
+        WriteAdmissionError::TooLarge => StatusError::too_large(error.to_string()),
+        WriteAdmissionError::OverBudget(_) => StatusError::insufficient_storage(error.to_string()),
+        WriteAdmissionError::UnknownResource { .. } | WriteAdmissionError::WebhookPending => {
+            StatusError::internal(error.to_string())
+        }
     }
 }
 
@@ -242,7 +246,7 @@ pub async fn propose(
     cx: &control::ReconcileContext,
     preconditions: Vec<Precondition>,
     ops: Vec<CommandOp>,
-) -> Result<CommandOutcome> {
+) -> Result<StateCommandOutcome> {
     limit_node(call, &ops)?;
     let ops = ops.into_iter().map(|op| encrypt_op(call, op)).collect::<Result<_>>()?;
     let command = Command { time_ms: cx.now_ms(), preconditions, ops, ..Command::default() };

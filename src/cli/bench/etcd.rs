@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
 use super::kv::{disk_latency, random_value, run_name, scattered_key, stamped};
-use super::load::{self, LoadClient, LoadResults};
-use super::options::{KeySpaceFlags, LoadFlags};
+use super::load::{self, LoadGeneratorClient, LoadTestResults};
+use super::options::{BenchKeySpaceFlags, LoadTestFlags};
 use super::report::BenchReport;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,14 +24,14 @@ const FILL_CONCURRENCY: u32 = 64;
 
 /// Run the `put` workload against etcd (without TLS)
 #[derive(Debug, clap::Args)]
-pub struct EtcdPutArgs {
+pub struct EtcdPutBenchArgs {
     #[command(flatten)]
     etcd: EtcdBenchFlags,
 }
 
 /// Run the `get` workload against etcd (without TLS)
 #[derive(Debug, clap::Args)]
-pub struct EtcdGetArgs {
+pub struct EtcdGetBenchArgs {
     #[command(flatten)]
     etcd: EtcdBenchFlags,
 }
@@ -39,15 +39,15 @@ pub struct EtcdGetArgs {
 #[derive(Debug, clap::Args)]
 struct EtcdBenchFlags {
     #[command(flatten)]
-    load: LoadFlags,
+    load: LoadTestFlags,
     #[command(flatten)]
-    keys: KeySpaceFlags,
+    keys: BenchKeySpaceFlags,
     /// A directory on etcd's disk; its fsync latency is measured and reported with the results
     #[arg(long, value_name = "DIR")]
     disk: Option<PathBuf>,
 }
 
-struct EtcdConnections {
+struct EtcdBenchConnections {
     run: String,
     endpoints: Vec<String>,
     channels: Vec<Channel>,
@@ -66,8 +66,8 @@ async fn connect(address: &str) -> Result<Channel> {
     endpoint.connect().await.with_context(|| format!("cannot connect to etcd at {address}"))
 }
 
-impl EtcdConnections {
-    async fn open(load: &LoadFlags) -> Result<Self> {
+impl EtcdBenchConnections {
+    async fn open(load: &LoadTestFlags) -> Result<Self> {
         let mut found = Vec::new();
         for address in load.addresses() {
             let mut client = MaintenanceClient::new(connect(&address).await?);
@@ -135,7 +135,7 @@ struct EtcdLoadClient {
     keys: u64,
 }
 
-impl LoadClient for EtcdLoadClient {
+impl LoadGeneratorClient for EtcdLoadClient {
     async fn send_request(&mut self, number: u64) -> Result<u64> {
         let key = |number: u64| format!("{}.{number:07}", self.run).into();
         match &self.value {
@@ -155,19 +155,19 @@ impl LoadClient for EtcdLoadClient {
 }
 
 /// Measures direct writes to etcd under `load`, as the baseline for writes through an API server on top of it.
-pub async fn measure_writes(load: &LoadFlags, keys: u64, stop: &CancellationToken) -> Result<LoadResults> {
-    let store = EtcdConnections::open(load).await?;
+pub async fn measure_writes(load: &LoadTestFlags, keys: u64, stop: &CancellationToken) -> Result<LoadTestResults> {
+    let store = EtcdBenchConnections::open(load).await?;
     let value = random_value(load.value_size);
     let measured = load::run(load, store.clients(keys, Some(&value), load.clients), stop).await;
     store.clear().await?;
     measured
 }
 
-impl EtcdPutArgs {
+impl EtcdPutBenchArgs {
     /// Runs the etcd write benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let Self { etcd } = self;
-        let (store, stop) = (EtcdConnections::open(&etcd.load).await?, load::interrupt_token()?);
+        let (store, stop) = (EtcdBenchConnections::open(&etcd.load).await?, load::interrupt_token()?);
         let value = random_value(etcd.load.value_size);
         let measured = async {
             if etcd.keys.fill {
@@ -181,11 +181,11 @@ impl EtcdPutArgs {
     }
 }
 
-impl EtcdGetArgs {
+impl EtcdGetBenchArgs {
     /// Runs the etcd read benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let Self { etcd } = self;
-        let (store, stop) = (EtcdConnections::open(&etcd.load).await?, load::interrupt_token()?);
+        let (store, stop) = (EtcdBenchConnections::open(&etcd.load).await?, load::interrupt_token()?);
         let measured = async {
             store.fill(etcd.keys.keys, &random_value(etcd.load.value_size), &stop).await?;
             load::run(&etcd.load, store.clients(etcd.keys.keys, None, etcd.load.clients), &stop).await
@@ -196,7 +196,12 @@ impl EtcdGetArgs {
 }
 
 impl EtcdBenchFlags {
-    async fn finish(self, name: &'static str, measured: Result<LoadResults>, store: EtcdConnections) -> Result<()> {
+    async fn finish(
+        self,
+        name: &'static str,
+        measured: Result<LoadTestResults>,
+        store: EtcdBenchConnections,
+    ) -> Result<()> {
         let cleared = if self.keys.keep { Ok(()) } else { store.clear().await };
         let mut report = BenchReport::new(name, measured?, store.endpoints);
         report.extra.insert("keys".into(), self.keys.keys.into());

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 use tokio_util::io::StreamReader;
 
-use super::options::LoadFlags;
+use super::options::LoadTestFlags;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::{self, KubeconfigFlags};
 
@@ -54,7 +54,7 @@ impl ApiServerEndpoints {
     ///
     /// # Errors
     /// Fails if the kubeconfig is unusable or no master is known.
-    pub async fn find(load: &LoadFlags, access: &KubeconfigFlags) -> Result<Self> {
+    pub async fn find(load: &LoadTestFlags, access: &KubeconfigFlags) -> Result<Self> {
         let (_, tls) = access.masters().await?.into_tls_config()?;
         let mut endpoints = load.addresses();
         if endpoints.is_empty() {

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::kv::run_name;
-use super::load::{self, LoadClient};
-use super::options::LoadFlags;
+use super::load::{self, LoadGeneratorClient};
+use super::options::LoadTestFlags;
 use super::report::BenchReport;
 use crate::cli::client::credentials::KubeconfigFlags;
 
@@ -23,7 +23,7 @@ pub struct ListBenchArgs {
     #[arg(long, value_name = "RESOURCE", default_value = "configmaps", value_parser = ["configmaps", "pods"])]
     resource: String,
     #[command(flatten)]
-    load: LoadFlags,
+    load: LoadTestFlags,
     #[command(flatten)]
     access: KubeconfigFlags,
 }
@@ -35,7 +35,7 @@ struct ListLoadClient {
     min_bytes: u64,
 }
 
-impl LoadClient for ListLoadClient {
+impl LoadGeneratorClient for ListLoadClient {
     async fn send_request(&mut self, _: u64) -> Result<u64> {
         let mut body = self.connection.request(Method::GET, &self.path, None).await?.into_body();
         let mut bytes = 0;

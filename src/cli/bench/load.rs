@@ -10,7 +10,7 @@ use daemon::process;
 use hdrhistogram::Histogram;
 use tokio_util::sync::CancellationToken;
 
-use super::options::LoadFlags;
+use super::options::LoadTestFlags;
 
 /// Pause after a failed request, to avoid a busy loop while a server is down.
 const ERROR_BACKOFF: Duration = Duration::from_millis(20);
@@ -20,14 +20,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 const DIGITS: u8 = 3;
 
 /// A client that the load generator calls in a loop.
-pub trait LoadClient: Send + 'static {
+pub trait LoadGeneratorClient: Send + 'static {
     /// Sends one request and returns the number of response bytes to count. `number` is unique within the run.
     fn send_request(&mut self, number: u64) -> impl Future<Output = Result<u64>> + Send;
 }
 
 /// Latencies, errors and transferred bytes of a benchmark run.
 #[derive(Debug)]
-pub struct LoadResults {
+pub struct LoadTestResults {
     /// Latencies of the successful requests, in microseconds.
     pub latencies: Histogram<u64>,
     pub errors: u64,
@@ -36,7 +36,7 @@ pub struct LoadResults {
     pub time: Duration,
 }
 
-impl LoadResults {
+impl LoadTestResults {
     /// Creates empty results.
     pub fn new() -> Self {
         Self { latencies: histogram(), errors: 0, first_error: None, bytes: 0, time: Duration::ZERO }
@@ -84,7 +84,11 @@ pub fn micros(time: Duration) -> u64 {
 ///
 /// # Errors
 /// Fails if no request succeeded.
-pub async fn run<C: LoadClient>(load: &LoadFlags, clients: Vec<C>, stop: &CancellationToken) -> Result<LoadResults> {
+pub async fn run<C: LoadGeneratorClient>(
+    load: &LoadTestFlags,
+    clients: Vec<C>,
+    stop: &CancellationToken,
+) -> Result<LoadTestResults> {
     let counter = Arc::new(AtomicU64::new(0));
     let from = Instant::now() + load.warm_up;
     let until = from + load.duration;
@@ -92,7 +96,7 @@ pub async fn run<C: LoadClient>(load: &LoadFlags, clients: Vec<C>, stop: &Cancel
     for client in clients {
         tasks.spawn(run_client(client, counter.clone(), from, until, stop.clone()));
     }
-    let mut all = LoadResults::new();
+    let mut all = LoadTestResults::new();
     while let Some(measured) = tasks.join_next().await {
         all.merge(measured?);
     }
@@ -106,14 +110,14 @@ pub async fn run<C: LoadClient>(load: &LoadFlags, clients: Vec<C>, stop: &Cancel
     Ok(all)
 }
 
-async fn run_client<C: LoadClient>(
+async fn run_client<C: LoadGeneratorClient>(
     mut client: C,
     counter: Arc<AtomicU64>,
     from: Instant,
     until: Instant,
     stop: CancellationToken,
-) -> LoadResults {
-    let mut measured = LoadResults::new();
+) -> LoadTestResults {
+    let mut measured = LoadTestResults::new();
     loop {
         let sent = Instant::now();
         if sent >= until || stop.is_cancelled() {
@@ -154,7 +158,7 @@ mod tests {
 
     struct FakeLoadClient(u64);
 
-    impl LoadClient for FakeLoadClient {
+    impl LoadGeneratorClient for FakeLoadClient {
         async fn send_request(&mut self, number: u64) -> Result<u64> {
             anyhow::ensure!(number % 2 == self.0 || self.0 > 1, "odd");
             tokio::task::yield_now().await;
@@ -164,7 +168,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_run_counts_responses_and_errors() {
-        let load = LoadFlags {
+        let load = LoadTestFlags {
             clients: 2,
             value_size: 0,
             duration: Duration::from_millis(50),

@@ -40,8 +40,8 @@ pub enum BenchCommand {
     Proxy(proxy::ProxyBenchArgs),
     Schedule(schedule::ScheduleBenchArgs),
     Failover(failover::FailoverBenchArgs),
-    EtcdPut(etcd::EtcdPutArgs),
-    EtcdGet(etcd::EtcdGetArgs),
+    EtcdPut(etcd::EtcdPutBenchArgs),
+    EtcdGet(etcd::EtcdGetBenchArgs),
 }
 
 impl BenchCommand {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use daemon::settings::units::{self, InvalidValue};
+use daemon::settings::units::{self, InvalidSettingValue};
 
 /// Flags for the concurrency, duration and target servers of a benchmark.
 #[derive(Clone, Debug, clap::Args)]
-pub struct LoadFlags {
+pub struct LoadTestFlags {
     /// Number of concurrent requests
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub clients: u32,
@@ -33,7 +33,7 @@ pub struct LoadFlags {
 
 /// Flags for the set of keys that a benchmark reads or writes.
 #[derive(Clone, Debug, clap::Args)]
-pub struct KeySpaceFlags {
+pub struct BenchKeySpaceFlags {
     /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=4_000_000))]
@@ -47,23 +47,23 @@ pub struct KeySpaceFlags {
 }
 
 /// Parses a positive duration flag: a number of seconds, or a value with a unit such as `10s`.
-pub fn duration(text: &str) -> Result<Duration, InvalidValue> {
+pub fn duration(text: &str) -> Result<Duration, InvalidSettingValue> {
     match text.parse::<u32>() {
         Ok(seconds) if seconds > 0 => Ok(Duration::from_secs(u64::from(seconds))),
-        Ok(_) => Err(InvalidValue { reason: "it must be above zero".to_owned(), example: "10s" }),
+        Ok(_) => Err(InvalidSettingValue { reason: "it must be above zero".to_owned(), example: "10s" }),
         Err(_) => units::duration(text),
     }
 }
 
 /// Parses a duration flag like [`duration`], but also accepts zero (`0`, `0s`).
-fn duration_or_zero(text: &str) -> Result<Duration, InvalidValue> {
+fn duration_or_zero(text: &str) -> Result<Duration, InvalidSettingValue> {
     match text.trim_end_matches(char::is_alphabetic) {
         "0" => Ok(Duration::ZERO),
         _ => duration(text),
     }
 }
 
-impl LoadFlags {
+impl LoadTestFlags {
     /// Returns the `host:port` of each endpoint, without any URL scheme.
     pub fn addresses(&self) -> Vec<String> {
         let bare = |text: &String| {

@@ -5,8 +5,8 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::load::LoadResults;
-use super::options::LoadFlags;
+use super::load::LoadTestResults;
+use super::options::LoadTestFlags;
 use crate::cli::output::pluralize;
 
 /// The fsync latency of one server's disk, and the round-trip time to that server.
@@ -22,7 +22,7 @@ pub struct DiskLatency {
 /// The results of one benchmark run, printable as text or JSON.
 pub struct BenchReport {
     pub name: &'static str,
-    pub measured: LoadResults,
+    pub measured: LoadTestResults,
     pub disks: Vec<DiskLatency>,
     pub endpoints: Vec<String>,
     /// Additional benchmark-specific results, by JSON key.
@@ -45,12 +45,12 @@ fn quantiles(latencies: &Histogram<u64>) -> [(&'static str, f64); 5] {
     ]
 }
 
-fn ops_per_s(measured: &LoadResults) -> f64 {
+fn ops_per_s(measured: &LoadTestResults) -> f64 {
     (measured.latencies.len() as f64 / measured.time.as_secs_f64().max(1e-9) * 10.0).round() / 10.0
 }
 
 /// Returns the throughput, latency and error results that every benchmark reports, by JSON key.
-pub fn summary_json(measured: &LoadResults) -> Map<String, Value> {
+pub fn summary_json(measured: &LoadTestResults) -> Map<String, Value> {
     let mut out = Map::new();
     out.insert("ops".into(), measured.latencies.len().into());
     out.insert("seconds".into(), json!(measured.time.as_secs_f64()));
@@ -72,12 +72,12 @@ pub fn summary_json(measured: &LoadResults) -> Map<String, Value> {
 
 impl BenchReport {
     /// Creates a report without disk latencies or additional results.
-    pub fn new(name: &'static str, measured: LoadResults, endpoints: Vec<String>) -> Self {
+    pub fn new(name: &'static str, measured: LoadTestResults, endpoints: Vec<String>) -> Self {
         Self { name, measured, disks: Vec::new(), endpoints, extra: Map::new() }
     }
 
     /// Returns the report as a JSON object, including the load parameters.
-    pub fn json(&self, load: &LoadFlags) -> Value {
+    pub fn json(&self, load: &LoadTestFlags) -> Value {
         let mut out = Map::new();
         out.insert("bench".into(), self.name.into());
         out.extend(summary_json(&self.measured));
@@ -102,7 +102,7 @@ impl BenchReport {
     }
 
     /// Prints the report as text, or as JSON if `--output json` was given.
-    pub fn print(&self, load: &LoadFlags) -> Result<()> {
+    pub fn print(&self, load: &LoadTestFlags) -> Result<()> {
         if load.output.is_some() {
             println!("{}", serde_json::to_string_pretty(&self.json(load))?);
             return Ok(());
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn json_report_contains_the_documented_fields() {
-        let mut measured = LoadResults::new();
+        let mut measured = LoadTestResults::new();
         (1..=1000).for_each(|ms| measured.record_latency(Duration::from_millis(ms)));
         measured.time = Duration::from_secs(2);
         let disk = |fsync| DiskLatency {
@@ -160,7 +160,7 @@ mod tests {
         };
         let mut report = BenchReport::new("put", measured, vec!["a:1".into()]);
         report.disks = vec![disk(3.0), disk(1.0), disk(2.0)];
-        let load = LoadFlags {
+        let load = LoadTestFlags {
             clients: 4,
             value_size: 256,
             duration: Duration::from_secs(2),

@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::kv::run_name;
-use super::load::{self, LoadResults, micros};
-use super::options::LoadFlags;
+use super::load::{self, LoadTestResults, micros};
+use super::options::LoadTestFlags;
 use super::report::{BenchReport, ms};
 use crate::cli::client::credentials::KubeconfigFlags;
 
@@ -53,13 +53,13 @@ pub struct WatchBenchArgs {
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: u32,
     #[command(flatten)]
-    pub load: LoadFlags,
+    pub load: LoadTestFlags,
     #[command(flatten)]
     pub access: KubeconfigFlags,
 }
 
 /// Records when writes are acknowledged and when their watch events arrive, in microseconds since the start of the run.
-struct WatchEventRecorder {
+struct WatchBenchLatencyRecorder {
     start: Instant,
     /// Time at which each write was acknowledged, or 0 if it is still in flight.
     acked: Vec<AtomicU64>,
@@ -68,13 +68,13 @@ struct WatchEventRecorder {
 }
 
 struct WatchLatencies {
-    from_send: LoadResults,
+    from_send: LoadTestResults,
     after_ack: hdrhistogram::Histogram<u64>,
     /// Events that arrived before their write was acknowledged: the write's number and the arrival time.
     early: Vec<(u64, u64)>,
 }
 
-impl WatchEventRecorder {
+impl WatchBenchLatencyRecorder {
     fn now(&self) -> u64 {
         micros(self.start.elapsed())
     }
@@ -134,7 +134,7 @@ impl WatchBenchArgs {
         first: &ApiServerConnection,
         namespace: &str,
         stop: &CancellationToken,
-    ) -> Result<(LoadResults, serde_json::Map<String, Value>)> {
+    ) -> Result<(LoadTestResults, serde_json::Map<String, Value>)> {
         let path = format!("/api/v1/namespaces/{namespace}/configmaps");
         let payload = "x".repeat(self.load.value_size as usize);
         first.create_all(&path, self.objects(), |number| object(number, "-", &payload)).await?;
@@ -142,12 +142,12 @@ impl WatchBenchArgs {
         let revision = at["metadata"]["resourceVersion"].as_str().unwrap_or("0").to_owned();
 
         let writes = u64::from(self.rate) * (self.load.duration.as_secs() + 1);
-        let recorder = Arc::new(WatchEventRecorder {
+        let recorder = Arc::new(WatchBenchLatencyRecorder {
             start: Instant::now(),
             acked: (0..writes).map(|_| AtomicU64::new(0)).collect(),
             arrived: AtomicU64::new(0),
             latencies: Mutex::new(WatchLatencies {
-                from_send: LoadResults::new(),
+                from_send: LoadTestResults::new(),
                 after_ack: load::histogram(),
                 early: Vec::new(),
             }),
@@ -182,7 +182,7 @@ impl WatchBenchArgs {
             watcher.await?.context("a watch ended early")?;
         }
         let mut latencies = recorder.latencies.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut measured = std::mem::replace(&mut latencies.from_send, LoadResults::new());
+        let mut measured = std::mem::replace(&mut latencies.from_send, LoadTestResults::new());
         for (number, arrived) in std::mem::take(&mut latencies.early) {
             let acked = recorder.acked[number as usize].load(Ordering::Relaxed);
             load::record(&mut latencies.after_ack, if acked == 0 { 0 } else { arrived.saturating_sub(acked) });
@@ -210,7 +210,7 @@ impl WatchBenchArgs {
         connection: &ApiServerConnection,
         path: &str,
         payload: &str,
-        recorder: &Arc<WatchEventRecorder>,
+        recorder: &Arc<WatchBenchLatencyRecorder>,
         stop: &CancellationToken,
     ) -> (Vec<usize>, Vec<String>, Duration) {
         let started = Instant::now();
@@ -270,7 +270,7 @@ fn object(number: usize, stamp: &str, payload: &str) -> Value {
 /// Fails if the server ends the watch early or sends an ERROR event.
 async fn follow(
     mut body: hyper::body::Incoming,
-    recorder: Arc<WatchEventRecorder>,
+    recorder: Arc<WatchBenchLatencyRecorder>,
     ended: CancellationToken,
     whole: bool,
 ) -> Result<()> {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use daemon::installation::{DEFAULT_DATA_DIR, MachineInstallation};
-use daemon::prepare::{self, InitOptions, JoinOptions};
+use daemon::prepare::{self, ClusterInitOptions, JoinOptions};
 use daemon::settings::{ResolvedSettings, SettingFlags};
 use daemon::{advertise, config};
 use rpc::pki::{self, kubeconfig};
@@ -45,7 +45,7 @@ impl CloudBootArgs {
             Some(_) => {
                 let ((advertise_api, advertise_peer), name) =
                     (advertise::advertised_addresses(None, None, &settings)?, self.name(&settings).await?);
-                prepare::init(InitOptions {
+                prepare::init(ClusterInitOptions {
                     data_dir: data_dir.into(),
                     name,
                     advertise_api,
@@ -72,7 +72,7 @@ impl CloudBootArgs {
     }
 
     async fn name(&self, settings: &ResolvedSettings) -> Result<String> {
-        match cloud::agent::MetadataClient::for_provider(&settings.cloud_provider).await? {
+        match cloud::agent::CloudMetadataClient::for_provider(&settings.cloud_provider).await? {
             Some(metadata) if self.master.is_none() => {
                 Ok(cloud::retry_transient(STEP_TIMEOUT, || metadata.name()).await?)
             }

@@ -179,7 +179,7 @@ impl CloudCheckArgs {
             cloud.cluster
         ));
         let passed = &|what: &str| println!("ok  {what}");
-        Ok(cloud::contract::ProviderContract {
+        Ok(cloud::contract::CloudProviderContractTest {
             provider: &*provider,
             cluster: &cloud.cluster,
             machine_type: &machine_type,

@@ -82,7 +82,7 @@ impl CloudClusterFlags {
     /// Builds the cloud settings from the flags and the environment. Generates a new cluster ID unless `--id` is given.
     pub fn settings_from_flags(&self) -> Result<CloudSettings> {
         let provider = self.provider.clone().context("--provider and --region are required")?;
-        let environment = cloud::environment::CloudEnvironment::load();
+        let environment = cloud::environment::CloudEnvironmentVariables::load();
         let descriptor = cloud::providers::find(&provider)?;
         let defaults = (descriptor.location_defaults)(&environment);
         let [region, project, endpoint] = [

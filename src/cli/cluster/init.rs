@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use daemon::installation::{ADMIN_KUBECONFIG, MachineInstallation};
-use daemon::prepare::{self, InitOptions};
+use daemon::prepare::{self, ClusterInitOptions};
 use daemon::settings::SettingFlags;
 use daemon::systemd::{self, environment};
 use daemon::{advertise, config, roles};
@@ -57,7 +57,7 @@ impl ClusterInitArgs {
             advertise::advertised_addresses(self.advertise.as_deref(), None, &settings)?;
         let name = prepare::machine_name(self.node_name.as_deref())?;
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        let options = InitOptions {
+        let options = ClusterInitOptions {
             data_dir: data_dir.clone(),
             name: name.clone(),
             advertise_api,

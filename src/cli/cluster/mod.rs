@@ -28,7 +28,7 @@ pub enum ClusterCommand {
     Status(status::ClusterStatusArgs),
     /// Manage the tokens with which machines join
     #[command(subcommand)]
-    Token(security::token::TokenCommand),
+    Token(security::token::JoinTokenCommand),
     /// Print the path of the kubeconfig that commands use, or write a new one
     Kubeconfig(security::kubeconfig::ClusterKubeconfigArgs),
     /// Save, verify and restore snapshots of the whole cluster
@@ -49,7 +49,7 @@ pub enum ClusterCommand {
     TransferLeadership(members::TransferLeadershipArgs),
     /// Rotate the keys that encrypt Secrets and sign ServiceAccount tokens
     #[command(subcommand)]
-    Secrets(security::secrets::SecretsCommand),
+    Secrets(security::secrets::ClusterKeyRotationCommand),
     /// Show and renew certificates, and rotate the certificate authorities
     #[command(subcommand)]
     Certs(security::certs::CertsCommand),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use control::object::json;
-use daemon::installation::{MachineInstallation, NodeRole};
+use daemon::installation::{InstalledNodeConfig, MachineInstallation};
 use http_body_util::BodyExt;
 use rpc::client::MasterFailoverClient;
 use rpc::pki;
@@ -37,7 +37,7 @@ pub const PROBLEM_WATCH: Duration = Duration::from_secs(15);
 pub async fn wait(data_dir: &Path, installation: &MachineInstallation, is_server: bool, watch: Duration) -> Result<()> {
     let Some(role) = &installation.node else { return Ok(()) };
     let result = async {
-        let reader = NodeReader::new(data_dir, role)?;
+        let reader = OwnNodeObjectReader::new(data_dir, role)?;
         let node = wait_until_ready(&reader).await?;
         // A server process logs its problems itself.
         let problems = watch_problems(&reader, &node, if is_server { Duration::ZERO } else { watch }).await;
@@ -53,7 +53,7 @@ pub async fn wait(data_dir: &Path, installation: &MachineInstallation, is_server
     Ok(())
 }
 
-async fn wait_until_ready(reader: &NodeReader) -> Result<Value> {
+async fn wait_until_ready(reader: &OwnNodeObjectReader) -> Result<Value> {
     let mut progress = ProgressLine::start("waiting until the node is Ready");
     let (started, mut last, mut unchanged_since) = (Instant::now(), String::new(), Instant::now());
     loop {
@@ -83,7 +83,7 @@ async fn wait_until_ready(reader: &NodeReader) -> Result<Value> {
 }
 
 /// Returns the problems that the node has after `duration`.
-async fn watch_problems(reader: &NodeReader, node: &Value, duration: Duration) -> BTreeSet<String> {
+async fn watch_problems(reader: &OwnNodeObjectReader, node: &Value, duration: Duration) -> BTreeSet<String> {
     let mut found = problems(node);
     if duration.is_zero() {
         return found;
@@ -120,13 +120,13 @@ fn problems(node: &Value) -> BTreeSet<String> {
 }
 
 /// Reads this machine's Node from any master.
-struct NodeReader {
+struct OwnNodeObjectReader {
     masters: MasterFailoverClient,
     name: String,
 }
 
-impl NodeReader {
-    fn new(data_dir: &Path, role: &NodeRole) -> Result<Self> {
+impl OwnNodeObjectReader {
+    fn new(data_dir: &Path, role: &InstalledNodeConfig) -> Result<Self> {
         let dir = pki::PkiDir::new(data_dir);
         let certificate = rpc::tls::ReloadableCertificate::new(&dir.credential(pki::files::NODE)?, "node")?;
         let tls = rpc::tls::api_client(&dir.bundles()?.client, Some(&certificate))?;

@@ -32,7 +32,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_ROUNDS: usize = 20;
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
-struct ForwarderBackends {
+struct LocalApiForwarderBackends {
     ports: std::sync::RwLock<Vec<u16>>,
     /// API ports of the masters that reported not ready.
     unready: std::sync::RwLock<Vec<u16>>,
@@ -47,7 +47,7 @@ pub async fn run(dir: PathBuf, shutdown: CancellationToken) -> Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
         .with_context(|| format!("port {port} is taken; stop what uses it (`ss -ltnp 'sport = :{port}'`)"))?;
-    let masters = Arc::new(ForwarderBackends::new(ports(&layout)));
+    let masters = Arc::new(LocalApiForwarderBackends::new(ports(&layout)));
     let _looks =
         tokio_util::task::AbortOnDropHandle::new(tokio::spawn(probe_readiness(layout.clone(), masters.clone())));
     let mut reservations = PortReservations::default();
@@ -73,7 +73,7 @@ fn ports(layout: &LocalCluster) -> Vec<u16> {
 
 /// Reloads the layout to pick up masters that a later `up` added, and reserves the ports of stopped masters against
 /// other local clusters.
-fn refresh(dir: &Path, masters: &ForwarderBackends, reservations: &mut PortReservations) {
+fn refresh(dir: &Path, masters: &LocalApiForwarderBackends, reservations: &mut PortReservations) {
     let Ok(layout) = LocalCluster::load(dir) else { return };
     for master in &layout.spec.masters {
         reservations.reserve_shared(master.api);
@@ -84,7 +84,7 @@ fn refresh(dir: &Path, masters: &ForwarderBackends, reservations: &mut PortReser
     }
 }
 
-impl ForwarderBackends {
+impl LocalApiForwarderBackends {
     fn new(ports: Vec<u16>) -> Self {
         Self { ports: std::sync::RwLock::new(ports), unready: Default::default(), last: AtomicUsize::new(0) }
     }
@@ -102,7 +102,7 @@ impl ForwarderBackends {
 }
 
 /// Polls `/readyz` of every master over persistent connections, and records those that are not ready.
-async fn probe_readiness(layout: LocalCluster, masters: Arc<ForwarderBackends>) {
+async fn probe_readiness(layout: LocalCluster, masters: Arc<LocalApiForwarderBackends>) {
     let mut clients: BTreeMap<u16, kube::Client> = BTreeMap::new();
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
@@ -141,7 +141,7 @@ async fn is_ready(kubeconfig: &Path, port: u16, known: Option<kube::Client>) -> 
     }
 }
 
-async fn serve(client: TcpStream, masters: Arc<ForwarderBackends>) {
+async fn serve(client: TcpStream, masters: Arc<LocalApiForwarderBackends>) {
     let Some(master) = connect(&masters).await else {
         tracing::warn!("no master accepts connections");
         return;
@@ -149,7 +149,7 @@ async fn serve(client: TcpStream, masters: Arc<ForwarderBackends>) {
     proxy::forward::relay(client, master).await;
 }
 
-async fn connect(masters: &ForwarderBackends) -> Option<TcpStream> {
+async fn connect(masters: &LocalApiForwarderBackends) -> Option<TcpStream> {
     for _ in 0..MAX_ROUNDS {
         let order = masters.order();
         let addresses: Vec<SocketAddr> = order.iter().map(|(_, port)| (Ipv4Addr::LOCALHOST, *port).into()).collect();
@@ -174,7 +174,7 @@ mod tests {
         drop(dead);
         let living = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("bind");
         let living_port = living.local_addr().expect("address").port();
-        let masters = ForwarderBackends::new(vec![dead_port, living_port]);
+        let masters = LocalApiForwarderBackends::new(vec![dead_port, living_port]);
         let mut stream = connect(&masters).await.expect("the living one");
         let (mut served, _) = living.accept().await.expect("accepted");
         stream.write_all(b"hello").await.expect("write");
@@ -186,7 +186,7 @@ mod tests {
 
     #[test]
     fn an_unready_master_is_tried_last() {
-        let masters = ForwarderBackends::new(vec![1, 2, 3]);
+        let masters = LocalApiForwarderBackends::new(vec![1, 2, 3]);
         masters.last.store(1, Ordering::Relaxed);
         for (unready, expected) in
             [(vec![], [2, 3, 1]), (vec![2], [3, 1, 2]), (vec![3, 2], [1, 2, 3]), (vec![1, 2, 3], [2, 3, 1])]

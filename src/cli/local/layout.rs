@@ -34,13 +34,13 @@ pub struct LocalCluster {
 pub struct LocalClusterSpec {
     /// Port of the TCP forwarder, which `admin.kubeconfig` points to.
     pub port: u16,
-    pub masters: Vec<LocalMaster>,
-    pub nodes: Vec<LocalNode>,
+    pub masters: Vec<LocalClusterMaster>,
+    pub nodes: Vec<LocalClusterNode>,
 }
 
 /// The name and loopback ports of a master in a local cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct LocalMaster {
+pub struct LocalClusterMaster {
     pub name: String,
     pub api: u16,
     pub peer: u16,
@@ -48,11 +48,11 @@ pub struct LocalMaster {
 
 /// The name of a node in a local cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct LocalNode {
+pub struct LocalClusterNode {
     pub name: String,
 }
 
-impl LocalMaster {
+impl LocalClusterMaster {
     /// Returns the URL of this master's API server.
     pub fn url(&self) -> String {
         format!("https://127.0.0.1:{}", self.api)
@@ -114,14 +114,14 @@ impl LocalCluster {
             (master.api, master.peer) = (chosen(master.api)?, chosen(master.peer)?);
         }
         for number in plan.masters.len() + 1..=masters {
-            plan.masters.push(LocalMaster {
+            plan.masters.push(LocalClusterMaster {
                 name: format!("master-{number}"),
                 api: ports.allocate()?,
                 peer: ports.allocate()?,
             });
         }
         for number in plan.nodes.len() + 1..=nodes {
-            plan.nodes.push(LocalNode { name: format!("node-{number}") });
+            plan.nodes.push(LocalClusterNode { name: format!("node-{number}") });
         }
         layout.save()?;
         Ok((layout, ports))
@@ -189,13 +189,13 @@ impl LocalClusterSpec {
 
 /// The `--dir` flag that selects a local cluster.
 #[derive(Clone, Debug, clap::Args)]
-pub struct LocalDirFlag {
+pub struct LocalClusterDirFlag {
     /// The cluster's directory [default: ~/.hactl/local]
     #[arg(long, value_name = "DIR", env = "HACTL_LOCAL_DIR", hide_env = true)]
     dir: Option<PathBuf>,
 }
 
-impl LocalDirFlag {
+impl LocalClusterDirFlag {
     /// Returns the local cluster's directory: `--dir` or the default.
     pub fn path(&self) -> PathBuf {
         self.dir.clone().unwrap_or_else(local_dir::default_dir)

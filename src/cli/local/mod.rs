@@ -23,14 +23,14 @@ use anyhow::Result;
 use daemon::process::cancel_on_signal;
 use tokio_util::sync::CancellationToken;
 
-use layout::LocalDirFlag;
-pub use layout::{LocalCluster, LocalMaster};
+use layout::LocalClusterDirFlag;
+pub use layout::{LocalCluster, LocalClusterMaster};
 pub use status::collect;
 pub use stop::{kill, start, start_and_wait};
 
 /// The subcommands of `hactl local`.
 #[derive(Debug, clap::Subcommand)]
-pub enum LocalCommand {
+pub enum LocalClusterCommand {
     /// Start a cluster in the background and return when it is ready; running it again is harmless
     Up(up::LocalUpArgs),
     /// Stop all processes and pods of the cluster
@@ -43,26 +43,26 @@ pub enum LocalCommand {
     Status(status::LocalStatusArgs),
     /// Run the TCP forwarder to the masters
     #[command(hide = true)]
-    Forward(LocalForwardArgs),
+    Forward(LocalApiForwarderArgs),
 }
 
 /// Arguments of the hidden `hactl local forward` command.
 #[derive(Debug, clap::Args)]
-pub struct LocalForwardArgs {
+pub struct LocalApiForwarderArgs {
     #[command(flatten)]
-    dir: LocalDirFlag,
+    dir: LocalClusterDirFlag,
 }
 
-impl LocalCommand {
+impl LocalClusterCommand {
     /// Runs the selected `hactl local` subcommand.
     pub async fn run(self) -> Result<()> {
         match self {
-            LocalCommand::Up(command) => command.run().await,
-            LocalCommand::Down(command) => command.run().await,
-            LocalCommand::Kill(command) => command.run().await,
-            LocalCommand::Start(command) => command.run().await,
-            LocalCommand::Status(command) => command.run().await,
-            LocalCommand::Forward(command) => {
+            LocalClusterCommand::Up(command) => command.run().await,
+            LocalClusterCommand::Down(command) => command.run().await,
+            LocalClusterCommand::Kill(command) => command.run().await,
+            LocalClusterCommand::Start(command) => command.run().await,
+            LocalClusterCommand::Status(command) => command.run().await,
+            LocalClusterCommand::Forward(command) => {
                 let shutdown = CancellationToken::new();
                 cancel_on_signal(shutdown.clone())?;
                 forward::run(command.dir.path(), shutdown).await

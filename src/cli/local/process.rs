@@ -21,7 +21,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const TAIL_BYTES: u64 = 16 * 1024;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct ProcessRecord {
+struct PidFileRecord {
     pid: i32,
     /// Field 22 of `/proc/<pid>/stat`: clock ticks from boot to the process's start.
     started: u64,
@@ -41,7 +41,7 @@ impl BackgroundProcess {
     /// Returns the PID if the process is running.
     pub fn pid(&self) -> Option<i32> {
         let text = std::fs::read(self.dir.join(FILE)).ok()?;
-        let record: ProcessRecord = serde_json::from_slice(&text).ok()?;
+        let record: PidFileRecord = serde_json::from_slice(&text).ok()?;
         let (state, started) = stat(record.pid)?;
         (started == record.started && state != 'Z' && state != 'X').then_some(record.pid)
     }
@@ -67,7 +67,7 @@ impl BackgroundProcess {
         let child = command.spawn().context("cannot start a background process")?;
         let pid = child.id() as i32;
         let (_, started) = stat(pid).with_context(|| format!("process {pid} exited immediately"))?;
-        let text = serde_json::to_vec(&ProcessRecord { pid, started })?;
+        let text = serde_json::to_vec(&PidFileRecord { pid, started })?;
         std::fs::write(self.dir.join(FILE), text)?;
         // Reaps the child should it end while this program still runs, so that it does not stay as a zombie.
         std::thread::spawn(move || {
@@ -197,7 +197,7 @@ mod tests {
         let me = std::process::id() as i32;
         let (_, started) = stat(me).expect("own stat");
         for (started, expected) in [(started, Some(me)), (started + 1, None)] {
-            let text = serde_json::to_vec(&ProcessRecord { pid: me, started }).expect("json");
+            let text = serde_json::to_vec(&PidFileRecord { pid: me, started }).expect("json");
             std::fs::write(dir.path().join(FILE), text).expect("write");
             assert_eq!(BackgroundProcess::new(dir.path()).pid(), expected);
         }

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use serde::Serialize;
 
-use super::layout::{LocalCluster, LocalDirFlag};
+use super::layout::{LocalCluster, LocalClusterDirFlag};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::output::pluralize;
@@ -12,7 +12,7 @@ use crate::cli::output::pluralize;
 #[derive(Debug, clap::Args)]
 pub struct LocalStatusArgs {
     #[command(flatten)]
-    dir: LocalDirFlag,
+    dir: LocalClusterDirFlag,
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
@@ -22,7 +22,7 @@ pub struct LocalStatusArgs {
 #[derive(Clone, Debug, Serialize)]
 pub struct LocalClusterStatus {
     pub masters: Vec<LocalMasterStatus>,
-    pub nodes: Vec<LocalNodeStatus>,
+    pub nodes: Vec<LocalClusterNodeStatus>,
 }
 
 /// The process ID, API URL and leadership of a master in a local cluster.
@@ -36,7 +36,7 @@ pub struct LocalMasterStatus {
 
 /// The process ID of a node in a local cluster, if it is running.
 #[derive(Clone, Debug, Serialize)]
-pub struct LocalNodeStatus {
+pub struct LocalClusterNodeStatus {
     pub name: String,
     pub pid: Option<i32>,
 }
@@ -66,7 +66,7 @@ pub async fn collect(layout: &LocalCluster) -> LocalClusterStatus {
         .spec
         .nodes
         .iter()
-        .map(|node| LocalNodeStatus { name: node.name.clone(), pid: alive(&node.name) })
+        .map(|node| LocalClusterNodeStatus { name: node.name.clone(), pid: alive(&node.name) })
         .collect();
     let mut status = LocalClusterStatus { masters, nodes };
     if status.masters.iter().any(|master| master.pid.is_some()) && layout.kubeconfig().exists() {
@@ -139,7 +139,7 @@ mod tests {
                 api: "https://127.0.0.1:1".into(),
                 leader: true,
             }],
-            nodes: vec![LocalNodeStatus { name: "node-1".into(), pid: None }],
+            nodes: vec![LocalClusterNodeStatus { name: "node-1".into(), pid: None }],
         };
         let expected = concat!(
             r#"{"masters":[{"name":"master-1","pid":7,"api":"https://127.0.0.1:1","leader":true}],"#,

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use daemon::cleanup::{self, KeptPaths};
+use daemon::cleanup::{self, PathsKeptByCleanup};
 use daemon::installation::MachineInstallation;
 use daemon::roles;
 use rpc::pki;
 
-use super::layout::{self, LocalCluster, LocalDirFlag, LocalMaster};
+use super::layout::{self, LocalCluster, LocalClusterDirFlag, LocalClusterMaster};
 use super::up;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, clap::Args)]
 pub struct LocalDownArgs {
     #[command(flatten)]
-    dir: LocalDirFlag,
+    dir: LocalClusterDirFlag,
     /// Also delete the cluster's state and keys; volume data is kept
     #[arg(long)]
     delete: bool,
@@ -44,7 +44,7 @@ pub struct LocalKillArgs {
     #[arg(long)]
     with_pods: bool,
     #[command(flatten)]
-    dir: LocalDirFlag,
+    dir: LocalClusterDirFlag,
 }
 
 /// Start a killed process again, and wait until it serves
@@ -56,7 +56,7 @@ pub struct LocalStartArgs {
     #[arg(long, env = "HACTL_LOCAL_NO_WAIT", hide_env = true)]
     no_wait: bool,
     #[command(flatten)]
-    dir: LocalDirFlag,
+    dir: LocalClusterDirFlag,
 }
 
 impl LocalDownArgs {
@@ -110,7 +110,7 @@ fn delete(layout: &LocalCluster, delete_volumes: bool) -> Result<()> {
         has_unknown_files |= !kept.others.is_empty();
         print!("{kept}");
     }
-    let (mut others, mut keys) = (KeptPaths::default(), Vec::new());
+    let (mut others, mut keys) = (PathsKeptByCleanup::default(), Vec::new());
     for path in cleanup::children(&layout.dir)? {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if layout::is_recovery_key(&name) {
@@ -233,11 +233,11 @@ pub async fn start_and_wait(layout: &LocalCluster, name: &str) -> Result<()> {
             bail!("{name} ended: {} (its log: {})", process.last_error(log_offset), process.log().display());
         }
         let missing = match found {
-            StartupState::Serving(result) => {
+            LocalProcessStartupState::Serving(result) => {
                 progress.done(result);
                 return Ok(());
             }
-            StartupState::Waiting(missing) => missing,
+            LocalProcessStartupState::Waiting(missing) => missing,
         };
         if since.elapsed() > START_TIMEOUT {
             drop(progress);
@@ -254,13 +254,13 @@ pub async fn start_and_wait(layout: &LocalCluster, name: &str) -> Result<()> {
 }
 
 /// Whether a started process serves, with the text for the progress line.
-enum StartupState {
+enum LocalProcessStartupState {
     Serving(&'static str),
     Waiting(&'static str),
 }
 
 /// Checks that a master accepts TLS connections.
-async fn accepts_connections(layout: &LocalCluster, master: &LocalMaster) -> StartupState {
+async fn accepts_connections(layout: &LocalCluster, master: &LocalClusterMaster) -> LocalProcessStartupState {
     let address = format!("127.0.0.1:{}", master.api);
     let connected = async {
         // Connect without a client certificate, because ours may have expired.
@@ -270,23 +270,31 @@ async fn accepts_connections(layout: &LocalCluster, master: &LocalMaster) -> Sta
             rpc::client::MasterFailoverClient::new(vec![address.clone()], tls).connect_to(&address).await.map(drop)?,
         )
     };
-    if connected.await.is_ok() { StartupState::Serving("serves") } else { StartupState::Waiting("no response yet") }
+    if connected.await.is_ok() {
+        LocalProcessStartupState::Serving("serves")
+    } else {
+        LocalProcessStartupState::Waiting("no response yet")
+    }
 }
 
 /// Checks that a master has a session with this node. Without a leader no session is expected, and a short uptime is
 /// enough.
-async fn has_session(layout: &LocalCluster, name: &str, since: Duration) -> StartupState {
+async fn has_session(layout: &LocalCluster, name: &str, since: Duration) -> LocalProcessStartupState {
     let status = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await.ok();
     let status = status.filter(|status| admin::leader_name(status).is_some());
     let Some(status) = status else {
         return match since >= SETTLED_AFTER {
-            true => StartupState::Serving("runs, and no master leads"),
-            false => StartupState::Waiting("no master leads"),
+            true => LocalProcessStartupState::Serving("runs, and no master leads"),
+            false => LocalProcessStartupState::Waiting("no master leads"),
         };
     };
     let sessions = status.members.iter().filter_map(|member| member.status.as_ref()).flat_map(|own| &own.nodes);
     let found = sessions.into_iter().any(|node| node == name);
-    if found { StartupState::Serving("serves") } else { StartupState::Waiting("no master has a session of it yet") }
+    if found {
+        LocalProcessStartupState::Serving("serves")
+    } else {
+        LocalProcessStartupState::Waiting("no master has a session of it yet")
+    }
 }
 
 /// Starts the process of one machine.

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use daemon::installation::MachineInstallation;
-use daemon::prepare::{self, InitOptions, JoinOptions};
+use daemon::prepare::{self, ClusterInitOptions, JoinOptions};
 use daemon::settings::SettingFlags;
 use daemon::{config, docker_host, setting};
 use nix::fcntl::{Flock, FlockArg};
 
-use super::layout::{LocalCluster, LocalDirFlag, LocalMaster};
+use super::layout::{LocalCluster, LocalClusterDirFlag, LocalClusterMaster};
 use super::process::BackgroundProcess;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::client::{admin, api};
@@ -38,7 +38,7 @@ pub struct LocalUpArgs {
     #[arg(long, value_name = "N")]
     nodes: Option<usize>,
     #[command(flatten)]
-    dir: LocalDirFlag,
+    dir: LocalClusterDirFlag,
     /// Timeout for each step, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     timeout: u64,
@@ -122,14 +122,14 @@ impl LocalUpArgs {
         self.flags.clone()
     }
 
-    fn master_settings(&self, master: &LocalMaster) -> SettingFlags {
+    fn master_settings(&self, master: &LocalClusterMaster) -> SettingFlags {
         let mut flags = self.settings();
         flags.set(setting!(listen_api), format!("127.0.0.1:{}", master.api));
         flags.set(setting!(listen_peer), format!("127.0.0.1:{}", master.peer));
         flags
     }
 
-    async fn start_first_master(&self, layout: &LocalCluster, first: &LocalMaster) -> Result<()> {
+    async fn start_first_master(&self, layout: &LocalCluster, first: &LocalClusterMaster) -> Result<()> {
         let data_dir = layout.data_dir(&first.name);
         if !MachineInstallation::exists(&data_dir) {
             let progress = ProgressLine::start(format!("creating the cluster with {}", first.name));
@@ -138,7 +138,7 @@ impl LocalUpArgs {
             if settings.is_default(setting!(cluster_cidr)) {
                 flags.set(setting!(cluster_cidr), prepare::free_range(settings.service_cluster_ip_range)?.to_string());
             }
-            prepare::init(InitOptions {
+            prepare::init(ClusterInitOptions {
                 data_dir: data_dir.clone(),
                 name: first.name.clone(),
                 advertise_api: format!("127.0.0.1:{}", first.api),
@@ -190,7 +190,7 @@ impl LocalUpArgs {
         .await
     }
 
-    async fn join_master(&self, layout: &LocalCluster, master: &LocalMaster) -> Result<()> {
+    async fn join_master(&self, layout: &LocalCluster, master: &LocalClusterMaster) -> Result<()> {
         let data_dir = layout.data_dir(&master.name);
         if !MachineInstallation::exists(&data_dir) {
             let progress = ProgressLine::start(format!("joining {}", master.name));
@@ -216,7 +216,7 @@ impl LocalUpArgs {
 
     /// Returns the ID of the unreachable member that this master was before it lost its data directory. Unless
     /// replaced, that member would remain a voter.
-    async fn lost_member(&self, layout: &LocalCluster, master: &LocalMaster) -> Result<Option<String>> {
+    async fn lost_member(&self, layout: &LocalCluster, master: &LocalClusterMaster) -> Result<Option<String>> {
         let status = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await?;
         let same = |info: &&rpc::pb::MemberInfo| info.name == master.name;
         let unreachable = status.members.iter().filter(|member| !member.reachable);
@@ -249,8 +249,8 @@ impl LocalUpArgs {
     }
 
     /// Returns a running master through which a machine can join.
-    fn running_master<'a>(&self, layout: &'a LocalCluster) -> Result<&'a LocalMaster> {
-        let serves = |master: &&LocalMaster| {
+    fn running_master<'a>(&self, layout: &'a LocalCluster) -> Result<&'a LocalClusterMaster> {
+        let serves = |master: &&LocalClusterMaster| {
             // One that was only just started may not listen yet.
             let address = std::net::SocketAddr::from(([127, 0, 0, 1], master.api));
             let connected = std::net::TcpStream::connect_timeout(&address, Duration::from_millis(250));
@@ -369,7 +369,7 @@ async fn unready(client: &kube::Client, names: &[&str]) -> Result<Vec<String>> {
 
 /// Returns the master that the others join: the first one that is already installed, or else the first one listed,
 /// which then creates the cluster.
-fn bootstrap_master(layout: &LocalCluster) -> Result<&LocalMaster> {
+fn bootstrap_master(layout: &LocalCluster) -> Result<&LocalClusterMaster> {
     let mut masters = layout.spec.masters.iter();
     let created = masters.find(|master| MachineInstallation::exists(&layout.data_dir(&master.name)));
     created.or(layout.spec.masters.first()).context("a cluster has a master")

@@ -9,7 +9,7 @@ use objects::typed::TypedJson as _;
 use serde_json::{Value, json};
 
 use super::client::{NamespaceFlags, read};
-use super::discovery::ResourceCatalog;
+use super::discovery::DiscoveredApiResources;
 use super::dry_run::CreateFlags;
 use crate::cli::output::note;
 
@@ -51,7 +51,7 @@ impl AutoscaleArgs {
             self.what.insert(0, "deployment".into());
         }
         let client = self.scope.client().await?;
-        let (catalog, namespace) = (ResourceCatalog::load(&client).await?, self.scope.namespace(&client));
+        let (catalog, namespace) = (DiscoveredApiResources::load(&client).await?, self.scope.namespace(&client));
         let (resource, name) = catalog.resolve_object(&self.what)?;
         let target = read(&client, &resource.object_path(namespace, name)).await?;
         anyhow::ensure!(target["spec"]["replicas"].is_number(), "{} cannot be scaled", resource.display_name(name));

@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use super::client::NamespaceFlags;
-use super::discovery::ResourceCatalog;
+use super::discovery::DiscoveredApiResources;
 use super::dry_run::CreateFlags;
 
 /// The subcommands of `hactl create`.
@@ -53,7 +53,7 @@ impl CreateDeploymentArgs {
             "--port and a command apply to a single container; give one --image"
         );
         let client = self.scope.client().await?;
-        let catalog = ResourceCatalog::load(&client).await?;
+        let catalog = DiscoveredApiResources::load(&client).await?;
         let resource = catalog.find("deployments.apps")?;
         let namespace = self.scope.namespace(&client).to_owned();
         let object = self.object(&namespace);

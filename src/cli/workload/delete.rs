@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::json;
 
 use super::client::{NamespaceFlags, is_code, json as request_json, request, try_request, user_error};
-use super::discovery::ResourceCatalog;
+use super::discovery::DiscoveredApiResources;
 use super::manifests::ManifestFlags;
 use crate::cli::output::{ProgressLine, format_error_chain, note};
 
@@ -35,7 +35,7 @@ impl DeleteArgs {
     /// Deletes the named objects and, unless `--no-wait` is given, waits until each is gone.
     pub async fn run(self) -> Result<()> {
         let client = self.scope.client().await?;
-        let catalog = ResourceCatalog::load(&client).await?;
+        let catalog = DiscoveredApiResources::load(&client).await?;
         let namespace = self.scope.namespace(&client).to_owned();
         let mut paths = Vec::new();
         let mut failed = 0;

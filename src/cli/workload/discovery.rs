@@ -43,9 +43,9 @@ impl DiscoveredResource {
 }
 
 /// All API resources that the server's discovery lists, with the core group first.
-pub struct ResourceCatalog(Vec<DiscoveredResource>);
+pub struct DiscoveredApiResources(Vec<DiscoveredResource>);
 
-impl ResourceCatalog {
+impl DiscoveredApiResources {
     /// Fetches the resources of the preferred version of every API group.
     ///
     /// # Errors

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
 
 use super::client::{NamespaceFlags, read};
-use super::discovery::ResourceCatalog;
+use super::discovery::DiscoveredApiResources;
 use super::dry_run::CreateFlags;
 
 /// Create a service for the pods of a deployment, a pod or another service
@@ -45,7 +45,7 @@ impl ExposeArgs {
     /// Builds a Service from the exposed object and the flags, and creates it.
     pub async fn run(self) -> Result<()> {
         let client = self.scope.client().await?;
-        let catalog = ResourceCatalog::load(&client).await?;
+        let catalog = DiscoveredApiResources::load(&client).await?;
         let namespace = self.scope.namespace(&client).to_owned();
         let (resource, name) = catalog.resolve_object(&self.what)?;
         let label = resource.display_name(name);

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::json;
 
 use super::client::{NamespaceFlags, read, send};
-use super::discovery::ResourceCatalog;
+use super::discovery::DiscoveredApiResources;
 
 /// Set the number of replicas of a deployment
 #[derive(Debug, clap::Args)]
@@ -26,7 +26,7 @@ impl ScaleArgs {
     /// Patches the `scale` subresource of each named object.
     pub async fn run(self) -> Result<()> {
         let client = self.scope.client().await?;
-        let catalog = ResourceCatalog::load(&client).await?;
+        let catalog = DiscoveredApiResources::load(&client).await?;
         let namespace = self.scope.namespace(&client).to_owned();
         for (resource, name) in catalog.resolve_objects(&self.what)? {
             let path = format!("{}/scale", resource.object_path(&namespace, name));

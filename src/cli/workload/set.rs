@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use super::client::{NamespaceFlags, read, send};
-use super::discovery::ResourceCatalog;
+use super::discovery::DiscoveredApiResources;
 
 /// The subcommands of `hactl set`.
 #[derive(Debug, clap::Subcommand)]
@@ -38,7 +38,7 @@ impl SetImageArgs {
         let images: Vec<(&str, &str)> = images.iter().filter_map(|word| word.split_once('=')).collect();
         anyhow::ensure!(!images.is_empty(), "say which image: `hactl set image deployment/web CONTAINER=IMAGE`");
         let client = self.scope.client().await?;
-        let catalog = ResourceCatalog::load(&client).await?;
+        let catalog = DiscoveredApiResources::load(&client).await?;
         let namespace = self.scope.namespace(&client).to_owned();
         for (resource, name) in catalog.resolve_objects(&words)? {
             let (path, label) = (resource.object_path(&namespace, name), resource.display_name(name));

@@ -2,26 +2,26 @@
 
 use std::sync::Arc;
 
-use control::cloud::annotations::AnnotationMeaning::{
+use control::cloud::annotations::LoadBalancerAnnotationMeaning::{
     Certificate, CrossZone, HealthInterval, HealthPath, Internal, OneOf, ProxyProtocol, TlsPorts, Type,
 };
-use control::cloud::annotations::{AnnotationMeaning, LoadBalancerRules};
+use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationMeaning};
 
 use super::AwsProvider;
-use crate::agent::{MetadataClient, MetadataService, fetch_text};
-use crate::environment::CloudEnvironment;
-use crate::providers::{LocationDefaults, ProviderDescriptor};
+use crate::agent::{CloudMetadataClient, CloudMetadataService, fetch_text};
+use crate::environment::CloudEnvironmentVariables;
+use crate::providers::{CloudLocationDefaults, CloudProviderDescriptor};
 use crate::{Result, ignore_not_found};
 
 /// The descriptor of Amazon Web Services.
-pub static DESCRIPTOR: ProviderDescriptor = ProviderDescriptor {
+pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
     name: "aws",
     default_machine_type: Some("m6i.large"),
     needs_region: true,
     needs_project: false,
     variable_prefixes: &["AWS_"],
     location_defaults,
-    load_balancer_rules: LoadBalancerRules {
+    load_balancer_rules: CloudLoadBalancerCapabilities {
         annotations: ANNOTATIONS,
         reserved_prefixes: &["service.beta.kubernetes.io/aws-"],
         needs_node_ports: true,
@@ -33,7 +33,7 @@ pub static DESCRIPTOR: ProviderDescriptor = ProviderDescriptor {
     metadata: Some(&AwsMetadataService),
 };
 
-const ANNOTATIONS: &[(&str, AnnotationMeaning)] = &[
+const ANNOTATIONS: &[(&str, LoadBalancerAnnotationMeaning)] = &[
     ("service.beta.kubernetes.io/aws-load-balancer-internal", Internal(["true", "false"])),
     ("service.beta.kubernetes.io/aws-load-balancer-scheme", Internal(["internal", "internet-facing"])),
     // `external` selects the AWS Load Balancer Controller, whose load balancers are internal unless a scheme is set.
@@ -54,23 +54,23 @@ const ANNOTATIONS: &[(&str, AnnotationMeaning)] = &[
 /// The AWS services that the provider calls, as named in `AWS_ENDPOINT_URL_<SERVICE>`.
 const SERVICES: [&str; 4] = ["EC2", "ELASTIC_LOAD_BALANCING_V2", "AUTO_SCALING", "IAM"];
 
-fn location_defaults(environment: &CloudEnvironment) -> LocationDefaults<'_> {
+fn location_defaults(environment: &CloudEnvironmentVariables) -> CloudLocationDefaults<'_> {
     let [first, others @ ..] = SERVICES.map(|service| environment.aws_endpoint(service));
     let endpoint = first.filter(|_| others.iter().all(|other| *other == first));
-    LocationDefaults { region: environment.aws_region(), project: None, endpoint }
+    CloudLocationDefaults { region: environment.aws_region(), project: None, endpoint }
 }
 
 /// Version 2 of the EC2 instance metadata service (IMDSv2).
 struct AwsMetadataService;
 
 #[async_trait::async_trait]
-impl MetadataService for AwsMetadataService {
+impl CloudMetadataService for AwsMetadataService {
     fn server_override(&self) -> Option<String> {
         let url = std::env::var("AWS_EC2_METADATA_SERVICE_ENDPOINT").ok().filter(|url| !url.is_empty())?;
         Some(url.trim_end_matches('/').to_owned())
     }
 
-    async fn header(&self, metadata: &MetadataClient) -> Result<(&'static str, String)> {
+    async fn header(&self, metadata: &CloudMetadataClient) -> Result<(&'static str, String)> {
         let session = metadata.request(http::Method::PUT, "latest/api/token");
         let token = fetch_text(session.header("x-aws-ec2-metadata-token-ttl-seconds", "60")).await?;
         Ok(("x-aws-ec2-metadata-token", token))
@@ -80,7 +80,7 @@ impl MetadataService for AwsMetadataService {
         "latest/meta-data/instance-id"
     }
 
-    async fn has_termination_notice(&self, metadata: &MetadataClient) -> Result<bool> {
+    async fn has_termination_notice(&self, metadata: &CloudMetadataClient) -> Result<bool> {
         Ok(ignore_not_found(metadata.get("latest/meta-data/spot/instance-action").await)?.is_some())
     }
 }
@@ -95,8 +95,8 @@ mod tests {
     #[test]
     fn there_is_a_default_endpoint_only_if_all_services_share_it() {
         let all = ("AWS_ENDPOINT_URL", "http://all/");
-        assert_eq!(location_defaults(&CloudEnvironment::from_variables([all])).endpoint, Some("http://all"));
-        let mixed = CloudEnvironment::from_variables([all, ("AWS_ENDPOINT_URL_EC2", "http://ec2")]);
+        assert_eq!(location_defaults(&CloudEnvironmentVariables::from_variables([all])).endpoint, Some("http://all"));
+        let mixed = CloudEnvironmentVariables::from_variables([all, ("AWS_ENDPOINT_URL_EC2", "http://ec2")]);
         assert_eq!(location_defaults(&mixed).endpoint, None);
     }
 

@@ -13,10 +13,11 @@ use serde_json::{Value, json};
 use super::query::{FORM, STS};
 use super::{AwsProvider, machines};
 use crate::Result;
-use crate::agent::MetadataClient;
+use crate::agent::CloudMetadataClient;
 use crate::api_client::unavailable;
 use crate::identity::{
-    BAD_SIGNATURE, InstanceIdentity, MALFORMED, NOT_A_MEMBER, VerifiedInstance, VerifyIdentityError, is_path_segment,
+    BAD_SIGNATURE, InstanceIdentity, MALFORMED, NOT_A_MEMBER, VerifiedCloudInstance, VerifyIdentityError,
+    is_path_segment,
 };
 
 const CREDENTIALS_PATH: &str = "latest/meta-data/identity-credentials/ec2/security-credentials/ec2-instance";
@@ -51,7 +52,7 @@ impl AwsProvider {
 
 #[async_trait::async_trait]
 impl InstanceIdentity for AwsProvider {
-    async fn prove(&self, metadata: &MetadataClient, challenge: &str) -> Result<String> {
+    async fn prove(&self, metadata: &CloudMetadataClient, challenge: &str) -> Result<String> {
         let key: Value = serde_json::from_str(&metadata.get(CREDENTIALS_PATH).await?).map_err(unavailable)?;
         let [id, secret, session_token] = ["AccessKeyId", "SecretAccessKey", "Token"].map(|name| text(&key, name));
         let credentials = Credentials::new(id, secret, Some(session_token.to_owned()), None, "instance identity");
@@ -68,7 +69,11 @@ impl InstanceIdentity for AwsProvider {
         serde_json::to_string(&AwsIdentityProof { credential, signature, date, session_token }).map_err(unavailable)
     }
 
-    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyIdentityError> {
+    async fn verify(
+        &self,
+        proof: &str,
+        challenge: &str,
+    ) -> std::result::Result<VerifiedCloudInstance, VerifyIdentityError> {
         let AwsIdentityProof { credential, signature, date, session_token } =
             serde_json::from_str(proof).map_err(|_| MALFORMED)?;
         // Otherwise they could add their own list of signed headers, without the challenge.
@@ -96,7 +101,7 @@ impl InstanceIdentity for AwsProvider {
         let instance =
             found.iter().find(|one| one["instanceId"] == id && self.is_owned(one)).map(machines::parse_instance);
         let instance = instance.filter(|instance| !instance.stopping).ok_or(NOT_A_MEMBER)?;
-        Ok(VerifiedInstance { unique_id: id.to_owned(), name: instance.name, pool: instance.pool })
+        Ok(VerifiedCloudInstance { unique_id: id.to_owned(), name: instance.name, pool: instance.pool })
     }
 }
 

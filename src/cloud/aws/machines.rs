@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use control::cloud::model::{CloudErrorKind, CloudInstance, CloudMachineSpec, CloudResourceOutputs, InstancePool};
+use control::cloud::model::{CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, CloudResourceOutputs};
 use control::object::json::{items, text};
 use serde_json::{Value, json};
 
@@ -124,7 +124,7 @@ impl AwsProvider {
         }
     }
 
-    pub(super) async fn ensure_pool(&self, name: &str, pool: &InstancePool) -> Result<()> {
+    pub(super) async fn ensure_pool(&self, name: &str, pool: &CloudInstancePool) -> Result<()> {
         let group = self.pool(name).await?;
         if pool.size > 0 && self.find(&LAUNCH_TEMPLATE, name).await?.is_none() {
             let desired = json!({"LaunchTemplateName": name, "LaunchTemplateData": self.launch_parameters(&pool.machine, name, POOL_TAG).await?});
@@ -161,7 +161,7 @@ impl AwsProvider {
         Ok(())
     }
 
-    async fn create_pool(&self, name: &str, pool: &InstancePool) -> Result<()> {
+    async fn create_pool(&self, name: &str, pool: &CloudInstancePool) -> Result<()> {
         let tags = [(CLUSTER_TAG, self.cluster()), (POOL_TAG, name)]
             .map(|(key, value)| json!({"Key": key, "Value": value, "PropagateAtLaunch": true}));
         let group = json!({

@@ -24,7 +24,7 @@ use control::object::json::{items, text};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::environment::CloudEnvironment;
+use crate::environment::CloudEnvironmentVariables;
 use crate::{
     CLUSTER_TAG, CloudApiClient, CloudProvider, Result, ignore_not_found, ignore_not_owned, not_owned_error,
     retry_transient,
@@ -44,7 +44,7 @@ const MAX_ATTACHED_DISKS: u32 = 26;
 pub struct AwsProvider {
     settings: CloudSettings,
     calls: Arc<CloudApiClient>,
-    environment: CloudEnvironment,
+    environment: CloudEnvironmentVariables,
     credentials: CredentialCache,
     /// Held while a free device name is chosen and a volume is attached with it.
     attach_lock: Mutex<()>,
@@ -129,7 +129,7 @@ fn merged(mut one: Value, other: Value) -> Value {
 impl AwsProvider {
     /// Creates the AWS provider from the settings and the environment, without making any request.
     pub fn new(settings: &CloudSettings, calls: Arc<CloudApiClient>) -> Self {
-        let environment = CloudEnvironment::load();
+        let environment = CloudEnvironmentVariables::load();
         if let Some(ca_bundle) = environment.aws_ca_bundle() {
             calls.trust_only(ca_bundle);
         }

@@ -2,41 +2,41 @@
 
 use std::sync::Arc;
 
-use control::cloud::annotations::AnnotationMeaning::{
+use control::cloud::annotations::LoadBalancerAnnotationMeaning::{
     Address, DnsLabel, HealthInterval, HealthPath, IdleMinutes, Internal,
 };
-use control::cloud::annotations::{AnnotationMeaning, LoadBalancerRules};
+use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationMeaning};
 use control::object::json::{items, text};
 
 use super::AzureProvider;
 use crate::Result;
-use crate::agent::{MetadataClient, MetadataService, node_name};
+use crate::agent::{CloudMetadataClient, CloudMetadataService, node_name};
 use crate::api_client::unavailable;
-use crate::providers::{LocationDefaults, ProviderDescriptor};
+use crate::providers::{CloudLocationDefaults, CloudProviderDescriptor};
 
 /// The descriptor of Microsoft Azure.
-pub static DESCRIPTOR: ProviderDescriptor = ProviderDescriptor {
+pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
     name: "azure",
     default_machine_type: Some("Standard_D2s_v5"),
     needs_region: true,
     needs_project: true,
     variable_prefixes: &["AZURE_"],
-    location_defaults: |environment| LocationDefaults {
+    location_defaults: |environment| CloudLocationDefaults {
         region: environment.first(&["AZURE_DEFAULTS_LOCATION"]),
         project: environment.first(&["AZURE_SUBSCRIPTION_ID"]),
         endpoint: None,
     },
-    load_balancer_rules: LoadBalancerRules {
+    load_balancer_rules: CloudLoadBalancerCapabilities {
         annotations: ANNOTATIONS,
         reserved_prefixes: &["service.beta.kubernetes.io/azure-"],
-        ..LoadBalancerRules::COMMON
+        ..CloudLoadBalancerCapabilities::COMMON
     },
     connect: |settings, calls| Ok(Arc::new(AzureProvider::new(settings, calls))),
     identity: Some(|settings, calls| Arc::new(AzureProvider::new(settings, calls))),
     metadata: Some(&AzureMetadataService),
 };
 
-const ANNOTATIONS: &[(&str, AnnotationMeaning)] = &[
+const ANNOTATIONS: &[(&str, LoadBalancerAnnotationMeaning)] = &[
     ("service.beta.kubernetes.io/azure-load-balancer-internal", Internal(["true", "false"])),
     ("service.beta.kubernetes.io/azure-load-balancer-ipv4", Address),
     ("service.beta.kubernetes.io/azure-load-balancer-health-probe-request-path", HealthPath),
@@ -52,8 +52,8 @@ const NOTICE_PERIOD_SECONDS: i64 = 120;
 struct AzureMetadataService;
 
 #[async_trait::async_trait]
-impl MetadataService for AzureMetadataService {
-    async fn header(&self, _: &MetadataClient) -> Result<(&'static str, String)> {
+impl CloudMetadataService for AzureMetadataService {
+    async fn header(&self, _: &CloudMetadataClient) -> Result<(&'static str, String)> {
         Ok(("metadata", "true".into()))
     }
 
@@ -61,7 +61,7 @@ impl MetadataService for AzureMetadataService {
         "metadata/instance/compute/name?api-version=2021-02-01&format=text"
     }
 
-    async fn has_termination_notice(&self, metadata: &MetadataClient) -> Result<bool> {
+    async fn has_termination_notice(&self, metadata: &CloudMetadataClient) -> Result<bool> {
         let response = metadata.get("metadata/scheduledevents?api-version=2020-07-01").await?;
         let document = serde_json::from_str(&response).map_err(unavailable)?;
         // The response also lists events of neighbouring VMs.
@@ -83,12 +83,13 @@ fn is_imminent(event: &serde_json::Value, now: jiff::Timestamp) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::environment::CloudEnvironment;
+    use crate::environment::CloudEnvironmentVariables;
 
     #[test]
     fn the_default_project_is_the_subscription() {
-        let environment = CloudEnvironment::from_variables([("AZURE_SUBSCRIPTION_ID", "s"), ("AWS_REGION", "r")]);
-        let expected = LocationDefaults { project: Some("s"), ..LocationDefaults::default() };
+        let environment =
+            CloudEnvironmentVariables::from_variables([("AZURE_SUBSCRIPTION_ID", "s"), ("AWS_REGION", "r")]);
+        let expected = CloudLocationDefaults { project: Some("s"), ..CloudLocationDefaults::default() };
         assert_eq!((DESCRIPTOR.location_defaults)(&environment), expected);
     }
 

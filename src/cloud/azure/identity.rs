@@ -19,11 +19,11 @@ use x509_parser::oid_registry::OID_PKIX_ACCESS_DESCRIPTOR_CA_ISSUERS;
 use super::AzureProvider;
 use super::machines::{MACHINES, pool_of};
 use crate::Result;
-use crate::agent::{MetadataClient, node_name};
+use crate::agent::{CloudMetadataClient, node_name};
 use crate::api_client::{self, unavailable};
 use crate::identity::{
     BAD_SIGNATURE, EXPIRED, InstanceIdentity, MALFORMED, MAX_CLOCK_SKEW_SECONDS, NOT_A_MEMBER, OTHER_CHALLENGE,
-    VerifiedInstance, VerifyIdentityError, is_path_segment,
+    VerifiedCloudInstance, VerifyIdentityError, is_path_segment,
 };
 
 const SIGNER_DOMAIN: &str = "metadata.azure.com";
@@ -156,7 +156,7 @@ impl AzureProvider {
 
 #[async_trait::async_trait]
 impl InstanceIdentity for AzureProvider {
-    async fn prove(&self, metadata: &MetadataClient, challenge: &str) -> Result<String> {
+    async fn prove(&self, metadata: &CloudMetadataClient, challenge: &str) -> Result<String> {
         let path = format!("metadata/attested/document?api-version=2021-02-01&nonce={challenge}");
         let response: Value = serde_json::from_str(&metadata.get(&path).await?).map_err(unavailable)?;
         let der = BASE64_STANDARD.decode(text(&response, "signature")).map_err(unavailable)?;
@@ -171,7 +171,11 @@ impl InstanceIdentity for AzureProvider {
         serde_json::to_string(&proof).map_err(unavailable)
     }
 
-    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyIdentityError> {
+    async fn verify(
+        &self,
+        proof: &str,
+        challenge: &str,
+    ) -> std::result::Result<VerifiedCloudInstance, VerifyIdentityError> {
         let AzureIdentityProof { document, intermediates, vm_name } =
             serde_json::from_str(proof).map_err(|_| MALFORMED)?;
         if intermediates.len() > MAX_INTERMEDIATES || !is_path_segment(&vm_name) {
@@ -204,7 +208,7 @@ impl InstanceIdentity for AzureProvider {
                 && text(machine, "properties.provisioningState") != "Deleting"
         };
         let machine = self.get(&self.id(MACHINES, &vm_name)).await?.filter(is_member).ok_or(NOT_A_MEMBER)?;
-        Ok(VerifiedInstance { unique_id: id, name: node_name(text(&machine, "name")), pool: pool_of(&machine) })
+        Ok(VerifiedCloudInstance { unique_id: id, name: node_name(text(&machine, "name")), pool: pool_of(&machine) })
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use control::cloud::model::{CloudErrorKind, CloudInstance, CloudMachineSpec, CloudResourceOutputs, InstancePool};
+use control::cloud::model::{CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, CloudResourceOutputs};
 use control::object::json::{count, items, text};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
@@ -124,7 +124,7 @@ impl AzureProvider {
     }
 
     /// Ensures a scale set. Azure lowers its capacity automatically for each VM that is deleted.
-    pub(super) async fn ensure_pool(&self, name: &str, pool: &InstancePool) -> Result<()> {
+    pub(super) async fn ensure_pool(&self, name: &str, pool: &CloudInstancePool) -> Result<()> {
         for id in &pool.to_terminate {
             self.delete(id).await?;
         }

@@ -2,30 +2,33 @@
 
 use std::sync::Arc;
 
-use control::cloud::annotations::AnnotationMeaning::{GlobalAccess, Internal, OneOf};
-use control::cloud::annotations::{AnnotationMeaning, LoadBalancerRules};
+use control::cloud::annotations::LoadBalancerAnnotationMeaning::{GlobalAccess, Internal, OneOf};
+use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationMeaning};
 
 use super::GcpProvider;
 use crate::Result;
-use crate::agent::{MetadataClient, MetadataService};
-use crate::environment::CloudEnvironment;
-use crate::providers::{LocationDefaults, ProviderDescriptor};
+use crate::agent::{CloudMetadataClient, CloudMetadataService};
+use crate::environment::CloudEnvironmentVariables;
+use crate::providers::{CloudLocationDefaults, CloudProviderDescriptor};
 
 /// The descriptor of Google Cloud.
-pub static DESCRIPTOR: ProviderDescriptor = ProviderDescriptor {
+pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
     name: "gcp",
     default_machine_type: Some("e2-standard-2"),
     needs_region: true,
     needs_project: true,
     variable_prefixes: &["GOOGLE_", "GCE_METADATA_", "CLOUDSDK_API_ENDPOINT_OVERRIDES_"],
     location_defaults,
-    load_balancer_rules: LoadBalancerRules { annotations: ANNOTATIONS, ..LoadBalancerRules::COMMON },
+    load_balancer_rules: CloudLoadBalancerCapabilities {
+        annotations: ANNOTATIONS,
+        ..CloudLoadBalancerCapabilities::COMMON
+    },
     connect: |settings, calls| Ok(Arc::new(GcpProvider::new(settings, calls))),
     identity: Some(|settings, calls| Arc::new(GcpProvider::new(settings, calls))),
     metadata: Some(&GcpMetadataService),
 };
 
-const ANNOTATIONS: &[(&str, AnnotationMeaning)] = &[
+const ANNOTATIONS: &[(&str, LoadBalancerAnnotationMeaning)] = &[
     ("networking.gke.io/load-balancer-type", Internal(["Internal", "External"])),
     ("cloud.google.com/load-balancer-type", Internal(["Internal", "External"])),
     ("networking.gke.io/internal-load-balancer-allow-global-access", GlobalAccess),
@@ -35,9 +38,9 @@ const ANNOTATIONS: &[(&str, AnnotationMeaning)] = &[
 /// The variable with which gcloud overrides the endpoint of Compute Engine.
 pub(super) const ENDPOINT_VARIABLE: &str = "CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE";
 
-pub(super) fn location_defaults(environment: &CloudEnvironment) -> LocationDefaults<'_> {
+pub(super) fn location_defaults(environment: &CloudEnvironmentVariables) -> CloudLocationDefaults<'_> {
     let url = environment.first(&[ENDPOINT_VARIABLE]).map(|url| url.trim_end_matches('/'));
-    LocationDefaults {
+    CloudLocationDefaults {
         region: environment.first(&["CLOUDSDK_COMPUTE_REGION"]),
         project: environment.first(&["CLOUDSDK_CORE_PROJECT", "GOOGLE_CLOUD_PROJECT"]),
         endpoint: url.map(|url| url.strip_suffix("/compute/v1").unwrap_or(url)),
@@ -48,12 +51,12 @@ pub(super) fn location_defaults(environment: &CloudEnvironment) -> LocationDefau
 struct GcpMetadataService;
 
 #[async_trait::async_trait]
-impl MetadataService for GcpMetadataService {
+impl CloudMetadataService for GcpMetadataService {
     fn server_override(&self) -> Option<String> {
         std::env::var("GCE_METADATA_HOST").ok().filter(|host| !host.is_empty()).map(|host| format!("http://{host}"))
     }
 
-    async fn header(&self, _: &MetadataClient) -> Result<(&'static str, String)> {
+    async fn header(&self, _: &CloudMetadataClient) -> Result<(&'static str, String)> {
         Ok(("metadata-flavor", "Google".into()))
     }
 
@@ -61,7 +64,7 @@ impl MetadataService for GcpMetadataService {
         "computeMetadata/v1/instance/name"
     }
 
-    async fn has_termination_notice(&self, metadata: &MetadataClient) -> Result<bool> {
+    async fn has_termination_notice(&self, metadata: &CloudMetadataClient) -> Result<bool> {
         Ok(metadata.get("computeMetadata/v1/instance/preempted").await? == "TRUE")
     }
 }
@@ -72,12 +75,12 @@ mod tests {
 
     #[test]
     fn the_defaults_are_those_of_gcloud() {
-        let environment = CloudEnvironment::from_variables([
+        let environment = CloudEnvironmentVariables::from_variables([
             ("GOOGLE_CLOUD_PROJECT", "p"),
             (ENDPOINT_VARIABLE, "https://private/compute/v1/"),
             ("AWS_REGION", "eu-west-1"),
         ]);
-        let expected = LocationDefaults { region: None, project: Some("p"), endpoint: Some("https://private") };
+        let expected = CloudLocationDefaults { region: None, project: Some("p"), endpoint: Some("https://private") };
         assert_eq!(location_defaults(&environment), expected);
     }
 }

@@ -11,11 +11,11 @@ use tokio::time::Instant;
 
 use super::GcpProvider;
 use crate::Result;
-use crate::agent::MetadataClient;
+use crate::agent::CloudMetadataClient;
 use crate::api_client::{classify_status, unavailable};
 use crate::identity::{
     BAD_SIGNATURE, EXPIRED, InstanceIdentity, MALFORMED, MAX_CLOCK_SKEW_SECONDS, NOT_A_MEMBER, OTHER_CHALLENGE,
-    VerifiedInstance, VerifyIdentityError, is_path_segment,
+    VerifiedCloudInstance, VerifyIdentityError, is_path_segment,
 };
 
 const ISSUER: &str = "https://accounts.google.com";
@@ -72,12 +72,16 @@ impl GcpProvider {
 
 #[async_trait::async_trait]
 impl InstanceIdentity for GcpProvider {
-    async fn prove(&self, metadata: &MetadataClient, challenge: &str) -> Result<String> {
+    async fn prove(&self, metadata: &CloudMetadataClient, challenge: &str) -> Result<String> {
         let path = "computeMetadata/v1/instance/service-accounts/default/identity";
         Ok(metadata.get(&format!("{path}?format=full&audience={}", audience(challenge))).await?.trim().to_owned())
     }
 
-    async fn verify(&self, proof: &str, challenge: &str) -> std::result::Result<VerifiedInstance, VerifyIdentityError> {
+    async fn verify(
+        &self,
+        proof: &str,
+        challenge: &str,
+    ) -> std::result::Result<VerifiedCloudInstance, VerifyIdentityError> {
         let (signed, signature) = proof.rsplit_once('.').ok_or(MALFORMED)?;
         let (header, claims) = signed.split_once('.').ok_or(MALFORMED)?;
         let (header, signature) = decode_json(header).zip(decode(signature)).ok_or(MALFORMED)?;
@@ -100,6 +104,6 @@ impl InstanceIdentity for GcpProvider {
         let found = self.get(&self.zonal(zone, &format!("instances/{name}"))).await?;
         let found = found.filter(|one| one["id"] == id && one["description"] == self.owner_marker());
         let instance = found.map(|one| self.parse_instance(&one)).filter(|one| !one.stopping).ok_or(NOT_A_MEMBER)?;
-        Ok(VerifiedInstance { unique_id: id.to_owned(), name: instance.name, pool: instance.pool })
+        Ok(VerifiedCloudInstance { unique_id: id.to_owned(), name: instance.name, pool: instance.pool })
     }
 }

@@ -1,12 +1,12 @@
 //! Compute Engine instances, and pools as managed instance groups. Automatic repair is off, because Google would give
 //! the replacement instance the name of the old one.
 
-use control::cloud::model::{CloudErrorKind, CloudInstance, CloudMachineSpec, CloudResourceOutputs, InstancePool};
+use control::cloud::model::{CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, CloudResourceOutputs};
 use control::object::json::{size, text};
 use serde_json::{Value, json};
 
 use super::GcpProvider;
-use super::rest::{DriftPolicy, parse_error};
+use super::rest::{GcpResourceDriftPolicy, parse_error};
 use super::service_accounts::{MASTERS, NODES};
 use crate::{CLUSTER_TAG, POOL_TAG, Result, last_segment};
 
@@ -73,17 +73,18 @@ impl GcpProvider {
             .ensure_resource(
                 &self.zonal(&machine.zone, "instances"),
                 name,
-                DriftPolicy::Leave,
+                GcpResourceDriftPolicy::Leave,
                 self.properties(machine, None),
             )
             .await?;
         Ok(CloudResourceOutputs { id: self.parse_instance(&made).id, ..CloudResourceOutputs::default() })
     }
 
-    pub(super) async fn ensure_pool(&self, name: &str, pool: &InstancePool) -> Result<()> {
+    pub(super) async fn ensure_pool(&self, name: &str, pool: &CloudInstancePool) -> Result<()> {
         let template = json!({"properties": self.properties(&pool.machine, Some(name))});
-        let template =
-            self.ensure_resource(&self.global("instanceTemplates"), name, DriftPolicy::Leave, template).await?;
+        let template = self
+            .ensure_resource(&self.global("instanceTemplates"), name, GcpResourceDriftPolicy::Leave, template)
+            .await?;
         let group = json!({
             "baseInstanceName": name,
             "instanceTemplate": template["selfLink"],
@@ -91,7 +92,12 @@ impl GcpProvider {
             "instanceLifecyclePolicy": {"defaultActionOnFailure": "DO_NOTHING"},
         });
         let group = self
-            .ensure_resource(&self.zonal(&pool.machine.zone, "instanceGroupManagers"), name, DriftPolicy::Leave, group)
+            .ensure_resource(
+                &self.zonal(&pool.machine.zone, "instanceGroupManagers"),
+                name,
+                GcpResourceDriftPolicy::Leave,
+                group,
+            )
             .await?;
         let link = text(&group, "selfLink");
         let mut members = self.list("POST", &format!("{link}/listManagedInstances"), "").await?;
@@ -120,7 +126,7 @@ impl GcpProvider {
 
 /// Splits the members of an instance group into those to keep and those to delete. The latter are instances marked for
 /// deletion, slots of deleted instances, and surplus slots that have no instance yet.
-fn partition_members(members: Vec<Value>, pool: &InstancePool) -> (Vec<Value>, Vec<Value>) {
+fn partition_members(members: Vec<Value>, pool: &CloudInstancePool) -> (Vec<Value>, Vec<Value>) {
     let is_empty = |one: &Value| one["instanceStatus"].is_null();
     let is_doomed =
         |one: &Value| pool.to_terminate.iter().any(|id| last_segment(id) == last_segment(text(one, "instance")));

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::GcpProvider;
 use super::descriptor::{ENDPOINT_VARIABLE, location_defaults};
 use crate::api_client::{OPERATION_TIMEOUT, classify_status, format_error_chain};
-use crate::environment::CloudEnvironment;
+use crate::environment::CloudEnvironmentVariables;
 use crate::{
     CLUSTER_TAG, Result, ignore_not_found, ignore_not_owned, last_segment, matches_desired, not_owned_error,
     retry_transient,
@@ -26,7 +26,7 @@ const CAUSES: &[(CloudErrorKind, &[&str])] = &[
 
 /// How to handle an existing Compute Engine resource that differs from the desired one.
 #[derive(Clone, Copy, PartialEq)]
-pub enum DriftPolicy {
+pub enum GcpResourceDriftPolicy {
     /// Leave the existing resource unchanged.
     Leave,
     /// Update the existing resource in place.
@@ -82,8 +82,9 @@ impl GcpProvider {
     }
 
     async fn call(&self, method: &str, link: &str, body: Value) -> Result<Value> {
-        let environment =
-            CloudEnvironment::from_variables(std::env::var(ENDPOINT_VARIABLE).map(|url| (ENDPOINT_VARIABLE, url)));
+        let environment = CloudEnvironmentVariables::from_variables(
+            std::env::var(ENDPOINT_VARIABLE).map(|url| (ENDPOINT_VARIABLE, url)),
+        );
         let endpoint = match self.settings.endpoint.as_str() {
             "" => location_defaults(&environment).endpoint.unwrap_or("https://compute.googleapis.com"),
             given => given,
@@ -179,14 +180,16 @@ impl GcpProvider {
         &self,
         collection: &str,
         name: &str,
-        drift: DriftPolicy,
+        drift: GcpResourceDriftPolicy,
         mut desired: Value,
     ) -> Result<Value> {
         let link = format!("{collection}/{name}");
         (desired["name"], desired["description"]) = (name.into(), self.owner_marker().into());
         match self.find(&link).await? {
-            Some(current) if drift == DriftPolicy::Leave || matches_desired(&current, &desired) => return Ok(current),
-            Some(current) if drift == DriftPolicy::Update => {
+            Some(current) if drift == GcpResourceDriftPolicy::Leave || matches_desired(&current, &desired) => {
+                return Ok(current);
+            }
+            Some(current) if drift == GcpResourceDriftPolicy::Update => {
                 desired["fingerprint"] = current["fingerprint"].clone();
                 self.send_and_wait("PUT", &link, desired).await?;
             }

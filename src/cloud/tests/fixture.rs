@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use control::ReconcileContext;
 use control::cloud::journal::{self, CloudResourcePhase};
-use control::cloud::model::{CloudInstance, CloudMachineSpec, CloudNetwork, CloudResource, InstancePool};
+use control::cloud::model::{CloudInstance, CloudInstancePool, CloudMachineSpec, CloudNetwork, CloudResource};
 use control::cloud::{CloudSettings, boot, masters};
 use replica::Replica;
-use replica::memory::ReplicaTestControls;
+use replica::memory::StoreReplicaTestControls;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use crate::agent::MetadataClient;
-use crate::{CloudApiClient, CloudController, CloudControllerHost, CloudProvider, from_config};
+use crate::agent::CloudMetadataClient;
+use crate::{CloudApiClient, CloudController, CloudControllerDependencies, CloudProvider, from_config};
 
 /// The process and address of the fake cloud server, which exits with this process.
 static SERVER: LazyLock<(Child, String)> = LazyLock::new(|| {
@@ -48,10 +48,10 @@ static SERVER: LazyLock<(Child, String)> = LazyLock::new(|| {
     (server, address)
 });
 
-struct ManualClockHost(AtomicI64);
+struct FakeCloudControllerDependencies(AtomicI64);
 
 #[async_trait::async_trait]
-impl CloudControllerHost for ManualClockHost {
+impl CloudControllerDependencies for FakeCloudControllerDependencies {
     fn context(&self) -> ReconcileContext {
         let (now_ms, mut settings) = (self.0.fetch_add(1, Relaxed), control::ControlSettings::default());
         settings.network.mode = "cloud".into();
@@ -65,14 +65,14 @@ impl CloudControllerHost for ManualClockHost {
     fn unresponsive_nodes(&self) -> BTreeMap<String, Duration> {
         BTreeMap::new()
     }
-    async fn members(&self) -> Vec<masters::ObservedMaster> {
+    async fn members(&self) -> Vec<masters::ObservedMasterHealth> {
         Vec::new()
     }
-    async fn remove_member(&self, _: &masters::ObservedMaster) {}
+    async fn remove_member(&self, _: &masters::ObservedMasterHealth) {}
     fn join_token(&self, owner: &str) -> rpc::token::JoinToken {
         rpc::token::JoinToken::derive("", owner, String::new())
     }
-    async fn set_pending_joins(&self, _: BTreeMap<String, boot::AdmittedMachines>) {}
+    async fn set_pending_joins(&self, _: BTreeMap<String, boot::JoinTokenAllowedMachines>) {}
     async fn prune_joined_instances(&self, _: BTreeSet<String>) {}
 }
 
@@ -81,8 +81,8 @@ pub struct CloudFixture {
     pub provider: Arc<dyn CloudProvider>,
     pub machine_type: &'static str,
     pub replica: Replica,
-    controls: Arc<ReplicaTestControls>,
-    clock: Arc<ManualClockHost>,
+    controls: Arc<StoreReplicaTestControls>,
+    clock: Arc<FakeCloudControllerDependencies>,
     calls: Arc<CloudApiClient>,
     /// Number of further API calls after which the leader is deposed.
     calls_left: Arc<AtomicUsize>,
@@ -121,8 +121,10 @@ impl CloudFixture {
             }
             leads
         });
-        let (provider, clock) =
-            (from_config(&settings, calls.clone()).unwrap(), Arc::new(ManualClockHost(1_800_000_000_000.into())));
+        let (provider, clock) = (
+            from_config(&settings, calls.clone()).unwrap(),
+            Arc::new(FakeCloudControllerDependencies(1_800_000_000_000.into())),
+        );
         Self {
             settings,
             provider,
@@ -154,9 +156,9 @@ impl CloudFixture {
     }
 
     /// Returns the metadata server of a machine. `flaw` names what it gets wrong in the machine's identity.
-    pub fn metadata(&self, machine: &str, flaw: &str) -> MetadataClient {
+    pub fn metadata(&self, machine: &str, flaw: &str) -> CloudMetadataClient {
         let server = format!("{}/metadata-of/{machine}/{flaw}", self.settings.endpoint);
-        MetadataClient::with_server(&self.settings.provider, server, self.client.clone())
+        CloudMetadataClient::with_server(&self.settings.provider, server, self.client.clone())
     }
 
     /// Returns the fake cloud's own view of its resources.
@@ -184,7 +186,11 @@ impl CloudFixture {
         self.provider
             .ensure(
                 "test-nodes",
-                &CloudResource::Pool(InstancePool { machine: machine.clone(), size, ..InstancePool::default() }),
+                &CloudResource::Pool(CloudInstancePool {
+                    machine: machine.clone(),
+                    size,
+                    ..CloudInstancePool::default()
+                }),
             )
             .await
             .unwrap();

@@ -2,24 +2,24 @@
 
 use std::sync::Arc;
 
-use control::cloud::model::{CloudMachineSpec, CloudResource, InstancePool};
+use control::cloud::model::{CloudInstancePool, CloudMachineSpec, CloudResource};
 use serde_json::json;
 
 use super::CloudFixture;
-use crate::identity::{self, InstanceIdentity, VerifiedInstance, VerifyIdentityError, challenge};
+use crate::identity::{self, InstanceIdentity, VerifiedCloudInstance, VerifyIdentityError, challenge};
 
 /// A cluster with a master and two nodes.
-struct IdentityTestCluster {
+struct CloudIdentityTestCluster {
     rig: CloudFixture,
     identity: Arc<dyn InstanceIdentity>,
     nodes: Vec<String>,
     challenge: String,
 }
 
-impl IdentityTestCluster {
+impl CloudIdentityTestCluster {
     async fn new(rig: CloudFixture) -> Self {
         let machine = CloudMachineSpec { instance_identity: true, ..rig.provision(0).await.0 };
-        let pool = InstancePool { machine: machine.clone(), size: 2, ..InstancePool::default() };
+        let pool = CloudInstancePool { machine: machine.clone(), size: 2, ..CloudInstancePool::default() };
         rig.provider.ensure("test-pool", &CloudResource::Pool(pool)).await.unwrap();
         let nodes = rig.provider.instances(&[]).await.unwrap().into_iter().map(|one| one.name).collect();
         rig.provider.ensure("test-master", &CloudResource::Machine(machine)).await.unwrap();
@@ -32,7 +32,7 @@ impl IdentityTestCluster {
         self.identity.prove(&self.rig.metadata(machine, flaw), &self.challenge).await.unwrap()
     }
 
-    async fn verify(&self, proof: &str) -> Result<VerifiedInstance, &'static str> {
+    async fn verify(&self, proof: &str) -> Result<VerifiedCloudInstance, &'static str> {
         self.identity.verify(proof, &self.challenge).await.map_err(|error| match error {
             VerifyIdentityError::Rejected(why) => why,
             VerifyIdentityError::Provider(error) => panic!("{error}"),
@@ -41,8 +41,8 @@ impl IdentityTestCluster {
 }
 
 pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: CloudFixture) {
-    let cluster = IdentityTestCluster::new(rig).await;
-    let IdentityTestCluster { rig, nodes, .. } = &cluster;
+    let cluster = CloudIdentityTestCluster::new(rig).await;
+    let CloudIdentityTestCluster { rig, nodes, .. } = &cluster;
     let (first, second) = (cluster.prove(&nodes[0], "none").await, cluster.prove(&nodes[1], "none").await);
     let (one, other) = (cluster.verify(&first).await.unwrap(), cluster.verify(&second).await.unwrap());
     assert_eq!((one.name.as_str(), one.pool.as_str()), (nodes[0].as_str(), "test-pool"));
@@ -84,7 +84,7 @@ pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: CloudF
 async fn google_machines_get_the_accounts_of_the_cluster_and_other_bindings_are_kept() {
     let rig = CloudFixture::new("gcp", "europe-west1", "e2-standard-2").await;
     let before = rig.server_state().await["bindings"].take();
-    let IdentityTestCluster { rig, nodes, .. } = IdentityTestCluster::new(rig).await;
+    let CloudIdentityTestCluster { rig, nodes, .. } = CloudIdentityTestCluster::new(rig).await;
     let (shown, masters) = (rig.server_state().await, "test-masters@p.iam.gserviceaccount.com");
     assert_eq!(shown["machines"]["test-master"]["account"], masters);
     assert_eq!(shown["machines"][&nodes[0]]["account"], "test-nodes@p.iam.gserviceaccount.com");

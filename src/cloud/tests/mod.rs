@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use control::cloud::journal;
 use control::cloud::model::{
-    CloudDisk, CloudErrorKind, CloudLoadBalancer, CloudResource, InstancePool, LoadBalancerListener,
+    CloudDisk, CloudErrorKind, CloudInstancePool, CloudLoadBalancer, CloudResource, LoadBalancerListener,
     LoadBalancerOptions, PodCidrRoute,
 };
 use control::object::json::items;
 use serde_json::{Value, json};
 
-use crate::contract::{ProviderContract, listener};
+use crate::contract::{CloudProviderContractTest, listener};
 use crate::{CloudApiClient, external, from_config};
 use fixture::CloudFixture;
 use identity::only_a_live_instance_of_the_cluster_proves_its_identity;
@@ -53,7 +53,7 @@ async fn the_contract_holds_with_a_flaky_api(rig: CloudFixture) {
     let CloudFixture { provider, machine_type, .. } = &rig;
     let (instance_identity, limit) =
         (crate::providers::find(&rig.settings.provider).unwrap().has_instance_identity(), Duration::from_secs(60));
-    ProviderContract {
+    CloudProviderContractTest {
         provider: &**provider,
         cluster: "test",
         machine_type,
@@ -74,7 +74,7 @@ async fn the_contract_holds_through_grpc() {
     let socket = tokio_stream::wrappers::UnixListenerStream::new(
         tokio::net::UnixListener::bind(dir.path().join("socket")).unwrap(),
     );
-    let service = rpc::cloud::provider_server::ProviderServer::new(external::ExternalProviderServer(rig.provider));
+    let service = rpc::cloud::provider_server::ProviderServer::new(external::ExternalCloudProviderServer(rig.provider));
     tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(service, socket));
     let outside = |endpoint| {
         from_config(
@@ -117,7 +117,9 @@ async fn check_failover_at_every_call(mut rig: CloudFixture, fault_mode: &str) {
     };
     let route =
         |to: usize| CloudResource::Route(PodCidrRoute { cidr: "10.244.1.0/24".into(), target: nodes[to].target() });
-    let pool = |size| CloudResource::Pool(InstancePool { machine: machine.clone(), size, ..InstancePool::default() });
+    let pool = |size| {
+        CloudResource::Pool(CloudInstancePool { machine: machine.clone(), size, ..CloudInstancePool::default() })
+    };
     let lives = [
         vec![balancer(80, 0), balancer(81, 1)],
         vec![disk(0), disk(1)],

@@ -3,16 +3,16 @@
 use std::path::Path;
 
 use super::{
-    COMMITTED_KEY, ENTRY_PREFIX, LogOwner, PURGED_KEY, VOTE_KEY, check_entries, check_owner, corrupt, entry_key,
-    next_index, watermark::SyncWatermark,
+    COMMITTED_KEY, ENTRY_PREFIX, PURGED_KEY, RaftLogOwner, VOTE_KEY, check_entries, check_owner, corrupt, entry_key,
+    next_index, watermark::RaftLogFsyncWatermark,
 };
 use crate::Error;
 use crate::raft::types::{LogId, RaftLogEntry, RaftVote};
 use crate::raft::wire;
-use crate::storage::{DatabaseKind, StorageBackend, WriteDurability, WriteOp};
+use crate::storage::{DatabaseWriteOp, RaftDatabaseKind, RaftStorageBackend, WriteDurability};
 
 /// The vote and log positions stored in the Raft log of a stopped member.
-pub struct OfflineLogInfo {
+pub struct StoppedMemberRaftLogPositions {
     /// The member's last vote.
     pub vote: Option<RaftVote>,
     /// Id of the last entry that the member knew to be committed.
@@ -22,11 +22,15 @@ pub struct OfflineLogInfo {
 }
 
 /// Reads the metadata of a log and verifies every entry. Blocks.
-pub fn inspect(storage: &dyn StorageBackend, data_dir: &Path, owner: &LogOwner) -> Result<OfflineLogInfo, Error> {
+pub fn inspect(
+    storage: &dyn RaftStorageBackend,
+    data_dir: &Path,
+    owner: &RaftLogOwner,
+) -> Result<StoppedMemberRaftLogPositions, Error> {
     let dir = data_dir.join("log");
-    let db = storage.database(&dir, DatabaseKind::Log)?;
+    let db = storage.database(&dir, RaftDatabaseKind::Log)?;
     check_owner(db.as_ref(), &dir, owner)?;
-    let damaged = |error: wire::WireDecodeError| error.into_storage_error(&dir, "a stored id");
+    let damaged = |error: wire::RaftWireDecodeError| error.into_storage_error(&dir, "a stored id");
     let id = |key: &[u8]| match db.get(key)? {
         Some(bytes) => wire::decode_log_id(&bytes.into()).map(Some).map_err(damaged),
         None => Ok(None),
@@ -37,23 +41,23 @@ pub fn inspect(storage: &dyn StorageBackend, data_dir: &Path, owner: &LogOwner) 
     };
     let (committed, purged) = (id(COMMITTED_KEY)?, id(PURGED_KEY)?);
     let last = check_entries(db.as_ref(), &dir, purged)?.last;
-    let synced = SyncWatermark::open(storage, &data_dir.join("log.synced"))?.next();
+    let synced = RaftLogFsyncWatermark::open(storage, &data_dir.join("log.synced"))?.next();
     if next_index(last) < synced {
         let cause = format!("the log holds entries up to {}, but {synced} had been synced", next_index(last));
         return Err(corrupt(&dir, &cause));
     }
-    Ok(OfflineLogInfo { vote, committed, purged })
+    Ok(StoppedMemberRaftLogPositions { vote, committed, purged })
 }
 
 /// Visits the entries that follow `after`, in order. Blocks.
 pub fn entries(
-    storage: &dyn StorageBackend,
+    storage: &dyn RaftStorageBackend,
     data_dir: &Path,
     after: Option<LogId>,
     visit: &mut dyn FnMut(RaftLogEntry) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let dir = data_dir.join("log");
-    let db = storage.database(&dir, DatabaseKind::Log)?;
+    let db = storage.database(&dir, RaftDatabaseKind::Log)?;
     db.scan(&entry_key(next_index(after)), &[ENTRY_PREFIX + 1], &mut |_, value| {
         let entry = wire::decode_entry(&bytes::Bytes::copy_from_slice(value))
             .map_err(|error| error.into_storage_error(&dir, "an entry"))?;
@@ -64,20 +68,20 @@ pub fn entries(
 /// Deletes all entries and restarts the log after `at`, in one synced write. The state must already include the deleted
 /// entries. Blocks.
 pub fn reset_after(
-    storage: &dyn StorageBackend,
+    storage: &dyn RaftStorageBackend,
     data_dir: &Path,
-    owner: &LogOwner,
+    owner: &RaftLogOwner,
     at: LogId,
     vote: &RaftVote,
 ) -> Result<(), Error> {
     let dir = data_dir.join("log");
-    let db = storage.database(&dir, DatabaseKind::Log)?;
+    let db = storage.database(&dir, RaftDatabaseKind::Log)?;
     check_owner(db.as_ref(), &dir, owner)?;
     let writes = vec![
-        WriteOp::DeleteRange(vec![ENTRY_PREFIX], vec![ENTRY_PREFIX + 1]),
-        WriteOp::Put(PURGED_KEY.to_vec(), wire::encode_log_id(&at).into()),
-        WriteOp::Put(COMMITTED_KEY.to_vec(), wire::encode_log_id(&at).into()),
-        WriteOp::Put(VOTE_KEY.to_vec(), wire::encode_stored_vote(vote).into()),
+        DatabaseWriteOp::DeleteRange(vec![ENTRY_PREFIX], vec![ENTRY_PREFIX + 1]),
+        DatabaseWriteOp::Put(PURGED_KEY.to_vec(), wire::encode_log_id(&at).into()),
+        DatabaseWriteOp::Put(COMMITTED_KEY.to_vec(), wire::encode_log_id(&at).into()),
+        DatabaseWriteOp::Put(VOTE_KEY.to_vec(), wire::encode_stored_vote(vote).into()),
     ];
     db.write(writes, WriteDurability::Synced)
 }

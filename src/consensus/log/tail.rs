@@ -8,12 +8,12 @@ use crate::raft::types::{LogId, RaftLogEntry, RaftVote};
 use crate::raft::wire::entry_len;
 
 /// In-memory cache of the newest Raft log entries, the vote and the log positions.
-pub struct LogTailCache {
-    inner: Mutex<LogTailState>,
+pub struct RaftLogTailCache {
+    inner: Mutex<RaftLogTailState>,
     max_bytes: usize,
 }
 
-struct LogTailState {
+struct RaftLogTailState {
     vote: Option<RaftVote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -26,14 +26,14 @@ struct LogTailState {
 }
 
 /// The result of reading a range of log entries from the in-memory cache.
-pub struct CachedLogRange {
+pub struct CachedRaftLogRange {
     /// The indexes before `entries` that must be read from disk.
     pub on_disk: Range<u64>,
     /// The entries that were found in memory.
     pub entries: Vec<RaftLogEntry>,
 }
 
-impl LogTailCache {
+impl RaftLogTailCache {
     /// Creates a cache without entries from the metadata on disk. It holds up to `max_bytes` of synced entries.
     pub fn new(
         vote: Option<RaftVote>,
@@ -42,7 +42,7 @@ impl LogTailCache {
         last: Option<LogId>,
         max_bytes: usize,
     ) -> Self {
-        let inner = LogTailState {
+        let inner = RaftLogTailState {
             vote,
             committed,
             purged,
@@ -54,7 +54,7 @@ impl LogTailCache {
         Self { inner: Mutex::new(inner), max_bytes }
     }
 
-    fn lock(&self) -> MutexGuard<'_, LogTailState> {
+    fn lock(&self) -> MutexGuard<'_, RaftLogTailState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -134,12 +134,12 @@ impl LogTailCache {
     }
 
     /// Returns the cached entries in `[from, to)`, and the part of the range before them that is only on disk.
-    pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> CachedLogRange {
+    pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> CachedRaftLogRange {
         let inner = self.lock();
         let from = from.max(next_index(inner.purged));
         let to = to.min(next_index(inner.last));
         if from >= to {
-            return CachedLogRange { on_disk: 0..0, entries: Vec::new() };
+            return CachedRaftLogRange { on_disk: 0..0, entries: Vec::new() };
         }
         let first = inner.entries.front().map_or(u64::MAX, |entry| entry.log_id.index);
         let mut entries = Vec::new();
@@ -154,7 +154,7 @@ impl LogTailCache {
                 }
             }
         }
-        CachedLogRange { on_disk: from..to.min(first).max(from), entries }
+        CachedRaftLogRange { on_disk: from..to.min(first).max(from), entries }
     }
 }
 
@@ -163,7 +163,7 @@ pub fn next_index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }
 
-impl LogTailState {
+impl RaftLogTailState {
     fn drop_front(&mut self) {
         if let Some(entry) = self.entries.pop_front() {
             self.bytes -= entry_len(&entry);

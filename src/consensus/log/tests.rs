@@ -10,20 +10,20 @@ use openraft::storage::RaftLogStorageExt as _;
 use openraft::type_config::TypeConfigExt as _;
 
 use super::*;
-use crate::raft::types::{CommandBatch, log_id};
+use crate::raft::types::{RaftCommandBatch, log_id};
 use crate::storage::rocks::RocksStorage;
 use crate::storage::sim::SimStorage;
 
-fn owner() -> LogOwner {
-    LogOwner { cluster_id: "c".into(), member_id: 1 }
+fn owner() -> RaftLogOwner {
+    RaftLogOwner { cluster_id: "c".into(), member_id: 1 }
 }
 
 fn entry(index: u64) -> RaftLogEntry {
     let bytes = Bytes::from(vec![index as u8; 300]);
-    RaftLogEntry { log_id: log_id(1, index), payload: EntryPayload::Normal(CommandBatch(bytes)) }
+    RaftLogEntry { log_id: log_id(1, index), payload: EntryPayload::Normal(RaftCommandBatch(bytes)) }
 }
 
-async fn open(storage: Arc<dyn StorageBackend>, dir: &Path) -> Result<RaftLogStore, Error> {
+async fn open(storage: Arc<dyn RaftStorageBackend>, dir: &Path) -> Result<RaftLogStore, Error> {
     let dir = dir.to_path_buf();
     tokio::task::spawn_blocking(move || {
         let disk = DiskMonitor::new(storage.clone(), &dir, 0);
@@ -34,7 +34,7 @@ async fn open(storage: Arc<dyn StorageBackend>, dir: &Path) -> Result<RaftLogSto
 }
 
 /// Writes entries 0 to `n - 1`, syncing each. Returns the contents of the watermark file before the last write.
-async fn fill(storage: Arc<dyn StorageBackend>, dir: &Path, n: u64) -> Vec<u8> {
+async fn fill(storage: Arc<dyn RaftStorageBackend>, dir: &Path, n: u64) -> Vec<u8> {
     let mut log = open(storage, dir).await.expect("a fresh log");
     let mut before_last = Vec::new();
     for index in 0..n {
@@ -118,9 +118,9 @@ async fn a_replaced_suffix_that_was_not_truncated_is_rejected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let sim = SimStorage::new();
     fill(Arc::new(sim.clone()), dir.path(), 10).await;
-    let db = sim.database(&dir.path().join("log"), DatabaseKind::Log).expect("the log");
+    let db = sim.database(&dir.path().join("log"), RaftDatabaseKind::Log).expect("the log");
     let later = RaftLogEntry { log_id: log_id(2, 7), ..entry(7) };
-    let write = WriteOp::Put(entry_key(7), wire::encode_entry(&later).into());
+    let write = DatabaseWriteOp::Put(entry_key(7), wire::encode_entry(&later).into());
     db.write(vec![write], WriteDurability::Synced).expect("write");
     drop(db);
     let rejected = open(Arc::new(sim), dir.path()).await.err();
@@ -135,7 +135,7 @@ async fn a_misdirected_write_is_found_when_the_log_is_opened() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let sim = SimStorage::new();
         fill(Arc::new(sim.clone()), dir.path(), 10).await;
-        sim.misdirect(DatabaseKind::Log, number << 33);
+        sim.misdirect(RaftDatabaseKind::Log, number << 33);
         let mut log = open(Arc::new(sim.clone()), dir.path()).await.expect("all is well yet");
         log.blocking_append([entry(10)]).await.expect("append");
         log.close().await;
@@ -155,10 +155,10 @@ async fn an_entry_of_a_newer_version_is_rejected_with_a_remedy() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let sim = SimStorage::new();
     fill(Arc::new(sim.clone()), dir.path(), 10).await;
-    let db = sim.database(&dir.path().join("log"), DatabaseKind::Log).expect("the log");
+    let db = sim.database(&dir.path().join("log"), RaftDatabaseKind::Log).expect("the log");
     let mut entry = db.get(&entry_key(4)).expect("read").expect("an entry");
     entry[0] += 1;
-    db.write(vec![WriteOp::Put(entry_key(4), entry)], WriteDurability::Synced).expect("write");
+    db.write(vec![DatabaseWriteOp::Put(entry_key(4), entry)], WriteDurability::Synced).expect("write");
     drop(db);
     let rejected = open(Arc::new(sim), dir.path()).await.err();
     let Some(Error::Mismatch(reason)) = &rejected else { panic!("{rejected:?}") };
@@ -172,7 +172,7 @@ async fn queued_appends_share_a_sync_and_old_entries_are_read_from_disk() {
     let mut log = open(Arc::new(sim.clone()), dir.path()).await.expect("a fresh log");
     let big = |index| RaftLogEntry {
         log_id: log_id(1, index),
-        payload: EntryPayload::Normal(CommandBatch(Bytes::from(vec![1; 1 << 20]))),
+        payload: EntryPayload::Normal(RaftCommandBatch(Bytes::from(vec![1; 1 << 20]))),
     };
     let syncs = sim.syncs();
     let mut flushed = Vec::new();

@@ -8,19 +8,19 @@
 use std::path::Path;
 
 use crate::Error;
-use crate::storage::{InPlaceFile, StorageBackend, WriteDurability};
+use crate::storage::{OverwriteInPlaceFile, RaftStorageBackend, WriteDurability};
 
 const LEN: usize = 12;
 
 /// The number of Raft log entries known to be synced, stored outside the log to detect lost writes.
-pub struct SyncWatermark {
-    cell: Box<dyn InPlaceFile>,
+pub struct RaftLogFsyncWatermark {
+    cell: Box<dyn OverwriteInPlaceFile>,
     next: u64,
 }
 
-impl SyncWatermark {
+impl RaftLogFsyncWatermark {
     /// Opens or creates the watermark file.
-    pub fn open(storage: &dyn StorageBackend, path: &Path) -> Result<Self, Error> {
+    pub fn open(storage: &dyn RaftStorageBackend, path: &Path) -> Result<Self, Error> {
         let cell = storage.in_place_file(path)?;
         // A file torn by a power failure counts as zero, which is as safe as an old value.
         let next = cell.load()?.and_then(|bytes| decode(&bytes)).unwrap_or(0);

@@ -12,14 +12,14 @@ use bytes::Bytes;
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
 
-use super::tail::{LogTailCache, next_index};
-use super::watermark::SyncWatermark;
+use super::tail::{RaftLogTailCache, next_index};
+use super::watermark::RaftLogFsyncWatermark;
 use super::{COMMITTED_KEY, ENTRY_PREFIX, PURGED_KEY, VOTE_KEY, entry_key};
 use crate::Error;
 use crate::raft::types::{LogId, RaftTypes};
 use crate::raft::wire;
 use crate::storage::disk_space::DiskMonitor;
-use crate::storage::{self, BlockingExecutor, KeyValueDatabase, WriteDurability, WriteOp};
+use crate::storage::{self, BlockingExecutor, DatabaseWriteOp, KeyValueDatabase, WriteDurability};
 
 /// Maximum size of one group commit, in bytes. Further jobs wait for the next one.
 const MAX_GROUP_BYTES: usize = 8 << 20;
@@ -27,9 +27,9 @@ const MAX_GROUP_BYTES: usize = 8 << 20;
 type WriteResultSender = oneshot::Sender<Result<(), io::Error>>;
 
 /// A request to the thread that writes the Raft log.
-pub enum LogWriteJob {
+pub enum RaftLogWriteJob {
     /// Appends and syncs entries. `last` is the id of the last one.
-    Append { writes: Vec<WriteOp>, last: Option<LogId>, done: IOFlushed<RaftTypes> },
+    Append { writes: Vec<DatabaseWriteOp>, last: Option<LogId>, done: IOFlushed<RaftTypes> },
     /// Saves and syncs an encoded vote.
     Vote { bytes: Bytes, done: WriteResultSender },
     /// Deletes the entries that follow `after`.
@@ -41,18 +41,18 @@ pub enum LogWriteJob {
 }
 
 /// Handle to the thread that writes the Raft log.
-pub struct LogWriterHandle {
-    jobs: mpsc::UnboundedSender<LogWriteJob>,
+pub struct RaftLogWriterHandle {
+    jobs: mpsc::UnboundedSender<RaftLogWriteJob>,
     worker: Mutex<Option<storage::StorageWorkerHandle>>,
 }
 
-impl LogWriterHandle {
+impl RaftLogWriterHandle {
     /// Starts the log writer on `executor`.
     pub fn start(
         executor: BlockingExecutor,
         db: Arc<dyn KeyValueDatabase>,
-        tail: Arc<LogTailCache>,
-        watermark: SyncWatermark,
+        tail: Arc<RaftLogTailCache>,
+        watermark: RaftLogFsyncWatermark,
         disk: Arc<DiskMonitor>,
     ) -> Result<Self, Error> {
         let (jobs, queue) = mpsc::unbounded_channel();
@@ -62,13 +62,13 @@ impl LogWriterHandle {
     }
 
     /// Queues a job. The queue is unbounded, but openraft limits the writes in flight.
-    pub fn send(&self, job: LogWriteJob) -> Result<(), io::Error> {
+    pub fn send(&self, job: RaftLogWriteJob) -> Result<(), io::Error> {
         self.jobs.send(job).map_err(|_| io::Error::other("the log thread has stopped"))
     }
 
     /// Stops the thread and waits until it has written the queued jobs.
     pub async fn stop(&self) {
-        let _ = self.jobs.send(LogWriteJob::Stop);
+        let _ = self.jobs.send(RaftLogWriteJob::Stop);
         let worker = self.worker.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(worker) = worker {
             worker.join().await;
@@ -78,18 +78,18 @@ impl LogWriterHandle {
 
 struct RaftLogWriter {
     db: Arc<dyn KeyValueDatabase>,
-    tail: Arc<LogTailCache>,
-    watermark: SyncWatermark,
+    tail: Arc<RaftLogTailCache>,
+    watermark: RaftLogFsyncWatermark,
     disk: Arc<DiskMonitor>,
     /// The committed id that was last written to disk.
     committed: Option<LogId>,
-    failed: Option<LogWriteFailed>,
+    failed: Option<RaftLogWriteError>,
 }
 
 /// The log writes that are committed together with one sync.
 #[derive(Default)]
-struct WriteGroup {
-    writes: Vec<WriteOp>,
+struct RaftLogGroupCommit {
+    writes: Vec<DatabaseWriteOp>,
     bytes: usize,
     sync: bool,
     last: Option<LogId>,
@@ -101,8 +101,8 @@ struct WriteGroup {
 }
 
 impl RaftLogWriter {
-    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<LogWriteJob>) {
-        let mut carried_over: Option<LogWriteJob> = None;
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<RaftLogWriteJob>) {
+        let mut carried_over: Option<RaftLogWriteJob> = None;
         loop {
             let first = match carried_over.take() {
                 Some(job) => job,
@@ -113,21 +113,21 @@ impl RaftLogWriter {
             };
             let sync_delay = self.db.simulated_sync_latency() / 2;
             pause(sync_delay).await;
-            let mut group = WriteGroup::default();
+            let mut group = RaftLogGroupCommit::default();
             let mut waiting = Some(first);
             while let Some(job) = waiting {
                 match job {
-                    LogWriteJob::Stop => {
+                    RaftLogWriteJob::Stop => {
                         group.stop = true;
                         break;
                     }
                     // Earlier writes go first, because the watermark must be lowered between them and the truncation.
-                    LogWriteJob::Truncate { after, done } if group.writes.is_empty() => {
+                    RaftLogWriteJob::Truncate { after, done } if group.writes.is_empty() => {
                         let outcome = self.truncate(after);
                         let _ = done.send(outcome.map_err(io::Error::other));
                         break;
                     }
-                    LogWriteJob::Truncate { .. } => {
+                    RaftLogWriteJob::Truncate { .. } => {
                         carried_over = Some(job);
                         break;
                     }
@@ -151,18 +151,18 @@ impl RaftLogWriter {
     }
 
     /// Adds the committed id to the group if it has changed, so that it needs no write of its own.
-    fn add_committed(&mut self, group: &mut WriteGroup) {
+    fn add_committed(&mut self, group: &mut RaftLogGroupCommit) {
         let committed = self.tail.committed();
         if let Some(id) = committed
             && committed != self.committed
         {
-            group.writes.push(WriteOp::Put(COMMITTED_KEY.to_vec(), wire::encode_log_id(&id).into()));
+            group.writes.push(DatabaseWriteOp::Put(COMMITTED_KEY.to_vec(), wire::encode_log_id(&id).into()));
             self.committed = committed;
         }
     }
 
     /// Writes a group. Returns `None` if the group is empty.
-    fn write(&mut self, mut group: WriteGroup) -> Option<WriteGroupResult> {
+    fn write(&mut self, mut group: RaftLogGroupCommit) -> Option<RaftLogGroupCommitResult> {
         if group.entries > 0 || group.stop {
             self.add_committed(&mut group);
         }
@@ -173,10 +173,15 @@ impl RaftLogWriter {
         if group.entries > 0 {
             metrics::histogram!("hactl_raft_append_batch_entries").record(group.entries as f64);
         }
-        Some(WriteGroupResult { outcome, flushed: group.flushed, done: group.done })
+        Some(RaftLogGroupCommitResult { outcome, flushed: group.flushed, done: group.done })
     }
 
-    fn try_write(&mut self, writes: Vec<WriteOp>, sync: bool, last: Option<LogId>) -> Result<(), LogWriteFailed> {
+    fn try_write(
+        &mut self,
+        writes: Vec<DatabaseWriteOp>,
+        sync: bool,
+        last: Option<LogId>,
+    ) -> Result<(), RaftLogWriteError> {
         self.guarded(|worker| {
             let durability = if sync { WriteDurability::Synced } else { WriteDurability::Buffered };
             let durability =
@@ -198,7 +203,7 @@ impl RaftLogWriter {
         })
     }
 
-    fn truncate(&mut self, after: Option<LogId>) -> Result<(), LogWriteFailed> {
+    fn truncate(&mut self, after: Option<LogId>) -> Result<(), RaftLogWriteError> {
         self.guarded(|worker| {
             let from = next_index(after);
             if worker.watermark.next() > from {
@@ -207,13 +212,14 @@ impl RaftLogWriter {
             if state::mutants::is_chosen("kept-tail") {
                 return Ok(());
             }
-            worker
-                .db
-                .write(vec![WriteOp::DeleteRange(entry_key(from), vec![ENTRY_PREFIX + 1])], WriteDurability::Synced)
+            worker.db.write(
+                vec![DatabaseWriteOp::DeleteRange(entry_key(from), vec![ENTRY_PREFIX + 1])],
+                WriteDurability::Synced,
+            )
         })
     }
 
-    fn guarded(&mut self, action: impl FnOnce(&mut Self) -> Result<(), Error>) -> Result<(), LogWriteFailed> {
+    fn guarded(&mut self, action: impl FnOnce(&mut Self) -> Result<(), Error>) -> Result<(), RaftLogWriteError> {
         if let Some(failed) = &self.failed {
             return Err(failed.clone());
         }
@@ -222,7 +228,7 @@ impl RaftLogWriter {
             if let Error::Corrupt(reason) = &error {
                 self.disk.record_corruption(reason);
             }
-            let failed = LogWriteFailed(Arc::new(error));
+            let failed = RaftLogWriteError(Arc::new(error));
             tracing::error!("{failed}");
             self.failed.insert(failed).clone()
         })
@@ -232,16 +238,16 @@ impl RaftLogWriter {
 /// The first failed write or sync of the log, which fails every later write until the log is reopened.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}; nothing more is written until the log is opened again")]
-struct LogWriteFailed(Arc<Error>);
+struct RaftLogWriteError(Arc<Error>);
 
 /// The result of a group commit, with the callbacks that must receive it.
-struct WriteGroupResult {
-    outcome: Result<(), LogWriteFailed>,
+struct RaftLogGroupCommitResult {
+    outcome: Result<(), RaftLogWriteError>,
     flushed: Vec<IOFlushed<RaftTypes>>,
     done: Vec<WriteResultSender>,
 }
 
-impl WriteGroupResult {
+impl RaftLogGroupCommitResult {
     fn notify(self) {
         for flushed in self.flushed {
             flushed.io_completed(self.outcome.clone().map_err(io::Error::other));
@@ -259,10 +265,10 @@ async fn pause(duration: Duration) {
     }
 }
 
-impl WriteGroup {
-    fn add(&mut self, job: LogWriteJob) {
+impl RaftLogGroupCommit {
+    fn add(&mut self, job: RaftLogWriteJob) {
         match job {
-            LogWriteJob::Append { writes, last, done } => {
+            RaftLogWriteJob::Append { writes, last, done } => {
                 self.bytes += writes.iter().map(len).sum::<usize>();
                 self.entries += writes.len();
                 self.writes.extend(writes);
@@ -270,25 +276,25 @@ impl WriteGroup {
                 self.flushed.push(done);
                 self.sync = true;
             }
-            LogWriteJob::Vote { bytes, done } => {
-                self.writes.push(WriteOp::Put(VOTE_KEY.to_vec(), bytes.into()));
+            RaftLogWriteJob::Vote { bytes, done } => {
+                self.writes.push(DatabaseWriteOp::Put(VOTE_KEY.to_vec(), bytes.into()));
                 self.done.push(done);
                 self.sync = true;
             }
-            LogWriteJob::Purge { upto, done } => {
-                self.writes.push(WriteOp::Put(PURGED_KEY.to_vec(), wire::encode_log_id(&upto).into()));
-                self.writes.push(WriteOp::DeleteRange(entry_key(0), entry_key(upto.index + 1)));
+            RaftLogWriteJob::Purge { upto, done } => {
+                self.writes.push(DatabaseWriteOp::Put(PURGED_KEY.to_vec(), wire::encode_log_id(&upto).into()));
+                self.writes.push(DatabaseWriteOp::DeleteRange(entry_key(0), entry_key(upto.index + 1)));
                 self.done.push(done);
             }
-            LogWriteJob::Truncate { .. } | LogWriteJob::Stop => unreachable!("handled before"),
+            RaftLogWriteJob::Truncate { .. } | RaftLogWriteJob::Stop => unreachable!("handled before"),
         }
     }
 }
 
-fn len(write: &WriteOp) -> usize {
+fn len(write: &DatabaseWriteOp) -> usize {
     match write {
-        WriteOp::Put(key, value) => key.len() + value.len(),
-        WriteOp::Delete(key) => key.len(),
-        WriteOp::DeleteRange(from, to) => from.len() + to.len(),
+        DatabaseWriteOp::Put(key, value) => key.len() + value.len(),
+        DatabaseWriteOp::Delete(key) => key.len(),
+        DatabaseWriteOp::DeleteRange(from, to) => from.len() + to.len(),
     }
 }

@@ -23,16 +23,16 @@ use futures::{FutureExt as _, StreamExt as _};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use prost::Message as _;
-use state::CommandOutcome;
+use state::StateCommandOutcome;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::raft::leadership::wait_leader_change;
 use crate::raft::peer_disks::PeerDiskStatus;
-use crate::raft::transport::{PeerTransport, is_insufficient_space, is_rejected};
-use crate::raft::types::{CommandBatch, RaftHandle, RaftMember};
-use crate::state_machine::PublishedState;
+use crate::raft::transport::{RaftPeerTransport, is_insufficient_space, is_rejected};
+use crate::raft::types::{RaftCommandBatch, RaftHandle, RaftMember};
+use crate::state_machine::PublishedStateMachineState;
 use crate::storage::disk_space::DiskMonitor;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
@@ -54,7 +54,7 @@ const IN_FLIGHT_GRACE_PERIOD: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub enum ProposalResult {
     /// The commands were applied to the local state. Holds their outcomes, in order, and the index of the log entry.
-    Applied { outcomes: Vec<CommandOutcome>, index: u64 },
+    Applied { outcomes: Vec<StateCommandOutcome>, index: u64 },
     /// The commands were rejected and are certainly not in any log.
     Rejected(String),
     /// The commands are not in any log, and a retry would fail too: no majority of the voters has free disk space.
@@ -65,7 +65,7 @@ pub enum ProposalResult {
 
 /// Whether a proposal may be forwarded to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ForwardPolicy {
+enum ProposalForwardingPolicy {
     Forward,
     /// The proposal may only be appended to this member's own log.
     LocalOnly,
@@ -78,23 +78,23 @@ const WITHDRAWN: u8 = 2;
 struct QueuedProposal {
     commands: Vec<Bytes>,
     bytes: usize,
-    route: ForwardPolicy,
+    route: ProposalForwardingPolicy,
     state: Arc<AtomicU8>,
     done: oneshot::Sender<ProposalResult>,
     _permit: OwnedSemaphorePermit,
 }
 
 /// Withdraws a proposal from the queue when its caller is cancelled before the proposal is batched.
-struct WithdrawGuard(Arc<AtomicU8>);
+struct ProposalCancellationGuard(Arc<AtomicU8>);
 
-impl WithdrawGuard {
+impl ProposalCancellationGuard {
     /// Withdraws the proposal. Returns true if it had not been batched yet, so it will never be sent.
     fn withdraw(&self) -> bool {
         self.0.compare_exchange(QUEUED, WITHDRAWN, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 }
 
-impl Drop for WithdrawGuard {
+impl Drop for ProposalCancellationGuard {
     fn drop(&mut self) {
         self.withdraw();
     }
@@ -107,15 +107,15 @@ pub struct ProposalBatcher {
 }
 
 /// The dependencies of the task that batches proposals.
-pub struct BatcherContext {
+pub struct ProposalBatcherContext {
     /// Raft id of this member.
     pub id: u64,
     /// Handle to the local openraft instance.
     pub raft: RaftHandle,
     /// Transport for forwarding batches to the leader.
-    pub transport: Arc<dyn PeerTransport>,
+    pub transport: Arc<dyn RaftPeerTransport>,
     /// The applied state, used to wait until a forwarded batch has been applied locally.
-    pub published: Arc<PublishedState>,
+    pub published: Arc<PublishedStateMachineState>,
     /// Monitor of the free space on this member's disk.
     pub disk: Arc<DiskMonitor>,
     /// The other members that report a full disk.
@@ -126,7 +126,7 @@ pub struct BatcherContext {
 
 impl ProposalBatcher {
     /// Spawns the batching task on the current Tokio runtime.
-    pub fn start(parts: BatcherContext) -> Self {
+    pub fn start(parts: ProposalBatcherContext) -> Self {
         let (queue, items) = mpsc::channel(MAX_QUEUED_PROPOSALS);
         tokio::spawn(run(parts, items));
         Self { queue, bytes: Arc::new(Semaphore::new(MAX_QUEUED_KIB)) }
@@ -134,15 +134,20 @@ impl ProposalBatcher {
 
     /// Makes one attempt to replicate `commands`, forwarding them to the leader if necessary.
     pub async fn attempt(&self, commands: Vec<Bytes>, deadline: Instant) -> ProposalResult {
-        self.enqueue(commands, ForwardPolicy::Forward, deadline).await
+        self.enqueue(commands, ProposalForwardingPolicy::Forward, deadline).await
     }
 
     /// Makes one attempt to append `commands` to this member's own log. Rejects them if this member is not the leader.
     pub async fn attempt_local(&self, commands: Vec<Bytes>, deadline: Instant) -> ProposalResult {
-        self.enqueue(commands, ForwardPolicy::LocalOnly, deadline).await
+        self.enqueue(commands, ProposalForwardingPolicy::LocalOnly, deadline).await
     }
 
-    async fn enqueue(&self, commands: Vec<Bytes>, route: ForwardPolicy, deadline: Instant) -> ProposalResult {
+    async fn enqueue(
+        &self,
+        commands: Vec<Bytes>,
+        route: ProposalForwardingPolicy,
+        deadline: Instant,
+    ) -> ProposalResult {
         let bytes: usize = commands.iter().map(Bytes::len).sum();
         let kib = (bytes >> 10).min(MAX_QUEUED_KIB - 1) as u32 + 1;
         let stopped = || ProposalResult::Rejected("this member is stopping".into());
@@ -150,7 +155,7 @@ impl ProposalBatcher {
             let permit = self.bytes.clone().acquire_many_owned(kib).await.ok()?;
             let (done, outcome) = oneshot::channel();
             let state = Arc::new(AtomicU8::new(QUEUED));
-            let ticket = WithdrawGuard(state.clone());
+            let ticket = ProposalCancellationGuard(state.clone());
             let item = QueuedProposal { commands, bytes, route, state, done, _permit: permit };
             self.queue.send(item).await.ok()?;
             Some((ticket, outcome))
@@ -181,7 +186,7 @@ impl ProposalBatcher {
 /// A batch in flight. The future completes when every caller has received its result.
 type InFlightBatch<'a> = BoxFuture<'a, ()>;
 
-async fn run(parts: BatcherContext, mut queue: mpsc::Receiver<QueuedProposal>) {
+async fn run(parts: ProposalBatcherContext, mut queue: mpsc::Receiver<QueuedProposal>) {
     let mut in_flight: FuturesUnordered<InFlightBatch<'_>> = FuturesUnordered::new();
     let mut carried_over = None;
     loop {
@@ -234,7 +239,7 @@ fn take_batch(
     items
 }
 
-impl BatcherContext {
+impl ProposalBatcherContext {
     /// Sends a batch. On the leader, the batch is in openraft's queue behind all earlier batches when this returns. On
     /// a follower, the calls to the leader start in order but may arrive in any order: a caller that needs ordering
     /// must wait for the first change, or put both changes into one command.
@@ -250,7 +255,7 @@ impl BatcherContext {
             return self.propose_local(items).await;
         }
         let (forwardable, here): (Vec<_>, Vec<_>) =
-            items.into_iter().partition(|item| item.route == ForwardPolicy::Forward);
+            items.into_iter().partition(|item| item.route == ProposalForwardingPolicy::Forward);
         let reason = match leader {
             Some(id) => format!("member {id} leads"),
             None => "there is no leader".into(),
@@ -270,7 +275,7 @@ impl BatcherContext {
         metrics::histogram!("hactl_raft_batch_commands").record(commands.len() as f64);
         let started = Instant::now();
         let (responder, applied) = ProgressResponder::complete_only();
-        if let Err(error) = self.raft.write(CommandBatch::new(commands)).responder(responder).await {
+        if let Err(error) = self.raft.write(RaftCommandBatch::new(commands)).responder(responder).await {
             respond_to_all(items, || ProposalResult::Rejected(error.to_string()));
             return std::future::ready(()).boxed();
         }
@@ -332,7 +337,7 @@ impl BatcherContext {
         };
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(Ok(proposed)) => {
-                match proposed.outcomes.into_iter().map(CommandOutcome::decode).collect::<Result<_, _>>() {
+                match proposed.outcomes.into_iter().map(StateCommandOutcome::decode).collect::<Result<_, _>>() {
                     Ok(outcomes) => distribute_outcomes(items, outcomes, proposed.index),
                     // The batch was applied, but only a newer version can decode its outcomes.
                     Err(error) => respond_to_all(items, || {
@@ -361,10 +366,10 @@ fn respond_to_all(items: Vec<QueuedProposal>, attempt: impl Fn() -> ProposalResu
     }
 }
 
-fn distribute_outcomes(items: Vec<QueuedProposal>, outcomes: Vec<CommandOutcome>, index: u64) {
+fn distribute_outcomes(items: Vec<QueuedProposal>, outcomes: Vec<StateCommandOutcome>, index: u64) {
     let mut outcomes = outcomes.into_iter();
     for item in items {
-        let item_outcomes: Vec<CommandOutcome> = outcomes.by_ref().take(item.commands.len()).collect();
+        let item_outcomes: Vec<StateCommandOutcome> = outcomes.by_ref().take(item.commands.len()).collect();
         let attempt = if item_outcomes.len() == item.commands.len() {
             ProposalResult::Applied { outcomes: item_outcomes, index }
         } else {

@@ -14,9 +14,9 @@ use replica::LeadershipStatus;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::raft::timers::AdaptiveTimers;
+use crate::raft::timers::AdaptiveRaftTimers;
 use crate::raft::types::{RaftHandle, RaftTypes};
-use crate::state_machine::PublishedState;
+use crate::state_machine::PublishedStateMachineState;
 
 /// A master that has not confirmed a leader for this long serves only health and its own status.
 const SERVING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,7 +24,7 @@ const SERVING_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Tracks when this follower last received a message from a leader that it accepts.
-pub struct LeaderContact {
+pub struct LastLeaderContact {
     since: Instant,
     /// Time of the last contact, in milliseconds after `since`, plus one. Zero means never.
     last_contact_ms: AtomicU64,
@@ -32,7 +32,7 @@ pub struct LeaderContact {
     changed: Notify,
 }
 
-impl LeaderContact {
+impl LastLeaderContact {
     /// Creates a tracker that has had no contact with a leader yet.
     pub fn new() -> Self {
         Self {
@@ -83,11 +83,11 @@ pub struct LeadershipWatcher {
     /// Handle to the local openraft instance.
     pub raft: RaftHandle,
     /// Time of the last message from a leader.
-    pub contact: Arc<LeaderContact>,
+    pub contact: Arc<LastLeaderContact>,
     /// The applied state, checked for quarantine.
-    pub published: Arc<PublishedState>,
+    pub published: Arc<PublishedStateMachineState>,
     /// The adaptive timers, which compute the remaining leader lease.
-    pub timers: Arc<AdaptiveTimers>,
+    pub timers: Arc<AdaptiveRaftTimers>,
     /// The last log index at startup. The member serves only after this much is known to be committed and has been
     /// applied.
     pub last_at_start: Option<u64>,
@@ -122,7 +122,7 @@ impl LeadershipWatcher {
     }
 
     /// Publishes the current leadership and returns how long it stays valid if nothing else happens.
-    fn evaluate(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<StartupCatchUp>) -> Duration {
+    fn evaluate(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<RaftStartupCatchUp>) -> Duration {
         let acked = self.quorum_acked(metrics);
         let leads = metrics.running_state.is_ok()
             && metrics.state == ServerState::Leader
@@ -139,7 +139,7 @@ impl LeadershipWatcher {
             self.contact.expired.store(true, Ordering::Relaxed);
         }
         self.update_catch_up(metrics, recovered);
-        let done = matches!(recovered, Some(StartupCatchUp::Done)) || leading.is_some();
+        let done = matches!(recovered, Some(RaftStartupCatchUp::Done)) || leading.is_some();
         // A member whose state has diverged neither leads nor serves, whatever its Raft role.
         let trusted = self.published.quarantined.get().is_none();
         let leading = leading.filter(|_| trusted);
@@ -193,7 +193,7 @@ impl LeadershipWatcher {
 
     /// Advances the catch-up after a restart. openraft never restores `cluster_committed` from disk, so its first value
     /// that covers the log at startup is the index that must be applied.
-    fn update_catch_up(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<StartupCatchUp>) {
+    fn update_catch_up(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<RaftStartupCatchUp>) {
         let committed = metrics.cluster_committed.map(|id| id.index);
         // A tail that a new leader replaced was never committed.
         let tail = self.last_at_start.min(metrics.last_log_index);
@@ -201,17 +201,17 @@ impl LeadershipWatcher {
             && let Some(committed) = committed
             && Some(committed) >= tail
         {
-            *recovered = Some(StartupCatchUp::Until(committed));
+            *recovered = Some(RaftStartupCatchUp::Until(committed));
         }
-        if let Some(StartupCatchUp::Until(index)) = recovered
+        if let Some(RaftStartupCatchUp::Until(index)) = recovered
             && metrics.last_applied.is_some_and(|id| id.index >= *index)
         {
-            *recovered = Some(StartupCatchUp::Done);
+            *recovered = Some(RaftStartupCatchUp::Done);
         }
     }
 }
 
-enum StartupCatchUp {
+enum RaftStartupCatchUp {
     /// The member must apply the log up to this index before it serves.
     Until(u64),
     Done,

@@ -15,7 +15,7 @@ use crate::Error;
 use crate::node::RaftInstance;
 use crate::raft::transport::MembershipChange;
 use crate::raft::types::{LogId, RaftHandle, RaftMember, RaftTypes};
-use crate::storage::disk_space::SyncLatencyStats;
+use crate::storage::disk_space::FsyncLatencyStats;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 /// Timeout for a learner to catch up before its promotion, and for a membership change to be committed.
@@ -107,7 +107,7 @@ pub struct ConsensusStatus {
     /// A message for the operator if this member rejects writes because its disk is full.
     pub disk_full: Option<String>,
     /// Latency of the recent fsync calls on the Raft log.
-    pub syncs: Option<SyncLatencyStats>,
+    pub syncs: Option<FsyncLatencyStats>,
     /// The reason why this member has stopped, or why it cannot commit writes as the leader.
     pub problem: Option<String>,
 }

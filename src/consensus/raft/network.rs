@@ -1,4 +1,4 @@
-//! Implements openraft's network traits on a [`PeerTransport`], choosing the RPC and the connection for each message.
+//! Implements openraft's network traits on a [`RaftPeerTransport`], choosing the RPC and the connection for each message.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -22,10 +22,10 @@ use tonic::Status;
 
 use crate::raft::clock::REAL_TIME;
 use crate::raft::peer_disks::PeerDiskStatus;
-use crate::raft::timers::{AdaptiveTimers, PreVoteCandidacy, RESPONSE_TIMEOUT};
-use crate::raft::transport::PeerTransport;
+use crate::raft::timers::{AdaptiveRaftTimers, PreVoteCandidacy, RESPONSE_TIMEOUT};
+use crate::raft::transport::RaftPeerTransport;
 use crate::raft::types::{RaftMember, RaftTypes, RaftVote};
-use crate::raft::wire::{self, WireDecodeError};
+use crate::raft::wire::{self, RaftWireDecodeError};
 use crate::state_machine::snapshot::{self, RaftSnapshot, SnapshotData};
 
 /// An append stream is abandoned when a request has had no response for between one and two times this duration. It is
@@ -33,22 +33,22 @@ use crate::state_machine::snapshot::{self, RaftSnapshot, SnapshotData};
 const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates openraft's connections to the other members.
-pub struct PeerConnectionFactory {
+pub struct RaftPeerConnectionFactory {
     /// Transport for the RPCs to other members.
-    pub transport: Arc<dyn PeerTransport>,
+    pub transport: Arc<dyn RaftPeerTransport>,
     /// Receives the disk status that members report in heartbeat responses.
     pub peer_disks: Arc<PeerDiskStatus>,
     /// The adaptive timers, which receive round-trip samples.
-    pub timers: Arc<AdaptiveTimers>,
+    pub timers: Arc<AdaptiveRaftTimers>,
     /// openraft's configuration, used for the retry back-off.
     pub config: Arc<openraft::Config>,
 }
 
 /// openraft's client for the RPCs to one other member.
-pub struct PeerConnection {
-    transport: Arc<dyn PeerTransport>,
+pub struct RaftPeerConnection {
+    transport: Arc<dyn RaftPeerTransport>,
     peer_disks: Arc<PeerDiskStatus>,
-    timers: Arc<AdaptiveTimers>,
+    timers: Arc<AdaptiveRaftTimers>,
     config: Arc<openraft::Config>,
     to: RaftMember,
     heartbeats: bool,
@@ -56,23 +56,23 @@ pub struct PeerConnection {
     unreachable: bool,
 }
 
-impl RaftNetworkFactory<RaftTypes> for PeerConnectionFactory {
-    type Network = PeerConnection;
+impl RaftNetworkFactory<RaftTypes> for RaftPeerConnectionFactory {
+    type Network = RaftPeerConnection;
 
-    async fn new_client(&mut self, _target: u64, node: &RaftMember) -> PeerConnection {
+    async fn new_client(&mut self, _target: u64, node: &RaftMember) -> RaftPeerConnection {
         self.connection(node, false)
     }
 
-    async fn new_heartbeat_client(&mut self, _target: u64, node: &RaftMember) -> PeerConnection {
+    async fn new_heartbeat_client(&mut self, _target: u64, node: &RaftMember) -> RaftPeerConnection {
         self.connection(node, true)
     }
 }
 
-impl PeerConnectionFactory {
-    fn connection(&self, to: &RaftMember, heartbeats: bool) -> PeerConnection {
+impl RaftPeerConnectionFactory {
+    fn connection(&self, to: &RaftMember, heartbeats: bool) -> RaftPeerConnection {
         let (transport, peer_disks) = (self.transport.clone(), self.peer_disks.clone());
         let (timers, config) = (self.timers.clone(), self.config.clone());
-        PeerConnection { transport, peer_disks, timers, config, to: to.clone(), heartbeats, unreachable: false }
+        RaftPeerConnection { transport, peer_disks, timers, config, to: to.clone(), heartbeats, unreachable: false }
     }
 }
 
@@ -81,7 +81,7 @@ fn unreachable(error: impl std::fmt::Display) -> RPCError<RaftTypes> {
     RPCError::Unreachable(Unreachable::new(&AnyError::error(error)))
 }
 
-fn malformed(error: WireDecodeError) -> RPCError<RaftTypes> {
+fn malformed(error: RaftWireDecodeError) -> RPCError<RaftTypes> {
     unreachable(error)
 }
 
@@ -91,9 +91,9 @@ fn status(status: Status) -> RPCError<RaftTypes> {
 
 /// A call that runs to its end even if openraft's timeout drops it. When a link turns slow, heartbeats therefore still reach
 /// the follower, and their late responses are the samples that raise the timers.
-struct UncancellableCall<T: Send + 'static>(Option<BoxFuture<'static, T>>);
+struct UncancellableRaftRpc<T: Send + 'static>(Option<BoxFuture<'static, T>>);
 
-impl<T: Send + 'static> Future for UncancellableCall<T> {
+impl<T: Send + 'static> Future for UncancellableRaftRpc<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
@@ -104,7 +104,7 @@ impl<T: Send + 'static> Future for UncancellableCall<T> {
     }
 }
 
-impl<T: Send + 'static> Drop for UncancellableCall<T> {
+impl<T: Send + 'static> Drop for UncancellableRaftRpc<T> {
     fn drop(&mut self) {
         // Without a runtime the member is stopping.
         if let Some(call) = self.0.take()
@@ -116,12 +116,12 @@ impl<T: Send + 'static> Drop for UncancellableCall<T> {
     }
 }
 
-impl PeerConnection {
+impl RaftPeerConnection {
     /// Makes an RPC and records its duration as a round-trip sample.
     fn measure(
         &self,
         call: impl Future<Output = Result<Bytes, Status>> + Send + 'static,
-    ) -> UncancellableCall<Result<Bytes, Status>> {
+    ) -> UncancellableRaftRpc<Result<Bytes, Status>> {
         let (timers, peer) = (self.timers.clone(), self.to.id);
         let sent = timers.begin_call(peer);
         let measured = async move {
@@ -129,7 +129,7 @@ impl PeerConnection {
             let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
             response.inspect(|_| timers.end_call(peer, sent))
         };
-        UncancellableCall(Some(measured.boxed()))
+        UncancellableRaftRpc(Some(measured.boxed()))
     }
 
     async fn with_timeout<T>(
@@ -158,7 +158,7 @@ impl PeerConnection {
     }
 }
 
-impl RaftNetworkV2<RaftTypes> for PeerConnection {
+impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
     type SnapshotData = SnapshotData;
 
     /// Returns the configured back-off in real time: a slow link is no reason to wait longer for a member that

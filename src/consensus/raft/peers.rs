@@ -13,8 +13,8 @@ use tonic::Status;
 use crate::Error;
 use crate::raft::batcher::{ProposalResult, REQUEST_TIMEOUT};
 use crate::raft::timers::PreVoteCandidacy;
-use crate::raft::transport::{ForwardedOutcomes, MembershipChange, RaftSnapshotChunk, insufficient_space};
-use crate::raft::wire::{self, WireDecodeError};
+use crate::raft::transport::{ForwardedProposalOutcomes, MembershipChange, RaftSnapshotChunk, insufficient_space};
+use crate::raft::wire::{self, RaftWireDecodeError};
 use crate::state_machine::snapshot::{self, RaftSnapshot};
 use crate::supervisor::RaftSupervisor;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -29,7 +29,7 @@ const SNAPSHOT_BUILD_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Clone)]
 pub struct RaftPeerService(pub(crate) Arc<RaftSupervisor>);
 
-fn malformed(error: WireDecodeError) -> Status {
+fn malformed(error: RaftWireDecodeError) -> Status {
     Status::invalid_argument(error.0)
 }
 
@@ -198,14 +198,14 @@ impl RaftPeerService {
     }
 
     /// Proposes commands that a follower has forwarded. They are never forwarded a second time.
-    pub async fn propose(&self, commands: Vec<Bytes>) -> Result<ForwardedOutcomes, Status> {
+    pub async fn propose(&self, commands: Vec<Bytes>) -> Result<ForwardedProposalOutcomes, Status> {
         let inner = self.0.current();
         if let Some(reason) = inner.insufficient_space_reason() {
             return Err(insufficient_space(&reason));
         }
         self.ensure_available()?;
         match inner.batcher.attempt_local(commands, Instant::now() + REQUEST_TIMEOUT).await {
-            ProposalResult::Applied { outcomes, index } => Ok(ForwardedOutcomes {
+            ProposalResult::Applied { outcomes, index } => Ok(ForwardedProposalOutcomes {
                 outcomes: outcomes.iter().map(|outcome| prost::Message::encode_to_vec(outcome).into()).collect(),
                 index,
             }),

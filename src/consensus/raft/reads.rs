@@ -13,9 +13,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::raft::batcher::REQUEST_TIMEOUT;
 use crate::raft::leadership::wait_leader_change;
-use crate::raft::transport::PeerTransport;
+use crate::raft::transport::RaftPeerTransport;
 use crate::raft::types::RaftHandle;
-use crate::state_machine::PublishedState;
+use crate::state_machine::PublishedStateMachineState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 /// Maximum number of readers waiting for a ReadIndex round.
@@ -56,28 +56,33 @@ pub enum ReadIndexError {
 
 /// Handle to the task that batches linearizable reads into ReadIndex rounds.
 pub struct ReadIndexBatcher {
-    readers: mpsc::Sender<PendingRead>,
-    published: Arc<PublishedState>,
+    readers: mpsc::Sender<PendingLinearizableRead>,
+    published: Arc<PublishedStateMachineState>,
 }
 
-struct PendingRead {
+struct PendingLinearizableRead {
     /// Whether a follower sent the request, in which case this member must be the leader.
     from_follower: bool,
     done: oneshot::Sender<ReadIndexResult>,
 }
 
-struct ReadIndexContext {
+struct ReadIndexBatcherContext {
     id: u64,
     raft: RaftHandle,
-    transport: Arc<dyn PeerTransport>,
-    published: Arc<PublishedState>,
+    transport: Arc<dyn RaftPeerTransport>,
+    published: Arc<PublishedStateMachineState>,
 }
 
 impl ReadIndexBatcher {
     /// Spawns the ReadIndex task on the current Tokio runtime.
-    pub fn start(id: u64, raft: RaftHandle, transport: Arc<dyn PeerTransport>, published: Arc<PublishedState>) -> Self {
+    pub fn start(
+        id: u64,
+        raft: RaftHandle,
+        transport: Arc<dyn RaftPeerTransport>,
+        published: Arc<PublishedStateMachineState>,
+    ) -> Self {
         let (readers, queue) = mpsc::channel(MAX_QUEUED_READS);
-        let parts = ReadIndexContext { id, raft, transport, published: published.clone() };
+        let parts = ReadIndexBatcherContext { id, raft, transport, published: published.clone() };
         tokio::spawn(run(parts, queue));
         Self { readers, published }
     }
@@ -96,12 +101,15 @@ impl ReadIndexBatcher {
 
     async fn join(&self, from_follower: bool) -> ReadIndexResult {
         let (done, response) = oneshot::channel();
-        self.readers.send(PendingRead { from_follower, done }).await.map_err(|_| ReadIndexError::Stopping)?;
+        self.readers
+            .send(PendingLinearizableRead { from_follower, done })
+            .await
+            .map_err(|_| ReadIndexError::Stopping)?;
         response.await.map_err(|_| ReadIndexError::Stopping)?
     }
 }
 
-async fn run(parts: ReadIndexContext, mut queue: mpsc::Receiver<PendingRead>) {
+async fn run(parts: ReadIndexBatcherContext, mut queue: mpsc::Receiver<PendingLinearizableRead>) {
     let mut rounds = FuturesUnordered::new();
     loop {
         let first = tokio::select! {
@@ -119,8 +127,8 @@ async fn run(parts: ReadIndexContext, mut queue: mpsc::Receiver<PendingRead>) {
     while rounds.next().await.is_some() {}
 }
 
-impl ReadIndexContext {
-    async fn round(&self, readers: Vec<PendingRead>) {
+impl ReadIndexBatcherContext {
+    async fn round(&self, readers: Vec<PendingLinearizableRead>) {
         let (leader, member) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -166,7 +174,7 @@ impl ReadIndexContext {
             .map_err(|error| ReadIndexError::Unconfirmed(Arc::new(error)))
     }
 
-    async fn respond_when_applied(&self, readers: Vec<PendingRead>, index: ReadIndexResult) {
+    async fn respond_when_applied(&self, readers: Vec<PendingLinearizableRead>, index: ReadIndexResult) {
         let outcome = match index {
             Err(error) => Err(error),
             Ok(index) => match tokio::time::timeout(REQUEST_TIMEOUT, self.published.wait_applied(index)).await {
@@ -178,7 +186,7 @@ impl ReadIndexContext {
     }
 }
 
-fn respond(readers: Vec<PendingRead>, outcome: &ReadIndexResult) {
+fn respond(readers: Vec<PendingLinearizableRead>, outcome: &ReadIndexResult) {
     for reader in readers {
         let _ = reader.done.send(outcome.clone());
     }

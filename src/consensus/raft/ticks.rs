@@ -18,8 +18,8 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::raft::leadership::LeaderContact;
-use crate::raft::timers::AdaptiveTimers;
+use crate::raft::leadership::LastLeaderContact;
+use crate::raft::timers::AdaptiveRaftTimers;
 use crate::raft::types::RaftHandle;
 
 /// The task that enables openraft's ticks only when an election may be near, and triggers the leader's heartbeats.
@@ -27,9 +27,9 @@ pub struct RaftTicker {
     /// Handle to the local openraft instance.
     pub raft: RaftHandle,
     /// Time of the last message from a leader.
-    pub contact: Arc<LeaderContact>,
+    pub contact: Arc<LastLeaderContact>,
     /// The adaptive timers, whose samples expire with each heartbeat.
-    pub timers: Arc<AdaptiveTimers>,
+    pub timers: Arc<AdaptiveRaftTimers>,
     /// The configured heartbeat interval. On a slow link openraft sends a peer's next heartbeat when the previous one
     /// has completed.
     pub heartbeat: Duration,

@@ -66,7 +66,7 @@ impl PreVoteCandidacy {
 }
 
 /// Measures the round-trip times to the other members and scales the Raft timers accordingly.
-pub struct AdaptiveTimers {
+pub struct AdaptiveRaftTimers {
     /// The scalable clock that openraft reads.
     pub clock: Arc<RaftClock>,
     id: u64,
@@ -74,10 +74,10 @@ pub struct AdaptiveTimers {
     lease: Duration,
     /// The longest round-trip time that the configured timers tolerate without scaling.
     tolerated: Duration,
-    state: Mutex<TimerState>,
+    state: Mutex<AdaptiveRaftTimerState>,
 }
 
-struct TimerState {
+struct AdaptiveRaftTimerState {
     /// The round trip that the timers follow.
     round_trip: Duration,
     /// Time until which this follower has promised not to vote for another member.
@@ -111,7 +111,7 @@ fn ratio(part: Duration, whole: Duration) -> u32 {
     u32::try_from(ratio).unwrap_or(u32::MAX)
 }
 
-impl AdaptiveTimers {
+impl AdaptiveRaftTimers {
     /// Creates timers that start at their configured values.
     pub fn new(config: &Config) -> Self {
         let millis = Duration::from_millis;
@@ -121,7 +121,7 @@ impl AdaptiveTimers {
             id: config.member.id,
             lease: millis(config.election_ms_max),
             tolerated: (millis(config.heartbeat_ms) / 2).min(millis(config.election_ms_min) / 4),
-            state: Mutex::new(TimerState {
+            state: Mutex::new(AdaptiveRaftTimerState {
                 round_trip: Duration::ZERO,
                 granted_until: Instant::now(),
                 peers: BTreeMap::new(),
@@ -130,7 +130,7 @@ impl AdaptiveTimers {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, TimerState> {
+    fn state(&self) -> MutexGuard<'_, AdaptiveRaftTimerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -147,7 +147,7 @@ impl AdaptiveTimers {
         REAL_TIME.saturating_add(excess).saturating_add(excess / 5 * rank)
     }
 
-    fn adopt(&self, state: &mut TimerState, round_trip: Duration) {
+    fn adopt(&self, state: &mut AdaptiveRaftTimerState, round_trip: Duration) {
         if std::mem::replace(&mut state.round_trip, round_trip) != round_trip {
             metrics::gauge!("hactl_raft_round_trip_seconds").set(round_trip.as_secs_f64());
         }
@@ -156,7 +156,7 @@ impl AdaptiveTimers {
         self.clock.set_scale(self.scale_for(round_trip).max(ratio(granted, self.lease)));
     }
 
-    fn adopt_slowest(&self, state: &mut TimerState) {
+    fn adopt_slowest(&self, state: &mut AdaptiveRaftTimerState) {
         let slowest = state.peers.values().filter_map(PeerRoundTrips::round_trip).max().unwrap_or_default();
         self.adopt(state, slowest);
     }
@@ -270,7 +270,7 @@ mod tests {
         Config::new("/", "cluster", RaftMember { id: 4, ..RaftMember::default() }, 0)
     }
 
-    async fn measure(timers: &AdaptiveTimers, round_trip: Duration, times: usize) {
+    async fn measure(timers: &AdaptiveRaftTimers, round_trip: Duration, times: usize) {
         for _ in 0..times {
             let sent = timers.begin_call(2);
             advance(round_trip).await;
@@ -278,13 +278,13 @@ mod tests {
         }
     }
 
-    async fn now(timers: &AdaptiveTimers) -> RaftInstant {
+    async fn now(timers: &AdaptiveRaftTimers) -> RaftInstant {
         timers.clock.clone().scope(async { RaftInstant::now() }).await
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_pause_of_a_peer_does_not_raise_the_timers() {
-        let timers = AdaptiveTimers::new(&config());
+        let timers = AdaptiveRaftTimers::new(&config());
         let mut queued = Vec::new();
         for _ in 0..20 {
             queued.push(timers.begin_call(2));
@@ -296,7 +296,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timers_follow_a_peer_while_it_responds() {
-        let timers = AdaptiveTimers::new(&config());
+        let timers = AdaptiveRaftTimers::new(&config());
         measure(&timers, millis(300), 3).await;
         assert_eq!(timers.timing().election_timeout, millis(3200));
         advance(RESPONSE_TIMEOUT).await;
@@ -309,7 +309,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_fast_response_lowers_the_timers() {
-        let timers = AdaptiveTimers::new(&config());
+        let timers = AdaptiveRaftTimers::new(&config());
         measure(&timers, millis(120), 5).await;
         assert!(timers.timing().raised);
         measure(&timers, millis(1), 1).await;
@@ -318,7 +318,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_crossing_pre_vote_of_lower_precedence_is_held_back() {
-        let timers = AdaptiveTimers::new(&config());
+        let timers = AdaptiveRaftTimers::new(&config());
         let candidacy = |term, index, member| PreVoteCandidacy { term, last_entry: Some((1, index)), member };
         let is_held_back = |rival| timers.hold_back_until(rival).is_some();
         timers.record_candidacy(candidacy(3, 10, 4));
@@ -333,7 +333,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn configured_timers_are_lower_bounds() {
-        let timers = AdaptiveTimers::new(&Config {
+        let timers = AdaptiveRaftTimers::new(&Config {
             heartbeat_ms: 500,
             election_ms_min: 1000,
             election_ms_max: 2000,
@@ -345,7 +345,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_follower_keeps_a_granted_lease_when_its_timers_are_lowered() {
-        let timers = AdaptiveTimers::new(&config());
+        let timers = AdaptiveRaftTimers::new(&config());
         let granted_until = Instant::now() + timers.follow(millis(300));
         while Instant::now() < granted_until {
             advance(millis(75)).await;
@@ -357,7 +357,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_counts_only_on_the_lease_that_a_quorum_granted() {
-        let timers = AdaptiveTimers::new(&config());
+        let timers = AdaptiveRaftTimers::new(&config());
         measure(&timers, millis(300), 3).await;
         let (sent, acked) = (timers.begin_call(2), now(&timers).await);
         let remaining = |term, voters: &[u64]| timers.remaining_lease(term, acked, &[voters.iter().copied().collect()]);

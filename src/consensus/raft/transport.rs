@@ -29,7 +29,7 @@ pub struct RaftSnapshotChunk {
 
 /// The leader's response to a batch of forwarded commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ForwardedOutcomes {
+pub struct ForwardedProposalOutcomes {
     /// One encoded `state::Outcome` per command, in order.
     pub outcomes: Vec<Bytes>,
     /// Log index that the follower must apply before it responds to its callers.
@@ -51,7 +51,7 @@ pub enum MembershipChange {
 
 /// Client for the RPCs to other Raft members. Implementations never retry; openraft and the callers in this crate do.
 #[async_trait::async_trait]
-pub trait PeerTransport: Send + Sync + 'static {
+pub trait RaftPeerTransport: Send + Sync + 'static {
     /// Sends an encoded RequestVote or PreVote request and returns the encoded response.
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status>;
     /// Sends an encoded heartbeat and returns the encoded response.
@@ -73,7 +73,7 @@ pub trait PeerTransport: Send + Sync + 'static {
     /// Sends an encoded leadership transfer request (Raft's TimeoutNow).
     async fn transfer_leader(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status>;
     /// Forwards encoded `state::Command`s to the leader, which responds once it has applied them.
-    async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedOutcomes, Status>;
+    async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedProposalOutcomes, Status>;
     /// Joins a ReadIndex round on the leader and returns the index that must be applied before reading.
     async fn read_index(&self, to: &RaftMember) -> Result<u64, Status>;
     /// Forwards a membership change to the leader.

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use openraft::impls::leader_id_std;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use state::{Command, CommandOutcome};
+use state::{Command, StateCommandOutcome};
 
 openraft::declare_raft_types!(
     /// openraft's type configuration. It allows one leader per term (`leader_id_std`), which fencing by term depends
     /// on.
     pub RaftTypes:
-        D = CommandBatch,
-        R = BatchOutcomes,
+        D = RaftCommandBatch,
+        R = RaftCommandBatchOutcomes,
         NodeId = u64,
         Node = RaftMember,
         LeaderId = leader_id_std::LeaderId<u64, u64>,
@@ -55,15 +55,15 @@ pub struct RaftMember {
 
 /// The payload of one Raft log entry: an encoded list of commands.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommandBatch(pub Bytes);
+pub struct RaftCommandBatch(pub Bytes);
 
-impl fmt::Debug for CommandBatch {
+impl fmt::Debug for RaftCommandBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Batch({} bytes)", self.0.len())
     }
 }
 
-impl fmt::Display for CommandBatch {
+impl fmt::Display for RaftCommandBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
@@ -78,7 +78,7 @@ struct WireCommandBatch {
     commands: Vec<Bytes>,
 }
 
-impl CommandBatch {
+impl RaftCommandBatch {
     /// Creates a batch from encoded commands.
     pub fn new(commands: Vec<Bytes>) -> Self {
         Self(WireCommandBatch { commands }.encode_to_vec().into())
@@ -94,8 +94,8 @@ impl CommandBatch {
 
 /// The outcomes of applying a command batch. Never stored or sent.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct BatchOutcomes {
+pub struct RaftCommandBatchOutcomes {
     /// One outcome per command, in order.
     #[serde(skip)]
-    pub outcomes: Vec<CommandOutcome>,
+    pub outcomes: Vec<StateCommandOutcome>,
 }

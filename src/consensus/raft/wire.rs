@@ -1,7 +1,7 @@
 //! Encodings of everything that this crate stores or sends. Each format is defined once and may only be extended.
 //!
 //! A log entry has the same bytes on disk and on the wire: `version(1) crc32(4) body`, where the body is an
-//! [`EntryBody`]. Raft messages are prost messages rather than openraft's serde forms, so that they do not depend on
+//! [`WireRaftLogEntry`]. Raft messages are prost messages rather than openraft's serde forms, so that they do not depend on
 //! openraft's types.
 
 use std::path::Path;
@@ -17,7 +17,7 @@ use prost::Message as _;
 
 use crate::Error;
 use crate::raft::types::{
-    CommandBatch, LogId, RaftLogEntry, RaftMembership, RaftTypes, RaftVote, SnapshotMeta, StoredMembership, log_id,
+    LogId, RaftCommandBatch, RaftLogEntry, RaftMembership, RaftTypes, RaftVote, SnapshotMeta, StoredMembership, log_id,
 };
 use crate::storage::rocks::corrupt;
 
@@ -26,11 +26,11 @@ const VERSION: u8 = 1;
 /// An error for stored or received Raft data that cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct WireDecodeError(pub &'static str);
+pub struct RaftWireDecodeError(pub &'static str);
 
 const NEWER: &str = "written by a newer version of hactl";
 
-impl WireDecodeError {
+impl RaftWireDecodeError {
     /// Converts a decoding failure of data stored in `dir` into an error: a version mismatch if a newer build wrote it,
     /// and corruption otherwise.
     pub fn into_storage_error(self, dir: &Path, what: &str) -> Error {
@@ -46,7 +46,7 @@ impl WireDecodeError {
 
 /// Protobuf encoding of a Raft log id.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct WireLogId {
+pub struct WireRaftLogId {
     /// Term of the leader that created the entry.
     #[prost(uint64, tag = "1")]
     pub term: u64,
@@ -57,7 +57,7 @@ pub struct WireLogId {
 
 /// Protobuf encoding of a Raft vote.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct WireVote {
+pub struct WireRaftVote {
     /// Term in which the vote was cast.
     #[prost(uint64, tag = "1")]
     pub term: u64,
@@ -71,10 +71,10 @@ pub struct WireVote {
 
 /// Protobuf encoding of a Raft log entry, without its version and checksum.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct EntryBody {
+pub struct WireRaftLogEntry {
     /// Term and index of the entry.
     #[prost(message, required, tag = "1")]
-    pub id: WireLogId,
+    pub id: WireRaftLogId,
     /// Content of the entry, or `None` for the blank entry of a new leader.
     #[prost(oneof = "WireRaftEntryPayload", tags = "2, 3")]
     pub payload: Option<WireRaftEntryPayload>,
@@ -92,13 +92,13 @@ pub enum WireRaftEntryPayload {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct AppendMessage {
+struct WireAppendEntriesRequest {
     #[prost(message, required, tag = "1")]
-    vote: WireVote,
+    vote: WireRaftVote,
     #[prost(message, optional, tag = "2")]
-    previous: Option<WireLogId>,
+    previous: Option<WireRaftLogId>,
     #[prost(message, optional, tag = "3")]
-    committed: Option<WireLogId>,
+    committed: Option<WireRaftLogId>,
     #[prost(bytes = "bytes", repeated, tag = "4")]
     entries: Vec<Bytes>,
     /// In a heartbeat, the round-trip time that the leader's timers follow, in microseconds.
@@ -107,7 +107,7 @@ struct AppendMessage {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct AppendReply {
+struct WireAppendEntriesResponse {
     #[prost(oneof = "WireAppendEntriesResult", tags = "1, 2, 3, 4")]
     result: Option<WireAppendEntriesResult>,
     /// In a heartbeat response, the reason why the follower rejects new entries. Empty if it accepts them.
@@ -122,22 +122,22 @@ struct AppendReply {
 #[derive(Clone, PartialEq, prost::Oneof)]
 enum WireAppendEntriesResult {
     #[prost(message, tag = "1")]
-    Matched(WireLogId),
+    Matched(WireRaftLogId),
     /// The request was accepted, but the log is still empty. The value is always true.
     #[prost(bool, tag = "2")]
     MatchedNothing(bool),
     #[prost(message, tag = "3")]
-    Conflict(WireLogId),
+    Conflict(WireRaftLogId),
     #[prost(message, tag = "4")]
-    HigherVote(WireVote),
+    HigherVote(WireRaftVote),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct VoteMessage {
+struct WireRaftVoteRequest {
     #[prost(message, required, tag = "1")]
-    vote: WireVote,
+    vote: WireRaftVote,
     #[prost(message, optional, tag = "2")]
-    last: Option<WireLogId>,
+    last: Option<WireRaftLogId>,
     #[prost(bool, tag = "3")]
     transfer: bool,
     /// Whether this is a pre-vote, which only asks if the vote would be granted.
@@ -146,58 +146,58 @@ struct VoteMessage {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct VoteReply {
+struct WireRaftVoteResponse {
     #[prost(message, required, tag = "1")]
-    vote: WireVote,
+    vote: WireRaftVote,
     #[prost(message, optional, tag = "2")]
-    last: Option<WireLogId>,
+    last: Option<WireRaftLogId>,
     #[prost(bool, tag = "3")]
     granted: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct TransferMessage {
+struct WireLeadershipTransferRequest {
     #[prost(message, required, tag = "1")]
-    from: WireVote,
+    from: WireRaftVote,
     #[prost(uint64, tag = "2")]
     to: u64,
     #[prost(message, optional, tag = "3")]
-    last: Option<WireLogId>,
+    last: Option<WireRaftLogId>,
 }
 
 /// Snapshot metadata, sent before the snapshot's files and stored next to them.
 #[derive(Clone, PartialEq, prost::Message)]
-struct SnapshotHeader {
+struct RaftSnapshotHeader {
     #[prost(message, optional, tag = "1")]
-    vote: Option<WireVote>,
+    vote: Option<WireRaftVote>,
     #[prost(message, optional, tag = "2")]
-    last: Option<WireLogId>,
+    last: Option<WireRaftLogId>,
     #[prost(message, optional, tag = "3")]
-    membership_at: Option<WireLogId>,
+    membership_at: Option<WireRaftLogId>,
     #[prost(bytes = "bytes", tag = "4")]
     membership: Bytes,
 }
 
-impl From<LogId> for WireLogId {
+impl From<LogId> for WireRaftLogId {
     fn from(id: LogId) -> Self {
         Self { term: id.leader_id.term, index: id.index }
     }
 }
 
-impl From<WireLogId> for LogId {
-    fn from(id: WireLogId) -> Self {
+impl From<WireRaftLogId> for LogId {
+    fn from(id: WireRaftLogId) -> Self {
         log_id(id.term, id.index)
     }
 }
 
-impl From<RaftVote> for WireVote {
+impl From<RaftVote> for WireRaftVote {
     fn from(vote: RaftVote) -> Self {
         Self { term: vote.leader_id.term, member: vote.leader_id.voted_for, committed: vote.committed }
     }
 }
 
-impl From<WireVote> for RaftVote {
-    fn from(vote: WireVote) -> Self {
+impl From<WireRaftVote> for RaftVote {
+    fn from(vote: WireRaftVote) -> Self {
         if vote.committed {
             RaftVote::new_committed(vote.term, vote.member)
         } else {
@@ -219,18 +219,18 @@ pub fn encode_framed(body: &impl prost::Message) -> Bytes {
 }
 
 /// Verifies the format version and checksum of a framed message, and decodes it.
-pub fn decode_framed<M: prost::Message + Default>(bytes: &Bytes) -> Result<M, WireDecodeError> {
+pub fn decode_framed<M: prost::Message + Default>(bytes: &Bytes) -> Result<M, RaftWireDecodeError> {
     if bytes.len() < 5 {
-        return Err(WireDecodeError("too short"));
+        return Err(RaftWireDecodeError("too short"));
     }
     if bytes[0] != VERSION {
-        return Err(WireDecodeError(NEWER));
+        return Err(RaftWireDecodeError(NEWER));
     }
     let crc = u32::from_le_bytes([bytes[1], bytes[2], bytes[3], bytes[4]]);
     if crc32fast::hash(&bytes[5..]) != crc {
-        return Err(WireDecodeError("the checksum does not match"));
+        return Err(RaftWireDecodeError("the checksum does not match"));
     }
-    M::decode(bytes.slice(5..)).map_err(|_| WireDecodeError("not a message of this kind"))
+    M::decode(bytes.slice(5..)).map_err(|_| RaftWireDecodeError("not a message of this kind"))
 }
 
 fn membership_json(membership: &RaftMembership) -> Bytes {
@@ -238,8 +238,8 @@ fn membership_json(membership: &RaftMembership) -> Bytes {
     serde_json::to_vec(membership).unwrap_or_default().into()
 }
 
-fn membership_from(json: &[u8]) -> Result<RaftMembership, WireDecodeError> {
-    serde_json::from_slice(json).map_err(|_| WireDecodeError("not a membership"))
+fn membership_from(json: &[u8]) -> Result<RaftMembership, RaftWireDecodeError> {
+    serde_json::from_slice(json).map_err(|_| RaftWireDecodeError("not a membership"))
 }
 
 /// Encodes a log entry with its format version and checksum.
@@ -249,15 +249,15 @@ pub fn encode_entry(entry: &RaftLogEntry) -> Bytes {
         EntryPayload::Normal(batch) => Some(WireRaftEntryPayload::Batch(batch.0.clone())),
         EntryPayload::Membership(membership) => Some(WireRaftEntryPayload::Membership(membership_json(membership))),
     };
-    encode_framed(&EntryBody { id: entry.log_id.into(), payload })
+    encode_framed(&WireRaftLogEntry { id: entry.log_id.into(), payload })
 }
 
 /// Decodes a log entry and verifies its checksum.
-pub fn decode_entry(bytes: &Bytes) -> Result<RaftLogEntry, WireDecodeError> {
-    let body: EntryBody = decode_framed(bytes)?;
+pub fn decode_entry(bytes: &Bytes) -> Result<RaftLogEntry, RaftWireDecodeError> {
+    let body: WireRaftLogEntry = decode_framed(bytes)?;
     let payload = match body.payload {
         None => EntryPayload::Blank,
-        Some(WireRaftEntryPayload::Batch(bytes)) => EntryPayload::Normal(CommandBatch(bytes)),
+        Some(WireRaftEntryPayload::Batch(bytes)) => EntryPayload::Normal(RaftCommandBatch(bytes)),
         Some(WireRaftEntryPayload::Membership(json)) => EntryPayload::Membership(membership_from(&json)?),
     };
     Ok(RaftLogEntry { log_id: body.id.into(), payload })
@@ -279,7 +279,7 @@ pub fn encode_append(request: AppendEntriesRequest<RaftTypes>) -> Bytes {
 
 /// Encodes an AppendEntries request together with the round-trip time that the leader's timers follow.
 pub fn encode_heartbeat(request: AppendEntriesRequest<RaftTypes>, round_trip: Duration) -> Bytes {
-    AppendMessage {
+    WireAppendEntriesRequest {
         vote: request.vote.into(),
         previous: request.prev_log_id.map(Into::into),
         committed: request.leader_commit.map(Into::into),
@@ -291,18 +291,18 @@ pub fn encode_heartbeat(request: AppendEntriesRequest<RaftTypes>, round_trip: Du
 }
 
 /// Decodes an AppendEntries request. Fails if its entries are not consecutive.
-pub fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<RaftTypes>, WireDecodeError> {
+pub fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<RaftTypes>, RaftWireDecodeError> {
     Ok(decode_heartbeat(bytes)?.0)
 }
 
 /// Decodes an AppendEntries request and the round-trip time that the leader's timers follow.
-pub fn decode_heartbeat(bytes: Bytes) -> Result<(AppendEntriesRequest<RaftTypes>, Duration), WireDecodeError> {
-    let message = AppendMessage::decode(bytes).map_err(|_| WireDecodeError("not an append"))?;
+pub fn decode_heartbeat(bytes: Bytes) -> Result<(AppendEntriesRequest<RaftTypes>, Duration), RaftWireDecodeError> {
+    let message = WireAppendEntriesRequest::decode(bytes).map_err(|_| RaftWireDecodeError("not an append"))?;
     let entries = message.entries.iter().map(decode_entry).collect::<Result<Vec<_>, _>>()?;
     // openraft assumes that the entries are consecutive.
     let expected = message.previous.map_or(0, |id| id.index + 1)..;
     if !entries.iter().map(|entry| entry.log_id.index).eq(expected.take(entries.len())) {
-        return Err(WireDecodeError("entries are not consecutive"));
+        return Err(RaftWireDecodeError("entries are not consecutive"));
     }
     let request = AppendEntriesRequest {
         vote: message.vote.into(),
@@ -344,19 +344,19 @@ fn encode_reply(response: &AppendResponse, full: String, lease_ms: u32) -> Bytes
         Err(StreamAppendError::Conflict(id)) => WireAppendEntriesResult::Conflict((*id).into()),
         Err(StreamAppendError::HigherVote(vote)) => WireAppendEntriesResult::HigherVote((*vote).into()),
     };
-    AppendReply { result: Some(result), full, lease_ms }.encode_to_vec().into()
+    WireAppendEntriesResponse { result: Some(result), full, lease_ms }.encode_to_vec().into()
 }
 
 /// Decodes the response to an AppendEntries request.
-pub fn decode_append_response(bytes: Bytes) -> Result<AppendResponse, WireDecodeError> {
+pub fn decode_append_response(bytes: Bytes) -> Result<AppendResponse, RaftWireDecodeError> {
     Ok(decode_heartbeat_response(bytes)?.result)
 }
 
 /// Decodes a follower's response to a heartbeat.
-pub fn decode_heartbeat_response(bytes: Bytes) -> Result<RaftHeartbeatResponse, WireDecodeError> {
-    let reply = AppendReply::decode(bytes).map_err(|_| WireDecodeError("not an append response"))?;
+pub fn decode_heartbeat_response(bytes: Bytes) -> Result<RaftHeartbeatResponse, RaftWireDecodeError> {
+    let reply = WireAppendEntriesResponse::decode(bytes).map_err(|_| RaftWireDecodeError("not an append response"))?;
     let full = Some(reply.full).filter(|reason| !reason.is_empty());
-    let response = match reply.result.ok_or(WireDecodeError("an empty append response"))? {
+    let response = match reply.result.ok_or(RaftWireDecodeError("an empty append response"))? {
         WireAppendEntriesResult::Matched(id) => Ok(Some(id.into())),
         WireAppendEntriesResult::MatchedNothing(_) => Ok(None),
         WireAppendEntriesResult::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
@@ -383,7 +383,7 @@ pub fn to_stream_response(
 
 /// Encodes a RequestVote request, or a PreVote request if `pre_vote` is set.
 pub fn encode_vote(request: &VoteRequest<RaftTypes>, pre_vote: bool) -> Bytes {
-    VoteMessage {
+    WireRaftVoteRequest {
         vote: request.vote.into(),
         last: request.last_log_id.map(Into::into),
         transfer: request.leadership_transfer,
@@ -394,8 +394,8 @@ pub fn encode_vote(request: &VoteRequest<RaftTypes>, pre_vote: bool) -> Bytes {
 }
 
 /// Decodes a vote request, and returns it with a flag that is set for a pre-vote.
-pub fn decode_vote(bytes: Bytes) -> Result<(VoteRequest<RaftTypes>, bool), WireDecodeError> {
-    let message = VoteMessage::decode(bytes).map_err(|_| WireDecodeError("not a vote"))?;
+pub fn decode_vote(bytes: Bytes) -> Result<(VoteRequest<RaftTypes>, bool), RaftWireDecodeError> {
+    let message = WireRaftVoteRequest::decode(bytes).map_err(|_| RaftWireDecodeError("not a vote"))?;
     let mut request = VoteRequest::new(message.vote.into(), message.last.map(Into::into));
     request.leadership_transfer = message.transfer;
     Ok((request, message.pre_vote))
@@ -403,20 +403,24 @@ pub fn decode_vote(bytes: Bytes) -> Result<(VoteRequest<RaftTypes>, bool), WireD
 
 /// Encodes the response to a vote request.
 pub fn encode_vote_response(response: &VoteResponse<RaftTypes>) -> Bytes {
-    VoteReply { vote: response.vote.into(), last: response.last_log_id.map(Into::into), granted: response.vote_granted }
-        .encode_to_vec()
-        .into()
+    WireRaftVoteResponse {
+        vote: response.vote.into(),
+        last: response.last_log_id.map(Into::into),
+        granted: response.vote_granted,
+    }
+    .encode_to_vec()
+    .into()
 }
 
 /// Decodes the response to a vote request.
-pub fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse<RaftTypes>, WireDecodeError> {
-    let reply = VoteReply::decode(bytes).map_err(|_| WireDecodeError("not a vote response"))?;
+pub fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse<RaftTypes>, RaftWireDecodeError> {
+    let reply = WireRaftVoteResponse::decode(bytes).map_err(|_| RaftWireDecodeError("not a vote response"))?;
     Ok(VoteResponse::new(RaftVote::from(reply.vote), reply.last.map(Into::into), reply.granted))
 }
 
 /// Encodes a leadership transfer request.
 pub fn encode_transfer(request: &TransferLeaderRequest<RaftTypes>) -> Bytes {
-    TransferMessage {
+    WireLeadershipTransferRequest {
         from: (*request.from_leader()).into(),
         to: *request.to_node_id(),
         last: request.last_log_id().map(|id| (*id).into()),
@@ -426,34 +430,34 @@ pub fn encode_transfer(request: &TransferLeaderRequest<RaftTypes>) -> Bytes {
 }
 
 /// Decodes a leadership transfer request.
-pub fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<RaftTypes>, WireDecodeError> {
-    let message = TransferMessage::decode(bytes).map_err(|_| WireDecodeError("not a transfer"))?;
+pub fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<RaftTypes>, RaftWireDecodeError> {
+    let message = WireLeadershipTransferRequest::decode(bytes).map_err(|_| RaftWireDecodeError("not a transfer"))?;
     Ok(TransferLeaderRequest::new(message.from.into(), message.to, message.last.map(Into::into)))
 }
 
 /// Encodes a vote for storage, with a checksum.
 pub fn encode_stored_vote(vote: &RaftVote) -> Bytes {
-    encode_framed(&WireVote::from(*vote))
+    encode_framed(&WireRaftVote::from(*vote))
 }
 
 /// Decodes a stored vote and verifies its checksum.
-pub fn decode_stored_vote(bytes: &Bytes) -> Result<RaftVote, WireDecodeError> {
-    Ok(decode_framed::<WireVote>(bytes)?.into())
+pub fn decode_stored_vote(bytes: &Bytes) -> Result<RaftVote, RaftWireDecodeError> {
+    Ok(decode_framed::<WireRaftVote>(bytes)?.into())
 }
 
 /// Encodes a log id with a checksum.
 pub fn encode_log_id(id: &LogId) -> Bytes {
-    encode_framed(&WireLogId::from(*id))
+    encode_framed(&WireRaftLogId::from(*id))
 }
 
 /// Decodes a log id and verifies its checksum.
-pub fn decode_log_id(bytes: &Bytes) -> Result<LogId, WireDecodeError> {
-    Ok(decode_framed::<WireLogId>(bytes)?.into())
+pub fn decode_log_id(bytes: &Bytes) -> Result<LogId, RaftWireDecodeError> {
+    Ok(decode_framed::<WireRaftLogId>(bytes)?.into())
 }
 
 /// Encodes snapshot metadata with a checksum. `vote` is included when the snapshot is sent to another member.
 pub fn encode_snapshot_meta(meta: &SnapshotMeta, vote: Option<&RaftVote>) -> Bytes {
-    encode_framed(&SnapshotHeader {
+    encode_framed(&RaftSnapshotHeader {
         vote: vote.map(|vote| (*vote).into()),
         last: meta.last_log_id.map(Into::into),
         membership_at: meta.last_membership.log_id().map(Into::into),
@@ -462,8 +466,8 @@ pub fn encode_snapshot_meta(meta: &SnapshotMeta, vote: Option<&RaftVote>) -> Byt
 }
 
 /// Decodes snapshot metadata and the sender's vote, if there is one.
-pub fn decode_snapshot_meta(bytes: &Bytes) -> Result<(SnapshotMeta, Option<RaftVote>), WireDecodeError> {
-    let header: SnapshotHeader = decode_framed(bytes)?;
+pub fn decode_snapshot_meta(bytes: &Bytes) -> Result<(SnapshotMeta, Option<RaftVote>), RaftWireDecodeError> {
+    let header: RaftSnapshotHeader = decode_framed(bytes)?;
     let meta = SnapshotMeta {
         last_log_id: header.last.map(Into::into),
         last_membership: StoredMembership::new(
@@ -476,12 +480,12 @@ pub fn decode_snapshot_meta(bytes: &Bytes) -> Result<(SnapshotMeta, Option<RaftV
 
 /// Encodes the response to an InstallSnapshot request.
 pub fn encode_snapshot_response(response: &SnapshotResponse<RaftTypes>) -> Bytes {
-    WireVote::from(response.vote).encode_to_vec().into()
+    WireRaftVote::from(response.vote).encode_to_vec().into()
 }
 
 /// Decodes the response to an InstallSnapshot request.
-pub fn decode_snapshot_response(bytes: Bytes) -> Result<SnapshotResponse<RaftTypes>, WireDecodeError> {
-    let vote = WireVote::decode(bytes).map_err(|_| WireDecodeError("not a snapshot response"))?;
+pub fn decode_snapshot_response(bytes: Bytes) -> Result<SnapshotResponse<RaftTypes>, RaftWireDecodeError> {
+    let vote = WireRaftVote::decode(bytes).map_err(|_| RaftWireDecodeError("not a snapshot response"))?;
     Ok(SnapshotResponse::new(vote.into()))
 }
 
@@ -491,7 +495,7 @@ mod tests {
 
     #[test]
     fn entries_round_trip_and_corruption_is_detected() {
-        let batch = CommandBatch::new(vec![Bytes::from_static(b"\x12\x00")]);
+        let batch = RaftCommandBatch::new(vec![Bytes::from_static(b"\x12\x00")]);
         let cases = [
             RaftLogEntry { log_id: log_id(3, 7), payload: EntryPayload::Blank },
             RaftLogEntry { log_id: log_id(3, 8), payload: EntryPayload::Normal(batch) },
@@ -528,7 +532,7 @@ mod tests {
     fn stored_bytes_never_change() {
         let entry = RaftLogEntry {
             log_id: log_id(2, 5),
-            payload: EntryPayload::Normal(CommandBatch(Bytes::from_static(b"x"))),
+            payload: EntryPayload::Normal(RaftCommandBatch(Bytes::from_static(b"x"))),
         };
         assert_eq!(encode_entry(&entry).as_ref(), golden::ENTRY);
         assert_eq!(encode_stored_vote(&RaftVote::new_committed(2, 3)).as_ref(), golden::VOTE);

@@ -21,18 +21,20 @@ use openraft::EntryPayload;
 use state::{Command, RaftEntryId, Revision, State};
 
 use crate::Error;
-use crate::log::{LogOwner, offline};
+use crate::log::{RaftLogOwner, offline};
 use crate::raft::types::{LogId, RaftMember, RaftMembership, RaftVote, SnapshotMeta, StoredMembership, log_id};
 use crate::raft::wire;
 use crate::state_machine::rows;
 use crate::state_machine::store::{self, APPLIED_META_KEY};
-use crate::storage::{DatabaseKind, StorageBackend, WriteDurability, WriteOp, rocks::RocksStorage, rocks::corrupt};
+use crate::storage::{
+    DatabaseWriteOp, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::RocksStorage, rocks::corrupt,
+};
 
 /// Size of the rows written in one batch, in bytes.
 const WRITE_BATCH_BYTES: usize = 1 << 20;
 
 /// The data of a stopped member: its state with every log entry applied, whether committed or not.
-pub struct OfflineState {
+pub struct StoppedRaftMemberState {
     /// The state after applying the whole log.
     pub state: State,
     /// Revision of the state on disk, before the remaining log entries were applied.
@@ -55,7 +57,7 @@ pub struct OfflineState {
 ///
 /// # Errors
 /// [`Error::Corrupt`] if the data is corrupt, and [`Error::Mismatch`] if it belongs to another member or cluster.
-pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<OfflineState, Error> {
+pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<StoppedRaftMemberState, Error> {
     read_offline_state_from(RocksStorage::new().as_ref(), data_dir, cluster_id, member_id).map_err(|error| match error {
         Error::Corrupt(reason) => Error::Corrupt(format!(
             "{reason}. Nothing can begin from this member: take another survivor, or the newest snapshot (`hactl cluster snapshot \
@@ -66,18 +68,18 @@ pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> 
 }
 
 fn read_offline_state_from(
-    storage: &dyn StorageBackend,
+    storage: &dyn RaftStorageBackend,
     data_dir: &Path,
     cluster_id: &str,
     member_id: u64,
-) -> Result<OfflineState, Error> {
-    let owner = LogOwner { cluster_id: cluster_id.to_owned(), member_id };
+) -> Result<StoppedRaftMemberState, Error> {
+    let owner = RaftLogOwner { cluster_id: cluster_id.to_owned(), member_id };
     let log = offline::inspect(storage, data_dir, &owner)?;
     let dir = data_dir.join("state");
     let current = storage.read(&dir.join("current"))?;
     let current = current.ok_or_else(|| corrupt(&dir, "it names no database"))?;
     let dir = dir.join(String::from_utf8_lossy(&current).trim());
-    let loaded = store::load(storage.database(&dir, DatabaseKind::State)?.as_ref(), &dir, state::VERSION)?;
+    let loaded = store::load(storage.database(&dir, RaftDatabaseKind::State)?.as_ref(), &dir, state::VERSION)?;
     if loaded.applied < log.purged {
         return Err(corrupt(data_dir, "the state ends before the log begins"));
     }
@@ -101,7 +103,7 @@ fn read_offline_state_from(
     })?;
     let confirmed = log.committed.max(loaded.applied);
     let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
-    Ok(OfflineState {
+    Ok(StoppedRaftMemberState {
         state,
         applied_revision,
         last_term: last.map_or(0, |id| id.leader_id.term),
@@ -113,7 +115,7 @@ fn read_offline_state_from(
     })
 }
 
-impl OfflineState {
+impl StoppedRaftMemberState {
     /// Returns a log position whose term and index are higher than any that this member has seen.
     pub fn next_position(&self) -> RaftEntryId {
         RaftEntryId { term: self.last_term.max(self.vote_term) + 1, index: self.last_index + 1 }
@@ -131,7 +133,7 @@ pub fn members(data_dir: &Path) -> Vec<RaftMember> {
 
 /// The log position and revision at which a new epoch starts.
 #[derive(Clone, Copy, Debug)]
-pub struct EpochStart {
+pub struct ClusterEpochStartPosition {
     /// Log position of the new epoch, after every entry that the state has seen.
     pub at: RaftEntryId,
     /// Amount added to the revision; at least [`state::EPOCH_REVISION_BUMP`].
@@ -148,19 +150,19 @@ pub fn start_new_epoch(
     cluster_id: &str,
     member: RaftMember,
     state: State,
-    beginning: EpochStart,
+    beginning: ClusterEpochStartPosition,
     commands: &[Command],
 ) -> Result<State, Error> {
     start_new_epoch_on(RocksStorage::new(), data_dir, cluster_id, member, state, beginning, commands)
 }
 
 fn start_new_epoch_on(
-    storage: Arc<dyn StorageBackend>,
+    storage: Arc<dyn RaftStorageBackend>,
     data_dir: &Path,
     cluster_id: &str,
     member: RaftMember,
     mut state: State,
-    EpochStart { at, revision_bump: ahead }: EpochStart,
+    ClusterEpochStartPosition { at, revision_bump: ahead }: ClusterEpochStartPosition,
     commands: &[Command],
 ) -> Result<State, Error> {
     state.skip(at);
@@ -170,7 +172,7 @@ fn start_new_epoch_on(
         }
     }
     state.discard_history(ahead);
-    let owner = LogOwner { cluster_id: cluster_id.to_owned(), member_id: member.id };
+    let owner = RaftLogOwner { cluster_id: cluster_id.to_owned(), member_id: member.id };
     let position = log_id(at.term, at.index);
     let nodes = BTreeMap::from([(member.id, member.clone())]);
     let membership = RaftMembership::new(vec![BTreeSet::from([member.id])], nodes)
@@ -187,19 +189,25 @@ fn start_new_epoch_on(
 }
 
 /// Writes a complete state database next to the current one and then switches to it.
-fn write_state(storage: &dyn StorageBackend, data_dir: &Path, state: &State, meta: &SnapshotMeta) -> Result<(), Error> {
+fn write_state(
+    storage: &dyn RaftStorageBackend,
+    data_dir: &Path,
+    state: &State,
+    meta: &SnapshotMeta,
+) -> Result<(), Error> {
     let dir = data_dir.join("state");
     let current = storage.read(&dir.join("current"))?.unwrap_or_default();
     let number: u64 = String::from_utf8_lossy(&current).trim().parse().unwrap_or(0);
     let name = (number + 1).to_string();
     let fresh = dir.join(&name);
     storage.remove_directory(&fresh)?;
-    let db = storage.database(&fresh, DatabaseKind::State)?;
-    let mut batch = vec![WriteOp::Put(APPLIED_META_KEY.to_vec(), wire::encode_snapshot_meta(meta, None).into())];
+    let db = storage.database(&fresh, RaftDatabaseKind::State)?;
+    let mut batch =
+        vec![DatabaseWriteOp::Put(APPLIED_META_KEY.to_vec(), wire::encode_snapshot_meta(meta, None).into())];
     let mut bytes = 0;
     for (key, value) in state.export_rows() {
         bytes += key.len() + value.len();
-        batch.push(WriteOp::Put(key, value));
+        batch.push(DatabaseWriteOp::Put(key, value));
         if bytes >= WRITE_BATCH_BYTES {
             db.write(std::mem::take(&mut batch), WriteDurability::Buffered)?;
             bytes = 0;

@@ -21,16 +21,18 @@ use openraft::EntryPayload;
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use replica::hub::WatchHub;
-use state::{ChangeEvent, CommandOutcome, RaftEntryId, Revision, State};
+use state::{ChangeEvent, RaftEntryId, Revision, State, StateCommandOutcome};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::log::retention::LogRetention;
-use crate::raft::types::{BatchOutcomes, CommandBatch, LogId, RaftTypes, SnapshotMeta, StoredMembership};
+use crate::log::retention::RaftLogRetention;
+use crate::raft::types::{
+    LogId, RaftCommandBatch, RaftCommandBatchOutcomes, RaftTypes, SnapshotMeta, StoredMembership,
+};
 use crate::raft::wire;
 use crate::state_machine::snapshot::{RaftSnapshot, RaftSnapshotStore, SnapshotData};
-use crate::state_machine::store::{LoadedState, StateStore};
-use crate::storage::WriteOp;
+use crate::state_machine::store::{LoadedStateDatabase, StateDatabaseHandle};
+use crate::storage::DatabaseWriteOp;
 
 /// Size of the applied entries, in bytes, after which their rows are passed to the state database.
 const WRITE_BATCH_BYTES: usize = 1 << 20;
@@ -41,27 +43,27 @@ const APPLY_TIME_SLICE: Duration = Duration::from_millis(2);
 
 /// The position up to which the Raft log has been applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AppliedPosition {
+pub struct AppliedRaftLogPosition {
     /// The index after the last applied entry.
     pub next: u64,
     /// The term of the last applied entry.
     pub term: u64,
 }
 
-impl AppliedPosition {
+impl AppliedRaftLogPosition {
     fn from_log_id(id: Option<LogId>) -> Self {
         id.map_or(Self::default(), |id| Self { next: id.index + 1, term: id.leader_id.term })
     }
 }
 
 /// The applied state and its progress, shared between the Raft state machine and its readers.
-pub struct PublishedState {
+pub struct PublishedStateMachineState {
     /// The latest applied state.
     pub state: ArcSwap<State>,
     /// Revision of the latest applied state.
     pub revision: watch::Sender<Revision>,
     /// Log position of the latest applied state.
-    pub applied: watch::Sender<AppliedPosition>,
+    pub applied: watch::Sender<AppliedRaftLogPosition>,
     /// Notifies watchers of changed objects.
     pub hub: WatchHub,
     /// Bytes of log applied since the last snapshot began.
@@ -71,7 +73,7 @@ pub struct PublishedState {
     /// Size of applied log entries, in bytes, after which a snapshot is due.
     pub snapshot_bytes: u64,
     /// The log entries that are retained after a snapshot.
-    retention: Mutex<LogRetention>,
+    retention: Mutex<RaftLogRetention>,
     /// Index of the last entry covered by the newest locally built snapshot.
     snapshot_upto: AtomicU64,
     snapshot_taken: tokio::sync::Notify,
@@ -87,14 +89,14 @@ pub struct PublishedState {
 /// another member.
 const MAX_RECENT_HASHES: usize = 4096;
 
-impl PublishedState {
+impl PublishedStateMachineState {
     /// Publishes the state that was loaded from disk.
-    pub fn new(loaded: &LoadedState, snapshot_bytes: u64, retention: LogRetention) -> Self {
+    pub fn new(loaded: &LoadedStateDatabase, snapshot_bytes: u64, retention: RaftLogRetention) -> Self {
         let known = VecDeque::from([(loaded.state.revision(), loaded.state.hash())]);
         Self {
             state: ArcSwap::from_pointee(loaded.state.clone()),
             revision: watch::Sender::new(loaded.state.revision()),
-            applied: watch::Sender::new(AppliedPosition::from_log_id(loaded.applied)),
+            applied: watch::Sender::new(AppliedRaftLogPosition::from_log_id(loaded.applied)),
             hub: WatchHub::default(),
             unsnapshotted: AtomicU64::new(0),
             snapshot_wanted: tokio::sync::Notify::new(),
@@ -149,7 +151,7 @@ impl PublishedState {
         }
     }
 
-    fn retention(&self) -> std::sync::MutexGuard<'_, LogRetention> {
+    fn retention(&self) -> std::sync::MutexGuard<'_, RaftLogRetention> {
         self.retention.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -176,19 +178,19 @@ pub struct ClusterStateMachine {
     state: State,
     applied: Option<LogId>,
     membership: StoredMembership,
-    published: Arc<PublishedState>,
-    store: StateStore,
+    published: Arc<PublishedStateMachineState>,
+    store: StateDatabaseHandle,
     snapshots: Arc<RaftSnapshotStore>,
-    rows: Vec<WriteOp>,
+    rows: Vec<DatabaseWriteOp>,
     rows_bytes: usize,
 }
 
 impl ClusterStateMachine {
     /// Creates a state machine that continues from the state loaded from disk.
     pub fn new(
-        loaded: LoadedState,
-        published: Arc<PublishedState>,
-        store: StateStore,
+        loaded: LoadedStateDatabase,
+        published: Arc<PublishedStateMachineState>,
+        store: StateDatabaseHandle,
         snapshots: Arc<RaftSnapshotStore>,
     ) -> Self {
         Self {
@@ -206,8 +208,8 @@ impl ClusterStateMachine {
     async fn apply_batch(
         &mut self,
         entry: RaftEntryId,
-        batch: &CommandBatch,
-    ) -> (Vec<CommandOutcome>, Vec<Arc<ChangeEvent>>) {
+        batch: &RaftCommandBatch,
+    ) -> (Vec<StateCommandOutcome>, Vec<Arc<ChangeEvent>>) {
         let mut outcomes = Vec::new();
         let mut events = Vec::new();
         let mut began = Instant::now();
@@ -237,7 +239,7 @@ impl ClusterStateMachine {
         if !events.is_empty() {
             published.hub.publish(events);
         }
-        published.applied.send_replace(AppliedPosition::from_log_id(self.applied));
+        published.applied.send_replace(AppliedRaftLogPosition::from_log_id(self.applied));
     }
 
     async fn write_rows(&mut self) -> io::Result<()> {
@@ -283,7 +285,7 @@ impl RaftStateMachine<RaftTypes> for ClusterStateMachine {
             let bytes = wire::entry_len(&entry);
             let at = RaftEntryId { term: entry.log_id.leader_id.term, index: entry.log_id.index };
             self.state.skip(at);
-            let mut responses = BatchOutcomes::default();
+            let mut responses = RaftCommandBatchOutcomes::default();
             let mut events = Vec::new();
             match &entry.payload {
                 EntryPayload::Blank => {}
@@ -360,9 +362,9 @@ impl RaftStateMachine<RaftTypes> for ClusterStateMachine {
 /// Builds a snapshot concurrently with the state machine. The state store's queue orders it between two applied
 /// batches.
 pub struct StateSnapshotBuilder {
-    store: StateStore,
+    store: StateDatabaseHandle,
     snapshots: Arc<RaftSnapshotStore>,
-    published: Arc<PublishedState>,
+    published: Arc<PublishedStateMachineState>,
 }
 
 impl RaftSnapshotBuilder<RaftTypes> for StateSnapshotBuilder {

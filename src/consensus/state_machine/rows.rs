@@ -3,21 +3,21 @@
 use std::path::Path;
 use std::sync::mpsc;
 
-use state::codec::{self, RowWrite};
-use state::{AppliedCommand, CorruptStateError, State, StateRestorer};
+use state::codec::{self, DatabaseRowWrite};
+use state::{AppliedCommandEffects, CorruptStateError, State, StateRestorer};
 
 use crate::Error;
-use crate::storage::{KeyValueDatabase, WriteOp, rocks::corrupt};
+use crate::storage::{DatabaseWriteOp, KeyValueDatabase, rocks::corrupt};
 
-fn write(row: RowWrite) -> WriteOp {
+fn write(row: DatabaseRowWrite) -> DatabaseWriteOp {
     match row {
-        RowWrite::Put(key, value) => WriteOp::Put(key, value),
-        RowWrite::Delete(key) => WriteOp::Delete(key),
+        DatabaseRowWrite::Put(key, value) => DatabaseWriteOp::Put(key, value),
+        DatabaseRowWrite::Delete(key) => DatabaseWriteOp::Delete(key),
     }
 }
 
 /// Appends the database writes for one applied command to `out`.
-pub fn append_writes(applied: &AppliedCommand, out: &mut Vec<WriteOp>) {
+pub fn append_writes(applied: &AppliedCommandEffects, out: &mut Vec<DatabaseWriteOp>) {
     codec::rows(applied, &mut |row| out.push(write(row)));
 }
 
@@ -30,23 +30,23 @@ const MAX_PENDING_EVICTIONS: usize = 8192;
 /// every table that it covers.
 ///
 /// **Invariant:** neither a snapshot nor a cleanly closed database contains an evicted outcome.
-pub struct EvictedOutcomes {
+pub struct EvictedProposalOutcomes {
     pending: usize,
     /// The first key after the evicted outcomes, or `None` if none has been evicted.
     end: Option<Vec<u8>>,
 }
 
-impl EvictedOutcomes {
+impl EvictedProposalOutcomes {
     /// Creates the tracker for a database that holds `state`. A previous process may have left evicted outcomes in it.
     pub fn from(state: &State) -> Self {
         Self { pending: MAX_PENDING_EVICTIONS, end: codec::first_outcome(state) }
     }
 
     /// Removes single deletions of outcomes from `rows`, and adds one range deletion when enough have accumulated.
-    pub fn coalesce_deletes(&mut self, rows: &mut Vec<WriteOp>) {
+    pub fn coalesce_deletes(&mut self, rows: &mut Vec<DatabaseWriteOp>) {
         let mut left = 0;
         rows.retain(|row| {
-            let WriteOp::Delete(key) = row else { return true };
+            let DatabaseWriteOp::Delete(key) = row else { return true };
             if !codec::is_outcome(key) {
                 return true;
             }
@@ -64,15 +64,15 @@ impl EvictedOutcomes {
     }
 
     /// Returns the range deletion for all pending evicted outcomes, or `None` if there are none.
-    pub fn take(&mut self) -> Option<WriteOp> {
+    pub fn take(&mut self) -> Option<DatabaseWriteOp> {
         let behind = std::mem::take(&mut self.pending);
         let end = self.end.as_ref().filter(|_| behind > 0)?;
-        Some(WriteOp::DeleteRange(codec::FIRST_OUTCOME.to_vec(), end.clone()))
+        Some(DatabaseWriteOp::DeleteRange(codec::FIRST_OUTCOME.to_vec(), end.clone()))
     }
 }
 
 /// Returns the metadata row that is written with every batch.
-pub fn meta(state: &State) -> WriteOp {
+pub fn meta(state: &State) -> DatabaseWriteOp {
     write(codec::meta(state))
 }
 
@@ -82,12 +82,12 @@ const MAX_QUEUED_CHUNKS: usize = 8;
 
 /// A chunk of raw database rows: their bytes and the end offset of each key and value.
 #[derive(Default)]
-struct RowChunk {
+struct DatabaseRowChunk {
     bytes: Vec<u8>,
     ends: Vec<(usize, usize)>,
 }
 
-impl RowChunk {
+impl DatabaseRowChunk {
     fn push(&mut self, key: &[u8], value: &[u8]) {
         self.bytes.extend_from_slice(key);
         let end = self.bytes.len();
@@ -108,14 +108,14 @@ impl RowChunk {
 /// Loads the state from a database. One thread reads and decompresses while another builds the state, because this
 /// dominates the startup time of a member with a large state.
 pub fn load(db: &dyn KeyValueDatabase, dir: &Path) -> Result<State, Error> {
-    let (chunks, read) = mpsc::sync_channel::<RowChunk>(MAX_QUEUED_CHUNKS);
+    let (chunks, read) = mpsc::sync_channel::<DatabaseRowChunk>(MAX_QUEUED_CHUNKS);
     std::thread::scope(|scope| {
         let restored = scope.spawn(move || {
             let mut restore = StateRestorer::new();
             read.into_iter().try_for_each(|chunk| chunk.restore(&mut restore))?;
             restore.finish()
         });
-        let mut chunk = RowChunk::default();
+        let mut chunk = DatabaseRowChunk::default();
         // Sending fails if the other thread has found a corrupt row; its error is returned below.
         let scanned = db.scan(codec::START, codec::END, &mut |key, value| {
             chunk.push(key, value);
@@ -138,12 +138,12 @@ mod tests {
         let mut state = State::default();
         let mut stored = std::collections::BTreeMap::new();
         let mut ranges = 0;
-        let mut write = |rows: Vec<WriteOp>, stored: &mut std::collections::BTreeMap<_, _>| {
+        let mut write = |rows: Vec<DatabaseWriteOp>, stored: &mut std::collections::BTreeMap<_, _>| {
             for row in rows {
                 match row {
-                    WriteOp::Put(key, value) => drop(stored.insert(key, value)),
-                    WriteOp::Delete(key) => assert!(!codec::is_outcome(&key)),
-                    WriteOp::DeleteRange(from, to) => {
+                    DatabaseWriteOp::Put(key, value) => drop(stored.insert(key, value)),
+                    DatabaseWriteOp::Delete(key) => assert!(!codec::is_outcome(&key)),
+                    DatabaseWriteOp::DeleteRange(from, to) => {
                         ranges += 1;
                         stored.retain(|key, _| *key < from || *key >= to);
                     }
@@ -151,9 +151,9 @@ mod tests {
             }
             ranges
         };
-        let mut evicted = EvictedOutcomes::from(&state);
+        let mut evicted = EvictedProposalOutcomes::from(&state);
         let mut number = 0u128;
-        let mut apply = |count: usize, evicted: &mut EvictedOutcomes, state: &mut State, stored: &mut _| {
+        let mut apply = |count: usize, evicted: &mut EvictedProposalOutcomes, state: &mut State, stored: &mut _| {
             let mut ranges = 0;
             for _ in 0..count {
                 number += 1;
@@ -162,15 +162,18 @@ mod tests {
                 let applied = state.apply(state::RaftEntryId { term: 1, index: 1 }, &command);
                 let mut rows = Vec::new();
                 append_writes(&applied, &mut rows);
-                rows.push(WriteOp::Delete(b"another".to_vec()));
+                rows.push(DatabaseWriteOp::Delete(b"another".to_vec()));
                 evicted.coalesce_deletes(&mut rows);
-                assert!(rows.iter().any(|row| matches!(row, WriteOp::Delete(key) if key == b"another")), "{rows:?}");
+                assert!(
+                    rows.iter().any(|row| matches!(row, DatabaseWriteOp::Delete(key) if key == b"another")),
+                    "{rows:?}"
+                );
                 ranges = write(rows, stored);
             }
             ranges
         };
         let restored = |stored: &std::collections::BTreeMap<Vec<u8>, Vec<u8>>, state: &State| {
-            let WriteOp::Put(key, value) = meta(state) else { panic!("the row goes with every batch") };
+            let DatabaseWriteOp::Put(key, value) = meta(state) else { panic!("the row goes with every batch") };
             let mut restore = StateRestorer::new();
             for (key, value) in [(&key, &value)].into_iter().chain(stored) {
                 restore.add_row(key, value).expect("a row of a state");
@@ -184,14 +187,14 @@ mod tests {
         assert_eq!(restored(&stored, &state), Ok(state.clone()));
 
         // After a crash, the first range deletion of the next process covers the leftovers.
-        let mut evicted = EvictedOutcomes::from(&state);
+        let mut evicted = EvictedProposalOutcomes::from(&state);
         assert_eq!(apply(1, &mut evicted, &mut state, &mut stored), 3);
         assert_eq!(stored.len(), whole);
 
         // All evicted outcomes are deleted before a snapshot.
         assert_eq!(apply(5, &mut evicted, &mut state, &mut stored), 3);
         assert_eq!(stored.len(), whole + 5);
-        let Some(WriteOp::DeleteRange(from, to)) = evicted.take() else { panic!("five have left") };
+        let Some(DatabaseWriteOp::DeleteRange(from, to)) = evicted.take() else { panic!("five have left") };
         stored.retain(|key, _| *key < from || *key >= to);
         assert_eq!(stored.len(), whole);
         assert_eq!(evicted.take(), None);

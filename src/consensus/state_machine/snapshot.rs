@@ -22,8 +22,8 @@ use crate::log::RaftLogStore;
 use crate::raft::transport::RaftSnapshotChunk;
 use crate::raft::types::{LogId, RaftTypes, RaftVote, SnapshotMeta};
 use crate::raft::wire;
-use crate::state_machine::store::StateStore;
-use crate::storage::StorageBackend;
+use crate::state_machine::store::StateDatabaseHandle;
+use crate::storage::RaftStorageBackend;
 
 /// Maximum size of the file data in one snapshot chunk, in bytes.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -33,7 +33,7 @@ const MAX_FILE_NAME_LEN: usize = 64;
 /// The directory of one complete snapshot. Once replaced by a newer snapshot, it is deleted when its last user drops
 /// it.
 pub struct SnapshotDir {
-    storage: Arc<dyn StorageBackend>,
+    storage: Arc<dyn RaftStorageBackend>,
     dir: PathBuf,
     /// The last log id and the membership that the snapshot covers.
     pub meta: SnapshotMeta,
@@ -70,7 +70,7 @@ impl Drop for SnapshotDir {
 
 /// Manages a member's Raft snapshots on disk. At most one of them is current.
 pub struct RaftSnapshotStore {
-    storage: Arc<dyn StorageBackend>,
+    storage: Arc<dyn RaftStorageBackend>,
     dir: PathBuf,
     current: Mutex<Option<SnapshotData>>,
     /// A snapshot that was found to be corrupt. It is deleted when a new one becomes current.
@@ -81,7 +81,7 @@ pub struct RaftSnapshotStore {
 
 impl RaftSnapshotStore {
     /// Finds the newest complete snapshot and removes all others. Blocks.
-    pub fn open(storage: Arc<dyn StorageBackend>, data_dir: &Path) -> Result<Self, Error> {
+    pub fn open(storage: Arc<dyn RaftStorageBackend>, data_dir: &Path) -> Result<Self, Error> {
         let dir = data_dir.join("snapshots");
         let mut newest: Option<SnapshotData> = None;
         for name in storage.directories(&dir)? {
@@ -154,7 +154,7 @@ impl RaftSnapshotStore {
     }
 
     /// Builds a snapshot from a checkpoint of the state database and makes it current.
-    pub async fn build(self: &Arc<Self>, store: &StateStore) -> Result<RaftSnapshot, Error> {
+    pub async fn build(self: &Arc<Self>, store: &StateDatabaseHandle) -> Result<RaftSnapshot, Error> {
         let dir = self.fresh_dir(None);
         let meta = store.checkpoint(dir.join("data")).await?;
         let this = self.clone();
@@ -169,7 +169,7 @@ impl RaftSnapshotStore {
     pub async fn ensure_covers_state(
         self: &Arc<Self>,
         log: &RaftLogStore,
-        store: &StateStore,
+        store: &StateDatabaseHandle,
         applied: Option<LogId>,
     ) -> Result<(), Error> {
         let covered = self.current().and_then(|snapshot| snapshot.meta.last_log_id);

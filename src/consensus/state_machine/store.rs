@@ -26,7 +26,9 @@ use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
 use crate::raft::wire;
 use crate::state_machine::rows;
 use crate::state_machine::snapshot::{RaftSnapshot, RaftSnapshotStore};
-use crate::storage::{self, DatabaseKind, KeyValueDatabase, StorageBackend, WriteDurability, WriteOp, rocks::corrupt};
+use crate::storage::{
+    self, DatabaseWriteOp, KeyValueDatabase, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::corrupt,
+};
 
 /// Maximum number of applied batches waiting to be written. Each is at most a few MiB.
 const MAX_QUEUED_JOBS: usize = 16;
@@ -35,7 +37,7 @@ pub(crate) const APPLIED_META_KEY: &[u8] = b"m/applied";
 const MEMBERS_FILE: &str = "members";
 
 /// The contents of the state database, loaded into memory.
-pub struct LoadedState {
+pub struct LoadedStateDatabase {
     /// The cluster state.
     pub state: State,
     /// Id of the last log entry applied to the state.
@@ -44,24 +46,24 @@ pub struct LoadedState {
     pub membership: StoredMembership,
 }
 
-enum StateStoreJob {
-    Write { writes: Vec<WriteOp>, applied: Option<LogId>, membership: StoredMembership },
+enum StateDatabaseWriterJob {
+    Write { writes: Vec<DatabaseWriteOp>, applied: Option<LogId>, membership: StoredMembership },
     Checkpoint { dir: PathBuf, done: oneshot::Sender<Result<SnapshotMeta, Error>> },
-    Install { from: PathBuf, done: oneshot::Sender<Result<LoadedState, Error>> },
+    Install { from: PathBuf, done: oneshot::Sender<Result<LoadedStateDatabase, Error>> },
     Stop { flush: bool },
 }
 
 /// Handle to the thread that writes the state database. Cheap to clone.
 #[derive(Clone)]
-pub struct StateStore {
-    jobs: mpsc::Sender<StateStoreJob>,
+pub struct StateDatabaseHandle {
+    jobs: mpsc::Sender<StateDatabaseWriterJob>,
     worker: Arc<Mutex<Option<storage::StorageWorkerHandle>>>,
     failure: watch::Receiver<Option<String>>,
     newest: u32,
 }
 
 /// The local data from which a corrupt state database can be rebuilt, provided that the Raft log is intact.
-pub struct RebuildSources<'a> {
+pub struct StateDatabaseRebuildSources<'a> {
     /// Whether the log still contains its very first entry.
     pub log_is_complete: bool,
     /// Id of the last purged entry. The log holds all later entries.
@@ -70,15 +72,15 @@ pub struct RebuildSources<'a> {
     pub snapshots: &'a RaftSnapshotStore,
 }
 
-impl StateStore {
+impl StateDatabaseHandle {
     /// Opens the database and loads the state, rebuilding it if it is corrupt. Fails if its state version is newer than
     /// `newest`. Blocks.
     pub fn open(
-        storage: Arc<dyn StorageBackend>,
+        storage: Arc<dyn RaftStorageBackend>,
         data_dir: &Path,
-        rebuild: &RebuildSources<'_>,
+        rebuild: &StateDatabaseRebuildSources<'_>,
         newest: u32,
-    ) -> Result<(Self, LoadedState), Error> {
+    ) -> Result<(Self, LoadedStateDatabase), Error> {
         let dir = data_dir.join("state");
         let current = match storage.read(&dir.join("current"))? {
             Some(name) => String::from_utf8_lossy(&name).trim().to_string(),
@@ -95,7 +97,7 @@ impl StateStore {
         }
         let path = dir.join(&current);
         let opened =
-            storage.database(&path, DatabaseKind::State).and_then(|db| Ok((load(db.as_ref(), &path, newest)?, db)));
+            storage.database(&path, RaftDatabaseKind::State).and_then(|db| Ok((load(db.as_ref(), &path, newest)?, db)));
         let opened = opened.and_then(|(loaded, db)| match loaded.applied < rebuild.purged {
             true => Err(corrupt(&path, "it ends before the log begins")),
             false => Ok((loaded, db)),
@@ -110,7 +112,7 @@ impl StateStore {
         let (failed, failure) = watch::channel(None);
         let executor = storage.executor();
         let members = data_dir.join(MEMBERS_FILE);
-        let mut worker = StateWriter {
+        let mut worker = StateDatabaseWriter {
             storage,
             dir,
             current,
@@ -120,7 +122,7 @@ impl StateStore {
             recorded_membership: StoredMembership::default(),
             failed,
             newest,
-            evicted: rows::EvictedOutcomes::from(&loaded.state),
+            evicted: rows::EvictedProposalOutcomes::from(&loaded.state),
         };
         worker.record_membership();
         let worker = executor.start("hactl-state", worker.run(queue))?;
@@ -146,34 +148,34 @@ impl StateStore {
     /// Queues the rows of an applied batch; waits while the queue is full.
     pub async fn write(
         &self,
-        writes: Vec<WriteOp>,
+        writes: Vec<DatabaseWriteOp>,
         applied: Option<LogId>,
         membership: StoredMembership,
     ) -> Result<(), Error> {
-        self.send(StateStoreJob::Write { writes, applied, membership }).await
+        self.send(StateDatabaseWriterJob::Write { writes, applied, membership }).await
     }
 
     /// Creates a flushed checkpoint in `dir` that includes all writes queued so far.
     pub async fn checkpoint(&self, dir: PathBuf) -> Result<SnapshotMeta, Error> {
         let (done, outcome) = oneshot::channel();
-        self.send(StateStoreJob::Checkpoint { dir, done }).await?;
+        self.send(StateDatabaseWriterJob::Checkpoint { dir, done }).await?;
         outcome.await.map_err(|_| stopped())?
     }
 
     /// Replaces the database by a copy of the one in `from`.
-    pub async fn install(&self, from: PathBuf) -> Result<LoadedState, Error> {
+    pub async fn install(&self, from: PathBuf) -> Result<LoadedStateDatabase, Error> {
         let (done, outcome) = oneshot::channel();
-        self.send(StateStoreJob::Install { from, done }).await?;
+        self.send(StateDatabaseWriterJob::Install { from, done }).await?;
         outcome.await.map_err(|_| stopped())?
     }
 
-    async fn send(&self, job: StateStoreJob) -> Result<(), Error> {
+    async fn send(&self, job: StateDatabaseWriterJob) -> Result<(), Error> {
         self.jobs.send(job).await.map_err(|_| stopped())
     }
 
     /// Stops the thread after the queued writes. Without `flush`, the database is left as after a crash.
     pub async fn close(&self, flush: bool) {
-        let _ = self.jobs.send(StateStoreJob::Stop { flush }).await;
+        let _ = self.jobs.send(StateDatabaseWriterJob::Stop { flush }).await;
         let worker = self.worker.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(worker) = worker {
             worker.join().await;
@@ -186,14 +188,14 @@ fn stopped() -> Error {
 }
 
 /// Reads the membership from the `members` file next to the database. Blocks.
-pub fn members(storage: &dyn StorageBackend, data_dir: &Path) -> Option<StoredMembership> {
+pub fn members(storage: &dyn RaftStorageBackend, data_dir: &Path) -> Option<StoredMembership> {
     let bytes = storage.read(&data_dir.join(MEMBERS_FILE)).ok()??;
     // If this file is corrupt too, the caller falls back to the snapshot's membership.
     let (meta, _) = wire::decode_snapshot_meta(&bytes.into()).ok()?;
     Some(meta.last_membership)
 }
 
-pub(crate) fn load(db: &dyn KeyValueDatabase, dir: &Path, newest: u32) -> Result<LoadedState, Error> {
+pub(crate) fn load(db: &dyn KeyValueDatabase, dir: &Path, newest: u32) -> Result<LoadedStateDatabase, Error> {
     let meta = match db.get(APPLIED_META_KEY)? {
         Some(bytes) => {
             let decoded = wire::decode_snapshot_meta(&bytes.into());
@@ -203,23 +205,23 @@ pub(crate) fn load(db: &dyn KeyValueDatabase, dir: &Path, newest: u32) -> Result
     };
     let state = rows::load(db, dir)?;
     crate::state_machine::check_version_supported(state.version(), newest)?;
-    Ok(LoadedState { state, applied: meta.last_log_id, membership: meta.last_membership })
+    Ok(LoadedStateDatabase { state, applied: meta.last_log_id, membership: meta.last_membership })
 }
 
-impl RebuildSources<'_> {
+impl StateDatabaseRebuildSources<'_> {
     /// Replaces the corrupt database with one rebuilt from the snapshot or from scratch.
     fn run(
         &self,
-        storage: &dyn StorageBackend,
+        storage: &dyn RaftStorageBackend,
         dir: &Path,
         damaged: &str,
         reason: String,
         newest: u32,
-    ) -> Result<(String, LoadedState, Arc<dyn KeyValueDatabase>), Error> {
+    ) -> Result<(String, LoadedStateDatabase, Arc<dyn KeyValueDatabase>), Error> {
         let name = next_name(damaged);
         let path = dir.join(&name);
         let open = || {
-            let db = storage.database(&path, DatabaseKind::State)?;
+            let db = storage.database(&path, RaftDatabaseKind::State)?;
             Ok::<_, Error>((load(db.as_ref(), &path, newest)?, db))
         };
         let reaches = |snapshot: &RaftSnapshot| snapshot.meta.last_log_id >= self.purged;
@@ -260,8 +262,8 @@ fn next_name(name: &str) -> String {
     (name.parse::<u64>().unwrap_or(0) + 1).to_string()
 }
 
-struct StateWriter {
-    storage: Arc<dyn StorageBackend>,
+struct StateDatabaseWriter {
+    storage: Arc<dyn RaftStorageBackend>,
     /// Path of `<data-dir>/state`.
     dir: PathBuf,
     current: String,
@@ -273,34 +275,34 @@ struct StateWriter {
     recorded_membership: StoredMembership,
     failed: watch::Sender<Option<String>>,
     newest: u32,
-    evicted: rows::EvictedOutcomes,
+    evicted: rows::EvictedProposalOutcomes,
 }
 
-impl StateWriter {
-    async fn run(mut self, mut queue: mpsc::Receiver<StateStoreJob>) {
+impl StateDatabaseWriter {
+    async fn run(mut self, mut queue: mpsc::Receiver<StateDatabaseWriterJob>) {
         while let Some(job) = queue.recv().await {
             match job {
-                StateStoreJob::Write { writes, applied, membership } => {
+                StateDatabaseWriterJob::Write { writes, applied, membership } => {
                     let meta = SnapshotMeta { last_log_id: applied, last_membership: membership };
                     if let Err(error) = self.write(writes, meta) {
                         self.fail(&error);
                     }
                 }
-                StateStoreJob::Checkpoint { dir, done } => {
+                StateDatabaseWriterJob::Checkpoint { dir, done } => {
                     let outcome = self.checkpoint(&dir);
                     if let Err(error) = &outcome {
                         self.fail(error);
                     }
                     let _ = done.send(outcome);
                 }
-                StateStoreJob::Install { from, done } => {
+                StateDatabaseWriterJob::Install { from, done } => {
                     let outcome = self.install(&from);
                     if let Err(error) = &outcome {
                         self.fail(error);
                     }
                     let _ = done.send(outcome);
                 }
-                StateStoreJob::Stop { flush } => {
+                StateDatabaseWriterJob::Stop { flush } => {
                     if flush
                         && self.failed.borrow().is_none()
                         && let Err(error) = self.delete_evicted().and_then(|()| self.db.flush())
@@ -335,10 +337,10 @@ impl StateWriter {
         }
     }
 
-    fn write(&mut self, mut writes: Vec<WriteOp>, meta: SnapshotMeta) -> Result<(), Error> {
+    fn write(&mut self, mut writes: Vec<DatabaseWriteOp>, meta: SnapshotMeta) -> Result<(), Error> {
         self.ensure_healthy()?;
         self.evicted.coalesce_deletes(&mut writes);
-        writes.push(WriteOp::Put(APPLIED_META_KEY.to_vec(), wire::encode_snapshot_meta(&meta, None).into()));
+        writes.push(DatabaseWriteOp::Put(APPLIED_META_KEY.to_vec(), wire::encode_snapshot_meta(&meta, None).into()));
         self.db.write(writes, WriteDurability::Buffered)?;
         self.meta = meta;
         self.record_membership();
@@ -373,18 +375,18 @@ impl StateWriter {
         Ok(self.meta.clone())
     }
 
-    fn install(&mut self, from: &Path) -> Result<LoadedState, Error> {
+    fn install(&mut self, from: &Path) -> Result<LoadedStateDatabase, Error> {
         let name = next_name(&self.current);
         let dir = self.dir.join(&name);
         self.storage.remove_directory(&dir)?;
         self.storage.link_directory(from, &dir)?;
-        let db = self.storage.database(&dir, DatabaseKind::State)?;
+        let db = self.storage.database(&dir, RaftDatabaseKind::State)?;
         let loaded = load(db.as_ref(), &dir, self.newest)?;
         self.storage.replace(&self.dir.join("current"), name.as_bytes())?;
         let old = self.dir.join(std::mem::replace(&mut self.current, name));
         self.db = db;
         self.meta = SnapshotMeta { last_log_id: loaded.applied, last_membership: loaded.membership.clone() };
-        self.evicted = rows::EvictedOutcomes::from(&loaded.state);
+        self.evicted = rows::EvictedProposalOutcomes::from(&loaded.state);
         self.record_membership();
         self.storage.remove_directory(&old)?;
         Ok(loaded)

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior};
 
-use crate::storage::StorageBackend;
+use crate::storage::RaftStorageBackend;
 
 /// Interval between checks of the free disk space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ const MAX_SYNC_SAMPLES: usize = 50;
 
 /// Tracks the free space, fsync latency and detected log corruption of a member's disk.
 pub struct DiskMonitor {
-    storage: Arc<dyn StorageBackend>,
+    storage: Arc<dyn RaftStorageBackend>,
     data_dir: PathBuf,
     /// Free space, in bytes, below which the disk counts as full. Zero disables the check.
     watermark: u64,
@@ -46,12 +46,12 @@ pub struct DiskMonitor {
     /// Description of log corruption that was detected while the member was running.
     corruption: OnceLock<String>,
     /// Latency of the recent fsync calls on the Raft log.
-    pub syncs: SyncLatencyTracker,
+    pub syncs: FsyncLatencyTracker,
 }
 
 impl DiskMonitor {
     /// Creates a monitor for `data_dir` that reports a full disk when fewer than `watermark` bytes are free.
-    pub fn new(storage: Arc<dyn StorageBackend>, data_dir: &Path, watermark: u64) -> Arc<Self> {
+    pub fn new(storage: Arc<dyn RaftStorageBackend>, data_dir: &Path, watermark: u64) -> Arc<Self> {
         Arc::new(Self {
             storage,
             data_dir: data_dir.to_path_buf(),
@@ -60,7 +60,7 @@ impl DiskMonitor {
             free: AtomicU64::new(u64::MAX),
             reserved: AtomicBool::new(false),
             corruption: OnceLock::new(),
-            syncs: SyncLatencyTracker::default(),
+            syncs: FsyncLatencyTracker::default(),
         })
     }
 
@@ -193,10 +193,10 @@ impl DiskMonitor {
 
 /// Records the duration of recent fsync calls on the Raft log.
 #[derive(Default)]
-pub struct SyncLatencyTracker(Mutex<SyncSamples>);
+pub struct FsyncLatencyTracker(Mutex<FsyncLatencySamples>);
 
 #[derive(Default)]
-struct SyncSamples {
+struct FsyncLatencySamples {
     /// End time and duration of each completed fsync.
     done: VecDeque<(Instant, Duration)>,
     in_flight_since: Option<Instant>,
@@ -204,7 +204,7 @@ struct SyncSamples {
 
 /// Latency statistics of the Raft log's fsync calls in the last minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SyncLatencyStats {
+pub struct FsyncLatencyStats {
     /// Number of fsync calls in the sample.
     pub count: u64,
     /// Median fsync latency.
@@ -215,8 +215,8 @@ pub struct SyncLatencyStats {
     pub max: Duration,
 }
 
-impl SyncLatencyTracker {
-    fn lock(&self) -> MutexGuard<'_, SyncSamples> {
+impl FsyncLatencyTracker {
+    fn lock(&self) -> MutexGuard<'_, FsyncLatencySamples> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -238,7 +238,7 @@ impl SyncLatencyTracker {
 
     /// Returns the latency statistics, or `None` if there was no recent fsync. A hanging fsync counts with its duration
     /// so far.
-    pub fn stats(&self) -> Option<SyncLatencyStats> {
+    pub fn stats(&self) -> Option<FsyncLatencyStats> {
         let mut all: Vec<Duration> = {
             let mut times = self.lock();
             let now = Instant::now();
@@ -251,7 +251,7 @@ impl SyncLatencyTracker {
         };
         all.sort_unstable();
         let at = |part: usize| all.get(all.len() * part / 100).copied();
-        Some(SyncLatencyStats { count: all.len() as u64, p50: at(50)?, p99: at(99)?, max: *all.last()? })
+        Some(FsyncLatencyStats { count: all.len() as u64, p50: at(50)?, p99: at(99)?, max: *all.last()? })
     }
 }
 
@@ -279,7 +279,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn sync_stats_cover_the_last_minute_and_a_hanging_sync() {
-        let syncs = SyncLatencyTracker::default();
+        let syncs = FsyncLatencyTracker::default();
         assert_eq!(syncs.stats(), None);
         for ms in [1, 2, 3, 500] {
             syncs.begin();

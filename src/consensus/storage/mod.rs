@@ -22,7 +22,7 @@ pub use executor::{BlockingExecutor, StorageWorkerHandle};
 
 /// One operation of an atomic write batch on a key-value database.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WriteOp {
+pub enum DatabaseWriteOp {
     /// Sets a key to a value.
     Put(Vec<u8>, Vec<u8>),
     /// Deletes a key.
@@ -42,7 +42,7 @@ pub enum WriteDurability {
 
 /// Which of a member's two databases is meant, which determines its durability settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DatabaseKind {
+pub enum RaftDatabaseKind {
     /// The Raft log. It has a write-ahead log, so acknowledged writes are never lost.
     Log,
     /// The state. It has no write-ahead log: a crash loses the unflushed batches at the end, never one in the middle.
@@ -52,7 +52,7 @@ pub enum DatabaseKind {
 /// An ordered key-value database with atomic write batches.
 pub trait KeyValueDatabase: Send + Sync + 'static {
     /// Applies all writes atomically.
-    fn write(&self, writes: Vec<WriteOp>, durability: WriteDurability) -> Result<(), Error>;
+    fn write(&self, writes: Vec<DatabaseWriteOp>, durability: WriteDurability) -> Result<(), Error>;
     /// Returns the value of `key`, if it exists.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
     /// Visits the keys from `from` (inclusive) to `to` (exclusive) in order, until `visit` returns false.
@@ -71,7 +71,7 @@ pub trait KeyValueDatabase: Send + Sync + 'static {
 pub type ScanVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<bool, Error> + 'a;
 
 /// A file of a few bytes that is overwritten in place.
-pub trait InPlaceFile: Send + 'static {
+pub trait OverwriteInPlaceFile: Send + 'static {
     /// Returns the contents of the file, or `None` if it is empty.
     fn load(&self) -> Result<Option<Vec<u8>>, Error>;
     /// Overwrites the beginning of the file with `bytes`.
@@ -79,15 +79,15 @@ pub trait InPlaceFile: Send + 'static {
 }
 
 /// The disk of a Raft member: key-value databases, small files and directories.
-pub trait StorageBackend: Send + Sync + 'static {
+pub trait RaftStorageBackend: Send + Sync + 'static {
     /// Returns the executor on which this backend's blocking calls must run.
     fn executor(&self) -> BlockingExecutor {
         BlockingExecutor::Threads
     }
     /// Opens or creates the database in `dir`.
-    fn database(&self, dir: &Path, purpose: DatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error>;
+    fn database(&self, dir: &Path, purpose: RaftDatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error>;
     /// Opens or creates a small file that is overwritten in place.
-    fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error>;
+    fn in_place_file(&self, path: &Path) -> Result<Box<dyn OverwriteInPlaceFile>, Error>;
     /// Reads a whole small file. Returns `None` if it does not exist.
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error>;
     /// Replaces a small file atomically and durably.

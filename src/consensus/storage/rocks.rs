@@ -24,7 +24,10 @@ use rocksdb::{
     Options, ReadOptions, UniversalCompactOptions, WriteBatch, WriteOptions, checkpoint::Checkpoint,
 };
 
-use super::{DatabaseKind, InPlaceFile, KeyValueDatabase, ScanVisitor, StorageBackend, WriteDurability, WriteOp, wal};
+use super::{
+    DatabaseWriteOp, KeyValueDatabase, OverwriteInPlaceFile, RaftDatabaseKind, RaftStorageBackend, ScanVisitor,
+    WriteDurability, wal,
+};
 use crate::Error;
 
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
@@ -69,12 +72,12 @@ impl RocksStorage {
         Arc::new(Self::default())
     }
 
-    fn options(&self, purpose: DatabaseKind, recovery: DBRecoveryMode) -> Options {
+    fn options(&self, purpose: RaftDatabaseKind, recovery: DBRecoveryMode) -> Options {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         table.set_cache_index_and_filter_blocks(true);
         table.set_format_version(5);
-        if purpose == DatabaseKind::State {
+        if purpose == RaftDatabaseKind::State {
             table.set_block_size(STATE_BLOCK_BYTES);
         }
         let mut options = Options::default();
@@ -93,8 +96,8 @@ impl RocksStorage {
         options.set_bytes_per_sync(SYNC_BYTES);
         options.set_level_zero_file_num_compaction_trigger(L0_COMPACTION_TRIGGER);
         match purpose {
-            DatabaseKind::Log => options.set_write_buffer_size(LOG_WRITE_BUFFER_BYTES),
-            DatabaseKind::State => {
+            RaftDatabaseKind::Log => options.set_write_buffer_size(LOG_WRITE_BUFFER_BYTES),
+            RaftDatabaseKind::State => {
                 options.set_atomic_flush(true);
                 options.set_write_buffer_size(STATE_WRITE_BUFFER_BYTES);
                 options.set_compaction_style(DBCompactionStyle::Universal);
@@ -115,7 +118,7 @@ impl RocksStorage {
         options
     }
 
-    fn open(&self, dir: &Path, purpose: DatabaseKind, recovery: DBRecoveryMode) -> Result<DB, rocksdb::Error> {
+    fn open(&self, dir: &Path, purpose: RaftDatabaseKind, recovery: DBRecoveryMode) -> Result<DB, rocksdb::Error> {
         DB::open(&self.options(purpose, recovery), dir)
     }
 
@@ -126,7 +129,7 @@ impl RocksStorage {
             Some(damage) if !damage.followed_by_valid => {
                 tracing::warn!(file = %damage.file.display(), offset = damage.offset,
                     "the last record of the log was cut off before it was acknowledged; it is dropped");
-                self.open(dir, DatabaseKind::Log, DBRecoveryMode::PointInTime)
+                self.open(dir, RaftDatabaseKind::Log, DBRecoveryMode::PointInTime)
                     .map_err(|error| corrupt(dir, error.as_ref()))
             }
             Some(damage) => Err(corrupt(
@@ -146,7 +149,7 @@ pub fn corrupt(dir: &Path, cause: &str) -> Error {
 struct RocksDatabase {
     db: DB,
     dir: PathBuf,
-    purpose: DatabaseKind,
+    purpose: RaftDatabaseKind,
 }
 
 impl RocksDatabase {
@@ -158,8 +161,8 @@ impl RocksDatabase {
     }
 }
 
-impl StorageBackend for RocksStorage {
-    fn database(&self, dir: &Path, purpose: DatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error> {
+impl RaftStorageBackend for RocksStorage {
+    fn database(&self, dir: &Path, purpose: RaftDatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error> {
         fs::create_dir_all(dir)?;
         // Without `CURRENT`, RocksDB would silently create an empty database.
         if !dir.join("CURRENT").exists() && self.files(dir)?.iter().any(|(name, _)| name.ends_with(".sst")) {
@@ -168,15 +171,15 @@ impl StorageBackend for RocksStorage {
         let db = match self.open(dir, purpose, DBRecoveryMode::TolerateCorruptedTailRecords) {
             Ok(db) => db,
             Err(error) if error.kind() == rocksdb::ErrorKind::Corruption => match purpose {
-                DatabaseKind::Log => self.open_torn(dir, error)?,
-                DatabaseKind::State => return Err(corrupt(dir, error.as_ref())),
+                RaftDatabaseKind::Log => self.open_torn(dir, error)?,
+                RaftDatabaseKind::State => return Err(corrupt(dir, error.as_ref())),
             },
             Err(error) => return Err(Error::Storage(format!("cannot open {}: {error}", dir.display()))),
         };
         Ok(Arc::new(RocksDatabase { db, dir: dir.to_path_buf(), purpose }))
     }
 
-    fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error> {
+    fn in_place_file(&self, path: &Path) -> Result<Box<dyn OverwriteInPlaceFile>, Error> {
         let new = !path.exists();
         let file = fs::OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         if new && let Some(dir) = path.parent() {
@@ -332,22 +335,22 @@ fn entries(dir: &Path) -> Result<Vec<fs::DirEntry>, Error> {
 }
 
 impl KeyValueDatabase for RocksDatabase {
-    fn write(&self, writes: Vec<WriteOp>, durability: WriteDurability) -> Result<(), Error> {
+    fn write(&self, writes: Vec<DatabaseWriteOp>, durability: WriteDurability) -> Result<(), Error> {
         let mut batch = WriteBatch::default();
         for write in &writes {
             match write {
-                WriteOp::Put(key, value) => batch.put(key, value),
-                WriteOp::Delete(key) => batch.delete(key),
-                WriteOp::DeleteRange(from, to) => batch.delete_range(from.as_slice(), to.as_slice()),
+                DatabaseWriteOp::Put(key, value) => batch.put(key, value),
+                DatabaseWriteOp::Delete(key) => batch.delete(key),
+                DatabaseWriteOp::DeleteRange(from, to) => batch.delete_range(from.as_slice(), to.as_slice()),
             }
         }
         let mut options = WriteOptions::default();
         match self.purpose {
-            DatabaseKind::Log => options.set_sync(durability == WriteDurability::Synced),
-            DatabaseKind::State => options.disable_wal(true),
+            RaftDatabaseKind::Log => options.set_sync(durability == WriteDurability::Synced),
+            RaftDatabaseKind::State => options.disable_wal(true),
         }
         self.db.write_opt(batch, &options).map_err(|error| self.convert_error(error))?;
-        if self.purpose == DatabaseKind::State && durability == WriteDurability::Synced {
+        if self.purpose == RaftDatabaseKind::State && durability == WriteDurability::Synced {
             self.flush()?;
         }
         Ok(())
@@ -373,8 +376,8 @@ impl KeyValueDatabase for RocksDatabase {
 
     fn flush(&self) -> Result<(), Error> {
         match self.purpose {
-            DatabaseKind::Log => self.db.flush_wal(true),
-            DatabaseKind::State => self.db.flush(),
+            RaftDatabaseKind::Log => self.db.flush_wal(true),
+            RaftDatabaseKind::State => self.db.flush(),
         }
         .map_err(|error| self.convert_error(error))
     }
@@ -393,7 +396,7 @@ struct OsInPlaceFile {
     file: fs::File,
 }
 
-impl InPlaceFile for OsInPlaceFile {
+impl OverwriteInPlaceFile for OsInPlaceFile {
     fn load(&self) -> Result<Option<Vec<u8>>, Error> {
         let len = self.file.metadata()?.len() as usize;
         let mut bytes = vec![0; len];

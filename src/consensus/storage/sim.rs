@@ -23,8 +23,8 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::{
-    BlockingExecutor, DatabaseKind, InPlaceFile, KeyValueDatabase, ScanVisitor, StorageBackend, WriteDurability,
-    WriteOp,
+    BlockingExecutor, DatabaseWriteOp, KeyValueDatabase, OverwriteInPlaceFile, RaftDatabaseKind, RaftStorageBackend,
+    ScanVisitor, WriteDurability,
 };
 use crate::Error;
 
@@ -52,9 +52,9 @@ pub struct SimStorage {
 
 /// A kind of disk operation at which a simulated power failure can be scheduled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskOperation {
+pub enum SimDiskOperationKind {
     /// A batch is written to a database.
-    Write(DatabaseKind),
+    Write(RaftDatabaseKind),
     /// A small file is overwritten in place and synced, such as the watermark before the log is truncated.
     OverwriteInPlace,
     /// A small file is replaced, such as when a snapshot is completed or the state database is switched.
@@ -67,7 +67,7 @@ pub enum DiskOperation {
 
 /// A simulated power failure that is scheduled for a future disk operation.
 struct ScheduledPowerCut {
-    at: DiskOperation,
+    at: SimDiskOperationKind,
     /// Number of operations of kind `at` that succeed before the countdown starts.
     skip: u64,
     /// Number of operations of any kind that succeed during the countdown.
@@ -83,9 +83,9 @@ struct SimDiskState {
     /// Number of scheduled power failures that have happened.
     power_cuts: watch::Sender<u64>,
     /// The kind of database whose syncs fail.
-    failing: Option<DatabaseKind>,
+    failing: Option<RaftDatabaseKind>,
     /// The kind of database whose syncs report corruption.
-    damaged: Option<DatabaseKind>,
+    damaged: Option<RaftDatabaseKind>,
     /// Whether every database write fails for lack of space.
     out_of_space: bool,
     /// Free space that the disk reports, in bytes. `None` means unlimited.
@@ -99,14 +99,14 @@ struct SimDiskState {
     unsynced: BTreeSet<PathBuf>,
     /// Files that were not synced at the last power failure.
     torn: Vec<PathBuf>,
-    cells: BTreeMap<PathBuf, InPlaceFileContents>,
+    cells: BTreeMap<PathBuf, SimInPlaceFileContents>,
 }
 
 struct SimDatabaseContents {
-    purpose: DatabaseKind,
+    purpose: RaftDatabaseKind,
     durable: SimulatedRows,
     /// The batches written since the last sync.
-    unsynced: Vec<Vec<SharedWriteOp>>,
+    unsynced: Vec<Vec<RefCountedDatabaseWriteOp>>,
     /// The durable rows with the unsynced batches applied, which readers see.
     current: SimulatedRows,
     /// Rows that cannot be read any more.
@@ -121,24 +121,24 @@ fn is_content(key: &Bytes) -> bool {
 
 /// A database write whose key and value are reference-counted.
 #[derive(Clone)]
-enum SharedWriteOp {
+enum RefCountedDatabaseWriteOp {
     Put(Bytes, Bytes),
     Delete(Bytes),
     DeleteRange(Bytes, Bytes),
 }
 
-impl From<WriteOp> for SharedWriteOp {
-    fn from(write: WriteOp) -> Self {
+impl From<DatabaseWriteOp> for RefCountedDatabaseWriteOp {
+    fn from(write: DatabaseWriteOp) -> Self {
         match write {
-            WriteOp::Put(key, value) => Self::Put(key.into(), value.into()),
-            WriteOp::Delete(key) => Self::Delete(key.into()),
-            WriteOp::DeleteRange(from, to) => Self::DeleteRange(from.into(), to.into()),
+            DatabaseWriteOp::Put(key, value) => Self::Put(key.into(), value.into()),
+            DatabaseWriteOp::Delete(key) => Self::Delete(key.into()),
+            DatabaseWriteOp::DeleteRange(from, to) => Self::DeleteRange(from.into(), to.into()),
         }
     }
 }
 
 #[derive(Clone, Default)]
-struct InPlaceFileContents {
+struct SimInPlaceFileContents {
     durable: Option<Vec<u8>>,
     current: Option<Vec<u8>>,
 }
@@ -153,10 +153,10 @@ impl SimDatabaseContents {
 
     /// Misdirects one write of the batch, if that was requested and is possible. Readers see the correct data until the
     /// next crash.
-    fn misdirect(&mut self, batch: &mut [SharedWriteOp]) {
+    fn misdirect(&mut self, batch: &mut [RefCountedDatabaseWriteOp]) {
         let Some(number) = self.misdirect_seed else { return };
         let puts = batch.iter_mut().filter_map(|change| match change {
-            SharedWriteOp::Put(key, _) if is_content(key) => Some(key),
+            RefCountedDatabaseWriteOp::Put(key, _) if is_content(key) => Some(key),
             _ => None,
         });
         let mut puts: Vec<&mut Bytes> = puts.collect();
@@ -249,7 +249,7 @@ impl SimStorage {
     /// Schedules a power failure: after `pass` operations of kind `at`, the next one starts a countdown of `then`
     /// operations of any kind. The operation after that fails, and existing handles stop working. Call
     /// [`Self::crash_keeping`] afterwards to discard the unsynced data.
-    pub fn schedule_power_cut(&self, at: DiskOperation, pass: u64, then: u64) {
+    pub fn schedule_power_cut(&self, at: SimDiskOperationKind, pass: u64, then: u64) {
         self.lock().scheduled_cut = Some(ScheduledPowerCut { at, skip: pass, countdown: then, counting: false });
     }
 
@@ -265,7 +265,7 @@ impl SimStorage {
 
     /// Misdirects the next possible row write to another row. After the next crash the intended row has its old value,
     /// and the other row has the written bytes.
-    pub fn misdirect(&self, purpose: DatabaseKind, number: u64) {
+    pub fn misdirect(&self, purpose: RaftDatabaseKind, number: u64) {
         let mut disk = self.lock();
         let tables = disk.databases.values_mut().filter(|table| table.purpose == purpose);
         if let Some(table) = tables.max_by_key(|table| table.durable.len()) {
@@ -278,7 +278,7 @@ impl SimStorage {
     pub fn kill(&self, mut keep: impl FnMut(usize) -> usize) {
         let mut disk = self.lock();
         disk.invalidate_handles();
-        for table in disk.databases.values_mut().filter(|table| table.purpose == DatabaseKind::State) {
+        for table in disk.databases.values_mut().filter(|table| table.purpose == RaftDatabaseKind::State) {
             let left = keep(table.unsynced.len());
             table.discard_unsynced(left);
         }
@@ -295,12 +295,12 @@ impl SimStorage {
     }
 
     /// Makes every sync of the given kind of database fail, until this is called with `None` or until the next crash.
-    pub fn fail_syncs(&self, of: impl Into<Option<DatabaseKind>>) {
+    pub fn fail_syncs(&self, of: impl Into<Option<RaftDatabaseKind>>) {
         self.lock().failing = of.into();
     }
 
     /// Makes every sync of the given kind of database report corruption, as a RocksDB compaction would.
-    pub fn report_corruption(&self, of: DatabaseKind) {
+    pub fn report_corruption(&self, of: RaftDatabaseKind) {
         self.lock().damaged = Some(of);
     }
 
@@ -340,7 +340,7 @@ impl SimStorage {
 
     /// Makes one stored row unreadable, like a bad sector. `pick` selects it, given the number of rows. Returns false
     /// if there is no row.
-    pub fn damage(&self, purpose: DatabaseKind, pick: impl FnOnce(usize) -> usize) -> bool {
+    pub fn damage(&self, purpose: RaftDatabaseKind, pick: impl FnOnce(usize) -> usize) -> bool {
         let mut disk = self.lock();
         let tables = disk.databases.values_mut();
         let Some(table) = tables.filter(|table| table.purpose == purpose).max_by_key(|table| table.durable.len())
@@ -376,7 +376,7 @@ impl SimDiskState {
     }
 
     /// Counts an operation towards the scheduled power failure, and returns an error if the power fails now.
-    fn check_power(&mut self, action: DiskOperation) -> Result<(), Error> {
+    fn check_power(&mut self, action: SimDiskOperationKind) -> Result<(), Error> {
         let Some(scheduled) = &mut self.scheduled_cut else { return Ok(()) };
         if !scheduled.counting {
             if scheduled.at != action {
@@ -406,7 +406,7 @@ struct SimDatabase {
     sim: SimStorage,
     dir: PathBuf,
     incarnation: u64,
-    purpose: DatabaseKind,
+    purpose: RaftDatabaseKind,
 }
 
 impl SimDatabase {
@@ -436,22 +436,22 @@ impl SimDatabase {
     }
 }
 
-fn apply(rows: &mut SimulatedRows, changes: Vec<SharedWriteOp>) {
+fn apply(rows: &mut SimulatedRows, changes: Vec<RefCountedDatabaseWriteOp>) {
     for change in changes {
         match change {
-            SharedWriteOp::Put(key, value) => {
+            RefCountedDatabaseWriteOp::Put(key, value) => {
                 rows.insert(key, value);
             }
-            SharedWriteOp::Delete(key) => {
+            RefCountedDatabaseWriteOp::Delete(key) => {
                 rows.remove(&key);
             }
-            SharedWriteOp::DeleteRange(from, to) if from < to => {
+            RefCountedDatabaseWriteOp::DeleteRange(from, to) if from < to => {
                 let gone: Vec<Bytes> = rows.range(from..to).map(|(key, _)| key.clone()).collect();
                 for key in gone {
                     rows.remove(&key);
                 }
             }
-            SharedWriteOp::DeleteRange(..) => {}
+            RefCountedDatabaseWriteOp::DeleteRange(..) => {}
         }
     }
 }
@@ -461,17 +461,18 @@ fn unreadable(dir: &Path) -> Error {
 }
 
 impl KeyValueDatabase for SimDatabase {
-    fn write(&self, writes: Vec<WriteOp>, durability: WriteDurability) -> Result<(), Error> {
+    fn write(&self, writes: Vec<DatabaseWriteOp>, durability: WriteDurability) -> Result<(), Error> {
         let slow = self.with(|disk| {
             if disk.out_of_space {
                 return Err(Error::Storage("no space left on device".into()));
             }
-            disk.check_power(DiskOperation::Write(self.purpose))?;
+            disk.check_power(SimDiskOperationKind::Write(self.purpose))?;
             let slow = disk.sync_latency;
             let table = self.table(disk)?;
-            let changes: Vec<SharedWriteOp> = writes.into_iter().map(SharedWriteOp::from).collect();
+            let changes: Vec<RefCountedDatabaseWriteOp> =
+                writes.into_iter().map(RefCountedDatabaseWriteOp::from).collect();
             for change in &changes {
-                if let SharedWriteOp::Put(key, _) | SharedWriteOp::Delete(key) = change {
+                if let RefCountedDatabaseWriteOp::Put(key, _) | RefCountedDatabaseWriteOp::Delete(key) = change {
                     table.damaged.remove(key);
                 }
             }
@@ -482,7 +483,7 @@ impl KeyValueDatabase for SimDatabase {
         if durability == WriteDurability::Buffered {
             return Ok(());
         }
-        if self.purpose == DatabaseKind::Log && self.sim.executor == BlockingExecutor::Threads && !slow.is_zero() {
+        if self.purpose == RaftDatabaseKind::Log && self.sim.executor == BlockingExecutor::Threads && !slow.is_zero() {
             std::thread::sleep(slow);
         }
         self.with(|disk| self.sync(disk))
@@ -535,7 +536,7 @@ impl KeyValueDatabase for SimDatabase {
 
     fn checkpoint(&self, dir: &Path) -> Result<(), Error> {
         self.with(|disk| {
-            disk.check_power(DiskOperation::Checkpoint)?;
+            disk.check_power(SimDiskOperationKind::Checkpoint)?;
             self.sync(disk)?;
             let rows = encode(&self.table(disk)?.current);
             let path = dir.join(ROWS_FILE);
@@ -577,7 +578,7 @@ struct SimInPlaceFile {
     incarnation: u64,
 }
 
-impl InPlaceFile for SimInPlaceFile {
+impl OverwriteInPlaceFile for SimInPlaceFile {
     fn load(&self) -> Result<Option<Vec<u8>>, Error> {
         Ok(self.sim.lock_mounted()?.cells.get(&self.path).and_then(|cell| cell.current.clone()))
     }
@@ -588,7 +589,7 @@ impl InPlaceFile for SimInPlaceFile {
             return Err(power_cut());
         }
         if durability == WriteDurability::Synced {
-            disk.check_power(DiskOperation::OverwriteInPlace)?;
+            disk.check_power(SimDiskOperationKind::OverwriteInPlace)?;
         }
         let cell = disk.cells.entry(self.path.clone()).or_default();
         cell.current = Some(bytes.to_vec());
@@ -599,12 +600,12 @@ impl InPlaceFile for SimInPlaceFile {
     }
 }
 
-impl StorageBackend for SimStorage {
+impl RaftStorageBackend for SimStorage {
     fn executor(&self) -> BlockingExecutor {
         self.executor
     }
 
-    fn database(&self, dir: &Path, purpose: DatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error> {
+    fn database(&self, dir: &Path, purpose: RaftDatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error> {
         let mut disk = self.lock_mounted()?;
         if !disk.databases.contains_key(dir) {
             let durable = disk.files.get(&dir.join(ROWS_FILE)).map(|bytes| decode(bytes)).unwrap_or_default();
@@ -624,7 +625,7 @@ impl StorageBackend for SimStorage {
         Ok(Arc::new(SimDatabase { sim: self.clone(), dir: dir.to_path_buf(), incarnation, purpose }))
     }
 
-    fn in_place_file(&self, path: &Path) -> Result<Box<dyn InPlaceFile>, Error> {
+    fn in_place_file(&self, path: &Path) -> Result<Box<dyn OverwriteInPlaceFile>, Error> {
         let incarnation = self.lock_mounted()?.incarnation;
         Ok(Box::new(SimInPlaceFile { sim: self.clone(), path: path.to_path_buf(), incarnation }))
     }
@@ -635,7 +636,7 @@ impl StorageBackend for SimStorage {
 
     fn replace(&self, path: &Path, bytes: &[u8]) -> Result<(), Error> {
         let mut disk = self.lock_mounted()?;
-        disk.check_power(DiskOperation::Replace)?;
+        disk.check_power(SimDiskOperationKind::Replace)?;
         disk.files.insert(path.to_path_buf(), bytes.to_vec());
         Ok(())
     }
@@ -672,7 +673,7 @@ impl StorageBackend for SimStorage {
 
     fn append(&self, path: &Path, bytes: &[u8]) -> Result<(), Error> {
         let mut disk = self.lock_mounted()?;
-        disk.check_power(DiskOperation::Append)?;
+        disk.check_power(SimDiskOperationKind::Append)?;
         disk.files.entry(path.to_path_buf()).or_default().extend(bytes);
         disk.unsynced.insert(path.to_path_buf());
         Ok(())
@@ -738,8 +739,8 @@ impl StorageBackend for SimStorage {
 mod tests {
     use super::*;
 
-    fn row(number: u8) -> Vec<WriteOp> {
-        vec![WriteOp::Put(vec![number], vec![number])]
+    fn row(number: u8) -> Vec<DatabaseWriteOp> {
+        vec![DatabaseWriteOp::Put(vec![number], vec![number])]
     }
 
     fn keys(db: &dyn KeyValueDatabase) -> Vec<u8> {
@@ -756,9 +757,9 @@ mod tests {
     fn power_fails_at_the_scheduled_operation() {
         let sim = SimStorage::non_blocking();
         let dir = Path::new("/d");
-        let open = |sim: &SimStorage| sim.mount().database(dir, DatabaseKind::Log).expect("a database");
+        let open = |sim: &SimStorage| sim.mount().database(dir, RaftDatabaseKind::Log).expect("a database");
         let (db, mounted) = (open(&sim), sim.mount());
-        sim.schedule_power_cut(DiskOperation::Write(DatabaseKind::Log), 1, 1);
+        sim.schedule_power_cut(SimDiskOperationKind::Write(RaftDatabaseKind::Log), 1, 1);
         let hits = sim.power_cuts();
         sim.replace(Path::new("/f"), b"not aimed at").expect("replaced");
         for number in [1, 2] {
@@ -769,7 +770,7 @@ mod tests {
         assert!(!sim.cancel_power_cut(), "it has hit");
         sim.crash();
         assert_eq!(keys(open(&sim).as_ref()), [1, 2]);
-        sim.schedule_power_cut(DiskOperation::OverwriteInPlace, 0, 0);
+        sim.schedule_power_cut(SimDiskOperationKind::OverwriteInPlace, 0, 0);
         assert!(sim.cancel_power_cut());
         open(&sim).write(row(4), WriteDurability::Synced).expect("written");
     }
@@ -791,13 +792,13 @@ mod tests {
     #[test]
     fn a_misdirected_write_shows_only_after_a_crash() {
         let sim = SimStorage::non_blocking();
-        let db = sim.database(Path::new("/d"), DatabaseKind::State).expect("a database");
+        let db = sim.database(Path::new("/d"), RaftDatabaseKind::State).expect("a database");
         db.write([row(1), row(2)].concat(), WriteDurability::Synced).expect("written");
-        sim.misdirect(DatabaseKind::State, 1 << 32);
+        sim.misdirect(RaftDatabaseKind::State, 1 << 32);
         db.write(row(3), WriteDurability::Synced).expect("written");
         assert_eq!(db.get(&[3]).expect("read"), Some(vec![3]));
         sim.crash();
-        let db = sim.database(Path::new("/d"), DatabaseKind::State).expect("a database");
+        let db = sim.database(Path::new("/d"), RaftDatabaseKind::State).expect("a database");
         assert_eq!((db.get(&[2]).expect("read"), db.get(&[3]).expect("read")), (Some(vec![3]), None));
     }
 }

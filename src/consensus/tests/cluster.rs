@@ -9,12 +9,12 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use replica::{LeadershipStatus, Replica};
-use state::{Command, CommandOp, CommandOutcome, Key, Precondition, PutOp, RecordHeader, State};
+use state::{Command, CommandOp, Key, Precondition, PutOp, RecordHeader, State, StateCommandOutcome};
 use tokio::runtime::Handle;
 use tonic::Status;
 
-use crate::raft::transport::{ForwardedOutcomes, MembershipChange, PeerTransport, RaftSnapshotChunk};
-use crate::storage::{StorageBackend, rocks::RocksStorage, sim::SimStorage};
+use crate::raft::transport::{ForwardedProposalOutcomes, MembershipChange, RaftPeerTransport, RaftSnapshotChunk};
+use crate::storage::{RaftStorageBackend, rocks::RocksStorage, sim::SimStorage};
 use crate::{Config, ConsensusNode, Error, RaftMember, RaftPeerService, start_on_current_runtime, start_with_storage};
 
 /// Timeout for every wait in these tests.
@@ -144,7 +144,7 @@ impl InMemoryTransport {
 }
 
 #[async_trait::async_trait]
-impl PeerTransport for InMemoryTransport {
+impl RaftPeerTransport for InMemoryTransport {
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         self.call(to, |peers| async move { peers.vote(body).await }).await
     }
@@ -182,7 +182,7 @@ impl PeerTransport for InMemoryTransport {
         self.call(to, |peers| async move { peers.transfer_leader(body).await }).await
     }
 
-    async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedOutcomes, Status> {
+    async fn propose(&self, to: &RaftMember, commands: Vec<Bytes>) -> Result<ForwardedProposalOutcomes, Status> {
         self.call(to, |peers| async move { peers.propose(commands).await }).await
     }
 
@@ -266,7 +266,7 @@ impl RaftTestCluster {
 
     pub async fn start(&mut self, id: u64) -> Result<(), Error> {
         let config = self.config(id);
-        let storage: Arc<dyn StorageBackend> = match self.disk {
+        let storage: Arc<dyn RaftStorageBackend> = match self.disk {
             TestStorageKind::Real => RocksStorage::new(),
             TestStorageKind::Sim => Arc::new(self.sims.entry(id).or_default().clone()),
             TestStorageKind::Tasks => Arc::new(self.sims.entry(id).or_insert_with(SimStorage::non_blocking).clone()),
@@ -354,7 +354,7 @@ pub fn create(name: &str) -> Command {
     Command { preconditions: vec![Precondition::absent(key(name))], ..put(name, "new") }
 }
 
-pub fn accepted(outcome: Result<CommandOutcome, replica::Error>) -> CommandOutcome {
+pub fn accepted(outcome: Result<StateCommandOutcome, replica::Error>) -> StateCommandOutcome {
     let outcome = outcome.expect("an outcome");
     assert_eq!(outcome.rejection, None);
     outcome

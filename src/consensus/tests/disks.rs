@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use super::cluster::{TEST_TIMEOUT, accepted, create, key, put};
 use super::{RaftTestCluster, TestStorageKind};
 use crate::Error;
-use crate::storage::{DatabaseKind, StorageBackend as _};
+use crate::storage::{RaftDatabaseKind, RaftStorageBackend as _};
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 impl RaftTestCluster {
@@ -42,7 +42,7 @@ fn another(than: u64) -> u64 {
 async fn a_failed_sync_closes_the_storage_and_the_other_members_continue() {
     let cluster = RaftTestCluster::with_voters(3, TestStorageKind::Sim).await;
     let leader = cluster.leader().await;
-    cluster.sims[&leader].fail_syncs(DatabaseKind::Log);
+    cluster.sims[&leader].fail_syncs(RaftDatabaseKind::Log);
     accepted(cluster.replica(another(leader)).propose(create("in-spite")).await);
     let reason = cluster.wait_for_disk_problem(leader, true).await;
     assert!(reason.contains("the disk fails"), "{reason}");
@@ -60,7 +60,7 @@ async fn a_failed_sync_closes_the_storage_and_the_other_members_continue() {
 async fn log_corruption_found_at_run_time_quarantines_the_member() {
     let cluster = RaftTestCluster::with_voters(3, TestStorageKind::Sim).await;
     let leader = cluster.leader().await;
-    cluster.sims[&leader].report_corruption(DatabaseKind::Log);
+    cluster.sims[&leader].report_corruption(RaftDatabaseKind::Log);
     accepted(cluster.replica(another(leader)).propose(create("in-spite")).await);
     let reason = tokio::time::timeout(TEST_TIMEOUT, cluster.members[&leader].failed()).await.expect("it stops");
     assert!(reason.contains("block checksum mismatch") && reason.contains("hactl cluster replace"), "{reason}");
@@ -109,7 +109,7 @@ async fn a_snapshot_that_fills_the_disk_is_aborted() {
     });
     let rejected = peers.snapshot(chunks.boxed()).await.expect_err("no room");
     assert!(rejected.message().contains("full disk"), "{rejected}");
-    let left = crate::storage::StorageBackend::directories(&of_the_test, &cluster.data_dir(1).join("snapshots"))
+    let left = crate::storage::RaftStorageBackend::directories(&of_the_test, &cluster.data_dir(1).join("snapshots"))
         .expect("readable");
     assert_eq!(left, Vec::<String>::new(), "nothing of it stays");
 }
@@ -168,7 +168,7 @@ async fn the_state_database_is_reopened_after_a_failed_write() {
     cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (10, 1);
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
-    cluster.sims[&1].fail_syncs(DatabaseKind::State);
+    cluster.sims[&1].fail_syncs(RaftDatabaseKind::State);
     for n in 0..30 {
         // The last proposals may fail while the storage is being reopened.
         if cluster.replica(1).propose(create(&format!("thing-{n}"))).await.is_err() {

@@ -228,9 +228,9 @@ async fn an_address_is_updated_and_a_removal_that_loses_quorum_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_stops_at_an_unsupported_state_version() {
-    use state::{Command, CommandOp, RaiseVersionOp, op};
+    use state::{Command, CommandOp, RaiseStateVersionOp, op};
     let raise = |version| Command {
-        ops: vec![CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version })) }],
+        ops: vec![CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version })) }],
         ..Command::default()
     };
     let mut cluster = RaftTestCluster::with_voters(1, TestStorageKind::Real).await;
@@ -257,12 +257,12 @@ async fn a_member_stops_at_an_unsupported_state_version() {
 /// Models a member that was down while the others were upgraded, and that catches up from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_stops_at_a_snapshot_of_an_unsupported_state_version() {
-    use state::{Command, CommandOp, RaiseVersionOp, op};
+    use state::{Command, CommandOp, RaiseStateVersionOp, op};
     let mut cluster = RaftTestCluster::new(TestStorageKind::Sim);
     cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (50, 10);
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
-    let raise = op::OpKind::RaiseVersion(RaiseVersionOp { version: state::VERSION });
+    let raise = op::OpKind::RaiseVersion(RaiseStateVersionOp { version: state::VERSION });
     let raise = Command { ops: vec![CommandOp { kind: Some(raise) }], ..Command::default() };
     accepted(cluster.replica(1).propose(raise).await);
     for n in 0..120 {
@@ -284,7 +284,7 @@ async fn a_member_stops_at_a_snapshot_of_an_unsupported_state_version() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_frees_disk_space_while_writes_continue() {
     use rand::{RngCore as _, SeedableRng as _};
-    use state::{Command, CommandOp, CompactOp, op};
+    use state::{Command, CommandOp, CompactHistoryOp, op};
     use std::os::unix::fs::MetadataExt as _;
     let cluster = RaftTestCluster::with_voters(1, TestStorageKind::Real).await;
     let mut random = rand::rngs::StdRng::seed_from_u64(1);
@@ -300,7 +300,7 @@ async fn compaction_frees_disk_space_while_writes_continue() {
 
     let history = cluster.state(1).history_bytes();
     let revision = cluster.state(1).revision();
-    let compact = CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision })) };
+    let compact = CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) };
     accepted(cluster.replica(1).propose(Command { ops: vec![compact], ..Command::default() }).await);
     assert!(history > 0 && cluster.state(1).history_bytes() < history / 10);
     let shrunk = async {

@@ -7,12 +7,12 @@ use std::path::Path;
 use openraft::EntryPayload;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use state::{Command, CommandOp, CompactOp, Precondition, RaftEntryId, Revision, State, codec, op};
+use state::{Command, CommandOp, CompactHistoryOp, Precondition, RaftEntryId, Revision, State, codec, op};
 
 use super::cluster::{TEST_TIMEOUT, create, key, member, put};
 use super::{RaftTestCluster, TestStorageKind};
 use crate::log::offline;
-use crate::storage::{DatabaseKind, StorageBackend};
+use crate::storage::{RaftDatabaseKind, RaftStorageBackend};
 
 const STEPS: usize = 160;
 /// Id of the member that retains its whole log. The others purge almost all of theirs and depend on snapshots.
@@ -33,13 +33,13 @@ fn random_command(random: &mut StdRng, now: Revision) -> Command {
         }
         _ => {
             let revision = now.saturating_sub(random.random_range(0..60));
-            ops(vec![CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision })) }])
+            ops(vec![CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) }])
         }
     }
 }
 
 /// Replays a stopped member's whole log on an empty state. Returns the final state and the state at each revision.
-fn replay_log(storage: &dyn StorageBackend, data_dir: &Path) -> (State, BTreeMap<Revision, State>) {
+fn replay_log(storage: &dyn RaftStorageBackend, data_dir: &Path) -> (State, BTreeMap<Revision, State>) {
     let (mut state, mut roots) = (State::default(), BTreeMap::new());
     offline::entries(storage, data_dir, None, &mut |entry| {
         let at = RaftEntryId { term: entry.log_id.leader_id.term, index: entry.log_id.index };
@@ -57,11 +57,11 @@ fn replay_log(storage: &dyn StorageBackend, data_dir: &Path) -> (State, BTreeMap
 }
 
 /// Returns the rows in the state database of a stopped member.
-fn rows(storage: &dyn StorageBackend, data_dir: &Path) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn rows(storage: &dyn RaftStorageBackend, data_dir: &Path) -> Vec<(Vec<u8>, Vec<u8>)> {
     let dir = data_dir.join("state");
     let current = storage.read(&dir.join("current")).expect("read").expect("a name");
     let dir = dir.join(String::from_utf8_lossy(&current).trim());
-    let db = storage.database(&dir, DatabaseKind::State).expect("the database");
+    let db = storage.database(&dir, RaftDatabaseKind::State).expect("the database");
     let mut rows = Vec::new();
     db.scan(codec::START, codec::END, &mut |key, value| {
         rows.push((key.to_vec(), value.to_vec()));

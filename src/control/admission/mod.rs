@@ -34,9 +34,9 @@ use crate::auth::authorizer::UserIdentity;
 
 pub(crate) use default_classes::default_storage_class;
 pub use pipeline::{
-    AdmissionPhase, AdmissionWebhooks, AdmittedPlan, AdmittedWrites, ClientWriter, IntentAuthor, PendingWrite,
-    WriteError, WriteRejection, Writer, admit, admit_all, admit_intent, admit_now, admit_plan, check_quota, check_size,
-    controller_user, encode, poll_once,
+    AdmissionPhase, AdmissionWebhooks, AdmittedReconcilePlan, AdmittedWrites, ClientWriteContext, WriteAdmissionError,
+    WriteAdmissionRejection, WriteIntentAuthor, WriteUnderAdmission, Writer, admit, admit_all, admit_intent, admit_now,
+    admit_plan, check_quota, check_size, controller_user, encode, poll_once,
 };
 pub use resource_quota::quota_exceeded_message;
 

@@ -14,7 +14,7 @@ use std::sync::{Mutex, PoisonError};
 use objects::selector::FieldSelector;
 use state::{Key, State};
 
-use crate::auth::rbac::{AuthorizationDecision, EffectivePolicyRules, RbacIndex};
+use crate::auth::rbac::{AuthorizationDecision, EffectiveRbacRules, RbacIndex};
 use crate::auth::tokens;
 use crate::object::record;
 
@@ -161,7 +161,7 @@ impl RequestAuthorizer {
     }
 
     /// Returns the RBAC rules that apply to a user in a namespace. For a node, the result is marked as incomplete.
-    pub fn rules_for(&self, user: &UserIdentity, namespace: &str, state: &State) -> EffectivePolicyRules {
+    pub fn rules_for(&self, user: &UserIdentity, namespace: &str, state: &State) -> EffectiveRbacRules {
         let mut rules = self.index(state).rules_for(user, namespace);
         if user.as_node().is_some() {
             rules.incomplete = true;

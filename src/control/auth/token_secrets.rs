@@ -24,7 +24,7 @@ const ACCOUNT_UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
 
 /// The action that a ServiceAccount token Secret needs.
 #[derive(Debug, PartialEq)]
-pub enum TokenSecretAction {
+pub enum ServiceAccountTokenSecretAction {
     /// No action: the Secret has a valid token, or none can be issued now.
     Nothing,
     /// Sign a token with these claims and write it to the Secret.
@@ -46,13 +46,13 @@ pub fn reconcile(
     state: &State,
     now: Timestamp,
     id: String,
-) -> TokenSecretAction {
+) -> ServiceAccountTokenSecretAction {
     let annotation = |key| typed::annotation(&secret.metadata, key).unwrap_or_default();
     let (account, uid) = (annotation(ACCOUNT_NAME_ANNOTATION), annotation(ACCOUNT_UID_ANNOTATION));
     let namespace = text(&secret.metadata.namespace);
     let current = state.get(&Key::new("", "serviceaccounts", namespace, account));
     if current.is_none_or(|current| !uid.is_empty() && uid != current.header.uid) {
-        return TokenSecretAction::Delete;
+        return ServiceAccountTokenSecretAction::Delete;
     }
     let is_bound_to_secret = |claims: &&ServiceAccountTokenClaims| {
         claims.names.secret.as_ref().is_some_and(|secret_of| secret_of.uid == text(&secret.metadata.uid))
@@ -61,7 +61,7 @@ pub fn reconcile(
         .filter(is_bound_to_secret)
         .is_some_and(|claims| tokens::authenticate(claims, &[], state, now).is_ok())
     {
-        return TokenSecretAction::Nothing;
+        return ServiceAccountTokenSecretAction::Nothing;
     }
     let bound = TokenBoundObject {
         api_version: "v1".to_owned(),
@@ -81,7 +81,9 @@ pub fn reconcile(
     let issued = tokens::issue(&request, &UserIdentity::default(), state, now, id).ok();
     issued
         .filter(|claims| tokens::authenticate(claims, &[], state, now).is_ok())
-        .map_or(TokenSecretAction::Nothing, |claims| TokenSecretAction::IssueToken(claims.into()))
+        .map_or(ServiceAccountTokenSecretAction::Nothing, |claims| {
+            ServiceAccountTokenSecretAction::IssueToken(claims.into())
+        })
 }
 
 /// Writes the token, the CA certificate, the namespace and the ServiceAccount's UID into a Secret.
@@ -112,17 +114,19 @@ mod tests {
         let need = |world: &ControlHarness, secret: &Secret, current_claims: Option<&ServiceAccountTokenClaims>| {
             reconcile(secret, current_claims, &world.state, world.now, "id".into())
         };
-        let TokenSecretAction::IssueToken(claims) = need(&world, &secret, None) else { panic!("it needs a token") };
+        let ServiceAccountTokenSecretAction::IssueToken(claims) = need(&world, &secret, None) else {
+            panic!("it needs a token")
+        };
         assert_eq!(claims.sub, "system:serviceaccount:default:ci");
         let mut full = secret.clone();
         populate(&mut full, "a.b.c", &claims, "PEM");
         assert_eq!((token(&secret), token(&full)), ("", "a.b.c"));
-        assert_eq!(need(&world, &full, Some(&claims)), TokenSecretAction::Nothing);
+        assert_eq!(need(&world, &full, Some(&claims)), ServiceAccountTokenSecretAction::Nothing);
         assert!(
-            matches!(need(&world, &other, Some(&claims)), TokenSecretAction::IssueToken(_)),
+            matches!(need(&world, &other, Some(&claims)), ServiceAccountTokenSecretAction::IssueToken(_)),
             "one copied from another Secret"
         );
         world.delete(&account);
-        assert_eq!(need(&world, &full, Some(&claims)), TokenSecretAction::Delete);
+        assert_eq!(need(&world, &full, Some(&claims)), ServiceAccountTokenSecretAction::Delete);
     }
 }

@@ -11,7 +11,7 @@ const DEFAULT_TOLERANCE: f64 = 0.1;
 const DEFAULT_SCALE_DOWN_WINDOW_SECONDS: i32 = 300;
 
 /// The rules of an autoscaler for one direction of scaling, with defaults in place of missing fields.
-pub struct ScalingRules {
+pub struct HpaScalingRules {
     /// The deviation from a metric's target, as a fraction of it, that does not cause scaling.
     pub tolerance: f64,
     stabilization_window_ms: i64,
@@ -19,7 +19,7 @@ pub struct ScalingRules {
     select_policy: Option<String>,
 }
 
-impl ScalingRules {
+impl HpaScalingRules {
     fn new(rules: Option<HPAScalingRules>, default_window_seconds: i32) -> Self {
         let rules = rules.unwrap_or_default();
         let policy = |kind: &str, value| HPAScalingPolicy { type_: kind.to_owned(), value, period_seconds: 15 };
@@ -34,27 +34,27 @@ impl ScalingRules {
 }
 
 /// An autoscaler's `spec.behavior`, with defaults in place of missing fields.
-pub struct ScalingBehavior {
+pub struct HpaScalingBehavior {
     /// The rules for adding replicas.
-    pub scale_up: ScalingRules,
+    pub scale_up: HpaScalingRules,
     /// The rules for removing replicas.
-    pub scale_down: ScalingRules,
+    pub scale_down: HpaScalingRules,
 }
 
-impl ScalingBehavior {
+impl HpaScalingBehavior {
     /// Reads the behavior from an autoscaler's spec.
     pub fn from_spec(spec: &HorizontalPodAutoscalerSpec) -> Self {
         let behavior = spec.behavior.clone().unwrap_or_default();
         Self {
-            scale_up: ScalingRules::new(behavior.scale_up, 0),
-            scale_down: ScalingRules::new(behavior.scale_down, DEFAULT_SCALE_DOWN_WINDOW_SECONDS),
+            scale_up: HpaScalingRules::new(behavior.scale_up, 0),
+            scale_down: HpaScalingRules::new(behavior.scale_down, DEFAULT_SCALE_DOWN_WINDOW_SECONDS),
         }
     }
 }
 
 /// The recent recommendations and scale events of one autoscaler, with times in Unix milliseconds.
 #[derive(Debug, Default)]
-pub struct ScaleHistory {
+pub struct HpaScaleHistory {
     /// The time at which each replica count was last recommended.
     recommendations: std::collections::BTreeMap<i64, i64>,
     /// The time of each scale event and the replica count before it, which is `None` for an event under an earlier
@@ -62,7 +62,7 @@ pub struct ScaleHistory {
     scale_events: Vec<(i64, Option<i64>)>,
 }
 
-impl ScaleHistory {
+impl HpaScaleHistory {
     /// Creates the history for a new leader, which assumes that the current size was recommended just now.
     pub fn new(replicas: i64, changed_ms: Option<i64>, now_ms: i64) -> Self {
         Self {
@@ -79,7 +79,7 @@ impl ScaleHistory {
 
     /// Applies the stabilization windows: scales up only to the lowest recommendation in the scale-up window, and down
     /// only to the highest in the scale-down window.
-    pub fn stabilize(&mut self, behavior: &ScalingBehavior, replicas: i64, recommendation: i64, now_ms: i64) -> i64 {
+    pub fn stabilize(&mut self, behavior: &HpaScalingBehavior, replicas: i64, recommendation: i64, now_ms: i64) -> i64 {
         self.recommendations.retain(|_, at_ms| *at_ms + RETENTION_MS > now_ms);
         self.recommendations.insert(recommendation, now_ms);
         let within = |window_ms: i64| {
@@ -95,7 +95,7 @@ impl ScaleHistory {
     }
 
     /// Returns the replica count closest to the recommendation that the scaling policies allow.
-    pub fn limit(&self, behavior: &ScalingBehavior, replicas: i64, recommendation: i64, now_ms: i64) -> i64 {
+    pub fn limit(&self, behavior: &HpaScalingBehavior, replicas: i64, recommendation: i64, now_ms: i64) -> i64 {
         let sign = (recommendation - replicas).signum();
         let rules = if sign > 0 { &behavior.scale_up } else { &behavior.scale_down };
         let steps = rules.policies.iter().map(|policy| {

@@ -18,10 +18,10 @@ use objects::selector::LabelSelector;
 use objects::typed::{DecodeError, items};
 use state::{Key, Record, State};
 
-use super::behavior::ScalingBehavior;
-use super::{AutoscalerSamples, ContainerUsage};
+use super::behavior::HpaScalingBehavior;
+use super::{ContainerUsage, HpaMetricSamples};
 use crate::network;
-use crate::network::traffic::{self, TrafficFlow};
+use crate::network::traffic::{self, NodeToPodTrafficRate};
 use crate::object::header::PodHeader;
 use crate::object::record;
 
@@ -33,7 +33,7 @@ const CPU_INITIALIZATION_MS: i64 = 300_000;
 
 /// The reason why a metric of an autoscaler is unavailable.
 #[derive(Debug, thiserror::Error)]
-pub enum MetricError {
+pub enum HpaMetricError {
     /// The metric lacks the source that its type names.
     #[error("it has no source of its type")]
     MissingSource,
@@ -96,9 +96,9 @@ pub struct ScaleTarget<'a> {
     /// The target's pods that are neither finished nor terminating.
     pub pods: Vec<(&'a Key, &'a Arc<Record>)>,
     /// The autoscaler's rules for scaling up and down.
-    pub behavior: ScalingBehavior,
+    pub behavior: HpaScalingBehavior,
     /// The latest resource usage and traffic samples.
-    pub samples: &'a AutoscalerSamples,
+    pub samples: &'a HpaMetricSamples,
     /// The current time in milliseconds since the Unix epoch.
     pub now_ms: i64,
 }
@@ -114,7 +114,7 @@ pub struct MetricRecommendation {
 }
 
 /// One pod's contribution to an autoscaler metric, in thousandths of the metric's unit.
-struct PodMetricSample {
+struct HpaPodMetricSample {
     used: Option<f64>,
     /// The pod's usage if it were exactly at the target.
     target: f64,
@@ -124,7 +124,7 @@ struct PodMetricSample {
 }
 
 /// The result of comparing the samples of all pods with their targets.
-struct PerPodResult {
+struct HpaPodMetricsEvaluation {
     /// The recommended replica count.
     replicas: i64,
     /// The ratio of the measured pods' usage to their target.
@@ -150,7 +150,7 @@ impl ScaleTarget<'_> {
     ///
     /// # Errors
     /// Returns the reason why the metric is unavailable.
-    pub fn evaluate(&self, spec: &MetricSpec) -> Result<MetricRecommendation, MetricError> {
+    pub fn evaluate(&self, spec: &MetricSpec) -> Result<MetricRecommendation, HpaMetricError> {
         let mut status = MetricStatus { type_: spec.type_.clone(), ..MetricStatus::default() };
         let (replicas, name) = match (spec.type_.as_str(), spec) {
             ("Resource", MetricSpec { resource: Some(ResourceMetricSource { name, target }), .. }) => {
@@ -181,7 +181,7 @@ impl ScaleTarget<'_> {
                 status.external = Some(ExternalMetricStatus { current, metric: metric.clone() });
                 (replicas, &metric.name)
             }
-            _ => return Err(MetricError::MissingSource),
+            _ => return Err(HpaMetricError::MissingSource),
         };
         Ok(MetricRecommendation { replicas, status, name: name.clone() })
     }
@@ -196,11 +196,11 @@ impl ScaleTarget<'_> {
         resource: &str,
         container: Option<&str>,
         target: &MetricTarget,
-    ) -> Result<MetricReading, MetricError> {
+    ) -> Result<MetricReading, HpaMetricError> {
         let milli_used: fn(&ContainerUsage) -> f64 = match resource {
             "cpu" => |usage| usage.cpu_millis,
             "memory" => |usage| usage.memory_bytes * 1e3,
-            _ => return Err(MetricError::UnknownResource),
+            _ => return Err(HpaMetricError::UnknownResource),
         };
         let percent = target.average_utilization.map(f64::from);
         let is_included = |name: &str| container.is_none_or(|container| container == name);
@@ -208,21 +208,21 @@ impl ScaleTarget<'_> {
         for (key, pod) in &self.pods {
             let whole = match percent {
                 Some(_) => requested(key, pod, resource, is_included)?,
-                None => positive_milli(target.average_value.as_ref()).ok_or(MetricError::InvalidTarget)?,
+                None => positive_milli(target.average_value.as_ref()).ok_or(HpaMetricError::InvalidTarget)?,
             };
             let target_value = whole * percent.unwrap_or(100.0) / 100.0;
             let header = PodHeader::new(pod);
             let is_cold = pod.header.creation_ms + CPU_INITIALIZATION_MS > self.now_ms
                 && (!header.is_ready() || header.ready_since_ms().unwrap_or(0) + WARM_UP_MS > self.now_ms);
             let containers = self.samples.usage.get(&pod.header.uid).into_iter().flatten();
-            samples.push(PodMetricSample {
+            samples.push(HpaPodMetricSample {
                 used: containers.filter(|usage| is_included(&usage.name)).map(milli_used).reduce(|a, b| a + b),
                 target: target_value,
                 assumed: target_value.max(whole),
                 is_starting: header.is_pending() || (resource == "cpu" && is_cold),
             });
         }
-        let PerPodResult { replicas, ratio, average } = self.per_pod(&samples)?;
+        let HpaPodMetricsEvaluation { replicas, ratio, average } = self.per_pod(&samples)?;
         let average_value = match resource {
             "cpu" => from_milli(average),
             _ => Some(ApiQuantity(Quantity::from_bytes((average / 1e3) as i128).to_string())),
@@ -231,8 +231,8 @@ impl ScaleTarget<'_> {
         Ok((replicas, MetricValueStatus { average_value, average_utilization, value: None }))
     }
 
-    fn per_pod(&self, samples: &[PodMetricSample]) -> Result<PerPodResult, MetricError> {
-        let sum = |used: &dyn Fn(&PodMetricSample) -> Option<f64>| {
+    fn per_pod(&self, samples: &[HpaPodMetricSample]) -> Result<HpaPodMetricsEvaluation, HpaMetricError> {
+        let sum = |used: &dyn Fn(&HpaPodMetricSample) -> Option<f64>| {
             let counted = samples.iter().filter_map(|sample| Some((used(sample)?, sample.target)));
             counted.fold((0.0, 0.0, 0.0), |(all, targets, pods), (used, target_value)| {
                 (all + used, targets + target_value, pods + 1.0)
@@ -240,7 +240,7 @@ impl ScaleTarget<'_> {
         };
         let (used, target_value, pods) = sum(&|sample| sample.used.filter(|_| !sample.is_starting));
         if target_value <= 0.0 {
-            return Err(MetricError::NoSamples);
+            return Err(HpaMetricError::NoSamples);
         }
         let scales_up = used > target_value;
         let (adjusted, adjusted_target, counted) = sum(&|sample| match (sample.is_starting, scales_up) {
@@ -254,28 +254,32 @@ impl ScaleTarget<'_> {
             true => desired.max(self.replicas),
             false => desired.min(self.replicas),
         };
-        Ok(PerPodResult { replicas, ratio: used / target_value, average: used / pods })
+        Ok(HpaPodMetricsEvaluation { replicas, ratio: used / target_value, average: used / pods })
     }
 
     /// Returns the flows that match a traffic metric's selector. `service` is the name of its described object.
-    fn flows(&self, metric: &MetricIdentifier, service: Option<&str>) -> Result<Vec<&TrafficFlow>, MetricError> {
+    fn flows(
+        &self,
+        metric: &MetricIdentifier,
+        service: Option<&str>,
+    ) -> Result<Vec<&NodeToPodTrafficRate>, HpaMetricError> {
         let name = metric.name.as_str();
         if !traffic::METRICS.contains(&name) {
-            return Err(MetricError::UnknownMetric(name.to_owned()));
+            return Err(HpaMetricError::UnknownMetric(name.to_owned()));
         }
-        let all = self.samples.traffic.as_ref().ok_or(MetricError::NoTraffic)?.get(self.namespace);
+        let all = self.samples.traffic.as_ref().ok_or(HpaMetricError::NoTraffic)?.get(self.namespace);
         let selector = match &metric.selector {
             None => LabelSelector::everything(),
             selector => LabelSelector::from_typed(selector.as_ref()),
         };
         if !self.state.list("", "services", Some(self.namespace)).any(|(key, _)| traffic::selects(&selector, &key.name))
         {
-            return Err(MetricError::NoMatchingService(selector));
+            return Err(HpaMetricError::NoMatchingService(selector));
         }
         let is_included =
             |backend: &str| traffic::selects(&selector, backend) && service.is_none_or(|service| service == backend);
         if [traffic::REQUESTS, traffic::LATENCY].contains(&name) && !self.has_ingress_to(is_included)? {
-            return Err(MetricError::NoIngress(name.to_owned()));
+            return Err(HpaMetricError::NoIngress(name.to_owned()));
         }
         Ok(all.into_iter().flatten().filter(|flow| traffic::selects(&selector, &flow.service)).collect())
     }
@@ -294,20 +298,20 @@ impl ScaleTarget<'_> {
         Ok(false)
     }
 
-    fn evaluate_pods(&self, metric: &MetricIdentifier, target: &MetricTarget) -> Result<MetricReading, MetricError> {
-        let mut by_pod = BTreeMap::<&str, Vec<&TrafficFlow>>::new();
+    fn evaluate_pods(&self, metric: &MetricIdentifier, target: &MetricTarget) -> Result<MetricReading, HpaMetricError> {
+        let mut by_pod = BTreeMap::<&str, Vec<&NodeToPodTrafficRate>>::new();
         self.flows(metric, None)?.into_iter().for_each(|flow| by_pod.entry(&flow.pod).or_default().push(flow));
-        let target_value = positive_milli(target.average_value.as_ref()).ok_or(MetricError::InvalidTarget)?;
+        let target_value = positive_milli(target.average_value.as_ref()).ok_or(HpaMetricError::InvalidTarget)?;
         let samples = self.pods.iter().map(|(key, pod)| {
             let used = traffic::measure(&metric.name, by_pod.remove(key.name.as_str()).unwrap_or_default());
-            PodMetricSample {
+            HpaPodMetricSample {
                 used: used.map(|used| used as f64),
                 target: target_value,
                 assumed: target_value,
                 is_starting: !PodHeader::new(pod).is_ready(),
             }
         });
-        let PerPodResult { replicas, average, .. } = self.per_pod(&Vec::from_iter(samples))?;
+        let HpaPodMetricsEvaluation { replicas, average, .. } = self.per_pod(&Vec::from_iter(samples))?;
         Ok((replicas, MetricValueStatus { average_value: from_milli(average), ..MetricValueStatus::default() }))
     }
 
@@ -317,11 +321,11 @@ impl ScaleTarget<'_> {
         metric: &MetricIdentifier,
         described: Option<&CrossVersionObjectReference>,
         target: &MetricTarget,
-    ) -> Result<MetricReading, MetricError> {
+    ) -> Result<MetricReading, HpaMetricError> {
         let mut flows = self.flows(metric, described.map(|object| object.name.as_str()))?;
         if let Some(CrossVersionObjectReference { kind, name, .. }) = described {
             if kind != "Service" || self.state.get(&Key::new("", "services", self.namespace, name.as_str())).is_none() {
-                return Err(MetricError::NotAService { kind: kind.clone(), name: name.clone() });
+                return Err(HpaMetricError::NotAService { kind: kind.clone(), name: name.clone() });
             }
             flows.retain(|flow| flow.service == *name);
         }
@@ -331,7 +335,7 @@ impl ScaleTarget<'_> {
             current.average_value = from_milli(value / replicas.max(1.0));
             (value / target_value / replicas, value / target_value)
         } else {
-            let target_value = positive_milli(target.value.as_ref()).ok_or(MetricError::InvalidTarget)?;
+            let target_value = positive_milli(target.value.as_ref()).ok_or(HpaMetricError::InvalidTarget)?;
             let ready = self.pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count().max(1);
             current.value = from_milli(value);
             (value / target_value, value / target_value * ready as f64)
@@ -342,13 +346,18 @@ impl ScaleTarget<'_> {
 }
 
 /// Sums the requests for a resource over a pod's included containers and sidecars, in thousandths of its unit.
-fn requested(key: &Key, pod: &Record, resource: &str, is_included: impl Fn(&str) -> bool) -> Result<f64, MetricError> {
+fn requested(
+    key: &Key,
+    pod: &Record,
+    resource: &str,
+    is_included: impl Fn(&str) -> bool,
+) -> Result<f64, HpaMetricError> {
     let spec = record::decode::<Pod>(pod)?.spec.unwrap_or_default();
     let sidecars = items(&spec.init_containers).iter().filter(|init| init.restart_policy.as_deref() == Some("Always"));
     let included = spec.containers.iter().chain(sidecars).filter(|container| is_included(&container.name));
     let requests = included.map(|container| {
         let request = container.resources.as_ref().and_then(|resources| resources.requests.as_ref()?.get(resource));
-        positive_milli(request).ok_or_else(|| MetricError::MissingRequest {
+        positive_milli(request).ok_or_else(|| HpaMetricError::MissingRequest {
             resource: resource.to_owned(),
             container: container.name.clone(),
             pod: key.name.clone(),

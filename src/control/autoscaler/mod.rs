@@ -21,12 +21,12 @@ use objects::typed::{self, DecodeError, Typed, items};
 use objects::{Kind, meta};
 use state::{Key, Record, State};
 
-use crate::network::traffic::TrafficFlow;
-use crate::object::conditions::{self, ConditionSpec};
+use crate::network::traffic::NodeToPodTrafficRate;
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{AutoscalerHeader, PodHeader};
 use crate::object::{event, query, record, write};
 use crate::{ReconcileContext, WriteIntent};
-use behavior::{ScaleHistory, ScalingBehavior};
+use behavior::{HpaScaleHistory, HpaScalingBehavior};
 use metrics::{MetricRecommendation, ScaleTarget};
 
 /// API group and resource name of HorizontalPodAutoscalers.
@@ -50,29 +50,29 @@ pub struct ContainerUsage {
 
 /// The resource usage and traffic samples on which autoscalers decide.
 #[derive(Debug, Default)]
-pub struct AutoscalerSamples {
+pub struct HpaMetricSamples {
     /// The resource usage of each pod's containers, by pod UID.
     pub usage: BTreeMap<String, Vec<ContainerUsage>>,
     /// Service traffic by namespace; `None` if no proxy has reported yet.
-    pub traffic: Option<BTreeMap<String, Vec<TrafficFlow>>>,
+    pub traffic: Option<BTreeMap<String, Vec<NodeToPodTrafficRate>>>,
 }
 
 /// Reconciles HorizontalPodAutoscalers, and keeps what it has to remember about each one by UID.
 #[derive(Debug, Default)]
-pub struct HpaController(BTreeMap<String, AutoscalerMemory>);
+pub struct HpaController(BTreeMap<String, HpaRememberedState>);
 
 /// The in-memory state of one HorizontalPodAutoscaler.
 #[derive(Debug, Default)]
-struct AutoscalerMemory {
+struct HpaRememberedState {
     /// The recent recommendations and scale events; `None` until the target has been found.
-    history: Option<ScaleHistory>,
+    history: Option<HpaScaleHistory>,
     /// The time of the last status update in milliseconds since the Unix epoch.
     status_written_ms: i64,
 }
 
 /// The reason why an autoscaler cannot scale its target.
 #[derive(Debug, thiserror::Error)]
-enum ScaleTargetError {
+enum HpaScaleTargetError {
     /// The named kind is unknown or has no scale subresource.
     #[error("a {0} cannot be scaled")]
     NotScalable(String),
@@ -85,14 +85,14 @@ enum ScaleTargetError {
 }
 
 /// The stored object that an autoscaler's `scaleTargetRef` names.
-struct TargetObject<'a> {
+struct HpaTargetObject<'a> {
     key: Key,
     current: &'a Record,
     kind: Arc<Kind>,
 }
 
 /// The working state of one reconciliation of a HorizontalPodAutoscaler.
-struct HpaSync<'a> {
+struct HpaReconcileState<'a> {
     state: &'a State,
     namespace: &'a str,
     autoscaler: &'a Typed<HorizontalPodAutoscaler>,
@@ -118,14 +118,14 @@ impl HpaController {
         &mut self,
         state: &State,
         key: &Key,
-        samples: &AutoscalerSamples,
+        samples: &HpaMetricSamples,
         cx: &mut ReconcileContext,
     ) -> Result<Option<WriteIntent>, DecodeError> {
         let Some(current) = state.get(key).filter(|current| current.header.deletion_ms == 0) else { return Ok(None) };
         let memory = self.0.entry(current.header.uid.clone()).or_default();
         let mut autoscaler: Typed<HorizontalPodAutoscaler> = record::read(current)?;
         let before = autoscaler.status.clone().unwrap_or_default();
-        let mut sync = HpaSync {
+        let mut sync = HpaReconcileState {
             state,
             namespace: &key.namespace,
             autoscaler: &autoscaler,
@@ -134,7 +134,7 @@ impl HpaController {
             writes: WriteIntent::default(),
         };
         sync.scale(&mut memory.history, samples);
-        let HpaSync { status, writes, .. } = sync;
+        let HpaReconcileState { status, writes, .. } = sync;
         let only_metrics_changed = writes.is_empty()
             && (before.current_replicas, before.desired_replicas) == (status.current_replicas, status.desired_replicas)
             && before.conditions == status.conditions;
@@ -148,13 +148,13 @@ impl HpaController {
     }
 }
 
-impl<'a> HpaSync<'a> {
+impl<'a> HpaReconcileState<'a> {
     fn add_write(&mut self, intent: Option<WriteIntent>) {
         self.writes = std::mem::take(&mut self.writes).and(intent);
     }
 
     fn set_condition(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
-        let condition = ConditionSpec { kind, status: if holds { "True" } else { "False" }, reason, message };
+        let condition = StatusConditionFields { kind, status: if holds { "True" } else { "False" }, reason, message };
         let has_changed = conditions::set(&mut self.status.conditions, &condition, self.cx.now).is_some();
         if has_changed && reason.starts_with("Failed") {
             let warning = event::warn_once(self.state, self.autoscaler.raw(), (COMPONENT, reason), message, self.cx);
@@ -168,25 +168,25 @@ impl<'a> HpaSync<'a> {
         i64::from(spec.min_replicas.unwrap_or(1))..=i64::from(spec.max_replicas)
     }
 
-    fn find_target(&self) -> Result<TargetObject<'a>, ScaleTargetError> {
+    fn find_target(&self) -> Result<HpaTargetObject<'a>, HpaScaleTargetError> {
         let reference = &self.autoscaler.spec.scale_target_ref;
         let kind = self.cx.kinds.scale_target(reference.api_version.as_deref().unwrap_or(""), &reference.kind);
-        let kind = kind.ok_or_else(|| ScaleTargetError::NotScalable(reference.kind.clone()))?;
+        let kind = kind.ok_or_else(|| HpaScaleTargetError::NotScalable(reference.kind.clone()))?;
         let key = record::key(kind, self.namespace, &reference.name);
-        let not_found = || ScaleTargetError::NotFound { resource: kind.qualified_plural(), name: key.name.clone() };
+        let not_found = || HpaScaleTargetError::NotFound { resource: kind.qualified_plural(), name: key.name.clone() };
         let current = self.state.get(&key).ok_or_else(not_found)?;
         let target = Some((reference.kind.as_str(), reference.name.as_str()));
         let all = self.state.list(AUTOSCALERS.0, AUTOSCALERS.1, Some(self.namespace));
         let competing = all.filter(|(_, autoscaler)| AutoscalerHeader::new(autoscaler).target() == target);
         let names = Vec::from_iter(competing.map(|(key, _)| key.name.clone()));
         if names.len() > 1 {
-            return Err(ScaleTargetError::Ambiguous(names));
+            return Err(HpaScaleTargetError::Ambiguous(names));
         }
-        Ok(TargetObject { key, current, kind: kind.clone() })
+        Ok(HpaTargetObject { key, current, kind: kind.clone() })
     }
 
-    fn scale(&mut self, history: &mut Option<ScaleHistory>, samples: &AutoscalerSamples) {
-        let TargetObject { key, current, kind } = match self.find_target() {
+    fn scale(&mut self, history: &mut Option<HpaScaleHistory>, samples: &HpaMetricSamples) {
+        let HpaTargetObject { key, current, kind } = match self.find_target() {
             Ok(found) => found,
             Err(error) => return self.set_condition("AbleToScale", false, "FailedGetScale", &error.to_string()),
         };
@@ -198,10 +198,11 @@ impl<'a> HpaSync<'a> {
         let (state, namespace) = (self.state, self.namespace);
         let mut pods = query::selected(state, ("", "pods"), namespace, &selector);
         pods.retain(|(_, pod)| PodHeader::new(pod).is_active());
-        let behavior = ScalingBehavior::from_spec(&self.autoscaler.spec);
+        let behavior = HpaScalingBehavior::from_spec(&self.autoscaler.spec);
         let target = ScaleTarget { state, namespace, replicas, pods, behavior, samples, now_ms };
-        let history = history
-            .get_or_insert_with(|| ScaleHistory::new(replicas, typed::time_ms(&self.status.last_scale_time), now_ms));
+        let history = history.get_or_insert_with(|| {
+            HpaScaleHistory::new(replicas, typed::time_ms(&self.status.last_scale_time), now_ms)
+        });
         let (desired, why) = if replicas == 0 && *self.replica_limits().start() != 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.set_condition("ScalingActive", false, "ScalingDisabled", message);
@@ -266,7 +267,7 @@ impl<'a> HpaSync<'a> {
     }
 
     /// Applies the stabilization windows, scaling policies and replica limits to a recommendation.
-    fn normalize(&mut self, target: &ScaleTarget<'_>, history: &mut ScaleHistory, recommendation: i64) -> i64 {
+    fn normalize(&mut self, target: &ScaleTarget<'_>, history: &mut HpaScaleHistory, recommendation: i64) -> i64 {
         use std::cmp::Ordering::{Equal, Greater, Less};
         let stable = history.stabilize(&target.behavior, target.replicas, recommendation, target.now_ms);
         let allowed = history.limit(&target.behavior, target.replicas, stable, target.now_ms);

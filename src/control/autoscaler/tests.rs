@@ -40,10 +40,14 @@ impl HpaFixture {
         let (pods, mut cx) = (self.world.pods(), self.world.cx());
         let each = load / pods.len().max(1) as f64;
         let served = pods.iter().map(|(key, _)| key.name.clone()).chain(pods.is_empty().then(String::new));
-        let flows =
-            served.map(|pod| TrafficFlow { namespace: "default".into(), service: "web".into(), pod, rates: [each; 5] });
+        let flows = served.map(|pod| NodeToPodTrafficRate {
+            namespace: "default".into(),
+            service: "web".into(),
+            pod,
+            rates: [each; 5],
+        });
         let usage = ContainerUsage { name: "c".into(), cpu_millis: each, memory_bytes: each };
-        let samples = AutoscalerSamples {
+        let samples = HpaMetricSamples {
             usage: pods.iter().map(|(_, pod)| (pod.header.uid.clone(), vec![usage.clone()])).collect(),
             traffic: Some([("default".into(), flows.collect())].into()),
         };

@@ -1,5 +1,5 @@
 //! Parses a Service's load balancer configuration from its spec and from the annotations that are customary on each
-//! cloud. Each provider lists its annotations in its [`LoadBalancerRules`].
+//! cloud. Each provider lists its annotations in its [`CloudLoadBalancerCapabilities`].
 //!
 //! **Invariant:** an annotation that looks like a supported one but is not understood is an error. A misspelled
 //! `internal` must not create a public load balancer.
@@ -23,18 +23,18 @@ const MAX_SOURCE_RANGES: usize = 1000;
 /// The annotation prefix that is reserved for load balancers on every provider.
 const COMMON_PREFIX: &str = "hactl.io/load-balancer";
 /// The annotations that every provider supports.
-const COMMON_ANNOTATIONS: &[(&str, AnnotationMeaning)] = &[
-    ("hactl.io/load-balancer-name", AnnotationMeaning::SharedName),
-    ("hactl.io/load-balancer-internal", AnnotationMeaning::Internal(BOOLEANS)),
-    ("service.beta.kubernetes.io/load-balancer-source-ranges", AnnotationMeaning::SourceRanges),
+const COMMON_ANNOTATIONS: &[(&str, LoadBalancerAnnotationMeaning)] = &[
+    ("hactl.io/load-balancer-name", LoadBalancerAnnotationMeaning::SharedName),
+    ("hactl.io/load-balancer-internal", LoadBalancerAnnotationMeaning::Internal(BOOLEANS)),
+    ("service.beta.kubernetes.io/load-balancer-source-ranges", LoadBalancerAnnotationMeaning::SourceRanges),
 ];
 const BOOLEANS: [&str; 2] = ["true", "false"];
 
 /// The Service annotations that one cloud provider supports, and the limits of its load balancers.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LoadBalancerRules {
+pub struct CloudLoadBalancerCapabilities {
     /// The provider's own annotations, by name.
-    pub annotations: &'static [(&'static str, AnnotationMeaning)],
+    pub annotations: &'static [(&'static str, LoadBalancerAnnotationMeaning)],
     /// The annotation prefixes under which an unknown name is an error.
     pub reserved_prefixes: &'static [&'static str],
     /// Whether the provider's load balancers send traffic to node ports, so that every port needs one.
@@ -45,7 +45,7 @@ pub struct LoadBalancerRules {
     pub no_fixed_address_reason: Option<&'static str>,
 }
 
-impl LoadBalancerRules {
+impl CloudLoadBalancerCapabilities {
     /// The rules of a provider that has no annotations or limits of its own.
     pub const COMMON: Self = Self {
         annotations: &[],
@@ -59,7 +59,7 @@ impl LoadBalancerRules {
 /// The property of a load balancer that a Service annotation sets, with the syntax of its value. Keywords are compared
 /// without regard to case.
 #[derive(Clone, Copy, Debug)]
-pub enum AnnotationMeaning {
+pub enum LoadBalancerAnnotationMeaning {
     /// The name under which Services of one namespace share a load balancer.
     SharedName,
     /// The first keyword makes the load balancer internal, the second public. If annotations disagree, internal wins.
@@ -109,13 +109,13 @@ pub enum AnnotationMeaning {
 pub enum LoadBalancerSpecError {
     /// The value of a supported annotation is invalid.
     #[error("annotation {name}: {value:?} {problem}")]
-    InvalidValue {
+    InvalidSettingValue {
         /// The name of the annotation.
         name: &'static str,
         /// The first 100 bytes of its value.
         value: String,
         /// The rule that the value breaks.
-        problem: AnnotationValueError,
+        problem: LoadBalancerAnnotationValueError,
     },
     /// The name of an annotation (first) is close to a supported one (second).
     #[error("annotation {0}: is not known; did you mean {1}?")]
@@ -145,7 +145,7 @@ pub enum LoadBalancerSpecError {
 
 /// The rule that the value of a load balancer annotation breaks.
 #[derive(Debug, thiserror::Error)]
-pub enum AnnotationValueError {
+pub enum LoadBalancerAnnotationValueError {
     /// The value is none of these keywords.
     #[error("must be {}", .0.join(" or "))]
     NotOneOf(Vec<&'static str>),
@@ -175,7 +175,7 @@ pub struct LoadBalancerSpec {
 }
 
 #[derive(Default)]
-struct AnnotationParser {
+struct LoadBalancerAnnotationParser {
     spec: LoadBalancerSpec,
     listener_template: LoadBalancerListener,
     /// Names or numbers of the ports on which TLS is terminated; all ports if empty.
@@ -188,27 +188,36 @@ struct AnnotationParser {
 }
 
 /// Checks text that is stored in the journal, once for each port, and sent to the provider.
-fn printable(value: &str) -> Result<String, AnnotationValueError> {
+fn printable(value: &str) -> Result<String, LoadBalancerAnnotationValueError> {
     let is_printable = value.len() <= MAX_VALUE_BYTES && value.bytes().all(|byte| byte.is_ascii_graphic());
-    is_printable.then(|| value.to_owned()).ok_or(AnnotationValueError::NotPrintable)
+    is_printable.then(|| value.to_owned()).ok_or(LoadBalancerAnnotationValueError::NotPrintable)
 }
 
 /// Returns whether a value is the first of the keywords, provided that it is one of them.
-fn is_first_choice(value: &str, keywords: &[&'static str]) -> Result<bool, AnnotationValueError> {
+fn is_first_choice(value: &str, keywords: &[&'static str]) -> Result<bool, LoadBalancerAnnotationValueError> {
     let found = keywords.iter().position(|keyword| keyword.eq_ignore_ascii_case(value));
-    found.map(|index| index == 0).ok_or_else(|| AnnotationValueError::NotOneOf(keywords.to_vec()))
+    found.map(|index| index == 0).ok_or_else(|| LoadBalancerAnnotationValueError::NotOneOf(keywords.to_vec()))
 }
 
-fn number(value: &str, min: u32, max: u32) -> Result<u32, AnnotationValueError> {
-    value.parse().ok().filter(|number| (min..=max).contains(number)).ok_or(AnnotationValueError::OutOfRange(min, max))
+fn number(value: &str, min: u32, max: u32) -> Result<u32, LoadBalancerAnnotationValueError> {
+    value
+        .parse()
+        .ok()
+        .filter(|number| (min..=max).contains(number))
+        .ok_or(LoadBalancerAnnotationValueError::OutOfRange(min, max))
 }
 
 fn list(value: &str) -> Vec<String> {
     value.split_terminator(',').map(|one| one.trim().to_owned()).collect()
 }
 
-impl AnnotationParser {
-    fn read(&mut self, rules: &LoadBalancerRules, name: &str, value: &str) -> Result<(), LoadBalancerSpecError> {
+impl LoadBalancerAnnotationParser {
+    fn read(
+        &mut self,
+        rules: &CloudLoadBalancerCapabilities,
+        name: &str,
+        value: &str,
+    ) -> Result<(), LoadBalancerSpecError> {
         let distance_to = |known: &str| match name.len().abs_diff(known.len()) {
             0..=MAX_TYPO_DISTANCE => strsim::levenshtein(name, known),
             too_far => too_far,
@@ -219,7 +228,7 @@ impl AnnotationParser {
         match nearest {
             Some((0, name, meaning)) => self.apply(name, meaning, value).map_err(|problem| {
                 let value = value[..value.floor_char_boundary(100)].to_owned();
-                LoadBalancerSpecError::InvalidValue { name, value, problem }
+                LoadBalancerSpecError::InvalidSettingValue { name, value, problem }
             }),
             Some((1..=MAX_TYPO_DISTANCE, known, _)) => Err(LoadBalancerSpecError::Misspelled(name.into(), known)),
             _ if is_reserved => Err(LoadBalancerSpecError::UnsupportedAnnotation(name.into())),
@@ -230,38 +239,40 @@ impl AnnotationParser {
     fn apply(
         &mut self,
         name: &'static str,
-        meaning: AnnotationMeaning,
+        meaning: LoadBalancerAnnotationMeaning,
         value: &str,
-    ) -> Result<(), AnnotationValueError> {
+    ) -> Result<(), LoadBalancerAnnotationValueError> {
         let (options, listener) = (&mut self.spec.options, &mut self.listener_template);
         match meaning {
-            AnnotationMeaning::SharedName => self.spec.shared_name = value.into(),
-            AnnotationMeaning::Internal(keywords) => {
+            LoadBalancerAnnotationMeaning::SharedName => self.spec.shared_name = value.into(),
+            LoadBalancerAnnotationMeaning::Internal(keywords) => {
                 options.internal |= is_first_choice(value, &keywords)?;
                 self.has_scheme = true;
             }
-            AnnotationMeaning::SourceRanges => listener.sources = list(value),
-            AnnotationMeaning::Type { application, network, internal_by_default } => {
+            LoadBalancerAnnotationMeaning::SourceRanges => listener.sources = list(value),
+            LoadBalancerAnnotationMeaning::Type { application, network, internal_by_default } => {
                 options.application = is_first_choice(value, &[application, network, internal_by_default])?;
                 self.is_internal_by_default = value.eq_ignore_ascii_case(internal_by_default);
             }
-            AnnotationMeaning::OneOf(keywords) => return is_first_choice(value, keywords).map(drop),
-            AnnotationMeaning::Certificate => listener.certificate = printable(value)?,
-            AnnotationMeaning::TlsPorts => {
+            LoadBalancerAnnotationMeaning::OneOf(keywords) => return is_first_choice(value, keywords).map(drop),
+            LoadBalancerAnnotationMeaning::Certificate => listener.certificate = printable(value)?,
+            LoadBalancerAnnotationMeaning::TlsPorts => {
                 (self.tls_ports, self.tls_ports_annotation) = (list(value), name);
                 if self.tls_ports.len() > MAX_PORTS {
-                    return Err(AnnotationValueError::TooManyPorts);
+                    return Err(LoadBalancerAnnotationValueError::TooManyPorts);
                 }
             }
-            AnnotationMeaning::ProxyProtocol => listener.proxy_protocol = is_first_choice(value, &["*"])?,
-            AnnotationMeaning::CrossZone => options.zonal = !is_first_choice(value, &BOOLEANS)?,
-            AnnotationMeaning::GlobalAccess => options.global = is_first_choice(value, &BOOLEANS)?,
-            AnnotationMeaning::HealthPath if !value.starts_with('/') => return Err(AnnotationValueError::RelativePath),
-            AnnotationMeaning::HealthPath => listener.health_path = printable(value)?,
-            AnnotationMeaning::HealthInterval => listener.health_seconds = number(value, 5, 300)?,
-            AnnotationMeaning::Address => options.address = value.into(),
-            AnnotationMeaning::IdleMinutes { min, max } => listener.idle_minutes = number(value, min, max)?,
-            AnnotationMeaning::DnsLabel => options.dns_label = printable(value)?,
+            LoadBalancerAnnotationMeaning::ProxyProtocol => listener.proxy_protocol = is_first_choice(value, &["*"])?,
+            LoadBalancerAnnotationMeaning::CrossZone => options.zonal = !is_first_choice(value, &BOOLEANS)?,
+            LoadBalancerAnnotationMeaning::GlobalAccess => options.global = is_first_choice(value, &BOOLEANS)?,
+            LoadBalancerAnnotationMeaning::HealthPath if !value.starts_with('/') => {
+                return Err(LoadBalancerAnnotationValueError::RelativePath);
+            }
+            LoadBalancerAnnotationMeaning::HealthPath => listener.health_path = printable(value)?,
+            LoadBalancerAnnotationMeaning::HealthInterval => listener.health_seconds = number(value, 5, 300)?,
+            LoadBalancerAnnotationMeaning::Address => options.address = value.into(),
+            LoadBalancerAnnotationMeaning::IdleMinutes { min, max } => listener.idle_minutes = number(value, min, max)?,
+            LoadBalancerAnnotationMeaning::DnsLabel => options.dns_label = printable(value)?,
         }
         Ok(())
     }
@@ -298,8 +309,12 @@ fn names_port(entry: &str, port: &ServicePort) -> bool {
 ///
 /// # Errors
 /// Names the first invalid annotation or field.
-pub fn parse_service(rules: &LoadBalancerRules, service: &Service) -> Result<LoadBalancerSpec, LoadBalancerSpecError> {
-    let (no_spec, metadata, mut parser) = (ServiceSpec::default(), &service.metadata, AnnotationParser::default());
+pub fn parse_service(
+    rules: &CloudLoadBalancerCapabilities,
+    service: &Service,
+) -> Result<LoadBalancerSpec, LoadBalancerSpecError> {
+    let (no_spec, metadata, mut parser) =
+        (ServiceSpec::default(), &service.metadata, LoadBalancerAnnotationParser::default());
     let spec = service.spec.as_ref().unwrap_or(&no_spec);
     parser.spec.options.address = text(&spec.load_balancer_ip).into();
     parser.listener_template.service = format!("{}/{}", text(&metadata.namespace), text(&metadata.name));
@@ -331,7 +346,10 @@ pub fn parse_service(rules: &LoadBalancerRules, service: &Service) -> Result<Loa
 }
 
 /// Returns the first field of the Service that the load balancer cannot support, with the reason.
-fn unsupported_field(rules: &LoadBalancerRules, spec: &LoadBalancerSpec) -> Option<(&'static str, &'static str)> {
+fn unsupported_field(
+    rules: &CloudLoadBalancerCapabilities,
+    spec: &LoadBalancerSpec,
+) -> Option<(&'static str, &'static str)> {
     let LoadBalancerSpec { options, listeners, .. } = spec;
     if listeners.iter().any(|one| one.protocol == "SCTP") {
         Some(("spec.ports", "cloud load balancers do not support SCTP"))

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Node;
 use objects::typed::text;
 use state::{Key, State};
 
-use super::model::{CloudResource, InstancePool};
+use super::model::{CloudInstancePool, CloudResource};
 use super::spec::{CloudClusterSpec, MachineInstallSpec};
 use super::{CloudSettings, ObservedCloudState, journal};
 use crate::object::header::NodeHeader;
@@ -49,7 +49,7 @@ pub(super) fn is_usable(user_data: &str, install: &MachineInstallSpec, observed:
 
 /// The machines that one cloud join token currently admits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AdmittedMachines {
+pub struct JoinTokenAllowedMachines {
     /// Whether the machines join as masters rather than as nodes.
     pub master: bool,
     /// Whether the machines must prove their instance identity.
@@ -59,8 +59,8 @@ pub struct AdmittedMachines {
 }
 
 /// Returns the machines that may join now, keyed by the name of the pool or master machine that the token belongs to.
-pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeMap<String, AdmittedMachines> {
-    let mut all = BTreeMap::<_, AdmittedMachines>::new();
+pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeMap<String, JoinTokenAllowedMachines> {
+    let mut all = BTreeMap::<_, JoinTokenAllowedMachines>::new();
     let requires_identity = CloudClusterSpec::from_state(state).is_some_and(|spec| spec.instance_identity);
     for (name, (instance, since_ms)) in &observed.instances {
         let master = instance.pool.is_empty();
@@ -72,15 +72,18 @@ pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeM
         let owner = if master { name } else { &instance.pool };
         let is_new = !has_joined && !instance.stopping && observed.listed_ms - since_ms < super::JOIN_TIMEOUT_MS;
         let effect = is_new.then(|| journal::get(state, owner)).flatten().filter(journal::CloudJournalEntry::is_wanted);
-        let Some(CloudResource::Machine(machine) | CloudResource::Pool(InstancePool { machine, .. })) =
+        let Some(CloudResource::Machine(machine) | CloudResource::Pool(CloudInstancePool { machine, .. })) =
             effect.map(|one| one.resource)
         else {
             continue;
         };
         // Once instance identity is required, tokens that were sufficient on their own stop working.
         if machine.instance_identity || !requires_identity {
-            let none =
-                AdmittedMachines { master, instance_identity: machine.instance_identity, names: BTreeSet::new() };
+            let none = JoinTokenAllowedMachines {
+                master,
+                instance_identity: machine.instance_identity,
+                names: BTreeSet::new(),
+            };
             all.entry(owner.clone()).or_insert(none).names.insert(name.clone());
         }
     }

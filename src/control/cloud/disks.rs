@@ -31,27 +31,27 @@ use crate::controllers::storage::provision;
 use crate::node::placement;
 use crate::object::header::{ClaimHeader, NodeHeader, PodHeader};
 use crate::object::write;
-use crate::storage::{self, CLAIMS, ClaimSharing};
+use crate::storage::{self, CLAIMS, VolumeClaimSharingMode};
 use crate::{ReconcileContext, WriteIntent};
 
 const FINALIZER: &str = "hactl.io/disk-cleanup";
 
 /// The number and total size of one namespace's disks.
 #[derive(Clone, Copy, Default)]
-struct NamespaceDiskUsage {
+struct NamespaceCloudDiskUsage {
     disks: u64,
     gib: u64,
 }
 
 /// Keeps the cloud disks of each namespace within its [`NamespaceLimits`].
-struct DiskBudget {
+struct NamespaceCloudDiskBudget {
     limits: NamespaceLimits,
-    usage: BTreeMap<String, NamespaceDiskUsage>,
+    usage: BTreeMap<String, NamespaceCloudDiskUsage>,
 }
 
-impl DiskBudget {
+impl NamespaceCloudDiskBudget {
     fn new(state: &State, known: &BTreeMap<String, CloudJournalEntry>) -> Self {
-        let mut usage = BTreeMap::<_, NamespaceDiskUsage>::new();
+        let mut usage = BTreeMap::<_, NamespaceCloudDiskUsage>::new();
         for effect in known.values().filter(|effect| effect.phase != CloudResourcePhase::Removed) {
             // A retained disk outlives its claim, and still counts.
             let from_volume = || {
@@ -61,16 +61,16 @@ impl DiskBudget {
             let namespace = state.by_uid(&effect.owner).map(|claim| claim.namespace.to_string()).or_else(from_volume);
             if let (CloudResource::Disk(disk), Some(namespace)) = (&effect.resource, namespace) {
                 let used = usage.entry(namespace).or_default();
-                *used = NamespaceDiskUsage { disks: used.disks + 1, gib: used.gib + u64::from(disk.gib) };
+                *used = NamespaceCloudDiskUsage { disks: used.disks + 1, gib: used.gib + u64::from(disk.gib) };
             }
         }
         Self { limits: NamespaceLimits::from_state(state), usage }
     }
 
     /// Adds `more` to the usage of the claim's namespace, unless that would exceed a limit.
-    fn reserve(&mut self, claim: &PersistentVolumeClaim, more: NamespaceDiskUsage) -> Result<(), CloudError> {
+    fn reserve(&mut self, claim: &PersistentVolumeClaim, more: NamespaceCloudDiskUsage) -> Result<(), CloudError> {
         let used = self.usage.entry(text(&claim.metadata.namespace).to_owned()).or_default();
-        let total = NamespaceDiskUsage { disks: used.disks + more.disks, gib: used.gib + more.gib };
+        let total = NamespaceCloudDiskUsage { disks: used.disks + more.disks, gib: used.gib + more.gib };
         if more.disks > 0 && total.disks > self.limits.disks {
             return Err(NamespaceLimits::exceeded("disks", self.limits.disks));
         }
@@ -84,7 +84,7 @@ impl DiskBudget {
 
 pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
     let (known, mut writes) = (journal::all(state, "disk"), Vec::new());
-    let mut budget = DiskBudget::new(state, &known);
+    let mut budget = NamespaceCloudDiskBudget::new(state, &known);
     for (key, current) in state.list("", CLAIMS, None).filter(|(_, claim)| ClaimHeader::new(claim).is_pending()) {
         let name = format!("{}-{}", observed.cloud.cluster, provision::volume_name(&current.header.uid));
         let Some(claim) = read_or_warn::<PersistentVolumeClaim>(state, current, &mut writes, cx) else { continue };
@@ -155,13 +155,13 @@ fn provision_claim(
     (name, effect): (&str, Option<&CloudJournalEntry>),
     (key, claim): (&Key, &PersistentVolumeClaim),
     class: &StorageClass,
-    budget: &mut DiskBudget,
+    budget: &mut NamespaceCloudDiskBudget,
     cx: &mut ReconcileContext,
 ) -> Result<Option<WriteIntent>, CloudError> {
     let Some(mut effect) = effect.cloned() else {
         let disk = disk_for_claim(state, observed, claim, class)?;
         if let Some(disk) = &disk {
-            budget.reserve(claim, NamespaceDiskUsage { disks: 1, gib: disk.gib.into() })?;
+            budget.reserve(claim, NamespaceCloudDiskUsage { disks: 1, gib: disk.gib.into() })?;
         }
         return Ok(disk.and_then(|disk| {
             journal::put(
@@ -207,7 +207,7 @@ fn disk_for_claim(
             format!("parameters.{other} of StorageClass {}: the only one is type", text(&class.metadata.name));
         return Err(CloudErrorKind::Invalid.with_message(message));
     }
-    if ClaimSharing::from_claim(claim) == ClaimSharing::Any {
+    if VolumeClaimSharingMode::from_claim(claim) == VolumeClaimSharingMode::Any {
         return Err(
             CloudErrorKind::Invalid.with_message("spec.accessModes: a disk is ReadWriteOnce or ReadWriteOncePod")
         );
@@ -247,7 +247,7 @@ impl CloudDiskVolume<'_> {
         mut volume: Typed<PersistentVolume>,
         claim: Option<Typed<PersistentVolumeClaim>>,
         users: &BTreeMap<Key, &str>,
-        budget: &mut DiskBudget,
+        budget: &mut NamespaceCloudDiskBudget,
         cx: &mut ReconcileContext,
     ) -> Option<WriteIntent> {
         let Self { state, name, effect, key, current, .. } = *self;
@@ -274,7 +274,7 @@ impl CloudDiskVolume<'_> {
                 || typed::annotation(&volume.metadata, ATTACHED).is_some_and(|devices| !devices.is_empty()));
         disk.gib =
             claim.as_deref().filter(|_| is_in_place).map_or(0, gib).max(capacity_gib.try_into().unwrap_or(disk.gib));
-        let growth = NamespaceDiskUsage { disks: 0, gib: disk.gib.saturating_sub(self.disk.gib).into() };
+        let growth = NamespaceCloudDiskUsage { disks: 0, gib: disk.gib.saturating_sub(self.disk.gib).into() };
         if let Some(claim) = &claim
             && let Err(problem) = budget.reserve(claim, growth)
         {

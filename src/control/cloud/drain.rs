@@ -16,7 +16,7 @@ use objects::typed::{PartialObjectMetadata, Typed, annotation, remove_annotation
 use state::{Key, Record, State};
 
 use super::model::CloudInstance;
-use super::node_groups::{self, PoolState, PoolsByName, sum_over_group};
+use super::node_groups::{self, CloudInstancePoolState, PoolsByName, sum_over_group};
 use super::spec::CloudClusterSpec;
 use super::{COMPONENT, ObservedCloudState, read_or_warn, set_taint};
 use crate::controllers::storage::provision;
@@ -101,15 +101,15 @@ pub(super) fn awaited_replacement(state: &State, fleet: &PoolsByName<'_>, group:
 }
 
 /// A Node of a node group, with its cloud instance and its pool.
-struct GroupNode<'a> {
+struct CloudNodeGroupMember<'a> {
     state: &'a State,
-    pool_state: &'a PoolState<'a>,
+    pool_state: &'a CloudInstancePoolState<'a>,
     instance: &'a CloudInstance,
     current: &'a Record,
     object: Typed<Node>,
 }
 
-impl GroupNode<'_> {
+impl CloudNodeGroupMember<'_> {
     fn group(&self) -> &str {
         &self.pool_state.effect.owner
     }
@@ -202,7 +202,7 @@ impl GroupNode<'_> {
     }
 
     fn terminate(&self, cx: &ReconcileContext) -> Option<WriteIntent> {
-        let mut pool_state = PoolState {
+        let mut pool_state = CloudInstancePoolState {
             effect: self.pool_state.effect.clone(),
             pool: self.pool_state.pool.clone(),
             instances: Vec::new(),
@@ -212,11 +212,11 @@ impl GroupNode<'_> {
     }
 }
 
-struct ScaleDownPlanner<'a> {
+struct NodeScaleDownPlanner<'a> {
     state: &'a State,
     spec: &'a CloudClusterSpec,
     fleet: &'a PoolsByName<'a>,
-    nodes: Vec<GroupNode<'a>>,
+    nodes: Vec<CloudNodeGroupMember<'a>>,
 }
 
 pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
@@ -230,10 +230,10 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
             let Some(current) = state.get(&Key::node(&instance.name)) else { continue };
             // A damaged Node may be the one that is being drained, so no other is drained meanwhile.
             let Some(object) = read_or_warn(state, current, &mut writes, cx) else { return writes };
-            nodes.push(GroupNode { state, pool_state, instance, current, object });
+            nodes.push(CloudNodeGroupMember { state, pool_state, instance, current, object });
         }
     }
-    let all = ScaleDownPlanner { state, spec, fleet, nodes };
+    let all = NodeScaleDownPlanner { state, spec, fleet, nodes };
     let leaving = Vec::from_iter(
         all.nodes
             .iter()
@@ -263,7 +263,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
     writes
 }
 
-impl ScaleDownPlanner<'_> {
+impl NodeScaleDownPlanner<'_> {
     fn size(&self, group: &str) -> u32 {
         sum_over_group(self.fleet, group, |pool_state| pool_state.pool.size)
     }
@@ -275,7 +275,7 @@ impl ScaleDownPlanner<'_> {
         })
     }
 
-    fn is_surplus(&self, node: &GroupNode<'_>) -> bool {
+    fn is_surplus(&self, node: &CloudNodeGroupMember<'_>) -> bool {
         self.size(node.group()) > self.spec.groups.get(node.group()).map_or(0, |group| group.max())
     }
 
@@ -289,7 +289,7 @@ impl ScaleDownPlanner<'_> {
             .map(|(name, _)| format!("group {name} is below its minimum"))
     }
 
-    fn continue_removal(&self, node: &GroupNode<'_>, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+    fn continue_removal(&self, node: &CloudNodeGroupMember<'_>, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
         let (is_current, has_group) =
             (node.pool_state.is_up_to_date(self.spec), self.spec.groups.contains_key(node.group()));
         Vec::from_iter(match (node.age_ms(DRAINED_SINCE, cx), node.required_ready_nodes()) {

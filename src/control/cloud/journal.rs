@@ -113,10 +113,10 @@ fn key(name: &str) -> Key {
 /// Parses a journal entry. Returns `None` for an entry of a newer version, which is left for that version to handle.
 fn read(record: &Record) -> Option<CloudJournalEntry> {
     #[derive(Deserialize)]
-    struct JournalRecordBody {
+    struct CloudJournalRecordBody {
         spec: CloudJournalEntry,
     }
-    record::typed(record).map(|JournalRecordBody { spec }| spec)
+    record::typed(record).map(|CloudJournalRecordBody { spec }| spec)
 }
 
 /// Returns the journal entry of the cloud resource with this name.

@@ -11,14 +11,14 @@ use state::{Key, Record, State};
 
 use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
 use super::model::{
-    CloudError, CloudErrorKind, CloudLoadBalancer, CloudResource, InstanceTarget, LoadBalancerListener,
+    CloudError, CloudErrorKind, CloudLoadBalancer, CloudResource, CloudTrafficTargetInstance, LoadBalancerListener,
     LoadBalancerOptions,
 };
 use super::spec::NamespaceLimits;
 use super::{
     COMPONENT, ObservedCloudState, annotations, digest, drain, has_finalizer, masters, nodes, read_or_warn, warn,
 };
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, write};
 use crate::{ReconcileContext, WriteIntent, network};
@@ -227,7 +227,7 @@ fn targets(
     observed: &ObservedCloudState,
     wanted: &CloudLoadBalancer,
     existing: Option<&CloudLoadBalancer>,
-) -> Vec<InstanceTarget> {
+) -> Vec<CloudTrafficTargetInstance> {
     let is_local = wanted.listeners.iter().any(|one| one.health_port != one.node_port && !one.health_path.is_empty());
     let open = state.list("", "nodes", None).filter(|(_, node)| {
         !node.header.labels.contains_key("node.kubernetes.io/exclude-from-external-load-balancers")
@@ -264,7 +264,7 @@ fn update_status(
         Ok(_) if has_condition => return None,
         Ok(_) => ("False", "EnsuringLoadBalancer".into(), "The load balancer is being created".into()),
     };
-    let ready = ConditionSpec { kind: READY, status, reason: &reason, message: &message };
+    let ready = StatusConditionFields { kind: READY, status, reason: &reason, message: &message };
     conditions::set(&mut service.edit().status.get_or_insert_default().conditions, &ready, cx.now);
     let changed = write::update_status(key, current, &service.changed()?, cx)?;
     let event_type = if effect.is_ok() { "Normal" } else { "Warning" };

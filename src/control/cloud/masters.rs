@@ -11,7 +11,8 @@ use state::State;
 
 use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
 use super::model::{
-    API_PORT, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, CloudResource, InstanceTarget, LoadBalancerListener,
+    API_PORT, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, CloudResource, CloudTrafficTargetInstance,
+    LoadBalancerListener,
 };
 use super::spec::CloudClusterSpec;
 use super::{CloudSettings, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot};
@@ -23,7 +24,7 @@ const HEALTHY_AFTER_MS: i64 = 3 * 60_000;
 
 /// A Raft member and its health, as the cloud controller on the leader observes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ObservedMaster {
+pub struct ObservedMasterHealth {
     /// The Raft member ID.
     pub id: u64,
     /// Name of the master, which for a cloud machine is its instance name.
@@ -49,7 +50,7 @@ pub fn first_name(cloud: &CloudSettings) -> String {
 }
 
 /// Returns the desired load balancer for the API, with the given masters as targets.
-pub fn api(spec: &CloudClusterSpec, targets: Vec<InstanceTarget>) -> CloudResource {
+pub fn api(spec: &CloudClusterSpec, targets: Vec<CloudTrafficTargetInstance>) -> CloudResource {
     let listener = LoadBalancerListener {
         protocol: "TCP".into(),
         port: API_PORT,
@@ -167,7 +168,7 @@ fn all_members_healthy(observed: &ObservedCloudState) -> bool {
 
 /// Returns the master to remove from the cluster now, if any: a dead one, or else a surplus one. The leader is chosen
 /// last, and transfers leadership first.
-pub fn member_to_remove<'a>(state: &State, observed: &'a ObservedCloudState) -> Option<&'a ObservedMaster> {
+pub fn member_to_remove<'a>(state: &State, observed: &'a ObservedCloudState) -> Option<&'a ObservedMasterHealth> {
     let spec = CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list())?;
     let ours =
         Vec::from_iter(observed.members.iter().filter_map(|member| Some((member, journal::get(state, &member.name)?))));

@@ -89,7 +89,7 @@ pub struct ObservedCloudState {
     /// The cloud provider and the cluster's location in it.
     pub cloud: CloudSettings,
     /// The Service annotations that the provider supports, and the limits of its load balancers.
-    pub load_balancer_rules: annotations::LoadBalancerRules,
+    pub load_balancer_rules: annotations::CloudLoadBalancerCapabilities,
     /// Whether the provider's machines can prove their instance identity.
     pub has_instance_identity: bool,
     /// The cloud's instances by name, each with the time at which it was first listed, in Unix milliseconds.
@@ -104,7 +104,7 @@ pub struct ObservedCloudState {
     /// Nodes that have missed heartbeats, with the time since their last one.
     pub unresponsive_nodes: BTreeMap<String, Duration>,
     /// The Raft members of the cluster, with their health.
-    pub members: Vec<masters::ObservedMaster>,
+    pub members: Vec<masters::ObservedMasterHealth>,
     /// The provider's description of each machine type, or the error of looking it up.
     pub machine_types: BTreeMap<String, Result<MachineTypeInfo, CloudError>>,
     /// Hash of the cluster's certificate authorities. Join tokens are valid only with this hash.
@@ -164,7 +164,7 @@ impl ObservedCloudState {
 
     /// Stores the Raft members, and returns whether they changed. Each member is named after its machine, because a
     /// restore may have given it another name.
-    pub fn record_members(&mut self, mut members: Vec<masters::ObservedMaster>) -> bool {
+    pub fn record_members(&mut self, mut members: Vec<masters::ObservedMasterHealth>) -> bool {
         for member in members.iter_mut().filter(|member| !member.name.starts_with(&self.cloud.cluster)) {
             let is_it = |one: &CloudInstance| {
                 one.pool.is_empty() && member.address == format!("{}:{}", one.address, model::API_PORT)

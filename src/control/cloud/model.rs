@@ -20,7 +20,7 @@ pub enum CloudResource {
     /// A single machine, used for a master.
     Machine(CloudMachineSpec),
     /// A pool of identical machines, used for nodes.
-    Pool(InstancePool),
+    Pool(CloudInstancePool),
     /// A load balancer for Services or for the API.
     Balancer(CloudLoadBalancer),
     /// A route to the pod CIDR of one node.
@@ -59,7 +59,7 @@ pub struct CloudNetwork {
 }
 
 /// The immutable specification of a cloud machine. A standalone machine is a master and has the masters' cloud
-/// permissions; a machine in an [`InstancePool`] is a node and has none.
+/// permissions; a machine in an [`CloudInstancePool`] is a node and has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CloudMachineSpec {
@@ -86,7 +86,7 @@ pub struct CloudMachineSpec {
 /// group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct InstancePool {
+pub struct CloudInstancePool {
     /// The specification of every machine in the pool.
     pub machine: CloudMachineSpec,
     /// Desired number of instances, not counting those to terminate. The cloud must not terminate other instances to
@@ -106,7 +106,7 @@ pub struct CloudLoadBalancer {
     /// One listener for each port of the load balancer.
     pub listeners: Vec<LoadBalancerListener>,
     /// The machines that receive the load balancer's traffic.
-    pub targets: Vec<InstanceTarget>,
+    pub targets: Vec<CloudTrafficTargetInstance>,
 }
 
 /// Load balancer options, on which all Services that share the load balancer must agree. `internal`, `application` and
@@ -169,7 +169,7 @@ impl LoadBalancerListener {
 /// A cloud instance that a load balancer or a route sends traffic to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct InstanceTarget {
+pub struct CloudTrafficTargetInstance {
     /// The provider ID of the target instance.
     pub id: String,
     /// The private IP address of the target instance.
@@ -183,7 +183,7 @@ pub struct PodCidrRoute {
     /// The pod CIDR of the node.
     pub cidr: String,
     /// The instance that is the route's next hop.
-    pub target: InstanceTarget,
+    pub target: CloudTrafficTargetInstance,
 }
 
 /// The desired state of a cloud disk that backs a PersistentVolume.
@@ -242,8 +242,8 @@ pub struct CloudInstance {
 
 impl CloudInstance {
     /// Returns this instance as the target of a load balancer or a route.
-    pub fn target(&self) -> InstanceTarget {
-        InstanceTarget { id: self.id.clone(), address: self.address.clone() }
+    pub fn target(&self) -> CloudTrafficTargetInstance {
+        CloudTrafficTargetInstance { id: self.id.clone(), address: self.address.clone() }
     }
 }
 

@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 use state::{Key, Record, State};
 
 use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
-use super::model::{CloudErrorKind, CloudInstance, CloudMachineSpec, CloudResource, InstancePool, MachineTypeInfo};
+use super::model::{
+    CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, CloudResource, MachineTypeInfo,
+};
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
 use super::{
     COMPONENT, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot, digest, drain, nodes, read_or_warn,
@@ -40,16 +42,16 @@ const MAX_NEW_MACHINES: usize = 100;
 const EXPENDABLE_PRIORITY_CUTOFF: i64 = -10;
 
 /// An instance pool with its journal entry and the instances that are not being terminated.
-pub(super) struct PoolState<'a> {
+pub(super) struct CloudInstancePoolState<'a> {
     /// The pool's journal entry.
     pub effect: CloudJournalEntry,
     /// The desired pool, which `write` stores in the journal.
-    pub pool: InstancePool,
+    pub pool: CloudInstancePool,
     /// The listed instances of the pool that are not being terminated.
     pub instances: Vec<&'a CloudInstance>,
 }
 
-impl PoolState<'_> {
+impl CloudInstancePoolState<'_> {
     /// Returns the intent that stores the desired pool in the journal, or `None` if nothing changed.
     pub fn write(&self, state: &State, name: &str, cx: &ReconcileContext) -> Option<WriteIntent> {
         let mut effect = self.effect.clone();
@@ -78,7 +80,7 @@ impl PoolState<'_> {
     /// Returns whether a new machine could still join with the pool's user data. The download URL, the masters and the
     /// certificate authorities change over time.
     fn can_join(&self, name: &str, spec: &CloudClusterSpec, observed: &ObservedCloudState) -> bool {
-        let Self { pool: InstancePool { machine, .. }, effect, .. } = self;
+        let Self { pool: CloudInstancePool { machine, .. }, effect, .. } = self;
         name == pool_name(observed, (&effect.owner, &effect.revision), machine)
             && boot::is_usable(&machine.user_data, &spec.install, observed)
             && machine.instance_identity == spec.instance_identity
@@ -113,12 +115,12 @@ fn pool_name(observed: &ObservedCloudState, (group, revision): (&str, &str), mac
     format!("{}-{group}-{}", observed.cloud.cluster, digest(&json!([machine, revision, observed.ca_pin]).to_string()))
 }
 
-pub(super) type PoolsByName<'a> = BTreeMap<String, PoolState<'a>>;
+pub(super) type PoolsByName<'a> = BTreeMap<String, CloudInstancePoolState<'a>>;
 
 pub(super) fn fleet<'a>(state: &State, observed: &'a ObservedCloudState) -> PoolsByName<'a> {
     let pool_state = |(name, effect): (String, CloudJournalEntry)| match effect.resource.clone() {
         CloudResource::Pool(pool) if effect.is_wanted() => {
-            Some((name, PoolState { effect, pool, instances: Vec::new() }))
+            Some((name, CloudInstancePoolState { effect, pool, instances: Vec::new() }))
         }
         _ => None,
     };
@@ -134,7 +136,11 @@ pub(super) fn fleet<'a>(state: &State, observed: &'a ObservedCloudState) -> Pool
 }
 
 /// Sums `count` over the pools of a node group.
-pub(super) fn sum_over_group(fleet: &PoolsByName<'_>, group: &str, count: impl Fn(&PoolState<'_>) -> u32) -> u32 {
+pub(super) fn sum_over_group(
+    fleet: &PoolsByName<'_>,
+    group: &str,
+    count: impl Fn(&CloudInstancePoolState<'_>) -> u32,
+) -> u32 {
     fleet.values().filter(|pool_state| pool_state.effect.owner == group).map(count).sum()
 }
 
@@ -209,7 +215,10 @@ pub(super) fn repair_pools(
     writes
 }
 
-fn handle_shortage(PoolState { effect, pool, instances }: &mut PoolState<'_>, cx: &ReconcileContext) {
+fn handle_shortage(
+    CloudInstancePoolState { effect, pool, instances }: &mut CloudInstancePoolState<'_>,
+    cx: &ReconcileContext,
+) {
     let actual = instances.len() as u32;
     effect.shortage_since_ms = (actual < pool.size).then(|| effect.shortage_since_ms.unwrap_or(cx.now_ms()));
     let Some(since_ms) = effect.shortage_since_ms else { return };
@@ -237,7 +246,7 @@ pub(super) fn pending_pods(state: &State) -> impl Iterator<Item = (&Key, &Record
     })
 }
 
-struct ScaleUpPlanner<'a> {
+struct NodeScaleUpPlanner<'a> {
     state: &'a State,
     observed: &'a ObservedCloudState,
     spec: &'a CloudClusterSpec,
@@ -257,7 +266,7 @@ pub(super) fn scale_up(state: &State, observed: &ObservedCloudState, cx: &mut Re
         return Vec::new();
     }
     let user_data = boot::user_data(&observed.cloud, spec, &[("join", &boot::master_addresses(observed))]);
-    let mut planner = ScaleUpPlanner { state, observed, spec, user_data, fleet: fleet(state, observed), added: 0 };
+    let mut planner = NodeScaleUpPlanner { state, observed, spec, user_data, fleet: fleet(state, observed), added: 0 };
     for (name, group) in &spec.groups {
         planner.fill_group((name, group), cx);
     }
@@ -265,12 +274,13 @@ pub(super) fn scale_up(state: &State, observed: &ObservedCloudState, cx: &mut Re
     planner.fleet.iter().filter_map(|(name, pool_state)| pool_state.write(state, name, cx)).chain(events).collect()
 }
 
-impl ScaleUpPlanner<'_> {
+impl NodeScaleUpPlanner<'_> {
     /// Grows a node group to its minimum, and adds the replacement that an outdated node waits for.
     fn fill_group(&mut self, group: (&str, &NodeGroupSpec), cx: &ReconcileContext) {
         let (needed, zone) = drain::awaited_replacement(self.state, &self.fleet, group.0).unwrap_or_default();
-        let current =
-            |pool_state: &PoolState<'_>| if pool_state.is_up_to_date(self.spec) { pool_state.pool.size } else { 0 };
+        let current = |pool_state: &CloudInstancePoolState<'_>| {
+            if pool_state.is_up_to_date(self.spec) { pool_state.pool.size } else { 0 }
+        };
         while sum_over_group(&self.fleet, group.0, |pool_state| pool_state.pool.size) < group.1.min
             || sum_over_group(&self.fleet, group.0, current) < needed.min(group.1.max())
         {
@@ -392,13 +402,13 @@ impl ScaleUpPlanner<'_> {
 
     fn add(&mut self, group: (&str, &NodeGroupSpec), machine: CloudMachineSpec, cx: &ReconcileContext) {
         let pool_state = self.fleet.entry(self.pool_name(group, &machine)).or_insert_with(|| {
-            let pool = InstancePool { machine, ..InstancePool::default() };
+            let pool = CloudInstancePool { machine, ..CloudInstancePool::default() };
             let effect = CloudJournalEntry {
                 owner: group.0.into(),
                 revision: self.spec.revision(Some(group.1)),
                 ..CloudJournalEntry::new(CloudResource::Pool(pool.clone()), cx)
             };
-            PoolState { effect, pool, instances: Vec::new() }
+            CloudInstancePoolState { effect, pool, instances: Vec::new() }
         });
         pool_state.pool.size += 1;
         pool_state.effect.shortage_since_ms = Some(cx.now_ms());
@@ -437,7 +447,7 @@ impl ScaleUpPlanner<'_> {
     }
 }
 
-impl<'a> ScaleUpPlanner<'a> {
+impl<'a> NodeScaleUpPlanner<'a> {
     /// Returns a scheduler simulation of the cluster that includes the machines still being provisioned.
     fn simulation(&self, cx: &ReconcileContext) -> SchedulingSimulation<'a> {
         let mut simulation = SchedulingSimulation::from_state(self.state);

@@ -17,7 +17,7 @@ use super::spec::{CloudClusterSpec, NodeGroupSpec};
 use super::{COMPONENT, ObservedCloudState, digest, read_or_warn, set_taint, taints, warn};
 use crate::controllers::node::node_lifecycle::delete_orphaned_pod;
 use crate::node::{fencing_lease, placement};
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::NodeHeader;
 use crate::object::{event, record, write};
 use crate::{ReconcileContext, WriteIntent, eviction};
@@ -102,7 +102,7 @@ fn initialize(
         );
     }
     if cx.settings.network.mode == "cloud" {
-        let none = ConditionSpec { kind: NO_NETWORK, status: "True", reason: "NoRouteCreated", message: "" };
+        let none = StatusConditionFields { kind: NO_NETWORK, status: "True", reason: "NoRouteCreated", message: "" };
         set_condition(node, &none, cx);
         crate::controllers::node::node_lifecycle::sync_taints(node, cx);
     }
@@ -111,7 +111,7 @@ fn initialize(
 }
 
 /// Sets a condition of a Node, and its `lastHeartbeatTime` if it changes.
-fn set_condition(node: &mut Node, desired: &ConditionSpec<'_>, cx: &ReconcileContext) {
+fn set_condition(node: &mut Node, desired: &StatusConditionFields<'_>, cx: &ReconcileContext) {
     if let Some(condition) = conditions::set(&mut node.status.get_or_insert_default().conditions, desired, cx.now) {
         condition.last_heartbeat_time = Some(typed::time(cx.now));
     }
@@ -189,7 +189,7 @@ pub(super) fn reconcile_routes(
             Some(problem) if has_no_route => ("True", "NoRouteCreated", problem.to_string()),
             _ => continue,
         };
-        set_condition(node.edit(), &ConditionSpec { kind: NO_NETWORK, status, reason, message: &message }, cx);
+        set_condition(node.edit(), &StatusConditionFields { kind: NO_NETWORK, status, reason, message: &message }, cx);
         writes.extend(node.changed().and_then(|node| write::update_status(key, current, &node, cx)));
     }
     writes.extend(

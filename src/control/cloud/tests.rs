@@ -1,7 +1,7 @@
 use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
 
-use super::annotations::{AnnotationMeaning, LoadBalancerRules};
+use super::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationMeaning};
 use super::journal::CloudResourcePhase;
 use super::model::{
     CloudDisk, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, CloudResource, CloudResourceOutputs,
@@ -12,14 +12,14 @@ use crate::harness::{ControlHarness, deployment, named, node, pod, with};
 use crate::object::json;
 
 /// The load balancer rules of the fake cloud.
-const RULES: LoadBalancerRules = LoadBalancerRules {
+const RULES: CloudLoadBalancerCapabilities = CloudLoadBalancerCapabilities {
     annotations: &[
-        ("example.com/load-balancer-internal", AnnotationMeaning::Internal(["true", "false"])),
-        ("example.com/load-balancer-healthcheck-path", AnnotationMeaning::HealthPath),
-        ("example.com/load-balancer-ssl-cert", AnnotationMeaning::Certificate),
-        ("example.com/load-balancer-ssl-ports", AnnotationMeaning::TlsPorts),
+        ("example.com/load-balancer-internal", LoadBalancerAnnotationMeaning::Internal(["true", "false"])),
+        ("example.com/load-balancer-healthcheck-path", LoadBalancerAnnotationMeaning::HealthPath),
+        ("example.com/load-balancer-ssl-cert", LoadBalancerAnnotationMeaning::Certificate),
+        ("example.com/load-balancer-ssl-ports", LoadBalancerAnnotationMeaning::TlsPorts),
     ],
-    ..LoadBalancerRules::COMMON
+    ..CloudLoadBalancerCapabilities::COMMON
 };
 
 /// A simulated cluster in a fake cloud that immediately carries out every journal entry.
@@ -87,7 +87,7 @@ impl FakeCloudCluster {
         });
         if machine.image == "broken" {
         } else if pool.is_empty() {
-            self.observed.members.push(masters::ObservedMaster {
+            self.observed.members.push(masters::ObservedMasterHealth {
                 id: self.launched,
                 name: name.into(),
                 address: format!("{name}:6443"),

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use jiff::SignedDuration;
-use objects::extreme::{self, ExtremeObject};
+use objects::extreme::{self, ExtremeValueTestObject};
 use objects::meta;
 use serde_json::Value;
 use state::{Command, CommandOp, Key, RaftEntryId, State};
 
 use crate::admission::{self, AdmissionOperation};
 use crate::auth::authorizer;
-use crate::autoscaler::{AUTOSCALERS, AutoscalerSamples, ContainerUsage, HpaController};
+use crate::autoscaler::{AUTOSCALERS, ContainerUsage, HpaController, HpaMetricSamples};
 use crate::controllers::ALL;
 use crate::harness::ControlHarness;
 use crate::item_budget::within_budget;
@@ -26,7 +26,7 @@ const ROUNDS: [i64; 4] = [0, 1, 700, 400 * 86_400];
 /// Only the first commands and the last one of a long plan are applied, which keeps the cluster small.
 const MAX_APPLIED_COMMANDS: usize = 4;
 
-struct ExtremeTestCluster {
+struct ExtremeValueTestCluster {
     state: State,
     context: ReconcileContext,
     /// The controllers, by their index in [`ALL`], with the keys to reconcile in the next round.
@@ -35,7 +35,7 @@ struct ExtremeTestCluster {
     description: String,
 }
 
-impl ExtremeTestCluster {
+impl ExtremeValueTestCluster {
     fn run<T>(&mut self, item: impl Display, work: impl FnOnce(&State, &mut ReconcileContext) -> T) -> T {
         within_budget(format_args!("{item}, with\n{}", self.description), || work(&self.state, &mut self.context))
     }
@@ -76,7 +76,7 @@ impl ExtremeTestCluster {
     }
 
     /// Stores the object even if admission denies it: it may be older than the policy that denies it.
-    fn create(&mut self, extreme: &ExtremeObject) {
+    fn create(&mut self, extreme: &ExtremeValueTestObject) {
         let (kind, object) = (extreme.kind, &extreme.object);
         let put = self.run(format_args!("the admission of {extreme}"), |state, context| {
             admit(extreme, AdmissionOperation::Create, None, state, context);
@@ -125,7 +125,7 @@ impl ExtremeTestCluster {
             let pods = state.list("", "pods", None);
             let container = ContainerUsage { name: "c".to_owned(), cpu_millis: usage, memory_bytes: usage };
             let usage = pods.map(|(_, pod)| (pod.header.uid.clone(), vec![container.clone()])).collect();
-            let samples = AutoscalerSamples { usage, traffic: Some(Default::default()) };
+            let samples = HpaMetricSamples { usage, traffic: Some(Default::default()) };
             let autoscalers = state.list(AUTOSCALERS.0, AUTOSCALERS.1, None);
             let results = autoscalers.map(|(key, _)| autoscaler.reconcile(state, key, &samples, context));
             results.filter_map(|result| result.expect("a stored autoscaler decodes")).collect::<Vec<_>>()
@@ -147,7 +147,7 @@ impl ExtremeTestCluster {
     }
 
     fn lose_node(&mut self, node: &str) {
-        let observations = node_health::NodeObservations {
+        let observations = node_health::NodeLivenessObservations {
             silence_ms: [(node.to_owned(), 600_000)].into(),
             pods_reachable: [(node.to_owned(), false)].into(),
         };
@@ -158,7 +158,7 @@ impl ExtremeTestCluster {
 }
 
 fn admit(
-    extreme: &ExtremeObject,
+    extreme: &ExtremeValueTestObject,
     operation: AdmissionOperation,
     old: Option<&Value>,
     state: &State,
@@ -187,7 +187,7 @@ fn extreme_objects_break_no_controller() {
     for seed in extreme::seeds(0..5) {
         let scene = within_budget(format_args!("the validation of seed {seed}"), || extreme::scene(seed));
         let changed = scene.iter().filter(|extreme| !extreme.changes.is_empty());
-        let mut cluster = ExtremeTestCluster {
+        let mut cluster = ExtremeValueTestCluster {
             state: world.state.clone(),
             context: ReconcileContext::new(&world.state, extreme::NOW, seed, world.settings.clone().into()),
             queue: BTreeSet::new(),

@@ -9,14 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use objects::UpdateTarget;
+use objects::UpdatedSubresource;
 use serde_json::{Value, json};
-use state::{Command, CommandOp, CommandOutcome, Key, RaftEntryId, Record, State};
+use state::{Command, CommandOp, Key, RaftEntryId, Record, State, StateCommandOutcome};
 
-use crate::admission::{self, AdmissionRequest, AdmittedPlan, PendingWrite, WriteError, WriteRejection, Writer};
+use crate::admission::{
+    self, AdmissionRequest, AdmittedReconcilePlan, WriteAdmissionError, WriteAdmissionRejection, WriteUnderAdmission,
+    Writer,
+};
 use crate::controllers::ALL;
 use crate::node::node_health;
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{json as read, record, write};
 use crate::scheduler::Scheduler;
@@ -62,7 +65,7 @@ impl ControlHarness {
             broken_images: BTreeSet::new(),
             next_ip: 1,
         };
-        let version = state::RaiseVersionOp { version };
+        let version = state::RaiseStateVersionOp { version };
         world.apply(&Command {
             ops: vec![CommandOp { kind: Some(state::op::OpKind::RaiseVersion(version)) }],
             ..Command::default()
@@ -96,7 +99,7 @@ impl ControlHarness {
     }
 
     /// Applies one command, checks the invariants on changes, and enqueues the affected keys.
-    pub fn apply(&mut self, command: &Command) -> CommandOutcome {
+    pub fn apply(&mut self, command: &Command) -> StateCommandOutcome {
         self.index += 1;
         let before = self.state.revision();
         let applied = self.state.apply(RaftEntryId { term: 1, index: self.index }, command);
@@ -113,13 +116,13 @@ impl ControlHarness {
     }
 
     /// Passes an intent of the control plane through the write path.
-    pub fn admit(&self, intent: WriteIntent) -> Result<Command, WriteError> {
+    pub fn admit(&self, intent: WriteIntent) -> Result<Command, WriteAdmissionError> {
         let cx = ReconcileContext::new(&self.state, self.now, self.seed << 20, Arc::new(self.settings.clone()));
         admission::admit_now(intent, &self.state, &cx)
     }
 
     /// Admits and applies an intent.
-    pub fn write(&mut self, intent: WriteIntent) -> CommandOutcome {
+    pub fn write(&mut self, intent: WriteIntent) -> StateCommandOutcome {
         let command = self.admit(intent).expect("admitted");
         self.apply(&command)
     }
@@ -143,7 +146,7 @@ impl ControlHarness {
             seed,
             settings: &self.settings,
         };
-        let mut write = PendingWrite::new(request, Writer::Controller, &self.state);
+        let mut write = WriteUnderAdmission::new(request, Writer::Controller, &self.state);
         write.mutate().expect("admitted");
         write.prepare();
         if matches!(resource, "pods" | "jobs" | "persistentvolumeclaims") {
@@ -167,7 +170,7 @@ impl ControlHarness {
         let mut new = old.clone();
         change(&mut new);
         kind.default(&mut new);
-        kind.prepare_update(&mut new, &old, UpdateTarget::Main);
+        kind.prepare_update(&mut new, &old, UpdatedSubresource::Main);
         self.put(&new, key);
     }
 
@@ -227,7 +230,11 @@ impl ControlHarness {
     }
 
     /// Reconciles one key and admits the plan, without applying it.
-    pub fn plan(&mut self, (controller, key): &(usize, Key), rejection: Option<WriteRejection>) -> AdmittedPlan {
+    pub fn plan(
+        &mut self,
+        (controller, key): &(usize, Key),
+        rejection: Option<WriteAdmissionRejection>,
+    ) -> AdmittedReconcilePlan {
         let (controller, mut cx) = (&ALL[*controller], ReconcileContext { rejection, ..self.cx() });
         let plan = controller.reconcile_within_budget(&self.state, key, &mut cx);
         admission::poll_once(admission::admit_plan(plan, (controller.name, key), &self.state, &mut cx))
@@ -310,7 +317,11 @@ impl ControlHarness {
         read::set(&mut pod, "status.podIP", format!("10.244.{}.{}", ip / 250, ip % 250 + 1).into());
         let now = self.cx().now;
         for kind in ["ContainersReady", "Ready"] {
-            conditions::set_on_pod(&mut pod, &ConditionSpec { kind, status: "True", reason: "", message: "" }, now);
+            conditions::set_on_pod(
+                &mut pod,
+                &StatusConditionFields { kind, status: "True", reason: "", message: "" },
+                now,
+            );
         }
         self.put(&pod, key);
     }
@@ -368,7 +379,7 @@ impl ControlHarness {
     pub fn report_silence(&mut self, silent: &[(&str, u64)]) -> usize {
         let overdue =
             silent.iter().filter(|(_, ms)| u128::from(*ms) > self.settings.node_monitor_grace_period.as_millis());
-        self.sync_nodes(&node_health::NodeObservations {
+        self.sync_nodes(&node_health::NodeLivenessObservations {
             silence_ms: silent.iter().map(|(node, ms)| ((*node).to_owned(), *ms)).collect(),
             pods_reachable: overdue.map(|(node, _)| ((*node).to_owned(), false)).collect(),
         })
@@ -376,7 +387,7 @@ impl ControlHarness {
 
     /// Reports the silence of one node and whether its pods respond, and settles.
     pub fn observe(&mut self, node: &str, silence_ms: u64, pods_reachable: Option<bool>) {
-        self.sync_nodes(&node_health::NodeObservations {
+        self.sync_nodes(&node_health::NodeLivenessObservations {
             silence_ms: [(node.to_owned(), silence_ms)].into(),
             pods_reachable: pods_reachable.map(|reachable| (node.to_owned(), reachable)).into_iter().collect(),
         });
@@ -391,7 +402,7 @@ impl ControlHarness {
         self.settle();
     }
 
-    fn sync_nodes(&mut self, observed: &node_health::NodeObservations) -> usize {
+    fn sync_nodes(&mut self, observed: &node_health::NodeLivenessObservations) -> usize {
         let mut cx = self.cx();
         let writes = node_health::reconcile(&self.state, observed, &mut cx);
         let count = writes.len();

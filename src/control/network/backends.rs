@@ -31,7 +31,7 @@ pub struct ServiceBackend<'a> {
     /// The pod's DNS host name under the Service's domain, if it has one.
     pub hostname: Option<String>,
     /// The Service's ports, resolved for this pod.
-    pub ports: Vec<BackendPort>,
+    pub ports: Vec<ServiceBackendPort>,
     /// Name of the node on which the backend pod runs.
     pub node: &'a str,
     /// UID of the backend pod.
@@ -55,7 +55,7 @@ impl ServiceBackend<'_> {
 /// The port on which a backend serves one port of a Service. Unlike the API's `EndpointPort` it is ordered, so that
 /// backends can be grouped by it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BackendPort {
+pub struct ServiceBackendPort {
     /// The name of the Service's port; empty if it has none.
     pub name: String,
     /// The IP protocol: `TCP`, `UDP` or `SCTP`.
@@ -69,22 +69,22 @@ pub struct BackendPort {
 /// The fields of a pod that backends need and its header lacks. Decoding the whole `Pod` for every backend of a large
 /// Service would cost several times as much.
 #[derive(Default, Deserialize)]
-struct BackendPod {
-    spec: BackendPodSpec,
+struct ServiceBackendPod {
+    spec: ServiceBackendPodSpec,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct BackendPodSpec {
+struct ServiceBackendPodSpec {
     hostname: String,
     subdomain: String,
-    containers: Vec<BackendContainer>,
-    init_containers: Vec<BackendContainer>,
+    containers: Vec<ServiceBackendContainer>,
+    init_containers: Vec<ServiceBackendContainer>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct BackendContainer {
+struct ServiceBackendContainer {
     restart_policy: String,
     ports: Vec<BackendContainerPort>,
 }
@@ -148,7 +148,7 @@ pub fn list_for_service<'a>(
         // The body is parsed only for the Services that need it. A damaged pod has no named ports and no host name,
         // and does not keep the other pods from being published.
         let needs_body = has_named_target || str::from_utf8(&pod.body).is_ok_and(|body| body.contains(&subdomain_json));
-        let BackendPod { spec } = needs_body.then(|| record::typed(pod)).flatten().unwrap_or_default();
+        let ServiceBackendPod { spec } = needs_body.then(|| record::typed(pod)).flatten().unwrap_or_default();
         let by_name = ports_by_name(&spec);
         ServiceBackend {
             address: PodHeader::new(pod).pod_ip(),
@@ -166,7 +166,7 @@ pub fn list_for_service<'a>(
 }
 
 /// Returns the ports of a pod's containers and sidecars by name.
-fn ports_by_name(spec: &BackendPodSpec) -> BTreeMap<&str, Vec<&BackendContainerPort>> {
+fn ports_by_name(spec: &ServiceBackendPodSpec) -> BTreeMap<&str, Vec<&BackendContainerPort>> {
     let sidecars = spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for port in spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports) {
@@ -176,7 +176,7 @@ fn ports_by_name(spec: &BackendPodSpec) -> BTreeMap<&str, Vec<&BackendContainerP
 }
 
 /// Resolves a Service port on one pod. Returns `None` if the pod has no port with the target name.
-fn resolve(port: &ServicePort, by_name: &BTreeMap<&str, Vec<&BackendContainerPort>>) -> Option<BackendPort> {
+fn resolve(port: &ServicePort, by_name: &BTreeMap<&str, Vec<&BackendContainerPort>>) -> Option<ServiceBackendPort> {
     let protocol = match text(&port.protocol) {
         "" => "TCP",
         protocol => protocol,
@@ -189,7 +189,7 @@ fn resolve(port: &ServicePort, by_name: &BTreeMap<&str, Vec<&BackendContainerPor
         Some(IntOrString::Int(0)) | None => port.port,
         Some(IntOrString::Int(number)) => *number,
     };
-    Some(BackendPort {
+    Some(ServiceBackendPort {
         name: text(&port.name).into(),
         protocol: protocol.into(),
         port: number,

@@ -64,14 +64,14 @@ pub(crate) fn was_fenced_by_default(pod: &serde_json::Value) -> bool {
 
 /// The pods for which a node may obtain fencing leases.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum LeaseEligibility {
+enum FencingLeaseEligibility {
     All,
     /// Only pods that are not terminating, because the node's container runtime is down and cannot stop the others.
     NotTerminating,
     None,
 }
 
-impl LeaseEligibility {
+impl FencingLeaseEligibility {
     fn from_node(node: Option<&Record>) -> Self {
         let is_runtime_down = |node: &Record| {
             let reason = node_health::ready_condition(node).and_then(|ready| ready.reason);
@@ -96,7 +96,7 @@ impl LeaseEligibility {
 /// Returns the UIDs of the pods for which a node gets a fencing lease, each with the duration counted from the node's
 /// request. The state must have been confirmed by a quorum after that request.
 pub fn leases_for_node<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a str, Duration)> {
-    let eligibility = LeaseEligibility::for_node_name(state, node);
+    let eligibility = FencingLeaseEligibility::for_node_name(state, node);
     let pods = state.on_node(node).filter_map(|key| state.get(key)).filter(move |pod| eligibility.covers(pod));
     pods.filter_map(|pod| Some((pod.header.uid.as_str(), duration(pod)?)))
 }
@@ -117,7 +117,7 @@ pub fn assume_extended(state: &State, cx: &ReconcileContext) -> Result<Vec<Write
 /// Tracks since when each pod's fencing lease has been withheld, and removes the pod once the lease has expired. A new
 /// tracker makes the same decisions, only later.
 #[derive(Debug, Default)]
-pub struct FencingTracker {
+pub struct FencingLeaseExpiryTracker {
     withheld: BTreeMap<Key, Duration>,
     /// Nodes that this leader saw deleted with no restart recorded. Any other missing Node may have held extended
     /// leases.
@@ -125,7 +125,7 @@ pub struct FencingTracker {
     revision: Option<Revision>,
 }
 
-impl FencingTracker {
+impl FencingLeaseExpiryTracker {
     /// Returns the intents that end pods that must be replaced and whose leases have expired. `now` comes from a
     /// monotonic clock and must be read after the state was taken.
     pub fn reconcile(&mut self, state: &State, now: Duration, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
@@ -172,8 +172,8 @@ impl FencingTracker {
             }
             // The node may have obtained a lease, however briefly it was eligible.
             ("", "nodes")
-                if LeaseEligibility::from_node(event.old.as_deref())
-                    != LeaseEligibility::from_node(event.new.as_deref()) =>
+                if FencingLeaseEligibility::from_node(event.old.as_deref())
+                    != FencingLeaseEligibility::from_node(event.new.as_deref()) =>
             {
                 for key in state.on_node(&event.key.name) {
                     self.withheld.remove(key);
@@ -186,7 +186,7 @@ impl FencingTracker {
 
     fn track_pod(&mut self, state: &State, key: &Key, now: Duration) {
         let is_withheld = |pod: &Record| {
-            duration(pod).is_some() && !LeaseEligibility::for_node_name(state, &pod.header.node).covers(pod)
+            duration(pod).is_some() && !FencingLeaseEligibility::for_node_name(state, &pod.header.node).covers(pod)
         };
         if state.get(key).is_some_and(|pod| is_withheld(pod)) {
             self.withheld.entry(key.clone()).or_insert(now);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     /// Runs the fencing tracker at the given second and returns whether a pod is then on another node.
-    fn has_moved(world: &mut ControlHarness, fence: &mut FencingTracker, second: u64) -> bool {
+    fn has_moved(world: &mut ControlHarness, fence: &mut FencingLeaseExpiryTracker, second: u64) -> bool {
         let mut cx = world.cx();
         for intent in fence.reconcile(&world.state, Duration::from_secs(second), &mut cx) {
             world.write(intent);
@@ -249,19 +249,19 @@ mod tests {
 
     #[test]
     fn a_pod_moves_after_lease_and_margin_and_a_new_leader_restarts_the_wait() {
-        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
         world.report_silence(&[(&node, 6000)]);
         assert_eq!(leases_for_node(&world.state, &node).count(), 0);
         assert!(!has_moved(&mut world, &mut fence, 0));
         world.advance(Duration::from_secs(3600));
         assert!(!has_moved(&mut world, &mut fence, 7), "whatever the wall clock says");
-        assert!(!has_moved(&mut world, &mut FencingTracker::default(), 100));
+        assert!(!has_moved(&mut world, &mut FencingLeaseExpiryTracker::default(), 100));
         assert!(has_moved(&mut world, &mut fence, 8));
     }
 
     #[test]
     fn the_wait_restarts_when_a_node_returns_briefly() {
-        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
         world.report_silence(&[(&node, 6000)]);
         assert!(!has_moved(&mut world, &mut fence, 0));
         world.advance(Duration::from_secs(6));
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn the_pods_of_a_deleted_node_are_waited_for_too() {
-        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
         assert!(!has_moved(&mut world, &mut fence, 0));
         world.remove(&Key::node(node));
         assert!(!has_moved(&mut world, &mut fence, 0));
@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn an_extended_lease_is_waited_for_even_if_the_node_is_deleted_and_the_leader_changes() {
         for (delete_node, new_leader) in [(false, false), (false, true), (true, false), (true, true)] {
-            let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+            let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
             world.announce_restart(&node, Some("instance"));
             world.report_silence(&[(&node, 6000)]);
             assert!(!has_moved(&mut world, &mut fence, 0));
@@ -320,7 +320,7 @@ mod tests {
                 world.remove(&Key::node(&node));
             }
             if new_leader {
-                fence = FencingTracker::default();
+                fence = FencingLeaseExpiryTracker::default();
             }
             assert!(!has_moved(&mut world, &mut fence, 0));
             assert!(!has_moved(&mut world, &mut fence, 127), "{delete_node} {new_leader}");
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn a_restored_cluster_waits_as_if_the_lease_had_been_extended() {
-        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
         let cx = world.cx();
         let mut writes = assume_extended(&world.state, &cx).expect("the Nodes decode");
         assert_eq!(writes.len(), 1, "only the node with a fenced pod");
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn a_fenced_pod_moves_even_though_the_other_pods_of_its_silent_node_respond() {
-        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingTracker::default());
+        let ((mut world, node), mut fence) = (cluster_with_dead_node(), FencingLeaseExpiryTracker::default());
         world.observe(&node, 6000, Some(true));
         assert!(!has_moved(&mut world, &mut fence, 0));
         assert!(!PodHeader::new(&world.pods()[0].1).is_ready(), "its guard has stopped it");

@@ -22,7 +22,7 @@ use state::{Key, Record, State};
 
 use crate::controllers::node::node_lifecycle::{STATUS_UNKNOWN_REASON, UNREACHABLE, sync_taints};
 use crate::node::node_lease;
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{record, write};
@@ -45,9 +45,9 @@ const PRESSURES_BEFORE: &str = "hactl.io/pressures-before-silence";
 /// The two forms in which a kubelet reports a pressure condition.
 struct PressureCondition {
     /// The condition while the node is under pressure.
-    raised: ConditionSpec<'static>,
+    raised: StatusConditionFields<'static>,
     /// The condition while the node is not.
-    cleared: ConditionSpec<'static>,
+    cleared: StatusConditionFields<'static>,
 }
 
 impl PressureCondition {
@@ -58,8 +58,8 @@ impl PressureCondition {
         cleared: (&'static str, &'static str),
     ) -> Self {
         Self {
-            raised: ConditionSpec { kind, status: "True", reason: raised.0, message: raised.1 },
-            cleared: ConditionSpec { kind, status: "False", reason: cleared.0, message: cleared.1 },
+            raised: StatusConditionFields { kind, status: "True", reason: raised.0, message: raised.1 },
+            cleared: StatusConditionFields { kind, status: "False", reason: cleared.0, message: cleared.1 },
         }
     }
 }
@@ -84,7 +84,7 @@ const PRESSURES: &[PressureCondition] = &[
 
 /// The leader's current observations of heartbeats and pod reachability, by node name.
 #[derive(Debug, Default)]
-pub struct NodeObservations {
+pub struct NodeLivenessObservations {
     /// Milliseconds since the last heartbeat. A node that is absent is left as it is, which gives it a grace period
     /// under a new leader.
     pub silence_ms: BTreeMap<String, u64>,
@@ -93,7 +93,7 @@ pub struct NodeObservations {
 }
 
 /// Returns the intents that update readiness and reachability, and renew the Leases of nodes with a recent heartbeat.
-pub fn reconcile(state: &State, observed: &NodeObservations, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+pub fn reconcile(state: &State, observed: &NodeLivenessObservations, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
     let mut writes = Vec::new();
     let mut alive = Vec::new();
     for (name, silent_ms) in &observed.silence_ms {
@@ -177,7 +177,7 @@ fn is_set_by_leader(node: &Node, kind: &str) -> bool {
     condition(node, kind).is_some_and(|condition| condition.reason.as_deref() == Some(STATUS_UNKNOWN_REASON))
 }
 
-fn set_condition(node: &mut Node, desired: &ConditionSpec<'_>, cx: &ReconcileContext) {
+fn set_condition(node: &mut Node, desired: &StatusConditionFields<'_>, cx: &ReconcileContext) {
     if let Some(changed) = conditions::set(&mut node.status.get_or_insert_default().conditions, desired, cx.now) {
         changed.last_heartbeat_time = Some(typed::time(cx.now));
     }
@@ -239,8 +239,12 @@ fn mark_conditions_unknown(node: &mut Node, ready_status: &str, cx: &ReconcileCo
         typed::set_annotation(&mut node.metadata, PRESSURES_BEFORE, raised.join(","));
     }
     for kind in reported.into_iter().chain(["Ready"]) {
-        let unknown =
-            ConditionSpec { kind, status: "Unknown", reason: STATUS_UNKNOWN_REASON, message: STATUS_UNKNOWN_MESSAGE };
+        let unknown = StatusConditionFields {
+            kind,
+            status: "Unknown",
+            reason: STATUS_UNKNOWN_REASON,
+            message: STATUS_UNKNOWN_MESSAGE,
+        };
         set_condition(node, &unknown, cx);
     }
 }
@@ -260,7 +264,7 @@ fn restore_conditions(node: &mut Node, cx: &ReconcileContext) {
     } else {
         ("False", "KubeletNotReady", "kubelet was not ready before it fell silent")
     };
-    set_condition(node, &ConditionSpec { kind: "Ready", status, reason, message }, cx);
+    set_condition(node, &StatusConditionFields { kind: "Ready", status, reason, message }, cx);
 }
 
 /// Removes the annotations that save a Node's conditions, once its kubelet reports status again.

@@ -13,7 +13,7 @@ use crate::controllers::node::node_lifecycle::OUT_OF_SERVICE;
 use crate::node::{fencing_lease, node_health};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::{query, record};
-use crate::storage::{self, ClaimSharing};
+use crate::storage::{self, VolumeClaimSharingMode};
 
 /// Maximum number of nodes that `hactl cluster status` describes. It only counts the rest.
 const MAX_NODES: usize = 10;
@@ -78,7 +78,7 @@ fn untaint_command(node: &str) -> String {
 
 /// Why a stateful pod is not simply replaced on another node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum FailoverWaitReason {
+enum PodFailoverWaitReason {
     /// The pod's data is on the node.
     LocalVolume,
     /// The pod moves by itself when its fencing lease has expired.
@@ -87,7 +87,7 @@ enum FailoverWaitReason {
     Unconfirmed,
 }
 
-impl FailoverWaitReason {
+impl PodFailoverWaitReason {
     const ALL: [Self; 3] = [Self::Unconfirmed, Self::LocalVolume, Self::FencingLease];
 
     /// Returns why a pod waits for this node, if it does. The pod is bound to the node or to none.
@@ -138,7 +138,7 @@ impl FailoverWaitReason {
 /// Whether the access modes of a claim keep pods on different nodes from sharing it.
 fn is_exclusive(state: &State, claim: &Key) -> bool {
     let claim = state.get(claim).map(|claim| record::decode::<PersistentVolumeClaim>(claim));
-    matches!(claim, Some(Ok(claim)) if ClaimSharing::from_claim(&claim) != ClaimSharing::Any)
+    matches!(claim, Some(Ok(claim)) if VolumeClaimSharingMode::from_claim(&claim) != VolumeClaimSharingMode::Any)
 }
 
 /// Returns a pod on this node that holds an exclusive claim of the given pod.
@@ -162,7 +162,7 @@ pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
     let nodes = state.list("", "nodes", None).filter(|(node, _)| !is_bound || node.name == pod.header.node);
     nodes.filter_map(|(node, record)| Some((node.name.as_str(), NodeOutage::from_node(record)?))).find_map(
         |(node, outage)| {
-            let reason = FailoverWaitReason::for_pod(state, key, pod, node);
+            let reason = PodFailoverWaitReason::for_pod(state, key, pod, node);
             let subject = match (is_bound, reason) {
                 (true, _) if pod.header.deletion_ms != 0 => "It is terminating on".to_owned(),
                 (true, _) => "It is on".to_owned(),
@@ -232,12 +232,13 @@ fn not_ready_message(node: &Record) -> Option<String> {
 fn waiting_pods(state: &State, node: &str, outage: NodeOutage, pending: &[(&Key, &Record)]) -> Vec<String> {
     let mut waiting = Vec::new();
     waiting.extend(
-        pods_on(state, node).filter_map(|(key, pod)| Some((key, FailoverWaitReason::for_pod(state, key, pod, node)?))),
+        pods_on(state, node)
+            .filter_map(|(key, pod)| Some((key, PodFailoverWaitReason::for_pod(state, key, pod, node)?))),
     );
     waiting.extend(
-        pending.iter().filter_map(|&(key, pod)| Some((key, FailoverWaitReason::for_pod(state, key, pod, node)?))),
+        pending.iter().filter_map(|&(key, pod)| Some((key, PodFailoverWaitReason::for_pod(state, key, pod, node)?))),
     );
-    let line = |reason: FailoverWaitReason| {
+    let line = |reason: PodFailoverWaitReason| {
         let advice = reason.advice(node, outage)?;
         let pods = Vec::from_iter(waiting.iter().filter(|(_, own)| *own == reason).map(|(key, _)| key));
         let named = pods.iter().take(MAX_NAMED_PODS).map(|key| format!("{}/{}", key.namespace, key.name));
@@ -250,7 +251,7 @@ fn waiting_pods(state: &State, node: &str, outage: NodeOutage, pending: &[(&Key,
         };
         Some(format!("{subject} for node {node}. {advice}"))
     };
-    FailoverWaitReason::ALL.into_iter().filter_map(line).collect()
+    PodFailoverWaitReason::ALL.into_iter().filter_map(line).collect()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::object::json::truncated;
 
 /// The fields of a status condition other than its timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ConditionSpec<'a> {
+pub struct StatusConditionFields<'a> {
     /// The condition's `type`, such as `Ready`.
     pub kind: &'a str,
     /// The condition's status: `True`, `False` or `Unknown`.
@@ -25,9 +25,9 @@ pub struct ConditionSpec<'a> {
 /// The common fields of the condition structs of `k8s-openapi`.
 pub trait Condition {
     /// Creates a condition whose status last changed at `since`.
-    fn new(spec: &ConditionSpec<'_>, since: Time) -> Self;
+    fn new(spec: &StatusConditionFields<'_>, since: Time) -> Self;
     /// Returns the condition's type, status, reason and message.
-    fn spec(&self) -> ConditionSpec<'_>;
+    fn spec(&self) -> StatusConditionFields<'_>;
     /// Returns the condition's `lastTransitionTime`.
     fn since(&self) -> Option<&Time>;
 }
@@ -36,7 +36,7 @@ macro_rules! conditions {
     ($($condition:ty),+ $(,)?) => {
         $(impl Condition for $condition {
             #[allow(clippy::needless_update, reason = "only some condition structs have more fields")]
-            fn new(spec: &ConditionSpec<'_>, since: Time) -> Self {
+            fn new(spec: &StatusConditionFields<'_>, since: Time) -> Self {
                 let optional = |text: &str| (!text.is_empty()).then(|| text.to_owned());
                 Self {
                     type_: spec.kind.to_owned(),
@@ -48,9 +48,9 @@ macro_rules! conditions {
                 }
             }
 
-            fn spec(&self) -> ConditionSpec<'_> {
+            fn spec(&self) -> StatusConditionFields<'_> {
                 let (reason, message) = (self.reason.as_deref().unwrap_or(""), self.message.as_deref().unwrap_or(""));
-                ConditionSpec { kind: &self.type_, status: &self.status, reason, message }
+                StatusConditionFields { kind: &self.type_, status: &self.status, reason, message }
             }
 
             fn since(&self) -> Option<&Time> {
@@ -76,7 +76,7 @@ conditions! {
 }
 
 impl Condition for metav1::Condition {
-    fn new(spec: &ConditionSpec<'_>, since: Time) -> Self {
+    fn new(spec: &StatusConditionFields<'_>, since: Time) -> Self {
         Self {
             type_: spec.kind.to_owned(),
             status: spec.status.to_owned(),
@@ -87,8 +87,8 @@ impl Condition for metav1::Condition {
         }
     }
 
-    fn spec(&self) -> ConditionSpec<'_> {
-        ConditionSpec { kind: &self.type_, status: &self.status, reason: &self.reason, message: &self.message }
+    fn spec(&self) -> StatusConditionFields<'_> {
+        StatusConditionFields { kind: &self.type_, status: &self.status, reason: &self.reason, message: &self.message }
     }
 
     fn since(&self) -> Option<&Time> {
@@ -110,10 +110,10 @@ pub fn is_true<C: Condition>(conditions: &Option<Vec<C>>, kind: &str) -> bool {
 /// Returns the condition if it was written, so that the caller can set fields such as `lastUpdateTime`.
 pub fn set<'a, C: Condition>(
     conditions: &'a mut Option<Vec<C>>,
-    desired: &ConditionSpec<'_>,
+    desired: &StatusConditionFields<'_>,
     now: Timestamp,
 ) -> Option<&'a mut C> {
-    let desired = ConditionSpec { message: truncated(desired.message), ..*desired };
+    let desired = StatusConditionFields { message: truncated(desired.message), ..*desired };
     let conditions = conditions.get_or_insert_default();
     let Some(index) = conditions.iter().position(|condition| condition.spec().kind == desired.kind) else {
         conditions.push(C::new(&desired, typed::time(now)));
@@ -135,7 +135,7 @@ pub fn find_on_pod(pod: &Value, kind: &str) -> Option<core::v1::PodCondition> {
 }
 
 /// Like [`set`], for a pod's JSON. It does not decode the pod, and it replaces a malformed condition of the same type.
-pub fn set_on_pod(pod: &mut Value, desired: &ConditionSpec<'_>, now: Timestamp) {
+pub fn set_on_pod(pod: &mut Value, desired: &StatusConditionFields<'_>, now: Timestamp) {
     let mut current = find_on_pod(pod, desired.kind).map(|condition| vec![condition]);
     let Some(changed) = set(&mut current, desired, now).map(|condition| condition.to_json()) else { return };
     match pod.pointer_mut("/status/conditions").and_then(Value::as_array_mut) {

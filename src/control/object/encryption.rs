@@ -200,9 +200,9 @@ mod tests {
 
     /// A fake encryptor that reverses the bytes and appends the associated data and the key ID.
     #[derive(Debug)]
-    struct ReversingEncryptor(&'static str);
+    struct FakeSecretEncryptor(&'static str);
 
-    impl SecretEncryptor for ReversingEncryptor {
+    impl SecretEncryptor for FakeSecretEncryptor {
         fn encrypt(
             &self,
             associated_data: &str,
@@ -247,13 +247,13 @@ mod tests {
 
     #[test]
     fn secrets_are_stored_encrypted_and_round_trip() {
-        let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
+        let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &FakeSecretEncryptor("k1")).unwrap();
         let text = String::from_utf8_lossy(&put.body);
         assert!(!text.contains("aHVudGVyMg") && !text.contains("last-applied"), "{text}");
         assert_eq!(put.header.fields.get(KEY_ID_FIELD), Some("k1"));
         assert_eq!(put.header.labels.get("x"), Some("y"));
         let record = stored(put);
-        let plaintext = decrypt_record(&record, Some(&ReversingEncryptor("k2"))).unwrap();
+        let plaintext = decrypt_record(&record, Some(&FakeSecretEncryptor("k2"))).unwrap();
         assert_eq!(record::parse(&plaintext), secret());
         assert_eq!(key_id(&plaintext), None);
         assert!(decrypt_record(&record, None).is_err());
@@ -261,41 +261,41 @@ mod tests {
 
     #[test]
     fn encryption_is_deterministic_and_rotation_changes_the_key() {
-        let once = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
-        let twice = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
+        let once = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &FakeSecretEncryptor("k1")).unwrap();
+        let twice = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &FakeSecretEncryptor("k1")).unwrap();
         assert_eq!(once, twice);
         assert_eq!(
-            encrypt_put(once.clone(), &ReversingEncryptor("k2")).unwrap(),
+            encrypt_put(once.clone(), &FakeSecretEncryptor("k2")).unwrap(),
             once,
             "an encrypted Put is unchanged"
         );
         let record = stored(once);
-        assert_eq!(reencrypt(&record, &ReversingEncryptor("k1")).unwrap(), None);
-        let fresh = reencrypt(&record, &ReversingEncryptor("k2")).unwrap().expect("re-encrypted");
+        assert_eq!(reencrypt(&record, &FakeSecretEncryptor("k1")).unwrap(), None);
+        let fresh = reencrypt(&record, &FakeSecretEncryptor("k2")).unwrap().expect("re-encrypted");
         assert_eq!(fresh.header.fields.get(KEY_ID_FIELD), Some("k2"));
-        assert_eq!(record::parse(&decrypt_record(&stored(fresh), Some(&ReversingEncryptor("k2"))).unwrap()), secret());
+        assert_eq!(record::parse(&decrypt_record(&stored(fresh), Some(&FakeSecretEncryptor("k2"))).unwrap()), secret());
     }
 
     #[test]
     fn a_metadata_update_keeps_the_ciphertext() {
-        let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
+        let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &FakeSecretEncryptor("k1")).unwrap();
         let mut object = record::parse(&stored(put));
         meta::set(&mut object, &["metadata", "finalizers"], json!(["f"]));
         let back = record::put(&SECRET, &object).unwrap();
         assert_eq!(back.header.fields.get(KEY_ID_FIELD), Some("k1"));
         let back = stored(back);
-        let plaintext = decrypt_record(&back, Some(&ReversingEncryptor("k1"))).unwrap();
+        let plaintext = decrypt_record(&back, Some(&FakeSecretEncryptor("k1"))).unwrap();
         assert_eq!(meta::text(&record::parse(&plaintext), &["data", "password"]), "aHVudGVyMg==");
     }
 
     #[test]
     fn moved_ciphertext_does_not_decrypt_and_no_key_means_plaintext() {
-        let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &ReversingEncryptor("k1")).unwrap();
+        let put = encrypt_put(record::put(&SECRET, &secret()).unwrap(), &FakeSecretEncryptor("k1")).unwrap();
         let mut object = record::parse(&stored(put));
         meta::set(&mut object, &["metadata", "name"], "other".into());
         let moved = stored(record::put(&SECRET, &object).unwrap());
-        assert!(decrypt_record(&moved, Some(&ReversingEncryptor("k1"))).is_err());
+        assert!(decrypt_record(&moved, Some(&FakeSecretEncryptor("k1"))).is_err());
         let plaintext = record::put(&SECRET, &secret()).unwrap();
-        assert_eq!(encrypt_put(plaintext.clone(), &ReversingEncryptor("")).unwrap(), plaintext);
+        assert_eq!(encrypt_put(plaintext.clone(), &FakeSecretEncryptor("")).unwrap(), plaintext);
     }
 }

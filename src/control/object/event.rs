@@ -7,7 +7,7 @@ use objects::meta;
 use serde_json::{Value, json};
 use state::{Key, State};
 
-use crate::object::write::{self, PutPurpose};
+use crate::object::write::{self, ObjectWritePurpose};
 use crate::object::{json, record};
 use crate::{ReconcileContext, WriteIntent, admission};
 
@@ -140,5 +140,5 @@ fn put(state: &State, key: &Key, event: &Value) -> Option<WriteIntent> {
     });
     // An Event that cannot be stored is left out on purpose; see `record_event`.
     let current = state.get(key).map(|current| &**current);
-    write::put_if_changed(key, current, Ok(encoded.ok()?), PutPurpose::Event)
+    write::put_if_changed(key, current, Ok(encoded.ok()?), ObjectWritePurpose::Event)
 }

@@ -39,7 +39,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::object::conditions::{self, ConditionSpec};
+    use crate::object::conditions::{self, StatusConditionFields};
 
     #[test]
     fn edits_reach_the_fields_of_the_typed_pod() {
@@ -49,7 +49,7 @@ mod tests {
         set_failed(&mut json);
         end_grace_period(&mut json);
         for status in ["False", "True"] {
-            let ready = ConditionSpec { kind: "Ready", status, reason: "", message: "" };
+            let ready = StatusConditionFields { kind: "Ready", status, reason: "", message: "" };
             conditions::set_on_pod(&mut json, &ready, Timestamp::UNIX_EPOCH);
         }
         let pod = Pod::from_json(&json).expect("a pod");

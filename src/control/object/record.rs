@@ -16,7 +16,7 @@ use objects::typed::{DecodeError, Typed, TypedJson};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use state::{Key, PutOp, Record, RecordHeader, RecordOwner, namespace_quota};
+use state::{Key, PutOp, Record, RecordHeader, StoredOwnerReference, namespace_quota};
 
 use crate::object::encryption;
 
@@ -152,7 +152,7 @@ fn header(kind: &Kind, object: &Value) -> RecordHeader {
         labels: meta::labels(object).into_iter().collect(),
         owners: meta::owners(object)
             .into_iter()
-            .map(|owner| RecordOwner {
+            .map(|owner| StoredOwnerReference {
                 uid: owner.uid,
                 controller: owner.controller,
                 block_deletion: owner.block_owner_deletion,
@@ -281,7 +281,10 @@ mod tests {
         });
         let record = record(&object, kind);
         assert_eq!(record.header.node, "n1");
-        assert_eq!(record.header.owners, [RecordOwner { uid: "o".into(), controller: true, block_deletion: false }]);
+        assert_eq!(
+            record.header.owners,
+            [StoredOwnerReference { uid: "o".into(), controller: true, block_deletion: false }]
+        );
         assert_eq!(record.header.creation_ms, 1_767_323_045_000);
         assert!(!String::from_utf8_lossy(&record.body).contains("managedFields"));
         object["metadata"]["resourceVersion"] = "42".into();

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use state::{Key, Precondition, PutOp, Record};
 
 use crate::ReconcileContext;
-use crate::admission::{self, AdmissionOperation, WriteError};
+use crate::admission::{self, AdmissionOperation, WriteAdmissionError};
 use crate::budget::KEY_BYTES;
 use crate::object::header::PodHeader;
 use crate::object::{json, record};
@@ -36,26 +36,26 @@ pub struct WriteIntent {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ObjectWrite {
     pub key: Key,
-    pub action: WriteAction,
+    pub action: ObjectWriteAction,
 }
 
 /// The change that an [`ObjectWrite`] makes.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "most writes are the large one")]
-pub(crate) enum WriteAction {
+pub(crate) enum ObjectWriteAction {
     /// Creates an object of about `bytes` bytes. Admission makes its random choices with `seed`.
     Create { object: Value, seed: u64, bytes: u64 },
     /// Stores an encoded object.
-    Put(PutOp, PutPurpose),
+    Put(PutOp, ObjectWritePurpose),
     /// Removes the object from the store.
     Remove,
     /// A write that could not be built. It is reported like any other rejection.
-    Failed(WriteError),
+    Failed(WriteAdmissionError),
 }
 
 /// The reason for storing an encoded object, which decides how it is admitted.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum PutPurpose {
+pub(crate) enum ObjectWritePurpose {
     /// Any field may have changed.
     Update,
     /// The status has changed, and at most the metadata with it.
@@ -72,7 +72,7 @@ pub(crate) enum PutPurpose {
     NodeReport { subresource: &'static str, excerpt: Value, old: Option<Value> },
 }
 
-impl PutPurpose {
+impl ObjectWritePurpose {
     /// Returns the subresource to which an API client would send such a write.
     pub fn subresource(&self) -> &'static str {
         match self {
@@ -88,20 +88,22 @@ impl ObjectWrite {
     /// Returns the operation as admission sees it. An update of an object that is not stored is admitted as a create.
     pub fn operation(&self) -> AdmissionOperation {
         match self.action {
-            WriteAction::Create { .. } => AdmissionOperation::Create,
-            WriteAction::Remove | WriteAction::Put(_, PutPurpose::Deletion) => AdmissionOperation::Delete,
-            WriteAction::Put(..) | WriteAction::Failed(_) => AdmissionOperation::Update,
+            ObjectWriteAction::Create { .. } => AdmissionOperation::Create,
+            ObjectWriteAction::Remove | ObjectWriteAction::Put(_, ObjectWritePurpose::Deletion) => {
+                AdmissionOperation::Delete
+            }
+            ObjectWriteAction::Put(..) | ObjectWriteAction::Failed(_) => AdmissionOperation::Update,
         }
     }
 
     /// Returns whether this is an Event of the control plane.
     pub fn is_event(&self) -> bool {
-        matches!(self.action, WriteAction::Put(_, PutPurpose::Event))
+        matches!(self.action, ObjectWriteAction::Put(_, ObjectWritePurpose::Event))
     }
 }
 
 impl WriteIntent {
-    pub(super) fn new(key: Key, action: WriteAction) -> Self {
+    pub(super) fn new(key: Key, action: ObjectWriteAction) -> Self {
         Self { preconditions: Vec::new(), writes: vec![ObjectWrite { key, action }] }
     }
 
@@ -152,17 +154,20 @@ impl WriteIntent {
     /// Returns the approximate size of the intent's command in bytes. It excludes what admission adds to new objects.
     pub fn bytes(&self) -> u64 {
         let objects = self.writes.iter().map(|write| match &write.action {
-            WriteAction::Create { bytes, .. } => *bytes,
-            WriteAction::Put(put, _) => put.stored_bytes(),
-            WriteAction::Remove | WriteAction::Failed(_) => 0,
+            ObjectWriteAction::Create { bytes, .. } => *bytes,
+            ObjectWriteAction::Put(put, _) => put.stored_bytes(),
+            ObjectWriteAction::Remove | ObjectWriteAction::Failed(_) => 0,
         });
         objects.sum::<u64>() + KEY_BYTES * (self.writes.len() + self.preconditions.len()) as u64
     }
 }
 
 /// Returns the served kind of a resource.
-pub(crate) fn kind<'a>((group, resource): (&str, &str), cx: &'a ReconcileContext) -> Result<&'a Kind, WriteError> {
-    let unknown = || WriteError::UnknownResource { group: group.to_owned(), resource: resource.to_owned() };
+pub(crate) fn kind<'a>(
+    (group, resource): (&str, &str),
+    cx: &'a ReconcileContext,
+) -> Result<&'a Kind, WriteAdmissionError> {
+    let unknown = || WriteAdmissionError::UnknownResource { group: group.to_owned(), resource: resource.to_owned() };
     cx.kinds.by_resource(group, resource).ok_or_else(unknown)
 }
 
@@ -173,7 +178,7 @@ pub fn create(resource: (&str, &str), mut object: Value, cx: &mut ReconcileConte
     let is_namespaced = kind(resource, cx).is_ok_and(|kind| kind.namespaced);
     let namespace = if is_namespaced { meta::namespace(&object) } else { "" };
     let key = Key::new(resource.0, resource.1, namespace, meta::name(&object));
-    let action = WriteAction::Create { seed: cx.next_random(), bytes: json_bytes(&object), object };
+    let action = ObjectWriteAction::Create { seed: cx.next_random(), bytes: json_bytes(&object), object };
     WriteIntent::new(key.clone(), action).require(Precondition::absent(key))
 }
 
@@ -190,17 +195,17 @@ fn json_bytes(value: &Value) -> u64 {
 /// Returns the intent to replace an object if it is still at the revision that was read, or `None` if nothing would
 /// change.
 pub fn update(key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) -> Option<WriteIntent> {
-    put(key, current, object, PutPurpose::Update, cx)
+    put(key, current, object, ObjectWritePurpose::Update, cx)
 }
 
 /// Like [`update`], for a change of the status and at most the metadata. Validation never blocks it.
 pub fn update_status(key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) -> Option<WriteIntent> {
-    put(key, current, object, PutPurpose::Status, cx)
+    put(key, current, object, ObjectWritePurpose::Status, cx)
 }
 
 /// Like [`update`], for a pod that has got its `spec.nodeName`. The state machine checks the binding.
 pub fn bind(key: &Key, current: &Record, pod: &Value, cx: &ReconcileContext) -> Option<WriteIntent> {
-    put(key, current, pod, PutPurpose::Binding, cx)
+    put(key, current, pod, ObjectWritePurpose::Binding, cx)
 }
 
 /// Like [`update`], for a change of the spec: also increments `metadata.generation` if the kind has one.
@@ -216,10 +221,16 @@ pub fn update_spec(key: &Key, current: &Record, object: &mut Value, cx: &Reconci
 /// Returns the intent to store an object unchanged with the header that this version computes, or `None` if it has
 /// that header already. A damaged record fails to encode and is not overwritten.
 pub fn refresh_header(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
-    put(key, current, &record::parse(current), PutPurpose::Bookkeeping, cx)
+    put(key, current, &record::parse(current), ObjectWritePurpose::Bookkeeping, cx)
 }
 
-fn put(key: &Key, current: &Record, object: &Value, purpose: PutPurpose, cx: &ReconcileContext) -> Option<WriteIntent> {
+fn put(
+    key: &Key,
+    current: &Record,
+    object: &Value,
+    purpose: ObjectWritePurpose,
+    cx: &ReconcileContext,
+) -> Option<WriteIntent> {
     let encoded = kind((&key.group, &key.resource), cx).and_then(|kind| admission::encode(kind, object));
     put_if_changed(key, Some(current), encoded, purpose)
 }
@@ -228,15 +239,15 @@ fn put(key: &Key, current: &Record, object: &Value, purpose: PutPurpose, cx: &Re
 pub(super) fn put_if_changed(
     key: &Key,
     current: Option<&Record>,
-    encoded: Result<PutOp, WriteError>,
-    purpose: PutPurpose,
+    encoded: Result<PutOp, WriteAdmissionError>,
+    purpose: ObjectWritePurpose,
 ) -> Option<WriteIntent> {
     let action = match encoded {
         Ok(put) if current.is_some_and(|current| put.body == current.body && put.header == current.header) => {
             return None;
         }
-        Ok(put) => WriteAction::Put(put, purpose),
-        Err(error) => WriteAction::Failed(error),
+        Ok(put) => ObjectWriteAction::Put(put, purpose),
+        Err(error) => ObjectWriteAction::Failed(error),
     };
     let intent = WriteIntent::new(key.clone(), action);
     Some(match current {
@@ -248,13 +259,13 @@ pub(super) fn put_if_changed(
 /// Returns the intent to create or replace an object that only the control plane writes, without a precondition.
 pub fn replace(kind: &Kind, object: &Value) -> WriteIntent {
     let action = admission::encode(kind, object)
-        .map_or_else(WriteAction::Failed, |put| WriteAction::Put(put, PutPurpose::Bookkeeping));
+        .map_or_else(ObjectWriteAction::Failed, |put| ObjectWriteAction::Put(put, ObjectWritePurpose::Bookkeeping));
     WriteIntent::new(record::key(kind, meta::namespace(object), meta::name(object)), action)
 }
 
 /// Returns the intent to store a record that is no API object, without a precondition.
 pub fn put_internal(put: PutOp) -> WriteIntent {
-    WriteIntent::new(put.key.clone(), WriteAction::Put(put, PutPurpose::Bookkeeping))
+    WriteIntent::new(put.key.clone(), ObjectWriteAction::Put(put, ObjectWritePurpose::Bookkeeping))
 }
 
 /// Returns the intent to store a Node or Event that is built from a node's report, or `None` if nothing would change.
@@ -263,7 +274,7 @@ pub fn report(kind: &Kind, object: Value, current: Option<(&Record, Value)>) -> 
     let key = record::key(kind, meta::namespace(&object), meta::name(&object));
     let (encoded, (current, old)) = (admission::encode(kind, &object), current.unzip());
     let subresource = if kind.status && old.is_some() { "status" } else { "" };
-    put_if_changed(&key, current, encoded, PutPurpose::NodeReport { subresource, excerpt: object, old })
+    put_if_changed(&key, current, encoded, ObjectWritePurpose::NodeReport { subresource, excerpt: object, old })
 }
 
 /// Returns the intent to give the parsed `pod` the status that its kubelet reports, or `None` if nothing would change.
@@ -277,13 +288,13 @@ pub fn report_pod_status(key: &Key, current: &Record, mut pod: Value, status: Va
     };
     let old = Some(excerpt(std::mem::replace(&mut pod["status"], status)));
     let encoded = admission::encode(&builtin::POD, &pod);
-    let purpose = PutPurpose::NodeReport { subresource: "status", excerpt: excerpt(pod["status"].take()), old };
+    let purpose = ObjectWritePurpose::NodeReport { subresource: "status", excerpt: excerpt(pod["status"].take()), old };
     put_if_changed(key, Some(current), encoded, purpose)
 }
 
 /// Returns the intent to remove whatever object has this key, without a precondition.
 pub fn remove_key(key: Key) -> WriteIntent {
-    WriteIntent::new(key, WriteAction::Remove)
+    WriteIntent::new(key, ObjectWriteAction::Remove)
 }
 
 /// Returns the intent to remove an object immediately, ignoring its finalizers.
@@ -308,7 +319,7 @@ pub fn delete_with(
     let header = &current.header;
     let kind = match kind((&key.group, &key.resource), cx) {
         Ok(kind) => kind,
-        Err(unknown) => return Some(WriteIntent::new(key.clone(), WriteAction::Failed(unknown))),
+        Err(unknown) => return Some(WriteIntent::new(key.clone(), ObjectWriteAction::Failed(unknown))),
     };
     let on_node = kind.graceful_deletion && !header.node.is_empty();
     // The kubelet reports when the pod is fully cleaned up. Exited containers alone do not mean that.
@@ -329,7 +340,7 @@ pub fn delete_with(
     });
     kind.mark_deleted(&mut object, cx.now, grace_s);
     edit(&mut object);
-    put(key, current, &object, PutPurpose::Deletion, cx)
+    put(key, current, &object, ObjectWritePurpose::Deletion, cx)
 }
 
 /// Returns whether this is a Namespace whose `spec.finalizers` keep it until its content is deleted.
@@ -353,7 +364,7 @@ pub fn delete_in_foreground(key: &Key, current: &Record, cx: &ReconcileContext) 
         json::list(&mut object, "metadata.finalizers").push(FOREGROUND_FINALIZER.into());
         admission::encode(kind, &object)
     });
-    put_if_changed(key, Some(current), encoded, PutPurpose::Deletion)
+    put_if_changed(key, Some(current), encoded, ObjectWritePurpose::Deletion)
 }
 
 /// Returns the intent to remove one finalizer, or to remove the object if it is terminating and this was its
@@ -373,7 +384,7 @@ pub fn remove_finalizer(key: &Key, current: &Record, finalizer: &str, cx: &Recon
     if last {
         json::remove(&mut object, "metadata.finalizers");
     }
-    put(key, current, &object, PutPurpose::Bookkeeping, cx)
+    put(key, current, &object, ObjectWritePurpose::Bookkeeping, cx)
 }
 
 /// Returns the intent to remove the owner reference with this UID from a dependent.
@@ -389,5 +400,5 @@ pub fn remove_owners(key: &Key, current: &Record, uids: &[&str], cx: &ReconcileC
     if json::items(&object, "metadata.ownerReferences").is_empty() {
         json::remove(&mut object, "metadata.ownerReferences");
     }
-    put(key, current, &object, PutPurpose::Bookkeeping, cx)
+    put(key, current, &object, ObjectWritePurpose::Bookkeeping, cx)
 }

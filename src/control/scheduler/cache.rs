@@ -13,7 +13,7 @@ use state::{Key, Record, State};
 
 use super::node::{NodeInfo, PodInfo, adjust_count};
 use super::pod::cache_key;
-use super::topology::{self, AffinityTerm, CountedPods, TopologyCounts, TopologyDomains};
+use super::topology::{self, AffinityTerm, TopologyDomainPodCounts, TopologyDomains, TopologyPodCountSelector};
 use super::{filters, scores};
 use crate::object::header::PodHeader;
 use crate::object::{json, query};
@@ -46,9 +46,9 @@ pub struct CandidateNodeTier {
 
 /// Cached scheduling results that pods with the same constraints share. They are dropped when a node changes.
 #[derive(Debug, Default)]
-pub struct SharedSchedulingData {
+pub struct EquivalentPodSchedulingCache {
     /// Pod counts per topology domain, one entry for each distinct affinity term or spread constraint.
-    pub topology_counts: Vec<TopologyCounts>,
+    pub topology_counts: Vec<TopologyDomainPodCounts>,
     topology_count_indexes: BTreeMap<String, usize>,
     domains: BTreeMap<String, Arc<TopologyDomains>>,
     /// The keys of all node labels in the cluster.
@@ -73,7 +73,7 @@ pub struct SchedulerCache {
     /// Pods that this pass has placed on nodes, but that are not yet bound in the state.
     assumed: Vec<(usize, Arc<PodInfo>)>,
     /// Cached results that pods with the same constraints share.
-    pub shared: SharedSchedulingData,
+    pub shared: EquivalentPodSchedulingCache,
     /// The cost of building topology counts since the scheduler last charged it to a namespace.
     pub cost: u64,
 }
@@ -122,7 +122,7 @@ impl SchedulerCache {
         let node = self.node_index(name);
         let changed = self.nodes[node].update(current);
         if changed {
-            self.shared = SharedSchedulingData::default();
+            self.shared = EquivalentPodSchedulingCache::default();
         }
         changed
     }
@@ -223,7 +223,7 @@ impl SchedulerCache {
     /// topology counts.
     pub fn trim(&mut self) {
         if self.shared.topology_counts.len().max(self.shared.candidates.len()) > MAX_CACHED_ENTRIES {
-            self.shared = SharedSchedulingData::default();
+            self.shared = EquivalentPodSchedulingCache::default();
         }
     }
 
@@ -254,13 +254,13 @@ impl SchedulerCache {
     pub fn topology_counts_index(
         &mut self,
         state: &State,
-        counted: CountedPods,
+        counted: TopologyPodCountSelector,
         topology: &str,
         node_set_key: &str,
         is_eligible: impl Fn(&NodeInfo) -> bool,
     ) -> usize {
         let name = match &counted {
-            CountedPods::WithAffinity(namespace, affinity) => {
+            TopologyPodCountSelector::WithAffinity(namespace, affinity) => {
                 format!("{topology} WithAffinity {namespace} {}", cache_key(namespace, affinity))
             }
             counted => format!("{topology} {counted:?} {node_set_key}"),
@@ -269,22 +269,22 @@ impl SchedulerCache {
             return *known;
         }
         let mut counts =
-            TopologyCounts::new(counted.clone(), topology, self.domains(topology, node_set_key, is_eligible));
+            TopologyDomainPodCounts::new(counted.clone(), topology, self.domains(topology, node_set_key, is_eligible));
         let found: Vec<_> = match &counted {
-            CountedPods::Selected(pods) | CountedPods::SelectedActive(pods) => pods
+            TopologyPodCountSelector::Selected(pods) | TopologyPodCountSelector::SelectedActive(pods) => pods
                 .namespaces
                 .iter()
                 .flat_map(|namespace| query::candidates(state, ("", "pods"), namespace, &pods.labels))
                 .collect(),
-            CountedPods::Owned(uid, _) => query::controlled_by(state, uid, "pods").collect(),
-            CountedPods::WithAffinity(..) => Vec::new(),
+            TopologyPodCountSelector::Owned(uid, _) => query::controlled_by(state, uid, "pods").collect(),
+            TopologyPodCountSelector::WithAffinity(..) => Vec::new(),
         };
         self.cost += found.iter().map(|(_, pod)| CANDIDATE_COST + pod.header.labels.len() as u64).sum::<u64>();
         for (key, pod) in found.into_iter().filter(|(_, pod)| occupies(pod)) {
             counts.count(self.node_index(&pod.header.node), &PodInfo::from_record(key, pod), 1);
         }
         match counted {
-            CountedPods::WithAffinity(namespace, affinity) => {
+            TopologyPodCountSelector::WithAffinity(namespace, affinity) => {
                 let nodes = self.affinity_groups.get(&(namespace, affinity)).into_iter().flat_map(|group| &group.nodes);
                 nodes.for_each(|(node, pods)| counts.add(*node, *pods));
             }

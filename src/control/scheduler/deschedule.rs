@@ -95,7 +95,7 @@ impl Scheduler {
         let (cluster, here) = (&self.cache, (node, NodePreference::compute(&pod.spec, &self.cache.nodes[node])));
         match filters::all_failures(pod, cluster, node).next() {
             // The user who cordoned the node decides when to drain it.
-            Some(filters::FilterFailure::Cordoned) => return None,
+            Some(filters::SchedulerFilterFailure::Cordoned) => return None,
             Some(_) => return scores::best(pod, cluster, &fits).map(|(node, _)| node),
             None => fits.insert(0, here),
         }

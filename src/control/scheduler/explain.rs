@@ -10,16 +10,16 @@ use serde_json::Value;
 use state::{Key, Record, State};
 
 use super::cache::SchedulerCache;
-use super::filters::{self, FilterFailure, InsufficientResource};
+use super::filters::{self, InsufficientResource, SchedulerFilterFailure};
 use super::node::NodeInfo;
 use super::pod::{SchedulingPod, UnschedulablePodError};
 use super::scores;
-use super::topology::{CountedPods, TopologyCounts};
-use super::volumes::VolumeConflict::{InUse, NoVolume, NodeAffinityMismatch, TooManyDisks};
+use super::topology::{TopologyDomainPodCounts, TopologyPodCountSelector};
+use super::volumes::VolumeNodeConflict::{InUse, NoVolume, NodeAffinityMismatch, TooManyDisks};
 use crate::node::{outage, placement};
 use crate::object::header::PodHeader;
 use crate::object::record;
-use crate::storage::ClaimSharing;
+use crate::storage::VolumeClaimSharingMode;
 
 /// The response of the `pods/why` subresource, which explains why a pod is or is not scheduled.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -27,12 +27,12 @@ pub struct SchedulingExplanation {
     /// A description of the pod's scheduling state, for users.
     pub summary: String,
     /// The filter failures of each node, by node name. The pod fits on a node whose list is empty.
-    pub nodes: BTreeMap<String, Vec<FilterExplanation>>,
+    pub nodes: BTreeMap<String, Vec<SchedulerFilterExplanation>>,
 }
 
 /// One reason why a node cannot run a pod, with advice for the user.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct FilterExplanation {
+pub struct SchedulerFilterExplanation {
     /// The name of the corresponding kube-scheduler plugin, such as `NodeResourcesFit`.
     pub filter: String,
     /// A description of the problem and of what would make the pod fit.
@@ -118,7 +118,7 @@ pub fn summary(pod: &SchedulingPod<'_>, cluster: &SchedulerCache) -> String {
     }
 }
 
-impl FilterFailure<'_> {
+impl SchedulerFilterFailure<'_> {
     fn reasons(&self, pod: &SchedulingPod<'_>, node: &NodeInfo) -> Vec<String> {
         let reason = match self {
             Self::Resources => {
@@ -136,7 +136,7 @@ impl FilterFailure<'_> {
             Self::NotReady => "were not ready",
             Self::Selector => "didn't match Pod's node affinity/selector",
             Self::Port(_) => "didn't have free ports for the requested pod ports",
-            Self::Volume(_, InUse(ClaimSharing::OnePod)) => {
+            Self::Volume(_, InUse(VolumeClaimSharingMode::OnePod)) => {
                 "unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another \
                  pod"
             }
@@ -153,7 +153,7 @@ impl FilterFailure<'_> {
         vec![format!("node(s) {reason}")]
     }
 
-    fn explain(&self, pod: &SchedulingPod<'_>, node: &NodeInfo) -> FilterExplanation {
+    fn explain(&self, pod: &SchedulingPod<'_>, node: &NodeInfo) -> SchedulerFilterExplanation {
         let (filter, advice) = match self {
             Self::Cordoned => ("NodeUnschedulable", "it is cordoned: `kubectl uncordon` it".into()),
             Self::Taint(Taint { key, value, effect, .. }) => {
@@ -207,14 +207,18 @@ impl FilterFailure<'_> {
                 format!("there are {}: add a node, or only prefer to be apart", describe_matching_pods(counts)),
             ),
         };
-        FilterExplanation { filter: filter.into(), advice }
+        SchedulerFilterExplanation { filter: filter.into(), advice }
     }
 }
 
-fn describe_matching_pods(counts: &TopologyCounts) -> String {
+fn describe_matching_pods(counts: &TopologyDomainPodCounts) -> String {
     let which = match &counts.counted {
-        CountedPods::Selected(pods) | CountedPods::SelectedActive(pods) => format!("with {}", pods.labels),
-        CountedPods::WithAffinity(..) | CountedPods::Owned(..) => "with anti-affinity to this one".into(),
+        TopologyPodCountSelector::Selected(pods) | TopologyPodCountSelector::SelectedActive(pods) => {
+            format!("with {}", pods.labels)
+        }
+        TopologyPodCountSelector::WithAffinity(..) | TopologyPodCountSelector::Owned(..) => {
+            "with anti-affinity to this one".into()
+        }
     };
     format!("pods {which} in its {}", counts.topology)
 }

@@ -14,9 +14,9 @@ use super::queue::QueuedPod;
 #[derive(Debug, Default)]
 pub struct FairPodQueue {
     /// The queue of each namespace that has at least one queued pod.
-    namespaces: BTreeMap<String, NamespaceQueue>,
+    namespaces: BTreeMap<String, NamespacePendingPodQueue>,
     /// The first pod of each namespace that has budget left.
-    heads: BTreeSet<NamespaceQueueHead>,
+    heads: BTreeSet<NamespacePodQueueHead>,
     /// The accumulated cost at which a namespace enters: that of the namespace that was served last.
     virtual_time: u64,
     /// The cost of each namespace in this pass.
@@ -24,22 +24,22 @@ pub struct FairPodQueue {
 }
 
 #[derive(Debug)]
-struct NamespaceQueue {
+struct NamespacePendingPodQueue {
     pods: BTreeSet<QueuedPod>,
     cost: u64,
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct NamespaceQueueHead {
+struct NamespacePodQueueHead {
     precedence: (Reverse<i64>, bool),
     cost: u64,
     pod: QueuedPod,
 }
 
-impl NamespaceQueue {
-    fn head(&self) -> Option<NamespaceQueueHead> {
+impl NamespacePendingPodQueue {
+    fn head(&self) -> Option<NamespacePodQueueHead> {
         let pod = self.pods.first()?;
-        Some(NamespaceQueueHead { precedence: pod.precedence(), cost: self.cost, pod: pod.clone() })
+        Some(NamespacePodQueueHead { precedence: pod.precedence(), cost: self.cost, pod: pod.clone() })
     }
 }
 
@@ -85,8 +85,9 @@ impl FairPodQueue {
         Some(pod)
     }
 
-    fn change(&mut self, namespace: &str, change: impl FnOnce(&mut NamespaceQueue)) {
-        let empty = || (namespace.to_owned(), NamespaceQueue { pods: BTreeSet::new(), cost: self.virtual_time });
+    fn change(&mut self, namespace: &str, change: impl FnOnce(&mut NamespacePendingPodQueue)) {
+        let empty =
+            || (namespace.to_owned(), NamespacePendingPodQueue { pods: BTreeSet::new(), cost: self.virtual_time });
         let (namespace, mut queue) = self.namespaces.remove_entry(namespace).unwrap_or_else(empty);
         if let Some(head) = queue.head() {
             self.heads.remove(&head);

@@ -6,15 +6,17 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{PodSpec, Taint};
 
 use super::cache::SchedulerCache;
-use super::node::{NodeInfo, NodeProperties, NodeRequestTotals, PodRequests, split_host_port};
+use super::node::{
+    NodeInfo, NodeResourceRequestTotals, NodeSchedulingProperties, PodResourceRequests, split_host_port,
+};
 use super::pod::SchedulingPod;
-use super::topology::TopologyCounts;
+use super::topology::TopologyDomainPodCounts;
 use super::volumes;
 use crate::controllers::node::node_lifecycle::{NOT_READY, UNSCHEDULABLE};
 use crate::node::placement;
 
 /// The reason why a filter rejects a node for a pod. It is formatted as text only when needed.
-pub enum FilterFailure<'a> {
+pub enum SchedulerFilterFailure<'a> {
     /// The node is cordoned (`spec.unschedulable`).
     Cordoned,
     /// The node has this taint, which the pod does not tolerate.
@@ -28,35 +30,37 @@ pub enum FilterFailure<'a> {
     /// The node has too little free capacity for the pod's resource requests.
     Resources,
     /// The named claim of the pod cannot be used on the node.
-    Volume(&'a str, volumes::VolumeConflict),
+    Volume(&'a str, volumes::VolumeNodeConflict),
     /// The node lacks the topology label of a spread constraint.
-    NoTopology(&'a TopologyCounts),
+    NoTopology(&'a TopologyDomainPodCounts),
     /// Placing the pod on the node would cause this skew, which exceeds a spread constraint's `maxSkew`.
-    Skew(&'a TopologyCounts, i64),
+    Skew(&'a TopologyDomainPodCounts, i64),
     /// The node's topology domain has no pod that a required affinity term selects.
-    Affinity(&'a TopologyCounts),
+    Affinity(&'a TopologyDomainPodCounts),
     /// A required anti-affinity term is violated. The flag is true if the term belongs to existing pods and not to the
     /// incoming pod.
-    AntiAffinity(&'a TopologyCounts, bool),
+    AntiAffinity(&'a TopologyDomainPodCounts, bool),
 }
 
 /// Runs the filters that depend only on the Node and not on its pods. The result is cached for all pods with the same
 /// node constraints.
-pub fn check_node<'a>(spec: &PodSpec, node: &'a NodeInfo) -> Option<FilterFailure<'a>> {
-    let NodeProperties { labels, taints, unschedulable, ready, .. } = &node.properties;
+pub fn check_node<'a>(spec: &PodSpec, node: &'a NodeInfo) -> Option<SchedulerFilterFailure<'a>> {
+    let NodeSchedulingProperties { labels, taints, unschedulable, ready, .. } = &node.properties;
     // The controller adds the matching taint only one reconciliation after the node changes.
     let is_repelled_by = |key: &str| {
         let taint = Taint { key: key.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() };
         placement::untolerated(spec, &[taint], &["NoSchedule"]).next().is_some()
     };
     (*unschedulable && is_repelled_by(UNSCHEDULABLE))
-        .then_some(FilterFailure::Cordoned)
-        .or_else(|| placement::untolerated(spec, taints, &["NoSchedule", "NoExecute"]).next().map(FilterFailure::Taint))
-        .or_else(|| (!node.exists || !ready && is_repelled_by(NOT_READY)).then_some(FilterFailure::NotReady))
-        .or_else(|| (!placement::matches_node(spec, &node.name, labels)).then_some(FilterFailure::Selector))
+        .then_some(SchedulerFilterFailure::Cordoned)
+        .or_else(|| {
+            placement::untolerated(spec, taints, &["NoSchedule", "NoExecute"]).next().map(SchedulerFilterFailure::Taint)
+        })
+        .or_else(|| (!node.exists || !ready && is_repelled_by(NOT_READY)).then_some(SchedulerFilterFailure::NotReady))
+        .or_else(|| (!placement::matches_node(spec, &node.name, labels)).then_some(SchedulerFilterFailure::Selector))
 }
 
-type FilterFn = for<'a> fn(&'a SchedulingPod<'_>, &'a SchedulerCache, usize) -> Option<FilterFailure<'a>>;
+type FilterFn = for<'a> fn(&'a SchedulingPod<'_>, &'a SchedulerCache, usize) -> Option<SchedulerFilterFailure<'a>>;
 
 /// The filters that depend on other pods, in order. The first failure is the one reported for a node.
 const FILTERS: &[FilterFn] = &[host_ports, resources, claims, spread, affinity, anti_affinity];
@@ -66,7 +70,7 @@ pub fn check_against_pods<'a>(
     pod: &'a SchedulingPod<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
-) -> Option<FilterFailure<'a>> {
+) -> Option<SchedulerFilterFailure<'a>> {
     FILTERS.iter().find_map(|filter| filter(pod, cluster, node))
 }
 
@@ -75,20 +79,24 @@ pub fn all_failures<'a>(
     pod: &'a SchedulingPod<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
-) -> impl Iterator<Item = FilterFailure<'a>> {
+) -> impl Iterator<Item = SchedulerFilterFailure<'a>> {
     check_node(&pod.spec, &cluster.nodes[node])
         .into_iter()
         .chain(FILTERS.iter().filter_map(move |filter| filter(pod, cluster, node)))
 }
 
-fn host_ports<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node: usize) -> Option<FilterFailure<'a>> {
+fn host_ports<'a>(
+    pod: &'a SchedulingPod<'_>,
+    cluster: &'a SchedulerCache,
+    node: usize,
+) -> Option<SchedulerFilterFailure<'a>> {
     // Two host ports conflict if they have the same address, or if either binds all addresses.
     let taken = &cluster.nodes[node].requested.ports;
     let clashes = |port: &&String| match split_host_port(port) {
         (prefix, "") => taken.range(prefix.clone()..).next().is_some_and(|(other, _)| other.starts_with(&prefix)),
         (prefix, address) => taken.contains_key(&prefix) || taken.contains_key(&(prefix + address)),
     };
-    pod.info.request.ports.iter().find(clashes).map(|port| FilterFailure::Port(port))
+    pod.info.request.ports.iter().find(clashes).map(|port| SchedulerFilterFailure::Port(port))
 }
 
 /// A resource of which a node has too little for a pod.
@@ -103,9 +111,9 @@ pub struct InsufficientResource<'a> {
 
 /// Returns each resource of which a node has too little for a pod.
 pub fn insufficient_resources<'a>(
-    request: &'a PodRequests,
-    properties: &'a NodeProperties,
-    totals: &'a NodeRequestTotals,
+    request: &'a PodResourceRequests,
+    properties: &'a NodeSchedulingProperties,
+    totals: &'a NodeResourceRequestTotals,
 ) -> impl Iterator<Item = InsufficientResource<'a>> {
     let compare = |name: &'a str, requested: i64, allocatable: i64, used: i64| InsufficientResource {
         name,
@@ -125,36 +133,52 @@ pub fn insufficient_resources<'a>(
     standard.into_iter().chain(other).filter(|resource| resource.requested > resource.free.max(0))
 }
 
-fn resources<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node: usize) -> Option<FilterFailure<'a>> {
+fn resources<'a>(
+    pod: &'a SchedulingPod<'_>,
+    cluster: &'a SchedulerCache,
+    node: usize,
+) -> Option<SchedulerFilterFailure<'a>> {
     let NodeInfo { properties, requested, .. } = &cluster.nodes[node];
-    insufficient_resources(&pod.info.request, properties, requested).next().map(|_| FilterFailure::Resources)
+    insufficient_resources(&pod.info.request, properties, requested).next().map(|_| SchedulerFilterFailure::Resources)
 }
 
-fn claims<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node: usize) -> Option<FilterFailure<'a>> {
-    volumes::choose(&pod.claims, cluster, node).err().map(|(claim, why)| FilterFailure::Volume(claim, why))
+fn claims<'a>(
+    pod: &'a SchedulingPod<'_>,
+    cluster: &'a SchedulerCache,
+    node: usize,
+) -> Option<SchedulerFilterFailure<'a>> {
+    volumes::choose(&pod.claims, cluster, node).err().map(|(claim, why)| SchedulerFilterFailure::Volume(claim, why))
 }
 
-fn spread<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node: usize) -> Option<FilterFailure<'a>> {
+fn spread<'a>(
+    pod: &'a SchedulingPod<'_>,
+    cluster: &'a SchedulerCache,
+    node: usize,
+) -> Option<SchedulerFilterFailure<'a>> {
     pod.inter_pod.required_spread.iter().find_map(|spread| {
         let counts = &cluster.shared.topology_counts[spread.counts_index];
         let Some(in_domain) = counts.in_domain_of(node) else {
             // If the node has the label, another filter or constraint reports why it is not eligible.
             return (!cluster.nodes[node].properties.labels.contains_key(&counts.topology))
-                .then_some(FilterFailure::NoTopology(counts));
+                .then_some(SchedulerFilterFailure::NoTopology(counts));
         };
         let skew = in_domain + spread.self_match
             - if counts.domains.count < spread.min_domains { 0 } else { counts.min_count() };
-        (skew > spread.max_skew).then_some(FilterFailure::Skew(counts, skew))
+        (skew > spread.max_skew).then_some(SchedulerFilterFailure::Skew(counts, skew))
     })
 }
 
-fn affinity<'a>(pod: &'a SchedulingPod<'_>, cluster: &'a SchedulerCache, node: usize) -> Option<FilterFailure<'a>> {
+fn affinity<'a>(
+    pod: &'a SchedulingPod<'_>,
+    cluster: &'a SchedulerCache,
+    node: usize,
+) -> Option<SchedulerFilterFailure<'a>> {
     pod.inter_pod.required_affinity.iter().find_map(|(counts, matches_self)| {
         let counts = &cluster.shared.topology_counts[*counts];
         let holds = counts
             .in_domain_of(node)
             .is_some_and(|in_domain| in_domain > 0 || (*matches_self && counts.max_count() == 0));
-        (!holds).then_some(FilterFailure::Affinity(counts))
+        (!holds).then_some(SchedulerFilterFailure::Affinity(counts))
     })
 }
 
@@ -162,9 +186,9 @@ fn anti_affinity<'a>(
     pod: &'a SchedulingPod<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
-) -> Option<FilterFailure<'a>> {
+) -> Option<SchedulerFilterFailure<'a>> {
     pod.inter_pod.required_anti_affinity.iter().find_map(|(counts, theirs)| {
         let counts = &cluster.shared.topology_counts[*counts];
-        (counts.in_domain_of(node) > Some(0)).then_some(FilterFailure::AntiAffinity(counts, *theirs))
+        (counts.in_domain_of(node) > Some(0)).then_some(SchedulerFilterFailure::AntiAffinity(counts, *theirs))
     })
 }

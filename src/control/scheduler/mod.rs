@@ -35,7 +35,7 @@ use serde_json::Value;
 use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
 
 use crate::node::placement;
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::PodHeader;
 use crate::object::{pod_edit, record, write};
@@ -46,7 +46,7 @@ use node::PodInfo;
 pub(crate) use pod::MAX_CLAIMS;
 use pod::SchedulingPod;
 use preemption::{PreemptionCandidate, PreemptionState};
-use queue::{ClusterEvent, QueuedPod, SchedulingQueue};
+use queue::{QueuedPod, SchedulerRequeueEvent, SchedulingQueue};
 pub use simulation::SchedulingSimulation;
 
 /// Maximum number of pods that one scheduling pass writes. The rest wait for the next pass.
@@ -105,18 +105,18 @@ pub struct Scheduler {
     freed_nodes: BTreeSet<usize>,
     /// Whether the last pass ended before it had tried every pod in the active queue.
     has_backlog: bool,
-    progress: PanicTracker,
+    progress: SchedulerPanicTracker,
 }
 
 /// Lets the caller contain a panic: it learns which object was being processed, and starts a scheduler that excludes
 /// it.
 #[derive(Debug, Default)]
-struct PanicTracker {
+struct SchedulerPanicTracker {
     current: Option<Key>,
     excluded: BTreeSet<Key>,
 }
 
-impl PanicTracker {
+impl SchedulerPanicTracker {
     /// Notes that this object is processed next. Returns false if it is excluded.
     fn enter(&mut self, key: &Key) -> bool {
         self.current = Some(key.clone());
@@ -144,7 +144,7 @@ struct SchedulingPass {
     written: usize,
 }
 
-enum AttemptResult {
+enum SchedulingAttemptResult {
     /// The pod fits on the node with this index. The intent binds the pod's claims.
     Fits(usize, WriteIntent),
     Nominated(PreemptionCandidate, String),
@@ -154,7 +154,7 @@ enum AttemptResult {
 impl Scheduler {
     /// A fresh scheduler that ignores these pods and nodes, and the pending pods of these Namespaces.
     pub fn excluding(excluded: BTreeSet<Key>) -> Self {
-        Self { progress: PanicTracker { current: None, excluded }, ..Self::default() }
+        Self { progress: SchedulerPanicTracker { current: None, excluded }, ..Self::default() }
     }
 
     /// After a panic, the object that was being processed. The scheduler must not be used again.
@@ -218,7 +218,7 @@ impl Scheduler {
             let cluster_event =
                 events.filter(|event| depends_on(&event.key)).map(|event| self.handle_event(state, event)).max();
             self.queue.activate_for_event(cluster_event.unwrap_or_default());
-            self.activate_for_freed_nodes(state, cluster_event == Some(ClusterEvent::CapacityChanged));
+            self.activate_for_freed_nodes(state, cluster_event == Some(SchedulerRequeueEvent::CapacityChanged));
         } else {
             *self = Self::excluding(std::mem::take(&mut self.progress.excluded));
             self.cache = SchedulerCache::from_state_filtered(state, |key| self.progress.enter(key));
@@ -262,21 +262,23 @@ impl Scheduler {
             && self.cache.priorities.range(..pod.info.priority).next().is_some()
     }
 
-    fn handle_event(&mut self, state: &State, event: &ChangeEvent) -> ClusterEvent {
+    fn handle_event(&mut self, state: &State, event: &ChangeEvent) -> SchedulerRequeueEvent {
         if !self.progress.enter(&event.key) {
-            return ClusterEvent::None;
+            return SchedulerRequeueEvent::None;
         }
         match event.key.resource.as_str() {
             "pods" => return self.pod_changed(state, event),
-            "nodes" if !self.cache.set_node(&event.key.name, event.new.as_deref()) => return ClusterEvent::None,
+            "nodes" if !self.cache.set_node(&event.key.name, event.new.as_deref()) => {
+                return SchedulerRequeueEvent::None;
+            }
             "nodes" => self.deleted_nodes += usize::from(event.new.is_none()),
             "namespaces" => self.cache.namespaces_changed(state),
             _ => {}
         }
-        ClusterEvent::CapacityChanged
+        SchedulerRequeueEvent::CapacityChanged
     }
 
-    fn pod_changed(&mut self, state: &State, ChangeEvent { key, old, new, .. }: &ChangeEvent) -> ClusterEvent {
+    fn pod_changed(&mut self, state: &State, ChangeEvent { key, old, new, .. }: &ChangeEvent) -> SchedulerRequeueEvent {
         let [waited, waits] = [old, new].map(|pod| QueuedPod::from_record(key, pod.as_ref()?));
         let [had, has] = [old, new].map(|pod| {
             pod.as_ref()
@@ -290,7 +292,11 @@ impl Scheduler {
         waited.iter().for_each(|queued| self.queue.remove(queued));
         self.queue.active.extend(waits);
         if had == has {
-            return if released_reservation { ClusterEvent::CapacityChanged } else { ClusterEvent::None };
+            return if released_reservation {
+                SchedulerRequeueEvent::CapacityChanged
+            } else {
+                SchedulerRequeueEvent::None
+            };
         }
         let affects_other_nodes =
             had.as_ref().is_some_and(|(_, pod)| !pod.affinity.is_empty() || !pod.request.claims.is_empty());
@@ -304,9 +310,9 @@ impl Scheduler {
             self.cache.add(state, node, pod.into());
         }
         if affects_other_nodes || released_reservation {
-            ClusterEvent::CapacityChanged
+            SchedulerRequeueEvent::CapacityChanged
         } else {
-            ClusterEvent::PodPlacementChanged
+            SchedulerRequeueEvent::PodPlacementChanged
         }
     }
 
@@ -325,28 +331,33 @@ impl Scheduler {
             .then(|| pod::equivalence_class(&pod_info, &object));
         let result =
             match equivalence_class.as_ref().and_then(|equivalence_class| pass.unschedulable.get(equivalence_class)) {
-                Some(why) => AttemptResult::Unschedulable(why.clone()),
+                Some(why) => SchedulingAttemptResult::Unschedulable(why.clone()),
                 None => self.select_node(state, (pod_info.clone(), current), &object, &mut pass.preemptions, cx),
             };
         let (decision, intent) =
             self.build_intent(state, (key, current), &mut object, &result, pass.written < MAX_EVENTS_PER_PASS, cx);
-        let is_parked = intent.is_none() && matches!(result, AttemptResult::Unschedulable(_));
+        let is_parked = intent.is_none() && matches!(result, SchedulingAttemptResult::Unschedulable(_));
         match result {
-            AttemptResult::Fits(node, _) | AttemptResult::Nominated(PreemptionCandidate { node, .. }, _) => {
+            SchedulingAttemptResult::Fits(node, _)
+            | SchedulingAttemptResult::Nominated(PreemptionCandidate { node, .. }, _) => {
                 self.cache.assume(state, node, pod_info);
                 equivalence_class
                     .iter()
                     .filter(|_| intent.is_some())
                     .for_each(|equivalence_class| self.queue.activate_next(equivalence_class, true));
             }
-            AttemptResult::Unschedulable(why) => {
+            SchedulingAttemptResult::Unschedulable(why) => {
                 let equivalence_class = equivalence_class.unwrap_or_else(|| pod::equivalence_class(&pod_info, &object));
                 let is_independent = !pod::has_inter_pod_constraints(&pod_info, &object);
                 match is_parked {
                     true => self.queue.add_unschedulable(
                         queued.clone(),
                         &equivalence_class,
-                        if is_independent { ClusterEvent::CapacityChanged } else { ClusterEvent::PodPlacementChanged },
+                        if is_independent {
+                            SchedulerRequeueEvent::CapacityChanged
+                        } else {
+                            SchedulerRequeueEvent::PodPlacementChanged
+                        },
                     ),
                     false => self.queue.activate_next(&equivalence_class, false),
                 }
@@ -363,11 +374,11 @@ impl Scheduler {
         object: &Value,
         preemptions: &mut PreemptionState,
         cx: &ReconcileContext,
-    ) -> AttemptResult {
+    ) -> SchedulingAttemptResult {
         let pod = match SchedulingPod::read(state, &mut self.cache, (pod_info, current), object) {
             Ok(pod) => pod,
             Err(why) => {
-                return AttemptResult::Unschedulable(format!(
+                return SchedulingAttemptResult::Unschedulable(format!(
                     "0/{} nodes are available: {why}.",
                     self.cache.existing().count()
                 ));
@@ -381,23 +392,23 @@ impl Scheduler {
                 scores::best(&pod, &self.cache, &fits).map(|(node, _)| node)
             });
         if let Some(node) = chosen {
-            return AttemptResult::Fits(node, volumes::bind(&pod.claims, &self.cache, node, cx));
+            return SchedulingAttemptResult::Fits(node, volumes::bind(&pod.claims, &self.cache, node, cx));
         }
         let pending_preemption =
             nominated.and_then(|node| preemptions.select_victims_on_node(state, &mut self.cache, &pod, node));
         if let Some(preemption) = pending_preemption.filter(|preemption| preemption.victims.is_empty())
             && let Some(recorded) = conditions::find_on_pod(object, POD_SCHEDULED)
         {
-            return AttemptResult::Nominated(preemption, recorded.message.unwrap_or_default());
+            return SchedulingAttemptResult::Nominated(preemption, recorded.message.unwrap_or_default());
         }
         let why = explain::summary(&pod, &self.cache);
         if !self.may_preempt(&pod) {
-            return AttemptResult::Unschedulable(why);
+            return SchedulingAttemptResult::Unschedulable(why);
         }
         let nodes = self.with_candidates(&pod, |_, tiers| tiers.iter().flat_map(|tier| tier.nodes.clone()).collect());
         match preemptions.select_candidate(state, &mut self.cache, &pod, nodes) {
-            Some(preemption) => AttemptResult::Nominated(preemption, why),
-            None => AttemptResult::Unschedulable(why),
+            Some(preemption) => SchedulingAttemptResult::Nominated(preemption, why),
+            None => SchedulingAttemptResult::Unschedulable(why),
         }
     }
 
@@ -451,26 +462,26 @@ impl Scheduler {
         state: &State,
         (key, current): (&Key, &Record),
         object: &mut Value,
-        result: &AttemptResult,
+        result: &SchedulingAttemptResult,
         records_event: bool,
         cx: &mut ReconcileContext,
     ) -> (SchedulingDecision, Option<WriteIntent>) {
         let component = PodHeader::new(current).scheduler_name();
         pod_edit::set_nominated_node(object, None);
         let (decision, extra) = match result {
-            AttemptResult::Unschedulable(why) => {
+            SchedulingAttemptResult::Unschedulable(why) => {
                 (SchedulingDecision::Unschedulable(why.clone()), WriteIntent::default())
             }
-            AttemptResult::Fits(node, claims) => {
+            SchedulingAttemptResult::Fits(node, claims) => {
                 let node = &self.cache.nodes[*node].name;
                 pod_edit::set_node_name(object, node);
                 (SchedulingDecision::Bind(node.clone()), claims.clone().require(Precondition::exists(Key::node(node))))
             }
-            AttemptResult::Nominated(preemption, why) => {
+            SchedulingAttemptResult::Nominated(preemption, why) => {
                 pod_edit::set_nominated_node(object, Some(&self.cache.nodes[preemption.node].name));
                 // Victims beyond the budget are preempted in the next pass.
                 let victims = preemption.victims.iter().filter_map(|victim| preempt(state, &victim.key, current, cx));
-                let all = budget::WriteList::from_iter(victims).into_iter();
+                let all = budget::BoundedWriteIntentList::from_iter(victims).into_iter();
                 (SchedulingDecision::Unschedulable(why.clone()), all.fold(WriteIntent::default(), WriteIntent::and))
             }
         };
@@ -478,7 +489,7 @@ impl Scheduler {
             SchedulingDecision::Bind(_) => ("True", "", ""),
             SchedulingDecision::Unschedulable(why) => ("False", "Unschedulable", why.as_str()),
         };
-        conditions::set_on_pod(object, &ConditionSpec { kind: POD_SCHEDULED, status, reason, message }, cx.now);
+        conditions::set_on_pod(object, &StatusConditionFields { kind: POD_SCHEDULED, status, reason, message }, cx.now);
         let update = match decision {
             SchedulingDecision::Bind(_) => write::bind(key, current, object, cx),
             SchedulingDecision::Unschedulable(_) => write::update_status(key, current, object, cx),

@@ -43,7 +43,7 @@ impl Resources {
 
 /// The fields of a Node object that affect scheduling.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct NodeProperties {
+pub struct NodeSchedulingProperties {
     /// The labels of the Node.
     pub labels: CompactStringMap,
     /// The taints in the Node's spec.
@@ -62,7 +62,7 @@ pub struct NodeProperties {
 
 /// The resources, claims and host ports that one pod needs on its node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct PodRequests {
+pub struct PodResourceRequests {
     /// The pod's requested CPU and memory.
     pub resources: Resources,
     /// The pod's other resource requests, such as ephemeral storage and extended resources.
@@ -80,7 +80,7 @@ pub fn split_host_port(port: &str) -> (String, &str) {
     (format!("{protocol}/{number}/"), if address == "0.0.0.0" { "" } else { address })
 }
 
-impl PodRequests {
+impl PodResourceRequests {
     /// Returns the pod's CPU and memory requests for scoring, with defaults in place of zero.
     pub fn non_zero(&self) -> Resources {
         let or_default = |amount: i64, default: i64| if amount == 0 { default } else { amount };
@@ -99,7 +99,7 @@ pub struct PodInfo {
     /// The labels of the pod, which affinity terms and spread constraints select.
     pub labels: CompactStringMap,
     /// The resources, claims and host ports that the pod needs.
-    pub request: PodRequests,
+    pub request: PodResourceRequests,
     /// A hash of the UID of the pod's controller, if it has one.
     pub owner: Option<u32>,
     /// The pod's priority. Mirror pods get the maximum, so they are never preempted.
@@ -118,7 +118,7 @@ impl PodInfo {
     /// Reads a pod's scheduling properties from its record header.
     pub fn from_record(key: &Key, pod: &Record) -> Self {
         let header = PodHeader::new(pod);
-        let request = PodRequests {
+        let request = PodResourceRequests {
             resources: Resources {
                 cpu_millis: header.cpu_request_millis().clamp(0, MAX_AMOUNT),
                 memory_bytes: header.memory_request_bytes().clamp(0, MAX_AMOUNT),
@@ -156,7 +156,7 @@ pub fn adjust_count<K: Ord + Clone>(counts: &mut BTreeMap<K, i64>, key: &K, amou
 
 /// The combined requests of all pods on one node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct NodeRequestTotals {
+pub struct NodeResourceRequestTotals {
     /// The total CPU and memory that the node's pods request.
     pub resources: Resources,
     /// The total CPU and memory requests for scoring, with defaults for pods that request none.
@@ -171,7 +171,7 @@ pub struct NodeRequestTotals {
     pub owners: BTreeMap<u32, i64>,
 }
 
-impl NodeRequestTotals {
+impl NodeResourceRequestTotals {
     /// Adds (`sign` 1) or subtracts (-1) a pod's requests.
     pub fn count(&mut self, pod: &PodInfo, sign: i64) {
         self.resources.accumulate(pod.request.resources, sign);
@@ -193,11 +193,11 @@ pub struct NodeInfo {
     /// Whether the Node object exists. If not, the entry remains only because pods refer or referred to it.
     pub exists: bool,
     /// The node's labels, taints, readiness and allocatable resources.
-    pub properties: NodeProperties,
+    pub properties: NodeSchedulingProperties,
     /// The size in bytes of each image on the node, by [`image_id`].
     pub images: BTreeMap<u32, i64>,
     /// The combined requests of the pods on the node.
-    pub requested: NodeRequestTotals,
+    pub requested: NodeResourceRequestTotals,
     /// The pods that are bound to or assumed on the node.
     pub pods: Vec<Arc<PodInfo>>,
 }
@@ -212,13 +212,13 @@ pub fn image_id(name: &str) -> u32 {
 /// Decodes only the status of a Node. Returns `None` for a damaged record, which the node lifecycle controller reports.
 fn node_status(node: &Record) -> Option<NodeStatus> {
     #[derive(Deserialize)]
-    struct StatusOnly {
+    struct StatusOnlyObject {
         status: Value,
     }
-    record::typed::<StatusOnly>(node).and_then(|node| NodeStatus::from_json(&node.status).ok())
+    record::typed::<StatusOnlyObject>(node).and_then(|node| NodeStatus::from_json(&node.status).ok())
 }
 
-impl NodeProperties {
+impl NodeSchedulingProperties {
     fn new(node: &Record, status: Option<&NodeStatus>) -> Self {
         // The allocatable amount replaces the capacity where both are listed.
         let listed = status.into_iter().flat_map(|status| status.capacity.iter().chain(&status.allocatable)).flatten();
@@ -244,7 +244,7 @@ impl NodeInfo {
     /// Updates the entry from a Node record, and returns whether the change can affect which pods the node accepts.
     pub fn update(&mut self, current: Option<&Record>) -> bool {
         let status = current.and_then(node_status);
-        let properties = current.map(|node| NodeProperties::new(node, status.as_ref())).unwrap_or_default();
+        let properties = current.map(|node| NodeSchedulingProperties::new(node, status.as_ref())).unwrap_or_default();
         let images = status.iter().flat_map(|status| items(&status.images)).flat_map(|image| {
             let bytes = image.size_bytes.unwrap_or(0).clamp(0, MAX_AMOUNT);
             items(&image.names).iter().map(move |name| (image_id(name), bytes))

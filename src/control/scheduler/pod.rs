@@ -14,8 +14,8 @@ use state::{Key, Record, State};
 use super::cache::SchedulerCache;
 use super::node::{MAX_AFFINITY_BYTES, NodeInfo, PodInfo, image_id};
 use super::scores::{self, SchedulerProfile};
-use super::topology::{AffinityTerm, CountedPods, NamespacedPodSelector};
-use super::volumes::{ClaimError, SchedulingClaim};
+use super::topology::{AffinityTerm, NamespacedPodSelector, TopologyPodCountSelector};
+use super::volumes::{SchedulerVolumeClaim, UnusableVolumeClaimError};
 use crate::budget;
 use crate::node::placement::{self, ZONE};
 use crate::object::header::PodHeader;
@@ -49,7 +49,7 @@ pub enum UnschedulablePodError {
     },
     /// One of the pod's PersistentVolumeClaims cannot be used yet.
     #[error(transparent)]
-    Claim(#[from] ClaimError),
+    Claim(#[from] UnusableVolumeClaimError),
     /// The pod's `spec.schedulerName` names none of hactl's profiles.
     #[error("it belongs to another scheduler")]
     OtherScheduler,
@@ -102,7 +102,7 @@ pub struct SchedulingPod<'a> {
     /// The hashed image names of the pod's containers.
     pub images: Vec<u32>,
     /// The pod's PersistentVolumeClaims with their candidate volumes.
-    pub claims: Vec<SchedulingClaim<'a>>,
+    pub claims: Vec<SchedulerVolumeClaim<'a>>,
     /// The pod's affinity, anti-affinity and spread constraints.
     pub inter_pod: InterPodConstraints,
 }
@@ -189,11 +189,10 @@ impl<'a> SchedulingPod<'a> {
         check_limits(state, (&pod_info, current), spec, &node_constraints)?;
         let key = cache_key(&pod_info.key.namespace, &node_constraints);
         cluster.trim();
-        let claims = pod_info
-            .request
-            .claims
-            .iter()
-            .map(|claim| SchedulingClaim::read(state, claim, cluster.nodes_using_claim(claim).next().is_some()));
+        let claims =
+            pod_info.request.claims.iter().map(|claim| {
+                SchedulerVolumeClaim::read(state, claim, cluster.nodes_using_claim(claim).next().is_some())
+            });
         let images = meta::list(spec, &["containers"]).iter().map(|container| meta::text(container, &["image"]));
         let mut pod = Self {
             claims: claims.collect::<Result<_, _>>()?,
@@ -222,7 +221,7 @@ impl<'a> SchedulingPod<'a> {
             // Nodes without a zone are as good as any.
             pod.inter_pod.preferred_spread.push(cluster.topology_counts_index(
                 state,
-                CountedPods::Owned(uid.into(), owner),
+                TopologyPodCountSelector::Owned(uid.into(), owner),
                 ZONE,
                 "",
                 |_| true,
@@ -238,7 +237,7 @@ impl<'a> SchedulingPod<'a> {
         for term in terms.iter() {
             let counts_index = cluster.topology_counts_index(
                 state,
-                CountedPods::Selected(term.pods.clone()),
+                TopologyPodCountSelector::Selected(term.pods.clone()),
                 &term.topology,
                 "",
                 |_| true,
@@ -263,7 +262,7 @@ impl<'a> SchedulingPod<'a> {
                 }
                 let counts_index = cluster.topology_counts_index(
                     state,
-                    CountedPods::WithAffinity(namespace.clone(), affinity.clone()),
+                    TopologyPodCountSelector::WithAffinity(namespace.clone(), affinity.clone()),
                     &term.topology,
                     "",
                     |_| true,
@@ -301,7 +300,7 @@ impl<'a> SchedulingPod<'a> {
         };
         let self_match = i64::from(pods.matches(&self.info));
         let node_set_key = format!("{topologies:?} {by_affinity} {by_taints} {}", self.node_constraints_key);
-        let (counted, topology) = (CountedPods::SelectedActive(pods), &constraint.topology_key);
+        let (counted, topology) = (TopologyPodCountSelector::SelectedActive(pods), &constraint.topology_key);
         SpreadConstraint {
             counts_index: cluster.topology_counts_index(state, counted, topology, &node_set_key, is_eligible),
             max_skew: constraint.max_skew.into(),

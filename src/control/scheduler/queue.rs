@@ -48,7 +48,7 @@ impl QueuedPod {
 /// A kind of change in the cluster that may make unschedulable pods schedulable, ordered from least to most
 /// significant.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ClusterEvent {
+pub enum SchedulerRequeueEvent {
     /// Nothing that affects scheduling has changed.
     #[default]
     None,
@@ -64,7 +64,7 @@ pub struct SchedulingQueue {
     /// The pods that await a scheduling attempt.
     pub active: FairPodQueue,
     /// Unschedulable pods by equivalence class, with the least significant event that reactivates the class.
-    unschedulable: BTreeMap<Arc<str>, (ClusterEvent, BTreeSet<QueuedPod>)>,
+    unschedulable: BTreeMap<Arc<str>, (SchedulerRequeueEvent, BTreeSet<QueuedPod>)>,
     class_by_pod: BTreeMap<Key, Arc<str>>,
 }
 
@@ -83,7 +83,7 @@ impl SchedulingQueue {
 
     /// Adds a pod to its equivalence class in the unschedulable queue. A new class waits for an event at least as
     /// significant as `until`.
-    pub fn add_unschedulable(&mut self, queued: QueuedPod, equivalence_class: &str, until: ClusterEvent) {
+    pub fn add_unschedulable(&mut self, queued: QueuedPod, equivalence_class: &str, until: SchedulerRequeueEvent) {
         let class_pods = self.unschedulable.entry(equivalence_class.into());
         self.class_by_pod.insert(queued.key.clone(), class_pods.key().clone());
         class_pods.or_insert((until, BTreeSet::new())).1.insert(queued);
@@ -100,11 +100,11 @@ impl SchedulingQueue {
     }
 
     /// Activates the first pod of each equivalence class that waits for this event.
-    pub fn activate_for_event(&mut self, cluster_event: ClusterEvent) {
+    pub fn activate_for_event(&mut self, cluster_event: SchedulerRequeueEvent) {
         let woken = self
             .unschedulable
             .iter()
-            .take_while(|_| cluster_event != ClusterEvent::None)
+            .take_while(|_| cluster_event != SchedulerRequeueEvent::None)
             .filter(|(_, (until, _))| *until <= cluster_event);
         for equivalence_class in Vec::from_iter(woken.map(|(equivalence_class, _)| equivalence_class.clone())) {
             self.activate_next(&equivalence_class, true);
@@ -114,7 +114,7 @@ impl SchedulingQueue {
     /// Returns the first pod of each unschedulable class that has no inter-pod constraints and so waits only for
     /// capacity.
     pub fn waiting_for_capacity(&self) -> Vec<(Arc<str>, Key)> {
-        let all = self.unschedulable.iter().filter(|(_, (until, _))| *until == ClusterEvent::CapacityChanged);
+        let all = self.unschedulable.iter().filter(|(_, (until, _))| *until == SchedulerRequeueEvent::CapacityChanged);
         all.filter_map(|(equivalence_class, (_, class_pods))| {
             Some((equivalence_class.clone(), class_pods.first()?.key.clone()))
         })

@@ -453,13 +453,15 @@ fn excluded_pods_and_namespaces_are_not_tried() {
 #[test]
 fn the_load_of_a_node_survives_any_number_of_the_largest_requests() {
     let resources = node::Resources { cpu_millis: 1 << 50, memory_bytes: 1 << 50 };
-    let request = node::PodRequests { resources, other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
-    let (pod, mut load) = (PodInfo { request, ..PodInfo::default() }, node::NodeRequestTotals::default());
+    let request = node::PodResourceRequests { resources, other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
+    let (pod, mut load) = (PodInfo { request, ..PodInfo::default() }, node::NodeResourceRequestTotals::default());
     for sign in [1, -1] {
         (0..10_000).for_each(|_| load.count(&pod, sign));
         assert!(
-            filters::insufficient_resources(&pod.request, &node::NodeProperties::default(), &load).next().is_some()
+            filters::insufficient_resources(&pod.request, &node::NodeSchedulingProperties::default(), &load)
+                .next()
+                .is_some()
         );
     }
-    assert_eq!(load, node::NodeRequestTotals::default());
+    assert_eq!(load, node::NodeResourceRequestTotals::default());
 }

@@ -92,7 +92,7 @@ pub fn parse_terms(state: &State, namespace: &str, affinity: &str) -> Arc<[Affin
 
 /// Specifies which pods are counted per topology domain.
 #[derive(Clone, Debug)]
-pub enum CountedPods {
+pub enum TopologyPodCountSelector {
     /// The pods that match the selector, including terminating ones.
     Selected(NamespacedPodSelector),
     /// The pods that match the selector and are not terminating.
@@ -103,7 +103,7 @@ pub enum CountedPods {
     Owned(String, u32),
 }
 
-impl CountedPods {
+impl TopologyPodCountSelector {
     fn matches(&self, pod: &PodInfo) -> bool {
         match self {
             Self::Selected(pods) => pods.matches(pod),
@@ -140,9 +140,9 @@ impl TopologyDomains {
 
 /// The number of matching pods in each domain of one topology, such as in each zone.
 #[derive(Debug)]
-pub struct TopologyCounts {
+pub struct TopologyDomainPodCounts {
     /// The pods that are counted per domain.
-    pub counted: CountedPods,
+    pub counted: TopologyPodCountSelector,
     /// The node label key that defines the topology domains.
     pub topology: String,
     /// The mapping from nodes to topology domains.
@@ -152,9 +152,9 @@ pub struct TopologyCounts {
     levels: BTreeMap<i64, i64>,
 }
 
-impl TopologyCounts {
+impl TopologyDomainPodCounts {
     /// Creates pod counts that are zero in every domain.
-    pub fn new(counted: CountedPods, topology: &str, domains: Arc<TopologyDomains>) -> Self {
+    pub fn new(counted: TopologyPodCountSelector, topology: &str, domains: Arc<TopologyDomains>) -> Self {
         let (counts, levels) = (vec![0; domains.count], [(0, domains.count as i64)].into());
         Self { counted, topology: topology.into(), domains, counts, levels }
     }

@@ -13,11 +13,11 @@ use super::cache::SchedulerCache;
 use super::node::NodeInfo;
 use crate::node::placement;
 use crate::object::{record, write};
-use crate::storage::{self, CandidateVolume, ClaimSharing, SELECTED_NODE};
+use crate::storage::{self, CandidateVolume, SELECTED_NODE, VolumeClaimSharingMode};
 use crate::{ReconcileContext, WriteIntent};
 
 /// A PersistentVolumeClaim of a pod that is being scheduled, with the volumes that could satisfy it.
-pub struct SchedulingClaim<'a> {
+pub struct SchedulerVolumeClaim<'a> {
     key: Key,
     current: &'a Record,
     object: Typed<PersistentVolumeClaim>,
@@ -30,7 +30,7 @@ pub struct SchedulingClaim<'a> {
 
 /// The reason why a pod's PersistentVolumeClaim cannot be used on any node now. The variants contain its name.
 #[derive(Debug, thiserror::Error)]
-pub enum ClaimError {
+pub enum UnusableVolumeClaimError {
     /// The claim does not exist.
     #[error("persistentvolumeclaim {0:?} not found")]
     NotFound(String),
@@ -50,9 +50,9 @@ pub enum ClaimError {
 
 /// The reason why a PersistentVolumeClaim cannot be used on a node.
 #[derive(Clone, Copy)]
-pub enum VolumeConflict {
+pub enum VolumeNodeConflict {
     /// Another pod uses the claim, and its access mode forbids sharing with this pod.
-    InUse(ClaimSharing),
+    InUse(VolumeClaimSharingMode),
     /// The node affinity of the claim's bound volume does not match the node.
     NodeAffinityMismatch,
     /// No volume for the claim is available or can be provisioned on the node.
@@ -61,17 +61,17 @@ pub enum VolumeConflict {
     TooManyDisks,
 }
 
-impl<'a> SchedulingClaim<'a> {
+impl<'a> SchedulerVolumeClaim<'a> {
     /// Reads a claim and finds its bound volume or candidate volumes.
     ///
     /// # Errors
     /// Returns the reason why a pod with this claim cannot be scheduled on any node now.
-    pub fn read(state: &'a State, key: &Key, is_used: bool) -> Result<Self, ClaimError> {
-        let current = state.get(key).ok_or_else(|| ClaimError::NotFound(key.name.clone()))?;
+    pub fn read(state: &'a State, key: &Key, is_used: bool) -> Result<Self, UnusableVolumeClaimError> {
+        let current = state.get(key).ok_or_else(|| UnusableVolumeClaimError::NotFound(key.name.clone()))?;
         if current.header.deletion_ms != 0 {
-            return Err(ClaimError::Terminating(key.name.clone()));
+            return Err(UnusableVolumeClaimError::Terminating(key.name.clone()));
         }
-        let malformed = |error| ClaimError::Malformed(key.name.clone(), error);
+        let malformed = |error| UnusableVolumeClaimError::Malformed(key.name.clone(), error);
         let object: Typed<PersistentVolumeClaim> = record::read(current).map_err(malformed)?;
         let bound = storage::volume_of(current).and_then(|key| {
             let record = state.get(&key)?;
@@ -83,8 +83,8 @@ impl<'a> SchedulingClaim<'a> {
             Some((key, record)) => {
                 vec![CandidateVolume { key, record, volume: record::read(record).map_err(malformed)? }]
             }
-            None if !storage::waits_for_consumer(state, &object) => return Err(ClaimError::Unbound),
-            None if is_used || has_selected_node => return Err(ClaimError::BeingBound(key.name.clone())),
+            None if !storage::waits_for_consumer(state, &object) => return Err(UnusableVolumeClaimError::Unbound),
+            None if is_used || has_selected_node => return Err(UnusableVolumeClaimError::BeingBound(key.name.clone())),
             None => storage::candidate_volumes(state, key, &object),
         };
         // Without a class that can provision, only existing volumes are considered. The volume controller says why.
@@ -100,15 +100,15 @@ impl<'a> SchedulingClaim<'a> {
 /// # Errors
 /// Returns the name of the first claim that cannot be used on the node, and the reason.
 pub fn choose<'a>(
-    claims: &'a [SchedulingClaim<'a>],
+    claims: &'a [SchedulerVolumeClaim<'a>],
     cluster: &SchedulerCache,
     node: usize,
-) -> Result<Vec<Option<&'a CandidateVolume<'a>>>, (&'a str, VolumeConflict)> {
+) -> Result<Vec<Option<&'a CandidateVolume<'a>>>, (&'a str, VolumeNodeConflict)> {
     let (node, mut chosen) = (&cluster.nodes[node], Vec::<Option<&CandidateVolume<'_>>>::new());
     for claim in claims {
-        let sharing = ClaimSharing::from_claim(&claim.object);
+        let sharing = VolumeClaimSharingMode::from_claim(&claim.object);
         if !cluster.nodes_using_claim(&claim.key).all(|holder| sharing.allows(holder, &node.name)) {
-            return Err((&claim.key.name, VolumeConflict::InUse(sharing)));
+            return Err((&claim.key.name, VolumeNodeConflict::InUse(sharing)));
         }
         let mut free =
             claim.candidates.iter().filter(|candidate| chosen.iter().flatten().all(|other| other.key != candidate.key));
@@ -123,7 +123,7 @@ pub fn choose<'a>(
         {
             return Err((
                 &claim.key.name,
-                if claim.is_bound { VolumeConflict::NodeAffinityMismatch } else { VolumeConflict::NoVolume },
+                if claim.is_bound { VolumeNodeConflict::NodeAffinityMismatch } else { VolumeNodeConflict::NoVolume },
             ));
         }
         let driver = match found {
@@ -131,7 +131,7 @@ pub fn choose<'a>(
             None => claim.provisioning_class.as_ref().map(|class| &class.provisioner),
         };
         if driver.is_some_and(|driver| driver == CLOUD_DRIVER) && !is_within_disk_limit(node, claims) {
-            return Err((&claim.key.name, VolumeConflict::TooManyDisks));
+            return Err((&claim.key.name, VolumeNodeConflict::TooManyDisks));
         }
         chosen.push(found);
     }
@@ -140,7 +140,7 @@ pub fn choose<'a>(
 
 /// Returns whether the node stays within its disk limit with these claims. Every claim counts as a disk, as nearly all
 /// are in a cloud.
-fn is_within_disk_limit(node: &NodeInfo, claims: &[SchedulingClaim<'_>]) -> bool {
+fn is_within_disk_limit(node: &NodeInfo, claims: &[SchedulerVolumeClaim<'_>]) -> bool {
     let all = node.pods.iter().flat_map(|pod| &pod.request.claims).chain(claims.iter().map(|claim| &claim.key));
     let most = node.properties.labels.get(storage::MAX_DISKS_LABEL).and_then(|most| most.parse::<usize>().ok());
     most.is_none_or(|most| BTreeSet::from_iter(all).len() <= most)
@@ -149,7 +149,7 @@ fn is_within_disk_limit(node: &NodeInfo, claims: &[SchedulingClaim<'_>]) -> bool
 /// Returns the writes that accompany a pod's binding for its unbound claims, with the precondition that no claim has
 /// changed. The pod must have passed the filters on the node.
 pub fn bind(
-    claims: &[SchedulingClaim<'_>],
+    claims: &[SchedulerVolumeClaim<'_>],
     cluster: &SchedulerCache,
     node: usize,
     cx: &ReconcileContext,

@@ -5,7 +5,7 @@
 
 use objects::{Kind, Kinds};
 use serde_json::{Value, json};
-use state::{Command, CommandOp, CompactOp, RaftEntryId, State, op};
+use state::{Command, CommandOp, CompactHistoryOp, RaftEntryId, State, op};
 
 #[path = "../../../tests/support/counting.rs"]
 mod counting;
@@ -86,7 +86,7 @@ fn ratio(resource: &str, count: usize, make: fn(usize) -> Value) -> f64 {
         let ops: Vec<CommandOp> = (first..first + 100).map(|i| put(kind(resource), &make(i * 7919 % count))).collect();
         apply(&mut state, ops);
         let revision = state.revision();
-        apply(&mut state, vec![CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision })) }]);
+        apply(&mut state, vec![CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) }]);
     }
     for (_, record) in state.list("", resource, None) {
         encoded += record.body.len() + record.managed_fields.len();

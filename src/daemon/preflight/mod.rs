@@ -13,7 +13,7 @@ mod remote;
 use futures::future::LocalBoxFuture;
 
 use crate::error::Result;
-use crate::prepare::{InitOptions, JoinOptions};
+use crate::prepare::{ClusterInitOptions, JoinOptions};
 use crate::{routes, systemd};
 pub use findings::{PreflightCheck, PreflightFindings};
 
@@ -22,7 +22,7 @@ pub use findings::{PreflightCheck, PreflightFindings};
 /// # Errors
 /// Fails if the checks cannot be run. What they find is in the result.
 pub fn check_init(
-    options: &InitOptions,
+    options: &ClusterInitOptions,
     foreground: bool,
     ignored: Vec<PreflightCheck>,
 ) -> LocalBoxFuture<'_, Result<PreflightFindings>> {

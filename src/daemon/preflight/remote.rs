@@ -32,7 +32,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const SET_CLOCK: &str = "synchronize the clocks of both (`timedatectl set-ntp true`)";
 
 /// The state shared by the preflight checks that a joining machine runs against a master.
-struct RemotePreflight<'a> {
+struct JoinPreflightContext<'a> {
     request: master::ClusterJoinOptions,
     settings: &'a ResolvedSettings,
     firewall: Option<HostFirewall>,
@@ -54,7 +54,7 @@ pub(super) async fn check(
 ) -> Result<()> {
     let untested = if options.master.is_some() { master_ports(settings) } else { Vec::new() };
     let (request, firewall) = (options.request(String::new()), proxy::firewall::detect().await);
-    let mut preflight = RemotePreflight { request, settings, firewall, untested, findings };
+    let mut preflight = JoinPreflightContext { request, settings, firewall, untested, findings };
     let Some(cluster) = preflight.describe_cluster(ports_are_free).await else { return Ok(()) };
     let fixed: BTreeMap<String, String> = cluster.settings.clone().into_iter().collect();
     preflight.findings.require(settings.check_immutable(&fixed).context(prepare::INCOMPATIBLE_SETTINGS));
@@ -77,7 +77,7 @@ pub(super) async fn check(
     Ok(())
 }
 
-impl RemotePreflight<'_> {
+impl JoinPreflightContext<'_> {
     /// Asks the master about the cluster, which also checks the token, the clock and a new master's API port.
     async fn describe_cluster(&mut self, ports_are_free: bool) -> Option<pb::CheckPeerPortResponse> {
         let port = public_port(self.settings.listen_api).filter(|_| ports_are_free);
@@ -130,7 +130,7 @@ impl RemotePreflight<'_> {
         let port = public_port(self.settings.listen_peer).map(|port| (port, "tcp"));
         self.untested.retain(|untested| Some(*untested) != port);
         match master::closed_peer_ports(&self.request, &self.settings.listen_peer.to_string()).await {
-            Ok(master::ClosedPeerPorts { incoming, outgoing }) => {
+            Ok(master::UnreachablePeerPorts { incoming, outgoing }) => {
                 let command = port.map(|port| self.open_command(port)).unwrap_or_default();
                 for message in incoming.map(|message| message + &command).into_iter().chain(outgoing) {
                     self.findings.error(PreflightCheck::Reachability, message);

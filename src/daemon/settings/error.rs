@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::units::InvalidValue;
+use super::units::InvalidSettingValue;
 
 /// A setting that must be corrected. `origin` is the flag, the variable or the `file:line` that set it.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,7 @@ pub enum SettingsError {
         /// The value as it was given.
         value: String,
         /// The reason why the value is invalid.
-        invalid: InvalidValue,
+        invalid: InvalidSettingValue,
     },
     /// A field of [`Settings`](super::Settings) has a parser that is not in [`units`](super::units), or an invalid
     /// default.

@@ -11,7 +11,7 @@ use super::catalog::{self, SettingDefinition, definitions, find};
 use super::error::SettingsError;
 use super::fields::Settings;
 use super::file::{self, DEFAULT_CONFIG_FILE, SettingValue, SettingValues};
-use super::units::InvalidValue;
+use super::units::InvalidSettingValue;
 use crate::setting;
 
 /// Footer of `--help` that points to the hidden settings.
@@ -146,7 +146,7 @@ impl SettingFlags {
 fn parse(explicit: &SettingValues) -> Result<Settings, SettingsError> {
     for (&name, SettingValue { text, origin }) in explicit {
         let Err(error) = catalog::parse(&[(name, text.as_str())]) else { continue };
-        let invalid = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<InvalidValue>());
+        let invalid = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<InvalidSettingValue>());
         return Err(match invalid.cloned() {
             Some(invalid) => SettingsError::Invalid { origin: origin.clone(), name, value: text.clone(), invalid },
             None => error.into(),

@@ -1,6 +1,6 @@
 //! The parsers for the values of settings: durations, sizes, CPU amounts, addresses and names.
 //!
-//! Each parser fails with an [`InvalidValue`] if the text does not have the form that its comment describes.
+//! Each parser fails with an [`InvalidSettingValue`] if the text does not have the form that its comment describes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,15 +15,15 @@ use objects::names;
 /// The error for a text that is not a valid value of a setting or flag.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
-pub struct InvalidValue {
+pub struct InvalidSettingValue {
     /// What is wrong with the text.
     pub reason: String,
     /// A valid value of the same type.
     pub example: &'static str,
 }
 
-fn invalid(reason: impl ToString, example: &'static str) -> InvalidValue {
-    InvalidValue { reason: reason.to_string(), example }
+fn invalid(reason: impl ToString, example: &'static str) -> InvalidSettingValue {
+    InvalidSettingValue { reason: reason.to_string(), example }
 }
 
 /// The format of log lines.
@@ -36,21 +36,21 @@ pub enum LoggingFormat {
 }
 
 /// Parses `text` or `json`.
-pub(super) fn logging_format(text: &str) -> Result<LoggingFormat, InvalidValue> {
+pub(super) fn logging_format(text: &str) -> Result<LoggingFormat, InvalidSettingValue> {
     Ok(if one_of(text, &["text", "json"])? == "json" { LoggingFormat::Json } else { LoggingFormat::Text })
 }
 
 /// Parses the name of a pod network mode.
-pub(super) fn pod_network(text: &str) -> Result<String, InvalidValue> {
+pub(super) fn pod_network(text: &str) -> Result<String, InvalidSettingValue> {
     one_of(text, &["auto", "routes", "vxlan", "wireguard", "cloud", "none"])
 }
 
 /// Parses the name of a cloud provider, or `none`.
-pub(super) fn cloud_provider(text: &str) -> Result<String, InvalidValue> {
+pub(super) fn cloud_provider(text: &str) -> Result<String, InvalidSettingValue> {
     one_of(text, &Vec::from_iter(std::iter::once("none").chain(cloud::providers::names())))
 }
 
-fn one_of(text: &str, words: &[&'static str]) -> Result<String, InvalidValue> {
+fn one_of(text: &str, words: &[&'static str]) -> Result<String, InvalidSettingValue> {
     if !words.contains(&text) {
         return Err(invalid(format!("it must be one of {}", words.join(", ")), words[0]));
     }
@@ -58,47 +58,47 @@ fn one_of(text: &str, words: &[&'static str]) -> Result<String, InvalidValue> {
 }
 
 /// Accepts any text that is not empty.
-pub(super) fn text(text: &str) -> Result<String, InvalidValue> {
+pub(super) fn text(text: &str) -> Result<String, InvalidSettingValue> {
     if text.is_empty() { Err(invalid("it is empty", "info")) } else { Ok(text.to_owned()) }
 }
 
 /// Accepts any path that is not empty.
-pub(super) fn path(text: &str) -> Result<PathBuf, InvalidValue> {
+pub(super) fn path(text: &str) -> Result<PathBuf, InvalidSettingValue> {
     if text.is_empty() { Err(invalid("it is empty", "/srv/hactl")) } else { Ok(text.into()) }
 }
 
 /// Parses a whole number that fits into `T`.
-pub(super) fn count<T: FromStr>(text: &str) -> Result<T, InvalidValue> {
+pub(super) fn count<T: FromStr>(text: &str) -> Result<T, InvalidSettingValue> {
     text.parse().map_err(|_| invalid("it must be a whole number", "110"))
 }
 
 /// Parses a socket address, such as `0.0.0.0:6443`.
-pub(super) fn socket_address(text: &str) -> Result<SocketAddr, InvalidValue> {
+pub(super) fn socket_address(text: &str) -> Result<SocketAddr, InvalidSettingValue> {
     text.parse().map_err(|_| invalid("it must be an address and a port", "0.0.0.0:6443"))
 }
 
 /// Parses an IPv4 address.
-pub(super) fn ip(text: &str) -> Result<Ipv4Addr, InvalidValue> {
+pub(super) fn ip(text: &str) -> Result<Ipv4Addr, InvalidSettingValue> {
     text.parse().map_err(|_| invalid("it must be an IPv4 address", "192.0.2.5"))
 }
 
 /// Parses IPv4 address ranges, such as `192.0.2.10-20,192.0.2.64/28`.
-pub(super) fn ranges(text: &str) -> Result<Ipv4Ranges, InvalidValue> {
+pub(super) fn ranges(text: &str) -> Result<Ipv4Ranges, InvalidSettingValue> {
     text.parse::<Ipv4Ranges>().map_err(|reason| invalid(reason, "192.0.2.10-20"))
 }
 
 /// Parses upstream DNS servers with optional stub domains.
-pub(super) fn forwarders(text: &str) -> Result<DnsForwarders, InvalidValue> {
+pub(super) fn forwarders(text: &str) -> Result<DnsForwarders, InvalidSettingValue> {
     text.parse::<DnsForwarders>().map_err(|reason| invalid(reason, "corp.example=10.0.0.53,9.9.9.9"))
 }
 
 /// Parses the value of a Kubernetes label.
-pub(super) fn label_value(text: &str) -> Result<String, InvalidValue> {
+pub(super) fn label_value(text: &str) -> Result<String, InvalidSettingValue> {
     names::label_value(text).pop().map_or(Ok(text.to_owned()), |reason| Err(invalid(reason, "west-1")))
 }
 
 /// Parses comma-separated `name=value` labels, and rejects those that a node may not set on itself.
-pub(super) fn labels(text: &str) -> Result<BTreeMap<String, String>, InvalidValue> {
+pub(super) fn labels(text: &str) -> Result<BTreeMap<String, String>, InvalidSettingValue> {
     const EXAMPLE: &str = "disk=ssd,rack=7";
     let label = |pair: &str| {
         let (name, value) =
@@ -113,7 +113,7 @@ pub(super) fn labels(text: &str) -> Result<BTreeMap<String, String>, InvalidValu
 }
 
 /// Parses an IP address, or a DNS name that may start with `*.`. Names are returned in lower case.
-pub(super) fn host(text: &str) -> Result<String, InvalidValue> {
+pub(super) fn host(text: &str) -> Result<String, InvalidSettingValue> {
     let host = text.trim().to_ascii_lowercase();
     let name = host.strip_prefix("*.").unwrap_or(&host);
     // A mistyped address such as 10.0.0.256 has the form of a DNS name.
@@ -126,7 +126,7 @@ pub(super) fn host(text: &str) -> Result<String, InvalidValue> {
 }
 
 /// Splits `1.5GiB` into 1.5 and `GiB`.
-fn number<'a>(text: &'a str, example: &'static str) -> Result<(f64, &'a str), InvalidValue> {
+fn number<'a>(text: &'a str, example: &'static str) -> Result<(f64, &'a str), InvalidSettingValue> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let value = text[..end].parse::<f64>().map_err(|_| invalid("it must begin with a number", example))?;
     Ok((value, text[end..].trim()))
@@ -136,7 +136,7 @@ fn number<'a>(text: &'a str, example: &'static str) -> Result<(f64, &'a str), In
 ///
 /// # Errors
 /// Fails if the number or the unit is missing, or the duration is zero or too long.
-pub fn duration(text: &str) -> Result<Duration, InvalidValue> {
+pub fn duration(text: &str) -> Result<Duration, InvalidSettingValue> {
     const EXAMPLE: &str = "5s";
     let (value, unit) = number(text, EXAMPLE)?;
     let seconds = match unit {
@@ -156,7 +156,7 @@ pub fn duration(text: &str) -> Result<Duration, InvalidValue> {
 }
 
 /// Parses a size with a decimal or binary unit, such as `10MB` or `1.5GiB`, into bytes.
-pub(super) fn size(text: &str) -> Result<u64, InvalidValue> {
+pub(super) fn size(text: &str) -> Result<u64, InvalidSettingValue> {
     const EXAMPLE: &str = "64MiB";
     let (value, unit) = number(text, EXAMPLE)?;
     let factor = match unit {
@@ -180,7 +180,7 @@ pub(super) fn size(text: &str) -> Result<u64, InvalidValue> {
 }
 
 /// Parses a whole percentage from `0%` to `100%`.
-pub(super) fn percent(text: &str) -> Result<u64, InvalidValue> {
+pub(super) fn percent(text: &str) -> Result<u64, InvalidSettingValue> {
     const EXAMPLE: &str = "85%";
     match text.strip_suffix('%').map(str::parse::<u64>) {
         Some(Ok(number @ 0..=100)) => Ok(number),
@@ -190,7 +190,7 @@ pub(super) fn percent(text: &str) -> Result<u64, InvalidValue> {
 }
 
 /// Parses a CPU amount, such as `1.5` or `500m`, into millicores.
-pub(super) fn cpu(text: &str) -> Result<u64, InvalidValue> {
+pub(super) fn cpu(text: &str) -> Result<u64, InvalidSettingValue> {
     const EXAMPLE: &str = "1.5";
     let (value, unit) = number(text, EXAMPLE)?;
     let millis = match unit {
@@ -207,7 +207,7 @@ pub(super) fn cpu(text: &str) -> Result<u64, InvalidValue> {
 }
 
 /// Parses an IPv4 CIDR range from /8 to /28.
-pub(super) fn cidr(text: &str) -> Result<Ipv4Net, InvalidValue> {
+pub(super) fn cidr(text: &str) -> Result<Ipv4Net, InvalidSettingValue> {
     const EXAMPLE: &str = "10.244.0.0/16";
     let malformed = || invalid("it must be an IPv4 range such as 10.244.0.0/16", EXAMPLE);
     let (address, length) = text.split_once('/').ok_or_else(malformed)?;

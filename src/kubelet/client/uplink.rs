@@ -17,7 +17,7 @@ pub type IncomingMasterMessages = BoxStream<'static, Result<pb::MasterMessage, S
 
 /// The reason why no session with a master was opened.
 #[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
+pub enum MasterConnectError {
     /// None of the known addresses responds.
     #[error(transparent)]
     Unreachable(#[from] MastersUnreachable),
@@ -34,7 +34,7 @@ pub enum ConnectError {
     Throttled,
 }
 
-impl ConnectError {
+impl MasterConnectError {
     /// Returns the error for a call that the master at `address` ended with `status`.
     pub fn rejected(address: &str, status: &Status) -> Self {
         Self::Rejected { address: address.to_owned(), message: status.message().to_owned() }
@@ -48,8 +48,10 @@ pub trait MasterConnector: Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails if no master can be reached, or the one that was reached rejects the call.
-    async fn open(&self, up: mpsc::Receiver<pb::NodeMessage>)
-    -> Result<(String, IncomingMasterMessages), ConnectError>;
+    async fn open(
+        &self,
+        up: mpsc::Receiver<pb::NodeMessage>,
+    ) -> Result<(String, IncomingMasterMessages), MasterConnectError>;
 
     /// Makes the next session start with a different master.
     fn switch_master(&self);
@@ -69,11 +71,11 @@ impl MasterConnector for MasterFailoverClient {
     async fn open(
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,
-    ) -> Result<(String, IncomingMasterMessages), ConnectError> {
+    ) -> Result<(String, IncomingMasterMessages), MasterConnectError> {
         let (address, channel) = self.connect().await?;
         let mut client = NodeSessionClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let session = client.session(ReceiverStream::new(up)).await;
-        let response = session.map_err(|status| ConnectError::rejected(&address, &status))?;
+        let response = session.map_err(|status| MasterConnectError::rejected(&address, &status))?;
         Ok((address, response.into_inner().boxed()))
     }
 

@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The fencing lease of one pod, as the guard enforces it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LeaseDeadline {
+pub struct FencingLeaseDeadline {
     /// Time at which the lease expires, on the guard's clock.
     pub until: Duration,
     /// IDs of the containers, including sandboxes, to kill when the lease expires.
@@ -51,7 +51,7 @@ pub struct LeaseDeadline {
     pub extended: bool,
 }
 
-impl LeaseDeadline {
+impl FencingLeaseDeadline {
     /// When the containers get SIGTERM, by the guard's clock.
     pub fn terminate_at(&self) -> Duration {
         self.until.saturating_sub(self.termination_grace)
@@ -61,9 +61,9 @@ impl LeaseDeadline {
 /// The containers that got SIGTERM, and when each gets SIGKILL. A late renewal does not cancel that: a process that has
 /// begun to shut down, such as a database that waits for its clients, may never serve again.
 #[derive(Default)]
-struct PendingKills(BTreeMap<String, Duration>);
+struct PendingContainerKills(BTreeMap<String, Duration>);
 
-impl PendingKills {
+impl PendingContainerKills {
     /// Returns the containers that get their stop signal now.
     fn begin(&mut self, deadlines: &LeaseDeadlines, now: Duration) -> Vec<(String, Signal)> {
         let mut begun = Vec::new();
@@ -93,7 +93,7 @@ fn parse_signal(text: &str) -> Option<Signal> {
 }
 
 /// Fencing lease deadlines, by pod UID.
-pub type LeaseDeadlines = BTreeMap<String, LeaseDeadline>;
+pub type LeaseDeadlines = BTreeMap<String, FencingLeaseDeadline>;
 
 /// Enforces fencing lease deadlines independently of the kubelet, and outlives it.
 pub trait FencingGuard: Send + Sync + 'static {
@@ -111,11 +111,11 @@ pub trait FencingGuard: Send + Sync + 'static {
 }
 
 /// The fencing guard of a real node, which runs as a separate `hactl guard` process.
-pub struct GuardProcess {
+pub struct FencingGuardProcess {
     dir: PathBuf,
 }
 
-impl GuardProcess {
+impl FencingGuardProcess {
     pub(crate) fn for_node(cluster_id: &str, node_uid: &str) -> Self {
         let name =
             format!("{}-{}", crate::spec::podspec::short_hash(cluster_id, node_uid), LinuxHost.identity().boot_id);
@@ -148,7 +148,7 @@ impl GuardProcess {
     fn enforce(&self, mut deadlines: LeaseDeadlines) -> LeaseDeadlines {
         // The deadlines whose containers were confirmed dead.
         let mut done = LeaseDeadlines::new();
-        let mut terminations = PendingKills::default();
+        let mut terminations = PendingContainerKills::default();
         loop {
             // Read the clock before the file, so that a lease that was renewed in time is never treated as expired.
             let now = self.now();
@@ -174,7 +174,7 @@ impl GuardProcess {
     }
 }
 
-impl FencingGuard for GuardProcess {
+impl FencingGuard for FencingGuardProcess {
     fn can_kill(&self, id: &str) -> bool {
         processes::can_kill(id)
     }
@@ -218,7 +218,7 @@ pub fn run(dir: PathBuf) -> io::Result<()> {
     let _ = fs::write("/proc/self/oom_score_adj", "-1000");
     // SAFETY: `nice` takes and returns plain integers.
     unsafe { libc::nice(-20) };
-    let (guard, lock) = (GuardProcess { dir }, File::from(io::stdin().as_fd().try_clone_to_owned()?));
+    let (guard, lock) = (FencingGuardProcess { dir }, File::from(io::stdin().as_fd().try_clone_to_owned()?));
     let mut deadlines = guard.read()?;
     loop {
         let kept = guard.enforce(deadlines);
@@ -232,12 +232,12 @@ pub fn run(dir: PathBuf) -> io::Result<()> {
 }
 
 /// The fencing guard of a hollow node: a task on Tokio's clock that runs until this value is dropped.
-pub struct HollowGuard {
+pub struct HollowNodeFencingGuard {
     started_at: Instant,
     deadlines: watch::Sender<LeaseDeadlines>,
 }
 
-impl HollowGuard {
+impl HollowNodeFencingGuard {
     /// Spawns the task that kills containers of the hollow runtime when their leases expire.
     pub fn start(runtime: Arc<HollowRuntime>) -> Self {
         let (begun, (deadlines, mut reported)) = (Instant::now(), watch::channel(LeaseDeadlines::new()));
@@ -257,7 +257,7 @@ impl HollowGuard {
     }
 }
 
-impl FencingGuard for HollowGuard {
+impl FencingGuard for HollowNodeFencingGuard {
     fn can_kill(&self, _id: &str) -> bool {
         true
     }
@@ -284,7 +284,7 @@ mod tests {
     fn containers_get_one_stop_signal_before_the_deadline_and_a_late_renewal_does_not_cancel_the_kill() {
         let seconds = Duration::from_secs;
         let lease_until = |until| {
-            let pod = LeaseDeadline {
+            let pod = FencingLeaseDeadline {
                 until: seconds(until),
                 containers: ["app".into(), "sandbox".into()].into(),
                 stop_signals: [("app".into(), "int".into())].into(),
@@ -293,7 +293,7 @@ mod tests {
             };
             LeaseDeadlines::from([("pod".into(), pod)])
         };
-        let mut terminations = PendingKills::default();
+        let mut terminations = PendingContainerKills::default();
         assert!(terminations.begin(&lease_until(10), seconds(7)).is_empty());
         assert_eq!(terminations.begin(&lease_until(10), seconds(8)), [("app".to_owned(), Signal::SIGINT)]);
         assert!(terminations.begin(&lease_until(10), seconds(9)).is_empty());

@@ -27,7 +27,7 @@ pub const WAITING_FOR_LEASE: (&str, &str) =
 
 /// The reason why a container of an at-most-once pod must not start, or the guard was not updated.
 #[derive(Debug, thiserror::Error)]
-pub enum LeaseError {
+pub enum FencingLeaseError {
     /// The pod has no valid lease. It may get one later.
     #[error("{}", WAITING_FOR_LEASE.1)]
     NotGranted,
@@ -100,14 +100,14 @@ impl FencingLeaseManager {
     ///
     /// # Errors
     /// Fails if the guard cannot signal the sandbox's processes.
-    pub async fn check_can_kill(&self, sandbox: &str) -> Result<(), LeaseError> {
+    pub async fn check_can_kill(&self, sandbox: &str) -> Result<(), FencingLeaseError> {
         let (guard, sandbox) = (self.guard.clone(), sandbox.to_owned());
 
         blocking::call(move || guard.can_kill(&sandbox))
             .await
             .unwrap_or(false)
             .then_some(())
-            .ok_or(LeaseError::OutOfReach)
+            .ok_or(FencingLeaseError::OutOfReach)
     }
 
     /// The time until the guard begins to terminate the pod. `None` once it has, or if the pod has no lease.
@@ -137,7 +137,7 @@ impl FencingLeaseManager {
     ///
     /// # Errors
     /// Fails if the guard cannot be updated.
-    pub async fn register_pod(&self, uid: &str, containers: &[RuntimeContainer]) -> Result<(), LeaseError> {
+    pub async fn register_pod(&self, uid: &str, containers: &[RuntimeContainer]) -> Result<(), FencingLeaseError> {
         let is_new = !self.is_guarded(uid);
         self.change(|all| {
             let pod = all.entry(uid.to_owned()).or_default();
@@ -156,9 +156,9 @@ impl FencingLeaseManager {
     ///
     /// # Errors
     /// Fails if the pod has no valid lease or the guard cannot be updated. The container must not start then.
-    pub async fn register_container(&self, uid: &str, id: &str) -> Result<(), LeaseError> {
+    pub async fn register_container(&self, uid: &str, id: &str) -> Result<(), FencingLeaseError> {
         self.change(|all| all.entry(uid.to_owned()).or_default().containers.extend([id.to_owned()])).await?;
-        self.until_termination(uid).map(drop).ok_or(LeaseError::NotGranted)
+        self.until_termination(uid).map(drop).ok_or(FencingLeaseError::NotGranted)
     }
 
     /// Applies a renewal response. `requested_at` is the time of the request on the guard's clock. `extension` is added
@@ -168,7 +168,7 @@ impl FencingLeaseManager {
         requested_at: Duration,
         pods: &[pb::PodGrant],
         extension: Duration,
-    ) -> Result<(), LeaseError> {
+    ) -> Result<(), FencingLeaseError> {
         self.change(|all| {
             for pod in pods {
                 if let Some(held) = all.get_mut(&pod.uid) {
@@ -184,11 +184,11 @@ impl FencingLeaseManager {
     }
 
     /// Unregisters a pod that has no running containers and will not start any.
-    pub async fn unregister_pod(&self, uid: &str) -> Result<(), LeaseError> {
+    pub async fn unregister_pod(&self, uid: &str) -> Result<(), FencingLeaseError> {
         self.change(|all| drop(all.remove(uid))).await
     }
 
-    async fn change(&self, change: impl FnOnce(&mut LeaseDeadlines)) -> Result<(), LeaseError> {
+    async fn change(&self, change: impl FnOnce(&mut LeaseDeadlines)) -> Result<(), FencingLeaseError> {
         let _turn = self.update_lock.lock().await;
         let mut all = self.deadlines.borrow().clone();
         change(&mut all);
@@ -198,7 +198,7 @@ impl FencingLeaseManager {
                 .await
                 .map_err(std::io::Error::other)
                 .flatten();
-            self.deadlines.send_replace(reported.map_err(LeaseError::Guard)?);
+            self.deadlines.send_replace(reported.map_err(FencingLeaseError::Guard)?);
         }
         Ok(())
     }

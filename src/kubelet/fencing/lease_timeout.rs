@@ -13,17 +13,17 @@ const LATENCY_FACTOR: u32 = 4;
 
 /// The timeout for a lease renewal, and for a new session while leases are held.
 #[derive(Default)]
-pub struct LeaseTimeout(Mutex<LeaseTimeoutState>);
+pub struct LeaseTimeout(Mutex<FencingRenewalTimeoutState>);
 
 #[derive(Default)]
-struct LeaseTimeoutState {
+struct FencingRenewalTimeoutState {
     unclamped: Duration,
     /// Number of timeouts since the last successful renewal.
     expirations: usize,
 }
 
 impl LeaseTimeout {
-    fn state(&self) -> MutexGuard<'_, LeaseTimeoutState> {
+    fn state(&self) -> MutexGuard<'_, FencingRenewalTimeoutState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -34,7 +34,8 @@ impl LeaseTimeout {
 
     /// Records the latency of a successful lease renewal.
     pub fn renewed(&self, latency: Duration) {
-        *self.state() = LeaseTimeoutState { unclamped: latency.saturating_mul(LATENCY_FACTOR), expirations: 0 };
+        *self.state() =
+            FencingRenewalTimeoutState { unclamped: latency.saturating_mul(LATENCY_FACTOR), expirations: 0 };
     }
 
     /// Records that a master did not respond in time. After more timeouts than half the number of masters, a slow link

@@ -208,7 +208,7 @@ fn unused_images(pulled: &ImagePullRecords, age: Duration, now: i64) -> Vec<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::image::pull_records::CompletedPull;
+    use crate::image::pull_records::CompletedImagePull;
 
     #[test]
     fn space_is_freed_down_to_the_low_threshold() {
@@ -223,7 +223,7 @@ mod tests {
         let mut pulled = ImagePullRecords::default();
         for (id, at) in [("new", 950), ("old", 100), ("older", 50)] {
             pulled.add(
-                &CompletedPull {
+                &CompletedImagePull {
                     id,
                     name: id,
                     repository: id,

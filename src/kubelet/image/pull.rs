@@ -14,18 +14,18 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::events::KubeletEventRecorder;
 use crate::image::builtin::{self, ImagePullPolicy};
-use crate::image::pull_records::{CompletedPull, has_repository};
+use crate::image::pull_records::{CompletedImagePull, has_repository};
 use crate::image::unpack::ImageUnpacker;
 use crate::image::{reference, registry};
 use crate::node::pressure::NodePressure;
 use crate::pod::plan::ImagePullState;
 use crate::runtime::{self, ImageService, RegistryCredentials, RuntimeImage};
-use crate::spec::env::PodObjectSource;
+use crate::spec::env::PodReferencedObjectSource;
 use crate::spec::podspec;
 use crate::store::KubeletStore;
 use crate::util::blocking;
 use crate::util::containment::truncated;
-use crate::util::limiter::NamespaceLimiter;
+use crate::util::limiter::PerNamespaceSemaphore;
 
 /// Delay before the first progress Event of a pull. Later ones follow at doubling times, because a pod's Events are
 /// rate limited.
@@ -46,7 +46,7 @@ const PULL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200)
 
 /// The reason why an image was not pulled.
 #[derive(Debug, thiserror::Error)]
-enum PullError {
+enum ImagePullError {
     /// The pod no longer needs the image.
     #[error("the pull was cancelled")]
     Cancelled,
@@ -76,7 +76,7 @@ enum PullError {
 /// Tracks in-flight image pulls that use credentials. Their images appear in the container runtime shortly before
 /// `ImagePullRecords` records who may use them.
 #[derive(Default)]
-struct AuthenticatedPulls(Mutex<Vec<Weak<AuthenticatedPull>>>);
+struct InflightAuthenticatedImagePulls(Mutex<Vec<Weak<AuthenticatedPull>>>);
 
 struct AuthenticatedPull {
     repository: String,
@@ -84,7 +84,7 @@ struct AuthenticatedPull {
     previous_ids: BTreeSet<String>,
 }
 
-impl AuthenticatedPulls {
+impl InflightAuthenticatedImagePulls {
     /// Registers a pull until the result is dropped.
     fn begin(&self, repository: String, previous_ids: BTreeSet<String>) -> Arc<AuthenticatedPull> {
         let pull = Arc::new(AuthenticatedPull { repository, previous_ids });
@@ -122,11 +122,11 @@ pub struct ImageManager {
     store: Arc<KubeletStore>,
     recorder: Arc<KubeletEventRecorder>,
     unpacker: Arc<ImageUnpacker>,
-    operations: Arc<NamespaceLimiter>,
+    operations: Arc<PerNamespaceSemaphore>,
     pressures: watch::Receiver<BTreeSet<NodePressure>>,
     /// Limits concurrent image pulls, in total and per namespace.
-    pub pulls: NamespaceLimiter,
-    private_pulls: AuthenticatedPulls,
+    pub pulls: PerNamespaceSemaphore,
+    private_pulls: InflightAuthenticatedImagePulls,
     /// Ticks when another pull may start.
     pull_rate_limiter: tokio::sync::Mutex<tokio::time::Interval>,
 }
@@ -138,7 +138,7 @@ impl ImageManager {
         store: Arc<KubeletStore>,
         recorder: Arc<KubeletEventRecorder>,
         unpacker: Arc<ImageUnpacker>,
-        operations: Arc<NamespaceLimiter>,
+        operations: Arc<PerNamespaceSemaphore>,
         pressures: watch::Receiver<BTreeSet<NodePressure>>,
     ) -> Self {
         let mut turns = tokio::time::interval(PULL_INTERVAL);
@@ -150,8 +150,8 @@ impl ImageManager {
             unpacker,
             operations,
             pressures,
-            pulls: NamespaceLimiter::new(MAX_PARALLEL_PULLS, MAX_NAMESPACE_PULLS),
-            private_pulls: AuthenticatedPulls::default(),
+            pulls: PerNamespaceSemaphore::new(MAX_PARALLEL_PULLS, MAX_NAMESPACE_PULLS),
+            private_pulls: InflightAuthenticatedImagePulls::default(),
             pull_rate_limiter: turns.into(),
         }
     }
@@ -195,10 +195,10 @@ impl ImageManager {
 
 /// Returns the credentials for `image` in the pod's imagePullSecrets, and the names of the Secrets that do not exist.
 fn find_credentials(
-    source: &dyn PodObjectSource,
+    source: &dyn PodReferencedObjectSource,
     pod: &core::Pod,
     image: &str,
-) -> (Result<Vec<RegistryCredentials>, PullError>, Vec<String>) {
+) -> (Result<Vec<RegistryCredentials>, ImagePullError>, Vec<String>) {
     let references = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
     let (mut names, mut found, mut missing, mut bytes) = (BTreeSet::new(), Vec::new(), Vec::new(), 0);
     for name in references.map(|reference| &reference.name).filter(|name| !name.is_empty() && names.insert(*name)) {
@@ -208,12 +208,12 @@ fn find_credentials(
         };
         bytes += secret.data.iter().flatten().map(|(key, value)| key.len() + value.0.len()).sum::<usize>();
         if bytes > MAX_SECRET_BYTES {
-            return (Err(PullError::SecretsTooLarge), missing);
+            return (Err(ImagePullError::SecretsTooLarge), missing);
         }
         found.push(secret);
     }
     let credentials = registry::credentials(&found, image);
-    (credentials.map(|all| all.into_iter().take(MAX_CREDENTIALS).collect()).map_err(PullError::from), missing)
+    (credentials.map(|all| all.into_iter().take(MAX_CREDENTIALS).collect()).map_err(ImagePullError::from), missing)
 }
 
 impl ImagePuller<'_> {
@@ -329,11 +329,11 @@ impl ImagePuller<'_> {
         &self,
         before: Option<RuntimeImage>,
         credentials: Vec<RegistryCredentials>,
-    ) -> Result<String, PullError> {
+    ) -> Result<String, ImagePullError> {
         let (manager, image, repository) = (self.manager, self.image, registry::repository(self.image));
         let requested_at = Instant::now();
         let slot = self.cancel.run_until_cancelled(manager.pulls.acquire(podspec::namespace(self.pod)));
-        let _slot = slot.await.ok_or(PullError::Cancelled)?;
+        let _slot = slot.await.ok_or(ImagePullError::Cancelled)?;
         manager.pull_rate_limiter.lock().await.tick().await;
         let began = Instant::now();
         let known =
@@ -343,12 +343,12 @@ impl ImagePuller<'_> {
         let _private = (!credentials.is_empty())
             .then(|| manager.private_pulls.begin(repository.clone(), known.clone().unwrap_or_default()));
         let used_credentials = self.pull_with(credentials).await?;
-        let now = manager.images.image_status(image).await?.ok_or(PullError::Removed)?;
+        let now = manager.images.image_status(image).await?.ok_or(ImagePullError::Removed)?;
         let was_there = before.as_ref().is_some_and(|before| before.id == now.id);
         // If the image list is unavailable, assume that the image existed, so that it is never garbage collected.
         let was_known = known.ok().is_none_or(|known| known.contains(&now.id));
         let used_credentials = used_credentials.as_ref().filter(|_| public_id != Some(&now.id));
-        let pull = CompletedPull {
+        let pull = CompletedImagePull {
             id: &now.id,
             name: image,
             repository: &repository,
@@ -366,7 +366,10 @@ impl ImagePuller<'_> {
     }
 
     /// Tries each matching credential, or an anonymous pull if there are none. Returns the credential that succeeded.
-    async fn pull_with(&self, credentials: Vec<RegistryCredentials>) -> Result<Option<RegistryCredentials>, PullError> {
+    async fn pull_with(
+        &self,
+        credentials: Vec<RegistryCredentials>,
+    ) -> Result<Option<RegistryCredentials>, ImagePullError> {
         let mut candidates: Vec<Option<RegistryCredentials>> = credentials.into_iter().map(Some).collect();
         if candidates.is_empty() {
             candidates.push(None);
@@ -395,14 +398,14 @@ impl ImagePuller<'_> {
             {
                 Some(Ok(())) => return Ok(candidate),
                 Some(Err(error)) => errors.push(error),
-                None if self.cancel.is_cancelled() => return Err(PullError::Cancelled),
-                None => return Err(PullError::DiskPressure),
+                None if self.cancel.is_cancelled() => return Err(ImagePullError::Cancelled),
+                None => return Err(ImagePullError::DiskPressure),
             }
         }
         errors.dedup_by_key(|error| error.to_string());
         Err(match errors.as_slice() {
             [one] => one.clone().into(),
-            all => PullError::AllCredentialsFailed(all.iter().map(ToString::to_string).collect()),
+            all => ImagePullError::AllCredentialsFailed(all.iter().map(ToString::to_string).collect()),
         })
     }
 }

@@ -17,7 +17,7 @@ const MAX_CREDENTIAL_HASHES: usize = 100;
 
 /// Specifies which pods may use a pulled image without authenticating to its registry again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum ImageAccess {
+enum PulledImageAccessPolicy {
     Anyone,
     /// Pods whose credentials have one of these hashes.
     Holders(BTreeSet<String>),
@@ -29,7 +29,7 @@ pub struct ImagePullRecord {
     /// The image names that this kubelet's pulls created.
     pub names: BTreeSet<String>,
     /// Access rules for the image, by repository.
-    access: BTreeMap<String, ImageAccess>,
+    access: BTreeMap<String, PulledImageAccessPolicy>,
     /// Whether the container runtime had the image before this kubelet pulled it. None of its names may be removed
     /// then.
     #[serde(default)]
@@ -46,7 +46,7 @@ pub struct ImagePullRecord {
 pub struct ImagePullRecords(pub BTreeMap<String, ImagePullRecord>);
 
 /// Describes an image pull that succeeded.
-pub struct CompletedPull<'a> {
+pub struct CompletedImagePull<'a> {
     /// ID of the pulled image.
     pub id: &'a str,
     /// The image reference that was pulled.
@@ -77,8 +77,8 @@ impl ImagePullRecords {
     pub fn may_use(&self, image: &RuntimeImage, repository: &str, credentials: &[RegistryCredentials]) -> bool {
         let Some(record) = self.0.get(&image.id) else { return true };
         match record.access.get(repository) {
-            Some(ImageAccess::Anyone) => true,
-            Some(ImageAccess::Holders(known)) => credentials.iter().any(|one| known.contains(&hash(one))),
+            Some(PulledImageAccessPolicy::Anyone) => true,
+            Some(PulledImageAccessPolicy::Holders(known)) => credentials.iter().any(|one| known.contains(&hash(one))),
             // Either a user of the machine gave the image this name, or the runtime found it by an ID, an ID prefix or
             // a bare digest.
             None => has_repository(image, repository),
@@ -93,7 +93,7 @@ impl ImagePullRecords {
     }
 
     /// Records a successful pull at `now`, in seconds since the Unix epoch.
-    pub fn add(&mut self, pull: &CompletedPull<'_>, now: i64) {
+    pub fn add(&mut self, pull: &CompletedImagePull<'_>, now: i64) {
         let new = || ImagePullRecord { foreign: pull.image_existed, since: now, ..ImagePullRecord::default() };
         let record = self.0.entry(pull.id.to_owned()).or_insert_with(new);
         record.used = now;
@@ -101,10 +101,10 @@ impl ImagePullRecords {
             record.names.insert(pull.name.to_owned());
         }
         let access = record.access.entry(pull.repository.to_owned());
-        let access = access.or_insert_with(|| ImageAccess::Holders(BTreeSet::new()));
+        let access = access.or_insert_with(|| PulledImageAccessPolicy::Holders(BTreeSet::new()));
         match (pull.credentials, access) {
-            (None, access) => *access = ImageAccess::Anyone,
-            (Some(with), ImageAccess::Holders(known)) if known.len() < MAX_CREDENTIAL_HASHES => {
+            (None, access) => *access = PulledImageAccessPolicy::Anyone,
+            (Some(with), PulledImageAccessPolicy::Holders(known)) if known.len() < MAX_CREDENTIAL_HASHES => {
                 known.insert(hash(with));
             }
             _ => {}
@@ -125,7 +125,7 @@ mod tests {
         let mut pulled = ImagePullRecords::default();
         let image = RuntimeImage { id: "i".to_owned(), tags: vec!["mine:1".to_owned()], ..RuntimeImage::default() };
         let (good, other) = (credentials("good"), credentials("other"));
-        let pull = |with| CompletedPull {
+        let pull = |with| CompletedImagePull {
             id: "i",
             name: "r/a:1",
             repository: "r/a",
@@ -157,7 +157,7 @@ mod tests {
             ("theirs", "b:2", false, true),
         ] {
             pulled.add(
-                &CompletedPull {
+                &CompletedImagePull {
                     id,
                     name,
                     repository: "a",
@@ -182,7 +182,7 @@ mod tests {
         assert!(may_use(&pulled, &found, "3f2a"), "somebody else brought it");
         let (with, repository) = (Some(&credentials("good")), "r.example/a");
         pulled.add(
-            &CompletedPull {
+            &CompletedImagePull {
                 id: &found.id,
                 name: "r.example/a:1",
                 repository,

@@ -47,13 +47,13 @@ pub fn repository(image: &str) -> String {
 pub struct InvalidPullSecret(String);
 
 #[derive(Deserialize)]
-struct RegistryConfigFile {
+struct DockerConfigJsonFile {
     #[serde(default)]
-    auths: BTreeMap<String, RegistryConfigEntry>,
+    auths: BTreeMap<String, DockerConfigAuthEntry>,
 }
 
 #[derive(Deserialize)]
-struct RegistryConfigEntry {
+struct DockerConfigAuthEntry {
     #[serde(default)]
     username: String,
     #[serde(default)]
@@ -63,7 +63,7 @@ struct RegistryConfigEntry {
     auth: String,
 }
 
-impl RegistryConfigEntry {
+impl DockerConfigAuthEntry {
     fn credentials(self, server: &str) -> Option<RegistryCredentials> {
         let (username, password) = if self.auth.is_empty() {
             (self.username, self.password)
@@ -104,11 +104,11 @@ pub fn credentials(secrets: &[core::Secret], image: &str) -> Result<Vec<Registry
 }
 
 /// Parses the entries of a registry Secret. Other Secret types have no entries. Returns `None` if the data is invalid.
-fn read(secret: &core::Secret) -> Option<BTreeMap<String, RegistryConfigEntry>> {
+fn read(secret: &core::Secret) -> Option<BTreeMap<String, DockerConfigAuthEntry>> {
     let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key)).map(|bytes| bytes.0.as_slice());
     match secret.type_.as_deref() {
         Some("kubernetes.io/dockerconfigjson") => {
-            serde_json::from_slice::<RegistryConfigFile>(data(".dockerconfigjson")?).ok().map(|config| config.auths)
+            serde_json::from_slice::<DockerConfigJsonFile>(data(".dockerconfigjson")?).ok().map(|config| config.auths)
         }
         Some("kubernetes.io/dockercfg") => serde_json::from_slice(data(".dockercfg")?).ok(),
         _ => Some(BTreeMap::new()),

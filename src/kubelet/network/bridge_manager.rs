@@ -20,7 +20,7 @@ const BRIDGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason why the pod bridge is not ready.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BridgeError {
+pub enum PodBridgeError {
     /// The first attempt to create the bridge has not finished.
     #[error("the pod network is being set up")]
     Starting,
@@ -48,7 +48,7 @@ pub enum BridgeError {
 }
 
 /// The pod bridge, or the reason why it is not ready.
-pub type BridgeState = Result<PodBridgeConfig, BridgeError>;
+pub type BridgeState = Result<PodBridgeConfig, PodBridgeError>;
 
 /// A handle to the pod bridge. Clones share their state.
 #[derive(Clone)]
@@ -71,16 +71,16 @@ impl PodBridge {
     /// Returns the reason why the bridge is not ready.
     pub async fn wait(&self) -> BridgeState {
         let mut state = self.state.subscribe();
-        let settled = state.wait_for(|state| *state != Err(BridgeError::Starting));
+        let settled = state.wait_for(|state| *state != Err(PodBridgeError::Starting));
         match tokio::time::timeout(BRIDGE_TIMEOUT, settled).await {
             Ok(Ok(state)) => state.clone(),
-            _ => Err(BridgeError::Starting),
+            _ => Err(PodBridgeError::Starting),
         }
     }
 }
 
 /// The task that creates the pod bridge.
-pub struct BridgeManager {
+pub struct PodBridgeManager {
     /// Creates the bridge in the container runtime.
     pub network: Arc<dyn PodNetwork>,
     /// Provides the bridge's MTU.
@@ -93,7 +93,7 @@ pub struct BridgeManager {
     pub name_prefix: String,
 }
 
-impl BridgeManager {
+impl PodBridgeManager {
     /// Creates the pod bridge once the pod CIDR is known, and again after it was removed or the container runtime
     /// restarted.
     pub async fn run(
@@ -110,16 +110,16 @@ impl BridgeManager {
             let is_cidr_pending = desired.is_empty() && tokio::time::Instant::now() < advise_at;
             let mtu = match &*offers.borrow_and_update() {
                 Some(Ok(settings)) => Ok(settings.mtu),
-                Some(Err(error)) => Err(BridgeError::Proxy(error.to_string())),
-                None => Err(BridgeError::Starting),
+                Some(Err(error)) => Err(PodBridgeError::Proxy(error.to_string())),
+                None => Err(PodBridgeError::Starting),
             };
             let up = runtime_error.borrow_and_update().is_empty();
             let result = if is_cidr_pending {
-                Err(BridgeError::CidrPending)
+                Err(PodBridgeError::CidrPending)
             } else if desired.is_empty() {
-                Err(BridgeError::CidrOverdue)
+                Err(PodBridgeError::CidrOverdue)
             } else if !up {
-                Err(BridgeError::RuntimeUnavailable)
+                Err(PodBridgeError::RuntimeUnavailable)
             } else {
                 self.create_bridge(&desired, mtu).await
             };
@@ -129,7 +129,7 @@ impl BridgeManager {
                 let changed = *current != result;
                 if changed
                     && let Err(reason) = &result
-                    && *reason != BridgeError::Starting
+                    && *reason != PodBridgeError::Starting
                     && !is_cidr_pending
                 {
                     tracing::warn!("pod network: {reason}");
@@ -159,8 +159,8 @@ impl BridgeManager {
         }
     }
 
-    async fn create_bridge(&self, cidr: &str, mtu: Result<Option<u32>, BridgeError>) -> BridgeState {
-        let subnet = cidr.parse().map_err(|cause| BridgeError::InvalidCidr { cidr: cidr.to_owned(), cause })?;
+    async fn create_bridge(&self, cidr: &str, mtu: Result<Option<u32>, PodBridgeError>) -> BridgeState {
+        let subnet = cidr.parse().map_err(|cause| PodBridgeError::InvalidCidr { cidr: cidr.to_owned(), cause })?;
         let bridge = PodBridgeConfig { mtu: mtu?, ..network::bridge(&self.cluster_id, &self.name_prefix, subnet) };
         self.network.ensure_bridge(&bridge).await?;
         Ok(bridge)

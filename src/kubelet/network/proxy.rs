@@ -8,11 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
-use rpc::link::{EnforcedPolicies, HostPortClaim, HostPortMapping, KubeletProxyLink, LocalPod, PodNetworkSettings};
+use rpc::link::{
+    EnforcedNetworkPolicies, HostPortClaim, HostPortMapping, KubeletProxyLink, LocalPodNetworkProperties,
+    PodNetworkSettings,
+};
 use tokio::sync::watch;
 
-use crate::pod::checkpoint::PodCheckpoint;
-use crate::spec::env::PodObjectSource as _;
+use crate::pod::checkpoint::KubeletPodCheckpoint;
+use crate::spec::env::PodReferencedObjectSource as _;
 use crate::spec::podspec;
 use crate::store::KubeletStore;
 
@@ -21,7 +24,7 @@ const POLICY_ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The error for a pod whose NetworkPolicies the proxy does not enforce in time.
 #[derive(Debug, thiserror::Error)]
 #[error("NetworkPolicies are not enforced for this pod yet; the node's events say why")]
-pub struct PoliciesNotEnforced;
+pub struct NetworkPoliciesNotEnforcedError;
 
 /// The kubelet's connection to the node proxy. It is `None` on hollow nodes, which have no proxy.
 #[derive(Clone, Default)]
@@ -50,7 +53,7 @@ impl NodeProxyClient {
 
     /// Publishes the pod's current address, labels and host ports to the proxy. Returns the published entry, or `None`
     /// without a proxy or an address.
-    pub fn announce(&self, pod: &core::Pod, record: &PodCheckpoint) -> Option<Arc<LocalPod>> {
+    pub fn announce(&self, pod: &core::Pod, record: &KubeletPodCheckpoint) -> Option<Arc<LocalPodNetworkProperties>> {
         let (link, labels) = (self.0.as_ref()?, pod.metadata.labels.clone().unwrap_or_default());
         let is_bound = record.status.as_ref().is_some_and(|status| {
             let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
@@ -74,7 +77,12 @@ impl NodeProxyClient {
             claims.insert(podspec::uid(pod).into(), claim.clone()) != Some(claim)
         });
         let address = record.address?.into();
-        let reported = Arc::new(LocalPod { namespace: podspec::namespace(pod).into(), labels, address, host_ports });
+        let reported = Arc::new(LocalPodNetworkProperties {
+            namespace: podspec::namespace(pod).into(),
+            labels,
+            address,
+            host_ports,
+        });
         link.pods.send_if_modified(|pods| {
             pods.insert(podspec::uid(pod).into(), reported.clone()).as_ref() != Some(&reported)
         });
@@ -83,12 +91,13 @@ impl NodeProxyClient {
 
     /// Announces a pod that is still terminating although its object is gone. Its host ports may be another pod's by
     /// now.
-    fn announce_orphan(&self, uid: &str, record: &PodCheckpoint) {
+    fn announce_orphan(&self, uid: &str, record: &KubeletPodCheckpoint) {
         let (Some(link), Some(address), Some(identity)) = (&self.0, record.address, &record.policy_identity) else {
             return;
         };
         let (namespace, labels) = (identity.namespace.clone(), identity.labels.clone());
-        let pod = Arc::new(LocalPod { namespace, labels, address: address.into(), host_ports: Vec::new() });
+        let pod =
+            Arc::new(LocalPodNetworkProperties { namespace, labels, address: address.into(), host_ports: Vec::new() });
         link.pods.send_modify(|pods| {
             pods.entry(uid.into()).or_insert(pod);
         });
@@ -117,7 +126,7 @@ impl NodeProxyClient {
         let address: Option<IpAddr> = host_ip.parse().ok().filter(|_| !is_blocked);
         link.registration.send_if_modified(|site| {
             let is_changed = site.as_ref().map(|site| site.address) != address;
-            *site = address.map(|address| rpc::link::NodeRegistration { masters, address });
+            *site = address.map(|address| rpc::link::NodeNetworkRegistration { masters, address });
             is_changed
         });
     }
@@ -151,7 +160,11 @@ impl NodeProxyClient {
     ///
     /// # Errors
     /// Fails if the policies are not enforced within the timeout.
-    pub async fn wait_for_policies(&self, pod: &core::Pod, record: &PodCheckpoint) -> Result<(), PoliciesNotEnforced> {
+    pub async fn wait_for_policies(
+        &self,
+        pod: &core::Pod,
+        record: &KubeletPodCheckpoint,
+    ) -> Result<(), NetworkPoliciesNotEnforcedError> {
         let Some((link, reported)) = self.0.as_ref().zip(self.announce(pod, record)) else { return Ok(()) };
         let revision = pod
             .metadata
@@ -161,26 +174,28 @@ impl NodeProxyClient {
             .and_then(|text| text.parse().ok())
             .unwrap_or(0);
         link.required_revision.send_modify(|desired| *desired = revision.max(*desired));
-        let holds = |enforced: &EnforcedPolicies| {
+        let holds = |enforced: &EnforcedNetworkPolicies| {
             enforced.revision >= revision && enforced.pods.get(podspec::uid(pod)) == Some(&reported)
         };
         let waited =
             tokio::time::timeout(POLICY_ENFORCEMENT_TIMEOUT, link.enforced.subscribe().wait_for(holds)).await.map(drop);
-        waited.map_err(|_| PoliciesNotEnforced)
+        waited.map_err(|_| NetworkPoliciesNotEnforcedError)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod::checkpoint::PodPolicyIdentity;
+    use crate::pod::checkpoint::PodNetworkPolicyIdentity;
 
     #[test]
     fn a_pod_without_an_object_is_announced_from_its_record() {
         let link = Arc::new(KubeletProxyLink::default());
         let proxy = NodeProxyClient(Some(link.clone()));
-        let identity = PodPolicyIdentity { namespace: "shop".into(), labels: [("app".into(), "db".into())].into() };
-        let mut record = PodCheckpoint { policy_identity: Some(identity.clone()), ..PodCheckpoint::default() };
+        let identity =
+            PodNetworkPolicyIdentity { namespace: "shop".into(), labels: [("app".into(), "db".into())].into() };
+        let mut record =
+            KubeletPodCheckpoint { policy_identity: Some(identity.clone()), ..KubeletPodCheckpoint::default() };
         proxy.announce_orphan("finished", &record);
         record.address = Some([10, 0, 0, 2].into());
         proxy.announce_orphan("terminating", &record);

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rpc::node_problems::{NodeProblems, ProblemType};
+use rpc::node_problems::{NodeProblemType, NodeProblems};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -35,14 +35,14 @@ const SWITCH_DELAY: Duration = Duration::from_secs(10);
 /// Delays a change of the node's address while a link flaps or a VPN comes up briefly. A new address of the same
 /// interface is used at once.
 #[derive(Default)]
-struct AddressDebouncer {
+struct NodeAddressDebouncer {
     /// The interface that has, or last had, the current address.
     interface: Option<String>,
     /// The candidate address and the time at which it became the best one.
     candidate: Option<(Ipv4Addr, Instant)>,
 }
 
-impl AddressDebouncer {
+impl NodeAddressDebouncer {
     /// Returns the address to use at `now`.
     fn select(
         &mut self,
@@ -122,7 +122,7 @@ fn address_problem(
 }
 
 /// The parts of the kubelet that follow the node's address.
-pub struct AddressListeners {
+pub struct NodeAddressSubscribers {
     /// Publishes the address that the node announces.
     pub host_ip: watch::Sender<String>,
     /// This machine's claim to own the Node, which includes its local address.
@@ -136,7 +136,7 @@ pub struct AddressListeners {
 }
 
 /// Keeps the announced address, the address in the node's claim, and the proxy's site current.
-pub struct AddressTracker {
+pub struct NodeAddressTracker {
     host: Arc<dyn HostMachine>,
     uplink: Arc<dyn MasterConnector>,
     configured: Option<Ipv4Addr>,
@@ -144,10 +144,10 @@ pub struct AddressTracker {
     local: Option<Ipv4Addr>,
     resolved: BTreeMap<String, Vec<Ipv4Addr>>,
     resolved_at: Option<Instant>,
-    debounce: AddressDebouncer,
+    debounce: NodeAddressDebouncer,
 }
 
-impl AddressTracker {
+impl NodeAddressTracker {
     /// Creates a tracker. `configured` is the setting `node-ip`, and `saved` is the local address of the node's last
     /// session.
     pub fn new(
@@ -160,7 +160,7 @@ impl AddressTracker {
             Some(IpAddr::V4(address)) => Some(address),
             _ => None,
         };
-        let (local, debounce) = (checkpoint.parse().ok(), AddressDebouncer::default());
+        let (local, debounce) = (checkpoint.parse().ok(), NodeAddressDebouncer::default());
         Self { host, uplink, configured, local, resolved: BTreeMap::new(), resolved_at: None, debounce }
     }
 
@@ -185,12 +185,12 @@ impl AddressTracker {
     }
 
     /// Tracks the node's address until the future is dropped. Returns at once on a machine without real interfaces.
-    pub async fn run(mut self, listeners: AddressListeners, node_uid: String) {
-        let AddressListeners { host_ip, claim, proxy, problems, recorder } = listeners;
+    pub async fn run(mut self, listeners: NodeAddressSubscribers, node_uid: String) {
+        let NodeAddressSubscribers { host_ip, claim, proxy, problems, recorder } = listeners;
         while let Some(interfaces) = self.read_interfaces().await {
             match self.update(interfaces).await {
-                Some((reason, message)) => problems.raise(ProblemType::Address, reason, message),
-                None => problems.clear(ProblemType::Address),
+                Some((reason, message)) => problems.raise(NodeProblemType::Address, reason, message),
+                None => problems.clear(NodeProblemType::Address),
             }
             let (previous, announced) = (host_ip.borrow().clone(), self.announced());
             if previous != announced {
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn only_a_switch_to_another_interface_is_delayed() {
         let [current, other, same] = ["192.168.56.5", "10.0.2.15", "192.168.56.100"].map(|text| Some(ip(text)));
-        let (mut debounce, start) = (AddressDebouncer::default(), Instant::now());
+        let (mut debounce, start) = (NodeAddressDebouncer::default(), Instant::now());
         let mut select =
             |detected, delays: u32| debounce.select(&machine(), current, detected, start + delays * SWITCH_DELAY);
         assert_eq!(select(other, 0), current);

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rpc::client::{MasterFailoverClient, MastersUnreachable};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
-use rpc::pki::{self, CaBundles, CertificateReport, PkiDir, files};
+use rpc::pki::{self, CaBundles, NodeCertificateReport, PkiDir, files};
 use rpc::tls;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -33,7 +33,7 @@ pub struct UnusableCertificate(pki::PkiError);
 
 /// The reason why the node's certificate was not renewed. The renewal is retried.
 #[derive(Debug, thiserror::Error)]
-enum RenewalError {
+enum CertificateRenewalError {
     /// A file cannot be read or written, or the new certificate does not match the key.
     #[error(transparent)]
     Pki(#[from] pki::PkiError),
@@ -52,7 +52,7 @@ enum RenewalError {
          until this node is back, or take this machine out (`hactl cluster leave --force`, which keeps volume data; \
          `kubectl delete node`) and join it again under the same name"
     )]
-    Expired(Box<RenewalError>),
+    Expired(Box<CertificateRenewalError>),
     /// The new certificate is not valid according to this machine's clock.
     #[error(
         "the new certificate is valid from {not_before} to {not_after}, but the local Unix time is {now}: synchronize \
@@ -68,17 +68,17 @@ pub struct NodeCertificateManager {
     certificate: tls::ReloadableCertificate,
     /// The latest trust update from the masters.
     trust_updates: watch::Receiver<Option<pb::Trust>>,
-    report: watch::Sender<CertificateReport>,
+    report: watch::Sender<NodeCertificateReport>,
 }
 
 /// Handles through which the session and the Node status task communicate with the certificate manager.
-pub struct NodeCertificateState {
+pub struct NodeCertificateManagerHandles {
     /// Client for the masters that authenticates with the node's current certificate.
     pub masters: MasterFailoverClient,
     /// Passes trust updates from the session to the certificate manager.
     pub trust_updates: watch::Sender<Option<pb::Trust>>,
     /// Description of the current certificate, published in an annotation of the Node.
-    pub report: watch::Receiver<CertificateReport>,
+    pub report: watch::Receiver<NodeCertificateReport>,
 }
 
 impl NodeCertificateManager {
@@ -86,7 +86,7 @@ impl NodeCertificateManager {
     ///
     /// # Errors
     /// Fails if the certificate or the CA bundles cannot be read.
-    pub fn load(config: &Config) -> Result<(Self, NodeCertificateState), UnusableCertificate> {
+    pub fn load(config: &Config) -> Result<(Self, NodeCertificateManagerHandles), UnusableCertificate> {
         let dir = PkiDir::new(&config.data_dir);
         let certificate =
             tls::ReloadableCertificate::new(&dir.credential(files::NODE).map_err(UnusableCertificate)?, "node")
@@ -96,8 +96,11 @@ impl NodeCertificateManager {
         let masters = MasterFailoverClient::new(config.masters.clone(), client);
         let (told, seen) = watch::channel(None);
         let reported = watch::Sender::new(read_report(&dir).map_err(UnusableCertificate)?);
-        let known =
-            NodeCertificateState { masters: masters.clone(), trust_updates: told, report: reported.subscribe() };
+        let known = NodeCertificateManagerHandles {
+            masters: masters.clone(),
+            trust_updates: told,
+            report: reported.subscribe(),
+        };
         Ok((Self { dir, masters, certificate, trust_updates: seen, report: reported }, known))
     }
 
@@ -126,7 +129,7 @@ impl NodeCertificateManager {
     }
 
     /// Applies a trust update and renews the certificate if it is due. Returns the time until the next check.
-    async fn reconcile(&self, reported: Option<&pb::Trust>) -> Result<Duration, RenewalError> {
+    async fn reconcile(&self, reported: Option<&pb::Trust>) -> Result<Duration, CertificateRenewalError> {
         if let Some(reported) = reported {
             self.update_trust(reported)?;
         }
@@ -162,14 +165,14 @@ impl NodeCertificateManager {
         Ok(())
     }
 
-    async fn renew(&self, current: &CertificateReport, now: i64) -> Result<(), RenewalError> {
+    async fn renew(&self, current: &NodeCertificateReport, now: i64) -> Result<(), CertificateRenewalError> {
         let mut credential = self.dir.credential(files::NODE)?;
         let request = pki::signing_request_for_key(&credential.key_pem)?;
         let asked = async {
             let (_, channel) = self.masters.connect().await?;
             let asked = pb::RenewRequest { csr_pem: request };
             let response = NodeSessionClient::new(channel).renew_certificate(asked).await;
-            response.map_err(|status| RenewalError::Rejected(status.message().to_owned()))
+            response.map_err(|status| CertificateRenewalError::Rejected(status.message().to_owned()))
         };
         let response = match tokio::time::timeout(RENEW_TIMEOUT, asked).await {
             Ok(Ok(response)) => response.into_inner(),
@@ -177,12 +180,12 @@ impl NodeCertificateManager {
                 // Another master may accept the request.
                 self.masters.fail_over();
                 return Err(if expiry(current).is_expired(now) {
-                    RenewalError::Expired(Box::new(reason))
+                    CertificateRenewalError::Expired(Box::new(reason))
                 } else {
                     reason
                 });
             }
-            Err(_) => return Err(RenewalError::Timeout),
+            Err(_) => return Err(CertificateRenewalError::Timeout),
         };
         credential.certificate_pem = response.certificate_pem;
         // A certificate that does not match the key, or is not valid now, must not replace the current one.
@@ -200,27 +203,27 @@ impl NodeCertificateManager {
 }
 
 /// Returns the error for a newly issued certificate that is not valid according to this machine's clock.
-fn validity_error(validity: pki::CertificateValidity, now: i64) -> Option<RenewalError> {
+fn validity_error(validity: pki::CertificateValidity, now: i64) -> Option<CertificateRenewalError> {
     let pki::CertificateValidity { not_before, not_after } = validity;
-    (!validity.is_valid_at(now)).then_some(RenewalError::NotValidNow { not_before, not_after, now })
+    (!validity.is_valid_at(now)).then_some(CertificateRenewalError::NotValidNow { not_before, not_after, now })
 }
 
-fn is_due(current: &CertificateReport, reported: Option<&pb::Trust>, now: i64) -> bool {
+fn is_due(current: &NodeCertificateReport, reported: Option<&pb::Trust>, now: i64) -> bool {
     let end = expiry(current);
     let unwanted =
         reported.is_some_and(|reported| current.issuer != reported.signs_with || end.issued() < reported.renew_before);
     unwanted || end.needs_renewal(now)
 }
 
-fn expiry(reported: &CertificateReport) -> pki::CertificateValidity {
+fn expiry(reported: &NodeCertificateReport) -> pki::CertificateValidity {
     pki::CertificateValidity { not_before: reported.not_before, not_after: reported.not_after }
 }
 
 /// Describes the certificate and CA bundles that are on disk.
-fn read_report(dir: &PkiDir) -> Result<CertificateReport, pki::PkiError> {
+fn read_report(dir: &PkiDir) -> Result<NodeCertificateReport, pki::PkiError> {
     let bundles = dir.bundles()?;
     let about = pki::summarize(&dir.credential(files::NODE)?.certificate_pem, &bundles.node, "the node certificate")?;
-    Ok(CertificateReport {
+    Ok(NodeCertificateReport {
         not_before: about.expiry.not_before,
         not_after: about.expiry.not_after,
         serial: about.serial,
@@ -245,8 +248,12 @@ mod tests {
     #[test]
     fn renewal_is_due_at_two_thirds_before_validity_and_on_request() {
         // Issued at 1000, expires at 1060.
-        let current =
-            CertificateReport { not_before: 940, not_after: 1060, issuer: "a".into(), ..CertificateReport::default() };
+        let current = NodeCertificateReport {
+            not_before: 940,
+            not_after: 1060,
+            issuer: "a".into(),
+            ..NodeCertificateReport::default()
+        };
         let reported = |signs_with: &str, renew_before| pb::Trust {
             signs_with: signs_with.into(),
             renew_before,

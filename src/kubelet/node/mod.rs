@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use rpc::node_problems::NodeProblems;
-use rpc::pki::CertificateReport;
+use rpc::pki::NodeCertificateReport;
 
 use crate::client::events::KubeletEventRecorder;
 use crate::client::outbox::StatusOutbox;
@@ -171,7 +171,7 @@ pub struct NodeStatusInputs {
     /// The container runtime's current error, or empty while it is healthy.
     pub runtime_error: watch::Receiver<String>,
     /// Description of the node's current certificate.
-    pub certificate: watch::Receiver<CertificateReport>,
+    pub certificate: watch::Receiver<NodeCertificateReport>,
 }
 
 /// Builds the Node object. `since` holds the status and last transition time of each condition.
@@ -181,7 +181,7 @@ pub fn build_node(
     info: &ContainerRuntimeInfo,
     host_ip: &str,
     health: &NodeHealth,
-    certificate: &CertificateReport,
+    certificate: &NodeCertificateReport,
     since: &mut BTreeMap<String, (String, String)>,
 ) -> Value {
     let now = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default().to_string();
@@ -294,7 +294,8 @@ pub async fn run(
     let mut info = ContainerRuntimeInfo { name: profile.name, ..ContainerRuntimeInfo::default() };
     let (mut problems, mut problem_conditions) = (inputs.problems.subscribe(), NodeProblemConditions::default());
     let (mut images, mut images_due) = (Vec::new(), tokio::time::Instant::now());
-    let mut sent: Option<(NodeHealth, ContainerRuntimeInfo, String, CertificateReport, tokio::time::Instant)> = None;
+    let mut sent: Option<(NodeHealth, ContainerRuntimeInfo, String, NodeCertificateReport, tokio::time::Instant)> =
+        None;
     // Wait for the first network check, so that a restarting node is not reported as not ready.
     tokio::select! {
         () = shutdown.cancelled() => return,
@@ -398,7 +399,7 @@ mod tests {
                 &ContainerRuntimeInfo::default(),
                 "192.0.2.1",
                 health,
-                &CertificateReport::default(),
+                &NodeCertificateReport::default(),
                 since,
             );
             let conditions = node["status"]["conditions"].as_array().cloned().unwrap_or_default();

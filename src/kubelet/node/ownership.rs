@@ -14,7 +14,7 @@ use rpc::pb::rejection::Kind;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::pod::checkpoint::{CheckpointStore, KubeletCheckpoint, SavedMachine};
+use crate::pod::checkpoint::{CheckpointStore, CheckpointedMachineIdentity, KubeletCheckpoint};
 
 /// A machine is certainly a copy after it has been rejected as one for this long. Heartbeats that a stalled master
 /// processes late can cause a single rejection.
@@ -100,14 +100,18 @@ impl NodeOwnershipClaim {
     }
 
     /// Records that a master accepted `claimed`. Returns the value to save.
-    pub fn accepted(&self, claimed: &pb::Machine) -> SavedMachine {
+    pub fn accepted(&self, claimed: &pb::Machine) -> CheckpointedMachineIdentity {
         self.is_blocked.send_replace(false);
         self.update(|machine| {
             machine.previous_address.clone_from(&claimed.address);
             machine.sessions += 1;
             (machine.contested, machine.duplicate) = (false, false);
         });
-        SavedMachine { id: claimed.id.clone(), address: claimed.address.clone(), ..SavedMachine::default() }
+        CheckpointedMachineIdentity {
+            id: claimed.id.clone(),
+            address: claimed.address.clone(),
+            ..CheckpointedMachineIdentity::default()
+        }
     }
 
     /// Records a rejection. `duplicate_since` belongs to the caller, who resets it when a session opens. Returns
@@ -159,7 +163,11 @@ mod tests {
     use super::*;
 
     fn claim(id: &str, address: &str) -> NodeOwnershipClaim {
-        let machine = SavedMachine { id: "id".into(), address: "old".into(), ..SavedMachine::default() };
+        let machine = CheckpointedMachineIdentity {
+            id: "id".into(),
+            address: "old".into(),
+            ..CheckpointedMachineIdentity::default()
+        };
         NodeOwnershipClaim::new(
             Some(id.into()),
             address.into(),

@@ -125,13 +125,13 @@ fn thresholds_met(stats: &[HostStats], thresholds: EvictionThresholds) -> BTreeM
 /// The pressure conditions for which the node rejects a new pod.
 #[derive(Debug, thiserror::Error)]
 #[error("The node had condition: [{}]. ", .0.join(" "))]
-pub struct PressureRejection(Vec<&'static str>);
+pub struct NodePressurePodRejection(Vec<&'static str>);
 
 /// Checks whether a new pod may start under the node's current pressure conditions.
 ///
 /// # Errors
 /// Returns the conditions for which the pod is rejected.
-pub fn admit(pod: &core::Pod, pressures: &BTreeSet<NodePressure>) -> std::result::Result<(), PressureRejection> {
+pub fn admit(pod: &core::Pod, pressures: &BTreeSet<NodePressure>) -> std::result::Result<(), NodePressurePodRejection> {
     let is_critical =
         pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY);
     if pressures.is_empty() || is_critical {
@@ -148,7 +148,7 @@ pub fn admit(pod: &core::Pod, pressures: &BTreeSet<NodePressure>) -> std::result
     if only_memory && (podspec::qos_class(pod) != "BestEffort" || tolerations.any(tolerates)) {
         return Ok(());
     }
-    Err(PressureRejection(pressures.iter().map(|pressure| pressure.condition()).collect()))
+    Err(NodePressurePodRejection(pressures.iter().map(|pressure| pressure.condition()).collect()))
 }
 
 /// A pod's priority, and its usage and requests of one resource, by which it is ranked for eviction.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use rpc::node_problems::{ActiveNodeProblems, NodeProblem, ProblemType};
+use rpc::node_problems::{ActiveNodeProblems, NodeProblem, NodeProblemType};
 use serde_json::{Value, json};
 
 /// The reason of a cleared condition and of its Event.
@@ -31,13 +31,13 @@ struct NodeProblemCondition {
 
 /// The conditions of all problems that this process has raised.
 #[derive(Default)]
-pub struct NodeProblemConditions(BTreeMap<ProblemType, NodeProblemCondition>);
+pub struct NodeProblemConditions(BTreeMap<NodeProblemType, NodeProblemCondition>);
 
 impl NodeProblemConditions {
     /// Brings the conditions up to date and returns one Event for each that changed.
     pub fn update(&mut self, raised: &ActiveNodeProblems, now: Timestamp) -> Vec<NodeProblemEvent> {
         let mut events = Vec::new();
-        for kind in ProblemType::ALL {
+        for kind in NodeProblemType::ALL {
             let (old, new) = (self.0.get(kind), raised.get(kind));
             if old.and_then(|old| old.problem.as_ref()) == new {
                 continue;
@@ -69,7 +69,7 @@ impl NodeProblemConditions {
     }
 }
 
-fn resolved_message(kind: ProblemType) -> String {
+fn resolved_message(kind: NodeProblemType) -> String {
     format!("{} is resolved", kind.condition())
 }
 
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn every_condition_is_documented() {
         let docs = include_str!("../../../docs/network.md");
-        for kind in ProblemType::ALL {
+        for kind in NodeProblemType::ALL {
             assert!(docs.contains(&format!("\n| `{}` |", kind.condition())), "{kind:?}");
         }
     }
@@ -98,13 +98,13 @@ mod tests {
         };
         assert_eq!(step(0), (vec![], vec![]));
         let raised = vec![json!(["DNSProblem", "True", "1970-01-01T00:00:01Z"])];
-        problems.raise(ProblemType::DNS, "Unreachable", "first");
+        problems.raise(NodeProblemType::DNS, "Unreachable", "first");
         assert_eq!(step(1), (vec!["Warning"], raised.clone()));
-        problems.raise(ProblemType::DNS, "Unreachable", "first");
+        problems.raise(NodeProblemType::DNS, "Unreachable", "first");
         assert_eq!(step(2), (vec![], raised.clone()));
-        problems.raise(ProblemType::DNS, "Unreachable", "second");
+        problems.raise(NodeProblemType::DNS, "Unreachable", "second");
         assert_eq!(step(3), (vec!["Warning"], raised));
-        problems.clear(ProblemType::DNS);
+        problems.clear(NodeProblemType::DNS);
         assert_eq!(step(4), (vec!["Normal"], vec![json!(["DNSProblem", "False", "1970-01-01T00:00:04Z"])]));
         assert_eq!(step(5).0, Vec::<&str>::new());
     }

@@ -16,7 +16,7 @@ use objects::kinds::{amounts, pod_amounts};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::pod::allocation::{PodAllocation, ResourceAmounts};
+use crate::pod::allocation::{PodResourceAllocation, ResourceAmounts};
 use crate::pod::checkpoint::{NodeFit, STATIC_PODS};
 use crate::pod::pod_failure::PodFailure;
 use crate::runtime::ContainerHostPort;
@@ -34,7 +34,7 @@ const REJECTION_COUNT_TTL: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub enum PodAdmitResult {
     /// The pod is admitted and holds this allocation.
-    Admit(PodAllocation),
+    Admit(PodResourceAllocation),
     /// The pod fits once terminating pods have stopped.
     Wait,
     /// The pod is rejected and fails with this reason and message.
@@ -42,7 +42,12 @@ pub enum PodAdmitResult {
 }
 
 /// Runs the admission checks for a new pod, and allocates its resources if it is admitted.
-pub fn admit(store: &KubeletStore, lock: &Mutex<RejectionBackOff>, pod: &core::Pod, fit: &NodeFit) -> PodAdmitResult {
+pub fn admit(
+    store: &KubeletStore,
+    lock: &Mutex<PodRejectionBackOff>,
+    pod: &core::Pod,
+    fit: &NodeFit,
+) -> PodAdmitResult {
     if !fit.reason.is_empty() {
         return PodAdmitResult::Reject(PodFailure::rejected(&fit.reason, &fit.message));
     }
@@ -51,7 +56,7 @@ pub fn admit(store: &KubeletStore, lock: &Mutex<RejectionBackOff>, pod: &core::P
         let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
         return PodAdmitResult::Reject(PodFailure::rejected("PodOSSelectorNodeLabelDoesNotMatch", message));
     }
-    let (uid, allocation) = (podspec::uid(pod), PodAllocation::from_pod(pod));
+    let (uid, allocation) = (podspec::uid(pod), PodResourceAllocation::from_pod(pod));
     let mut capacity = fit.extended_resources.clone();
     capacity.insert(EPHEMERAL_STORAGE.to_owned(), store.allocatable.disk_bytes);
     let mut requested = requests(pod);
@@ -147,12 +152,12 @@ fn port_conflict(ports: &[ContainerHostPort], others: &[AdmittedPod]) -> Option<
 /// Delays the rejection of pods whose controller keeps replacing them. Without it, a ReplicaSet whose template names a
 /// node that it does not fit creates failed pods as fast as the API allows.
 #[derive(Debug, Default)]
-pub struct RejectionBackOff {
+pub struct PodRejectionBackOff {
     /// The number of recent rejections and the time of the last one, by the controller's uid.
     by_controller: BTreeMap<String, (u32, Instant)>,
 }
 
-impl RejectionBackOff {
+impl PodRejectionBackOff {
     /// Returns how much longer a pod that arrived at `since` must wait. `None` allows the rejection and counts it.
     pub fn delay(&mut self, pod: &core::Pod, since: Instant, now: Instant) -> Option<Duration> {
         self.by_controller.retain(|_, (_, last)| now.duration_since(*last) < REJECTION_COUNT_TTL);
@@ -179,7 +184,7 @@ mod tests {
         let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "r", "controller": true});
         let owned: core::Pod =
             serde_json::from_value(json!({"metadata": {"ownerReferences": [owner]}})).expect("a pod");
-        let (mut back_off, mut now) = (RejectionBackOff::default(), Instant::now());
+        let (mut back_off, mut now) = (PodRejectionBackOff::default(), Instant::now());
         let mut delays = Vec::new();
         for _ in 0..13 {
             let since = now;

@@ -22,7 +22,7 @@ const RESOURCE_NAMES: [&str; 3] = ["cpu", "memory", "pods"];
 
 /// The resources that the node has allocated to one pod.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct PodAllocation {
+pub struct PodResourceAllocation {
     /// Allocated requests and limits, by container name.
     containers: BTreeMap<String, Option<core::ResourceRequirements>>,
     /// Total requests of the pod, including its overhead.
@@ -44,7 +44,7 @@ fn containers(pod: &core::Pod) -> impl Iterator<Item = &core::Container> {
     roles::init_containers(pod).iter().chain(roles::main_containers(pod))
 }
 
-impl PodAllocation {
+impl PodResourceAllocation {
     /// Returns the allocation that the pod's spec requests.
     pub fn from_pod(pod: &core::Pod) -> Self {
         let object = json!({"spec": pod.spec});

@@ -26,7 +26,7 @@ pub const STATIC_PODS: &str = "staticpods";
 
 /// The reason why the checkpoint cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]
-pub enum CheckpointError {
+pub enum KubeletCheckpointError {
     /// The key or the file is inaccessible, or the file does not match the key.
     #[error(transparent)]
     File(#[from] PkiError),
@@ -57,7 +57,7 @@ impl From<rpc::pb::NodeFit> for NodeFit {
 
 /// The machine with which the data dir had its last session.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
-pub struct SavedMachine {
+pub struct CheckpointedMachineIdentity {
     /// The machine's ID, as returned by `machine_id`.
     pub id: String,
     /// The node's local address during the last session.
@@ -71,7 +71,7 @@ pub struct SavedMachine {
 
 /// An API object that the masters have assigned to this node, such as a pod or a Secret that it uses.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct CachedObject {
+pub struct KubeletCachedApiObject {
     /// Plural resource name, such as `pods`.
     pub resource: String,
     /// Namespace of the object, or empty if it is cluster-scoped.
@@ -91,7 +91,7 @@ pub struct CachedObject {
 
 /// The properties by which NetworkPolicies select a pod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PodPolicyIdentity {
+pub struct PodNetworkPolicyIdentity {
     /// Namespace of the pod.
     pub namespace: String,
     /// Labels of the pod.
@@ -100,7 +100,7 @@ pub struct PodPolicyIdentity {
 
 /// The state of one pod that the kubelet keeps across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct PodCheckpoint {
+pub struct KubeletPodCheckpoint {
     /// IP address allocated to the pod.
     pub address: Option<std::net::Ipv4Addr>,
     /// Whether the NetworkPolicies that are older than the pod have been enforced on this node.
@@ -109,7 +109,7 @@ pub struct PodCheckpoint {
     /// Namespace and labels of the pod, so that its policies stay enforced while it terminates after its object is
     /// gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub policy_identity: Option<PodPolicyIdentity>,
+    pub policy_identity: Option<PodNetworkPolicyIdentity>,
     /// The pod's started containers as last observed.
     #[serde(default)]
     pub containers: ContainerHistory,
@@ -123,7 +123,7 @@ pub struct PodCheckpoint {
     pub failure: Option<PodFailure>,
     /// The node resources allocated to the pod when it was admitted or resized.
     #[serde(default)]
-    pub allocation: Option<crate::pod::allocation::PodAllocation>,
+    pub allocation: Option<crate::pod::allocation::PodResourceAllocation>,
     /// Resources applied to containers by in-place resize, by container ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub resized: BTreeMap<String, ResourceRequirements>,
@@ -144,7 +144,7 @@ pub struct PodCheckpoint {
     pub tokens: BTreeMap<String, CachedServiceAccountToken>,
 }
 
-impl PodCheckpoint {
+impl KubeletPodCheckpoint {
     /// Returns whether the pod's last computed phase is `Succeeded` or `Failed`.
     pub fn has_terminal_status(&self) -> bool {
         matches!(self.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"))
@@ -185,11 +185,11 @@ pub struct KubeletCheckpoint {
     pub reached_masters: Vec<String>,
     /// The machine on which this data directory had its last session.
     #[serde(default)]
-    pub machine: SavedMachine,
+    pub machine: CheckpointedMachineIdentity,
     /// The assigned objects and the static pods.
-    pub objects: Vec<CachedObject>,
+    pub objects: Vec<KubeletCachedApiObject>,
     /// Persistent state of each pod, by UID.
-    pub pods: BTreeMap<String, PodCheckpoint>,
+    pub pods: BTreeMap<String, KubeletPodCheckpoint>,
     /// Records of the images that this kubelet has pulled.
     #[serde(default)]
     pub images: ImagePullRecords,
@@ -220,7 +220,7 @@ impl CheckpointStore {
     ///
     /// # Errors
     /// Fails if the key cannot be read or created.
-    pub fn open(data_dir: &Path) -> Result<CheckpointStore, CheckpointError> {
+    pub fn open(data_dir: &Path) -> Result<CheckpointStore, KubeletCheckpointError> {
         let dir = data_dir.join("kubelet");
         let key = FileEncryptionKey::load_or_create(&dir.join("key"))?;
         Ok(CheckpointStore { path: dir.join("saved"), key })
@@ -231,8 +231,9 @@ impl CheckpointStore {
         let Ok(ciphertext) = std::fs::read(&self.path) else {
             return KubeletCheckpoint::default();
         };
-        let opened = self.key.decrypt(&ciphertext, &self.path.display().to_string()).map_err(CheckpointError::from);
-        match opened.and_then(|plain| serde_json::from_slice(&plain).map_err(CheckpointError::from)) {
+        let opened =
+            self.key.decrypt(&ciphertext, &self.path.display().to_string()).map_err(KubeletCheckpointError::from);
+        match opened.and_then(|plain| serde_json::from_slice(&plain).map_err(KubeletCheckpointError::from)) {
             Ok(checkpoint) => checkpoint,
             Err(error) => {
                 let aside = self.path.with_extension("damaged");
@@ -248,7 +249,7 @@ impl CheckpointStore {
     ///
     /// # Errors
     /// Fails if serialization, encryption or the write fails.
-    pub fn save(&self, checkpoint: &KubeletCheckpoint) -> Result<(), CheckpointError> {
+    pub fn save(&self, checkpoint: &KubeletCheckpoint) -> Result<(), KubeletCheckpointError> {
         let plain = serde_json::to_vec(checkpoint)?;
         let ciphertext = self.key.encrypt(&plain)?;
         Ok(write_private(&self.path, &ciphertext)?)
@@ -265,7 +266,7 @@ mod tests {
         let store = CheckpointStore::open(dir.path()).expect("a store");
         assert_eq!(store.load().revision, 0);
         let json = serde_json::value::RawValue::from_string("{\"password\":\"hunter2\"}".to_owned()).expect("json");
-        let object = CachedObject {
+        let object = KubeletCachedApiObject {
             resource: "secrets".to_owned(),
             namespace: "default".to_owned(),
             name: "s".to_owned(),

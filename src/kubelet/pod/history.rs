@@ -42,7 +42,7 @@ pub fn is_record(container: &RuntimeContainer) -> bool {
 /// One container as it was last observed.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct ContainerRecord {
+struct LastObservedContainer {
     labels: BTreeMap<String, String>,
     /// `None` while the container runs.
     exit_code: Option<i32>,
@@ -58,7 +58,7 @@ struct ContainerRecord {
     termination_message: Option<String>,
 }
 
-impl ContainerRecord {
+impl LastObservedContainer {
     fn update(&mut self, container: &RuntimeContainer) {
         let labels = container.labels.iter().filter(|(name, _)| RECORDED_LABELS.contains(&name.as_str()));
         self.labels = labels.map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -95,7 +95,7 @@ impl ContainerRecord {
 
 /// The started containers of one pod, by id. The plan limits them to two per name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct ContainerHistory(BTreeMap<String, ContainerRecord>);
+pub struct ContainerHistory(BTreeMap<String, LastObservedContainer>);
 
 impl ContainerHistory {
     /// Records the containers that the runtime lists, and adds those that it no longer lists as exited containers.
@@ -220,7 +220,7 @@ impl ContainerHistory {
                 }
                 if let Some(known) = self.0.get_mut(&id) {
                     if known.exit_code.is_none() {
-                        *known = ContainerRecord { labels: std::mem::take(&mut known.labels), ..record };
+                        *known = LastObservedContainer { labels: std::mem::take(&mut known.labels), ..record };
                     }
                 } else if newest < Some(record.to_container(&id).attempt()) {
                     self.0.insert(id, record);
@@ -236,7 +236,7 @@ fn from_status(
     status: &core::ContainerStatus,
     state: &core::ContainerState,
     sandbox: Option<&RuntimeContainer>,
-) -> Option<(String, ContainerRecord)> {
+) -> Option<(String, LastObservedContainer)> {
     let terminated = state.terminated.as_ref();
     let (full_id, started) = match terminated {
         Some(terminated) => (terminated.container_id.as_ref()?, terminated.started_at.as_ref()?.0),
@@ -263,7 +263,7 @@ fn from_status(
         Some("StartError" | "ContainerCannotRun") => (message.unwrap_or_default(), Some(String::new())),
         _ => (String::new(), message),
     };
-    let record = ContainerRecord {
+    let record = LastObservedContainer {
         labels: labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect(),
         exit_code: terminated.map(|terminated| terminated.exit_code),
         oom_killed: reason == Some("OOMKilled"),
@@ -288,7 +288,7 @@ mod tests {
     fn a_vanished_container_keeps_the_exit_code_that_the_runtime_remembers() {
         let running = |name: &str| {
             let labels = BTreeMap::from([(label::CONTAINER.to_owned(), name.to_owned())]);
-            (name.to_owned(), ContainerRecord { labels, ..ContainerRecord::default() })
+            (name.to_owned(), LastObservedContainer { labels, ..LastObservedContainer::default() })
         };
         let mut history = ContainerHistory(BTreeMap::from(["completed", "lost"].map(running)));
         assert_eq!(history.vanished(&[]), ["completed", "lost"]);

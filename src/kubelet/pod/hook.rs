@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::pod::probe::http_get::{self, HttpProbeRequest};
 use crate::pod::probe::{ProbeError, resolve_port};
 use crate::runtime::{RuntimeContainer, RuntimeService, label};
-use crate::util::containment::ContainedPanic;
+use crate::util::containment::CaughtPanic;
 
 /// The type of a container lifecycle hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl LifecycleHookKind {
 
 /// The reason why a lifecycle hook failed. `subject` names its container and pod.
 #[derive(Debug, thiserror::Error)]
-pub enum HookError {
+pub enum LifecycleHookError {
     /// The command failed or could not be run.
     #[error("Exec lifecycle hook ([{command}]) for {subject} failed - error: {reason}, message: {output:?}")]
     Exec { command: String, subject: String, reason: String, output: String },
@@ -49,7 +49,7 @@ pub enum HookError {
     TcpSocket,
     /// The kubelet panicked while it ran the hook.
     #[error(transparent)]
-    Panicked(#[from] ContainedPanic),
+    Panicked(#[from] CaughtPanic),
 }
 
 /// Returns the labels that store a container's lifecycle hooks, with named ports resolved to numbers.
@@ -77,7 +77,7 @@ pub async fn run(
     container: &RuntimeContainer,
     pod_ip: &str,
     timeout: Duration,
-) -> Result<(), HookError> {
+) -> Result<(), LifecycleHookError> {
     let text = |name: &str| container.label(name).to_owned();
     let subject = format!(
         "Container {:?} in Pod \"{}_{}({})\"",
@@ -87,7 +87,7 @@ pub async fn run(
         text(label::POD_UID)
     );
     let hook: core::LifecycleHandler =
-        serde_json::from_str(container.label(kind.label())).map_err(HookError::InvalidLabel)?;
+        serde_json::from_str(container.label(kind.label())).map_err(LifecycleHookError::InvalidLabel)?;
     if let Some(exec) = hook.exec {
         let command = exec.command.unwrap_or_default();
         let words = command.join(" ");
@@ -96,7 +96,7 @@ pub async fn run(
             Ok(exec) => (format!("command '{words}' exited with {}: ", exec.code), exec.output),
             Err(error) => (error.to_string(), String::new()),
         };
-        return Err(HookError::Exec { command: words, subject, reason, output });
+        return Err(LifecycleHookError::Exec { command: words, subject, reason, output });
     }
     if let Some(get) = hook.http_get {
         let result = match resolve_port(&core::Container::default(), &get.port) {
@@ -112,14 +112,14 @@ pub async fn run(
         // Any HTTP response counts as success, whatever its status code.
         let answered = result.unwrap_or(Err(ProbeError::DeadlineExceeded)).map(drop);
         let path = get.path.unwrap_or_default();
-        return answered.map_err(|cause| HookError::Http { path, subject, cause: Box::new(cause) });
+        return answered.map_err(|cause| LifecycleHookError::Http { path, subject, cause: Box::new(cause) });
     }
     if let Some(sleep) = hook.sleep {
         let desired = Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0));
         tokio::time::sleep(desired.min(timeout)).await;
         return Ok(());
     }
-    Err(HookError::TcpSocket)
+    Err(LifecycleHookError::TcpSocket)
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::client::events::KubeletEventRecorder;
 use crate::client::outbox::StatusOutbox;
 use crate::config::Config;
-use crate::pod::checkpoint::{CachedObject, STATIC_PODS};
+use crate::pod::checkpoint::{KubeletCachedApiObject, STATIC_PODS};
 use crate::store::KubeletStore;
 use crate::util::blocking;
 
@@ -54,7 +54,7 @@ pub async fn run(
     store: Arc<KubeletStore>,
     outbox: Arc<StatusOutbox>,
     recorder: Arc<KubeletEventRecorder>,
-    static_pods: watch::Sender<Vec<CachedObject>>,
+    static_pods: watch::Sender<Vec<KubeletCachedApiObject>>,
     config: Config,
     shutdown: CancellationToken,
 ) {
@@ -74,7 +74,7 @@ pub async fn run(
             }
         }
         let current = store.objects_of(STATIC_PODS);
-        let staying: Vec<CachedObject> =
+        let staying: Vec<KubeletCachedApiObject> =
             current.iter().filter(|old| desired.iter().any(|new| new.uid == old.uid)).cloned().collect();
         if staying.len() < current.len() {
             static_pods.send_replace(staying);
@@ -91,7 +91,7 @@ pub async fn run(
 
 /// The reason why a manifest gives no static pod. Errors are compared, so that each is reported once.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-enum ManifestError {
+enum StaticPodManifestError {
     /// The directory cannot be listed.
     #[error("pod-manifest-path: cannot read {path}: {reason}")]
     Directory { path: PathBuf, reason: String },
@@ -109,14 +109,14 @@ enum ManifestError {
     Invalid(String),
 }
 
-fn invalid(reason: impl ToString) -> ManifestError {
-    ManifestError::Invalid(reason.to_string())
+fn invalid(reason: impl ToString) -> StaticPodManifestError {
+    StaticPodManifestError::Invalid(reason.to_string())
 }
 
 /// The contents or the read error of each static pod manifest, by file name.
-type ManifestFiles = BTreeMap<String, Result<String, ManifestError>>;
+type ManifestFiles = BTreeMap<String, Result<String, StaticPodManifestError>>;
 
-fn read(directory: PathBuf) -> Result<ManifestFiles, ManifestError> {
+fn read(directory: PathBuf) -> Result<ManifestFiles, StaticPodManifestError> {
     let text = |path: &Path| match std::fs::metadata(path)? {
         meta if meta.is_file() && meta.len() <= MAX_MANIFEST_BYTES => {
             io::read_to_string(std::fs::File::open(path)?.take(MAX_MANIFEST_BYTES))
@@ -124,30 +124,33 @@ fn read(directory: PathBuf) -> Result<ManifestFiles, ManifestError> {
         _ => Err(io::Error::other("it is not a regular file of at most 1 MiB")),
     };
     let entries = std::fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-    let entries =
-        entries.map_err(|error| ManifestError::Directory { path: directory.clone(), reason: error.to_string() })?;
+    let entries = entries
+        .map_err(|error| StaticPodManifestError::Directory { path: directory.clone(), reason: error.to_string() })?;
     let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
     // Skip hidden files and editor backups.
     let names =
         names.filter(|name| !name.starts_with('.') && [".yaml", ".yml", ".json"].iter().any(|end| name.ends_with(end)));
     Ok(names
         .map(|name| {
-            (name.clone(), text(&directory.join(name)).map_err(|error| ManifestError::Unreadable(error.to_string())))
+            (
+                name.clone(),
+                text(&directory.join(name)).map_err(|error| StaticPodManifestError::Unreadable(error.to_string())),
+            )
         })
         .collect())
 }
 
 /// Returns the static pods that should run, and an error message for each invalid manifest.
 fn pods(
-    files: &Result<ManifestFiles, ManifestError>,
-    before: Vec<CachedObject>,
+    files: &Result<ManifestFiles, StaticPodManifestError>,
+    before: Vec<KubeletCachedApiObject>,
     config: &Config,
-) -> (Vec<CachedObject>, Vec<String>) {
+) -> (Vec<KubeletCachedApiObject>, Vec<String>) {
     let files = match files {
         Ok(files) => files,
         Err(reason) => return (before, vec![reason.to_string()]),
     };
-    let (mut pods, mut errors) = (Vec::<CachedObject>::new(), Vec::new());
+    let (mut pods, mut errors) = (Vec::<KubeletCachedApiObject>::new(), Vec::new());
     for (file, text) in files {
         let pod = text.clone().and_then(|text| pod(file, &text, config)).map(Some).unwrap_or_else(|reason| {
             errors.push(format!("static pod {file}: {reason}"));
@@ -163,16 +166,16 @@ fn pods(
     (pods, errors)
 }
 
-fn pod(file: &str, text: &str, config: &Config) -> Result<CachedObject, ManifestError> {
+fn pod(file: &str, text: &str, config: &Config) -> Result<KubeletCachedApiObject, StaticPodManifestError> {
     let mut pod: Value = serde_yaml::from_str(text).map_err(invalid)?;
     let is_pod = !meta::text(&pod, &["apiVersion"]).contains('/') && meta::text(&pod, &["kind"]) == "Pod";
-    let kind = is_pod.then(|| &*builtin::POD).ok_or(ManifestError::NotAPod)?;
+    let kind = is_pod.then(|| &*builtin::POD).ok_or(StaticPodManifestError::NotAPod)?;
     // Hash the manifest before defaulting, because an upgrade may change the defaults.
     let digest = ring::digest::digest(&ring::digest::SHA256, format!("{}/{file}/{pod}", config.node_uid).as_bytes());
     let uid = hex::encode(&digest.as_ref()[..16]) + UID_SUFFIX;
     let unknown = kind.decode(&mut pod).map_err(invalid)?;
     if !unknown.is_empty() {
-        return Err(ManifestError::UnknownFields(unknown));
+        return Err(StaticPodManifestError::UnknownFields(unknown));
     }
     let name = format!("{}-{}", meta::name(&pod), config.node_name);
     meta::set(&mut pod, &["metadata", "name"], name.as_str().into());
@@ -194,14 +197,14 @@ fn pod(file: &str, text: &str, config: &Config) -> Result<CachedObject, Manifest
     }
     let json = serde_json::value::to_raw_value(&pod).map_err(invalid)?.into();
     let namespace = meta::namespace(&pod).into();
-    Ok(CachedObject { resource: STATIC_PODS.into(), namespace, name, uid, revision: 0, json, node_fit: None })
+    Ok(KubeletCachedApiObject { resource: STATIC_PODS.into(), namespace, name, uid, revision: 0, json, node_fit: None })
 }
 
-fn parse(object: &CachedObject) -> Value {
+fn parse(object: &KubeletCachedApiObject) -> Value {
     serde_json::from_str(object.json.get()).unwrap_or_default()
 }
 
-fn name(object: &CachedObject) -> (&str, &str) {
+fn name(object: &KubeletCachedApiObject) -> (&str, &str) {
     (&object.namespace, &object.name)
 }
 
@@ -211,7 +214,7 @@ struct MirrorPodReconciler(BTreeMap<(Option<String>, Option<u64>), Instant>);
 
 impl MirrorPodReconciler {
     /// Asks the masters to have mirror pods for exactly these static pods. The masters skip writes that change nothing.
-    fn reconcile(&mut self, store: &KubeletStore, outbox: &StatusOutbox, pods: &[CachedObject]) {
+    fn reconcile(&mut self, store: &KubeletStore, outbox: &StatusOutbox, pods: &[KubeletCachedApiObject]) {
         self.0.retain(|_, sent_at| sent_at.elapsed() < MIRROR_RETRY_INTERVAL);
         let mirrors = store.objects_of(MIRROR_PODS_RESOURCE);
         for named in pods.iter().chain(&mirrors) {

@@ -7,27 +7,27 @@ mod budget;
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1 as core;
-use objects::extreme::{self, ExtremeObject, NOW};
+use objects::extreme::{self, ExtremeValueTestObject, NOW};
 use objects::meta;
 use serde::de::DeserializeOwned;
 
-use crate::pod::allocation::PodAllocation;
-use crate::pod::plan::{self, DesiredPodState, PodPlanInputs, PodWorkerState};
+use crate::pod::allocation::PodResourceAllocation;
+use crate::pod::plan::{self, DesiredPodState, PodSyncPlanInputs, PodWorkerState};
 use crate::pod::status;
 use crate::runtime::{ContainerConfig, RuntimeContainer, RuntimeContainerState};
-use crate::spec::env::{self, DownwardApiValues, NodeResourceAmounts, PodObjectSource};
+use crate::spec::env::{self, DownwardApiValues, NodeResourceAmounts, PodReferencedObjectSource};
 use crate::spec::{container, dns, roles, security};
 
-struct ExtremeObjectSource(Vec<ExtremeObject>);
+struct ExtremeValueTestObjectSource(Vec<ExtremeValueTestObject>);
 
-impl ExtremeObjectSource {
+impl ExtremeValueTestObjectSource {
     fn named<T: DeserializeOwned>(&self, resource: &str, name: &str) -> Option<T> {
         let found = self.0.iter().find(|one| one.kind.plural == resource && meta::name(&one.object) == name)?;
         T::deserialize(&found.object).ok()
     }
 }
 
-impl PodObjectSource for ExtremeObjectSource {
+impl PodReferencedObjectSource for ExtremeValueTestObjectSource {
     fn config_map(&self, name: &str) -> Option<core::ConfigMap> {
         self.named("configmaps", name)
     }
@@ -41,10 +41,10 @@ impl PodObjectSource for ExtremeObjectSource {
 }
 
 /// Builds the sandbox and container configurations for a pod. An error is an acceptable result for an extreme pod.
-fn specs(pod: &core::Pod, scene: &ExtremeObjectSource) -> Vec<ContainerConfig> {
+fn specs(pod: &core::Pod, scene: &ExtremeValueTestObjectSource) -> Vec<ContainerConfig> {
     let node = NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
     let (facts, address) = (DownwardApiValues { node, ..DownwardApiValues::default() }, Some([10, 1, 0, 5].into()));
-    drop((security::admit(pod, true), PodAllocation::from_pod(pod)));
+    drop((security::admit(pod, true), PodResourceAllocation::from_pod(pod)));
     drop((dns::hosts_file(pod, address, ""), dns::resolv_conf(pod, "", None, "")));
     let container = |desired: &core::Container| {
         let place = container::ContainerCreateContext {
@@ -89,7 +89,7 @@ fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
     let (memory, empty, previous) = (&PodWorkerState::default(), &BTreeMap::new(), pod.status.as_ref());
     let begun = previous.and_then(|status| status.start_time.as_ref()).map_or(NOW, |start| start.0);
     for order in [DesiredPodState::Run, DesiredPodState::Stop { grace_seconds, since: NOW }] {
-        plan::compute_pod_actions(&PodPlanInputs {
+        plan::compute_pod_actions(&PodSyncPlanInputs {
             pod: Some(pod),
             desired_state: order,
             containers,
@@ -116,7 +116,8 @@ fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
 #[test]
 fn extreme_pods_stay_within_their_budget() {
     for seed in extreme::seeds(0..4) {
-        let scene = ExtremeObjectSource(extreme::scene_of(seed, &["pods", "configmaps", "secrets", "services"]));
+        let scene =
+            ExtremeValueTestObjectSource(extreme::scene_of(seed, &["pods", "configmaps", "secrets", "services"]));
         for object in scene.0.iter().filter(|one| one.kind.plural == "pods") {
             let pod: core::Pod =
                 serde_json::from_value(object.object.clone()).unwrap_or_else(|e| panic!("{object}: {e}"));

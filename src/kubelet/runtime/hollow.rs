@@ -19,14 +19,15 @@ use tokio::sync::{broadcast, watch};
 
 use super::{
     AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerRole,
-    ContainerRuntimeInfo, ContainerStats, ContainerStdio, Error, ExecResult, ImageExportRequest, ImageService,
-    PodBridgeConfig, PodConnection, PodNetwork, PodSandboxConfig, ProcessOutputChunk, PullProgressCallback,
-    RegistryCredentials, Result, RunSandboxError, RuntimeContainer, RuntimeContainerState, RuntimeImage,
-    RuntimeProfile, RuntimeService, RuntimeVolumeService, SandboxNetwork, SandboxStartHook, TerminalTarget, label,
+    ContainerRuntimeConventions, ContainerRuntimeInfo, ContainerStats, ContainerStdio, Error, ExecResult,
+    ImageExportRequest, ImageService, PodBridgeConfig, PodNetwork, PodPortConnection, PodSandboxConfig,
+    ProcessOutputChunk, PullProgressCallback, RegistryCredentials, Result, RunSandboxError, RuntimeContainer,
+    RuntimeContainerState, RuntimeImage, RuntimeService, RuntimeVolumeService, SandboxNetwork, SandboxStartHook,
+    TerminalResizeTarget, label,
 };
 
 /// The hollow runtime's names and conventions.
-pub static PROFILE: RuntimeProfile = RuntimeProfile {
+pub static PROFILE: ContainerRuntimeConventions = ContainerRuntimeConventions {
     name: "hollow",
     product: "hollow",
     daemon: "hollow runtime",
@@ -247,7 +248,7 @@ fn echo() -> AttachedStreams {
 
 #[async_trait]
 impl RuntimeService for HollowRuntime {
-    fn profile(&self) -> &'static RuntimeProfile {
+    fn profile(&self) -> &'static ContainerRuntimeConventions {
         &PROFILE
     }
 
@@ -358,8 +359,8 @@ impl RuntimeService for HollowRuntime {
         Ok(ids.iter().filter(runs).map(|id| (id.clone(), used)).collect())
     }
 
-    async fn container_storage(&self, _id: &str) -> Result<super::ContainerStorage> {
-        Ok(super::ContainerStorage::default())
+    async fn container_storage(&self, _id: &str) -> Result<super::ContainerStoragePaths> {
+        Ok(super::ContainerStoragePaths::default())
     }
 
     async fn writable_layer_size(&self, id: &str) -> Result<Option<u64>> {
@@ -419,7 +420,7 @@ impl RuntimeService for HollowRuntime {
         Ok(echo())
     }
 
-    async fn resize_terminal(&self, _terminal: TerminalTarget<'_>, _width: u16, _height: u16) -> Result<()> {
+    async fn resize_terminal(&self, _terminal: TerminalResizeTarget<'_>, _width: u16, _height: u16) -> Result<()> {
         Ok(())
     }
 
@@ -428,7 +429,7 @@ impl RuntimeService for HollowRuntime {
         sandbox: &RuntimeContainer,
         address: Option<&str>,
         port: u16,
-    ) -> Result<Box<dyn PodConnection>> {
+    ) -> Result<Box<dyn PodPortConnection>> {
         self.running(&sandbox.id)?;
         if port == PRIVATE_PORT && address.is_some() {
             return Err(Error::Rejected(format!("connecting to port {port}: nobody listens there")));

@@ -15,7 +15,7 @@ pub mod select;
 mod services;
 mod types;
 
-pub use profile::RuntimeProfile;
+pub use profile::ContainerRuntimeConventions;
 
 pub use services::*;
 pub use types::*;

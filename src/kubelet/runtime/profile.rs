@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rpc::node_problems::ProblemType;
+use rpc::node_problems::NodeProblemType;
 
 use super::types::{Error, Result};
 
@@ -10,7 +10,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The names and conventions of one kind of container runtime.
 #[derive(Debug)]
-pub struct RuntimeProfile {
+pub struct ContainerRuntimeConventions {
     /// The lower-case name, like CRI's `runtime_name`. It is also the name of the runtime's systemd unit and cgroup.
     pub name: &'static str,
     /// The product's name in messages.
@@ -24,10 +24,10 @@ pub struct RuntimeProfile {
     /// Empty files, directories and links that the runtime adds to an exported image.
     pub added_paths: &'static [&'static str],
     /// The Node condition and reason that report an unsupported configuration of the runtime.
-    pub configuration_problem: Option<(ProblemType, &'static str)>,
+    pub configuration_problem: Option<(NodeProblemType, &'static str)>,
 }
 
-impl RuntimeProfile {
+impl ContainerRuntimeConventions {
     /// Returns a container ID, an image ID or a version in the form that the API uses: `<name>://<id>`.
     pub fn qualify(&self, id: &str) -> String {
         format!("{}://{id}", self.name)

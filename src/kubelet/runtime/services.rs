@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use jiff::Timestamp;
 
-use super::profile::RuntimeProfile;
+use super::profile::ContainerRuntimeConventions;
 use super::types::*;
 
 /// Receives the ID of a new sandbox before any of its processes run. An error keeps the sandbox from starting.
@@ -45,7 +45,7 @@ impl RunSandboxError {
 #[async_trait]
 pub trait RuntimeService: Send + Sync + 'static {
     /// Returns the fixed properties of this kind of runtime.
-    fn profile(&self) -> &'static RuntimeProfile;
+    fn profile(&self) -> &'static ContainerRuntimeConventions;
     /// Returns the runtime's version and storage directories.
     async fn version(&self) -> Result<ContainerRuntimeInfo>;
     /// Checks that the container runtime responds.
@@ -78,7 +78,7 @@ pub trait RuntimeService: Send + Sync + 'static {
     /// Returns the resource usage of these running containers, by ID. Containers that have exited are omitted.
     async fn list_container_stats(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>>;
     /// Returns the host paths of the files that a container can write, whether it is running or not.
-    async fn container_storage(&self, id: &str) -> Result<ContainerStorage>;
+    async fn container_storage(&self, id: &str) -> Result<ContainerStoragePaths>;
     /// Returns the size of a container's writable layer in bytes, or `None` if its contents prevent the measurement.
     /// The runtime reads every file for this, so use it only for a layer that `container_storage` cannot locate.
     async fn writable_layer_size(&self, id: &str) -> Result<Option<u64>>;
@@ -106,14 +106,14 @@ pub trait RuntimeService: Send + Sync + 'static {
     /// Attaches to the main process of a running container. The process keeps running after the streams are dropped.
     async fn attach(&self, id: &str, stdio: ContainerStdio) -> Result<AttachedStreams>;
     /// Sets the size of a terminal, in columns and rows.
-    async fn resize_terminal(&self, terminal: TerminalTarget<'_>, width: u16, height: u16) -> Result<()>;
+    async fn resize_terminal(&self, terminal: TerminalResizeTarget<'_>, width: u16, height: u16) -> Result<()>;
     /// Connects to a port of a running pod, at `address` or, if that is `None`, on the pod's own loopback interface.
     async fn port_forward(
         &self,
         sandbox: &RuntimeContainer,
         address: Option<&str>,
         port: u16,
-    ) -> Result<Box<dyn PodConnection>>;
+    ) -> Result<Box<dyn PodPortConnection>>;
 }
 
 impl dyn RuntimeService {

@@ -458,7 +458,7 @@ pub struct ContainerStats {
 
 /// The paths on the node that belong to one container and are removed with it. Some of them may not exist.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ContainerStorage {
+pub struct ContainerStoragePaths {
     /// The writable layer, if the runtime reveals it and the kubelet can see it.
     pub layer: Option<PathBuf>,
     /// The anonymous volumes at the image's `VOLUME` paths.
@@ -512,7 +512,7 @@ pub struct AttachedStreams {
 
 /// Identifies the terminal to resize in an exec or attach session.
 #[derive(Debug, Clone, Copy)]
-pub enum TerminalTarget<'a> {
+pub enum TerminalResizeTarget<'a> {
     /// The terminal of the main process of the container with this ID.
     Container(&'a str),
     /// The terminal of the exec session with this ID.
@@ -520,8 +520,8 @@ pub enum TerminalTarget<'a> {
 }
 
 /// A bidirectional byte stream to a port of a pod.
-pub trait PodConnection: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> PodConnection for T {}
+pub trait PodPortConnection: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> PodPortConnection for T {}
 
 /// A notification from the container runtime that a container has changed, so that its pod must be synced.
 #[derive(Debug, Clone, PartialEq, Eq)]

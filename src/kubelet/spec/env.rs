@@ -1,6 +1,6 @@
 //! Builds the environment, command and arguments of a container as Kubernetes defines them. Does no IO.
 //!
-//! ConfigMaps and Secrets are read through a `PodObjectSource`. **Invariant:** every expansion has a budget in bytes,
+//! ConfigMaps and Secrets are read through a `PodReferencedObjectSource`. **Invariant:** every expansion has a budget in bytes,
 //! which is enforced while the text is built.
 
 use std::collections::btree_map::Entry;
@@ -36,7 +36,7 @@ const MAX_PATH_BYTES: usize = 4096;
 
 /// The reason why a container's environment, command or downward API value cannot be built.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EnvError {
+pub enum ContainerEnvError {
     /// A required ConfigMap or Secret is missing. It may arrive later.
     #[error("{} {name:?} not found", .kind.to_lowercase())]
     ObjectNotFound { kind: &'static str, name: String },
@@ -69,7 +69,7 @@ pub enum EnvError {
 }
 
 /// Looks up the API objects that a pod's environment variables and volumes refer to.
-pub trait PodObjectSource {
+pub trait PodReferencedObjectSource {
     /// Returns the ConfigMap with this name in the pod's namespace.
     fn config_map(&self, name: &str) -> Option<core::ConfigMap>;
     /// Returns the Secret with this name in the pod's namespace.
@@ -128,34 +128,34 @@ pub struct ContainerEnvironment {
     pub args: Option<Vec<String>>,
 }
 
-/// The error for text beyond an [`ExpansionBudget`], with the budget's limit in bytes.
+/// The error for text beyond an [`EnvVarExpansionBudget`], with the budget's limit in bytes.
 #[derive(Debug, PartialEq, Eq)]
-struct BudgetExceeded(usize);
+struct EnvExpansionBudgetExceeded(usize);
 
-impl BudgetExceeded {
+impl EnvExpansionBudgetExceeded {
     /// Names the text that was too large.
-    fn by(self, subject: impl Into<String>) -> EnvError {
-        EnvError::TooLarge { subject: subject.into(), limit: self.0 }
+    fn by(self, subject: impl Into<String>) -> ContainerEnvError {
+        ContainerEnvError::TooLarge { subject: subject.into(), limit: self.0 }
     }
 }
 
 /// Limits the bytes that variable expansion may produce. Text is charged before it is copied.
-struct ExpansionBudget {
+struct EnvVarExpansionBudget {
     limit: usize,
     used: usize,
 }
 
-impl ExpansionBudget {
+impl EnvVarExpansionBudget {
     fn new(limit: usize) -> Self {
         Self { limit, used: 0 }
     }
 
-    fn charge(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
+    fn charge(&mut self, bytes: usize) -> Result<(), EnvExpansionBudgetExceeded> {
         self.used = self.used.saturating_add(bytes);
-        if self.used > self.limit { Err(BudgetExceeded(self.limit)) } else { Ok(()) }
+        if self.used > self.limit { Err(EnvExpansionBudgetExceeded(self.limit)) } else { Ok(()) }
     }
 
-    fn append(&mut self, out: &mut String, text: &str) -> Result<(), BudgetExceeded> {
+    fn append(&mut self, out: &mut String, text: &str) -> Result<(), EnvExpansionBudgetExceeded> {
         self.charge(text.len()).map(|()| out.push_str(text))
     }
 }
@@ -164,7 +164,7 @@ impl ExpansionBudget {
 ///
 /// # Errors
 /// When a variable is missing or empty, or the result is longer than a path can be.
-pub fn expand_sub_path_expr(text: &str, variables: &BTreeMap<String, String>) -> Result<String, EnvError> {
+pub fn expand_sub_path_expr(text: &str, variables: &BTreeMap<String, String>) -> Result<String, ContainerEnvError> {
     let mut missing = BTreeSet::new();
     let lookup = |name: &str| {
         let value = variables.get(name).filter(|value| !value.is_empty());
@@ -173,24 +173,24 @@ pub fn expand_sub_path_expr(text: &str, variables: &BTreeMap<String, String>) ->
         }
         value.map(String::as_str)
     };
-    let whole = expand_by(text, &mut ExpansionBudget::new(MAX_PATH_BYTES), lookup)
+    let whole = expand_by(text, &mut EnvVarExpansionBudget::new(MAX_PATH_BYTES), lookup)
         .map_err(|reason| reason.by("subPathExpr"))?;
     if missing.is_empty() {
         return Ok(whole);
     }
-    Err(EnvError::MissingVariables(missing.into_iter().collect()))
+    Err(ContainerEnvError::MissingVariables(missing.into_iter().collect()))
 }
 
 /// Expands the command of an exec probe. As in a kubelet, only variables with a literal value count.
 ///
 /// # Errors
 /// Fails if the result is more than `MAX_PROBE_GROWTH_BYTES` longer than the command and the variables together.
-pub fn probe_command(container: &core::Container, command: &[String]) -> Result<Vec<String>, EnvError> {
+pub fn probe_command(container: &core::Container, command: &[String]) -> Result<Vec<String>, ContainerEnvError> {
     let variables = container.env.iter().flatten();
     let variables: BTreeMap<&str, &str> =
         variables.map(|one| (one.name.as_str(), one.value.as_deref().unwrap_or_default())).collect();
     let literal: usize = command.iter().map(String::as_str).chain(variables.values().copied()).map(str::len).sum();
-    let mut budget = ExpansionBudget::new(literal + MAX_PROBE_GROWTH_BYTES);
+    let mut budget = EnvVarExpansionBudget::new(literal + MAX_PROBE_GROWTH_BYTES);
     let words = command.iter().map(|word| expand_by(word, &mut budget, |name| variables.get(name).copied()));
     words.collect::<Result<_, _>>().map_err(|reason| reason.by("the expanded exec.command"))
 }
@@ -199,17 +199,17 @@ pub fn probe_command(container: &core::Container, command: &[String]) -> Result<
 fn expand(
     text: &str,
     variables: &BTreeMap<String, String>,
-    budget: &mut ExpansionBudget,
-) -> Result<String, BudgetExceeded> {
+    budget: &mut EnvVarExpansionBudget,
+) -> Result<String, EnvExpansionBudgetExceeded> {
     expand_by(text, budget, |name| variables.get(name).map(String::as_str))
 }
 
 /// Expands variable references using the lookup function `value`. Takes time linear in `text` and the result.
 fn expand_by<'a>(
     text: &str,
-    budget: &mut ExpansionBudget,
+    budget: &mut EnvVarExpansionBudget,
     mut value: impl FnMut(&str) -> Option<&'a str>,
-) -> Result<String, BudgetExceeded> {
+) -> Result<String, EnvExpansionBudgetExceeded> {
     let mut out = String::new();
     let mut rest = text;
     // Length of the suffix that contains no `)`. No reference can end within it.
@@ -233,12 +233,12 @@ fn expand_by<'a>(
 struct EnvVarBuilder {
     order: Vec<String>,
     values: BTreeMap<String, String>,
-    budget: ExpansionBudget,
+    budget: EnvVarExpansionBudget,
 }
 
 impl EnvVarBuilder {
     /// Defines a variable whose value is already charged. One that is overwritten counts too, which bounds the time.
-    fn insert(&mut self, name: String, value: String) -> Result<(), BudgetExceeded> {
+    fn insert(&mut self, name: String, value: String) -> Result<(), EnvExpansionBudgetExceeded> {
         self.budget.charge(name.len() + ENTRY_OVERHEAD_BYTES)?;
         if self.values.insert(name.clone(), value).is_none() {
             self.order.push(name);
@@ -246,12 +246,12 @@ impl EnvVarBuilder {
         Ok(())
     }
 
-    fn set(&mut self, name: String, value: &str) -> Result<(), BudgetExceeded> {
+    fn set(&mut self, name: String, value: &str) -> Result<(), EnvExpansionBudgetExceeded> {
         self.budget.charge(value.len())?;
         self.insert(name, value.to_owned())
     }
 
-    fn expand_words(&mut self, words: Option<&[String]>) -> Result<Option<Vec<String>>, BudgetExceeded> {
+    fn expand_words(&mut self, words: Option<&[String]>) -> Result<Option<Vec<String>>, EnvExpansionBudgetExceeded> {
         let words = words.filter(|words| !words.is_empty());
         words.map(|words| words.iter().map(|word| expand(word, &self.values, &mut self.budget)).collect()).transpose()
     }
@@ -266,11 +266,12 @@ pub fn build(
     pod: &core::Pod,
     container: &core::Container,
     facts: &DownwardApiValues,
-    source: &dyn PodObjectSource,
-) -> Result<ContainerEnvironment, EnvError> {
+    source: &dyn PodReferencedObjectSource,
+) -> Result<ContainerEnvironment, ContainerEnvError> {
     let limit = MAX_CONTAINER_ENV_BYTES.min(MAX_POD_ENV_BYTES / podspec::container_count(pod).max(1));
-    let mut all = EnvVarBuilder { order: Vec::new(), values: BTreeMap::new(), budget: ExpansionBudget::new(limit) };
-    let too_large = |field: &str, reason: BudgetExceeded| {
+    let mut all =
+        EnvVarBuilder { order: Vec::new(), values: BTreeMap::new(), budget: EnvVarExpansionBudget::new(limit) };
+    let too_large = |field: &str, reason: EnvExpansionBudgetExceeded| {
         reason.by(format!("{field}: the container's environment with its command"))
     };
     let links = pod.spec.as_ref().and_then(|spec| spec.enable_service_links).unwrap_or(true);
@@ -285,8 +286,11 @@ pub fn build(
             }
         }
     }
-    let mut objects =
-        EnvSourceCache { source, data: BTreeMap::new(), budget: ExpansionBudget::new(MAX_REFERENCED_OBJECT_BYTES) };
+    let mut objects = EnvSourceCache {
+        source,
+        data: BTreeMap::new(),
+        budget: EnvVarExpansionBudget::new(MAX_REFERENCED_OBJECT_BYTES),
+    };
     for (index, from) in container.env_from.iter().flatten().enumerate() {
         let data = match (&from.config_map_ref, &from.secret_ref) {
             (Some(map), _) => objects.get(CONFIG_MAP, &map.name, map.optional)?,
@@ -312,13 +316,14 @@ pub fn build(
         defined.map_err(|reason| too_large(&format!("env[{index}]"), reason))?;
     }
     if let Some((name, value)) = all.values.iter().find(|(name, value)| name.len() + value.len() > MAX_VARIABLE_BYTES) {
-        return Err(EnvError::VariableTooLarge { name: name.clone(), bytes: value.len() });
+        return Err(ContainerEnvError::VariableTooLarge { name: name.clone(), bytes: value.len() });
     }
     let literal: usize = container.command.iter().chain(&container.args).flatten().map(String::len).sum();
     let growth = MAX_POD_COMMAND_GROWTH_BYTES / podspec::container_count(pod).max(1);
-    all.budget = ExpansionBudget::new((limit - all.budget.used).min(literal + growth));
-    let too_large =
-        |field: &str, reason: BudgetExceeded| reason.by(format!("{field}: the expanded command with its arguments"));
+    all.budget = EnvVarExpansionBudget::new((limit - all.budget.used).min(literal + growth));
+    let too_large = |field: &str, reason: EnvExpansionBudgetExceeded| {
+        reason.by(format!("{field}: the expanded command with its arguments"))
+    };
     let command = all.expand_words(container.command.as_deref()).map_err(|reason| too_large("command", reason))?;
     let args = all.expand_words(container.args.as_deref()).map_err(|reason| too_large("args", reason))?;
     let variables = all.order.iter().filter_map(|name| all.values.remove_entry(name)).collect();
@@ -331,10 +336,10 @@ type EnvSourceData = BTreeMap<String, String>;
 
 /// Parses each ConfigMap and Secret once, however often a container refers to it.
 struct EnvSourceCache<'a> {
-    source: &'a dyn PodObjectSource,
+    source: &'a dyn PodReferencedObjectSource,
     /// By kind and name; `None` if the object does not exist.
     data: BTreeMap<(&'static str, String), Option<EnvSourceData>>,
-    budget: ExpansionBudget,
+    budget: EnvVarExpansionBudget,
 }
 
 impl EnvSourceCache<'_> {
@@ -344,7 +349,7 @@ impl EnvSourceCache<'_> {
         kind: &'static str,
         name: &str,
         optional: Option<bool>,
-    ) -> Result<Option<&EnvSourceData>, EnvError> {
+    ) -> Result<Option<&EnvSourceData>, ContainerEnvError> {
         let data = match self.data.entry((kind, name.to_owned())) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
@@ -361,7 +366,7 @@ impl EnvSourceCache<'_> {
             }
         };
         if data.is_none() && optional != Some(true) {
-            return Err(EnvError::ObjectNotFound { kind, name: name.to_owned() });
+            return Err(ContainerEnvError::ObjectNotFound { kind, name: name.to_owned() });
         }
         Ok(data.as_ref())
     }
@@ -373,7 +378,7 @@ fn resolve_value_from(
     from: &core::EnvVarSource,
     facts: &DownwardApiValues,
     objects: &mut EnvSourceCache<'_>,
-) -> Result<Option<String>, EnvError> {
+) -> Result<Option<String>, ContainerEnvError> {
     if let Some(reference) = &from.field_ref {
         return resolve_field_ref(pod, &reference.field_path, facts).map(Some);
     }
@@ -388,7 +393,7 @@ fn resolve_value_from(
     match objects.get(kind, name, optional)?.and_then(|data| data.get(key)) {
         None if optional != Some(true) => {
             let namespace = podspec::namespace(pod).to_owned();
-            Err(EnvError::KeyNotFound { key: key.clone(), kind, namespace, name: name.clone() })
+            Err(ContainerEnvError::KeyNotFound { key: key.clone(), kind, namespace, name: name.clone() })
         }
         value => Ok(value.cloned()),
     }
@@ -398,7 +403,7 @@ fn resolve_value_from(
 ///
 /// # Errors
 /// Fails if the field path is not supported.
-pub fn resolve_field_ref(pod: &core::Pod, path: &str, facts: &DownwardApiValues) -> Result<String, EnvError> {
+pub fn resolve_field_ref(pod: &core::Pod, path: &str, facts: &DownwardApiValues) -> Result<String, ContainerEnvError> {
     let keyed = |prefix: &str| path.strip_prefix(prefix).and_then(|rest| rest.strip_suffix("']"));
     if let Some(key) = keyed("metadata.labels['") {
         return Ok(pod.metadata.labels.as_ref().and_then(|labels| labels.get(key)).cloned().unwrap_or_default());
@@ -415,7 +420,7 @@ pub fn resolve_field_ref(pod: &core::Pod, path: &str, facts: &DownwardApiValues)
         "spec.serviceAccountName" => spec.and_then(|spec| spec.service_account_name.clone()).unwrap_or_default(),
         "status.podIP" | "status.podIPs" => facts.pod_ip.clone(),
         "status.hostIP" | "status.hostIPs" => facts.host_ip.clone(),
-        other => return Err(EnvError::UnsupportedFieldPath(other.to_owned())),
+        other => return Err(ContainerEnvError::UnsupportedFieldPath(other.to_owned())),
     })
 }
 
@@ -429,7 +434,7 @@ pub fn resolve_resource_ref(
     own: Option<&core::Container>,
     reference: &core::ResourceFieldSelector,
     node: NodeResourceAmounts,
-) -> Result<String, EnvError> {
+) -> Result<String, ContainerEnvError> {
     let named = reference.container_name.as_deref().filter(|name| !name.is_empty());
     let resources = match named {
         Some(name) => {
@@ -437,14 +442,16 @@ pub fn resolve_resource_ref(
             let mut all =
                 crate::spec::security::containers(pod).map(|one| (&one.name, &one.resources)).chain(ephemeral);
             all.find(|(found, _)| *found == name)
-                .ok_or_else(|| EnvError::ContainerNotFound(name.to_owned()))?
+                .ok_or_else(|| ContainerEnvError::ContainerNotFound(name.to_owned()))?
                 .1
                 .as_ref()
         }
         None => own.and_then(|container| container.resources.as_ref()),
     };
-    let (kind, name) =
-        reference.resource.split_once('.').ok_or_else(|| EnvError::UnsupportedResource(reference.resource.clone()))?;
+    let (kind, name) = reference
+        .resource
+        .split_once('.')
+        .ok_or_else(|| ContainerEnvError::UnsupportedResource(reference.resource.clone()))?;
     let stated = resources.and_then(|all| if kind == "limits" { all.limits.as_ref() } else { all.requests.as_ref() });
     let stated = stated.and_then(|all| all.get(name).map(|q| Quantity::parse(&q.0))).transpose()?;
     // A limit of zero means no limit.
@@ -516,12 +523,16 @@ mod tests {
             ("$A $", "$A $"),
             ("ü$(A)ü", "ü1ü"),
         ] {
-            assert_eq!(expand(given, &variables, &mut ExpansionBudget::new(100)).as_deref(), Ok(expect), "{given}");
+            assert_eq!(
+                expand(given, &variables, &mut EnvVarExpansionBudget::new(100)).as_deref(),
+                Ok(expect),
+                "{given}"
+            );
         }
     }
 
-    struct FixedObjectSource;
-    impl PodObjectSource for FixedObjectSource {
+    struct FakePodObjectSource;
+    impl PodReferencedObjectSource for FakePodObjectSource {
         fn config_map(&self, name: &str) -> Option<core::ConfigMap> {
             (name == "settings").then(|| core::ConfigMap {
                 data: Some(BTreeMap::from([("colour".to_owned(), "blue".to_owned())])),
@@ -556,7 +567,7 @@ mod tests {
             node: NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 5000 },
         };
         let container = &pod.spec.as_ref().expect("spec").containers[0];
-        let got = build(&pod, container, &facts, &FixedObjectSource)
+        let got = build(&pod, container, &facts, &FakePodObjectSource)
             .map(|built| built.variables)
             .map_err(|error| error.to_string());
         let got = got
@@ -608,7 +619,7 @@ mod tests {
 
     #[test]
     fn services_become_variables() {
-        let variables = service_variables(&FixedObjectSource.services()[0]);
+        let variables = service_variables(&FakePodObjectSource.services()[0]);
         let find = |name: &str| variables.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str());
         assert_eq!(find("MY_DB_SERVICE_HOST"), Some("10.96.0.7"));
         assert_eq!(find("MY_DB_SERVICE_PORT_SQL"), Some("5432"));
@@ -617,8 +628,8 @@ mod tests {
 
     /// Test source that returns a 100 kB ConfigMap for every name and counts the lookups.
     #[derive(Default)]
-    struct LargeConfigMaps(std::cell::Cell<usize>);
-    impl PodObjectSource for LargeConfigMaps {
+    struct FakeLargeConfigMapSource(std::cell::Cell<usize>);
+    impl PodReferencedObjectSource for FakeLargeConfigMapSource {
         fn config_map(&self, _: &str) -> Option<core::ConfigMap> {
             self.0.set(self.0.get() + 1);
             let data = BTreeMap::from([("large".to_owned(), "x".repeat(100_000))]);
@@ -661,7 +672,7 @@ mod tests {
             let mut pod = core::Pod::default();
             pod.metadata.annotations = Some([("a".to_owned(), "x".repeat(100_000))].into());
             pod.spec.get_or_insert_default().containers = vec![container.clone(); count];
-            let source = LargeConfigMaps::default();
+            let source = FakeLargeConfigMapSource::default();
             let found = build(&pod, &container, &DownwardApiValues::default(), &source)
                 .err()
                 .map(|error| error.to_string())
@@ -678,7 +689,7 @@ mod tests {
         assert_eq!(expand_sub_path_expr("$(A)", &variables).as_ref(), Ok(&value));
         assert_eq!(
             expand_sub_path_expr("$(A)$(A)", &variables),
-            Err(EnvError::TooLarge { subject: "subPathExpr".into(), limit: 4096 })
+            Err(ContainerEnvError::TooLarge { subject: "subPathExpr".into(), limit: 4096 })
         );
         let variable = core::EnvVar { name: "A".to_owned(), value: Some(value), value_from: None };
         let container = core::Container { env: Some(vec![variable]), ..Default::default() };

@@ -120,7 +120,7 @@ pub enum DiskUsageScope {
     LimitedVolumes,
 }
 
-struct FileUsage {
+struct FileDiskUsage {
     account: DiskUsageOwner,
     /// The device and the inode.
     identity: (u64, u64),
@@ -129,7 +129,7 @@ struct FileUsage {
     bytes: u64,
 }
 
-impl FileUsage {
+impl FileDiskUsage {
     fn new(account: DiskUsageOwner, metadata: &fs::Metadata) -> Self {
         Self {
             account,
@@ -142,7 +142,7 @@ impl FileUsage {
 }
 
 /// A small amount of blocking work, which may find a file.
-type DiskScanStep = std::result::Result<Option<FileUsage>, DirWalkError>;
+type DiskScanStep = std::result::Result<Option<FileDiskUsage>, DirWalkError>;
 type DiskScanSteps = Box<dyn Iterator<Item = DiskScanStep> + Send>;
 
 /// A disk usage measurement of one pod that is prepared or in progress.
@@ -182,7 +182,7 @@ impl DiskUsageMeasurement {
                 Err(Error::NotFound(_)) => continue,
                 storage => storage?,
             };
-            let mounts = MountAttribution {
+            let mounts = MountDiskUsageAttribution {
                 container: account.clone(),
                 volumes: Path::new(podspec::uid(pod)).join("volumes"),
                 image_volumes: storage.volumes.clone(),
@@ -243,7 +243,7 @@ impl DiskUsageMeasurement {
         Ok(())
     }
 
-    fn count(&mut self, file: FileUsage) {
+    fn count(&mut self, file: FileDiskUsage) {
         let mut bytes = file.bytes;
         if !file.is_directory && file.links != 1 {
             if self.linked.contains(&file.identity) {
@@ -276,7 +276,7 @@ async fn volumes_on_disk(pod: &core::Pod, pod_dir: &PodDir, scope: DiskUsageScop
 }
 
 fn tree(account: DiskUsageOwner, root: PathBuf) -> DiskScanSteps {
-    Box::new(DirWalker::new(root).map(move |entry| Ok(Some(FileUsage::new(account.clone(), &entry?.metadata)))))
+    Box::new(DirWalker::new(root).map(move |entry| Ok(Some(FileDiskUsage::new(account.clone(), &entry?.metadata)))))
 }
 
 /// Lists a directory lazily. It is empty if it does not exist, as for a process that has exited.
@@ -286,14 +286,14 @@ fn list(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Attributes each mount of a container to the container or to a pod volume, based on the mount's source.
-struct MountAttribution {
+struct MountDiskUsageAttribution {
     container: DiskUsageOwner,
     /// The end of the path of the pod's volumes: `<uid>/volumes`.
     volumes: PathBuf,
     image_volumes: Vec<PathBuf>,
 }
 
-impl MountAttribution {
+impl MountDiskUsageAttribution {
     /// Returns the accounts by mount id, for a table in the format of `/proc/<pid>/mountinfo`.
     ///
     /// A source is relative to its file system. Therefore a tmpfs, a claim and a host path match nothing.
@@ -316,7 +316,7 @@ impl MountAttribution {
 }
 
 /// Finds deleted files that the processes of one container have open, mapped or mounted. This needs Linux 5.8.
-fn deleted_open_files(pids: Vec<i32>, mounts: MountAttribution) -> DiskScanSteps {
+fn deleted_open_files(pids: Vec<i32>, mounts: MountDiskUsageAttribution) -> DiskScanSteps {
     let steps = once(pids).flat_map(move |pids| -> DiskScanSteps {
         let read_table = |pid: &i32| {
             let mut table = Vec::new();
@@ -355,12 +355,12 @@ fn deleted_mount(line: &str, pid: i32, accounts: &BTreeMap<u64, DiskUsageOwner>)
     Some(deleted_file(&path, accounts).map(Some).ok_or(DirWalkError::Obstructed))
 }
 
-fn deleted_file(link: &Path, accounts: &BTreeMap<u64, DiskUsageOwner>) -> Option<FileUsage> {
+fn deleted_file(link: &Path, accounts: &BTreeMap<u64, DiskUsageOwner>) -> Option<FileDiskUsage> {
     // The file may be on an unresponsive network file system. An error means that it was closed.
     let desired = StatxFlags::NLINK | StatxFlags::INO | StatxFlags::BLOCKS | StatxFlags::MNT_ID;
     let stat =
         rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, desired).ok().filter(|stat| stat.stx_nlink == 0)?;
-    Some(FileUsage {
+    Some(FileDiskUsage {
         account: accounts.get(&stat.stx_mnt_id)?.clone(),
         identity: (rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino),
         links: 0,
@@ -410,7 +410,8 @@ mod tests {
     fn mounts_count_by_their_source_and_not_by_their_target() {
         let container = DiskUsageOwner::Container("id".into());
         let image_volumes = vec!["/var/lib/docker/volumes/abc/_data".into()];
-        let mounts = MountAttribution { container: container.clone(), volumes: "uid/volumes".into(), image_volumes };
+        let mounts =
+            MountDiskUsageAttribution { container: container.clone(), volumes: "uid/volumes".into(), image_volumes };
         let table = "1 0 0:1 / / rw\n\
             2 1 8:1 /data/kubelet/pods/uid/volumes/cache/sub /proc/x rw\n\
             3 1 8:1 /volumes/abc/_data /dev/x rw\n\

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::NodeCapacity;
+use crate::config::NodeCapacityOverrides;
 use crate::node::host::{HostMachine, HostStats};
 use crate::runtime::{self, ContainerStats, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 
@@ -30,7 +30,7 @@ const INITIAL_SAMPLES: u32 = 2;
 
 /// The cumulative resource counters of the machine and its running containers at one moment.
 #[derive(Debug, Clone)]
-pub struct UsageSample {
+pub struct NodeResourceCounterSample {
     at: Instant,
     stats: HostStats,
     containers: Vec<RuntimeContainer>,
@@ -41,14 +41,14 @@ pub struct UsageSample {
 pub async fn run(
     runtime: Arc<dyn RuntimeService>,
     host: Arc<dyn HostMachine>,
-    capacity: NodeCapacity,
+    capacity: NodeCapacityOverrides,
     data_dir: PathBuf,
     reported: watch::Sender<Option<Arc<pb::NodeUsage>>>,
     shutdown: CancellationToken,
 ) {
     // If several nodes share this machine, count only this node's containers.
     let divided = capacity.cpu_millis.is_some() || capacity.memory_bytes.is_some();
-    let mut last: Option<UsageSample> = None;
+    let mut last: Option<NodeResourceCounterSample> = None;
     let mut samples = 0;
     loop {
         let pause = if samples < INITIAL_SAMPLES { INITIAL_SAMPLE_INTERVAL } else { SAMPLE_INTERVAL };
@@ -83,16 +83,16 @@ fn has_cpu_surge(before: &pb::NodeUsage, now: &pb::NodeUsage) -> bool {
     })
 }
 
-async fn take_sample(runtime: &dyn RuntimeService, stats: HostStats) -> runtime::Result<UsageSample> {
+async fn take_sample(runtime: &dyn RuntimeService, stats: HostStats) -> runtime::Result<NodeResourceCounterSample> {
     let mut containers = runtime.profile().with_timeout(runtime.list_containers(None)).await?;
     containers.retain(|container| container.state == RuntimeContainerState::Running);
     let ids: Vec<String> = containers.iter().map(|container| container.id.clone()).collect();
     let used = runtime.profile().with_timeout(runtime.list_container_stats(&ids)).await?;
-    Ok(UsageSample { at: Instant::now(), stats, containers, used })
+    Ok(NodeResourceCounterSample { at: Instant::now(), stats, containers, used })
 }
 
 /// Computes the usage report for the interval between two samples.
-fn usage_between(last: &UsageSample, now: &UsageSample, divided: bool) -> pb::NodeUsage {
+fn usage_between(last: &NodeResourceCounterSample, now: &NodeResourceCounterSample, divided: bool) -> pb::NodeUsage {
     let window = now.at.saturating_duration_since(last.at);
     let rate = |before: Duration, after: Duration| {
         let spent = after.saturating_sub(before).as_nanos() * Duration::from_secs(1).as_nanos();
@@ -170,9 +170,9 @@ mod tests {
         }
     }
 
-    fn sample_at(at: Instant, busy: u64, used: &[(&str, u64, u64)]) -> UsageSample {
+    fn sample_at(at: Instant, busy: u64, used: &[(&str, u64, u64)]) -> NodeResourceCounterSample {
         let containers = used.iter().map(|(id, ..)| id.split_once('/').expect("pod/name"));
-        UsageSample {
+        NodeResourceCounterSample {
             at,
             stats: HostStats {
                 memory_bytes: 1000,

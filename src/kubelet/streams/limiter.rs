@@ -10,7 +10,7 @@ const MAX_STREAMS_PER_USER: usize = MAX_STREAMS / 2;
 
 /// The limit that rejects a new stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StreamLimitError {
+pub enum NodeStreamLimitError {
     /// The node has too many streams.
     #[error("node has {MAX_STREAMS} streams open; try again later")]
     Node,
@@ -34,16 +34,16 @@ impl NodeStreamLimiter {
     ///
     /// # Errors
     /// Fails if the node's or the user's limit is reached.
-    pub fn try_acquire(&self, user: &str) -> Result<NodeStreamPermit<'_>, StreamLimitError> {
+    pub fn try_acquire(&self, user: &str) -> Result<NodeStreamPermit<'_>, NodeStreamLimitError> {
         let account = user.strip_prefix("system:serviceaccount:").and_then(|_| user.rsplit_once(':'));
         let user = account.map_or(user, |(namespace, _)| namespace);
         let mut open = self.open();
         if open.values().sum::<usize>() >= MAX_STREAMS {
-            return Err(StreamLimitError::Node);
+            return Err(NodeStreamLimitError::Node);
         }
         let own = open.entry(user.to_owned()).or_default();
         if *own >= MAX_STREAMS_PER_USER {
-            return Err(StreamLimitError::User(user.to_owned()));
+            return Err(NodeStreamLimitError::User(user.to_owned()));
         }
         *own += 1;
         Ok(NodeStreamPermit { limiter: self, user: user.to_owned() })

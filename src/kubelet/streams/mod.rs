@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 
 use crate::network::proxy::NodeProxyClient;
 use crate::runtime::{ContainerLogQuery, ContainerLogStream, Error, RuntimeContainer, RuntimeService, label};
-use crate::stats::endpoint::StatsSources;
+use crate::stats::endpoint::KubeletStatsSources;
 use crate::store::KubeletStore;
 
 use limiter::NodeStreamLimiter;
@@ -42,7 +42,7 @@ pub struct StreamServer {
     /// Limits concurrent exec, attach, log and port-forward streams.
     pub streams: Arc<NodeStreamLimiter>,
     /// The data of the kubelet's HTTP API.
-    pub stats: Arc<StatsSources>,
+    pub stats: Arc<KubeletStatsSources>,
 }
 
 /// Serves one stream request from a master until the stream ends.

@@ -16,7 +16,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// A panic that was contained. The panic's own text may hold secrets, so only the panic hook prints it.
 #[derive(Debug, thiserror::Error)]
 #[error("internal error in the node's {}; see the node's log", .component.replace('_', " "))]
-pub struct ContainedPanic {
+pub struct CaughtPanic {
     component: &'static str,
 }
 
@@ -28,11 +28,11 @@ pub async fn catch_panic<T>(
     component: &'static str,
     key: &str,
     work: impl Future<Output = T>,
-) -> Result<T, ContainedPanic> {
+) -> Result<T, CaughtPanic> {
     AssertUnwindSafe(work).catch_unwind().await.map_err(|_| {
         tracing::error!(component, key, "contained a panic");
         metrics::counter!("hactl_panics_total", "component" => component).increment(1);
-        ContainedPanic { component }
+        CaughtPanic { component }
     })
 }
 

@@ -14,30 +14,30 @@ pub const MAX_NODE_OPERATIONS: usize = 12;
 /// A semaphore with a lower limit for each namespace.
 ///
 /// A namespace's waiters queue behind its own limit first, so its backlog never delays another namespace.
-pub struct NamespaceLimiter {
+pub struct PerNamespaceSemaphore {
     total: Semaphore,
     per_namespace: usize,
     /// An entry lives while its namespace holds or awaits a slot.
     namespaces: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
 
-/// A slot of a `NamespaceLimiter`, released when dropped.
-pub struct NamespacePermit<'a> {
+/// A slot of a `PerNamespaceSemaphore`, released when dropped.
+pub struct PerNamespaceSemaphorePermit<'a> {
     // The semaphores are never closed, so both are always `Ok`.
     _total: Result<SemaphorePermit<'a>, AcquireError>,
     _namespace: Result<OwnedSemaphorePermit, AcquireError>,
 }
 
-impl NamespaceLimiter {
+impl PerNamespaceSemaphore {
     /// Creates a limiter with `total` slots, of which one namespace may hold at most `per_namespace`.
     pub fn new(total: usize, per_namespace: usize) -> Self {
         Self { total: Semaphore::new(total), per_namespace, namespaces: Mutex::default() }
     }
 
     /// Waits for a slot. Cancel safe.
-    pub async fn acquire(&self, namespace: &str) -> NamespacePermit<'_> {
+    pub async fn acquire(&self, namespace: &str) -> PerNamespaceSemaphorePermit<'_> {
         let own = self.semaphore_of(namespace).acquire_owned().await;
-        NamespacePermit { _total: self.total.acquire().await, _namespace: own }
+        PerNamespaceSemaphorePermit { _total: self.total.acquire().await, _namespace: own }
     }
 
     fn semaphore_of(&self, namespace: &str) -> Arc<Semaphore> {
@@ -59,7 +59,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_backlog_of_one_namespace_does_not_delay_another() {
-        let limiter = NamespaceLimiter::new(2, 1);
+        let limiter = PerNamespaceSemaphore::new(2, 1);
         let first = limiter.acquire("busy").await;
         let mut backlog = Box::pin(limiter.acquire("busy"));
         assert!(poll!(&mut backlog).is_pending());

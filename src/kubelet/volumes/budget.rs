@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1 as core;
 
 use crate::spec::security;
 use crate::util::tree::DirWalker;
-use crate::volumes::error::{ProjectedSizeLimit, VolumeError};
+use crate::volumes::error::{ProjectedVolumeSizeLimit, VolumeError};
 use crate::volumes::pod_dir::PodDir;
-use crate::volumes::projected::{ProjectedFiles, ProjectionBudget, allocated_bytes};
+use crate::volumes::projected::{ProjectedFileBudget, ProjectedFiles, allocated_bytes};
 use crate::volumes::sources::{has_sub_path, is_kubelet_managed, is_linked, is_on_disk, propagation};
 
 const MAX_VOLUMES: usize = 1024;
@@ -63,14 +63,14 @@ fn check(field: &'static str, count: usize, limit: usize) -> Result<(), VolumeEr
 /// Tracks the size of a pod's projected volumes against their limits. It starts from the existing files, because a
 /// volume that cannot be updated keeps them.
 #[derive(Default)]
-pub struct PodVolumeBudget {
+pub struct ProjectedVolumeSizeBudget {
     by_volume: BTreeMap<String, u64>,
     in_memory: u64,
     on_disk: u64,
-    files: ProjectionBudget,
+    files: ProjectedFileBudget,
 }
 
-impl PodVolumeBudget {
+impl ProjectedVolumeSizeBudget {
     /// Measures the existing files of the pod's projected volumes. Blocks.
     ///
     /// # Errors
@@ -94,7 +94,7 @@ impl PodVolumeBudget {
     pub fn build(
         &mut self,
         volume: &core::Volume,
-        build: impl FnOnce(&mut ProjectionBudget) -> Result<Option<ProjectedFiles>, VolumeError>,
+        build: impl FnOnce(&mut ProjectedFileBudget) -> Result<Option<ProjectedFiles>, VolumeError>,
     ) -> Result<Option<ProjectedFiles>, VolumeError> {
         let (used, limit, kinds) = match is_on_disk(volume) {
             true => (self.on_disk, MAX_DISK_BYTES, "configMap and downwardAPI"),
@@ -102,7 +102,7 @@ impl PodVolumeBudget {
         };
         let current = self.by_volume.get(&volume.name).copied().unwrap_or(0);
         let allowed = limit.saturating_sub(used - current).min(MAX_VOLUME_BYTES).max(current);
-        let exceeded = ProjectedSizeLimit { volume_mib: MAX_VOLUME_BYTES >> 20, pod_mib: limit >> 20, kinds };
+        let exceeded = ProjectedVolumeSizeLimit { volume_mib: MAX_VOLUME_BYTES >> 20, pod_mib: limit >> 20, kinds };
         self.files.allow(allowed, exceeded);
         let files = build(&mut self.files)?;
         self.record(volume, allowed - self.files.bytes_left());
@@ -135,7 +135,7 @@ mod tests {
         let data = pod_dir.volume("old").join("..data");
         std::fs::create_dir_all(&data).expect("created");
         std::fs::File::create(data.join("file")).and_then(|file| file.set_len(31 << 20)).expect("a sparse file");
-        let mut budget = PodVolumeBudget::measure(&pod, &pod_dir).expect("measured");
+        let mut budget = ProjectedVolumeSizeBudget::measure(&pod, &pod_dir).expect("measured");
         let mut allowed = Vec::new();
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
             let failed = budget.build(volume, |budget| {

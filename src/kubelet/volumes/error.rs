@@ -7,7 +7,7 @@ use nix::errno::Errno;
 use objects::kinds::LOCAL_DRIVER;
 
 use crate::runtime;
-use crate::spec::env::EnvError;
+use crate::spec::env::ContainerEnvError;
 use crate::util::tree::DirWalkError;
 
 /// The reason why a volume cannot be set up, mounted or removed.
@@ -51,7 +51,7 @@ pub enum VolumeError {
     ForeignFileSystem { device: String, uid: String },
     /// A downward API reference or a `subPathExpr` is invalid.
     #[error(transparent)]
-    Env(#[from] EnvError),
+    Env(#[from] ContainerEnvError),
     /// A host path is relative or contains `..`.
     #[error("the host path {0:?} must be absolute and must not contain '..'")]
     InvalidHostPath(String),
@@ -84,7 +84,7 @@ pub enum VolumeError {
     TooManyImageVolumes { limit: usize },
     /// The files of a projected volume are too large.
     #[error("{0}")]
-    FilesTooLarge(ProjectedSizeLimit),
+    FilesTooLarge(ProjectedVolumeSizeLimit),
     /// The ConfigMaps and Secrets of the pod's volumes are too large.
     #[error("the sources of the pod's volumes exceed the limit of {limit_mib} MiB")]
     SourcesTooLarge { limit_mib: u64 },
@@ -148,7 +148,7 @@ pub enum UnusableVolume {
 #[error(
     "its files exceed the limit of {volume_mib} MiB for one volume or {pod_mib} MiB for all {kinds} volumes of a pod"
 )]
-pub struct ProjectedSizeLimit {
+pub struct ProjectedVolumeSizeLimit {
     /// Maximum size of one volume, in MiB.
     pub volume_mib: u64,
     /// Maximum total size of the pod's volumes of these kinds, in MiB.

@@ -13,13 +13,13 @@ use tokio_util::sync::CancellationToken;
 use crate::client::events::KubeletEventRecorder;
 use crate::client::outbox::StatusOutbox;
 use crate::pod::withheld;
-use crate::runtime::{RuntimeProfile, RuntimeVolume};
-use crate::spec::env::PodObjectSource;
+use crate::runtime::{ContainerRuntimeConventions, RuntimeVolume};
+use crate::spec::env::PodReferencedObjectSource;
 use crate::spec::podspec;
 use crate::store::KubeletStore;
 use crate::util::blocking;
 use crate::volumes::error::{UnusableVolume, VolumeError};
-use crate::volumes::plugins::{BoundVolume, PublishTarget, VolumePlugin};
+use crate::volumes::plugins::{BoundVolume, VolumePlugin, VolumePublishTarget};
 use crate::volumes::{self, PodDir};
 
 /// Interval at which a volume's removal is repeated until the masters drop the volume from the assignment.
@@ -36,7 +36,7 @@ pub struct VolumeManager {
     /// The plugins that provide the storage behind claims.
     pub plugins: Vec<Box<dyn VolumePlugin>>,
     /// Names the container runtime in messages.
-    pub runtime: &'static RuntimeProfile,
+    pub runtime: &'static ContainerRuntimeConventions,
 }
 
 fn pod_volumes(pod: &core::Pod) -> &[core::Volume] {
@@ -92,7 +92,7 @@ impl VolumeManager {
             let path = self.pod_dir(podspec::uid(pod)).volume(name);
             // As in Kubernetes, a read-only volume keeps its ownership.
             let target =
-                PublishTarget { pod: pod.clone(), name: name.clone(), path, applies_fs_group: !bound.read_only };
+                VolumePublishTarget { pod: pod.clone(), name: name.clone(), path, applies_fs_group: !bound.read_only };
             plugin.publish(&bound, target).await?;
             read_only.extend(bound.read_only.then(|| name.clone()));
         }
@@ -216,7 +216,7 @@ impl VolumeManager {
     async fn run_blocking(
         &self,
         pod: &Arc<core::Pod>,
-        work: fn(&core::Pod, &PodDir, &dyn PodObjectSource) -> Result<(), VolumeError>,
+        work: fn(&core::Pod, &PodDir, &dyn PodReferencedObjectSource) -> Result<(), VolumeError>,
     ) -> Result<(), VolumeError> {
         let (store, pod_dir, mut pod) = (self.store.clone(), self.pod_dir(podspec::uid(pod)), pod.clone());
         if store.withheld_reason(&pod).is_some() {
@@ -233,14 +233,14 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::pod::checkpoint::{CachedObject, KubeletCheckpoint};
+    use crate::pod::checkpoint::{KubeletCachedApiObject, KubeletCheckpoint};
     use crate::runtime::RuntimeServices;
     use crate::runtime::hollow::{HollowRuntime, PROFILE};
     use crate::volumes::plugins;
 
     /// Returns a manager that knows one bound claim with this source, and a pod whose volume `v` uses the claim.
     fn fixture(dir: &tempfile::TempDir, mut source: Value, more: &[Value]) -> (VolumeManager, Arc<core::Pod>) {
-        let object = |resource: &str, namespace: &str, json: Value| CachedObject {
+        let object = |resource: &str, namespace: &str, json: Value| KubeletCachedApiObject {
             resource: resource.into(),
             namespace: namespace.into(),
             name: "data".into(),

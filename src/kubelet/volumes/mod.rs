@@ -23,7 +23,7 @@ use k8s_openapi::api::core::v1 as core;
 use nix::mount::{MsFlags, mount};
 
 use crate::runtime::ContainerMount;
-use crate::spec::env::{self, PodObjectSource};
+use crate::spec::env::{self, PodReferencedObjectSource};
 use crate::spec::podspec::uid;
 use crate::spec::{roles, security};
 use crate::util::tree;
@@ -43,7 +43,7 @@ mod sources;
 pub(crate) mod subpath;
 pub(crate) mod tokens;
 
-use budget::PodVolumeBudget;
+use budget::ProjectedVolumeSizeBudget;
 pub use error::VolumeError;
 use error::io_context;
 use host_files::{READ_WRITE_MASK, prepare_host_path, set_ownership};
@@ -58,9 +58,9 @@ pub const MAX_TERMINATION_MESSAGE_BYTES: u64 = 4096;
 ///
 /// # Errors
 /// Fails if the pod exceeds a limit, and with `SetUp` at the first volume that cannot be created.
-pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) -> Result<(), VolumeError> {
+pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodReferencedObjectSource) -> Result<(), VolumeError> {
     budget::check_counts(pod)?;
-    let mut budget = PodVolumeBudget::measure(pod, pod_dir)?;
+    let mut budget = ProjectedVolumeSizeBudget::measure(pod, pod_dir)?;
     for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref()).into_iter().flatten() {
         budget
             .build(volume, |budget| contents(pod, volume, source, budget))
@@ -75,9 +75,9 @@ pub fn prepare(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) 
 ///
 /// # Errors
 /// Returns the first error from measuring or writing a volume.
-pub fn refresh(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodObjectSource) -> Result<(), VolumeError> {
+pub fn refresh(pod: &core::Pod, pod_dir: &PodDir, source: &dyn PodReferencedObjectSource) -> Result<(), VolumeError> {
     let mut first = Ok(());
-    let mut budget = PodVolumeBudget::measure(pod, pod_dir)?;
+    let mut budget = ProjectedVolumeSizeBudget::measure(pod, pod_dir)?;
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     // Only `prepare` creates volumes, after it has checked their number.
     for volume in volumes.filter(|volume| budget::is_projected(volume) && pod_dir.volume(&volume.name).exists()) {
@@ -97,7 +97,7 @@ fn set_up_volume(
     volume: &core::Volume,
     files: Option<ProjectedFiles>,
     pod_dir: &PodDir,
-    source: &dyn PodObjectSource,
+    source: &dyn PodReferencedObjectSource,
 ) -> Result<(), VolumeError> {
     let dir = pod_dir.volume(&volume.name);
     let group = security::fs_group(pod);
@@ -141,7 +141,7 @@ pub fn memory_limit(pod: &core::Pod) -> Option<i64> {
 
 /// Returns the smallest of the volume's limit, the pod's and the node's memory in bytes, as in Kubernetes; 0 if none is
 /// known.
-fn tmpfs_size(pod: &core::Pod, volume: &core::Volume, source: &dyn PodObjectSource) -> i64 {
+fn tmpfs_size(pod: &core::Pod, volume: &core::Volume, source: &dyn PodReferencedObjectSource) -> i64 {
     let size_limit = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref());
     let limits = [
         size_limit.map(|limit| objects::quantity::value(&limit.0)),
@@ -170,8 +170,8 @@ fn is_propagated(pod: &core::Pod, volume: &str) -> bool {
 fn contents(
     pod: &core::Pod,
     volume: &core::Volume,
-    source: &dyn PodObjectSource,
-    budget: &mut projected::ProjectionBudget,
+    source: &dyn PodReferencedObjectSource,
+    budget: &mut projected::ProjectedFileBudget,
 ) -> Result<Option<ProjectedFiles>, VolumeError> {
     if let Some(map) = &volume.config_map {
         let optional = map.optional == Some(true);
@@ -537,7 +537,7 @@ mod tests {
 
     struct FixedConfigMapSource;
 
-    impl PodObjectSource for FixedConfigMapSource {
+    impl PodReferencedObjectSource for FixedConfigMapSource {
         fn config_map(&self, _: &str) -> Option<core::ConfigMap> {
             let data = BTreeMap::from([("a.txt".to_owned(), "text".to_owned())]);
             Some(core::ConfigMap { data: Some(data), ..Default::default() })

@@ -24,7 +24,7 @@ const MAX_POD_MOUNTS: usize = 768;
 
 /// The `VOLUME` paths of a container's image.
 #[derive(Debug, Default)]
-pub struct ImageVolumePaths {
+pub struct DockerfileVolumePaths {
     /// Container paths that the image declares with `VOLUME`.
     pub paths: Vec<String>,
     /// The user that the container runs as. It owns a directory that is created for such a path, as if it had created
@@ -72,7 +72,7 @@ pub fn prepare(
     container: &core::Container,
     pod_dir: &PodDir,
     attempt: u32,
-    image: &ImageVolumePaths,
+    image: &DockerfileVolumePaths,
     mut mounts: Vec<ContainerMount>,
 ) -> Result<Vec<ContainerMount>, VolumeError> {
     let specs = container.volume_mounts.iter().flatten();
@@ -208,13 +208,13 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::spec::env::PodObjectSource;
+    use crate::spec::env::PodReferencedObjectSource;
     use crate::volumes;
 
     /// Test source in which every ConfigMap has one key with the given name.
-    struct SingleKeySource(&'static str);
+    struct FakeSingleKeyConfigMaps(&'static str);
 
-    impl PodObjectSource for SingleKeySource {
+    impl PodReferencedObjectSource for FakeSingleKeyConfigMaps {
         fn config_map(&self, _: &str) -> Option<core::ConfigMap> {
             let data = BTreeMap::from([(self.0.to_owned(), "text".to_owned())]);
             Some(core::ConfigMap { data: Some(data), ..Default::default() })
@@ -244,9 +244,10 @@ mod tests {
             let pod: core::Pod = serde_json::from_value(pod).expect("a pod");
             let container: core::Container = serde_json::from_value(container).expect("a container");
             let pod_dir = PodDir::new(dir.path(), "u");
-            volumes::prepare(&pod, &pod_dir, &SingleKeySource("key")).expect("volumes");
+            volumes::prepare(&pod, &pod_dir, &FakeSingleKeyConfigMaps("key")).expect("volumes");
             let mounts = volumes::mounts(&pod, &container, &pod_dir, 0, &[], &BTreeMap::new()).expect("mounts");
-            let image = ImageVolumePaths { paths: image_volumes.iter().map(ToString::to_string).collect(), owner: 70 };
+            let image =
+                DockerfileVolumePaths { paths: image_volumes.iter().map(ToString::to_string).collect(), owner: 70 };
             let mounts = prepare(&pod, &container, &pod_dir, 0, &image, mounts).expect("nested mounts");
             Self { dir, home: pod_dir, pod, mounts }
         }
@@ -270,7 +271,7 @@ mod tests {
             &[],
         );
         for key in ["other", "file", "last"] {
-            volumes::refresh(&fixture.pod, &fixture.home, &SingleKeySource(key)).expect("updated");
+            volumes::refresh(&fixture.pod, &fixture.home, &FakeSingleKeyConfigMaps(key)).expect("updated");
         }
         let path = |name: &str| fixture.home.volume("map").join(name);
         assert!(path("a/b").is_dir() && path("file").is_file() && path("last").is_file());
@@ -285,7 +286,7 @@ mod tests {
         let key = fixture.home.volume("map").join("key");
         let inode = fs::metadata(&key).expect("a mount point").ino();
         for key in ["other", "key"] {
-            volumes::refresh(&fixture.pod, &fixture.home, &SingleKeySource(key)).expect("updated");
+            volumes::refresh(&fixture.pod, &fixture.home, &FakeSingleKeyConfigMaps(key)).expect("updated");
         }
         assert_eq!(fs::symlink_metadata(&key).expect("a mount point").ino(), inode);
 

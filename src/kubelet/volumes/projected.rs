@@ -6,9 +6,9 @@ use std::path::{Component, Path};
 
 use k8s_openapi::api::core::v1 as core;
 
-use crate::spec::env::{self, DownwardApiValues, PodObjectSource};
+use crate::spec::env::{self, DownwardApiValues, PodReferencedObjectSource};
 use crate::spec::{podspec, security};
-use crate::volumes::error::{ProjectedSizeLimit, VolumeError};
+use crate::volumes::error::{ProjectedVolumeSizeLimit, VolumeError};
 use crate::volumes::tokens::ProjectedTokenSpec;
 
 const FILE_MODE: u32 = 0o644;
@@ -24,17 +24,17 @@ pub fn allocated_bytes(length: u64) -> u64 {
 
 /// Limits the files of a pod's volumes while they are built: one key may be projected to any number of paths.
 #[derive(Default)]
-pub struct ProjectionBudget {
+pub struct ProjectedFileBudget {
     bytes_left: u64,
     source_bytes: u64,
     /// The limits that are reported for exceeding `bytes_left`.
-    exceeded: ProjectedSizeLimit,
+    exceeded: ProjectedVolumeSizeLimit,
 }
 
-impl ProjectionBudget {
+impl ProjectedFileBudget {
     /// Limits the next volume to `bytes` of files in total, counted by `allocated_bytes`. `exceeded` names the
     /// limits in the error beyond that.
-    pub fn allow(&mut self, bytes: u64, exceeded: ProjectedSizeLimit) {
+    pub fn allow(&mut self, bytes: u64, exceeded: ProjectedVolumeSizeLimit) {
         (self.bytes_left, self.exceeded) = (bytes, exceeded);
     }
 
@@ -100,8 +100,8 @@ pub fn config_map(
     items: Option<&[core::KeyToPath]>,
     mode: Option<i32>,
     optional: bool,
-    source: &dyn PodObjectSource,
-    budget: &mut ProjectionBudget,
+    source: &dyn PodReferencedObjectSource,
+    budget: &mut ProjectedFileBudget,
 ) -> Result<ProjectedFiles, VolumeError> {
     let contents = match source.config_map(name) {
         Some(found) => {
@@ -123,8 +123,8 @@ pub fn secret(
     items: Option<&[core::KeyToPath]>,
     mode: Option<i32>,
     optional: bool,
-    source: &dyn PodObjectSource,
-    budget: &mut ProjectionBudget,
+    source: &dyn PodReferencedObjectSource,
+    budget: &mut ProjectedFileBudget,
 ) -> Result<ProjectedFiles, VolumeError> {
     let contents = match source.secret(name) {
         Some(found) => found.data.unwrap_or_default().into_iter().map(|(key, value)| (key, value.0)).collect(),
@@ -142,8 +142,8 @@ pub fn downward_api(
     pod: &core::Pod,
     items: Option<&[core::DownwardAPIVolumeFile]>,
     default_mode: Option<i32>,
-    source: &dyn PodObjectSource,
-    budget: &mut ProjectionBudget,
+    source: &dyn PodReferencedObjectSource,
+    budget: &mut ProjectedFileBudget,
 ) -> Result<ProjectedFiles, VolumeError> {
     let mut files = ProjectedFiles::new();
     for item in items.unwrap_or_default() {
@@ -172,8 +172,8 @@ fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
 pub fn projected(
     pod: &core::Pod,
     volume: &core::ProjectedVolumeSource,
-    source: &dyn PodObjectSource,
-    budget: &mut ProjectionBudget,
+    source: &dyn PodReferencedObjectSource,
+    budget: &mut ProjectedFileBudget,
 ) -> Result<ProjectedFiles, VolumeError> {
     let default_mode = volume.default_mode;
     let mut files = ProjectedFiles::new();
@@ -218,7 +218,7 @@ fn select(
     items: Option<&[core::KeyToPath]>,
     default_mode: Option<i32>,
     optional: bool,
-    budget: &mut ProjectionBudget,
+    budget: &mut ProjectedFileBudget,
 ) -> Result<ProjectedFiles, VolumeError> {
     budget.read(&contents)?;
     let mut files = ProjectedFiles::new();
@@ -258,9 +258,9 @@ mod tests {
 
     use super::*;
 
-    struct RootCaSource;
+    struct FakeRootCaConfigMaps;
 
-    impl PodObjectSource for RootCaSource {
+    impl PodReferencedObjectSource for FakeRootCaConfigMaps {
         fn config_map(&self, name: &str) -> Option<core::ConfigMap> {
             let data = BTreeMap::from([("ca.crt".to_owned(), "PEM".to_owned()), ("other".to_owned(), "x".to_owned())]);
             (name == "kube-root-ca.crt").then(|| core::ConfigMap { data: Some(data), ..Default::default() })
@@ -276,8 +276,8 @@ mod tests {
         }
     }
 
-    fn budget() -> ProjectionBudget {
-        ProjectionBudget { bytes_left: 1 << 20, source_bytes: 0, exceeded: ProjectedSizeLimit::default() }
+    fn budget() -> ProjectedFileBudget {
+        ProjectedFileBudget { bytes_left: 1 << 20, source_bytes: 0, exceeded: ProjectedVolumeSizeLimit::default() }
     }
 
     fn files(uid: &str, sources: serde_json::Value) -> Result<Vec<(String, String, u32)>, String> {
@@ -285,7 +285,7 @@ mod tests {
             json!({"metadata": {"uid": uid, "namespace": "shop", "labels": {"b": "2", "a": "\"1\""}}}),
         );
         let volume = serde_json::from_value(json!({"defaultMode": 0o600, "sources": sources}));
-        let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &RootCaSource, &mut budget())
+        let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &FakeRootCaConfigMaps, &mut budget())
             .map_err(|error| error.to_string())?;
         Ok(files
             .into_iter()
@@ -321,8 +321,9 @@ mod tests {
                 {"name": "a"}, {"name": "b", "securityContext": second}]}});
             let volume = json!({"defaultMode": 0o644, "sources": [{"serviceAccountToken": {"path": "t"}}]});
             let (pod, volume) = (serde_json::from_value(pod), serde_json::from_value(volume));
-            let files = projected(&pod.expect("a pod"), &volume.expect("a volume"), &RootCaSource, &mut budget())
-                .expect("files");
+            let files =
+                projected(&pod.expect("a pod"), &volume.expect("a volume"), &FakeRootCaConfigMaps, &mut budget())
+                    .expect("files");
             (files["t"].owner, files["t"].mode)
         };
         assert_eq!(token(json!({}), json!({})), (None, 0o644));

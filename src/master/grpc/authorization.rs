@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::PermitPool;
+use apiserver::ConcurrencyPermitPool;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
@@ -67,14 +67,14 @@ impl GrpcMethodAccess {
 
 struct GrpcAuthorizationLayer {
     nodes: NodeGrpcService,
-    public_calls: PermitPool,
-    node_calls: PermitPool,
-    node_sessions: PermitPool,
+    public_calls: ConcurrencyPermitPool,
+    node_calls: ConcurrencyPermitPool,
+    node_sessions: ConcurrencyPermitPool,
 }
 
 /// Wraps a router so that every gRPC call is authorized and limited before its body is read.
 pub fn with_authorization(router: axum::Router, shared: Arc<MasterContext>) -> axum::Router {
-    let per_caller = |max| PermitPool::new(("", usize::MAX), ("", max));
+    let per_caller = |max| ConcurrencyPermitPool::new(("", usize::MAX), ("", max));
     let layer = Arc::new(GrpcAuthorizationLayer {
         nodes: NodeGrpcService(shared),
         public_calls: per_caller(MAX_PUBLIC_CALLS),
@@ -109,7 +109,11 @@ impl GrpcAuthorizationLayer {
     }
 
     /// Returns the pool that limits the caller's concurrent calls, or `None` if the call is not limited here.
-    fn authorize(&self, access: GrpcMethodAccess, head: &tonic::Request<()>) -> Result<Option<&PermitPool>, Status> {
+    fn authorize(
+        &self,
+        access: GrpcMethodAccess,
+        head: &tonic::Request<()>,
+    ) -> Result<Option<&ConcurrencyPermitPool>, Status> {
         let identity = caller(head);
         match access {
             GrpcMethodAccess::Public => Ok(Some(&self.public_calls).filter(|_| !identity.is_admin())),

@@ -13,7 +13,7 @@ use futures::stream::BoxStream;
 use rpc::pb::bench_request::Ask;
 use rpc::pb::bench_response::Answer;
 use rpc::pb::{self, bench_server::Bench};
-use state::{Command, CommandOp, CommandOutcome, Key, PutOp, Record, RecordHeader};
+use state::{Command, CommandOp, Key, PutOp, Record, RecordHeader, StateCommandOutcome};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::require_admin;
@@ -75,7 +75,7 @@ fn value(record: &Record) -> Option<Vec<u8>> {
 }
 
 impl BenchGrpcService {
-    async fn propose(&self, ops: Vec<CommandOp>) -> Result<CommandOutcome, Status> {
+    async fn propose(&self, ops: Vec<CommandOp>) -> Result<StateCommandOutcome, Status> {
         let time_ms = self.0.now().as_millisecond();
         let outcome = records::propose(&self.0.replica, Command { ops, time_ms, ..Command::default() }).await?;
         match outcome.rejection {

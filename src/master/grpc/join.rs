@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use control::admission::{self, IntentAuthor};
+use control::admission::{self, WriteIntentAuthor};
 use rpc::pb;
 use rpc::pki::files::CaGeneration;
 use rpc::pki::{ApiCertSubject, NodeCertSubject, PeerCertSubject, fingerprint};
@@ -290,7 +290,7 @@ impl ClusterGrpcService {
 
     async fn join_master(&self, request: &pb::JoinRequest, response: &mut pb::JoinResponse) -> Result<(), Status> {
         let config = &self.0.config;
-        let record = records::MemberRecord {
+        let record = records::RaftMemberRecord {
             name: if request.member_name.is_empty() {
                 request.api_address.clone()
             } else {
@@ -383,7 +383,7 @@ fn name_taken_error(name: &str) -> Status {
 pub async fn register_node(shared: &MasterContext, name: &str, uid: &str, taint: Option<&str>) -> Result<(), Status> {
     let (state, cx) = (shared.replica.local_state(), shared.sessions.context());
     let intent = sessions::new_node_intent(name, uid, taint, shared.now());
-    let mut command = admission::admit_intent(intent, IntentAuthor::ControlPlane, &state, &cx)
+    let mut command = admission::admit_intent(intent, WriteIntentAuthor::ControlPlane, &state, &cx)
         .await
         .map_err(|rejection| invalid_argument(sessions::NodeWriteError::from(rejection.error).1))?;
     drop(state);

@@ -31,7 +31,7 @@ const MIN_JOINED_INSTANCE_AGE_MS: i64 = 60 * 60_000;
 
 /// The record of a cloud instance that has joined the cluster, stored under the instance's name.
 #[derive(PartialEq, Serialize, Deserialize)]
-struct JoinedInstanceRecord {
+struct JoinedCloudInstanceRecord {
     unique_id: String,
     /// The fingerprint of the nonce with which the instance joined.
     joiner: String,
@@ -145,9 +145,12 @@ pub(super) async fn admit_instance(
         return Err(denied("it is that of another machine"));
     }
     let key = joined_instance_key(name);
-    let joined = JoinedInstanceRecord { unique_id: instance.unique_id, joiner: nonce_fingerprint(request) };
+    let joined = JoinedCloudInstanceRecord { unique_id: instance.unique_id, joiner: nonce_fingerprint(request) };
     let state = replica.local_state();
-    let expect = match state.get(&key).map(|record| (record.revision, records::spec::<JoinedInstanceRecord>(record))) {
+    let expect = match state
+        .get(&key)
+        .map(|record| (record.revision, records::spec::<JoinedCloudInstanceRecord>(record)))
+    {
         None => Precondition::absent(key.clone()),
         Some((_, Some(earlier))) if earlier == joined => return Ok(()),
         // The cloud has reused the name of a terminated instance.
@@ -203,8 +206,8 @@ pub(super) fn nonce_fingerprint(request: &pb::JoinRequest) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use cloud::agent::MetadataClient;
-    use cloud::identity::{InstanceIdentity, MAX_PROOF_BYTES, VerifiedInstance, challenge};
+    use cloud::agent::CloudMetadataClient;
+    use cloud::identity::{InstanceIdentity, MAX_PROOF_BYTES, VerifiedCloudInstance, challenge};
     use jiff::Timestamp;
     use tonic::Code;
 
@@ -217,14 +220,14 @@ mod tests {
 
     #[tonic::async_trait]
     impl InstanceIdentity for FakeInstanceIdentity {
-        async fn prove(&self, _: &MetadataClient, _: &str) -> cloud::Result<String> {
+        async fn prove(&self, _: &CloudMetadataClient, _: &str) -> cloud::Result<String> {
             unreachable!("the tests write their own proofs")
         }
 
-        async fn verify(&self, proof: &str, challenge: &str) -> Result<VerifiedInstance, VerifyIdentityError> {
+        async fn verify(&self, proof: &str, challenge: &str) -> Result<VerifiedCloudInstance, VerifyIdentityError> {
             match Vec::from_iter(proof.split(','))[..] {
                 [signed, id, name, pool] if signed == challenge => {
-                    Ok(VerifiedInstance { unique_id: id.into(), name: name.into(), pool: pool.into() })
+                    Ok(VerifiedCloudInstance { unique_id: id.into(), name: name.into(), pool: pool.into() })
                 }
                 _ => Err(VerifyIdentityError::Rejected("wrong")),
             }

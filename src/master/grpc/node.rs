@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::caller;
 use crate::context::MasterContext;
-use crate::sessions::{MasterMessageStream, NodeWriteClass, check_node};
+use crate::sessions::{MasterMessageStream, NodeWriteRateLimitClass, check_node};
 
 /// The gRPC metadata key in which a node identifies the requested stream that it is opening.
 const STREAM_ID_METADATA: &str = "hactl-stream";
@@ -85,7 +85,7 @@ impl NodeSession for NodeGrpcService {
         // Only this linearizable check keeps a deleted node from obtaining a valid certificate.
         let state = self.0.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&state, &name, &uid)?;
-        if !self.0.sessions.try_charge(&name, NodeWriteClass::Session, 0) {
+        if !self.0.sessions.try_charge(&name, NodeWriteRateLimitClass::Session, 0) {
             return Err(Status::resource_exhausted(format!("node {name} renews its certificate too often")));
         }
         tracing::info!(node = name, late, "renewing node certificate");

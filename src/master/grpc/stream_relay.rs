@@ -8,7 +8,7 @@ use apiserver::NodeStreamError;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
 use rpc::pb;
-use rpc::peer::{PeerClients, PeerTrafficClass};
+use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -20,22 +20,22 @@ use crate::sessions::{NodeStreamRelay, OpenNodeStream};
 const MAX_BUFFERED_FRAMES: usize = 16;
 
 /// Opens streams to nodes through the master that holds their session.
-pub struct PeerStreamRelay {
+pub struct InterMasterPodStreamRelay {
     /// This master's Raft member ID.
     pub member_id: u64,
     /// gRPC clients for the other masters.
-    pub peers: PeerClients,
+    pub peers: RaftPeerClientPool,
     /// The current masters and their addresses.
     pub addresses: MemberAddresses,
 }
 
 #[async_trait::async_trait]
-impl NodeStreamRelay for PeerStreamRelay {
+impl NodeStreamRelay for InterMasterPodStreamRelay {
     async fn open(&self, open: pb::StreamOpen) -> Result<Option<OpenNodeStream>, NodeStreamError> {
         let others = self.addresses.members().into_iter().filter(|member| member.id != self.member_id);
         let mut attempts: FuturesUnordered<_> = others
             .map(|member| {
-                let mut client = self.peers.client(member.id, &member.peer_address, PeerTrafficClass::Relay);
+                let mut client = self.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::Relay);
                 let first = pb::StreamFrame { open: Some(open.clone()), ..Default::default() };
                 async move {
                     // The request stream ends when `down` is dropped.

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::{CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, UsageSource};
-use control::network::traffic::TrafficFlow;
+use apiserver::{CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, ResourceUsageSource};
+use control::network::traffic::NodeToPodTrafficRate;
 use futures::StreamExt;
 use rpc::pb;
-use rpc::peer::{PeerClients, PeerTrafficClass};
+use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
 use tonic::Status;
 
 use crate::membership::addresses::MemberAddresses;
@@ -27,7 +27,7 @@ pub struct ClusterUsageCollector {
     /// The node sessions of this master, which cache their nodes' latest samples.
     pub sessions: NodeSessionManager,
     /// gRPC clients for the other masters.
-    pub peers: PeerClients,
+    pub peers: RaftPeerClientPool,
     /// The current masters and their addresses.
     pub addresses: MemberAddresses,
     /// The wall clock.
@@ -35,14 +35,14 @@ pub struct ClusterUsageCollector {
 }
 
 #[async_trait::async_trait]
-impl UsageSource for ClusterUsageCollector {
+impl ResourceUsageSource for ClusterUsageCollector {
     async fn usages(&self, query: &ResourceUsageQuery) -> Vec<NodeUsageSample> {
         let requested = pb::UsagesRequest { pods: query.pods, namespace: query.namespace.clone(), traffic: false };
         let (all, now) = (self.gather(requested).await, (self.now)());
         all.into_values().filter_map(|cached| node_usage(cached, now)).collect()
     }
 
-    async fn traffic(&self, namespace: &str) -> Option<Vec<TrafficFlow>> {
+    async fn traffic(&self, namespace: &str) -> Option<Vec<NodeToPodTrafficRate>> {
         let all = self.gather(pb::UsagesRequest { pods: false, namespace: namespace.to_owned(), traffic: true }).await;
         let reported = Vec::from_iter(all.into_values().filter_map(|cached| cached.traffic));
         (!reported.is_empty()).then(|| reported.into_iter().flat_map(flows).collect())
@@ -66,7 +66,7 @@ impl ClusterUsageCollector {
 
     async fn fetch_from(&self, member: pb::MemberInfo, requested: pb::UsagesRequest) -> Vec<pb::HeldUsage> {
         // The lists are long, so use the connection for bulk traffic.
-        let mut client = self.peers.client(member.id, &member.peer_address, PeerTrafficClass::Relay);
+        let mut client = self.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::Relay);
         let response = tokio::time::timeout(RESPONSE_TIMEOUT, async {
             let mut cached = client.usages(requested).await?.into_inner();
             let mut all = Vec::new();
@@ -106,13 +106,13 @@ fn node_usage(cached: pb::HeldUsage, now: jiff::Timestamp) -> Option<NodeUsageSa
     })
 }
 
-fn flows(traffic: pb::Traffic) -> impl Iterator<Item = TrafficFlow> {
+fn flows(traffic: pb::Traffic) -> impl Iterator<Item = NodeToPodTrafficRate> {
     let seconds = f64::from(traffic.window_ms.max(1)) / 1e3;
     traffic.flows.into_iter().map(move |flow| {
         let counts = [flow.requests, flow.connections, flow.received_bytes, flow.sent_bytes, flow.latency_us];
         let mut rates = counts.map(|count| count as f64 / seconds);
         rates[4] /= 1e6;
-        TrafficFlow { namespace: flow.namespace, service: flow.service, pod: flow.pod, rates }
+        NodeToPodTrafficRate { namespace: flow.namespace, service: flow.service, pod: flow.pod, rates }
     })
 }
 

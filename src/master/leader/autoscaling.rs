@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use apiserver::ResourceUsageQuery;
 use control::WriteIntent;
-use control::autoscaler::{AUTOSCALERS, AutoscalerSamples, ContainerUsage, HpaController};
+use control::autoscaler::{AUTOSCALERS, ContainerUsage, HpaController, HpaMetricSamples};
 use control::object::header::AutoscalerHeader;
 use futures::StreamExt as _;
 use replica::Term;
@@ -36,7 +36,7 @@ struct HpaEvaluator {
 
 impl HpaEvaluator {
     /// Evaluates one HorizontalPodAutoscaler. After a panic, returns the intent that records a Warning Event instead.
-    fn evaluate(&mut self, leader: &LeaderContext, key: &Key, samples: &AutoscalerSamples) -> Option<WriteIntent> {
+    fn evaluate(&mut self, leader: &LeaderContext, key: &Key, samples: &HpaMetricSamples) -> Option<WriteIntent> {
         let (started, spent) = (Instant::now(), self.spent.entry(key.namespace.clone()).or_default());
         if *spent >= MAX_TIME_PER_NAMESPACE || self.backoff.is_waiting(key, started) {
             return None;
@@ -98,7 +98,7 @@ pub async fn run(leader: LeaderContext, term: Term) {
 }
 
 /// Collects the traffic of all namespaces, and the resource usage of the pods in `namespaces`.
-async fn collect_samples(leader: &LeaderContext, namespaces: BTreeSet<String>) -> AutoscalerSamples {
+async fn collect_samples(leader: &LeaderContext, namespaces: BTreeSet<String>) -> HpaMetricSamples {
     let only = namespaces.first().filter(|_| namespaces.len() == 1).cloned();
     let query = ResourceUsageQuery { pods: true, namespace: only.unwrap_or_default() };
     let usages = async { if namespaces.is_empty() { Vec::new() } else { leader.usages.usages(&query).await } };
@@ -117,5 +117,5 @@ async fn collect_samples(leader: &LeaderContext, namespaces: BTreeSet<String>) -
         flows.into_iter().for_each(|flow| all.entry(flow.namespace.clone()).or_default().push(flow));
         all
     });
-    AutoscalerSamples { usage: pods.collect(), traffic }
+    HpaMetricSamples { usage: pods.collect(), traffic }
 }

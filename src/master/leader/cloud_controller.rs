@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::ReconcileContext;
-use control::cloud::boot::AdmittedMachines;
-use control::cloud::masters::ObservedMaster;
+use control::cloud::boot::JoinTokenAllowedMachines;
+use control::cloud::masters::ObservedMasterHealth;
 use rpc::token::JoinToken;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -32,7 +32,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(30);
 pub async fn run(shared: Arc<MasterContext>, cloud: control::cloud::CloudSettings, term: replica::Term) {
     loop {
         let settings = Arc::new(shared.config.settings.clone());
-        let host = Arc::new(MasterCloudHost {
+        let host = Arc::new(MasterCloudControllerAdapter {
             shared: shared.clone(),
             settings,
             started: (shared.now(), Instant::now()),
@@ -50,7 +50,7 @@ pub async fn run(shared: Arc<MasterContext>, cloud: control::cloud::CloudSetting
 }
 
 /// Gives the cloud controller access to this master's clock, members, node heartbeats and join tokens.
-struct MasterCloudHost {
+struct MasterCloudControllerAdapter {
     shared: Arc<MasterContext>,
     settings: Arc<control::ControlSettings>,
     started: (jiff::Timestamp, Instant),
@@ -58,8 +58,8 @@ struct MasterCloudHost {
     unresponsive_since: Mutex<BTreeMap<u64, Instant>>,
 }
 
-impl MasterCloudHost {
-    async fn set_tokens(&self, awaited: BTreeMap<String, AdmittedMachines>) -> Result<(), tonic::Status> {
+impl MasterCloudControllerAdapter {
+    async fn set_tokens(&self, awaited: BTreeMap<String, JoinTokenAllowedMachines>) -> Result<(), tonic::Status> {
         let (replica, now) = (&self.shared.replica, self.shared.now());
         let mut stale = BTreeMap::from_iter(
             records::tokens(&replica.local_state())
@@ -67,9 +67,9 @@ impl MasterCloudHost {
                 .filter(|one| !one.names.is_empty())
                 .map(|one| (one.id.clone(), one)),
         );
-        for (owner, AdmittedMachines { master, instance_identity, names }) in awaited {
+        for (owner, JoinTokenAllowedMachines { master, instance_identity, names }) in awaited {
             let (token, expires) =
-                (cloud::CloudControllerHost::join_token(self, &owner), now.as_second() + TOKEN_TTL_SECONDS);
+                (cloud::CloudControllerDependencies::join_token(self, &owner), now.as_second() + TOKEN_TTL_SECONDS);
             if stale
                 .remove(&token.id)
                 .is_none_or(|has| has.names != names || expires - has.expires > TOKEN_TTL_SECONDS / 2)
@@ -107,7 +107,7 @@ impl MasterCloudHost {
 }
 
 #[tonic::async_trait]
-impl cloud::CloudControllerHost for MasterCloudHost {
+impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
     fn context(&self) -> ReconcileContext {
         let (state, now) = (self.shared.replica.local_state(), self.started.0 + self.started.1.elapsed());
         ReconcileContext::new(&state, now, rand::random(), self.settings.clone())
@@ -124,7 +124,7 @@ impl cloud::CloudControllerHost for MasterCloudHost {
         all.filter(|(_, silence)| *silence > MISSED_HEARTBEAT_THRESHOLD).collect()
     }
 
-    async fn members(&self) -> Vec<ObservedMaster> {
+    async fn members(&self) -> Vec<ObservedMasterHealth> {
         let (mut unresponsive, mut all) = (self.unresponsive_since.lock().await, Vec::new());
         let before = std::mem::take(&mut *unresponsive);
         for info in self.shared.members() {
@@ -133,7 +133,7 @@ impl cloud::CloudControllerHost for MasterCloudHost {
                 unresponsive.insert(id, before.get(&id).copied().unwrap_or_else(Instant::now));
             }
             let voter = self.shared.consensus.members().iter().any(|one| one.member.id == id && one.voter);
-            all.push(ObservedMaster {
+            all.push(ObservedMasterHealth {
                 id,
                 name: info.name,
                 address: info.api_address,
@@ -145,7 +145,7 @@ impl cloud::CloudControllerHost for MasterCloudHost {
         all
     }
 
-    async fn remove_member(&self, member: &ObservedMaster) {
+    async fn remove_member(&self, member: &ObservedMasterHealth) {
         tracing::warn!(name = member.name, silent = ?member.unresponsive_for, "removing a master that is dead, outdated or surplus");
         let done = match member.is_leader {
             true => self.shared.consensus.transfer_leader(0).await.map_err(|error| error.to_string()),
@@ -168,7 +168,7 @@ impl cloud::CloudControllerHost for MasterCloudHost {
         )
     }
 
-    async fn set_pending_joins(&self, awaited: BTreeMap<String, AdmittedMachines>) {
+    async fn set_pending_joins(&self, awaited: BTreeMap<String, JoinTokenAllowedMachines>) {
         if let Err(status) = self.set_tokens(awaited).await {
             tracing::warn!(why = status.message(), "failed to store join tokens for new machines");
         }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use replica::{Error, Term};
-use state::{Command, CommandOp, CompactOp, Revision, op};
+use state::{Command, CommandOp, CompactHistoryOp, Revision, op};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
@@ -70,7 +70,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         drop(state);
         for revision in steps(compacted, target.unwrap_or(0)) {
             let command = Command {
-                ops: vec![CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision })) }],
+                ops: vec![CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) }],
                 ..Command::default()
             };
             match leader.propose(term, command).await {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use control::Controller;
-use control::admission::{AdmittedPlan, WriteRejection};
+use control::admission::{AdmittedReconcilePlan, WriteAdmissionRejection};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use replica::{Error, Term};
@@ -25,10 +25,10 @@ use super::{LeaderContext, count_rejection};
 const MAX_WORKERS: usize = 4;
 
 /// The result of proposing the commands of one reconcile.
-struct PlanExecutionResult {
+struct ReconcilePlanExecutionResult {
     item: WorkItem,
     requeue_after: Option<Duration>,
-    rejection: Option<WriteRejection>,
+    rejection: Option<WriteAdmissionRejection>,
     failed: bool,
     deposed: bool,
 }
@@ -43,7 +43,7 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
     // The revision up to which events are queued; `None` while a resync is due.
     let mut position = None;
     // The rejected writes that have yet to be handed to their keys.
-    let mut rejections: BTreeMap<WorkItem, WriteRejection> = BTreeMap::new();
+    let mut rejections: BTreeMap<WorkItem, WriteAdmissionRejection> = BTreeMap::new();
 
     loop {
         position = position.and_then(|position| queue_events(&leader, position, &mut queue));
@@ -137,16 +137,22 @@ async fn execute_plan(
     term: Term,
     name: &'static str,
     reconciled: ReconcileResult,
-) -> PlanExecutionResult {
+) -> ReconcilePlanExecutionResult {
     let ReconcileResult { item, plan, not_before, .. } = reconciled;
-    let Some(AdmittedPlan { commands, requeue_after, rejection }) = plan.await else {
+    let Some(AdmittedReconcilePlan { commands, requeue_after, rejection }) = plan.await else {
         let (state, mut context) = (leader.replica.local_state(), leader.context());
         let event = block_in_place(|| panic_event(&state, &item.1, name, &mut context));
         drop(state);
         // An Event that could not be written is retried after the object's next panic.
         leader.write_all(term, name, Vec::from_iter(event)).await;
         tokio::time::sleep(worker::MAX_COOLDOWN).await;
-        return PlanExecutionResult { item, requeue_after: None, rejection: None, failed: true, deposed: false };
+        return ReconcilePlanExecutionResult {
+            item,
+            requeue_after: None,
+            rejection: None,
+            failed: true,
+            deposed: false,
+        };
     };
     let outcomes = leader.propose_all(term, commands).await;
     let (mut failed, mut deposed) = (false, false);
@@ -166,7 +172,7 @@ async fn execute_plan(
         }
     }
     futures::future::OptionFuture::from(not_before.map(tokio::time::sleep_until)).await;
-    PlanExecutionResult { item, requeue_after, rejection, failed, deposed }
+    ReconcilePlanExecutionResult { item, requeue_after, rejection, failed, deposed }
 }
 
 #[cfg(test)]
@@ -292,7 +298,7 @@ mod tests {
         }
         let all = control::controllers::ALL;
         let at = all.iter().position(|controller| controller.name == "replicaset").expect("a controller");
-        let settings = Arc::new(crate::test_webhooks::PodWebhooks { waits: true }.settings());
+        let settings = Arc::new(crate::test_webhooks::FakePodAdmissionWebhooks { waits: true }.settings());
         let (_sender, settings) = tokio::sync::watch::channel(settings);
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         let running = tokio::spawn(run(&all[at..=at], leader, 1, CancellationToken::new()));

@@ -37,10 +37,10 @@ mod worker;
 use std::sync::Arc;
 
 use control::admission::{self, AdmittedWrites};
-use control::{ControlSettings, ReconcileContext, SeedGenerator, WriteIntent};
+use control::{ControlSettings, ReconcileContext, ReconcileRandomSeedGenerator, WriteIntent};
 use futures::StreamExt as _;
 use replica::{Error, Replica, Term};
-use state::{Command, CommandOutcome};
+use state::{Command, StateCommandOutcome};
 use tokio::sync::watch;
 
 pub use heartbeats::NodeHeartbeats;
@@ -63,11 +63,11 @@ pub struct LeaderContext {
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
     /// The source of random seeds. Every reconcile draws one.
-    pub seeds: Arc<SeedGenerator>,
+    pub seeds: Arc<ReconcileRandomSeedGenerator>,
     /// The limits for history compaction and the store quota.
     pub store_limits: StoreLimits,
     /// The source of resource usage and traffic metrics for the autoscaler.
-    pub usages: Arc<dyn apiserver::UsageSource>,
+    pub usages: Arc<dyn apiserver::ResourceUsageSource>,
 }
 
 impl LeaderContext {
@@ -95,13 +95,13 @@ impl LeaderContext {
         term: Term,
         component: &'static str,
         intents: Vec<WriteIntent>,
-    ) -> Vec<Result<CommandOutcome, Error>> {
+    ) -> Vec<Result<StateCommandOutcome, Error>> {
         self.propose_all(term, self.admit(component, intents).await.commands).await
     }
 
     /// Proposes a command in `term` without forwarding it. If the outcome is unknown, waits until the command has been
     /// applied or never will be, so that the same change is not planned twice.
-    async fn propose(&self, term: Term, mut command: Command) -> Result<CommandOutcome, Error> {
+    async fn propose(&self, term: Term, mut command: Command) -> Result<StateCommandOutcome, Error> {
         command.term = term;
         command.time_ms = (self.now)().as_millisecond();
         match self.replica.propose_as_leader(term, command).await {
@@ -114,7 +114,7 @@ impl LeaderContext {
 
     /// Proposes commands concurrently and in order, with few enough in flight that other writes do not queue behind
     /// them for long.
-    async fn propose_all(&self, term: Term, commands: Vec<Command>) -> Vec<Result<CommandOutcome, Error>> {
+    async fn propose_all(&self, term: Term, commands: Vec<Command>) -> Vec<Result<StateCommandOutcome, Error>> {
         futures::stream::iter(commands)
             .map(|command| self.propose(term, command))
             .buffered(MAX_CONCURRENT_PROPOSALS)
@@ -142,7 +142,7 @@ const MAX_CONCURRENT_PROPOSALS: usize = 256;
 const BARRIER_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// Logs and counts a write of the control plane that admission has rejected.
-fn count_rejection(component: &'static str, rejection: &admission::WriteRejection) {
+fn count_rejection(component: &'static str, rejection: &admission::WriteAdmissionRejection) {
     tracing::info!(component, %rejection, "admission rejected a write; will retry");
     metrics::counter!("hactl_controller_rejected_writes_total", "controller" => component).increment(1);
 }
@@ -162,7 +162,7 @@ mod tests {
             settings: watch::channel(Arc::new(ControlSettings::default())).1,
             heartbeats: NodeHeartbeats::default(),
             now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
-            seeds: Arc::new(SeedGenerator::new(1)),
+            seeds: Arc::new(ReconcileRandomSeedGenerator::new(1)),
             store_limits: StoreLimits::default(),
         }
     }

@@ -55,7 +55,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     let period = monitor_period(leader.context().settings.node_monitor_grace_period);
     let mut ticker = tokio::time::interval(period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut fence, started) = (control::node::fencing_lease::FencingTracker::default(), Instant::now());
+    let (mut fence, started) = (control::node::fencing_lease::FencingLeaseExpiryTracker::default(), Instant::now());
     let reachability = leader.heartbeats.reachability();
     // Results from before a lapse of the leader's lease are too old to act on.
     reachability.clear();
@@ -70,7 +70,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         previously_absent.returned(&absent).for_each(|node| leader.heartbeats.record(node, Duration::ZERO));
         leader.heartbeats.sync_nodes(&state);
         let mut context = leader.context();
-        let observed = control::node::node_health::NodeObservations {
+        let observed = control::node::node_health::NodeLivenessObservations {
             pods_reachable: reachability.update(&state, &leader.heartbeats.ages_ms(), &context.settings),
             silence_ms: leader.heartbeats.ages_after_grace_ms(context.settings.node_monitor_grace_period),
         };
@@ -84,7 +84,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         match catch_panic("leader", "fencing", || fence.reconcile(&state, started.elapsed(), &mut context)) {
             Some(fenced) => writes.extend(fenced),
             // A new fencing state waits for every lease to expire again, which is safe.
-            None => fence = control::node::fencing_lease::FencingTracker::default(),
+            None => fence = control::node::fencing_lease::FencingLeaseExpiryTracker::default(),
         }
         drop(state);
         for outcome in leader.write_all(term, "node-controller", writes).await {

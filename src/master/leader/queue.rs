@@ -40,14 +40,14 @@ const BYTE_COST_NS: u64 = 20;
 
 /// Identifies a flow, the unit of fairness in the controllers' work queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WorkQueueFlowId {
+pub enum WorkQueueFairnessFlowId {
     /// The keys and events of a namespace. The empty name stands for the events of cluster-scoped objects.
     Namespace(String),
     /// The cluster-scoped keys of the controller with this index.
     Controller(usize),
 }
 
-impl WorkQueueFlowId {
+impl WorkQueueFairnessFlowId {
     fn for_item((controller, key): &WorkItem) -> Self {
         if key.namespace.is_empty() { Self::Controller(*controller) } else { Self::Namespace(key.namespace.clone()) }
     }
@@ -57,7 +57,7 @@ impl WorkQueueFlowId {
 #[derive(Debug)]
 pub struct ReconcileBatch {
     /// The flow from which the batch was taken.
-    pub flow: WorkQueueFlowId,
+    pub flow: WorkQueueFairnessFlowId,
     /// The revisions of events that have yet to be mapped to keys.
     pub events: VecDeque<Revision>,
     /// The keys to reconcile, each with its controller's index.
@@ -65,7 +65,7 @@ pub struct ReconcileBatch {
 }
 
 #[derive(Debug, Default)]
-struct WorkQueueFlow {
+struct WorkQueueFairnessFlow {
     events: VecDeque<Revision>,
     /// The ready keys, by controller index. Controllers take turns in the order of `controllers`.
     ready: BTreeMap<usize, VecDeque<Key>>,
@@ -78,7 +78,7 @@ struct WorkQueueFlow {
     cost: Duration,
 }
 
-impl WorkQueueFlow {
+impl WorkQueueFairnessFlow {
     /// Returns the position in `controllers` of the next controller that may reconcile.
     fn next_controller(&self) -> Option<usize> {
         let may_plan =
@@ -134,9 +134,9 @@ struct WorkItemState {
 pub struct ControllerWorkQueue {
     controllers: &'static [Controller],
     /// The flows that have queued, running or in-flight work.
-    flows: BTreeMap<WorkQueueFlowId, WorkQueueFlow>,
+    flows: BTreeMap<WorkQueueFairnessFlowId, WorkQueueFairnessFlow>,
     /// The flows that can run a batch now, ordered by cost.
-    runnable: BTreeSet<(Duration, WorkQueueFlowId)>,
+    runnable: BTreeSet<(Duration, WorkQueueFairnessFlowId)>,
     /// The cost of the flow that was served last. No flow's cost is lower, so that being idle earns no credit.
     virtual_time: Duration,
     ready_count: usize,
@@ -162,7 +162,11 @@ impl ControllerWorkQueue {
     }
 
     /// Changes a flow, and keeps `runnable` up to date.
-    fn update_flow<T>(&mut self, id: WorkQueueFlowId, change: impl FnOnce(&mut WorkQueueFlow) -> T) -> T {
+    fn update_flow<T>(
+        &mut self,
+        id: WorkQueueFairnessFlowId,
+        change: impl FnOnce(&mut WorkQueueFairnessFlow) -> T,
+    ) -> T {
         let mut flow = self.flows.remove(&id).unwrap_or_default();
         self.runnable.remove(&(flow.cost, id.clone()));
         flow.cost = flow.cost.max(self.virtual_time);
@@ -178,11 +182,13 @@ impl ControllerWorkQueue {
 
     /// Queues an event of this namespace, to be mapped to keys at the namespace's cost.
     pub fn add_event(&mut self, namespace: &str, revision: Revision) {
-        self.update_flow(WorkQueueFlowId::Namespace(namespace.to_owned()), |flow| flow.events.push_back(revision));
+        self.update_flow(WorkQueueFairnessFlowId::Namespace(namespace.to_owned()), |flow| {
+            flow.events.push_back(revision)
+        });
     }
 
     /// Drops the events of a flow that a resync at `revision` has covered.
-    pub fn forget_events(&mut self, flow: WorkQueueFlowId, revision: Revision) {
+    pub fn forget_events(&mut self, flow: WorkQueueFairnessFlowId, revision: Revision) {
         self.update_flow(flow, |flow| flow.events.retain(|event| *event > revision));
     }
 
@@ -195,7 +201,7 @@ impl ControllerWorkQueue {
             entry.queued = true;
             entry.ready_since = Some(Instant::now());
             self.ready_count += 1;
-            self.update_flow(WorkQueueFlowId::for_item(&item), |flow| flow.keys_of(item.0).push_back(item.1));
+            self.update_flow(WorkQueueFairnessFlowId::for_item(&item), |flow| flow.keys_of(item.0).push_back(item.1));
         }
     }
 
@@ -244,7 +250,7 @@ impl ControllerWorkQueue {
         let Some(entry) = self.entries.get_mut(item).filter(|_| commands > 0) else { return };
         (entry.commands, entry.bytes) = (commands, bytes);
         self.bytes += bytes;
-        self.update_flow(WorkQueueFlowId::for_item(item), |flow| {
+        self.update_flow(WorkQueueFairnessFlowId::for_item(item), |flow| {
             *flow.commands.entry(item.0).or_default() += commands;
             flow.bytes += bytes;
             flow.cost += Duration::from_nanos(bytes * BYTE_COST_NS);
@@ -279,7 +285,7 @@ impl ControllerWorkQueue {
         }
         if commands > 0 {
             self.bytes -= bytes;
-            self.update_flow(WorkQueueFlowId::for_item(&item), |flow| {
+            self.update_flow(WorkQueueFairnessFlowId::for_item(&item), |flow| {
                 flow.bytes -= bytes;
                 *flow.commands.entry(item.0).or_default() -= commands;
                 flow.commands.retain(|_, commands| *commands > 0);

@@ -28,10 +28,10 @@ const FAILOVER_PERIOD: Duration = Duration::from_secs(20);
 
 /// The nodes suspected to be down, with the results of pinging their pods. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct PodReachabilityTracker(Arc<Mutex<BTreeMap<String, SuspectedNode>>>);
+pub struct PodReachabilityTracker(Arc<Mutex<BTreeMap<String, SuspectedDownNode>>>);
 
 #[derive(Debug)]
-struct SuspectedNode {
+struct SuspectedDownNode {
     since: Instant,
     /// The pod addresses to ping, which are empty if the node runs no pod.
     target: pb::PingTarget,
@@ -40,7 +40,7 @@ struct SuspectedNode {
     failures: Option<(Instant, Instant)>,
 }
 
-impl SuspectedNode {
+impl SuspectedDownNode {
     /// Returns whether the node's pods respond to pings, or `None` if the results are inconclusive.
     fn is_reachable(&self, now: Instant, grace: Duration) -> Option<bool> {
         if self.last_success.is_some_and(|success| now - success <= grace) {
@@ -53,7 +53,7 @@ impl SuspectedNode {
 }
 
 impl PodReachabilityTracker {
-    fn suspects(&self) -> MutexGuard<'_, BTreeMap<String, SuspectedNode>> {
+    fn suspects(&self) -> MutexGuard<'_, BTreeMap<String, SuspectedDownNode>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -102,8 +102,8 @@ impl PodReachabilityTracker {
                 addresses: pods.addresses,
             };
             let suspect = match previous.remove(name) {
-                Some(suspect) => SuspectedNode { target, ..suspect },
-                None => SuspectedNode { since: now, target, last_success: None, failures: None },
+                Some(suspect) => SuspectedDownNode { target, ..suspect },
+                None => SuspectedDownNode { since: now, target, last_success: None, failures: None },
             };
             let reachable_now = match suspect.target.addresses.is_empty() {
                 // Nothing runs there, so pods that have not started may move, unless the kubelet is about to return.
@@ -140,7 +140,7 @@ mod tests {
     async fn reachable_at(results: &[(u64, bool)], at_ms: u64) -> Option<bool> {
         let (reachability, start) = (PodReachabilityTracker::default(), Instant::now());
         let suspect =
-            SuspectedNode { since: start, target: pb::PingTarget::default(), last_success: None, failures: None };
+            SuspectedDownNode { since: start, target: pb::PingTarget::default(), last_success: None, failures: None };
         reachability.suspects().insert("node".into(), suspect);
         for (ms, reachable) in results {
             tokio::time::sleep_until(start + Duration::from_millis(*ms)).await;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use control::admission::{self, AdmittedPlan, WriteRejection};
+use control::admission::{self, AdmittedReconcilePlan, WriteAdmissionRejection};
 use control::budget::{self, MAX_PLAN_BYTES};
 use control::object::query;
 use control::{Controller, WriteIntent};
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::LeaderContext;
 use super::panic_isolation::{catch_panic, count_panic, panic_event, poll_in_place};
-use super::queue::{MAX_INFLIGHT_COMMANDS, ReconcileBatch, WorkItem, WorkQueueFlowId};
+use super::queue::{MAX_INFLIGHT_COMMANDS, ReconcileBatch, WorkItem, WorkQueueFairnessFlowId};
 
 /// Time that one batch may spend mapping events, and separately the time that it may spend reconciling keys.
 const TIME_SLICE: Duration = Duration::from_millis(10);
@@ -32,7 +32,7 @@ pub struct ReconcileResult {
     /// The key that was reconciled, with its controller's index.
     pub item: WorkItem,
     /// The admitted plan, or `None` after a panic. It is ready unless admission waits for a webhook.
-    pub plan: BoxFuture<'static, Option<AdmittedPlan>>,
+    pub plan: BoxFuture<'static, Option<AdmittedReconcilePlan>>,
     /// The number of commands of the plan; an estimate while a webhook is awaited.
     pub commands: usize,
     /// The size of those commands, in bytes.
@@ -63,7 +63,7 @@ pub fn run(
     controllers: &[Controller],
     leader: &LeaderContext,
     batch: ReconcileBatch,
-    mut rejections: BTreeMap<WorkItem, WriteRejection>,
+    mut rejections: BTreeMap<WorkItem, WriteAdmissionRejection>,
 ) -> ReconcileBatchResult {
     let started = Instant::now();
     let mut result = ReconcileBatchResult {
@@ -120,9 +120,9 @@ fn map_events(controllers: &[Controller], leader: &LeaderContext, result: &mut R
 }
 
 /// Returns whether an event of this flow can affect the key. A tenant's events never affect another namespace.
-fn may_affect(flow: &WorkQueueFlowId, key: &Key) -> bool {
+fn may_affect(flow: &WorkQueueFairnessFlowId, key: &Key) -> bool {
     match flow {
-        WorkQueueFlowId::Namespace(name) if !matches!(name.as_str(), "" | "kube-system") => {
+        WorkQueueFairnessFlowId::Namespace(name) if !matches!(name.as_str(), "" | "kube-system") => {
             key.namespace.is_empty() || key.namespace == *name
         }
         _ => true,
@@ -133,7 +133,7 @@ fn reconcile(
     controller: Controller,
     leader: &LeaderContext,
     item: WorkItem,
-    rejection: Option<WriteRejection>,
+    rejection: Option<WriteAdmissionRejection>,
 ) -> ReconcileResult {
     let (started, state, mut context) = (Instant::now(), leader.replica.local_state(), leader.context());
     let (name, key) = (controller.name, item.1.clone());

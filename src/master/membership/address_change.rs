@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::raft::transport::MembershipChange;
-use consensus::{PeerTransport as _, RaftMember};
+use consensus::{RaftMember, RaftPeerTransport as _};
 
 use super::error::MembershipError;
 use crate::context::MasterContext;

@@ -13,7 +13,7 @@ use rpc::pki::{
 use rpc::token::JoinToken;
 
 use crate::Error;
-use crate::config::{MasterFile, api_hosts, shared_ips};
+use crate::config::{MasterBootstrapFile, api_hosts, shared_ips};
 use crate::membership::port_probe;
 use crate::pki::local_certificates;
 
@@ -101,8 +101,12 @@ pub fn create(options: &CreateClusterOptions) -> Result<CreateClusterResult, Err
     if let Some(node) = node {
         dir.write_credential(files::NODE, &node)?;
     }
-    let file =
-        MasterFile { cluster_id: cluster_id.clone(), member_id: FIRST_MEMBER, members: Vec::new(), started: false };
+    let file = MasterBootstrapFile {
+        cluster_id: cluster_id.clone(),
+        member_id: FIRST_MEMBER,
+        members: Vec::new(),
+        started: false,
+    };
     file.save(&options.data_dir)?;
     write_kubeconfig(
         &options.data_dir,
@@ -246,7 +250,7 @@ pub fn join_instance<'a>(
             }
             dir.write_credential(files::PEER, &credential(&response.peer_certificate_pem, peer_key))?;
             dir.write_credential(files::API, &credential(&response.api_certificate_pem, api_key))?;
-            let file = MasterFile {
+            let file = MasterBootstrapFile {
                 cluster_id: response.cluster_id.clone(),
                 member_id: response.member_id,
                 members: response.members.into_iter().map(Into::into).collect(),
@@ -284,7 +288,7 @@ pub fn join_instance<'a>(
 /// `Error::Rejected` names the closed port and the direction. Other errors are those of [`join`].
 pub fn check_peer_ports<'a>(options: &'a ClusterJoinOptions, listen_peer: &'a str) -> BoxFuture<'a, Result<(), Error>> {
     Box::pin(async move {
-        let ClosedPeerPorts { incoming, outgoing } = closed_peer_ports(options, listen_peer).await?;
+        let UnreachablePeerPorts { incoming, outgoing } = closed_peer_ports(options, listen_peer).await?;
         let closed = Vec::from_iter(incoming.into_iter().chain(outgoing));
         if closed.is_empty() {
             Ok(())
@@ -296,7 +300,7 @@ pub fn check_peer_ports<'a>(options: &'a ClusterJoinOptions, listen_peer: &'a st
 
 /// The peer ports that a joining master found to be unreachable, each as a message with cause and remedy.
 #[derive(Debug, Default)]
-pub struct ClosedPeerPorts {
+pub struct UnreachablePeerPorts {
     /// Set if the cluster cannot reach the joining master's peer port.
     pub incoming: Option<String>,
     /// One message for each member whose peer port the joining master cannot reach.
@@ -348,11 +352,11 @@ pub fn probe(
 pub fn closed_peer_ports<'a>(
     options: &'a ClusterJoinOptions,
     listen_peer: &'a str,
-) -> BoxFuture<'a, Result<ClosedPeerPorts, Error>> {
+) -> BoxFuture<'a, Result<UnreachablePeerPorts, Error>> {
     Box::pin(async move {
         // Port 0 is chosen only when the master starts.
         let Some(master) = options.master.as_ref().filter(|master| !master.advertise_peer.ends_with(":0")) else {
-            return Ok(ClosedPeerPorts::default());
+            return Ok(UnreachablePeerPorts::default());
         };
         let _listener = tokio::net::TcpListener::bind(listen_peer).await.map_err(|source| Error::Port {
             what: "peer",
@@ -381,7 +385,7 @@ pub fn closed_peer_ports<'a>(
                  here to there"
             ))
         });
-        Ok(ClosedPeerPorts {
+        Ok(UnreachablePeerPorts {
             incoming,
             outgoing: futures::future::join_all(probes).await.into_iter().flatten().collect(),
         })

@@ -22,16 +22,16 @@ use rpc::pki::{
 use serde::{Deserialize, Serialize};
 use state::{Command, CommandOp, Key, RaftEntryId, Revision, State};
 
-use crate::config::{MasterFile, api_hosts, shared_ips};
+use crate::config::{MasterBootstrapFile, api_hosts, shared_ips};
 use crate::membership::bootstrap::write_kubeconfig;
 use crate::membership::port_probe;
 use crate::pki::local_certificates;
 use crate::snapshot::DecryptedSnapshot;
-use crate::storage::records::{self, MemberRecord};
+use crate::storage::records::{self, RaftMemberRecord};
 use crate::{Error, sessions};
 
 pub use consensus::RaftMember;
-pub use consensus::recovery::OfflineState;
+pub use consensus::recovery::StoppedRaftMemberState;
 
 /// An upper bound on the number of revisions that a cluster can create per second.
 const MAX_REVISIONS_PER_SECOND: u64 = 100_000;
@@ -73,7 +73,7 @@ pub struct SnapshotRestoreOptions {
 
 /// The result of a restore or recovery: the identity and initial state of the new epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NewEpochSummary {
+pub struct ClusterRecoverySummary {
     /// Unique ID of the cluster, which a restore or recovery does not change.
     pub cluster_id: String,
     /// Number of the new epoch.
@@ -92,7 +92,7 @@ pub struct NewEpochSummary {
 ///
 /// # Errors
 /// Fails if the snapshot is inconsistent or too new, or if the data directory cannot be written.
-pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> Result<NewEpochSummary, Error> {
+pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> Result<ClusterRecoverySummary, Error> {
     let DecryptedSnapshot { header, manifest, mut state } = opened;
     if state.version() > state::VERSION {
         return Err(Error::Invalid(format!(
@@ -113,7 +113,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         .map_err(|cause| Error::Invalid(format!("the CA keys in the snapshot are invalid: {cause}")))?;
     let issuers = CertificateAuthorities::from_parts(&bundles, &keys)?;
 
-    let record = MemberRecord {
+    let record = RaftMemberRecord {
         name: options.name.clone(),
         peer_address: options.advertise_peer.clone(),
         api_address: options.advertise_api.clone(),
@@ -166,10 +166,11 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         &header.cluster_id,
         member,
         state,
-        recovery::EpochStart { at, revision_bump: ahead },
+        recovery::ClusterEpochStartPosition { at, revision_bump: ahead },
         &commands,
     )?;
-    let file = MasterFile { cluster_id: header.cluster_id.clone(), member_id, members: Vec::new(), started: true };
+    let file =
+        MasterBootstrapFile { cluster_id: header.cluster_id.clone(), member_id, members: Vec::new(), started: true };
     file.save(&options.data_dir)?;
     let server = kubeconfig::KubeconfigServer {
         context: "hactl".to_owned(),
@@ -177,7 +178,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         tls_name: None,
     };
     write_kubeconfig(&options.data_dir, &options.kubeconfig, &[server], &options.lifetimes)?;
-    Ok(NewEpochSummary {
+    Ok(ClusterRecoverySummary {
         cluster_id: header.cluster_id,
         epoch,
         member_id,
@@ -213,12 +214,12 @@ fn register_local_node(
 ///
 /// # Errors
 /// Fails if the directory belongs to another member or is corrupt.
-pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<OfflineState, Error> {
+pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<StoppedRaftMemberState, Error> {
     Ok(recovery::read_offline_state(data_dir, cluster_id, member_id)?)
 }
 
 #[derive(Serialize, Deserialize)]
-struct RecoveryMarker {
+struct ClusterRecoveryMarker {
     epoch: u64,
     /// The API addresses of the masters before the recovery, which removes them from the database.
     #[serde(default)]
@@ -230,7 +231,7 @@ struct RecoveryMarker {
 pub fn masters_before_recovery(data_dir: &Path) -> Vec<String> {
     let marker = std::fs::read(data_dir.join(RECOVERY_MARKER_FILE))
         .ok()
-        .and_then(|bytes| serde_json::from_slice::<RecoveryMarker>(&bytes).ok());
+        .and_then(|bytes| serde_json::from_slice::<ClusterRecoveryMarker>(&bytes).ok());
     marker.map(|marker| marker.masters).unwrap_or_default()
 }
 
@@ -251,18 +252,18 @@ pub fn recover(
     data_dir: &Path,
     epoch: u64,
     member: RaftMember,
-    offline: OfflineState,
+    offline: StoppedRaftMemberState,
     cluster_id: &str,
     lifetimes: &CertificateLifetimes,
-) -> Result<NewEpochSummary, Error> {
+) -> Result<ClusterRecoverySummary, Error> {
     let now = jiff::Timestamp::now();
     let epoch = next_epoch(epoch, now.as_second());
     let mut masters = masters_before_recovery(data_dir);
     if masters.is_empty() {
         masters.extend(offline.members.iter().map(|member| member.api_address.clone()));
     }
-    let marker =
-        serde_json::to_vec(&RecoveryMarker { epoch, masters }).map_err(|cause| Error::Invalid(cause.to_string()))?;
+    let marker = serde_json::to_vec(&ClusterRecoveryMarker { epoch, masters })
+        .map_err(|cause| Error::Invalid(cause.to_string()))?;
     files::write_private(&data_dir.join(RECOVERY_MARKER_FILE), &marker)?;
 
     let dir = PkiDir::new(data_dir);
@@ -271,14 +272,15 @@ pub fn recover(
         files::PEER,
         &local_certificates::issue_peer(&dir.authorities()?, &peer, lifetimes, now.as_second())?,
     )?;
-    let beginning = recovery::EpochStart { at: offline.next_position(), revision_bump: state::EPOCH_REVISION_BUMP };
+    let beginning =
+        recovery::ClusterEpochStartPosition { at: offline.next_position(), revision_bump: state::EPOCH_REVISION_BUMP };
     let mut commands = vec![records::remove_members(&offline.state, Some(member.id), now)];
     commands.extend(assume_leases_extended(&offline.state, now)?);
     let member_id = member.id;
     let state = recovery::start_new_epoch(data_dir, cluster_id, member, offline.state, beginning, &commands)?;
-    let file = MasterFile { cluster_id: cluster_id.to_owned(), member_id, members: Vec::new(), started: true };
+    let file = MasterBootstrapFile { cluster_id: cluster_id.to_owned(), member_id, members: Vec::new(), started: true };
     file.save(data_dir)?;
-    Ok(NewEpochSummary {
+    Ok(ClusterRecoverySummary {
         cluster_id: cluster_id.to_owned(),
         epoch,
         member_id,
@@ -319,7 +321,7 @@ pub struct MemberProbeResult {
 pub fn probe_other_members<'a>(
     data_dir: &'a Path,
     me: &'a PeerCertSubject,
-    offline: &'a OfflineState,
+    offline: &'a StoppedRaftMemberState,
     lifetimes: &'a CertificateLifetimes,
 ) -> BoxFuture<'a, Result<Vec<MemberProbeResult>, Error>> {
     Box::pin(async move {
@@ -327,12 +329,14 @@ pub fn probe_other_members<'a>(
         let credential = local_certificates::issue_peer(&issuers, me, lifetimes, unix_now())?;
         let certificate = rpc::tls::ReloadableCertificate::new(&credential, files::PEER)?;
         let tls = rpc::tls::peer_client(&certificate, &issuers.bundles())?;
-        let peers = rpc::peer::PeerClients::new(std::sync::Arc::new(rpc::transport::TcpTransport), tls, me.clone());
+        let peers =
+            rpc::peer::RaftPeerClientPool::new(std::sync::Arc::new(rpc::transport::TcpTransport), tls, me.clone());
         let client_issuer = &issuers.bundles().client;
         let others = offline.members.iter().filter(|member| member.id != me.member).map(|member| {
             let peers = peers.clone();
             async move {
-                let mut client = peers.client(member.id, &member.peer_address, rpc::peer::PeerTrafficClass::General);
+                let mut client =
+                    peers.client(member.id, &member.peer_address, rpc::peer::RaftPeerTrafficClass::General);
                 let requested = client.member_status(rpc::pb::MemberStatusRequest::default());
                 let (alive, message) = match tokio::time::timeout(PROBE_TIMEOUT, requested).await {
                     Ok(Ok(_)) => (true, String::new()),

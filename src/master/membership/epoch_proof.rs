@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rpc::TlsIdentity;
-use rpc::peer::PeerClients;
+use rpc::peer::RaftPeerClientPool;
 use rpc::pki::{files, inspect};
 
 use crate::pki::trust::MasterCertificateManager;
@@ -11,16 +11,16 @@ use crate::pki::trust::MasterCertificateManager;
 /// Creates and verifies proofs of the cluster epoch. A proof is a certificate signed by the peer CA, which only a
 /// master of that epoch holds: a node can relay it, but nobody can forge it.
 #[derive(Clone)]
-pub struct EpochProofs {
+pub struct ClusterEpochProofAuthority {
     /// The CAs and this master's certificates, used to create and verify proofs.
     pub trust: Arc<MasterCertificateManager>,
     /// ID of this cluster. Proofs from other clusters are ignored.
     pub cluster_id: String,
     /// The peer clients, which are notified of every verified epoch.
-    pub peers: PeerClients,
+    pub peers: RaftPeerClientPool,
 }
 
-impl EpochProofs {
+impl ClusterEpochProofAuthority {
     /// Returns the proof of this master's epoch: its peer certificate in PEM format.
     pub fn proof(&self) -> Vec<u8> {
         // An empty proof proves nothing. A missing certificate is reported elsewhere.

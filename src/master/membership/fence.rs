@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use consensus::ConsensusNode;
 use rpc::pb;
-use rpc::peer::{PeerClients, PeerRpcClient, PeerTrafficClass, epoch_of, is_removed};
+use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass, epoch_of, is_removed};
 use rpc::pki::files;
 use tonic::Status;
 
@@ -63,12 +63,12 @@ async fn response_timeout(address: &str) {
 ///
 /// # Errors
 /// Fails if a process with the same member ID runs there.
-pub async fn check_no_duplicate(peers: &PeerClients, config: &Config) -> Result<(), Error> {
+pub async fn check_no_duplicate(peers: &RaftPeerClientPool, config: &Config) -> Result<(), Error> {
     if config.advertise_peer.ends_with(":0") {
         return Ok(());
     }
     let response = request_status(
-        peers.client(config.member_id, &config.advertise_peer, PeerTrafficClass::General),
+        peers.client(config.member_id, &config.advertise_peer, RaftPeerTrafficClass::General),
         &config.advertise_peer,
     )
     .await;
@@ -84,10 +84,14 @@ pub async fn check_no_duplicate(peers: &PeerClients, config: &Config) -> Result<
 ///
 /// # Errors
 /// Returns [`Error::Fenced`] if this data directory must not participate in Raft.
-pub async fn check_with_peers(consensus: &ConsensusNode, peers: &PeerClients, config: &Config) -> Result<(), Error> {
+pub async fn check_with_peers(
+    consensus: &ConsensusNode,
+    peers: &RaftPeerClientPool,
+    config: &Config,
+) -> Result<(), Error> {
     let recorded = consensus.members().into_iter().map(|known| known.member).find(|own| own.id == config.member_id);
     if let Some(former) = recorded.map(|own| own.peer_address).filter(|address| *address != config.advertise_peer)
-        && request_status(peers.client(config.member_id, &former, PeerTrafficClass::General), &former).await.is_ok()
+        && request_status(peers.client(config.member_id, &former, RaftPeerTrafficClass::General), &former).await.is_ok()
     {
         return Err(Error::Fenced(duplicate_message(config, &former)));
     }
@@ -186,7 +190,7 @@ fn record_superseding_epoch(config: &Config, epoch: u64) {
 }
 
 /// Waits until a higher epoch is observed, records it on disk and returns the error message.
-pub async fn wait_until_superseded(peers: &PeerClients, config: &Config) -> String {
+pub async fn wait_until_superseded(peers: &RaftPeerClientPool, config: &Config) -> String {
     let epoch = peers.highest_epoch().wait_for(|epoch| *epoch > config.epoch).await.map(|epoch| *epoch);
     match epoch {
         Ok(epoch) => {
@@ -223,7 +227,8 @@ async fn watch_own_address(shared: &MasterContext) -> String {
 /// Returns whether another process responds as this member at the peer address `address`.
 pub async fn has_duplicate_at(shared: &MasterContext, address: &str) -> bool {
     let response =
-        request_status(shared.peers.client(shared.config.member_id, address, PeerTrafficClass::General), address).await;
+        request_status(shared.peers.client(shared.config.member_id, address, RaftPeerTrafficClass::General), address)
+            .await;
     response.is_ok_and(|response| response.incarnation != shared.incarnation)
 }
 
@@ -241,7 +246,7 @@ async fn check_epochs(shared: &MasterContext) -> std::convert::Infallible {
         let checks = silent.map(|member| async move {
             // Followers exchange no Raft traffic. Try the open connection first, which needs no handshake.
             if request_status(
-                peers.client(member.id, &member.peer_address, PeerTrafficClass::General),
+                peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General),
                 &member.peer_address,
             )
             .await

@@ -31,7 +31,7 @@ pub fn format_hash(hash: u128) -> String {
 
 /// The result of comparing this member's state hash with the hashes of the other voters.
 #[derive(Debug, PartialEq, Eq)]
-enum HashComparison<'a> {
+enum StateHashComparison<'a> {
     /// A majority of voters, named in `others`, agree on a `hash` that differs from this member's.
     Minority { others: Vec<&'a str>, hash: &'a str },
     /// A majority of voters agree with this member; the voters in `others` do not.
@@ -46,7 +46,7 @@ fn compare_hashes<'a>(
     is_voter: bool,
     voters: &'a [(String, String)],
     voter_count: usize,
-) -> HashComparison<'a> {
+) -> StateHashComparison<'a> {
     let mut holders: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (name, hash) in voters {
         holders.entry(hash).or_default().push(name);
@@ -55,11 +55,11 @@ fn compare_hashes<'a>(
     let with_us = holders.get(own_hash).map_or(0, Vec::len) + usize::from(is_voter);
     if with_us >= majority {
         let others = voters.iter().filter(|(_, hash)| hash != own_hash).map(|(name, _)| name.as_str()).collect();
-        return HashComparison::Majority { others };
+        return StateHashComparison::Majority { others };
     }
     match holders.into_iter().find(|(hash, names)| *hash != own_hash && names.len() >= majority) {
-        Some((hash, others)) => HashComparison::Minority { others, hash },
-        None => HashComparison::NoMajority,
+        Some((hash, others)) => StateHashComparison::Minority { others, hash },
+        None => StateHashComparison::NoMajority,
     }
 }
 
@@ -110,12 +110,12 @@ async fn quarantine_reason(shared: &MasterContext) -> Option<String> {
     });
     let reported: Vec<_> = futures::future::join_all(requested).await.into_iter().flatten().collect();
     match compare_hashes(&own, voters.contains(&shared.config.member_id), &reported, voters.len()) {
-        HashComparison::Minority { others, hash } => Some(format!(
+        StateHashComparison::Minority { others, hash } => Some(format!(
             "at revision {revision} its state differs from that of {} (hash {own}, there {hash}). This must never happen: keep \
              its data dir and report it",
             others.join(" and ")
         )),
-        HashComparison::Majority { others } => {
+        StateHashComparison::Majority { others } => {
             tracing::error!(
                 revision,
                 "state hash mismatch: {} differ(s) from the majority, which includes this master",
@@ -123,7 +123,7 @@ async fn quarantine_reason(shared: &MasterContext) -> Option<String> {
             );
             None
         }
-        HashComparison::NoMajority => {
+        StateHashComparison::NoMajority => {
             report_mismatch(
                 shared,
                 format!(
@@ -152,17 +152,24 @@ mod tests {
             reported.iter().map(|(name, hash)| ((*name).to_owned(), (*hash).to_owned())).collect()
         };
         let two = reported(&[("b", "x"), ("c", "x")]);
-        assert_eq!(compare_hashes("y", true, &two, 3), HashComparison::Minority { others: vec!["b", "c"], hash: "x" });
+        assert_eq!(
+            compare_hashes("y", true, &two, 3),
+            StateHashComparison::Minority { others: vec!["b", "c"], hash: "x" }
+        );
         assert_eq!(
             compare_hashes("y", false, &two, 3),
-            HashComparison::Minority { others: vec!["b", "c"], hash: "x" },
+            StateHashComparison::Minority { others: vec!["b", "c"], hash: "x" },
             "a learner"
         );
-        assert_eq!(compare_hashes("x", true, &two, 3), HashComparison::Majority { others: vec![] });
+        assert_eq!(compare_hashes("x", true, &two, 3), StateHashComparison::Majority { others: vec![] });
         let split = reported(&[("b", "x"), ("c", "y")]);
-        assert_eq!(compare_hashes("y", true, &split, 3), HashComparison::Majority { others: vec!["b"] });
-        assert_eq!(compare_hashes("z", true, &split, 3), HashComparison::NoMajority, "all differ");
-        assert_eq!(compare_hashes("y", true, &two[..1], 2), HashComparison::NoMajority, "one of two");
-        assert_eq!(compare_hashes("y", true, &two[..1], 3), HashComparison::NoMajority, "the third did not respond");
+        assert_eq!(compare_hashes("y", true, &split, 3), StateHashComparison::Majority { others: vec!["b"] });
+        assert_eq!(compare_hashes("z", true, &split, 3), StateHashComparison::NoMajority, "all differ");
+        assert_eq!(compare_hashes("y", true, &two[..1], 2), StateHashComparison::NoMajority, "one of two");
+        assert_eq!(
+            compare_hashes("y", true, &two[..1], 3),
+            StateHashComparison::NoMajority,
+            "the third did not respond"
+        );
     }
 }

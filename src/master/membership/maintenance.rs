@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::raft::transport::MembershipChange;
-use consensus::{MemberProgress, PeerTransport, RaftMember};
+use consensus::{MemberProgress, RaftMember, RaftPeerTransport};
 use control::ControlSettings;
 use rpc::pb::{self, MemberInfo};
-use rpc::peer::PeerTrafficClass;
+use rpc::peer::RaftPeerTrafficClass;
 use rpc::pki::{files, inspect};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -17,13 +17,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
 use super::error::MembershipError;
-use crate::config::{Config, MasterFile};
+use crate::config::{Config, MasterBootstrapFile};
 use crate::context::MasterContext;
 use crate::grpc::join::register_node;
 use crate::grpc::peer_transport::GrpcPeerTransport;
 use crate::membership::addresses::{member_from_proto, member_to_proto, raft_members};
 use crate::status;
-use crate::storage::records::{self, MemberRecord};
+use crate::storage::records::{self, RaftMemberRecord};
 
 /// Interval at which the member list is refreshed and node heartbeats are reported to the leader.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -184,7 +184,7 @@ async fn call_leader(shared: &MasterContext, request: pb::NodesAliveRequest) -> 
     let mut request = Request::new(request);
     let limit = REPORT_TIMEOUT + 2 * shared.consensus.round_trip();
     request.set_timeout(limit);
-    let mut client = shared.peers.client(leader.id, &leader.peer_address, PeerTrafficClass::General);
+    let mut client = shared.peers.client(leader.id, &leader.peer_address, RaftPeerTrafficClass::General);
     let response = tokio::time::timeout(limit, client.nodes_alive(request)).await.ok().and_then(Result::ok);
     if response.is_none() {
         tracing::debug!(leader = leader.name, "failed to report node health to the leader");
@@ -194,7 +194,7 @@ async fn call_leader(shared: &MasterContext, request: pb::NodesAliveRequest) -> 
 
 /// Makes this master a Raft voter, retrying until it succeeds, and then records that in `master.json`. The first master
 /// initializes the cluster; a later one is added as a learner and then promoted.
-pub async fn become_voter(shared: Arc<MasterContext>, file: MasterFile, shutdown: CancellationToken) {
+pub async fn become_voter(shared: Arc<MasterContext>, file: MasterBootstrapFile, shutdown: CancellationToken) {
     let mut last_error = None;
     loop {
         match try_become_voter(&shared, &file).await {
@@ -214,7 +214,7 @@ pub async fn become_voter(shared: Arc<MasterContext>, file: MasterFile, shutdown
     }
     shared.addresses.set(raft_members(&shared.consensus));
     if !file.started {
-        let file = MasterFile { started: true, ..file };
+        let file = MasterBootstrapFile { started: true, ..file };
         if let Err(error) = file.save(&shared.config.data_dir) {
             tracing::error!(%error, "failed to record in master.json that this master has started");
         }
@@ -222,7 +222,7 @@ pub async fn become_voter(shared: Arc<MasterContext>, file: MasterFile, shutdown
 }
 
 /// Makes one attempt to become a voter, and returns the reason if this master is not one yet.
-async fn try_become_voter(shared: &MasterContext, file: &MasterFile) -> Result<(), MembershipError> {
+async fn try_become_voter(shared: &MasterContext, file: &MasterBootstrapFile) -> Result<(), MembershipError> {
     let own = member(&shared.config);
     let begins = file.members.is_empty();
     if begins && !file.started {
@@ -251,7 +251,7 @@ pub fn member(config: &Config) -> RaftMember {
 /// that those report, because the membership may have changed since the join.
 async fn request_add_learner(
     shared: &MasterContext,
-    file: &MasterFile,
+    file: &MasterBootstrapFile,
     own: RaftMember,
 ) -> Result<(), MembershipError> {
     let transport = GrpcPeerTransport::new(shared.peers.clone());
@@ -289,7 +289,7 @@ async fn register_first_member(shared: &MasterContext) -> Result<(), MembershipE
     }
     let own = shared.config.member();
     if records::member(&state, own.id).is_none() {
-        let record = MemberRecord {
+        let record = RaftMemberRecord {
             name: own.name,
             peer_address: own.peer_address,
             api_address: own.api_address,

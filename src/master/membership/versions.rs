@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use replica::Replica;
-use state::{Command, CommandOp, RaiseVersionOp, op};
+use state::{Command, CommandOp, RaiseStateVersionOp, op};
 
 use crate::context::MasterContext;
 use crate::status;
@@ -61,7 +61,7 @@ impl StateVersionUpgrader {
             return IDLE_INTERVAL;
         };
         let command = Command {
-            ops: vec![CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version: target })) }],
+            ops: vec![CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version: target })) }],
             time_ms: (self.now)().as_millisecond(),
             ..Command::default()
         };

@@ -20,7 +20,7 @@ pub fn limit(resource: &str) -> (usize, &'static str) {
 
 /// The cost of one object in the network feed, counted against its namespace's budget.
 #[derive(Clone, Copy, PartialEq)]
-pub struct FeedObjectCost {
+pub struct ProxyConfigObjectCost {
     /// The revision at which the object was created. Older objects are admitted first.
     pub created: Revision,
     /// The object's cost, in the unit of its resource's limit.
@@ -28,23 +28,23 @@ pub struct FeedObjectCost {
 }
 
 #[derive(Default)]
-struct NamespaceFeedUsage {
-    charges: BTreeMap<Key, FeedObjectCost>,
+struct ProxyConfigNamespaceUsage {
+    charges: BTreeMap<Key, ProxyConfigObjectCost>,
     total: usize,
     rejected: BTreeSet<Key>,
 }
 
 /// Tracks every namespace's use of the network feed, and decides which objects fit within the limits.
 #[derive(Default)]
-pub struct NetworkFeedBudget {
+pub struct ProxyConfigNamespaceBudget {
     /// The feed usage, keyed by resource and namespace.
-    accounts: BTreeMap<(String, String), NamespaceFeedUsage>,
+    accounts: BTreeMap<(String, String), ProxyConfigNamespaceUsage>,
     changed: BTreeSet<(String, String)>,
 }
 
-impl NetworkFeedBudget {
+impl ProxyConfigNamespaceBudget {
     /// Replaces the cost of an object. Returns whether it is admitted, which the next `reevaluate` may reverse.
-    pub fn charge(&mut self, key: &Key, charge: Option<FeedObjectCost>) -> bool {
+    pub fn charge(&mut self, key: &Key, charge: Option<ProxyConfigObjectCost>) -> bool {
         let id = (key.resource.clone(), key.namespace.clone());
         let account = self.accounts.entry(id.clone()).or_default();
         let old = match charge {

@@ -8,7 +8,7 @@ use rpc::pb;
 use tokio::net::TcpStream;
 
 use crate::context::MasterContext;
-use crate::grpc::stream_relay::PeerStreamRelay;
+use crate::grpc::stream_relay::InterMasterPodStreamRelay;
 use crate::sessions::NodeStreamRelay as _;
 
 /// Timeout for a response from another node or master. The requesting node's own timeout is longer.
@@ -34,7 +34,10 @@ async fn probe_report(shared: &MasterContext, caller: &str, node: String) -> Opt
         Some(opened) => opened.ok()?,
         None => {
             let (peers, addresses) = (shared.peers.clone(), shared.addresses.clone());
-            PeerStreamRelay { member_id: shared.config.member_id, peers, addresses }.open(open).await.ok()??
+            InterMasterPodStreamRelay { member_id: shared.config.member_id, peers, addresses }
+                .open(open)
+                .await
+                .ok()??
         }
     };
     // An older kubelet treats this as a log request and never sets `started`.

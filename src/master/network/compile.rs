@@ -18,11 +18,11 @@ use imbl::ordmap::DiffItem;
 use k8s_openapi::api::networking::v1::Ingress;
 use prost::Message as _;
 use rpc::pb::{self, feed_item::Item};
-use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceCost};
+use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceNftablesRuleCost};
 use state::{ChangeEvent, Key, Record, Revision, State};
 
-use super::budget::{self, FeedObjectCost, ITEM_OVERHEAD_BYTES, NetworkFeedBudget};
-use super::hosts::{IngressHostResolver, IngressWithHostClaims, ResolvedIngress};
+use super::budget::{self, ITEM_OVERHEAD_BYTES, ProxyConfigNamespaceBudget, ProxyConfigObjectCost};
+use super::hosts::{ConflictResolvedIngress, IngressHostConflictResolver, IngressWithHostClaims};
 use super::items;
 use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
 
@@ -43,14 +43,14 @@ const SOURCES: [(&str, &str); 5] = [
 
 /// One version of the network feed: all encoded items and their digest. `Clone` is O(1).
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct NetworkFeedItems {
+pub struct ProxyNetworkConfigSnapshot {
     /// The protobuf-encoded items, keyed by a path such as `service/<namespace>/<name>`.
     pub by_key: OrdMap<Arc<str>, Bytes>,
     /// The XOR of the digests of all items, which identifies this version across masters.
     pub digest: u64,
 }
 
-impl NetworkFeedItems {
+impl ProxyNetworkConfigSnapshot {
     fn set(&mut self, key: &str, item: Option<Item>) {
         let new = item.map(|item| Bytes::from(pb::FeedItem { item: Some(item) }.encode_to_vec()));
         let old = self.by_key.get(key);
@@ -65,7 +65,7 @@ impl NetworkFeedItems {
     }
 
     /// Returns the entries that turn the version `old` into this one. An entry without data is a deletion.
-    pub fn diff_from(&self, old: &NetworkFeedItems) -> Vec<pb::FeedEntry> {
+    pub fn diff_from(&self, old: &ProxyNetworkConfigSnapshot) -> Vec<pb::FeedEntry> {
         let entries = old.by_key.diff(&self.by_key).map(|change| match change {
             DiffItem::Add(key, item) | DiffItem::Update { new: (key, item), .. } => (key, item.clone()),
             DiffItem::Remove(key, _) => (key, Bytes::new()),
@@ -76,7 +76,7 @@ impl NetworkFeedItems {
 
 /// A Warning Event about an object that the network feed does not serve as written.
 #[derive(Debug)]
-pub struct NetworkFeedWarning {
+pub struct NetworkObjectWarningEvent {
     /// The object that the Event is about.
     pub key: Key,
     /// The Event's machine-readable `reason`.
@@ -87,26 +87,26 @@ pub struct NetworkFeedWarning {
 
 /// The part of a Service's feed cost that does not depend on its endpoints.
 #[derive(Clone, Copy)]
-struct ServiceBaseCost {
-    item: FeedObjectCost,
-    rules: ServiceCost,
+struct ServiceProxyConfigBaseCost {
+    item: ProxyConfigObjectCost,
+    rules: ServiceNftablesRuleCost,
 }
 
 /// Compiles Nodes, Services, EndpointSlices, NetworkPolicies and Ingresses into network feed items, and updates them
 /// incrementally.
 #[derive(Default)]
-pub struct NetworkFeedCompiler {
+pub struct ProxyNetworkConfigCompiler {
     /// The current items of the network feed.
-    pub items: NetworkFeedItems,
+    pub items: ProxyNetworkConfigSnapshot,
     /// The store revision that the items reflect.
     pub revision: Revision,
     /// Warnings that the caller has not taken yet, by namespace.
-    pub warnings: BTreeMap<String, Vec<NetworkFeedWarning>>,
+    pub warnings: BTreeMap<String, Vec<NetworkObjectWarningEvent>>,
     settings: Arc<ControlSettings>,
-    budget: NetworkFeedBudget,
+    budget: ProxyConfigNamespaceBudget,
     policies: NetworkPolicyIndex,
-    hosts: IngressHostResolver,
-    services: BTreeMap<Key, ServiceBaseCost>,
+    hosts: IngressHostConflictResolver,
+    services: BTreeMap<Key, ServiceProxyConfigBaseCost>,
     /// The Service of each EndpointSlice, and its number of endpoints.
     slices: BTreeMap<Key, (Key, usize)>,
     /// The number of endpoints of each Service that has some.
@@ -133,8 +133,8 @@ fn recount(counts: &mut BTreeMap<Key, usize>, key: &Key, change: impl FnOnce(usi
     (old == 0) != (new == 0)
 }
 
-fn byte_charge(current: &Record, bytes: usize) -> FeedObjectCost {
-    FeedObjectCost { created: current.created, cost: bytes + ITEM_OVERHEAD_BYTES }
+fn byte_charge(current: &Record, bytes: usize) -> ProxyConfigObjectCost {
+    ProxyConfigObjectCost { created: current.created, cost: bytes + ITEM_OVERHEAD_BYTES }
 }
 
 /// Returns a pod's IP addresses, separated by commas. The result is empty for a terminated or host-network pod.
@@ -159,7 +159,7 @@ pub fn depends_on(event: &ChangeEvent) -> bool {
     }
 }
 
-impl NetworkFeedCompiler {
+impl ProxyNetworkConfigCompiler {
     /// Compiles the whole network feed from the given state.
     pub fn new(state: &State, settings: Arc<ControlSettings>) -> Self {
         let mut compiler = Self { revision: state.revision(), settings, ..Self::default() };
@@ -192,7 +192,7 @@ impl NetworkFeedCompiler {
                 self.compile(state, &key);
             }
         }
-        for ResolvedIngress { key, item, conflict } in self.hosts.resolve() {
+        for ConflictResolvedIngress { key, item, conflict } in self.hosts.resolve() {
             self.items.set(&item_key("ingress", &key), Some(Item::Ingress(item)));
             if let Some(message) = conflict {
                 self.warn(&key, "HostAlreadyClaimed", message);
@@ -213,12 +213,12 @@ impl NetworkFeedCompiler {
     fn warn(&mut self, key: &Key, reason: &'static str, message: String) {
         let warnings = self.warnings.entry(key.namespace.clone()).or_default();
         if warnings.len() < MAX_NAMESPACE_WARNINGS {
-            warnings.push(NetworkFeedWarning { key: key.clone(), reason, message });
+            warnings.push(NetworkObjectWarningEvent { key: key.clone(), reason, message });
         }
     }
 
     /// Charges an object to its namespace. Returns whether it is admitted.
-    fn admit(&mut self, key: &Key, charge: Option<FeedObjectCost>) -> bool {
+    fn admit(&mut self, key: &Key, charge: Option<ProxyConfigObjectCost>) -> bool {
         let is_admitted = self.budget.charge(key, charge);
         if !is_admitted {
             let (resource, (limit, unit)) = (&key.resource, budget::limit(&key.resource));
@@ -277,7 +277,7 @@ impl NetworkFeedCompiler {
         self.services.remove(key);
         let item = current.and_then(|current| {
             let item = items::service(&record::parse(current), &self.settings.network);
-            let rules = ServiceCost::estimate(&item);
+            let rules = ServiceNftablesRuleCost::estimate(&item);
             if rules.max_endpoints() == 0 {
                 let message = format!(
                     "it is not served, because spec.ports with its addresses and source ranges need more than \
@@ -289,7 +289,7 @@ impl NetworkFeedCompiler {
             let cost = (item.encoded_len() + ITEM_OVERHEAD_BYTES) / BYTES_PER_ENTRY;
             self.services.insert(
                 key.clone(),
-                ServiceBaseCost { item: FeedObjectCost { created: current.created, cost }, rules },
+                ServiceProxyConfigBaseCost { item: ProxyConfigObjectCost { created: current.created, cost }, rules },
             );
             Some(Item::Service(item))
         });
@@ -308,7 +308,10 @@ impl NetworkFeedCompiler {
         }
         self.admit(
             key,
-            size.map(|size| FeedObjectCost { cost: size.item.cost + size.rules.entries(endpoints), ..size.item }),
+            size.map(|size| ProxyConfigObjectCost {
+                cost: size.item.cost + size.rules.entries(endpoints),
+                ..size.item
+            }),
         )
     }
 
@@ -446,7 +449,7 @@ mod tests {
     #[test]
     fn incremental_updates_and_diffs_match_a_full_compilation() {
         let (mut state, mut random) = (State::default(), rand::rngs::StdRng::seed_from_u64(1));
-        let mut compiler = NetworkFeedCompiler::new(&state, Arc::default());
+        let mut compiler = ProxyNetworkConfigCompiler::new(&state, Arc::default());
         let mut kinds = BTreeSet::new();
         for index in 1..3000 {
             state.apply(
@@ -458,7 +461,7 @@ mod tests {
             }
             let mut previous = compiler.items.clone();
             compiler.update(&state);
-            assert_eq!(compiler.items, NetworkFeedCompiler::new(&state, Arc::default()).items, "at {index}");
+            assert_eq!(compiler.items, ProxyNetworkConfigCompiler::new(&state, Arc::default()).items, "at {index}");
             for entry in compiler.items.diff_from(&previous) {
                 previous.set(&entry.key, pb::FeedItem::decode(entry.item).expect("an item").item);
                 kinds.extend(entry.key.split('/').next().map(str::to_owned));

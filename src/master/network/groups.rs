@@ -28,7 +28,7 @@ const MAX_REQUIREMENTS: usize = 32;
 
 /// The reason why a NetworkPolicy allows nothing. The message completes a sentence in a Warning Event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PolicyLimitError {
+pub enum NetworkPolicyLimitError {
     /// The policy's own selector is too long.
     #[error("spec.podSelector has more than {MAX_REQUIREMENTS} requirements")]
     PodSelector,
@@ -51,7 +51,7 @@ pub enum PolicyLimitError {
 
 /// The set of pods that a NetworkPolicy peer or named port selects.
 #[derive(Clone)]
-pub struct PolicyPeerGroup {
+pub struct NetworkPolicyPeerGroup {
     /// The namespace of the selected pods. If it is empty, the `namespaces` selector chooses the namespaces.
     pub namespace: String,
     namespaces: LabelSelector,
@@ -61,7 +61,7 @@ pub struct PolicyPeerGroup {
 }
 
 /// NetworkPolicy peer groups, keyed by group ID.
-pub type PolicyPeerGroups = BTreeMap<u64, Arc<PolicyPeerGroup>>;
+pub type PolicyPeerGroups = BTreeMap<u64, Arc<NetworkPolicyPeerGroup>>;
 
 /// The port numbers of a pod, by name and protocol.
 pub type NamedPorts = BTreeMap<(String, pb::Protocol), u32>;
@@ -81,7 +81,7 @@ fn selector(value: &Value) -> LabelSelector {
     if value.is_null() { LabelSelector::everything() } else { LabelSelector::from_stored(value) }
 }
 
-impl PolicyPeerGroup {
+impl NetworkPolicyPeerGroup {
     fn new(namespace: &str, peer: &Value) -> Self {
         let namespaces = &peer["namespaceSelector"];
         let namespace = if namespaces.is_null() { namespace.to_owned() } else { String::new() };
@@ -142,11 +142,11 @@ pub fn deny_all(policy: &Value) -> pb::Policy {
 ///
 /// # Errors
 /// Returns the limit that the policy exceeds.
-pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPolicy, PolicyLimitError> {
+pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPolicy, NetworkPolicyLimitError> {
     let (namespace, spec) = (meta::namespace(policy), &policy["spec"]);
-    let (own, anywhere) = (PolicyPeerGroup::new(namespace, spec), PolicyPeerGroup::new("", &Value::Null));
+    let (own, anywhere) = (NetworkPolicyPeerGroup::new(namespace, spec), NetworkPolicyPeerGroup::new("", &Value::Null));
     if own.pods.requirements.len() > MAX_REQUIREMENTS {
-        return Err(PolicyLimitError::PodSelector);
+        return Err(NetworkPolicyLimitError::PodSelector);
     }
     let (mut item, mut compiled) = (deny_all(policy), CompiledNetworkPolicy::default());
     for (direction, field, peers, servers) in
@@ -164,18 +164,18 @@ pub fn compile_policy(state: &State, policy: &Value) -> Result<CompiledNetworkPo
 }
 
 impl CompiledNetworkPolicy {
-    fn add_bytes(&mut self, bytes: usize) -> Result<(), PolicyLimitError> {
+    fn add_bytes(&mut self, bytes: usize) -> Result<(), NetworkPolicyLimitError> {
         self.bytes += bytes;
         if self.bytes > MAX_POLICY_BYTES {
-            return Err(PolicyLimitError::Bytes);
+            return Err(NetworkPolicyLimitError::Bytes);
         }
         Ok(())
     }
 
     /// Adds a peer group to the policy and returns its ID.
-    fn add_group(&mut self, group: PolicyPeerGroup) -> Result<u64, PolicyLimitError> {
+    fn add_group(&mut self, group: NetworkPolicyPeerGroup) -> Result<u64, NetworkPolicyLimitError> {
         if group.namespaces.requirements.len() + group.pods.requirements.len() > MAX_REQUIREMENTS {
-            return Err(PolicyLimitError::PeerSelector);
+            return Err(NetworkPolicyLimitError::PeerSelector);
         }
         let port = group.port.as_ref().map(|(name, protocol)| format!("{name}/{}", protocol.as_str_name()));
         let definition = format!("{}|{}|{}", group.namespaces, group.pods, port.unwrap_or_default());
@@ -183,18 +183,23 @@ impl CompiledNetworkPolicy {
         let id = super::items::digest(&group.namespace, definition.as_bytes());
         self.groups.insert(id, Arc::new(group));
         if self.groups.len() > MAX_POLICY_GROUPS {
-            return Err(PolicyLimitError::Groups);
+            return Err(NetworkPolicyLimitError::Groups);
         }
         Ok(id)
     }
 
-    fn peers(&mut self, state: &State, namespace: &str, peers: &[Value]) -> Result<pb::PolicyRule, PolicyLimitError> {
+    fn peers(
+        &mut self,
+        state: &State,
+        namespace: &str,
+        peers: &[Value],
+    ) -> Result<pb::PolicyRule, NetworkPolicyLimitError> {
         let mut rule = pb::PolicyRule { anyone: peers.is_empty(), ..Default::default() };
         for peer in peers {
             if let Some(block) = peer.get("ipBlock") {
                 rule.blocks.push(pb::Block { range: text(block, "cidr").into(), except: strings(block, "except") });
             } else {
-                let group = PolicyPeerGroup::new(namespace, peer);
+                let group = NetworkPolicyPeerGroup::new(namespace, peer);
                 rule.ingress |= group.selects_ingress_proxies(state);
                 rule.groups.push(self.add_group(group)?);
             }
@@ -202,11 +207,16 @@ impl CompiledNetworkPolicy {
         Ok(rule)
     }
 
-    fn port(&mut self, port: &Value, servers: &PolicyPeerGroup) -> Result<pb::PolicyPort, PolicyLimitError> {
+    fn port(
+        &mut self,
+        port: &Value,
+        servers: &NetworkPolicyPeerGroup,
+    ) -> Result<pb::PolicyPort, NetworkPolicyLimitError> {
         let (protocol, first) = (protocol(port), number(port, "port"));
         let last = if first == 0 { u16::MAX.into() } else { first.max(number(port, "endPort")) };
-        let named =
-            |name: &str| self.add_group(PolicyPeerGroup { port: Some((name.to_owned(), protocol)), ..servers.clone() });
+        let named = |name: &str| {
+            self.add_group(NetworkPolicyPeerGroup { port: Some((name.to_owned(), protocol)), ..servers.clone() })
+        };
         let group = port["port"].as_str().map(named).transpose()?;
         Ok(pb::PolicyPort { protocol: protocol.into(), first, last, group })
     }

@@ -24,7 +24,7 @@ pub struct IngressWithHostClaims {
 }
 
 /// An Ingress after the routes that other namespaces own have been removed.
-pub struct ResolvedIngress {
+pub struct ConflictResolvedIngress {
     /// The storage key of the Ingress.
     pub key: Key,
     /// The Ingress as it is sent to the proxies.
@@ -35,7 +35,7 @@ pub struct ResolvedIngress {
 
 /// Tracks the host claims of all Ingresses of hactl's class, and resolves conflicts between namespaces.
 #[derive(Default)]
-pub struct IngressHostResolver {
+pub struct IngressHostConflictResolver {
     claimants: BTreeMap<Key, IngressWithHostClaims>,
     /// The host and path names that each Ingress has lost to another namespace. No set is empty.
     lost: BTreeMap<Key, BTreeSet<String>>,
@@ -96,7 +96,7 @@ impl IngressWithHostClaims {
     }
 }
 
-impl IngressHostResolver {
+impl IngressHostConflictResolver {
     /// Replaces or removes an Ingress. [`Self::resolve`] returns its item.
     pub fn set(&mut self, key: &Key, claimant: Option<IngressWithHostClaims>) {
         if self.claimants.get(key) == claimant.as_ref() {
@@ -110,7 +110,7 @@ impl IngressHostResolver {
     }
 
     /// Returns the Ingresses that changed, or have lost or regained a name. After a change it reads all claims once.
-    pub fn resolve(&mut self) -> Vec<ResolvedIngress> {
+    pub fn resolve(&mut self) -> Vec<ConflictResolvedIngress> {
         let mut changed = std::mem::take(&mut self.changed);
         if changed.is_empty() {
             return Vec::new();
@@ -132,7 +132,7 @@ impl IngressHostResolver {
                      it with the annotation {SHARE_ANNOTATION}"
                 )
             });
-            Some(ResolvedIngress { key, item, conflict })
+            Some(ConflictResolvedIngress { key, item, conflict })
         };
         changed.into_iter().filter_map(resolution).collect()
     }

@@ -37,8 +37,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::context::MasterContext;
 use crate::grpc::node::NodeGrpcService;
-use crate::sessions::{NodeWriteClass, StoreQuotaUse};
-use compile::{NetworkFeedCompiler, NetworkFeedItems, NetworkFeedWarning};
+use crate::sessions::{NodeWriteRateLimitClass, StoreQuotaAllowance};
+use compile::{NetworkObjectWarningEvent, ProxyNetworkConfigCompiler, ProxyNetworkConfigSnapshot};
 
 /// Maximum number of the feed compiler's Warning Events that wait to be written.
 const MAX_QUEUED_WARNINGS: usize = 1024;
@@ -48,31 +48,37 @@ const MAX_VERSIONS: usize = 64;
 const MAX_EVENT_TEXT_BYTES: usize = 1024;
 
 #[derive(Default)]
-struct NetworkFeedHistory {
+struct ProxyNetworkConfigHistory {
     revision: Revision,
     /// The recent versions of the feed, newest first.
-    versions: VecDeque<NetworkFeedItems>,
+    versions: VecDeque<ProxyNetworkConfigSnapshot>,
 }
 
 /// Compiles the network feed on this master and streams it to the connected proxies.
-pub struct NetworkFeedPublisher {
+pub struct ProxyNetworkConfigPublisher {
     shared: Arc<MasterContext>,
     shutdown: CancellationToken,
     compiler_started: Once,
     /// The compiled feed versions. Watchers are notified only when items change.
-    compiled: watch::Sender<NetworkFeedHistory>,
+    compiled: watch::Sender<ProxyNetworkConfigHistory>,
     /// The store revision up to which the feed is compiled. Watchers are notified on every revision.
     progress: watch::Sender<Revision>,
 }
 
 /// The gRPC service through which node proxies follow the network feed and run health checks.
-pub struct NetworkGrpcService(Arc<NetworkFeedPublisher>);
+pub struct NetworkGrpcService(Arc<ProxyNetworkConfigPublisher>);
 
 impl NetworkGrpcService {
     /// Creates the network service. The feed is compiled only once the first proxy connects.
     pub fn new(shared: Arc<MasterContext>, shutdown: CancellationToken) -> Self {
         let (compiled, progress) = Default::default();
-        Self(Arc::new(NetworkFeedPublisher { shared, shutdown, compiler_started: Once::new(), compiled, progress }))
+        Self(Arc::new(ProxyNetworkConfigPublisher {
+            shared,
+            shutdown,
+            compiler_started: Once::new(),
+            compiled,
+            progress,
+        }))
     }
 }
 
@@ -116,10 +122,10 @@ impl pb::network_server::Network for NetworkGrpcService {
     }
 }
 
-impl NetworkFeedPublisher {
+impl ProxyNetworkConfigPublisher {
     async fn compile(self: Arc<Self>) {
         let (mut applied, settings) = (self.shared.replica.applied(), Arc::new(self.shared.config.settings.clone()));
-        let mut cached_compiler: Option<NetworkFeedCompiler> = None;
+        let mut cached_compiler: Option<ProxyNetworkConfigCompiler> = None;
         let (warnings, queued) = mpsc::channel(MAX_QUEUED_WARNINGS);
         tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(self.clone().write_events(queued)));
         loop {
@@ -130,7 +136,7 @@ impl NetworkFeedPublisher {
                 _ => {
                     let work = tokio::task::spawn_blocking(move || {
                         let mut compiler =
-                            cached_compiler.unwrap_or_else(|| NetworkFeedCompiler::new(&state, settings));
+                            cached_compiler.unwrap_or_else(|| ProxyNetworkConfigCompiler::new(&state, settings));
                         compiler.update(&state);
                         compiler
                     });
@@ -155,23 +161,23 @@ impl NetworkFeedPublisher {
     }
 
     /// Writes the compiler's warnings. Equal warnings of several masters become one Event.
-    async fn write_events(self: Arc<Self>, mut warnings: mpsc::Receiver<NetworkFeedWarning>) {
-        while let Some(NetworkFeedWarning { key, reason, message }) = warnings.recv().await {
+    async fn write_events(self: Arc<Self>, mut warnings: mpsc::Receiver<NetworkObjectWarningEvent>) {
+        while let Some(NetworkObjectWarningEvent { key, reason, message }) = warnings.recv().await {
             let (state, mut cx) = (self.shared.replica.local_state(), self.shared.sessions.context());
             let event = tokio::task::spawn_blocking(move || {
                 let notice = EventSpec { component: "hactl-proxy", event_type: "Warning", reason, message: &message };
                 event::record_event_once(&state, &record::parse(state.get(&key)?), &notice, &mut cx)
             });
             if let Ok(Some(event)) = event.await
-                && let Err(error) = self.shared.sessions.write_for_node(event, StoreQuotaUse::Normal).await
+                && let Err(error) = self.shared.sessions.write_for_node(event, StoreQuotaAllowance::Normal).await
             {
                 tracing::warn!(%error, reason, "failed to write an Event of the network feed");
             }
         }
     }
 
-    fn publish(&self, compiler: &NetworkFeedCompiler) {
-        self.compiled.send_if_modified(|NetworkFeedHistory { revision, versions }| {
+    fn publish(&self, compiler: &ProxyNetworkConfigCompiler) {
+        self.compiled.send_if_modified(|ProxyNetworkConfigHistory { revision, versions }| {
             *revision = compiler.revision;
             let changed = versions.front().is_none_or(|newest| newest.digest != compiler.items.digest);
             if changed {
@@ -237,17 +243,17 @@ impl NetworkFeedPublisher {
             let mut cx = sessions.context();
             if let Some(event) =
                 report.problem.and_then(|problem| problem_event(&replica.local_state(), node, &problem, &mut cx))
-                && sessions.try_charge(node, NodeWriteClass::Event, event.bytes() as usize)
+                && sessions.try_charge(node, NodeWriteRateLimitClass::Event, event.bytes() as usize)
             {
                 // Ignore errors: the proxy reports the problem again for as long as it lasts.
-                let _ = sessions.write_for_node(event, StoreQuotaUse::Normal).await;
+                let _ = sessions.write_for_node(event, StoreQuotaAllowance::Normal).await;
             }
             if !report.wireguard_key.is_empty() {
                 wireguard_key = report.wireguard_key;
             }
             if let Some(update) = sessions.record_wireguard_key(node, &wireguard_key) {
                 sessions
-                    .write_for_node(update, StoreQuotaUse::Normal)
+                    .write_for_node(update, StoreQuotaAllowance::Normal)
                     .await
                     .ok()
                     .filter(|outcome| outcome.rejection.is_none())?;

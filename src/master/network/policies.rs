@@ -12,7 +12,9 @@ use rpc::pb;
 use state::{Key, Record, Revision, State};
 
 use super::budget::ITEM_OVERHEAD_BYTES;
-use super::groups::{self, CompiledNetworkPolicy, NamedPorts, PolicyLimitError, PolicyPeerGroup, PolicyPeerGroups};
+use super::groups::{
+    self, CompiledNetworkPolicy, NamedPorts, NetworkPolicyLimitError, NetworkPolicyPeerGroup, PolicyPeerGroups,
+};
 
 /// Maximum compiled size of all NetworkPolicies of one namespace, in bytes.
 const MAX_NAMESPACE_BYTES: usize = 4 << 20;
@@ -28,24 +30,24 @@ pub const MAX_POD_GROUPS: usize = 256;
 const MAX_SEARCHED_GROUPS: usize = 8;
 
 #[derive(Clone, PartialEq)]
-enum PolicyBudgetDecision {
+enum NetworkPolicyBudgetDecision {
     Admitted,
     /// The policy isolates its pods and allows nothing, for the given reason.
-    DenyAll(PolicyLimitError),
+    DenyAll(NetworkPolicyLimitError),
     /// Not even the policy's selector fits the budget, so all pods of the namespace are isolated instead.
     Omitted,
 }
 
 struct TrackedNetworkPolicy {
     created: Revision,
-    compiled: Result<CompiledNetworkPolicy, PolicyLimitError>,
+    compiled: Result<CompiledNetworkPolicy, NetworkPolicyLimitError>,
     deny_all: pb::Policy,
     /// The budget decision for this policy, or `None` until the budgets are next applied.
-    decision: Option<PolicyBudgetDecision>,
+    decision: Option<NetworkPolicyBudgetDecision>,
 }
 
 #[derive(Default)]
-struct NamespacePolicies {
+struct NamespaceNetworkPolicies {
     policies: BTreeMap<Key, TrackedNetworkPolicy>,
     /// The peer groups of the namespace's admitted policies.
     groups: PolicyPeerGroups,
@@ -66,26 +68,26 @@ pub struct NetworkPolicyChanges {
 /// The compiled NetworkPolicies of the cluster and an index of their peer groups.
 #[derive(Default)]
 pub struct NetworkPolicyIndex {
-    namespaces: BTreeMap<String, NamespacePolicies>,
+    namespaces: BTreeMap<String, NamespaceNetworkPolicies>,
     changed: BTreeSet<String>,
     /// All peer groups in use, keyed by their namespace (empty for cluster-wide groups) and ID, with the number of
     /// namespaces that use each.
-    groups: BTreeMap<(String, u64), (Arc<PolicyPeerGroup>, usize)>,
+    groups: BTreeMap<(String, u64), (Arc<NetworkPolicyPeerGroup>, usize)>,
     /// Cache of the pods' named ports, so that a policy change does not parse any pod again.
     ports: BTreeMap<Key, (Revision, NamedPorts)>,
 }
 
 /// The part of a namespace's budget that older policies have used.
 #[derive(Default)]
-struct PolicyBudgetUsage {
+struct NetworkPolicyBudgetUsage {
     bytes: usize,
     groups: PolicyPeerGroups,
     cluster_wide: usize,
 }
 
-impl PolicyBudgetUsage {
-    fn admit(&mut self, policy: &CompiledNetworkPolicy) -> Result<(), PolicyLimitError> {
-        let exceeds = |limit, unit| Err(PolicyLimitError::Namespace { limit, unit });
+impl NetworkPolicyBudgetUsage {
+    fn admit(&mut self, policy: &CompiledNetworkPolicy) -> Result<(), NetworkPolicyLimitError> {
+        let exceeds = |limit, unit| Err(NetworkPolicyLimitError::Namespace { limit, unit });
         let bytes = self.bytes + policy.bytes + ITEM_OVERHEAD_BYTES;
         if bytes > MAX_NAMESPACE_BYTES {
             return exceeds(MAX_NAMESPACE_BYTES, "bytes");
@@ -103,27 +105,27 @@ impl PolicyBudgetUsage {
         Ok(())
     }
 
-    fn decide(&mut self, entry: &TrackedNetworkPolicy) -> PolicyBudgetDecision {
+    fn decide(&mut self, entry: &TrackedNetworkPolicy) -> NetworkPolicyBudgetDecision {
         let admitted = entry.compiled.as_ref().map_err(|error| *error).and_then(|policy| self.admit(policy));
-        let Err(reason) = admitted else { return PolicyBudgetDecision::Admitted };
+        let Err(reason) = admitted else { return NetworkPolicyBudgetDecision::Admitted };
         let bytes = self.bytes + entry.deny_all.encoded_len() + ITEM_OVERHEAD_BYTES;
         if bytes > MAX_NAMESPACE_BYTES {
-            return PolicyBudgetDecision::Omitted;
+            return NetworkPolicyBudgetDecision::Omitted;
         }
         self.bytes = bytes;
-        PolicyBudgetDecision::DenyAll(reason)
+        NetworkPolicyBudgetDecision::DenyAll(reason)
     }
 }
 
-impl NamespacePolicies {
+impl NamespaceNetworkPolicies {
     /// Re-evaluates all policies of the namespace against its budget, and returns the groups that were in use before.
     fn apply_budget(&mut self, name: &str, changes: &mut NetworkPolicyChanges) -> PolicyPeerGroups {
-        let (mut usage, mut substitute) = (PolicyBudgetUsage::default(), None::<pb::Policy>);
+        let (mut usage, mut substitute) = (NetworkPolicyBudgetUsage::default(), None::<pb::Policy>);
         let mut entries = Vec::from_iter(&mut self.policies);
         entries.sort_by_key(|(_, entry)| entry.created);
         for (key, entry) in entries {
             let decision = usage.decide(entry);
-            if decision == PolicyBudgetDecision::Omitted {
+            if decision == NetworkPolicyBudgetDecision::Omitted {
                 let all = substitute.get_or_insert_default();
                 all.ingress = all.ingress.take().or_else(|| entry.deny_all.ingress.clone());
                 all.egress = all.egress.take().or_else(|| entry.deny_all.egress.clone());
@@ -132,14 +134,14 @@ impl NamespacePolicies {
                 continue;
             }
             let (item, warning) = match &decision {
-                PolicyBudgetDecision::Admitted => {
+                NetworkPolicyBudgetDecision::Admitted => {
                     (entry.compiled.as_ref().ok().map(|policy| policy.item.clone()), None)
                 }
-                PolicyBudgetDecision::DenyAll(reason) => {
+                NetworkPolicyBudgetDecision::DenyAll(reason) => {
                     let warning = format!("the policy isolates its pods and allows nothing, because {reason}");
                     (Some(entry.deny_all.clone()), Some(warning))
                 }
-                PolicyBudgetDecision::Omitted => {
+                NetworkPolicyBudgetDecision::Omitted => {
                     let warning = format!(
                         "the policy isolates all pods of its namespace and allows nothing, because the policies there \
                          exceed {MAX_NAMESPACE_BYTES} bytes"
@@ -167,7 +169,7 @@ impl NetworkPolicyIndex {
         };
         let policy = record::parse(current);
         let compiled = super::panic_isolation::catch_panic(key, || groups::compile_policy(state, &policy));
-        let compiled = compiled.unwrap_or(Err(PolicyLimitError::Panicked));
+        let compiled = compiled.unwrap_or(Err(NetworkPolicyLimitError::Panicked));
         let entry = TrackedNetworkPolicy {
             created: current.created,
             compiled,
@@ -181,7 +183,7 @@ impl NetworkPolicyIndex {
     pub fn apply_budgets(&mut self, state: &State) -> NetworkPolicyChanges {
         let mut changes = NetworkPolicyChanges::default();
         // The groups that were added or removed, by their namespace.
-        let mut toggled = BTreeMap::<String, Vec<Arc<PolicyPeerGroup>>>::new();
+        let mut toggled = BTreeMap::<String, Vec<Arc<NetworkPolicyPeerGroup>>>::new();
         for name in std::mem::take(&mut self.changed) {
             let Some(namespace) = self.namespaces.get_mut(&name) else { continue };
             let before = namespace.apply_budget(&name, &mut changes);

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rpc::pb;
-use rpc::peer::PeerTrafficClass;
+use rpc::peer::RaftPeerTrafficClass;
 use rpc::pki::files::CaGeneration;
 use rpc::pki::{CaBundles, CertificateAuthorities, PkiError, inspect};
 use state::State;
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use crate::context::MasterContext;
-use crate::pki::rotation_state::RotationProgressReporter;
+use crate::pki::rotation_state::KeyRotationProgressReporter;
 use crate::pki::trust::CaGenerations;
 use crate::status;
 use crate::storage::records;
@@ -99,7 +99,7 @@ impl CaRotationStage {
 /// # Errors
 /// Fails if a master or node does not complete a step or this member loses leadership. Calling it again resumes the
 /// rotation.
-pub async fn rotate(shared: &MasterContext, progress: &RotationProgressReporter) -> Result<(), Status> {
+pub async fn rotate(shared: &MasterContext, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
     let current = shared.trust.signing_cas();
     let mut stage = CaRotationStage::local(shared).map_err(|error| internal(&error))?;
     // Without keys of another generation there is no rotation that this member could resume, whatever it trusts.
@@ -130,7 +130,7 @@ pub async fn rotate(shared: &MasterContext, progress: &RotationProgressReporter)
 ///
 /// # Errors
 /// Fails in the same cases as `rotate`, and if no rotation is ready to be completed.
-pub async fn finish(shared: &MasterContext, progress: &RotationProgressReporter) -> Result<(), Status> {
+pub async fn finish(shared: &MasterContext, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
     let current = shared.trust.signing_cas();
     let stage = CaRotationStage::local(shared).map_err(|error| internal(&error))?;
     if stage.generations.next.is_some() {
@@ -173,7 +173,7 @@ fn reasons(behind: &BTreeMap<String, &'static str>) -> String {
 /// Installs a rotation stage on all masters, and waits until all masters and nodes report it.
 async fn roll_out(
     shared: &MasterContext,
-    progress: &RotationProgressReporter,
+    progress: &KeyRotationProgressReporter,
     stage: &CaRotationStage,
 ) -> Result<(), Status> {
     let since = Instant::now();
@@ -256,7 +256,7 @@ async fn install(shared: &MasterContext, member: &pb::MemberInfo, stage: &CaRota
     }
     let mut request = Request::new(stage.request()?);
     request.set_timeout(CALL_TIMEOUT);
-    let mut client = shared.peers.client(member.id, &member.peer_address, PeerTrafficClass::General);
+    let mut client = shared.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General);
     let response = tokio::time::timeout(CALL_TIMEOUT, client.install_issuers(request)).await;
     response.map_err(|_| Status::deadline_exceeded("the request timed out"))??;
     Ok(())
@@ -306,7 +306,7 @@ pub async fn renew(shared: &MasterContext, member: &pb::MemberInfo) -> Result<Ve
     }
     let mut request = Request::new(pb::RenewOwnRequest {});
     request.set_timeout(CALL_TIMEOUT);
-    let mut client = shared.peers.client(member.id, &member.peer_address, PeerTrafficClass::General);
+    let mut client = shared.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General);
     let response = tokio::time::timeout(CALL_TIMEOUT, client.renew_own(request)).await;
     Ok(response.map_err(|_| Status::deadline_exceeded("the request timed out"))??.into_inner().nodes)
 }

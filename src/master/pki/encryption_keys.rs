@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use control::object::encryption;
 use rpc::pb;
-use rpc::peer::PeerTrafficClass;
+use rpc::peer::RaftPeerTrafficClass;
 use state::{Command, CommandOp, Precondition, State};
 use tonic::{Request, Status};
 
 use crate::context::MasterContext;
-use crate::pki::rotation_state::RotationProgressReporter;
+use crate::pki::rotation_state::KeyRotationProgressReporter;
 use crate::pki::token_signing;
 use crate::status;
 use crate::storage::records;
@@ -36,7 +36,7 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// Fails if a member does not accept the key, in which case the old key stays active, or if this member loses
 /// leadership.
-pub async fn rotate(shared: &MasterContext, progress: &RotationProgressReporter) -> Result<(), Status> {
+pub async fn rotate(shared: &MasterContext, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
     let fresh = shared.keys.generate_key().await?;
     progress.report(format!("created key {fresh}")).await;
     for member in shared.addresses.members() {
@@ -118,7 +118,7 @@ async fn install(shared: &MasterContext, member: &pb::MemberInfo, only: &str) ->
     }
     let mut request = Request::new(pb::InstallDataKeysRequest { data_keys: json.into(), only: only.to_owned() });
     request.set_timeout(INSTALL_TIMEOUT);
-    let mut client = shared.peers.client(member.id, &member.peer_address, PeerTrafficClass::General);
+    let mut client = shared.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General);
     let response = tokio::time::timeout(INSTALL_TIMEOUT, client.install_data_keys(request)).await;
     response.map_err(|_| Status::deadline_exceeded("the request timed out"))??;
     Ok(())

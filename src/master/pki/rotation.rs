@@ -6,13 +6,13 @@ use std::sync::Arc;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use rpc::pb::{self, rotate_request::What};
-use rpc::peer::PeerTrafficClass;
+use rpc::peer::RaftPeerTrafficClass;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::context::MasterContext;
-use crate::pki::rotation_state::RotationProgressReporter;
+use crate::pki::rotation_state::KeyRotationProgressReporter;
 use crate::pki::{ca_rotation, encryption_keys, token_signing};
 
 /// The stream of progress messages of a key or CA rotation.
@@ -33,7 +33,7 @@ pub async fn rotate(shared: &Arc<MasterContext>, what: What) -> Result<RotationP
     }
     let leader = shared.addresses.member(leadership.leader).filter(|leader| leader.id != shared.config.member_id);
     let leader = leader.ok_or_else(|| Status::unavailable("no leader; try again"))?;
-    let mut client = shared.peers.client(leader.id, &leader.peer_address, PeerTrafficClass::General);
+    let mut client = shared.peers.client(leader.id, &leader.peer_address, RaftPeerTrafficClass::General);
     let steps = client.rotate(pb::RotateRequest { what: what.into() }).await?.into_inner();
     Ok(steps.boxed())
 }
@@ -53,7 +53,7 @@ pub fn rotate_as_leader(shared: &Arc<MasterContext>, what: What) -> Result<Rotat
     let runtime = shared.runtime.clone();
     let shared = shared.clone();
     runtime.spawn(async move {
-        let progress = RotationProgressReporter(sender.clone());
+        let progress = KeyRotationProgressReporter(sender.clone());
         let result = match what {
             What::DataKey => encryption_keys::rotate(&shared, &progress).await,
             What::Issuers => ca_rotation::rotate(&shared, &progress).await,

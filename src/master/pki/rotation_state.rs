@@ -9,24 +9,24 @@ use tonic::Status;
 
 /// Ensures that at most one key or CA rotation runs at a time.
 #[derive(Debug, Default)]
-pub struct RotationLock(Arc<AtomicBool>);
+pub struct KeyRotationLock(Arc<AtomicBool>);
 
-impl RotationLock {
+impl KeyRotationLock {
     /// Returns whether a key or CA rotation is running on this master.
     pub fn is_in_progress(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
     /// Takes the lock, or returns `None` if a rotation is running.
-    pub(super) fn try_lock(&self) -> Option<RotationLockGuard> {
-        (!self.0.swap(true, Ordering::AcqRel)).then(|| RotationLockGuard(self.0.clone()))
+    pub(super) fn try_lock(&self) -> Option<KeyRotationLockGuard> {
+        (!self.0.swap(true, Ordering::AcqRel)).then(|| KeyRotationLockGuard(self.0.clone()))
     }
 }
 
 /// Sends the progress of a rotation to the client that requested it.
-pub struct RotationProgressReporter(pub(super) mpsc::Sender<Result<pb::Progress, Status>>);
+pub struct KeyRotationProgressReporter(pub(super) mpsc::Sender<Result<pb::Progress, Status>>);
 
-impl RotationProgressReporter {
+impl KeyRotationProgressReporter {
     /// Logs a rotation step and sends it to the client.
     pub async fn report(&self, step: String) {
         tracing::info!(step, "rotation");
@@ -35,10 +35,10 @@ impl RotationProgressReporter {
     }
 }
 
-/// Releases the `RotationLock` on drop, however the rotation ends.
-pub(super) struct RotationLockGuard(Arc<AtomicBool>);
+/// Releases the `KeyRotationLock` on drop, however the rotation ends.
+pub(super) struct KeyRotationLockGuard(Arc<AtomicBool>);
 
-impl Drop for RotationLockGuard {
+impl Drop for KeyRotationLockGuard {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Release);
     }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::ServiceAccountTokenKeys;
-use control::admission::{self, IntentAuthor};
-use control::auth::token_secrets::{self, SECRET_TYPE, TokenSecretAction};
+use control::admission::{self, WriteIntentAuthor};
+use control::auth::token_secrets::{self, SECRET_TYPE, ServiceAccountTokenSecretAction};
 use control::object::header::SecretHeader;
 use control::object::{encryption, record, write};
 use futures::FutureExt as _;
@@ -109,11 +109,11 @@ async fn reconcile_secret(
     let id = uuid::Uuid::new_v4().to_string();
     let cx = shared.sessions.context();
     let action = token_secrets::reconcile(&secret, token_claims.as_ref(), state, shared.now(), id);
-    let has_new_token = matches!(action, TokenSecretAction::IssueToken(_));
+    let has_new_token = matches!(action, ServiceAccountTokenSecretAction::IssueToken(_));
     let intent = match action {
-        TokenSecretAction::Nothing => return Ok(false),
-        TokenSecretAction::Delete => write::delete(key, record, &cx),
-        TokenSecretAction::IssueToken(claims) => {
+        ServiceAccountTokenSecretAction::Nothing => return Ok(false),
+        ServiceAccountTokenSecretAction::Delete => write::delete(key, record, &cx),
+        ServiceAccountTokenSecretAction::IssueToken(claims) => {
             let claims_json = serde_json::to_vec(&claims)?;
             let token = signer.sign(&claims_json, claims.exp).await?;
             token_secrets::populate(secret.edit(), &token, &claims, &shared.trust.bundles().client);
@@ -121,7 +121,7 @@ async fn reconcile_secret(
         }
     };
     let Some(intent) = intent else { return Ok(false) };
-    let admitted = admission::admit_intent(intent, IntentAuthor::ControlPlane, state, &cx).await;
+    let admitted = admission::admit_intent(intent, WriteIntentAuthor::ControlPlane, state, &cx).await;
     let mut command = admitted.map_err(|rejection| rejection.to_string())?;
     // A Secret that only gets a deletion timestamp is still ciphertext.
     for op in command.ops.iter_mut().filter(|_| has_new_token) {

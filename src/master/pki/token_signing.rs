@@ -29,7 +29,7 @@ use tonic::Status;
 
 use crate::context::MasterContext;
 use crate::pki::keyring::EncryptionKeyring;
-use crate::pki::rotation_state::RotationProgressReporter;
+use crate::pki::rotation_state::KeyRotationProgressReporter;
 use crate::storage::records::{self, GROUP};
 
 const RESOURCE: &str = "tokenkeys";
@@ -47,7 +47,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The reason why a token signing key cannot be stored or used.
 #[derive(Debug, thiserror::Error)]
-enum SigningKeyError {
+enum TokenSigningKeyError {
     #[error("the leader has not created a token signing key yet")]
     NotCreated,
     #[error("the token signing keys keep changing")]
@@ -60,15 +60,15 @@ enum SigningKeyError {
     Encryption(#[from] EncryptionError),
 }
 
-impl From<SigningKeyError> for Status {
-    fn from(error: SigningKeyError) -> Self {
+impl From<TokenSigningKeyError> for Status {
+    fn from(error: TokenSigningKeyError) -> Self {
         Status::internal(error.to_string())
     }
 }
 
 /// A ServiceAccount token signing key as stored in the state. Keys are numbered, and the highest one signs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct SigningKeyRecord {
+struct TokenSigningKeyRecord {
     /// The public key: the elliptic curve point in Base64.
     public: String,
     /// The private key in Base64, encrypted unless the cluster has no encryption key.
@@ -80,13 +80,13 @@ struct SigningKeyRecord {
 }
 
 /// A token signing key together with its storage key and revision.
-struct SigningKeyEntry {
+struct StoredTokenSigningKey {
     key: Key,
     revision: u64,
-    stored: SigningKeyRecord,
+    stored: TokenSigningKeyRecord,
 }
 
-impl SigningKeyEntry {
+impl StoredTokenSigningKey {
     fn from_record(key: &Key, record: &Record) -> Option<Self> {
         Some(Self { key: key.clone(), revision: record.revision, stored: records::spec(record)? })
     }
@@ -96,28 +96,28 @@ impl SigningKeyEntry {
     }
 
     /// Returns a command that replaces this key's record, provided that its revision is unchanged.
-    fn update_command(&self, stored: &SigningKeyRecord, now: jiff::Timestamp) -> Command {
+    fn update_command(&self, stored: &TokenSigningKeyRecord, now: jiff::Timestamp) -> Command {
         let put = records::put(self.key.clone(), stored, false, now);
         records::command(vec![Precondition::revision(self.key.clone(), self.revision)], put, now)
     }
 }
 
-impl SigningKeyRecord {
+impl TokenSigningKeyRecord {
     /// Encrypts a private key. The ciphertext is bound to its storage key and cannot be decrypted under another one.
     fn encrypt(
         pkcs8: &[u8],
         storage_key: &Key,
         until: i64,
         encryptor: &dyn SecretEncryptor,
-    ) -> Result<Self, SigningKeyError> {
+    ) -> Result<Self, TokenSigningKeyError> {
         let public = TokenSigningKey::parse(pkcs8)?.public().clone();
         let (sealed_with, private) =
             encryptor.encrypt(&storage_key.to_string(), pkcs8)?.unwrap_or_else(|| (String::new(), pkcs8.to_vec()));
         Ok(Self { public: BASE64.encode(public.point()), private: BASE64.encode(private), sealed_with, until })
     }
 
-    fn decrypt(&self, storage_key: &Key, encryptor: &dyn SecretEncryptor) -> Result<Vec<u8>, SigningKeyError> {
-        let private = BASE64.decode(&self.private).map_err(|_| SigningKeyError::Damaged(storage_key.clone()))?;
+    fn decrypt(&self, storage_key: &Key, encryptor: &dyn SecretEncryptor) -> Result<Vec<u8>, TokenSigningKeyError> {
+        let private = BASE64.decode(&self.private).map_err(|_| TokenSigningKeyError::Damaged(storage_key.clone()))?;
         if self.sealed_with.is_empty() {
             Ok(private)
         } else {
@@ -136,8 +136,11 @@ fn key(number: u64) -> Key {
 }
 
 /// Returns all token signing keys, oldest first. The last one signs.
-fn list_signing_keys(state: &State) -> Vec<SigningKeyEntry> {
-    state.list(GROUP, RESOURCE, None).filter_map(|(key, record)| SigningKeyEntry::from_record(key, record)).collect()
+fn list_signing_keys(state: &State) -> Vec<StoredTokenSigningKey> {
+    state
+        .list(GROUP, RESOURCE, None)
+        .filter_map(|(key, record)| StoredTokenSigningKey::from_record(key, record))
+        .collect()
 }
 
 fn public_keys(state: &State) -> Vec<TokenVerificationKey> {
@@ -164,16 +167,17 @@ impl apiserver::ServiceAccountTokenKeys for ReplicatedTokenSigner {
     async fn sign(&self, claims: &[u8], until: i64) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
         let mut state = self.replica.local_state();
         for _ in 0..MAX_ATTEMPTS {
-            let entry = list_signing_keys(&state).pop().ok_or(SigningKeyError::NotCreated)?;
+            let entry = list_signing_keys(&state).pop().ok_or(TokenSigningKeyError::NotCreated)?;
             if until <= entry.stored.until {
                 let key = TokenSigningKey::parse(&entry.stored.decrypt(&entry.key, &*self.keys)?);
                 return Ok(key?.sign(claims)?);
             }
-            let later = SigningKeyRecord { until: until.saturating_add(EXPIRY_MARGIN_SECONDS), ..entry.stored.clone() };
+            let later =
+                TokenSigningKeyRecord { until: until.saturating_add(EXPIRY_MARGIN_SECONDS), ..entry.stored.clone() };
             self.replica.propose(entry.update_command(&later, (self.now)())).await?;
             state = self.replica.read().await?;
         }
-        Err(SigningKeyError::Conflict.into())
+        Err(TokenSigningKeyError::Conflict.into())
     }
 
     fn verify(&self, token: &str, state: &State) -> Option<Vec<u8>> {
@@ -189,7 +193,7 @@ impl apiserver::ServiceAccountTokenKeys for ReplicatedTokenSigner {
 async fn create_key(shared: &MasterContext, last: u64) -> Result<(), Status> {
     let pkcs8 = TokenSigningKey::generate().map_err(|error| Status::internal(error.to_string()))?;
     let (key, now) = (key(last + 1), shared.now());
-    let stored = SigningKeyRecord::encrypt(&pkcs8, &key, now.as_second() + EXPIRY_MARGIN_SECONDS, &*shared.keys)?;
+    let stored = TokenSigningKeyRecord::encrypt(&pkcs8, &key, now.as_second() + EXPIRY_MARGIN_SECONDS, &*shared.keys)?;
     let put = records::put(key.clone(), &stored, false, now);
     match records::propose(&shared.replica, records::command(vec![Precondition::absent(key)], put, now))
         .await?
@@ -204,7 +208,7 @@ async fn create_key(shared: &MasterContext, last: u64) -> Result<(), Status> {
 async fn delete_old_keys(
     shared: &MasterContext,
     state: &State,
-    is_expired: impl Fn(&SigningKeyRecord) -> bool,
+    is_expired: impl Fn(&TokenSigningKeyRecord) -> bool,
 ) -> Result<usize, Status> {
     let mut old_keys = list_signing_keys(state);
     old_keys.pop();
@@ -230,8 +234,8 @@ async fn delete_old_keys(
 ///
 /// # Errors
 /// Fails if the key cannot be stored, for example because there is no leader.
-pub async fn rotate(shared: &MasterContext, progress: &RotationProgressReporter) -> Result<(), Status> {
-    let last = list_signing_keys(&shared.replica.local_state()).last().map_or(0, SigningKeyEntry::number);
+pub async fn rotate(shared: &MasterContext, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
+    let last = list_signing_keys(&shared.replica.local_state()).last().map_or(0, StoredTokenSigningKey::number);
     create_key(shared, last).await?;
     progress
         .report("a new key signs tokens from now on; existing tokens stay valid until they expire".to_owned())
@@ -243,7 +247,7 @@ pub async fn rotate(shared: &MasterContext, progress: &RotationProgressReporter)
 ///
 /// # Errors
 /// Fails if there is no old key, or the deletion cannot be committed.
-pub async fn finish(shared: &MasterContext, progress: &RotationProgressReporter) -> Result<(), Status> {
+pub async fn finish(shared: &MasterContext, progress: &KeyRotationProgressReporter) -> Result<(), Status> {
     let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
     match delete_old_keys(shared, &state, |_| true).await? {
         0 => Err(Status::failed_precondition(
@@ -271,7 +275,7 @@ pub async fn reencrypt(shared: &MasterContext, active: &str) -> Result<usize, St
         let mut remaining = list_signing_keys(&shared.replica.local_state()).into_iter();
         let remaining = remaining.find(|entry| entry.stored.sealed_with != active && !damaged.contains(&entry.key));
         let Some(entry) = remaining else { return Ok(count) };
-        let SigningKeyEntry { key, stored, .. } = &entry;
+        let StoredTokenSigningKey { key, stored, .. } = &entry;
         let pkcs8 = match stored.decrypt(key, &*shared.keys) {
             Ok(pkcs8) => pkcs8,
             Err(reason) => {
@@ -280,7 +284,7 @@ pub async fn reencrypt(shared: &MasterContext, active: &str) -> Result<usize, St
                 continue;
             }
         };
-        let fresh = SigningKeyRecord::encrypt(&pkcs8, key, stored.until, &*shared.keys)?;
+        let fresh = TokenSigningKeyRecord::encrypt(&pkcs8, key, stored.until, &*shared.keys)?;
         if fresh.sealed_with != active {
             return Ok(count);
         }
@@ -309,7 +313,7 @@ async fn reconcile(shared: &MasterContext) -> Result<(), Status> {
     let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let newest = list_signing_keys(&state).pop();
     if newest.as_ref().is_none_or(|entry| entry.stored.decrypt(&entry.key, &*shared.keys).is_err()) {
-        create_key(shared, newest.as_ref().map_or(0, SigningKeyEntry::number)).await?;
+        create_key(shared, newest.as_ref().map_or(0, StoredTokenSigningKey::number)).await?;
         tracing::info!("created a ServiceAccount token signing key");
     }
     let now = shared.unix_now();

@@ -15,8 +15,8 @@ use arc_swap::ArcSwap;
 use rpc::pb;
 use rpc::pki::files::CaGeneration;
 use rpc::pki::{
-    CaBundles, CaRole, CertificateAuthorities, PeerCertSubject, PkiDir, PkiError, expiry, files, inspect, kubeconfig,
-    signing_request_for_key, summarize,
+    CaBundles, CertificateAuthorities, CertificateAuthorityRole, PeerCertSubject, PkiDir, PkiError, expiry, files,
+    inspect, kubeconfig, signing_request_for_key, summarize,
 };
 use rpc::tls::{self, CertificateAuthenticator, ReloadableCertificate, ReloadableTlsConfig};
 use rustls::{ClientConfig, ServerConfig};
@@ -259,8 +259,10 @@ impl MasterCertificateManager {
     /// Returns a warning if a signing CA has expired or has less than a tenth of its lifetime left.
     pub fn ca_expiry_warning(&self, now: i64) -> Option<&'static str> {
         let own = self.signing_cas.load().signing_certificates();
-        let ends: Vec<_> =
-            CaRole::ALL.into_iter().filter_map(|role| expiry(own.for_role(role), role.name()).ok()).collect();
+        let ends: Vec<_> = CertificateAuthorityRole::ALL
+            .into_iter()
+            .filter_map(|role| expiry(own.for_role(role), role.name()).ok())
+            .collect();
         if ends.iter().any(|end| end.is_expired(now)) {
             return Some(
                 "has expired CAs, so kubectl and other clients reject its certificates: `hactl cluster certs rotate-issuers` and \
@@ -363,7 +365,7 @@ fn bundle_for<'a>(file_name: &str, bundles: &'a CaBundles) -> &'a str {
 
 fn is_issued_by(issuers: &CertificateAuthorities, about: &inspect::CertificateSummary) -> bool {
     let own = issuers.signing_certificates();
-    CaRole::ALL
+    CertificateAuthorityRole::ALL
         .into_iter()
         .any(|role| fingerprint(own.for_role(role), role.name()).is_ok_and(|own| own == about.issuer))
 }
@@ -417,7 +419,7 @@ fn list_certificates(dir: &PkiDir, bundles: &CaBundles, holder: &str, own: &[&st
         .filter_map(|file_name| Some((file_name, describe_certificate(dir, bundles, file_name).ok()?)))
         .map(|(file_name, about)| info(holder, (*file_name).to_owned(), about, file(&format!("{file_name}.pem"))))
         .collect();
-    for role in CaRole::ALL {
+    for role in CertificateAuthorityRole::ALL {
         let certificates = inspect::certificates(bundles.for_role(role), role.name()).unwrap_or_default();
         for certificate in certificates {
             let pem = rpc::pki::certificate_to_pem(&certificate);
@@ -431,7 +433,7 @@ fn list_certificates(dir: &PkiDir, bundles: &CaBundles, holder: &str, own: &[&st
 
 /// Identifies the stopped master, and optionally its node, whose certificates [`renew_offline`] renews.
 #[derive(Clone, Debug)]
-pub struct OfflineRenewalOptions {
+pub struct OfflineCertificateRenewalOptions {
     /// Configuration of the stopped master.
     pub config: Config,
     /// Name and UID of the Node on this machine, if it is also a node.
@@ -447,7 +449,7 @@ pub struct OfflineRenewalOptions {
 /// # Errors
 /// Fails if the data directory is not a master's, or the files cannot be written.
 pub fn renew_offline(
-    offline: &OfflineRenewalOptions,
+    offline: &OfflineCertificateRenewalOptions,
     kubeconfig: &PathBuf,
 ) -> Result<Vec<pb::CertificateInfo>, crate::Error> {
     let config = &offline.config;

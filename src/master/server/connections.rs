@@ -19,11 +19,11 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, ready};
 
-use apiserver::{ConcurrencyLimitReached, InflightPermit, PermitPool};
+use apiserver::{ConcurrencyLimitReached, ConcurrencyPermitPool, InflightPermit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
-use crate::server::response_budget::ResponseBudget;
+use crate::server::response_budget::UnsentResponseBytesBudget;
 
 /// Maximum number of connections whose TLS handshake is not complete.
 const MAX_HANDSHAKING_CONNECTIONS: usize = 4096;
@@ -33,13 +33,13 @@ const MAX_ANONYMOUS_CONNECTIONS: usize = 512;
 const MAX_HANDSHAKE_BYTES: usize = 16 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ConnectionStage {
+enum ConnectionAuthenticationStage {
     Handshaking,
     Anonymous,
     Authenticated,
 }
 
-impl ConnectionStage {
+impl ConnectionAuthenticationStage {
     fn label(self) -> &'static str {
         match self {
             Self::Handshaking => "handshaking",
@@ -51,27 +51,27 @@ impl ConnectionStage {
 
 /// Tracks the open connections of one port and evicts connections when a limit is reached.
 pub struct ConnectionTracker {
-    seats: PermitPool,
+    seats: ConcurrencyPermitPool,
     /// Connection slots per user and IP address. The address alone is not enough, because a node's pods share it with
     /// each other and with the kubelet.
-    seats_per_user: PermitPool,
-    /// One connection table per authentication stage, indexed by `ConnectionStage`.
-    stages: Mutex<[ConnectionsInStage; 3]>,
+    seats_per_user: ConcurrencyPermitPool,
+    /// One connection table per authentication stage, indexed by `ConnectionAuthenticationStage`.
+    stages: Mutex<[ConnectionsInAuthenticationStage; 3]>,
 }
 
 /// The connections in one authentication stage, grouped by client.
 #[derive(Default)]
-struct ConnectionsInStage {
+struct ConnectionsInAuthenticationStage {
     max: usize,
     len: usize,
     last_id: u64,
     clients: HashMap<String, ClientConnections>,
     /// Clients in eviction order: the last one has the most connections and, among equals, the oldest connection.
-    ranking: BTreeSet<ClientEvictionRank>,
+    ranking: BTreeSet<ClientConnectionEvictionRank>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct ClientEvictionRank {
+struct ClientConnectionEvictionRank {
     connections: usize,
     oldest: Reverse<u64>,
     client: String,
@@ -80,7 +80,7 @@ struct ClientEvictionRank {
 #[derive(Default)]
 struct ClientConnections {
     connections: BTreeMap<u64, TrackedConnection>,
-    budget: Arc<ResponseBudget>,
+    budget: Arc<UnsentResponseBytesBudget>,
 }
 
 /// A tracked connection. It owns the connection's slots, so that an eviction frees them at once.
@@ -89,11 +89,11 @@ struct TrackedConnection {
     evicted: CancellationToken,
 }
 
-impl ConnectionsInStage {
-    fn rank(&self, client: &str) -> Option<ClientEvictionRank> {
+impl ConnectionsInAuthenticationStage {
+    fn rank(&self, client: &str) -> Option<ClientConnectionEvictionRank> {
         let connections = &self.clients.get(client)?.connections;
         let oldest = Reverse(*connections.first_key_value()?.0);
-        Some(ClientEvictionRank { connections: connections.len(), oldest, client: client.to_owned() })
+        Some(ClientConnectionEvictionRank { connections: connections.len(), oldest, client: client.to_owned() })
     }
 
     fn update<T>(&mut self, client: &str, change: impl FnOnce(&mut ClientConnections) -> T) -> T {
@@ -120,7 +120,7 @@ impl ConnectionsInStage {
     }
 
     /// Closes the oldest connection of `client`, or of the client that has the most.
-    fn evict(&mut self, stage: ConnectionStage, client: Option<&str>) {
+    fn evict(&mut self, stage: ConnectionAuthenticationStage, client: Option<&str>) {
         let largest = self.ranking.last().map(|rank| rank.client.as_str());
         let Some(client) = client.or(largest).map(str::to_owned) else { return };
         if let Some((_, entry)) = self.update(&client, |client| client.connections.pop_first()) {
@@ -136,9 +136,12 @@ impl ConnectionTracker {
         // A tenth stays free for handshakes, without which no administrator could connect.
         let limits = [MAX_HANDSHAKING_CONNECTIONS, MAX_ANONYMOUS_CONNECTIONS, total.1 - total.1 / 10];
         Arc::new(Self {
-            seats: PermitPool::new(total, per_address),
-            seats_per_user: PermitPool::new(("", usize::MAX), ("", per_address.1.div_ceil(2))),
-            stages: Mutex::new(limits.map(|max| ConnectionsInStage { max, ..ConnectionsInStage::default() })),
+            seats: ConcurrencyPermitPool::new(total, per_address),
+            seats_per_user: ConcurrencyPermitPool::new(("", usize::MAX), ("", per_address.1.div_ceil(2))),
+            stages: Mutex::new(
+                limits
+                    .map(|max| ConnectionsInAuthenticationStage { max, ..ConnectionsInAuthenticationStage::default() }),
+            ),
         })
     }
 
@@ -154,7 +157,7 @@ impl ConnectionTracker {
         })?;
         let evicted = CancellationToken::new();
         let entry = TrackedConnection { seats: vec![seat], evicted: evicted.clone() };
-        let (position, _) = self.insert(ConnectionStage::Handshaking, &address, entry);
+        let (position, _) = self.insert(ConnectionAuthenticationStage::Handshaking, &address, entry);
         let position = Mutex::new(position);
         Ok(Arc::new(ConnectionRegistration {
             connections: self.clone(),
@@ -167,21 +170,22 @@ impl ConnectionTracker {
 
     fn evict_unauthenticated(&self, client: Option<&str>) {
         let mut stages = self.stages();
-        let count = |stage: ConnectionStage| stages[stage as usize].count(client);
-        let stage = if count(ConnectionStage::Anonymous) >= count(ConnectionStage::Handshaking) {
-            ConnectionStage::Anonymous
-        } else {
-            ConnectionStage::Handshaking
-        };
+        let count = |stage: ConnectionAuthenticationStage| stages[stage as usize].count(client);
+        let stage =
+            if count(ConnectionAuthenticationStage::Anonymous) >= count(ConnectionAuthenticationStage::Handshaking) {
+                ConnectionAuthenticationStage::Anonymous
+            } else {
+                ConnectionAuthenticationStage::Handshaking
+            };
         stages[stage as usize].evict(stage, client);
     }
 
     fn insert(
         &self,
-        stage: ConnectionStage,
+        stage: ConnectionAuthenticationStage,
         client: &str,
         entry: TrackedConnection,
-    ) -> (ConnectionLocation, Arc<ResponseBudget>) {
+    ) -> (ConnectionTrackerSlot, Arc<UnsentResponseBytesBudget>) {
         let mut stages = self.stages();
         let table = &mut stages[stage as usize];
         if table.len >= table.max {
@@ -193,22 +197,22 @@ impl ConnectionTracker {
             client.connections.insert(id, entry);
             client.budget.clone()
         });
-        (ConnectionLocation::Listed { stage, client: client.to_owned(), id }, budget)
+        (ConnectionTrackerSlot::Listed { stage, client: client.to_owned(), id }, budget)
     }
 
     /// Removes a connection from its stage's table. Returns `None` if it was evicted or is exempt.
-    fn remove(&self, position: &ConnectionLocation) -> Option<TrackedConnection> {
-        let ConnectionLocation::Listed { stage, client, id } = position else { return None };
+    fn remove(&self, position: &ConnectionTrackerSlot) -> Option<TrackedConnection> {
+        let ConnectionTrackerSlot::Listed { stage, client, id } = position else { return None };
         self.stages()[*stage as usize].update(client, |client| client.connections.remove(id))
     }
 
-    fn stages(&self) -> MutexGuard<'_, [ConnectionsInStage; 3]> {
+    fn stages(&self) -> MutexGuard<'_, [ConnectionsInAuthenticationStage; 3]> {
         self.stages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-enum ConnectionLocation {
-    Listed { stage: ConnectionStage, client: String, id: u64 },
+enum ConnectionTrackerSlot {
+    Listed { stage: ConnectionAuthenticationStage, client: String, id: u64 },
     Exempt { _entry: TrackedConnection },
 }
 
@@ -216,9 +220,9 @@ enum ConnectionLocation {
 pub struct ConnectionRegistration {
     connections: Arc<ConnectionTracker>,
     address: String,
-    position: Mutex<ConnectionLocation>,
+    position: Mutex<ConnectionTrackerSlot>,
     /// The response budget of the connection's user, set on authentication. An exempt connection has no budget.
-    user: OnceLock<Option<Arc<ResponseBudget>>>,
+    user: OnceLock<Option<Arc<UnsentResponseBytesBudget>>>,
     /// Cancelled when the connection must be closed.
     pub evicted: CancellationToken,
 }
@@ -228,7 +232,7 @@ impl ConnectionRegistration {
     pub fn set_anonymous(&self) {
         let mut position = self.position();
         if let Some(entry) = self.connections.remove(&position) {
-            *position = self.connections.insert(ConnectionStage::Anonymous, &self.address, entry).0;
+            *position = self.connections.insert(ConnectionAuthenticationStage::Anonymous, &self.address, entry).0;
         }
     }
 
@@ -243,7 +247,7 @@ impl ConnectionRegistration {
                 return Some(Arc::default());
             };
             entry.seats.push(seat);
-            let (listed, budget) = self.connections.insert(ConnectionStage::Authenticated, user, entry);
+            let (listed, budget) = self.connections.insert(ConnectionAuthenticationStage::Authenticated, user, entry);
             *position = listed;
             Some(budget)
         });
@@ -254,7 +258,7 @@ impl ConnectionRegistration {
         self.user.get_or_init(|| {
             let mut position = self.position();
             if let Some(entry) = self.connections.remove(&position) {
-                *position = ConnectionLocation::Exempt { _entry: entry };
+                *position = ConnectionTrackerSlot::Exempt { _entry: entry };
             }
             None
         });
@@ -266,22 +270,22 @@ impl ConnectionRegistration {
     }
 
     /// Returns the budget that all connections of this connection's user share.
-    pub fn budget(&self) -> Option<&Arc<ResponseBudget>> {
+    pub fn budget(&self) -> Option<&Arc<UnsentResponseBytesBudget>> {
         self.user.get()?.as_ref()
     }
 
     /// Returns the key by which concurrent calls are limited: the user, or before authentication this connection.
     pub fn caller_key(&self) -> String {
         match &*self.position() {
-            ConnectionLocation::Listed { stage: ConnectionStage::Authenticated, client, .. } => {
+            ConnectionTrackerSlot::Listed { stage: ConnectionAuthenticationStage::Authenticated, client, .. } => {
                 format!("user {client}")
             }
-            ConnectionLocation::Listed { id, .. } => format!("connection {id}"),
-            ConnectionLocation::Exempt { .. } => "exempt".to_owned(),
+            ConnectionTrackerSlot::Listed { id, .. } => format!("connection {id}"),
+            ConnectionTrackerSlot::Exempt { .. } => "exempt".to_owned(),
         }
     }
 
-    fn position(&self) -> MutexGuard<'_, ConnectionLocation> {
+    fn position(&self) -> MutexGuard<'_, ConnectionTrackerSlot> {
         self.position.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -293,12 +297,12 @@ impl Drop for ConnectionRegistration {
 }
 
 /// A stream whose reads fail after `MAX_HANDSHAKE_BYTES`, until the TLS handshake is complete.
-pub struct HandshakeLimitedStream<S> {
+pub struct TlsHandshakeSizeLimitedStream<S> {
     stream: S,
     bytes_left: Option<usize>,
 }
 
-impl<S> HandshakeLimitedStream<S> {
+impl<S> TlsHandshakeSizeLimitedStream<S> {
     /// Wraps a newly accepted stream with the handshake size limit in force.
     pub fn new(stream: S) -> Self {
         Self { stream, bytes_left: Some(MAX_HANDSHAKE_BYTES) }
@@ -310,7 +314,7 @@ impl<S> HandshakeLimitedStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for HandshakeLimitedStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for TlsHandshakeSizeLimitedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.bytes_left == Some(0) {
             return Poll::Ready(Err(io::Error::other(format!("the handshake exceeds {MAX_HANDSHAKE_BYTES} bytes"))));
@@ -322,7 +326,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HandshakeLimitedStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for HandshakeLimitedStream<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for TlsHandshakeSizeLimitedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -412,7 +416,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_handshake_has_a_size_limit() {
-        let mut stream = HandshakeLimitedStream::new(tokio::io::repeat(0));
+        let mut stream = TlsHandshakeSizeLimitedStream::new(tokio::io::repeat(0));
         stream.read_exact(&mut [0; MAX_HANDSHAKE_BYTES]).await.expect("within the limit");
         assert!(stream.read_u8().await.is_err());
         stream.remove_limit();

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// The connection limits and timeouts of one port. The `api-*` settings configure them for the API port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PortLimits {
+pub struct ListenerConnectionLimits {
     /// Maximum number of open connections (`api-connections`).
     pub connections: usize,
     /// Maximum number of open connections from one IP address (`api-connections-per-address`).
@@ -32,7 +32,7 @@ pub struct PortLimits {
     pub streams: u32,
 }
 
-impl Default for PortLimits {
+impl Default for ListenerConnectionLimits {
     fn default() -> Self {
         Self {
             connections: 10_000,
@@ -47,7 +47,7 @@ impl Default for PortLimits {
     }
 }
 
-impl PortLimits {
+impl ListenerConnectionLimits {
     /// Returns the limits for the peer port, whose clients are a few authenticated masters with long-lived connections.
     pub fn for_peer_port() -> Self {
         Self {
@@ -77,7 +77,7 @@ type HandshakesByAddress = HashMap<IpAddr, (usize, Arc<Semaphore>)>;
 
 /// Limits concurrent TLS handshakes. One IP address may hold half of the permits; further handshakes wait.
 #[derive(Clone, Debug)]
-pub(crate) struct HandshakeLimiter {
+pub(crate) struct TlsHandshakeLimiter {
     setting: &'static str,
     total: Arc<Semaphore>,
     max_per_address: usize,
@@ -85,19 +85,19 @@ pub(crate) struct HandshakeLimiter {
 }
 
 /// Permission to run one TLS handshake, released on drop.
-pub(crate) struct HandshakePermit {
+pub(crate) struct TlsHandshakePermit {
     _address_permit: OwnedSemaphorePermit,
     _total_permit: OwnedSemaphorePermit,
-    waiter: HandshakeWaiter,
+    waiter: TlsHandshakeWaiter,
 }
 
-/// Keeps a client address registered in the `HandshakeLimiter` while one of its handshakes waits or runs.
-struct HandshakeWaiter {
-    limiter: HandshakeLimiter,
+/// Keeps a client address registered in the `TlsHandshakeLimiter` while one of its handshakes waits or runs.
+struct TlsHandshakeWaiter {
+    limiter: TlsHandshakeLimiter,
     from: IpAddr,
 }
 
-impl HandshakeLimiter {
+impl TlsHandshakeLimiter {
     /// Creates a limiter with the given number of permits. A non-empty `setting` labels its metrics.
     pub fn new(setting: &'static str, permits: usize) -> Self {
         if !setting.is_empty() {
@@ -112,7 +112,7 @@ impl HandshakeLimiter {
     }
 
     /// Waits until a TLS handshake from the address `from` may run.
-    pub async fn acquire(&self, from: IpAddr) -> HandshakePermit {
+    pub async fn acquire(&self, from: IpAddr) -> TlsHandshakePermit {
         let semaphore = {
             let mut addresses = self.addresses();
             let (waiting, semaphore) =
@@ -120,11 +120,11 @@ impl HandshakeLimiter {
             *waiting += 1;
             semaphore.clone()
         };
-        let waiter = HandshakeWaiter { limiter: self.clone(), from };
+        let waiter = TlsHandshakeWaiter { limiter: self.clone(), from };
         let address_permit = semaphore.acquire_owned().await.expect("the semaphore is never closed");
         let total_permit = self.total.clone().acquire_owned().await.expect("the semaphore is never closed");
         self.add_to_usage_metric(1.0);
-        HandshakePermit { _address_permit: address_permit, _total_permit: total_permit, waiter }
+        TlsHandshakePermit { _address_permit: address_permit, _total_permit: total_permit, waiter }
     }
 
     fn addresses(&self) -> MutexGuard<'_, HandshakesByAddress> {
@@ -138,13 +138,13 @@ impl HandshakeLimiter {
     }
 }
 
-impl Drop for HandshakePermit {
+impl Drop for TlsHandshakePermit {
     fn drop(&mut self) {
         self.waiter.limiter.add_to_usage_metric(-1.0);
     }
 }
 
-impl Drop for HandshakeWaiter {
+impl Drop for TlsHandshakeWaiter {
     fn drop(&mut self) {
         let mut addresses = self.limiter.addresses();
         if let Some((waiting, _)) = addresses.get_mut(&self.from) {
@@ -160,16 +160,16 @@ impl Drop for HandshakeWaiter {
 ///
 /// The idle timer polls at the earliest time it could expire, so that a request never has to wake a task.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ConnectionActivity(Arc<Mutex<RequestCounters>>);
+pub(crate) struct ConnectionActivity(Arc<Mutex<ConnectionRequestCounters>>);
 
 #[derive(Debug)]
-struct RequestCounters {
+struct ConnectionRequestCounters {
     in_flight: usize,
     total: u64,
     last_ended: Instant,
 }
 
-impl Default for RequestCounters {
+impl Default for ConnectionRequestCounters {
     fn default() -> Self {
         Self { in_flight: 0, total: 0, last_ended: Instant::now() }
     }
@@ -209,7 +209,7 @@ impl ConnectionActivity {
         }
     }
 
-    fn requests(&self) -> MutexGuard<'_, RequestCounters> {
+    fn requests(&self) -> MutexGuard<'_, ConnectionRequestCounters> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -231,7 +231,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_address_cannot_take_all_handshake_permits() {
-        let limiter = HandshakeLimiter::new("", 4);
+        let limiter = TlsHandshakeLimiter::new("", 4);
         let held = [limiter.acquire(ONE).await, limiter.acquire(ONE).await];
         let wait = Duration::from_secs(1);
         assert!(tokio::time::timeout(wait, limiter.acquire(ONE)).await.is_err(), "half is its share");

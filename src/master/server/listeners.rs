@@ -12,7 +12,7 @@
 //! At a limit, unauthenticated connections are evicted in favour of new ones (see the `connections` module).
 //!
 //! Handshakes and connections that announce bulk traffic run on a separate runtime if the port has one
-//! (`PortHandlers::bulk`).
+//! (`ListenerRequestHandlers::bulk`).
 //!
 //! **Invariant:** every request carries the verified [`Identity`] of its connection, which is attached before any
 //! handler runs.
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use apiserver::AuthenticationCallback;
+use apiserver::TokenAuthenticatedCallback;
 use axum::body::Body;
 use control::auth::authorizer::UserIdentity;
 use futures::FutureExt;
@@ -46,8 +46,8 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use crate::Error;
-use crate::server::connections::{ConnectionRegistration, ConnectionTracker, HandshakeLimitedStream};
-use crate::server::limits::{ConnectionActivity, HandshakeLimiter, PortLimits};
+use crate::server::connections::{ConnectionRegistration, ConnectionTracker, TlsHandshakeSizeLimitedStream};
+use crate::server::limits::{ConnectionActivity, ListenerConnectionLimits, TlsHandshakeLimiter};
 use crate::server::slow_clients::{SlowClientDetector, WriteTimeoutStream};
 
 /// HTTP/2 keep-alive interval and timeout. A half-open connection is detected within twice this time.
@@ -80,7 +80,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The reason why a valid certificate no longer gives access. Retrying with the same certificate does not help.
 #[derive(Debug, thiserror::Error)]
-pub enum IdentityRejection {
+pub enum ClientCertificateRejection {
     /// The node certificate was issued for another cluster.
     #[error("node {node} belongs to cluster {theirs}, this is {ours}")]
     OtherCluster { node: String, theirs: String, ours: String },
@@ -96,14 +96,14 @@ pub enum IdentityRejection {
 }
 
 /// Checks whether a client identity may use the port, and returns the reason if not.
-pub type IdentityCheckFn = Arc<dyn Fn(&TlsIdentity) -> Result<(), IdentityRejection> + Send + Sync>;
+pub type IdentityCheckFn = Arc<dyn Fn(&TlsIdentity) -> Result<(), ClientCertificateRejection> + Send + Sync>;
 /// Returns a future that yields the reason when a client's access is revoked. Returns `None` if the client already has
 /// no access; each of its requests then gets the reason.
 pub type RevocationWatchFn = Arc<dyn Fn(&TlsIdentity) -> Option<BoxFuture<'static, String>> + Send + Sync>;
 
 /// The gRPC and HTTP routers and the access checks of one port.
 #[derive(Clone)]
-pub struct PortHandlers {
+pub struct ListenerRequestHandlers {
     /// Router for requests with a gRPC content type.
     pub grpc: axum::Router,
     /// Router for all requests other than gRPC. `None` on the peer port.
@@ -122,13 +122,13 @@ pub struct TlsListener {
     listener: Box<dyn TransportListener>,
     tls: ReloadableTlsConfig<ServerConfig>,
     identifier: CertificateAuthenticator,
-    limits: PortLimits,
-    profile: PortProfile,
+    limits: ListenerConnectionLimits,
+    profile: ListenerPortProperties,
 }
 
 /// The fixed properties in which the API port and the peer port differ.
 #[derive(Clone, Copy)]
-pub struct PortProfile {
+pub struct ListenerPortProperties {
     /// Name of the port in error messages: `API` or `peer`.
     pub name: &'static str,
     /// The flag that sets the port's listen address, for error messages.
@@ -141,7 +141,7 @@ pub struct PortProfile {
     stream_window_bytes: u32,
 }
 
-impl PortProfile {
+impl ListenerPortProperties {
     /// Returns the setting name that labels a limit in `/metrics`, or an empty string if this port exports no limits.
     fn metric_label(self, setting: &'static str) -> &'static str {
         if self.exports_limits { setting } else { "" }
@@ -159,7 +159,7 @@ impl PortProfile {
 }
 
 /// The profile of the API port, which serves users and nodes.
-pub const API: PortProfile = PortProfile {
+pub const API: ListenerPortProperties = ListenerPortProperties {
     name: "API",
     setting: "--listen-api",
     exports_limits: true,
@@ -168,7 +168,7 @@ pub const API: PortProfile = PortProfile {
 };
 /// The profile of the peer port. Certificate expiry closes no connection there, because membership is checked on every
 /// call and the connections are always in use.
-pub const PEER: PortProfile = PortProfile {
+pub const PEER: ListenerPortProperties = ListenerPortProperties {
     name: "peer",
     setting: "--listen-peer",
     exports_limits: false,
@@ -183,11 +183,11 @@ impl TlsListener {
     /// Fails if the address is in use or does not belong to this machine. The error names the flag to change.
     pub async fn bind(
         transport: &Arc<dyn Transport>,
-        profile: PortProfile,
+        profile: ListenerPortProperties,
         address: &str,
         tls: ReloadableTlsConfig<ServerConfig>,
         identifier: CertificateAuthenticator,
-        limits: PortLimits,
+        limits: ListenerConnectionLimits,
     ) -> Result<Self, Error> {
         let listener = transport.listen(address).await.map_err(|source| Error::Port {
             what: profile.name,
@@ -207,13 +207,13 @@ impl TlsListener {
     }
 
     /// Serves connections until `shutdown`, then briefly drains in-flight requests.
-    pub async fn serve(self, handlers: PortHandlers, shutdown: CancellationToken) {
+    pub async fn serve(self, handlers: ListenerRequestHandlers, shutdown: CancellationToken) {
         let limits = self.limits;
         let registry = ConnectionTracker::new(
             (self.profile.metric_label("api-connections"), limits.connections),
             (self.profile.metric_label("api-connections-per-address"), limits.connections_per_address),
         );
-        let limiter = HandshakeLimiter::new(self.profile.metric_label("api-handshakes"), limits.handshakes);
+        let limiter = TlsHandshakeLimiter::new(self.profile.metric_label("api-handshakes"), limits.handshakes);
         let connections = TaskTracker::new();
         loop {
             let accepted = tokio::select! {
@@ -274,11 +274,12 @@ async fn tls_handshake(
     stream: BoxedConnection,
     from: IpAddr,
     tls: Arc<ServerConfig>,
-    limiter: HandshakeLimiter,
-) -> std::io::Result<(TlsStream<HandshakeLimitedStream<BoxedConnection>>, bool)> {
+    limiter: TlsHandshakeLimiter,
+) -> std::io::Result<(TlsStream<TlsHandshakeSizeLimitedStream<BoxedConnection>>, bool)> {
     // Acquire a permit only after the ClientHello, so that silent connections block nobody.
     let start_handshake =
-        LazyConfigAcceptor::new(rustls::server::Acceptor::default(), HandshakeLimitedStream::new(stream)).await?;
+        LazyConfigAcceptor::new(rustls::server::Acceptor::default(), TlsHandshakeSizeLimitedStream::new(stream))
+            .await?;
     let is_bulk = rpc::tls::is_bulk(&start_handshake.client_hello());
     let permit = limiter.acquire(from).await;
     let mut handshake = start_handshake.into_stream(tls);
@@ -295,7 +296,7 @@ async fn tls_handshake(
 
 /// A connection whose TLS handshake is complete.
 struct AcceptedConnection {
-    stream: TlsStream<HandshakeLimitedStream<BoxedConnection>>,
+    stream: TlsStream<TlsHandshakeSizeLimitedStream<BoxedConnection>>,
     from: IpAddr,
     registration: Arc<ConnectionRegistration>,
 }
@@ -323,7 +324,7 @@ fn register(registration: &ConnectionRegistration, identity: &TlsIdentity) -> u3
 struct ConnectionRequestHandler {
     identity: TlsIdentity,
     from: IpAddr,
-    handlers: PortHandlers,
+    handlers: ListenerRequestHandlers,
     registration: Arc<ConnectionRegistration>,
     connection: apiserver::ClientConnectionHandle,
     activity: ConnectionActivity,
@@ -348,7 +349,7 @@ impl ConnectionRequestHandler {
         }
         let registration = self.registration.clone();
         let on_authenticated = move |user: &UserIdentity| registration.set_user(apiserver::user_limit_key(user));
-        request.extensions_mut().insert(AuthenticationCallback(Arc::new(on_authenticated)));
+        request.extensions_mut().insert(TokenAuthenticatedCallback(Arc::new(on_authenticated)));
         if request.version() != http::Version::HTTP_2 {
             return self.clone().respond(request).boxed();
         }
@@ -390,9 +391,9 @@ impl ConnectionRequestHandler {
 async fn serve_connection(
     AcceptedConnection { stream, from, registration }: AcceptedConnection,
     identifier: CertificateAuthenticator,
-    handlers: PortHandlers,
-    limits: PortLimits,
-    profile: PortProfile,
+    handlers: ListenerRequestHandlers,
+    limits: ListenerConnectionLimits,
+    profile: ListenerPortProperties,
     shutdown: CancellationToken,
 ) {
     let (now, chain) = (rpc::pki::unix_now(), stream.get_ref().1.peer_certificates());
@@ -516,7 +517,7 @@ fn is_grpc<B>(request: &Request<B>) -> bool {
 async fn route_request(
     mut request: Request<hyper::body::Incoming>,
     identity: TlsIdentity,
-    handlers: PortHandlers,
+    handlers: ListenerRequestHandlers,
 ) -> Result<Response<Body>, Infallible> {
     let grpc = is_grpc(&request);
     let rejection = (handlers.check_identity)(&identity).err().map(|rejection| rejection.to_string());

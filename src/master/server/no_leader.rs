@@ -10,12 +10,12 @@ use crate::context::MasterContext;
 const LIVENESS_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Another voting master and the time since its last message.
-struct VoterContact {
+struct RaftVoterLastContact {
     name: String,
     last_contact: Option<Duration>,
 }
 
-impl VoterContact {
+impl RaftVoterLastContact {
     fn is_alive(&self) -> bool {
         self.last_contact.is_some_and(|ago| ago < LIVENESS_THRESHOLD)
     }
@@ -33,14 +33,14 @@ pub fn no_leader_message(shared: &MasterContext) -> String {
     }
     let voters = shared.consensus.members().into_iter().filter(|known| known.voter);
     let others = voters.filter(|known| known.member.id != shared.config.member_id);
-    let others = others.map(|known| VoterContact {
+    let others = others.map(|known| RaftVoterLastContact {
         last_contact: shared.peers.since_last_contact(known.member.id),
         name: known.member.name,
     });
     describe(&shared.config.name, &others.collect::<Vec<_>>())
 }
 
-fn describe(own: &str, others: &[VoterContact]) -> String {
+fn describe(own: &str, others: &[RaftVoterLastContact]) -> String {
     let all = others.len() + 1;
     let needed = all / 2 + 1;
     let living = 1 + others.iter().filter(|other| other.is_alive()).count();
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn the_message_names_the_last_contact_and_the_remedy() {
-        let other = |name: &str, received: Option<u64>| VoterContact {
+        let other = |name: &str, received: Option<u64>| RaftVoterLastContact {
             name: name.into(),
             last_contact: received.map(Duration::from_secs),
         };

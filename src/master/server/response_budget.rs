@@ -31,21 +31,21 @@ const RESPONSE_OVERHEAD_BYTES: usize = 2 << 10;
 
 /// Counts and limits the unsent response bytes of one user, across all of the user's connections.
 #[derive(Default)]
-pub struct ResponseBudget {
+pub struct UnsentResponseBytesBudget {
     unsent_bytes: AtomicUsize,
     /// The number of responses that hold each large chunk, keyed by the chunk's memory address and length.
     large_chunks: Mutex<HashMap<(usize, usize), usize>>,
 }
 
-/// Bytes reserved from a `ResponseBudget`, which are returned on drop.
-struct ResponseBudgetReservation {
-    budget: Arc<ResponseBudget>,
+/// Bytes reserved from a `UnsentResponseBytesBudget`, which are returned on drop.
+struct UnsentResponseBytesReservation {
+    budget: Arc<UnsentResponseBytesBudget>,
     bytes: usize,
     /// The memory address that identifies a large chunk; `None` for small ones.
     address: Option<usize>,
 }
 
-impl ResponseBudget {
+impl UnsentResponseBytesBudget {
     /// Charges a response, and each chunk of its body when it is produced.
     ///
     /// # Errors
@@ -55,7 +55,7 @@ impl ResponseBudget {
         Ok(response.map(|body| Body::new(MeteredResponseBody { body, overhead })))
     }
 
-    fn charge(self: &Arc<Self>, bytes: usize, address: Option<usize>) -> io::Result<ResponseBudgetReservation> {
+    fn charge(self: &Arc<Self>, bytes: usize, address: Option<usize>) -> io::Result<UnsentResponseBytesReservation> {
         let is_new = address.is_none_or(|address| {
             let mut chunks = self.large_chunks();
             let holders = chunks.entry((address, bytes)).or_default();
@@ -63,7 +63,7 @@ impl ResponseBudget {
             *holders == 1
         });
         let before = if is_new { self.unsent_bytes.fetch_add(bytes, Ordering::Relaxed) } else { 0 };
-        let charge = ResponseBudgetReservation { budget: self.clone(), bytes, address };
+        let charge = UnsentResponseBytesReservation { budget: self.clone(), bytes, address };
         let limit = if address.is_some() { MAX_UNSENT_BYTES } else { MAX_UNSENT_BYTES_HARD };
         if before >= limit {
             metrics::counter!("hactl_api_responses_aborted_total").increment(1);
@@ -77,7 +77,7 @@ impl ResponseBudget {
     }
 }
 
-impl Drop for ResponseBudgetReservation {
+impl Drop for UnsentResponseBytesReservation {
     fn drop(&mut self) {
         if let Some(key) = self.address.map(|address| (address, self.bytes)) {
             let mut chunks = self.budget.large_chunks();
@@ -93,13 +93,13 @@ impl Drop for ResponseBudgetReservation {
 
 struct MeteredResponseBody {
     body: Body,
-    overhead: Arc<ResponseBudgetReservation>,
+    overhead: Arc<UnsentResponseBytesReservation>,
 }
 
 struct MeteredResponseChunk {
     // Dropped before the data, whose address could otherwise be reused while it is still charged.
-    _charge: ResponseBudgetReservation,
-    _overhead: Arc<ResponseBudgetReservation>,
+    _charge: UnsentResponseBytesReservation,
+    _overhead: Arc<UnsentResponseBytesReservation>,
     data: Bytes,
 }
 
@@ -146,14 +146,14 @@ mod tests {
     use super::*;
 
     /// Returns the chunk of a response whose body is dropped, as HTTP/2 holds it for a client that does not read.
-    async fn unsent(budget: &Arc<ResponseBudget>, data: Bytes) -> Option<Bytes> {
+    async fn unsent(budget: &Arc<UnsentResponseBytesBudget>, data: Bytes) -> Option<Bytes> {
         let mut body = budget.meter(Response::new(Body::from(data))).ok()?.into_body();
         body.frame().await?.ok()?.into_data().ok()
     }
 
     #[tokio::test]
     async fn unsent_chunks_are_charged_until_they_are_released() {
-        let budget = Arc::new(ResponseBudget::default());
+        let budget = Arc::new(UnsentResponseBytesBudget::default());
         let memory = Bytes::from(vec![0; 2 << 20]);
         let chunk = |index: usize| memory.slice(index..index + (1 << 20));
         let mut held = Vec::new();

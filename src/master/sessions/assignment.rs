@@ -19,7 +19,7 @@ use serde_json::json;
 use state::{CompactStringMap, Key, Record, Revision, State};
 use tokio::time::Instant;
 
-use super::budget::{self, AssignmentSelection, PodReferenceCache};
+use super::budget::{self, ObjectsSelectedForNode, PodReferencedObjectsCache};
 use super::node_fit;
 
 /// Rate limit for the assignment updates of one namespace to one node.
@@ -36,7 +36,7 @@ const OVER_BUDGET: &str = "overbudgetpods";
 /// Tracks the objects that were sent to one node, and computes the updates to its assignment.
 pub struct NodeAssignmentTracker {
     /// The sent objects by namespace. The entry `""` holds the objects that belong to no pod's namespace.
-    namespaces: BTreeMap<String, NamespaceAssignment>,
+    namespaces: BTreeMap<String, NamespaceObjectsSentToNode>,
     rate: KeyedRateLimiter<String>,
     deferred_until: Option<Instant>,
     pod_count: usize,
@@ -47,31 +47,31 @@ pub struct NodeAssignmentTracker {
 }
 
 #[derive(Default)]
-struct NamespaceAssignment {
-    sent: BTreeMap<Key, SentObjectVersion>,
-    cache: PodReferenceCache,
-    selection: AssignmentSelection,
+struct NamespaceObjectsSentToNode {
+    sent: BTreeMap<Key, ObjectVersionSentToNode>,
+    cache: PodReferencedObjectsCache,
+    selection: ObjectsSelectedForNode,
 }
 
-struct SentObjectVersion {
+struct ObjectVersionSentToNode {
     name: pb::ObjectName,
     revision: Revision,
 }
 
 /// An assignment update whose objects are not serialized yet. `NodeAssignmentTracker::next_part` turns it into
 /// messages.
-pub struct PendingAssignmentUpdate {
+pub struct PendingNodeAssignmentUpdate {
     /// The assignment message without its objects and removals.
     header: pb::Assignment,
     removed: VecDeque<pb::ObjectName>,
-    objects: VecDeque<(Key, AssignedObjectContent)>,
+    objects: VecDeque<(Key, NodeAssignedObjectContent)>,
     node: (String, Option<Arc<Record>>),
 }
 
-enum AssignedObjectContent {
+enum NodeAssignedObjectContent {
     Stored(Arc<Record>),
     /// A pod, and the reason why some of its objects are withheld.
-    OverBudget(Arc<Record>, budget::ReferenceBudgetError),
+    OverBudget(Arc<Record>, budget::PodReferencedObjectsLimitError),
 }
 
 impl Default for NodeAssignmentTracker {
@@ -95,7 +95,7 @@ impl NodeAssignmentTracker {
     }
 
     /// Resets the tracker and returns the complete assignment of `node` in the given state.
-    pub fn full(&mut self, state: &State, node: &str, epoch: u64) -> PendingAssignmentUpdate {
+    pub fn full(&mut self, state: &State, node: &str, epoch: u64) -> PendingNodeAssignmentUpdate {
         *self = Self { reported_labels: std::mem::take(&mut self.reported_labels), ..Self::new(self.encryptor.take()) };
         let mut update = self.diff(state, node, epoch);
         update.header.full = true;
@@ -105,7 +105,7 @@ impl NodeAssignmentTracker {
     }
 
     /// Returns the changes to the node's assignment since the last call, or `None` if there are none.
-    pub fn changes(&mut self, state: &State, node: &str, epoch: u64) -> Option<PendingAssignmentUpdate> {
+    pub fn changes(&mut self, state: &State, node: &str, epoch: u64) -> Option<PendingNodeAssignmentUpdate> {
         let cidr = self.pod_cidr.clone();
         let update = self.diff(state, node, epoch);
         (!update.objects.is_empty() || !update.removed.is_empty() || self.pod_cidr != cidr).then_some(update)
@@ -137,10 +137,10 @@ impl NodeAssignmentTracker {
         self.pod_count
     }
 
-    fn diff(&mut self, state: &State, node: &str, epoch: u64) -> PendingAssignmentUpdate {
+    fn diff(&mut self, state: &State, node: &str, epoch: u64) -> PendingNodeAssignmentUpdate {
         self.pod_cidr = pod_cidr(state, node);
         let (revision, pod_cidr) = (state.revision(), self.pod_cidr.clone());
-        let mut update = PendingAssignmentUpdate {
+        let mut update = PendingNodeAssignmentUpdate {
             header: pb::Assignment { epoch, revision, pod_cidr, ..Default::default() },
             removed: VecDeque::new(),
             objects: VecDeque::new(),
@@ -162,7 +162,7 @@ impl NodeAssignmentTracker {
             }
             namespace.selection = match pods.get(name.as_str()) {
                 Some(pods) => budget::select(state, name, pods, &mut namespace.cache),
-                None => AssignmentSelection::default(),
+                None => ObjectsSelectedForNode::default(),
             };
             namespace.selection.objects.remove(&api_service);
             let bytes = namespace.compare(state, name, &mut update);
@@ -170,7 +170,7 @@ impl NodeAssignmentTracker {
         }
         self.namespaces.retain(|name, namespace| pods.contains_key(name.as_str()) || !namespace.sent.is_empty());
 
-        let mut selection = AssignmentSelection::default();
+        let mut selection = ObjectsSelectedForNode::default();
         for key in self.referenced() {
             if key.resource == storage::CLAIMS {
                 selection.referenced.extend(state.get(key).and_then(|claim| storage::volume_of(claim)));
@@ -188,7 +188,7 @@ impl NodeAssignmentTracker {
     }
 
     /// Takes the next message out of `update`. The message ends with the object that brings it to `part_bytes`.
-    pub fn next_part(&mut self, update: &mut PendingAssignmentUpdate, part_bytes: usize) -> pb::Assignment {
+    pub fn next_part(&mut self, update: &mut PendingNodeAssignmentUpdate, part_bytes: usize) -> pb::Assignment {
         let (mut part, mut bytes) = (update.header.clone(), 0);
         while bytes < part_bytes {
             if let Some(name) = update.removed.pop_front() {
@@ -218,19 +218,21 @@ impl NodeAssignmentTracker {
     fn serialize(
         &self,
         key: &Key,
-        content: &AssignedObjectContent,
+        content: &NodeAssignedObjectContent,
         (node_name, node): &(String, Option<Arc<Record>>),
     ) -> Result<pb::AssignedObject, encryption::EncryptionError> {
         let (record, json) = match content {
-            AssignedObjectContent::OverBudget(pod, reason) => (pod, json!(reason.to_string()).to_string().into_bytes()),
+            NodeAssignedObjectContent::OverBudget(pod, reason) => {
+                (pod, json!(reason.to_string()).to_string().into_bytes())
+            }
             // Send only the fields that the kubelet reads, because a tenant can inflate the rest of a
             // PersistentVolumeClaim.
-            AssignedObjectContent::Stored(claim) if key.resource == storage::CLAIMS => {
+            NodeAssignedObjectContent::Stored(claim) if key.resource == storage::CLAIMS => {
                 let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": claim.header.uid});
                 let spec = json!({"volumeName": storage::volume_of(claim).map(|volume| volume.name)});
                 (claim, json!({"metadata": metadata, "spec": spec}).to_string().into_bytes())
             }
-            AssignedObjectContent::Stored(record) => {
+            NodeAssignedObjectContent::Stored(record) => {
                 let decrypted = encryption::decrypt_record(record, self.encryptor.as_deref())?.into_owned();
                 (record, Record { managed_fields: Default::default(), ..decrypted }.json())
             }
@@ -245,10 +247,10 @@ impl NodeAssignmentTracker {
     }
 }
 
-impl NamespaceAssignment {
+impl NamespaceObjectsSentToNode {
     /// Adds to `update` how the selected objects differ from those that were sent. Returns the cost in bytes.
-    fn compare(&mut self, state: &State, namespace: &str, update: &mut PendingAssignmentUpdate) -> usize {
-        let AssignmentSelection { objects, referenced, over_budget, refresh_bytes, .. } = &self.selection;
+    fn compare(&mut self, state: &State, namespace: &str, update: &mut PendingNodeAssignmentUpdate) -> usize {
+        let ObjectsSelectedForNode { objects, referenced, over_budget, refresh_bytes, .. } = &self.selection;
         let keys = objects.iter().chain(referenced.iter().filter(|key| key.namespace == namespace));
         let mut desired = BTreeMap::from_iter(keys.filter_map(|key| Some((key, (state.get(key)?, None)))));
         let markers = Vec::from_iter(over_budget.keys().map(|pod| Key::new("", OVER_BUDGET, namespace, &pod.name)));
@@ -272,13 +274,13 @@ impl NamespaceAssignment {
             if self.sent.get(key).is_some_and(|sent| sent.revision == revision) {
                 continue;
             }
-            let sent = SentObjectVersion { name: name_of(key, record), revision };
+            let sent = ObjectVersionSentToNode { name: name_of(key, record), revision };
             pods_changed |= self.sent.insert(key.clone(), sent).is_none() && key.resource == "pods";
             configuration_changed |= budget::is_config_map_or_secret(key);
             bytes += record.body.len();
             let content = match reason {
-                Some(reason) => AssignedObjectContent::OverBudget(record.clone(), *reason),
-                None => AssignedObjectContent::Stored(record.clone()),
+                Some(reason) => NodeAssignedObjectContent::OverBudget(record.clone(), *reason),
+                None => NodeAssignedObjectContent::Stored(record.clone()),
             };
             update.objects.push_back((key.clone(), content));
         }

@@ -32,13 +32,13 @@ const MIN_SERVICE_BYTES: usize = 512;
 
 /// The objects of one namespace that are selected to be sent to a node.
 #[derive(Default)]
-pub struct AssignmentSelection {
+pub struct ObjectsSelectedForNode {
     /// The keys of the selected pods and Services.
     pub objects: BTreeSet<Key>,
     /// The objects that the pods refer to, whether they exist or not.
     pub referenced: BTreeSet<Key>,
     /// The selected pods that lack some of their objects, each with the reason.
-    pub over_budget: BTreeMap<Key, ReferenceBudgetError>,
+    pub over_budget: BTreeMap<Key, PodReferencedObjectsLimitError>,
     /// The pods that are not selected and have not finished.
     pub withheld_pods: Vec<Key>,
     /// The bytes that the kubelet reads when it refreshes the volumes of all these pods.
@@ -49,7 +49,7 @@ pub struct AssignmentSelection {
 
 /// Caches the objects that each selected pod refers to, with the revision of the pod that was parsed.
 #[derive(Default)]
-pub struct PodReferenceCache(BTreeMap<Key, (Revision, Vec<Key>)>);
+pub struct PodReferencedObjectsCache(BTreeMap<Key, (Revision, Vec<Key>)>);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum PodLifecycleStage {
@@ -74,8 +74,13 @@ fn stage(pod: &Record) -> PodLifecycleStage {
 }
 
 /// Selects among `pods`, which are those of `namespace` on one node, and among the objects that they need.
-pub fn select(state: &State, namespace: &str, pods: &[&Key], cache: &mut PodReferenceCache) -> AssignmentSelection {
-    let mut selection = AssignmentSelection { lookups: pods.len(), ..AssignmentSelection::default() };
+pub fn select(
+    state: &State,
+    namespace: &str,
+    pods: &[&Key],
+    cache: &mut PodReferencedObjectsCache,
+) -> ObjectsSelectedForNode {
+    let mut selection = ObjectsSelectedForNode { lookups: pods.len(), ..ObjectsSelectedForNode::default() };
     let pods = select_pods(state, pods, &mut selection);
     cache.0.retain(|key, _| selection.objects.contains(key));
     for (_, key, pod) in &pods {
@@ -84,7 +89,7 @@ pub fn select(state: &State, namespace: &str, pods: &[&Key], cache: &mut PodRefe
             cache.0.insert((*key).clone(), (pod.revision, found));
         }
     }
-    let mut budget = PodReferenceBudget { root: state, used_bytes: 0, selection };
+    let mut budget = PodReferencedObjectsBudget { root: state, used_bytes: 0, selection };
     // Started pods that fit come first, so that a pod whose objects grew takes nothing from the others.
     let mut partial = Vec::new();
     for group in pods.chunk_by(|one, other| one.0 == other.0) {
@@ -117,7 +122,7 @@ pub fn select(state: &State, namespace: &str, pods: &[&Key], cache: &mut PodRefe
 fn select_pods<'a>(
     state: &'a State,
     pods: &[&'a Key],
-    selection: &mut AssignmentSelection,
+    selection: &mut ObjectsSelectedForNode,
 ) -> Vec<(PodLifecycleStage, &'a Key, &'a Arc<Record>)> {
     let mut pods = Vec::from_iter(pods.iter().filter_map(|key| state.get(key).map(|pod| (stage(pod), *key, pod))));
     // Among finished pods, the logs of the newest are the most useful.
@@ -141,7 +146,7 @@ fn select_pods<'a>(
 
 /// The limit because of which some of a pod's ConfigMaps and Secrets are not sent to its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReferenceBudgetError {
+pub enum PodReferencedObjectsLimitError {
     /// The pod itself refers to too much data.
     #[error(
         "the ConfigMaps and Secrets of this pod exceed the limit of {} MiB per pod",
@@ -156,20 +161,20 @@ pub enum ReferenceBudgetError {
     Namespace,
 }
 
-struct PodReferenceBudget<'a> {
+struct PodReferencedObjectsBudget<'a> {
     root: &'a State,
     used_bytes: usize,
-    selection: AssignmentSelection,
+    selection: ObjectsSelectedForNode,
 }
 
-impl PodReferenceBudget<'_> {
+impl PodReferencedObjectsBudget<'_> {
     fn bytes(&self, key: &Key) -> usize {
         let stored = self.root.get(key).filter(|_| is_config_map_or_secret(key));
         stored.map_or(0, |record| record.body.len()).max(MIN_REFERENCE_BYTES)
     }
 
     /// Selects all references of a pod, or none.
-    fn add_all(&mut self, references: &[Key]) -> Result<(), ReferenceBudgetError> {
+    fn add_all(&mut self, references: &[Key]) -> Result<(), PodReferencedObjectsLimitError> {
         self.selection.lookups += references.len();
         let (mut all_bytes, mut new_bytes) = (0, 0);
         for key in references {
@@ -178,10 +183,10 @@ impl PodReferenceBudget<'_> {
             new_bytes += if self.selection.referenced.contains(key) { 0 } else { bytes };
         }
         if all_bytes > MAX_POD_REFERENCED_BYTES {
-            return Err(ReferenceBudgetError::Pod);
+            return Err(PodReferencedObjectsLimitError::Pod);
         }
         if new_bytes > 0 && self.used_bytes + new_bytes > MAX_NAMESPACE_REFERENCED_BYTES {
-            return Err(ReferenceBudgetError::Namespace);
+            return Err(PodReferencedObjectsLimitError::Namespace);
         }
         self.used_bytes += new_bytes;
         self.selection.refresh_bytes += all_bytes;

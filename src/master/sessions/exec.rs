@@ -72,10 +72,10 @@ pub async fn connect(stream: OpenNodeStream) -> Result<PodStream, NodeStreamErro
         loop {
             return match up.next().await.map(decode_frame) {
                 None => None,
-                Some(Ok(DecodedStreamFrame::More(output))) => Some((Ok(output), Some(up))),
-                Some(Ok(DecodedStreamFrame::Last(None))) => None,
-                Some(Ok(DecodedStreamFrame::Last(Some(exit)))) => Some((Ok(exit), None)),
-                Some(Ok(DecodedStreamFrame::Ignored)) => continue,
+                Some(Ok(DecodedPodStreamFrame::More(output))) => Some((Ok(output), Some(up))),
+                Some(Ok(DecodedPodStreamFrame::Last(None))) => None,
+                Some(Ok(DecodedPodStreamFrame::Last(Some(exit)))) => Some((Ok(exit), None)),
+                Some(Ok(DecodedPodStreamFrame::Ignored)) => continue,
                 Some(Err(error)) => Some((Err(error), None)),
             };
         }
@@ -94,25 +94,25 @@ fn input_frame(input: PodStreamInput) -> pb::StreamFrame {
     }
 }
 
-enum DecodedStreamFrame {
+enum DecodedPodStreamFrame {
     More(PodStreamOutput),
     /// The final frame, with the command's exit code if there is one.
     Last(Option<PodStreamOutput>),
     Ignored,
 }
 
-fn decode_frame(frame: Result<pb::StreamFrame, Status>) -> Result<DecodedStreamFrame, NodeStreamError> {
+fn decode_frame(frame: Result<pb::StreamFrame, Status>) -> Result<DecodedPodStreamFrame, NodeStreamError> {
     let frame = frame.map_err(transport_error)?;
     if let Some(error) = frame.error {
         return Err(node_error(error));
     }
     Ok(match (frame.channel, frame.eof) {
-        (STATUS, true) => DecodedStreamFrame::Last(frame.exit_code.map(PodStreamOutput::Exit)),
-        (DATA, true) => DecodedStreamFrame::More(PodStreamOutput::End),
-        (DATA, false) => DecodedStreamFrame::More(PodStreamOutput::Data(frame.data)),
-        (STDERR, false) => DecodedStreamFrame::More(PodStreamOutput::Stderr(frame.data)),
+        (STATUS, true) => DecodedPodStreamFrame::Last(frame.exit_code.map(PodStreamOutput::Exit)),
+        (DATA, true) => DecodedPodStreamFrame::More(PodStreamOutput::End),
+        (DATA, false) => DecodedPodStreamFrame::More(PodStreamOutput::Data(frame.data)),
+        (STDERR, false) => DecodedPodStreamFrame::More(PodStreamOutput::Stderr(frame.data)),
         // A frame type that a newer node added.
-        _ => DecodedStreamFrame::Ignored,
+        _ => DecodedPodStreamFrame::Ignored,
     })
 }
 

@@ -17,8 +17,8 @@ use state::{Key, Revision, State};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::assignment::{NodeAssignmentTracker, PendingAssignmentUpdate};
-use super::writes::StoreQuotaUse;
+use super::assignment::{NodeAssignmentTracker, PendingNodeAssignmentUpdate};
+use super::writes::StoreQuotaAllowance;
 use super::{NodeSessionManager, budget, change_signals, sleep_until_some};
 
 /// Size at which an assignment message is ended, in bytes. Its last object can add up to 1.5 MiB.
@@ -33,7 +33,7 @@ const MAX_EVENTS_PER_RECHECK: usize = 16;
 const PODS_PER_PAUSE_MS: usize = 250;
 
 /// The task that keeps one node's pod assignment up to date.
-pub(super) struct AssignmentFeed {
+pub(super) struct NodePodAssignmentFeed {
     /// The session manager, which provides the replica and the epoch.
     pub sessions: NodeSessionManager,
     /// Name of the node that receives the assignment.
@@ -46,11 +46,11 @@ pub(super) struct AssignmentFeed {
     pub down: mpsc::Sender<pb::Assignment>,
 }
 
-impl AssignmentFeed {
+impl NodePodAssignmentFeed {
     /// Sends assignments until the node stops reading them. `state` must be confirmed by a read index.
     pub async fn run(mut self, state: Arc<State>) -> Option<()> {
         let (replica, epoch) = (self.sessions.replica().clone(), self.sessions.0.deps.epoch);
-        let mut watches = AssignmentWatches::new(&replica, &self.node, state.revision());
+        let mut watches = NodePodAssignmentWatches::new(&replica, &self.node, state.revision());
         let mut update = Some(self.tracker.full(&state, &self.node, epoch));
         let mut revision = state.revision();
         drop(state);
@@ -81,7 +81,7 @@ impl AssignmentFeed {
         }
     }
 
-    async fn send(&mut self, mut update: PendingAssignmentUpdate) -> Option<()> {
+    async fn send(&mut self, mut update: PendingNodeAssignmentUpdate) -> Option<()> {
         let part_bytes = if self.accepts_parts { PART_BYTES } else { usize::MAX };
         loop {
             let permit = tokio::time::timeout(SEND_TIMEOUT, self.down.reserve()).await.ok()?.ok()?;
@@ -113,7 +113,7 @@ impl AssignmentFeed {
         for event in events {
             let sessions = self.sessions.clone();
             tokio::spawn(async move {
-                if let Err(error) = sessions.write_for_node(event, StoreQuotaUse::Normal).await {
+                if let Err(error) = sessions.write_for_node(event, StoreQuotaAllowance::Normal).await {
                     tracing::debug!(%error, "failed to write the Event about a withheld pod");
                 }
             });
@@ -122,12 +122,12 @@ impl AssignmentFeed {
 }
 
 /// The watches on a node's pods, on its Node, and on each object that the pods refer to.
-struct AssignmentWatches {
+struct NodePodAssignmentWatches {
     signals: SelectAll<BoxStream<'static, ()>>,
     referenced: BTreeMap<Key, AbortHandle>,
 }
 
-impl AssignmentWatches {
+impl NodePodAssignmentWatches {
     fn new(replica: &Replica, node: &str, after: Revision) -> Self {
         let filters = [WatchFilter::resource("", "pods").on_node(node), WatchFilter::resource("", "nodes").named(node)];
         let signals = futures::stream::select_all(filters.map(|filter| change_signals(replica, filter, after)));

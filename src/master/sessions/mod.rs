@@ -37,7 +37,7 @@ use std::time::Duration;
 use control::node::node_health;
 use control::object::encryption::SecretEncryptor;
 use control::object::header::{NodeHeader, PodHeader};
-use control::{ReconcileContext, SeedGenerator};
+use control::{ReconcileContext, ReconcileRandomSeedGenerator};
 use futures::stream::{BoxStream, FuturesUnordered, PollNext};
 use futures::{FutureExt as _, Stream, StreamExt};
 use replica::Replica;
@@ -53,17 +53,17 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::leader::NodeHeartbeats;
-use crate::membership::epoch_proof::EpochProofs;
+use crate::membership::epoch_proof::ClusterEpochProofAuthority;
 use assignment::NodeAssignmentTracker;
-use feed::AssignmentFeed;
+use feed::NodePodAssignmentFeed;
 use ownership::NodeSessionAdmission;
 
 pub use control::admission::node_restriction::CERTIFICATE_ANNOTATION;
 pub use ownership::OtherMasterClients;
-pub(crate) use rate_limits::NodeWriteClass;
+pub(crate) use rate_limits::NodeWriteRateLimitClass;
 pub use streams::{FramesFromNode, NodeStreamDialer, NodeStreamRelay, OpenNodeStream, forward_to_master};
 pub use writes::new_node;
-pub(crate) use writes::{NodeWriteError, StoreQuotaUse, new_node_intent};
+pub(crate) use writes::{NodeWriteError, StoreQuotaAllowance, new_node_intent};
 
 /// Maximum number of messages queued for a slow node. Beyond it the session waits, and the next assignment diff is
 /// larger instead.
@@ -102,13 +102,13 @@ pub struct NodeSessionDependencies {
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
     /// The source of random seeds for generated names and UIDs.
-    pub seeds: Arc<SeedGenerator>,
+    pub seeds: Arc<ReconcileRandomSeedGenerator>,
     /// The settings with which the nodes' writes are admitted.
     pub settings: Arc<control::ControlSettings>,
     /// Decrypts the Secrets that assignments carry.
     pub encryptor: Arc<dyn SecretEncryptor>,
     /// Creates and verifies epoch proofs. `None` in a simulation, which has no certificates.
-    pub epochs: Option<EpochProofs>,
+    pub epochs: Option<ClusterEpochProofAuthority>,
     /// Access to the other masters, for detecting duplicate nodes. `None` in a simulation, whose nodes report no
     /// machine identity.
     pub other_masters: Option<OtherMasterClients>,
@@ -124,8 +124,8 @@ struct NodeSessionManagerState {
     deps: NodeSessionDependencies,
     connected: Mutex<BTreeMap<String, NodeSessionHandle>>,
     pending_streams: streams::PendingNodeStreams,
-    pings: pings::PendingPings,
-    claims: ownership::PendingNodeClaims,
+    pings: pings::PendingNodePings,
+    claims: ownership::PendingNodeTakeovers,
     /// The round-trip time between the masters.
     master_round_trip: Mutex<Duration>,
     usages: usage::NodeUsageCache,
@@ -159,8 +159,8 @@ impl NodeSessionManager {
             traffic: usage::NodeUsageCache::default(),
             connected: Mutex::default(),
             pending_streams: streams::PendingNodeStreams::default(),
-            pings: pings::PendingPings::default(),
-            claims: ownership::PendingNodeClaims::default(),
+            pings: pings::PendingNodePings::default(),
+            claims: ownership::PendingNodeTakeovers::default(),
             master_round_trip: Mutex::default(),
             usages: usage::NodeUsageCache::default(),
             next_serial: AtomicU64::new(1),
@@ -251,7 +251,7 @@ impl NodeSessionManager {
         }
         let mut state = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&state, &name, &uid)?;
-        if !self.try_charge(&name, NodeWriteClass::Session, 0) {
+        if !self.try_charge(&name, NodeWriteRateLimitClass::Session, 0) {
             return Err(Status::resource_exhausted(format!("node {name} opens sessions too often")));
         }
 
@@ -352,7 +352,7 @@ pub fn check_node(state: &State, name: &str, uid: &str) -> Result<(), Status> {
 }
 
 /// The error that ends a session because its Node records the restart of a kubelet process that may be newer.
-struct SupersededSessionError;
+struct SupersededNodeSessionError;
 
 /// The state of the message loop of one node's session.
 struct NodeSessionLoop<'a> {
@@ -394,7 +394,7 @@ impl NodeSessionLoop<'_> {
             epoch: deps.epoch,
             cluster_id: deps.cluster_id.clone(),
             pod_cidr: assignment::pod_cidr(&state, self.name),
-            epoch_proof: deps.epochs.as_ref().map(EpochProofs::proof).unwrap_or_default().into(),
+            epoch_proof: deps.epochs.as_ref().map(ClusterEpochProofAuthority::proof).unwrap_or_default().into(),
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,
         };
@@ -405,7 +405,7 @@ impl NodeSessionLoop<'_> {
                 return "the node disconnected".into();
             }
         }
-        let feed = AssignmentFeed {
+        let feed = NodePodAssignmentFeed {
             sessions: self.sessions.clone(),
             node: self.name.to_owned(),
             tracker: assigned,
@@ -457,7 +457,7 @@ impl NodeSessionLoop<'_> {
                             };
                             let restart_pending = heartbeat.restarting && restart_write.is_some();
                             if let Some(intent) = restart_write.filter(|_| restart_writes.is_empty()) {
-                                restart_writes.push(self.sessions.write_for_node(intent, StoreQuotaUse::Reserve));
+                                restart_writes.push(self.sessions.write_for_node(intent, StoreQuotaAllowance::Reserve));
                             }
                             if !self.send(Down::HeartbeatAck(pb::HeartbeatAck { sequence: heartbeat.sequence, restart_pending })).await {
                                 return "the node disconnected".into();
@@ -564,12 +564,12 @@ impl NodeSessionLoop<'_> {
         &self,
         heartbeat: &pb::Heartbeat,
         earlier_restart: Option<&str>,
-    ) -> Result<Option<control::WriteIntent>, SupersededSessionError> {
+    ) -> Result<Option<control::WriteIntent>, SupersededNodeSessionError> {
         let (state, key) = (self.sessions.state(), Key::node(self.name));
         let Some(node) = state.get(&key).filter(|node| node.header.uid == self.uid) else { return Ok(None) };
         let instance = match NodeHeader::new(node).restarting_instance() {
             Some(recorded) if recorded == self.instance => return Ok(None),
-            Some(recorded) if Some(recorded) != earlier_restart => return Err(SupersededSessionError),
+            Some(recorded) if Some(recorded) != earlier_restart => return Err(SupersededNodeSessionError),
             _ if heartbeat.restarting && state.version() >= control::node::fencing_lease::OPT_IN_VERSION => {
                 Some(self.instance)
             }

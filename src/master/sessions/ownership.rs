@@ -23,13 +23,13 @@ use control::object::header::{NodeHeader, PodHeader};
 use control::object::{event, json, record, write};
 use rpc::pb;
 use rpc::pb::rejection::Kind;
-use rpc::peer::{PeerClients, PeerTrafficClass};
+use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
 use state::{Key, Record, State};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::NodeSessionManager;
-use super::writes::StoreQuotaUse;
+use super::writes::StoreQuotaAllowance;
 use crate::membership::addresses::MemberAddresses;
 
 /// The annotation of a Node that names its machine, as `<id>@<address>`.
@@ -61,12 +61,12 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The clients and addresses of the other masters, used to ask whether a node has a session with them.
 pub struct OtherMasterClients {
     pub(crate) own_id: u64,
-    pub(crate) clients: PeerClients,
+    pub(crate) clients: RaftPeerClientPool,
     pub(crate) addresses: MemberAddresses,
 }
 
 /// A machine's pending request to take over a Node that another machine owns.
-struct PendingNodeClaim {
+struct PendingNodeTakeover {
     /// The number of sessions that the claiming machine has had (`Machine.sessions`).
     sessions: u64,
     first_attempt: Instant,
@@ -79,10 +79,10 @@ struct PendingNodeClaim {
 
 /// The pending requests to take over Nodes, keyed by node name and machine.
 #[derive(Default)]
-pub(super) struct PendingNodeClaims(Mutex<BTreeMap<String, BTreeMap<String, PendingNodeClaim>>>);
+pub(super) struct PendingNodeTakeovers(Mutex<BTreeMap<String, BTreeMap<String, PendingNodeTakeover>>>);
 
-impl PendingNodeClaims {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<String, PendingNodeClaim>>> {
+impl PendingNodeTakeovers {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<String, PendingNodeTakeover>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -103,7 +103,7 @@ impl PendingNodeClaims {
         if claims.len() >= MAX_CLAIMS_PER_NODE && !claims.contains_key(machine) {
             return Err(Status::resource_exhausted(format!("too many machines claim to be node {name}")));
         }
-        let new = PendingNodeClaim { sessions, first_attempt: now, last_attempt: now, unknown: None, problem: None };
+        let new = PendingNodeTakeover { sessions, first_attempt: now, last_attempt: now, unknown: None, problem: None };
         let claim = claims.entry(machine.to_owned()).or_insert(new);
         claim.last_attempt = now;
         let unchanged = claim.unknown.filter(|(revision, _)| *revision == node.revision);
@@ -136,7 +136,7 @@ pub(super) enum NodeSessionAdmission {
 
 /// The observed state of the machine that owns a Node, at the time of another machine's claim.
 #[derive(Clone, Copy, Debug, Default)]
-struct NodeOwnerObservation {
+struct NodeOwningMachineStatus {
     /// The time since the owner's last heartbeat, or `None` if no master that responded has a session with it.
     heartbeat_age: Option<Duration>,
     all_masters_responded: bool,
@@ -151,7 +151,7 @@ struct NodeOwnerObservation {
 }
 
 /// Returns why `claim` does not get the Node from the machine `(id, address)`, or `None` if it does.
-fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: NodeOwnerObservation) -> Option<Kind> {
+fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: NodeOwningMachineStatus) -> Option<Kind> {
     let recent_heartbeat = holder.heartbeat_age.filter(|heartbeat_age| *heartbeat_age < MISSED_HEARTBEAT);
     if claim.duplicate
         || recent_heartbeat.is_some_and(|heartbeat_age| heartbeat_age + HEARTBEAT_TRANSIT < holder.waited)
@@ -246,7 +246,7 @@ impl NodeSessionManager {
                 && NodeHeader::new(current).restarting_instance().is_some()
                 && !node_health::pod_addresses(state, name).addresses.is_empty()
                 && is_other_boot(&node, &hello.node_json);
-            let observed = NodeOwnerObservation {
+            let observed = NodeOwningMachineStatus {
                 heartbeat_age,
                 all_masters_responded,
                 waited,
@@ -274,7 +274,7 @@ impl NodeSessionManager {
         json::set_entry(&mut node, ANNOTATIONS, MACHINE, machine.as_str().into());
         let intent = write::update(&key, current, &node, &self.context())
             .ok_or_else(|| Status::internal("the Node cannot be written"))?;
-        match self.write_for_node(intent, StoreQuotaUse::Reserve).await.map(|done| done.rejection) {
+        match self.write_for_node(intent, StoreQuotaAllowance::Reserve).await.map(|done| done.rejection) {
             Ok(None) => {
                 self.0.claims.remove(name, &machine);
                 Ok(NodeSessionAdmission::Admitted(Some(machine)))
@@ -299,7 +299,7 @@ impl NodeSessionManager {
             return;
         };
         tracing::warn!("this master {problem}");
-        if let Err(error) = self.write_for_node(event, StoreQuotaUse::Normal).await {
+        if let Err(error) = self.write_for_node(event, StoreQuotaAllowance::Normal).await {
             tracing::warn!(%error, "failed to write the Event about a duplicate node; retrying at its next attempt");
         }
     }
@@ -322,7 +322,7 @@ impl NodeSessionManager {
         let mut queries = Vec::new();
         if let Some(others) = &self.0.deps.other_masters {
             for member in others.addresses.members().into_iter().filter(|member| member.id != others.own_id) {
-                let mut client = others.clients.client(member.id, &member.peer_address, PeerTrafficClass::General);
+                let mut client = others.clients.client(member.id, &member.peer_address, RaftPeerTrafficClass::General);
                 let request = pb::SessionSilenceRequest { node: node.to_owned() };
                 queries.push(async move {
                     let response = tokio::time::timeout(timeout, client.session_silence(request)).await;
@@ -370,16 +370,16 @@ mod tests {
     fn a_node_goes_to_another_machine_only_when_its_own_is_gone() {
         let machine =
             |id: &str, address: &str| pb::Machine { id: id.into(), address: address.into(), ..Default::default() };
-        let observed = |silence_ms: Option<u64>, waited_ms| NodeOwnerObservation {
+        let observed = |silence_ms: Option<u64>, waited_ms| NodeOwningMachineStatus {
             heartbeat_age: silence_ms.map(Duration::from_millis),
             all_masters_responded: true,
             waited: Duration::from_millis(waited_ms),
-            ..NodeOwnerObservation::default()
+            ..NodeOwningMachineStatus::default()
         };
-        let failed = NodeOwnerObservation { has_failed: true, ..observed(None, 0) };
-        let rebooting = NodeOwnerObservation { may_be_rebooting: true, ..failed };
-        let restarting = NodeOwnerObservation { is_restarting: true, ..observed(None, 9000) };
-        let partial = NodeOwnerObservation { all_masters_responded: false, ..observed(None, 0) };
+        let failed = NodeOwningMachineStatus { has_failed: true, ..observed(None, 0) };
+        let rebooting = NodeOwningMachineStatus { may_be_rebooting: true, ..failed };
+        let restarting = NodeOwningMachineStatus { is_restarting: true, ..observed(None, 9000) };
+        let partial = NodeOwningMachineStatus { all_masters_responded: false, ..observed(None, 0) };
         let (rebooted, moved_dir, clone) = (machine("id", "new"), machine("other", "old"), machine("other", "new"));
         let running = pb::Machine { previous_address: "old".into(), ..rebooted.clone() };
         let contested = pb::Machine { contested: true, ..running.clone() };

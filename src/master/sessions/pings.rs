@@ -25,11 +25,11 @@ const MAX_TARGETS_PER_REQUEST: usize = 16;
 
 /// The ping requests to nodes that await a response, keyed by session serial and request ID.
 #[derive(Default)]
-pub(super) struct PendingPings(Mutex<PingResponders>);
+pub(super) struct PendingNodePings(Mutex<PingResponders>);
 
 type PingResponders = BTreeMap<(u64, u64), oneshot::Sender<Vec<pb::PingResult>>>;
 
-impl PendingPings {
+impl PendingNodePings {
     fn lock(&self) -> MutexGuard<'_, PingResponders> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

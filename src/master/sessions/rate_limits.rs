@@ -22,7 +22,7 @@ const MAX_NAMESPACE_BYTES: usize = 63;
 
 /// The category of a node's write, which determines the rate limits that it is charged to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NodeWriteClass<'a> {
+pub enum NodeWriteRateLimitClass<'a> {
     /// A write to the Node object or the node's volumes.
     Node,
     /// A write about a pod in the given namespace.
@@ -33,7 +33,7 @@ pub enum NodeWriteClass<'a> {
     Session,
 }
 
-impl<'a> NodeWriteClass<'a> {
+impl<'a> NodeWriteRateLimitClass<'a> {
     pub(super) fn for_write(write: &'a Write) -> Self {
         let namespace = match write {
             Write::NodeStatus(_) | Write::VolumeGone(_) => return Self::Node,
@@ -67,13 +67,15 @@ impl Default for NodeWriteRateLimiters {
 }
 
 impl NodeWriteRateLimiters {
-    fn buckets(&self, node: &str, class: NodeWriteClass<'_>) -> Vec<(&KeyedRateLimiter<String>, String)> {
+    fn buckets(&self, node: &str, class: NodeWriteRateLimitClass<'_>) -> Vec<(&KeyedRateLimiter<String>, String)> {
         let own = node.to_owned();
         match class {
-            NodeWriteClass::Node => vec![(&self.shares, own)],
-            NodeWriteClass::Pod { namespace } => vec![(&self.shares, format!("{node}/{namespace}")), (&self.pods, own)],
-            NodeWriteClass::Event => vec![(&self.events, own)],
-            NodeWriteClass::Session => vec![(&self.sessions, own)],
+            NodeWriteRateLimitClass::Node => vec![(&self.shares, own)],
+            NodeWriteRateLimitClass::Pod { namespace } => {
+                vec![(&self.shares, format!("{node}/{namespace}")), (&self.pods, own)]
+            }
+            NodeWriteRateLimitClass::Event => vec![(&self.events, own)],
+            NodeWriteRateLimitClass::Session => vec![(&self.sessions, own)],
         }
     }
 }
@@ -81,7 +83,7 @@ impl NodeWriteRateLimiters {
 impl NodeSessionManager {
     /// Charges a write of `bytes` to `node`. Returns false, and charges nothing, if the node has exceeded a rate of
     /// `class`.
-    pub(crate) fn try_charge(&self, node: &str, class: NodeWriteClass<'_>, bytes: usize) -> bool {
+    pub(crate) fn try_charge(&self, node: &str, class: NodeWriteRateLimitClass<'_>, bytes: usize) -> bool {
         let buckets = self.0.rates.buckets(node, class);
         if buckets.iter().any(|(limiter, key)| limiter.blocked_until(key).is_some()) {
             return false;
@@ -94,7 +96,7 @@ impl NodeSessionManager {
     pub(super) fn charge_excess(
         &self,
         node: &str,
-        class: NodeWriteClass<'_>,
+        class: NodeWriteRateLimitClass<'_>,
         charged_bytes: usize,
         actual_bytes: usize,
     ) {

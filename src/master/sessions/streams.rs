@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use apiserver::{
-    NodeStreamError, NodeStreams, PodLogOptions, PodLogStream, PodStream, PodStreamRequest, StreamTargetPod,
+    NodeStreamError, NodeStreamOpener, PodLogOptions, PodLogStream, PodStream, PodStreamRequest, StreamTargetPod,
 };
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
@@ -62,12 +62,12 @@ pub struct OpenNodeStream {
 pub(super) struct PendingNodeStreams(Mutex<BTreeMap<String, (String, oneshot::Sender<OpenNodeStream>)>>);
 
 /// Removes a stream from the pending streams when it is opened or abandoned.
-struct PendingStreamGuard<'a> {
+struct PendingNodeStreamGuard<'a> {
     pending: &'a PendingNodeStreams,
     id: &'a str,
 }
 
-impl Drop for PendingStreamGuard<'_> {
+impl Drop for PendingNodeStreamGuard<'_> {
     fn drop(&mut self) {
         self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(self.id);
     }
@@ -96,7 +96,7 @@ impl NodeSessionManager {
         let id = self.uid();
         let (sender, stream) = oneshot::channel();
         // The caller may cancel the request at any time.
-        let _forgotten = PendingStreamGuard { pending: &self.0.pending_streams, id: &id };
+        let _forgotten = PendingNodeStreamGuard { pending: &self.0.pending_streams, id: &id };
         {
             let mut pending = self.0.pending_streams.0.lock().unwrap_or_else(PoisonError::into_inner);
             let of_node = pending.values().filter(|(node, _)| *node == open.node).count();
@@ -160,7 +160,7 @@ pub struct NodeStreamDialer {
 }
 
 #[async_trait::async_trait]
-impl NodeStreams for NodeStreamDialer {
+impl NodeStreamOpener for NodeStreamDialer {
     async fn logs(
         &self,
         user: &UserIdentity,
@@ -330,10 +330,10 @@ mod tests {
 
     /// A relay that finds no session on any other master, and counts its calls.
     #[derive(Default)]
-    struct NoSessionRelay(AtomicUsize);
+    struct FakeNodeStreamRelay(AtomicUsize);
 
     #[async_trait::async_trait]
-    impl NodeStreamRelay for NoSessionRelay {
+    impl NodeStreamRelay for FakeNodeStreamRelay {
         async fn open(&self, _: pb::StreamOpen) -> Result<Option<OpenNodeStream>, NodeStreamError> {
             self.0.fetch_add(1, Relaxed);
             Ok(None)
@@ -357,7 +357,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_without_a_session_is_waited_for_only_while_it_may_come_back() {
         for (node, again) in [("well", true), ("dead", false), ("none", false)] {
-            let relay = Arc::new(NoSessionRelay::default());
+            let relay = Arc::new(FakeNodeStreamRelay::default());
             let streams = NodeStreamDialer { sessions: sessions(), relay: relay.clone() };
             let response = streams.dial(pb::StreamOpen { node: node.into(), ..Default::default() }).await;
             let Err(NodeStreamError::Unreachable(reason)) = response.map(drop) else { panic!("{node} was reached") };
@@ -378,7 +378,7 @@ mod tests {
         let connected = NodeSessionHandle { serial: 1, down, ended, can_ping: true, round_trip_us: 0, last_heartbeat };
         sessions.connected().insert("well".into(), connected);
         sessions.0.deps.heartbeats.record("well", MAX_HEARTBEAT_AGE + Duration::from_secs(1));
-        let streams = NodeStreamDialer { sessions, relay: Arc::new(NoSessionRelay::default()) };
+        let streams = NodeStreamDialer { sessions, relay: Arc::new(FakeNodeStreamRelay::default()) };
         let response = streams.dial(pb::StreamOpen { node: "well".into(), ..Default::default() }).await;
         let Err(NodeStreamError::Unreachable(reason)) = response.map(drop) else { panic!("it was reached") };
         assert_eq!(reason, "node well cannot be reached: it has sent no heartbeat for 4 s");
@@ -413,7 +413,7 @@ mod tests {
     fn an_abandoned_stream_request_is_removed() {
         let pending = PendingNodeStreams::default();
         pending.0.lock().unwrap().insert("1".into(), ("n1".into(), oneshot::channel().0));
-        drop(PendingStreamGuard { pending: &pending, id: "1" });
+        drop(PendingNodeStreamGuard { pending: &pending, id: "1" });
         assert!(pending.0.lock().unwrap().is_empty());
     }
 }

@@ -9,7 +9,7 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use control::admission::node_restriction::{self, CERTIFICATE_ANNOTATION};
-use control::admission::{self, IntentAuthor, WriteError, WriteRejection};
+use control::admission::{self, WriteAdmissionError, WriteAdmissionRejection, WriteIntentAuthor};
 use control::auth::authorizer::UserIdentity;
 use control::object::header::PodHeader;
 use control::object::{record, write};
@@ -21,9 +21,9 @@ use prost::Message as _;
 use rpc::pb;
 use rpc::pb::write::Write as NodeWrite;
 use serde_json::{Value, json};
-use state::{ApplyError, Command, CommandOutcome, Key, Record, State};
+use state::{ApplyError, Command, Key, Record, State, StateCommandOutcome};
 
-use super::{NodeSessionManager, NodeWriteClass};
+use super::{NodeSessionManager, NodeWriteRateLimitClass};
 
 /// Maximum number of attempts for a node's write when it conflicts with other writes.
 const MAX_ATTEMPTS: usize = 8;
@@ -61,11 +61,13 @@ fn is_kubelet_condition(condition: &Value) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 pub struct NodeWriteError(pub u32, pub String);
 
-impl From<WriteError> for NodeWriteError {
-    fn from(error: WriteError) -> Self {
+impl From<WriteAdmissionError> for NodeWriteError {
+    fn from(error: WriteAdmissionError) -> Self {
         match &error {
-            WriteError::Invalid(errors) => errors.first().cloned().map_or(Self(422, error.to_string()), invalid),
-            WriteError::TooLarge => Self(413, error.to_string()),
+            WriteAdmissionError::Invalid(errors) => {
+                errors.first().cloned().map_or(Self(422, error.to_string()), invalid)
+            }
+            WriteAdmissionError::TooLarge => Self(413, error.to_string()),
             _ => Self(403, error.to_string()),
         }
     }
@@ -76,7 +78,7 @@ pub type NodeWriteDecision = Result<Option<WriteIntent>, NodeWriteError>;
 
 /// The part of the store's quota that a write may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StoreQuotaUse {
+pub(crate) enum StoreQuotaAllowance {
     /// The write is rejected when the store is full.
     Normal,
     /// The write may use the headroom that is reserved for the system.
@@ -88,7 +90,7 @@ pub(crate) enum StoreQuotaUse {
 pub(crate) enum MasterWriteError {
     /// Admission rejected the write.
     #[error(transparent)]
-    Rejected(#[from] WriteRejection),
+    Rejected(#[from] WriteAdmissionRejection),
     /// The proposal failed.
     #[error(transparent)]
     Proposal(#[from] replica::Error),
@@ -105,11 +107,11 @@ impl NodeSessionManager {
         let Some(request) = write.write else {
             return respond(400, "write: empty".into());
         };
-        let class = NodeWriteClass::for_write(&request);
-        let is_busy =
-            class == NodeWriteClass::Event && self.0.write_permits.available_permits() < MAX_CONCURRENT_WRITES / 2;
+        let class = NodeWriteRateLimitClass::for_write(&request);
+        let is_busy = class == NodeWriteRateLimitClass::Event
+            && self.0.write_permits.available_permits() < MAX_CONCURRENT_WRITES / 2;
         if is_busy || !self.try_charge(node, class, request.encoded_len()) {
-            if class != NodeWriteClass::Event {
+            if class != NodeWriteRateLimitClass::Event {
                 return respond(429, format!("node {node} has exceeded its write rate"));
             }
             metrics::counter!("hactl_node_events_dropped_total").increment(1);
@@ -125,7 +127,8 @@ impl NodeSessionManager {
                 tokio::time::sleep(NODE_ADDRESS_CHECK_INTERVAL).await;
             }
         }
-        let _place = if class == NodeWriteClass::Node { None } else { self.0.write_permits.acquire().await.ok() };
+        let _place =
+            if class == NodeWriteRateLimitClass::Node { None } else { self.0.write_permits.acquire().await.ok() };
         for _ in 0..MAX_ATTEMPTS {
             let mut rejected_address = None;
             let (state, mut cx) = (self.state(), self.context());
@@ -169,12 +172,12 @@ impl NodeSessionManager {
     pub(crate) async fn write_for_node(
         &self,
         intent: WriteIntent,
-        quota: StoreQuotaUse,
-    ) -> Result<CommandOutcome, MasterWriteError> {
+        quota: StoreQuotaAllowance,
+    ) -> Result<StateCommandOutcome, MasterWriteError> {
         let (state, cx) = (self.state(), self.context());
-        let command = admission::admit_intent(intent, IntentAuthor::ControlPlane, &state, &cx).await?;
+        let command = admission::admit_intent(intent, WriteIntentAuthor::ControlPlane, &state, &cx).await?;
         drop(state);
-        let system = quota == StoreQuotaUse::Reserve;
+        let system = quota == StoreQuotaAllowance::Reserve;
         Ok(self.replica().propose(Command { time_ms: cx.now_ms(), system, ..command }).await?)
     }
 
@@ -185,7 +188,7 @@ impl NodeSessionManager {
         let current = state.get(&key).filter(|_| public_key.len() == WIREGUARD_KEY_BYTES)?;
         let mut object = record::parse(current);
         if meta::annotation(&object, node_restriction::WIREGUARD_KEY) == public_key
-            || !self.try_charge(node, NodeWriteClass::Node, current.body.len())
+            || !self.try_charge(node, NodeWriteRateLimitClass::Node, current.body.len())
         {
             return None;
         }
@@ -218,10 +221,10 @@ async fn admit_request(
     let user = UserIdentity::node(node);
     // A node may not write PersistentVolumes, so the control plane completes the reclaim.
     let is_reclaim = matches!(request, NodeWrite::VolumeGone(_));
-    let author = if is_reclaim { IntentAuthor::ControlPlane } else { IntentAuthor::User(&user) };
+    let author = if is_reclaim { WriteIntentAuthor::ControlPlane } else { WriteIntentAuthor::User(&user) };
     match admission::admit_intent(intent, author, state, cx).await.map_err(|rejection| rejection.error) {
         Ok(command) => Ok(Some(command)),
-        Err(error @ WriteError::Invalid(_)) if matches!(request, NodeWrite::Mirror(_)) => {
+        Err(error @ WriteAdmissionError::Invalid(_)) if matches!(request, NodeWrite::Mirror(_)) => {
             Err(NodeWriteError(403, error.to_string()))
         }
         Err(error) => Err(error.into()),
@@ -454,7 +457,7 @@ fn kept_conditions<'a>(stored: &'a Value, reported: &'a [Value]) -> impl Iterato
     let kept = meta::list(stored, &["status", "conditions"]).iter().filter(|old| {
         let kind = meta::text(old, &["type"]);
         // A restarted kubelet does not know which problems it had raised.
-        let is_own_problem = rpc::node_problems::ProblemType::ALL.iter().any(|own| own.condition() == kind);
+        let is_own_problem = rpc::node_problems::NodeProblemType::ALL.iter().any(|own| own.condition() == kind);
         let is_dropped = is_own_problem || TRANSIENT_CONDITIONS.contains(&kind);
         !is_dropped && !reported.iter().any(|new| meta::text(new, &["type"]) == kind)
     });
@@ -464,7 +467,7 @@ fn kept_conditions<'a>(stored: &'a Value, reported: &'a [Value]) -> impl Iterato
 /// Parses a JSON object sent by a node, rejecting it if it exceeds the object size limit.
 pub fn parse_object(json: &[u8]) -> Result<Value, NodeWriteError> {
     if json.len() > record::MAX_OBJECT_BYTES {
-        return Err(WriteError::TooLarge.into());
+        return Err(WriteAdmissionError::TooLarge.into());
     }
     let value: Value =
         serde_json::from_slice(json).map_err(|error| NodeWriteError(400, format!("not JSON: {error}")))?;

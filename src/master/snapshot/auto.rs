@@ -29,7 +29,7 @@ const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Saves automatic snapshots in `term`. A leader task.
 pub(crate) async fn run(shared: Arc<MasterContext>, config: AutoSnapshotConfig, term: Term) {
-    let _clear_failure = ClearFailureOnDrop(&shared);
+    let _clear_failure = ClearSnapshotFailureOnDrop(&shared);
     loop {
         let last = records::automatic_snapshot(&shared.replica.local_state());
         let mut delay = time_until_next(last, shared.unix_now(), config.interval);
@@ -43,9 +43,9 @@ pub(crate) async fn run(shared: Arc<MasterContext>, config: AutoSnapshotConfig, 
 }
 
 /// Clears the last snapshot failure when the term ends, because only the current leader reports one.
-struct ClearFailureOnDrop<'a>(&'a MasterContext);
+struct ClearSnapshotFailureOnDrop<'a>(&'a MasterContext);
 
-impl Drop for ClearFailureOnDrop<'_> {
+impl Drop for ClearSnapshotFailureOnDrop<'_> {
     fn drop(&mut self) {
         self.0.snapshot_failure.set(None);
     }

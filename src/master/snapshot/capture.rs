@@ -2,7 +2,7 @@
 
 use tonic::Status;
 
-use super::source::{SNAPSHOT_SEMAPHORE, SnapshotSource};
+use super::source::{SNAPSHOT_SEMAPHORE, SnapshotFileInputs};
 use super::{SnapshotManifest, content};
 use crate::context::MasterContext;
 use crate::storage::records;
@@ -11,7 +11,7 @@ use crate::storage::records;
 ///
 /// # Errors
 /// Fails without a leader or a recovery key, and while this master is saving another snapshot.
-pub async fn capture(shared: &MasterContext) -> Result<SnapshotSource, Status> {
+pub async fn capture(shared: &MasterContext) -> Result<SnapshotFileInputs, Status> {
     let busy = |_| Status::unavailable("this master is saving a snapshot already; try again when it is done");
     let permit = SNAPSHOT_SEMAPHORE.try_acquire().map_err(busy)?;
     let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -33,5 +33,5 @@ pub async fn capture(shared: &MasterContext) -> Result<SnapshotSource, Status> {
         settings: crate::config::network_settings(&config.settings).collect(),
         ..SnapshotManifest::default()
     };
-    Ok(SnapshotSource { header, state, manifest, _permit: permit })
+    Ok(SnapshotFileInputs { header, state, manifest, _permit: permit })
 }

@@ -46,7 +46,7 @@ pub struct SnapshotManifest {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-struct SnapshotItem {
+struct SnapshotFileItem {
     #[prost(oneof = "SnapshotFileItemKind", tags = "1, 2, 3")]
     kind: Option<SnapshotFileItemKind>,
 }
@@ -126,7 +126,7 @@ pub fn write<W: Write>(
 }
 
 fn write_item(out: &mut impl Write, kind: SnapshotFileItemKind) -> io::Result<()> {
-    let bytes = SnapshotItem { kind: Some(kind) }.encode_to_vec();
+    let bytes = SnapshotFileItem { kind: Some(kind) }.encode_to_vec();
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     out.write_all(&length.to_le_bytes())?;
     out.write_all(&bytes)
@@ -219,7 +219,7 @@ fn read_item(plain: &mut impl Read) -> io::Result<Option<SnapshotFileItemKind>> 
     }
     let mut bytes = vec![0; length as usize];
     plain.read_exact(&mut bytes)?;
-    Ok(SnapshotItem::decode(bytes.as_slice()).map_err(io::Error::other)?.kind)
+    Ok(SnapshotFileItem::decode(bytes.as_slice()).map_err(io::Error::other)?.kind)
 }
 
 #[cfg(test)]

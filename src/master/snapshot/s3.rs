@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cloud::environment::CloudEnvironment;
+use cloud::environment::CloudEnvironmentVariables;
 use http_body_util::BodyExt;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
@@ -29,7 +29,7 @@ const MAX_RETRIES: usize = 3;
 /// # Errors
 /// Fails if those settings are invalid.
 pub fn bucket(name: &str) -> Result<AmazonS3, Error> {
-    let environment = CloudEnvironment::load();
+    let environment = CloudEnvironmentVariables::load();
     // `from_env` also reads object_store's own variables, such as those for server-side encryption.
     let mut settings = AmazonS3Builder::from_env();
     if let Some(region) = environment.aws_region() {

@@ -22,7 +22,7 @@ pub(super) static SNAPSHOT_SEMAPHORE: Semaphore = Semaphore::const_new(1);
 pub type SnapshotPartStream = ReceiverStream<Result<pb::SnapshotPart, Status>>;
 
 /// The state, header and keys from which one snapshot file is written.
-pub struct SnapshotSource {
+pub struct SnapshotFileInputs {
     /// The unencrypted header of the snapshot file.
     pub header: SnapshotFileHeader,
     pub(super) state: Arc<State>,
@@ -30,7 +30,7 @@ pub struct SnapshotSource {
     pub(super) _permit: SemaphorePermit<'static>,
 }
 
-impl SnapshotSource {
+impl SnapshotFileInputs {
     /// Creates a snapshot source from a given state, with an empty manifest.
     #[cfg(test)]
     pub fn from_state(state: State, header: SnapshotFileHeader) -> Self {
@@ -50,7 +50,7 @@ impl SnapshotSource {
     pub fn stream(self) -> SnapshotPartStream {
         let (parts, stream) = mpsc::channel(MAX_BUFFERED_PARTS);
         tokio::task::spawn_blocking(move || {
-            let out = BufWriter::with_capacity(PART_BYTES, SnapshotPartWriter(parts.clone()));
+            let out = BufWriter::with_capacity(PART_BYTES, SnapshotDownloadWriter(parts.clone()));
             let written = self.write(out).and_then(|out| out.into_inner().map_err(io::IntoInnerError::into_error));
             if let Err(error) = written {
                 // The error may be that the receiver was dropped.
@@ -62,9 +62,9 @@ impl SnapshotSource {
 }
 
 /// A writer that sends its bytes as the messages of a snapshot download.
-struct SnapshotPartWriter(mpsc::Sender<Result<pb::SnapshotPart, Status>>);
+struct SnapshotDownloadWriter(mpsc::Sender<Result<pb::SnapshotPart, Status>>);
 
-impl Write for SnapshotPartWriter {
+impl Write for SnapshotDownloadWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(PART_BYTES);
         let part = pb::SnapshotPart { data: bytes::Bytes::copy_from_slice(&bytes[..taken]) };

@@ -8,7 +8,7 @@ use std::time::Duration;
 use control::object::header::NodeHeader;
 use rpc::clock::{self, ClockOffset};
 use rpc::pb;
-use rpc::peer::PeerTrafficClass;
+use rpc::peer::RaftPeerTrafficClass;
 use state::State;
 use tonic::Request;
 
@@ -303,7 +303,7 @@ async fn try_fetch_member_status(
     let mut request = Request::new(pb::MemberStatusRequest { hash_at_revision });
     let limit = status_timeout(shared);
     request.set_timeout(limit);
-    let mut client = shared.peers.client(member.id, &member.peer_address, PeerTrafficClass::General);
+    let mut client = shared.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General);
     let response = tokio::time::timeout(limit, client.member_status(request)).await;
     match response {
         Ok(Ok(response)) => Ok(response.into_inner()),
@@ -347,7 +347,7 @@ fn pressure_problem(name: &str, node: &serde_json::Value) -> Option<String> {
 /// any.
 fn node_certificate(name: &str, node: &serde_json::Value) -> Option<pb::CertificateInfo> {
     let text = objects::meta::text(node, &["metadata", "annotations", sessions::CERTIFICATE_ANNOTATION]);
-    let report: rpc::pki::CertificateReport = serde_json::from_str(text).ok()?;
+    let report: rpc::pki::NodeCertificateReport = serde_json::from_str(text).ok()?;
     Some(pb::CertificateInfo {
         holder: name.to_owned(),
         name: "node".to_owned(),

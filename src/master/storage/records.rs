@@ -9,7 +9,9 @@
 use replica::Replica;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use state::{ApplyError, Command, CommandOp, CommandOutcome, Key, Precondition, PutOp, Record, RecordHeader, State};
+use state::{
+    ApplyError, Command, CommandOp, Key, Precondition, PutOp, Record, RecordHeader, State, StateCommandOutcome,
+};
 
 /// The API group of the masters' internal records.
 pub const GROUP: &str = "hactl.io";
@@ -57,7 +59,7 @@ pub struct JoinTokenRecord {
 
 /// The registry entry of a Raft member ID that was allocated, including the IDs of removed members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberRecord {
+pub struct RaftMemberRecord {
     /// The master's name.
     pub name: String,
     /// Address (`host:port`) of the master's peer port.
@@ -73,7 +75,7 @@ pub struct MemberRecord {
 
 /// The public key to which snapshot files are encrypted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct RecoveryKeyRecord {
+struct SnapshotEncryptionKeyRecord {
     recipient: String,
 }
 
@@ -122,7 +124,7 @@ pub fn token(state: &State, id: &str) -> Option<JoinTokenRecord> {
 }
 
 /// Returns every member ID that was ever allocated, with its record.
-pub fn members(state: &State) -> Vec<(u64, MemberRecord)> {
+pub fn members(state: &State) -> Vec<(u64, RaftMemberRecord)> {
     state.list(GROUP, MEMBERS, None).filter_map(|(key, record)| Some((key.name.parse().ok()?, spec(record)?))).collect()
 }
 
@@ -132,7 +134,7 @@ pub fn is_cluster_being_created(state: &State) -> bool {
 }
 
 /// Returns the record of the member with the given ID, even if the member was removed.
-pub fn member(state: &State, id: u64) -> Option<MemberRecord> {
+pub fn member(state: &State, id: u64) -> Option<RaftMemberRecord> {
     spec(state.get(&member_key(id))?)
 }
 
@@ -164,10 +166,15 @@ pub async fn delete_tokens(replica: &Replica, ids: &[String], now: jiff::Timesta
 ///
 /// # Errors
 /// Fails if the leader cannot be reached or concurrent joins keep taking the ID.
-pub async fn register_member(replica: &Replica, member: &MemberRecord, now: jiff::Timestamp) -> Result<u64, Status> {
+pub async fn register_member(
+    replica: &Replica,
+    member: &RaftMemberRecord,
+    now: jiff::Timestamp,
+) -> Result<u64, Status> {
     for _ in 0..MAX_ATTEMPTS {
         let state = replica.local_state();
-        let same = |known: &MemberRecord| !known.removed && !known.joiner.is_empty() && known.joiner == member.joiner;
+        let same =
+            |known: &RaftMemberRecord| !known.removed && !known.joiner.is_empty() && known.joiner == member.joiner;
         if let Some((id, known)) = members(&state).into_iter().find(|(_, known)| same(known)) {
             if known == *member {
                 return Ok(id);
@@ -203,7 +210,7 @@ pub async fn set_member_addresses(
         return Ok(());
     };
     let (peer_address, api_address) = (own.peer_address.clone(), own.api_address.clone());
-    let updated = MemberRecord { peer_address, api_address, ..current.clone() };
+    let updated = RaftMemberRecord { peer_address, api_address, ..current.clone() };
     if current.removed || updated == current {
         return Ok(());
     }
@@ -229,7 +236,7 @@ pub async fn remove_member(replica: &Replica, id: u64, now: jiff::Timestamp) -> 
 }
 
 /// Returns the next free member ID and the command that registers it. Used offline, during a restore.
-pub fn registration(state: &State, member: &MemberRecord, now: jiff::Timestamp) -> (u64, Command) {
+pub fn registration(state: &State, member: &RaftMemberRecord, now: jiff::Timestamp) -> (u64, Command) {
     let id = last_member_id(state) + 1;
     let key = member_key(id);
     (id, command(vec![Precondition::absent(key.clone())], put(key, member, member.removed, now), now))
@@ -240,7 +247,7 @@ pub fn remove_members(state: &State, keep: Option<u64>, now: jiff::Timestamp) ->
     let kept = keep.map(member_key);
     let ops =
         state.list(GROUP, MEMBERS, None).filter(|(key, _)| Some(*key) != kept.as_ref()).filter_map(|(key, record)| {
-            let current = MemberRecord { removed: true, ..spec(record)? };
+            let current = RaftMemberRecord { removed: true, ..spec(record)? };
             Some(CommandOp::put(put(key.clone(), &current, true, now)))
         });
     Command { ops: ops.collect(), time_ms: now.as_millisecond(), ..Command::default() }
@@ -252,7 +259,7 @@ fn recovery_key() -> Key {
 
 /// Returns the public key to which snapshot files are encrypted, or `None` if the cluster has no recovery key.
 pub fn recovery_recipient(state: &State) -> Option<String> {
-    spec::<RecoveryKeyRecord>(state.get(&recovery_key())?).map(|key| key.recipient)
+    spec::<SnapshotEncryptionKeyRecord>(state.get(&recovery_key())?).map(|key| key.recipient)
 }
 
 /// Returns the ID of the active Secret encryption key, or `None` before the first rotation.
@@ -309,7 +316,7 @@ fn active_key_key() -> Key {
 /// # Errors
 /// Fails if the leader cannot be reached.
 pub async fn put_recovery_recipient(replica: &Replica, recipient: &str, now: jiff::Timestamp) -> Result<(), Status> {
-    let key = RecoveryKeyRecord { recipient: recipient.to_owned() };
+    let key = SnapshotEncryptionKeyRecord { recipient: recipient.to_owned() };
     let command = command(Vec::new(), put(recovery_key(), &key, false, now), now);
     check_applied(propose(replica, command).await?)
 }
@@ -355,7 +362,7 @@ pub async fn set_active_key(replica: &Replica, id: &str, now: jiff::Timestamp) -
 /// # Errors
 /// `UNAVAILABLE` without a leader, `DEADLINE_EXCEEDED` if the outcome is unknown, and `INVALID_ARGUMENT` if the command
 /// is too large.
-pub async fn propose(replica: &Replica, command: Command) -> Result<CommandOutcome, Status> {
+pub async fn propose(replica: &Replica, command: Command) -> Result<StateCommandOutcome, Status> {
     replica.propose(command).await.map_err(|error| match error {
         replica::Error::TooLarge(_) => Status::invalid_argument(error.to_string()),
         replica::Error::Unknown(_) => Status::deadline_exceeded(error.to_string()),
@@ -363,7 +370,7 @@ pub async fn propose(replica: &Replica, command: Command) -> Result<CommandOutco
     })
 }
 
-fn check_applied(outcome: CommandOutcome) -> Result<(), Status> {
+fn check_applied(outcome: StateCommandOutcome) -> Result<(), Status> {
     match outcome.rejection {
         None => Ok(()),
         Some(refusal) => Err(Status::aborted(format!("conflict with a concurrent change: {refusal:?}"))),

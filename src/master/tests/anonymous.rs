@@ -12,7 +12,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::Code;
 
 use super::*;
-use crate::PortLimits;
+use crate::ListenerConnectionLimits;
 use crate::server::listeners::MAX_ANONYMOUS_REQUESTS;
 
 async fn connect(master: &RunningTestMaster) -> SendRequest<Body> {
@@ -63,7 +63,7 @@ async fn grpc_calls_are_authorized_and_limited_before_their_body_is_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn anonymous_connections_make_room_for_others_and_serve_few_requests() {
-    let limits = PortLimits { connections_per_address: 3, ..PortLimits::default() };
+    let limits = ListenerConnectionLimits { connections_per_address: 3, ..ListenerConnectionLimits::default() };
     let master = start_first_master_with(|config| config.port_limits = limits).await;
     let mut flood = Vec::new();
     for _ in 0..5 {

@@ -1,7 +1,7 @@
 //! Tests that a master stops for good when it learns of a later epoch.
 
 use rpc::TlsIdentity;
-use rpc::peer::{PeerClients, PeerTrafficClass};
+use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
 use rpc::pki::{PeerCertSubject, files, inspect};
 
 use super::*;
@@ -90,8 +90,8 @@ async fn a_peer_call_from_a_later_epoch_fences_the_master() {
     let (name, credential) = one.later_epoch_credential();
     let certificate = tls::ReloadableCertificate::new(&credential, "peer").expect("pair");
     let tls = tls::peer_client(&certificate, &one.dir().bundles().expect("bundles")).expect("client");
-    let peers = PeerClients::new(std::sync::Arc::new(TcpTransport), tls, name);
-    let mut client = peers.client(one.config.member_id, &one.addresses.peer.to_string(), PeerTrafficClass::General);
+    let peers = RaftPeerClientPool::new(std::sync::Arc::new(TcpTransport), tls, name);
+    let mut client = peers.client(one.config.member_id, &one.addresses.peer.to_string(), RaftPeerTrafficClass::General);
     let rejected = client.member_status(pb::MemberStatusRequest::default()).await.expect_err("of another epoch");
     assert_eq!(rejected.code(), tonic::Code::PermissionDenied, "{rejected}");
     one.assert_fenced().await;
@@ -112,8 +112,8 @@ async fn callers_from_an_earlier_epoch_learn_the_current_one() {
             .expect("signed");
     let certificate = tls::ReloadableCertificate::new(&credential, "peer").expect("pair");
     let tls = tls::peer_client(&certificate, &one.dir().bundles().expect("bundles")).expect("client");
-    let peers = PeerClients::new(std::sync::Arc::new(TcpTransport), tls, name);
-    let mut client = peers.client(one.config.member_id, &one.addresses.peer.to_string(), PeerTrafficClass::General);
+    let peers = RaftPeerClientPool::new(std::sync::Arc::new(TcpTransport), tls, name);
+    let mut client = peers.client(one.config.member_id, &one.addresses.peer.to_string(), RaftPeerTrafficClass::General);
     let rejected = client.member_status(pb::MemberStatusRequest::default()).await.expect_err("of another epoch");
     assert_eq!(rejected.code(), tonic::Code::PermissionDenied, "{rejected}");
     peers.record_rejection(&rejected);

@@ -12,7 +12,7 @@ use rpc::transport::BoxedConnection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::PortLimits;
+use crate::ListenerConnectionLimits;
 
 const NAMESPACES: &str = "/api/v1/namespaces?resourceVersion=0";
 const OWN_NODE: &str = "/api/v1/nodes/node-1";
@@ -163,7 +163,8 @@ async fn a_flood_of_one_user_leaves_others_and_nodes_served() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unread_response_closes_its_connection() {
-    let limits = PortLimits { stall_timeout: Duration::from_millis(300), ..PortLimits::default() };
+    let limits =
+        ListenerConnectionLimits { stall_timeout: Duration::from_millis(300), ..ListenerConnectionLimits::default() };
     let one = start_first_master_with(|config| config.port_limits = limits).await;
     one.wait_for_leader().await;
     let admin = one.administrator("admin");
@@ -219,12 +220,12 @@ async fn connections_and_watches_end_when_their_certificate_expires() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_do_nothing_are_closed() {
-    let limits = PortLimits {
+    let limits = ListenerConnectionLimits {
         connections_per_address: 3,
         handshake_timeout: Duration::from_millis(300),
         header_timeout: Duration::from_millis(300),
         idle_timeout: Duration::from_millis(300),
-        ..PortLimits::default()
+        ..ListenerConnectionLimits::default()
     };
     let one = start_first_master_with(|config| config.port_limits = limits).await;
     let admin = one.administrator("admin");

@@ -9,8 +9,8 @@ use rpc::pki::{CertificateAuthorities, PeerCertSubject, signing_request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::PortLimits;
-use crate::server::listeners::{PEER, PortHandlers, TlsListener};
+use crate::ListenerConnectionLimits;
+use crate::server::listeners::{ListenerRequestHandlers, PEER, TlsListener};
 
 /// Returns the name of the thread that serves a connection with this TLS configuration.
 async fn served_by(address: &str, name: &str, config: Arc<rustls::ClientConfig>) -> String {
@@ -50,7 +50,7 @@ fn peers() -> PeerTlsFixture {
 }
 
 impl PeerTlsFixture {
-    async fn port(&self, limits: PortLimits) -> TlsListener {
+    async fn port(&self, limits: ListenerConnectionLimits) -> TlsListener {
         let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
         let (server, identifier) = (self.server.clone().into(), self.identifier.clone());
         TlsListener::bind(&transport, PEER, "127.0.0.1:0", server, identifier, limits).await.expect("a port")
@@ -58,9 +58,9 @@ impl PeerTlsFixture {
 }
 
 /// Returns handlers that respond with the name of their thread.
-fn handlers(bulk: Option<tokio::runtime::Handle>) -> PortHandlers {
+fn handlers(bulk: Option<tokio::runtime::Handle>) -> ListenerRequestHandlers {
     let response = || async { std::thread::current().name().unwrap_or_default().to_owned() };
-    PortHandlers {
+    ListenerRequestHandlers {
         grpc: axum::Router::new(),
         http: Some(axum::Router::new().fallback(response)),
         check_identity: Arc::new(|_| Ok(())),
@@ -79,7 +79,7 @@ fn bulk_never_passes_through_the_thread_of_the_port() {
     let (port_runtime, bulk_runtime, test) = (runtime("port"), runtime("bulk"), runtime("test"));
     let peers = peers();
     let stop = CancellationToken::new();
-    let port = test.block_on(peers.port(PortLimits::for_peer_port()));
+    let port = test.block_on(peers.port(ListenerConnectionLimits::for_peer_port()));
     let address = port.address().expect("bound").to_string();
     port_runtime.spawn(port.serve(handlers(Some(bulk_runtime.handle().clone())), stop.clone()));
     test.block_on(async {
@@ -93,8 +93,13 @@ fn bulk_never_passes_through_the_thread_of_the_port() {
 async fn a_stalled_handshake_blocks_no_other_client() {
     let peers = peers();
     // The handshake timeout is too long to free the permit during the test.
-    let port =
-        peers.port(PortLimits { handshakes: 1, handshake_timeout: TIMEOUT * 10, ..PortLimits::for_peer_port() }).await;
+    let port = peers
+        .port(ListenerConnectionLimits {
+            handshakes: 1,
+            handshake_timeout: TIMEOUT * 10,
+            ..ListenerConnectionLimits::for_peer_port()
+        })
+        .await;
     let address = port.address().expect("bound").to_string();
     let stop = CancellationToken::new();
     tokio::spawn(port.serve(handlers(None), stop.clone()));

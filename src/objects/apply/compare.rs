@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
 
-use super::path::PathElement;
-use super::schema::{ApplySchemaType, AssociativeList, ValueShape};
+use super::path::FieldPathElement;
+use super::schema::{ApplySchemaType, ApplyValueShape, AssociativeListSchema};
 use super::set::FieldSet;
 
 /// Returns the fields that an applier of this value owns: every leaf, list item and map entry, but not the structs that
@@ -15,14 +15,14 @@ use super::set::FieldSet;
 pub(super) fn fields(schema_type: ApplySchemaType<'_>, value: &Value) -> FieldSet {
     let mut set = FieldSet::default();
     match (schema_type.shape([Some(value)]), value) {
-        (ValueShape::Map, Value::Object(map)) => {
+        (ApplyValueShape::Map, Value::Object(map)) => {
             for (name, value) in map {
                 let member = schema_type.field_type(name);
                 let is_in = !schema_type.is_struct() || is_leaf(member, value);
-                set.attach(PathElement::field(name), is_in, fields(member, value));
+                set.attach(FieldPathElement::field(name), is_in, fields(member, value));
             }
         }
-        (ValueShape::List(items), Value::Array(list)) => {
+        (ApplyValueShape::List(items), Value::Array(list)) => {
             for (element, same) in group_by_element(items, Some(list)) {
                 let below = if let [item] = same[..] { fields(items.item_type, item) } else { FieldSet::default() };
                 set.attach(element, true, below);
@@ -34,16 +34,16 @@ pub(super) fn fields(schema_type: ApplySchemaType<'_>, value: &Value) -> FieldSe
 }
 
 fn is_leaf(schema_type: ApplySchemaType<'_>, value: &Value) -> bool {
-    matches!(schema_type.shape([Some(value)]), ValueShape::Leaf) || value.as_object().is_some_and(Map::is_empty)
+    matches!(schema_type.shape([Some(value)]), ApplyValueShape::Leaf) || value.as_object().is_some_and(Map::is_empty)
 }
 
 /// Groups list items by their key. A stored list can have several items with the same key, because validation allows
 /// that for some lists. Items without a key are skipped.
 pub(super) fn group_by_element<'v>(
-    items: AssociativeList<'_>,
+    items: AssociativeListSchema<'_>,
     list: Option<&'v Vec<Value>>,
-) -> BTreeMap<PathElement, Vec<&'v Value>> {
-    let mut found: BTreeMap<PathElement, Vec<&Value>> = BTreeMap::new();
+) -> BTreeMap<FieldPathElement, Vec<&'v Value>> {
+    let mut found: BTreeMap<FieldPathElement, Vec<&Value>> = BTreeMap::new();
     for item in list.into_iter().flatten() {
         if let Ok(element) = items.element(item) {
             found.entry(element).or_default().push(item);
@@ -53,8 +53,8 @@ pub(super) fn group_by_element<'v>(
 }
 
 fn items_with_element<'m, 'v>(
-    items: &'m BTreeMap<PathElement, Vec<&'v Value>>,
-    element: &PathElement,
+    items: &'m BTreeMap<FieldPathElement, Vec<&'v Value>>,
+    element: &FieldPathElement,
 ) -> &'m [&'v Value] {
     items.get(element).map(Vec::as_slice).unwrap_or_default()
 }
@@ -78,7 +78,7 @@ fn field_value<'v>(
 
 /// The change at one field path, not counting the fields below it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum FieldChange {
+enum ApplyFieldChange {
     None,
     Added,
     Changed,
@@ -118,20 +118,20 @@ impl FieldDiff {
         schema_type: ApplySchemaType<'_>,
         old: Option<&Value>,
         new: Option<&Value>,
-    ) -> (FieldChange, FieldDiff) {
+    ) -> (ApplyFieldChange, FieldDiff) {
         let mut below = FieldDiff::default();
         // Most of an object is unchanged, so equal subtrees are skipped.
         if old.is_some() && old == new {
-            return (FieldChange::None, below);
+            return (ApplyFieldChange::None, below);
         }
         let empty = old.is_none_or(is_null_or_empty) && new.is_none_or(is_null_or_empty);
         match schema_type.shape([old, new]) {
-            ValueShape::Map if !empty => {
+            ApplyValueShape::Map if !empty => {
                 let (olds, news) = (old.and_then(Value::as_object), new.and_then(Value::as_object));
                 for name in olds.into_iter().flat_map(Map::keys) {
                     let (old, new) = (olds.and_then(|olds| olds.get(name)), field_value(schema_type, news, name));
                     below.attach(
-                        &PathElement::field(name),
+                        &FieldPathElement::field(name),
                         FieldDiff::diff_values(schema_type.field_type(name), old, new),
                     );
                 }
@@ -139,29 +139,29 @@ impl FieldDiff {
                 for name in news.into_iter().flat_map(Map::keys).filter(added) {
                     let (old, new) = (field_value(schema_type, olds, name), news.and_then(|news| news.get(name)));
                     below.attach(
-                        &PathElement::field(name),
+                        &FieldPathElement::field(name),
                         FieldDiff::diff_values(schema_type.field_type(name), old, new),
                     );
                 }
             }
-            ValueShape::List(items) if !empty => {
+            ApplyValueShape::List(items) if !empty => {
                 below.diff_lists(items, old.and_then(Value::as_array), new.and_then(Value::as_array));
             }
-            _ if old.is_some() && new.is_some() => return (FieldChange::Changed, below),
+            _ if old.is_some() && new.is_some() => return (ApplyFieldChange::Changed, below),
             _ => {}
         }
         match (old, new) {
-            (None, _) => (FieldChange::Added, below),
-            (_, None) => (FieldChange::Removed, below),
-            _ => (FieldChange::None, below),
+            (None, _) => (ApplyFieldChange::Added, below),
+            (_, None) => (ApplyFieldChange::Removed, below),
+            _ => (ApplyFieldChange::None, below),
         }
     }
 
-    fn attach(&mut self, element: &PathElement, (change, below): (FieldChange, FieldDiff)) {
+    fn attach(&mut self, element: &FieldPathElement, (change, below): (ApplyFieldChange, FieldDiff)) {
         for (set, kind, below) in [
-            (&mut self.added, FieldChange::Added, below.added),
-            (&mut self.changed, FieldChange::Changed, below.changed),
-            (&mut self.removed, FieldChange::Removed, below.removed),
+            (&mut self.added, ApplyFieldChange::Added, below.added),
+            (&mut self.changed, ApplyFieldChange::Changed, below.changed),
+            (&mut self.removed, ApplyFieldChange::Removed, below.removed),
         ] {
             if change == kind || !below.is_empty() {
                 set.attach(element.clone(), change == kind, below);
@@ -170,7 +170,7 @@ impl FieldDiff {
     }
 
     /// Compares two lists item by item. Items that share a key are compared together as one value.
-    fn diff_lists(&mut self, items: AssociativeList<'_>, old: Option<&Vec<Value>>, new: Option<&Vec<Value>>) {
+    fn diff_lists(&mut self, items: AssociativeListSchema<'_>, old: Option<&Vec<Value>>, new: Option<&Vec<Value>>) {
         let (olds, news) = (group_by_element(items, old), group_by_element(items, new));
         let added = news.keys().filter(|element| !olds.contains_key(*element));
         for element in olds.keys().chain(added) {

@@ -1,8 +1,8 @@
 //! Errors of server-side apply, and detection of field ownership conflicts.
 
-use super::error::MalformedConfiguration;
+use super::error::MalformedApplyConfiguration;
 use super::managers::{ManagedFields, ManagedFieldsEntry};
-use super::path::{self, PathElement};
+use super::path::{self, FieldPathElement};
 use super::set::FieldSet;
 
 /// Maximum total size of the managers and paths in reported conflicts, in bytes. Further conflicts are omitted.
@@ -13,7 +13,7 @@ const MAX_REPORTED_BYTES: usize = 256 << 10;
 pub enum ServerSideApplyError {
     /// The applied configuration is malformed (HTTP 400).
     #[error(transparent)]
-    Malformed(#[from] MalformedConfiguration),
+    Malformed(#[from] MalformedApplyConfiguration),
     /// Other field managers own fields that the apply would change (HTTP 409).
     #[error("{}", describe(.0))]
     Conflicts(Vec<FieldConflict>),
@@ -25,7 +25,7 @@ pub struct FieldConflict {
     /// The conflicting manager as printed in error messages, such as `"kubectl-client-side-apply" using apps/v1`.
     pub manager: String,
     /// Path of the conflicting field.
-    pub path: Vec<PathElement>,
+    pub path: Vec<FieldPathElement>,
 }
 
 impl FieldConflict {

@@ -2,7 +2,7 @@
 
 /// The reason why the configuration of a server-side apply is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MalformedConfiguration {
+pub enum MalformedApplyConfiguration {
     /// The configuration is not a JSON object.
     #[error("an applied configuration must be an object")]
     NotAnObject,

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use super::error::MalformedConfiguration;
-use super::path::{self, PathElement};
-use super::schema::{ApplySchemaType, AssociativeList, ValueShape};
+use super::error::MalformedApplyConfiguration;
+use super::path::{self, FieldPathElement};
+use super::schema::{ApplySchemaType, ApplyValueShape, AssociativeListSchema};
 
 /// Validates that the items of every associative list have a key and that no key repeats.
 ///
@@ -16,31 +16,32 @@ use super::schema::{ApplySchemaType, AssociativeList, ValueShape};
 pub(super) fn validate_list_keys(
     schema_type: ApplySchemaType<'_>,
     applied: &Value,
-) -> Result<(), MalformedConfiguration> {
+) -> Result<(), MalformedApplyConfiguration> {
     validate_list_keys_at(schema_type, applied, &mut Vec::new())
 }
 
 fn validate_list_keys_at(
     schema_type: ApplySchemaType<'_>,
     applied: &Value,
-    path: &mut Vec<PathElement>,
-) -> Result<(), MalformedConfiguration> {
+    path: &mut Vec<FieldPathElement>,
+) -> Result<(), MalformedApplyConfiguration> {
     match (schema_type.shape([Some(applied)]), applied) {
-        (ValueShape::Map, Value::Object(map)) => {
+        (ApplyValueShape::Map, Value::Object(map)) => {
             for (name, value) in map {
-                path.push(PathElement::field(name));
+                path.push(FieldPathElement::field(name));
                 validate_list_keys_at(schema_type.field_type(name), value, path)?;
                 path.pop();
             }
         }
-        (ValueShape::List(items), Value::Array(list)) => {
+        (ApplyValueShape::List(items), Value::Array(list)) => {
             let mut seen = BTreeSet::new();
             for (index, item) in list.iter().enumerate() {
-                let wrong = |reason| MalformedConfiguration::InvalidItem { path: path::display(path), index, reason };
+                let wrong =
+                    |reason| MalformedApplyConfiguration::InvalidItem { path: path::display(path), index, reason };
                 let element = items.element(item).map_err(wrong)?;
                 if !seen.insert(element.clone()) {
                     let (path, key) = (path::display(path), element.to_string());
-                    return Err(MalformedConfiguration::DuplicateKey { path, key });
+                    return Err(MalformedApplyConfiguration::DuplicateKey { path, key });
                 }
                 path.push(element);
                 validate_list_keys_at(items.item_type, item, path)?;
@@ -55,15 +56,15 @@ fn validate_list_keys_at(
 /// Returns the result of merging the applied value into the live value.
 pub(super) fn merge(schema_type: ApplySchemaType<'_>, live: &Value, applied: &Value) -> Value {
     match (schema_type.shape([Some(live), Some(applied)]), live, applied) {
-        (ValueShape::Map, Value::Object(live), Value::Object(applied)) => {
+        (ApplyValueShape::Map, Value::Object(live), Value::Object(applied)) => {
             Value::Object(merge_maps(schema_type, live, applied))
         }
-        (ValueShape::List(items), Value::Array(live), Value::Array(applied)) => {
+        (ApplyValueShape::List(items), Value::Array(live), Value::Array(applied)) => {
             Value::Array(merge_lists(items, live, applied))
         }
         // An applied null does not clear a non-empty map or list.
-        (ValueShape::Map, Value::Object(kept), Value::Null) if !kept.is_empty() => live.clone(),
-        (ValueShape::List(_), Value::Array(kept), Value::Null) if !kept.is_empty() => live.clone(),
+        (ApplyValueShape::Map, Value::Object(kept), Value::Null) if !kept.is_empty() => live.clone(),
+        (ApplyValueShape::List(_), Value::Array(kept), Value::Null) if !kept.is_empty() => live.clone(),
         _ => applied.clone(),
     }
 }
@@ -83,12 +84,13 @@ fn merge_maps(
 
 /// Merges two associative lists. Applied items keep the applied order, and each other item stays before the item it
 /// preceded. Live items that share an applied key are replaced by the applied item.
-fn merge_lists(items: AssociativeList<'_>, live: &[Value], applied: &[Value]) -> Vec<Value> {
-    let applied: Vec<(PathElement, &Value)> =
+fn merge_lists(items: AssociativeListSchema<'_>, live: &[Value], applied: &[Value]) -> Vec<Value> {
+    let applied: Vec<(FieldPathElement, &Value)> =
         applied.iter().filter_map(|item| Some((items.element(item).ok()?, item))).collect();
-    let applied_elements: BTreeSet<&PathElement> = applied.iter().map(|(element, _)| element).collect();
-    let live: Vec<(Option<PathElement>, &Value)> = live.iter().map(|item| (items.element(item).ok(), item)).collect();
-    let mut by_element: BTreeMap<&PathElement, Vec<&Value>> = BTreeMap::new();
+    let applied_elements: BTreeSet<&FieldPathElement> = applied.iter().map(|(element, _)| element).collect();
+    let live: Vec<(Option<FieldPathElement>, &Value)> =
+        live.iter().map(|item| (items.element(item).ok(), item)).collect();
+    let mut by_element: BTreeMap<&FieldPathElement, Vec<&Value>> = BTreeMap::new();
     for (element, item) in &live {
         if let Some(element) = element {
             by_element.entry(element).or_default().push(item);

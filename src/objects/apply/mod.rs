@@ -33,9 +33,9 @@ use serde_json::Value;
 use crate::{Kind, meta};
 use compare::{FieldDiff, fields};
 pub use conflict::{FieldConflict, ServerSideApplyError};
-pub use error::{ListItemKeyError, MalformedConfiguration, ManagedFieldsError};
+pub use error::{ListItemKeyError, MalformedApplyConfiguration, ManagedFieldsError};
 use managers::{ManagedFields, ManagedFieldsEntry, ManagedFieldsOperation};
-pub use path::{JsonScalar, PathElement};
+pub use path::{FieldPathElement, JsonScalar};
 pub use schema::ApplySchemaType;
 pub use set::FieldSet;
 pub use timestamps::preserve_timestamps_if_unchanged;
@@ -168,19 +168,19 @@ pub fn apply(
     Ok(new)
 }
 
-fn validate_configuration(applied: &Value, write: &FieldManagerContext<'_>) -> Result<(), MalformedConfiguration> {
+fn validate_configuration(applied: &Value, write: &FieldManagerContext<'_>) -> Result<(), MalformedApplyConfiguration> {
     if !applied.is_object() {
-        return Err(MalformedConfiguration::NotAnObject);
+        return Err(MalformedApplyConfiguration::NotAnObject);
     }
     let version = meta::text(applied, &["apiVersion"]);
     if version != write.api_version {
-        return Err(MalformedConfiguration::WrongVersion {
+        return Err(MalformedApplyConfiguration::WrongVersion {
             given: version.to_owned(),
             expected: write.api_version.clone(),
         });
     }
     if meta::at(applied, MANAGED_FIELDS).is_some() {
-        return Err(MalformedConfiguration::HasManagedFields);
+        return Err(MalformedApplyConfiguration::HasManagedFields);
     }
     merge::validate_list_keys(write.schema, applied)
 }

@@ -52,9 +52,9 @@ impl fmt::Display for JsonScalar {
     }
 }
 
-/// One element of a field path in `managedFields`. Upstream: `fieldpath.PathElement`.
+/// One element of a field path in `managedFields`. Upstream: `fieldpath.FieldPathElement`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PathElement {
+pub enum FieldPathElement {
     /// A struct field or map key.
     Field(String),
     /// The list item that has these key values, sorted by key name.
@@ -65,24 +65,24 @@ pub enum PathElement {
     Index(i64),
 }
 
-impl PathElement {
+impl FieldPathElement {
     /// Creates the path element for the struct field or map key `name`.
-    pub fn field(name: &str) -> PathElement {
-        PathElement::Field(name.to_owned())
+    pub fn field(name: &str) -> FieldPathElement {
+        FieldPathElement::Field(name.to_owned())
     }
 
     /// Parses a path element in `FieldsV1` form. Returns `None` for an unknown prefix, which the caller skips.
     ///
     /// # Errors
     /// Fails if the element is malformed.
-    pub fn parse(text: &str) -> Result<Option<PathElement>, ManagedFieldsError> {
+    pub fn parse(text: &str) -> Result<Option<FieldPathElement>, ManagedFieldsError> {
         let bad = || ManagedFieldsError::InvalidPathElement(text.to_owned());
         let json = |text: &str| serde_json::from_str::<Value>(text).map_err(|_| bad());
         let (kind, rest) = text.split_once(':').filter(|(kind, _)| kind.len() == 1).ok_or_else(bad)?;
         Ok(Some(match kind {
-            "f" => PathElement::field(rest),
-            "v" => PathElement::Value(JsonScalar::from_value(&json(rest)?).ok_or_else(bad)?),
-            "i" => PathElement::Index(rest.parse().map_err(|_| bad())?),
+            "f" => FieldPathElement::field(rest),
+            "v" => FieldPathElement::Value(JsonScalar::from_value(&json(rest)?).ok_or_else(bad)?),
+            "i" => FieldPathElement::Index(rest.parse().map_err(|_| bad())?),
             "k" => {
                 let Value::Object(keys) = json(rest)? else { return Err(bad()) };
                 let mut keys = keys
@@ -91,7 +91,7 @@ impl PathElement {
                     .collect::<Option<Vec<_>>>()
                     .ok_or_else(bad)?;
                 keys.sort();
-                PathElement::Key(keys)
+                FieldPathElement::Key(keys)
             }
             _ => return Ok(None),
         }))
@@ -100,10 +100,10 @@ impl PathElement {
     /// Formats the path element as a `FieldsV1` key, such as `f:spec`.
     pub fn name(&self) -> String {
         match self {
-            PathElement::Field(name) => format!("f:{name}"),
-            PathElement::Value(value) => format!("v:{value}"),
-            PathElement::Index(at) => format!("i:{at}"),
-            PathElement::Key(keys) => {
+            FieldPathElement::Field(name) => format!("f:{name}"),
+            FieldPathElement::Value(value) => format!("v:{value}"),
+            FieldPathElement::Index(at) => format!("i:{at}"),
+            FieldPathElement::Key(keys) => {
                 let json: Vec<String> =
                     keys.iter().map(|(name, value)| format!("{}:{value}", Value::from(name.as_str()))).collect();
                 format!("k:{{{}}}", json.join(","))
@@ -113,13 +113,13 @@ impl PathElement {
 }
 
 /// Formats the path element as error messages show it, such as `.spec`.
-impl fmt::Display for PathElement {
+impl fmt::Display for FieldPathElement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            PathElement::Field(name) => write!(f, ".{name}"),
-            PathElement::Value(value) => write!(f, "[={value}]"),
-            PathElement::Index(at) => write!(f, "[{at}]"),
-            PathElement::Key(keys) => {
+            FieldPathElement::Field(name) => write!(f, ".{name}"),
+            FieldPathElement::Value(value) => write!(f, "[={value}]"),
+            FieldPathElement::Index(at) => write!(f, "[{at}]"),
+            FieldPathElement::Key(keys) => {
                 let keys: Vec<String> = keys.iter().map(|(name, value)| format!("{name}={value}")).collect();
                 write!(f, "[{}]", keys.join(","))
             }
@@ -128,11 +128,11 @@ impl fmt::Display for PathElement {
 }
 
 /// Formats a field path for error messages: `.spec.containers[name="c"].image`.
-pub(super) fn display(path: &[PathElement]) -> String {
-    path.iter().map(PathElement::to_string).collect()
+pub(super) fn display(path: &[FieldPathElement]) -> String {
+    path.iter().map(FieldPathElement::to_string).collect()
 }
 
 /// Builds a field path from field names.
-pub(super) fn fields(names: &[&str]) -> Vec<PathElement> {
-    names.iter().map(|name| PathElement::field(name)).collect()
+pub(super) fn fields(names: &[&str]) -> Vec<FieldPathElement> {
+    names.iter().map(|name| FieldPathElement::field(name)).collect()
 }

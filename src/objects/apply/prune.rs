@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::compare::fields;
-use super::path::PathElement;
-use super::schema::{ApplySchemaType, ValueShape};
+use super::path::FieldPathElement;
+use super::schema::{ApplySchemaType, ApplyValueShape};
 use super::set::FieldSet;
 
 /// Removes from `merged` the fields in `last` (the applier's previous set) that are not in `owned` (the fields of all
@@ -29,7 +29,7 @@ pub(super) fn prune(schema_type: ApplySchemaType<'_>, merged: Value, last: &Fiel
 /// Returns the field set extended by the parent structs of its paths.
 fn with_structs(schema_type: ApplySchemaType<'_>, set: &FieldSet) -> FieldSet {
     set.map_elements(|element, is_in, below| match element {
-        PathElement::Field(name) => {
+        FieldPathElement::Field(name) => {
             let is_in = is_in || (schema_type.is_struct() && !below.is_empty());
             (is_in, with_structs(schema_type.field_type(name), below))
         }
@@ -39,21 +39,21 @@ fn with_structs(schema_type: ApplySchemaType<'_>, set: &FieldSet) -> FieldSet {
 
 /// Returns the value without the given paths. A map or list that becomes empty is replaced by null.
 fn remove_paths(schema_type: ApplySchemaType<'_>, value: &Value, removed: &FieldSet) -> Value {
-    let rest = |schema_type: ApplySchemaType<'_>, element: &PathElement, value: &Value| match removed.children(element)
-    {
-        _ if removed.has_element(element) => None,
-        Some(removed) => Some(remove_paths(schema_type, value, removed)),
-        None => Some(value.clone()),
-    };
+    let rest =
+        |schema_type: ApplySchemaType<'_>, element: &FieldPathElement, value: &Value| match removed.children(element) {
+            _ if removed.has_element(element) => None,
+            Some(removed) => Some(remove_paths(schema_type, value, removed)),
+            None => Some(value.clone()),
+        };
     match (schema_type.shape([Some(value)]), value) {
-        (ValueShape::Map, Value::Object(map)) => {
+        (ApplyValueShape::Map, Value::Object(map)) => {
             let kept = map.iter().filter_map(|(name, value)| {
-                Some((name.clone(), rest(schema_type.field_type(name), &PathElement::field(name), value)?))
+                Some((name.clone(), rest(schema_type.field_type(name), &FieldPathElement::field(name), value)?))
             });
             let kept: serde_json::Map<_, _> = kept.collect();
             if kept.is_empty() { Value::Null } else { Value::Object(kept) }
         }
-        (ValueShape::List(items), Value::Array(list)) => {
+        (ApplyValueShape::List(items), Value::Array(list)) => {
             let kept = list.iter().filter_map(|item| match items.element(item) {
                 Ok(element) => rest(items.item_type, &element, item),
                 Err(_) => Some(item.clone()),

@@ -5,37 +5,40 @@
 use serde_json::Value;
 
 use super::error::ListItemKeyError;
-use super::path::{JsonScalar, PathElement};
+use super::path::{FieldPathElement, JsonScalar};
 use crate::Kind;
-use crate::schema::{self, FieldDescriptor, FieldMode, FieldOwnership, ListMapKey, MessageDescriptor};
+use crate::schema::{
+    self, ApplyOwnershipGranularity, ListMapKey, ProtobufFieldCardinality, ProtobufFieldDescriptor,
+    ProtobufMessageDescriptor,
+};
 
 /// The type of a value, as far as server-side apply needs it.
 #[derive(Clone, Copy, Debug)]
-pub struct ApplySchemaType<'a>(SchemaNode<'a>);
+pub struct ApplySchemaType<'a>(ApplySchemaNode<'a>);
 
 #[derive(Clone, Copy, Debug)]
-enum SchemaNode<'a> {
+enum ApplySchemaNode<'a> {
     /// A type deduced from the value: a map with separately owned entries, an atomic list, or a scalar.
     Deduced,
     /// A struct or map that is owned as a whole.
     Atomic,
     /// A struct. The type of a field that it does not have is deduced.
-    Struct(&'a MessageDescriptor),
+    Struct(&'a ProtobufMessageDescriptor),
     /// A set or a list with map keys.
-    List(&'a FieldDescriptor),
+    List(&'a ProtobufFieldDescriptor),
 }
 
 /// The way server-side apply traverses a value: as a leaf, a map or an associative list.
-pub(super) enum ValueShape<'a> {
+pub(super) enum ApplyValueShape<'a> {
     /// A scalar or atomic value, which is owned as a whole.
     Leaf,
     Map,
-    List(AssociativeList<'a>),
+    List(AssociativeListSchema<'a>),
 }
 
 /// The schema of a list whose items are owned separately: a set, or a list with map keys.
 #[derive(Clone, Copy)]
-pub(super) struct AssociativeList<'a> {
+pub(super) struct AssociativeListSchema<'a> {
     /// Key fields that identify an item; `None` if the list is a set.
     keys: Option<&'a [ListMapKey]>,
     /// Schema type of the list's items.
@@ -45,7 +48,7 @@ pub(super) struct AssociativeList<'a> {
 impl<'a> ApplySchemaType<'a> {
     /// Returns the type of a kind's objects. A kind that is not built in gets a type that describes only `metadata`.
     pub fn of(api_version: &str, kind: &str) -> ApplySchemaType<'static> {
-        ApplySchemaType(SchemaNode::Struct(schema::kind_or_metadata(api_version, kind)))
+        ApplySchemaType(ApplySchemaNode::Struct(schema::kind_or_metadata(api_version, kind)))
     }
 
     /// Returns the type of a kind's objects in its storage version.
@@ -54,25 +57,30 @@ impl<'a> ApplySchemaType<'a> {
     }
 
     /// Returns the type of a single value of `field`, such as one item of a list.
-    fn value_of(field: &FieldDescriptor) -> Self {
-        Self(field.struct_type().map_or(SchemaNode::Deduced, SchemaNode::Struct))
+    fn value_of(field: &ProtobufFieldDescriptor) -> Self {
+        Self(field.struct_type().map_or(ApplySchemaNode::Deduced, ApplySchemaNode::Struct))
     }
 
-    fn field(self, name: &str) -> Option<&'a FieldDescriptor> {
+    fn field(self, name: &str) -> Option<&'a ProtobufFieldDescriptor> {
         match self.0 {
-            SchemaNode::Struct(message) => message.json_field(name),
+            ApplySchemaNode::Struct(message) => message.json_field(name),
             _ => None,
         }
     }
 
     /// Returns the type of the struct field or map entry `name`.
     pub(super) fn field_type(self, name: &str) -> ApplySchemaType<'a> {
-        let Some(field) = self.field(name) else { return Self(SchemaNode::Deduced) };
+        let Some(field) = self.field(name) else { return Self(ApplySchemaNode::Deduced) };
         match (&field.ownership, field.mode) {
-            (FieldOwnership::Atomic, _) => Self(SchemaNode::Atomic),
-            (FieldOwnership::Set | FieldOwnership::ListMap(_), _) => Self(SchemaNode::List(field)),
-            (FieldOwnership::Default, FieldMode::Repeated | FieldMode::Map) => Self(SchemaNode::Deduced),
-            (FieldOwnership::Default, _) => Self::value_of(field),
+            (ApplyOwnershipGranularity::Atomic, _) => Self(ApplySchemaNode::Atomic),
+            (ApplyOwnershipGranularity::Set | ApplyOwnershipGranularity::ListMap(_), _) => {
+                Self(ApplySchemaNode::List(field))
+            }
+            (
+                ApplyOwnershipGranularity::Default,
+                ProtobufFieldCardinality::Repeated | ProtobufFieldCardinality::Map,
+            ) => Self(ApplySchemaNode::Deduced),
+            (ApplyOwnershipGranularity::Default, _) => Self::value_of(field),
         }
     }
 
@@ -83,21 +91,21 @@ impl<'a> ApplySchemaType<'a> {
 
     /// Returns whether this type is a struct with fixed fields rather than a map with arbitrary keys.
     pub(super) fn is_struct(self) -> bool {
-        matches!(self.0, SchemaNode::Struct(_))
+        matches!(self.0, ApplySchemaNode::Struct(_))
     }
 
     /// Returns the keys and item type if this type is an associative list or a set.
-    pub(super) fn items(self) -> Option<AssociativeList<'a>> {
-        let SchemaNode::List(field) = self.0 else { return None };
+    pub(super) fn items(self) -> Option<AssociativeListSchema<'a>> {
+        let ApplySchemaNode::List(field) = self.0 else { return None };
         let keys = match &field.ownership {
-            FieldOwnership::ListMap(keys) => Some(keys.as_slice()),
+            ApplyOwnershipGranularity::ListMap(keys) => Some(keys.as_slice()),
             _ => None,
         };
-        Some(AssociativeList { keys, item_type: Self::value_of(field) })
+        Some(AssociativeListSchema { keys, item_type: Self::value_of(field) })
     }
 
     /// Returns how to traverse the given values of this type side by side. Null and absent values fit any shape.
-    pub(super) fn shape<'v>(self, values: impl IntoIterator<Item = Option<&'v Value>>) -> ValueShape<'a> {
+    pub(super) fn shape<'v>(self, values: impl IntoIterator<Item = Option<&'v Value>>) -> ApplyValueShape<'a> {
         let (mut maps, mut lists, mut others) = (0, 0, 0);
         for value in values.into_iter().flatten() {
             match value {
@@ -108,9 +116,11 @@ impl<'a> ApplySchemaType<'a> {
             }
         }
         match (maps, lists, others, self.items()) {
-            (1.., 0, 0, _) if matches!(self.0, SchemaNode::Deduced | SchemaNode::Struct(_)) => ValueShape::Map,
-            (0, 1.., 0, Some(items)) => ValueShape::List(items),
-            _ => ValueShape::Leaf,
+            (1.., 0, 0, _) if matches!(self.0, ApplySchemaNode::Deduced | ApplySchemaNode::Struct(_)) => {
+                ApplyValueShape::Map
+            }
+            (0, 1.., 0, Some(items)) => ApplyValueShape::List(items),
+            _ => ApplyValueShape::Leaf,
         }
     }
 
@@ -121,16 +131,16 @@ impl<'a> ApplySchemaType<'a> {
     }
 }
 
-impl AssociativeList<'_> {
+impl AssociativeListSchema<'_> {
     /// Returns the path element that identifies a list item.
     ///
     /// # Errors
     /// Fails if the item has the wrong type or lacks a key field.
-    pub fn element(&self, item: &Value) -> Result<PathElement, ListItemKeyError> {
+    pub fn element(&self, item: &Value) -> Result<FieldPathElement, ListItemKeyError> {
         let Some(keys) = self.keys else {
             return match (item, JsonScalar::from_value(item)) {
                 (Value::Null, _) => Err(ListItemKeyError::NullInSet),
-                (_, Some(value)) => Ok(PathElement::Value(value)),
+                (_, Some(value)) => Ok(FieldPathElement::Value(value)),
                 _ => Err(ListItemKeyError::NotAScalar),
             };
         };
@@ -146,6 +156,6 @@ impl AssociativeList<'_> {
             found.push((key.name.to_owned(), value));
         }
         found.sort();
-        Ok(PathElement::Key(found))
+        Ok(FieldPathElement::Key(found))
     }
 }

@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use super::error::ManagedFieldsError;
-use super::path::{self, PathElement};
+use super::path::{self, FieldPathElement};
 
 /// `FieldsV1` key that marks a node with children as being a member of the set itself.
 const SELF: &str = ".";
 
 /// A set of field paths, such as the fields that one field manager owns. Upstream: `fieldpath.Set`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FieldSet(BTreeMap<PathElement, FieldSetNode>);
+pub struct FieldSet(BTreeMap<FieldPathElement, FieldSetNode>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct FieldSetNode {
@@ -48,7 +48,7 @@ impl FieldSet {
     }
 
     /// Adds a path to the set. The empty path is ignored, because no manager owns the whole object.
-    pub fn insert(&mut self, path: &[PathElement]) {
+    pub fn insert(&mut self, path: &[FieldPathElement]) {
         let Some((last, parents)) = path.split_last() else { return };
         let mut here = self;
         for element in parents {
@@ -58,7 +58,7 @@ impl FieldSet {
     }
 
     /// Adds a top-level path element together with the set of paths below it.
-    pub(super) fn attach(&mut self, element: PathElement, is_in: bool, below: FieldSet) {
+    pub(super) fn attach(&mut self, element: FieldPathElement, is_in: bool, below: FieldSet) {
         let node = FieldSetNode { is_member: is_in, children: below };
         if !node.is_empty() {
             self.0.insert(element, node);
@@ -66,19 +66,19 @@ impl FieldSet {
     }
 
     /// Returns whether the field set contains exactly this path.
-    pub fn has(&self, path: &[PathElement]) -> bool {
+    pub fn has(&self, path: &[FieldPathElement]) -> bool {
         let Some((last, parents)) = path.split_last() else { return false };
         let parent = parents.iter().try_fold(self, |here, element| here.children(element));
         parent.is_some_and(|parent| parent.has_element(last))
     }
 
     /// Returns whether the set contains the path that consists of this single element.
-    pub(super) fn has_element(&self, element: &PathElement) -> bool {
+    pub(super) fn has_element(&self, element: &FieldPathElement) -> bool {
         self.0.get(element).is_some_and(|node| node.is_member)
     }
 
     /// Returns the paths below a top-level element, or `None` if there are none.
-    pub(super) fn children(&self, element: &PathElement) -> Option<&FieldSet> {
+    pub(super) fn children(&self, element: &FieldPathElement) -> Option<&FieldSet> {
         self.0.get(element).map(|node| &node.children).filter(|below| !below.is_empty())
     }
 
@@ -147,7 +147,10 @@ impl FieldSet {
     }
 
     /// Builds a set with the same top-level elements, where `change` decides each element's membership and children.
-    pub(super) fn map_elements(&self, change: impl Fn(&PathElement, bool, &FieldSet) -> (bool, FieldSet)) -> FieldSet {
+    pub(super) fn map_elements(
+        &self,
+        change: impl Fn(&FieldPathElement, bool, &FieldSet) -> (bool, FieldSet),
+    ) -> FieldSet {
         let mut set = FieldSet::default();
         for (element, node) in &self.0 {
             let (is_in, below) = change(element, node.is_member, &node.children);
@@ -166,7 +169,7 @@ impl FieldSet {
     }
 
     /// Returns all paths of the set. At each level, paths that end there come before longer ones.
-    pub fn paths(&self) -> Vec<Vec<PathElement>> {
+    pub fn paths(&self) -> Vec<Vec<FieldPathElement>> {
         let mut paths = Vec::new();
         self.visit(&mut Vec::new(), &mut |path| {
             paths.push(path.to_vec());
@@ -176,7 +179,11 @@ impl FieldSet {
     }
 
     /// Calls `each` with the paths below `here`, in the order of [`Self::paths`], until it returns false.
-    pub(super) fn visit(&self, here: &mut Vec<PathElement>, each: &mut dyn FnMut(&[PathElement]) -> bool) -> bool {
+    pub(super) fn visit(
+        &self,
+        here: &mut Vec<FieldPathElement>,
+        each: &mut dyn FnMut(&[FieldPathElement]) -> bool,
+    ) -> bool {
         let ends = self.0.iter().filter(|(_, node)| node.is_member).map(|(element, _)| (element, None));
         let continuations = self.0.iter().map(|(element, node)| (element, Some(&node.children)));
         ends.chain(continuations).all(|(element, below)| {
@@ -199,7 +206,7 @@ impl FieldSet {
         let entries = json.as_object().ok_or(ManagedFieldsError::NotAnObject)?;
         for (name, value) in entries.iter().filter(|(name, _)| *name != SELF) {
             let has_self_marker = value.as_object().ok_or(ManagedFieldsError::NotAnObject)?.contains_key(SELF);
-            let Some(element) = PathElement::parse(name)? else { continue };
+            let Some(element) = FieldPathElement::parse(name)? else { continue };
             let below = FieldSet::from_json(value)?;
             set.attach(element, has_self_marker || below.is_empty(), below);
         }

@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use crate::schemas::{OpenApiType, schemas};
-use crate::{FieldError, Kind, Kinds, UpdateTarget, aggregate, meta};
+use crate::{FieldError, Kind, Kinds, UpdatedSubresource, aggregate, meta};
 use values::SplitMix64;
 
 /// The current time that tests should assume for generated objects, which were created an hour earlier.
@@ -56,7 +56,7 @@ static BASE: LazyLock<Vec<(&'static Kind, Value)>> = LazyLock::new(|| {
 
 /// One generated object. It prints as its seed, kind, name and changes, which is enough to reproduce it.
 #[derive(Clone, Debug)]
-pub struct ExtremeObject {
+pub struct ExtremeValueTestObject {
     /// Seed from which the object was generated.
     pub seed: u64,
     /// Kind of the generated object.
@@ -67,7 +67,7 @@ pub struct ExtremeObject {
     pub changes: Vec<String>,
 }
 
-impl std::fmt::Display for ExtremeObject {
+impl std::fmt::Display for ExtremeValueTestObject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (kind, name) = (&self.kind.kind, meta::name(&self.object));
         write!(f, "{SEEDS_VARIABLE}={}: {kind} {name} with [{}]", self.seed, self.changes.join(", "))
@@ -92,7 +92,7 @@ pub fn seeds(fixed: Range<u64>) -> Range<u64> {
 ///
 /// # Panics
 /// If validation rejects an unchanged object of `scene.json`.
-pub fn scene(seed: u64) -> Vec<ExtremeObject> {
+pub fn scene(seed: u64) -> Vec<ExtremeValueTestObject> {
     let is_extreme = |index| SplitMix64::new(!seed, index).one_in(3);
     (0..BASE.len()).map(|index| generate(seed, index, is_extreme(index))).collect()
 }
@@ -101,19 +101,19 @@ pub fn scene(seed: u64) -> Vec<ExtremeObject> {
 ///
 /// # Panics
 /// Panics if validation rejects an unchanged object of `scene.json`.
-pub fn scene_of(seed: u64, resources: &[&str]) -> Vec<ExtremeObject> {
+pub fn scene_of(seed: u64, resources: &[&str]) -> Vec<ExtremeValueTestObject> {
     let wanted = (0..BASE.len()).filter(|index| resources.contains(&BASE[*index].0.plural.as_str()));
     wanted.map(|index| generate(seed, index, true)).collect()
 }
 
-fn generate(seed: u64, index: usize, is_extreme: bool) -> ExtremeObject {
+fn generate(seed: u64, index: usize, is_extreme: bool) -> ExtremeValueTestObject {
     let (kind, base) = (BASE[index].0, &BASE[index].1);
     let object = simulate_create(kind, base)
         .unwrap_or_else(|errors| panic!("{kind:?} {}: {}", meta::name(base), aggregate(&errors)));
-    let mut generator = ExtremeObjectGenerator {
+    let mut generator = ExtremeValueObjectGenerator {
         random: SplitMix64::new(seed, index),
         draft: base.clone(),
-        result: ExtremeObject { seed, kind, object, changes: Vec::new() },
+        result: ExtremeValueTestObject { seed, kind, object, changes: Vec::new() },
     };
     if is_extreme {
         generator.mutate();
@@ -136,8 +136,8 @@ fn simulate_create(kind: &Kind, draft: &Value) -> Result<Value, Vec<FieldError>>
     if let Some(status) = status.filter(|_| errors.is_empty()) {
         let old = object.clone();
         meta::set(&mut object, &["status"], status);
-        kind.prepare_update(&mut object, &old, UpdateTarget::Status);
-        errors = kind.validate_update(&object, &old, UpdateTarget::Status);
+        kind.prepare_update(&mut object, &old, UpdatedSubresource::Status);
+        errors = kind.validate_update(&object, &old, UpdatedSubresource::Status);
     }
     if is_deleting && (kind.graceful_deletion || !meta::finalizers(&object).is_empty()) {
         kind.mark_deleted(&mut object, NOW, grace_seconds.filter(|_| kind.graceful_deletion));
@@ -146,7 +146,7 @@ fn simulate_create(kind: &Kind, draft: &Value) -> Result<Value, Vec<FieldError>>
 }
 
 /// A field that the generator can change, whether or not the object has it yet.
-struct MutableField {
+struct FuzzableObjectField {
     /// The JSON pointer to the object or list that holds the field.
     parent: String,
     /// Name of the field, or index of the list item.
@@ -154,7 +154,7 @@ struct MutableField {
     schema: &'static Value,
 }
 
-impl MutableField {
+impl FuzzableObjectField {
     fn pointer(&self) -> String {
         format!("{}/{}", self.parent, self.name.replace('~', "~0").replace('/', "~1"))
     }
@@ -170,10 +170,10 @@ fn resolve(schema: &'static Value) -> (&'static str, &'static Value) {
 }
 
 /// Collects the fields in and below `value`. Each field is repeated according to its selection weight.
-fn collect_fields(value: &Value, schema: &'static Value, pointer: &str, fields: &mut Vec<MutableField>) {
+fn collect_fields(value: &Value, schema: &'static Value, pointer: &str, fields: &mut Vec<FuzzableObjectField>) {
     let (_, schema) = resolve(schema);
     let mut visit = |name: &str, schema: &'static Value, value: Option<&Value>| {
-        let field = || MutableField { parent: pointer.to_owned(), name: name.to_owned(), schema };
+        let field = || FuzzableObjectField { parent: pointer.to_owned(), name: name.to_owned(), schema };
         let pointer = field().pointer();
         if FIXED_FIELDS.contains(&pointer.as_str()) {
             return;
@@ -195,14 +195,14 @@ fn collect_fields(value: &Value, schema: &'static Value, pointer: &str, fields: 
     }
 }
 
-struct ExtremeObjectGenerator {
+struct ExtremeValueObjectGenerator {
     random: SplitMix64,
     /// The object as a client would send it, with the changes accepted so far.
     draft: Value,
-    result: ExtremeObject,
+    result: ExtremeValueTestObject,
 }
 
-impl ExtremeObjectGenerator {
+impl ExtremeValueObjectGenerator {
     fn mutate(&mut self) {
         let kind = self.result.kind;
         let schema = SCHEMAS.values().find(|schema| schema["x-kubernetes-group-version-kind"][0]["kind"] == kind.kind);
@@ -226,7 +226,7 @@ impl ExtremeObjectGenerator {
     }
 
     /// Makes a list, map or string as long as validation allows, up to a random limit.
-    fn try_growing(&mut self, field: &MutableField) -> bool {
+    fn try_growing(&mut self, field: &FuzzableObjectField) -> bool {
         let Some(current) = self.draft.pointer(&field.pointer()).cloned() else { return false };
         let limit = *self.random.pick(&[100, 100, 1000, 1000, 10_000]);
         let unique = !self.random.one_in(4);
@@ -243,7 +243,7 @@ impl ExtremeObjectGenerator {
     }
 
     /// Sets one field, and keeps the change if the API would accept the object.
-    fn try_change(&mut self, field: &MutableField, value: Value) -> bool {
+    fn try_change(&mut self, field: &FuzzableObjectField, value: Value) -> bool {
         let text = value.to_string();
         let mut draft = self.draft.clone();
         match (draft.pointer_mut(&field.parent), field.name.parse::<usize>()) {

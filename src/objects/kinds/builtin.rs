@@ -4,8 +4,8 @@
 use std::sync::LazyLock;
 
 use super::{
-    Kind, KindDefinition, KindStrategy, ScalePaths, Subresource, TableColumn, apps, batch, cluster, core,
-    horizontalpodautoscaler, networking, rbac, storage, table,
+    Kind, KindDefinition, KindStrategy, ScaleSubresourceFieldPaths, Subresource, TableColumn, apps, batch, cluster,
+    core, horizontalpodautoscaler, networking, rbac, storage, table,
 };
 
 /// Declares a constant for each stored kind, and the list of all of them.
@@ -144,7 +144,7 @@ impl Kind {
             categories: strings(builtin.categories),
             namespaced: builtin.namespaced,
             status: builtin.status,
-            scale: builtin.scale.then(ScalePaths::default),
+            scale: builtin.scale.then(ScaleSubresourceFieldPaths::default),
             subresources: builtin.subresources.to_vec(),
             selectable_fields: strings(builtin.selectable_fields),
             create_on_update: builtin.create_on_update,

@@ -46,8 +46,8 @@ pub use core::secret::secret_fields;
 pub use core::service::service_fields;
 pub use decode::decode_error_message;
 pub use horizontalpodautoscaler::autoscaler_fields;
-pub use reviews::ReviewKind;
-pub use scale::ScalePaths;
+pub use reviews::RequestOnlyApiKind;
+pub use scale::ScaleSubresourceFieldPaths;
 pub use served_versions::ServedVersion;
 pub use storage::volume::volume_fields;
 pub use storage::volume::{
@@ -70,7 +70,7 @@ pub type HeaderFields = BTreeMap<String, String>;
 
 /// The main resource or subresource that an update writes, which determines the fields it may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UpdateTarget {
+pub enum UpdatedSubresource {
     /// The main resource. The update cannot change `status`.
     Main,
     /// The `/status` subresource. The update changes only status, labels, annotations and finalizers.
@@ -85,12 +85,15 @@ pub enum UpdateTarget {
     Resize,
 }
 
-impl UpdateTarget {
+impl UpdatedSubresource {
     /// Returns whether this update target writes desired state (spec) rather than observed state (status).
     fn writes_spec(self) -> bool {
         matches!(
             self,
-            UpdateTarget::Main | UpdateTarget::Scale | UpdateTarget::EphemeralContainers | UpdateTarget::Resize
+            UpdatedSubresource::Main
+                | UpdatedSubresource::Scale
+                | UpdatedSubresource::EphemeralContainers
+                | UpdatedSubresource::Resize
         )
     }
 }
@@ -167,7 +170,7 @@ pub struct Kind {
     /// Whether the kind has a `/status` subresource.
     pub status: bool,
     /// The fields behind the `/scale` subresource, or `None` if the kind cannot be scaled.
-    pub scale: Option<ScalePaths>,
+    pub scale: Option<ScaleSubresourceFieldPaths>,
     /// Subresources other than `status` and `scale`, such as a Pod's `log` and `binding`.
     pub subresources: Vec<Subresource<'static>>,
     /// Fields that field selectors may use in addition to `metadata.name` and `metadata.namespace`.
@@ -212,13 +215,13 @@ struct KindStrategy {
     /// Validates the new object and, for an update, the change from the old one, which is the second argument.
     validate: fn(&FieldRef<'_>, Option<&FieldRef<'_>>, &mut FieldErrors),
     /// Validates the change from the old to the new object with rules that depend on the update target.
-    validate_update: fn(&FieldRef<'_>, &FieldRef<'_>, UpdateTarget, &mut FieldErrors),
+    validate_update: fn(&FieldRef<'_>, &FieldRef<'_>, UpdatedSubresource, &mut FieldErrors),
     /// Sets a new object's initial status and other fields that a client may not choose.
     create: fn(&mut Value),
     /// Whether the object's spec records the requesting user, as in a CertificateSigningRequest.
     records_requester: bool,
     /// Restores the fields that an update must not change. Runs after the steps that all kinds share.
-    update: fn(&mut Value, &Value, UpdateTarget),
+    update: fn(&mut Value, &Value, UpdatedSubresource),
     /// Returns whether an update increments `metadata.generation`. `None` for kinds that have no generation.
     generation: Option<fn(&Value, &Value) -> bool>,
     /// Returns the selector of the object's pods, for the `/scale` subresource.
@@ -371,18 +374,19 @@ impl Kind {
 
     /// Validates an update of the main resource or a subresource. A spec that is unchanged or only scaled is not
     /// validated again, so that a new rule cannot make a stored object unwritable.
-    pub fn validate_update(&self, new: &Value, old: &Value, target: UpdateTarget) -> Vec<FieldError> {
+    pub fn validate_update(&self, new: &Value, old: &Value, target: UpdatedSubresource) -> Vec<FieldError> {
         let mut errors = FieldErrors::default();
         errors.ignore_spec(
-            matches!(target, UpdateTarget::Status | UpdateTarget::Scale) || new.get("spec") == old.get("spec"),
+            matches!(target, UpdatedSubresource::Status | UpdatedSubresource::Scale)
+                || new.get("spec") == old.get("spec"),
         );
         self.validate_object(new, Some(old), &mut errors);
         errors.ignore_spec(false);
         let (new, old) = (FieldRef::root(new), FieldRef::root(old));
         match target {
-            UpdateTarget::Status if self.is_custom() => {}
-            UpdateTarget::Status => validation::status::validate(self, &new, &old, &mut errors),
-            UpdateTarget::Scale => self.validate_replicas(&new, &mut errors),
+            UpdatedSubresource::Status if self.is_custom() => {}
+            UpdatedSubresource::Status => validation::status::validate(self, &new, &old, &mut errors),
+            UpdatedSubresource::Scale => self.validate_replicas(&new, &mut errors),
             _ => errors.extend(decode::check_list_objects(new.value, Some(old.value))),
         }
         (self.strategy().validate_update)(&new, &old, target, &mut errors);
@@ -430,20 +434,20 @@ impl Kind {
 
     /// Prepares an object for update: restores from `old` every field that the update target may not change, and
     /// updates the generation.
-    pub fn prepare_update(&self, new: &mut Value, old: &Value, target: UpdateTarget) {
+    pub fn prepare_update(&self, new: &mut Value, old: &Value, target: UpdatedSubresource) {
         match target {
-            UpdateTarget::Main => self.restore_server_fields(new, old),
-            UpdateTarget::Status => self.reset_all_except_status(new, old),
-            UpdateTarget::Scale => {
+            UpdatedSubresource::Main => self.restore_server_fields(new, old),
+            UpdatedSubresource::Status => self.reset_all_except_status(new, old),
+            UpdatedSubresource::Scale => {
                 let replicas = self.replicas(new);
                 let version = meta::resource_version(new).to_owned();
                 *new = old.clone();
                 self.set_replicas(new, replicas);
                 meta::set(new, &["metadata", "resourceVersion"], version.into());
             }
-            UpdateTarget::Approval => reset_all_except(&["status", "conditions"], new, old),
-            UpdateTarget::EphemeralContainers => reset_all_except(&["spec", "ephemeralContainers"], new, old),
-            UpdateTarget::Resize => core::pod::keep_all_but_resources(new, old),
+            UpdatedSubresource::Approval => reset_all_except(&["status", "conditions"], new, old),
+            UpdatedSubresource::EphemeralContainers => reset_all_except(&["spec", "ephemeralContainers"], new, old),
+            UpdatedSubresource::Resize => core::pod::keep_all_but_resources(new, old),
         }
         (self.strategy().update)(new, old, target);
         if let Some(changed) = self.strategy().generation {

@@ -11,7 +11,7 @@ use super::{TypedCodec, decode};
 use crate::FieldError;
 
 /// A request-only kind, such as TokenReview or Binding. It is never stored and supports only the `create` verb.
-pub struct ReviewKind {
+pub struct RequestOnlyApiKind {
     /// API group of the kind; empty for the core group.
     pub group: &'static str,
     /// API version of the kind, always `v1`.
@@ -30,7 +30,7 @@ pub struct ReviewKind {
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const AUTHORIZATION: &str = "authorization.k8s.io";
 
-const BASE: ReviewKind = ReviewKind {
+const BASE: RequestOnlyApiKind = RequestOnlyApiKind {
     group: "",
     version: "v1",
     kind: "",
@@ -40,8 +40,8 @@ const BASE: ReviewKind = ReviewKind {
     typed: TypedCodec::SCHEMALESS,
 };
 
-pub(crate) static ALL: &[ReviewKind] = &[
-    ReviewKind {
+pub(crate) static ALL: &[RequestOnlyApiKind] = &[
+    RequestOnlyApiKind {
         kind: "Binding",
         plural: "bindings",
         singular: "binding",
@@ -49,7 +49,7 @@ pub(crate) static ALL: &[ReviewKind] = &[
         typed: TypedCodec::of::<Binding>(),
         ..BASE
     },
-    ReviewKind {
+    RequestOnlyApiKind {
         group: AUTHENTICATION,
         kind: "SelfSubjectReview",
         plural: "selfsubjectreviews",
@@ -57,7 +57,7 @@ pub(crate) static ALL: &[ReviewKind] = &[
         typed: TypedCodec::of::<SelfSubjectReview>(),
         ..BASE
     },
-    ReviewKind {
+    RequestOnlyApiKind {
         group: AUTHENTICATION,
         kind: "TokenReview",
         plural: "tokenreviews",
@@ -65,7 +65,7 @@ pub(crate) static ALL: &[ReviewKind] = &[
         typed: TypedCodec::of::<TokenReview>(),
         ..BASE
     },
-    ReviewKind {
+    RequestOnlyApiKind {
         group: AUTHORIZATION,
         kind: "LocalSubjectAccessReview",
         plural: "localsubjectaccessreviews",
@@ -74,7 +74,7 @@ pub(crate) static ALL: &[ReviewKind] = &[
         typed: TypedCodec::of::<LocalSubjectAccessReview>(),
         ..BASE
     },
-    ReviewKind {
+    RequestOnlyApiKind {
         group: AUTHORIZATION,
         kind: "SelfSubjectAccessReview",
         plural: "selfsubjectaccessreviews",
@@ -82,7 +82,7 @@ pub(crate) static ALL: &[ReviewKind] = &[
         typed: TypedCodec::of::<SelfSubjectAccessReview>(),
         ..BASE
     },
-    ReviewKind {
+    RequestOnlyApiKind {
         group: AUTHORIZATION,
         kind: "SelfSubjectRulesReview",
         plural: "selfsubjectrulesreviews",
@@ -90,7 +90,7 @@ pub(crate) static ALL: &[ReviewKind] = &[
         typed: TypedCodec::of::<SelfSubjectRulesReview>(),
         ..BASE
     },
-    ReviewKind {
+    RequestOnlyApiKind {
         group: AUTHORIZATION,
         kind: "SubjectAccessReview",
         plural: "subjectaccessreviews",
@@ -101,10 +101,10 @@ pub(crate) static ALL: &[ReviewKind] = &[
 ];
 
 /// The TokenRequest kind, which is the body of `serviceaccounts/token` and has no resource path of its own.
-pub static TOKEN_REQUEST: ReviewKind =
-    ReviewKind { group: AUTHENTICATION, kind: "TokenRequest", typed: TypedCodec::of::<TokenRequest>(), ..BASE };
+pub static TOKEN_REQUEST: RequestOnlyApiKind =
+    RequestOnlyApiKind { group: AUTHENTICATION, kind: "TokenRequest", typed: TypedCodec::of::<TokenRequest>(), ..BASE };
 
-impl ReviewKind {
+impl RequestOnlyApiKind {
     /// Returns the kind's `apiVersion`, such as `authentication.k8s.io/v1`.
     pub fn api_version(&self) -> String {
         if self.group.is_empty() { self.version.to_owned() } else { format!("{}/{}", self.group, self.version) }
@@ -124,7 +124,7 @@ impl ReviewKind {
     }
 }
 
-impl std::fmt::Debug for ReviewKind {
+impl std::fmt::Debug for RequestOnlyApiKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.kind)
     }

@@ -32,7 +32,7 @@ pub fn row(scale: &Value, now: Timestamp) -> Vec<Value> {
 /// The fields of an object that its `/scale` subresource exposes, each as a list of field names. Upstream:
 /// `CustomResourceSubresourceScale`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScalePaths {
+pub struct ScaleSubresourceFieldPaths {
     /// Path of the desired number of replicas; `spec.replicas` by default.
     pub spec_replicas: Vec<String>,
     /// Path of the observed number of replicas; `status.replicas` by default.
@@ -41,7 +41,7 @@ pub struct ScalePaths {
     pub label_selector: Option<Vec<String>>,
 }
 
-impl Default for ScalePaths {
+impl Default for ScaleSubresourceFieldPaths {
     fn default() -> Self {
         let replicas = |parent: &str| vec![parent.to_owned(), "replicas".to_owned()];
         Self { spec_replicas: replicas("spec"), status_replicas: replicas("status"), label_selector: None }

@@ -18,7 +18,7 @@ static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
 
 /// Returns the message of a built-in kind. The `meta/v1` kinds, such as DeleteOptions and Status, are found under any
 /// built-in API version.
-pub fn find_kind(api_version: &str, kind: &str) -> Option<&'static MessageDescriptor> {
+pub fn find_kind(api_version: &str, kind: &str) -> Option<&'static ProtobufMessageDescriptor> {
     let package = *SCHEMA.packages.get(api_version)?;
     let kind = kind.to_lowercase();
     let by_package = SCHEMA.kinds.get(&kind)?;
@@ -26,31 +26,31 @@ pub fn find_kind(api_version: &str, kind: &str) -> Option<&'static MessageDescri
 }
 
 /// Returns the message of a built-in kind. Any other kind gets a message that describes only `metadata`.
-pub(crate) fn kind_or_metadata(api_version: &str, kind: &str) -> &'static MessageDescriptor {
+pub(crate) fn kind_or_metadata(api_version: &str, kind: &str) -> &'static ProtobufMessageDescriptor {
     find_kind(api_version, kind).unwrap_or_else(|| SCHEMA.partial_object.descriptor())
 }
 
 /// Describes an API type: a Go struct, which is a protobuf message and usually a JSON object.
 #[derive(Debug)]
-pub struct MessageDescriptor {
+pub struct ProtobufMessageDescriptor {
     /// The package-qualified name of the message, such as `core/v1.Pod`.
     pub name: &'static str,
     /// The fields of the message, sorted by tag.
-    pub fields: Vec<FieldDescriptor>,
+    pub fields: Vec<ProtobufFieldDescriptor>,
     /// Whether the JSON form is something other than an object with these fields, as for Quantity and RawExtension.
     pub is_opaque: bool,
 }
 
-impl MessageDescriptor {
+impl ProtobufMessageDescriptor {
     /// Returns the field with the given protobuf tag.
-    pub fn field(&self, tag: u32) -> Option<&FieldDescriptor> {
+    pub fn field(&self, tag: u32) -> Option<&ProtobufFieldDescriptor> {
         self.fields.binary_search_by_key(&tag, |field| field.tag).ok().map(|index| &self.fields[index])
     }
 
     /// Returns the field with the given JSON name, which may belong to an inlined message.
-    pub fn json_field(&self, name: &str) -> Option<&FieldDescriptor> {
+    pub fn json_field(&self, name: &str) -> Option<&ProtobufFieldDescriptor> {
         self.fields.iter().find_map(|field| match field.mode {
-            FieldMode::Inline => field.struct_type()?.json_field(name),
+            ProtobufFieldCardinality::Inline => field.struct_type()?.json_field(name),
             _ => (field.name == name).then_some(field),
         })
     }
@@ -58,17 +58,17 @@ impl MessageDescriptor {
 
 /// Describes one field of an API type.
 #[derive(Debug)]
-pub struct FieldDescriptor {
+pub struct ProtobufFieldDescriptor {
     /// The protobuf field number.
     pub tag: u32,
     /// The name of the field in JSON.
     pub name: &'static str,
     /// The type of the field, or of its items if it is a list or map.
-    pub kind: FieldType,
+    pub kind: ProtobufFieldType,
     /// The cardinality of the field and its mapping to JSON.
-    pub mode: FieldMode,
+    pub mode: ProtobufFieldCardinality,
     /// The parts of the field that server-side apply tracks separately.
-    pub(crate) ownership: FieldOwnership,
+    pub(crate) ownership: ApplyOwnershipGranularity,
     /// Whether Go serializes the field even when it is empty.
     pub(crate) always_present: bool,
     /// The comma-separated `x-kubernetes-patch-strategy`: `merge`, `replace` or `retainKeys`.
@@ -77,11 +77,11 @@ pub struct FieldDescriptor {
     pub(crate) patch_merge_key: Option<&'static str>,
 }
 
-impl FieldDescriptor {
+impl ProtobufFieldDescriptor {
     /// Returns the type of the field, or of its items, if that is a JSON object with fixed fields.
-    pub(crate) fn struct_type(&self) -> Option<&'static MessageDescriptor> {
+    pub(crate) fn struct_type(&self) -> Option<&'static ProtobufMessageDescriptor> {
         match self.kind {
-            FieldType::Message(id) => Some(id.descriptor()).filter(|message| !message.is_opaque),
+            ProtobufFieldType::Message(id) => Some(id.descriptor()).filter(|message| !message.is_opaque),
             _ => None,
         }
     }
@@ -94,7 +94,7 @@ impl FieldDescriptor {
 
 /// The value type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FieldType {
+pub enum ProtobufFieldType {
     /// A UTF-8 string.
     String,
     /// A 32-bit or 64-bit integer, encoded as a varint.
@@ -106,23 +106,23 @@ pub enum FieldType {
     /// Raw bytes, which are base64 in JSON.
     Bytes,
     /// A nested message.
-    Message(MessageId),
+    Message(ProtobufMessageId),
 }
 
 /// A reference to a message of the schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MessageId(usize);
+pub struct ProtobufMessageId(usize);
 
-impl MessageId {
+impl ProtobufMessageId {
     /// Returns the descriptor of the referenced message.
-    pub fn descriptor(self) -> &'static MessageDescriptor {
+    pub fn descriptor(self) -> &'static ProtobufMessageDescriptor {
         &SCHEMA.messages[self.0]
     }
 }
 
 /// The cardinality of a field, and how it maps between protobuf and JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FieldMode {
+pub enum ProtobufFieldCardinality {
     /// A single value. An empty string means unset.
     Singular,
     /// A repeated field, which is a list in JSON.
@@ -140,7 +140,7 @@ pub enum FieldMode {
 /// The parts of a field that have their own owners in server-side apply (`x-kubernetes-list-type` and
 /// `x-kubernetes-map-type`).
 #[derive(Debug, PartialEq)]
-pub(crate) enum FieldOwnership {
+pub(crate) enum ApplyOwnershipGranularity {
     /// The fields of a struct and the entries of a map are owned separately; a list is owned as a whole.
     Default,
     /// The struct or map is owned as a whole.
@@ -162,14 +162,14 @@ pub(crate) struct ListMapKey {
 
 /// The messages of all built-in API types.
 struct Schema {
-    messages: Vec<MessageDescriptor>,
+    messages: Vec<ProtobufMessageDescriptor>,
     /// The messages by unqualified name and package. The name is in lower case, because `k8s-pb` capitalizes some
     /// acronyms differently from the API.
-    kinds: BTreeMap<String, BTreeMap<&'static str, MessageId>>,
+    kinds: BTreeMap<String, BTreeMap<&'static str, ProtobufMessageId>>,
     /// The package of each API version, such as `rbac/v1` for `rbac.authorization.k8s.io/v1`.
     packages: BTreeMap<&'static str, &'static str>,
     /// PartialObjectMetadata, whose only field is `metadata`.
-    partial_object: MessageId,
+    partial_object: ProtobufMessageId,
 }
 
 /// The part of `schema.txt` that could not be parsed.
@@ -185,8 +185,8 @@ impl Schema {
                 packages.insert(api_version, package);
             } else {
                 let name = head.trim_end_matches(";opaque");
-                ids.insert(name, MessageId(lines.len()));
-                lines.push((MessageDescriptor { name, fields: Vec::new(), is_opaque: name != head }, rest));
+                ids.insert(name, ProtobufMessageId(lines.len()));
+                lines.push((ProtobufMessageDescriptor { name, fields: Vec::new(), is_opaque: name != head }, rest));
             }
         }
         let partial_object = *ids.get("meta/v1.PartialObjectMetadata").ok_or("PartialObjectMetadata")?;
@@ -196,7 +196,11 @@ impl Schema {
                 message.fields.push(parse_field(word, &ids).ok_or(word)?);
             }
             let (package, kind) = message.name.split_once('.').ok_or(message.name)?;
-            schema.kinds.entry(kind.to_lowercase()).or_default().insert(package, MessageId(schema.messages.len()));
+            schema
+                .kinds
+                .entry(kind.to_lowercase())
+                .or_default()
+                .insert(package, ProtobufMessageId(schema.messages.len()));
             schema.messages.push(message);
         }
         Ok(schema)
@@ -204,44 +208,45 @@ impl Schema {
 }
 
 /// Parses `<tag>:<name>:<type>[<mode>][;<marker>]...`.
-fn parse_field(word: &'static str, ids: &BTreeMap<&str, MessageId>) -> Option<FieldDescriptor> {
+fn parse_field(word: &'static str, ids: &BTreeMap<&str, ProtobufMessageId>) -> Option<ProtobufFieldDescriptor> {
     let mut markers = word.split(';');
     let mut parts = markers.next()?.split(':');
     let (tag, name, kind) = (parts.next()?.parse().ok()?, parts.next()?, parts.next()?);
     let bare = kind.trim_end_matches(['*', '%', '~', '?', '!']);
     let mode = match &kind[bare.len()..] {
-        "" => FieldMode::Singular,
-        "*" => FieldMode::Repeated,
-        "%" => FieldMode::Map,
-        "~" => FieldMode::Inline,
-        "?" => FieldMode::ZeroIsUnset,
-        "!" => FieldMode::KeepEmpty,
+        "" => ProtobufFieldCardinality::Singular,
+        "*" => ProtobufFieldCardinality::Repeated,
+        "%" => ProtobufFieldCardinality::Map,
+        "~" => ProtobufFieldCardinality::Inline,
+        "?" => ProtobufFieldCardinality::ZeroIsUnset,
+        "!" => ProtobufFieldCardinality::KeepEmpty,
         _ => return None,
     };
     let kind = match bare {
-        "s" => FieldType::String,
-        "i" => FieldType::Integer,
-        "b" => FieldType::Bool,
-        "d" => FieldType::Double,
-        "y" => FieldType::Bytes,
-        message => FieldType::Message(*ids.get(message)?),
+        "s" => ProtobufFieldType::String,
+        "i" => ProtobufFieldType::Integer,
+        "b" => ProtobufFieldType::Bool,
+        "d" => ProtobufFieldType::Double,
+        "y" => ProtobufFieldType::Bytes,
+        message => ProtobufFieldType::Message(*ids.get(message)?),
     };
-    let mut field = FieldDescriptor {
+    let mut field = ProtobufFieldDescriptor {
         tag,
         name,
         kind,
         mode,
-        ownership: FieldOwnership::Default,
+        ownership: ApplyOwnershipGranularity::Default,
         always_present: false,
         patch_strategy: None,
         patch_merge_key: None,
     };
     for marker in markers {
         match marker.split_once('=').unwrap_or((marker, "")) {
-            ("atomic", "") => field.ownership = FieldOwnership::Atomic,
-            ("set", "") => field.ownership = FieldOwnership::Set,
+            ("atomic", "") => field.ownership = ApplyOwnershipGranularity::Atomic,
+            ("set", "") => field.ownership = ApplyOwnershipGranularity::Set,
             ("keys", keys) => {
-                field.ownership = FieldOwnership::ListMap(keys.split(',').map(parse_key).collect::<Option<_>>()?);
+                field.ownership =
+                    ApplyOwnershipGranularity::ListMap(keys.split(',').map(parse_key).collect::<Option<_>>()?);
             }
             ("always", "") => field.always_present = true,
             ("patch", strategy) => field.patch_strategy = Some(strategy),

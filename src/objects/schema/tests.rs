@@ -49,7 +49,7 @@ fn the_fields_of_every_served_type_are_those_of_k8s_openapi() {
 
 /// Asserts that a message and the messages in it have the same fields and types as their OpenAPI definitions.
 fn compare(
-    message: &'static MessageDescriptor,
+    message: &'static ProtobufMessageDescriptor,
     definition: &Value,
     definitions: &Map<String, Value>,
     checked: &mut BTreeSet<&'static str>,
@@ -70,16 +70,16 @@ fn compare(
             continue;
         };
         let item = match field.mode {
-            FieldMode::Repeated => &property["items"],
-            FieldMode::Map => &property["additionalProperties"],
+            ProtobufFieldCardinality::Repeated => &property["items"],
+            ProtobufFieldCardinality::Map => &property["additionalProperties"],
             _ => property,
         };
         let json_type = match field.kind {
-            FieldType::String | FieldType::Bytes => "string",
-            FieldType::Integer => "integer",
-            FieldType::Bool => "boolean",
-            FieldType::Double => "number",
-            FieldType::Message(_) => {
+            ProtobufFieldType::String | ProtobufFieldType::Bytes => "string",
+            ProtobufFieldType::Integer => "integer",
+            ProtobufFieldType::Bool => "boolean",
+            ProtobufFieldType::Double => "number",
+            ProtobufFieldType::Message(_) => {
                 if let Some(inner) = field.struct_type() {
                     let name = reference(item).unwrap_or_else(|| panic!("{path} is a struct"));
                     compare(inner, &definitions[&name], definitions, checked);
@@ -91,9 +91,9 @@ fn compare(
     }
 }
 
-fn json_names(message: &MessageDescriptor) -> Vec<&'static str> {
-    let names = |field: &FieldDescriptor| match (field.mode, field.struct_type()) {
-        (FieldMode::Inline, Some(inner)) => json_names(inner),
+fn json_names(message: &ProtobufMessageDescriptor) -> Vec<&'static str> {
+    let names = |field: &ProtobufFieldDescriptor| match (field.mode, field.struct_type()) {
+        (ProtobufFieldCardinality::Inline, Some(inner)) => json_names(inner),
         _ => vec![field.name],
     };
     message.fields.iter().flat_map(names).collect()

@@ -12,8 +12,8 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-use crate::schema::{FieldMode, FieldOwnership, MessageDescriptor, kind_or_metadata};
-use crate::{Kind, ReviewKind, ServedVersion, meta};
+use crate::schema::{ApplyOwnershipGranularity, ProtobufFieldCardinality, ProtobufMessageDescriptor, kind_or_metadata};
+use crate::{Kind, RequestOnlyApiKind, ServedVersion, meta};
 
 /// An API type for which an OpenAPI schema is published.
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +23,7 @@ pub enum OpenApiType<'a> {
     /// An additional served version of a stored kind.
     View(&'static ServedVersion),
     /// A request-only kind that is never stored, such as TokenReview.
-    Review(&'static ReviewKind),
+    Review(&'static RequestOnlyApiKind),
 }
 
 impl<'a> OpenApiType<'a> {
@@ -76,7 +76,7 @@ pub fn schemas<'a>(all: impl IntoIterator<Item = OpenApiType<'a>>) -> Map<String
 fn annotate(
     definitions: &mut Map<String, Value>,
     name: &str,
-    message: &MessageDescriptor,
+    message: &ProtobufMessageDescriptor,
     annotated: &mut BTreeSet<String>,
 ) {
     if !annotated.insert(name.to_owned()) {
@@ -86,13 +86,13 @@ fn annotate(
     let properties = definitions.get_mut(name).and_then(|schema| schema.get_mut("properties"));
     for (member, schema) in properties.and_then(Value::as_object_mut).into_iter().flatten() {
         let Some(field) = message.json_field(member) else { continue };
-        let is_list = field.mode == FieldMode::Repeated;
+        let is_list = field.mode == ProtobufFieldCardinality::Repeated;
         match &field.ownership {
-            FieldOwnership::Default if is_list => schema["x-kubernetes-list-type"] = "atomic".into(),
-            FieldOwnership::Default => {}
-            FieldOwnership::Atomic => schema["x-kubernetes-map-type"] = "atomic".into(),
-            FieldOwnership::Set => schema["x-kubernetes-list-type"] = "set".into(),
-            FieldOwnership::ListMap(keys) => {
+            ApplyOwnershipGranularity::Default if is_list => schema["x-kubernetes-list-type"] = "atomic".into(),
+            ApplyOwnershipGranularity::Default => {}
+            ApplyOwnershipGranularity::Atomic => schema["x-kubernetes-map-type"] = "atomic".into(),
+            ApplyOwnershipGranularity::Set => schema["x-kubernetes-list-type"] = "set".into(),
+            ApplyOwnershipGranularity::ListMap(keys) => {
                 schema["x-kubernetes-list-map-keys"] = keys.iter().map(|key| key.name).collect();
                 schema["x-kubernetes-list-type"] = "map".into();
             }

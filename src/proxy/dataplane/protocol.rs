@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::UnixStream;
 
 use super::listeners::DataplaneListeners;
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::{NodePortsByService, ServiceHostPort};
 use crate::run::blocking;
@@ -43,7 +43,7 @@ pub struct DataplaneNodeIdentity {
 
 /// The wire form of [`ServerState`].
 #[derive(Message)]
-struct DataplaneSnapshot {
+struct DataplaneStateMessage {
     #[prost(message, required, tag = "1")]
     node: DataplaneNodeIdentity,
     #[prost(string, tag = "2")]
@@ -51,7 +51,7 @@ struct DataplaneSnapshot {
     #[prost(message, required, tag = "3")]
     view: pb::FeedUpdate,
     #[prost(message, repeated, tag = "4")]
-    node_ports: Vec<ServiceNodePorts>,
+    node_ports: Vec<ServiceNodePortsMessage>,
     #[prost(message, required, tag = "5")]
     floating: FloatingIpStateMessage,
     /// How many sockets follow this message.
@@ -61,7 +61,7 @@ struct DataplaneSnapshot {
 
 /// All node ports of one Service; none when it has lost them.
 #[derive(Message)]
-pub struct ServiceNodePorts {
+pub struct ServiceNodePortsMessage {
     #[prost(string, tag = "1")]
     service: String,
     #[prost(message, repeated, tag = "2")]
@@ -96,7 +96,7 @@ pub struct DataplaneUpdate {
     pub view: Option<pb::FeedUpdate>,
     /// The Services whose node ports have changed.
     #[prost(message, repeated, tag = "2")]
-    pub node_ports: Vec<ServiceNodePorts>,
+    pub node_ports: Vec<ServiceNodePortsMessage>,
     /// Whether a master currently keeps the network state up to date.
     #[prost(bool, tag = "3")]
     pub feed_is_current: bool,
@@ -144,13 +144,13 @@ pub struct DataplaneLogLine {
 
 /// The state that a new dataplane process needs to take over from the previous one.
 #[derive(Clone, Default)]
-pub struct DataplaneState {
+pub struct DataplaneHandoverState {
     /// The node that the dataplane serves.
     pub node: DataplaneNodeIdentity,
     /// Identifies the executable file that the server runs.
     pub binary: String,
     /// The network state that the dataplane serves from.
-    pub view: NetworkState,
+    pub view: ProxyClusterNetworkState,
     /// The node ports that the dataplane holds.
     pub node_ports: NodePortsByService,
     /// The floating addresses that this node holds or cannot use.
@@ -179,7 +179,7 @@ impl From<FloatingIpStateMessage> for FloatingIpState {
 }
 
 /// Returns the changes that turn `old` into `new`, at a cost proportional to their number.
-pub fn diff_node_ports(old: &NodePortsByService, new: &NodePortsByService) -> Vec<ServiceNodePorts> {
+pub fn diff_node_ports(old: &NodePortsByService, new: &NodePortsByService) -> Vec<ServiceNodePortsMessage> {
     let encode = |port: &ServiceHostPort| NodePortMessage {
         protocol: port.protocol.into(),
         number: port.number.into(),
@@ -187,15 +187,15 @@ pub fn diff_node_ports(old: &NodePortsByService, new: &NodePortsByService) -> Ve
     };
     let changes = old.diff(new).map(|change| match change {
         DiffItem::Add(service, ports) | DiffItem::Update { new: (service, ports), .. } => {
-            ServiceNodePorts { service: service.clone(), ports: ports.iter().map(encode).collect() }
+            ServiceNodePortsMessage { service: service.clone(), ports: ports.iter().map(encode).collect() }
         }
-        DiffItem::Remove(service, _) => ServiceNodePorts { service: service.clone(), ports: Vec::new() },
+        DiffItem::Remove(service, _) => ServiceNodePortsMessage { service: service.clone(), ports: Vec::new() },
     });
     changes.collect()
 }
 
 /// Applies the result of [`diff_node_ports`].
-pub fn patch_node_ports(all: &mut NodePortsByService, changes: Vec<ServiceNodePorts>) {
+pub fn patch_node_ports(all: &mut NodePortsByService, changes: Vec<ServiceNodePortsMessage>) {
     let decode = |port: &NodePortMessage| {
         Some(ServiceHostPort {
             protocol: port.protocol(),
@@ -203,7 +203,7 @@ pub fn patch_node_ports(all: &mut NodePortsByService, changes: Vec<ServiceNodePo
             target: port.target.parse().ok(),
         })
     };
-    for ServiceNodePorts { service, ports } in changes {
+    for ServiceNodePortsMessage { service, ports } in changes {
         if ports.is_empty() {
             all.remove(&service);
         } else {
@@ -241,13 +241,13 @@ async fn receive_bytes(stream: &mut UnixStream) -> io::Result<Vec<u8>> {
 pub async fn send_handshake(
     stream: &mut UnixStream,
     listeners: &DataplaneListeners,
-    state: DataplaneState,
+    state: DataplaneHandoverState,
 ) -> io::Result<()> {
     send_descriptors(stream, &listeners.descriptors()).await?;
     let node_port_sockets = state.node_port_sockets;
     let count = node_port_sockets.len() as u64;
     let encoded = blocking(move || {
-        let snapshot = DataplaneSnapshot {
+        let snapshot = DataplaneStateMessage {
             node: state.node,
             binary: state.binary,
             view: state.view.to_update(),
@@ -277,7 +277,7 @@ async fn send_descriptors(stream: &UnixStream, descriptors: &[RawFd]) -> io::Res
 ///
 /// # Errors
 /// When the other process has closed the connection, or speaks another version of the handshake.
-pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(DataplaneListeners, DataplaneState)> {
+pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(DataplaneListeners, DataplaneHandoverState)> {
     let socket = stream.as_raw_fd();
     let (version, descriptors) = stream.async_io(Interest::READABLE, || receive_descriptors(socket)).await?;
     if version != HANDSHAKE_VERSION {
@@ -285,10 +285,10 @@ pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(Dataplane
     }
     let (listeners, bytes) = (DataplaneListeners::from_descriptors(descriptors)?, receive_bytes(stream).await?);
     let decoded = blocking(move || {
-        let DataplaneSnapshot { node, binary, view, node_ports: ports, floating, node_port_sockets } =
-            DataplaneSnapshot::decode(&*bytes)?;
-        let view = NetworkState::default().updated(view)?;
-        let mut state = DataplaneState { node, binary, view, floating: floating.into(), ..Default::default() };
+        let DataplaneStateMessage { node, binary, view, node_ports: ports, floating, node_port_sockets } =
+            DataplaneStateMessage::decode(&*bytes)?;
+        let view = ProxyClusterNetworkState::default().updated(view)?;
+        let mut state = DataplaneHandoverState { node, binary, view, floating: floating.into(), ..Default::default() };
         patch_node_ports(&mut state.node_ports, ports);
         io::Result::Ok((state, node_port_sockets))
     });

@@ -19,11 +19,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::listeners::{AsyncDataplaneListeners, DataplaneListeners};
 use super::log::DataplaneLogBuffer;
-use super::protocol::{self, DataplaneNodeIdentity, DataplaneReport, DataplaneState, DataplaneUpdate};
+use super::protocol::{self, DataplaneHandoverState, DataplaneNodeIdentity, DataplaneReport, DataplaneUpdate};
 use super::{SOCKET_NAME, socket_path, with_short_path};
 use crate::ports::NodePortServers;
-use crate::problems::ProblemReporter;
-use crate::run::{ProxyContext, blocking, publish};
+use crate::problems::ProxyProblemReporter;
+use crate::run::{NodeProxyContext, blocking, publish};
 use crate::{Error, dns, floating, forward, ingress, traffic};
 
 /// How long a replaced server keeps its open connections. Watches and WebSockets never end by themselves.
@@ -95,8 +95,8 @@ pub async fn serve(
 ) -> Result<(), Error> {
     let handshake = protocol::receive_handshake(&mut supervisor).await;
     let (listeners, state) = handshake.map_err(Error::context("the handshake with `hactl run` failed"))?;
-    let (problems, queued_problems) = ProblemReporter::new();
-    let shared = ProxyContext::new(Arc::default(), state.view, problems, CancellationToken::new());
+    let (problems, queued_problems) = ProxyProblemReporter::new();
+    let shared = NodeProxyContext::new(Arc::default(), state.view, problems, CancellationToken::new());
     shared.node_ports.send_replace(state.node_ports);
     shared.floating.send_replace(state.floating);
 
@@ -149,7 +149,7 @@ pub async fn serve(
 }
 
 /// Starts the servers. They stop accepting on `shared.shutdown`, and register their connections with `shared.draining`.
-fn spawn_servers(shared: &Arc<ProxyContext>, listeners: &DataplaneListeners) -> io::Result<JoinSet<()>> {
+fn spawn_servers(shared: &Arc<NodeProxyContext>, listeners: &DataplaneListeners) -> io::Result<JoinSet<()>> {
     let AsyncDataplaneListeners { api, dns_udp, dns_tcp, http, https } = listeners.to_async()?;
     let (api, ingress) =
         (forward::serve_api(shared.clone(), api), ingress::run(shared.clone(), listeners.gateway, http, https));
@@ -165,7 +165,7 @@ fn spawn_servers(shared: &Arc<ProxyContext>, listeners: &DataplaneListeners) -> 
 }
 
 /// Keeps `shared.feed_is_current` true for a grace period after each confirmation from the supervisor.
-async fn expire_feed_is_current(shared: Arc<ProxyContext>, mut confirmations: watch::Receiver<()>) {
+async fn expire_feed_is_current(shared: Arc<NodeProxyContext>, mut confirmations: watch::Receiver<()>) {
     loop {
         match tokio::time::timeout(FEED_CURRENT_GRACE_PERIOD, confirmations.changed()).await {
             Ok(Ok(())) => publish(&shared.feed_is_current, true),
@@ -178,7 +178,7 @@ async fn expire_feed_is_current(shared: Arc<ProxyContext>, mut confirmations: wa
 /// The dataplane's side of the control socket. It responds to one supervisor at a time; dropping it closes the control
 /// socket and the node ports.
 struct DataplaneControlServer {
-    shared: Arc<ProxyContext>,
+    shared: Arc<NodeProxyContext>,
     node: DataplaneNodeIdentity,
     binary: String,
     listeners: DataplaneListeners,
@@ -227,7 +227,7 @@ impl DataplaneControlServer {
 
     /// Hands the sockets and the state to a restarted supervisor, then follows its updates.
     async fn resume(&mut self, mut stream: UnixStream) -> io::Result<()> {
-        let state = DataplaneState {
+        let state = DataplaneHandoverState {
             node: self.node.clone(),
             binary: self.binary.clone(),
             view: self.shared.view.borrow().clone(),
@@ -276,7 +276,7 @@ async fn accept_supervisors(
     data_dir: &Path,
     accepted: &mpsc::Sender<UnixStream>,
     orphaned: &AtomicBool,
-    problems: &ProblemReporter,
+    problems: &ProxyProblemReporter,
 ) -> DataplaneStopReason {
     let (listener, inode) = loop {
         let directory = data_dir.to_owned();

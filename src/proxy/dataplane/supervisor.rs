@@ -19,12 +19,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::listeners::DataplaneListeners;
-use super::protocol::{self, DataplaneNodeIdentity, DataplaneReport, DataplaneState, DataplaneUpdate};
+use super::protocol::{self, DataplaneHandoverState, DataplaneNodeIdentity, DataplaneReport, DataplaneUpdate};
 use super::{connect, log, send_signal, signal_until_exit, systemd};
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::NodePortsByService;
-use crate::run::{ProxyContext, blocking, network_config, publish};
+use crate::run::{NodeProxyContext, blocking, network_config, publish};
 use crate::tables::{DataplanePorts, gateway};
 use crate::{Config, Error};
 
@@ -68,7 +68,7 @@ struct DataplaneConnection {
     pid: Option<Pid>,
     /// False when the server must be replaced: it runs another binary, has other sockets, or does not respond.
     usable: bool,
-    view: NetworkState,
+    view: ProxyClusterNetworkState,
     node_ports: NodePortsByService,
 }
 
@@ -80,7 +80,7 @@ impl DataplaneSupervisor {
     pub async fn attach(
         config: &Config,
         stored: Option<DataplaneListeners>,
-    ) -> io::Result<(Self, Option<DataplaneState>)> {
+    ) -> io::Result<(Self, Option<DataplaneHandoverState>)> {
         let executable = tokio::fs::metadata("/proc/self/exe").await?;
         let mut supervisor = Self {
             config: config.clone(),
@@ -104,7 +104,7 @@ impl DataplaneSupervisor {
         Ok((supervisor, state))
     }
 
-    async fn adopt(&mut self) -> io::Result<Option<DataplaneState>> {
+    async fn adopt(&mut self) -> io::Result<Option<DataplaneHandoverState>> {
         let Some((mut stream, pid)) = connect(&self.data_dir).await? else { return Ok(None) };
         let handshake = with_timeout(HANDOVER_TIMEOUT_S, protocol::receive_handshake(&mut stream)).await;
         let handshake = handshake.and_then(|(listeners, state)| match state.node == self.node {
@@ -133,7 +133,7 @@ impl DataplaneSupervisor {
     }
 
     /// Runs for as long as the node does. Failures are reported as problems and retried.
-    pub async fn run(mut self, shared: Arc<ProxyContext>, status: watch::Sender<DataplaneListenStatus>) {
+    pub async fn run(mut self, shared: Arc<NodeProxyContext>, status: watch::Sender<DataplaneListenStatus>) {
         let (mut views, mut delay) = (shared.view.subscribe(), Duration::ZERO);
         loop {
             let Some(address) = gateway_of(&self.config, &views.borrow_and_update()) else {
@@ -156,7 +156,7 @@ impl DataplaneSupervisor {
     /// Keeps one server current until it fails or the node's gateway address changes.
     async fn supervise(
         &mut self,
-        shared: &ProxyContext,
+        shared: &NodeProxyContext,
         address: IpAddr,
         status: &watch::Sender<DataplaneListenStatus>,
     ) -> Result<(), Error> {
@@ -171,7 +171,7 @@ impl DataplaneSupervisor {
         if let Some(old) = self.server.take() {
             self.retire(old).await;
         }
-        let moved = |view: &NetworkState| gateway_of(&self.config, view).is_some_and(|new| new != address);
+        let moved = |view: &ProxyClusterNetworkState| gateway_of(&self.config, view).is_some_and(|new| new != address);
         let result = server.follow(shared, moved).await;
         let exited = result.as_ref().is_err_and(|error| {
             use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
@@ -203,13 +203,13 @@ impl DataplaneSupervisor {
     /// Starts a server and returns when it serves.
     async fn start(
         &mut self,
-        shared: &ProxyContext,
+        shared: &NodeProxyContext,
         listeners: &DataplaneListeners,
     ) -> io::Result<DataplaneConnection> {
         let (stream, child) = self.spawn()?;
         let pid = child.id().and_then(|pid| pid.try_into().ok()).map(Pid::from_raw);
         tokio::spawn(reap(child));
-        let state = DataplaneState {
+        let state = DataplaneHandoverState {
             node: self.node.clone(),
             binary: self.binary.clone(),
             view: shared.view.borrow().clone(),
@@ -278,13 +278,17 @@ fn start_time(pid: Pid) -> Option<u64> {
     fields.nth(18)?.parse().ok()
 }
 
-fn gateway_of(config: &Config, view: &NetworkState) -> Option<IpAddr> {
+fn gateway_of(config: &Config, view: &ProxyClusterNetworkState) -> Option<IpAddr> {
     network_config(config, view).map(|place| gateway(place.subnet))
 }
 
 impl DataplaneConnection {
     /// Sends every change, and heartbeats in between, until `is_done` or an error.
-    async fn follow(&mut self, shared: &ProxyContext, is_done: impl Fn(&NetworkState) -> bool) -> io::Result<()> {
+    async fn follow(
+        &mut self,
+        shared: &NodeProxyContext,
+        is_done: impl Fn(&ProxyClusterNetworkState) -> bool,
+    ) -> io::Result<()> {
         let (mut views, mut node_ports) = (shared.view.subscribe(), shared.node_ports.subscribe());
         let mut collect_requests = false;
         while !is_done(&self.view) {
@@ -304,7 +308,7 @@ impl DataplaneConnection {
 
     /// Computes the changes that the dataplane lacks, and records them as sent. This runs outside the response timeout,
     /// because it can be slow.
-    async fn next_update(&mut self, shared: &ProxyContext, collect_requests: bool) -> DataplaneUpdate {
+    async fn next_update(&mut self, shared: &NodeProxyContext, collect_requests: bool) -> DataplaneUpdate {
         let (view, node_ports) = (shared.view.borrow().clone(), shared.node_ports.borrow().clone());
         let old = std::mem::replace(&mut self.view, view.clone());
         let update = DataplaneUpdate {
@@ -319,7 +323,7 @@ impl DataplaneConnection {
     }
 
     /// Sends one update and processes the report.
-    async fn exchange(&mut self, shared: &ProxyContext, update: &DataplaneUpdate) -> io::Result<()> {
+    async fn exchange(&mut self, shared: &NodeProxyContext, update: &DataplaneUpdate) -> io::Result<()> {
         protocol::send(&mut self.stream, update).await?;
         let report: DataplaneReport = protocol::receive(&mut self.stream).await?;
         report.log.iter().for_each(log::emit);

@@ -11,10 +11,10 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinHandle;
 
 use super::listeners::DataplaneListeners;
-use super::protocol::{self, DataplaneReport, DataplaneState, DataplaneUpdate};
+use super::protocol::{self, DataplaneHandoverState, DataplaneReport, DataplaneUpdate};
 use super::*;
 use crate::bench::{dns_query, service, slice};
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::ports::{NodePortsByService, ServiceHostPort};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,7 +33,7 @@ impl LongPathDataDir {
     async fn start(
         &self,
         listeners: &DataplaneListeners,
-        state: DataplaneState,
+        state: DataplaneHandoverState,
     ) -> (UnixStream, JoinHandle<Result<(), Error>>) {
         use std::os::unix::fs::MetadataExt as _;
         let inode = || std::fs::metadata(socket_path(&self.0)).ok().map(|metadata| metadata.ino());
@@ -57,8 +57,8 @@ impl Drop for LongPathDataDir {
     }
 }
 
-fn view(revision: u64, address: &str) -> NetworkState {
-    let mut view = NetworkState::default();
+fn view(revision: u64, address: &str) -> ProxyClusterNetworkState {
+    let mut view = ProxyClusterNetworkState::default();
     view.position = pb::FeedPosition { epoch: 1, revision, digest: 0 };
     view.set("service/a/web", Some(Item::Service(service(address))));
     view
@@ -77,7 +77,7 @@ async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and
     let (dir, listeners) =
         (LongPathDataDir::new(), DataplaneListeners::bind(Ipv4Addr::LOCALHOST.into()).expect("bound"));
     let (old, new, ports) = (view(1, "10.96.0.5"), view(2, "10.96.0.6"), listeners.ports);
-    let state = DataplaneState { binary: "first".into(), view: old.clone(), ..Default::default() };
+    let state = DataplaneHandoverState { binary: "first".into(), view: old.clone(), ..Default::default() };
     let (mut stream, server) = dir.start(&listeners, state).await;
     assert_eq!(resolve(ports.dns_udp).await, "10.96.0.5");
     protocol::send(&mut stream, &DataplaneUpdate { view: new.update_since(&old), ..Default::default() })
@@ -108,11 +108,12 @@ async fn a_replaced_server_keeps_its_connections_and_exits_after_the_last() {
         ..Default::default()
     };
     old_view.set("slice/default/kubernetes/1", Some(Item::Slice(masters)));
-    let (mut old_stream, old) = dir.start(&listeners, DataplaneState { view: old_view, ..Default::default() }).await;
+    let (mut old_stream, old) =
+        dir.start(&listeners, DataplaneHandoverState { view: old_view, ..Default::default() }).await;
     let mut client = TcpStream::connect((Ipv4Addr::LOCALHOST, listeners.ports.api)).await.expect("connected");
     let (mut forwarded, _) = master.accept().await.expect("accepted");
 
-    let _new = dir.start(&listeners, DataplaneState { view: view(2, "10.96.0.6"), ..Default::default() }).await;
+    let _new = dir.start(&listeners, DataplaneHandoverState { view: view(2, "10.96.0.6"), ..Default::default() }).await;
     tokio::time::timeout(TIMEOUT, old_stream.read_u8()).await.expect("the old one notices").expect_err("closed");
     for _ in 0..20 {
         assert_eq!(resolve(listeners.ports.dns_udp).await, "10.96.0.6");
@@ -134,7 +135,7 @@ async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_serv
     let address = socket.local_addr().ok().and_then(|address| address.as_socket()).expect("an address");
     let port =
         ServiceHostPort { protocol: pb::Protocol::Tcp, number: address.port(), target: backend.local_addr().ok() };
-    let mut state = DataplaneState { node_port_sockets: vec![Arc::new(socket.into())], ..Default::default() };
+    let mut state = DataplaneHandoverState { node_port_sockets: vec![Arc::new(socket.into())], ..Default::default() };
     state.node_ports.insert("a/web".into(), [port].into());
 
     let _queued = TcpStream::connect(address).await.expect("connected");

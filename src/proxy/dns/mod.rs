@@ -22,10 +22,10 @@ use rand::seq::SliceRandom as _;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_util::codec::LengthDelimitedCodec;
 
-use crate::feed::network_state::NetworkState;
-use crate::run::ProxyContext;
-use upstream::UpstreamResolver;
-use zone::{TTL_S, ZoneLookupResult};
+use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::run::NodeProxyContext;
+use upstream::UpstreamDnsResolver;
+use zone::{DnsZoneLookupResult, TTL_S};
 
 /// Maximum size of a UDP DNS message, in bytes. It passes every tunnel without fragmentation.
 const MAX_DATAGRAM_BYTES: u16 = 1232;
@@ -56,7 +56,7 @@ struct PendingDnsResponse {
 
 impl PendingDnsResponse {
     /// Resolves a DNS query from the network state as far as possible. Returns `None` if `bytes` is not a query.
-    fn for_query(view: &NetworkState, bytes: &[u8]) -> Option<Self> {
+    fn for_query(view: &ProxyClusterNetworkState, bytes: &[u8]) -> Option<Self> {
         let request = Header::from_bytes(bytes)
             .ok()
             .filter(|header| header.metadata.message_type == MessageType::Query)?
@@ -73,7 +73,7 @@ impl PendingDnsResponse {
         Some(response)
     }
 
-    fn fill(&mut self, view: &NetworkState, question: Message) -> ResponseCode {
+    fn fill(&mut self, view: &ProxyClusterNetworkState, question: Message) -> ResponseCode {
         if question.edns.is_some() {
             self.max_datagram_bytes = question.max_payload().min(MAX_DATAGRAM_BYTES);
             self.message.edns.insert(Edns::new()).set_max_payload(MAX_DATAGRAM_BYTES);
@@ -86,9 +86,9 @@ impl PendingDnsResponse {
         }
         for _ in 0..MAX_CNAME_CHAIN {
             let (mut records, code) = match zone::find(view, &name, kind) {
-                ZoneLookupResult::Records(records) => (records, ResponseCode::NoError),
-                ZoneLookupResult::NoSuchName => (Vec::new(), ResponseCode::NXDomain),
-                ZoneLookupResult::OutsideZone => {
+                DnsZoneLookupResult::Records(records) => (records, ResponseCode::NoError),
+                DnsZoneLookupResult::NoSuchName => (Vec::new(), ResponseCode::NXDomain),
+                DnsZoneLookupResult::OutsideZone => {
                     self.unresolved = Some((name, kind));
                     return ResponseCode::ServFail;
                 }
@@ -107,7 +107,7 @@ impl PendingDnsResponse {
         ResponseCode::ServFail
     }
 
-    async fn complete(&mut self, upstream: &UpstreamResolver) {
+    async fn complete(&mut self, upstream: &UpstreamDnsResolver) {
         if let Some((name, kind)) = self.unresolved.take() {
             self.message.metadata.response_code = upstream.resolve(name, kind, &mut self.message).await;
         }
@@ -134,8 +134,8 @@ impl PendingDnsResponse {
 }
 
 /// Serves DNS until `shared.shutdown`. Queries that were already received still get a response.
-pub async fn run(shared: Arc<ProxyContext>, udp: UdpSocket, tcp: TcpListener) {
-    let upstream = Arc::new(UpstreamResolver::new(shared.clone()));
+pub async fn run(shared: Arc<NodeProxyContext>, udp: UdpSocket, tcp: TcpListener) {
+    let upstream = Arc::new(UpstreamDnsResolver::new(shared.clone()));
     let streams = crate::sockets::serve(tcp, MAX_CONNECTIONS, |stream| {
         shared.draining.track_future(serve_tcp(shared.clone(), upstream.clone(), stream))
     });
@@ -143,9 +143,11 @@ pub async fn run(shared: Arc<ProxyContext>, udp: UdpSocket, tcp: TcpListener) {
 }
 
 /// Serves DNS over UDP. Send errors are ignored, because the client retries.
-async fn serve_udp(shared: &ProxyContext, upstream: &Arc<UpstreamResolver>, socket: Arc<UdpSocket>) {
-    let (limiter, mut stopped) =
-        (crate::sockets::FairLimiter::new(MAX_FORWARDED_QUERIES), std::pin::pin!(shared.shutdown.cancelled()));
+async fn serve_udp(shared: &NodeProxyContext, upstream: &Arc<UpstreamDnsResolver>, socket: Arc<UdpSocket>) {
+    let (limiter, mut stopped) = (
+        crate::sockets::FairConcurrencyLimiter::new(MAX_FORWARDED_QUERIES),
+        std::pin::pin!(shared.shutdown.cancelled()),
+    );
     let mut bytes = [0; MAX_DATAGRAM_BYTES as usize];
     loop {
         let received = tokio::select! {
@@ -173,7 +175,7 @@ async fn serve_udp(shared: &ProxyContext, upstream: &Arc<UpstreamResolver>, sock
     }
 }
 
-async fn serve_tcp(shared: Arc<ProxyContext>, upstream: Arc<UpstreamResolver>, stream: TcpStream) -> Option<()> {
+async fn serve_tcp(shared: Arc<NodeProxyContext>, upstream: Arc<UpstreamDnsResolver>, stream: TcpStream) -> Option<()> {
     let mut frames = LengthDelimitedCodec::builder().length_field_length(2).new_framed(stream);
     loop {
         let question = tokio::time::timeout(IDLE_TIMEOUT, frames.next()).await.ok()??.ok()?;

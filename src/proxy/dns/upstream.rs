@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::forwarder::DnsForwarder;
 use super::resolv_conf::UpstreamResolvConf;
 use crate::feed::network_state::parse_valid;
-use crate::run::ProxyContext;
+use crate::run::NodeProxyContext;
 use crate::tables::dns_fallback::DNS_SERVICE;
 
 /// The settings and /etc/resolv.conf are read at most this often.
@@ -37,8 +37,8 @@ struct DnsForwardZones {
 }
 
 /// Resolves names outside the cluster through the upstream servers configured for their domain.
-pub struct UpstreamResolver {
-    shared: Arc<ProxyContext>,
+pub struct UpstreamDnsResolver {
+    shared: Arc<NodeProxyContext>,
     forwardings: tokio::sync::Mutex<DnsForwardZones>,
 }
 
@@ -72,9 +72,9 @@ pub(super) fn is_expanded_cluster_name(name: &Name, searches: &[Name]) -> bool {
     })
 }
 
-impl UpstreamResolver {
+impl UpstreamDnsResolver {
     /// Creates a resolver that loads its configuration at the first query.
-    pub fn new(shared: Arc<ProxyContext>) -> Self {
+    pub fn new(shared: Arc<NodeProxyContext>) -> Self {
         Self { shared, forwardings: Default::default() }
     }
 

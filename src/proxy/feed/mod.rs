@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::stream::{StreamExt as _, select};
 use prost::Message as _;
 use rpc::client::MasterFailoverClient;
-use rpc::link::{EnforcedPolicies, PodNetworkSettings};
+use rpc::link::{EnforcedNetworkPolicies, PodNetworkSettings};
 use rpc::pb::{self, ProxyReport, network_client::NetworkClient};
 use rpc::pki::encryption::FileEncryptionKey;
 use tokio::sync::mpsc;
@@ -20,8 +20,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::Error;
-use crate::feed::network_state::NetworkState;
-use crate::run::ProxyContext;
+use crate::feed::network_state::ProxyClusterNetworkState;
+use crate::run::NodeProxyContext;
 
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ const CHECKPOINT_BYTES_PER_SECOND: u64 = 500_000;
 
 /// Follows the network feed forever, reconnecting to the next master with back-off, and sends `problems` to the master.
 pub async fn follow(
-    shared: Arc<ProxyContext>,
+    shared: Arc<NodeProxyContext>,
     masters: MasterFailoverClient,
     problems: &mut mpsc::Receiver<pb::Problem>,
 ) {
@@ -55,10 +55,10 @@ pub async fn follow(
             // The masters are too old to serve a network feed, so pods start without waiting for one.
             Err(status) if status.code() == Code::Unimplemented && shared.view.borrow().cluster().is_none() => {
                 shared.publish_pod_network(Ok(PodNetworkSettings::default()));
-                shared
-                    .link
-                    .enforced
-                    .send_replace(EnforcedPolicies { revision: u64::MAX, pods: shared.link.pods.borrow().clone() });
+                shared.link.enforced.send_replace(EnforcedNetworkPolicies {
+                    revision: u64::MAX,
+                    pods: shared.link.pods.borrow().clone(),
+                });
             }
             Err(status) => tracing::debug!(address, why = status.message(), "network feed is unavailable"),
         }
@@ -75,7 +75,7 @@ pub async fn follow(
 /// # Errors
 /// Fails if the session cannot be opened or an update cannot be decoded.
 async fn session(
-    shared: &ProxyContext,
+    shared: &NodeProxyContext,
     channel: Channel,
     problems: &mut mpsc::Receiver<pb::Problem>,
 ) -> Result<(), Status> {
@@ -120,12 +120,12 @@ async fn session(
 
 /// The on-disk checkpoint of the network feed. It is encrypted, because it contains the TLS keys of Ingresses.
 #[derive(Clone)]
-pub struct FeedCheckpoint {
+pub struct ProxyNetworkConfigCheckpoint {
     file: PathBuf,
     key: FileEncryptionKey,
 }
 
-impl FeedCheckpoint {
+impl ProxyNetworkConfigCheckpoint {
     /// Loads or creates the checkpoint's encryption key in `data_dir`.
     pub fn open(data_dir: &Path) -> Result<Self, Error> {
         let key = FileEncryptionKey::load_or_create(&data_dir.join("proxy/key"))
@@ -134,17 +134,17 @@ impl FeedCheckpoint {
     }
 
     /// Reads the checkpointed network state. Returns an empty state if the file is missing or corrupt. Blocks.
-    pub fn load(&self) -> NetworkState {
-        let Ok(encrypted) = std::fs::read(&self.file) else { return NetworkState::default() };
+    pub fn load(&self) -> ProxyClusterNetworkState {
+        let Ok(encrypted) = std::fs::read(&self.file) else { return ProxyClusterNetworkState::default() };
         let update = self.key.decrypt(&encrypted, "").ok().and_then(|plain| pb::FeedUpdate::decode(&*plain).ok());
-        update.and_then(|update| NetworkState::default().updated(update).ok()).unwrap_or_else(|| {
+        update.and_then(|update| ProxyClusterNetworkState::default().updated(update).ok()).unwrap_or_else(|| {
             tracing::error!(file = %self.file.display(), "the saved network feed is damaged; waiting for the masters");
-            NetworkState::default()
+            ProxyClusterNetworkState::default()
         })
     }
 
     /// Writes `view` to the checkpoint file and returns its size in bytes. Logs a failure and returns `None`.
-    pub async fn save(self, view: NetworkState) -> Option<u64> {
+    pub async fn save(self, view: ProxyClusterNetworkState) -> Option<u64> {
         let saved = crate::run::blocking(move || {
             let encrypted = self.key.encrypt(&view.to_update().encode_to_vec())?;
             rpc::pki::files::write_private(&self.file, &encrypted).map(|()| encrypted.len() as u64)
@@ -153,7 +153,7 @@ impl FeedCheckpoint {
     }
 
     /// Checkpoints the network state whenever it changes, at a limited rate.
-    pub async fn run(self, shared: Arc<ProxyContext>) {
+    pub async fn run(self, shared: Arc<NodeProxyContext>) {
         let (mut views, mut saved) = (shared.view.subscribe(), 0);
         while let Ok(view) = views.wait_for(|view| view.position.digest != saved).await.map(|view| view.clone()) {
             saved = view.position.digest;

@@ -15,7 +15,7 @@ use rpc::pb::{self, feed_item::Item};
 /// A snapshot of the cluster's Services, EndpointSlices, NetworkPolicies, Ingresses and nodes, as received from the
 /// network feed. Cloning is O(1).
 #[derive(Clone, Default)]
-pub struct NetworkState {
+pub struct ProxyClusterNetworkState {
     /// The position in the network feed that this state reflects.
     pub position: pb::FeedPosition,
     items: OrdMap<Arc<str>, Arc<Item>>,
@@ -85,7 +85,7 @@ macro_rules! kinds {
     };
 }
 
-impl NetworkState {
+impl ProxyClusterNetworkState {
     kinds! {
         nodes node: "node/" => Node(pb::NodeNetwork),
         services service: "service/" => Service(pb::Service),
@@ -219,7 +219,7 @@ impl NetworkState {
     }
 
     /// Returns the incremental update that turns `old` into this view; `None` when they are equal.
-    pub fn update_since(&self, old: &NetworkState) -> Option<pb::FeedUpdate> {
+    pub fn update_since(&self, old: &ProxyClusterNetworkState) -> Option<pb::FeedUpdate> {
         let entries = Vec::from_iter(self.changes_since(old).0.into_iter().map(|key| pb::FeedEntry {
             item: pb::FeedItem { item: self.items.get(&key).map(|item| Item::clone(item)) }.encode_to_vec().into(),
             key: key.to_string(),
@@ -229,8 +229,8 @@ impl NetworkState {
     }
 
     /// Returns the view with the later position; `other` when both have the same.
-    pub fn or_newer(self, other: NetworkState) -> NetworkState {
-        let order = |view: &NetworkState| (view.position.epoch, view.position.revision);
+    pub fn or_newer(self, other: ProxyClusterNetworkState) -> ProxyClusterNetworkState {
+        let order = |view: &ProxyClusterNetworkState| (view.position.epoch, view.position.revision);
         if order(&self) > order(&other) { self } else { other }
     }
 
@@ -247,11 +247,11 @@ impl NetworkState {
     }
 
     /// Returns the keys that differ from `old`, in time proportional to their number.
-    pub fn changes_since(&self, old: &NetworkState) -> ChangedFeedKeys {
+    pub fn changes_since(&self, old: &ProxyClusterNetworkState) -> ChangedNetworkObjectKeys {
         let keys = old.items.diff(&self.items).map(|change| match change {
             DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => key.clone(),
         });
-        ChangedFeedKeys(keys.collect())
+        ChangedNetworkObjectKeys(keys.collect())
     }
 }
 
@@ -272,9 +272,9 @@ impl<'a> EndpointSlicePortIndex<'a> {
 }
 
 /// The feed keys that differ between two network states.
-pub struct ChangedFeedKeys(Vec<Arc<str>>);
+pub struct ChangedNetworkObjectKeys(Vec<Arc<str>>);
 
-impl ChangedFeedKeys {
+impl ChangedNetworkObjectKeys {
     /// Returns the changed keys that start with `prefix`, without the prefix.
     pub fn with_prefix(&self, prefix: &str) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(move |key| key.strip_prefix(prefix))

@@ -21,7 +21,7 @@ mod tests;
 
 use std::time::Duration;
 
-use rpc::node_problems::{NodeProblems, ProblemType};
+use rpc::node_problems::{NodeProblemType, NodeProblems};
 use tokio::sync::Notify;
 
 use crate::Error;
@@ -50,7 +50,7 @@ pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems:
         match reconcile(network, &mut firewalld).await {
             Ok(()) => {
                 failures = 0;
-                problems.clear(ProblemType::Firewall);
+                problems.clear(NodeProblemType::Firewall);
             }
             Err(error) => {
                 failures = failures.saturating_add(1);
@@ -61,7 +61,7 @@ pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems:
                          connections with `ct mark & {mark} == {mark}` in the input, forward and output chains",
                         mark = crate::tables::ADMITTED
                     );
-                    problems.raise(ProblemType::Firewall, "ExceptionNotAdded", message);
+                    problems.raise(NodeProblemType::Firewall, "ExceptionNotAdded", message);
                 }
             }
         }

@@ -33,7 +33,7 @@ const SELECTORS: [&str; 14] = [
 
 /// The packets that hactl's exception in the host firewall accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FirewallException {
+pub enum HostFirewallAllowRule {
     /// Connections that hactl's table has marked.
     Admitted,
     /// Packets for this node's pods. Docker's raw rules run before connection tracking, where there is no mark.
@@ -44,7 +44,7 @@ pub enum FirewallException {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FirewallEdit {
     /// Adds an exception before the rule with this [`Rule::id`], or at the end of the chain.
-    Insert { chain: String, before: Option<u64>, exception: FirewallException, comment: String },
+    Insert { chain: String, before: Option<u64>, exception: HostFirewallAllowRule, comment: String },
     /// Deletes an exception.
     Delete { chain: String, id: u64, text: String },
 }
@@ -58,8 +58,8 @@ impl FirewallEdit {
                 let location =
                     before.map_or_else(|| format!("-A {chain}"), |position| format!("-I {chain} {position}"));
                 let matches = match exception {
-                    FirewallException::Admitted => format!("-m connmark --mark {ADMITTED}/{ADMITTED}"),
-                    FirewallException::Destination(subnet) => format!("-d {subnet}"),
+                    HostFirewallAllowRule::Admitted => format!("-m connmark --mark {ADMITTED}/{ADMITTED}"),
+                    HostFirewallAllowRule::Destination(subnet) => format!("-d {subnet}"),
                 };
                 format!("-w 10 -t {name} {location} {matches} -m comment --comment {comment} -j ACCEPT")
             }
@@ -73,8 +73,8 @@ impl FirewallEdit {
                     None => format!("add rule {family} {name} {chain}"),
                 };
                 let matches = match exception {
-                    FirewallException::Admitted => format!("ct mark & {ADMITTED} == {ADMITTED}"),
-                    FirewallException::Destination(subnet) => format!("ip daddr {subnet}"),
+                    HostFirewallAllowRule::Admitted => format!("ct mark & {ADMITTED} == {ADMITTED}"),
+                    HostFirewallAllowRule::Destination(subnet) => format!("ip daddr {subnet}"),
                 };
                 format!("{location} {matches} accept comment \"{comment}\"")
             }
@@ -169,18 +169,19 @@ pub fn add_exceptions(table: &FirewallTable, comment: &str, bridge: &str, subnet
     for chain in &table.chains {
         let (exception, limit) = match chain.hook {
             Some(NetfilterHook::Prerouting) => (
-                FirewallException::Destination(subnet),
+                HostFirewallAllowRule::Destination(subnet),
                 chain.rules.iter().position(|rule| drops_direct_access(rule, bridge)),
             ),
-            Some(_) => (FirewallException::Admitted, first_default_deny(table, chain)),
+            Some(_) => (HostFirewallAllowRule::Admitted, first_default_deny(table, chain)),
             None if chain.name == DOCKER_USER => {
-                (FirewallException::Admitted, Some(first_default_deny(table, chain).unwrap_or(chain.rules.len())))
+                (HostFirewallAllowRule::Admitted, Some(first_default_deny(table, chain).unwrap_or(chain.rules.len())))
             }
             None => continue,
         };
         let Some(limit) = limit else { continue };
-        let is_current =
-            |rule: &FirewallRule| exception == FirewallException::Admitted || rule.text.contains(&subnet.to_string());
+        let is_current = |rule: &FirewallRule| {
+            exception == HostFirewallAllowRule::Admitted || rule.text.contains(&subnet.to_string())
+        };
         // Only the owner of a locked table can add the exception, and it has no reason to use the comment.
         let is_by_owner = |rule: &FirewallRule| table.is_locked && rule.text.starts_with("ct mark & 0x00001000 ");
         if chain.rules.iter().take(limit).any(|rule| (is_own(rule, comment) && is_current(rule)) || is_by_owner(rule)) {

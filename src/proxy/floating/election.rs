@@ -25,7 +25,7 @@ const MAX_KNOWN_MEMBERS: usize = 1024;
 
 /// This machine's role in the election for a floating address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ElectionPhase {
+pub enum FloatingIpElectionPhase {
     /// Waits until the holder's announcements stop.
     Listening,
     /// Checks that no other machine uses the address. Holds the number of ARP probes sent.
@@ -45,7 +45,7 @@ pub struct FloatingIpElection {
     /// A random delay, so that machines do not all probe at once and addresses spread over them.
     skew: Duration,
     /// This machine's current role in the election.
-    pub phase: ElectionPhase,
+    pub phase: FloatingIpElectionPhase,
     /// The time at which `advance` must be called next.
     pub deadline: Instant,
     /// The machines that have sent announcements of this cluster.
@@ -63,7 +63,7 @@ impl FloatingIpElection {
             priority,
             backends_digest: 0,
             skew,
-            phase: ElectionPhase::Listening,
+            phase: FloatingIpElectionPhase::Listening,
             deadline: now + HOLDER_TIMEOUT + skew,
             members: [own].into(),
             conflict: None,
@@ -72,14 +72,14 @@ impl FloatingIpElection {
 
     /// Returns to the listening phase and restarts the holder timeout.
     pub fn listen(&mut self, now: Instant) {
-        (self.phase, self.deadline) = (ElectionPhase::Listening, now + HOLDER_TIMEOUT + self.skew);
+        (self.phase, self.deadline) = (FloatingIpElectionPhase::Listening, now + HOLDER_TIMEOUT + self.skew);
     }
 
     /// Returns the priority with which a holder's announcement counts. Moving an address breaks its connections, so a holder that
     /// sends the traffic where this machine would keeps it, even when it has lost its `hactl run` or the masters.
     pub fn effective_priority(&self, announced: u8, backends_digest: u64) -> u8 {
         let is_equivalent = backends_digest != 0 && backends_digest == self.backends_digest;
-        if is_equivalent && announced != 0 && self.phase != ElectionPhase::Holding {
+        if is_equivalent && announced != 0 && self.phase != FloatingIpElectionPhase::Holding {
             announced.max(self.priority)
         } else {
             announced
@@ -97,13 +97,13 @@ impl FloatingIpElection {
             (None, _) if self.members.contains(&from) => {}
             (None, _) => {
                 (self.conflict, self.phase, self.deadline) =
-                    (Some(from), ElectionPhase::Listening, now + CONFLICT_RETRY_DELAY + self.skew)
+                    (Some(from), FloatingIpElectionPhase::Listening, now + CONFLICT_RETRY_DELAY + self.skew)
             }
-            (Some(0), ElectionPhase::Listening) => self.deadline = now + self.skew,
-            (Some(theirs), ElectionPhase::Holding) if (theirs, from) <= (self.priority, self.local_mac) => {}
+            (Some(0), FloatingIpElectionPhase::Listening) => self.deadline = now + self.skew,
+            (Some(theirs), FloatingIpElectionPhase::Holding) if (theirs, from) <= (self.priority, self.local_mac) => {}
             (Some(theirs), _) if theirs >= self.priority => self.listen(now),
             // The holder has a lower priority, perhaps because its last pod is terminating, so take over soon.
-            (Some(_), ElectionPhase::Listening) => self.deadline = self.deadline.min(now + self.skew),
+            (Some(_), FloatingIpElectionPhase::Listening) => self.deadline = self.deadline.min(now + self.skew),
             (Some(_), _) => {}
         }
     }
@@ -112,11 +112,13 @@ impl FloatingIpElection {
     /// announcement.
     pub fn advance(&mut self, now: Instant) {
         (self.phase, self.deadline) = match self.phase {
-            ElectionPhase::Listening => (ElectionPhase::Probing(1), now + PROBE_INTERVAL),
-            ElectionPhase::Probing(sent) if sent < PROBES => (ElectionPhase::Probing(sent + 1), now + PROBE_INTERVAL),
-            ElectionPhase::Probing(_) | ElectionPhase::Holding => {
+            FloatingIpElectionPhase::Listening => (FloatingIpElectionPhase::Probing(1), now + PROBE_INTERVAL),
+            FloatingIpElectionPhase::Probing(sent) if sent < PROBES => {
+                (FloatingIpElectionPhase::Probing(sent + 1), now + PROBE_INTERVAL)
+            }
+            FloatingIpElectionPhase::Probing(_) | FloatingIpElectionPhase::Holding => {
                 self.conflict = None;
-                (ElectionPhase::Holding, now + ANNOUNCE_INTERVAL)
+                (FloatingIpElectionPhase::Holding, now + ANNOUNCE_INTERVAL)
             }
         };
     }
@@ -134,12 +136,14 @@ mod tests {
             next.advance(at);
             let (from, priority) = (next.local_mac, next.priority);
             match next.phase {
-                ElectionPhase::Holding => all.iter_mut().for_each(|one| one.handle_claim(from, Some(priority), at)),
+                FloatingIpElectionPhase::Holding => {
+                    all.iter_mut().for_each(|one| one.handle_claim(from, Some(priority), at))
+                }
                 _ if stranger => next.handle_claim([9; 6], None, at),
                 _ => {}
             }
         }
-        all.iter().filter(|one| one.phase == ElectionPhase::Holding).map(|one| one.local_mac[0]).collect()
+        all.iter().filter(|one| one.phase == FloatingIpElectionPhase::Holding).map(|one| one.local_mac[0]).collect()
     }
 
     #[test]

@@ -26,7 +26,7 @@ use tokio::io::{Interest, unix::AsyncFd};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use election::{ElectionPhase, FloatingIpElection, MacAddress};
+use election::{FloatingIpElection, FloatingIpElectionPhase, MacAddress};
 
 /// Interval between scans for network interfaces that were added or removed.
 const LINK_SCAN_INTERVAL: Duration = Duration::from_secs(5);
@@ -215,13 +215,14 @@ impl FloatingIpManager {
                 known.unwrap_or_else(|| FloatingIpElection::new(own, *priority, rand::random(), Instant::now()));
             (election.priority, election.backends_digest) = (*priority, *backends_digest);
             if self.inherited.held.contains(address) {
-                (election.phase, election.deadline) = (ElectionPhase::Holding, Instant::now());
+                (election.phase, election.deadline) = (FloatingIpElectionPhase::Holding, Instant::now());
             }
             self.elections.insert(*address, (index, election));
         }
         self.inherited.held.clear();
         self.inherited.rejected.retain(|address, _| self.elections.contains_key(address));
-        for (address, (link, _)) in before.iter().filter(|(_, (_, election))| election.phase == ElectionPhase::Holding)
+        for (address, (link, _)) in
+            before.iter().filter(|(_, (_, election))| election.phase == FloatingIpElectionPhase::Holding)
         {
             // If this announcement is lost, the other machines take over after their timeout.
             let _ = announce(&self.sockets[link], self.tag, *address, 0, 0);
@@ -239,7 +240,7 @@ impl FloatingIpManager {
             && self
                 .elections
                 .get(&target.1)
-                .is_some_and(|(own, one)| *own == link && one.phase == ElectionPhase::Holding)
+                .is_some_and(|(own, one)| *own == link && one.phase == FloatingIpElectionPhase::Holding)
         {
             // If the reply is lost, the client repeats its request.
             let _ = self.sockets[&link].send(REPLY, target.1, *sender, &[]);
@@ -253,7 +254,7 @@ impl FloatingIpManager {
         {
             election.advance(now);
             let sent = match election.phase {
-                ElectionPhase::Holding => {
+                FloatingIpElectionPhase::Holding => {
                     self.inherited.rejected.remove(address);
                     announce(&self.sockets[link], self.tag, *address, election.priority, election.backends_digest)
                 }
@@ -273,7 +274,7 @@ impl FloatingIpManager {
             let stranger =
                 election.and_then(|one| one.conflict).map(|one| one.map(|byte| format!("{byte:02x}")).join(":"));
             state.rejected.extend(stranger.map(|stranger| (*address, format!("the machine {stranger} has it"))));
-            state.held.extend(election.filter(|one| one.phase == ElectionPhase::Holding).map(|_| address));
+            state.held.extend(election.filter(|one| one.phase == FloatingIpElectionPhase::Holding).map(|_| address));
             state.off_link.extend(election.is_none().then_some(address));
         }
         state

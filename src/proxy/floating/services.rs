@@ -6,8 +6,8 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::{DesiredFloatingIps, FloatingIpCandidacy};
-use crate::feed::network_state::{ChangedFeedKeys, NetworkState, parse_valid};
-use crate::run::{ProxyContext, publish};
+use crate::feed::network_state::{ChangedNetworkObjectKeys, ProxyClusterNetworkState, parse_valid};
+use crate::run::{NodeProxyContext, publish};
 
 /// Caches digests of what decides where the traffic of each Service goes.
 #[derive(Default)]
@@ -18,7 +18,7 @@ struct ServiceBackendDigests {
 }
 
 impl ServiceBackendDigests {
-    fn invalidate(&mut self, changes: &ChangedFeedKeys) {
+    fn invalidate(&mut self, changes: &ChangedNetworkObjectKeys) {
         for service in changes.services() {
             self.services.remove(service);
         }
@@ -27,7 +27,7 @@ impl ServiceBackendDigests {
         }
     }
 
-    fn get(&mut self, view: &NetworkState, service: &str) -> u64 {
+    fn get(&mut self, view: &ProxyClusterNetworkState, service: &str) -> u64 {
         let mut digest_of = |name: &str| *self.services.entry(name.into()).or_insert_with(|| view.service_digest(name));
         let own = digest_of(service);
         if view.service(service).is_none_or(|service| service.builtin() != rpc::pb::Builtin::Ingress) {
@@ -48,7 +48,7 @@ impl ServiceBackendDigests {
 /// Returns this node's candidacy for the address of the Service `name`, or `None` if the node could not deliver its
 /// traffic.
 fn candidacy(
-    view: &NetworkState,
+    view: &ProxyClusterNetworkState,
     node: &str,
     name: &str,
     feed_is_current: bool,
@@ -67,12 +67,13 @@ fn candidacy(
 }
 
 /// Takes part in the elections until `shared.shutdown`, then releases the addresses. `prefix` is the cluster's interface prefix.
-pub async fn run(shared: Arc<ProxyContext>, node: String, prefix: String) {
+pub async fn run(shared: Arc<NodeProxyContext>, node: String, prefix: String) {
     let (desired, standing) = (watch::Sender::new(DesiredFloatingIps::new()), &shared.floating);
     let (mut views, mut feed_is_current, mut results) =
         (shared.view.subscribe(), shared.feed_is_current.subscribe(), standing.subscribe());
     let follow = async {
-        let (mut view, mut services, mut held) = (NetworkState::default(), BTreeMap::new(), BTreeSet::new());
+        let (mut view, mut services, mut held) =
+            (ProxyClusterNetworkState::default(), BTreeMap::new(), BTreeSet::new());
         let mut digests = ServiceBackendDigests::default();
         // Notify even if no address is desired, so that the addresses of a previous process are forgotten.
         desired.send_modify(|_| {});
@@ -127,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_digest_changes_only_with_the_backends_of_its_service() {
-        let (mut view, mut digests) = (NetworkState::default(), ServiceBackendDigests::default());
+        let (mut view, mut digests) = (ProxyClusterNetworkState::default(), ServiceBackendDigests::default());
         let ingress = pb::Service { builtin: pb::Builtin::Ingress.into(), ..service("10.96.0.2") };
         view.set("service/system/ingress", Some(Item::Service(ingress)));
         view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));

@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
-use rpc::node_problems::ProblemType;
+use rpc::node_problems::NodeProblemType;
 use rpc::pb::Builtin;
 use tokio::time::Instant;
 
-use super::{CheckResultStreak, CheckTransition, HEALTHY_INTERVAL, NetworkChecker, PROBE_PORT, count_failure, probes};
+use super::{
+    HEALTHY_INTERVAL, HealthCheckResultStreak, HealthCheckTransition, NetworkHealthChecker, PROBE_PORT, count_failure,
+    probes,
+};
 use crate::feed::network_state::parse_valid;
 use crate::firewall::{self, HostFirewall};
-use crate::run::ProxyContext;
+use crate::run::NodeProxyContext;
 use crate::tables::NodeNetworkConfig;
 use crate::tables::dns_fallback::DNS_SERVICE;
 
@@ -44,12 +47,12 @@ impl LocalNetworkCheck {
         }
     }
 
-    fn problem_type(self) -> ProblemType {
+    fn problem_type(self) -> NodeProblemType {
         match self {
-            Self::Dns => ProblemType::DNS,
-            Self::UpstreamDns => ProblemType::UpstreamDNS,
-            Self::Api => ProblemType::APIAccess,
-            Self::Service => ProblemType::Service,
+            Self::Dns => NodeProblemType::DNS,
+            Self::UpstreamDns => NodeProblemType::UpstreamDNS,
+            Self::Api => NodeProblemType::APIAccess,
+            Self::Service => NodeProblemType::Service,
         }
     }
 
@@ -133,15 +136,15 @@ fn trust_command(network: &NodeNetworkConfig) -> String {
 }
 
 /// Runs the checks from the probe's namespace. Never returns.
-pub async fn run(checker: &NetworkChecker<'_>) {
+pub async fn run(checker: &NetworkHealthChecker<'_>) {
     let checks =
         [LocalNetworkCheck::Dns, LocalNetworkCheck::UpstreamDns, LocalNetworkCheck::Api, LocalNetworkCheck::Service];
     futures::future::join_all(checks.map(|check| repeat(checker, check))).await;
 }
 
-async fn repeat(checker: &NetworkChecker<'_>, check: LocalNetworkCheck) {
-    let NetworkChecker { shared, network, .. } = checker;
-    let (mut streak, mut upstream_until) = (CheckResultStreak::default(), Instant::now());
+async fn repeat(checker: &NetworkHealthChecker<'_>, check: LocalNetworkCheck) {
+    let NetworkHealthChecker { shared, network, .. } = checker;
+    let (mut streak, mut upstream_until) = (HealthCheckResultStreak::default(), Instant::now());
     loop {
         let started = Instant::now();
         if check == LocalNetworkCheck::UpstreamDns && shared.dns.upstream_failures.swap(0, Ordering::Relaxed) > 0 {
@@ -154,11 +157,11 @@ async fn repeat(checker: &NetworkChecker<'_>, check: LocalNetworkCheck) {
             count_failure(check.label());
         }
         match streak.record(passed) {
-            Some(CheckTransition::Failed) => {
+            Some(HealthCheckTransition::Failed) => {
                 let (reason, message) = check.describe(network, firewall::detect().await.as_ref());
                 shared.link.problems.raise(check.problem_type(), reason, message);
             }
-            Some(CheckTransition::Recovered) => shared.link.problems.clear(check.problem_type()),
+            Some(HealthCheckTransition::Recovered) => shared.link.problems.clear(check.problem_type()),
             None => {}
         }
         if check == LocalNetworkCheck::Service {
@@ -169,8 +172,8 @@ async fn repeat(checker: &NetworkChecker<'_>, check: LocalNetworkCheck) {
 }
 
 /// Returns whether the check passes, or `None` if it does not apply to this cluster.
-async fn attempt(checker: &NetworkChecker<'_>, check: LocalNetworkCheck) -> Option<bool> {
-    let NetworkChecker { shared, network, probe, .. } = checker;
+async fn attempt(checker: &NetworkHealthChecker<'_>, check: LocalNetworkCheck) -> Option<bool> {
+    let NetworkHealthChecker { shared, network, probe, .. } = checker;
     match check {
         LocalNetworkCheck::Dns => {
             let server = builtin_address(shared, DNS_SERVICE, Builtin::Dns)?;
@@ -196,7 +199,7 @@ async fn attempt(checker: &NetworkChecker<'_>, check: LocalNetworkCheck) -> Opti
 }
 
 /// Returns the ClusterIP and port of a Service, if hactl serves it. The user's pods may reject the probe by a NetworkPolicy.
-fn builtin_address(shared: &ProxyContext, name: &str, builtin: Builtin) -> Option<SocketAddr> {
+fn builtin_address(shared: &NodeProxyContext, name: &str, builtin: Builtin) -> Option<SocketAddr> {
     let view = shared.view.borrow();
     let service = view.service(name).filter(|service| service.builtin() == builtin && !service.foreign)?;
     let port = u16::try_from(service.ports.first()?.port).ok()?;
@@ -205,7 +208,7 @@ fn builtin_address(shared: &ProxyContext, name: &str, builtin: Builtin) -> Optio
 }
 
 /// Reports a full conntrack table, with which the kernel drops new connections. Never returns.
-pub async fn check_conntrack(shared: &ProxyContext) {
+pub async fn check_conntrack(shared: &NodeProxyContext) {
     let read = |name: &'static str| async move {
         let text = tokio::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).await;
         text.inspect_err(|error| tracing::debug!(%error, name, "failed to read a conntrack figure"))
@@ -225,9 +228,9 @@ pub async fn check_conntrack(shared: &ProxyContext) {
                          {limit} with `sysctl -w net.netfilter.nf_conntrack_max={}`",
                         limit.saturating_mul(2)
                     );
-                    shared.link.problems.raise(ProblemType::Conntrack, "ConntrackFull", message);
+                    shared.link.problems.raise(NodeProblemType::Conntrack, "ConntrackFull", message);
                 }
-                ..CONNTRACK_RECOVERED_PERCENT => shared.link.problems.clear(ProblemType::Conntrack),
+                ..CONNTRACK_RECOVERED_PERCENT => shared.link.problems.clear(NodeProblemType::Conntrack),
                 _ => {}
             }
         }

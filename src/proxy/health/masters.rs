@@ -7,14 +7,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures::future::join_all;
 use rpc::client::MasterFailoverClient;
 use rpc::clock::{self, ClockOffset};
-use rpc::node_problems::ProblemType;
+use rpc::node_problems::NodeProblemType;
 use rpc::pb::{self, network_client::NetworkClient};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{FAILING_INTERVAL, count_failure, probes};
-use crate::run::ProxyContext;
+use crate::run::NodeProxyContext;
 
 /// Timeout of one request to a master, including the time to connect.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -24,7 +24,7 @@ const CONNECTION_INTERVAL: Duration = Duration::from_secs(10);
 /// Another master is asked about a master after this many failed connections.
 const FAILURES_BEFORE_CONFIRMATION: u32 = 3;
 
-fn masters(shared: &ProxyContext) -> Result<MasterFailoverClient, Status> {
+fn masters(shared: &NodeProxyContext) -> Result<MasterFailoverClient, Status> {
     let masters = shared.link.registration.borrow().as_ref().map(|site| site.masters.clone());
     masters.ok_or_else(|| Status::unavailable("the masters are not known yet"))
 }
@@ -36,7 +36,7 @@ async fn within_timeout<T>(request: impl Future<Output = Result<T, Status>>) -> 
         .inspect_err(|status| tracing::debug!(%status, "a master did not respond to a health check"))
 }
 
-async fn connect_to_any(shared: &ProxyContext) -> Result<Channel, Status> {
+async fn connect_to_any(shared: &NodeProxyContext) -> Result<Channel, Status> {
     let connected = masters(shared)?.connect().await;
     connected.map(|(_, channel)| channel).map_err(|error| Status::unavailable(error.to_string()))
 }
@@ -45,7 +45,7 @@ async fn connect_to_any(shared: &ProxyContext) -> Result<Channel, Status> {
 ///
 /// # Errors
 /// When no master responds, or it is of a build without these checks.
-pub async fn check(shared: &ProxyContext, request: pb::CheckRequest) -> Result<pb::CheckResponse, Status> {
+pub async fn check(shared: &NodeProxyContext, request: pb::CheckRequest) -> Result<pb::CheckResponse, Status> {
     within_timeout(async {
         let mut client = NetworkClient::new(connect_to_any(shared).await?);
         client.check(request).await.map(tonic::Response::into_inner)
@@ -58,7 +58,7 @@ fn now_ms() -> i64 {
 }
 
 /// Returns by how much this node's clock is ahead of that of the master at `address`, or of any master.
-async fn measure_offset(shared: &ProxyContext, address: Option<&str>) -> Option<ClockOffset> {
+async fn measure_offset(shared: &NodeProxyContext, address: Option<&str>) -> Option<ClockOffset> {
     let measured = within_timeout(async {
         let channel = match address {
             Some(address) => masters(shared)?.connect_to(address).await?,
@@ -81,7 +81,7 @@ fn offset_to_report(reported: Option<ClockOffset>, measured: ClockOffset) -> Opt
 }
 
 /// Reports a clock that differs from those of all masters. The masters compare their own clocks. Never returns.
-pub async fn check_clock(shared: &ProxyContext) {
+pub async fn check_clock(shared: &NodeProxyContext) {
     let mut reported = None;
     loop {
         let started = Instant::now();
@@ -99,9 +99,9 @@ pub async fn check_clock(shared: &ProxyContext) {
                 Some(offset) => {
                     count_failure("clock");
                     let message = format!("its clock is {offset} the masters' clocks: {}", clock::ADVICE);
-                    shared.link.problems.raise(ProblemType::Clock, "ClockSkewed", message);
+                    shared.link.problems.raise(NodeProblemType::Clock, "ClockSkewed", message);
                 }
-                None => shared.link.problems.clear(ProblemType::Clock),
+                None => shared.link.problems.clear(NodeProblemType::Clock),
             }
         }
         // The jitter spreads nodes that have started together.
@@ -111,7 +111,7 @@ pub async fn check_clock(shared: &ProxyContext) {
 
 /// The state of the check of one master's API port.
 #[derive(Debug, Default)]
-struct MasterConnectivityCheck {
+struct MasterConnectivityCheckState {
     /// Failed connections since the last success or confirmation.
     failures: u32,
     /// The masters reached this one when they were last asked, and no connection has succeeded since.
@@ -119,7 +119,7 @@ struct MasterConnectivityCheck {
     is_blocked: bool,
 }
 
-impl MasterConnectivityCheck {
+impl MasterConnectivityCheckState {
     fn record(&mut self, connected: bool) {
         if connected {
             *self = Self::default();
@@ -136,8 +136,8 @@ impl MasterConnectivityCheck {
 }
 
 /// Reports masters that are alive but that this node cannot connect to. Never returns.
-pub async fn check_connections(shared: &ProxyContext) {
-    let mut checks = BTreeMap::<SocketAddr, MasterConnectivityCheck>::new();
+pub async fn check_connections(shared: &NodeProxyContext) {
+    let mut checks = BTreeMap::<SocketAddr, MasterConnectivityCheckState>::new();
     loop {
         let started = Instant::now();
         let addresses = shared.view.borrow().masters();
@@ -158,7 +158,7 @@ pub async fn check_connections(shared: &ProxyContext) {
         }
         let blocked = Vec::from_iter(checks.iter().filter(|(_, check)| check.is_blocked).map(|(address, _)| *address));
         match blocked.first() {
-            None => shared.link.problems.clear(ProblemType::MasterConnection),
+            None => shared.link.problems.clear(NodeProblemType::MasterConnection),
             Some(first) => {
                 let message = format!(
                     "it cannot connect to the API of a running master at {}, so its pods cannot use that master and it cannot \
@@ -166,7 +166,7 @@ pub async fn check_connections(shared: &ProxyContext) {
                     Vec::from_iter(blocked.iter().map(ToString::to_string)).join(", "),
                     first.port()
                 );
-                shared.link.problems.raise(ProblemType::MasterConnection, "MasterUnreachable", message);
+                shared.link.problems.raise(NodeProblemType::MasterConnection, "MasterUnreachable", message);
             }
         }
         // A master that is known to be down or blocked needs no quick attempts.
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn only_a_live_master_counts_as_blocked() {
-        let mut check = MasterConnectivityCheck::default();
+        let mut check = MasterConnectivityCheckState::default();
         check.record(false);
         check.confirm(false);
         check.record(false);

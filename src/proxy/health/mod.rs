@@ -25,14 +25,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use rpc::node_problems::ProblemType;
+use rpc::node_problems::NodeProblemType;
 use rpc::pb;
 use tokio::time::Instant;
 
 use crate::kernel::links::RouteNetlink;
-use crate::run::ProxyContext;
+use crate::run::NodeProxyContext;
 use crate::tables::NodeNetworkConfig;
-use namespace::{PodBridge, ProbeNamespace};
+use namespace::{ConnectivityProbeNetns, PodBridge};
 
 /// The UDP and TCP port on which every node's probe responds. It is open only inside the probe's namespace.
 pub const PROBE_PORT: u16 = 8473;
@@ -56,28 +56,28 @@ pub fn probe_address(subnet: IpNet) -> IpAddr {
 
 /// A change of a check's result that has lasted long enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CheckTransition {
+enum HealthCheckTransition {
     Failed,
     Recovered,
 }
 
 /// Counts consecutive results, like the thresholds of a container probe.
 #[derive(Debug, Default)]
-struct CheckResultStreak {
+struct HealthCheckResultStreak {
     failures: u32,
     successes: u32,
 }
 
-impl CheckResultStreak {
+impl HealthCheckResultStreak {
     /// Records one result, and returns a transition when a threshold is reached.
-    fn record(&mut self, passed: bool) -> Option<CheckTransition> {
+    fn record(&mut self, passed: bool) -> Option<HealthCheckTransition> {
         (self.failures, self.successes) = match passed {
             true => (0, self.successes.saturating_add(1)),
             false => (self.failures.saturating_add(1), 0),
         };
         match (self.failures, self.successes) {
-            (FAILURE_THRESHOLD, _) => Some(CheckTransition::Failed),
-            (_, SUCCESS_THRESHOLD) => Some(CheckTransition::Recovered),
+            (FAILURE_THRESHOLD, _) => Some(HealthCheckTransition::Failed),
+            (_, SUCCESS_THRESHOLD) => Some(HealthCheckTransition::Recovered),
             _ => None,
         }
     }
@@ -93,16 +93,16 @@ fn count_failure(check: &'static str) {
 }
 
 /// The state that the checks from the probe's namespace share.
-struct NetworkChecker<'a> {
-    shared: &'a ProxyContext,
+struct NetworkHealthChecker<'a> {
+    shared: &'a NodeProxyContext,
     network: &'a NodeNetworkConfig,
-    probe: &'a ProbeNamespace,
+    probe: &'a ConnectivityProbeNetns,
     netlink: &'a RouteNetlink,
     /// The Service check fails, so this node probably forwards no traffic of pods at all.
     forwarding_fails: AtomicBool,
 }
 
-impl NetworkChecker<'_> {
+impl NetworkHealthChecker<'_> {
     /// Returns the MTU of this node's pods, or the one that its first pod will get.
     async fn pod_mtu(&self) -> u32 {
         let bridge = PodBridge::find(self.netlink, self.network).await;
@@ -113,7 +113,7 @@ impl NetworkChecker<'_> {
     /// Publishes what other nodes need to interpret their failed probes. Never returns.
     async fn publish_reports(&self) {
         let started = Instant::now();
-        let _withdrawn_on_drop = ProbeReportGuard(self.shared);
+        let _withdrawn_on_drop = NetworkProbeReportGuard(self.shared);
         loop {
             self.shared.link.probe_report.send_replace(Some(pb::ProbeReport {
                 uptime_seconds: started.elapsed().as_secs(),
@@ -126,16 +126,16 @@ impl NetworkChecker<'_> {
 }
 
 /// Withdraws the report when the probe stops, so that other nodes expect no responses.
-struct ProbeReportGuard<'a>(&'a ProxyContext);
+struct NetworkProbeReportGuard<'a>(&'a NodeProxyContext);
 
-impl Drop for ProbeReportGuard<'_> {
+impl Drop for NetworkProbeReportGuard<'_> {
     fn drop(&mut self) {
         self.0.link.probe_report.send_replace(None);
     }
 }
 
 /// Runs all checks until the future is dropped, which also removes the probe from the machine.
-pub async fn run(shared: Arc<ProxyContext>, network: NodeNetworkConfig) {
+pub async fn run(shared: Arc<NodeProxyContext>, network: NodeNetworkConfig) {
     tokio::join!(
         keep_probing(&shared, &network),
         masters::check_clock(&shared),
@@ -145,20 +145,20 @@ pub async fn run(shared: Arc<ProxyContext>, network: NodeNetworkConfig) {
 }
 
 /// Attaches the probe whenever that is possible, and reports when it is not.
-async fn keep_probing(shared: &ProxyContext, network: &NodeNetworkConfig) {
-    let mut streak = CheckResultStreak::default();
+async fn keep_probing(shared: &NodeProxyContext, network: &NodeNetworkConfig) {
+    let mut streak = HealthCheckResultStreak::default();
     loop {
         let result = probe_until_detached(shared, network).await;
         // The Ready condition explains a node that has no pod network yet.
         let is_ready = shared.view.borrow().node(&network.node).is_some_and(|node| node.ready);
         let error = result.err().filter(|_| is_ready);
         match (streak.record(error.is_none()), error) {
-            (Some(CheckTransition::Failed), Some(error)) => shared.link.problems.raise(
-                ProblemType::NetworkCheck,
+            (Some(HealthCheckTransition::Failed), Some(error)) => shared.link.problems.raise(
+                NodeProblemType::NetworkCheck,
                 "ProbeUnavailable",
                 format!("the pod network cannot be checked ({error}): restart hactl, which must run as root"),
             ),
-            (Some(CheckTransition::Recovered), _) => shared.link.problems.clear(ProblemType::NetworkCheck),
+            (Some(HealthCheckTransition::Recovered), _) => shared.link.problems.clear(NodeProblemType::NetworkCheck),
             _ => {}
         }
         tokio::time::sleep(FAILING_INTERVAL).await;
@@ -169,7 +169,7 @@ async fn keep_probing(shared: &ProxyContext, network: &NodeNetworkConfig) {
 ///
 /// # Errors
 /// When the probe cannot be attached although it should be.
-async fn probe_until_detached(shared: &ProxyContext, network: &NodeNetworkConfig) -> Result<(), crate::Error> {
+async fn probe_until_detached(shared: &NodeProxyContext, network: &NodeNetworkConfig) -> Result<(), crate::Error> {
     let address = probe_address(network.subnet);
     // A pod may have received the address from a build that did not reserve it.
     let is_address_taken = || shared.link.pods.borrow().values().any(|pod| pod.address == address);
@@ -183,10 +183,15 @@ async fn probe_until_detached(shared: &ProxyContext, network: &NodeNetworkConfig
         Err(_) if shared.link.pods.borrow().is_empty() => return Ok(()),
         Err(error) => return Err(error),
     };
-    let probe = ProbeNamespace::attach(&netlink, network, bridge).await?;
-    shared.link.problems.clear(ProblemType::NetworkCheck);
-    let checker =
-        NetworkChecker { shared, network, probe: &probe, netlink: &netlink, forwarding_fails: AtomicBool::new(false) };
+    let probe = ConnectivityProbeNetns::attach(&netlink, network, bridge).await?;
+    shared.link.problems.clear(NodeProblemType::NetworkCheck);
+    let checker = NetworkHealthChecker {
+        shared,
+        network,
+        probe: &probe,
+        netlink: &netlink,
+        forwarding_fails: AtomicBool::new(false),
+    };
     let checks = async { tokio::join!(checker.publish_reports(), local::run(&checker), peers::run(&checker)) };
     let detached = async {
         while !is_address_taken() && probe.is_attached(&netlink, network).await {
@@ -207,10 +212,10 @@ mod tests {
     #[test]
     fn only_lasting_results_are_transitions() {
         let transitions = |results: &str| {
-            let mut streak = CheckResultStreak::default();
+            let mut streak = HealthCheckResultStreak::default();
             String::from_iter(results.chars().map(|result| match streak.record(result == '+') {
-                Some(CheckTransition::Failed) => 'F',
-                Some(CheckTransition::Recovered) => 'R',
+                Some(HealthCheckTransition::Failed) => 'F',
+                Some(HealthCheckTransition::Recovered) => 'R',
                 None => '.',
             }))
         };

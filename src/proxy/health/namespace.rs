@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::probes::{self, RecentProbeSenders};
+use super::probes::{self, RecentPingSenders};
 use super::{PROBE_PORT, probe_address};
 use crate::Error;
 use crate::kernel::links::RouteNetlink;
@@ -59,15 +59,15 @@ fn port_name(network: &NodeNetworkConfig) -> String {
 }
 
 /// An attached probe that responds to other nodes. Dropping it removes it from the machine.
-pub struct ProbeNamespace {
+pub struct ConnectivityProbeNetns {
     bridge: PodBridge,
     /// The probes of other nodes that have reached this one.
-    pub senders: RecentProbeSenders,
+    pub senders: RecentPingSenders,
     runtime: Handle,
     _stop_on_drop: oneshot::Sender<()>,
 }
 
-impl ProbeNamespace {
+impl ConnectivityProbeNetns {
     /// Creates the namespace, attaches it to the bridge and starts responding.
     ///
     /// # Errors
@@ -76,7 +76,7 @@ impl ProbeNamespace {
         let (stop, stopped) = oneshot::channel();
         let (runtime, namespace) =
             spawn_thread(stopped).await.map_err(Error::context("failed to create a network namespace"))?;
-        let probe = Self { bridge, senders: RecentProbeSenders::default(), runtime, _stop_on_drop: stop };
+        let probe = Self { bridge, senders: RecentPingSenders::default(), runtime, _stop_on_drop: stop };
         add_veth(netlink, network, bridge, &namespace).await?;
         let configured = configure(network.clone(), probe.senders.clone());
         probe.run(configured).await.ok_or(Error::ProbeStopped)??;
@@ -145,7 +145,7 @@ async fn add_veth(
 }
 
 /// Gives the probe its address and route, and starts its responder. Must run inside the namespace.
-async fn configure(network: NodeNetworkConfig, senders: RecentProbeSenders) -> Result<(), Error> {
+async fn configure(network: NodeNetworkConfig, senders: RecentPingSenders) -> Result<(), Error> {
     let IpAddr::V4(gateway) = gateway(network.subnet) else { return Err(Error::PodRangeNotIpv4) };
     let netlink = RouteNetlink::open()?;
     let (handle, index) = (&netlink.handle, netlink.link(INTERFACE).await?.header.index);

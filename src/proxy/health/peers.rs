@@ -13,16 +13,16 @@ use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
 use ipnet::IpNet;
-use rpc::node_problems::ProblemType;
+use rpc::node_problems::NodeProblemType;
 use rpc::pb;
 use tokio::time::Instant;
 
 use super::local::allow_forwarding_advice;
 use super::{
-    CheckResultStreak, CheckTransition, HEALTHY_INTERVAL, NetworkChecker, PROBE_PORT, count_failure, masters,
-    probe_address, probes,
+    HEALTHY_INTERVAL, HealthCheckResultStreak, HealthCheckTransition, NetworkHealthChecker, PROBE_PORT, count_failure,
+    masters, probe_address, probes,
 };
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::firewall::{self, HostFirewall};
 use crate::mesh::{PodNetworkMode, VXLAN_PORT, WIREGUARD_PORT};
 use crate::tables::{NodeNetworkConfig, gateway};
@@ -37,14 +37,14 @@ const MIN_UPTIME_SECONDS: u64 = 10;
 
 /// The way in which one probe of another node failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum PeerProbeFailure {
+enum PeerNodeProbeFailure {
     NoResponse,
     TcpLost,
     UdpLost,
     LargePacketsLost,
 }
 
-impl PeerProbeFailure {
+impl PeerNodeProbeFailure {
     fn from_results(udp: bool, tcp: bool, large: bool) -> Option<Self> {
         match (udp, tcp, large) {
             (false, false, _) => Some(Self::NoResponse),
@@ -58,7 +58,7 @@ impl PeerProbeFailure {
 
 /// The way by which this machine sends packets to a peer's pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum PeerRouteKind {
+enum PeerNodeRouteKind {
     Missing,
     Tunnel,
     Direct,
@@ -67,8 +67,8 @@ enum PeerRouteKind {
 
 /// The facts that explain the failures to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct PeerFailureEvidence {
-    route: PeerRouteKind,
+struct PeerNodeConnectivityEvidence {
+    route: PeerNodeRouteKind,
     /// The peer receives this node's requests, so the responses are lost.
     requests_arrive: bool,
     own_forwarding_fails: bool,
@@ -77,28 +77,28 @@ struct PeerFailureEvidence {
 
 /// A confirmed failure to reach another node's pods, with the evidence that explains it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct ConfirmedPeerFailure {
-    symptom: PeerProbeFailure,
-    evidence: PeerFailureEvidence,
+struct ConfirmedNodeConnectivityFailure {
+    symptom: PeerNodeProbeFailure,
+    evidence: PeerNodeConnectivityEvidence,
 }
 
 /// The state of the check of one peer.
 #[derive(Debug, Default)]
-struct PeerConnectivityCheck {
-    streak: CheckResultStreak,
-    symptom: Option<PeerProbeFailure>,
+struct PeerNodeConnectivityCheck {
+    streak: HealthCheckResultStreak,
+    symptom: Option<PeerNodeProbeFailure>,
     failures_since_report: u32,
     /// The last report, until the next attempt shows whether the failure lasts.
-    evidence: Option<PeerFailureEvidence>,
+    evidence: Option<PeerNodeConnectivityEvidence>,
     /// The peer had no report, so it is not expected to respond.
     has_no_probe: bool,
-    finding: Option<ConfirmedPeerFailure>,
+    finding: Option<ConfirmedNodeConnectivityFailure>,
 }
 
-impl PeerConnectivityCheck {
-    fn record(&mut self, symptom: Option<PeerProbeFailure>) {
+impl PeerNodeConnectivityCheck {
+    fn record(&mut self, symptom: Option<PeerNodeProbeFailure>) {
         self.symptom = symptom;
-        if self.streak.record(symptom.is_none()) == Some(CheckTransition::Recovered) {
+        if self.streak.record(symptom.is_none()) == Some(HealthCheckTransition::Recovered) {
             self.finding = None;
         }
         let evidence = self.evidence.take();
@@ -108,7 +108,7 @@ impl PeerConnectivityCheck {
         };
         self.failures_since_report = self.failures_since_report.saturating_add(1);
         if let Some(evidence) = evidence {
-            self.finding = Some(ConfirmedPeerFailure { symptom, evidence });
+            self.finding = Some(ConfirmedNodeConnectivityFailure { symptom, evidence });
         }
     }
 
@@ -118,7 +118,7 @@ impl PeerConnectivityCheck {
     }
 
     /// Records a master's response. `None` means that the peer runs no probe, or not for long enough.
-    fn record_report(&mut self, evidence: Option<PeerFailureEvidence>) {
+    fn record_report(&mut self, evidence: Option<PeerNodeConnectivityEvidence>) {
         (self.failures_since_report, self.evidence, self.has_no_probe) = (0, evidence, evidence.is_none());
         if self.has_no_probe {
             self.finding = None;
@@ -139,18 +139,18 @@ struct ProbedNode {
 }
 
 /// Returns the other Ready nodes in the order of their names, beginning after `start` and wrapping around.
-fn ring<'a>(view: &'a NetworkState, own: &'a str, start: &'a str) -> impl Iterator<Item = ProbedNode> + 'a {
+fn ring<'a>(view: &'a ProxyClusterNetworkState, own: &'a str, start: &'a str) -> impl Iterator<Item = ProbedNode> + 'a {
     let nodes = view.nodes_after(start).chain(view.nodes("").take_while(move |(name, _)| *name <= start));
     nodes.filter_map(move |(name, _)| peer(view, own, name))
 }
 
-fn peer(view: &NetworkState, own: &str, name: &str) -> Option<ProbedNode> {
+fn peer(view: &ProxyClusterNetworkState, own: &str, name: &str) -> Option<ProbedNode> {
     let subnet = view.node(name).filter(|node| node.ready && name != own)?.subnet.parse::<IpNet>().ok()?.trunc();
     Some(ProbedNode { name: name.to_owned(), subnet, shares_machine: view.share_machine(name, own) })
 }
 
 /// Returns the peers of the next round. `cursor` names the changing peer, which stays the same if `keep` is set.
-fn select_peers(view: &NetworkState, own: &str, cursor: &mut String, keep: bool) -> Vec<ProbedNode> {
+fn select_peers(view: &ProxyClusterNetworkState, own: &str, cursor: &mut String, keep: bool) -> Vec<ProbedNode> {
     let mut peers = Vec::from_iter(ring(view, own, own).take(FIXED_PEERS));
     let is_new = |candidate: &ProbedNode| peers.iter().all(|fixed| fixed.name != candidate.name);
     let kept = peer(view, own, cursor.as_str()).filter(|candidate| keep && is_new(candidate));
@@ -162,13 +162,13 @@ fn select_peers(view: &NetworkState, own: &str, cursor: &mut String, keep: bool)
 }
 
 /// Checks the peers. Never returns.
-pub async fn run(checker: &NetworkChecker<'_>) {
-    let NetworkChecker { shared, network: config, .. } = checker;
-    let (mut checks, mut cursor) = (BTreeMap::<String, PeerConnectivityCheck>::new(), config.node.clone());
+pub async fn run(checker: &NetworkHealthChecker<'_>) {
+    let NetworkHealthChecker { shared, network: config, .. } = checker;
+    let (mut checks, mut cursor) = (BTreeMap::<String, PeerNodeConnectivityCheck>::new(), config.node.clone());
     let mut published = None;
     loop {
         let started = Instant::now();
-        let keep = checks.get(&cursor).is_some_and(PeerConnectivityCheck::is_open);
+        let keep = checks.get(&cursor).is_some_and(PeerNodeConnectivityCheck::is_open);
         let mut peers = select_peers(&shared.view.borrow(), &config.node, &mut cursor, keep);
         // Packets for a node of this machine that has no bridge would leave by the default route.
         peers.retain(|peer| !peer.shares_machine || std::net::UdpSocket::bind((gateway(peer.subnet), 0)).is_ok());
@@ -193,20 +193,23 @@ pub async fn run(checker: &NetworkChecker<'_>) {
 
 /// Makes one attempt, and requests the peer's report if that is due.
 async fn check_peer(
-    checker: &NetworkChecker<'_>,
+    checker: &NetworkHealthChecker<'_>,
     peer: ProbedNode,
-    mut check: PeerConnectivityCheck,
+    mut check: PeerNodeConnectivityCheck,
     mtu: u32,
-) -> (String, PeerConnectivityCheck) {
+) -> (String, PeerNodeConnectivityCheck) {
     let target = SocketAddr::new(probe_address(peer.subnet), PROBE_PORT);
     let attempt = async move {
         let small = probes::echo(target, probes::SMALL_PACKET_BYTES);
         tokio::join!(small, probes::connect(target), probes::echo(target, mtu as usize))
     };
-    let symptom =
-        checker.probe.run(attempt).await.and_then(|(udp, tcp, large)| PeerProbeFailure::from_results(udp, tcp, large));
+    let symptom = checker
+        .probe
+        .run(attempt)
+        .await
+        .and_then(|(udp, tcp, large)| PeerNodeProbeFailure::from_results(udp, tcp, large));
     match symptom {
-        Some(PeerProbeFailure::LargePacketsLost) => count_failure("mtu"),
+        Some(PeerNodeProbeFailure::LargePacketsLost) => count_failure("mtu"),
         Some(_) => count_failure("pod-network"),
         None => {}
     }
@@ -226,25 +229,25 @@ async fn check_peer(
 }
 
 async fn gather_evidence(
-    checker: &NetworkChecker<'_>,
+    checker: &NetworkHealthChecker<'_>,
     peer: &ProbedNode,
     report: &pb::ProbeReport,
-) -> PeerFailureEvidence {
+) -> PeerNodeConnectivityEvidence {
     let config = checker.network;
     let route = if peer.shares_machine {
-        PeerRouteKind::SameMachine
+        PeerNodeRouteKind::SameMachine
     } else if config.mode == PodNetworkMode::None {
-        PeerRouteKind::Direct
+        PeerNodeRouteKind::Direct
     } else {
         match tokio::fs::read_to_string("/proc/net/route").await {
             Ok(routes) => find_route(&routes, &config.prefix, peer.subnet),
             Err(error) => {
                 tracing::warn!(%error, "failed to read the routing table");
-                PeerRouteKind::Direct
+                PeerNodeRouteKind::Direct
             }
         }
     };
-    PeerFailureEvidence {
+    PeerNodeConnectivityEvidence {
         route,
         requests_arrive: report.recent_senders.contains(&probe_address(config.subnet).to_string()),
         own_forwarding_fails: checker.forwarding_fails.load(Ordering::Relaxed),
@@ -253,26 +256,30 @@ async fn gather_evidence(
 }
 
 /// Finds the route to `subnet` in the text of /proc/net/route.
-fn find_route(routes: &str, prefix: &str, subnet: IpNet) -> PeerRouteKind {
-    let IpAddr::V4(network) = subnet.network() else { return PeerRouteKind::Missing };
+fn find_route(routes: &str, prefix: &str, subnet: IpNet) -> PeerNodeRouteKind {
+    let IpAddr::V4(network) = subnet.network() else { return PeerNodeRouteKind::Missing };
     let destination = format!("{:08X}", u32::from_ne_bytes(network.octets()));
     let interface = routes.lines().find_map(|line| {
         let mut words = line.split_whitespace();
         words.next().filter(|_| words.next() == Some(destination.as_str()))
     });
     match interface {
-        None => PeerRouteKind::Missing,
-        Some(interface) if interface.starts_with(prefix) => PeerRouteKind::Tunnel,
-        Some(_) => PeerRouteKind::Direct,
+        None => PeerNodeRouteKind::Missing,
+        Some(interface) if interface.starts_with(prefix) => PeerNodeRouteKind::Tunnel,
+        Some(_) => PeerNodeRouteKind::Direct,
     }
 }
 
 /// Raises or clears both problems. Each describes its first finding, and names all peers that share it.
-async fn publish(checker: &NetworkChecker<'_>, findings: &[(ConfirmedPeerFailure, String)], mtu: u32) {
+async fn publish(
+    checker: &NetworkHealthChecker<'_>,
+    findings: &[(ConfirmedNodeConnectivityFailure, String)],
+    mtu: u32,
+) {
     let firewall = if findings.is_empty() { None } else { firewall::detect().await };
-    for kind in [ProblemType::PodNetwork, ProblemType::MTU] {
-        let is_of_kind = |finding: &ConfirmedPeerFailure| {
-            (finding.symptom == PeerProbeFailure::LargePacketsLost) == (kind == ProblemType::MTU)
+    for kind in [NodeProblemType::PodNetwork, NodeProblemType::MTU] {
+        let is_of_kind = |finding: &ConfirmedNodeConnectivityFailure| {
+            (finding.symptom == PeerNodeProbeFailure::LargePacketsLost) == (kind == NodeProblemType::MTU)
         };
         let Some(first) = findings.iter().map(|(finding, _)| *finding).filter(is_of_kind).min() else {
             checker.shared.link.problems.clear(kind);
@@ -287,7 +294,7 @@ async fn publish(checker: &NetworkChecker<'_>, findings: &[(ConfirmedPeerFailure
 
 /// Returns the reason and the message for a finding about these peers.
 fn describe(
-    ConfirmedPeerFailure { symptom, evidence }: ConfirmedPeerFailure,
+    ConfirmedNodeConnectivityFailure { symptom, evidence }: ConfirmedNodeConnectivityFailure,
     names: &[&str],
     config: &NodeNetworkConfig,
     mtu: u32,
@@ -300,8 +307,8 @@ fn describe(
         false => format!("its packets do not arrive at {peers}"),
     };
     let (reason, cause) = match (symptom, evidence.route) {
-        (PeerProbeFailure::LargePacketsLost, _) => {
-            let link_mtu = mtu + if evidence.route == PeerRouteKind::Tunnel { config.mode.overhead() } else { 0 };
+        (PeerNodeProbeFailure::LargePacketsLost, _) => {
+            let link_mtu = mtu + if evidence.route == PeerNodeRouteKind::Tunnel { config.mode.overhead() } else { 0 };
             let message = format!(
                 "packets of the pods' MTU ({mtu} bytes) are lost between its pods and those of {peers} while small ones pass, \
                  so large transfers hang: give every interface and switch between the machines an MTU of at least {link_mtu}, \
@@ -316,18 +323,18 @@ fn describe(
             "PeerForwardingBlocked",
             format!("the firewall of {peers} does not forward the pod range {pods}; allow that on {peers}"),
         ),
-        (_, PeerRouteKind::Missing) => {
+        (_, PeerNodeRouteKind::Missing) => {
             ("RouteMissing", "it has no route to them; its PodNetworkIncomplete Events say why".to_owned())
         }
-        (PeerProbeFailure::TcpLost | PeerProbeFailure::UdpLost, _) => {
-            let protocol = if symptom == PeerProbeFailure::TcpLost { "TCP" } else { "UDP" };
+        (PeerNodeProbeFailure::TcpLost | PeerNodeProbeFailure::UdpLost, _) => {
+            let protocol = if symptom == PeerNodeProbeFailure::TcpLost { "TCP" } else { "UDP" };
             let cause = format!(
                 "{protocol} is dropped while other traffic passes. Both nodes and the network between them must forward the \
                  pod range {pods}; on the reporting node, {forward}"
             );
             ("ProtocolBlocked", cause)
         }
-        (PeerProbeFailure::NoResponse, PeerRouteKind::Tunnel) => {
+        (PeerNodeProbeFailure::NoResponse, PeerNodeRouteKind::Tunnel) => {
             let (tunnel, port) = if config.mode == PodNetworkMode::WireGuard {
                 ("WireGuard", WIREGUARD_PORT)
             } else {
@@ -345,14 +352,14 @@ fn describe(
             );
             ("TunnelBlocked", cause)
         }
-        (PeerProbeFailure::NoResponse, PeerRouteKind::Direct) => {
+        (PeerNodeProbeFailure::NoResponse, PeerNodeRouteKind::Direct) => {
             let cause = format!(
                 "{lost}. Both nodes must forward the pod range {pods} (on the reporting node, {forward}). If the network between them \
                  drops or does not route these addresses, as clouds do, use the setting pod-network: vxlan"
             );
             ("RouteBlocked", cause)
         }
-        (PeerProbeFailure::NoResponse, PeerRouteKind::SameMachine) => {
+        (PeerNodeProbeFailure::NoResponse, PeerNodeRouteKind::SameMachine) => {
             ("ForwardingBlocked", format!("their machine's firewall does not forward the pod range {pods}; {forward}"))
         }
     };
@@ -367,18 +374,18 @@ mod tests {
 
     use super::*;
 
-    const TUNNEL: PeerFailureEvidence = PeerFailureEvidence {
-        route: PeerRouteKind::Tunnel,
+    const TUNNEL: PeerNodeConnectivityEvidence = PeerNodeConnectivityEvidence {
+        route: PeerNodeRouteKind::Tunnel,
         requests_arrive: false,
         own_forwarding_fails: false,
         peer_forwarding_fails: false,
     };
 
     /// Runs attempts (`+` passes, `-` fails) against a peer with this report. Returns `!` for each round with a finding.
-    fn findings(attempts: &str, report: impl Fn(usize) -> Option<PeerFailureEvidence>) -> String {
-        let mut check = PeerConnectivityCheck::default();
+    fn findings(attempts: &str, report: impl Fn(usize) -> Option<PeerNodeConnectivityEvidence>) -> String {
+        let mut check = PeerNodeConnectivityCheck::default();
         String::from_iter(attempts.chars().enumerate().map(|(round, attempt)| {
-            check.record((attempt == '-').then_some(PeerProbeFailure::NoResponse));
+            check.record((attempt == '-').then_some(PeerNodeProbeFailure::NoResponse));
             if check.needs_report() {
                 check.record_report(report(round));
             }
@@ -398,7 +405,7 @@ mod tests {
 
     #[test]
     fn every_node_is_checked_always_and_every_pair_eventually() {
-        let mut view = NetworkState::default();
+        let mut view = ProxyClusterNetworkState::default();
         for at in 0..9 {
             let node = pb::NodeNetwork { subnet: format!("10.244.{at}.0/24"), ready: at != 0, ..Default::default() };
             view.set(&format!("node/n{at}"), Some(Item::Node(node)));
@@ -410,37 +417,37 @@ mod tests {
         assert_eq!(round(true), ["n8", "n1", "n2"]);
         let changing = BTreeSet::from_iter((0..5).map(|_| round(false).remove(2)));
         assert_eq!(Vec::from_iter(changing), ["n2", "n3", "n4", "n5", "n6"]);
-        assert!(select_peers(&NetworkState::default(), "n7", &mut cursor, false).is_empty());
+        assert!(select_peers(&ProxyClusterNetworkState::default(), "n7", &mut cursor, false).is_empty());
     }
 
     #[test]
     fn the_message_names_the_cause() {
         let config = crate::bench::test_network_config();
         for (symptom, evidence, reason, text) in [
-            (PeerProbeFailure::NoResponse, TUNNEL, "TunnelBlocked", "8472 for incoming packets on nodes a, b."),
+            (PeerNodeProbeFailure::NoResponse, TUNNEL, "TunnelBlocked", "8472 for incoming packets on nodes a, b."),
             (
-                PeerProbeFailure::NoResponse,
-                PeerFailureEvidence { requests_arrive: true, ..TUNNEL },
+                PeerNodeProbeFailure::NoResponse,
+                PeerNodeConnectivityEvidence { requests_arrive: true, ..TUNNEL },
                 "TunnelBlocked",
                 "ufw allow 8472/udp",
             ),
             (
-                PeerProbeFailure::NoResponse,
-                PeerFailureEvidence { route: PeerRouteKind::Direct, ..TUNNEL },
+                PeerNodeProbeFailure::NoResponse,
+                PeerNodeConnectivityEvidence { route: PeerNodeRouteKind::Direct, ..TUNNEL },
                 "RouteBlocked",
                 "pod-network: vxlan",
             ),
             (
-                PeerProbeFailure::NoResponse,
-                PeerFailureEvidence { own_forwarding_fails: true, ..TUNNEL },
+                PeerNodeProbeFailure::NoResponse,
+                PeerNodeConnectivityEvidence { own_forwarding_fails: true, ..TUNNEL },
                 "ForwardingBlocked",
                 "ufw route",
             ),
-            (PeerProbeFailure::TcpLost, TUNNEL, "ProtocolBlocked", "TCP is dropped"),
-            (PeerProbeFailure::LargePacketsLost, TUNNEL, "MTUBlackHole", "an MTU of at least 1500"),
+            (PeerNodeProbeFailure::TcpLost, TUNNEL, "ProtocolBlocked", "TCP is dropped"),
+            (PeerNodeProbeFailure::LargePacketsLost, TUNNEL, "MTUBlackHole", "an MTU of at least 1500"),
         ] {
             let found = describe(
-                ConfirmedPeerFailure { symptom, evidence },
+                ConfirmedNodeConnectivityFailure { symptom, evidence },
                 &["a", "b"],
                 &config,
                 1450,
@@ -456,6 +463,6 @@ mod tests {
         let routes = "Iface\tDestination\tGateway\nh123456t\t0001F40A\t0001F40A\neth0\t0002F40A\t060200C0\n";
         let route = |subnet: &str| find_route(routes, "h123456", subnet.parse().expect("a range"));
         let found = ["10.244.1.0/24", "10.244.2.0/24", "10.244.3.0/24"].map(route);
-        assert_eq!(found, [PeerRouteKind::Tunnel, PeerRouteKind::Direct, PeerRouteKind::Missing]);
+        assert_eq!(found, [PeerNodeRouteKind::Tunnel, PeerNodeRouteKind::Direct, PeerNodeRouteKind::Missing]);
     }
 }

@@ -33,9 +33,9 @@ const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// The addresses from which echo requests have arrived, with the time of the last. Clones share them.
 #[derive(Clone, Default)]
-pub struct RecentProbeSenders(Arc<Mutex<BTreeMap<IpAddr, Instant>>>);
+pub struct RecentPingSenders(Arc<Mutex<BTreeMap<IpAddr, Instant>>>);
 
-impl RecentProbeSenders {
+impl RecentPingSenders {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -56,7 +56,7 @@ impl RecentProbeSenders {
 }
 
 /// Responds to each echo request with a datagram of the same size.
-pub async fn respond_udp(socket: UdpSocket, senders: RecentProbeSenders) {
+pub async fn respond_udp(socket: UdpSocket, senders: RecentPingSenders) {
     let mut buffer = vec![0; MAX_PACKET_BYTES];
     loop {
         match socket.recv_from(&mut buffer).await {
@@ -142,7 +142,7 @@ mod tests {
     #[tokio::test]
     async fn the_responder_echoes_requests_and_remembers_their_sender() {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
-        let (target, senders) = (socket.local_addr().expect("an address"), RecentProbeSenders::default());
+        let (target, senders) = (socket.local_addr().expect("an address"), RecentPingSenders::default());
         let responder = tokio::spawn(respond_udp(socket, senders.clone()));
         assert!(echo(target, SMALL_PACKET_BYTES).await);
         assert!(echo(target, 1450).await);

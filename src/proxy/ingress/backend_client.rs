@@ -31,7 +31,7 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An HTTP body that counts its bytes. It remains available for a retry as long as nothing has read it.
-pub struct CountingBody {
+pub struct ByteCountingHttpBody {
     unread: Arc<Mutex<Option<Incoming>>>,
     body: Option<Incoming>,
     /// The traffic counters of the pod that receives or sends this body.
@@ -39,7 +39,7 @@ pub struct CountingBody {
     count: TrafficMetric,
 }
 
-impl CountingBody {
+impl ByteCountingHttpBody {
     fn inspect_body<T>(&self, at: fn(&Incoming) -> T) -> Option<T> {
         self.body
             .as_ref()
@@ -48,7 +48,7 @@ impl CountingBody {
     }
 }
 
-impl Body for CountingBody {
+impl Body for ByteCountingHttpBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -74,9 +74,9 @@ impl Body for CountingBody {
 /// Connects to pods from the node's gateway address and with a packet mark, by which NetworkPolicies recognize the
 /// Ingress proxy.
 #[derive(Clone)]
-struct PodConnector(IpAddr);
+struct IngressBackendPodConnector(IpAddr);
 
-impl tower::Service<Uri> for PodConnector {
+impl tower::Service<Uri> for IngressBackendPodConnector {
     type Response = TokioIo<KeepaliveTcpStream>;
     type Error = tower::BoxError;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
@@ -103,7 +103,7 @@ impl tower::Service<Uri> for PodConnector {
 /// Sends the Ingress proxy's requests to backend pods over pooled connections.
 pub struct IngressBackendClient {
     /// The connection pools for HTTP/1.1 and for HTTP/2.
-    clients: [Client<PodConnector, CountingBody>; 2],
+    clients: [Client<IngressBackendPodConnector, ByteCountingHttpBody>; 2],
     recently_failed: RecentlyFailedServers,
 }
 
@@ -113,7 +113,7 @@ impl IngressBackendClient {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.timer(TokioTimer::new()).pool_timer(TokioTimer::new()).pool_idle_timeout(POOL_IDLE_TIMEOUT);
         Self {
-            clients: [false, true].map(|http2| builder.http2_only(http2).build(PodConnector(gateway))),
+            clients: [false, true].map(|http2| builder.http2_only(http2).build(IngressBackendPodConnector(gateway))),
             recently_failed: RecentlyFailedServers::default(),
         }
     }
@@ -127,13 +127,13 @@ impl IngressBackendClient {
         (head, body): (Parts, Incoming),
         (service, mut pods): (&str, Vec<(SocketAddr, &rpc::pb::Endpoint)>),
         requests: &IngressTrafficCounters,
-    ) -> Result<Response<CountingBody>, (StatusCode, &'static str)> {
+    ) -> Result<Response<ByteCountingHttpBody>, (StatusCode, &'static str)> {
         self.recently_failed.order(&mut pods, |(address, _)| *address);
         let (repeatable, started) = (head.method.is_idempotent() && body.is_end_stream(), tokio::time::Instant::now());
         let unread = Arc::new(Mutex::new(Some(body)));
         for (address, endpoint) in pods.iter().cycle().take(MAX_ATTEMPTS.min(pods.len() + 1)) {
             let counters = requests.counters(service, &endpoint.pod);
-            let body = CountingBody {
+            let body = ByteCountingHttpBody {
                 unread: unread.clone(),
                 body: None,
                 counters: counters.clone(),
@@ -146,7 +146,7 @@ impl IngressBackendClient {
                 Ok(response) => {
                     counters.add(TrafficMetric::Requests, 1);
                     counters.add(TrafficMetric::LatencyMicros, started.elapsed().as_micros().try_into().unwrap_or(0));
-                    return Ok(response.map(|body| CountingBody {
+                    return Ok(response.map(|body| ByteCountingHttpBody {
                         unread: Arc::default(),
                         body: Some(body),
                         counters,

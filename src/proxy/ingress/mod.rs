@@ -26,11 +26,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::LazyConfigAcceptor;
 
-use crate::feed::network_state::{NetworkState, usable_targets};
-use crate::run::{ProxyContext, blocking};
+use crate::feed::network_state::{ProxyClusterNetworkState, usable_targets};
+use crate::run::{NodeProxyContext, blocking};
 use crate::sockets;
 use crate::traffic::{TrafficCounters, TrafficMetric};
-use backend_client::{CountingBody, IngressBackendClient};
+use backend_client::{ByteCountingHttpBody, IngressBackendClient};
 use routes::IngressRoutingTable;
 
 /// Maximum number of connections on each of the two ports, and of WebSockets.
@@ -52,12 +52,12 @@ const HOP_BY_HOP: [&str; 7] =
 type IngressRejection = (StatusCode, &'static str);
 
 struct IngressProxy {
-    shared: Arc<ProxyContext>,
+    shared: Arc<NodeProxyContext>,
     routes: watch::Sender<IngressRoutingTable>,
     pods: IngressBackendClient,
-    websockets: sockets::FairLimiter,
-    client_requests: sockets::FairLimiter,
-    namespace_requests: sockets::FairLimiter<String>,
+    websockets: sockets::FairConcurrencyLimiter,
+    client_requests: sockets::FairConcurrencyLimiter,
+    namespace_requests: sockets::FairConcurrencyLimiter<String>,
 }
 
 /// The state of one client connection to the Ingress proxy.
@@ -70,14 +70,14 @@ struct IngressClientConnection {
 
 /// Serves Ingresses on both listeners, and rebuilds the routing table when an Ingress or TLS Secret changes. Connects
 /// to pods from the address `gateway`.
-pub async fn run(shared: Arc<ProxyContext>, gateway: IpAddr, http: TcpListener, https: TcpListener) {
+pub async fn run(shared: Arc<NodeProxyContext>, gateway: IpAddr, http: TcpListener, https: TcpListener) {
     let proxy = Arc::new(IngressProxy {
         shared,
         routes: Default::default(),
         pods: IngressBackendClient::new(gateway),
-        websockets: sockets::FairLimiter::new(MAX_CONNECTIONS),
-        client_requests: sockets::FairLimiter::new(MAX_PENDING_REQUESTS),
-        namespace_requests: sockets::FairLimiter::new(MAX_PENDING_REQUESTS),
+        websockets: sockets::FairConcurrencyLimiter::new(MAX_CONNECTIONS),
+        client_requests: sockets::FairConcurrencyLimiter::new(MAX_PENDING_REQUESTS),
+        namespace_requests: sockets::FairConcurrencyLimiter::new(MAX_PENDING_REQUESTS),
     });
     let mut views = proxy.shared.view.subscribe();
     let mut view = views.borrow().clone();
@@ -101,7 +101,7 @@ pub async fn run(shared: Arc<ProxyContext>, gateway: IpAddr, http: TcpListener, 
 }
 
 impl IngressProxy {
-    async fn rebuild_routes(&self, view: NetworkState) {
+    async fn rebuild_routes(&self, view: ProxyClusterNetworkState) {
         let (previous, problems) = (self.routes.borrow().key_pairs.clone(), self.shared.problems.clone());
         let routes = blocking(move || {
             let routes = IngressRoutingTable::build(&view, &previous);
@@ -177,7 +177,7 @@ impl IngressProxy {
         &self,
         request: Request<Incoming>,
         client: &IngressClientConnection,
-    ) -> Result<Response<CountingBody>, IngressRejection> {
+    ) -> Result<Response<ByteCountingHttpBody>, IngressRejection> {
         let (mut head, body) = request.into_parts();
         let from_http1 = head.version < Version::HTTP_2;
         let authority = head.uri.authority().cloned().or_else(|| head.headers.get(HOST)?.as_bytes().try_into().ok());

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::bench::{service, slice};
-use crate::problems::ProblemReporter;
+use crate::problems::ProxyProblemReporter;
 
 fn ingress(created_ms: i64, paths: &[(&str, &str, bool, &str)]) -> Option<Item> {
     let paths = paths.iter().map(|&(host, path, exact, service)| {
@@ -18,7 +18,7 @@ fn ingress(created_ms: i64, paths: &[(&str, &str, bool, &str)]) -> Option<Item> 
 
 #[test]
 fn hosts_and_paths_match_as_kubernetes_documents() {
-    let mut view = NetworkState::default();
+    let mut view = ProxyClusterNetworkState::default();
     let paths = [
         ("a.b", "/", false, "root"),
         ("a.b", "/foo/", false, "prefix"),
@@ -46,7 +46,7 @@ fn hosts_and_paths_match_as_kubernetes_documents() {
 
 #[test]
 fn an_unrouted_path_of_a_host_never_reaches_another_tenant() {
-    let mut view = NetworkState::default();
+    let mut view = ProxyClusterNetworkState::default();
     view.set("ingress/shop/web", ingress(2, &[("shop.b", "/cart", false, "web"), ("*.c", "/cart", false, "web")]));
     view.set("ingress/thief/all", ingress(1, &[("*.b", "/", false, "wildcard"), ("", "/", false, "any")]));
     view.set("ingress/kube-system/acme", ingress(3, &[("", "/.well-known", false, "solver")]));
@@ -91,7 +91,7 @@ async fn pod(stream: TcpStream) {
 async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown() {
     let [http, https, backend] = [(); 3].map(|()| sockets::tcp(([127, 0, 0, 1], 0).into()).expect("a socket"));
     let (mut view, mut pods, address) = (
-        NetworkState::default(),
+        ProxyClusterNetworkState::default(),
         slice((1..4).map(|last| format!("127.0.0.{last}"))),
         http.local_addr().expect("bound"),
     );
@@ -99,7 +99,7 @@ async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown
     view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
     view.set("slice/a/web/1", Some(Item::Slice(pods)));
     view.set("ingress/a/web", ingress(1, &[("", "/web", false, "web"), ("", "/gone", false, "gone")]));
-    let shared = ProxyContext::new(Arc::default(), view, ProblemReporter::new().0, Default::default());
+    let shared = NodeProxyContext::new(Arc::default(), view, ProxyProblemReporter::new().0, Default::default());
     tokio::spawn(sockets::serve(backend, 100, pod));
     tokio::spawn(run(shared.clone(), address.ip(), http, https));
     let send = async |http2, path: &str, (name, value): (&str, &str), body: &str| {

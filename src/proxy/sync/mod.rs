@@ -11,21 +11,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rpc::link::{EnforcedPolicies, LocalPods};
+use rpc::link::{EnforcedNetworkPolicies, LocalPods};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::Error;
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
 use crate::kernel::conntrack;
 use crate::kernel::netfilter::{self, NftablesMonitor};
 use crate::kernel::{self, nft::NftRunner};
 use crate::ports::NodePortTracker;
-use crate::run::{ProxyContext, blocking, publish};
+use crate::run::{NodeProxyContext, blocking, publish};
 use crate::sync::stale_flows::PendingConntrackCleanup;
-use crate::tables::services::OccupiedFrontends;
-use crate::tables::{DataplanePorts, NftablesRuleSet, NodeNetworkConfig, RuleInputs, dns_fallback, table_name};
+use crate::tables::services::OccupiedHostPortsAndAddresses;
+use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, dns_fallback, table_name};
 
 /// Delay after a failed sync, between checks of ports that are in use, and between repairs, so that the proxy does not
 /// race with a program that keeps undoing them.
@@ -49,7 +49,7 @@ const MAX_NOTIFIED_OBJECTS: usize = 4;
 /// Applies the node's nftables rules and deletes the conntrack entries that they make stale, like kube-proxy's
 /// `syncProxyRules` loop.
 pub struct NftablesSyncer {
-    shared: Arc<ProxyContext>,
+    shared: Arc<NodeProxyContext>,
     network: NodeNetworkConfig,
     dataplane_ports: DataplanePorts,
     nft: NftRunner,
@@ -74,7 +74,7 @@ pub struct NftablesSyncer {
 impl NftablesSyncer {
     /// Creates a syncer whose first step replaces the whole table.
     pub fn new(
-        shared: Arc<ProxyContext>,
+        shared: Arc<NodeProxyContext>,
         network: &NodeNetworkConfig,
         dataplane_ports: DataplanePorts,
         nft: NftRunner,
@@ -152,7 +152,7 @@ impl NftablesSyncer {
             other => return other,
         };
         let (view, pods) = (self.shared.view.borrow().clone(), self.shared.link.pods.borrow().clone());
-        let inputs = RuleInputs { view, pods, taken: OccupiedFrontends::default() };
+        let inputs = NftablesRuleInputs { view, pods, taken: OccupiedHostPortsAndAddresses::default() };
         let rejected =
             crate::sync::quarantine::rejected_namespaces(&self.nft, &self.network, self.dataplane_ports, &inputs).await;
         if rejected.is_subset(&self.quarantined) {
@@ -176,14 +176,17 @@ impl NftablesSyncer {
     async fn apply(&mut self) -> Result<(), Error> {
         let started = Instant::now();
         let (view, pods) = (self.shared.view.borrow().clone(), self.shared.link.pods.borrow().clone());
-        let enforced = EnforcedPolicies { revision: view.position.revision, pods: pods.clone() };
+        let enforced = EnforcedNetworkPolicies { revision: view.position.revision, pods: pods.clone() };
         if self.cleanup.is_empty() {
             self.pending_since = started;
         }
         self.record_pods(&pods);
         let addresses = self.floating.borrow().rejected.keys().map(|address| IpAddr::V4(*address)).collect();
-        let inputs =
-            RuleInputs { taken: OccupiedFrontends { ports: self.ports.reconcile(&view), addresses }, view, pods };
+        let inputs = NftablesRuleInputs {
+            taken: OccupiedHostPortsAndAddresses { ports: self.ports.reconcile(&view), addresses },
+            view,
+            pods,
+        };
         let table = table_name(&self.network.bridge);
         let mut rules = match self.rules.take() {
             Some(rules) => rules,
@@ -320,7 +323,7 @@ pub fn transaction_keeping_affinity(rules: &mut NftablesRuleSet, table: &str) ->
 fn delete_stale_flows(
     pending: &PendingConntrackCleanup,
     network: &NodeNetworkConfig,
-    view: &NetworkState,
+    view: &ProxyClusterNetworkState,
 ) -> std::io::Result<usize> {
     let local = nix::ifaddrs::getifaddrs()?.filter_map(|one| Some(IpAddr::V4(one.address?.as_sockaddr_in()?.ip())));
     let local = BTreeSet::from_iter(local);

@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 
 use crate::kernel::nft::NftRunner;
 use crate::run::blocking;
-use crate::tables::{DataplanePorts, NftablesRuleSet, NodeNetworkConfig, RuleInputs, namespace_of};
+use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, namespace_of};
 
 /// Returns the namespaces whose rules `nft --check` rejects. It is empty if the failure has another cause.
 pub async fn rejected_namespaces(
     nft: &NftRunner,
     network: &NodeNetworkConfig,
     dataplane_ports: DataplanePorts,
-    inputs: &RuleInputs,
+    inputs: &NftablesRuleInputs,
 ) -> BTreeSet<String> {
     let services = inputs.view.services("").map(|(name, _)| name);
     let all = services.chain(inputs.view.policies("").map(|(name, _)| name)).map(namespace_of);
@@ -62,14 +62,14 @@ mod tests {
 
     use super::*;
     use crate::bench::{isolated, service, test_network_config};
-    use crate::feed::network_state::NetworkState;
-    use crate::problems::ProblemReporter;
-    use crate::run::ProxyContext;
+    use crate::feed::network_state::ProxyClusterNetworkState;
+    use crate::problems::ProxyProblemReporter;
+    use crate::run::NodeProxyContext;
 
     #[test]
     fn a_rule_that_nft_rejects_fails_closed_in_its_namespace_only() {
         let ran = isolated(async || {
-            let (mut view, mut pods) = (NetworkState::default(), rpc::link::LocalPods::new());
+            let (mut view, mut pods) = (ProxyClusterNetworkState::default(), rpc::link::LocalPods::new());
             // No master sends the port 70000.
             for (index, (namespace, port)) in [("a", 8001), ("b", 70_000), ("c", 8003)].into_iter().enumerate() {
                 let ports = vec![pb::PolicyPort { first: port, last: port, ..Default::default() }];
@@ -78,11 +78,12 @@ mod tests {
                 view.set(&format!("policy/{namespace}/p"), Some(Item::Policy(policy)));
                 view.set(&format!("service/{namespace}/s"), Some(Item::Service(service(&format!("10.96.1.{index}")))));
                 let (address, (labels, host_ports)) = (format!("10.244.0.1{index}").parse()?, Default::default());
-                let pod = rpc::link::LocalPod { namespace: namespace.into(), labels, address, host_ports };
+                let pod =
+                    rpc::link::LocalPodNetworkProperties { namespace: namespace.into(), labels, address, host_ports };
                 pods.insert(namespace.into(), pod.into());
             }
-            let ((problems, mut reported), nft) = (ProblemReporter::new(), NftRunner::default());
-            let shared = ProxyContext::new(Default::default(), view, problems, Default::default());
+            let ((problems, mut reported), nft) = (ProxyProblemReporter::new(), NftRunner::default());
+            let shared = NodeProxyContext::new(Default::default(), view, problems, Default::default());
             shared.link.pods.send_replace(pods);
             crate::sync::NftablesSyncer::new(shared, &test_network_config(), DataplanePorts::default(), nft.clone())
                 .step()

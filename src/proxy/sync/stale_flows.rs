@@ -14,7 +14,7 @@ use ipnet::IpNet;
 use rpc::link::LocalPods;
 use rpc::pb::Protocol;
 
-use crate::feed::network_state::NetworkState;
+use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::tables::services::ServiceFrontend;
 use crate::tables::{NodeNetworkConfig, gateway};
 
@@ -108,7 +108,7 @@ impl PendingConntrackCleanup {
     pub fn matcher<'a>(
         &'a self,
         network: &'a NodeNetworkConfig,
-        view: &'a NetworkState,
+        view: &'a ProxyClusterNetworkState,
         local: &'a BTreeSet<IpAddr>,
     ) -> impl Fn(&ConntrackFlow) -> bool + 'a {
         let siblings =
@@ -179,18 +179,18 @@ fn host_port_frontends(pods: &LocalPods) -> Vec<ServiceFrontend> {
 mod tests {
     use std::sync::Arc;
 
-    use rpc::link::{HostPortMapping, LocalPod};
+    use rpc::link::{HostPortMapping, LocalPodNetworkProperties};
     use rpc::pb::{self, feed_item::Item};
 
     use super::*;
     use crate::bench::{service, slice, test_network_config};
-    use crate::tables::{DataplanePorts, NftablesRuleSet, RuleInputs};
+    use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet};
 
     const NODE: &str = "192.0.2.1";
 
     /// `flow` is "PROTOCOL CLIENT FRONTEND BACKEND", followed by any of `replied`, `service` and `masqueraded`.
     #[track_caller]
-    fn check(pending: &PendingConntrackCleanup, view: &NetworkState, cases: &[(&str, bool)]) {
+    fn check(pending: &PendingConntrackCleanup, view: &ProxyClusterNetworkState, cases: &[(&str, bool)]) {
         let (network, local) = (test_network_config(), BTreeSet::from([NODE.parse().expect("an address")]));
         for (text, expected) in cases {
             let words = Vec::from_iter(text.split(' '));
@@ -224,7 +224,7 @@ mod tests {
                 |protocol: Protocol| pb::Port { protocol: protocol.into(), port, node_port, ..Default::default() };
             Vec::from([Protocol::Udp, Protocol::Tcp, Protocol::Sctp].map(port))
         };
-        let mut inputs = RuleInputs::default();
+        let mut inputs = NftablesRuleInputs::default();
         let web = pb::Service { ports: ports(53, 30053), external_local: true, ..service("10.96.0.5") };
         let addresses = ["10.244.0.2", "10.244.1.2", "10.244.1.3"].map(String::from);
         let mut endpoints = pb::Slice { ports: ports(53, 0), ..slice(addresses.into_iter()) };
@@ -276,7 +276,7 @@ mod tests {
                 is_bound: true,
             }];
             let address = address.parse().expect("an address");
-            let pod = LocalPod { namespace: "a".into(), labels: BTreeMap::new(), address, host_ports };
+            let pod = LocalPodNetworkProperties { namespace: "a".into(), labels: BTreeMap::new(), address, host_ports };
             LocalPods::from([(uid.to_owned(), Arc::new(pod))])
         };
         let (old, new, mut pending) =
@@ -292,7 +292,7 @@ mod tests {
             ("tcp 10.244.0.2 192.0.2.7:443 192.0.2.7:443 replied", true),
             ("tcp 10.244.0.3 192.0.2.7:443 192.0.2.7:443 replied", false),
         ];
-        check(&pending, &NetworkState::default(), &cases);
+        check(&pending, &ProxyClusterNetworkState::default(), &cases);
         assert!(!pending.has_reused_address(&new) && pending.has_reused_address(&pods("third", "10.244.0.2")));
     }
 }

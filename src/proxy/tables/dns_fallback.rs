@@ -15,7 +15,7 @@ use rpc::pb::Builtin;
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
 use super::{DataplanePorts, NodeNetworkConfig, gateway};
-use crate::feed::network_state::{NetworkState, parse_valid};
+use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid};
 
 /// The Service that the dataplane's DNS server serves.
 pub const DNS_SERVICE: &str = "kube-system/kube-dns";
@@ -37,7 +37,7 @@ pub fn zone_probe(table: &str) -> String {
 }
 
 /// Returns the gateway addresses of the next Ready nodes by name on other machines, so that nodes choose different peers.
-fn peers(network: &NodeNetworkConfig, view: &NetworkState) -> Vec<IpAddr> {
+fn peers(network: &NodeNetworkConfig, view: &ProxyClusterNetworkState) -> Vec<IpAddr> {
     let dataplane_ports = network.node.as_str();
     let others =
         view.nodes_after(dataplane_ports).chain(view.nodes("").take_while(|(name, _)| *name < dataplane_ports));
@@ -54,7 +54,7 @@ fn peers(network: &NodeNetworkConfig, view: &NetworkState) -> Vec<IpAddr> {
 pub fn fragment(
     network: &NodeNetworkConfig,
     dataplane_ports: DataplanePorts,
-    view: &NetworkState,
+    view: &ProxyClusterNetworkState,
     conntrack_zones: bool,
 ) -> NftablesFragment {
     let mut out = NftablesFragment::default();

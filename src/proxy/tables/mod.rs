@@ -22,14 +22,14 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use rpc::link::LocalPods;
 use rpc::pb::{Builtin, Protocol};
-use rpc::service_cost::ServiceCost;
+use rpc::service_cost::ServiceNftablesRuleCost;
 
-use crate::feed::network_state::{ChangedFeedKeys, NetworkState};
+use crate::feed::network_state::{ChangedNetworkObjectKeys, ProxyClusterNetworkState};
 use crate::mesh::PodNetworkMode;
 pub use base::{ADMITTED, COUNTERS, INGRESS_MARK};
 #[cfg(test)]
 pub use base::{MASQUERADE, SERVICE};
-use services::{OccupiedFrontends, ServiceFrontend};
+use services::{OccupiedHostPortsAndAddresses, ServiceFrontend};
 use table::DesiredNftablesTable;
 
 /// Once the changed Services of a namespace reach this many entries, its others wait for the next transaction. Pods
@@ -131,13 +131,13 @@ impl NodeNetworkConfig {
 
 /// The changing inputs from which the node's nftables rules are computed.
 #[derive(Clone, Default)]
-pub struct RuleInputs {
+pub struct NftablesRuleInputs {
     /// The cluster's network state.
-    pub view: NetworkState,
+    pub view: ProxyClusterNetworkState,
     /// The pods that run on this node.
     pub pods: LocalPods,
     /// The host ports and addresses that Services must not use.
-    pub taken: OccupiedFrontends,
+    pub taken: OccupiedHostPortsAndAddresses,
 }
 
 /// The desired nftables table of one node, which is updated incrementally and rendered as transactions.
@@ -145,13 +145,13 @@ pub struct NftablesRuleSet {
     network: NodeNetworkConfig,
     dataplane_ports: DataplanePorts,
     table: DesiredNftablesTable,
-    inputs: Arc<RuleInputs>,
+    inputs: Arc<NftablesRuleInputs>,
     /// The peer groups to which the NetworkPolicies of this node's pods refer.
     groups: BTreeSet<u64>,
     /// The referenced peer groups by namespace. No set is empty.
     namespace_groups: BTreeMap<String, BTreeSet<u64>>,
     /// The Services that wait for a later transaction, oldest first, each with the input of its current rules.
-    deferred: Vec<(String, Arc<RuleInputs>)>,
+    deferred: Vec<(String, Arc<NftablesRuleInputs>)>,
     /// The namespaces whose Services get no rules and whose NetworkPolicies allow nothing. Set it before the first
     /// `update`.
     pub quarantined: BTreeSet<String>,
@@ -184,7 +184,7 @@ impl NftablesRuleSet {
 
     /// Recomputes the rules that the changed inputs affect. Returns the frontends that changed; a removed one has no
     /// backends.
-    pub fn update(&mut self, inputs: &RuleInputs) -> Vec<ServiceFrontend> {
+    pub fn update(&mut self, inputs: &NftablesRuleInputs) -> Vec<ServiceFrontend> {
         let old = std::mem::replace(&mut self.inputs, Arc::new(inputs.clone()));
         let (view, changes) = (&inputs.view, inputs.view.changes_since(&old.view));
         let mut changed = changes.services();
@@ -221,7 +221,7 @@ impl NftablesRuleSet {
         !self.deferred.is_empty()
     }
 
-    fn update_services(&mut self, inputs: &RuleInputs) -> Vec<ServiceFrontend> {
+    fn update_services(&mut self, inputs: &NftablesRuleInputs) -> Vec<ServiceFrontend> {
         let (mut changed_frontends, mut batched) = (Vec::new(), BTreeMap::<String, usize>::new());
         for (name, old) in std::mem::take(&mut self.deferred) {
             let entries = batched.entry(namespace_of(&name).to_owned()).or_default();
@@ -230,7 +230,7 @@ impl NftablesRuleSet {
                 continue;
             }
             for view in [&old.view, &inputs.view] {
-                let cost = view.service(&name).map(ServiceCost::estimate);
+                let cost = view.service(&name).map(ServiceNftablesRuleCost::estimate);
                 *entries += cost.map_or(0, |cost| cost.entries(view.endpoints(&name).count()));
             }
             let is_builtin = inputs.view.service(&name).is_some_and(|service| service.builtin() != Builtin::None);
@@ -257,9 +257,9 @@ impl NftablesRuleSet {
     /// Computes the policies of the namespaces in which a policy or a pod of this node has changed.
     fn update_policies(
         &mut self,
-        inputs: &RuleInputs,
-        old: &RuleInputs,
-        changes: &ChangedFeedKeys,
+        inputs: &NftablesRuleInputs,
+        old: &NftablesRuleInputs,
+        changes: &ChangedNetworkObjectKeys,
         has_api_changed: bool,
     ) {
         let mut namespaces = BTreeSet::from_iter(changes.with_prefix("policy/").map(namespace_of));
@@ -299,7 +299,7 @@ impl NftablesRuleSet {
         }
     }
 
-    fn update_nodes<'a>(&mut self, view: &NetworkState, changed: impl Iterator<Item = &'a str>) {
+    fn update_nodes<'a>(&mut self, view: &ProxyClusterNetworkState, changed: impl Iterator<Item = &'a str>) {
         for name in changed {
             self.table.set_fragment(&format!("node/{name}"), base::node(&self.network, view.node(name)));
         }

@@ -13,7 +13,7 @@ use rpc::pb::{self, Protocol};
 
 use super::dns_fallback::FALLBACK_MARK;
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NodeNetworkConfig, RuleInputs, RuleProblems, gateway, protocol_name};
+use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, RuleProblems, gateway, protocol_name};
 use crate::feed::network_state::parse_valid;
 
 fn group_set(id: u64) -> String {
@@ -29,28 +29,28 @@ const MAX_NAMESPACE_BYTES: usize = 2 << 20;
 const RULE_OVERHEAD_BYTES: usize = 128;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum PolicyDirection {
+enum NetworkPolicyDirection {
     Ingress,
     Egress,
 }
 
 /// The part of a rule that matches a peer or a port.
-struct PolicyRuleMatch {
+struct NetworkPolicyRuleMatch {
     text: String,
     /// The group whose set it looks up.
     group: Option<u64>,
 }
 
 /// One direction of a policy. Each pair of a port and a peer of one rule becomes a rule of the kernel.
-struct CompiledPolicyRules {
+struct CompiledNetworkPolicyRules {
     /// The rules for the ports that the dataplane serves: DNS, the API and Ingress.
     dataplane: BTreeSet<String>,
     /// The ports and the peers of each rule that has both.
-    rules: Vec<(Vec<PolicyRuleMatch>, Vec<PolicyRuleMatch>)>,
+    rules: Vec<(Vec<NetworkPolicyRuleMatch>, Vec<NetworkPolicyRuleMatch>)>,
 }
 
 /// Collects the NetworkPolicy chains of one namespace, within its size limit.
-struct PolicyChainWriter<'a> {
+struct NetworkPolicyChainWriter<'a> {
     network: &'a NodeNetworkConfig,
     out: NftablesFragment,
     groups: BTreeSet<u64>,
@@ -58,9 +58,9 @@ struct PolicyChainWriter<'a> {
 }
 
 /// The pods of this node that the same policies isolate in one direction, by the indexes of these policies.
-type IsolatedPods = BTreeMap<(PolicyDirection, Vec<usize>), Vec<IpAddr>>;
+type IsolatedPods = BTreeMap<(NetworkPolicyDirection, Vec<usize>), Vec<IpAddr>>;
 
-impl PolicyDirection {
+impl NetworkPolicyDirection {
     fn name(self) -> &'static str {
         if self == Self::Ingress { "ingress" } else { "egress" }
     }
@@ -111,7 +111,7 @@ fn subtract_exceptions(network: &NodeNetworkConfig, block: &pb::Block) -> Vec<(u
 /// Returns the policies of a namespace by name, and the pods of this node that they isolate.
 fn isolated_pods<'a>(
     network: &NodeNetworkConfig,
-    inputs: &'a RuleInputs,
+    inputs: &'a NftablesRuleInputs,
     namespace: &str,
 ) -> (Vec<(&'a str, &'a pb::Policy)>, IsolatedPods) {
     let pods = Vec::from_iter(
@@ -123,7 +123,7 @@ fn isolated_pods<'a>(
     let (selectors, mut isolated) = (Vec::from_iter(selectors), IsolatedPods::new());
     for pod in pods {
         let selecting = Vec::from_iter((0..policies.len()).filter(|index| selectors[*index].matches(&pod.labels)));
-        for direction in [PolicyDirection::Ingress, PolicyDirection::Egress] {
+        for direction in [NetworkPolicyDirection::Ingress, NetworkPolicyDirection::Egress] {
             let indexes = selecting.iter().copied().filter(|index| direction.rules(policies[*index].1).is_some());
             let indexes = Vec::from_iter(indexes);
             if !indexes.is_empty() {
@@ -134,7 +134,7 @@ fn isolated_pods<'a>(
     (policies, isolated)
 }
 
-fn add_chain(out: &mut NftablesFragment, direction: PolicyDirection, pods: &[IpAddr], allowed: &str) {
+fn add_chain(out: &mut NftablesFragment, direction: NetworkPolicyDirection, pods: &[IpAddr], allowed: &str) {
     let chain = out.shared_chain("allowed", &format!("{allowed}drop"));
     for pod in pods {
         out.entry(&format!("{}-policies", direction.name()), pod, format!("jump {chain}"));
@@ -142,7 +142,7 @@ fn add_chain(out: &mut NftablesFragment, direction: PolicyDirection, pods: &[IpA
 }
 
 /// Returns chains that isolate the same pods as [`fragment`] does, and allow nothing.
-pub fn deny_all(network: &NodeNetworkConfig, inputs: &RuleInputs, namespace: &str) -> NftablesFragment {
+pub fn deny_all(network: &NodeNetworkConfig, inputs: &NftablesRuleInputs, namespace: &str) -> NftablesFragment {
     let mut out = NftablesFragment::default();
     for ((direction, _), pods) in isolated_pods(network, inputs, namespace).1 {
         add_chain(&mut out, direction, &pods, "");
@@ -155,7 +155,7 @@ pub fn deny_all(network: &NodeNetworkConfig, inputs: &RuleInputs, namespace: &st
 pub fn fragment(
     network: &NodeNetworkConfig,
     dataplane_ports: DataplanePorts,
-    inputs: &RuleInputs,
+    inputs: &NftablesRuleInputs,
     namespace: &str,
     problems: &mut RuleProblems,
 ) -> (NftablesFragment, BTreeSet<u64>) {
@@ -163,13 +163,13 @@ pub fn fragment(
     let mut api = inputs.view.masters();
     api.push(SocketAddr::new(gateway(network.services), 443));
     let (out, groups, mut compiled) = (NftablesFragment::default(), BTreeSet::new(), BTreeMap::new());
-    let mut writer = PolicyChainWriter { network, out, groups, remaining_bytes: MAX_NAMESPACE_BYTES };
+    let mut writer = NetworkPolicyChainWriter { network, out, groups, remaining_bytes: MAX_NAMESPACE_BYTES };
     for ((direction, indexes), pods) in isolated {
         for index in &indexes {
             let rules = direction.rules(policies[*index].1).unwrap_or_default();
             compiled
                 .entry((direction, *index))
-                .or_insert_with(|| CompiledPolicyRules::new(network, dataplane_ports, &api, rules, direction));
+                .or_insert_with(|| CompiledNetworkPolicyRules::new(network, dataplane_ports, &api, rules, direction));
         }
         let all = Vec::from_iter(indexes.iter().map(|index| &compiled[&(direction, *index)]));
         let own_rules = BTreeSet::from_iter(all.iter().flat_map(|allowed| &allowed.dataplane));
@@ -186,15 +186,15 @@ pub fn fragment(
     (writer.out, writer.groups)
 }
 
-impl CompiledPolicyRules {
+impl CompiledNetworkPolicyRules {
     fn new(
         network: &NodeNetworkConfig,
         dataplane_ports: DataplanePorts,
         api: &[SocketAddr],
         rules: &[pb::PolicyRule],
-        direction: PolicyDirection,
+        direction: NetworkPolicyDirection,
     ) -> Self {
-        let egress = rules.iter().filter(|_| direction == PolicyDirection::Egress);
+        let egress = rules.iter().filter(|_| direction == NetworkPolicyDirection::Egress);
         let matches = rules.iter().map(|rule| (port_matches(network, rule), peer_matches(network, rule, direction)));
         Self {
             dataplane: egress.flat_map(|rule| allow_dataplane(network, dataplane_ports, api, rule)).collect(),
@@ -206,7 +206,7 @@ impl CompiledPolicyRules {
     }
 }
 
-impl From<String> for PolicyRuleMatch {
+impl From<String> for NetworkPolicyRuleMatch {
     fn from(text: String) -> Self {
         Self { text, group: None }
     }
@@ -215,67 +215,71 @@ impl From<String> for PolicyRuleMatch {
 fn peer_matches(
     network: &NodeNetworkConfig,
     rule: &pb::PolicyRule,
-    direction: PolicyDirection,
-) -> Vec<PolicyRuleMatch> {
-    let side = if direction == PolicyDirection::Ingress { "original" } else { "reply" };
+    direction: NetworkPolicyDirection,
+) -> Vec<NetworkPolicyRuleMatch> {
+    let side = if direction == NetworkPolicyDirection::Ingress { "original" } else { "reply" };
     let peer = format!("ct {side} {} saddr", network.family_keywords().0);
-    let in_group = |id: u64| PolicyRuleMatch { text: format!("{peer} @{}", group_set(id)), group: Some(id) };
+    let in_group = |id: u64| NetworkPolicyRuleMatch { text: format!("{peer} @{}", group_set(id)), group: Some(id) };
     let mut peers = Vec::from_iter(rule.groups.iter().copied().take(MAX_RULES_PER_POD + 1).map(in_group));
-    peers.extend(rule.anyone.then(|| PolicyRuleMatch::from(String::new())));
+    peers.extend(rule.anyone.then(|| NetworkPolicyRuleMatch::from(String::new())));
     peers.extend(
-        (rule.ingress && direction == PolicyDirection::Ingress)
-            .then(|| PolicyRuleMatch::from(format!("{peer} @gateways"))),
+        (rule.ingress && direction == NetworkPolicyDirection::Ingress)
+            .then(|| NetworkPolicyRuleMatch::from(format!("{peer} @gateways"))),
     );
     let blocks = rule.blocks.iter().flat_map(|block| subtract_exceptions(network, block)).collect();
     let blocks = range_set_literal(blocks, |number| std::net::Ipv6Addr::from_bits(number).to_canonical().to_string());
-    peers.extend(blocks.map(|blocks| PolicyRuleMatch::from(format!("{peer} {blocks}"))));
+    peers.extend(blocks.map(|blocks| NetworkPolicyRuleMatch::from(format!("{peer} {blocks}"))));
     peers
 }
 
-fn port_matches(network: &NodeNetworkConfig, rule: &pb::PolicyRule) -> Vec<PolicyRuleMatch> {
-    let mut ports = Vec::from_iter(rule.ports.is_empty().then(|| PolicyRuleMatch::from(String::new())));
+fn port_matches(network: &NodeNetworkConfig, rule: &pb::PolicyRule) -> Vec<NetworkPolicyRuleMatch> {
+    let mut ports = Vec::from_iter(rule.ports.is_empty().then(|| NetworkPolicyRuleMatch::from(String::new())));
     for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
         let (ip, word) = (network.family_keywords().0, protocol_name(protocol));
         let all = || rule.ports.iter().filter(move |port| port.protocol() == protocol);
-        ports.extend(all().filter_map(|port| port.group).take(MAX_RULES_PER_POD + 1).map(|id| PolicyRuleMatch {
-            text: format!("meta l4proto {word} ct reply {ip} saddr . ct reply proto-src @{}", group_set(id)),
-            group: Some(id),
+        ports.extend(all().filter_map(|port| port.group).take(MAX_RULES_PER_POD + 1).map(|id| {
+            NetworkPolicyRuleMatch {
+                text: format!("meta l4proto {word} ct reply {ip} saddr . ct reply proto-src @{}", group_set(id)),
+                group: Some(id),
+            }
         }));
         let numbers = all().filter(|port| port.group.is_none()).map(|port| (port.first.into(), port.last.into()));
         let numbers = range_set_literal(numbers.collect(), |number| number.to_string());
-        ports.extend(numbers.map(|all| PolicyRuleMatch::from(format!("meta l4proto {word} ct reply proto-src {all}"))));
+        ports.extend(
+            numbers.map(|all| NetworkPolicyRuleMatch::from(format!("meta l4proto {word} ct reply proto-src {all}"))),
+        );
     }
     ports
 }
 
 /// The limit at which the rules of a NetworkPolicy were cut off. The message completes a sentence in a Warning Event.
 #[derive(Debug, thiserror::Error)]
-enum PolicyRuleLimit {
+enum NetworkPolicyRuleLimit {
     #[error("the policies of a pod make more than {MAX_RULES_PER_POD} rules")]
     RulesPerPod,
     #[error("the rules of its namespace exceed {MAX_NAMESPACE_BYTES} bytes on a node")]
     NamespaceBytes,
 }
 
-impl PolicyChainWriter<'_> {
+impl NetworkPolicyChainWriter<'_> {
     /// Appends the rules of one policy to a chain that has `count` of them.
     ///
     /// # Errors
     /// Returns the limit that was reached.
     fn allow(
         &mut self,
-        allowed: &CompiledPolicyRules,
+        allowed: &CompiledNetworkPolicyRules,
         lines: &mut String,
         count: &mut usize,
-    ) -> Result<(), PolicyRuleLimit> {
+    ) -> Result<(), NetworkPolicyRuleLimit> {
         for (ports, peers) in &allowed.rules {
             for (port, peer) in ports.iter().flat_map(|port| peers.iter().map(move |peer| (port, peer))) {
                 if *count >= MAX_RULES_PER_POD {
-                    return Err(PolicyRuleLimit::RulesPerPod);
+                    return Err(NetworkPolicyRuleLimit::RulesPerPod);
                 }
                 let bytes = port.text.len() + peer.text.len() + RULE_OVERHEAD_BYTES;
                 self.remaining_bytes =
-                    self.remaining_bytes.checked_sub(bytes).ok_or(PolicyRuleLimit::NamespaceBytes)?;
+                    self.remaining_bytes.checked_sub(bytes).ok_or(NetworkPolicyRuleLimit::NamespaceBytes)?;
                 for (group, more) in [(port.group, " . inet_service"), (peer.group, "")] {
                     if let Some(id) = group.filter(|id| self.groups.insert(*id)) {
                         self.out.set(&group_set(id), &format!("type {}{more}", self.network.family_keywords().1));

@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use rpc::pb::{self, Builtin, Protocol};
-use rpc::service_cost::ServiceCost;
+use rpc::service_cost::ServiceNftablesRuleCost;
 
 use super::base::{MASQUERADE, SERVICE};
 use super::table::NftablesFragment;
-use super::{DataplanePorts, NodeNetworkConfig, RuleInputs, gateway, protocol_name};
-use crate::feed::network_state::{NetworkState, parse_valid, usable_targets};
+use super::{DataplanePorts, NftablesRuleInputs, NodeNetworkConfig, gateway, protocol_name};
+use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid, usable_targets};
 
 /// Name prefix of the sets that hold the clients with session affinity to one endpoint.
 pub const AFFINITY_SET_PREFIX: &str = "clients-";
 
 /// The host ports and addresses that something else already uses, and for which Services get no rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OccupiedFrontends {
+pub struct OccupiedHostPortsAndAddresses {
     /// Host ports that a pod or another program uses.
     pub ports: BTreeSet<(Protocol, u16)>,
     /// Floating addresses that this node cannot use, usually because another machine has them.
@@ -55,7 +55,11 @@ pub fn depends_on_nodes(service: &pb::Service) -> bool {
 
 /// Returns the host ports that forward to a Service port. While any Ingress exists, the Ingress proxy also uses its own
 /// port numbers.
-pub fn node_ports(view: &NetworkState, service: &pb::Service, port: &pb::Port) -> impl Iterator<Item = u16> + use<> {
+pub fn node_ports(
+    view: &ProxyClusterNetworkState,
+    service: &pb::Service,
+    port: &pb::Port,
+) -> impl Iterator<Item = u16> + use<> {
     let open = service.builtin() == Builtin::Ingress
         && service.source_ranges.is_empty()
         && view.ingresses("").next().is_some();
@@ -78,7 +82,7 @@ fn dataplane_port(own: DataplanePorts, service: &pb::Service, port: &pb::Port) -
 
 /// Applies `spec.trafficDistribution`: keeps the targets on the same node or in the same zone, if there are any.
 fn preferred<'a>(
-    view: &NetworkState,
+    view: &ProxyClusterNetworkState,
     node: &str,
     distribution: &str,
     mut targets: Vec<(SocketAddr, &'a pb::Endpoint)>,
@@ -101,7 +105,7 @@ fn preferred<'a>(
 pub fn frontends(
     network: &NodeNetworkConfig,
     own: DataplanePorts,
-    RuleInputs { view, taken, .. }: &RuleInputs,
+    NftablesRuleInputs { view, taken, .. }: &NftablesRuleInputs,
     name: &str,
 ) -> Vec<ServiceFrontend> {
     let mut all = Vec::new();
@@ -114,7 +118,7 @@ pub fn frontends(
             || ip.is_loopback()
             || taken.addresses.contains(ip))
     };
-    let (index, max_endpoints) = (view.port_index(name), ServiceCost::estimate(service).max_endpoints());
+    let (index, max_endpoints) = (view.port_index(name), ServiceNftablesRuleCost::estimate(service).max_endpoints());
     // Only a master of an older version sends such a Service.
     if max_endpoints == 0 {
         return all;
@@ -180,7 +184,7 @@ pub fn frontends(
 pub fn fragment(
     network: &NodeNetworkConfig,
     name: &str,
-    view: &NetworkState,
+    view: &ProxyClusterNetworkState,
     frontends: &[ServiceFrontend],
 ) -> NftablesFragment {
     let (mut out, (ip, _)) = (NftablesFragment::default(), network.family_keywords());

@@ -20,7 +20,7 @@ use crate::transport::{BoxedConnection, TcpTransport, Transport, TransportListen
 
 /// Timeout for connecting, including the handshake with the proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// [`ProxyFirstTransport`] starts the direct connection this long after the one through the proxy.
+/// [`HttpProxyOrDirectTransport`] starts the direct connection this long after the one through the proxy.
 const PROXY_HEAD_START: Duration = Duration::from_millis(300);
 
 /// Connects to each destination through the proxy that the rules select, or directly. TLS to the destination is left to the caller.
@@ -83,7 +83,7 @@ async fn dial(proxy: &HttpProxyServer) -> io::Result<BoxedConnection> {
 /// Has the proxy open a connection to `address` (`host:port`).
 async fn tunnel(proxy: &HttpProxyServer, address: &str) -> io::Result<BoxedConnection> {
     let destination = https_uri(address)?;
-    let established = EstablishedConnector(Some(dial(proxy).await?));
+    let established = PreconnectedStreamConnector(Some(dial(proxy).await?));
     // The handshakes pass their first argument to `established`, which ignores it.
     let stream = if proxy.scheme == HttpProxyScheme::Socks5 {
         let mut socks = SocksV5::new(Uri::default(), established);
@@ -112,9 +112,9 @@ fn with_causes(error: &(dyn StdError + 'static)) -> io::Error {
 }
 
 /// Hands an open connection to one of hyper's proxy handshakes, which expect a connector.
-struct EstablishedConnector(Option<BoxedConnection>);
+struct PreconnectedStreamConnector(Option<BoxedConnection>);
 
-impl tower::Service<Uri> for EstablishedConnector {
+impl tower::Service<Uri> for PreconnectedStreamConnector {
     type Response = TokioIo<BoxedConnection>;
     type Error = io::Error;
     type Future = std::future::Ready<io::Result<TokioIo<BoxedConnection>>>;
@@ -159,10 +159,10 @@ impl Transport for HttpProxyConnector {
 /// The `hactl cluster` commands use it. They are needed when things are broken, and run both on workstations that only have the
 /// proxy and on masters whose proxy cannot reach the cluster's own network.
 #[derive(Clone, Debug)]
-pub struct ProxyFirstTransport(pub HttpProxyConnector);
+pub struct HttpProxyOrDirectTransport(pub HttpProxyConnector);
 
 #[async_trait::async_trait]
-impl Transport for ProxyFirstTransport {
+impl Transport for HttpProxyOrDirectTransport {
     async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>> {
         TcpTransport.listen(address).await
     }
@@ -280,6 +280,6 @@ mod tests {
         let proxy = scripted(vec![(CONNECT, b"HTTP/1.1 200 OK\r\n\r\n"), (b"ping", b"pong")]).await;
         assert_echo(through(&format!("me:secret@{proxy}")).connect("api:6443").await.expect("tunnel")).await;
         let server = scripted(vec![(b"ping", b"pong")]).await;
-        assert_echo(ProxyFirstTransport(through("127.0.0.1:1")).connect(&server).await.expect("direct")).await;
+        assert_echo(HttpProxyOrDirectTransport(through("127.0.0.1:1")).connect(&server).await.expect("direct")).await;
     }
 }

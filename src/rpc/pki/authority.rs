@@ -11,7 +11,7 @@ use rcgen::{
 use ring::rand::{SecureRandom, SystemRandom};
 
 use super::request::{self, CertificateKeyUsages, CertificateSigningParams};
-use super::{CaBundles, CaRole, PkiError, inspect};
+use super::{CaBundles, CertificateAuthorityRole, PkiError, inspect};
 
 /// The lifetimes of the cluster's certificates. Each is renewed after two thirds of its lifetime.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
@@ -124,7 +124,7 @@ impl ApiCertSubject {
 
 /// A certificate authority for one role, with its signing key.
 pub struct CertificateAuthority {
-    role: CaRole,
+    role: CertificateAuthorityRole,
     /// The trusted CA certificates. The key belongs to the first; the others are present only during a rotation.
     bundle_pem: String,
     certificate_pem: String,
@@ -174,7 +174,11 @@ impl CertificateAuthorities {
     /// Fails if the system's random number generator fails.
     pub fn create(cluster_id: &str, lifetimes: &CertificateLifetimes, now: i64) -> Result<Self, PkiError> {
         let make = |role| CertificateAuthority::create(role, cluster_id, lifetimes.issuer, now);
-        Ok(Self { peer: make(CaRole::Peer)?, node: make(CaRole::Node)?, client: make(CaRole::Client)? })
+        Ok(Self {
+            peer: make(CertificateAuthorityRole::Peer)?,
+            node: make(CertificateAuthorityRole::Node)?,
+            client: make(CertificateAuthorityRole::Client)?,
+        })
     }
 
     /// Returns all trusted CA certificates, including the other generation during a rotation.
@@ -210,11 +214,12 @@ impl CertificateAuthorities {
     /// # Errors
     /// Fails if a key is malformed or matches no certificate of its bundle.
     pub fn from_parts(bundles: &CaBundles, keys_pem: &[String; 3]) -> Result<Self, PkiError> {
-        let load = |role: CaRole, key: &str| CertificateAuthority::load(role, bundles.for_role(role), key);
+        let load =
+            |role: CertificateAuthorityRole, key: &str| CertificateAuthority::load(role, bundles.for_role(role), key);
         Ok(Self {
-            peer: load(CaRole::Peer, &keys_pem[0])?,
-            node: load(CaRole::Node, &keys_pem[1])?,
-            client: load(CaRole::Client, &keys_pem[2])?,
+            peer: load(CertificateAuthorityRole::Peer, &keys_pem[0])?,
+            node: load(CertificateAuthorityRole::Node, &keys_pem[1])?,
+            client: load(CertificateAuthorityRole::Client, &keys_pem[2])?,
         })
     }
 
@@ -315,7 +320,7 @@ impl CertificateAuthorities {
 }
 
 impl CertificateAuthority {
-    fn create(role: CaRole, cluster_id: &str, life: Duration, now: i64) -> Result<Self, PkiError> {
+    fn create(role: CertificateAuthorityRole, cluster_id: &str, life: Duration, now: i64) -> Result<Self, PkiError> {
         let key = new_key()?;
         // Each generation has a distinct name, so that a client of another generation reports an unknown CA and not a
         // bad signature.
@@ -327,7 +332,7 @@ impl CertificateAuthority {
         Ok(Self { role, bundle_pem: certificate.clone(), certificate_pem: certificate, key })
     }
 
-    fn load(role: CaRole, bundle_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
+    fn load(role: CertificateAuthorityRole, bundle_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let what = format!("the {} issuer", role.name());
         let key =
             KeyPair::from_pem(key_pem).map_err(|cause| PkiError::malformed(format!("the key of {what}"), cause))?;

@@ -5,7 +5,7 @@ use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::request::CertificateSubject;
-use super::{CaBundles, CaRole, PkiError};
+use super::{CaBundles, CertificateAuthorityRole, PkiError};
 use crate::identity::TlsIdentity;
 
 /// Certificates are back-dated by this many seconds, so that a machine whose clock is behind accepts them. A
@@ -163,13 +163,16 @@ pub(super) fn public_key(der: &[u8], what: &str) -> Result<Vec<u8>, PkiError> {
 
 /// Returns the identity in `leaf`, according to the role of the CA that signed it. Returns `None` if none of these CAs
 /// did, or if it names no identity. The TLS stack must already have verified validity and key usage.
-pub fn identity(leaf: &[u8], bundles: &[(CaRole, Vec<CertificateDer<'static>>)]) -> Option<TlsIdentity> {
+pub fn identity(
+    leaf: &[u8],
+    bundles: &[(CertificateAuthorityRole, Vec<CertificateDer<'static>>)],
+) -> Option<TlsIdentity> {
     let certificate = parse(leaf, "the peer's certificate").ok()?;
     let (role, _) = bundles.iter().find(|(_, issuers)| issuers.iter().any(|issuer| signed_by(&certificate, issuer)))?;
     match role {
-        CaRole::Peer => peer(&certificate),
-        CaRole::Node => node(&certificate),
-        CaRole::Client => user(&certificate),
+        CertificateAuthorityRole::Peer => peer(&certificate),
+        CertificateAuthorityRole::Node => node(&certificate),
+        CertificateAuthorityRole::Client => user(&certificate),
     }
 }
 
@@ -180,7 +183,7 @@ pub fn identity(leaf: &[u8], bundles: &[(CaRole, Vec<CertificateDer<'static>>)])
 pub fn identity_of_pem(pem: &str, bundles: &CaBundles) -> Result<Option<TlsIdentity>, PkiError> {
     let chain = certificates(pem, "the certificate")?;
     let mut roots = Vec::new();
-    for role in CaRole::ALL {
+    for role in CertificateAuthorityRole::ALL {
         roots.push((role, certificates(bundles.for_role(role), role.name())?));
     }
     Ok(identity(&chain[0], &roots))

@@ -34,7 +34,7 @@ use ring::digest;
 
 /// The kind of identity that a certificate authority signs certificates for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum CaRole {
+pub enum CertificateAuthorityRole {
     /// Raft members, which authenticate each other on the peer port.
     Peer,
     /// Kubelets, which authenticate to the masters on the API port.
@@ -43,16 +43,17 @@ pub enum CaRole {
     Client,
 }
 
-impl CaRole {
+impl CertificateAuthorityRole {
     /// All CA roles, in the order in which their bundles and keys are stored.
-    pub const ALL: [CaRole; 3] = [CaRole::Peer, CaRole::Node, CaRole::Client];
+    pub const ALL: [CertificateAuthorityRole; 3] =
+        [CertificateAuthorityRole::Peer, CertificateAuthorityRole::Node, CertificateAuthorityRole::Client];
 
     /// Returns the role's lower-case name, as used in file names and messages.
     pub fn name(self) -> &'static str {
         match self {
-            CaRole::Peer => "peer",
-            CaRole::Node => "node",
-            CaRole::Client => "client",
+            CertificateAuthorityRole::Peer => "peer",
+            CertificateAuthorityRole::Node => "node",
+            CertificateAuthorityRole::Client => "client",
         }
     }
 }
@@ -108,11 +109,11 @@ pub struct CaBundles {
 
 impl CaBundles {
     /// Returns the PEM bundle of one role.
-    pub fn for_role(&self, role: CaRole) -> &str {
+    pub fn for_role(&self, role: CertificateAuthorityRole) -> &str {
         match role {
-            CaRole::Peer => &self.peer,
-            CaRole::Node => &self.node,
-            CaRole::Client => &self.client,
+            CertificateAuthorityRole::Peer => &self.peer,
+            CertificateAuthorityRole::Node => &self.node,
+            CertificateAuthorityRole::Client => &self.client,
         }
     }
 
@@ -123,7 +124,7 @@ impl CaBundles {
     /// When a bundle holds no certificate.
     pub fn pin(&self) -> Result<String, PkiError> {
         let mut context = digest::Context::new(&digest::SHA256);
-        for role in CaRole::ALL {
+        for role in CertificateAuthorityRole::ALL {
             let certificates = inspect::certificates(self.for_role(role), role.name())?;
             context.update(role.name().as_bytes());
             context.update(&(certificates.len() as u64).to_be_bytes());
@@ -142,7 +143,7 @@ impl CaBundles {
     /// # Errors
     /// When a bundle holds no certificate.
     pub fn union(&self, others: &Self) -> Result<Self, PkiError> {
-        let both = |role: CaRole| -> Result<String, PkiError> {
+        let both = |role: CertificateAuthorityRole| -> Result<String, PkiError> {
             let mut all = inspect::certificates(self.for_role(role), role.name())?;
             for other in inspect::certificates(others.for_role(role), role.name())? {
                 if !all.contains(&other) {
@@ -151,14 +152,18 @@ impl CaBundles {
             }
             Ok(all.iter().map(|certificate| certificate_to_pem(certificate)).collect())
         };
-        Ok(Self { peer: both(CaRole::Peer)?, node: both(CaRole::Node)?, client: both(CaRole::Client)? })
+        Ok(Self {
+            peer: both(CertificateAuthorityRole::Peer)?,
+            node: both(CertificateAuthorityRole::Node)?,
+            client: both(CertificateAuthorityRole::Client)?,
+        })
     }
 }
 
 /// A node's report about its own certificate, stored as JSON in an annotation of its Node object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct CertificateReport {
+pub struct NodeCertificateReport {
     /// Start of the certificate's validity, in seconds since the Unix epoch.
     pub not_before: i64,
     /// End of the certificate's validity, in seconds since the Unix epoch.

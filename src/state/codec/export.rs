@@ -29,8 +29,8 @@ impl State {
         let outcomes =
             self.outcomes.iter().map(|(number, (proposal, outcome))| codec::outcome_row(*number, *proposal, outcome));
         meta.chain(objects).chain(outcomes).filter_map(|row| match row {
-            codec::RowWrite::Put(key, value) => Some((key, value)),
-            codec::RowWrite::Delete(_) => None,
+            codec::DatabaseRowWrite::Put(key, value) => Some((key, value)),
+            codec::DatabaseRowWrite::Delete(_) => None,
         })
     }
 }

@@ -20,7 +20,7 @@ pub(crate) mod restore;
 use bytes::Bytes;
 use prost::{Message, encoding};
 
-use crate::{AppliedCommand, ChangeEvent, CommandOutcome, Key, Record, RecordHeader, Revision, State};
+use crate::{AppliedCommandEffects, ChangeEvent, Key, Record, RecordHeader, Revision, State, StateCommandOutcome};
 
 /// Format version, which is the first byte of every stored value.
 pub const FORMAT: u8 = 1;
@@ -36,7 +36,7 @@ pub(crate) const OUTCOME: u8 = 0x12;
 
 /// One write to the key-value store that persists the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RowWrite {
+pub enum DatabaseRowWrite {
     /// Stores a value (second field) under a key (first field).
     Put(Vec<u8>, Vec<u8>),
     /// Deletes the row with this key.
@@ -45,29 +45,29 @@ pub enum RowWrite {
 
 /// Passes the row writes of one applied command to `visit`. The caller must also write [`meta`] after the last command
 /// of each log entry.
-pub fn rows(applied: &AppliedCommand, visit: &mut impl FnMut(RowWrite)) {
+pub fn rows(applied: &AppliedCommandEffects, visit: &mut impl FnMut(DatabaseRowWrite)) {
     for event in &applied.events {
         visit(version_row(&event.key, event.revision, event.new.as_deref()));
     }
     for event in &applied.compacted_events {
         if let Some(old) = &event.old {
-            visit(RowWrite::Delete(object_key(&event.key, old.revision)));
+            visit(DatabaseRowWrite::Delete(object_key(&event.key, old.revision)));
         }
         if event.new.is_none() {
-            visit(RowWrite::Delete(object_key(&event.key, event.revision)));
+            visit(DatabaseRowWrite::Delete(object_key(&event.key, event.revision)));
         }
     }
     if let Some(row) = &applied.recorded_outcome {
         visit(outcome_row(row.number, row.proposal, &applied.outcome));
         if let Some(evicted) = row.evicted {
-            visit(RowWrite::Delete(outcome_key(evicted)));
+            visit(DatabaseRowWrite::Delete(outcome_key(evicted)));
         }
     }
 }
 
 /// Encodes the meta row, which changes with every log entry.
-pub fn meta(state: &State) -> RowWrite {
-    let meta = StoredMeta {
+pub fn meta(state: &State) -> DatabaseRowWrite {
+    let meta = StoredStateMetadata {
         revision: state.revision,
         compacted: state.compacted,
         version: state.version,
@@ -77,7 +77,7 @@ pub fn meta(state: &State) -> RowWrite {
         hash: Bytes::copy_from_slice(&state.hash.to_be_bytes()),
         quota: state.quota,
     };
-    RowWrite::Put(vec![META], value(&meta))
+    DatabaseRowWrite::Put(vec![META], value(&meta))
 }
 
 /// Returns all rows of a state in key order. They equal the result of applying the row writes of every command so far.
@@ -99,8 +99,8 @@ pub fn dump(state: &State) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut rows: Vec<_> = all
         .into_iter()
         .filter_map(|row| match row {
-            RowWrite::Put(key, value) => Some((key, value)),
-            RowWrite::Delete(_) => None,
+            DatabaseRowWrite::Put(key, value) => Some((key, value)),
+            DatabaseRowWrite::Delete(_) => None,
         })
         .collect();
     rows.sort();
@@ -109,7 +109,7 @@ pub fn dump(state: &State) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 /// The value of the meta row: the store-wide counters and the state hash.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct StoredMeta {
+pub(crate) struct StoredStateMetadata {
     /// Current revision of the store.
     #[prost(uint64, tag = "1")]
     pub revision: Revision,
@@ -158,18 +158,18 @@ pub(crate) struct StoredObjectVersion {
 
 /// The stored value of one entry in the table of outcomes.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct StoredOutcome {
+pub(crate) struct StoredProposalOutcome {
     /// The proposal ID: 16 bytes, big-endian.
     #[prost(bytes = "bytes", tag = "1")]
     pub id: Bytes,
     /// Outcome that the proposal had when it was applied.
     #[prost(message, required, tag = "2")]
-    pub outcome: CommandOutcome,
+    pub outcome: StateCommandOutcome,
 }
 
 /// Encodes one object version in the format of `StoredObjectVersion`, without cloning the record's fields.
-pub(crate) fn version_row(key: &Key, revision: Revision, record: Option<&Record>) -> RowWrite {
-    let Some(record) = record else { return RowWrite::Put(object_key(key, revision), vec![FORMAT]) };
+pub(crate) fn version_row(key: &Key, revision: Revision, record: Option<&Record>) -> DatabaseRowWrite {
+    let Some(record) = record else { return DatabaseRowWrite::Put(object_key(key, revision), vec![FORMAT]) };
     let Record { header, body, split, managed_fields, created, .. } = record;
     let mut out = Vec::with_capacity(32 + header.encoded_len() + body.len() + managed_fields.len());
     out.push(FORMAT);
@@ -186,12 +186,12 @@ pub(crate) fn version_row(key: &Key, revision: Revision, record: Option<&Record>
     if *created != 0 {
         encoding::uint64::encode(5, created, &mut out);
     }
-    RowWrite::Put(object_key(key, revision), out)
+    DatabaseRowWrite::Put(object_key(key, revision), out)
 }
 
-pub(crate) fn outcome_row(number: u64, proposal: u128, outcome: &CommandOutcome) -> RowWrite {
+pub(crate) fn outcome_row(number: u64, proposal: u128, outcome: &StateCommandOutcome) -> DatabaseRowWrite {
     let id = Bytes::copy_from_slice(&proposal.to_be_bytes());
-    RowWrite::Put(outcome_key(number), value(&StoredOutcome { id, outcome: outcome.clone() }))
+    DatabaseRowWrite::Put(outcome_key(number), value(&StoredProposalOutcome { id, outcome: outcome.clone() }))
 }
 
 fn value(message: &impl Message) -> Vec<u8> {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::codec::{FORMAT, META, OBJECT, OUTCOME, StoredMeta, StoredObjectVersion, StoredOutcome};
-use crate::key::SharedKey;
+use crate::codec::{FORMAT, META, OBJECT, OUTCOME, StoredObjectVersion, StoredProposalOutcome, StoredStateMetadata};
+use crate::key::RefCountedObjectKey;
 use crate::{ChangeEvent, Key, MAX_OUTCOMES, RaftEntryId, Record, Revision, State};
 
 /// An error that reports that the stored rows do not form a valid state.
@@ -29,7 +29,7 @@ pub struct StateRestorer {
     hash: Option<Bytes>,
     last_key: Vec<u8>,
     /// The object key being restored, and its newest version read so far.
-    pending: Option<(SharedKey, Option<Arc<Record>>)>,
+    pending: Option<(RefCountedObjectKey, Option<Arc<Record>>)>,
     events: Vec<Arc<ChangeEvent>>,
 }
 
@@ -64,7 +64,7 @@ impl StateRestorer {
     }
 
     fn restore_meta(&mut self, value: &[u8]) -> Result<(), CorruptStateError> {
-        let meta: StoredMeta = decode(value)?;
+        let meta: StoredStateMetadata = decode(value)?;
         if meta.compacted > meta.revision {
             return corrupt(format!("compacted to {} but at revision {}", meta.compacted, meta.revision));
         }
@@ -98,7 +98,7 @@ impl StateRestorer {
         if revision > self.state.revision {
             return corrupt(format!("{key} is at revision {revision}, the store at {}", self.state.revision));
         }
-        let (key, old) = self.pending.take().unwrap_or_else(|| (SharedKey::new(key), None));
+        let (key, old) = self.pending.take().unwrap_or_else(|| (RefCountedObjectKey::new(key), None));
         if revision > self.state.compacted {
             let continues = new.as_ref().is_none_or(|new| new.created < revision);
             if continues != old.is_some() {
@@ -122,7 +122,7 @@ impl StateRestorer {
 
     fn restore_outcome(&mut self, key: &[u8], value: &[u8]) -> Result<(), CorruptStateError> {
         let number = number(key)?;
-        let StoredOutcome { id, outcome } = decode(value)?;
+        let StoredProposalOutcome { id, outcome } = decode(value)?;
         let Ok(id) = <[u8; 16]>::try_from(id.as_ref()) else {
             return corrupt(format!("outcome {number} has a proposal id of {} bytes", id.len()));
         };

@@ -20,7 +20,7 @@ fn seeded_state() -> State {
 
 const NOW: u64 = 8;
 
-fn check(command: Command, expected: CommandOutcome) {
+fn check(command: Command, expected: StateCommandOutcome) {
     let mut state = seeded_state();
     let before = state.clone();
     assert_eq!(before.revision(), NOW);

@@ -3,8 +3,8 @@
 use prost::Message;
 
 use super::*;
-use crate::codec::{RowWrite, dump, meta, rows};
-use crate::{CompactOp, ExceededQuotaLimit, PreconditionKind, QuotaExceeded, RaiseVersionOp};
+use crate::codec::{DatabaseRowWrite, dump, meta, rows};
+use crate::{CompactHistoryOp, ExceededQuotaLimit, PreconditionKind, QuotaExceeded, RaiseStateVersionOp};
 
 fn check(name: &str, bytes: &[u8], golden: &[u8]) {
     if std::env::var_os("HACTL_GOLDEN").is_some_and(|mode| mode == "write") {
@@ -47,8 +47,8 @@ fn commands() {
         ops: vec![
             CommandOp::put(fully_populated_put()),
             delete("a/y"),
-            CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision: 300 })) },
-            CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseVersionOp { version: 2 })) },
+            CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision: 300 })) },
+            CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version: 2 })) },
         ],
         system: false,
     };
@@ -106,8 +106,8 @@ fn stored_rows() {
     changes.push(meta(&state));
     for row in changes {
         match row {
-            RowWrite::Put(key, value) => write(&key, &value),
-            RowWrite::Delete(key) => write(&key, b"deleted"),
+            DatabaseRowWrite::Put(key, value) => write(&key, &value),
+            DatabaseRowWrite::Delete(key) => write(&key, b"deleted"),
         }
     }
     for (key, value) in dump(&state) {

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::codec::restore;
 use super::*;
-use crate::codec::{RowWrite, dump, meta, rows};
+use crate::codec::{DatabaseRowWrite, dump, meta, rows};
 
 fn short() -> impl Strategy<Value = String> {
     prop_oneof!["[ab]/[xyz]", "@[ab]", "n[12]",]
@@ -108,8 +108,8 @@ proptest! {
         for command in &log {
             let applied = apply(&mut state, command);
             let mut write = |row| match row {
-                RowWrite::Put(key, value) => drop(stored.insert(key, value)),
-                RowWrite::Delete(key) => drop(stored.remove(&key)),
+                DatabaseRowWrite::Put(key, value) => drop(stored.insert(key, value)),
+                DatabaseRowWrite::Delete(key) => drop(stored.remove(&key)),
             };
             rows(&applied, &mut write);
             write(meta(&state));
@@ -171,7 +171,7 @@ proptest! {
         }
         let mut fresh = State::default();
         for (key, record) in state.iter() {
-            fresh.replace(&crate::key::SharedKey::new(key.clone()), Some(record.clone()));
+            fresh.replace(&crate::key::RefCountedObjectKey::new(key.clone()), Some(record.clone()));
         }
         prop_assert_eq!(&state.index, &fresh.index);
         for (key, record) in state.iter() {

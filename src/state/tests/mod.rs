@@ -13,8 +13,8 @@ mod store_quota;
 use bytes::Bytes;
 
 use crate::{
-    AppliedCommand, ApplyError, Command, CommandOp, CommandOutcome, Key, Precondition, PutOp, RaftEntryId,
-    RecordHeader, RecordOwner, State, op,
+    AppliedCommandEffects, ApplyError, Command, CommandOp, Key, Precondition, PutOp, RaftEntryId, RecordHeader, State,
+    StateCommandOutcome, StoredOwnerReference, op,
 };
 
 pub(crate) const TERM: u64 = 3;
@@ -58,7 +58,7 @@ impl TestObjectBuilder {
     }
 
     pub(crate) fn owned_by(self, uids: &[&str]) -> Self {
-        let owner = |uid: &&str| RecordOwner { uid: uid.to_string(), ..RecordOwner::default() };
+        let owner = |uid: &&str| StoredOwnerReference { uid: uid.to_string(), ..StoredOwnerReference::default() };
         self.with(|header| header.owners = uids.iter().map(owner).collect())
     }
 
@@ -80,15 +80,15 @@ pub(crate) fn delete(short: &str) -> CommandOp {
 }
 
 pub(crate) fn compact(revision: u64) -> CommandOp {
-    CommandOp { kind: Some(op::OpKind::Compact(crate::CompactOp { revision })) }
+    CommandOp { kind: Some(op::OpKind::Compact(crate::CompactHistoryOp { revision })) }
 }
 
 pub(crate) fn raise(version: u32) -> CommandOp {
-    CommandOp { kind: Some(op::OpKind::RaiseVersion(crate::RaiseVersionOp { version })) }
+    CommandOp { kind: Some(op::OpKind::RaiseVersion(crate::RaiseStateVersionOp { version })) }
 }
 
 pub(crate) fn quota(bytes: u64) -> CommandOp {
-    CommandOp { kind: Some(op::OpKind::SetQuota(crate::SetQuotaOp { bytes })) }
+    CommandOp { kind: Some(op::OpKind::SetQuota(crate::SetStoreSizeQuotaOp { bytes })) }
 }
 
 pub(crate) fn command(ops: Vec<CommandOp>) -> Command {
@@ -100,7 +100,7 @@ pub(crate) fn with_preconditions(expects: Vec<Precondition>, ops: Vec<CommandOp>
 }
 
 /// Applies a command as the next log entry of [`TERM`].
-pub(crate) fn apply(state: &mut State, command: &Command) -> AppliedCommand {
+pub(crate) fn apply(state: &mut State, command: &Command) -> AppliedCommandEffects {
     let entry = RaftEntryId { term: TERM, index: state.applied().index + 1 };
     state.apply(entry, command)
 }
@@ -115,10 +115,10 @@ pub(crate) fn state(commands: impl IntoIterator<Item = Vec<CommandOp>>) -> State
     state
 }
 
-pub(crate) fn accepted(revision: u64, revisions: &[u64]) -> CommandOutcome {
-    CommandOutcome { revision, revisions: revisions.to_vec(), rejection: None }
+pub(crate) fn accepted(revision: u64, revisions: &[u64]) -> StateCommandOutcome {
+    StateCommandOutcome { revision, revisions: revisions.to_vec(), rejection: None }
 }
 
-pub(crate) fn rejected(revision: u64, refusal: ApplyError) -> CommandOutcome {
-    CommandOutcome { revision, revisions: Vec::new(), rejection: Some(refusal) }
+pub(crate) fn rejected(revision: u64, refusal: ApplyError) -> StateCommandOutcome {
+    StateCommandOutcome { revision, revisions: Vec::new(), rejection: Some(refusal) }
 }

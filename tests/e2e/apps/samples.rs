@@ -1,12 +1,12 @@
 //! Tests typical manifests, with their ConfigMaps, sidecars and readiness gates.
 
 use crate::fixtures::pods::{KubectlRunner, READY};
-use crate::support::tools::ToolsImage;
+use crate::support::tools::TestToolsImage;
 use crate::support::{LocalTestCluster, eventually};
 
 #[test]
 fn typical_manifests_run() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up_with_long_grace(1, 1);
     let kubectl = KubectlRunner(local.kubeconfig());
     kubectl.run("apply -f", &[concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/samples.yaml")]);

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, deployment, pod};
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually};
 
 fn workload(kind: &str, pod: &Value, mut spec: Value) -> Value {
@@ -32,7 +32,7 @@ fn sorted(text: &str) -> String {
 
 #[test]
 fn statefulsets_daemonsets_and_jobs_act_once_across_leader_failovers() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up_with_long_grace(3, 2);
     let kubectl = KubectlRunner(local.kubeconfig());
     let diary = "trap 'echo -$V >> /data/diary; exit' TERM; echo +$V >> /data/diary; : > /up; sleep 100000 & wait";
@@ -86,7 +86,7 @@ fn statefulsets_daemonsets_and_jobs_act_once_across_leader_failovers() {
 
 #[test]
 fn autoscaling_follows_load_and_a_pending_pod_is_explained() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up_with_long_grace(1, 1);
     let kubectl = KubectlRunner(local.kubeconfig());
     kubectl.run("create deployment web --image=hactl.local/sample:1", &[]);

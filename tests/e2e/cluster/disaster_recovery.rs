@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::cluster::failures::{containers, deploy_web, wait_for_node_ready_status};
 use crate::fixtures::machine::{TestLan, TestMachine};
 use crate::fixtures::pods::{IDLE, KubectlRunner, pod};
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually, kubectl_default, run, text};
 
 fn wait_for_api(local: &LocalTestCluster) {
@@ -109,7 +109,7 @@ fn restart(machine: &mut TestMachine) {
 /// The procedures of docs/disasters.md on three machines that are masters and nodes.
 #[test]
 fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_and_leave() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let lan = TestLan::new();
     let [mut a, mut b, mut c] = [("a", 2), ("b", 3), ("c", 4)].map(|(name, last)| TestMachine::new(&lan, name, last));
     [&a, &b, &c].iter().for_each(|machine| machine.load(IMAGE));

@@ -4,11 +4,11 @@ use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, pod};
 use crate::support::LocalTestCluster;
-use crate::support::tools::ToolsImage;
+use crate::support::tools::TestToolsImage;
 
 #[test]
 fn broken_pods_report_their_reason_and_do_not_affect_others() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up_with_long_grace(1, 1);
     let kubectl = KubectlRunner(local.kubeconfig());
     let one = |name: &str, container: Value| pod(name, IDLE, container, json!({}));

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::support::tools::{self, ToolsImage};
+use crate::support::tools::{self, TestToolsImage};
 use crate::support::{HACTL, LocalTestCluster, eventually, kubectl_default, run, text};
 
 const IMAGE: &str = "hactl.test/opinionated:1";
@@ -14,9 +14,9 @@ const LOG_WRITER: &str = r#"$| = 1; print "first\n\xff\xfe\n", "\xe2\x82\xac" x 
     select(undef, undef, undef, 0.5); print "\n", "x" x 40000, "\n"; exit 1"#;
 
 /// The tools image with everything that Docker acts on and Kubernetes does not. It is removed on drop.
-struct DockerFeaturesImage;
+struct DockerOnlyFeaturesTestImage;
 
-impl DockerFeaturesImage {
+impl DockerOnlyFeaturesTestImage {
     fn build() -> Self {
         let script = r#"set -e; id=$(docker create "$0" sh); trap 'docker rm $id' EXIT
             docker commit -c 'VOLUME /data/db /scratch' -c 'HEALTHCHECK --interval=1s CMD ["sleep", "1"]' \
@@ -26,7 +26,7 @@ impl DockerFeaturesImage {
     }
 }
 
-impl Drop for DockerFeaturesImage {
+impl Drop for DockerOnlyFeaturesTestImage {
     fn drop(&mut self) {
         // A leftover image is replaced by the next run.
         let _ = Command::new("docker").args(["rmi", "-f", IMAGE]).output();
@@ -42,8 +42,8 @@ fn pod(name: &str, volumes: Value, mut container: Value) -> Value {
 
 #[test]
 fn docker_specific_image_features_and_log_splitting_are_invisible_to_pods() {
-    let _tools = ToolsImage::load();
-    let _image = DockerFeaturesImage::build();
+    let _tools = TestToolsImage::load();
+    let _image = DockerOnlyFeaturesTestImage::build();
     let local = LocalTestCluster::up_with_long_grace(1, 1);
     let data = local.dir().join("data");
     let volumes = json!([{"name": "outer", "configMap": {"name": "outer"}}, {"name": "inner", "secret": {"secretName": "inner"}},

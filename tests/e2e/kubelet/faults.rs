@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::fixtures::machine::{TestLan, TestMachine};
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, deployment, pod};
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{eventually, run};
 
 /// Waits until exactly these pods run their container, each once. Returns the pod names with the container IDs.
@@ -22,7 +22,7 @@ fn wait_for_containers(node: &TestMachine, pods: &[&str]) -> Vec<String> {
 
 #[test]
 fn a_node_converges_after_pod_disk_clock_docker_and_master_faults() {
-    let (_tools, lan, scratch) = (ToolsImage::load(), TestLan::new(), tempfile::tempdir().expect("a directory"));
+    let (_tools, lan, scratch) = (TestToolsImage::load(), TestLan::new(), tempfile::tempdir().expect("a directory"));
     let shim = scratch.path().join("shim.so").display().to_string();
     run(
         "cc",

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::fixtures::machine::{TestLan, TestMachine};
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, deployment, pod};
 use crate::support::eventually;
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 
 /// Records SIGTERM and ignores it, so that only SIGKILL releases the lock.
 const HOLD: &str = r#"exec perl -e '$SIG{TERM} = sub { open T, ">/shared/terminated" };
@@ -18,7 +18,7 @@ const HOLD: &str = r#"exec perl -e '$SIG{TERM} = sub { open T, ">/shared/termina
 
 #[test]
 fn a_fenced_pod_never_runs_twice_at_once() {
-    let (_tools, lan, shared) = (ToolsImage::load(), TestLan::new(), tempfile::tempdir().expect("a directory"));
+    let (_tools, lan, shared) = (TestToolsImage::load(), TestLan::new(), tempfile::tempdir().expect("a directory"));
     let mut master = TestMachine::host(&lan);
     master.init(&lan);
     let kubectl = KubectlRunner(master.kubeconfig());

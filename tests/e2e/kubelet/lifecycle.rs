@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually};
 
 /// Returns a container that runs `script` with a host directory mounted at `/log`.
@@ -61,7 +61,7 @@ impl LifecycleTestPods<'_> {
 
 #[test]
 fn containers_start_and_stop_in_the_order_that_the_pod_spec_requires() {
-    let _image = ToolsImage::load();
+    let _image = TestToolsImage::load();
     let local = LocalTestCluster::up_with_long_grace(1, 1);
     let pods = LifecycleTestPods(&local);
 

@@ -5,12 +5,12 @@ use std::process::Command;
 use serde_json::json;
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, deployment, pod};
-use crate::support::tools::ToolsImage;
+use crate::support::tools::TestToolsImage;
 use crate::support::{HACTL, LocalTestCluster, eventually, run};
 
 #[test]
 fn static_pods_follow_their_files_and_a_shutdown_ends_the_others_by_priority() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().to_str().expect("a path");
     let flags = [

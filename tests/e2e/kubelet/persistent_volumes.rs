@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, pod};
-use crate::support::tools::ToolsImage;
+use crate::support::tools::TestToolsImage;
 use crate::support::{LocalTestCluster, run};
 
 fn volume_and_claim(name: &str, mut spec: Value) -> [Value; 2] {
@@ -27,7 +27,7 @@ fn pod_with_claim(name: &str, claim: &str, read_only: bool) -> Value {
 
 #[test]
 fn data_in_a_claim_outlives_its_pod() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up_with_long_grace(1, 2);
     let kubectl = KubectlRunner(local.kubeconfig());
     let [disk, device, outside] = ["disk", "device", "outside"].map(|name| local.dir().join(name));

@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, pod};
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually, run};
 
 #[test]
 fn pods_behave_as_under_a_kubelet() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up_with(1, 1, &["--node-monitor-grace-period", "60s", "--max-pods", "1000"]);
     let kubectl = KubectlRunner(local.kubeconfig());
     kubectl.wait_for("node/node-1", "{.status.allocatable.pods}", "252");

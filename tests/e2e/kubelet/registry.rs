@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use crate::fixtures::machine::TestLan;
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually, run, text};
 
 /// An htpasswd file with the user `puller` and the password `swordfish`.
@@ -103,7 +103,7 @@ fn secret(local: &LocalTestCluster, name: &str, host: &str, password: &str) {
 
 #[test]
 fn private_images_require_credentials_even_when_cached() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let registry = PrivateRegistry::start();
     let host = registry.host.clone();
     let image = format!("{host}/team/tools:1");
@@ -162,7 +162,7 @@ impl Drop for TrustedRegistryCa {
 
 #[test]
 fn a_registry_with_its_own_ca_works_once_the_node_trusts_it() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     // Docker does not verify certificates on loopback, so the registry listens on a bridge that has no ports.
     let lan = TestLan::new();
     let (address, keys) = (lan.address(1), tempfile::tempdir().expect("a directory"));

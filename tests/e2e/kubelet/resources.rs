@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, pod};
-use crate::support::tools::ToolsImage;
+use crate::support::tools::TestToolsImage;
 use crate::support::{LocalTestCluster, run};
 
 fn limited(name: &str, script: &str, limits: Value, spec: Value) -> Value {
@@ -27,7 +27,7 @@ fn resize(local: &LocalTestCluster, kubectl: &KubectlRunner, name: &str, cpu: &s
 
 #[test]
 fn pods_are_limited_to_allocatable_resources_and_resized_in_place() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up_with(
         1,
         1,
@@ -79,7 +79,7 @@ fn pods_are_limited_to_allocatable_resources_and_resized_in_place() {
 
 #[test]
 fn a_node_under_pressure_evicts_pods_in_order() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     // No machine can meet these thresholds.
     for (setting, value, taint, order) in [
         ("eviction-hard-memory", "1000000GiB", "memory-pressure", "effort\nforks\n"),

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually};
 
 /// A seccomp profile that denies `mkdir`, which Docker's default profile allows.
@@ -31,7 +31,7 @@ fn status(local: &LocalTestCluster, pod: &str) -> Value {
 
 #[test]
 fn security_contexts_are_enforced() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up_with_long_grace(1, 1);
     let profiles = local.dir().join("node-1/kubelet/seccomp");
     std::fs::create_dir_all(&profiles).expect("a directory");

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use nix::mount::{MsFlags, mount};
 use serde_json::{Value, json};
 
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{LocalTestCluster, eventually};
 
 fn container(name: &str, more: Value) -> Value {
@@ -22,7 +22,7 @@ fn pod(name: &str, mut spec: Value, containers: Vec<Value>) -> Value {
 
 #[test]
 fn volumes_sub_paths_and_dns_settings_appear_in_the_pod() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let local = LocalTestCluster::up_with_long_grace(1, 1);
     let on_host = local.dir().join("on-host");
     std::fs::create_dir(&on_host).expect("a directory");

@@ -1,6 +1,6 @@
 //! Machines whose address changes, and machines that are cloned.
 
-use super::lab::NetworkLab;
+use super::lab::NetworkTestLab;
 use crate::fixtures::pods::READY;
 use crate::support::{HACTL, eventually};
 
@@ -27,17 +27,17 @@ items:
 "#;
 
 /// Replaces the address of a machine, as DHCP does.
-fn renumber(lab: &NetworkLab, machine: &str, address: &str) {
+fn renumber(lab: &NetworkTestLab, machine: &str, address: &str) {
     let commands = format!("ip address flush dev eth0; ip address add {address}/24 dev eth0");
     lab.sh(machine, &format!("{commands}; ip route replace default via 192.0.2.1"));
 }
 
 /// Runs `hactl cluster` on a machine, and returns its output whether or not it fails.
-fn cluster(lab: &NetworkLab, machine: &str, arguments: &str) -> String {
+fn cluster(lab: &NetworkTestLab, machine: &str, arguments: &str) -> String {
     lab.sh(machine, &format!("{HACTL} cluster {arguments} --data-dir {}/{machine}/data 2>&1 || true", lab.dir))
 }
 
-fn await_status(lab: &NetworkLab, machine: &str, expected: &str) {
+fn await_status(lab: &NetworkTestLab, machine: &str, expected: &str) {
     eventually(&format!("the status says {expected:?}"), || {
         let status = cluster(lab, machine, "status");
         if status.contains(expected) { Ok(()) } else { Err(status) }
@@ -45,7 +45,7 @@ fn await_status(lab: &NetworkLab, machine: &str, expected: &str) {
 }
 
 /// Waits until kubectl, which verifies the certificate, reaches the API with the kubeconfig of a master.
-fn await_api(lab: &NetworkLab, machine: &str, flags: &str) {
+fn await_api(lab: &NetworkTestLab, machine: &str, flags: &str) {
     let kubeconfig = format!("{}/{machine}/data/admin.kubeconfig", lab.dir);
     let kubectl = crate::fixtures::pods::KubectlRunner(kubeconfig.into());
     kubectl.wait_for_output(format!("get --raw /readyz --request-timeout=2s {flags}").trim_end(), "ok");
@@ -54,7 +54,7 @@ fn await_api(lab: &NetworkLab, machine: &str, flags: &str) {
 #[test]
 fn machines_follow_their_addresses_and_a_clone_is_rejected() {
     let settings = ["--pod-network", "vxlan", "--tls-san", "api.example", "--tls-san", "203.0.113.9"];
-    let lab = &NetworkLab::up(&["MASTERS=", "WORKERS=w1 w2"], &settings);
+    let lab = &NetworkTestLab::up(&["MASTERS=", "WORKERS=w1 w2"], &settings);
     lab.kubectl.apply(PODS);
     let [a, b, _] = ["a", "b", "host"].map(|name| lab.pod("default", name));
     let containers = lab.sh("w1", CONTAINERS);
@@ -107,7 +107,7 @@ fn machines_follow_their_addresses_and_a_clone_is_rejected() {
 
 #[test]
 fn one_master_of_three_follows_its_address() {
-    let lab = &NetworkLab::up(&["WORKERS="], &["--tls-san", "api.example"]);
+    let lab = &NetworkTestLab::up(&["WORKERS="], &["--tls-san", "api.example"]);
     let endpoints = "{.subsets[*].addresses[*].ip}";
     await_status(lab, "m1", "Nothing is wrong");
     await_api(lab, "m3", "--tls-server-name api.example");

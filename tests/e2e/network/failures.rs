@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::NetworkFixture;
-use super::lab::{LabNamespace, http_get};
+use super::lab::{TestLabNetworkNamespace, http_get};
 use super::services::wait_for_backends;
 use crate::support::{HACTL, eventually, run};
 
@@ -27,7 +27,7 @@ pub fn traffic_survives_firewall_and_docker_reloads(NetworkFixture { lab, a, c, 
     shell.wait_until_blocked(&format!("{}:8080", c.1));
 }
 
-fn wait_for_api(from: &LabNamespace, address: &str) {
+fn wait_for_api(from: &TestLabNetworkNamespace, address: &str) {
     let curl = format!("curl -fsSk -m 5 --connect-timeout 2 --noproxy '*' https://{address}/readyz 2>&1 || true");
     eventually(address, || {
         Some(from.within(|| run("sh", &["-c", &curl]))).filter(|output| output == "ok").ok_or("not ready")

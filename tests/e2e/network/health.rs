@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::lab::NetworkLab;
+use super::lab::NetworkTestLab;
 use crate::support::{HACTL, eventually};
 
 /// Prints the reasons of the problem conditions that are True, and of Ready.
@@ -10,12 +10,12 @@ const TRUE_CONDITIONS: &str = "{.status.conditions[?(@.status=='True')].reason}"
 /// The documented detection time of 30 s, doubled for a busy machine.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn status(lab: &NetworkLab) -> String {
+fn status(lab: &NetworkTestLab) -> String {
     lab.sh("m1", &format!("{HACTL} cluster status --data-dir {}/m1/data || true", lab.dir))
 }
 
 /// Waits until each of the lines, given by its beginning and another part, has appeared in the status.
-fn wait_for_status_lines(lab: &NetworkLab, lines: &[(&str, &str)]) {
+fn wait_for_status_lines(lab: &NetworkTestLab, lines: &[(&str, &str)]) {
     let started = Instant::now();
     for (beginning, part) in lines {
         eventually(&format!("the status has {beginning:?} with {part:?}"), || {
@@ -27,7 +27,7 @@ fn wait_for_status_lines(lab: &NetworkLab, lines: &[(&str, &str)]) {
     assert!(started.elapsed() < DETECTION_TIMEOUT);
 }
 
-fn failed_checks(lab: &NetworkLab, node: &str, check: &str) -> u32 {
+fn failed_checks(lab: &NetworkTestLab, node: &str, check: &str) -> u32 {
     let metrics = lab.kubectl.run(&format!("get --raw /api/v1/nodes/{node}/proxy/metrics"), &[]);
     let series = format!("hactl_node_check_failures_total{{check=\"{check}\"}} ");
     metrics.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).unwrap_or(0)
@@ -36,7 +36,7 @@ fn failed_checks(lab: &NetworkLab, node: &str, check: &str) -> u32 {
 /// w1 and w2 share a link, and w3 is reached through the tunnel. No node runs a pod.
 #[test]
 fn nodes_report_a_broken_data_path_and_its_repair() {
-    let lab = &NetworkLab::up(&["MASTERS="], &[]);
+    let lab = &NetworkTestLab::up(&["MASTERS="], &[]);
     lab.kubectl.wait_for("nodes", "{.items[*].status.conditions[?(@.type=='Ready')].status}", "True True True");
 
     // Each fault is on another path, and none is in a node's own firewall, in which hactl would open its ports.

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::NetworkFixture;
-use super::lab::{DROP_TIMEOUT, NetworkLab, http_get};
+use super::lab::{DROP_TIMEOUT, NetworkTestLab, http_get};
 use crate::support::eventually;
 
 /// Starts the sample server on w1. It responds with the pod's name, or the machine's on the host network.
-fn start_pod(lab: &NetworkLab, name: &str, spec: &str, container: &str) {
+fn start_pod(lab: &NetworkTestLab, name: &str, spec: &str, container: &str) {
     lab.kubectl.apply(&format!(
         "---\n{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{nodeName: w1, terminationGracePeriodSeconds: 1, {spec}
           containers: [{{name: main, image: 'hactl.local/sample:2', {container}}}]}}}}"

@@ -17,9 +17,9 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lab");
 pub const DROP_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The network namespace of a machine or a pod, with the machine's name or the pod's IP address.
-pub struct LabNamespace(File, pub String);
+pub struct TestLabNetworkNamespace(File, pub String);
 
-impl LabNamespace {
+impl TestLabNetworkNamespace {
     pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let entered = || setns(&self.0, CloneFlags::CLONE_NEWNET).map(|()| work()).expect("entered");
         std::thread::scope(|scope| scope.spawn(entered).join().expect("done"))
@@ -77,13 +77,13 @@ pub fn http_get(stream: std::io::Result<TcpStream>, host: &str) -> std::io::Resu
     body.map(|(_, body)| body.trim().to_owned()).ok_or_else(|| std::io::Error::other(response.clone()))
 }
 
-pub struct NetworkLab {
+pub struct NetworkTestLab {
     pub dir: String,
     pub kubectl: KubectlRunner,
     home: File,
 }
 
-impl NetworkLab {
+impl NetworkTestLab {
     pub fn up(variables: &[&str], settings: &[&str]) -> Self {
         let dir = tempfile::Builder::new().prefix("lab").tempdir().expect("a directory").keep();
         let home = File::open("/proc/thread-self/ns/net").expect("a namespace");
@@ -114,12 +114,12 @@ impl NetworkLab {
         run(SCRIPT, &["on", &self.dir, machine, "sh", "-ec", script])
     }
 
-    pub fn machine(&self, name: &str) -> LabNamespace {
-        LabNamespace(File::open(format!("{}/{name}/net", self.dir)).expect("a machine"), name.to_owned())
+    pub fn machine(&self, name: &str) -> TestLabNetworkNamespace {
+        TestLabNetworkNamespace(File::open(format!("{}/{name}/net", self.dir)).expect("a machine"), name.to_owned())
     }
 
     /// Waits until the pod is ready, and returns its network namespace.
-    pub fn pod(&self, namespace: &str, name: &str) -> LabNamespace {
+    pub fn pod(&self, namespace: &str, name: &str) -> TestLabNetworkNamespace {
         let pod = format!("-n {namespace} pod/{name}");
         self.kubectl.wait_for(&pod, READY, "True");
         let output =
@@ -127,7 +127,7 @@ impl NetworkLab {
         let [node, address, id] = Vec::from_iter(output.split(' '))[..] else { panic!("{output}") };
         let process =
             self.sh(node, &format!("docker inspect -f '{{{{.State.Pid}}}}' {}", id.trim_start_matches("docker://")));
-        LabNamespace(File::open(format!("/proc/{process}/ns/net")).expect("it runs"), address.to_owned())
+        TestLabNetworkNamespace(File::open(format!("/proc/{process}/ns/net")).expect("it runs"), address.to_owned())
     }
 
     /// Returns the machine to which the router currently sends this floating address.
@@ -137,7 +137,7 @@ impl NetworkLab {
     }
 }
 
-impl Drop for NetworkLab {
+impl Drop for NetworkTestLab {
     fn drop(&mut self) {
         let shell = |script| std::process::Command::new("sh").args(["-c", script, SCRIPT, &self.dir]).status();
         if std::thread::panicking() {

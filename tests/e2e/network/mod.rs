@@ -14,21 +14,21 @@ mod services;
 use std::io::{Read as _, Write as _};
 
 use crate::fixtures::pods::READY;
-use crate::support::tools::{IMAGE, ToolsImage};
+use crate::support::tools::{IMAGE, TestToolsImage};
 use crate::support::{HACTL, WAIT_TIMEOUT, eventually};
-use lab::{LabNamespace, NetworkLab};
+use lab::{NetworkTestLab, TestLabNetworkNamespace};
 
 const OBJECTS: &str = include_str!("objects.yaml");
 
 /// The network lab with the pods of `objects.yaml`: `a` and `shell` on w1, `b` on the same link, and `c` behind the
 /// router.
 struct NetworkFixture {
-    a: LabNamespace,
-    b: LabNamespace,
-    c: LabNamespace,
-    shell: LabNamespace,
-    router: LabNamespace,
-    lab: NetworkLab,
+    a: TestLabNetworkNamespace,
+    b: TestLabNetworkNamespace,
+    c: TestLabNetworkNamespace,
+    shell: TestLabNetworkNamespace,
+    router: TestLabNetworkNamespace,
+    lab: NetworkTestLab,
 }
 
 impl NetworkFixture {
@@ -48,8 +48,8 @@ impl NetworkFixture {
 
 #[test]
 fn services_ingress_and_network_policies_work_across_machines() {
-    let _tools = ToolsImage::load();
-    let lab = NetworkLab::up(&[], &["--external-ips", "203.0.113.0/24"]);
+    let _tools = TestToolsImage::load();
+    let lab = NetworkTestLab::up(&[], &["--external-ips", "203.0.113.0/24"]);
     lab.sh("w1", &format!("DOCKER_HOST= docker save {IMAGE} | docker load"));
     lab.sh("router", "ip address add 192.0.2.20/24 dev near; ip route add 203.0.113.1 via 192.0.2.6");
     let taken = lab.machine("w2").listen(30091);
@@ -89,7 +89,7 @@ fn pod_traffic_keeps_its_source_address(NetworkFixture { lab, a, b, c, shell, ro
 }
 
 /// Checks that a transfer of many full-size packets arrives completely and with its source address.
-fn assert_bulk_transfer(from: &LabNamespace, to: &LabNamespace) {
+fn assert_bulk_transfer(from: &TestLabNetworkNamespace, to: &TestLabNetworkNamespace) {
     let listener = to.listen(99);
     let mut client = from.reach(&format!("{}:99", to.1));
     let (mut server, source) = listener.accept().expect("accepted");
@@ -101,7 +101,7 @@ fn assert_bulk_transfer(from: &LabNamespace, to: &LabNamespace) {
 
 #[test]
 fn wireguard_carries_pod_traffic_or_the_node_reports_why_not() {
-    let lab = NetworkLab::up(
+    let lab = NetworkTestLab::up(
         &["MASTERS=", "WORKERS=w1 w2"],
         &["--pod-network", "wireguard", "--external-ips", "203.0.113.1"],
     );

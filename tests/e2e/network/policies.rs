@@ -5,11 +5,11 @@ use std::io::{Read as _, Write as _};
 use serde_json::json;
 
 use super::NetworkFixture;
-use super::lab::{DROP_TIMEOUT, NetworkLab, http_get};
+use super::lab::{DROP_TIMEOUT, NetworkTestLab, http_get};
 use crate::fixtures::pods::pod;
 use crate::support::eventually;
 
-fn apply_policy(lab: &NetworkLab, namespace: &str, spec: &str) {
+fn apply_policy(lab: &NetworkTestLab, namespace: &str, spec: &str) {
     let head = format!(
         "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: only, namespace: {namespace}}}"
     );

@@ -9,7 +9,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::lab::{LabNamespace, NetworkLab, http_get};
+use super::lab::{NetworkTestLab, TestLabNetworkNamespace, http_get};
 use crate::fixtures::pods::READY;
 use crate::support::{HACTL, WAIT_TIMEOUT, eventually};
 
@@ -46,16 +46,20 @@ fn receive_response(socket: io::Result<UdpSocket>, last: u8) -> io::Result<()> {
 }
 
 /// A network client that repeats one request until it is stopped, and records every failure.
-struct RepeatingClient<'a> {
+struct RepeatedRequestTestClient<'a> {
     name: &'static str,
-    from: &'a LabNamespace,
+    from: &'a TestLabNetworkNamespace,
     request: Box<dyn Fn() -> io::Result<()> + Sync + 'a>,
     successes: AtomicUsize,
     failures: Mutex<Vec<String>>,
 }
 
-impl<'a> RepeatingClient<'a> {
-    fn new(name: &'static str, from: &'a LabNamespace, request: impl Fn() -> io::Result<()> + Sync + 'a) -> Self {
+impl<'a> RepeatedRequestTestClient<'a> {
+    fn new(
+        name: &'static str,
+        from: &'a TestLabNetworkNamespace,
+        request: impl Fn() -> io::Result<()> + Sync + 'a,
+    ) -> Self {
         eventually(name, || from.within(&request));
         Self { name, from, request: Box::new(request), successes: 0.into(), failures: Mutex::default() }
     }
@@ -99,7 +103,7 @@ struct StreamingIngressResponse {
 }
 
 impl StreamingIngressResponse {
-    fn begin(router: &LabNamespace, pod: &LabNamespace) -> Self {
+    fn begin(router: &TestLabNetworkNamespace, pod: &TestLabNetworkNamespace) -> Self {
         let (listener, mut client) = (pod.listen(90), router.reach(&format!("{INGRESS}:80")));
         client.write_all(b"GET / HTTP/1.1\r\nHost: open.example\r\n\r\n").expect("sent");
         listener.set_nonblocking(true).expect("set");
@@ -125,7 +129,7 @@ fn read_through(stream: &mut TcpStream, end: &str) {
 }
 
 /// Returns the pids of a machine's dataplane processes.
-fn dataplanes(lab: &NetworkLab, machine: &str) -> Vec<Pid> {
+fn dataplanes(lab: &NetworkTestLab, machine: &str) -> Vec<Pid> {
     let wanted = format!("hactl-dataplane\0dataplane\0--data-dir\0{}/{machine}/data\0", lab.dir);
     let processes = std::fs::read_dir("/proc").expect("/proc").flatten();
     let found =
@@ -133,7 +137,7 @@ fn dataplanes(lab: &NetworkLab, machine: &str) -> Vec<Pid> {
     found.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw).collect()
 }
 
-fn only_dataplane(lab: &NetworkLab, machine: &str) -> Pid {
+fn only_dataplane(lab: &NetworkTestLab, machine: &str) -> Pid {
     eventually("one dataplane runs", || match dataplanes(lab, machine)[..] {
         [pid] => Ok(pid),
         ref all => Err(format!("{all:?}")),
@@ -148,19 +152,19 @@ fn await_exit(pid: Pid) {
     });
 }
 
-fn hactl_pid(lab: &NetworkLab, machine: &str) -> Pid {
+fn hactl_pid(lab: &NetworkTestLab, machine: &str) -> Pid {
     let text = std::fs::read_to_string(format!("{}/{machine}/hactl.process", lab.dir)).expect("a pid file");
     Pid::from_raw(text.trim().parse().expect("a pid"))
 }
 
-fn stop(lab: &NetworkLab, machines: &[&str], signal: Signal) {
+fn stop(lab: &NetworkTestLab, machines: &[&str], signal: Signal) {
     let pids = Vec::from_iter(machines.iter().map(|machine| hactl_pid(lab, machine)));
     pids.iter().for_each(|pid| kill(*pid, signal).expect("signalled"));
     pids.into_iter().for_each(await_exit);
 }
 
 /// Starts workers and waits until they have written their rules again.
-fn start(lab: &NetworkLab, workers: &[&str], program: &str) {
+fn start(lab: &NetworkTestLab, workers: &[&str], program: &str) {
     let starts = |worker: &str| {
         std::fs::read_to_string(format!("{}/{worker}/hactl.log", lab.dir))
             .expect("a log")
@@ -176,20 +180,20 @@ fn start(lab: &NetworkLab, workers: &[&str], program: &str) {
 
 #[test]
 fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
-    let lab = &NetworkLab::up(&["MASTERS=", "WORKERS=w1 w2"], &[]);
+    let lab = &NetworkTestLab::up(&["MASTERS=", "WORKERS=w1 w2"], &[]);
     lab.kubectl.apply(OBJECTS);
     let (pod, router, w1) = (&lab.pod("default", "a"), &lab.machine("router"), &lab.machine("w1"));
     let dns = &lab.kubectl.get("-n kube-system service/kube-dns", "{.spec.clusterIP}");
     let get = |address: &'static str| move || http_get(TcpStream::connect(address), "web.example").map(drop);
     let clients = [
-        RepeatingClient::new("DNS", pod, || receive_response(send_query(dns, "web"), 20)),
-        RepeatingClient::new("a ClusterIP", pod, get("10.96.0.20:80")),
-        RepeatingClient::new("kubernetes.default", pod, || TcpStream::connect("10.96.0.1:443").map(drop)),
-        RepeatingClient::new("the Ingress of a node", router, get("192.0.2.6:80")),
-        RepeatingClient::new("the Ingress at its floating address", router, get("192.0.2.10:80")),
-        RepeatingClient::new("a NodePort on loopback", w1, get("127.0.0.1:30090")),
-        RepeatingClient::new("a health check port", router, get("192.0.2.5:30093")),
-        RepeatingClient::new("a hostPort", router, get("192.0.2.5:8081")),
+        RepeatedRequestTestClient::new("DNS", pod, || receive_response(send_query(dns, "web"), 20)),
+        RepeatedRequestTestClient::new("a ClusterIP", pod, get("10.96.0.20:80")),
+        RepeatedRequestTestClient::new("kubernetes.default", pod, || TcpStream::connect("10.96.0.1:443").map(drop)),
+        RepeatedRequestTestClient::new("the Ingress of a node", router, get("192.0.2.6:80")),
+        RepeatedRequestTestClient::new("the Ingress at its floating address", router, get("192.0.2.10:80")),
+        RepeatedRequestTestClient::new("a NodePort on loopback", w1, get("127.0.0.1:30090")),
+        RepeatedRequestTestClient::new("a health check port", router, get("192.0.2.5:30093")),
+        RepeatedRequestTestClient::new("a hostPort", router, get("192.0.2.5:8081")),
     ];
     let (mut response, stopped) = (StreamingIngressResponse::begin(router, pod), AtomicBool::new(false));
     let (holder, first) = (lab.holder(INGRESS), WORKERS.map(|worker| only_dataplane(lab, worker)));

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::net::{TcpListener, UdpSocket};
 
 use super::NetworkFixture;
-use super::lab::{DROP_TIMEOUT, LabNamespace, http_get};
+use super::lab::{DROP_TIMEOUT, TestLabNetworkNamespace, http_get};
 use crate::support::eventually;
 
 /// Sends many requests, and returns the one-letter names of the pods that responded, sorted.
-pub fn responding_pods(from: &LabNamespace, to: &str) -> String {
+pub fn responding_pods(from: &TestLabNetworkNamespace, to: &str) -> String {
     let names = (0..40).map_while(|_| http_get(from.connect(to), "").ok()?.pop());
     BTreeSet::from_iter(names).into_iter().collect()
 }
 
-pub fn wait_for_backends(from: &LabNamespace, to: &str, pods: &str) {
+pub fn wait_for_backends(from: &TestLabNetworkNamespace, to: &str, pods: &str) {
     eventually(&format!("{pods} answer {} at {to}", from.1), || {
         let found = responding_pods(from, to);
         if found == pods { Ok(()) } else { Err(found) }
@@ -86,7 +86,8 @@ pub fn yield_ports_and_addresses_in_use(NetworkFixture { lab, a, router, .. }: &
 }
 
 pub fn move_udp_flows_to_new_endpoints(NetworkFixture { lab, a, b, c, router, .. }: &NetworkFixture) {
-    let socket = |namespace: &LabNamespace| namespace.within(|| UdpSocket::bind("0.0.0.0:90")).expect("bound");
+    let socket =
+        |namespace: &TestLabNetworkNamespace| namespace.within(|| UdpSocket::bind("0.0.0.0:90")).expect("bound");
     let clients = [(socket(c), "10.96.0.24:90"), (socket(router), "192.0.2.6:30090")];
     for (name, pod) in [("a", a), ("b", b), ("a", a)] {
         lab.kubectl.run(&format!("set selector service one name={name}"), &[]);

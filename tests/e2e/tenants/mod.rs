@@ -8,7 +8,7 @@ mod sessions;
 
 use crate::fixtures::pods::KubectlRunner;
 use crate::support::LocalTestCluster;
-use crate::support::tools::ToolsImage;
+use crate::support::tools::TestToolsImage;
 
 /// The cluster that the tenant scenarios share, with one master and one node, `node-1`.
 pub struct TenantTestCluster {
@@ -36,7 +36,7 @@ impl TenantTestCluster {
 
 #[test]
 fn a_hostile_tenant_harms_only_itself() {
-    let _tools = ToolsImage::load();
+    let _tools = TestToolsImage::load();
     let cluster = TenantTestCluster { local: LocalTestCluster::up_with_long_grace(1, 1) };
     let process_ids = cluster.process_ids();
     std::thread::scope(|scope| {

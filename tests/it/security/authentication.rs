@@ -118,7 +118,7 @@ async fn a_node_certificate_cannot_use_the_peer_port_or_read_other_secrets() {
     let certificate = rpc::tls::ReloadableCertificate::new(&credential, "node").expect("certificate");
 
     let tls = rpc::tls::peer_client(&certificate, &issuers.bundles()).expect("tls");
-    let target = rpc::channel::ChannelConfig {
+    let target = rpc::channel::GrpcChannelConfig {
         transport: std::sync::Arc::new(rpc::transport::TcpTransport),
         tls: tls.into(),
         address: format!("127.0.0.1:{}", local.plan()["masters"][0]["peer"]),

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use consensus::storage::{DatabaseKind, StorageBackend, WriteDurability, WriteOp, rocks::RocksStorage};
+use consensus::storage::{DatabaseWriteOp, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::RocksStorage};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
 use state::{CommandOp, Key, StateRestorer, codec};
@@ -99,7 +99,7 @@ async fn a_master_that_waits_for_its_state_renews_its_certificates() {
 /// Deletes an object from the state of a stopped master, bypassing its Raft log.
 fn diverge(data_dir: &Path, object: &str) {
     let storage = RocksStorage::new();
-    let db = storage.database(&current_state_db(data_dir), DatabaseKind::State).expect("the database");
+    let db = storage.database(&current_state_db(data_dir), RaftDatabaseKind::State).expect("the database");
     let mut restore = StateRestorer::new();
     db.scan(codec::START, codec::END, &mut |key, value| {
         restore.add_row(key, value).expect("a row");
@@ -117,8 +117,8 @@ fn diverge(data_dir: &Path, object: &str) {
     codec::rows(&applied, &mut |row| rows.push(row));
     rows.push(codec::meta(&state));
     let writes = rows.into_iter().map(|row| match row {
-        codec::RowWrite::Put(key, value) => WriteOp::Put(key, value),
-        codec::RowWrite::Delete(key) => WriteOp::Delete(key),
+        codec::DatabaseRowWrite::Put(key, value) => DatabaseWriteOp::Put(key, value),
+        codec::DatabaseRowWrite::Delete(key) => DatabaseWriteOp::Delete(key),
     });
     db.write(writes.collect(), WriteDurability::Buffered).expect("write");
     db.flush().expect("flush");

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use async_trait::async_trait;
 
-use crate::run::context::{NemesisContext, VictimPreference};
+use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::disk::corruption::replace;
 use crate::run::nemeses::{InjectedFault, Nemesis};
 use crate::run::targets::{ProcessSignal, shell_quote};
@@ -23,7 +23,7 @@ impl Nemesis for MemberReplacementNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
         context.wait_until_healthy(RECOVERY_TIMEOUT).await?;
         let leader = context.leader();
-        let Some(victim) = context.reserve_master(VictimPreference::Any) else { return Ok(None) };
+        let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
         context.target.signal(&victim, ProcessSignal::Kill).await?;
         let dir = context.target.data_dir(&victim);

@@ -41,7 +41,7 @@ impl Nemesis for SnapshotRestoreNemesis {
             context.target.signal(victim, ProcessSignal::Kill).await?;
         }
         let lost = context.history.now();
-        context.history.record().restores.push(history::RecordedRestore {
+        context.history.record().restores.push(history::RecordedSnapshotRestore {
             saved,
             lost,
             restored: history::Micros::MAX,

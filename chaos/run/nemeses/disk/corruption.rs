@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use async_trait::async_trait;
 
-use crate::run::context::{NemesisContext, VictimPreference};
+use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::{InjectedFault, Nemesis};
 use crate::run::targets::{ProcessSignal, shell_quote};
 
@@ -44,7 +44,7 @@ impl Nemesis for FileCorruptionNemesis {
         // Replacing the victim needs a quorum of the other masters.
         context.wait_until_healthy(RECOVERY_TIMEOUT).await?;
         let leader = context.leader();
-        let Some(victim) = context.reserve_master(VictimPreference::Any) else { return Ok(None) };
+        let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
         context.target.signal(&victim, ProcessSignal::Kill).await?;
         let dice = context.random.between(0, 4);

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use async_trait::async_trait;
 
-use crate::run::context::{NemesisContext, VictimPreference};
+use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::{InjectedFault, Nemesis};
 use crate::run::targets::shell_quote;
 
@@ -24,7 +24,7 @@ fn filler(context: &NemesisContext, machine: &str) -> String {
 impl Nemesis for DiskFullNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
         let leader = context.leader();
-        let Some(victim) = context.reserve_master(VictimPreference::Any) else { return Ok(None) };
+        let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
         let left = context.random.between(LEFT_KIB.0, LEFT_KIB.1);
         let (file, dir) = (filler(context, &victim), shell_quote(&context.target.data_dir(&victim)));

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use async_trait::async_trait;
 
-use crate::run::context::{NemesisContext, VictimPreference};
+use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::{InjectedFault, Nemesis};
 use crate::run::targets::{SYNC_FILE, shell_quote};
 
@@ -19,7 +19,7 @@ pub struct SlowDiskNemesis {
 impl Nemesis for SlowDiskNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
         let leader = context.leader();
-        let Some(victim) = context.reserve_master(VictimPreference::Any) else { return Ok(None) };
+        let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
         let ms = context.random.between(SYNC_MS.0, SYNC_MS.1);
         let file = shell_quote(&format!("{}/{SYNC_FILE}", context.target.data_dir(&victim)));

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::SeededRng;
 use crate::run::context::NemesisContext;
 use crate::run::nemeses::{InjectedFault, Nemesis};
-use crate::run::targets::{ChaosTarget, TargetMachine, shell_quote};
+use crate::run::targets::{ChaosTarget, ChaosTargetMachine, shell_quote};
 
 /// Number of checks after which a machine removes its partition rules by itself.
 const WATCHDOG_CHECKS: u32 = 120;
@@ -24,7 +24,7 @@ const FLAP_MS: (u64, u64) = (300, 2_000);
 
 /// The topology of a network partition between masters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PartitionShape {
+pub enum NetworkPartitionShape {
     /// The masters are split into a minority and a majority.
     Halves,
     /// The other masters drop the packets from one master.
@@ -52,21 +52,23 @@ pub fn between(one: &[String], other: &[String]) -> BlockedLinks {
 
 /// Returns the links to block for a partition shape, given the masters in random order. Returns `None` if the shape
 /// needs more masters or a known leader.
-pub fn blocked_links(shape: PartitionShape, names: &[String], leader: Option<&String>) -> Option<BlockedLinks> {
+pub fn blocked_links(shape: NetworkPartitionShape, names: &[String], leader: Option<&String>) -> Option<BlockedLinks> {
     let half = names.len() / 2;
     match shape {
         _ if names.len() < 2 => None,
-        PartitionShape::Halves | PartitionShape::Flapping => Some(between(&names[..half], &names[half..])),
-        PartitionShape::OneWay => {
+        NetworkPartitionShape::Halves | NetworkPartitionShape::Flapping => {
+            Some(between(&names[..half], &names[half..]))
+        }
+        NetworkPartitionShape::OneWay => {
             Some(names[1..].iter().map(|receiver| (receiver.clone(), names[0].clone())).collect())
         }
-        PartitionShape::InboundBlocked => {
+        NetworkPartitionShape::InboundBlocked => {
             Some(names[1..].iter().map(|from| (names[0].clone(), from.clone())).collect())
         }
         // The first master reaches all others, which are split into two groups.
-        PartitionShape::Bridge if names.len() < 3 => None,
-        PartitionShape::Bridge => Some(between(&names[1..=half], &names[half + 1..])),
-        PartitionShape::IsolatedLeader => {
+        NetworkPartitionShape::Bridge if names.len() < 3 => None,
+        NetworkPartitionShape::Bridge => Some(between(&names[1..=half], &names[half + 1..])),
+        NetworkPartitionShape::IsolatedLeader => {
             let leader = leader?.clone();
             let rest: Vec<String> = names.iter().filter(|name| **name != leader).cloned().collect();
             Some(between(&[leader], &rest))
@@ -99,7 +101,7 @@ pub async fn block_links(
     links: &BlockedLinks,
     undo: &mut UndoScripts,
 ) -> Result<()> {
-    let machines: Vec<TargetMachine> = target.masters().into_iter().chain(target.nodes()).collect();
+    let machines: Vec<ChaosTargetMachine> = target.masters().into_iter().chain(target.nodes()).collect();
     let address = |name: &String| {
         let machine = machines.iter().find(|machine| machine.name == *name);
         machine.map(|machine| machine.address.clone()).with_context(|| format!("there is no machine {name}"))
@@ -125,13 +127,13 @@ pub async fn run_undo_scripts(target: &dyn ChaosTarget, undo: &mut UndoScripts) 
 
 /// Nemesis that partitions the network between masters in a given shape.
 pub struct PartitionNemesis {
-    shape: PartitionShape,
+    shape: NetworkPartitionShape,
     undo: UndoScripts,
     flapping: Option<(CancellationToken, JoinHandle<Result<()>>)>,
 }
 
 /// Creates a partition nemesis for the given shape.
-pub fn create(shape: PartitionShape) -> Box<dyn Nemesis> {
+pub fn create(shape: NetworkPartitionShape) -> Box<dyn Nemesis> {
     Box::new(PartitionNemesis { shape, undo: Vec::new(), flapping: None })
 }
 
@@ -188,7 +190,7 @@ impl Nemesis for PartitionNemesis {
             leader.is_some_and(|leader| links.iter().any(|(receiver, from)| *receiver == leader || *from == leader));
         let what = describe_links(&links);
         let table = self.table(context);
-        if self.shape == PartitionShape::Flapping {
+        if self.shape == NetworkPartitionShape::Flapping {
             let stop = CancellationToken::new();
             let random = context.random.fork();
             let task = tokio::spawn(flap(context.target.clone(), table, links, random, stop.clone()));
@@ -224,19 +226,19 @@ mod tests {
             let found = blocked_links(shape, &three, leader.as_ref());
             assert_eq!(found.as_ref().map(describe_links).unwrap_or_default(), expected, "{shape:?}");
         };
-        check(PartitionShape::Halves, None, "a | b, a | c");
-        check(PartitionShape::OneWay, None, "a ↛ b, a ↛ c");
-        check(PartitionShape::InboundBlocked, None, "b ↛ a, c ↛ a");
-        check(PartitionShape::Bridge, None, "b | c");
-        check(PartitionShape::IsolatedLeader, Some("c"), "a | c, b | c");
-        check(PartitionShape::IsolatedLeader, None, "");
+        check(NetworkPartitionShape::Halves, None, "a | b, a | c");
+        check(NetworkPartitionShape::OneWay, None, "a ↛ b, a ↛ c");
+        check(NetworkPartitionShape::InboundBlocked, None, "b ↛ a, c ↛ a");
+        check(NetworkPartitionShape::Bridge, None, "b | c");
+        check(NetworkPartitionShape::IsolatedLeader, Some("c"), "a | c, b | c");
+        check(NetworkPartitionShape::IsolatedLeader, None, "");
         let five = names(&["a", "b", "c", "d", "e"]);
         assert_eq!(
-            blocked_links(PartitionShape::Bridge, &five, None).map(|links| links.len()),
+            blocked_links(NetworkPartitionShape::Bridge, &five, None).map(|links| links.len()),
             Some(8),
             "two and two, both ways"
         );
-        assert_eq!(blocked_links(PartitionShape::Halves, &names(&["a"]), None), None);
+        assert_eq!(blocked_links(NetworkPartitionShape::Halves, &names(&["a"]), None), None);
     }
 
     #[test]

@@ -9,12 +9,12 @@ use crate::run::targets::ProcessSignal;
 
 /// Nemesis that kills all masters at once and later restarts them.
 #[derive(Default)]
-pub struct BlackoutNemesis {
+pub struct KillAllMastersNemesis {
     victims: Vec<String>,
 }
 
 #[async_trait]
-impl Nemesis for BlackoutNemesis {
+impl Nemesis for KillAllMastersNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
         let Some(victims) = context.reserve_all_masters() else { return Ok(None) };
         self.victims = context.shuffled(victims);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use async_trait::async_trait;
 
-use crate::run::context::{NemesisContext, VictimPreference};
+use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::{InjectedFault, Nemesis};
 use crate::run::targets::ProcessSignal;
 
@@ -24,7 +24,7 @@ impl Nemesis for CertificateExpiryNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
         let Some(life) = context.certificate_ttl else { return Ok(None) };
         let leader = context.leader();
-        let Some(victim) = context.reserve_master(VictimPreference::Follower) else { return Ok(None) };
+        let Some(victim) = context.reserve_master(NemesisVictimPreference::Follower) else { return Ok(None) };
         context.target.signal(&victim, ProcessSignal::Kill).await?;
         let leads = leader.as_ref() == Some(&victim);
         let what = format!("{victim} is down for longer than its certificate's lifetime ({} s)", life.as_secs());

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use async_trait::async_trait;
 
-use crate::run::context::{NemesisContext, VictimPreference};
+use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::{InjectedFault, Nemesis};
 use crate::run::targets::{CLOCK_FILE, shell_quote};
 
@@ -20,7 +20,7 @@ pub struct ClockSkewNemesis {
 impl Nemesis for ClockSkewNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
         let leader = context.leader();
-        let Some(victim) = context.reserve_master(VictimPreference::Any) else { return Ok(None) };
+        let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
         let most = context.random.pick(&STEPS_MS).copied().unwrap_or(1_000);
         let ms = context.random.between(most / 2, most);

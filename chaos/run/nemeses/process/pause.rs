@@ -3,7 +3,7 @@
 use anyhow::Result;
 use async_trait::async_trait;
 
-use crate::run::context::{NemesisContext, VictimPreference};
+use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::{InjectedFault, Nemesis};
 use crate::run::targets::ProcessSignal;
 
@@ -17,7 +17,7 @@ pub struct MasterPauseNemesis {
 impl Nemesis for MasterPauseNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
         let leader = context.leader();
-        let Some(victim) = context.reserve_master(VictimPreference::Any) else { return Ok(None) };
+        let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
         context.target.signal(&victim, ProcessSignal::Stop).await?;
         let leads = leader.as_ref() == Some(&victim);

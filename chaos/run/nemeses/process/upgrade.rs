@@ -3,7 +3,7 @@
 use anyhow::Result;
 use async_trait::async_trait;
 
-use crate::run::context::{NemesisContext, VictimPreference};
+use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::{InjectedFault, Nemesis};
 use crate::run::targets::ProcessSignal;
 
@@ -15,7 +15,7 @@ impl Nemesis for UpgradeNemesis {
     async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
         let Some(program) = context.upgrade_to.clone() else { return Ok(None) };
         let leader = context.leader();
-        let Some(victim) = context.reserve_master(VictimPreference::Any) else { return Ok(None) };
+        let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         let stopped = context.target.signal(&victim, ProcessSignal::Terminate).await;
         let exchanged = context.target.replace_binary(&victim, &program);
         let started = context.target.start(&victim).await;

@@ -3,11 +3,13 @@
 use std::cell::Cell;
 
 use base64::Engine as _;
-use objects::schema::{self, FieldDescriptor, FieldMode, FieldType, MessageDescriptor};
+use objects::schema::{
+    self, ProtobufFieldCardinality, ProtobufFieldDescriptor, ProtobufFieldType, ProtobufMessageDescriptor,
+};
 use serde_json::{Map, Value};
 
 use super::scalar::{bytes_of, decode_scalar};
-use super::wire::{DecodeBudget, MAGIC, ProtobufDecodeError, ProtobufFieldReader, ProtobufWireValue};
+use super::wire::{MAGIC, ProtobufDecodeBudget, ProtobufDecodeError, ProtobufFieldReader, ProtobufWireValue};
 use crate::codec::json;
 
 /// Decodes a complete protobuf body, including its envelope, to JSON.
@@ -16,14 +18,14 @@ use crate::codec::json;
 /// Fails if the body is malformed or its kind is unknown.
 pub fn decode(body: &[u8]) -> Result<Value, ProtobufDecodeError> {
     let values = Cell::new(json::MAX_VALUES);
-    decode_envelope(body, DecodeBudget { depth: 0, values: &values })
+    decode_envelope(body, ProtobufDecodeBudget { depth: 0, values: &values })
 }
 
 /// Decodes a `runtime.Unknown` envelope and the object in it, within the given budget.
 ///
 /// # Errors
 /// Fails if the body is malformed or its kind is unknown.
-fn decode_envelope(body: &[u8], budget: DecodeBudget<'_>) -> Result<Value, ProtobufDecodeError> {
+fn decode_envelope(body: &[u8], budget: ProtobufDecodeBudget<'_>) -> Result<Value, ProtobufDecodeError> {
     let rest = body
         .strip_prefix(MAGIC)
         .ok_or_else(|| ProtobufDecodeError::malformed("it does not begin with the Kubernetes magic"))?;
@@ -69,19 +71,19 @@ fn utf8(bytes: &[u8]) -> Result<String, ProtobufDecodeError> {
 
 /// Decodes the fields of `message` into `out`. Unknown tags are skipped, as usual in protobuf.
 fn decode_fields(
-    message: &MessageDescriptor,
+    message: &ProtobufMessageDescriptor,
     bytes: &[u8],
     out: &mut Map<String, Value>,
-    budget: DecodeBudget<'_>,
+    budget: ProtobufDecodeBudget<'_>,
 ) -> Result<(), ProtobufDecodeError> {
     let mut reader = ProtobufFieldReader::new(bytes);
     while let Some((tag, wire)) = reader.next()? {
         let Some(field) = message.field(tag) else { continue };
         match (field.mode, field.kind, wire) {
-            (FieldMode::Inline, FieldType::Message(inner), ProtobufWireValue::Bytes(bytes)) => {
+            (ProtobufFieldCardinality::Inline, ProtobufFieldType::Message(inner), ProtobufWireValue::Bytes(bytes)) => {
                 decode_fields(inner.descriptor(), bytes, out, budget.descend()?)?;
             }
-            (FieldMode::Map, kind, ProtobufWireValue::Bytes(entry)) => {
+            (ProtobufFieldCardinality::Map, kind, ProtobufWireValue::Bytes(entry)) => {
                 let (key, value) = decode_map_entry(kind, entry, budget)?;
                 if let Some(Value::Object(map)) =
                     Some(out.entry(field.name).or_insert_with(|| Value::Object(Map::new())))
@@ -89,7 +91,7 @@ fn decode_fields(
                     map.insert(key, value);
                 }
             }
-            (FieldMode::Repeated, kind, wire) => {
+            (ProtobufFieldCardinality::Repeated, kind, wire) => {
                 let items = decode_repeated(kind, wire, budget)?;
                 if let Value::Array(array) = out.entry(field.name).or_insert_with(|| Value::Array(Vec::new())) {
                     array.extend(items);
@@ -106,26 +108,28 @@ fn decode_fields(
 }
 
 fn decode_singular(
-    field: &FieldDescriptor,
+    field: &ProtobufFieldDescriptor,
     wire: ProtobufWireValue<'_>,
-    budget: DecodeBudget<'_>,
+    budget: ProtobufDecodeBudget<'_>,
 ) -> Result<Option<Value>, ProtobufDecodeError> {
     let empty = match &wire {
         ProtobufWireValue::Bytes(bytes) => {
-            bytes.is_empty() && matches!(field.kind, FieldType::String) && field.mode != FieldMode::KeepEmpty
+            bytes.is_empty()
+                && matches!(field.kind, ProtobufFieldType::String)
+                && field.mode != ProtobufFieldCardinality::KeepEmpty
         }
-        ProtobufWireValue::Varint(number) => *number == 0 && field.mode == FieldMode::ZeroIsUnset,
+        ProtobufWireValue::Varint(number) => *number == 0 && field.mode == ProtobufFieldCardinality::ZeroIsUnset,
         _ => false,
     };
     if empty { Ok(None) } else { decode_value(field.kind, wire, budget) }
 }
 
 fn decode_repeated(
-    kind: FieldType,
+    kind: ProtobufFieldType,
     wire: ProtobufWireValue<'_>,
-    budget: DecodeBudget<'_>,
+    budget: ProtobufDecodeBudget<'_>,
 ) -> Result<Vec<Value>, ProtobufDecodeError> {
-    if let (FieldType::Integer, ProtobufWireValue::Bytes(packed)) = (kind, &wire) {
+    if let (ProtobufFieldType::Integer, ProtobufWireValue::Bytes(packed)) = (kind, &wire) {
         let mut reader = ProtobufFieldReader::new(packed);
         let mut out = Vec::new();
         while !reader.is_empty() {
@@ -138,9 +142,9 @@ fn decode_repeated(
 }
 
 fn decode_map_entry(
-    kind: FieldType,
+    kind: ProtobufFieldType,
     entry: &[u8],
-    budget: DecodeBudget<'_>,
+    budget: ProtobufDecodeBudget<'_>,
 ) -> Result<(String, Value), ProtobufDecodeError> {
     budget.count_value()?;
     let (mut key, mut found) = (String::new(), None);
@@ -153,27 +157,27 @@ fn decode_map_entry(
         }
     }
     let absent = || match kind {
-        FieldType::Message(_) => Value::Object(Map::new()),
+        ProtobufFieldType::Message(_) => Value::Object(Map::new()),
         _ => Value::String(String::new()),
     };
     Ok((key, found.unwrap_or_else(absent)))
 }
 
 fn decode_value(
-    kind: FieldType,
+    kind: ProtobufFieldType,
     wire: ProtobufWireValue<'_>,
-    budget: DecodeBudget<'_>,
+    budget: ProtobufDecodeBudget<'_>,
 ) -> Result<Option<Value>, ProtobufDecodeError> {
     budget.count_value()?;
     Ok(Some(match (kind, wire) {
-        (FieldType::String, ProtobufWireValue::Bytes(bytes)) => utf8(bytes)?.into(),
-        (FieldType::Bytes, ProtobufWireValue::Bytes(bytes)) => {
+        (ProtobufFieldType::String, ProtobufWireValue::Bytes(bytes)) => utf8(bytes)?.into(),
+        (ProtobufFieldType::Bytes, ProtobufWireValue::Bytes(bytes)) => {
             base64::engine::general_purpose::STANDARD.encode(bytes).into()
         }
-        (FieldType::Integer, ProtobufWireValue::Varint(number)) => (number as i64).into(),
-        (FieldType::Bool, ProtobufWireValue::Varint(number)) => (number != 0).into(),
-        (FieldType::Double, ProtobufWireValue::Fixed64(bits)) => f64::from_bits(bits).into(),
-        (FieldType::Message(id), ProtobufWireValue::Bytes(bytes)) => {
+        (ProtobufFieldType::Integer, ProtobufWireValue::Varint(number)) => (number as i64).into(),
+        (ProtobufFieldType::Bool, ProtobufWireValue::Varint(number)) => (number != 0).into(),
+        (ProtobufFieldType::Double, ProtobufWireValue::Fixed64(bits)) => f64::from_bits(bits).into(),
+        (ProtobufFieldType::Message(id), ProtobufWireValue::Bytes(bytes)) => {
             return decode_message(id.descriptor(), bytes, budget.descend()?);
         }
         _ => return Err(ProtobufDecodeError::malformed("a field has the wrong wire type")),
@@ -181,9 +185,9 @@ fn decode_value(
 }
 
 fn decode_message(
-    message: &MessageDescriptor,
+    message: &ProtobufMessageDescriptor,
     bytes: &[u8],
-    budget: DecodeBudget<'_>,
+    budget: ProtobufDecodeBudget<'_>,
 ) -> Result<Option<Value>, ProtobufDecodeError> {
     if message.name == "runtime.RawExtension" {
         let raw = bytes_of(bytes, 1)?;

@@ -7,7 +7,9 @@ use std::borrow::Cow;
 use std::fmt;
 
 use base64::Engine as _;
-use objects::schema::{self, FieldDescriptor, FieldMode, FieldType, MessageDescriptor};
+use objects::schema::{
+    self, ProtobufFieldCardinality, ProtobufFieldDescriptor, ProtobufFieldType, ProtobufMessageDescriptor,
+};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -40,8 +42,8 @@ pub struct ProtobufListEncoder {
     head: Vec<u8>,
     api_version: String,
     kind: String,
-    message: &'static MessageDescriptor,
-    items: &'static FieldDescriptor,
+    message: &'static ProtobufMessageDescriptor,
+    items: &'static ProtobufFieldDescriptor,
 }
 
 impl ProtobufListEncoder {
@@ -76,8 +78,12 @@ impl ProtobufListEncoder {
     /// Fails if the item does not match the schema.
     pub fn write_item(&self, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
         without_malformed_status(json, out, |json, out| {
-            let item =
-                ProtobufFieldVisitor { tag: self.items.tag, kind: self.items.kind, shape: FieldMode::Singular, out };
+            let item = ProtobufFieldVisitor {
+                tag: self.items.tag,
+                kind: self.items.kind,
+                shape: ProtobufFieldCardinality::Singular,
+                out,
+            };
             item.deserialize(&mut serde_json::Deserializer::from_slice(json))
         })
     }
@@ -120,7 +126,7 @@ struct JsonTypeMeta<'a> {
     api_version: Cow<'a, str>,
 }
 
-fn find_message(api_version: &str, kind: &str) -> Result<&'static MessageDescriptor> {
+fn find_message(api_version: &str, kind: &str) -> Result<&'static ProtobufMessageDescriptor> {
     let found = schema::find_kind(api_version, kind);
     found.ok_or_else(|| Error::custom(format!("{kind} of {api_version} has no protobuf form")))
 }
@@ -136,7 +142,7 @@ fn write_envelope(api_version: &str, kind: &str, length: usize, out: &mut Vec<u8
     encode_varint(length as u64, out);
 }
 
-fn write_fields(message: &'static MessageDescriptor, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
+fn write_fields(message: &'static ProtobufMessageDescriptor, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
     serde_json::Deserializer::from_slice(json).deserialize_map(ProtobufMessageVisitor { message, out })
 }
 
@@ -153,7 +159,7 @@ fn write_nested<T>(tag: u32, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)
 
 /// A serde visitor that encodes the members of a JSON object as the fields of a protobuf message.
 struct ProtobufMessageVisitor<'o> {
-    message: &'static MessageDescriptor,
+    message: &'static ProtobufMessageDescriptor,
     out: &'o mut Vec<u8>,
 }
 
@@ -179,17 +185,19 @@ impl<'de> Visitor<'de> for ProtobufMessageVisitor<'_> {
 /// Encodes one JSON member if the message, or a message inlined into it, has a field with that name. Returns whether it
 /// did.
 fn write_member<'de, A: MapAccess<'de>>(
-    message: &'static MessageDescriptor,
+    message: &'static ProtobufMessageDescriptor,
     name: &str,
     map: &mut A,
     out: &mut Vec<u8>,
 ) -> Result<bool, A::Error> {
     for field in &message.fields {
         match (field.mode, field.kind) {
-            (FieldMode::Inline, FieldType::Message(inner)) if inner.descriptor().json_field(name).is_some() => {
+            (ProtobufFieldCardinality::Inline, ProtobufFieldType::Message(inner))
+                if inner.descriptor().json_field(name).is_some() =>
+            {
                 return write_nested(field.tag, out, |out| write_member(inner.descriptor(), name, map, out));
             }
-            (FieldMode::Inline, _) => {}
+            (ProtobufFieldCardinality::Inline, _) => {}
             (shape, kind) if field.name == name => {
                 map.next_value_seed(ProtobufFieldVisitor { tag: field.tag, kind, shape, out })?;
                 return Ok(true);
@@ -203,15 +211,15 @@ fn write_member<'de, A: MapAccess<'de>>(
 /// A serde visitor that encodes one JSON value as a protobuf field.
 struct ProtobufFieldVisitor<'o> {
     tag: u32,
-    kind: FieldType,
-    shape: FieldMode,
+    kind: ProtobufFieldType,
+    shape: ProtobufFieldCardinality,
     out: &'o mut Vec<u8>,
 }
 
 impl ProtobufFieldVisitor<'_> {
-    fn message(&self) -> Option<&'static MessageDescriptor> {
+    fn message(&self) -> Option<&'static ProtobufMessageDescriptor> {
         match self.kind {
-            FieldType::Message(id) => Some(id.descriptor()),
+            ProtobufFieldType::Message(id) => Some(id.descriptor()),
             _ => None,
         }
     }
@@ -228,7 +236,9 @@ impl<'de> DeserializeSeed<'de> for ProtobufFieldVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        if self.shape != FieldMode::Repeated && self.message().is_some_and(|message| scalar::is_raw(message.name)) {
+        if self.shape != ProtobufFieldCardinality::Repeated
+            && self.message().is_some_and(|message| scalar::is_raw(message.name))
+        {
             let json = Value::deserialize(deserializer)?;
             if !json.is_null() {
                 write_nested(self.tag, self.out, |out| write_bytes(1, json.to_string().as_bytes(), out));
@@ -253,7 +263,7 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
         match self.kind {
-            FieldType::Bool => write_varint(self.tag, value.into(), self.out),
+            ProtobufFieldType::Bool => write_varint(self.tag, value.into(), self.out),
             _ => return Err(self.type_error("a boolean")),
         }
         Ok(())
@@ -262,9 +272,11 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
     fn visit_i64<E: Error>(self, value: i64) -> Result<(), E> {
         match self.kind {
             // A negative integer takes ten bytes, whatever the width of the field.
-            FieldType::Integer => write_varint(self.tag, value as u64, self.out),
-            FieldType::Double => return self.visit_f64(value as f64),
-            FieldType::Message(_) if self.message().is_some_and(|message| message.name == scalar::INT_OR_STRING) => {
+            ProtobufFieldType::Integer => write_varint(self.tag, value as u64, self.out),
+            ProtobufFieldType::Double => return self.visit_f64(value as f64),
+            ProtobufFieldType::Message(_)
+                if self.message().is_some_and(|message| message.name == scalar::INT_OR_STRING) =>
+            {
                 write_nested(self.tag, self.out, |out| write_varint(2, value as u64, out));
             }
             _ => return Err(self.type_error("an integer")),
@@ -277,7 +289,7 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
-        let FieldType::Double = self.kind else { return Err(self.type_error("a number")) };
+        let ProtobufFieldType::Double = self.kind else { return Err(self.type_error("a number")) };
         encode_key(self.tag, WireType::SixtyFourBit, self.out);
         self.out.extend_from_slice(&value.to_le_bytes());
         Ok(())
@@ -285,8 +297,8 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
         match (self.kind, self.message()) {
-            (FieldType::String, _) => write_bytes(self.tag, text.as_bytes(), self.out),
-            (FieldType::Bytes, _) => {
+            (ProtobufFieldType::String, _) => write_bytes(self.tag, text.as_bytes(), self.out),
+            (ProtobufFieldType::Bytes, _) => {
                 let decoded = base64::engine::general_purpose::STANDARD.decode(text).map_err(E::custom)?;
                 write_bytes(self.tag, &decoded, self.out);
             }
@@ -300,17 +312,24 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        if self.shape == FieldMode::Repeated {
+        if self.shape == ProtobufFieldCardinality::Repeated {
             let ProtobufFieldVisitor { tag, kind, out, .. } = self;
             while items
-                .next_element_seed(ProtobufFieldVisitor { tag, kind, shape: FieldMode::Singular, out: &mut *out })?
+                .next_element_seed(ProtobufFieldVisitor {
+                    tag,
+                    kind,
+                    shape: ProtobufFieldCardinality::Singular,
+                    out: &mut *out,
+                })?
                 .is_some()
             {}
             return Ok(());
         }
         // A named Go slice type, which protobuf wraps in a message with one repeated field.
-        let Some(field) =
-            self.message().and_then(|message| message.fields.first()).filter(|f| f.mode == FieldMode::Repeated)
+        let Some(field) = self
+            .message()
+            .and_then(|message| message.fields.first())
+            .filter(|f| f.mode == ProtobufFieldCardinality::Repeated)
         else {
             return Err(self.type_error("a list"));
         };
@@ -321,14 +340,14 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        if self.shape == FieldMode::Map {
+        if self.shape == ProtobufFieldCardinality::Map {
             while let Some(JsonMemberName(key)) = map.next_key()? {
                 write_nested(self.tag, self.out, |out| {
                     write_bytes(1, key.as_bytes(), out);
                     map.next_value_seed(ProtobufFieldVisitor {
                         tag: 2,
                         kind: self.kind,
-                        shape: FieldMode::Singular,
+                        shape: ProtobufFieldCardinality::Singular,
                         out,
                     })
                 })?;

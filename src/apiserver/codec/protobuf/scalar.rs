@@ -3,7 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use super::wire::{self, DecodeBudget, ProtobufDecodeError, ProtobufFieldReader, ProtobufWireValue};
+use super::wire::{self, ProtobufDecodeBudget, ProtobufDecodeError, ProtobufFieldReader, ProtobufWireValue};
 use crate::codec::go_duration;
 use crate::codec::json::parse_json_with_budget;
 
@@ -17,7 +17,7 @@ pub fn is_raw(message: &str) -> bool {
 
 /// The reason why a JSON string cannot be encoded as a protobuf message.
 #[derive(Debug, thiserror::Error)]
-pub enum ScalarEncodeError {
+pub enum ProtobufScalarEncodeError {
     /// The string is not a valid time or duration.
     #[error(transparent)]
     Malformed(#[from] jiff::Error),
@@ -33,7 +33,7 @@ pub enum ScalarEncodeError {
 ///
 /// # Errors
 /// Fails if the text cannot be parsed, or if the message is not a string in JSON.
-pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), ScalarEncodeError> {
+pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), ProtobufScalarEncodeError> {
     match message {
         "meta/v1.Time" | "meta/v1.MicroTime" => {
             let time: Timestamp = text.parse()?;
@@ -42,7 +42,7 @@ pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), ScalarE
         }
         "meta/v1.Duration" => {
             let duration: SignedDuration = text.parse()?;
-            let nanos = i64::try_from(duration.as_nanos()).map_err(|_| ScalarEncodeError::DurationTooLong)?;
+            let nanos = i64::try_from(duration.as_nanos()).map_err(|_| ProtobufScalarEncodeError::DurationTooLong)?;
             wire::write_varint(1, nanos as u64, out);
         }
         "resource.Quantity" => wire::write_bytes(1, text.as_bytes(), out),
@@ -50,7 +50,7 @@ pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), ScalarE
             wire::write_varint(1, 1, out);
             wire::write_bytes(3, text.as_bytes(), out);
         }
-        _ => return Err(ScalarEncodeError::NotAString),
+        _ => return Err(ProtobufScalarEncodeError::NotAString),
     }
     Ok(())
 }
@@ -60,7 +60,7 @@ pub fn write(message: &str, text: &str, out: &mut Vec<u8>) -> Result<(), ScalarE
 pub fn decode_scalar(
     message: &str,
     bytes: &[u8],
-    budget: DecodeBudget<'_>,
+    budget: ProtobufDecodeBudget<'_>,
 ) -> Option<Result<Option<Value>, ProtobufDecodeError>> {
     Some(match message {
         "meta/v1.Time" => time(bytes, false),
@@ -114,7 +114,7 @@ fn string(bytes: &[u8], tag: u32) -> Result<String, ProtobufDecodeError> {
     String::from_utf8(found.to_vec()).map_err(|_| ProtobufDecodeError::malformed("a string is not UTF-8"))
 }
 
-fn json(raw: &[u8], budget: DecodeBudget<'_>) -> Result<Option<Value>, ProtobufDecodeError> {
+fn json(raw: &[u8], budget: ProtobufDecodeBudget<'_>) -> Result<Option<Value>, ProtobufDecodeError> {
     if raw.is_empty() {
         return Ok(None);
     }

@@ -11,14 +11,14 @@ pub const MAGIC: &[u8; 4] = b"k8s\0";
 
 /// Tracks the nesting depth and the remaining value budget while a protobuf body is decoded.
 #[derive(Clone, Copy)]
-pub struct DecodeBudget<'a> {
+pub struct ProtobufDecodeBudget<'a> {
     /// The number of enclosing messages.
     pub depth: u32,
     /// The remaining number of values that the body may contain.
     pub values: &'a Cell<usize>,
 }
 
-impl DecodeBudget<'_> {
+impl ProtobufDecodeBudget<'_> {
     /// Returns the budget for a nested message, or an error if the nesting is too deep.
     pub fn descend(self) -> Result<Self, ProtobufDecodeError> {
         let depth = self.depth + 1;

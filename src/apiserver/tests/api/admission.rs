@@ -14,7 +14,7 @@ impl TestApiServer {
     /// Creates a server whose state uses the latest `state::VERSION`.
     async fn with_latest_state_version() -> Self {
         let api = Self::new().await;
-        let raise = state::RaiseVersionOp { version: state::VERSION };
+        let raise = state::RaiseStateVersionOp { version: state::VERSION };
         let command = state::Command {
             ops: vec![state::CommandOp { kind: Some(state::op::OpKind::RaiseVersion(raise)) }],
             ..state::Command::default()
@@ -200,7 +200,8 @@ async fn quota_applies_to_updates_and_requires_resource_requests() {
 
 #[tokio::test]
 async fn webhooks_mutate_and_deny_a_create() {
-    let (settings, usages) = (webhooks::PodWebhooks { waits: true }.settings().into(), std::sync::Arc::new(()));
+    let (settings, usages) =
+        (webhooks::FakePodAdmissionWebhooks { waits: true }.settings().into(), std::sync::Arc::new(()));
     let api = TestApiServer::with_settings(replica::memory::start(), Default::default(), usages, settings);
     api.post("/api/v1/namespaces", json!({"metadata": {"name": "default"}})).await;
     let created = api.post(PODS, pod("p", json!({}))).await;

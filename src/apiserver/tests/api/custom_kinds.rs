@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 use objects::Kind;
-use objects::kinds::ScalePaths;
+use objects::kinds::ScaleSubresourceFieldPaths;
 use serde_json::{Value, json};
 
 use super::{TestApiServer, read_events, summarize};
@@ -11,7 +11,10 @@ const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";
 
 fn register(api: &TestApiServer) {
     let mut kind = Kind::custom("example.com", "v1", "Widget", "widgets");
-    kind.scale = Some(ScalePaths { spec_replicas: vec!["spec".into(), "size".into()], ..ScalePaths::default() });
+    kind.scale = Some(ScaleSubresourceFieldPaths {
+        spec_replicas: vec!["spec".into(), "size".into()],
+        ..ScaleSubresourceFieldPaths::default()
+    });
     api.settings.kind_registry.register(kind).expect("new names");
 }
 

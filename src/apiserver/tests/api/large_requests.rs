@@ -60,7 +60,8 @@ async fn an_unread_response_does_not_keep_a_compacted_revision() {
     assert!(tokio::time::timeout(TIMEOUT, unread[0].0.cancelled()).await.is_err(), "the revision is not compacted");
 
     api.config_map("later", json!({})).await;
-    let compact = state::op::OpKind::Compact(state::CompactOp { revision: api.replica.local_state().revision() });
+    let compact =
+        state::op::OpKind::Compact(state::CompactHistoryOp { revision: api.replica.local_state().revision() });
     let ops = vec![state::CommandOp { kind: Some(compact) }];
     api.replica.propose(state::Command { ops, ..Default::default() }).await.expect("compacted");
     for (is_closed, _body) in &unread {

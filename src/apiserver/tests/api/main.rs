@@ -18,8 +18,8 @@ mod warnings;
 use std::sync::Arc;
 
 use apiserver::{
-    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreams, PodLogOptions, PodLogStream, PodStream,
-    PodStreamRequest, StreamTargetPod,
+    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreamOpener, PodLogOptions, PodLogStream,
+    PodStream, PodStreamRequest, StreamTargetPod,
 };
 use axum::body::Body;
 use bytes::Bytes;
@@ -43,7 +43,7 @@ impl HealthChecker for FakeNodeBackend {
 }
 
 #[async_trait::async_trait]
-impl NodeStreams for FakeNodeBackend {
+impl NodeStreamOpener for FakeNodeBackend {
     async fn logs(
         &self,
         _: &UserIdentity,
@@ -103,7 +103,7 @@ impl TestApiServer {
     fn with_usage_source(
         replica: replica::Replica,
         limits: apiserver::ApiServerLimits,
-        usages: Arc<dyn apiserver::UsageSource>,
+        usages: Arc<dyn apiserver::ResourceUsageSource>,
     ) -> Self {
         Self::with_settings(replica, limits, usages, Arc::default())
     }
@@ -111,7 +111,7 @@ impl TestApiServer {
     fn with_settings(
         replica: replica::Replica,
         limits: apiserver::ApiServerLimits,
-        usages: Arc<dyn apiserver::UsageSource>,
+        usages: Arc<dyn apiserver::ResourceUsageSource>,
         settings: Arc<control::ControlSettings>,
     ) -> Self {
         let shutdown = tokio_util::sync::CancellationToken::new();
@@ -737,7 +737,9 @@ async fn lists_select_and_page() {
     // After compaction, the list can continue only inconsistently.
     let compact = state::Command {
         ops: vec![state::CommandOp {
-            kind: Some(state::op::OpKind::Compact(state::CompactOp { revision: api.replica.local_state().revision() })),
+            kind: Some(state::op::OpKind::Compact(state::CompactHistoryOp {
+                revision: api.replica.local_state().revision(),
+            })),
         }],
         ..state::Command::default()
     };

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use apiserver::{ApiServerLimits, CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, UsageSource};
+use apiserver::{
+    ApiServerLimits, CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, ResourceUsageSource,
+};
 
 use super::*;
 
@@ -14,7 +16,7 @@ const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/js
 struct FixedUsageSource(Vec<NodeUsageSample>);
 
 #[async_trait::async_trait]
-impl UsageSource for FixedUsageSource {
+impl ResourceUsageSource for FixedUsageSource {
     async fn usages(&self, _: &ResourceUsageQuery) -> Vec<NodeUsageSample> {
         self.0.clone()
     }

@@ -6,20 +6,20 @@ use futures::StreamExt;
 use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 
-use super::target::{ResolvedPod, stream_error};
+use super::target::{ResolvedStreamTargetPod, stream_error};
 use crate::config::PodLogOptions;
 use crate::context::RequestContext;
 use crate::request::query::QueryParams;
 use crate::response::status::{Result, StatusError};
-use crate::streams::{PendingUpgrade, UpgradedConnection, messages};
+use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, messages};
 
 /// Streams the log of a container.
 ///
 /// # Errors
 /// 404 for a missing pod, 400 for invalid options, or an error from the node.
 pub async fn log(call: &RequestContext, parts: Parts) -> Result<Response> {
-    let upgrade = PendingUpgrade::negotiate_send_only(call, parts, messages::BYTE_STREAM_PROTOCOLS).await?;
-    let target = ResolvedPod::from_request(call).await?;
+    let upgrade = PendingProtocolUpgrade::negotiate_send_only(call, parts, messages::BYTE_STREAM_PROTOCOLS).await?;
+    let target = ResolvedStreamTargetPod::from_request(call).await?;
     let options = parse_log_options(&call.query, &target, (call.server.config.now)())?;
     if target.pod.node.is_empty() {
         // An unscheduled pod has no log yet.
@@ -45,7 +45,11 @@ pub async fn log(call: &RequestContext, parts: Parts) -> Result<Response> {
     Ok(response)
 }
 
-fn parse_log_options(query: &QueryParams, target: &ResolvedPod, now: jiff::Timestamp) -> Result<PodLogOptions> {
+fn parse_log_options(
+    query: &QueryParams,
+    target: &ResolvedStreamTargetPod,
+    now: jiff::Timestamp,
+) -> Result<PodLogOptions> {
     let since = match (query.number::<i64>("sinceSeconds")?, query.get("sinceTime")) {
         (Some(_), time) if !time.is_empty() => {
             return Err(StatusError::bad_request("at most one of `sinceTime` or `sinceSeconds` may be specified"));

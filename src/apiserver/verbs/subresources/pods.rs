@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::response::Response;
-use control::admission::{self, IntentAuthor};
+use control::admission::{self, WriteIntentAuthor};
 use http::StatusCode;
 use objects::meta;
 use serde_json::{Value, json};
@@ -54,7 +54,7 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
         let pod = apply_binding(&state, control::object::record::parse(record), &binding, &cx)
             .map_err(|error| StatusError::conflict_on("pods/binding", name, &error.to_string()))?;
         let Some(bound) = control::object::write::bind(&key, record, &pod, &cx) else { break };
-        let admitted = admission::admit_intent(bound, IntentAuthor::User(&call.user), &state, &cx).await;
+        let admitted = admission::admit_intent(bound, WriteIntentAuthor::User(&call.user), &state, &cx).await;
         let command = admitted.map_err(|rejection| write::write_error(&call.kind, name, rejection.error))?;
         if options.dry_run {
             break;
@@ -70,7 +70,7 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
 
 /// The reason why a Binding conflicts with the current state of its pod (HTTP 409).
 #[derive(Debug, thiserror::Error)]
-enum BindingError {
+enum PodBindingError {
     #[error("pod {name} has non-empty .spec.schedulingGates")]
     Gated { name: String },
     #[error("Precondition failed: {what} in precondition: {expected}, {what} in object meta: {current}")]
@@ -80,7 +80,7 @@ enum BindingError {
     #[error("pod {name} is already assigned to node {node:?}")]
     AlreadyBound { name: String, node: String },
     #[error(transparent)]
-    ClaimInUse(#[from] control::storage::ClaimInUse),
+    VolumeClaimInUse(#[from] control::storage::VolumeClaimInUse),
     #[error("a binding cannot change the annotation {key}")]
     ImmutableAnnotation { key: String },
 }
@@ -91,30 +91,30 @@ fn apply_binding(
     mut pod: Value,
     binding: &Value,
     cx: &control::ReconcileContext,
-) -> Result<Value, BindingError> {
+) -> Result<Value, PodBindingError> {
     let name = meta::name(&pod).to_owned();
     if !meta::list(&pod, &["spec", "schedulingGates"]).is_empty() {
-        return Err(BindingError::Gated { name });
+        return Err(PodBindingError::Gated { name });
     }
     for (field, what) in [("uid", "UID"), ("resourceVersion", "ResourceVersion")] {
         let (expected, current) = (meta::text(binding, &["metadata", field]), meta::text(&pod, &["metadata", field]));
         if !expected.is_empty() && expected != current {
             let (expected, current) = (expected.to_owned(), current.to_owned());
-            return Err(BindingError::PreconditionFailed { what, expected, current });
+            return Err(PodBindingError::PreconditionFailed { what, expected, current });
         }
     }
     if meta::is_deleting(&pod) {
-        return Err(BindingError::Terminating { name });
+        return Err(PodBindingError::Terminating { name });
     }
     let node = meta::text(&pod, &["spec", "nodeName"]);
     if !node.is_empty() {
-        return Err(BindingError::AlreadyBound { name, node: node.to_owned() });
+        return Err(PodBindingError::AlreadyBound { name, node: node.to_owned() });
     }
     control::storage::check_access_modes(state, &pod, meta::text(binding, &["target", "name"]))?;
     meta::set(&mut pod, &["spec", "nodeName"], binding["target"]["name"].clone());
     for (key, value) in meta::annotations(binding) {
         if objects::kinds::annotations::IMMUTABLE.contains(&key.as_str()) && value != meta::annotation(&pod, &key) {
-            return Err(BindingError::ImmutableAnnotation { key: key.to_string() });
+            return Err(PodBindingError::ImmutableAnnotation { key: key.to_string() });
         }
         meta::set(&mut pod, &["metadata", "annotations", &key], value.into());
     }

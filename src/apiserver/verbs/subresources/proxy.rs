@@ -13,14 +13,14 @@ use hyper_util::rt::TokioIo;
 use objects::meta;
 use serde_json::Value;
 
-use super::target::ResolvedPod;
+use super::target::ResolvedStreamTargetPod;
 use crate::config::StreamTargetPod;
 use crate::context::RequestContext;
 use crate::filters::authn;
 use crate::request::query;
 use crate::response::status::{Result, StatusError};
 use crate::streams::pod_stream::{NodeStreamError, PodStreamRequest, ProxyRequestAttributes};
-use crate::streams::{PendingUpgrade, UpgradedConnection, pod_stream_io, take_on_upgrade};
+use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, pod_stream_io, take_on_upgrade};
 use crate::verbs::read;
 use crate::workers::record_bytes;
 
@@ -47,13 +47,13 @@ const DEFAULT_PORT: u16 = 80;
 
 /// The object name in a proxy URL, in the form `[scheme:]name[:port]`.
 #[derive(Debug, PartialEq, Eq)]
-struct ProxyTargetName<'a> {
+struct ProxySubresourceTargetName<'a> {
     scheme: &'a str,
     name: &'a str,
     port: &'a str,
 }
 
-impl<'a> ProxyTargetName<'a> {
+impl<'a> ProxySubresourceTargetName<'a> {
     fn parse(text: &'a str) -> Option<Self> {
         let parts: Vec<&str> = text.split(':').collect();
         let (scheme, name, port) = match parts.as_slice() {
@@ -77,7 +77,7 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
     }
     let on_upgrade = if call.headers.contains_key(header::UPGRADE) { Some(take_on_upgrade(&mut parts)?) } else { None };
     let invalid = || StatusError::bad_request(format!("invalid {} request {:?}", resource.resource, resource.name));
-    let name = ProxyTargetName::parse(&resource.name).ok_or_else(invalid)?;
+    let name = ProxySubresourceTargetName::parse(&resource.name).ok_or_else(invalid)?;
     let proxy_request = ProxyRequestAttributes {
         verb: resource.verb.to_owned(),
         resource: resource.resource.clone(),
@@ -108,7 +108,7 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
             || StatusError::backend_unavailable("error trying to reach service: unexpected protocol upgrade");
         let on_upgrade = on_upgrade.ok_or_else(unexpected_upgrade)?;
         let backend = hyper::upgrade::on(&mut response);
-        let pending = PendingUpgrade::from_backend(call, on_upgrade, response.map(|_| Body::empty()));
+        let pending = PendingProtocolUpgrade::from_backend(call, on_upgrade, response.map(|_| Body::empty()));
         return Ok(pending.accept(|upgraded| async move {
             let (UpgradedConnection::Raw(mut client), Ok(backend)) = (upgraded, backend.await) else { return };
             // When either side closes, the other is closed too; the error is of no interest.
@@ -188,7 +188,7 @@ fn strip_bearer_protocol(headers: &mut HeaderMap) {
 }
 
 /// Resolves a node proxy target. Only the kubelet's API can be reached, not other ports of the node.
-async fn resolve_node(call: &RequestContext, name: &ProxyTargetName<'_>) -> Result<StreamTargetPod> {
+async fn resolve_node(call: &RequestContext, name: &ProxySubresourceTargetName<'_>) -> Result<StreamTargetPod> {
     if !matches!(name.port, "" | KUBELET_PORT) {
         let reason = format!("only the kubelet of node {} can be reached, not port {}", name.name, name.port);
         return Err(StatusError::bad_request(reason));
@@ -200,8 +200,8 @@ async fn resolve_node(call: &RequestContext, name: &ProxyTargetName<'_>) -> Resu
     Ok(StreamTargetPod { node: name.name.to_owned(), ..StreamTargetPod::default() })
 }
 
-async fn resolve_pod(call: &RequestContext, name: &ProxyTargetName<'_>) -> Result<(StreamTargetPod, u16)> {
-    let target = ResolvedPod::by_name(call, name.name).await?.require_scheduled()?;
+async fn resolve_pod(call: &RequestContext, name: &ProxySubresourceTargetName<'_>) -> Result<(StreamTargetPod, u16)> {
+    let target = ResolvedStreamTargetPod::by_name(call, name.name).await?.require_scheduled()?;
     let port = match name.port {
         "" => first_port(&target.object),
         text => {
@@ -222,7 +222,10 @@ fn port_number(value: &Value) -> Option<u16> {
 }
 
 /// Picks a random ready pod of a Service, and returns it with the target port.
-async fn resolve_service(call: &RequestContext, name: &ProxyTargetName<'_>) -> Result<(StreamTargetPod, u16)> {
+async fn resolve_service(
+    call: &RequestContext,
+    name: &ProxySubresourceTargetName<'_>,
+) -> Result<(StreamTargetPod, u16)> {
     let state = read::state_for(call.replica(), query::ReadConsistency::MostRecent).await?;
     let namespace = &call.resource.namespace;
     let key = control::object::record::key(&call.kind, namespace, name.name);
@@ -248,7 +251,14 @@ async fn resolve_service(call: &RequestContext, name: &ProxyTargetName<'_>) -> R
     }
     let chosen = (call.server.context().next_random() % ready.len() as u64) as usize;
     let (pod, port) = ready.swap_remove(chosen);
-    Ok((ResolvedPod::by_name(call, &pod).await.and_then(ResolvedPod::require_scheduled).map_err(|_| none())?.pod, port))
+    Ok((
+        ResolvedStreamTargetPod::by_name(call, &pod)
+            .await
+            .and_then(ResolvedStreamTargetPod::require_scheduled)
+            .map_err(|_| none())?
+            .pod,
+        port,
+    ))
 }
 
 /// Returns the name of the Service port that is requested by name or number, or of the only port if none is requested.
@@ -300,7 +310,7 @@ mod tests {
             (":80", None),
             ("a:b:c:d", None),
         ] {
-            let got = ProxyTargetName::parse(text).map(|name| (name.scheme, name.name, name.port));
+            let got = ProxySubresourceTargetName::parse(text).map(|name| (name.scheme, name.name, name.port));
             assert_eq!(got, want, "{text}");
         }
     }

@@ -5,12 +5,14 @@ use axum::response::Response;
 use http::request::Parts;
 use tokio::io::split;
 
-use super::target::{ResolvedPod, stream_error};
+use super::target::{ResolvedStreamTargetPod, stream_error};
 use crate::context::RequestContext;
 use crate::request::query::QueryParams;
 use crate::response::status::{Result, StatusError};
 use crate::streams::pod_stream::{PodStreamRequest, RemoteCommandStdio};
-use crate::streams::{PORT_FORWARD, PendingUpgrade, REMOTE_COMMAND, UpgradedConnection, forward, remote, tunnel};
+use crate::streams::{
+    PORT_FORWARD, PendingProtocolUpgrade, REMOTE_COMMAND, UpgradedConnection, forward, remote, tunnel,
+};
 
 /// Maximum number of ports that one WebSocket can forward.
 const MAX_PORTS: usize = 64;
@@ -27,8 +29,8 @@ pub async fn remote_command(call: &RequestContext, parts: Parts) -> Result<Respo
     if exec && command.is_empty() {
         return Err(StatusError::bad_request("you must specify at least one command for the container"));
     }
-    let pending = PendingUpgrade::negotiate(call, parts, &REMOTE_COMMAND).await?;
-    let target = ResolvedPod::from_request(call).await?.require_active()?;
+    let pending = PendingProtocolUpgrade::negotiate(call, parts, &REMOTE_COMMAND).await?;
+    let target = ResolvedStreamTargetPod::from_request(call).await?.require_active()?;
     let container = target.container(call.query.get("container"))?;
     let session = if exec {
         PodStreamRequest::Exec { container, command, stdio }
@@ -71,9 +73,9 @@ fn parse_stdio(query: &QueryParams) -> Result<RemoteCommandStdio> {
 /// # Errors
 /// 400 for invalid ports or a pod that is not running, 404 for a missing pod.
 pub async fn port_forward(call: &RequestContext, parts: Parts) -> Result<Response> {
-    let pending = PendingUpgrade::negotiate(call, parts, &PORT_FORWARD).await?;
+    let pending = PendingProtocolUpgrade::negotiate(call, parts, &PORT_FORWARD).await?;
     let ports = parse_ports(&call.query)?;
-    let target = ResolvedPod::from_request(call).await?.require_active()?;
+    let target = ResolvedStreamTargetPod::from_request(call).await?.require_active()?;
     let pod = forward::PodPortDialer::new(call.server.clone(), call.user.clone(), target.pod);
     if pending.needs_ports_in_query() && ports.is_empty() {
         return Err(StatusError::bad_request("at least one port must be named by the parameter `ports`"));

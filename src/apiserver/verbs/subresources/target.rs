@@ -16,14 +16,14 @@ use crate::workers::record_bytes;
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
 /// The pod that a stream request refers to, with the fields needed to select a container or port.
-pub struct ResolvedPod {
+pub struct ResolvedStreamTargetPod {
     /// The identity and node of the pod.
     pub pod: StreamTargetPod,
     /// A reduced copy of the pod: its name, phase, default container, and container names and ports.
     pub object: Value,
 }
 
-impl ResolvedPod {
+impl ResolvedStreamTargetPod {
     /// Looks up the pod that the request names. The pod may be unscheduled.
     ///
     /// # Errors
@@ -84,7 +84,7 @@ impl ResolvedPod {
     }
 }
 
-/// Copies only the fields that a `ResolvedPod` needs, because a request holds them until the node responds.
+/// Copies only the fields that a `ResolvedStreamTargetPod` needs, because a request holds them until the node responds.
 fn summary(pod: &Value) -> Value {
     let mut summary = json!({});
     for path in [&["metadata", "name"][..], &["metadata", "annotations", DEFAULT_CONTAINER], &["status", "phase"]] {

@@ -26,8 +26,8 @@ use targets::ApiBenchResults;
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::kv::{self, run_name};
-use super::load::{self, LoadClient, LoadResults};
-use super::options::{LoadFlags, duration};
+use super::load::{self, LoadGeneratorClient, LoadTestResults};
+use super::options::{LoadTestFlags, duration};
 use super::report::{ms, summary_json};
 use super::watch::WatchBenchArgs;
 use super::{etcd, list};
@@ -86,7 +86,7 @@ struct ApiLoadClient {
     payload: Option<String>,
 }
 
-impl LoadClient for ApiLoadClient {
+impl LoadGeneratorClient for ApiLoadClient {
     async fn send_request(&mut self, number: u64) -> Result<u64> {
         match &self.payload {
             Some(payload) => {
@@ -161,8 +161,8 @@ impl ApiBenchArgs {
         cleared
     }
 
-    fn load(&self) -> LoadFlags {
-        LoadFlags {
+    fn load(&self) -> LoadTestFlags {
+        LoadTestFlags {
             clients: self.connections,
             value_size: self.value_size,
             duration: self.duration,
@@ -238,7 +238,7 @@ impl ApiBenchRun<'_> {
             per_event: 1,
             whole: true,
             rate: self.options.rate,
-            load: LoadFlags { connections: Some(1), ..self.options.load() },
+            load: LoadTestFlags { connections: Some(1), ..self.options.load() },
             access: KubeconfigFlags::default(),
         };
         let (measured, more) = watch.measure(&self.masters, &self.first, &self.namespace, &self.stop).await?;
@@ -246,7 +246,7 @@ impl ApiBenchRun<'_> {
         anyhow::ensure!(measured.errors == 0, "a write failed: {}", measured.first_error.unwrap_or_default());
         anyhow::ensure!(more["events_arrived"] == more["events_expected"], "not every event arrived: {more:?}");
         let number = |name: &str| more[name].as_f64().unwrap_or(f64::NAN);
-        self.results.watch = Some(targets::WatchStats {
+        self.results.watch = Some(targets::WatchBenchStats {
             requested_per_s: self.options.rate,
             per_s: number("writes_per_s"),
             p50_ms: number("after_ack_p50_ms"),
@@ -262,7 +262,7 @@ impl ApiBenchRun<'_> {
     async fn creates(&mut self) -> Result<()> {
         let payload = Some("x".repeat(self.options.value_size as usize));
         let measured = self.run_load("creating", payload).await?;
-        self.results.creates = Some(targets::RequestStats::from_results(&measured));
+        self.results.creates = Some(targets::BenchRequestStats::from_results(&measured));
         self.results.connections = self.options.connections;
         self.json_results.insert("creates".into(), summary_json(&measured).into());
         Ok(())
@@ -277,13 +277,13 @@ impl ApiBenchRun<'_> {
         };
         self.first.create_all(&self.path("configmaps"), READ_OBJECTS, object).await?;
         let measured = self.run_load("reading", None).await?;
-        self.results.reads = Some(targets::RequestStats::from_results(&measured));
+        self.results.reads = Some(targets::BenchRequestStats::from_results(&measured));
         self.json_results.insert("reads".into(), summary_json(&measured).into());
         Ok(())
     }
 
     /// Runs creates (with a payload) or reads (without), with one request in flight per connection.
-    async fn run_load(&self, what: &str, payload: Option<String>) -> Result<LoadResults> {
+    async fn run_load(&self, what: &str, payload: Option<String>) -> Result<LoadTestResults> {
         let progress = ProgressLine::start(format!("{what} on {} connections", self.options.connections));
         let mut clients = Vec::new();
         for number in 0..self.options.connections as usize {
@@ -312,7 +312,7 @@ impl ApiBenchRun<'_> {
         };
         let measured = measured.context("cannot measure direct store writes")?;
         progress.done("measured");
-        self.results.store = Some(targets::RequestStats::from_results(&measured));
+        self.results.store = Some(targets::BenchRequestStats::from_results(&measured));
         self.json_results.insert("store_writes".into(), summary_json(&measured).into());
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use serde::Serialize;
 
 use super::informer::InformerSyncTimes;
-use crate::cli::bench::load::LoadResults;
+use crate::cli::bench::load::LoadTestResults;
 use crate::cli::bench::report::ms;
 
 const STORE_FACTOR: f64 = 1.5;
@@ -23,15 +23,15 @@ const MAX_RESIDENT_BYTES: u64 = 250 << 20;
 
 /// Throughput and latency quantiles of one type of request.
 #[derive(Clone, Copy, Debug)]
-pub struct RequestStats {
+pub struct BenchRequestStats {
     per_s: f64,
     p50_ms: f64,
     p99_ms: f64,
 }
 
-impl RequestStats {
+impl BenchRequestStats {
     /// Computes throughput and latency quantiles from the results of a run.
-    pub fn from_results(measured: &LoadResults) -> Self {
+    pub fn from_results(measured: &LoadTestResults) -> Self {
         Self {
             per_s: measured.latencies.len() as f64 / measured.time.as_secs_f64().max(1e-9),
             p50_ms: ms(measured.latencies.value_at_quantile(0.5)),
@@ -43,7 +43,7 @@ impl RequestStats {
 /// Event rate and latencies of the watch benchmark. Latencies are measured from the write's response, except
 /// `from_send_p99_ms`.
 #[derive(Clone, Copy, Debug)]
-pub struct WatchStats {
+pub struct WatchBenchStats {
     pub requested_per_s: u32,
     pub per_s: f64,
     pub p50_ms: f64,
@@ -55,10 +55,10 @@ pub struct WatchStats {
 #[derive(Debug, Default)]
 pub struct ApiBenchResults {
     pub connections: u32,
-    pub creates: Option<RequestStats>,
-    pub reads: Option<RequestStats>,
-    pub store: Option<RequestStats>,
-    pub watch: Option<WatchStats>,
+    pub creates: Option<BenchRequestStats>,
+    pub reads: Option<BenchRequestStats>,
+    pub store: Option<BenchRequestStats>,
+    pub watch: Option<WatchBenchStats>,
     /// Informer sync times, with the resource and the number of objects.
     pub informer: Option<(InformerSyncTimes, String, usize)>,
     /// The highest resident memory of any server in bytes, and the number of pods stored.
@@ -67,7 +67,7 @@ pub struct ApiBenchResults {
 
 /// One row of the benchmark's result table: a measured value and its target.
 #[derive(Debug, Serialize)]
-pub struct ResultRow {
+pub struct BenchResultRow {
     name: String,
     figure: String,
     value: f64,
@@ -78,7 +78,7 @@ pub struct ResultRow {
     note: String,
 }
 
-impl ResultRow {
+impl BenchResultRow {
     fn new(name: &str, value: f64, figure: String) -> Self {
         Self { name: name.to_owned(), figure, value, aim: String::new(), good: None, note: String::new() }
     }
@@ -103,14 +103,14 @@ impl ResultRow {
 
 impl ApiBenchResults {
     /// Compares each result with its target and returns the rows of the result table.
-    pub fn rows(&self) -> Vec<ResultRow> {
+    pub fn rows(&self) -> Vec<BenchResultRow> {
         let full = self.connections >= CONNECTIONS;
         let mut rows = Vec::new();
         if let Some(creates) = self.creates {
             let times = format!("p50 {:.1} ms, p99 {:.1} ms", creates.p50_ms, creates.p99_ms);
-            let row = ResultRow::new("creates", creates.per_s, format!("{:.0}/s", creates.per_s));
+            let row = BenchResultRow::new("creates", creates.per_s, format!("{:.0}/s", creates.per_s));
             rows.push(row.at_least(MIN_CREATES_PER_S, "/s", full).note(times));
-            let mut row = ResultRow::new("create p99", creates.p99_ms, format!("{:.1} ms", creates.p99_ms));
+            let mut row = BenchResultRow::new("create p99", creates.p99_ms, format!("{:.1} ms", creates.p99_ms));
             if let Some(store) = self.store {
                 let own = format!("the store's own: {:.1} ms at {:.0}/s", store.p99_ms, store.per_s);
                 row = row.at_most(STORE_FACTOR * store.p99_ms, " ms", true).note(own);
@@ -119,7 +119,7 @@ impl ApiBenchResults {
         }
         if let Some(reads) = self.reads {
             let times = format!("p50 {:.1} ms, p99 {:.1} ms", reads.p50_ms, reads.p99_ms);
-            let row = ResultRow::new("GETs", reads.per_s, format!("{:.0}/s", reads.per_s));
+            let row = BenchResultRow::new("GETs", reads.per_s, format!("{:.0}/s", reads.per_s));
             rows.push(row.at_least(MIN_READS_PER_S, "/s", full).note(times));
         }
         if let Some((followed, resource, count)) = &self.informer {
@@ -128,17 +128,17 @@ impl ApiBenchResults {
                 let note = format!("{count} {resource}");
                 match seconds {
                     Some(seconds) => {
-                        let row = ResultRow::new(name, seconds, format!("{seconds:.2} s"));
+                        let row = BenchResultRow::new(name, seconds, format!("{seconds:.2} s"));
                         rows.push(row.at_most(MAX_INFORMER_SYNC_S, " s", counts).note(note));
                     }
-                    None => {
-                        rows.push(ResultRow::new(name, f64::NAN, "-".into()).note("not supported by the server".into()))
-                    }
+                    None => rows.push(
+                        BenchResultRow::new(name, f64::NAN, "-".into()).note("not supported by the server".into()),
+                    ),
                 }
             }
         }
         if let Some(watch) = self.watch {
-            let row = ResultRow::new("watch p99", watch.p99_ms, format!("{:.1} ms", watch.p99_ms));
+            let row = BenchResultRow::new("watch p99", watch.p99_ms, format!("{:.1} ms", watch.p99_ms));
             let mut row =
                 row.at_most(MAX_WATCH_LATENCY_MS, " ms", watch.requested_per_s >= EVENTS_PER_S).note(format!(
                     "from the write's response; p50 {:.1} ms; p99 from its sending {:.1} ms; {:.0} of {} events/s",
@@ -150,7 +150,7 @@ impl ApiBenchResults {
         }
         if let Some((bytes, pods)) = self.resident {
             let megabytes = bytes as f64 / f64::from(1 << 20);
-            let row = ResultRow::new("resident", megabytes, format!("{megabytes:.0} MiB"));
+            let row = BenchResultRow::new("resident", megabytes, format!("{megabytes:.0} MiB"));
             let aim = MAX_RESIDENT_BYTES as f64 / f64::from(1 << 20);
             rows.push(row.at_most(aim, " MiB", pods >= PODS).note(format!("with {pods} pods")));
         }
@@ -159,8 +159,8 @@ impl ApiBenchResults {
 }
 
 /// Formats the result rows as a table with aligned columns.
-pub fn format_table(rows: &[ResultRow]) -> String {
-    let verdict = |row: &ResultRow| match row.good {
+pub fn format_table(rows: &[BenchResultRow]) -> String {
+    let verdict = |row: &BenchResultRow| match row.good {
         Some(true) => "good",
         Some(false) => "MISSED",
         None => "",
@@ -178,12 +178,12 @@ pub fn format_table(rows: &[ResultRow]) -> String {
 mod tests {
     use super::*;
 
-    fn rate(per_s: f64, p99_ms: f64) -> Option<RequestStats> {
-        Some(RequestStats { per_s, p50_ms: 1.0, p99_ms })
+    fn rate(per_s: f64, p99_ms: f64) -> Option<BenchRequestStats> {
+        Some(BenchRequestStats { per_s, p50_ms: 1.0, p99_ms })
     }
 
-    fn watched(asked_per_s: u32, per_s: f64, p99_ms: f64) -> Option<WatchStats> {
-        Some(WatchStats { requested_per_s: asked_per_s, per_s, p50_ms: 1.0, p99_ms, from_send_p99_ms: 60.0 })
+    fn watched(asked_per_s: u32, per_s: f64, p99_ms: f64) -> Option<WatchBenchStats> {
+        Some(WatchBenchStats { requested_per_s: asked_per_s, per_s, p50_ms: 1.0, p99_ms, from_send_p99_ms: 60.0 })
     }
 
     fn verdicts(found: &ApiBenchResults) -> Vec<(String, Option<bool>)> {

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use self::writer::{FailoverWriter, WriteLedger};
+use self::writer::{BenchAcknowledgedWriteLog, FailoverBenchWriter};
 use super::options::duration;
 use super::report::summary_json;
 use crate::cli::client::admin;
@@ -67,7 +67,7 @@ pub struct FailoverBenchArgs {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct FailoverReport {
+struct FailoverBenchReport {
     kills: usize,
     /// The gap in accepted writes after each leader kill, in milliseconds.
     gaps_ms: Vec<f64>,
@@ -100,7 +100,7 @@ impl FailoverBenchArgs {
         let run = format!("bench-{:08x}", rand::random::<u32>());
         let urls = self.urls(&layout);
         let count = self.clients.map_or(urls.len(), |clients| clients as usize);
-        let ledger = WriteLedger::new(run, self.namespace.clone(), count);
+        let ledger = BenchAcknowledgedWriteLog::new(run, self.namespace.clone(), count);
         let stop = CancellationToken::new();
         let mut writers = tokio::task::JoinSet::new();
         let started = Instant::now();
@@ -111,7 +111,7 @@ impl FailoverBenchArgs {
                 clients.push(client_for_master(&layout.kubeconfig(), url, CONNECT_TIMEOUT).await?);
             }
             let (pace, payload) = (Duration::from_millis(self.pace), "x".repeat(self.value_size as usize));
-            let writer = FailoverWriter { index, clients, ledger: ledger.clone(), pace, payload };
+            let writer = FailoverBenchWriter { index, clients, ledger: ledger.clone(), pace, payload };
             writers.spawn(writer.run(stop.clone()));
         }
         let gaps = tokio::select! {
@@ -144,7 +144,11 @@ impl FailoverBenchArgs {
         self.endpoints.iter().map(url).collect()
     }
 
-    async fn kill_leader_repeatedly(&self, layout: &LocalCluster, ledger: &WriteLedger) -> Result<Vec<Duration>> {
+    async fn kill_leader_repeatedly(
+        &self,
+        layout: &LocalCluster,
+        ledger: &BenchAcknowledgedWriteLog,
+    ) -> Result<Vec<Duration>> {
         let mut gaps = Vec::new();
         let started = Instant::now();
         tokio::time::sleep(SETTLE_TIME).await;
@@ -167,7 +171,7 @@ impl FailoverBenchArgs {
         Ok(gaps)
     }
 
-    async fn gap(&self, ledger: &WriteLedger, killed: Instant) -> Result<Duration> {
+    async fn gap(&self, ledger: &BenchAcknowledgedWriteLog, killed: Instant) -> Result<Duration> {
         loop {
             if let Some(acknowledged_at) = ledger.first_after(killed) {
                 return Ok(acknowledged_at - killed);
@@ -179,7 +183,7 @@ impl FailoverBenchArgs {
         }
     }
 
-    fn print(&self, report: &FailoverReport) -> Result<()> {
+    fn print(&self, report: &FailoverBenchReport) -> Result<()> {
         if self.output.is_some() {
             println!("{}", serde_json::to_string_pretty(report)?);
         } else {
@@ -265,11 +269,11 @@ async fn wait_until_healthy(layout: &LocalCluster, when: &str) -> Result<()> {
     }
 }
 
-fn report(gaps: Vec<Duration>, ledger: &WriteLedger, lost: Vec<String>) -> FailoverReport {
+fn report(gaps: Vec<Duration>, ledger: &BenchAcknowledgedWriteLog, lost: Vec<String>) -> FailoverBenchReport {
     let gaps_ms: Vec<f64> = gaps.iter().map(|gap| (gap.as_secs_f64() * 1e4).round() / 10.0).collect();
     let mut sorted = gaps_ms.clone();
     sorted.sort_by(f64::total_cmp);
-    FailoverReport {
+    FailoverBenchReport {
         kills: gaps_ms.len(),
         median_ms: quantile(&sorted, 0.5),
         p99_ms: quantile(&sorted, 0.99),
@@ -304,7 +308,7 @@ mod tests {
     #[test]
     fn quantiles_of_gaps() {
         let gaps = [300, 100, 200, 900].map(Duration::from_millis).to_vec();
-        let ledger = WriteLedger::new("r".into(), "default".into(), 1);
+        let ledger = BenchAcknowledgedWriteLog::new("r".into(), "default".into(), 1);
         ledger.measured().record_latency(Duration::from_millis(8));
         let report = report(gaps, &ledger, vec![]);
         assert!(report.writes["p99_ms"].as_f64().expect("a number") >= 8.0);

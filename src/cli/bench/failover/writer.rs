@@ -14,7 +14,7 @@ use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::bench::load::LoadResults;
+use crate::cli::bench::load::LoadTestResults;
 
 /// Timeout of one write attempt, after which the next master is tried.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,18 +31,18 @@ pub struct AcknowledgedWrite {
 }
 
 /// Records the acknowledged writes of a failover benchmark run, to verify afterwards that none was lost.
-pub struct WriteLedger {
+pub struct BenchAcknowledgedWriteLog {
     run: String,
     namespace: String,
     acknowledged: AtomicU64,
     latest: Mutex<Vec<AcknowledgedWrite>>,
     /// Latencies from the first attempt of a write to its acknowledgement. Each failed attempt counts as an error.
-    measured: Mutex<LoadResults>,
+    measured: Mutex<LoadTestResults>,
     created: Mutex<Vec<String>>,
     counted: Mutex<Vec<u64>>,
 }
 
-impl WriteLedger {
+impl BenchAcknowledgedWriteLog {
     /// Creates an empty ledger for `writers` writers.
     pub fn new(run: String, namespace: String, writers: usize) -> Arc<Self> {
         Arc::new(Self {
@@ -50,7 +50,7 @@ impl WriteLedger {
             namespace,
             acknowledged: AtomicU64::new(0),
             latest: Mutex::new(Vec::new()),
-            measured: Mutex::new(LoadResults::new()),
+            measured: Mutex::new(LoadTestResults::new()),
             created: Mutex::new(Vec::new()),
             counted: Mutex::new(vec![0; writers]),
         })
@@ -78,7 +78,7 @@ impl WriteLedger {
     }
 
     /// Returns the latencies and errors of all writers.
-    pub fn measured(&self) -> std::sync::MutexGuard<'_, LoadResults> {
+    pub fn measured(&self) -> std::sync::MutexGuard<'_, LoadTestResults> {
         self.measured.lock().expect("no writer panics with the lock")
     }
 
@@ -133,17 +133,17 @@ impl WriteLedger {
 }
 
 /// One writer of the failover benchmark. `clients` has a client for each master, starting with its preferred one.
-pub struct FailoverWriter {
+pub struct FailoverBenchWriter {
     pub index: usize,
     pub clients: Vec<kube::Client>,
-    pub ledger: Arc<WriteLedger>,
+    pub ledger: Arc<BenchAcknowledgedWriteLog>,
     /// Minimum time between two writes, so that the writers do not take CPU from the masters under test.
     pub pace: Duration,
     /// Padding that each write carries in addition to its number.
     pub payload: String,
 }
 
-impl FailoverWriter {
+impl FailoverBenchWriter {
     /// Writes continuously until `stop` is cancelled.
     ///
     /// # Errors

@@ -12,9 +12,9 @@ use rpc::pb::bench_response::Answer;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use self::session::BenchSession;
-use super::load::{self, LoadClient, LoadResults, micros};
-use super::options::{KeySpaceFlags, LoadFlags};
+use self::session::BenchGrpcStream;
+use super::load::{self, LoadGeneratorClient, LoadTestResults, micros};
+use super::options::{BenchKeySpaceFlags, LoadTestFlags};
 use super::report::{BenchReport, DiskLatency, ms};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
@@ -34,9 +34,9 @@ const ROUND_TRIPS: usize = 50;
 #[derive(Debug, clap::Args)]
 pub struct PutBenchArgs {
     #[command(flatten)]
-    load: LoadFlags,
+    load: LoadTestFlags,
     #[command(flatten)]
-    keys: KeySpaceFlags,
+    keys: BenchKeySpaceFlags,
     /// Use one gRPC call per request, like etcd's API, instead of one stream per connection
     #[arg(long)]
     unary: bool,
@@ -48,9 +48,9 @@ pub struct PutBenchArgs {
 #[derive(Debug, clap::Args)]
 pub struct GetBenchArgs {
     #[command(flatten)]
-    load: LoadFlags,
+    load: LoadTestFlags,
     #[command(flatten)]
-    keys: KeySpaceFlags,
+    keys: BenchKeySpaceFlags,
     /// Use one gRPC call per request, like etcd's API, instead of one stream per connection
     #[arg(long)]
     unary: bool,
@@ -78,7 +78,7 @@ struct KvBenchConnections {
 }
 
 impl KvBenchConnections {
-    async fn open(load: &LoadFlags, access: &KubeconfigFlags) -> Result<Self> {
+    async fn open(load: &LoadTestFlags, access: &KubeconfigFlags) -> Result<Self> {
         let mut endpoints = load.addresses();
         let masters = admin::masters_client(access).await?;
         let status = admin::fetch_status(access).await?;
@@ -102,8 +102,8 @@ impl KvBenchConnections {
 
     async fn clients(
         &self,
-        load: &LoadFlags,
-        keys: &KeySpaceFlags,
+        load: &LoadTestFlags,
+        keys: &BenchKeySpaceFlags,
         unary: bool,
         value: Option<&[u8]>,
     ) -> Result<Vec<KvLoadClient>> {
@@ -111,7 +111,7 @@ impl KvBenchConnections {
         for channel in &self.channels {
             transports.push(match unary {
                 true => KvBenchTransport::Unary(BenchClient::new(channel.clone())),
-                false => KvBenchTransport::Session(BenchSession::open(channel.clone()).await?),
+                false => KvBenchTransport::Session(BenchGrpcStream::open(channel.clone()).await?),
             });
         }
         let one = |number: usize| KvLoadClient {
@@ -200,7 +200,7 @@ fn with_timeout<T>(message: T) -> tonic::Request<T> {
 /// How a key-value benchmark client sends requests: on a shared stream, or as unary calls.
 #[derive(Clone)]
 enum KvBenchTransport {
-    Session(BenchSession),
+    Session(BenchGrpcStream),
     Unary(BenchClient<Channel>),
 }
 
@@ -230,7 +230,7 @@ impl KvLoadClient {
     }
 }
 
-impl LoadClient for KvLoadClient {
+impl LoadGeneratorClient for KvLoadClient {
     async fn send_request(&mut self, number: u64) -> Result<u64> {
         let run = self.run.clone();
         if let Some(value) = &self.value {
@@ -291,13 +291,13 @@ impl GetBenchArgs {
 /// Measures direct writes to the store under `load`, as `hactl bench put` does. They are the baseline for writes
 /// through the API.
 pub async fn measure_writes(
-    load: &LoadFlags,
+    load: &LoadTestFlags,
     keys: u64,
     access: &KubeconfigFlags,
     stop: &CancellationToken,
-) -> Result<LoadResults> {
+) -> Result<LoadTestResults> {
     let store = KvBenchConnections::open(load, access).await?;
-    let keys = KeySpaceFlags { keys, fill: false, keep: false };
+    let keys = BenchKeySpaceFlags { keys, fill: false, keep: false };
     let value = random_value(load.value_size);
     let measured = async {
         let clients = store.clients(load, &keys, false, Some(&value)).await?;
@@ -311,10 +311,10 @@ pub async fn measure_writes(
 /// Deletes the benchmark data, even if the measurement failed, and prints the report.
 async fn finish(
     name: &'static str,
-    measured: Result<LoadResults>,
+    measured: Result<LoadTestResults>,
     store: KvBenchConnections,
-    load: &LoadFlags,
-    keys: &KeySpaceFlags,
+    load: &LoadTestFlags,
+    keys: &BenchKeySpaceFlags,
 ) -> Result<()> {
     let disks = store.disks().await;
     let cleared = if keys.keep { Ok(()) } else { store.clear().await };

@@ -23,13 +23,13 @@ type PendingResponses = Arc<Mutex<HashMap<u64, oneshot::Sender<Answer>>>>;
 
 /// A gRPC stream that carries pipelined benchmark requests. Clones share the stream.
 #[derive(Clone)]
-pub struct BenchSession {
+pub struct BenchGrpcStream {
     requests: mpsc::Sender<BenchRequest>,
     waiting: PendingResponses,
     next: Arc<AtomicU64>,
 }
 
-impl BenchSession {
+impl BenchGrpcStream {
     /// Opens the stream and spawns the task that dispatches its responses.
     pub async fn open(channel: Channel) -> Result<Self> {
         let (requests, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);

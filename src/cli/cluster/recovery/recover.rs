@@ -5,9 +5,9 @@ use std::io::{BufRead, IsTerminal};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{ADMIN_KUBECONFIG, MachineInstallation, MasterRole};
+use daemon::installation::{ADMIN_KUBECONFIG, InstalledMasterConfig, MachineInstallation};
 use daemon::{config, lock, roles, systemd};
-use master::membership::epoch::{self, MemberProbeResult, OfflineState};
+use master::membership::epoch::{self, MemberProbeResult, StoppedRaftMemberState};
 use rpc::pki::{CertificateLifetimes, PeerCertSubject};
 
 use super::{next_steps, replace};
@@ -87,9 +87,9 @@ impl ClusterRecoverArgs {
         &self,
         data_dir: &Path,
         installation: &MachineInstallation,
-        role: &MasterRole,
+        role: &InstalledMasterConfig,
         lifetimes: &CertificateLifetimes,
-    ) -> Result<OfflineState> {
+    ) -> Result<StoppedRaftMemberState> {
         let interrupted = epoch::is_recovery_interrupted(data_dir);
 
         let progress = ProgressLine::start("reading this member's data");
@@ -118,7 +118,12 @@ impl ClusterRecoverArgs {
     }
 
     /// Stops the master that runs on this machine, after checking that the cluster has no leader.
-    async fn stop(&self, data_dir: &Path, installation: &MachineInstallation, role: &MasterRole) -> Result<()> {
+    async fn stop(
+        &self,
+        data_dir: &Path,
+        installation: &MachineInstallation,
+        role: &InstalledMasterConfig,
+    ) -> Result<()> {
         let Ok(status) = admin::status_with_leader(&KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG))).await
         else {
             bail!("the master of {} is running but does not respond; stop it, then run this again", data_dir.display());
@@ -164,7 +169,7 @@ impl ClusterRecoverArgs {
 }
 
 /// Fails if a majority of the masters is reachable, or this is the only master: then no recovery is needed.
-fn reject_if_quorum_is_reachable(survey: &OfflineState, others: &[MemberProbeResult]) -> Result<()> {
+fn reject_if_quorum_is_reachable(survey: &StoppedRaftMemberState, others: &[MemberProbeResult]) -> Result<()> {
     let alive: Vec<&str> =
         others.iter().filter(|other| other.voter && other.alive).map(|other| other.member.name.as_str()).collect();
     // The others may already be a majority; with this member started, they certainly are.
@@ -188,8 +193,8 @@ fn reject_if_quorum_is_reachable(survey: &OfflineState, others: &[MemberProbeRes
 
 fn describe(
     installation: &MachineInstallation,
-    role: &MasterRole,
-    survey: &OfflineState,
+    role: &InstalledMasterConfig,
+    survey: &StoppedRaftMemberState,
     others: &[MemberProbeResult],
 ) -> String {
     let mut text = format!(
@@ -229,7 +234,7 @@ fn describe(
 /// directory.
 fn describe_running(
     installation: &MachineInstallation,
-    role: &MasterRole,
+    role: &InstalledMasterConfig,
     status: &rpc::pb::ClusterStatusResponse,
 ) -> String {
     let all = || status.members.iter().filter_map(|one| Some((one, one.member.as_ref()?)));
@@ -257,8 +262,8 @@ fn describe_running(
 async fn recover(
     data_dir: &Path,
     mut installation: MachineInstallation,
-    role: &MasterRole,
-    survey: OfflineState,
+    role: &InstalledMasterConfig,
+    survey: StoppedRaftMemberState,
     lifetimes: CertificateLifetimes,
 ) -> Result<()> {
     let progress = ProgressLine::start("recovering");

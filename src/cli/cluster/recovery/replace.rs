@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{self, ADMIN_KUBECONFIG, MachineInstallation, MasterRole, NodeRole};
+use daemon::installation::{self, ADMIN_KUBECONFIG, InstalledMasterConfig, InstalledNodeConfig, MachineInstallation};
 use daemon::prepare::{self, JoinOptions};
 use daemon::settings::SettingFlags;
 use daemon::{advertise, cleanup, config, lock, systemd};
@@ -191,7 +191,7 @@ impl ReplaceMasterArgs {
             cluster_id: joined.cluster_id,
             epoch: joined.epoch,
             name,
-            master: Some(MasterRole { member_id, advertise_api, advertise_peer }),
+            master: Some(InstalledMasterConfig { member_id, advertise_api, advertise_peer }),
             settings: prepare::settings_to_record(given, joined.settings),
             ..current
         };
@@ -227,7 +227,7 @@ impl ReplaceMasterArgs {
     async fn find_master_with_retries(
         &self,
         access: &KubeconfigFlags,
-        role: &MasterRole,
+        role: &InstalledMasterConfig,
         known_epoch: u64,
     ) -> Result<(String, String)> {
         if let (Some(from), Some(token)) = (&self.from, &self.token) {
@@ -253,7 +253,7 @@ impl ReplaceMasterArgs {
     async fn find_master(
         &self,
         access: &KubeconfigFlags,
-        role: &MasterRole,
+        role: &InstalledMasterConfig,
         known_epoch: u64,
     ) -> Result<(String, String)> {
         let mut statuses = admin::all_statuses(access).await?.into_iter();
@@ -328,7 +328,7 @@ pub(crate) async fn reject_if_another_leads(data_dir: &Path, present: &MachineIn
 
 /// Whether the master at `address` has this machine's Node, under its uid. A restored snapshot may be older than the
 /// node.
-async fn is_registered(data_dir: &Path, address: &str, node: &NodeRole) -> Result<bool> {
+async fn is_registered(data_dir: &Path, address: &str, node: &InstalledNodeConfig) -> Result<bool> {
     let mut config = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG)).config().await?;
     config.cluster_url = format!("https://{address}").parse()?;
     let nodes = api::untyped_api::<Node>(api::client(config)?);

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{self, ADMIN_KUBECONFIG, MachineInstallation, MasterRole, NodeRole, PendingDataDir};
+use daemon::installation::{
+    self, ADMIN_KUBECONFIG, DataDirSetupGuard, InstalledMasterConfig, InstalledNodeConfig, MachineInstallation,
+};
 use daemon::settings::SettingFlags;
 use daemon::{advertise, cleanup, config, lock, prepare, setting, systemd};
 use master::membership::epoch;
@@ -262,7 +264,7 @@ impl SnapshotRestoreArgs {
             if MachineInstallation::exists(&data_dir) { Some(MachineInstallation::load(&data_dir)?) } else { None };
         let former_name = current.as_ref().map(|current| &current.name).or(local.as_ref().map(|master| &master.name));
         let name = prepare::machine_name(self.node_name.as_ref().or(former_name).map(String::as_str))?;
-        let pending = if current.is_none() { Some(PendingDataDir::begin(&data_dir)?) } else { None };
+        let pending = if current.is_none() { Some(DataDirSetupGuard::begin(&data_dir)?) } else { None };
         let key = self.key.require()?;
         let progress = ProgressLine::start("reading and checking the snapshot");
         let file = self.file.clone();
@@ -314,13 +316,13 @@ impl SnapshotRestoreArgs {
         let in_place = match &current {
             Some(current) => {
                 self.confirm(&data_dir, current, &opened, issuers_differ).await?;
-                Some(InPlaceRestore::begin(&data_dir, current).await?)
+                Some(InPlaceSnapshotRestore::begin(&data_dir, current).await?)
             }
             None => None,
         };
         let progress = ProgressLine::start(format!("restoring into {}", data_dir.display()));
         let new_epoch = blocking(move || Ok(epoch::restore(&options, opened)?)).await?;
-        let node = node_name.zip(new_epoch.node_uid.clone()).map(|(name, uid)| NodeRole {
+        let node = node_name.zip(new_epoch.node_uid.clone()).map(|(name, uid)| InstalledNodeConfig {
             name,
             uid,
             masters: vec![advertise_api.clone()],
@@ -329,7 +331,7 @@ impl SnapshotRestoreArgs {
             cluster_id: new_epoch.cluster_id.clone(),
             epoch: new_epoch.epoch,
             name,
-            master: Some(MasterRole {
+            master: Some(InstalledMasterConfig {
                 member_id: new_epoch.member_id,
                 advertise_api: advertise_api.clone(),
                 advertise_peer,
@@ -478,13 +480,13 @@ fn has_other_issuers(data_dir: &Path, current: &MachineInstallation, opened: &De
 
 /// A restore into the data dir of a machine of the same cluster. Until it is finished, `hactl run` rejects the data
 /// dir.
-struct InPlaceRestore {
+struct InPlaceSnapshotRestore {
     _lock: nix::fcntl::Flock<File>,
     was_running: bool,
     aside: Option<PathBuf>,
 }
 
-impl InPlaceRestore {
+impl InPlaceSnapshotRestore {
     /// Stops hactl and moves the database and its keys aside. The node's files and containers are not touched.
     async fn begin(data_dir: &Path, current: &MachineInstallation) -> Result<Self> {
         let was_running = lock::is_daemon_running(data_dir)?;

@@ -24,7 +24,7 @@ pub enum CertsCommand {
     /// Renew certificates now. Running masters and nodes also renew theirs automatically before they expire
     Renew(CertsRenewArgs),
     /// Create new certificate authorities; the previous ones stay trusted until --finish
-    RotateIssuers(RotateIssuersArgs),
+    RotateIssuers(RotateCertificateAuthoritiesArgs),
 }
 
 /// List the certificates of the masters, the nodes, this kubeconfig and the certificate authorities
@@ -53,7 +53,7 @@ pub struct CertsRenewArgs {
 
 /// Create new certificate authorities; the previous ones stay trusted until --finish
 #[derive(Debug, clap::Args)]
-pub struct RotateIssuersArgs {
+pub struct RotateCertificateAuthoritiesArgs {
     /// Stop trusting the previous certificate authorities and every certificate that they signed
     #[arg(long)]
     finish: bool,
@@ -202,7 +202,7 @@ impl CertsRenewArgs {
         let config = config::master_config(&data_dir, &installation, &role, &settings)?;
         let node = installation.node.as_ref().map(|node| (node.name.clone(), node.uid.clone()));
         let path = self.output.unwrap_or_else(|| data_dir.join(ADMIN_KUBECONFIG));
-        let offline = master::OfflineRenewalOptions { config, node };
+        let offline = master::OfflineCertificateRenewalOptions { config, node };
         let written = path.clone();
         let all = tokio::task::spawn_blocking(move || master::renew_offline(&offline, &written)).await??;
         print!("{}", render(&all, unix_now()));
@@ -239,7 +239,7 @@ async fn renew_by_masters(access: &KubeconfigFlags, only_user: bool) -> Result<p
     Ok(response)
 }
 
-impl RotateIssuersArgs {
+impl RotateCertificateAuthoritiesArgs {
     async fn run(self) -> Result<()> {
         let path = self.access.path()?;
         let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;

@@ -10,7 +10,7 @@ use crate::cli::output::note;
 
 /// The subcommands of `hactl cluster secrets`.
 #[derive(Debug, clap::Subcommand)]
-pub enum SecretsCommand {
+pub enum ClusterKeyRotationCommand {
     /// Re-encrypt every Secret with a new key; the old key is deleted once it is unused
     RotateKey(RotateEncryptionKeyArgs),
     /// Sign ServiceAccount tokens with a new key; existing tokens stay valid until they expire
@@ -35,19 +35,19 @@ pub struct RotateTokenKeyArgs {
     access: KubeconfigFlags,
 }
 
-impl SecretsCommand {
+impl ClusterKeyRotationCommand {
     /// Runs the selected key rotation and prints its progress.
     pub async fn run(self) -> Result<()> {
         match self {
-            SecretsCommand::RotateKey(command) => {
+            ClusterKeyRotationCommand::RotateKey(command) => {
                 run_rotation(&command.access, What::DataKey).await?;
                 println!("Secrets are encrypted with a new key");
             }
-            SecretsCommand::RotateTokenKey(command) if command.finish => {
+            ClusterKeyRotationCommand::RotateTokenKey(command) if command.finish => {
                 run_rotation(&command.access, What::TokenKeyFinish).await?;
                 println!("Only tokens signed with the newest key are valid");
             }
-            SecretsCommand::RotateTokenKey(command) => {
+            ClusterKeyRotationCommand::RotateTokenKey(command) => {
                 run_rotation(&command.access, What::TokenKey).await?;
                 println!("Tokens are signed with a new key");
             }

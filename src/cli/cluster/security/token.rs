@@ -17,18 +17,18 @@ const OUTDATED: &str = "nothing: other issuers";
 
 /// The subcommands of `hactl cluster token`.
 #[derive(Debug, clap::Subcommand)]
-pub enum TokenCommand {
+pub enum JoinTokenCommand {
     /// Create a join token and print the command that uses it
-    Create(TokenCreateArgs),
+    Create(JoinTokenCreateArgs),
     /// List the join tokens, without their secrets
-    List(TokenListArgs),
+    List(JoinTokenListArgs),
     /// Revoke a join token
-    Revoke(TokenRevokeArgs),
+    Revoke(JoinTokenRevokeArgs),
 }
 
 /// Create a join token
 #[derive(Debug, clap::Args)]
-pub struct TokenCreateArgs {
+pub struct JoinTokenCreateArgs {
     /// Allow masters to join with the token
     #[arg(long)]
     master: bool,
@@ -53,7 +53,7 @@ pub struct TokenCreateArgs {
 
 /// List the join tokens
 #[derive(Debug, clap::Args)]
-pub struct TokenListArgs {
+pub struct JoinTokenListArgs {
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
@@ -63,25 +63,25 @@ pub struct TokenListArgs {
 
 /// Revoke a join token
 #[derive(Debug, clap::Args)]
-pub struct TokenRevokeArgs {
+pub struct JoinTokenRevokeArgs {
     /// ID of the token, as shown by `list`
     id: String,
     #[command(flatten)]
     access: KubeconfigFlags,
 }
 
-impl TokenCommand {
+impl JoinTokenCommand {
     /// Runs the selected `hactl cluster token` subcommand.
     pub async fn run(self) -> Result<()> {
         match self {
-            TokenCommand::Create(command) => command.run().await,
-            TokenCommand::List(command) => command.run().await,
-            TokenCommand::Revoke(command) => command.run().await,
+            JoinTokenCommand::Create(command) => command.run().await,
+            JoinTokenCommand::List(command) => command.run().await,
+            JoinTokenCommand::Revoke(command) => command.run().await,
         }
     }
 }
 
-impl TokenCreateArgs {
+impl JoinTokenCreateArgs {
     async fn run(self) -> Result<()> {
         let node = self.node || !self.master;
         let request = pb::CreateTokenRequest {
@@ -111,7 +111,7 @@ impl TokenCreateArgs {
     }
 }
 
-impl TokenListArgs {
+impl JoinTokenListArgs {
     async fn run(self) -> Result<()> {
         let mut client = admin::connect(&self.access).await?;
         let response =
@@ -163,7 +163,7 @@ fn format_lifetime(seconds: i64) -> String {
     shown.map(|(count, unit)| format!("{count}{unit}")).collect()
 }
 
-impl TokenRevokeArgs {
+impl JoinTokenRevokeArgs {
     async fn run(self) -> Result<()> {
         admin::revoke_token(&self.access, &self.id).await?;
         println!("token {} revoked", self.id);

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use self::merge::LAST_APPLIED;
 use super::client::{NamespaceFlags, is_code, json as request_json, request, try_request, user_error};
-use super::discovery::{DiscoveredResource, ResourceCatalog};
+use super::discovery::{DiscoveredApiResources, DiscoveredResource};
 use super::manifests::ManifestFlags;
 use crate::cli::output::{format_error_chain, note};
 
@@ -29,7 +29,7 @@ impl ApplyArgs {
         anyhow::ensure!(!self.files.filename.is_empty(), "say what to apply: `hactl apply -f FILE`");
         let objects = self.files.objects()?;
         let client = self.scope.client().await?;
-        let catalog = ResourceCatalog::load(&client).await?;
+        let catalog = DiscoveredApiResources::load(&client).await?;
         let all = objects.len();
         let mut failed = Vec::new();
         for object in objects {
@@ -46,7 +46,12 @@ impl ApplyArgs {
         failed.pop().map_or(Ok(()), Err)
     }
 
-    async fn apply_manifest(&self, client: &kube::Client, catalog: &ResourceCatalog, object: Value) -> Result<String> {
+    async fn apply_manifest(
+        &self,
+        client: &kube::Client,
+        catalog: &DiscoveredApiResources,
+        object: Value,
+    ) -> Result<String> {
         let resource = catalog.for_manifest(&object)?;
         let name = object["metadata"]["name"].as_str();
         let name = name.with_context(|| format!("a {} needs `metadata.name`", resource.kind))?.to_owned();

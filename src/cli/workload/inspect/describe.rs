@@ -10,7 +10,7 @@ use super::get::{ACCEPT_TABLE, render};
 use crate::cli::workload::client::{
     NamespaceFlags, json as request_json, label_selector, percent_encode, read, request,
 };
-use crate::cli::workload::discovery::{DiscoveredResource, ResourceCatalog};
+use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
 
 /// The resources that are searched for dependents. Each comes after the resources that may own it.
 const DEPENDENT_RESOURCES: [&str; 4] = ["replicasets.apps", "jobs.batch", "pods", "endpointslices.discovery.k8s.io"];
@@ -28,7 +28,7 @@ pub struct DescribeArgs {
 /// Builds the output of `hactl describe` for objects in one namespace.
 struct ObjectDescriber<'a> {
     client: &'a kube::Client,
-    catalog: &'a ResourceCatalog,
+    catalog: &'a DiscoveredApiResources,
     namespace: &'a str,
 }
 
@@ -36,7 +36,7 @@ impl DescribeArgs {
     /// Prints the description of each named object.
     pub async fn run(self) -> Result<()> {
         let client = self.scope.client().await?;
-        let catalog = ResourceCatalog::load(&client).await?;
+        let catalog = DiscoveredApiResources::load(&client).await?;
         let describer =
             ObjectDescriber { client: &client, catalog: &catalog, namespace: self.scope.namespace(&client) };
         let mut pages = Vec::new();

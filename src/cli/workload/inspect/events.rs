@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::get::{ACCEPT_TABLE, render};
 use crate::cli::output::note;
 use crate::cli::workload::client::{NamespaceFlags, json, percent_encode, request, user_error};
-use crate::cli::workload::discovery::ResourceCatalog;
+use crate::cli::workload::discovery::DiscoveredApiResources;
 use crate::cli::workload::retry::with_retries;
 
 /// List Events, oldest first
@@ -44,7 +44,7 @@ impl EventsArgs {
         let fields = match &self.about {
             Some(about) => {
                 let words = [about.clone()];
-                let catalog = ResourceCatalog::load(&client).await?;
+                let catalog = DiscoveredApiResources::load(&client).await?;
                 let (resource, name) = catalog.resolve_object(&words)?;
                 let selector = format!("involvedObject.kind={},involvedObject.name={name}", resource.kind);
                 format!("&fieldSelector={}", percent_encode(&selector))

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::cli::output::{format_error_chain, note};
 use crate::cli::workload::client::{NamespaceFlags, is_code, percent_encode, request, try_request, user_error};
-use crate::cli::workload::discovery::{DiscoveredResource, ResourceCatalog};
+use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
 use crate::cli::workload::retry::with_retries;
 
 /// `Accept` header that requests a Table, with plain JSON as the fallback.
@@ -37,7 +37,7 @@ impl GetArgs {
     /// Prints the requested objects, and with `--watch` also their changes.
     pub async fn run(self) -> Result<()> {
         let client = self.scope.client().await?;
-        let catalog = ResourceCatalog::load(&client).await?;
+        let catalog = DiscoveredApiResources::load(&client).await?;
         let targets = targets(&catalog, &self.what)?;
         if self.watch && targets.len() != 1 {
             bail!("--watch follows one resource; name one");
@@ -228,7 +228,10 @@ impl GetArgs {
 }
 
 /// Resolves the arguments (`a,b`, `a/name` or `a name name`) to pairs of resource and optional object name.
-fn targets<'a>(catalog: &'a ResourceCatalog, what: &[String]) -> Result<Vec<(&'a DiscoveredResource, Option<String>)>> {
+fn targets<'a>(
+    catalog: &'a DiscoveredApiResources,
+    what: &[String],
+) -> Result<Vec<(&'a DiscoveredResource, Option<String>)>> {
     let mut found = Vec::new();
     if what.iter().any(|word| word.contains('/')) {
         for word in what {

@@ -70,7 +70,7 @@ struct CpuAndMemory {
 }
 
 /// One row of `hactl top` output: the name columns and the usage.
-struct UsageRow {
+struct TopOutputRow {
     name_cells: Vec<String>,
     used: Option<CpuAndMemory>,
     /// The node's allocatable resources. If `None`, no percentages are shown.
@@ -95,7 +95,7 @@ impl TopFlags {
     }
 
     /// Sorts and prints the rows. If `sum` is set, the totals follow as the last row.
-    fn print(&self, columns: &[&str], mut rows: Vec<UsageRow>, sum: bool) {
+    fn print(&self, columns: &[&str], mut rows: Vec<TopOutputRow>, sum: bool) {
         match self.sort_by.as_deref() {
             Some("cpu") => rows.sort_by_key(|row| std::cmp::Reverse(row.used.map(|used| used.cpu))),
             Some(_) => rows.sort_by_key(|row| std::cmp::Reverse(row.used.map(|used| used.memory))),
@@ -104,7 +104,7 @@ impl TopFlags {
         if sum {
             let all = total(rows.iter().filter_map(|row| row.used));
             let blank = rows.first().map_or(1, |row| row.name_cells.len());
-            rows.push(UsageRow { name_cells: vec![String::new(); blank], used: Some(all), allocatable: None });
+            rows.push(TopOutputRow { name_cells: vec![String::new(); blank], used: Some(all), allocatable: None });
         }
         print!("{}", text(columns, &rows, !self.no_headers));
     }
@@ -127,7 +127,7 @@ impl TopNodesArgs {
         let row = |node: &Value| {
             let name = node["metadata"]["name"].as_str().unwrap_or_default();
             let node_metrics = metrics.iter().find(|node_metrics| node_metrics["metadata"]["name"] == name);
-            UsageRow {
+            TopOutputRow {
                 name_cells: vec![name.to_owned()],
                 used: node_metrics.map(|node_metrics| used(&node_metrics["usage"])),
                 allocatable: Some(used(&node["status"]["allocatable"])),
@@ -156,7 +156,7 @@ impl TopPodsArgs {
             }
             return Ok(());
         }
-        let rows: Vec<UsageRow> = metrics.iter().flat_map(|pod| self.rows(pod)).collect();
+        let rows: Vec<TopOutputRow> = metrics.iter().flat_map(|pod| self.rows(pod)).collect();
         let mut columns = vec!["NAME", "CPU(cores)", "MEMORY(bytes)"];
         if self.containers {
             columns.splice(0..1, ["POD", "NAME"]);
@@ -168,7 +168,7 @@ impl TopPodsArgs {
         Ok(())
     }
 
-    fn rows(&self, pod: &Value) -> Vec<UsageRow> {
+    fn rows(&self, pod: &Value) -> Vec<TopOutputRow> {
         let name = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let mut first = vec![name(&pod["metadata"]["name"])];
         if self.all_namespaces {
@@ -177,11 +177,11 @@ impl TopPodsArgs {
         let containers = pod["containers"].as_array().map_or(&[][..], Vec::as_slice);
         if !self.containers {
             let all = total(containers.iter().map(|container| used(&container["usage"])));
-            return vec![UsageRow { name_cells: first, used: Some(all), allocatable: None }];
+            return vec![TopOutputRow { name_cells: first, used: Some(all), allocatable: None }];
         }
         let row = |container: &Value| {
             let first = first.iter().cloned().chain([name(&container["name"])]).collect();
-            UsageRow { name_cells: first, used: Some(used(&container["usage"])), allocatable: None }
+            TopOutputRow { name_cells: first, used: Some(used(&container["usage"])), allocatable: None }
         };
         containers.iter().map(row).collect()
     }
@@ -208,7 +208,7 @@ fn total(all: impl Iterator<Item = CpuAndMemory>) -> CpuAndMemory {
 }
 
 /// Formats usage rows as kubectl does: `100m`, `10%`, `500Mi`, `25%`.
-fn text(columns: &[&str], rows: &[UsageRow], header: bool) -> String {
+fn text(columns: &[&str], rows: &[TopOutputRow], header: bool) -> String {
     let amount = |used: Option<CpuAndMemory>, allocatable: Option<CpuAndMemory>| -> Vec<String> {
         let cells = match used {
             Some(used) => [format!("{}m", used.cpu), format!("{}Mi", used.memory / (1 << 20))],
@@ -231,7 +231,7 @@ fn text(columns: &[&str], rows: &[UsageRow], header: bool) -> String {
             }
         }
     };
-    let cells = |row: &UsageRow| [row.name_cells.clone(), amount(row.used, row.allocatable)].concat();
+    let cells = |row: &TopOutputRow| [row.name_cells.clone(), amount(row.used, row.allocatable)].concat();
     let table = json!({
         "columnDefinitions": columns.iter().map(|name| json!({"name": name})).collect::<Vec<_>>(),
         "rows": rows.iter().map(|row| json!({"cells": cells(row)})).collect::<Vec<_>>(),
@@ -250,7 +250,7 @@ mod tests {
         let amounts = used(&json!({"cpu": "123456789n", "memory": "524288Ki"}));
         assert_eq!(amounts, CpuAndMemory { cpu: 124, memory: 512 << 20 });
         let allocatable = Some(used(&json!({"cpu": "2", "memory": "1Gi"})));
-        let row = |name: &str, used| UsageRow { name_cells: vec![name.to_owned()], used, allocatable };
+        let row = |name: &str, used| TopOutputRow { name_cells: vec![name.to_owned()], used, allocatable };
         let columns = ["NAME", "CPU(cores)", "CPU(%)", "MEMORY(bytes)", "MEMORY(%)"];
         assert_eq!(
             text(&columns, &[row("n1", Some(amounts)), row("n2", None)], true),
@@ -258,7 +258,7 @@ mod tests {
              n1     124m         6%          512Mi           50%\n\
              n2     <unknown>    <unknown>   <unknown>       <unknown>\n"
         );
-        let pod = UsageRow {
+        let pod = TopOutputRow {
             name_cells: vec!["a".to_owned()],
             used: Some(total([amounts, amounts].into_iter())),
             allocatable: None,

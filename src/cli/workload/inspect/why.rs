@@ -12,13 +12,13 @@ const MAX_LISTED_NODES: usize = 5;
 
 /// Explain why a pod is unscheduled or waits for a failed node, and what would help
 #[derive(Debug, clap::Args)]
-pub struct WhyArgs {
+pub struct ExplainPendingPodArgs {
     pod: String,
     #[command(flatten)]
     scope: NamespaceFlags,
 }
 
-impl WhyArgs {
+impl ExplainPendingPodArgs {
     /// Fetches the scheduler's explanation for the pod and prints it, grouped by filter failure.
     pub async fn run(self) -> Result<()> {
         let name = self.pod.trim_start_matches("pod/");

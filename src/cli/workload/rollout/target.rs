@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use serde_json::Value;
 
 use crate::cli::workload::client::{NamespaceFlags, read, send};
-use crate::cli::workload::discovery::{DiscoveredResource, ResourceCatalog};
+use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
 
 /// The arguments that name the workload of a `hactl rollout` subcommand.
 #[derive(Debug, clap::Args)]
@@ -20,14 +20,14 @@ pub struct RolloutTarget {
 pub struct RolloutClient {
     pub client: kube::Client,
     pub namespace: String,
-    pub catalog: ResourceCatalog,
+    pub catalog: DiscoveredApiResources,
 }
 
 impl RolloutTarget {
     /// Creates a client for the selected cluster and loads its discovery data.
     pub async fn connect(&self) -> Result<RolloutClient> {
         let client = self.scope.client().await?;
-        let catalog = ResourceCatalog::load(&client).await?;
+        let catalog = DiscoveredApiResources::load(&client).await?;
         let namespace = self.scope.namespace(&client).to_owned();
         Ok(RolloutClient { client, namespace, catalog })
     }

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
 use crate::cli::workload::client::{label_selector, percent_encode, read};
-use crate::cli::workload::discovery::ResourceCatalog;
+use crate::cli::workload::discovery::DiscoveredApiResources;
 
 /// The pod that a command-line reference resolves to.
 pub struct SelectedPod {
@@ -18,7 +18,7 @@ pub async fn resolve_pod(client: &kube::Client, namespace: &str, text: &str) -> 
     let Some((resource, name)) = text.split_once('/') else {
         return Ok(SelectedPod { pod: text.to_owned(), through: None });
     };
-    let catalog = ResourceCatalog::load(client).await?;
+    let catalog = DiscoveredApiResources::load(client).await?;
     let resource = catalog.find(resource)?;
     if resource.plural == "pods" {
         return Ok(SelectedPod { pod: name.to_owned(), through: None });

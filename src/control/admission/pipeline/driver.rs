@@ -9,7 +9,7 @@ use objects::Kind;
 use serde_json::Value;
 use state::State;
 
-use super::stages::{PendingWrite, WriteError};
+use super::stages::{WriteAdmissionError, WriteUnderAdmission};
 use crate::admission::{AdmissionError, AdmissionOperation, AdmissionRequest};
 
 /// The point of the write path at which webhooks are called.
@@ -44,7 +44,7 @@ pub trait AdmissionWebhooks: std::fmt::Debug + Send + Sync {
 ///
 /// # Errors
 /// Returns the first rejection by a plugin, a webhook or validation.
-pub async fn admit(write: &mut PendingWrite<'_>) -> Result<(), WriteError> {
+pub async fn admit(write: &mut WriteUnderAdmission<'_>) -> Result<(), WriteAdmissionError> {
     let (AdmissionRequest { kind, subresource, operation, settings, .. }, state) = (&write.request, write.state);
     let settings = *settings;
     let webhooks = settings.webhooks.as_deref().filter(|all| all.matches(kind, subresource, *operation, state));

@@ -10,16 +10,16 @@ use serde_json::{Value, json};
 use state::{Command, CommandOp, Key, PutOp, State};
 
 use super::driver::{admit, poll_once};
-use super::stages::{self, PendingWrite, WriteError, Writer};
+use super::stages::{self, WriteAdmissionError, WriteUnderAdmission, Writer};
 use crate::admission::{AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::UserIdentity;
-use crate::object::write::{self, PutPurpose, WriteAction};
+use crate::object::write::{self, ObjectWriteAction, ObjectWritePurpose};
 use crate::object::{event, record};
 use crate::{ReconcileContext, WriteIntent};
 
 /// The author of a [`WriteIntent`], as whom it is admitted.
 #[derive(Clone, Copy, Debug)]
-pub enum IntentAuthor<'a> {
+pub enum WriteIntentAuthor<'a> {
     /// A controller, the scheduler or another part of a master. Its size limits are those of [`crate::budget`].
     ControlPlane,
     /// A node or an API client, to whom the size limit of API requests applies.
@@ -39,16 +39,16 @@ pub fn controller_user() -> &'static UserIdentity {
 /// The write of an intent that was rejected, and the reason.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("{key}: {error}")]
-pub struct WriteRejection {
+pub struct WriteAdmissionRejection {
     /// The key of the object that was to be written.
     pub key: Box<Key>,
     /// Whether the object was to be created, updated or deleted.
     pub operation: AdmissionOperation,
     /// The reason for the rejection.
-    pub error: WriteError,
+    pub error: WriteAdmissionError,
 }
 
-impl WriteRejection {
+impl WriteAdmissionRejection {
     /// Returns the Warning Event that reports the rejection, unless it exists. The Event is about `subject` if that
     /// object is stored, and otherwise about the rejected object.
     pub(super) fn event(
@@ -58,7 +58,7 @@ impl WriteRejection {
         cx: &mut ReconcileContext,
     ) -> Option<WriteIntent> {
         let (reason, message) = match (&self.error, self.operation) {
-            (WriteError::OverBudget(limit), _) => ("LimitExceeded", limit.to_string()),
+            (WriteAdmissionError::OverBudget(limit), _) => ("LimitExceeded", limit.to_string()),
             (error, AdmissionOperation::Create) => ("FailedCreate", format!("Error creating: {error}")),
             (error, AdmissionOperation::Update) => ("FailedUpdate", format!("Error updating: {error}")),
             (error, AdmissionOperation::Delete) => ("FailedDelete", format!("Error deleting: {error}")),
@@ -83,27 +83,27 @@ impl WriteRejection {
 /// Returns the first write that is rejected.
 pub async fn admit_intent(
     intent: WriteIntent,
-    author: IntentAuthor<'_>,
+    author: WriteIntentAuthor<'_>,
     state: &State,
     cx: &ReconcileContext,
-) -> Result<Command, WriteRejection> {
+) -> Result<Command, WriteAdmissionRejection> {
     let user = match author {
-        IntentAuthor::ControlPlane => controller_user(),
-        IntentAuthor::User(user) => user,
+        WriteIntentAuthor::ControlPlane => controller_user(),
+        WriteIntentAuthor::User(user) => user,
     };
     let mut ops = Vec::with_capacity(intent.writes.len());
     for write in intent.writes {
         let (operation, is_event) = (write.operation(), write.is_event());
         let admission = WriteAdmission { key: &write.key, operation, user, state, cx };
         let admitted = admission.run(write.action).await.and_then(|put| match (put, author) {
-            (Some(put), IntentAuthor::User(_)) => stages::check_size(&put).map(|()| Some(put)),
+            (Some(put), WriteIntentAuthor::User(_)) => stages::check_size(&put).map(|()| Some(put)),
             (put, _) => Ok(put),
         });
         match admitted {
             Ok(Some(put)) => ops.push(CommandOp::put(put)),
             Ok(None) => ops.push(CommandOp::delete(write.key)),
             Err(_) if is_event => {}
-            Err(error) => return Err(WriteRejection { key: write.key.into(), operation, error }),
+            Err(error) => return Err(WriteAdmissionRejection { key: write.key.into(), operation, error }),
         }
     }
     Ok(Command { preconditions: intent.preconditions, ops, ..Command::default() })
@@ -113,9 +113,9 @@ pub async fn admit_intent(
 ///
 /// # Errors
 /// Fails if a write is rejected, or if a webhook does not respond at once.
-pub fn admit_now(intent: WriteIntent, state: &State, cx: &ReconcileContext) -> Result<Command, WriteError> {
-    let admitted = poll_once(admit_intent(intent, IntentAuthor::ControlPlane, state, cx));
-    admitted.ok_or(WriteError::WebhookPending)?.map_err(|rejection| rejection.error)
+pub fn admit_now(intent: WriteIntent, state: &State, cx: &ReconcileContext) -> Result<Command, WriteAdmissionError> {
+    let admitted = poll_once(admit_intent(intent, WriteIntentAuthor::ControlPlane, state, cx));
+    admitted.ok_or(WriteAdmissionError::WebhookPending)?.map_err(|rejection| rejection.error)
 }
 
 /// The admission of one write of an intent.
@@ -129,14 +129,14 @@ struct WriteAdmission<'a> {
 
 impl WriteAdmission<'_> {
     /// Returns the object to store, or `None` if the key is removed.
-    async fn run(&self, action: WriteAction) -> Result<Option<PutOp>, WriteError> {
+    async fn run(&self, action: ObjectWriteAction) -> Result<Option<PutOp>, WriteAdmissionError> {
         match action {
-            WriteAction::Create { mut object, seed, .. } => {
+            ObjectWriteAction::Create { mut object, seed, .. } => {
                 self.admit(Writer::Controller, "", (&mut object, None), seed).await?;
                 stages::encode(self.kind()?, &object).map(Some)
             }
-            WriteAction::Put(put, purpose) => self.admit_put(put, purpose).await.map(Some),
-            WriteAction::Remove => {
+            ObjectWriteAction::Put(put, purpose) => self.admit_put(put, purpose).await.map(Some),
+            ObjectWriteAction::Remove => {
                 if self.has_webhooks("", self.operation)
                     && let Some(old) = self.stored()
                 {
@@ -144,25 +144,25 @@ impl WriteAdmission<'_> {
                 }
                 Ok(None)
             }
-            WriteAction::Failed(error) => Err(error),
+            ObjectWriteAction::Failed(error) => Err(error),
         }
     }
 
-    async fn admit_put(&self, put: PutOp, purpose: PutPurpose) -> Result<PutOp, WriteError> {
+    async fn admit_put(&self, put: PutOp, purpose: ObjectWritePurpose) -> Result<PutOp, WriteAdmissionError> {
         let subresource = purpose.subresource();
         let has_webhooks = self.cx.settings.webhooks.is_some() && {
             let is_stored = self.state.get(self.key).is_some();
             self.has_webhooks(subresource, if is_stored { self.operation } else { AdmissionOperation::Create })
         };
         let (may_change_content, is_report) = match purpose {
-            PutPurpose::NodeReport { mut excerpt, old, .. } if !has_webhooks => {
+            ObjectWritePurpose::NodeReport { mut excerpt, old, .. } if !has_webhooks => {
                 self.admit(Writer::NodeReport, subresource, (&mut excerpt, old.as_ref()), 0).await?;
                 return Ok(put);
             }
-            PutPurpose::NodeReport { .. } => (false, true),
+            ObjectWritePurpose::NodeReport { .. } => (false, true),
             // A node can fill its own Node up to a limit of validation, which must not prevent its failover.
-            PutPurpose::Update if self.kind()?.resource() == ("", "nodes") => (false, false),
-            PutPurpose::Update => (stages::is_validated_for_controllers(self.kind()?), false),
+            ObjectWritePurpose::Update if self.kind()?.resource() == ("", "nodes") => (false, false),
+            ObjectWritePurpose::Update => (stages::is_validated_for_controllers(self.kind()?), false),
             _ => (false, false),
         };
         if !may_change_content && !has_webhooks {
@@ -186,14 +186,14 @@ impl WriteAdmission<'_> {
         subresource: &str,
         (object, old): (&mut Value, Option<&Value>),
         seed: u64,
-    ) -> Result<(), WriteError> {
+    ) -> Result<(), WriteAdmissionError> {
         let operation = if old.is_some() { self.operation } else { AdmissionOperation::Create };
         let (kind, user, now, settings) = (self.kind()?, self.user, self.cx.now, &*self.cx.settings);
         let request = AdmissionRequest { kind, subresource, operation, object, old, user, now, seed, settings };
-        admit(&mut PendingWrite::new(request, writer, self.state)).await
+        admit(&mut WriteUnderAdmission::new(request, writer, self.state)).await
     }
 
-    fn kind(&self) -> Result<&Kind, WriteError> {
+    fn kind(&self) -> Result<&Kind, WriteAdmissionError> {
         write::kind((&self.key.group, &self.key.resource), self.cx)
     }
 

@@ -18,6 +18,8 @@ mod stages;
 mod tests;
 
 pub use driver::{AdmissionPhase, AdmissionWebhooks, admit, poll_once};
-pub use intent::{IntentAuthor, WriteRejection, admit_intent, admit_now, controller_user};
-pub use plan::{AdmittedPlan, AdmittedWrites, admit_all, admit_plan};
-pub use stages::{ClientWriter, PendingWrite, WriteError, Writer, check_quota, check_size, encode};
+pub use intent::{WriteAdmissionRejection, WriteIntentAuthor, admit_intent, admit_now, controller_user};
+pub use plan::{AdmittedReconcilePlan, AdmittedWrites, admit_all, admit_plan};
+pub use stages::{
+    ClientWriteContext, WriteAdmissionError, WriteUnderAdmission, Writer, check_quota, check_size, encode,
+};

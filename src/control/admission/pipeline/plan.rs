@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use state::{ApplyError, Command, Key, State};
 
-use super::intent::{IntentAuthor, WriteRejection, admit_intent};
-use super::stages::WriteError;
+use super::intent::{WriteAdmissionRejection, WriteIntentAuthor, admit_intent};
+use super::stages::WriteAdmissionError;
 use crate::admission::AdmissionOperation;
 use crate::budget::{self, MAX_PLAN_BYTES};
 use crate::{Plan, ReconcileContext, WriteIntent};
@@ -26,13 +26,13 @@ const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The result of admitting a [`Plan`].
 #[derive(Debug, Default)]
-pub struct AdmittedPlan {
+pub struct AdmittedReconcilePlan {
     /// The commands to propose. Each has its own outcome.
     pub commands: Vec<Command>,
     /// Delay after which the key is reconciled again even if nothing changes.
     pub requeue_after: Option<Duration>,
     /// The rejection with which the key must be reconciled again as soon as the commands are applied.
-    pub rejection: Option<WriteRejection>,
+    pub rejection: Option<WriteAdmissionRejection>,
 }
 
 /// Admits the plan that a controller returned for `key` in `state`.
@@ -44,8 +44,8 @@ pub async fn admit_plan(
     (controller, key): (&str, &Key),
     state: &State,
     cx: &mut ReconcileContext,
-) -> AdmittedPlan {
-    let mut limits = PlanLimits { state, is_tenant: !key.namespace.is_empty(), projected: None };
+) -> AdmittedReconcilePlan {
+    let mut limits = ReconcilePlanQuotaChecker { state, is_tenant: !key.namespace.is_empty(), projected: None };
     let (mut commands, mut bytes, mut first_rejection) = (Vec::new(), 0, None);
     let mut rejected_resources = BTreeSet::new();
     for intent in std::mem::take(&mut plan.writes) {
@@ -60,7 +60,7 @@ pub async fn admit_plan(
                 continue;
             }
         }
-        let admitted = admit_intent(intent, IntentAuthor::ControlPlane, state, cx).await;
+        let admitted = admit_intent(intent, WriteIntentAuthor::ControlPlane, state, cx).await;
         match admitted.and_then(|command| limits.check(&command, created.as_ref()).map(|()| command)) {
             Ok(command) if command.ops.is_empty() => {}
             Ok(command) => {
@@ -68,7 +68,11 @@ pub async fn admit_plan(
                 commands.push(command);
             }
             Err(rejection) if cx.rejection.is_none() => {
-                return AdmittedPlan { commands, requeue_after: plan.requeue_after, rejection: Some(rejection) };
+                return AdmittedReconcilePlan {
+                    commands,
+                    requeue_after: plan.requeue_after,
+                    rejection: Some(rejection),
+                };
             }
             Err(rejection) => {
                 rejected_resources.extend(created.filter(|_| limits.is_tenant).map(|created| created.resource));
@@ -82,24 +86,24 @@ pub async fn admit_plan(
         plan.requeue_after = plan.requeue_after.filter(|again| !again.is_zero());
         plan.requeue_after(REJECTED_RETRY_DELAY);
     }
-    AdmittedPlan { commands, requeue_after: plan.requeue_after, rejection: None }
+    AdmittedReconcilePlan { commands, requeue_after: plan.requeue_after, rejection: None }
 }
 
 /// Checks the commands of one plan against the budgets and ResourceQuotas.
-struct PlanLimits<'a> {
+struct ReconcilePlanQuotaChecker<'a> {
     state: &'a State,
     is_tenant: bool,
     /// The state after the plan's creations so far. Kept only for namespaces with a ResourceQuota.
     projected: Option<State>,
 }
 
-impl PlanLimits<'_> {
-    fn check(&mut self, command: &Command, created: Option<&Key>) -> Result<(), WriteRejection> {
+impl ReconcilePlanQuotaChecker<'_> {
+    fn check(&mut self, command: &Command, created: Option<&Key>) -> Result<(), WriteAdmissionRejection> {
         let state = self.state;
         let reject = |error| {
             let operation = if created.is_some() { AdmissionOperation::Create } else { AdmissionOperation::Update };
             let key = created.or_else(|| budget::puts(command).next().map(|put| &put.key));
-            WriteRejection { key: key.cloned().unwrap_or_default().into(), operation, error }
+            WriteAdmissionRejection { key: key.cloned().unwrap_or_default().into(), operation, error }
         };
         if self.is_tenant {
             budget::check(state, command).map_err(|limit| reject(limit.into()))?;
@@ -107,7 +111,7 @@ impl PlanLimits<'_> {
         if created.is_some_and(|key| state.namespace_quotas(&key.namespace).next().is_some()) {
             let outcome = self.projected.get_or_insert_with(|| state.clone()).apply(state.applied(), command).outcome;
             if let Some(ApplyError::QuotaExceeded(exceeded)) = outcome.rejection {
-                return Err(reject(WriteError::QuotaExceeded(exceeded)));
+                return Err(reject(WriteAdmissionError::QuotaExceeded(exceeded)));
             }
         }
         Ok(())
@@ -120,7 +124,7 @@ pub struct AdmittedWrites {
     /// The commands to propose: those of the admitted intents, and the Warning Events about the others.
     pub commands: Vec<Command>,
     /// The intents that were rejected. Their author should try again after a delay.
-    pub rejections: Vec<WriteRejection>,
+    pub rejections: Vec<WriteAdmissionRejection>,
 }
 
 /// Admits the intents of a control loop that has no work queue, such as the scheduler. A rejection is recorded as a
@@ -133,7 +137,7 @@ pub async fn admit_all(
 ) -> AdmittedWrites {
     let mut admitted = AdmittedWrites::default();
     for intent in intents {
-        match admit_intent(intent, IntentAuthor::ControlPlane, state, cx).await {
+        match admit_intent(intent, WriteIntentAuthor::ControlPlane, state, cx).await {
             Ok(command) if command.ops.is_empty() => {}
             Ok(command) => admitted.commands.push(command),
             Err(rejection) => {
@@ -147,12 +151,12 @@ pub async fn admit_all(
 
 /// Returns the command that records the Warning Event for a rejection, unless the Event exists or cannot be stored.
 async fn report(
-    rejection: &WriteRejection,
+    rejection: &WriteAdmissionRejection,
     source: (&str, &Key),
     state: &State,
     cx: &mut ReconcileContext,
 ) -> Option<Command> {
     let event = rejection.event(state, source, cx)?;
     // An intent that holds only an Event is never rejected: it becomes empty.
-    admit_intent(event, IntentAuthor::ControlPlane, state, cx).await.ok().filter(|command| !command.ops.is_empty())
+    admit_intent(event, WriteIntentAuthor::ControlPlane, state, cx).await.ok().filter(|command| !command.ops.is_empty())
 }

@@ -3,7 +3,7 @@
 //! **Invariant:** an error that the stored object has as well never blocks the control plane or a kubelet, so objects
 //! that an earlier version accepted can still be scaled, reported on and deleted.
 
-use objects::{FieldError, Kind, RequestingUser, UpdateTarget, apply, meta};
+use objects::{FieldError, Kind, RequestingUser, UpdatedSubresource, apply, meta};
 use serde_json::Value;
 use state::{PutOp, QuotaExceeded, State};
 
@@ -11,14 +11,14 @@ use crate::admission::{self, AdmissionDiagnostics, AdmissionError, AdmissionOper
 use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::auth::rbac::escalation::{self, RbacEscalationError};
 use crate::auth::rbac::{self, signers};
-use crate::budget::{self, BudgetError};
+use crate::budget::{self, WriteBudgetError};
 use crate::object::record::{self, MAX_OBJECT_BYTES};
 
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
 
 /// The reason why the write path rejects a write.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub enum WriteError {
+pub enum WriteAdmissionError {
     /// An admission plugin or webhook denied the write.
     #[error(transparent)]
     Denied(#[from] AdmissionError),
@@ -33,7 +33,7 @@ pub enum WriteError {
     TooLarge,
     /// The write exceeds a budget of its namespace.
     #[error(transparent)]
-    OverBudget(#[from] BudgetError),
+    OverBudget(#[from] WriteBudgetError),
     /// The write would exceed a ResourceQuota (403).
     #[error("{}", admission::quota_exceeded_message(.0))]
     QuotaExceeded(QuotaExceeded),
@@ -53,7 +53,7 @@ pub enum WriteError {
 /// The origin of a write, which decides the built-in stages that apply. Webhooks see the writes of every origin.
 pub enum Writer<'a> {
     /// A request to the API server. All stages apply.
-    Client(ClientWriter<'a>),
+    Client(ClientWriteContext<'a>),
     /// A controller's new object, or its change to more than metadata and status. An update keeps the defaults that it
     /// was stored with, so an upgrade changes no template, and may change fields that are immutable for clients.
     Controller,
@@ -64,7 +64,7 @@ pub enum Writer<'a> {
 }
 
 /// The parts of an API request that the write path needs in addition to its [`AdmissionRequest`].
-pub struct ClientWriter<'a> {
+pub struct ClientWriteContext<'a> {
     /// The field manager and subresource to record in `managedFields`. `None` for a deletion, and for a server-side
     /// apply, whose result has up-to-date `managedFields`.
     pub field_manager: Option<(&'a str, &'a str)>,
@@ -77,7 +77,7 @@ pub struct ClientWriter<'a> {
 }
 
 /// One write on its way through the stages.
-pub struct PendingWrite<'a> {
+pub struct WriteUnderAdmission<'a> {
     /// The write as plugins and webhooks see it. The stages change its object in place.
     pub request: AdmissionRequest<'a>,
     /// The warnings and audit annotations for a client.
@@ -90,7 +90,7 @@ pub struct PendingWrite<'a> {
     before_webhooks: Option<Value>,
 }
 
-impl<'a> PendingWrite<'a> {
+impl<'a> WriteUnderAdmission<'a> {
     /// Starts a write that is admitted against `state`.
     pub fn new(request: AdmissionRequest<'a>, writer: Writer<'a>, state: &'a State) -> Self {
         let diagnostics = AdmissionDiagnostics::default();
@@ -98,7 +98,7 @@ impl<'a> PendingWrite<'a> {
     }
 
     /// The first stage: applies defaults, records the field manager and runs the mutating plugins.
-    pub(crate) fn mutate(&mut self) -> Result<(), WriteError> {
+    pub(crate) fn mutate(&mut self) -> Result<(), WriteAdmissionError> {
         let (target, AdmissionRequest { kind, old, now, operation, .. }) = (self.target(), &self.request);
         let (kind, old, now, operation) = (*kind, *old, *now, *operation);
         let object = &mut *self.request.object;
@@ -124,7 +124,7 @@ impl<'a> PendingWrite<'a> {
     }
 
     /// Takes over the object that the mutating webhooks returned. A deletion has no object that could change.
-    pub(super) fn accept_mutation(&mut self, mutated: Value) -> Result<(), WriteError> {
+    pub(super) fn accept_mutation(&mut self, mutated: Value) -> Result<(), WriteAdmissionError> {
         if self.request.operation == AdmissionOperation::Delete {
             return Ok(());
         }
@@ -137,7 +137,7 @@ impl<'a> PendingWrite<'a> {
     }
 
     /// The second stage: applies defaults again, sets the server's fields, validates and runs the validating plugins.
-    pub(super) fn validate(&mut self) -> Result<(), WriteError> {
+    pub(super) fn validate(&mut self) -> Result<(), WriteAdmissionError> {
         if self.request.operation != AdmissionOperation::Delete {
             self.prepare();
             self.validate_object()?;
@@ -162,7 +162,7 @@ impl<'a> PendingWrite<'a> {
             (Writer::Client(_), Some(old), before_webhooks) => {
                 kind.default(object);
                 // Admission may have changed the spec, so compute the generation from the final object.
-                if target == UpdateTarget::Main || before_webhooks.is_some() {
+                if target == UpdatedSubresource::Main || before_webhooks.is_some() {
                     kind.prepare_update(object, old, target);
                     set_managed_fields(object, self.managed_fields.take());
                 }
@@ -182,7 +182,7 @@ impl<'a> PendingWrite<'a> {
     }
 
     /// Validates the object's fields.
-    pub(crate) fn validate_object(&self) -> Result<(), WriteError> {
+    pub(crate) fn validate_object(&self) -> Result<(), WriteAdmissionError> {
         let (kind, object, target) = (self.request.kind, &*self.request.object, self.target());
         let without_stored = |mut errors: Vec<FieldError>, stored: &Value, is_same: fn(&_, &_) -> bool| {
             if !errors.is_empty() {
@@ -199,7 +199,7 @@ impl<'a> PendingWrite<'a> {
             (Writer::Controller, Some(old)) => {
                 without_stored(kind.validate(object, None), old, is_same_but_for_indexes)
             }
-            (Writer::NodeReport, Some(old)) if target == UpdateTarget::Status => {
+            (Writer::NodeReport, Some(old)) if target == UpdatedSubresource::Status => {
                 without_stored(kind.validate_update(object, old, target), old, FieldError::eq)
             }
             _ => kind.validate(object, None),
@@ -209,20 +209,20 @@ impl<'a> PendingWrite<'a> {
         {
             errors.extend(without_stored(kind.validate_update(object, before, target), before, FieldError::eq));
         }
-        if errors.is_empty() { Ok(()) } else { Err(WriteError::Invalid(errors)) }
+        if errors.is_empty() { Ok(()) } else { Err(WriteAdmissionError::Invalid(errors)) }
     }
 
     /// Checks that a client grants no permissions that it lacks, and that it may approve or sign for the signer of a
     /// CertificateSigningRequest.
-    fn authorize_content(&self) -> Result<(), WriteError> {
-        let Writer::Client(ClientWriter { authorizer, url_name, .. }) = &self.writer else { return Ok(()) };
+    fn authorize_content(&self) -> Result<(), WriteAdmissionError> {
+        let Writer::Client(ClientWriteContext { authorizer, url_name, .. }) = &self.writer else { return Ok(()) };
         let AdmissionRequest { kind, subresource, user, old, .. } = self.request;
         let object = &*self.request.object;
         if kind.group == rbac::GROUP {
             let write = escalation::RbacWriteRequest { user, resource: &kind.plural, name: url_name, object, old };
             escalation::check(&write, &authorizer.index(self.state)).map_err(|rejection| match rejection {
                 RbacEscalationError::Forbidden(reason) => AdmissionError::Forbidden(reason).into(),
-                RbacEscalationError::NotFound(reason) => WriteError::RoleNotFound(reason),
+                RbacEscalationError::NotFound(reason) => WriteAdmissionError::RoleNotFound(reason),
             })?;
         }
         let Some(verb) = old.and_then(|old| signers::required_verb(kind, subresource, object, old)) else {
@@ -238,7 +238,7 @@ impl<'a> PendingWrite<'a> {
     }
 
     /// Runs the validating plugins, and collects their warnings and audit annotations for a client.
-    pub(crate) fn run_validating_plugins(&mut self) -> Result<(), WriteError> {
+    pub(crate) fn run_validating_plugins(&mut self) -> Result<(), WriteAdmissionError> {
         match self.writer {
             Writer::Trusted => return Ok(()),
             Writer::Client(_) => self.diagnostics = admission::diagnostics(&self.request, self.state),
@@ -255,14 +255,14 @@ impl<'a> PendingWrite<'a> {
     }
 
     /// Returns the part of the object that a write to the request's subresource may change.
-    fn target(&self) -> UpdateTarget {
+    fn target(&self) -> UpdatedSubresource {
         match self.request.subresource {
-            "status" => UpdateTarget::Status,
-            "scale" => UpdateTarget::Scale,
-            "approval" => UpdateTarget::Approval,
-            "ephemeralcontainers" => UpdateTarget::EphemeralContainers,
-            "resize" => UpdateTarget::Resize,
-            _ => UpdateTarget::Main,
+            "status" => UpdatedSubresource::Status,
+            "scale" => UpdatedSubresource::Scale,
+            "approval" => UpdatedSubresource::Approval,
+            "ephemeralcontainers" => UpdatedSubresource::EphemeralContainers,
+            "resize" => UpdatedSubresource::Resize,
+            _ => UpdatedSubresource::Main,
         }
     }
 }
@@ -291,25 +291,31 @@ fn set_managed_fields(object: &mut Value, managed: Option<Value>) {
 /// Encodes a complete object for the store.
 ///
 /// # Errors
-/// [`WriteError::Invalid`] if the object has no name or namespace, or is nested too deeply.
-pub fn encode(kind: &Kind, object: &Value) -> Result<PutOp, WriteError> {
-    record::put(kind, object).map_err(|error| WriteError::Invalid(vec![error]))
+/// [`WriteAdmissionError::Invalid`] if the object has no name or namespace, or is nested too deeply.
+pub fn encode(kind: &Kind, object: &Value) -> Result<PutOp, WriteAdmissionError> {
+    record::put(kind, object).map_err(|error| WriteAdmissionError::Invalid(vec![error]))
 }
 
 /// Checks the object of a client or kubelet against the size limit. Controllers get some headroom; see [`budget`].
 ///
 /// # Errors
-/// [`WriteError::TooLarge`] if the object exceeds the limit.
-pub fn check_size(put: &PutOp) -> Result<(), WriteError> {
-    if put.body.len() + put.managed_fields.len() > MAX_OBJECT_BYTES { Err(WriteError::TooLarge) } else { Ok(()) }
+/// [`WriteAdmissionError::TooLarge`] if the object exceeds the limit.
+pub fn check_size(put: &PutOp) -> Result<(), WriteAdmissionError> {
+    if put.body.len() + put.managed_fields.len() > MAX_OBJECT_BYTES {
+        Err(WriteAdmissionError::TooLarge)
+    } else {
+        Ok(())
+    }
 }
 
 /// Checks an object against its namespace's share of the store and ResourceQuotas. The state machine has the last word
 /// on ResourceQuotas.
 ///
 /// # Errors
-/// [`WriteError::OverBudget`] or [`WriteError::QuotaExceeded`].
-pub fn check_quota(state: &State, put: &PutOp) -> Result<(), WriteError> {
+/// [`WriteAdmissionError::OverBudget`] or [`WriteAdmissionError::QuotaExceeded`].
+pub fn check_quota(state: &State, put: &PutOp) -> Result<(), WriteAdmissionError> {
     budget::check_share(state, put)?;
-    state.exceeded_quota(&put.key, &put.header).map_or(Ok(()), |exceeded| Err(WriteError::QuotaExceeded(exceeded)))
+    state
+        .exceeded_quota(&put.key, &put.header)
+        .map_or(Ok(()), |exceeded| Err(WriteAdmissionError::QuotaExceeded(exceeded)))
 }

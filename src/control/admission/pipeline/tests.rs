@@ -9,12 +9,12 @@ use state::Key;
 use super::*;
 use crate::harness::{ControlHarness, deployment, named, pod, with};
 use crate::object::write;
-use crate::test_webhooks::PodWebhooks;
+use crate::test_webhooks::FakePodAdmissionWebhooks;
 use crate::{Plan, WriteIntent};
 
 fn with_webhooks() -> ControlHarness {
     let mut world = ControlHarness::new();
-    world.settings.webhooks = PodWebhooks { waits: false }.settings().webhooks;
+    world.settings.webhooks = FakePodAdmissionWebhooks { waits: false }.settings().webhooks;
     world
 }
 
@@ -83,7 +83,7 @@ fn a_stored_invalid_object_can_be_scaled_reported_on_and_deleted() {
         assert_eq!(admit(intent).err(), None);
     }
     let new_error = admit(write::update_spec(&key, &current, &mut set("spec.replicas", -1), &cx));
-    assert!(matches!(new_error, Err(WriteError::Invalid(errors)) if errors[0].field == "spec.replicas"));
+    assert!(matches!(new_error, Err(WriteAdmissionError::Invalid(errors)) if errors[0].field == "spec.replicas"));
 }
 
 #[test]
@@ -110,11 +110,11 @@ fn a_loop_without_a_queue_gets_an_event_about_the_rejected_object() {
 #[test]
 fn nothing_waits_unless_a_webhook_matches() {
     let mut world = ControlHarness::new();
-    world.settings.webhooks = PodWebhooks { waits: true }.settings().webhooks;
+    world.settings.webhooks = FakePodAdmissionWebhooks { waits: true }.settings().webhooks;
     let mut cx = world.cx();
     let service = write::create(("", "services"), named("web", json!({"ports": [{"port": 80}]})), &mut cx);
     assert_eq!(world.write(service).rejection, None);
     assert!(world.state.get(&Key::new("", "services", "default", "web")).is_some());
     let pod = write::create(("", "pods"), pod("web", json!({})), &mut cx);
-    assert_eq!(world.admit(pod), Err(WriteError::WebhookPending));
+    assert_eq!(world.admit(pod), Err(WriteAdmissionError::WebhookPending));
 }

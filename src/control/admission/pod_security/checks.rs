@@ -9,7 +9,7 @@ use super::policy::{PodSecurityLevel, PodSecurityStandard};
 
 /// The metadata and spec of a pod or pod template, as the Pod Security checks read them.
 #[derive(Clone, Copy)]
-pub struct PodSecuritySubject<'a> {
+pub struct PodSecurityCheckInput<'a> {
     metadata: &'a Value,
     spec: &'a Value,
 }
@@ -30,19 +30,19 @@ struct PodSecurityCheck {
     /// The minor version from which the `restricted` level replaces this check with a stricter one.
     replaced_from: Option<u32>,
     /// Evaluates a pod under the rules of the given minor version.
-    evaluate: fn(PodSecuritySubject<'_>, u32) -> Option<PodSecurityViolation>,
+    evaluate: fn(PodSecurityCheckInput<'_>, u32) -> Option<PodSecurityViolation>,
 }
 
 const fn baseline(
     since: u32,
-    evaluate: fn(PodSecuritySubject<'_>, u32) -> Option<PodSecurityViolation>,
+    evaluate: fn(PodSecurityCheckInput<'_>, u32) -> Option<PodSecurityViolation>,
 ) -> PodSecurityCheck {
     PodSecurityCheck { level: PodSecurityLevel::Baseline, since, replaced_from: None, evaluate }
 }
 
 const fn restricted(
     since: u32,
-    evaluate: fn(PodSecuritySubject<'_>, u32) -> Option<PodSecurityViolation>,
+    evaluate: fn(PodSecurityCheckInput<'_>, u32) -> Option<PodSecurityViolation>,
 ) -> PodSecurityCheck {
     PodSecurityCheck { level: PodSecurityLevel::Restricted, since, replaced_from: None, evaluate }
 }
@@ -76,7 +76,7 @@ const WINDOWS_EXEMPT_SINCE: u32 = 25;
 const USER_NAMESPACES_RELAXED_SINCE: u32 = 35;
 
 /// Returns a pod's violations of a Pod Security Standard.
-pub fn violations(standard: PodSecurityStandard, pod: PodSecuritySubject<'_>) -> Vec<PodSecurityViolation> {
+pub fn violations(standard: PodSecurityStandard, pod: PodSecurityCheckInput<'_>) -> Vec<PodSecurityViolation> {
     let PodSecurityStandard { level, minor } = standard;
     let minor = minor.unwrap_or(u32::MAX);
     let applies = |check: &&PodSecurityCheck| {
@@ -86,7 +86,7 @@ pub fn violations(standard: PodSecurityStandard, pod: PodSecuritySubject<'_>) ->
     CHECKS.iter().filter(applies).filter_map(|check| (check.evaluate)(pod, minor)).collect()
 }
 
-impl<'a> PodSecuritySubject<'a> {
+impl<'a> PodSecurityCheckInput<'a> {
     /// Borrows the `metadata` and `spec` of a pod or pod template.
     pub fn from_object(object: &'a Value) -> Self {
         Self { metadata: &object["metadata"], spec: &object["spec"] }
@@ -173,7 +173,7 @@ fn is_forbidden_profile<'a>(profile: &'a Value, types: &mut BTreeSet<&'a str>) -
 
 /// Returns the pod's relevant annotations that have a forbidden value, formatted as `name="value"`.
 fn forbidden_annotations(
-    pod: PodSecuritySubject<'_>,
+    pod: PodSecurityCheckInput<'_>,
     is_relevant: impl Fn(&str) -> bool,
     is_allowed: impl Fn(&str) -> bool,
 ) -> Vec<String> {
@@ -187,7 +187,7 @@ fn is_local_profile(value: &str) -> bool {
     value.strip_prefix("localhost/").is_some_and(|name| !names::is_unconfined_profile(name))
 }
 
-fn app_armor(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn app_armor(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
     const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
     let mut types = BTreeSet::new();
     let mut setters = pod.matching_contexts(|context| is_forbidden_profile(&context["appArmorProfile"], &mut types));
@@ -202,7 +202,7 @@ fn app_armor(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation
 }
 
 /// Describes the capabilities that containers add beyond the allowed ones.
-fn forbidden_capabilities(pod: PodSecuritySubject<'_>, allowed: &[&str]) -> Option<String> {
+fn forbidden_capabilities(pod: PodSecurityCheckInput<'_>, allowed: &[&str]) -> Option<String> {
     let mut added = BTreeSet::new();
     let containers = pod.matching_containers(|container| {
         let all = meta::list(security_context(container), &["capabilities", "add"]).iter().filter_map(Value::as_str);
@@ -214,7 +214,7 @@ fn forbidden_capabilities(pod: PodSecuritySubject<'_>, allowed: &[&str]) -> Opti
     container_violation("", &containers, &what).map(|violation| violation.detail)
 }
 
-fn added_capabilities(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn added_capabilities(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
     const DEFAULT: &[&str] = &[
         "AUDIT_WRITE",
         "CHOWN",
@@ -234,7 +234,7 @@ fn added_capabilities(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurity
         .map(|detail| PodSecurityViolation { reason: "non-default capabilities", detail })
 }
 
-fn dropped_capabilities(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn dropped_capabilities(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
     if pod.is_windows(minor) {
         return None;
     }
@@ -251,20 +251,20 @@ fn dropped_capabilities(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSe
         .then(|| PodSecurityViolation { reason: "unrestricted capabilities", detail: details.join("; ") })
 }
 
-fn host_namespaces(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn host_namespaces(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
     let shared = ["hostNetwork", "hostPID", "hostIPC"].into_iter().filter(|field| meta::flag(pod.spec, &[*field]));
     let shared: Vec<String> = shared.map(|field| format!("{field}=true")).collect();
     (!shared.is_empty()).then(|| PodSecurityViolation { reason: "host namespaces", detail: shared.join(", ") })
 }
 
-fn host_paths(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn host_paths(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
     let volumes = meta::list(pod.spec, &["volumes"]).iter().filter(|volume| meta::at(volume, &["hostPath"]).is_some());
     let names: Vec<&str> = volumes.map(|volume| meta::text(volume, &["name"])).collect();
     (!names.is_empty())
         .then(|| PodSecurityViolation { reason: "hostPath volumes", detail: format_names("volume", &names) })
 }
 
-fn volume_types(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn volume_types(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
     const ALLOWED: &[&str] = &[
         "configMap",
         "csi",
@@ -314,7 +314,7 @@ fn volume_types(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolat
     (!names.is_empty()).then(|| PodSecurityViolation { reason: "restricted volume types", detail: detail() })
 }
 
-fn host_ports(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn host_ports(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
     let mut ports = BTreeSet::new();
     let containers = pod.matching_containers(|container| {
         let all = meta::list(container, &["ports"]).iter().filter_map(|port| meta::int(port, &["hostPort"]));
@@ -330,7 +330,7 @@ fn host_ports(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolatio
 
 /// Forbids a `host` in probes and lifecycle hooks, which would let the pod's author send requests from the node's
 /// network.
-fn probed_hosts(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn probed_hosts(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
     const HANDLERS: [&[&str]; 5] = [
         &["livenessProbe"],
         &["readinessProbe"],
@@ -353,16 +353,16 @@ fn probed_hosts(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolat
     container_violation("probe or lifecycle host", &containers, &what)
 }
 
-fn privileged(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn privileged(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
     let containers = pod.matching_containers(|container| meta::flag(security_context(container), &["privileged"]));
     container_violation("privileged", &containers, "must not set securityContext.privileged=true")
 }
 
-fn proc_mount(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn proc_mount(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
     if pod.has_user_namespace(minor) { None } else { masked_proc(pod, minor) }
 }
 
-fn masked_proc(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn masked_proc(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
     let mut types = BTreeSet::new();
     let containers = pod.matching_containers(|container| {
         let kind = meta::at(security_context(container), &["procMount"]).and_then(Value::as_str);
@@ -375,7 +375,7 @@ fn masked_proc(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolati
     )
 }
 
-fn selinux(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn selinux(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
     let (mut types, mut user, mut role) = (BTreeSet::new(), false, false);
     let setters = pod.matching_contexts(|context| {
         let option = |name| meta::text(context, &["seLinuxOptions", name]);
@@ -405,7 +405,7 @@ fn selinux(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolati
 
 /// Requires a seccomp profile, if set, to be the runtime's default or a local one. Before v1.19 the check reads
 /// annotations.
-fn seccomp(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn seccomp(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
     if minor >= 19 {
         return forbidden_seccomp(pod);
     }
@@ -421,14 +421,14 @@ fn seccomp(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolati
     (!bad.is_empty()).then(|| PodSecurityViolation { reason: "seccompProfile", detail: detail() })
 }
 
-fn forbidden_seccomp(pod: PodSecuritySubject<'_>) -> Option<PodSecurityViolation> {
+fn forbidden_seccomp(pod: PodSecurityCheckInput<'_>) -> Option<PodSecurityViolation> {
     let mut types = BTreeSet::new();
     let setters = pod.matching_contexts(|context| is_forbidden_profile(&context["seccompProfile"], &mut types));
     let what = format!("must not set securityContext.seccompProfile.type to {}", quoted(types));
     context_violation("seccompProfile", &setters, &what)
 }
 
-fn seccomp_required(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn seccomp_required(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
     if pod.is_windows(minor) {
         return None;
     }
@@ -448,7 +448,7 @@ fn pod_or(violation: Option<PodSecurityViolation>) -> Option<PodSecurityViolatio
     })
 }
 
-fn sysctls(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn sysctls(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
     /// The sysctls that affect only the pod, each with the minor version from which it is allowed.
     const SAFE: &[(&str, u32)] = &[
         ("kernel.shm_rmid_forced", 0),
@@ -471,12 +471,12 @@ fn sysctls(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolati
         .then(|| PodSecurityViolation { reason: "forbidden sysctls", detail: unsafe_ones.join(", ") })
 }
 
-fn host_process(pod: PodSecuritySubject<'_>, _: u32) -> Option<PodSecurityViolation> {
+fn host_process(pod: PodSecurityCheckInput<'_>, _: u32) -> Option<PodSecurityViolation> {
     let setters = pod.matching_contexts(|context| meta::flag(context, &["windowsOptions", "hostProcess"]));
     context_violation("hostProcess", &setters, "must not set securityContext.windowsOptions.hostProcess=true")
 }
 
-fn privilege_escalation(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn privilege_escalation(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
     if pod.is_windows(minor) {
         return None;
     }
@@ -486,7 +486,7 @@ fn privilege_escalation(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSe
     container_violation("allowPrivilegeEscalation != false", &containers, what)
 }
 
-fn non_root(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn non_root(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
     const REASON: &str = "runAsNonRoot != true";
     if pod.has_user_namespace(minor) {
         return None;
@@ -499,7 +499,7 @@ fn non_root(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolat
     })
 }
 
-fn root_user(pod: PodSecuritySubject<'_>, minor: u32) -> Option<PodSecurityViolation> {
+fn root_user(pod: PodSecurityCheckInput<'_>, minor: u32) -> Option<PodSecurityViolation> {
     if pod.has_user_namespace(minor) {
         return None;
     }

@@ -23,7 +23,7 @@ use objects::{FieldError, meta};
 use serde_json::Value;
 use state::{Key, State};
 
-use self::checks::{PodSecuritySubject, PodSecurityViolation, violations};
+use self::checks::{PodSecurityCheckInput, PodSecurityViolation, violations};
 use self::policy::{NamespacePodSecurity, PodSecurityLevel, PodSecurityStandard};
 use super::{AdmissionDiagnostics, AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::object::record;
@@ -63,7 +63,7 @@ pub(super) fn enforce(request: &AdmissionRequest<'_>, state: &State) -> Result<(
     if enforced.level == PodSecurityLevel::Privileged {
         return Ok(());
     }
-    match describe_violations(enforced, PodSecuritySubject::from_object(request.object)) {
+    match describe_violations(enforced, PodSecurityCheckInput::from_object(request.object)) {
         None => Ok(()),
         Some(reason) => Err(AdmissionError::Forbidden(format!("violates {reason}"))),
     }
@@ -74,7 +74,7 @@ pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
     let (group, resource) = request.kind.resource();
     let object = &*request.object;
     if (group, resource) == ("", "pods") {
-        return pod_diagnostics(request, PodSecuritySubject::from_object(object), true, state);
+        return pod_diagnostics(request, PodSecurityCheckInput::from_object(object), true, state);
     }
     if !request.subresource.is_empty() || request.operation == AdmissionOperation::Delete {
         return AdmissionDiagnostics::default();
@@ -87,14 +87,14 @@ pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> Admi
     }
     let template = TEMPLATES.iter().find(|(kind, _)| *kind == (group, resource));
     match template.and_then(|(_, path)| meta::at(object, path)) {
-        Some(template) => pod_diagnostics(request, PodSecuritySubject::from_object(template), false, state),
+        Some(template) => pod_diagnostics(request, PodSecurityCheckInput::from_object(template), false, state),
         None => AdmissionDiagnostics::default(),
     }
 }
 
 fn pod_diagnostics(
     request: &AdmissionRequest<'_>,
-    pod: PodSecuritySubject<'_>,
+    pod: PodSecurityCheckInput<'_>,
     enforced: bool,
     state: &State,
 ) -> AdmissionDiagnostics {
@@ -119,7 +119,7 @@ fn pod_diagnostics(
 
 /// Describes a pod's violations of a standard, such as `PodSecurity "baseline:latest": host namespaces
 /// (hostNetwork=true)`. Returns `None` if there are none.
-fn describe_violations(standard: PodSecurityStandard, pod: PodSecuritySubject<'_>) -> Option<String> {
+fn describe_violations(standard: PodSecurityStandard, pod: PodSecurityCheckInput<'_>) -> Option<String> {
     let found = violations(standard, pod);
     let messages: Vec<String> =
         found.iter().map(|PodSecurityViolation { reason, detail }| format!("{reason} ({detail})")).collect();
@@ -173,7 +173,7 @@ fn existing_pod_warnings(old: &Value, new: &Value, state: &State) -> Vec<String>
     // Group the pods by their violations, with the first pod name and a count for each group.
     let mut violating: BTreeMap<String, (&str, usize)> = BTreeMap::new();
     for (key, pod) in pods.iter().take(MAX_CHECKED_PODS) {
-        let found = violations(now, PodSecuritySubject::from_object(&record::parse(pod)));
+        let found = violations(now, PodSecurityCheckInput::from_object(&record::parse(pod)));
         if !found.is_empty() {
             let reasons: Vec<&str> = found.iter().map(|violation| violation.reason).collect();
             let (first, count) = violating.entry(reasons.join(", ")).or_insert((key.name.as_str(), 0));

@@ -139,7 +139,7 @@ fn each_standard_reports_its_violations() {
         ),
     ] {
         let want = if want.is_empty() { None } else { Some(format!("PodSecurity \"{by}\": {want}")) };
-        assert_eq!(describe_violations(standard(by), PodSecuritySubject::from_object(&pod)), want, "{by} {pod}");
+        assert_eq!(describe_violations(standard(by), PodSecurityCheckInput::from_object(&pod)), want, "{by} {pod}");
     }
 }
 
@@ -284,7 +284,7 @@ fn namespace_labels_are_validated_and_violating_pods_reported() {
 fn a_localhost_profile_named_unconfined_is_forbidden() {
     for level in [PodSecurityLevel::Baseline, PodSecurityLevel::Restricted] {
         let is_allowed = |pod: &Value| {
-            violations(PodSecurityStandard { level, minor: None }, PodSecuritySubject::from_object(pod)).is_empty()
+            violations(PodSecurityStandard { level, minor: None }, PodSecurityCheckInput::from_object(pod)).is_empty()
         };
         for (name, expected) in [("unconfined", false), (":ns:unconfined", false), ("profiles/web", true)] {
             for field in ["appArmorProfile", "seccompProfile"] {

@@ -24,7 +24,7 @@ const BYTES_PER_ENTRY: usize = 256;
 /// The error for RBAC rules that have too many entries to be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the rules have too many entries to be compared with those held: split them over several roles")]
-pub struct TooManyRulesError;
+pub struct TooManyRbacRulesError;
 
 /// Returns the atomic rules of `requested` that no rule in `held` covers.
 ///
@@ -33,20 +33,20 @@ pub struct TooManyRulesError;
 pub fn uncovered(
     held: &[&RbacPolicyRule],
     requested: &[RbacPolicyRule],
-) -> Result<Vec<RbacPolicyRule>, TooManyRulesError> {
+) -> Result<Vec<RbacPolicyRule>, TooManyRbacRulesError> {
     let within = |sum: usize, rule: &&RbacPolicyRule| Some(sum + entries(rule)).filter(|sum| *sum <= MAX_COMPARISONS);
-    held.iter().try_fold(0, within).ok_or(TooManyRulesError)?;
-    let held: Vec<HeldPolicyRule<'_>> = held.iter().map(|rule| HeldPolicyRule::new(rule)).collect();
+    held.iter().try_fold(0, within).ok_or(TooManyRbacRulesError)?;
+    let held: Vec<UserHeldRbacRule<'_>> = held.iter().map(|rule| UserHeldRbacRule::new(rule)).collect();
     let each = held.iter().map(|rule| 1 + weight(rule.urls)).sum();
     let affordable = |count: usize| count.saturating_mul(each) <= MAX_COMPARISONS;
     if !affordable(requested.iter().map(entries).sum()) {
-        return Err(TooManyRulesError);
+        return Err(TooManyRbacRulesError);
     }
     let is_covered = |rule: &RbacPolicyRule| held.iter().any(|held| held.covers(rule));
     let remaining: Vec<&RbacPolicyRule> = requested.iter().filter(|rule| !is_covered(rule)).collect();
     let count = remaining.iter().fold(0usize, |count, rule| count.saturating_add(atomic_rule_count(rule)));
     if count > MAX_ATOMIC_RULES || !affordable(count) {
-        return Err(TooManyRulesError);
+        return Err(TooManyRbacRulesError);
     }
     Ok(remaining.into_iter().flat_map(split_rule).filter(|part| !is_covered(part)).collect())
 }
@@ -120,7 +120,7 @@ fn split_rule(rule: &RbacPolicyRule) -> Vec<RbacPolicyRule> {
 }
 
 /// An RBAC rule that a user holds, indexed for checking whether it covers other rules.
-struct HeldPolicyRule<'a> {
+struct UserHeldRbacRule<'a> {
     groups: BTreeSet<&'a str>,
     resources: BTreeSet<&'a str>,
     names: BTreeSet<&'a str>,
@@ -128,7 +128,7 @@ struct HeldPolicyRule<'a> {
     urls: &'a [String],
 }
 
-impl<'a> HeldPolicyRule<'a> {
+impl<'a> UserHeldRbacRule<'a> {
     fn new(rule: &'a RbacPolicyRule) -> Self {
         let set = |list: &'a [String]| list.iter().map(String::as_str).collect();
         Self {
@@ -240,13 +240,13 @@ mod tests {
             ..RbacPolicyRule::default()
         };
         let (all, other) = (rule("*;*;*"), rule("get;a;b"));
-        assert_eq!(uncovered(&[&other], &[huge()]), Err(TooManyRulesError));
+        assert_eq!(uncovered(&[&other], &[huge()]), Err(TooManyRbacRulesError));
         let one = |length| vec!["x".repeat(length)];
         let verbs = (0..MAX_ATOMIC_RULES).map(|number| number.to_string()).collect();
         let long = RbacPolicyRule { api_groups: one(1 << 20), resources: one(1), verbs, ..RbacPolicyRule::default() };
-        assert_eq!(uncovered(&[&other], &[long]), Err(TooManyRulesError), "each part would copy the long group");
+        assert_eq!(uncovered(&[&other], &[long]), Err(TooManyRbacRulesError), "each part would copy the long group");
         assert_eq!(uncovered(&[&other, &all], &[huge()]), Ok(Vec::new()), "covered as a whole");
         let held: Vec<&RbacPolicyRule> = std::iter::repeat_n(&all, MAX_COMPARISONS / 800 + 1).collect();
-        assert_eq!(uncovered(&held, &[huge()]), Err(TooManyRulesError));
+        assert_eq!(uncovered(&held, &[huge()]), Err(TooManyRbacRulesError));
     }
 }

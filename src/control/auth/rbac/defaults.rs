@@ -37,11 +37,11 @@ struct DefaultClusterRole {
     aggregate_to: &'static str,
     /// Whether the role gets its rules by aggregation.
     aggregates: bool,
-    rules: &'static [DefaultPolicyRule],
+    rules: &'static [DefaultRbacPolicyRule],
     groups: &'static [&'static str],
 }
 
-enum DefaultPolicyRule {
+enum DefaultRbacPolicyRule {
     Resources { group: &'static str, resources: &'static [&'static str], verbs: &'static [&'static str] },
     Paths { paths: &'static [&'static str], verbs: &'static [&'static str] },
 }
@@ -50,12 +50,12 @@ const fn on(
     group: &'static str,
     resources: &'static [&'static str],
     verbs: &'static [&'static str],
-) -> DefaultPolicyRule {
-    DefaultPolicyRule::Resources { group, resources, verbs }
+) -> DefaultRbacPolicyRule {
+    DefaultRbacPolicyRule::Resources { group, resources, verbs }
 }
 
-const fn get(paths: &'static [&'static str]) -> DefaultPolicyRule {
-    DefaultPolicyRule::Paths { paths, verbs: &["get"] }
+const fn get(paths: &'static [&'static str]) -> DefaultRbacPolicyRule {
+    DefaultRbacPolicyRule::Paths { paths, verbs: &["get"] }
 }
 
 impl DefaultClusterRole {
@@ -66,7 +66,7 @@ impl DefaultClusterRole {
 static ROLES: &[DefaultClusterRole] = &[
     DefaultClusterRole {
         name: "cluster-admin",
-        rules: &[on("*", &["*"], &["*"]), DefaultPolicyRule::Paths { paths: &["*"], verbs: &["*"] }],
+        rules: &[on("*", &["*"], &["*"]), DefaultRbacPolicyRule::Paths { paths: &["*"], verbs: &["*"] }],
         groups: &[MASTERS_GROUP],
         ..DefaultClusterRole::BASE
     },
@@ -265,7 +265,7 @@ static ROLES: &[DefaultClusterRole] = &[
     },
 ];
 
-impl DefaultPolicyRule {
+impl DefaultRbacPolicyRule {
     fn rule(&self) -> RbacPolicyRule {
         let list = |entries: &[&str]| entries.iter().map(|entry| (*entry).to_owned()).collect();
         match self {
@@ -301,7 +301,7 @@ impl DefaultClusterRole {
             let labels = json!({ format!("{AGGREGATE_TO}{}", self.name): "true" });
             role["aggregationRule"] = json!({ "clusterRoleSelectors": [{ "matchLabels": labels }] });
         } else {
-            role["rules"] = json!(self.rules.iter().map(DefaultPolicyRule::rule).collect::<Vec<_>>());
+            role["rules"] = json!(self.rules.iter().map(DefaultRbacPolicyRule::rule).collect::<Vec<_>>());
         }
         role
     }

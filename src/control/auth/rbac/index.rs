@@ -34,7 +34,7 @@ pub struct AuthorizationDecision {
 
 /// The RBAC rules that apply to a user in a namespace, as reported by a SelfSubjectRulesReview.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EffectivePolicyRules {
+pub struct EffectiveRbacRules {
     /// The rules for resources, without any non-resource URLs.
     pub resources: Vec<RbacPolicyRule>,
     /// The rules for non-resource URLs.
@@ -53,12 +53,12 @@ pub struct RbacIndex {
     defaults_stored: bool,
     roles: OrdMap<Key, Arc<[RbacPolicyRule]>>,
     bindings: OrdMap<Key, Arc<IndexedRoleBinding>>,
-    by_subject: OrdMap<SubjectBindingKey, SubjectRoleBinding>,
+    by_subject: OrdMap<RbacSubjectBindingKey, SubjectRoleBinding>,
 }
 
 /// The index key of a binding for one subject, ordered by subject, namespace (empty for cluster-wide) and binding name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct SubjectBindingKey {
+struct RbacSubjectBindingKey {
     subject: RbacSubject,
     namespace: String,
     binding: String,
@@ -77,7 +77,7 @@ struct IndexedRoleBinding {
     role: RoleRef,
     /// The storage key of the referenced role, or `None` if the reference has an unknown kind.
     role_key: Option<Key>,
-    subject_keys: Vec<SubjectBindingKey>,
+    subject_keys: Vec<RbacSubjectBindingKey>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -184,7 +184,7 @@ impl RbacIndex {
             return;
         }
         let subjects = body.subjects.iter().filter_map(|subject| subject.index_entry(key));
-        let (subject_keys, names): (Vec<SubjectBindingKey>, Vec<String>) = subjects.unzip();
+        let (subject_keys, names): (Vec<RbacSubjectBindingKey>, Vec<String>) = subjects.unzip();
         let role_key = body.role_ref.key(&key.namespace);
         let binding = Arc::new(IndexedRoleBinding { key: key.clone(), role: body.role_ref, role_key, subject_keys });
         for (subject_key, subject_name) in binding.subject_keys.iter().zip(names) {
@@ -248,9 +248,9 @@ impl RbacIndex {
     }
 
     /// Returns the rules that apply to a user in a namespace, split into resource and non-resource rules.
-    pub fn rules_for(&self, user: &UserIdentity, namespace: &str) -> EffectivePolicyRules {
+    pub fn rules_for(&self, user: &UserIdentity, namespace: &str) -> EffectiveRbacRules {
         let (held, missing) = self.held_rules(user, namespace);
-        let mut rules = EffectivePolicyRules::default();
+        let mut rules = EffectiveRbacRules::default();
         for rule in held {
             if !rule.resources.is_empty() {
                 rules.resources.push(RbacPolicyRule { non_resource_urls: Vec::new(), ..rule.clone() });
@@ -299,7 +299,7 @@ impl RbacIndex {
     }
 
     fn bindings_for_subject(&self, subject: RbacSubject, namespace: &str) -> impl Iterator<Item = &SubjectRoleBinding> {
-        let from = SubjectBindingKey { subject, namespace: namespace.to_owned(), binding: String::new() };
+        let from = RbacSubjectBindingKey { subject, namespace: namespace.to_owned(), binding: String::new() };
         self.by_subject
             .range(from.clone()..)
             .take_while(move |(subject_key, _)| {
@@ -321,7 +321,7 @@ impl RoleRef {
 
 impl RoleBindingSubject {
     /// Returns the index key and the display name of this subject in a binding, or `None` if it can match no user.
-    fn index_entry(&self, binding: &Key) -> Option<(SubjectBindingKey, String)> {
+    fn index_entry(&self, binding: &Key) -> Option<(RbacSubjectBindingKey, String)> {
         let named = |name: &str| format!("{} {name:?}", self.kind);
         let (subject, subject_name) = match self.kind.as_str() {
             "User" => (RbacSubject::User(self.name.clone()), named(&self.name)),
@@ -339,7 +339,7 @@ impl RoleBindingSubject {
             _ => return None,
         };
         Some((
-            SubjectBindingKey { subject, namespace: binding.namespace.clone(), binding: binding.name.clone() },
+            RbacSubjectBindingKey { subject, namespace: binding.namespace.clone(), binding: binding.name.clone() },
             subject_name,
         ))
     }
@@ -387,7 +387,7 @@ pub enum RoleLookupError {
 mod tests {
     use proptest::prelude::*;
     use serde_json::json;
-    use state::{CommandOp, CompactOp, op, visits};
+    use state::{CommandOp, CompactHistoryOp, op, visits};
 
     use super::*;
     use crate::auth::rbac::testing::{apply, binding, parse_attributes, put, remove, role};
@@ -666,7 +666,7 @@ mod tests {
                     RbacTestStep::Default(false) => remove(&mut state, "clusterroles/edit"),
                     RbacTestStep::Compact => {
                         let revision = state.revision();
-                        apply(&mut state, CommandOp { kind: Some(op::OpKind::Compact(CompactOp { revision })) });
+                        apply(&mut state, CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) });
                     }
                     RbacTestStep::Follow => {
                         index.update(&state);

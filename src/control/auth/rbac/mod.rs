@@ -21,7 +21,7 @@ pub mod signers;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub use index::{AuthorizationDecision, EffectivePolicyRules, RbacIndex, RoleLookupError, RoleRef};
+pub use index::{AuthorizationDecision, EffectiveRbacRules, RbacIndex, RoleLookupError, RoleRef};
 pub use rule::RbacPolicyRule;
 
 /// The API group of roles and bindings.

@@ -12,14 +12,14 @@ use objects::typed::{self, DecodeError, Rounding, Typed};
 use state::{ChangeEvent, Key, Record, State};
 
 use super::history::{REVISION_HASH_LABEL, REVISIONS};
-use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadSync};
+use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadReconcileState};
 use crate::controllers::keys_of;
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{query, record};
 use crate::{Controller, Plan, ReconcileContext};
 
-type DaemonSetSync<'a> = WorkloadSync<'a, DaemonSet>;
+type DaemonSetSync<'a> = WorkloadReconcileState<'a, DaemonSet>;
 
 const DAEMON_SETS: (&str, &str) = ("apps", "daemonsets");
 const MAX_RECREATE_DELAY_MS: i64 = 120_000;
@@ -99,7 +99,7 @@ fn node_of(pod: &Record) -> Result<String, DecodeError> {
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let set = DaemonSetSync::read(state, key, "daemonset-controller", cx)?;
-    let Some(mut set) = set.filter(WorkloadSync::is_alive) else { return Ok(Plan::default()) };
+    let Some(mut set) = set.filter(WorkloadReconcileState::is_alive) else { return Ok(Plan::default()) };
     let Some(history) = set.sync_revisions(|status| &mut status.collision_count)? else { return Ok(set.plan) };
     let hash = history.newest.hash();
     let (template, mut pods) = (template(&set, hash)?, set.claim(PODS, |_| true)?);

@@ -12,9 +12,9 @@ use objects::typed::{self, DecodeError, TypedJson};
 use serde_json::{Value, json};
 use state::Key;
 
-use super::kinds::PodWorkload;
+use super::kinds::PodTemplateWorkload;
 use super::template_hash;
-use super::workload::{self, KeyedRecord, WorkloadSync};
+use super::workload::{self, KeyedRecord, WorkloadReconcileState};
 use crate::budget;
 use crate::object::{record, write};
 
@@ -25,7 +25,7 @@ pub const REVISION_HASH_LABEL: &str = "controller-revision-hash";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
 /// A ControllerRevision of a StatefulSet or DaemonSet, with its pod template.
-pub struct TemplateRevision<'a> {
+pub struct PodTemplateRevision<'a> {
     /// The key and record of the ControllerRevision object.
     pub owned: KeyedRecord<'a>,
     number: i64,
@@ -33,7 +33,7 @@ pub struct TemplateRevision<'a> {
     pub template: Value,
 }
 
-impl<'a> TemplateRevision<'a> {
+impl<'a> PodTemplateRevision<'a> {
     fn read(owned: KeyedRecord<'a>) -> Result<Self, DecodeError> {
         let ControllerRevision { data, revision, .. } = record::decode::<ControllerRevision>(owned.1)?;
         let mut template = data.map_or(Value::Null, |data| workload::raw_template(&data.0).clone());
@@ -55,12 +55,12 @@ impl<'a> TemplateRevision<'a> {
 /// The ControllerRevisions of a StatefulSet or DaemonSet.
 pub struct RevisionHistory<'a> {
     /// The revision of the workload's current template.
-    pub newest: TemplateRevision<'a>,
+    pub newest: PodTemplateRevision<'a>,
     /// The other revisions, oldest first.
-    pub older: Vec<TemplateRevision<'a>>,
+    pub older: Vec<PodTemplateRevision<'a>>,
 }
 
-impl<'a, T: PodWorkload> WorkloadSync<'a, T> {
+impl<'a, T: PodTemplateWorkload> WorkloadReconcileState<'a, T> {
     /// Returns the workload's ControllerRevisions, or `None` while that of the current template is being created.
     /// `collision_count` selects the status field that is incremented if the new revision's name is taken.
     ///
@@ -75,7 +75,7 @@ impl<'a, T: PodWorkload> WorkloadSync<'a, T> {
         owned.sort_by_key(|(_, revision)| std::cmp::Reverse(revision.revision));
         owned.truncate(budget::readable_count(owned.iter().map(|(_, revision)| &***revision)));
         owned.sort_by_key(|(key, _)| *key);
-        let mut all = owned.into_iter().map(TemplateRevision::read).collect::<Result<Vec<_>, _>>()?;
+        let mut all = owned.into_iter().map(PodTemplateRevision::read).collect::<Result<Vec<_>, _>>()?;
         all.sort_by_key(|revision| revision.number);
         let next = all.last().map_or(1, |last| last.number.saturating_add(1));
         let Some(at) = all.iter().rposition(|revision| meta::semantic_eq(&revision.template, self.raw_template()))

@@ -26,7 +26,7 @@ pub trait Workload: TypedJson + Resource + Metadata<Ty = ObjectMeta> {
 }
 
 /// A workload with a pod template and a pod selector.
-pub trait PodWorkload: Workload {
+pub trait PodTemplateWorkload: Workload {
     /// The struct of the workload's status conditions.
     type Condition: Condition;
 
@@ -72,7 +72,7 @@ macro_rules! workload {
     }) => {
         workload!($kind, $spec, $status);
 
-        impl PodWorkload for $kind {
+        impl PodTemplateWorkload for $kind {
             type Condition = $condition;
 
             fn selector($name: &$spec) -> LabelSelector {

@@ -14,12 +14,12 @@ use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError};
 use state::{Key, Precondition, Record, State};
 
-use super::kinds::PodWorkload;
+use super::kinds::PodTemplateWorkload;
 use super::template_hash::HASH_LABEL;
-use super::workload::{self, CreateError, KeyedRecord, PODS, WorkloadSync};
+use super::workload::{self, KeyedRecord, PODS, WorkloadChildCreateError, WorkloadReconcileState};
 use crate::controllers::keys_of;
 use crate::node::fencing_lease;
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{PodHeader, PodPhase};
 use crate::object::query;
 use crate::{Controller, Plan, ReconcileContext};
@@ -59,7 +59,7 @@ struct ReplicaCounts {
 }
 
 /// A ReplicaSet or a ReplicationController, whose structs have the same fields but different types.
-trait ReplicatedWorkload: PodWorkload {
+trait ReplicaSetOrReplicationController: PodTemplateWorkload {
     /// The controller name that appears as the source of Events.
     const COMPONENT: &'static str;
 
@@ -69,7 +69,7 @@ trait ReplicatedWorkload: PodWorkload {
 
 macro_rules! replicated_workload {
     ($kind:ty, $component:literal) => {
-        impl ReplicatedWorkload for $kind {
+        impl ReplicaSetOrReplicationController for $kind {
             const COMPONENT: &'static str = $component;
 
             fn replicas(spec: &Self::Spec) -> Option<i32> {
@@ -94,8 +94,14 @@ fn is_active(pod: &Record) -> bool {
     PodHeader::new(pod).is_active()
 }
 
-fn reconcile<T: ReplicatedWorkload>(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let Some(mut set) = WorkloadSync::<T>::read(state, key, T::COMPONENT, cx)? else { return Ok(Plan::default()) };
+fn reconcile<T: ReplicaSetOrReplicationController>(
+    state: &State,
+    key: &Key,
+    cx: &mut ReconcileContext,
+) -> Result<Plan, DecodeError> {
+    let Some(mut set) = WorkloadReconcileState::<T>::read(state, key, T::COMPONENT, cx)? else {
+        return Ok(Plan::default());
+    };
     let desired = T::replicas(set.spec()).ok_or_else(|| DecodeError::missing::<T>("spec.replicas"))?;
     let (desired, mut created) = (typed::size(Some(desired)), Ok(()));
     let mut pods = set.claim(PODS, |_| true)?;
@@ -127,7 +133,7 @@ fn reconcile<T: ReplicatedWorkload>(state: &State, key: &Key, cx: &mut Reconcile
 }
 
 /// For a ReplicaSet of at-most-once pods, counts the matching pods of deleted owners that may still be running.
-fn count_predecessor_pods(set: &WorkloadSync<'_, impl PodWorkload>) -> usize {
+fn count_predecessor_pods(set: &WorkloadReconcileState<'_, impl PodTemplateWorkload>) -> usize {
     fn is_abandoned(state: &State, object: &Record, levels: u8) -> bool {
         let owner = query::controller_of(object).map(|uid| state.get(state.by_uid(uid)?));
         levels > 0 && owner.is_some_and(|owner| owner.is_none_or(|owner| is_abandoned(state, owner, levels - 1)))
@@ -143,7 +149,7 @@ fn count_predecessor_pods(set: &WorkloadSync<'_, impl PodWorkload>) -> usize {
     others.filter(|(_, pod)| fencing_lease::is_exclusive(pod) && is_abandoned(set.state, pod, 2)).count()
 }
 
-fn create_pod(set: &mut WorkloadSync<'_, impl PodWorkload>) -> Result<(), CreateError> {
+fn create_pod(set: &mut WorkloadReconcileState<'_, impl PodTemplateWorkload>) -> Result<(), WorkloadChildCreateError> {
     let pod = set.new_pod(None, &format!("{}-", set.key.name))?;
     // If the ReplicaSet was scaled down concurrently, another one may already have replaced these pods.
     let unchanged = set.is_at_most_once().then(|| Precondition::revision(set.key.clone(), set.current.revision));
@@ -152,10 +158,13 @@ fn create_pod(set: &mut WorkloadSync<'_, impl PodWorkload>) -> Result<(), Create
 
 /// Sets the `ReplicaFailure` condition and records one warning per reason if pod creation failed. Otherwise removes the
 /// condition.
-fn sync_failure_condition<T: PodWorkload>(set: &mut WorkloadSync<'_, T>, failure: Option<CreateError>) {
+fn sync_failure_condition<T: PodTemplateWorkload>(
+    set: &mut WorkloadReconcileState<'_, T>,
+    failure: Option<WorkloadChildCreateError>,
+) {
     let Some(error) = failure else { return conditions::remove(T::conditions(&mut set.status), REPLICA_FAILURE) };
     let message = &error.to_string();
-    let condition = ConditionSpec { kind: REPLICA_FAILURE, status: "True", reason: "FailedCreate", message };
+    let condition = StatusConditionFields { kind: REPLICA_FAILURE, status: "True", reason: "FailedCreate", message };
     conditions::set(T::conditions(&mut set.status), &condition, set.cx.now);
     set.report_failed_create(&error);
 }

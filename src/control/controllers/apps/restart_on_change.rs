@@ -14,8 +14,8 @@ use serde_json::json;
 use siphasher::sip::SipHasher;
 use state::{Key, Record, State};
 
-use super::kinds::PodWorkload;
-use super::workload::WorkloadSync;
+use super::kinds::PodTemplateWorkload;
+use super::workload::WorkloadReconcileState;
 use crate::object::header::WorkloadHeader;
 use crate::object::{encryption, record, write};
 use crate::{Controller, Plan, ReconcileContext};
@@ -79,12 +79,12 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 }
 
 /// Records the digests of a workload's sources, and annotates its template if one of them has changed.
-fn restart<T: PodWorkload>(
+fn restart<T: PodTemplateWorkload>(
     (state, key, cx): (&State, &Key, &mut ReconcileContext),
     ready_pods: fn(&T::Status) -> Option<i32>,
     template_mut: fn(&mut T) -> Option<&mut PodTemplateSpec>,
 ) -> Result<Plan, DecodeError> {
-    let workload = WorkloadSync::<T>::read(state, key, "restart-controller", cx)?;
+    let workload = WorkloadReconcileState::<T>::read(state, key, "restart-controller", cx)?;
     let Some(mut workload) = workload.filter(|workload| workload.is_alive() && has_opted_in(workload.current)) else {
         return Ok(Plan::default());
     };

@@ -10,9 +10,9 @@ use objects::kinds::apps::workload::{START_AFTER, parse_start_dependency};
 use objects::typed::{DecodeError, PartialObjectMetadata};
 use state::{Key, Record, State};
 
-use super::kinds::PodWorkload;
-use super::workload::WorkloadSync;
-use crate::object::conditions::{self, Condition, ConditionSpec};
+use super::kinds::PodTemplateWorkload;
+use super::workload::WorkloadReconcileState;
+use crate::object::conditions::{self, Condition, StatusConditionFields};
 use crate::object::header::{JobHeader, JobOutcome, WorkloadHeader};
 use crate::object::{event, query, record};
 
@@ -60,7 +60,7 @@ fn unready_predecessors(state: &State, key: &Key) -> Result<Vec<Key>, DecodeErro
 }
 
 /// Returns whether a stored workload has the `STARTED` condition with this status.
-fn has_started_status<T: PodWorkload>(workload: &Record, expected: &str) -> Result<bool, DecodeError> {
+fn has_started_status<T: PodTemplateWorkload>(workload: &Record, expected: &str) -> Result<bool, DecodeError> {
     let mut status = record::decode::<T>(workload)?.status().cloned().unwrap_or_default();
     Ok(conditions::find(T::conditions(&mut status), STARTED).is_some_and(|started| started.spec().status == expected))
 }
@@ -70,7 +70,7 @@ fn has_started_status<T: PodWorkload>(workload: &Record, expected: &str) -> Resu
 /// # Errors
 /// Fails if the record of a workload that lists it is damaged.
 pub fn is_awaited(state: &State, key: &Key) -> Result<bool, DecodeError> {
-    fn by<T: PodWorkload>(state: &State, key: &Key) -> Result<bool, DecodeError> {
+    fn by<T: PodTemplateWorkload>(state: &State, key: &Key) -> Result<bool, DecodeError> {
         for (other, current) in state.list(T::GROUP, T::URL_PATH_SEGMENT, Some(&key.namespace)) {
             if !WorkloadHeader::new(current).start_after().is_empty()
                 && predecessors(state, other).contains(key)
@@ -105,7 +105,7 @@ fn has_started_sibling(state: &State, workload: &Record) -> Result<bool, DecodeE
     Ok(false)
 }
 
-impl<T: PodWorkload> WorkloadSync<'_, T> {
+impl<T: PodTemplateWorkload> WorkloadReconcileState<'_, T> {
     /// Returns whether the workload's start order allows it to create pods. A workload that already has pods counts as
     /// started.
     ///
@@ -131,7 +131,7 @@ impl<T: PodWorkload> WorkloadSync<'_, T> {
             }
             names => ("False", "WaitingForPredecessors", format!("{START_AFTER} waits for {names}")),
         };
-        let condition = ConditionSpec { kind: STARTED, status, reason, message: &message };
+        let condition = StatusConditionFields { kind: STARTED, status, reason, message: &message };
         let changed = conditions::set(conditions, &condition, self.cx.now).is_some();
         if status == "False" {
             if let Some(subject) = state.get(key).filter(|_| changed) {

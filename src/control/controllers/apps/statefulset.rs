@@ -19,8 +19,8 @@ use objects::typed::{self, DecodeError, PartialObjectMetadata, Rounding, TypedJs
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use super::history::{REVISION_HASH_LABEL, REVISIONS, TemplateRevision};
-use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadSync};
+use super::history::{PodTemplateRevision, REVISION_HASH_LABEL, REVISIONS};
+use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadReconcileState};
 use crate::controllers::keys_of;
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
@@ -41,8 +41,8 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, STATEFUL_SETS.0, STATEFUL_SETS.1),
 };
 
-struct StatefulSetSync<'a, 'b> {
-    workload: &'b mut WorkloadSync<'a, StatefulSet>,
+struct StatefulSetReconcileState<'a, 'b> {
+    workload: &'b mut WorkloadReconcileState<'a, StatefulSet>,
     pods: BTreeMap<usize, KeyedRecord<'a>>,
     ordinals: Range<usize>,
     /// Pods with this ordinal or a higher one get the newest template.
@@ -53,8 +53,8 @@ struct StatefulSetSync<'a, 'b> {
     deletes_claims_when_deleted: bool,
     /// Whether the retention policy deletes a pod's claims when the StatefulSet is scaled down.
     deletes_claims_when_scaled: bool,
-    current: &'b TemplateRevision<'a>,
-    newest: &'b TemplateRevision<'a>,
+    current: &'b PodTemplateRevision<'a>,
+    newest: &'b PodTemplateRevision<'a>,
 }
 
 fn ordinal(set: &Key, pod: &Key) -> Option<usize> {
@@ -62,7 +62,7 @@ fn ordinal(set: &Key, pod: &Key) -> Option<usize> {
     digits.parse().ok().filter(|ordinal: &usize| ordinal.to_string() == digits)
 }
 
-fn has_revision(pod: &Record, revision: &TemplateRevision<'_>) -> bool {
+fn has_revision(pod: &Record, revision: &PodTemplateRevision<'_>) -> bool {
     pod.header.labels.get(REVISION_HASH_LABEL) == Some(revision.name())
 }
 
@@ -71,8 +71,8 @@ fn rolling_update_strategy(spec: &StatefulSetSpec) -> Option<&RollingUpdateState
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let workload = WorkloadSync::<StatefulSet>::read(state, key, "statefulset-controller", cx)?;
-    let Some(mut workload) = workload.filter(WorkloadSync::is_alive) else { return Ok(Plan::default()) };
+    let workload = WorkloadReconcileState::<StatefulSet>::read(state, key, "statefulset-controller", cx)?;
+    let Some(mut workload) = workload.filter(WorkloadReconcileState::is_alive) else { return Ok(Plan::default()) };
     if typed::items(&workload.spec().volume_claim_templates).len() > MAX_CLAIMS {
         workload
             .warn("FailedCreate", &format!("spec.volumeClaimTemplates has more than the limit of {MAX_CLAIMS} items"));
@@ -86,7 +86,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
     let replicas = spec.replicas.ok_or_else(|| DecodeError::missing::<StatefulSet>("spec.replicas"))?;
     let first = typed::size(spec.ordinals.as_ref().and_then(|ordinals| ordinals.start));
     let retention = spec.persistent_volume_claim_retention_policy.clone().unwrap_or_default();
-    let mut set = StatefulSetSync {
+    let mut set = StatefulSetReconcileState {
         pods: pods.iter().filter_map(|pod| Some((ordinal(key, pod.0)?, *pod))).collect(),
         ordinals: first..first + typed::size(Some(replicas)),
         partition: first + typed::size(rolling_update_strategy(spec).and_then(|strategy| strategy.partition)),
@@ -114,7 +114,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 }
 
 /// A claim that one pod of a StatefulSet needs.
-struct PodClaim {
+struct StatefulSetPodVolumeClaim {
     key: Key,
     /// The position of the claim's template in `spec.volumeClaimTemplates`.
     template_index: usize,
@@ -122,17 +122,17 @@ struct PodClaim {
     volume_name: String,
 }
 
-impl StatefulSetSync<'_, '_> {
+impl StatefulSetReconcileState<'_, '_> {
     fn claim_templates(&self) -> &[PersistentVolumeClaim] {
         typed::items(&self.workload.spec().volume_claim_templates)
     }
 
-    fn claims(&self, ordinal: usize) -> impl Iterator<Item = PodClaim> {
+    fn claims(&self, ordinal: usize) -> impl Iterator<Item = StatefulSetPodVolumeClaim> {
         let set = self.workload.key;
         self.claim_templates().iter().enumerate().map(move |(template_index, template)| {
             let volume_name = template.metadata.name.clone().unwrap_or_default();
             let key = storage::claim_key(&set.namespace, &format!("{volume_name}-{}-{ordinal}", set.name));
-            PodClaim { key, template_index, volume_name }
+            StatefulSetPodVolumeClaim { key, template_index, volume_name }
         })
     }
 
@@ -153,7 +153,7 @@ impl StatefulSetSync<'_, '_> {
         let mut owners = BTreeMap::from_iter(left.map(|key| (key.clone(), (with_set, set))));
         for (ordinal, (_, pod)) in &self.pods {
             let with_pod = (!self.ordinals.contains(ordinal) && self.deletes_claims_when_scaled).then_some(&***pod);
-            for PodClaim { key, .. } in self.claims(*ordinal) {
+            for StatefulSetPodVolumeClaim { key, .. } in self.claims(*ordinal) {
                 let Some(claim) = state.get(&key) else { continue };
                 let is_handed_over = query::controller_of(claim) == Some(pod.header.uid.as_str());
                 owners.insert(key, (with_pod.filter(|_| may_shrink || is_handed_over).or(with_set), &***pod));
@@ -262,7 +262,7 @@ impl StatefulSetSync<'_, '_> {
             pod.metadata.name = Some(name.clone());
             let spec = pod.spec.get_or_insert_default();
             (spec.hostname, spec.subdomain) = (Some(name), subdomain);
-            for PodClaim { key, volume_name, .. } in claims {
+            for StatefulSetPodVolumeClaim { key, volume_name, .. } in claims {
                 let volumes = spec.volumes.get_or_insert_default();
                 volumes.retain(|volume| volume.name != volume_name);
                 let source = PersistentVolumeClaimVolumeSource { claim_name: key.name.clone(), read_only: None };
@@ -271,7 +271,7 @@ impl StatefulSetSync<'_, '_> {
         })
     }
 
-    fn new_claim(&self, claim: &PodClaim) -> Value {
+    fn new_claim(&self, claim: &StatefulSetPodVolumeClaim) -> Value {
         let template = &self.claim_templates()[claim.template_index].metadata;
         let mut labels = template.labels.clone().unwrap_or_default();
         labels.extend(self.workload.spec().selector.match_labels.clone().unwrap_or_default());

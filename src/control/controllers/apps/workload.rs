@@ -18,8 +18,8 @@ use objects::typed::{self, DecodeError, PartialObjectMetadata, Rounding, Typed, 
 use serde_json::Value;
 use state::{ChangeEvent, Key, Precondition, Record, State};
 
-use super::kinds::{PodWorkload, Workload};
-use crate::admission::WriteError;
+use super::kinds::{PodTemplateWorkload, Workload};
+use crate::admission::WriteAdmissionError;
 use crate::node::fencing_lease;
 use crate::object::header::PodHeader;
 use crate::object::{event, query, record, write};
@@ -75,10 +75,10 @@ pub fn resolve_int_or_percent(value: Option<&IntOrString>, replicas: i64, roundi
 
 /// The reason why a workload cannot create an object now. The controller reports it and retries later.
 #[derive(Debug, thiserror::Error)]
-pub enum CreateError {
+pub enum WorkloadChildCreateError {
     /// Admission, validation or a limit of the write path rejected the object.
     #[error(transparent)]
-    Rejected(#[from] WriteError),
+    Rejected(#[from] WriteAdmissionError),
     /// The template, which may come from a ControllerRevision that a user wrote, does not describe a pod.
     #[error(transparent)]
     InvalidTemplate(#[from] DecodeError),
@@ -97,7 +97,7 @@ pub enum CreateError {
 }
 
 /// The working state of one reconciliation of a workload such as a ReplicaSet, StatefulSet or Job.
-pub struct WorkloadSync<'a, T: Workload> {
+pub struct WorkloadReconcileState<'a, T: Workload> {
     /// The cluster state in which the workload is reconciled.
     pub state: &'a State,
     /// The storage key of the workload.
@@ -120,7 +120,7 @@ pub struct WorkloadSync<'a, T: Workload> {
     pending_bytes: u64,
 }
 
-impl<'a, T: Workload> WorkloadSync<'a, T> {
+impl<'a, T: Workload> WorkloadReconcileState<'a, T> {
     /// Starts reconciling the workload at `key`, or returns `None` if it does not exist.
     ///
     /// # Errors
@@ -183,7 +183,7 @@ impl<'a, T: Workload> WorkloadSync<'a, T> {
     ///
     /// # Errors
     /// Fails if the write path has just rejected an object of this resource.
-    pub fn creation(&mut self, resource: (&str, &str), object: Value) -> Result<WriteIntent, CreateError> {
+    pub fn creation(&mut self, resource: (&str, &str), object: Value) -> Result<WriteIntent, WorkloadChildCreateError> {
         match self.cx.rejected_create(resource) {
             Some(rejected) => Err(rejected.clone().into()),
             None => Ok(write::create(resource, object, self.cx).require(self.exists())),
@@ -222,7 +222,7 @@ impl<'a, T: Workload> WorkloadSync<'a, T> {
     }
 
     /// Records a `FailedCreate` Event and requeues the workload.
-    pub fn report_failed_create(&mut self, error: &CreateError) {
+    pub fn report_failed_create(&mut self, error: &WorkloadChildCreateError) {
         self.warn("FailedCreate", &format!("Error creating: {error}"));
         self.plan.requeue_after(CREATE_RETRY_DELAY);
     }
@@ -243,7 +243,7 @@ impl<'a, T: Workload> WorkloadSync<'a, T> {
     }
 }
 
-impl<'a, T: PodWorkload> WorkloadSync<'a, T> {
+impl<'a, T: PodTemplateWorkload> WorkloadReconcileState<'a, T> {
     /// Returns the workload's pod selector.
     pub fn selector(&self) -> &LabelSelector {
         self.selector.get_or_init(|| T::selector(self.spec()))
@@ -313,7 +313,11 @@ impl<'a, T: PodWorkload> WorkloadSync<'a, T> {
     ///
     /// # Errors
     /// Fails if the template does not describe a pod.
-    pub fn new_pod(&mut self, template: Option<&Value>, name_prefix: &str) -> Result<Typed<Pod>, CreateError> {
+    pub fn new_pod(
+        &mut self,
+        template: Option<&Value>,
+        name_prefix: &str,
+    ) -> Result<Typed<Pod>, WorkloadChildCreateError> {
         let name = loop {
             let name = meta::generated_name(name_prefix, self.cx.next_random());
             let is_taken = self.state.get(&Key::new(PODS.0, PODS.1, &self.key.namespace, &name)).is_some();
@@ -335,19 +339,23 @@ impl<'a, T: PodWorkload> WorkloadSync<'a, T> {
     ///
     /// # Errors
     /// Fails if the selector does not match the object's labels.
-    pub fn check_selected(&self, metadata: &ObjectMeta) -> Result<(), CreateError> {
+    pub fn check_selected(&self, metadata: &ObjectMeta) -> Result<(), WorkloadChildCreateError> {
         let is_selected = self.selector().matches_with(|key| metadata.labels.as_ref()?.get(key).map(String::as_str));
-        if is_selected { Ok(()) } else { Err(CreateError::NotSelected) }
+        if is_selected { Ok(()) } else { Err(WorkloadChildCreateError::NotSelected) }
     }
 
     /// Adds the creation of a pod to the plan with an Event and an optional further precondition.
     ///
     /// # Errors
     /// Fails if the selector does not match the pod, too many pods are Pending, or the write path rejects the pod.
-    pub fn push_pod(&mut self, pod: Typed<Pod>, precondition: Option<Precondition>) -> Result<(), CreateError> {
+    pub fn push_pod(
+        &mut self,
+        pod: Typed<Pod>,
+        precondition: Option<Precondition>,
+    ) -> Result<(), WorkloadChildCreateError> {
         self.check_selected(&pod.metadata)?;
         if self.pending_bytes >= MAX_PENDING_BYTES {
-            return Err(CreateError::TooManyPendingPods);
+            return Err(WorkloadChildCreateError::TooManyPendingPods);
         }
         let message = format!("Created pod: {}", pod.metadata.name.as_deref().unwrap_or_default());
         let mut creation = self.creation(PODS, pod.into_json())?;

@@ -10,7 +10,7 @@ use state::{ChangeEvent, Key, State};
 
 use crate::auth::csr::{self, CSR_RESOURCE, GROUP};
 use crate::controllers::keys_of;
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::record;
 use crate::{Controller, Plan, ReconcileContext};
 
@@ -51,8 +51,12 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
             Ok(certificate) => status.certificate = Some(ByteString(certificate.into())),
             Err(error) => {
                 let message = &error.to_string();
-                let failed =
-                    ConditionSpec { kind: "Failed", status: "True", reason: "SignerValidationFailure", message };
+                let failed = StatusConditionFields {
+                    kind: "Failed",
+                    status: "True",
+                    reason: "SignerValidationFailure",
+                    message,
+                };
                 if let Some(failed) = conditions::set(&mut status.conditions, &failed, cx.now) {
                     failed.last_update_time = Some(typed::time(cx.now));
                 }

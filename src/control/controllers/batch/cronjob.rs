@@ -13,12 +13,12 @@ use serde_json::Value;
 use state::{ChangeEvent, Key, State};
 
 use super::job::JOBS;
-use crate::controllers::apps::workload::{self, CreateError, KeyedRecord, WorkloadSync};
+use crate::controllers::apps::workload::{self, KeyedRecord, WorkloadChildCreateError, WorkloadReconcileState};
 use crate::object::header::{JobHeader, JobOutcome};
 use crate::object::{query, record, write};
 use crate::{Controller, Plan, ReconcileContext, WriteIntent, budget};
 
-type CronJobSync<'a> = WorkloadSync<'a, CronJob>;
+type CronJobSync<'a> = WorkloadReconcileState<'a, CronJob>;
 
 const CRON_JOBS: (&str, &str) = ("batch", "cronjobs");
 
@@ -39,7 +39,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let cron_job = CronJobSync::read(state, key, "cronjob-controller", cx)?;
-    let Some(mut cron_job) = cron_job.filter(WorkloadSync::is_alive) else { return Ok(Plan::default()) };
+    let Some(mut cron_job) = cron_job.filter(WorkloadReconcileState::is_alive) else { return Ok(Plan::default()) };
     let mut jobs = Vec::from_iter(query::controlled_by(state, &cron_job.current.header.uid, JOBS.1));
     jobs.sort_by_key(|(_, job)| std::cmp::Reverse(job.created));
     let with_outcome = |outcome: Option<JobOutcome>| {
@@ -127,7 +127,7 @@ fn start_job(cron_job: &mut CronJobSync<'_>, time: Timestamp, active: &[KeyedRec
         if time.as_second() % 60 == 0 { time.as_second() / 60 } else { time.as_second() }
     );
     let creation = match cron_job.state.get(&Key::new(JOBS.0, JOBS.1, &cron_job.key.namespace, &name)) {
-        Some(_) => Err(CreateError::JobExists { name: name.clone() }),
+        Some(_) => Err(WorkloadChildCreateError::JobExists { name: name.clone() }),
         None => {
             let job = new_job(cron_job, &name, time);
             cron_job.creation(JOBS, job)

@@ -23,7 +23,7 @@ use state::{ChangeEvent, Key, State};
 use crate::controllers::network::endpoints::endpoint_port;
 use crate::controllers::network::endpointslice::{self, MANAGED_BY, SERVICE_NAME};
 use crate::controllers::network::endpointslice_mirroring::SKIP_MIRROR;
-use crate::network::backends::BackendPort;
+use crate::network::backends::ServiceBackendPort;
 use crate::object::{record, write};
 use crate::{Controller, Plan, ReconcileContext, network, storage};
 
@@ -290,8 +290,8 @@ fn sync_endpoints_object(
     Ok(())
 }
 
-fn api_port(port: u16) -> BackendPort {
-    BackendPort { name: "https".into(), protocol: "TCP".into(), port: port.into(), app_protocol: None }
+fn api_port(port: u16) -> ServiceBackendPort {
+    ServiceBackendPort { name: "https".into(), protocol: "TCP".into(), port: port.into(), app_protocol: None }
 }
 
 #[cfg(test)]

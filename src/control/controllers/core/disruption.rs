@@ -88,7 +88,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
     let mut budget: Typed<PodDisruptionBudget> = record::read(current)?;
     let selector = eviction::selector(&budget);
     let pods = query::selected(state, ("", "pods"), &key.namespace, &selector);
-    let expected = ExpectedPodCounts::compute(state, &cx.kinds, &budget, &pods);
+    let expected = PdbExpectedPodCounts::compute(state, &cx.kinds, &budget, &pods);
     let status = budget.edit().status.get_or_insert_default();
     let advisory = match expected {
         Ok(expected) => {
@@ -102,13 +102,13 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
             status.disruptions_allowed = Some(0);
             eviction::set_allowed_condition(status, false, SYNC_FAILED, &error.to_string(), cx);
             let message = format!("Failed to calculate the number of expected pods: {error}");
-            Some(BudgetAdvisory { event_type: "Warning", reason: "CalculateExpectedPodCountFailed", message })
+            Some(PdbMisconfigurationEvent { event_type: "Warning", reason: "CalculateExpectedPodCountFailed", message })
         }
     };
     if let Some(object) = budget.changed()
         && let Some(update) = write::update_status(key, current, &object, cx)
     {
-        let recorded = advisory.and_then(|BudgetAdvisory { event_type, reason, message }| {
+        let recorded = advisory.and_then(|PdbMisconfigurationEvent { event_type, reason, message }| {
             let spec = EventSpec { component: COMPONENT, event_type, reason, message: &message };
             event::record_event(state, &object, &spec, cx)
         });
@@ -118,7 +118,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 }
 
 /// The Event that accompanies a status update of a PodDisruptionBudget that cannot work as intended.
-struct BudgetAdvisory {
+struct PdbMisconfigurationEvent {
     event_type: &'static str,
     reason: &'static str,
     message: String,
@@ -126,7 +126,7 @@ struct BudgetAdvisory {
 
 /// The reason why the number of pods that a PodDisruptionBudget expects is unknown.
 #[derive(Debug, thiserror::Error)]
-enum ExpectedCountError {
+enum PdbExpectedPodCountError {
     /// The controller of the named pod does not exist.
     #[error("found no controllers for pod {0:?}")]
     NoController(String),
@@ -145,20 +145,20 @@ fn is_healthy(pod: &Record) -> bool {
 type SelectedPods<'a> = [(&'a Key, &'a Arc<Record>)];
 
 /// The number of pods that a PodDisruptionBudget expects, and how many of them must be healthy.
-struct ExpectedPodCounts {
+struct PdbExpectedPodCounts {
     pods: i64,
     healthy: i64,
     /// Whether some selected pods have no controller, so that their expected number is unknown.
     unmanaged: bool,
 }
 
-impl ExpectedPodCounts {
+impl PdbExpectedPodCounts {
     fn compute(
         state: &State,
         kinds: &Kinds,
         budget: &PodDisruptionBudget,
         pods: &SelectedPods<'_>,
-    ) -> Result<Self, ExpectedCountError> {
+    ) -> Result<Self, PdbExpectedPodCountError> {
         let max_unavailable = budget.spec.as_ref().and_then(|spec| spec.max_unavailable.as_ref());
         let min_available = budget.spec.as_ref().and_then(|spec| spec.min_available.as_ref());
         let amount = match (max_unavailable, min_available) {
@@ -169,16 +169,16 @@ impl ExpectedPodCounts {
             (Some(amount), _) | (None, Some(amount)) => amount,
         };
         let (scale, unmanaged) = expected_scale(state, kinds, pods)?;
-        let amount = typed::scaled(amount, scale, Rounding::Up).ok_or(ExpectedCountError::InvalidPercentage)?;
+        let amount = typed::scaled(amount, scale, Rounding::Up).ok_or(PdbExpectedPodCountError::InvalidPercentage)?;
         let healthy = if max_unavailable.is_some() { scale - amount } else { amount };
         Ok(Self { pods: scale, healthy: healthy.max(0), unmanaged })
     }
 
     /// Returns the Event for a budget that selects no pods or unmanaged pods.
-    fn advisory(&self, selector: &LabelSelector, pods: usize) -> Option<BudgetAdvisory> {
+    fn advisory(&self, selector: &LabelSelector, pods: usize) -> Option<PdbMisconfigurationEvent> {
         if pods == 0 {
             let message = "No matching pods found".to_owned();
-            return Some(BudgetAdvisory { event_type: "Normal", reason: "NoPods", message });
+            return Some(PdbMisconfigurationEvent { event_type: "Normal", reason: "NoPods", message });
         }
         self.unmanaged.then(|| {
             let message = format!(
@@ -186,13 +186,17 @@ impl ExpectedPodCounts {
                  result, the status of the PDB cannot be calculated correctly, which may result in undefined behavior. \
                  To account for these pods please set \".spec.minAvailable\" field of the PDB to an integer value."
             );
-            BudgetAdvisory { event_type: "Warning", reason: "UnmanagedPods", message }
+            PdbMisconfigurationEvent { event_type: "Warning", reason: "UnmanagedPods", message }
         })
     }
 }
 
 /// Returns the total desired replicas of the pods' controllers, and whether any pod has no controller.
-fn expected_scale(state: &State, kinds: &Kinds, pods: &SelectedPods<'_>) -> Result<(i64, bool), ExpectedCountError> {
+fn expected_scale(
+    state: &State,
+    kinds: &Kinds,
+    pods: &SelectedPods<'_>,
+) -> Result<(i64, bool), PdbExpectedPodCountError> {
     let mut sizes: BTreeMap<&str, i64> = BTreeMap::new();
     let mut unmanaged = false;
     for (key, pod) in pods {
@@ -200,7 +204,7 @@ fn expected_scale(state: &State, kinds: &Kinds, pods: &SelectedPods<'_>) -> Resu
             unmanaged = true;
             continue;
         };
-        let none = || ExpectedCountError::NoController(key.name.clone());
+        let none = || PdbExpectedPodCountError::NoController(key.name.clone());
         let (mut owner_key, mut owner) = (state.by_uid(owner).ok_or_else(none)?, owner);
         let parent = state
             .get(owner_key)
@@ -215,7 +219,7 @@ fn expected_scale(state: &State, kinds: &Kinds, pods: &SelectedPods<'_>) -> Resu
         }
         let kind = kinds.by_resource(&owner_key.group, &owner_key.resource).ok_or_else(none)?;
         if kind.scale.is_none() {
-            return Err(ExpectedCountError::NotScalable(kind.qualified_plural()));
+            return Err(PdbExpectedPodCountError::NotScalable(kind.qualified_plural()));
         }
         sizes.insert(owner, kind.replicas(&record::parse(state.get(owner_key).ok_or_else(none)?)));
     }
@@ -239,7 +243,7 @@ fn prune_disrupted_pods(
     status.disrupted_pods = Some(disrupted).filter(|disrupted| !disrupted.is_empty());
 }
 
-fn set_counts(status: &mut PodDisruptionBudgetStatus, expected: &ExpectedPodCounts, pods: &SelectedPods<'_>) {
+fn set_counts(status: &mut PodDisruptionBudgetStatus, expected: &PdbExpectedPodCounts, pods: &SelectedPods<'_>) {
     let is_disrupted = |key: &Key| status.disrupted_pods.as_ref().is_some_and(|all| all.contains_key(&key.name));
     let healthy = pods.iter().filter(|(key, pod)| is_healthy(pod) && !is_disrupted(key)).count() as i64;
     // If no pods are expected, none may be evicted, so that new pods are safe until they are counted.

@@ -45,7 +45,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 
 fn resync(state: &State) -> Vec<Key> {
     let concerned = |key: &Key, record: &Record| {
-        is_waiting(record) || !ClassifiedOwners::look_up(state, key, record).obsolete().is_empty()
+        is_waiting(record) || !ClassifiedOwnerReferences::look_up(state, key, record).obsolete().is_empty()
     };
     query::all_objects(state).filter(|(key, record)| concerned(key, record)).map(|(key, _)| key.clone()).collect()
 }
@@ -61,7 +61,7 @@ fn is_held_by(record: &Record, finalizer: &str) -> bool {
 
 /// The owner references of one object by the state of their owners. Upstream: `classifyReferences`.
 #[derive(Default)]
-struct ClassifiedOwners<'a> {
+struct ClassifiedOwnerReferences<'a> {
     /// Whether an owner exists that does not wait for the deletion of its dependents.
     has_solid: bool,
     /// Whether there is a reference whose owner cannot be looked up; see [`has_unknown_owner`].
@@ -72,7 +72,7 @@ struct ClassifiedOwners<'a> {
     dangling: Vec<&'a str>,
 }
 
-impl<'a> ClassifiedOwners<'a> {
+impl<'a> ClassifiedOwnerReferences<'a> {
     /// Classifies the references by UID alone, without checking that their kinds are served.
     fn look_up(state: &'a State, key: &Key, record: &'a Record) -> Self {
         let mut owners = Self::default();
@@ -138,7 +138,7 @@ fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> 
     if record.header.deletion_ms != 0 {
         return None;
     }
-    let owners = ClassifiedOwners::classify(state, &cx.kinds, key, record);
+    let owners = ClassifiedOwnerReferences::classify(state, &cx.kinds, key, record);
     let obsolete = owners.obsolete();
     if obsolete.is_empty() {
         return None;
@@ -164,7 +164,7 @@ fn orphan_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileC
     }
     plan.writes.extend(state.dependents(uid).filter_map(|(dependent, record)| {
         // If only obsolete references were left, the dependent would be collected after all.
-        let mut uids = ClassifiedOwners::classify(state, &cx.kinds, dependent, record).obsolete();
+        let mut uids = ClassifiedOwnerReferences::classify(state, &cx.kinds, dependent, record).obsolete();
         uids.push(uid);
         write::remove_owners(dependent, record, &uids, cx)
     }));

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 use objects::typed::{DecodeError, Typed};
 use state::{ChangeEvent, Key, Record, State};
 
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::{record, write};
 use crate::{Controller, Plan, ReconcileContext, WriteIntent};
 
@@ -48,7 +48,7 @@ fn is_terminating(state: &State, key: &Key) -> bool {
 
 /// Counts of the objects that remain in a terminating namespace, by resource and by finalizer.
 #[derive(Default)]
-struct RemainingContent {
+struct RemainingNamespaceContent {
     by_resource: BTreeMap<String, usize>,
     by_finalizer: BTreeMap<String, usize>,
 }
@@ -56,7 +56,7 @@ struct RemainingContent {
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
     let mut plan = Plan::default();
     let Some(current) = state.get(key).filter(|_| is_terminating(state, key)) else { return Ok(plan) };
-    let mut remains = RemainingContent::default();
+    let mut remains = RemainingNamespaceContent::default();
     let has_pods = state.list("", "pods", Some(&key.name)).next().is_some();
     for kind in cx.kinds.all().filter(|kind| kind.namespaced && (!has_pods || kind.resource() == ("", "pods"))) {
         for (key, object) in state.list(&kind.group, &kind.plural, Some(&key.name)) {
@@ -99,7 +99,11 @@ fn finalize(
     write::update(key, current, &namespace.changed()?, cx)
 }
 
-fn set_deletion_conditions(namespace: &mut NamespaceStatus, remains: &RemainingContent, cx: &ReconcileContext) {
+fn set_deletion_conditions(
+    namespace: &mut NamespaceStatus,
+    remains: &RemainingNamespaceContent,
+    cx: &ReconcileContext,
+) {
     let counted = |counts: &BTreeMap<String, usize>| {
         let parts: Vec<String> = counts.iter().map(|(what, n)| format!("{what} {n} resource instances")).collect();
         parts.join(", ")
@@ -148,7 +152,11 @@ fn set_deletion_conditions(namespace: &mut NamespaceStatus, remains: &RemainingC
     ];
     for (kind, status, reason, message) in desired {
         let status = if status { "True" } else { "False" };
-        conditions::set(&mut namespace.conditions, &ConditionSpec { kind, status, reason, message: &message }, cx.now);
+        conditions::set(
+            &mut namespace.conditions,
+            &StatusConditionFields { kind, status, reason, message: &message },
+            cx.now,
+        );
     }
 }
 

@@ -15,7 +15,7 @@ use state::{ChangeEvent, Key, Precondition, State};
 
 use crate::controllers::core::bootstrap;
 use crate::controllers::keys_of;
-use crate::network::backends::{self, BackendPort, ServiceBackend};
+use crate::network::backends::{self, ServiceBackend, ServiceBackendPort};
 use crate::object::{record, write};
 use crate::{Controller, Plan, ReconcileContext};
 
@@ -80,7 +80,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
     backends.retain(|backend| publish_all || !backend.terminating);
     let mut subsets = subsets(&backends, backends::ports_of(&service).is_empty(), publish_all);
     let over_capacity = truncate(&mut subsets).then_some("truncated");
-    let subsets = non_empty(subsets.into_iter().filter_map(AddressGroup::into_subset).collect());
+    let subsets = non_empty(subsets.into_iter().filter_map(EndpointsSubsetAddresses::into_subset).collect());
     let mut labels = backends::inherited_labels(&service);
     labels.insert(MANAGED_BY.into(), MANAGER.into());
 
@@ -130,13 +130,13 @@ fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
 
 /// A set of addresses and the ports that all of them serve, which becomes one entry of `subsets`.
 #[derive(Default)]
-struct AddressGroup {
+struct EndpointsSubsetAddresses {
     addresses: Vec<EndpointAddress>,
     not_ready: Vec<EndpointAddress>,
     ports: Vec<EndpointPort>,
 }
 
-impl AddressGroup {
+impl EndpointsSubsetAddresses {
     /// Converts the group to a subset, or returns `None` if it has no addresses.
     fn into_subset(self) -> Option<EndpointSubset> {
         (!self.addresses.is_empty() || !self.not_ready.is_empty()).then(|| EndpointSubset {
@@ -148,17 +148,19 @@ impl AddressGroup {
 }
 
 /// Converts a backend's port to a port of an Endpoints object, which omits an empty name.
-pub(crate) fn endpoint_port(BackendPort { name, protocol, port, app_protocol }: BackendPort) -> EndpointPort {
+pub(crate) fn endpoint_port(
+    ServiceBackendPort { name, protocol, port, app_protocol }: ServiceBackendPort,
+) -> EndpointPort {
     EndpointPort { name: (!name.is_empty()).then_some(name), protocol: Some(protocol), port, app_protocol }
 }
 
 /// Groups backends into as few subsets as possible: ports served by the same pods share a subset. `portless` means that
 /// the Service has no ports.
-fn subsets(backends: &[ServiceBackend<'_>], portless: bool, publish_all: bool) -> Vec<AddressGroup> {
+fn subsets(backends: &[ServiceBackend<'_>], portless: bool, publish_all: bool) -> Vec<EndpointsSubsetAddresses> {
     let mut order: Vec<&ServiceBackend<'_>> = backends.iter().collect();
     order.sort_unstable_by_key(|backend| (backend.address, backend.uid));
     // For each port, the indexes of the pods that serve it.
-    let mut pods_by_port = BTreeMap::<Option<&BackendPort>, Vec<usize>>::new();
+    let mut pods_by_port = BTreeMap::<Option<&ServiceBackendPort>, Vec<usize>>::new();
     for (index, backend) in order.iter().enumerate() {
         for port in backend.ports.iter().map(Some).chain(portless.then_some(None)) {
             pods_by_port.entry(port).or_default().push(index);
@@ -169,7 +171,7 @@ fn subsets(backends: &[ServiceBackend<'_>], portless: bool, publish_all: bool) -
         ports_by_pods.entry(pod_indexes).or_default().extend(port.cloned().map(endpoint_port));
     }
     let fill = |(pod_indexes, ports): (Vec<usize>, Vec<EndpointPort>)| {
-        let mut group = AddressGroup { ports, ..AddressGroup::default() };
+        let mut group = EndpointsSubsetAddresses { ports, ..EndpointsSubsetAddresses::default() };
         for backend in pod_indexes.into_iter().map(|index| order[index]) {
             let list = if publish_all || backend.ready { &mut group.addresses } else { &mut group.not_ready };
             list.push(EndpointAddress {
@@ -186,7 +188,7 @@ fn subsets(backends: &[ServiceBackend<'_>], portless: bool, publish_all: bool) -
 
 /// Truncates the subsets proportionally to `MAX_ADDRESSES` addresses in total, dropping addresses that are not ready
 /// first. Returns whether any was dropped.
-fn truncate(subsets: &mut [AddressGroup]) -> bool {
+fn truncate(subsets: &mut [EndpointsSubsetAddresses]) -> bool {
     let ready: usize = subsets.iter().map(|subset| subset.addresses.len()).sum();
     let not_ready: usize = subsets.iter().map(|subset| subset.not_ready.len()).sum();
     if ready + not_ready <= MAX_ADDRESSES {
@@ -385,9 +387,13 @@ mod tests {
             (vec![(300, 300), (300, 500)], vec![(300, 150), (300, 250)]),
             (vec![(1, 0), (1, 0), (1001, 0)], vec![(1, 0), (1, 0), (998, 0)]),
         ] {
-            let mut subsets: Vec<AddressGroup> = before
+            let mut subsets: Vec<EndpointsSubsetAddresses> = before
                 .iter()
-                .map(|(ready, not)| AddressGroup { addresses: some(*ready), not_ready: some(*not), ports: Vec::new() })
+                .map(|(ready, not)| EndpointsSubsetAddresses {
+                    addresses: some(*ready),
+                    not_ready: some(*not),
+                    ports: Vec::new(),
+                })
                 .collect();
             let truncated = truncate(&mut subsets);
             let left: Vec<_> = subsets.iter().map(|subset| (subset.addresses.len(), subset.not_ready.len())).collect();

@@ -18,7 +18,7 @@ use objects::typed::{self, DecodeError, TypedJson as _, items, text};
 use state::{ChangeEvent, Key, Precondition, Record, State};
 
 use crate::controllers::keys_of;
-use crate::network::backends::{self, BackendPort};
+use crate::network::backends::{self, ServiceBackendPort};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, query, record, write};
 use crate::{Controller, Plan, ReconcileContext, WriteIntent};
@@ -77,7 +77,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
         let ports = Vec::from_iter(items(&slice.ports).iter().map(backend_port));
         if groups.is_empty() {
             // An empty placeholder slice shows that the Service has been reconciled.
-            groups.insert(ports.clone(), SliceGroup::default());
+            groups.insert(ports.clone(), EndpointSlicePortGroup::default());
         }
         let Some(group) = groups.get_mut(&ports) else {
             obsolete.push((key, record));
@@ -87,10 +87,10 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
         let endpoints = Vec::from_iter(pods.filter_map(|uid| group.unassigned.remove(uid)));
         let is_current =
             slice.endpoints.as_ref() == Some(&endpoints) && slice.metadata.labels.as_ref() == Some(&labels);
-        group.slices.push(ExistingSlice { key, record, endpoints, is_current });
+        group.slices.push(ExistingEndpointSlice { key, record, endpoints, is_current });
     }
     if groups.is_empty() {
-        groups.insert(Vec::new(), SliceGroup::default());
+        groups.insert(Vec::new(), EndpointSlicePortGroup::default());
     }
     for (ports, group) in groups {
         for endpoints in group.sync_existing(&labels, &mut plan, cx)? {
@@ -108,14 +108,14 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 
 /// The endpoints and stored slices of a Service that have the same ports.
 #[derive(Default)]
-struct SliceGroup<'a> {
+struct EndpointSlicePortGroup<'a> {
     /// The desired endpoints that are in no stored slice, by pod UID.
     unassigned: BTreeMap<&'a str, Endpoint>,
-    slices: Vec<ExistingSlice<'a>>,
+    slices: Vec<ExistingEndpointSlice<'a>>,
 }
 
 /// A stored slice with the desired endpoints of the pods that it lists.
-struct ExistingSlice<'a> {
+struct ExistingEndpointSlice<'a> {
     key: &'a Key,
     record: &'a Record,
     endpoints: Vec<Endpoint>,
@@ -123,7 +123,7 @@ struct ExistingSlice<'a> {
     is_current: bool,
 }
 
-impl SliceGroup<'_> {
+impl EndpointSlicePortGroup<'_> {
     /// Fills the free capacity of the stored slices with unassigned endpoints, updates the slices that change, and
     /// deletes empty ones. Returns the endpoints of each slice that must be created.
     fn sync_existing(
@@ -139,7 +139,9 @@ impl SliceGroup<'_> {
         let mut unassigned = Vec::from_iter(self.unassigned.into_values());
         unassigned.sort_by_cached_key(|endpoint| endpoint.target_ref.as_ref().and_then(|pod| pod.name.clone()));
         let mut unassigned = unassigned.into_iter();
-        for (index, ExistingSlice { key, record, mut endpoints, is_current }) in self.slices.into_iter().enumerate() {
+        for (index, ExistingEndpointSlice { key, record, mut endpoints, is_current }) in
+            self.slices.into_iter().enumerate()
+        {
             if plan.writes.is_full() {
                 return Ok(Vec::new());
             }
@@ -164,9 +166,9 @@ fn groups_by_ports<'a>(
     key: &'a Key,
     service: &Service,
     selector: &LabelSelector,
-) -> BTreeMap<Vec<BackendPort>, SliceGroup<'a>> {
+) -> BTreeMap<Vec<ServiceBackendPort>, EndpointSlicePortGroup<'a>> {
     let publish_all = backends::publishes_not_ready(service);
-    let mut groups = BTreeMap::<_, SliceGroup<'a>>::new();
+    let mut groups = BTreeMap::<_, EndpointSlicePortGroup<'a>>::new();
     for backend in backends::list_for_service(state, key, service, selector) {
         let endpoint = Endpoint {
             addresses: vec![backend.address.into()],
@@ -186,8 +188,8 @@ fn groups_by_ports<'a>(
 }
 
 /// Converts a port of a stored EndpointSlice to the form in which ports are compared.
-fn backend_port(port: &EndpointPort) -> BackendPort {
-    BackendPort {
+fn backend_port(port: &EndpointPort) -> ServiceBackendPort {
+    ServiceBackendPort {
         name: text(&port.name).into(),
         protocol: text(&port.protocol).into(),
         port: port.port.unwrap_or(0),
@@ -196,8 +198,8 @@ fn backend_port(port: &EndpointPort) -> BackendPort {
 }
 
 /// Builds an EndpointSlice without metadata. Its ports always have a name, even if it is empty.
-pub(crate) fn new_slice(address_type: &str, ports: &[BackendPort], endpoints: Vec<Endpoint>) -> EndpointSlice {
-    let ports = ports.iter().cloned().map(|BackendPort { name, protocol, port, app_protocol }| EndpointPort {
+pub(crate) fn new_slice(address_type: &str, ports: &[ServiceBackendPort], endpoints: Vec<Endpoint>) -> EndpointSlice {
+    let ports = ports.iter().cloned().map(|ServiceBackendPort { name, protocol, port, app_protocol }| EndpointPort {
         name: Some(name),
         protocol: Some(protocol),
         port: Some(port),

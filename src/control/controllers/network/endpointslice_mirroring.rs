@@ -15,7 +15,7 @@ use state::{ChangeEvent, Key, State};
 use super::endpoints::sibling_key;
 use super::endpointslice::{self, GROUP, MANAGED_BY, SERVICE_NAME};
 use crate::controllers::keys_of;
-use crate::network::backends::BackendPort;
+use crate::network::backends::ServiceBackendPort;
 use crate::object::{event, record, write};
 use crate::{Controller, Plan, ReconcileContext, budget};
 
@@ -106,7 +106,7 @@ fn desired_slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
     if typed::annotation(&endpoints.metadata, LEADER_ELECTION_ANNOTATION).is_some_and(|leader| !leader.is_empty()) {
         return Vec::new();
     }
-    let mut groups = BTreeMap::<(&str, Vec<BackendPort>), Vec<Endpoint>>::new();
+    let mut groups = BTreeMap::<(&str, Vec<ServiceBackendPort>), Vec<Endpoint>>::new();
     for subset in items(&endpoints.subsets) {
         let mut by_address_type = BTreeMap::<&str, Vec<Endpoint>>::new();
         for (addresses, ready) in [(&subset.addresses, true), (&subset.not_ready_addresses, false)] {
@@ -134,8 +134,8 @@ fn desired_slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
     slices.collect()
 }
 
-fn backend_port(port: &EndpointPort) -> BackendPort {
-    BackendPort {
+fn backend_port(port: &EndpointPort) -> ServiceBackendPort {
+    ServiceBackendPort {
         name: text(&port.name).into(),
         protocol: port.protocol.as_deref().unwrap_or("TCP").into(),
         port: port.port,

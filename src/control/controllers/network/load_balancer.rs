@@ -11,7 +11,7 @@ use objects::typed::{DecodeError, text};
 use state::{Key, Record, State};
 
 use crate::network::{self, Ipv4Ranges};
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, record, write};
 use crate::{Controller, Plan, ReconcileContext};
@@ -34,7 +34,7 @@ pub const CONTROLLER: Controller = Controller {
 
 /// The reason why a Service gets no address from the pool.
 #[derive(Debug, thiserror::Error)]
-enum AllocationError<'a> {
+enum LoadBalancerIpAllocationError<'a> {
     #[error("there is no pool of addresses: set load-balancer-pool on the masters")]
     NoPool,
     #[error("every address of load-balancer-pool {0} is taken")]
@@ -79,12 +79,13 @@ fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Plan, 
         match choose_address(&service, &pool, &taken) {
             Ok(address) => {
                 network::set_load_balancer_address(service.edit(), &address);
-                let assigned = ConditionSpec { kind: ASSIGNED, status: "True", reason: "Assigned", message: &address };
+                let assigned =
+                    StatusConditionFields { kind: ASSIGNED, status: "True", reason: "Assigned", message: &address };
                 conditions::set(&mut service.edit().status.get_or_insert_default().conditions, &assigned, cx.now);
                 taken.insert(address);
             }
             // Without a pool, Ingress traffic uses the nodes' own ports.
-            Err(AllocationError::NoPool) if key.name == network::INGRESS_SERVICE => {}
+            Err(LoadBalancerIpAllocationError::NoPool) if key.name == network::INGRESS_SERVICE => {}
             Err(error) => {
                 let source = (COMPONENT, "AllocationFailed");
                 plan.writes.extend(event::warn_once(state, service.raw(), source, &error.to_string(), cx));
@@ -109,17 +110,21 @@ fn choose_address<'a>(
     service: &Service,
     pool: &'a Ipv4Ranges,
     taken: &BTreeSet<String>,
-) -> Result<String, AllocationError<'a>> {
+) -> Result<String, LoadBalancerIpAllocationError<'a>> {
     let current = address(service);
     match network::requested_address(service) {
-        _ if pool.is_empty() => Err(AllocationError::NoPool),
+        _ if pool.is_empty() => Err(LoadBalancerIpAllocationError::NoPool),
         "" if pool.contains(current) => Ok(current.to_owned()),
         "" => {
             let free = pool.iter().map(|address| address.to_string()).find(|address| !taken.contains(address));
-            free.ok_or(AllocationError::Exhausted(pool))
+            free.ok_or(LoadBalancerIpAllocationError::Exhausted(pool))
         }
-        requested if !pool.contains(requested) => Err(AllocationError::OutsidePool(requested.into(), pool)),
-        requested if requested != current && taken.contains(requested) => Err(AllocationError::InUse(requested.into())),
+        requested if !pool.contains(requested) => {
+            Err(LoadBalancerIpAllocationError::OutsidePool(requested.into(), pool))
+        }
+        requested if requested != current && taken.contains(requested) => {
+            Err(LoadBalancerIpAllocationError::InUse(requested.into()))
+        }
         requested => Ok(requested.to_owned()),
     }
 }

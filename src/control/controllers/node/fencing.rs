@@ -157,7 +157,7 @@ mod tests {
             world.advance(Duration::from_secs(5));
             assert!(is_fenced(&world, &key), "{case}: an older master remains");
             let raise =
-                state::op::OpKind::RaiseVersion(state::RaiseVersionOp { version: fencing_lease::OPT_IN_VERSION });
+                state::op::OpKind::RaiseVersion(state::RaiseStateVersionOp { version: fencing_lease::OPT_IN_VERSION });
             world.apply(&state::Command { ops: vec![state::CommandOp { kind: Some(raise) }], ..Default::default() });
             world.advance(Duration::from_secs(2));
             assert_eq!(is_fenced(&world, &key), stays_fenced, "{case}");

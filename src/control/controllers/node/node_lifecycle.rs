@@ -24,7 +24,7 @@ use crate::controllers::batch::job;
 use crate::controllers::keys_of;
 use crate::node::placement::{self, tolerates};
 use crate::node::{fencing_lease, node_health};
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{pod_edit, record, write};
@@ -46,7 +46,7 @@ pub const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// A taint that a Node condition implies.
-struct ConditionTaint {
+struct NodeConditionTaint {
     condition: &'static str,
     /// The statuses of the condition that imply the taint. An empty string stands for a missing condition.
     statuses: &'static [&'static str],
@@ -54,30 +54,30 @@ struct ConditionTaint {
     effects: &'static [&'static str],
 }
 
-impl ConditionTaint {
+impl NodeConditionTaint {
     /// Creates the `NoSchedule` taint for a condition that reports a problem while it is true.
     const fn while_true(condition: &'static str, key: &'static str) -> Self {
         Self { condition, statuses: &["True"], key, effects: &["NoSchedule"] }
     }
 }
 
-const CONDITION_TAINTS: &[ConditionTaint] = &[
-    ConditionTaint {
+const CONDITION_TAINTS: &[NodeConditionTaint] = &[
+    NodeConditionTaint {
         condition: "Ready",
         statuses: &["Unknown"],
         key: UNREACHABLE,
         effects: &["NoSchedule", "NoExecute"],
     },
-    ConditionTaint {
+    NodeConditionTaint {
         condition: "Ready",
         statuses: &["False", ""],
         key: NOT_READY,
         effects: &["NoSchedule", "NoExecute"],
     },
-    ConditionTaint::while_true("MemoryPressure", "node.kubernetes.io/memory-pressure"),
-    ConditionTaint::while_true("DiskPressure", "node.kubernetes.io/disk-pressure"),
-    ConditionTaint::while_true("PIDPressure", "node.kubernetes.io/pid-pressure"),
-    ConditionTaint::while_true("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
+    NodeConditionTaint::while_true("MemoryPressure", "node.kubernetes.io/memory-pressure"),
+    NodeConditionTaint::while_true("DiskPressure", "node.kubernetes.io/disk-pressure"),
+    NodeConditionTaint::while_true("PIDPressure", "node.kubernetes.io/pid-pressure"),
+    NodeConditionTaint::while_true("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
 
 /// The node lifecycle controller, which manages node taints, pod readiness and taint-based eviction.
@@ -265,7 +265,7 @@ fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileCont
         false if can_restore() => ("True", ""),
         false => return None,
     };
-    conditions::set_on_pod(&mut object, &ConditionSpec { kind: "Ready", status, reason, message: "" }, cx.now);
+    conditions::set_on_pod(&mut object, &StatusConditionFields { kind: "Ready", status, reason, message: "" }, cx.now);
     write::update_status(key, pod, &object, cx)
 }
 

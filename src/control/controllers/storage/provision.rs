@@ -17,7 +17,7 @@ use objects::kinds::{LOCAL_DRIVER, RECLAIM, builtin};
 use objects::typed::{self, DecodeError, Typed, TypedJson as _, text};
 use state::{Key, Precondition, Record, State};
 
-use crate::admission::WriteError;
+use crate::admission::WriteAdmissionError;
 use crate::node::placement;
 use crate::object::header::NodeHeader;
 use crate::object::{json, record, write};
@@ -30,13 +30,13 @@ const SHARED: &str = "shared";
 
 /// The reason why a volume cannot be provisioned now. The claim stays pending and is reconciled again.
 #[derive(Debug, thiserror::Error)]
-pub enum ProvisioningError {
+pub enum VolumeProvisioningError {
     /// No ready, untainted node is in the topology of the StorageClass.
     #[error("no eligible node is ready")]
     NoNode,
     /// The write path rejected the PersistentVolume.
     #[error(transparent)]
-    Rejected(WriteError),
+    Rejected(WriteAdmissionError),
 }
 
 /// Returns the name of the PersistentVolume that is provisioned for the claim with this UID.
@@ -57,9 +57,9 @@ pub fn provision_volume(
     (key, claim): (&Key, &PersistentVolumeClaim),
     class: &StorageClass,
     cx: &mut ReconcileContext,
-) -> Result<WriteIntent, ProvisioningError> {
+) -> Result<WriteIntent, VolumeProvisioningError> {
     if let Some(rejected) = cx.rejected_create(("", VOLUMES)) {
-        return Err(ProvisioningError::Rejected(rejected.clone()));
+        return Err(VolumeProvisioningError::Rejected(rejected.clone()));
     }
     let name = volume_name(text(&claim.metadata.uid));
     let node = match storage::selected_node(claim) {
@@ -68,7 +68,9 @@ pub fn provision_volume(
                 NodeHeader::new(node).taints().is_empty() && storage::can_provision_on(class, &node.header.labels)
             };
             let nodes = ready_nodes(state).filter(|(_, node)| is_open(node)).map(|(key, _)| key.name.as_str());
-            nodes.max_by_key(|node| json::fnv32(format!("{node}{name}").as_bytes())).ok_or(ProvisioningError::NoNode)?
+            nodes
+                .max_by_key(|node| json::fnv32(format!("{node}{name}").as_bytes()))
+                .ok_or(VolumeProvisioningError::NoNode)?
         }
         node => node,
     };

@@ -2,16 +2,16 @@
 //! and report the limit.
 
 use serde_json::{Value, json};
-use state::{Command, CommandOp, Key, SetQuotaOp, op};
+use state::{Command, CommandOp, Key, SetStoreSizeQuotaOp, op};
 
-use crate::admission::AdmittedPlan;
+use crate::admission::AdmittedReconcilePlan;
 use crate::budget::{self, MAX_PLAN_BYTES, MAX_PLAN_COMMANDS};
 use crate::controllers::ALL;
 use crate::harness::{ControlHarness, deployment, job_spec, named, pod, with};
 use crate::object::{event, json, record};
 
 /// Returns the admitted plan for a key. If a write is rejected, applies the writes before it and reconciles again.
-fn reconcile(world: &mut ControlHarness, controller: &str, key: &Key) -> AdmittedPlan {
+fn reconcile(world: &mut ControlHarness, controller: &str, key: &Key) -> AdmittedReconcilePlan {
     let item = (ALL.iter().position(|found| found.name == controller).expect("a controller"), key.clone());
     let plan = world.plan(&item, None);
     if plan.rejection.is_none() {
@@ -21,7 +21,7 @@ fn reconcile(world: &mut ControlHarness, controller: &str, key: &Key) -> Admitte
     world.plan(&item, plan.rejection)
 }
 
-fn written(plan: &AdmittedPlan, resource: &str) -> usize {
+fn written(plan: &AdmittedReconcilePlan, resource: &str) -> usize {
     plan.commands.iter().flat_map(budget::puts).filter(|put| put.key.resource == resource).count()
 }
 
@@ -83,7 +83,7 @@ fn a_workload_without_a_quota_waits_for_its_pending_pods() {
 #[test]
 fn a_namespace_leaves_as_much_of_the_store_free_as_it_takes() {
     let mut world = ControlHarness::new();
-    let quota = CommandOp { kind: Some(op::OpKind::SetQuota(SetQuotaOp { bytes: 20 << 20 })) };
+    let quota = CommandOp { kind: Some(op::OpKind::SetQuota(SetStoreSizeQuotaOp { bytes: 20 << 20 })) };
     world.apply(&Command { ops: vec![quota], ..Command::default() });
     world.create("", "namespaces", json!({ "metadata": { "name": "other" } }));
     let key = world.create("apps", "replicasets", deployment("web", 1));

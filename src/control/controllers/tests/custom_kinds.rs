@@ -1,11 +1,11 @@
 //! The controllers treat a kind that is registered at run time like a built-in one.
 
 use objects::Kind;
-use objects::kinds::ScalePaths;
+use objects::kinds::ScaleSubresourceFieldPaths;
 use serde_json::{Value, json};
 use state::Key;
 
-use crate::autoscaler::{AUTOSCALERS, AutoscalerSamples, HpaController};
+use crate::autoscaler::{AUTOSCALERS, HpaController, HpaMetricSamples};
 use crate::harness::{ControlHarness, named};
 
 const GROUP: &str = "example.com";
@@ -14,7 +14,10 @@ const GROUP: &str = "example.com";
 fn cluster() -> ControlHarness {
     let world = ControlHarness::new();
     let mut kind = Kind::custom(GROUP, "v1", "Widget", "widgets");
-    kind.scale = Some(ScalePaths { spec_replicas: vec!["spec".into(), "size".into()], ..ScalePaths::default() });
+    kind.scale = Some(ScaleSubresourceFieldPaths {
+        spec_replicas: vec!["spec".into(), "size".into()],
+        ..ScaleSubresourceFieldPaths::default()
+    });
     world.settings.kind_registry.register(kind).expect("new names");
     world
 }
@@ -75,7 +78,7 @@ fn an_autoscaler_scales_a_custom_object_by_its_own_path() {
     let spec = json!({"scaleTargetRef": target, "maxReplicas": 3});
     let key = world.create(AUTOSCALERS.0, AUTOSCALERS.1, named("widget", spec));
     let mut cx = world.cx();
-    let intent = HpaController::default().reconcile(&world.state, &key, &AutoscalerSamples::default(), &mut cx);
+    let intent = HpaController::default().reconcile(&world.state, &key, &HpaMetricSamples::default(), &mut cx);
     world.write(intent.expect("decoded").expect("a change"));
     assert_eq!(world.object(&widget)["spec"], json!({"size": 3}));
 }

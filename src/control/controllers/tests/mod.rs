@@ -22,7 +22,7 @@ use crate::object::record;
 
 /// One randomly generated action or fault in the convergence test.
 #[derive(Clone, Debug)]
-enum ConvergenceStep {
+enum ConvergenceTestStep {
     Scale(usize, i64),
     SetImage(usize, u8),
     DeleteDeployment(usize),
@@ -36,17 +36,17 @@ enum ConvergenceStep {
     Wait(u64),
 }
 
-fn step() -> impl Strategy<Value = ConvergenceStep> {
+fn step() -> impl Strategy<Value = ConvergenceTestStep> {
     prop_oneof![
-        2 => (0usize..2, 0i64..6).prop_map(|(d, n)| ConvergenceStep::Scale(d, n)),
-        2 => (0usize..2, 0u8..4).prop_map(|(d, i)| ConvergenceStep::SetImage(d, i)),
-        1 => (0usize..2).prop_map(ConvergenceStep::DeleteDeployment),
-        2 => (0usize..16).prop_map(ConvergenceStep::DeletePod),
-        1 => (1usize..4).prop_map(ConvergenceStep::NodeDies),
-        1 => (1usize..4).prop_map(ConvergenceStep::NodeReturns),
-        4 => proptest::collection::vec(any::<u8>(), 1..30).prop_map(ConvergenceStep::Run),
-        1 => Just(ConvergenceStep::NewLeader),
-        1 => (1u64..30).prop_map(ConvergenceStep::Wait),
+        2 => (0usize..2, 0i64..6).prop_map(|(d, n)| ConvergenceTestStep::Scale(d, n)),
+        2 => (0usize..2, 0u8..4).prop_map(|(d, i)| ConvergenceTestStep::SetImage(d, i)),
+        1 => (0usize..2).prop_map(ConvergenceTestStep::DeleteDeployment),
+        2 => (0usize..16).prop_map(ConvergenceTestStep::DeletePod),
+        1 => (1usize..4).prop_map(ConvergenceTestStep::NodeDies),
+        1 => (1usize..4).prop_map(ConvergenceTestStep::NodeReturns),
+        4 => proptest::collection::vec(any::<u8>(), 1..30).prop_map(ConvergenceTestStep::Run),
+        1 => Just(ConvergenceTestStep::NewLeader),
+        1 => (1u64..30).prop_map(ConvergenceTestStep::Wait),
     ]
 }
 
@@ -72,35 +72,35 @@ fn report_heartbeats(world: &mut ControlHarness) {
     world.report_silence(&silence);
 }
 
-fn apply_step(world: &mut ControlHarness, step: &ConvergenceStep) {
+fn apply_step(world: &mut ControlHarness, step: &ConvergenceTestStep) {
     match step {
-        ConvergenceStep::Scale(d, n) if alive(world, *d) => {
+        ConvergenceTestStep::Scale(d, n) if alive(world, *d) => {
             world.edit(&key(*d), |d| d["spec"]["replicas"] = (*n).into())
         }
-        ConvergenceStep::Scale(d, n) if world.state.get(&key(*d)).is_none() => {
+        ConvergenceTestStep::Scale(d, n) if world.state.get(&key(*d)).is_none() => {
             world.create("apps", "deployments", deployment(&name(*d), *n));
         }
-        ConvergenceStep::SetImage(d, image) if alive(world, *d) => world.edit(&key(*d), |d| {
+        ConvergenceTestStep::SetImage(d, image) if alive(world, *d) => world.edit(&key(*d), |d| {
             d["spec"]["template"]["spec"]["containers"][0]["image"] = format!("image:{image}").into();
         }),
-        ConvergenceStep::DeleteDeployment(d) if alive(world, *d) => world.delete(&key(*d)),
-        ConvergenceStep::DeletePod(n) => {
+        ConvergenceTestStep::DeleteDeployment(d) if alive(world, *d) => world.delete(&key(*d)),
+        ConvergenceTestStep::DeletePod(n) => {
             let pods = world.pods();
             if let Some((key, _)) = pods.get(n % pods.len().max(1)) {
                 world.delete(key);
             }
         }
-        ConvergenceStep::NodeDies(n) => {
+        ConvergenceTestStep::NodeDies(n) => {
             world.dead_nodes.insert(format!("node-{n}"));
             report_heartbeats(world);
         }
-        ConvergenceStep::NodeReturns(n) => {
+        ConvergenceTestStep::NodeReturns(n) => {
             world.dead_nodes.remove(&format!("node-{n}"));
             report_heartbeats(world);
         }
-        ConvergenceStep::Run(turns) => turns.iter().for_each(|queued| run_one(world, usize::from(*queued))),
-        ConvergenceStep::NewLeader => world.become_leader(),
-        ConvergenceStep::Wait(s) => world.advance(Duration::from_secs(*s)),
+        ConvergenceTestStep::Run(turns) => turns.iter().for_each(|queued| run_one(world, usize::from(*queued))),
+        ConvergenceTestStep::NewLeader => world.become_leader(),
+        ConvergenceTestStep::Wait(s) => world.advance(Duration::from_secs(*s)),
         _ => {}
     }
 }

@@ -21,9 +21,9 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::client::outbox::{OutboxEntry, OutboxKey, StatusOutbox};
-use crate::client::restart_announcement::RestartAnnouncement;
-use crate::client::uplink::{ConnectError, IncomingMasterMessages, MasterConnector};
+use crate::client::outbox::{OutboxEntry, StatusOutbox, StatusOutboxKey};
+use crate::client::restart_announcement::KubeletRestartAnnouncement;
+use crate::client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
 use crate::fencing::lease::FencingLeaseManager;
 use crate::node::host::HostMachine;
 use crate::node::ownership::NodeOwnershipClaim;
@@ -89,17 +89,17 @@ pub struct KubeletSession {
     /// Identifies this kubelet process to the masters.
     pub instance: String,
     /// Signals that a planned restart should be announced to the masters.
-    pub restart: RestartAnnouncement,
+    pub restart: KubeletRestartAnnouncement,
     /// API addresses that are kept regardless of what the masters advertise.
     pub pinned_masters: watch::Receiver<Vec<String>>,
 }
 
 /// The reason why a session was not opened or has ended. Variants with an address name the master.
 #[derive(Debug, thiserror::Error)]
-enum SessionError {
+enum KubeletSessionError {
     /// No master was reached, or the call failed.
     #[error(transparent)]
-    Connect(#[from] ConnectError),
+    Connect(#[from] MasterConnectError),
     /// The master did not accept the session in time.
     #[error("timed out waiting for a master to accept the session")]
     WelcomeTimeout,
@@ -117,7 +117,7 @@ enum SessionError {
     OlderEpoch { address: String, theirs: u64, ours: u64 },
     /// The wire versions of the master and this node do not overlap.
     #[error("{0}")]
-    Incompatible(rpc::version::VersionMismatch),
+    Incompatible(rpc::version::WireProtocolVersionMismatch),
     /// The node's address changed, so the connection is dead.
     #[error("this node's address changed")]
     AddressChanged,
@@ -138,10 +138,10 @@ enum SessionError {
     Ended(String),
 }
 
-enum SessionExit {
+enum KubeletSessionExitReason {
     Shutdown,
     /// The connection failed. Holds the reason, and whether the master had accepted the session.
-    Broken(SessionError, bool),
+    Broken(KubeletSessionError, bool),
     WelcomeTimeout,
     /// Another machine owns the Node.
     Rejected(pb::Rejection),
@@ -170,8 +170,8 @@ impl KubeletSession {
                 self.update_addresses();
             }
             let (reason, welcomed) = match self.run_once(timeout, &shutdown).await {
-                SessionExit::Shutdown => return,
-                SessionExit::Rejected(rejection) => {
+                KubeletSessionExitReason::Shutdown => return,
+                KubeletSessionExitReason::Rejected(rejection) => {
                     (unreachable_since, has_advised) = (None, false);
                     let (retry_after, explanation) = crate::node::ownership::explain(&self.node_name, &rejection);
                     if let Some(explanation) = explanation.filter(|explanation| *explanation != last_logged) {
@@ -193,13 +193,13 @@ impl KubeletSession {
                     }
                     continue;
                 }
-                SessionExit::Broken(reason, welcomed) => (reason, welcomed),
-                SessionExit::WelcomeTimeout => {
+                KubeletSessionExitReason::Broken(reason, welcomed) => (reason, welcomed),
+                KubeletSessionExitReason::WelcomeTimeout => {
                     if self.leases.any_held() {
                         self.leases.timeout.expired(self.uplink.addresses().len());
                     }
                     timeout = (timeout * 3 / 2).min(MAX_WELCOME_TIMEOUT);
-                    (SessionError::WelcomeTimeout, false)
+                    (KubeletSessionError::WelcomeTimeout, false)
                 }
             };
             if welcomed {
@@ -208,7 +208,7 @@ impl KubeletSession {
             if welcomed {
                 (unreachable_since, has_advised) = (None, false);
             } else if !has_advised
-                && matches!(reason, SessionError::Connect(ConnectError::Unreachable(_)))
+                && matches!(reason, KubeletSessionError::Connect(MasterConnectError::Unreachable(_)))
                 && unreachable_since.get_or_insert_with(tokio::time::Instant::now).elapsed() >= ADDRESS_ADVICE_DELAY
             {
                 has_advised = true;
@@ -262,7 +262,7 @@ impl KubeletSession {
         });
     }
 
-    async fn run_once(&self, timeout: Duration, shutdown: &CancellationToken) -> SessionExit {
+    async fn run_once(&self, timeout: Duration, shutdown: &CancellationToken) -> KubeletSessionExitReason {
         let machine = self.claim.current();
         let opening = async {
             let (up, outgoing) = mpsc::channel(64);
@@ -285,39 +285,42 @@ impl KubeletSession {
             let _ = up.send(first).await;
             let (address, mut incoming) = self.uplink.open(outgoing).await?;
             let first = incoming.next().await.transpose();
-            match first.map_err(|status| ConnectError::rejected(&address, &status))? {
+            match first.map_err(|status| MasterConnectError::rejected(&address, &status))? {
                 Some(pb::MasterMessage { message: Some(Down::Welcome(welcome)) }) => {
                     Ok(Ok((address, up, incoming, welcome)))
                 }
                 Some(pb::MasterMessage { message: Some(Down::Rejection(rejection)) }) => Ok(Err(rejection)),
-                _ => Err(SessionError::NoWelcome(address)),
+                _ => Err(KubeletSessionError::NoWelcome(address)),
             }
         };
         let timeout = if self.leases.any_held() { self.leases.timeout.get() } else { timeout };
         let opened = tokio::select! {
-            () = shutdown.cancelled() => return SessionExit::Shutdown,
+            () = shutdown.cancelled() => return KubeletSessionExitReason::Shutdown,
             () = self.claim.address_changed(machine.as_ref()) => {
-                return SessionExit::Broken(SessionError::AddressChanged, true);
+                return KubeletSessionExitReason::Broken(KubeletSessionError::AddressChanged, true);
             }
             opened = tokio::time::timeout(timeout, opening) => opened,
         };
         let (address, up, incoming, welcome) = match opened {
-            Err(_) => return SessionExit::WelcomeTimeout,
-            Ok(Err(reason)) => return SessionExit::Broken(reason, false),
-            Ok(Ok(Err(rejection))) => return SessionExit::Rejected(rejection),
+            Err(_) => return KubeletSessionExitReason::WelcomeTimeout,
+            Ok(Err(reason)) => return KubeletSessionExitReason::Broken(reason, false),
+            Ok(Ok(Err(rejection))) => return KubeletSessionExitReason::Rejected(rejection),
             Ok(Ok(Ok(opened))) => opened,
         };
         if welcome.cluster_id != self.cluster_id {
-            return SessionExit::Broken(SessionError::OtherCluster { address, cluster_id: welcome.cluster_id }, false);
+            return KubeletSessionExitReason::Broken(
+                KubeletSessionError::OtherCluster { address, cluster_id: welcome.cluster_id },
+                false,
+            );
         }
         let (epoch, _) = self.store.position();
         if welcome.epoch < epoch {
-            let reason = SessionError::OlderEpoch { address, theirs: welcome.epoch, ours: epoch };
-            return SessionExit::Broken(reason, false);
+            let reason = KubeletSessionError::OlderEpoch { address, theirs: welcome.epoch, ours: epoch };
+            return KubeletSessionExitReason::Broken(reason, false);
         }
         let understood = rpc::version::check(&address, welcome.wire_version, welcome.wire_needs);
         if let Err(reason) = understood {
-            return SessionExit::Broken(SessionError::Incompatible(reason), false);
+            return KubeletSessionExitReason::Broken(KubeletSessionError::Incompatible(reason), false);
         }
         self.store.set_epoch_proof(String::from_utf8_lossy(&welcome.epoch_proof).into_owned());
         self.record_welcome(&address, machine.as_ref());
@@ -335,8 +338,8 @@ impl KubeletSession {
         accepts_usage: bool,
         machine: Option<&pb::Machine>,
         shutdown: &CancellationToken,
-    ) -> SessionExit {
-        let mut in_flight = InflightRequests::default();
+    ) -> KubeletSessionExitReason {
+        let mut in_flight = KubeletInflightRequests::default();
         let mut usage = self.usage.clone();
         // The new master has not received the current usage sample yet.
         usage.mark_changed();
@@ -364,17 +367,17 @@ impl KubeletSession {
                 biased;
                 () = shutdown.cancelled() => {
                     in_flight.requeue_all(&outbox);
-                    return SessionExit::Shutdown;
+                    return KubeletSessionExitReason::Shutdown;
                 }
-                () = self.claim.address_changed(machine) => break SessionError::AddressChanged,
+                () = self.claim.address_changed(machine) => break KubeletSessionError::AddressChanged,
                 due = beat.tick() => {
                     // Measure from when the heartbeat was due, so that a delay on this machine is not blamed on the
                     // master.
                     if due.saturating_duration_since(last_received) > IDLE_TIMEOUT {
-                        break SessionError::Idle(address.to_owned());
+                        break KubeletSessionError::Idle(address.to_owned());
                     }
                     if in_flight.waiting_since.is_some_and(|oldest| oldest.elapsed() > WRITE_RESPONSE_TIMEOUT) {
-                        break SessionError::WriteTimeout(address.to_owned());
+                        break KubeletSessionError::WriteTimeout(address.to_owned());
                     }
                     sequence += 1;
                     if self.restart.is_pending() {
@@ -391,7 +394,7 @@ impl KubeletSession {
                     in_flight.timed_heartbeat.get_or_insert((sequence, tokio::time::Instant::now()));
                     in_flight.lease_requests.extend(beat.wants_grant.then(|| (sequence, leases.now())));
                     if up.try_send(message(Up::Heartbeat(beat))).is_err() && up.is_closed() {
-                        break SessionError::Closed(address.to_owned());
+                        break KubeletSessionError::Closed(address.to_owned());
                     }
                 }
                 () = leases.requested.notified(), if in_flight.lease_requests.is_empty() => beat.reset_immediately(),
@@ -412,11 +415,11 @@ impl KubeletSession {
                         if let Some(down) = received.message
                             && !self.receive(address, down, &mut in_flight, &streams).await
                         {
-                            return SessionExit::Shutdown;
+                            return KubeletSessionExitReason::Shutdown;
                         }
                     }
-                    None => break SessionError::Ended(address.to_owned()),
-                    Some(Err(status)) => break ConnectError::rejected(address, &status).into(),
+                    None => break KubeletSessionError::Ended(address.to_owned()),
+                    Some(Err(status)) => break MasterConnectError::rejected(address, &status).into(),
                 },
                 Ok(()) = usage.changed(), if accepts_usage => {
                     let measured = usage.borrow_and_update().clone();
@@ -427,7 +430,7 @@ impl KubeletSession {
                 }
                 () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() => {
                     leases.timeout.expired(self.uplink.addresses().len());
-                    break SessionError::LeaseTimeout(address.to_owned());
+                    break KubeletSessionError::LeaseTimeout(address.to_owned());
                 }
                 () = outbox.changed(), if in_flight.has_capacity() => {}
                 () = in_flight.wait_for_retry() => {}
@@ -439,7 +442,7 @@ impl KubeletSession {
             }
         };
         in_flight.requeue_all(&outbox);
-        SessionExit::Broken(reason, true)
+        KubeletSessionExitReason::Broken(reason, true)
     }
 
     async fn ping(&self, request: pb::PingRequest) -> pb::PingResponse {
@@ -451,7 +454,7 @@ impl KubeletSession {
         &self,
         address: &str,
         down: Down,
-        in_flight: &mut InflightRequests,
+        in_flight: &mut KubeletInflightRequests,
         streams: &Arc<tokio::sync::OnceCell<Channel>>,
     ) -> bool {
         if let Down::HeartbeatAck(ack) = &down
@@ -530,7 +533,7 @@ fn message(message: Up) -> pb::NodeMessage {
 
 /// The requests of one kubelet session that await a response, and the writes that wait for a retry.
 #[derive(Default)]
-struct InflightRequests {
+struct KubeletInflightRequests {
     /// The parts of an assignment that is not complete yet. They are discarded with the session.
     partial_assignment: pb::Assignment,
     /// Send times, on the guard's clock, of the heartbeats that requested fencing leases, by sequence number.
@@ -544,16 +547,16 @@ struct InflightRequests {
     last_write_id: u64,
     writes: BTreeMap<u64, OutboxEntry>,
     /// Keys of the writes that are in flight or waiting for a retry.
-    blocked_keys: BTreeSet<OutboxKey>,
+    blocked_keys: BTreeSet<StatusOutboxKey>,
     /// Keys of writes that failed temporarily, with their retry times. The writes themselves are back in the outbox,
     /// where a newer one can replace them.
-    retry_queue: VecDeque<(tokio::time::Instant, OutboxKey)>,
+    retry_queue: VecDeque<(tokio::time::Instant, StatusOutboxKey)>,
     /// Start of the current wait for a response: the time of the last response, or of the first write after none were
     /// in flight.
     waiting_since: Option<tokio::time::Instant>,
 }
 
-impl InflightRequests {
+impl KubeletInflightRequests {
     fn has_capacity(&self) -> bool {
         self.writes.len() < MAX_INFLIGHT_WRITES
     }
@@ -605,9 +608,9 @@ impl InflightRequests {
 
 /// Logs a write that the master rejected permanently, such as the removal of a pod that it considers alive. The next
 /// assignment resolves this.
-fn log_rejected_write(key: &OutboxKey, result: &pb::WriteResult) {
+fn log_rejected_write(key: &StatusOutboxKey, result: &pb::WriteResult) {
     let (code, message) = (result.code, &result.message);
-    if matches!(key, OutboxKey::Event(_)) {
+    if matches!(key, StatusOutboxKey::Event(_)) {
         tracing::debug!(code, message, ?key, "the master rejected a write");
     } else {
         tracing::warn!(code, message, ?key, "the master rejected a write");

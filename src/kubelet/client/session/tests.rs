@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::InflightRequests;
+use super::KubeletInflightRequests;
 use crate::Config;
 use crate::client::outbox::StatusOutbox;
 use crate::runtime::RuntimeService;
@@ -219,8 +219,10 @@ fn config(dir: &Path, issuers: &CertificateAuthorities, masters: Vec<String>) ->
 }
 
 async fn run_on(config: Config, runtime: Arc<HollowRuntime>, stop: CancellationToken) -> Result<(), crate::Error> {
-    let (host, guard) =
-        (Arc::new(crate::node::host::LinuxHost), Arc::new(crate::fencing::guard::HollowGuard::start(runtime.clone())));
+    let (host, guard) = (
+        Arc::new(crate::node::host::LinuxHost),
+        Arc::new(crate::fencing::guard::HollowNodeFencingGuard::start(runtime.clone())),
+    );
     crate::run::run_with_certificates(
         config,
         |uplink| crate::KubeletDependencies {
@@ -242,7 +244,7 @@ fn ready(write: &W) -> bool {
 }
 
 /// Sends the next queued Node status, and returns its write ID and contents.
-fn next(outbox: &StatusOutbox, in_flight: &mut InflightRequests) -> Option<(u64, bytes::Bytes)> {
+fn next(outbox: &StatusOutbox, in_flight: &mut KubeletInflightRequests) -> Option<(u64, bytes::Bytes)> {
     let sent = in_flight.begin(outbox.take(&in_flight.blocked_keys)?);
     match sent.write {
         Some(W::NodeStatus(text)) => Some((sent.id, text)),
@@ -252,7 +254,7 @@ fn next(outbox: &StatusOutbox, in_flight: &mut InflightRequests) -> Option<(u64,
 
 #[tokio::test]
 async fn retried_write_is_never_sent_after_a_newer_one() {
-    let (outbox, mut in_flight) = (StatusOutbox::default(), InflightRequests::default());
+    let (outbox, mut in_flight) = (StatusOutbox::default(), KubeletInflightRequests::default());
     let response = |id, code| pb::WriteResult { id, code, message: String::new() };
     outbox.push_node_status("old".into());
     let (id, _) = next(&outbox, &mut in_flight).expect("the old one");

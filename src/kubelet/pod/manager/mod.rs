@@ -18,7 +18,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::node::ownership::NodeOwnershipClaim;
-use crate::pod::checkpoint::{CachedObject, STATIC_PODS};
+use crate::pod::checkpoint::{KubeletCachedApiObject, STATIC_PODS};
 use crate::pod::plan::DesiredPodState;
 use crate::pod::static_pods;
 use crate::pod::worker::{DesiredPod, PodWorkerContext, supervise};
@@ -65,7 +65,7 @@ pub struct PodManager {
 /// The pod manager's in-flight calls to the container runtime. They may hang indefinitely, so they are polled while
 /// assignments continue to be applied.
 #[derive(Default)]
-struct PendingRuntimeCalls {
+struct PendingContainerRuntimeCalls {
     events: Option<BoxFuture<'static, runtime::Result<RuntimeEventStream>>>,
     containers: Option<BoxFuture<'static, runtime::Result<Vec<RuntimeContainer>>>>,
     ping: Option<BoxFuture<'static, runtime::Result<()>>>,
@@ -110,7 +110,7 @@ impl PodManager {
     pub async fn run(
         mut self,
         mut assignments: mpsc::Receiver<pb::Assignment>,
-        mut static_pods: watch::Receiver<Vec<CachedObject>>,
+        mut static_pods: watch::Receiver<Vec<KubeletCachedApiObject>>,
         alive: BTreeSet<String>,
         startup_delay: Duration,
         shutdown: CancellationToken,
@@ -123,7 +123,7 @@ impl PodManager {
 
         let mut startup_timer = Some(Box::pin(tokio::time::sleep(startup_delay)));
         let mut events: Option<RuntimeEventStream> = None;
-        let mut pending = PendingRuntimeCalls::default();
+        let mut pending = PendingContainerRuntimeCalls::default();
         let mut reconnect = Box::pin(tokio::time::sleep(Duration::ZERO));
         let every = |period| {
             let mut ticks = tokio::time::interval(period);
@@ -285,7 +285,7 @@ impl PodManager {
     }
 
     /// Replaces the set of static pods.
-    fn set_static_pods(&mut self, pods: Vec<CachedObject>) {
+    fn set_static_pods(&mut self, pods: Vec<KubeletCachedApiObject>) {
         for old in
             self.context.store.objects_of(STATIC_PODS).iter().filter(|old| pods.iter().all(|new| new.uid != old.uid))
         {
@@ -365,7 +365,7 @@ impl PodManager {
     }
 
     /// Passes the newest pod object to the pod's worker, starting the worker if needed.
-    fn update_pod(&mut self, object: &CachedObject) {
+    fn update_pod(&mut self, object: &KubeletCachedApiObject) {
         let pod: core::Pod = match serde_json::from_str(object.json.get()) {
             Ok(pod) => pod,
             Err(error) => {
@@ -476,10 +476,13 @@ impl PodManager {
     }
 }
 
-type ObjectsByKey = BTreeMap<(String, String, String), CachedObject>;
+type ObjectsByKey = BTreeMap<(String, String, String), KubeletCachedApiObject>;
 
 /// Merges an assignment into `objects`. Returns the new or changed objects, and the removed ones.
-fn merge_assignment(objects: &mut ObjectsByKey, assignment: pb::Assignment) -> (Vec<CachedObject>, Vec<CachedObject>) {
+fn merge_assignment(
+    objects: &mut ObjectsByKey,
+    assignment: pb::Assignment,
+) -> (Vec<KubeletCachedApiObject>, Vec<KubeletCachedApiObject>) {
     let mut fresh = Vec::new();
     let mut gone = Vec::new();
     for name in assignment.removed {
@@ -498,7 +501,7 @@ fn merge_assignment(objects: &mut ObjectsByKey, assignment: pb::Assignment) -> (
             tracing::error!(resource = name.resource, name = name.name, "an assigned object is not valid JSON");
             continue;
         };
-        let object = CachedObject {
+        let object = KubeletCachedApiObject {
             resource: name.resource,
             namespace: name.namespace,
             name: name.name,

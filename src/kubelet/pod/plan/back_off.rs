@@ -2,7 +2,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::SyncFailure;
+use super::PodSyncFailure;
 use crate::runtime::{RuntimeContainer, label};
 
 /// Initial back-off for restarts and pulls, in seconds. The first restart is immediate; later delays double up to the
@@ -39,7 +39,7 @@ pub fn back_off(ended: &RuntimeContainer) -> (Timestamp, i64, u32) {
 }
 
 /// Returns the time at which a failed pod action may be retried.
-pub fn retry_at(failure: &SyncFailure) -> Timestamp {
+pub fn retry_at(failure: &PodSyncFailure) -> Timestamp {
     let wait = 1_i64.checked_shl(failure.attempts.saturating_sub(1)).unwrap_or(i64::MAX).clamp(1, MAX_RETRY_SECONDS);
     add_seconds(failure.at, wait)
 }

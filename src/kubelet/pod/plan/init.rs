@@ -8,24 +8,24 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::{PodAction, PodPlan, PodPlanInputs, reconcile_container};
+use super::{PodSyncAction, PodSyncPlan, PodSyncPlanInputs, reconcile_container};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 
 /// Advances the init containers and keeps the sidecars running. Returns whether the main containers may start.
 pub(super) fn reconcile_init_containers(
-    inputs: &PodPlanInputs<'_>,
+    inputs: &PodSyncPlanInputs<'_>,
     pod: &core::Pod,
     sandbox: &RuntimeContainer,
     newest: &BTreeMap<&str, &RuntimeContainer>,
-    plan: &mut PodPlan,
+    plan: &mut PodSyncPlan,
 ) -> bool {
     let inits = roles::init_containers(pod);
     let current = |desired: &core::Container| newest.get(desired.name.as_str()).copied();
     let older = inits.iter().filter_map(current).filter(|init| !belongs_to_sandbox(init, sandbox));
     let older: Vec<&RuntimeContainer> = older.collect();
     if !older.is_empty() {
-        older.iter().for_each(|init| plan.push(PodAction::Remove { id: init.id.clone() }));
+        older.iter().for_each(|init| plan.push(PodSyncAction::Remove { id: init.id.clone() }));
         return false;
     }
     let reached = next_init_index(inputs, pod, sandbox, newest);
@@ -58,7 +58,7 @@ pub fn has_initialized(
 
 /// Returns the index of the init container that must run next, or the number of init containers if all are done.
 fn next_init_index(
-    inputs: &PodPlanInputs<'_>,
+    inputs: &PodSyncPlanInputs<'_>,
     pod: &core::Pod,
     sandbox: &RuntimeContainer,
     newest: &BTreeMap<&str, &RuntimeContainer>,

@@ -58,7 +58,7 @@ pub enum ImagePullState {
 
 /// A failed attempt to create a sandbox, start a container or resize it, kept for status and back-off.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SyncFailure {
+pub struct PodSyncFailure {
     /// Machine-readable reason, such as `FailedMount`.
     pub reason: &'static str,
     /// Human-readable description of the failure.
@@ -78,7 +78,7 @@ pub struct PodWorkerState {
     pub images: BTreeMap<String, ImagePullState>,
     /// Failed actions, by container name. A sandbox failure is stored under `label::SANDBOX`, a resize failure under
     /// the container's ID.
-    pub failures: BTreeMap<String, SyncFailure>,
+    pub failures: BTreeMap<String, PodSyncFailure>,
     /// IDs of the running containers that have passed their startup probe or have none.
     pub started: BTreeSet<String>,
     /// IDs of the containers that are ready.
@@ -132,7 +132,7 @@ impl PodWorkerState {
 }
 
 /// The inputs from which the next actions for one pod are computed.
-pub struct PodPlanInputs<'a> {
+pub struct PodSyncPlanInputs<'a> {
     /// The pod object, or `None` if only its containers are known.
     pub pod: Option<&'a core::Pod>,
     /// Whether the pod should run or terminate.
@@ -149,7 +149,7 @@ pub struct PodPlanInputs<'a> {
 
 /// One step that a pod worker executes to bring a pod to its desired state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PodAction {
+pub enum PodSyncAction {
     /// Prepare volumes and files, allocate an IP address, then create and start the sandbox.
     CreateSandbox { attempt: u32 },
     /// Ensure in the background that the container's image is available.
@@ -176,9 +176,9 @@ pub enum PodAction {
 
 /// The actions to execute for one pod, and when to sync it again.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PodPlan {
+pub struct PodSyncPlan {
     /// The actions to execute, in order.
-    pub actions: Vec<PodAction>,
+    pub actions: Vec<PodSyncAction>,
     /// Time at which to sync the pod again, even if nothing changes.
     pub requeue_at: Option<Timestamp>,
     /// Whether the pod has finished, so that its remaining containers are stopped.
@@ -187,8 +187,8 @@ pub struct PodPlan {
     pub deadline_exceeded: bool,
 }
 
-impl PodPlan {
-    fn push(&mut self, action: PodAction) {
+impl PodSyncPlan {
+    fn push(&mut self, action: PodSyncAction) {
         self.actions.push(action);
     }
     fn requeue_by(&mut self, at: Timestamp) {
@@ -209,22 +209,22 @@ pub fn latest(containers: &[RuntimeContainer]) -> BTreeMap<&str, &RuntimeContain
 }
 
 /// Computes the next actions for one pod.
-pub fn compute_pod_actions(inputs: &PodPlanInputs<'_>) -> PodPlan {
-    let mut plan = PodPlan::default();
+pub fn compute_pod_actions(inputs: &PodSyncPlanInputs<'_>) -> PodSyncPlan {
+    let mut plan = PodSyncPlan::default();
     let running = || inputs.containers.iter().filter(|container| container.state == RuntimeContainerState::Running);
     match (inputs.desired_state, inputs.pod) {
         _ if inputs.worker_state.lease_grace_left.is_some() => {}
         // The guard kills these containers too. This covers the case that the guard itself was killed.
         _ if inputs.worker_state.lacks_lease && running().next().is_some() => {
-            running().for_each(|container| plan.push(PodAction::Kill { id: container.id.clone() }));
+            running().for_each(|container| plan.push(PodSyncAction::Kill { id: container.id.clone() }));
         }
         (DesiredPodState::Stop { grace_seconds, since }, _) => {
             if termination::terminate_all(inputs, since, grace_seconds, &mut plan) {
                 let (sandboxes, others): (Vec<_>, Vec<_>) = inputs.containers.iter().partition(|c| c.is_sandbox());
                 for container in others.iter().chain(&sandboxes) {
-                    plan.push(PodAction::Remove { id: container.id.clone() });
+                    plan.push(PodSyncAction::Remove { id: container.id.clone() });
                 }
-                plan.push(PodAction::Release);
+                plan.push(PodSyncAction::Release);
             }
         }
         (DesiredPodState::Run, Some(pod)) => plan_running_pod(inputs, pod, &mut plan),
@@ -234,7 +234,7 @@ pub fn compute_pod_actions(inputs: &PodPlanInputs<'_>) -> PodPlan {
     plan
 }
 
-fn plan_running_pod(inputs: &PodPlanInputs<'_>, pod: &core::Pod, plan: &mut PodPlan) {
+fn plan_running_pod(inputs: &PodSyncPlanInputs<'_>, pod: &core::Pod, plan: &mut PodSyncPlan) {
     let newest = latest(inputs.containers);
     let over = inputs.worker_state.finished || is_finished(pod, inputs.worker_state, &newest);
     plan.deadline_exceeded = !over && check_active_deadline(inputs, pod, plan);
@@ -244,7 +244,7 @@ fn plan_running_pod(inputs: &PodPlanInputs<'_>, pod: &core::Pod, plan: &mut PodP
             inputs.worker_state.failed_by_node.unwrap_or((inputs.now, roles::grace_seconds(pod)));
         if termination::terminate_all(inputs, since, grace_seconds, plan) {
             for sandbox in inputs.containers.iter().filter(|c| c.state == RuntimeContainerState::Running) {
-                plan.push(PodAction::Kill { id: sandbox.id.clone() });
+                plan.push(PodSyncAction::Kill { id: sandbox.id.clone() });
             }
         }
         return;
@@ -310,7 +310,7 @@ pub fn should_restart(
 }
 
 /// Returns whether the pod has exceeded `activeDeadlineSeconds`. Otherwise requeues the pod for its deadline.
-fn check_active_deadline(inputs: &PodPlanInputs<'_>, pod: &core::Pod, plan: &mut PodPlan) -> bool {
+fn check_active_deadline(inputs: &PodSyncPlanInputs<'_>, pod: &core::Pod, plan: &mut PodSyncPlan) -> bool {
     let seconds = pod.spec.as_ref().and_then(|spec| spec.active_deadline_seconds);
     let deadline =
         seconds.map(|seconds| add_seconds(inputs.start_time, seconds)).filter(|deadline| inputs.now < *deadline);
@@ -321,7 +321,7 @@ fn check_active_deadline(inputs: &PodPlanInputs<'_>, pod: &core::Pod, plan: &mut
 }
 
 /// Removes all containers except the current and the previous one of each name, and all sandboxes except the newest.
-fn remove_old(inputs: &PodPlanInputs<'_>, newest: &BTreeMap<&str, &RuntimeContainer>, plan: &mut PodPlan) {
+fn remove_old(inputs: &PodSyncPlanInputs<'_>, newest: &BTreeMap<&str, &RuntimeContainer>, plan: &mut PodSyncPlan) {
     let mut kept: BTreeSet<(&str, u32)> = BTreeSet::new();
     for (name, container) in newest {
         kept.insert((name, container.attempt()));
@@ -338,18 +338,23 @@ fn remove_old(inputs: &PodPlanInputs<'_>, newest: &BTreeMap<&str, &RuntimeContai
     }
     for container in inputs.containers {
         if !kept.contains(&(container.label(label::CONTAINER), container.attempt())) {
-            plan.push(PodAction::Remove { id: container.id.clone() });
+            plan.push(PodSyncAction::Remove { id: container.id.clone() });
         } else if container.state == RuntimeContainerState::Running
             && newest.get(container.label(label::CONTAINER)).is_some_and(|newest| newest.id != container.id)
         {
             // Another program has revived a container that was replaced.
-            plan.push(PodAction::Kill { id: container.id.clone() });
+            plan.push(PodSyncAction::Kill { id: container.id.clone() });
         }
     }
 }
 
 /// Stops the containers of a pod that has lost its sandbox and with it its network, then creates a new sandbox.
-fn replace_sandbox(inputs: &PodPlanInputs<'_>, pod: &core::Pod, old: Option<&RuntimeContainer>, plan: &mut PodPlan) {
+fn replace_sandbox(
+    inputs: &PodSyncPlanInputs<'_>,
+    pod: &core::Pod,
+    old: Option<&RuntimeContainer>,
+    plan: &mut PodSyncPlan,
+) {
     if !termination::terminate_all(inputs, inputs.now, roles::grace_seconds(pod), plan) {
         return;
     }
@@ -362,20 +367,20 @@ fn replace_sandbox(inputs: &PodPlanInputs<'_>, pod: &core::Pod, old: Option<&Run
     let mut attempt = 0;
     if let Some(old) = old {
         attempt = old.attempt() + 1;
-        plan.push(PodAction::Remove { id: old.id.clone() });
+        plan.push(PodSyncAction::Remove { id: old.id.clone() });
     }
-    plan.push(PodAction::CreateSandbox { attempt });
+    plan.push(PodSyncAction::CreateSandbox { attempt });
 }
 
 /// Plans the actions for one container of a pod whose sandbox is running. `blocked` delays its start. Returns whether
 /// the container is about to start or has yet to complete its postStart hook.
 fn reconcile_container(
-    inputs: &PodPlanInputs<'_>,
+    inputs: &PodSyncPlanInputs<'_>,
     pod: &core::Pod,
     desired: &core::Container,
     current: Option<&RuntimeContainer>,
     blocked: bool,
-    plan: &mut PodPlan,
+    plan: &mut PodSyncPlan,
 ) -> bool {
     let Some(current) = current else {
         // The container was never created, or another program removed it, which counts as a restart.
@@ -389,7 +394,7 @@ fn reconcile_container(
         };
     match current.state {
         // A kubelet died between creation and start.
-        RuntimeContainerState::Created => plan.push(PodAction::Remove { id: current.id.clone() }),
+        RuntimeContainerState::Created => plan.push(PodSyncAction::Remove { id: current.id.clone() }),
         RuntimeContainerState::Running => {
             return reconcile_running_container(inputs, pod, desired, current, changed, plan);
         }
@@ -415,12 +420,12 @@ fn reconcile_container(
 /// Plans the termination, resize or postStart hook of a running container. Returns whether the hook has yet to
 /// complete.
 fn reconcile_running_container(
-    inputs: &PodPlanInputs<'_>,
+    inputs: &PodSyncPlanInputs<'_>,
     pod: &core::Pod,
     desired: &core::Container,
     current: &RuntimeContainer,
     changed: bool,
-    plan: &mut PodPlan,
+    plan: &mut PodSyncPlan,
 ) -> bool {
     let reason =
         inputs.worker_state.unhealthy.get(&current.id).copied().or(changed.then_some(ContainerKillReason::SpecChanged));
@@ -435,24 +440,24 @@ fn reconcile_running_container(
     resize::in_place(inputs, desired, current, plan);
     let hooked = !inputs.worker_state.is_post_start_done(current);
     if hooked && !inputs.worker_state.post_start.contains_key(&current.id) {
-        plan.push(PodAction::PostStart { id: current.id.clone() });
+        plan.push(PodSyncAction::PostStart { id: current.id.clone() });
     }
     hooked
 }
 
 /// Plans the start of an ephemeral container. It is never restarted, even if it was removed.
 fn reconcile_ephemeral_container(
-    inputs: &PodPlanInputs<'_>,
+    inputs: &PodSyncPlanInputs<'_>,
     name: &str,
     current: Option<&RuntimeContainer>,
-    plan: &mut PodPlan,
+    plan: &mut PodSyncPlan,
 ) {
     match current {
         None if !inputs.worker_state.attempts.contains_key(name) => {
             start(inputs, name, 0, 0, false, plan);
         }
         Some(current) if current.state == RuntimeContainerState::Created => {
-            plan.push(PodAction::Remove { id: current.id.clone() })
+            plan.push(PodSyncAction::Remove { id: current.id.clone() })
         }
         _ => {}
     }
@@ -460,7 +465,14 @@ fn reconcile_ephemeral_container(
 
 /// Plans the image pull or the start of a container. Returns false if the container is in back-off or its pull has
 /// failed.
-fn start(inputs: &PodPlanInputs<'_>, name: &str, attempt: u32, step: u32, blocked: bool, plan: &mut PodPlan) -> bool {
+fn start(
+    inputs: &PodSyncPlanInputs<'_>,
+    name: &str,
+    attempt: u32,
+    step: u32,
+    blocked: bool,
+    plan: &mut PodSyncPlan,
+) -> bool {
     let name = name.to_owned();
     if let Some(failure) = inputs.worker_state.failures.get(&name)
         && retry_at(failure) > inputs.now
@@ -469,10 +481,10 @@ fn start(inputs: &PodPlanInputs<'_>, name: &str, attempt: u32, step: u32, blocke
         return false;
     }
     match inputs.worker_state.images.get(&name) {
-        None => plan.push(PodAction::Pull { container: name }),
+        None => plan.push(PodSyncAction::Pull { container: name }),
         Some(ImagePullState::Pulling) => {}
         Some(ImagePullState::Ready) if blocked => {}
-        Some(ImagePullState::Ready) => plan.push(PodAction::Run { container: name, attempt, step }),
+        Some(ImagePullState::Ready) => plan.push(PodSyncAction::Run { container: name, attempt, step }),
         Some(ImagePullState::Failed { at: failed, tries, .. }) => {
             let at = pull_retry_at(*failed, *tries);
             if at > inputs.now {
@@ -483,7 +495,7 @@ fn start(inputs: &PodPlanInputs<'_>, name: &str, attempt: u32, step: u32, blocke
                     plan.requeue_by(shown);
                 }
             } else {
-                plan.push(PodAction::Pull { container: name });
+                plan.push(PodSyncAction::Pull { container: name });
             }
             return false;
         }

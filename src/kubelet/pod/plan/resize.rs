@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1 as core;
 
-use super::{PodAction, PodPlan, PodPlanInputs, PodWorkerState, retry_at};
+use super::{PodSyncAction, PodSyncPlan, PodSyncPlanInputs, PodWorkerState, retry_at};
 use crate::runtime::{RuntimeContainer, label};
 
 impl PodWorkerState {
@@ -37,16 +37,16 @@ pub(super) fn needs_restart(
 }
 
 pub(super) fn in_place(
-    inputs: &PodPlanInputs<'_>,
+    inputs: &PodSyncPlanInputs<'_>,
     desired: &core::Container,
     current: &RuntimeContainer,
-    plan: &mut PodPlan,
+    plan: &mut PodSyncPlan,
 ) {
     if !inputs.worker_state.needs_resize(desired, current) {
         return;
     }
     match inputs.worker_state.failures.get(&current.id).map(retry_at).filter(|at| *at > inputs.now) {
         Some(at) => plan.requeue_by(at),
-        None => plan.push(PodAction::Resize { id: current.id.clone() }),
+        None => plan.push(PodSyncAction::Resize { id: current.id.clone() }),
     }
 }

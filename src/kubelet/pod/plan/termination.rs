@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use serde::{Deserialize, Serialize};
 
-use super::{PodAction, PodPlan, PodPlanInputs, add_seconds, restart};
+use super::{PodSyncAction, PodSyncPlan, PodSyncPlanInputs, add_seconds, restart};
 use crate::runtime::{ContainerRole, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 
@@ -101,10 +101,10 @@ const DRAIN_SECONDS: i64 = 1;
 
 /// Plans the ordered termination of all containers except sandboxes. Returns whether none of them is running any more.
 pub(super) fn terminate_all(
-    inputs: &PodPlanInputs<'_>,
+    inputs: &PodSyncPlanInputs<'_>,
     since: Timestamp,
     grace_seconds: i64,
-    plan: &mut PodPlan,
+    plan: &mut PodSyncPlan,
 ) -> bool {
     let running: Vec<&RuntimeContainer> =
         inputs.containers.iter().filter(|c| c.state == RuntimeContainerState::Running && !c.is_sandbox()).collect();
@@ -134,34 +134,34 @@ fn stops_before(other: ContainerRole, role: ContainerRole) -> bool {
 /// Plans the next step in terminating one container. An earlier deadline from a previous termination wins. If `waits`
 /// is true, the signal is delayed, at most until the grace period ends.
 pub(super) fn terminate_container(
-    inputs: &PodPlanInputs<'_>,
+    inputs: &PodSyncPlanInputs<'_>,
     container: &RuntimeContainer,
     requested: ContainerTermination,
     message: impl FnOnce() -> String,
     waits: bool,
-    plan: &mut PodPlan,
+    plan: &mut PodSyncPlan,
 ) {
     let id = || container.id.clone();
     let known = inputs.worker_state.terminations.get(&container.id);
     if known.is_none() {
-        plan.push(PodAction::BeginTermination { id: id(), termination: requested.clone(), message: message() });
+        plan.push(PodSyncAction::BeginTermination { id: id(), termination: requested.clone(), message: message() });
     }
     let deadline = known.map_or(requested.deadline(), |known| known.deadline().min(requested.deadline()));
     let termination = known.unwrap_or(&requested);
     let in_time = inputs.now < deadline;
     if let Some(signalled) = termination.signalled {
         let last = deadline.max(add_seconds(signalled, MIN_GRACE_SECONDS));
-        return if inputs.now < last { plan.requeue_by(last) } else { plan.push(PodAction::Kill { id: id() }) };
+        return if inputs.now < last { plan.requeue_by(last) } else { plan.push(PodSyncAction::Kill { id: id() }) };
     }
     let has_pending_hook =
         !container.label(label::PRE_STOP).is_empty() && termination.hook != LifecycleHookState::Ended;
     if in_time && has_pending_hook && termination.hook == LifecycleHookState::Due {
         let seconds = deadline.duration_since(inputs.now).as_secs().max(1);
-        plan.push(PodAction::PreStop { id: id(), seconds });
+        plan.push(PodSyncAction::PreStop { id: id(), seconds });
     }
     if in_time && (has_pending_hook || waits) {
         return plan.requeue_by(deadline);
     }
-    plan.push(PodAction::Signal { id: id() });
+    plan.push(PodSyncAction::Signal { id: id() });
     plan.requeue_by(deadline.max(add_seconds(inputs.now, MIN_GRACE_SECONDS)));
 }

@@ -4,7 +4,7 @@ use std::io;
 
 use tonic::Code;
 
-use crate::spec::env::EnvError;
+use crate::spec::env::ContainerEnvError;
 
 /// The reason why a probe is invalid or has failed.
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +20,7 @@ pub enum ProbeError {
     InvalidPort(i32),
     /// The command cannot be expanded.
     #[error(transparent)]
-    Command(#[from] EnvError),
+    Command(#[from] ContainerEnvError),
     /// The TCP connection failed.
     #[error("dial tcp {address}: {}", go_error_text(.cause))]
     Dial { address: String, cause: io::Error },

@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::pod::plan::{self, DesiredPodState, PodWorkerState};
-use crate::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeProfile, label};
+use crate::runtime::{ContainerRuntimeConventions, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
 
 /// Status reason and message of a pod that exceeded `activeDeadlineSeconds`.
@@ -43,7 +43,7 @@ pub struct PodStatusInputs<'a> {
     /// The address that the node announces.
     pub host_ip: String,
     /// Names the container runtime in container and image IDs.
-    pub runtime: &'a RuntimeProfile,
+    pub runtime: &'a ContainerRuntimeConventions,
     /// The current wall-clock time.
     pub now: Timestamp,
 }
@@ -98,7 +98,7 @@ fn whole_seconds(at: Timestamp) -> Timestamp {
 
 /// The progress of a container across its restarts, from which the pod's phase is derived.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ContainerProgress {
+enum ContainerLifecycleProgress {
     /// The container has never run.
     NotStarted,
     Running,
@@ -112,7 +112,7 @@ fn container_progress(
     inputs: &PodStatusInputs<'_>,
     desired: &core::Container,
     status: &core::ContainerStatus,
-) -> ContainerProgress {
+) -> ContainerLifecycleProgress {
     let state = status.state.clone().unwrap_or_default();
     let last = status.last_state.clone().unwrap_or_default();
     let own = inputs.containers.iter().filter(|container| container.label(label::CONTAINER) == desired.name);
@@ -122,14 +122,14 @@ fn container_progress(
         exited.is_some_and(|current| plan::should_restart(inputs.worker_state, inputs.pod, desired, current));
     let vanished = current.is_none() && inputs.worker_state.attempts.contains_key(&desired.name);
     let code = match (state.running, state.terminated, last.terminated) {
-        (Some(_), ..) => return ContainerProgress::Running,
+        (Some(_), ..) => return ContainerLifecycleProgress::Running,
         (_, Some(end), _) | (_, None, Some(end)) => Some(end.exit_code),
         _ => vanished.then_some(VANISHED_EXIT_CODE),
     };
-    let Some(code) = code else { return ContainerProgress::NotStarted };
+    let Some(code) = code else { return ContainerLifecycleProgress::NotStarted };
     let will_restart =
         inputs.desired_state == DesiredPodState::Run && (restarts || plan::restarts_after(inputs.pod, desired, code));
-    ContainerProgress::Terminated { succeeded: code == 0, will_restart }
+    ContainerLifecycleProgress::Terminated { succeeded: code == 0, will_restart }
 }
 
 /// Returns the pod's phase, and its status reason and message if it has them.
@@ -158,8 +158,8 @@ fn phase(
         let sidecar = roles::is_sidecar(init);
         (sidecar, container_progress(inputs, init, status), status.started == Some(true))
     });
-    let inits: Vec<(bool, ContainerProgress, bool)> = inits.collect();
-    let mains: Vec<ContainerProgress> = roles::main_containers(inputs.pod)
+    let inits: Vec<(bool, ContainerLifecycleProgress, bool)> = inits.collect();
+    let mains: Vec<ContainerLifecycleProgress> = roles::main_containers(inputs.pod)
         .iter()
         .zip(mains)
         .map(|(main, status)| container_progress(inputs, main, status))
@@ -171,30 +171,33 @@ fn phase(
 /// started.
 fn phase_from_progress(
     stopping: bool,
-    inits: &[(bool, ContainerProgress, bool)],
-    mains: &[ContainerProgress],
+    inits: &[(bool, ContainerLifecycleProgress, bool)],
+    mains: &[ContainerLifecycleProgress],
     is_initialized: bool,
 ) -> &'static str {
-    let failed = |(sidecar, progress, _): &(bool, ContainerProgress, bool)| {
-        !sidecar && matches!(progress, ContainerProgress::Terminated { succeeded: false, will_restart: false })
+    let failed = |(sidecar, progress, _): &(bool, ContainerLifecycleProgress, bool)| {
+        !sidecar && matches!(progress, ContainerLifecycleProgress::Terminated { succeeded: false, will_restart: false })
     };
-    let unprepared = |(sidecar, progress, started): &(bool, ContainerProgress, bool)| match progress {
-        ContainerProgress::NotStarted => true,
-        ContainerProgress::Running if *sidecar => !is_initialized && !started,
-        ContainerProgress::Running => true,
-        ContainerProgress::Terminated { .. } => false,
+    let unprepared = |(sidecar, progress, started): &(bool, ContainerLifecycleProgress, bool)| match progress {
+        ContainerLifecycleProgress::NotStarted => true,
+        ContainerLifecycleProgress::Running if *sidecar => !is_initialized && !started,
+        ContainerLifecycleProgress::Running => true,
+        ContainerLifecycleProgress::Terminated { .. } => false,
     };
-    let runs = mains.contains(&ContainerProgress::Running)
-        || inits.iter().any(|(_, progress, _)| *progress == ContainerProgress::Running);
-    let succeeded = mains.iter().all(|main| matches!(main, ContainerProgress::Terminated { succeeded: true, .. }));
+    let runs = mains.contains(&ContainerLifecycleProgress::Running)
+        || inits.iter().any(|(_, progress, _)| *progress == ContainerLifecycleProgress::Running);
+    let succeeded =
+        mains.iter().all(|main| matches!(main, ContainerLifecycleProgress::Terminated { succeeded: true, .. }));
     let over = if succeeded { "Succeeded" } else { "Failed" };
     match () {
         // In a terminating pod, containers that have not run yet never will.
         () if stopping && !runs => over,
         () if !runs && inits.iter().any(failed) => "Failed",
-        () if inits.iter().any(unprepared) || mains.contains(&ContainerProgress::NotStarted) => "Pending",
+        () if inits.iter().any(unprepared) || mains.contains(&ContainerLifecycleProgress::NotStarted) => "Pending",
         () if runs
-            || mains.iter().any(|main| matches!(main, ContainerProgress::Terminated { will_restart: true, .. })) =>
+            || mains
+                .iter()
+                .any(|main| matches!(main, ContainerLifecycleProgress::Terminated { will_restart: true, .. })) =>
         {
             "Running"
         }

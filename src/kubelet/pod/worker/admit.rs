@@ -7,10 +7,10 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
-use crate::fencing::lease::{self, LeaseError};
+use crate::fencing::lease::{self, FencingLeaseError};
 use crate::node::pressure;
 use crate::pod::admission::{self, PodAdmitResult};
-use crate::pod::allocation::PodAllocation;
+use crate::pod::allocation::PodResourceAllocation;
 use crate::pod::checkpoint::NodeFit;
 use crate::pod::pod_failure::PodFailure;
 use crate::pod::static_pods;
@@ -24,7 +24,7 @@ const ADMISSION_RETRY: Duration = Duration::from_millis(500);
 
 /// The reason why a container was not resized in place.
 #[derive(Debug, thiserror::Error)]
-enum ResizeError {
+enum ContainerResizeError {
     /// The container uses more memory than its new limit in bytes.
     #[error("attempting to set container {container:?} memory limit ({limit}) below current usage")]
     BelowUsage { container: String, limit: i64 },
@@ -119,7 +119,7 @@ impl PodWorker {
         if self.checkpoint.allocation.as_ref().is_some_and(|allocation| allocation.matches_spec(pod)) {
             return;
         }
-        let requested = PodAllocation::from_pod(pod);
+        let requested = PodResourceAllocation::from_pod(pod);
         match self.context.store.allocate(&self.uid, &requested) {
             Err(insufficient) if !force => {
                 if self.checkpoint.allocation.is_some()
@@ -152,9 +152,9 @@ impl PodWorker {
         let done = match resources.memory.zip(used) {
             // A limit below the current usage would make the kernel kill the container.
             Some((limit, used)) if limit.unsigned_abs() < used => {
-                Err(ResizeError::BelowUsage { container: name.to_owned(), limit })
+                Err(ContainerResizeError::BelowUsage { container: name.to_owned(), limit })
             }
-            _ => runtime.update_container_resources(id, resources).await.map_err(ResizeError::from),
+            _ => runtime.update_container_resources(id, resources).await.map_err(ContainerResizeError::from),
         };
         match done {
             Ok(()) => {
@@ -221,7 +221,7 @@ impl PodWorker {
     ///
     /// # Errors
     /// Fails if the container must not start.
-    pub(super) async fn check_may_start(&self, id: &str) -> Result<(), LeaseError> {
+    pub(super) async fn check_may_start(&self, id: &str) -> Result<(), FencingLeaseError> {
         if self.guarded { self.context.leases.register_container(&self.uid, id).await } else { Ok(()) }
     }
 }

@@ -10,20 +10,20 @@ use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
 use super::create::ContainerStartParams;
-use super::error::{StartFailure, reported_as};
+use super::error::{ContainerStartFailure, reported_as};
 use crate::runtime::{ContainerConfig, ContainerMount, RuntimeImage};
 use crate::spec::container::{self, ContainerCreateContext};
 use crate::spec::security::{self, SecurityContextInputs};
 use crate::spec::{dns, env, podspec};
 use crate::util::blocking;
 use crate::volumes;
-use crate::volumes::nested_mounts::{self, ImageVolumePaths};
+use crate::volumes::nested_mounts::{self, DockerfileVolumePaths};
 
 /// The status reason for a container whose configuration cannot be built.
 pub const CONFIG_ERROR: &str = "CreateContainerConfigError";
 
 /// The inputs for a container's configuration that are prepared or read on the node's disk.
-struct ContainerDiskInputs {
+struct ContainerConfigDiskInputs {
     mounts: Vec<ContainerMount>,
     seccomp: Option<String>,
     /// Warning about DNS settings that were omitted from `resolv.conf`.
@@ -37,9 +37,9 @@ impl PodWorker {
         pod: &core::Pod,
         desired: &core::Container,
         image: &RuntimeImage,
-    ) -> Result<ImageVolumePaths, StartFailure> {
+    ) -> Result<DockerfileVolumePaths, ContainerStartFailure> {
         if !nested_mounts::has_nested_image_volume(desired, &image.volumes) {
-            return Ok(ImageVolumePaths::default());
+            return Ok(DockerfileVolumePaths::default());
         }
         let user = security::user(pod, desired, &image.user);
         let owner = match user.parse::<u32>() {
@@ -52,7 +52,7 @@ impl PodWorker {
                 entry.and_then(|line| line.split(':').nth(2)?.parse().ok()).unwrap_or(0)
             }
         };
-        Ok(ImageVolumePaths { paths: image.volumes.clone(), owner })
+        Ok(DockerfileVolumePaths { paths: image.volumes.clone(), owner })
     }
 
     /// Builds the container's environment off the async threads. The slot bounds the memory of concurrent builds.
@@ -61,7 +61,7 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         desired: &core::Container,
         downward_api: &env::DownwardApiValues,
-    ) -> Result<env::ContainerEnvironment, StartFailure> {
+    ) -> Result<env::ContainerEnvironment, ContainerStartFailure> {
         let _slot = self.context.operations.acquire(podspec::namespace(pod)).await;
         let (context, pod, mut desired, downward_api) =
             (self.context.clone(), pod.clone(), desired.clone(), downward_api.clone());
@@ -79,15 +79,15 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         desired: &core::Container,
         ContainerStartParams { sandbox_id, target_id, attempt, back_off_step: step }: ContainerStartParams<'_>,
-    ) -> Result<ContainerConfig, StartFailure> {
+    ) -> Result<ContainerConfig, ContainerStartFailure> {
         let image_name = desired.image.as_deref().unwrap_or_default();
         // The tag may have moved since the pod's right to the image was checked.
         let image_id = self.image_requests.get(&desired.name).and_then(|request| request.id.as_deref());
-        let image_id =
-            image_id.ok_or_else(|| StartFailure::new("ErrImagePull", format!("image {image_name} was not pulled")))?;
+        let image_id = image_id
+            .ok_or_else(|| ContainerStartFailure::new("ErrImagePull", format!("image {image_name} was not pulled")))?;
         let image = self.context.images.image_status(image_id).await.map_err(reported_as("ImageInspectError"))?;
         let image = image.ok_or_else(|| {
-            StartFailure::new("ErrImagePull", format!("image {image_name} was removed after the pull"))
+            ContainerStartFailure::new("ErrImagePull", format!("image {image_name} was removed after the pull"))
         })?;
         if let Some(digest) = &image.digest {
             self.digests.insert(image.id.clone(), digest.clone());
@@ -125,7 +125,7 @@ impl PodWorker {
                 .map_err(reported_as(CONFIG_ERROR))?;
             let seccomp = security::local_seccomp(&pod_in, &wanted_in).map(|name| {
                 crate::volumes::projected::validate_relative_path(Path::new(&name)).map_err(|_| {
-                    StartFailure::new(
+                    ContainerStartFailure::new(
                         "CreateContainerError",
                         format!("seccompProfile.localhostProfile {name:?} must be a descending path"),
                     )
@@ -134,11 +134,17 @@ impl PodWorker {
                 let failed = |error: std::io::Error| {
                     format!("cannot load seccomp profile {:?}: {error}", path.display().to_string())
                 };
-                std::fs::read_to_string(&path).map_err(|error| StartFailure::new("CreateContainerError", failed(error)))
+                std::fs::read_to_string(&path)
+                    .map_err(|error| ContainerStartFailure::new("CreateContainerError", failed(error)))
             });
-            Ok::<_, StartFailure>(ContainerDiskInputs { mounts, seccomp: seccomp.transpose()?, dns_warning })
+            Ok::<_, ContainerStartFailure>(ContainerConfigDiskInputs {
+                mounts,
+                seccomp: seccomp.transpose()?,
+                dns_warning,
+            })
         });
-        let ContainerDiskInputs { mounts, seccomp, dns_warning } = read.await.map_err(reported_as(CONFIG_ERROR))??;
+        let ContainerConfigDiskInputs { mounts, seccomp, dns_warning } =
+            read.await.map_err(reported_as(CONFIG_ERROR))??;
         if let Some(dns_warning) = dns_warning {
             self.context.recorder.record_pod_event(pod, None, "Warning", "DNSConfigForming", &dns_warning);
         }

@@ -14,10 +14,10 @@ use crate::network::bridge_manager::PodBridge;
 use crate::network::proxy::NodeProxyClient;
 use crate::node::host::HostMachine;
 use crate::node::pressure::NodePressure;
-use crate::pod::admission::RejectionBackOff;
+use crate::pod::admission::PodRejectionBackOff;
 use crate::runtime::{ImageService, PodNetwork, RuntimeService};
 use crate::store::KubeletStore;
-use crate::util::limiter::NamespaceLimiter;
+use crate::util::limiter::PerNamespaceSemaphore;
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::tokens::ServiceAccountTokenClient;
 
@@ -42,7 +42,7 @@ pub struct PodWorkerContext {
     /// Reads the files of images.
     pub unpacker: Arc<ImageUnpacker>,
     /// Limits concurrent container runtime operations, in total and per namespace.
-    pub operations: Arc<NamespaceLimiter>,
+    pub operations: Arc<PerNamespaceSemaphore>,
     /// The fencing leases of this node's at-most-once pods.
     pub leases: Arc<FencingLeaseManager>,
     /// Requests ServiceAccount tokens from the masters.
@@ -60,7 +60,7 @@ pub struct PodWorkerContext {
     /// Whether a graceful node shutdown is in progress.
     pub shutting_down: watch::Receiver<bool>,
     /// Locked while a pod is admitted or rejected, so that pods are admitted one at a time.
-    pub admissions: Mutex<RejectionBackOff>,
+    pub admissions: Mutex<PodRejectionBackOff>,
     /// Short hash of cluster ID and node UID that prefixes container names.
     pub name_prefix: String,
 }

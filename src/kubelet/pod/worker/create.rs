@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 
 use super::PodWorker;
-use super::error::{StartFailure, reported_as};
+use super::error::{ContainerStartFailure, reported_as};
 use crate::runtime::{Error, RunSandboxError, SandboxNetwork, SandboxStartHook};
 use crate::spec::{container, podspec};
 
@@ -24,9 +24,13 @@ pub struct ContainerStartParams<'a> {
 }
 
 impl PodWorker {
-    pub(super) async fn create_sandbox(&mut self, pod: &Arc<core::Pod>, attempt: u32) -> Result<(), StartFailure> {
+    pub(super) async fn create_sandbox(
+        &mut self,
+        pod: &Arc<core::Pod>,
+        attempt: u32,
+    ) -> Result<(), ContainerStartFailure> {
         if let Some(reason) = self.context.store.withheld_reason(pod).filter(|_| self.state.attempts.is_empty()) {
-            return Err(StartFailure::new("FailedMount", reason));
+            return Err(ContainerStartFailure::new("FailedMount", reason));
         }
         self.fetch_tokens(pod).await.map_err(reported_as("FailedMount"))?;
         let volumes = self.context.volumes.set_up(pod).await.map_err(reported_as("FailedMount"))?;
@@ -55,12 +59,13 @@ impl PodWorker {
             _ if matches!(error.cause(), Error::NetworkMissing(_)) => context.bridge.missing.notify_one(),
             _ => {}
         }
-        Err(StartFailure::new(SANDBOX_FAILED, error))
+        Err(ContainerStartFailure::new(SANDBOX_FAILED, error))
     }
 
     /// Waits for the pod bridge and allocates the pod's address on it. The pod keeps a previous address if possible.
-    async fn allocate_network(&self) -> Result<SandboxNetwork, StartFailure> {
-        let not_ready = |reason| StartFailure::new("NetworkNotReady", format!("network is not ready: {reason}"));
+    async fn allocate_network(&self) -> Result<SandboxNetwork, ContainerStartFailure> {
+        let not_ready =
+            |reason| ContainerStartFailure::new("NetworkNotReady", format!("network is not ready: {reason}"));
         let bridge = self.context.bridge.wait().await.map_err(not_ready)?;
         if let Some(previous) = self.checkpoint.address.filter(|previous| bridge.subnet.contains(previous)) {
             self.context.store.reserve_address(&self.uid, previous);
@@ -71,7 +76,7 @@ impl PodWorker {
                  when another pod on this node ends",
                 bridge.subnet
             );
-            StartFailure::new(SANDBOX_FAILED, message)
+            ContainerStartFailure::new(SANDBOX_FAILED, message)
         })?;
         Ok(SandboxNetwork { bridge: bridge.name, address })
     }
@@ -110,7 +115,7 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         desired: &core::Container,
         params: ContainerStartParams<'_>,
-    ) -> Result<(), StartFailure> {
+    ) -> Result<(), ContainerStartFailure> {
         if self.guarded {
             self.context.leases.check_can_kill(params.sandbox_id).await.map_err(reported_as("CreateContainerError"))?;
         }
@@ -123,7 +128,7 @@ impl PodWorker {
             Ok(id) => id,
             // An earlier call created the container, but its response was lost. The next sync finds it.
             Err(Error::NameInUse(_)) => return Ok(()),
-            Err(error) => return Err(StartFailure::new("CreateContainerError", error)),
+            Err(error) => return Err(ContainerStartFailure::new("CreateContainerError", error)),
         };
         self.context.recorder.record_pod_event(pod, Some(&desired.name), "Normal", "Created", "Container created");
         self.check_may_start(&id).await.map_err(reported_as("RunContainerError"))?;
@@ -139,7 +144,7 @@ impl PodWorker {
                 Ok(())
             }
             // The runtime is unavailable. When it is back, the next sync finds the created container and replaces it.
-            Err(error @ Error::Unavailable(_)) => Err(StartFailure::new("RunContainerError", error)),
+            Err(error @ Error::Unavailable(_)) => Err(ContainerStartFailure::new("RunContainerError", error)),
             // Keep the container as exited with its error, so that the restart back-off counts it.
             Err(error) => {
                 let text = format!("Error: failed to start container {:?}: {error}", desired.name);

@@ -2,14 +2,14 @@
 
 use std::fmt::Display;
 
-use crate::fencing::lease::LeaseError;
+use crate::fencing::lease::FencingLeaseError;
 use crate::runtime;
 use crate::volumes::VolumeError;
 use crate::volumes::tokens::TokenFetchError;
 
 /// The failure of a pod action that is logged and retried.
 #[derive(Debug, thiserror::Error)]
-pub enum PodActionError {
+pub enum PodSyncActionError {
     /// A call to the container runtime failed.
     #[error(transparent)]
     Runtime(#[from] runtime::Error),
@@ -18,7 +18,7 @@ pub enum PodActionError {
     Volume(#[from] VolumeError),
     /// The fencing guard cannot be updated.
     #[error(transparent)]
-    Lease(#[from] LeaseError),
+    Lease(#[from] FencingLeaseError),
     /// A ServiceAccount token was not issued.
     #[error(transparent)]
     Token(#[from] TokenFetchError),
@@ -29,14 +29,14 @@ pub enum PodActionError {
 
 /// A failure to start a sandbox or container, as the pod's status and Events show it.
 #[derive(Debug)]
-pub struct StartFailure {
+pub struct ContainerStartFailure {
     /// Machine-readable reason, such as `FailedMount`.
     pub reason: &'static str,
     /// Human-readable description of the failure.
     pub message: String,
 }
 
-impl StartFailure {
+impl ContainerStartFailure {
     /// Creates a failure whose message is the text of `cause`.
     pub fn new(reason: &'static str, cause: impl Display) -> Self {
         Self { reason, message: cause.to_string() }
@@ -44,6 +44,6 @@ impl StartFailure {
 }
 
 /// Returns a function that reports an error under `reason`.
-pub fn reported_as<E: Display>(reason: &'static str) -> impl Fn(E) -> StartFailure {
-    move |cause| StartFailure::new(reason, cause)
+pub fn reported_as<E: Display>(reason: &'static str) -> impl Fn(E) -> ContainerStartFailure {
+    move |cause| ContainerStartFailure::new(reason, cause)
 }

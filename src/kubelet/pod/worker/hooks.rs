@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::PodWorker;
-use crate::pod::hook::{self, HookError, LifecycleHookKind};
+use crate::pod::hook::{self, LifecycleHookError, LifecycleHookKind};
 use crate::pod::plan::{ContainerKillReason, LifecycleHookState};
 use crate::runtime::{RuntimeContainer, label};
 use crate::spec::podspec;
@@ -16,7 +16,7 @@ pub const POST_START_TIMEOUT: Duration = Duration::MAX;
 pub struct LifecycleHookResult {
     container: RuntimeContainer,
     kind: LifecycleHookKind,
-    result: Result<(), HookError>,
+    result: Result<(), LifecycleHookError>,
 }
 
 impl PodWorker {

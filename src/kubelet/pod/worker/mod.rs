@@ -26,10 +26,11 @@ use rpc::pb;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::pod::checkpoint::{NodeFit, PodCheckpoint, PodPolicyIdentity};
+use crate::pod::checkpoint::{KubeletPodCheckpoint, NodeFit, PodNetworkPolicyIdentity};
 use crate::pod::hook;
 use crate::pod::plan::{
-    self, DesiredPodState, ImagePullState, PodAction, PodPlan, PodPlanInputs, PodWorkerState, SyncFailure,
+    self, DesiredPodState, ImagePullState, PodSyncAction, PodSyncFailure, PodSyncPlan, PodSyncPlanInputs,
+    PodWorkerState,
 };
 use crate::pod::probe::{self, ProbeKind, ProbeUpdate};
 use crate::pod::status::DEADLINE_EXCEEDED;
@@ -39,7 +40,7 @@ use crate::spec::podspec;
 use crate::util::containment::truncated;
 pub use context::PodWorkerContext;
 use create::ContainerStartParams;
-use error::{PodActionError, StartFailure};
+use error::{ContainerStartFailure, PodSyncActionError};
 pub use supervise::supervise;
 
 /// The desired state of one pod, which the pod manager sends to the pod's worker.
@@ -81,8 +82,8 @@ pub struct PodWorker {
     exec_probes: Arc<Semaphore>,
     messages: BTreeMap<String, String>,
     digests: BTreeMap<String, String>,
-    checkpoint: PodCheckpoint,
-    renewal: token_renewal::TokenRenewal,
+    checkpoint: KubeletPodCheckpoint,
+    renewal: token_renewal::ServiceAccountTokenRenewal,
     last_sent_status: Option<(core::PodStatus, Timestamp)>,
     released: bool,
     /// Whether the pod needs a fencing lease and may still have running containers.
@@ -121,7 +122,7 @@ impl PodWorker {
             messages: BTreeMap::new(),
             digests: BTreeMap::new(),
             checkpoint: record,
-            renewal: token_renewal::TokenRenewal::default(),
+            renewal: token_renewal::ServiceAccountTokenRenewal::default(),
             last_sent_status: None,
             released: false,
             guarded: false,
@@ -197,7 +198,7 @@ impl PodWorker {
             self.context.proxy.announce(pod, &self.checkpoint);
             let labels = pod.metadata.labels.clone().unwrap_or_default();
             self.checkpoint.policy_identity =
-                Some(PodPolicyIdentity { namespace: podspec::namespace(pod).into(), labels });
+                Some(PodNetworkPolicyIdentity { namespace: podspec::namespace(pod).into(), labels });
             if desired.desired_state != DesiredPodState::Run && self.state.draining.is_none() {
                 self.state.draining = Some(self.context.proxy.is_behind_service(&self.context.store, pod));
             }
@@ -228,7 +229,7 @@ impl PodWorker {
             self.sync_fencing_lease(pod, &containers).await;
         }
         let desired = &DesiredPod { pod: desired.pod.as_ref().map(|pod| self.allocated(pod)), ..desired.clone() };
-        let plan = plan::compute_pod_actions(&PodPlanInputs {
+        let plan = plan::compute_pod_actions(&PodSyncPlanInputs {
             pod: desired.pod.as_deref(),
             desired_state: desired.desired_state,
             containers: &containers,
@@ -271,7 +272,7 @@ impl PodWorker {
         &mut self,
         desired: &DesiredPod,
         containers: &[RuntimeContainer],
-        plan: PodPlan,
+        plan: PodSyncPlan,
     ) -> Option<Duration> {
         let mut requeue_now = false;
         let mut retry = false;
@@ -279,32 +280,32 @@ impl PodWorker {
             let find = |id: &str| containers.iter().find(|container| container.id == id);
             tracing::debug!(pod = %self.uid, ?action, "executing pod action");
             let result = match action {
-                PodAction::Pull { container } => {
+                PodSyncAction::Pull { container } => {
                     self.start_pull(desired, container);
                     Ok(())
                 }
-                PodAction::CreateSandbox { attempt } => {
+                PodSyncAction::CreateSandbox { attempt } => {
                     requeue_now = true;
                     self.sync_sandbox(desired, *attempt).await;
                     Ok(())
                 }
-                PodAction::Run { container, attempt, step } => {
+                PodSyncAction::Run { container, attempt, step } => {
                     requeue_now = true;
                     self.start_container(desired, containers, container, *attempt, *step).await;
                     Ok(())
                 }
-                PodAction::Resize { id } => {
+                PodSyncAction::Resize { id } => {
                     requeue_now = true;
                     if let Some((pod, container)) = desired.pod.as_ref().zip(find(id)) {
                         self.resize(pod, container).await;
                     }
                     Ok(())
                 }
-                PodAction::PostStart { id } => {
+                PodSyncAction::PostStart { id } => {
                     self.start_hook(find(id), hook::LifecycleHookKind::PostStart, hooks::POST_START_TIMEOUT);
                     Ok(())
                 }
-                PodAction::BeginTermination { id, termination, message } => {
+                PodSyncAction::BeginTermination { id, termination, message } => {
                     self.state.terminations.insert(id.clone(), termination.clone());
                     if let Some((pod, container)) = desired.pod.as_ref().zip(find(id)) {
                         let name = container.label(label::CONTAINER);
@@ -312,29 +313,29 @@ impl PodWorker {
                     }
                     Ok(())
                 }
-                PodAction::PreStop { id, seconds } => {
+                PodSyncAction::PreStop { id, seconds } => {
                     let limit = Duration::from_secs(u64::try_from(*seconds).unwrap_or(0));
                     self.start_hook(find(id), hook::LifecycleHookKind::PreStop, limit);
                     Ok(())
                 }
-                PodAction::Signal { id } => self.signal(find(id)).await.map_err(PodActionError::from),
-                PodAction::Kill { id } => {
+                PodSyncAction::Signal { id } => self.signal(find(id)).await.map_err(PodSyncActionError::from),
+                PodSyncAction::Kill { id } => {
                     retry = true;
                     let Some(container) = find(id) else { continue };
-                    self.context.runtime.kill(container).await.map_err(PodActionError::from)
+                    self.context.runtime.kill(container).await.map_err(PodSyncActionError::from)
                 }
-                PodAction::Remove { id } if find(id).is_some_and(crate::pod::history::is_record) => {
+                PodSyncAction::Remove { id } if find(id).is_some_and(crate::pod::history::is_record) => {
                     requeue_now = true;
                     self.checkpoint.containers.forget(id);
                     Ok(())
                 }
-                PodAction::Remove { id } => {
+                PodSyncAction::Remove { id } => {
                     requeue_now = true;
                     let Some(container) = find(id) else { continue };
                     let removed = remove_container(&self.context, container).await;
-                    removed.map(|()| self.checkpoint.containers.forget(id)).map_err(PodActionError::from)
+                    removed.map(|()| self.checkpoint.containers.forget(id)).map_err(PodSyncActionError::from)
                 }
-                PodAction::Release => self.release(desired, containers.is_empty()).await,
+                PodSyncAction::Release => self.release(desired, containers.is_empty()).await,
             };
             if let Err(error) = result {
                 tracing::warn!(pod = %self.uid, ?action, %error, "pod action failed; retrying");
@@ -375,7 +376,7 @@ impl PodWorker {
     fn record_failure(&mut self, subject: &str, reason: &'static str, message: String) {
         let tries = self.state.failures.get(subject).map_or(0, |failure| failure.attempts) + 1;
         let (at, message) = (Timestamp::now(), truncated(&message).to_owned());
-        self.state.failures.insert(subject.to_owned(), SyncFailure { reason, message, at, attempts: tries });
+        self.state.failures.insert(subject.to_owned(), PodSyncFailure { reason, message, at, attempts: tries });
     }
 
     async fn sync_sandbox(&mut self, desired: &DesiredPod, attempt: u32) {
@@ -384,7 +385,7 @@ impl PodWorker {
             let text = "Pod sandbox changed, it will be killed and re-created.";
             self.context.recorder.record_pod_event(&pod, None, "Normal", "SandboxChanged", text);
         }
-        if let Err(StartFailure { reason, message }) = self.create_sandbox(&pod, attempt).await {
+        if let Err(ContainerStartFailure { reason, message }) = self.create_sandbox(&pod, attempt).await {
             tracing::warn!(pod = podspec::name(&pod), reason, message, "failed to create pod sandbox");
             self.context.recorder.record_pod_event(&pod, None, "Warning", reason, &message);
             self.record_failure(label::SANDBOX, reason, message);
@@ -444,7 +445,7 @@ impl PodWorker {
                 self.state.failures.remove(name);
                 metrics::counter!("hactl_kubelet_containers_started_total").increment(1);
             }
-            Err(StartFailure { reason, message }) => {
+            Err(ContainerStartFailure { reason, message }) => {
                 self.context.recorder.record_pod_event(
                     &pod,
                     Some(name),
@@ -473,7 +474,7 @@ impl PodWorker {
 
     /// Removes the pod's files, lease, address and checkpoint, and reports its removal. Does nothing unless the last
     /// listing showed no containers.
-    async fn release(&mut self, desired: &DesiredPod, empty: bool) -> Result<(), PodActionError> {
+    async fn release(&mut self, desired: &DesiredPod, empty: bool) -> Result<(), PodSyncActionError> {
         if !empty {
             // Wait until the next sync confirms that the containers are gone.
             return Ok(());
@@ -482,7 +483,7 @@ impl PodWorker {
         self.context.leases.unregister_pod(&self.uid).await?;
         (self.released, self.guarded) = (true, false);
         // Cancel a token renewal, whose response would recreate the removed files.
-        self.renewal = token_renewal::TokenRenewal::default();
+        self.renewal = token_renewal::ServiceAccountTokenRenewal::default();
         self.probes.clear();
         self.context.proxy.withdraw(&self.uid);
         self.context.store.release(&self.uid);
@@ -516,11 +517,11 @@ fn target_container_id<'a>(
     pod: &core::Pod,
     name: &str,
     newest: &BTreeMap<&str, &'a RuntimeContainer>,
-) -> Result<Option<&'a str>, StartFailure> {
+) -> Result<Option<&'a str>, ContainerStartFailure> {
     let Some(target) = podspec::target_container(pod, name) else { return Ok(None) };
     let found = newest.get(target).filter(|container| container.state == RuntimeContainerState::Running);
     let missing = || {
-        StartFailure::new(
+        ContainerStartFailure::new(
             configure::CONFIG_ERROR,
             format!("unable to find target container {target:?}: it does not run"),
         )

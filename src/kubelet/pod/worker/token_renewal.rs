@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::error::PodActionError;
+use super::error::PodSyncActionError;
 use super::{DesiredPod, PodWorker};
 use crate::pod::plan::DesiredPodState;
 use crate::spec::podspec;
@@ -23,17 +23,17 @@ const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_BACK_OFF_DOUBLINGS: u32 = 5;
 
-type TokenRenewalResult = Result<BTreeMap<String, CachedServiceAccountToken>, PodActionError>;
+type TokenRenewalResult = Result<BTreeMap<String, CachedServiceAccountToken>, PodSyncActionError>;
 
 /// The in-flight renewal of a pod's ServiceAccount tokens, and the back-off before the next one.
 #[derive(Default)]
-pub struct TokenRenewal {
+pub struct ServiceAccountTokenRenewal {
     request: Option<AbortOnDropHandle<TokenRenewalResult>>,
     not_before: Option<Timestamp>,
     failures: u32,
 }
 
-impl TokenRenewal {
+impl ServiceAccountTokenRenewal {
     /// Waits for the result of the in-flight renewal. Never completes if there is none.
     pub async fn result(&mut self) -> TokenRenewalResult {
         let Some(request) = &mut self.request else { return std::future::pending().await };
@@ -49,7 +49,7 @@ fn until(at: Timestamp, now: Timestamp) -> Duration {
 
 impl PodWorker {
     /// Fetches the pod's tokens that have never been issued.
-    pub(super) async fn fetch_tokens(&mut self, pod: &core::Pod) -> Result<(), PodActionError> {
+    pub(super) async fn fetch_tokens(&mut self, pod: &core::Pod) -> Result<(), PodSyncActionError> {
         let (mut missing, _) = tokens::due(pod, &self.checkpoint.tokens, self.epoch(), Timestamp::now());
         missing.retain(|desired| !self.checkpoint.tokens.contains_key(&desired.key()));
         if !missing.is_empty() {
@@ -91,7 +91,7 @@ impl PodWorker {
         let done = match response {
             Ok(fresh) => {
                 self.store_tokens(fresh);
-                self.context.volumes.refresh(&pod).await.map_err(PodActionError::from)
+                self.context.volumes.refresh(&pod).await.map_err(PodSyncActionError::from)
             }
             Err(reason) => Err(reason),
         };

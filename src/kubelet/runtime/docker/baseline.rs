@@ -12,13 +12,13 @@ use crate::runtime::{
 use crate::spec::podspec;
 
 /// Starts pods with the minimal Docker calls and no kubelet, as a benchmark baseline. Uses its own bridge and labels.
-pub struct DockerBaseline {
+pub struct PlainDockerBenchBaseline {
     docker: DockerRuntime,
     bridge: PodBridgeConfig,
     image: String,
 }
 
-impl DockerBaseline {
+impl PlainDockerBenchBaseline {
     /// Loads the images and creates the bridge for the baseline.
     ///
     /// # Errors

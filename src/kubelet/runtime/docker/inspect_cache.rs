@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use crate::runtime::RuntimeContainer;
 
 #[derive(Default)]
-struct InspectCacheState {
+struct ContainerInspectCacheState {
     /// Docker's state string and the inspection result, by container ID.
     entries: HashMap<String, (String, RuntimeContainer)>,
     /// Counts invalidations, so that an inspection which raced with one is not cached.
@@ -21,14 +21,14 @@ struct InspectCacheState {
 /// A cache of container inspection results that Docker's events invalidate.
 #[derive(Default)]
 pub struct ContainerInspectCache {
-    state: Mutex<InspectCacheState>,
+    state: Mutex<ContainerInspectCacheState>,
     listeners: AtomicUsize,
 }
 
 /// Keeps the inspect cache enabled while Docker's events are being received. Dropping it clears the cache.
-pub struct EventSubscriptionGuard(Arc<ContainerInspectCache>);
+pub struct DockerEventSubscriptionGuard(Arc<ContainerInspectCache>);
 
-impl Drop for EventSubscriptionGuard {
+impl Drop for DockerEventSubscriptionGuard {
     fn drop(&mut self) {
         self.0.listeners.fetch_sub(1, Ordering::SeqCst);
         self.0.lock().entries.clear();
@@ -36,15 +36,15 @@ impl Drop for EventSubscriptionGuard {
 }
 
 impl ContainerInspectCache {
-    fn lock(&self) -> MutexGuard<'_, InspectCacheState> {
+    fn lock(&self) -> MutexGuard<'_, ContainerInspectCacheState> {
         self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Enables the cache for the duration of an event subscription. Earlier entries may be stale and are cleared.
-    pub fn listen(self: &Arc<Self>) -> EventSubscriptionGuard {
+    pub fn listen(self: &Arc<Self>) -> DockerEventSubscriptionGuard {
         self.lock().entries.clear();
         self.listeners.fetch_add(1, Ordering::SeqCst);
-        EventSubscriptionGuard(self.clone())
+        DockerEventSubscriptionGuard(self.clone())
     }
 
     /// Invalidates the entry of a container that has changed or is about to change.

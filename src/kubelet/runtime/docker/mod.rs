@@ -42,17 +42,17 @@ use self::inspect_cache::ContainerInspectCache;
 use super::netns;
 use super::processes::{is_in_container, kill_tree};
 use super::{
-    AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerRuntimeInfo,
-    ContainerStats, ContainerStdio, Error, ExecResult, MAX_EXEC_OUTPUT_BYTES, PodConnection, PodSandboxConfig,
-    ProcessOutputChunk, Result, RunSandboxError, RuntimeContainer, RuntimeContainerState, RuntimeProfile,
-    RuntimeService, RuntimeVolumeService, SandboxStartHook, TerminalTarget, label,
+    AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerRuntimeConventions,
+    ContainerRuntimeInfo, ContainerStats, ContainerStdio, Error, ExecResult, MAX_EXEC_OUTPUT_BYTES, PodPortConnection,
+    PodSandboxConfig, ProcessOutputChunk, Result, RunSandboxError, RuntimeContainer, RuntimeContainerState,
+    RuntimeService, RuntimeVolumeService, SandboxStartHook, TerminalResizeTarget, label,
 };
 
-pub use baseline::DockerBaseline;
+pub use baseline::PlainDockerBenchBaseline;
 pub use preflight::DockerPreflightReport;
 
 /// Docker's names and conventions.
-pub static PROFILE: RuntimeProfile = RuntimeProfile {
+pub static PROFILE: ContainerRuntimeConventions = ContainerRuntimeConventions {
     name: "docker",
     product: "Docker",
     daemon: "Docker Engine",
@@ -72,7 +72,7 @@ pub static PROFILE: RuntimeProfile = RuntimeProfile {
         "proc",
         "sys",
     ],
-    configuration_problem: Some((rpc::node_problems::ProblemType::DockerConfiguration, "UnsupportedDockerEngine")),
+    configuration_problem: Some((rpc::node_problems::NodeProblemType::DockerConfiguration, "UnsupportedDockerEngine")),
 };
 
 /// Address of the Docker Engine's socket when `--docker-host` is not set.
@@ -319,7 +319,7 @@ fn to_container(inspect: ContainerInspectResponse) -> RuntimeContainer {
     }
 }
 
-async fn dial(address: &str, port: u16) -> Result<Box<dyn PodConnection>> {
+async fn dial(address: &str, port: u16) -> Result<Box<dyn PodPortConnection>> {
     let connected = tokio::time::timeout(netns::CONNECT_TIMEOUT, TcpStream::connect((address, port))).await;
     let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
     Ok(Box::new(connected.map_err(|error| connect_error(port, &error))?))
@@ -331,7 +331,7 @@ fn connect_error(port: u16, error: &std::io::Error) -> Error {
 
 #[async_trait]
 impl RuntimeService for DockerRuntime {
-    fn profile(&self) -> &'static RuntimeProfile {
+    fn profile(&self) -> &'static ContainerRuntimeConventions {
         &PROFILE
     }
 
@@ -473,7 +473,7 @@ impl RuntimeService for DockerRuntime {
         Ok(found)
     }
 
-    async fn container_storage(&self, id: &str) -> Result<super::ContainerStorage> {
+    async fn container_storage(&self, id: &str) -> Result<super::ContainerStoragePaths> {
         storage::locate(self.client_for(id).await?, id).await.map_err(|e| self.error(e))
     }
 
@@ -612,14 +612,14 @@ impl RuntimeService for DockerRuntime {
         Ok(AttachedStreams { input: attached.input, output: output_chunks(self.host.clone(), attached.output) })
     }
 
-    async fn resize_terminal(&self, terminal: TerminalTarget<'_>, width: u16, height: u16) -> Result<()> {
+    async fn resize_terminal(&self, terminal: TerminalResizeTarget<'_>, width: u16, height: u16) -> Result<()> {
         let client = self.client().await?;
         let (w, h) = (i32::from(width), i32::from(height));
         match terminal {
-            TerminalTarget::Container(id) => {
+            TerminalResizeTarget::Container(id) => {
                 client.resize_container_tty(id, query::ResizeContainerTTYOptions { w, h }).await
             }
-            TerminalTarget::Exec(id) => client.resize_exec(id, ResizeExecOptions { width, height }).await,
+            TerminalResizeTarget::Exec(id) => client.resize_exec(id, ResizeExecOptions { width, height }).await,
         }
         .map_err(|e| self.error(e))
     }
@@ -629,7 +629,7 @@ impl RuntimeService for DockerRuntime {
         sandbox: &RuntimeContainer,
         address: Option<&str>,
         port: u16,
-    ) -> Result<Box<dyn PodConnection>> {
+    ) -> Result<Box<dyn PodPortConnection>> {
         if let Some(address) = address {
             return dial(address, port).await;
         }

@@ -13,7 +13,7 @@ use bollard::models::ContainerInspectResponse;
 use bollard::query_parameters::{InspectContainerOptions, KillContainerOptions};
 
 use super::cgroup;
-use crate::runtime::ContainerStorage;
+use crate::runtime::ContainerStoragePaths;
 use crate::runtime::processes::is_in_container;
 use crate::util::blocking;
 use crate::util::tree::{self, DirWalkError, DirWalker};
@@ -22,7 +22,7 @@ use crate::util::tree::{self, DirWalkError, DirWalker};
 const MAX_DOCKER_DEPTH: usize = 256;
 
 /// Returns the host paths of a container's writable layer, anonymous volumes and log.
-pub async fn locate(client: &Client, id: &str) -> Result<ContainerStorage, Error> {
+pub async fn locate(client: &Client, id: &str) -> Result<ContainerStoragePaths, Error> {
     let inspect = client.inspect_container(id, None).await?;
     Ok(blocking::call(move || storage_of(&inspect)).await.map_err(io::Error::other)?)
 }
@@ -40,7 +40,7 @@ pub async fn layer_size(client: &Client, id: &str) -> Result<Option<u64>, Error>
 /// Kills a container that is about to be removed, and empties its layer and its anonymous volumes if they are too deep
 /// for Docker. A container that is gone is no error.
 pub async fn prepare_removal(client: &Client, id: &str) -> Result<(), Error> {
-    let ContainerStorage { layer, volumes, pids, .. } = match locate(client, id).await {
+    let ContainerStoragePaths { layer, volumes, pids, .. } = match locate(client, id).await {
         Err(Error::DockerResponseServerError { status_code: 404, .. }) => return Ok(()),
         storage => storage?,
     };
@@ -70,7 +70,7 @@ fn empty_if_deep(root: &Path) -> io::Result<()> {
 }
 
 /// Derives a container's storage paths from its inspection result. Blocks.
-fn storage_of(inspect: &ContainerInspectResponse) -> ContainerStorage {
+fn storage_of(inspect: &ContainerInspectResponse) -> ContainerStoragePaths {
     let id = inspect.id.as_deref().unwrap_or_default();
     let pid =
         inspect.state.as_ref().and_then(|state| i32::try_from(state.pid?).ok()).filter(|pid| is_in_container(*pid, id));
@@ -88,7 +88,7 @@ fn storage_of(inspect: &ContainerInspectResponse) -> ContainerStorage {
     let names = ["local-logs", "hostname", "hosts", "resolv.conf"];
     let files = directory.iter().flat_map(|directory| names.map(|name| directory.join(name)));
     let json_log = inspect.log_path.iter().filter(|path| path.ends_with("-json.log")).map(PathBuf::from);
-    ContainerStorage {
+    ContainerStoragePaths {
         layer,
         volumes: anonymous_volumes(inspect),
         files: files.chain(json_log).collect(),

@@ -32,7 +32,7 @@ const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const JSON: &str = "application/json";
 
 /// Data sources for the kubelet's HTTP API.
-pub struct StatsSources {
+pub struct KubeletStatsSources {
     /// Lists and measures the running containers.
     pub runtime: Arc<dyn RuntimeService>,
     /// Provides the assigned pods.
@@ -55,7 +55,10 @@ pub struct StatsSources {
 type HandlerResult = Result<(&'static str, String), (StatusCode, String)>;
 
 /// Serves HTTP requests on one connection until it closes.
-pub async fn serve(sources: Arc<StatsSources>, connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+pub async fn serve(
+    sources: Arc<KubeletStatsSources>,
+    connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) {
     let service = service_fn(move |request| {
         let sources = sources.clone();
         async move { Ok::<_, Infallible>(respond(&sources, &request).await) }
@@ -66,7 +69,7 @@ pub async fn serve(sources: Arc<StatsSources>, connection: impl AsyncRead + Asyn
     }
 }
 
-async fn respond<B>(sources: &StatsSources, request: &Request<B>) -> Response<Full<Bytes>> {
+async fn respond<B>(sources: &KubeletStatsSources, request: &Request<B>) -> Response<Full<Bytes>> {
     let response = match *request.method() {
         Method::GET | Method::HEAD => route(sources, request.uri().path()).await,
         _ => Err((StatusCode::METHOD_NOT_ALLOWED, "405 method not allowed\n".to_owned())),
@@ -81,7 +84,7 @@ async fn respond<B>(sources: &StatsSources, request: &Request<B>) -> Response<Fu
     response
 }
 
-async fn route(sources: &StatsSources, path: &str) -> HandlerResult {
+async fn route(sources: &KubeletStatsSources, path: &str) -> HandlerResult {
     Ok(match path.trim_end_matches('/') {
         "/healthz" | "/healthz/ping" | "/healthz/syncloop" => (TEXT, "ok".to_owned()),
         "/metrics" => {
@@ -99,7 +102,7 @@ async fn route(sources: &StatsSources, path: &str) -> HandlerResult {
     })
 }
 
-async fn collect_stats(sources: &StatsSources) -> Result<NodeStatsSnapshot, (StatusCode, String)> {
+async fn collect_stats(sources: &KubeletStatsSources) -> Result<NodeStatsSnapshot, (StatusCode, String)> {
     let looking = async {
         let mut containers = sources.runtime.profile().with_timeout(sources.runtime.list_containers(None)).await?;
         containers.retain(|container| container.state == RuntimeContainerState::Running);
@@ -120,14 +123,15 @@ async fn collect_stats(sources: &StatsSources) -> Result<NodeStatsSnapshot, (Sta
 }
 
 /// Returns the pods assigned to this node as a `PodList`.
-fn pods(sources: &StatsSources) -> Value {
-    let read = |object: crate::pod::checkpoint::CachedObject| serde_json::from_str::<Value>(object.json.get()).ok();
+fn pods(sources: &KubeletStatsSources) -> Value {
+    let read =
+        |object: crate::pod::checkpoint::KubeletCachedApiObject| serde_json::from_str::<Value>(object.json.get()).ok();
     let items: Vec<Value> = sources.store.pods().into_iter().filter_map(read).collect();
     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
 }
 
 /// Returns the subset of `KubeletConfiguration` that `/configz` reports.
-fn configuration(sources: &StatsSources) -> Value {
+fn configuration(sources: &KubeletStatsSources) -> Value {
     let configuration = json!({
         "maxPods": sources.store.max_pods,
         "serializeImagePulls": false,

@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{MAX_FRAME_BYTES, StreamServer, internal_error, stream_error};
 use crate::runtime::{
     AttachedStreams, ContainerStdio, Error, ProcessOutputChunk, RuntimeContainer, RuntimeContainerState,
-    RuntimeService, TerminalTarget, label,
+    RuntimeService, TerminalResizeTarget, label,
 };
 use crate::stats::endpoint;
 
@@ -118,7 +118,7 @@ pub async fn exec(
     let run = tokio::spawn(async move {
         let attached = runtime.start_exec(&exec, stdio).await.map_err(|error| internal_error(&error))?;
         let program = async {
-            relay_streams(&*runtime, TerminalTarget::Exec(&exec), attached, frames).await?;
+            relay_streams(&*runtime, TerminalResizeTarget::Exec(&exec), attached, frames).await?;
             runtime.wait_exec(&exec).await.map_err(|error| Some(internal_error(&error)))
         };
         let ended = tokio::select! {
@@ -150,7 +150,7 @@ pub async fn attach(
     let container = container(server, open).await?;
     let runtime = &*server.runtime;
     let attached = runtime.attach(&container.id, stdio(options.stdio)).await.map_err(|e| start_error(open, &e))?;
-    let result = relay_streams(runtime, TerminalTarget::Container(&container.id), attached, frames).await;
+    let result = relay_streams(runtime, TerminalResizeTarget::Container(&container.id), attached, frames).await;
     // As in Kubernetes, an attached container's exit code is reported only in the pod's status.
     result.map(|()| final_frame(Some(0))).map_err(|error| error.unwrap_or_else(stream_closed_error))
 }
@@ -158,7 +158,7 @@ pub async fn attach(
 /// Relays a process's streams until it closes its output. `Err(None)` means that the master has disconnected.
 async fn relay_streams(
     runtime: &dyn RuntimeService,
-    terminal: TerminalTarget<'_>,
+    terminal: TerminalResizeTarget<'_>,
     attached: AttachedStreams,
     mut frames: StreamFrameChannels,
 ) -> Result<(), Option<StreamSessionError>> {
@@ -184,7 +184,7 @@ async fn relay_streams(
 /// Forwards input and terminal resizes from the master to the process, until the master closes the stream.
 async fn forward_input(
     runtime: &dyn RuntimeService,
-    terminal: TerminalTarget<'_>,
+    terminal: TerminalResizeTarget<'_>,
     input: std::pin::Pin<Box<dyn AsyncWrite + Send>>,
     down: &mut mpsc::Receiver<pb::StreamFrame>,
 ) {

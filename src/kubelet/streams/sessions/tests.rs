@@ -11,7 +11,7 @@ use crate::node::host::LinuxHost;
 use crate::pod::checkpoint::KubeletCheckpoint;
 use crate::runtime::hollow::{HollowRuntime, PRIVATE_PORT};
 use crate::runtime::{ContainerConfig, PodSandboxConfig, contract::labels};
-use crate::stats::endpoint::StatsSources;
+use crate::stats::endpoint::KubeletStatsSources;
 use crate::store::KubeletStore;
 use crate::streams::limiter::NodeStreamLimiter;
 
@@ -30,7 +30,7 @@ async fn node() -> (Arc<HollowRuntime>, Arc<StreamServer>) {
     hollow.start_container(&id).await.expect("started");
     let store = Arc::new(KubeletStore::new(KubeletCheckpoint::default(), "node-1", Default::default(), 110));
     let streams = Arc::new(NodeStreamLimiter::default());
-    let stats = Arc::new(StatsSources {
+    let stats = Arc::new(KubeletStatsSources {
         runtime: hollow.clone(),
         store: store.clone(),
         proxy: Default::default(),

@@ -19,7 +19,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::kinds::CLOUD_DRIVER;
 use tokio::sync::watch;
 
-use super::interface::{BoundVolume, PublishTarget, VolumePlugin, has_driver};
+use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver};
 use crate::runtime::{RuntimeVolume, RuntimeVolumeService};
 use crate::util::blocking;
 use crate::volumes::error::{UnusableVolume, VolumeError, io_context};
@@ -35,7 +35,7 @@ pub struct CloudDiskPlugin {
     /// Locates the runtime volumes that mount the disks.
     pub volumes: Arc<dyn RuntimeVolumeService>,
     /// The disks that are mounted on this node.
-    pub disks: CloudDisks,
+    pub disks: MountedCloudDisks,
 }
 
 fn attached(volume: &BoundVolume) -> Result<AttachedDisk, VolumeError> {
@@ -53,7 +53,7 @@ impl VolumePlugin for CloudDiskPlugin {
         blocking::call(move || disk.prepare().map(|()| Some(disk.volume()))).await?
     }
 
-    async fn publish(&self, volume: &BoundVolume, target: PublishTarget) -> Result<(), VolumeError> {
+    async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {
         let name = attached(volume)?.volume().name;
         self.disks.refresh().await;
         target.link(self.volumes.volume_path(&name).await?, |_| Ok(())).await
@@ -142,9 +142,9 @@ fn is_busy(device: &str) -> bool {
 
 /// Tracks the cloud disks that are mounted on this node, for the Node's `volumesInUse`. Clones share their state.
 #[derive(Clone, Default)]
-pub struct CloudDisks(watch::Sender<MountedDisks>);
+pub struct MountedCloudDisks(watch::Sender<MountedDisks>);
 
-impl CloudDisks {
+impl MountedCloudDisks {
     /// Subscribes to the mounted disks.
     pub fn subscribe(&self) -> watch::Receiver<MountedDisks> {
         self.0.subscribe()

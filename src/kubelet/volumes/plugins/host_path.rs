@@ -3,7 +3,7 @@
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 
-use super::interface::{BoundVolume, PublishTarget, VolumePlugin};
+use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget};
 use crate::runtime::RuntimeVolume;
 use crate::util::blocking;
 use crate::volumes::error::VolumeError;
@@ -31,9 +31,9 @@ impl VolumePlugin for HostPathPlugin {
         blocking::call(move || prepare_host_path(&path)).await?.map(|()| None)
     }
 
-    async fn publish(&self, volume: &BoundVolume, target: PublishTarget) -> Result<(), VolumeError> {
+    async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {
         // As in Kubernetes, a `hostPath` keeps its ownership.
         let applies_fs_group = target.applies_fs_group && volume.spec.host_path.is_none();
-        PublishTarget { applies_fs_group, ..target }.link(host_path(&volume.spec).path.into(), |_| Ok(())).await
+        VolumePublishTarget { applies_fs_group, ..target }.link(host_path(&volume.spec).path.into(), |_| Ok(())).await
     }
 }

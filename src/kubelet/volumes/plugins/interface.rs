@@ -33,7 +33,7 @@ pub trait VolumePlugin: Send + Sync {
     }
 
     /// Makes the volume appear at `target` once the pod's sandbox runs, like CSI's `NodePublishVolume`.
-    async fn publish(&self, volume: &BoundVolume, target: PublishTarget) -> Result<(), VolumeError>;
+    async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError>;
 
     /// Releases what the plugin holds for a pod after its links were removed, like CSI's `NodeUnpublishVolume`. Every
     /// plugin is called for every pod, because the pod's object may be gone.
@@ -79,7 +79,7 @@ pub fn has_driver(spec: &core::PersistentVolumeSpec, driver: &str) -> bool {
 }
 
 /// The path in a pod's directory at which a volume is published.
-pub struct PublishTarget {
+pub struct VolumePublishTarget {
     /// The pod that uses the volume.
     pub pod: Arc<core::Pod>,
     /// Name of the volume in the pod's spec.
@@ -90,7 +90,7 @@ pub struct PublishTarget {
     pub applies_fs_group: bool,
 }
 
-impl PublishTarget {
+impl VolumePublishTarget {
     /// Links `directory` at this target. Unless the link exists already, it first calls `prepare` off the async threads
     /// and applies the `fsGroup`.
     ///

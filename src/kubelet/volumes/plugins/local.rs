@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 use objects::kinds::LOCAL_DRIVER;
 
-use super::interface::{BoundVolume, PublishTarget, VolumePlugin, has_driver, volume_handle};
+use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver, volume_handle};
 use crate::util::{blocking, tree};
 use crate::volumes::error::VolumeError;
 
@@ -40,7 +40,7 @@ impl VolumePlugin for LocalProvisionerPlugin {
         has_driver(spec, LOCAL_DRIVER) && objects::names::subdomain(volume_handle(spec)).is_empty()
     }
 
-    async fn publish(&self, volume: &BoundVolume, target: PublishTarget) -> Result<(), VolumeError> {
+    async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {
         target.link(self.root.join(volume_handle(&volume.spec)), create).await
     }
 

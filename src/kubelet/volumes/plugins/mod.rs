@@ -8,14 +8,14 @@ mod runtime_volume;
 
 use std::path::Path;
 
-use cloud_disk::{CloudDiskPlugin, CloudDisks};
-pub use interface::{BoundVolume, PublishTarget, VolumePlugin};
+use cloud_disk::{CloudDiskPlugin, MountedCloudDisks};
+pub use interface::{BoundVolume, VolumePlugin, VolumePublishTarget};
 pub use local::provisioned;
 
 use crate::runtime::RuntimeServices;
 
 /// Returns the volume plugins of a node. The first one that supports a PersistentVolume handles it.
-pub fn all(data_dir: &Path, services: &RuntimeServices, disks: CloudDisks) -> Vec<Box<dyn VolumePlugin>> {
+pub fn all(data_dir: &Path, services: &RuntimeServices, disks: MountedCloudDisks) -> Vec<Box<dyn VolumePlugin>> {
     let (volumes, driver) = (&services.volumes, services.runtime.profile().volume_driver);
     vec![
         Box::new(host_path::HostPathPlugin),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 
-use super::interface::{BoundVolume, PublishTarget, VolumePlugin, has_driver, volume_handle};
+use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver, volume_handle};
 use crate::runtime::{RuntimeVolume, RuntimeVolumeService};
 use crate::volumes::error::VolumeError;
 
@@ -29,7 +29,7 @@ impl VolumePlugin for RuntimeVolumePlugin {
         Ok(Some(RuntimeVolume { name, driver: options.remove("driver"), options }))
     }
 
-    async fn publish(&self, volume: &BoundVolume, target: PublishTarget) -> Result<(), VolumeError> {
+    async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {
         let directory = self.volumes.volume_path(volume_handle(&volume.spec)).await?;
         target.link(directory, |_| Ok(())).await
     }

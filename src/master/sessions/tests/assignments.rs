@@ -174,8 +174,13 @@ async fn pods_beyond_the_budget_of_their_namespace_are_withheld_with_an_event() 
     let (sessions, _senders) = sessions(state);
     let (down, mut parts) = mpsc::channel(100);
     let assigned = NodeAssignmentTracker::default();
-    let feed =
-        AssignmentFeed { sessions: sessions.clone(), node: "n1".into(), tracker: assigned, accepts_parts: false, down };
+    let feed = NodePodAssignmentFeed {
+        sessions: sessions.clone(),
+        node: "n1".into(),
+        tracker: assigned,
+        accepts_parts: false,
+        down,
+    };
     let _feed = AbortOnDropHandle::new(tokio::spawn(feed.run(sessions.state())));
     let full = parts.recv().await.expect("an assignment");
     let names = Vec::from_iter(full.objects.iter().filter_map(|object| Some(object.name.as_ref()?.name.as_str())));

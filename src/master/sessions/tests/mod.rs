@@ -43,7 +43,7 @@ fn sessions_with_settings(
         masters: senders.0.subscribe(),
         trust: senders.1.subscribe(),
         now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
-        seeds: Arc::new(SeedGenerator::new(1)),
+        seeds: Arc::new(ReconcileRandomSeedGenerator::new(1)),
         settings: Arc::new(settings),
         encryptor: Arc::new(PlaintextTestEncryptor),
         epochs: None,

@@ -117,7 +117,7 @@ async fn only_nodes_of_one_machine_share_a_wireguard_key() {
     let (sessions, key) = (start(|_| {}), "k".repeat(44));
     let announce = async |node: &str| {
         let Some(intent) = sessions.record_wireguard_key(node, &key) else { return false };
-        sessions.write_for_node(intent, crate::sessions::StoreQuotaUse::Normal).await.is_ok()
+        sessions.write_for_node(intent, crate::sessions::StoreQuotaAllowance::Normal).await.is_ok()
     };
     assert_eq!((announce("n2").await, announce("n1").await), (true, false));
     assert_eq!(write(&sessions, node(&json!({"status": node_status("192.0.2.2", "n2")}))).await, 200);
@@ -224,7 +224,8 @@ async fn only_plausible_usage_and_traffic_reach_autoscalers() {
 async fn webhooks_mutate_and_deny_a_pod_status() {
     let mut state = cluster();
     store(&mut state, "pods", &pod("tenant", "web", "Pending"));
-    let sessions = sessions_with_settings(state, crate::test_webhooks::PodWebhooks { waits: true }.settings()).0;
+    let sessions =
+        sessions_with_settings(state, crate::test_webhooks::FakePodAdmissionWebhooks { waits: true }.settings()).0;
     assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"phase": "Running"}))).await, 200);
     assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"reason": "forbidden"}))).await, 403);
     let status = &stored(&sessions, "pods", "tenant", "web")["status"];

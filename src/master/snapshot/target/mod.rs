@@ -14,7 +14,7 @@ use object_store::{ObjectStore, ObjectStoreExt, WriteMultipart};
 
 use super::content;
 use super::s3;
-use super::source::SnapshotSource;
+use super::source::SnapshotFileInputs;
 use crate::Error;
 
 const S3: &str = "s3://";
@@ -130,7 +130,7 @@ impl SnapshotDestination {
     ///
     /// # Errors
     /// Fails if the snapshot cannot be written completely; nothing of it is left behind.
-    pub async fn put(&self, name: &str, source: SnapshotSource) -> Result<(), Error> {
+    pub async fn put(&self, name: &str, source: SnapshotFileInputs) -> Result<(), Error> {
         match self {
             Self::Directory(dir) => {
                 let (dir, name) = (dir.clone(), name.to_owned());
@@ -142,7 +142,7 @@ impl SnapshotDestination {
     }
 }
 
-fn write_to_directory(dir: &Path, name: &str, material: SnapshotSource) -> Result<(), Error> {
+fn write_to_directory(dir: &Path, name: &str, material: SnapshotFileInputs) -> Result<(), Error> {
     let file_error = |source| Error::File { path: dir.join(name), source };
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(file_error)?;
     let partial_path = dir.join(format!(".{name}.partial"));
@@ -162,7 +162,11 @@ fn write_to_directory(dir: &Path, name: &str, material: SnapshotSource) -> Resul
 }
 
 /// Uploads a snapshot in parts. The object appears only when the upload is complete.
-async fn upload(store: &dyn ObjectStore, path: &object_store::path::Path, source: SnapshotSource) -> Result<(), Error> {
+async fn upload(
+    store: &dyn ObjectStore,
+    path: &object_store::path::Path,
+    source: SnapshotFileInputs,
+) -> Result<(), Error> {
     let mut upload =
         WriteMultipart::new_with_chunk_size(store.put_multipart(path).await.map_err(storage_error)?, PART_BYTES);
     let mut parts = source.stream();

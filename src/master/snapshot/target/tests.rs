@@ -104,7 +104,7 @@ async fn bucket() -> (FakeS3Bucket, SnapshotDestination) {
     (bucket, SnapshotDestination::ObjectStore { store, folder, url: "s3://vault/backups/one".into() })
 }
 
-fn snapshot_source(key: &RecoveryKey) -> SnapshotSource {
+fn snapshot_source(key: &RecoveryKey) -> SnapshotFileInputs {
     let mut state = State::default();
     let put = PutOp {
         key: Key::namespace("a"),
@@ -115,7 +115,7 @@ fn snapshot_source(key: &RecoveryKey) -> SnapshotSource {
     };
     state.apply(RaftEntryId { term: 1, index: 1 }, &Command { ops: vec![CommandOp::put(put)], ..Command::default() });
     let header = content::header(&state, "c-1", 1, 1_700_000_000, &key.recipient());
-    SnapshotSource::from_state(state, header)
+    SnapshotFileInputs::from_state(state, header)
 }
 
 #[tokio::test(flavor = "multi_thread")]

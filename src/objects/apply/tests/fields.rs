@@ -13,8 +13,8 @@ fn set(json: &str) -> FieldSet {
     FieldSet::from_json(&serde_json::from_str(json).unwrap()).unwrap()
 }
 
-fn path(text: &[&str]) -> Vec<PathElement> {
-    text.iter().map(|step| PathElement::parse(step).unwrap().unwrap()).collect()
+fn path(text: &[&str]) -> Vec<FieldPathElement> {
+    text.iter().map(|step| FieldPathElement::parse(step).unwrap().unwrap()).collect()
 }
 
 #[test]

@@ -30,7 +30,7 @@ struct TestFieldManager {
 }
 
 static REPLICAS_PATH: std::sync::LazyLock<Vec<String>> =
-    std::sync::LazyLock::new(|| crate::kinds::ScalePaths::default().spec_replicas);
+    std::sync::LazyLock::new(|| crate::kinds::ScaleSubresourceFieldPaths::default().spec_replicas);
 
 impl TestFieldManager {
     fn write(&self) -> FieldManagerContext<'static> {

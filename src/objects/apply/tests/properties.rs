@@ -15,14 +15,14 @@ fn scalar() -> impl Strategy<Value = JsonScalar> {
     ]
 }
 
-fn element() -> impl Strategy<Value = PathElement> {
+fn element() -> impl Strategy<Value = FieldPathElement> {
     prop_oneof![
-        any::<String>().prop_map(PathElement::Field),
-        "[ab.]".prop_map(PathElement::Field),
-        scalar().prop_map(PathElement::Value),
-        any::<i64>().prop_map(PathElement::Index),
+        any::<String>().prop_map(FieldPathElement::Field),
+        "[ab.]".prop_map(FieldPathElement::Field),
+        scalar().prop_map(FieldPathElement::Value),
+        any::<i64>().prop_map(FieldPathElement::Index),
         proptest::collection::btree_map(any::<String>(), scalar(), 1..3)
-            .prop_map(|keys| PathElement::Key(keys.into_iter().collect())),
+            .prop_map(|keys| FieldPathElement::Key(keys.into_iter().collect())),
     ]
 }
 
@@ -131,7 +131,7 @@ fn check_entries(object: &Value) -> Result<(), TestCaseError> {
             .fields
             .paths()
             .into_iter()
-            .filter(|path| matches!(path.last(), Some(PathElement::Key(_) | PathElement::Value(_))));
+            .filter(|path| matches!(path.last(), Some(FieldPathElement::Key(_) | FieldPathElement::Value(_))));
         for path in items {
             prop_assert!(there.has(&path), "{} owns {}", entry.manager, path::display(&path));
         }

@@ -16,8 +16,8 @@ fn form(of: ApplySchemaType<'_>) -> String {
         Some(keys) if keys.is_empty() => "set".to_owned(),
         Some(keys) => keys.join("+"),
         None => {
-            assert!(matches!(of.shape([Some(&list)]), super::super::schema::ValueShape::Leaf));
-            if matches!(of.shape([Some(&map)]), super::super::schema::ValueShape::Map) {
+            assert!(matches!(of.shape([Some(&list)]), super::super::schema::ApplyValueShape::Leaf));
+            if matches!(of.shape([Some(&map)]), super::super::schema::ApplyValueShape::Map) {
                 "map or atomic list"
             } else {
                 "atomic"

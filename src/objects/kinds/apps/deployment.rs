@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, UpdateTarget, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, UpdatedSubresource, spec_changed, table};
 use crate::{FieldErrors, FieldRef, meta};
 
 static COLUMNS: &[TableColumn] = &[
@@ -46,7 +46,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         validate,
         create: |object| meta::set(object, &["status"], json!({})),
         update: |new, old, part| {
-            if part == UpdateTarget::Status {
+            if part == UpdatedSubresource::Status {
                 meta::copy(new, old, &["metadata", "labels"]);
             }
         },

@@ -12,7 +12,7 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::{Value, json};
 
 use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, Subresource, TableColumn, TypedCodec, UpdateTarget, table,
+    BuiltinKind, HeaderFields, KindStrategy, Subresource, TableColumn, TypedCodec, UpdatedSubresource, table,
 };
 use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
 
@@ -105,10 +105,10 @@ fn create(object: &mut Value) {
 }
 
 /// Keeps the spec unchanged, and prevents a `/status` update from changing the approval conditions.
-fn update(new: &mut Value, old: &Value, part: UpdateTarget) {
+fn update(new: &mut Value, old: &Value, part: UpdatedSubresource) {
     let decides = |condition: &Value| APPROVAL_CONDITIONS.contains(&meta::text(condition, &["type"]));
     match part {
-        UpdateTarget::Status => {
+        UpdatedSubresource::Status => {
             let mut conditions: Vec<Value> =
                 meta::list(old, &["status", "conditions"]).iter().filter(|one| decides(one)).cloned().collect();
             let given = meta::list(new, &["status", "conditions"]);

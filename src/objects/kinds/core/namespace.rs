@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::json;
 
-use crate::kinds::{BuiltinKind, KindStrategy, Subresource, TableColumn, TypedCodec, UpdateTarget, table};
+use crate::kinds::{BuiltinKind, KindStrategy, Subresource, TableColumn, TypedCodec, UpdatedSubresource, table};
 use crate::{meta, names};
 
 static COLUMNS: &[TableColumn] =
@@ -25,7 +25,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         create: |object| meta::set(object, &["status"], json!({"phase": "Active"})),
         update: |new, old, part| {
             // Only `/finalize` changes the finalizers of the spec.
-            if part == UpdateTarget::Main {
+            if part == UpdatedSubresource::Main {
                 meta::copy(new, old, &["spec"]);
             }
         },

@@ -24,7 +24,7 @@ const MIN_TIME: Timestamp = Timestamp::constant(-62_167_219_200, 0);
 /// A value in a JSON document that does not fit the type it is decoded into.
 #[derive(Debug, thiserror::Error)]
 #[error("{path}{}{reason}", if self.path.is_empty() { "" } else { ": " })]
-pub(crate) struct LenientError {
+pub(crate) struct LenientJsonDecodeError {
     /// The path of the value, such as `spec.containers[0].name`; empty for the document itself.
     pub path: String,
     /// The reason why the value does not fit.
@@ -35,16 +35,16 @@ pub(crate) struct LenientError {
 ///
 /// # Errors
 /// Fails with the path of the first value that does not fit its type.
-pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, LenientError> {
-    let error_path = ErrorPath::default();
+pub(crate) fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, LenientJsonDecodeError> {
+    let error_path = JsonDecodeErrorPath::default();
     T::deserialize(LenientDeserializer { value, error_path: &error_path }).map_err(|error| error_path.finish(error))
 }
 
 /// The path of the value that failed to decode, from the innermost segment to the outermost.
 #[derive(Default)]
-struct ErrorPath(RefCell<Vec<String>>);
+struct JsonDecodeErrorPath(RefCell<Vec<String>>);
 
-impl ErrorPath {
+impl JsonDecodeErrorPath {
     #[cold]
     fn in_field(&self, name: &str, error: Error) -> Error {
         self.0.borrow_mut().push(format!(".{name}"));
@@ -57,19 +57,19 @@ impl ErrorPath {
         error
     }
 
-    fn finish(&self, reason: Error) -> LenientError {
+    fn finish(&self, reason: Error) -> LenientJsonDecodeError {
         let path: String = self.0.take().into_iter().rev().collect();
-        LenientError { path: path.strip_prefix('.').unwrap_or(&path).to_owned(), reason }
+        LenientJsonDecodeError { path: path.strip_prefix('.').unwrap_or(&path).to_owned(), reason }
     }
 }
 
 /// Gives a visitor the items of a JSON list.
-struct LenientItems<'de> {
+struct LenientJsonSeqAccess<'de> {
     items: std::iter::Enumerate<std::slice::Iter<'de, Value>>,
-    error_path: &'de ErrorPath,
+    error_path: &'de JsonDecodeErrorPath,
 }
 
-impl<'de> SeqAccess<'de> for LenientItems<'de> {
+impl<'de> SeqAccess<'de> for LenientJsonSeqAccess<'de> {
     type Error = Error;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
@@ -86,14 +86,14 @@ impl<'de> SeqAccess<'de> for LenientItems<'de> {
 }
 
 /// Gives a visitor the entries of a JSON object.
-struct LenientEntries<'de> {
+struct LenientJsonMapAccess<'de> {
     entries: serde_json::map::Iter<'de>,
     /// The entry whose key the visitor read last.
     current: (&'de str, &'de Value),
-    error_path: &'de ErrorPath,
+    error_path: &'de JsonDecodeErrorPath,
 }
 
-impl<'de> MapAccess<'de> for LenientEntries<'de> {
+impl<'de> MapAccess<'de> for LenientJsonMapAccess<'de> {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
@@ -119,7 +119,7 @@ impl<'de> MapAccess<'de> for LenientEntries<'de> {
 #[derive(Clone, Copy)]
 struct LenientDeserializer<'de> {
     value: &'de Value,
-    error_path: &'de ErrorPath,
+    error_path: &'de JsonDecodeErrorPath,
 }
 
 impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
@@ -128,9 +128,11 @@ impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let error_path = self.error_path;
         match self.value {
-            Value::Array(list) => visitor.visit_seq(LenientItems { items: list.iter().enumerate(), error_path }),
+            Value::Array(list) => {
+                visitor.visit_seq(LenientJsonSeqAccess { items: list.iter().enumerate(), error_path })
+            }
             Value::Object(map) => {
-                visitor.visit_map(LenientEntries { entries: map.iter(), current: ("", self.value), error_path })
+                visitor.visit_map(LenientJsonMapAccess { entries: map.iter(), current: ("", self.value), error_path })
             }
             // Delegating to `Value::deserialize_any` would compile the visitor's code for lists and maps a second time.
             Value::Null => visitor.visit_unit(),

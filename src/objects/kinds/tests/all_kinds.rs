@@ -66,7 +66,7 @@ fn minimal_object_survives_create_and_update() {
         assert_eq!(again, object, "{kind:?} passes through its struct");
         kind.default(&mut again);
         assert_eq!(again, object, "{kind:?} is defaulted twice");
-        for part in [super::UpdateTarget::Main, super::UpdateTarget::Status] {
+        for part in [super::UpdatedSubresource::Main, super::UpdatedSubresource::Status] {
             let mut same = object.clone();
             kind.prepare_update(&mut same, &object, part);
             assert_eq!(same, object, "{kind:?}: a write of nothing changes nothing");
@@ -98,9 +98,9 @@ fn spec_change_increments_the_generation() {
         let place: Vec<&str> = path.split('/').skip(1).collect();
         let value = if path.ends_with("Selector") { json!({"matchLabels": {"a": "b"}}) } else { json!(7) };
         crate::meta::set(&mut new, &place, value);
-        kind.prepare_update(&mut new, &old, super::UpdateTarget::Main);
+        kind.prepare_update(&mut new, &old, super::UpdatedSubresource::Main);
         assert_eq!(new["metadata"]["generation"], json!(2), "{plural}");
-        kind.prepare_update(&mut new, &old, super::UpdateTarget::Status);
+        kind.prepare_update(&mut new, &old, super::UpdatedSubresource::Status);
         assert_eq!(new.pointer(path), old.pointer(path), "{plural}: a status update changed {path}");
         assert_eq!(new["metadata"]["generation"], Value::from(1), "{plural}");
     }

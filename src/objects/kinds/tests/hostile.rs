@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::{UpdateTarget, check_rejected, created, merge, object};
+use super::{UpdatedSubresource, check_rejected, created, merge, object};
 use crate::{aggregate, apply, meta, patch};
 
 /// Returns the errors of writing `change` to the given update target of the minimal object merged with `extra`.
-fn update_errors(plural: &str, extra: Value, part: UpdateTarget, change: Value) -> Vec<String> {
+fn update_errors(plural: &str, extra: Value, part: UpdatedSubresource, change: Value) -> Vec<String> {
     let (kind, old) = object(plural, extra.clone());
     let (mut old, _) = created(kind, old);
     merge(&mut old, extra);
@@ -33,7 +33,11 @@ fn list_items_are_counted_before_they_are_decoded() {
     assert!(kind.decode(&mut pod).is_err_and(|error| error.message.contains("at most 25000 items")));
     let (kind, account) = object("serviceaccounts", json!({"secrets": vec![json!({}); 25_001]}));
     assert_eq!(kind.validate(&account, None).len(), 1);
-    assert_eq!(kind.validate_update(&account, &account, UpdateTarget::Main), [], "a stored object stays writable");
+    assert_eq!(
+        kind.validate_update(&account, &account, UpdatedSubresource::Main),
+        [],
+        "a stored object stays writable"
+    );
 }
 
 #[test]
@@ -41,7 +45,7 @@ fn deep_values_are_compared_once_per_level() {
     let data = (0..100).fold(json!(0), |inner, _| json!({"a": inner}));
     assert!(meta::semantic_eq(&data, &data));
     assert_eq!(
-        update_errors("controllerrevisions", json!({"data": data}), UpdateTarget::Main, json!({"revision": 2})),
+        update_errors("controllerrevisions", json!({"data": data}), UpdatedSubresource::Main, json!({"revision": 2})),
         [""; 0]
     );
 }
@@ -104,7 +108,7 @@ fn nothing_is_stored_that_a_typed_client_cannot_decode() {
         assert_eq!(kind.decode(&mut event).map_err(|error| error.field), Err("firstTimestamp".to_owned()), "{time}");
     }
     let errors =
-        update_errors("deployments", json!({}), UpdateTarget::Scale, json!({"spec": {"replicas": 1_i64 << 31}}));
+        update_errors("deployments", json!({}), UpdatedSubresource::Scale, json!({"spec": {"replicas": 1_i64 << 31}}));
     assert_eq!(errors, ["spec.replicas: Invalid value: 2147483648: must be less than or equal to 2147483647"]);
 }
 
@@ -137,7 +141,7 @@ fn statuses_are_validated() {
             "containerStatuses[0].allocatedResources[cpu]",
         ),
     ] {
-        let errors = update_errors(plural, json!({}), UpdateTarget::Status, json!({"status": status}));
+        let errors = update_errors(plural, json!({}), UpdatedSubresource::Status, json!({"status": status}));
         assert!(errors.len() == 1 && errors[0].starts_with(&format!("status.{field}: ")), "{plural}: {errors:?}");
     }
 }
@@ -146,16 +150,19 @@ fn statuses_are_validated() {
 fn an_invalid_stored_object_stays_writable() {
     let invalid = || json!({"spec": {"minReadySeconds": -1}, "status": {"readyReplicas": -1}});
     for (part, change) in [
-        (UpdateTarget::Main, json!({"metadata": {"labels": {"a": "b"}}})),
-        (UpdateTarget::Scale, json!({"spec": {"replicas": 0}})),
-        (UpdateTarget::Status, json!({"status": {"observedGeneration": 1, "availableReplicas": null}})),
+        (UpdatedSubresource::Main, json!({"metadata": {"labels": {"a": "b"}}})),
+        (UpdatedSubresource::Scale, json!({"spec": {"replicas": 0}})),
+        (UpdatedSubresource::Status, json!({"status": {"observedGeneration": 1, "availableReplicas": null}})),
     ] {
         assert_eq!(update_errors("deployments", invalid(), part, change), [""; 0], "{part:?}");
     }
-    assert_eq!(update_errors("deployments", invalid(), UpdateTarget::Main, json!({"spec": {"paused": true}})).len(), 1);
+    assert_eq!(
+        update_errors("deployments", invalid(), UpdatedSubresource::Main, json!({"spec": {"paused": true}})).len(),
+        1
+    );
     // Ignored errors of the spec do not crowd out those of the status.
     let pod = json!({"spec": {"readinessGates": vec![json!({"conditionType": "?"}); 200]}});
-    assert_eq!(update_errors("pods", pod, UpdateTarget::Status, json!({"status": {"podIP": "x"}})).len(), 1);
+    assert_eq!(update_errors("pods", pod, UpdatedSubresource::Status, json!({"status": {"podIP": "x"}})).len(), 1);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use rpc::pb::feed_item::Item;
 use crate::bench::{isolated, service, slice};
 use crate::dns::forwarder::DnsForwarder;
 use crate::dns::*;
-use crate::problems::ProblemReporter;
+use crate::problems::ProxyProblemReporter;
 
 const PRIVATE: [u8; 4] = [192, 0, 2, 7];
 
@@ -189,7 +189,7 @@ fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
         shell(&format!("mount --make-rprivate /; mount --bind {dir}/node /etc/resolv.conf; ip link set lo up"));
         start_server("127.0.0.2:53".parse()?, FakeNameServerMode::Always(ResponseCode::Refused)).await?;
         start_server("[::1]:53".parse()?, FakeNameServerMode::Good).await?;
-        let mut view = NetworkState::default();
+        let mut view = ProxyClusterNetworkState::default();
         let dns = rpc::pb::Service { builtin: rpc::pb::Builtin::Dns.into(), ..service("127.0.0.10") };
         let headless = rpc::pb::Service { cluster_ips: Vec::new(), ..service("") };
         let alias = rpc::pb::Service { external_name: "alias.corp.example".into(), ..Default::default() };
@@ -199,7 +199,7 @@ fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
             view.set(&format!("service/{name}"), Some(Item::Service(service)));
         }
         view.set("slice/a/many/1", Some(Item::Slice(slice((1..=200).map(|last| format!("10.244.1.{last}"))))));
-        let shared = ProxyContext::new(Arc::default(), view, ProblemReporter::new().0, Default::default());
+        let shared = NodeProxyContext::new(Arc::default(), view, ProxyProblemReporter::new().0, Default::default());
         tokio::spawn(run(shared, UdpSocket::bind("127.0.0.10:53").await?, TcpListener::bind("127.0.0.10:53").await?));
         let names = "web.b web.b.svc.cluster.local many outer host my_host.corp.example alias big none";
         let client = format!("unshare -m sh -ec 'mount --bind {dir}/pod /etc/resolv.conf; {dir}/client {names}'");

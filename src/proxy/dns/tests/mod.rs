@@ -5,10 +5,10 @@ use rpc::pb::{self, feed_item::Item};
 
 use super::*;
 use crate::bench::{dns_query, service, slice};
-use crate::problems::ProblemReporter;
+use crate::problems::ProxyProblemReporter;
 
-fn view(forwardings: Vec<pb::Forwarding>) -> NetworkState {
-    let mut view = NetworkState::default();
+fn view(forwardings: Vec<pb::Forwarding>) -> ProxyClusterNetworkState {
+    let mut view = ProxyClusterNetworkState::default();
     let cluster = pb::ClusterNetwork {
         pods: "10.244.0.0/16".into(),
         services: "10.96.0.0/16".into(),
@@ -116,8 +116,8 @@ async fn external_names_are_cached_loops_are_reported_and_large_responses_use_tc
         domain: domain.into(),
         servers: vec![at.local_addr().expect("bound").to_string()],
     };
-    let (problems, mut reported) = ProblemReporter::new();
-    let shared = ProxyContext::new(
+    let (problems, mut reported) = ProxyProblemReporter::new();
+    let shared = NodeProxyContext::new(
         Arc::default(),
         view(vec![to(".", &server), to("corp.", &stub)]),
         problems,

@@ -18,21 +18,25 @@ fn ports(count: u32) -> Vec<pb::Port> {
     (1..=count).map(|port| pb::Port { name: format!("p{port}"), port, ..Default::default() }).collect()
 }
 
-fn add_pod(inputs: &mut RuleInputs, namespace: &str, last: u8) {
+fn add_pod(inputs: &mut NftablesRuleInputs, namespace: &str, last: u8) {
     let address = Ipv4Addr::new(10, 244, 0, last).into();
-    let pod =
-        rpc::link::LocalPod { namespace: namespace.into(), labels: BTreeMap::new(), address, host_ports: Vec::new() };
+    let pod = rpc::link::LocalPodNetworkProperties {
+        namespace: namespace.into(),
+        labels: BTreeMap::new(),
+        address,
+        host_ports: Vec::new(),
+    };
     inputs.pods.insert(last.to_string(), Arc::new(pod));
 }
 
-fn add_policy(inputs: &mut RuleInputs, name: &str, rule: pb::PolicyRule) {
+fn add_policy(inputs: &mut NftablesRuleInputs, name: &str, rule: pb::PolicyRule) {
     let policy = pb::Policy { ingress: Some(pb::PolicyRules { rules: vec![rule] }), ..Default::default() };
     inputs.view.set(&format!("policy/{name}"), Some(Item::Policy(policy)));
 }
 
 #[test]
 fn named_ports_times_excepts_times_pods_stay_within_the_budget_of_the_namespace() {
-    let mut inputs = RuleInputs::default();
+    let mut inputs = NftablesRuleInputs::default();
     let except = addresses(10_000, 2).map(|address| format!("{address}/32")).collect();
     let ports = (0..1000).map(|id| pb::PolicyPort { group: Some(id), ..Default::default() }).collect();
     let blocks = vec![pb::Block { range: "10.0.0.0/8".into(), except }];
@@ -53,7 +57,7 @@ fn named_ports_times_excepts_times_pods_stay_within_the_budget_of_the_namespace(
 
 #[test]
 fn ports_times_endpoints_stay_within_the_budget_of_the_service() {
-    let mut inputs = RuleInputs::default();
+    let mut inputs = NftablesRuleInputs::default();
     inputs.view.set("service/a/s", Some(Item::Service(pb::Service { ports: ports(5000), ..service("10.96.0.5") })));
     inputs.view.set("slice/a/s/1", Some(Item::Slice(pb::Slice { ports: ports(5000), ..slice(addresses(1000, 1)) })));
     let frontends = services::frontends(&test_network_config(), DataplanePorts::default(), &inputs, "a/s");
@@ -63,7 +67,7 @@ fn ports_times_endpoints_stay_within_the_budget_of_the_service() {
 #[test]
 fn the_large_changes_of_a_namespace_are_spread_over_transactions() {
     let (mut inputs, mut rules) =
-        (RuleInputs::default(), NftablesRuleSet::new(test_network_config(), DataplanePorts::default()));
+        (NftablesRuleInputs::default(), NftablesRuleSet::new(test_network_config(), DataplanePorts::default()));
     rules.update(&inputs);
     rules.transaction();
     let large = pb::Service { ports: ports(1250), affinity_s: 1, ..service("10.96.0.5") };
@@ -81,7 +85,7 @@ fn the_large_changes_of_a_namespace_are_spread_over_transactions() {
 #[test]
 fn the_kernel_accepts_overlapping_ranges_and_odd_addresses_and_names_cannot_inject_rules() {
     let ran = isolated(async || {
-        let (mut inputs, hostile) = (RuleInputs::default(), "x\"; flush ruleset; #");
+        let (mut inputs, hostile) = (NftablesRuleInputs::default(), "x\"; flush ruleset; #");
         let ranges = ["0.0.0.0/1", "0.0.0.0/32", "255.255.255.255/32", "10.0.0.7/8", "10.0.0.0/8", "::/0", hostile];
         let ranges = Vec::from(ranges.map(String::from));
         let odd = ["0.0.0.0", "255.255.255.255", "224.0.0.1", "224.0.0.1", "::1", hostile].map(String::from);

@@ -28,7 +28,7 @@ fn backends_are_chosen_as_kube_proxy_does() {
         (|service| service.distribution = "PreferSameNode".into(), "--r", "2", "2"),
     ];
     for (change, states, inside, outside) in cases {
-        let (mut inputs, mut web) = (RuleInputs::default(), service("10.96.0.5"));
+        let (mut inputs, mut web) = (NftablesRuleInputs::default(), service("10.96.0.5"));
         web.ports[0].node_port = 30000;
         change(&mut web);
         let mut slice = slice((0..3).map(|last| format!("10.244.1.{last}")));
@@ -51,7 +51,7 @@ fn backends_are_chosen_as_kube_proxy_does() {
 }
 
 /// Makes one random change to a small set of objects that share addresses and groups.
-fn change(inputs: &mut RuleInputs, random: &mut StdRng, begin: &str) {
+fn change(inputs: &mut NftablesRuleInputs, random: &mut StdRng, begin: &str) {
     let [name, few, more] = [(); 3].map(|()| random.random_range(1..4_u32));
     let mut maybe = |text: String| Vec::from_iter(random.random_bool(0.5).then_some(text));
     let range = |bits: u32| format!("{begin}0/{}", if begin.contains(':') { 128 } else { 32 } - bits);
@@ -107,7 +107,8 @@ fn change(inputs: &mut RuleInputs, random: &mut StdRng, begin: &str) {
                 container: 80,
                 is_bound: random.random(),
             };
-            let pod = rpc::link::LocalPod { namespace: "a".into(), labels, address, host_ports: vec![port] };
+            let pod =
+                rpc::link::LocalPodNetworkProperties { namespace: "a".into(), labels, address, host_ports: vec![port] };
             inputs.pods.insert(name.to_string(), Arc::new(pod));
             return;
         }
@@ -138,7 +139,7 @@ fn incremental_transactions_yield_the_same_table_as_a_full_one_for_ipv4_and_ipv6
     ] {
         let ran = isolated(async move || {
             let (mut inputs, mut random, nft) =
-                (RuleInputs::default(), StdRng::seed_from_u64(7), nft::NftRunner::default());
+                (NftablesRuleInputs::default(), StdRng::seed_from_u64(7), nft::NftRunner::default());
             let mut rules = NftablesRuleSet::new(network.clone(), DataplanePorts::default());
             for step in 1..=120 {
                 change(&mut inputs, &mut random, begin);
@@ -164,7 +165,7 @@ fn incremental_transactions_yield_the_same_table_as_a_full_one_for_ipv4_and_ipv6
 fn replacing_the_table_keeps_session_affinity() {
     let ran = isolated(async || {
         let (mut inputs, nft, table) =
-            (RuleInputs::default(), nft::NftRunner::default(), table_name(&test_network_config().bridge));
+            (NftablesRuleInputs::default(), nft::NftRunner::default(), table_name(&test_network_config().bridge));
         inputs.view.set("service/a/web", Some(Item::Service(pb::Service { affinity_s: 600, ..service("10.96.0.5") })));
         inputs.view.set("slice/a/web/1", Some(Item::Slice(slice(["10.244.1.2".to_owned()].into_iter()))));
         let restart = async || {
@@ -193,7 +194,7 @@ fn dns_queries_go_to_another_node_once_the_local_server_is_dead() {
             let setup = "ip link set lo up; ip address add 10.244.0.1/32 dev lo; ip address add 10.244.1.1/32 dev lo
                          ip route add 10.96.0.0/12 dev lo src 10.244.0.1";
             assert!(std::process::Command::new("sh").args(["-ec", setup]).status()?.success());
-            let (mut inputs, nft) = (RuleInputs::default(), nft::NftRunner::default());
+            let (mut inputs, nft) = (NftablesRuleInputs::default(), nft::NftRunner::default());
             for (name, address, subnet) in [("here", "192.0.2.1", "10.244.0.0/24"), ("a", machine, "10.244.1.0/24")] {
                 let (address, subnet) = (address.into(), subnet.into());
                 let node = pb::NodeNetwork { address, subnet, ready: true, ..Default::default() };

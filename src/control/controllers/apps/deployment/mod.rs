@@ -30,13 +30,13 @@ use state::{ChangeEvent, ChangeEventKind, Key, Record, State};
 
 use super::replicaset::REPLICA_SETS;
 use super::template_hash;
-use super::workload::{WorkloadSync, resolve_int_or_percent};
+use super::workload::{WorkloadReconcileState, resolve_int_or_percent};
 use crate::controllers::keys_of;
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::{Controller, Plan, ReconcileContext, budget};
 
-type DeploymentSync<'a> = WorkloadSync<'a, Deployment>;
+type DeploymentSync<'a> = WorkloadReconcileState<'a, Deployment>;
 
 /// The controller that rolls out Deployments through ReplicaSets.
 pub const CONTROLLER: Controller = Controller {
@@ -156,14 +156,14 @@ impl DeploymentReplicaSets {
 
 /// A Deployment's desired replicas and rollout strategy, with `maxSurge` and `maxUnavailable` resolved to pod counts.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RolloutParams {
+pub(crate) struct DeploymentRolloutParams {
     replicas: i64,
     max_surge: i64,
     max_unavailable: i64,
     recreate: bool,
 }
 
-impl RolloutParams {
+impl DeploymentRolloutParams {
     fn read(deployment: &DeploymentSync<'_>) -> Self {
         let replicas = i64::from(deployment.spec().replicas.unwrap_or(1).max(0));
         let strategy = deployment.spec().strategy.clone().unwrap_or_default();
@@ -188,7 +188,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
     let Some(mut deployment) = DeploymentSync::read(state, key, "deployment-controller", cx)? else {
         return Ok(Plan::default());
     };
-    let params = RolloutParams::read(&deployment);
+    let params = DeploymentRolloutParams::read(&deployment);
     let mut sets = claim_replica_sets(&mut deployment)?;
     if !deployment.is_alive() {
         status::set_counts(&mut deployment, &sets, &params);
@@ -208,7 +208,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 fn sync(
     deployment: &mut DeploymentSync<'_>,
     sets: &mut DeploymentReplicaSets,
-    params: &RolloutParams,
+    params: &DeploymentRolloutParams,
 ) -> Result<(), DecodeError> {
     let (state, paused) = (deployment.state, is_paused(deployment));
     rollback::exempt_if_paused(deployment, sets);
@@ -298,7 +298,7 @@ fn create_new(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaS
 }
 
 /// Adds a write to the plan for every ReplicaSet that is new or whose size or annotations changed.
-fn write_sets(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaSets, params: &RolloutParams) {
+fn write_sets(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaSets, params: &DeploymentRolloutParams) {
     for set in sets.all_mut() {
         if !deployment.has_budget() {
             return;

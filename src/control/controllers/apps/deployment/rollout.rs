@@ -2,13 +2,13 @@
 
 use std::cmp::Reverse;
 
-use super::{DeploymentReplicaSets, OwnedReplicaSet, RolloutParams, revisions};
+use super::{DeploymentReplicaSets, DeploymentRolloutParams, OwnedReplicaSet, revisions};
 
 /// Upper limit for any replica count. Sums and products of two such values do not overflow.
 const MAX_SIZE: i64 = i32::MAX as i64;
 
 /// Whether `spec.replicas` changed since the active sets were sized.
-pub fn is_scaling(sets: &DeploymentReplicaSets, params: &RolloutParams) -> bool {
+pub fn is_scaling(sets: &DeploymentReplicaSets, params: &DeploymentRolloutParams) -> bool {
     sets.all()
         .filter(|set| set.replicas > 0)
         .any(|set| set.annotation(revisions::DESIRED_REPLICAS).is_some_and(|desired| desired != params.replicas))
@@ -16,14 +16,14 @@ pub fn is_scaling(sets: &DeploymentReplicaSets, params: &RolloutParams) -> bool 
 
 /// Performs one step of a rolling update. With the Recreate strategy, it scales up the new ReplicaSet after the old
 /// ones are empty.
-pub fn roll(sets: &mut DeploymentReplicaSets, params: &RolloutParams) {
+pub fn roll(sets: &mut DeploymentReplicaSets, params: &DeploymentRolloutParams) {
     if !scale_up_new(sets, params) {
         scale_down_old(sets, params);
     }
 }
 
 /// Scales up the new ReplicaSet as far as `maxSurge` allows, and returns whether its size changed.
-fn scale_up_new(sets: &mut DeploymentReplicaSets, params: &RolloutParams) -> bool {
+fn scale_up_new(sets: &mut DeploymentReplicaSets, params: &DeploymentRolloutParams) -> bool {
     let headroom = (params.replicas + params.max_surge - sets.size()).max(0);
     let Some(new) = &mut sets.new else { return false };
     let before = new.replicas;
@@ -35,7 +35,7 @@ fn scale_up_new(sets: &mut DeploymentReplicaSets, params: &RolloutParams) -> boo
 }
 
 /// Scales down the old ReplicaSets: unhealthy pods first, then as many available ones as `maxUnavailable` allows.
-fn scale_down_old(sets: &mut DeploymentReplicaSets, params: &RolloutParams) {
+fn scale_down_old(sets: &mut DeploymentReplicaSets, params: &DeploymentRolloutParams) {
     let available_min = params.replicas - params.max_unavailable;
     let new_unavailable = sets.new.as_ref().map_or(0, |new| new.replicas - new.available.min(new.replicas));
     let mut spare = sets.size() - available_min - new_unavailable;
@@ -66,7 +66,7 @@ pub fn scale_to_zero(sets: &mut [OwnedReplicaSet]) -> i64 {
 /// Sizes the ReplicaSets after `spec.replicas` changed or while paused. A single active ReplicaSet gets all replicas;
 /// several share the change proportionally, which preserves the rollout's progress. `before` is the Deployment's last
 /// `status.replicas`.
-pub fn scale(sets: &mut DeploymentReplicaSets, params: &RolloutParams, before: i64) {
+pub fn scale(sets: &mut DeploymentReplicaSets, params: &DeploymentRolloutParams, before: i64) {
     let active = sets.all().filter(|set| set.replicas > 0).count();
     if active <= 1 {
         let newest_old = sets.old.iter().map(OwnedReplicaSet::created_ms).max();
@@ -92,14 +92,14 @@ pub fn scale(sets: &mut DeploymentReplicaSets, params: &RolloutParams, before: i
 }
 
 /// Returns whether the new ReplicaSet alone has all desired replicas, and all are available.
-fn is_saturated(sets: &DeploymentReplicaSets, params: &RolloutParams) -> bool {
+fn is_saturated(sets: &DeploymentReplicaSets, params: &DeploymentRolloutParams) -> bool {
     sets.new.as_ref().is_some_and(|new| {
         let desired = new.annotation(revisions::DESIRED_REPLICAS);
         new.replicas == params.replicas && desired == Some(params.replicas) && new.available == params.replicas
     })
 }
 
-fn scale_proportionally(sets: &mut DeploymentReplicaSets, params: &RolloutParams, before: i64) {
+fn scale_proportionally(sets: &mut DeploymentReplicaSets, params: &DeploymentRolloutParams, before: i64) {
     let allowed = if params.replicas > 0 { params.replicas + params.max_surge } else { 0 };
     let change = allowed - sets.size();
     let mut active: Vec<&mut OwnedReplicaSet> = sets.all_mut().filter(|set| set.replicas > 0).collect();
@@ -123,7 +123,7 @@ fn scale_proportionally(sets: &mut DeploymentReplicaSets, params: &RolloutParams
 }
 
 /// Returns the change in a ReplicaSet's size that preserves its proportion of the total.
-fn fraction(set: &OwnedReplicaSet, params: &RolloutParams, before: i64) -> i64 {
+fn fraction(set: &OwnedReplicaSet, params: &DeploymentRolloutParams, before: i64) -> i64 {
     if params.replicas == 0 {
         return -set.replicas;
     }

@@ -8,10 +8,10 @@ use std::time::Duration;
 use k8s_openapi::api::apps::v1::{DeploymentCondition, DeploymentStatus};
 use objects::typed;
 
-use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet, RolloutParams};
+use super::{DeploymentReplicaSets, DeploymentRolloutParams, DeploymentSync, OwnedReplicaSet};
 use crate::controllers::apps::replicaset::REPLICA_FAILURE;
 use crate::controllers::apps::start_order::STARTED;
-use crate::object::conditions::{self, Condition, ConditionSpec};
+use crate::object::conditions::{self, Condition, StatusConditionFields};
 
 /// The condition type that reports the progress of a Deployment's rollout.
 const PROGRESSING: &str = "Progressing";
@@ -37,7 +37,7 @@ fn progress_reason<'a>(deployment: &'a DeploymentSync<'_>) -> &'a str {
 
 /// Sets a condition and moves it to the end of the list. Does nothing if status and reason are unchanged, unless
 /// `renew` is true. Upstream: `SetDeploymentCondition`.
-fn set_condition(deployment: &mut DeploymentSync<'_>, desired: &ConditionSpec<'_>, renew: bool) {
+fn set_condition(deployment: &mut DeploymentSync<'_>, desired: &StatusConditionFields<'_>, renew: bool) {
     let (now, all) = (typed::time(deployment.cx.now), &mut deployment.status.conditions);
     let current = conditions::find(all, desired.kind).filter(|current| current.status == desired.status);
     if !renew && current.is_some_and(|current| current.spec().reason == desired.reason) {
@@ -56,7 +56,7 @@ fn set_condition(deployment: &mut DeploymentSync<'_>, desired: &ConditionSpec<'_
 }
 
 fn set_progress(deployment: &mut DeploymentSync<'_>, status: &str, reason: &str, message: &str) {
-    set_condition(deployment, &ConditionSpec { kind: PROGRESSING, status, reason, message }, false);
+    set_condition(deployment, &StatusConditionFields { kind: PROGRESSING, status, reason, message }, false);
 }
 
 /// Suspends the progress deadline while the Deployment is paused, and restarts it on resume.
@@ -94,7 +94,7 @@ pub fn start_progress(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet
 }
 
 /// Sets the Deployment's replica counts and its Available condition.
-pub fn set_counts(deployment: &mut DeploymentSync<'_>, sets: &DeploymentReplicaSets, params: &RolloutParams) {
+pub fn set_counts(deployment: &mut DeploymentSync<'_>, sets: &DeploymentReplicaSets, params: &DeploymentRolloutParams) {
     let sum = |of: fn(&OwnedReplicaSet) -> i64| sets.all().map(of).sum::<i64>();
     let (available, status) = (sum(|set| set.available), &mut deployment.status);
     status.observed_generation = Some(deployment.current.header.generation);
@@ -107,11 +107,11 @@ pub fn set_counts(deployment: &mut DeploymentSync<'_>, sets: &DeploymentReplicaS
         true => ("True", "MinimumReplicasAvailable", "Deployment has minimum availability."),
         false => ("False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability."),
     };
-    set_condition(deployment, &ConditionSpec { kind: AVAILABLE, status, reason, message }, false);
+    set_condition(deployment, &StatusConditionFields { kind: AVAILABLE, status, reason, message }, false);
 }
 
 /// Returns whether the rollout is complete: all desired pods are updated and available, and no old pods remain.
-pub fn is_complete(sets: &DeploymentReplicaSets, params: &RolloutParams) -> bool {
+pub fn is_complete(sets: &DeploymentReplicaSets, params: &DeploymentRolloutParams) -> bool {
     let total: i64 = sets.all().map(|set| set.actual).sum();
     let available: i64 = sets.all().map(|set| set.available).sum();
     let updated = sets.new.as_ref().map_or(0, |new| new.actual);
@@ -122,7 +122,7 @@ pub fn is_complete(sets: &DeploymentReplicaSets, params: &RolloutParams) -> bool
 pub fn sync(
     deployment: &mut DeploymentSync<'_>,
     sets: &DeploymentReplicaSets,
-    params: &RolloutParams,
+    params: &DeploymentRolloutParams,
     rolling_out: bool,
 ) -> Option<Duration> {
     let before = RolloutProgress::read(&deployment.status);
@@ -150,7 +150,7 @@ pub fn sync(
     }
     if after.is_ahead_of(&before) {
         let message = &format!("{subject} is progressing.");
-        let renewed = ConditionSpec { kind: PROGRESSING, status: "True", reason: "ReplicaSetUpdated", message };
+        let renewed = StatusConditionFields { kind: PROGRESSING, status: "True", reason: "ReplicaSetUpdated", message };
         set_condition(deployment, &renewed, true);
         return Some(Duration::from_secs(u64::try_from(deadline_s).unwrap_or(0) + 1));
     }

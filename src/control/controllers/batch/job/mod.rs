@@ -22,10 +22,10 @@ use state::{ChangeEvent, Key, Record, State};
 
 use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::apps::start_order;
-use crate::controllers::apps::workload::{self, KeyedRecord, PODS, WorkloadSync};
+use crate::controllers::apps::workload::{self, KeyedRecord, PODS, WorkloadReconcileState};
 use crate::controllers::keys_of;
 use crate::node::fencing_lease;
-use crate::object::conditions::{self, ConditionSpec};
+use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};
 use crate::object::{query, record, write};
 use crate::{Controller, Plan, ReconcileContext, WriteIntent};
@@ -87,8 +87,8 @@ fn resync(state: &State) -> Vec<Key> {
     abandoned.map(|(key, _)| key.clone()).chain(keys_of(state, JOBS.0, JOBS.1)).collect()
 }
 
-struct JobSync<'a> {
-    workload: WorkloadSync<'a, Job>,
+struct JobReconcileState<'a> {
+    workload: WorkloadReconcileState<'a, Job>,
     pods: Vec<KeyedRecord<'a>>,
     active: Vec<KeyedRecord<'a>>,
     /// The Job's `spec.completions` if it is an Indexed Job.
@@ -111,15 +111,15 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
         let release = pod.and_then(|pod| write::remove_finalizer(key, pod, TRACKING_FINALIZER, cx));
         return Ok(Plan { writes: release.into_iter().collect(), ..Plan::default() });
     }
-    let workload = WorkloadSync::<Job>::read(state, key, "job-controller", cx)?;
-    let Some(workload) = workload.filter(WorkloadSync::is_alive) else { return Ok(Plan::default()) };
+    let workload = WorkloadReconcileState::<Job>::read(state, key, "job-controller", cx)?;
+    let Some(workload) = workload.filter(WorkloadReconcileState::is_alive) else { return Ok(Plan::default()) };
     if let Some(outcome) = JobHeader::new(workload.current).outcome() {
         return expire(workload, outcome);
     }
     if !matches!(workload.spec().managed_by.as_deref(), None | Some("" | "kubernetes.io/job-controller")) {
         return Ok(Plan::default());
     }
-    let mut job = JobSync::read(workload)?;
+    let mut job = JobReconcileState::read(workload)?;
     let may_run = job.sync_start()?;
     let all_counted = job.count_finished_pods()?;
     match job.termination() {
@@ -132,7 +132,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 
 /// Deletes a finished Job after `ttlSecondsAfterFinished`, but not before the workloads that start after it have
 /// started.
-fn expire(mut job: WorkloadSync<'_, Job>, outcome: JobOutcome) -> Result<Plan, DecodeError> {
+fn expire(mut job: WorkloadReconcileState<'_, Job>, outcome: JobOutcome) -> Result<Plan, DecodeError> {
     let ended_ms = conditions::find(&job.status.conditions, outcome.condition_type())
         .and_then(|condition| typed::time_ms(&condition.last_transition_time));
     if let Some((ended_ms, seconds)) = ended_ms.zip(job.spec().ttl_seconds_after_finished)
@@ -155,8 +155,8 @@ fn is_terminating(pod: &Record) -> bool {
     pod.header.deletion_ms != 0 && PodHeader::new(pod).may_run()
 }
 
-impl<'a> JobSync<'a> {
-    fn read(mut workload: WorkloadSync<'a, Job>) -> Result<Self, DecodeError> {
+impl<'a> JobReconcileState<'a> {
+    fn read(mut workload: WorkloadReconcileState<'a, Job>) -> Result<Self, DecodeError> {
         let pods = workload.claim(PODS, |_| true)?;
         let (status, completions) = (&workload.status, typed::size(workload.spec().completions));
         let indexes = |text: Option<&str>| CompletionIndexSet::parse(text.unwrap_or(""), completions);
@@ -197,7 +197,7 @@ impl<'a> JobSync<'a> {
     }
 
     /// Sets a condition on the Job. If it changed, also records an Event of the given type and reason.
-    fn set_condition(&mut self, condition: &ConditionSpec<'_>, event: Option<(&str, &str)>) {
+    fn set_condition(&mut self, condition: &StatusConditionFields<'_>, event: Option<(&str, &str)>) {
         let now = self.workload.cx.now;
         let Some(changed) = conditions::set(&mut self.workload.status.conditions, condition, now) else { return };
         changed.last_probe_time = Some(typed::time(now));
@@ -211,13 +211,13 @@ impl<'a> JobSync<'a> {
         let (kind, suspended) = ("Suspended", self.workload.spec().suspend == Some(true));
         if suspended {
             self.set_condition(
-                &ConditionSpec { kind, status: "True", reason: "JobSuspended", message: "Job suspended" },
+                &StatusConditionFields { kind, status: "True", reason: "JobSuspended", message: "Job suspended" },
                 Some(("Normal", "Suspended")),
             );
             self.workload.status.start_time = None;
         } else if conditions::find(&self.workload.status.conditions, kind).is_some() {
             self.set_condition(
-                &ConditionSpec { kind, status: "False", reason: "JobResumed", message: "Job resumed" },
+                &StatusConditionFields { kind, status: "False", reason: "JobResumed", message: "Job resumed" },
                 Some(("Normal", "Resumed")),
             );
         }
@@ -288,8 +288,12 @@ impl<'a> JobSync<'a> {
     /// Deletes the Job's remaining pods, and then sets its terminal condition. It does not wait for pods on nodes that
     /// are not Ready.
     fn terminate(&mut self, JobTermination { succeeds, reason, message }: &JobTermination) {
-        let [known, over] =
-            JobTermination::conditions(*succeeds).map(|kind| ConditionSpec { kind, status: "True", reason, message });
+        let [known, over] = JobTermination::conditions(*succeeds).map(|kind| StatusConditionFields {
+            kind,
+            status: "True",
+            reason,
+            message,
+        });
         let was_known = self.has_condition(known.kind);
         self.set_condition(&known, None);
         self.active.iter().filter(|_| was_known).for_each(|pod| self.workload.delete(*pod));

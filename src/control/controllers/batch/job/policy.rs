@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod};
 use objects::typed::{self, DecodeError};
 use state::Record;
 
-use super::JobSync;
+use super::JobReconcileState;
 use super::indexes::CompletionIndexSet;
 use crate::object::conditions::{self, Condition};
 use crate::object::header::PodHeader;
@@ -96,7 +96,7 @@ pub fn retry_at_ms(pod: &Record, failures: usize) -> Result<i64, DecodeError> {
     Ok(ended_ms.unwrap_or(pod.header.creation_ms) + backoff_ms)
 }
 
-impl JobSync<'_> {
+impl JobReconcileState<'_> {
     /// Returns how the Job ends, or `None` while it is still running. A recorded decision never changes.
     pub fn termination(&mut self) -> Option<JobTermination> {
         let start_ms = typed::time_ms(&self.workload.status.start_time);

@@ -9,7 +9,7 @@ use super::*;
 use crate::config::Config;
 use crate::node::host::LinuxHost;
 use crate::pod::checkpoint::KubeletCheckpoint;
-use crate::run::KubeletParts;
+use crate::run::KubeletSharedComponents;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::{
@@ -25,7 +25,7 @@ mod storage;
 
 struct PodManagerFixture {
     shared: Arc<PodWorkerContext>,
-    parts: KubeletParts,
+    parts: KubeletSharedComponents,
     assignments: mpsc::Sender<pb::Assignment>,
     revision: u64,
     stop: CancellationToken,
@@ -48,9 +48,17 @@ async fn start(
         crate::spec::env::NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
     let store = Arc::new(KubeletStore::new(checkpoint, "node-1", allocatable, 110));
     // The guard watches a different runtime, which simulates a guard that was killed.
-    let guard = Arc::new(crate::fencing::guard::HollowGuard::start(hollow().0));
+    let guard = Arc::new(crate::fencing::guard::HollowNodeFencingGuard::start(hollow().0));
     let (services, host) = (RuntimeServices::new(runtime), Arc::new(LinuxHost));
-    let parts = KubeletParts::new(&config, &services, host, guard, store, Default::default(), "192.0.2.1".to_owned());
+    let parts = KubeletSharedComponents::new(
+        &config,
+        &services,
+        host,
+        guard,
+        store,
+        Default::default(),
+        "192.0.2.1".to_owned(),
+    );
     let shared = parts.workers.clone();
     shared.bridge.state.send_modify(|state| *state = Ok(bridge));
     let (assignments, assigned) = mpsc::channel(4);

@@ -64,16 +64,16 @@ fn exited(name: &str, attempt: u32, code: i32) -> RuntimeContainer {
     RuntimeContainer { exit_code: code, ..container(name, attempt, RuntimeContainerState::Exited) }
 }
 
-struct PodPlanCase {
+struct PodSyncPlanTestCase {
     pod: core::Pod,
     desired_state: DesiredPodState,
     containers: Vec<RuntimeContainer>,
     worker_state: PodWorkerState,
 }
 
-impl PodPlanCase {
-    fn new(containers: Vec<RuntimeContainer>) -> PodPlanCase {
-        PodPlanCase {
+impl PodSyncPlanTestCase {
+    fn new(containers: Vec<RuntimeContainer>) -> PodSyncPlanTestCase {
+        PodSyncPlanTestCase {
             pod: pod(json!({})),
             desired_state: DesiredPodState::Run,
             containers,
@@ -81,33 +81,33 @@ impl PodPlanCase {
         }
     }
     /// Creates a case with a running sandbox and these containers.
-    fn with_sandbox(containers: Vec<RuntimeContainer>) -> PodPlanCase {
-        PodPlanCase::new([vec![container("S", 0, Running)], containers].concat())
+    fn with_sandbox(containers: Vec<RuntimeContainer>) -> PodSyncPlanTestCase {
+        PodSyncPlanTestCase::new([vec![container("S", 0, Running)], containers].concat())
     }
-    fn spec(mut self, spec: Value) -> PodPlanCase {
+    fn spec(mut self, spec: Value) -> PodSyncPlanTestCase {
         self.pod = pod(spec);
         self
     }
-    fn policy(self, policy: &str) -> PodPlanCase {
+    fn policy(self, policy: &str) -> PodSyncPlanTestCase {
         self.spec(json!({"restartPolicy": policy}))
     }
-    fn stopping(mut self, grace_seconds: i64, since: i64) -> PodPlanCase {
+    fn stopping(mut self, grace_seconds: i64, since: i64) -> PodSyncPlanTestCase {
         let since = at(since);
         self.desired_state = DesiredPodState::Stop { grace_seconds, since };
         self
     }
-    fn image(mut self, state: ImagePullState) -> PodPlanCase {
+    fn image(mut self, state: ImagePullState) -> PodSyncPlanTestCase {
         for desired in roles::init_containers(&self.pod).iter().chain(roles::main_containers(&self.pod)) {
             self.worker_state.images.insert(desired.name.clone(), state.clone());
         }
         self
     }
-    fn with_state(mut self, change: impl FnOnce(&mut PodWorkerState)) -> PodPlanCase {
+    fn with_state(mut self, change: impl FnOnce(&mut PodWorkerState)) -> PodSyncPlanTestCase {
         change(&mut self.worker_state);
         self
     }
     fn check(self, expect: &str) {
-        let plan = compute_pod_actions(&PodPlanInputs {
+        let plan = compute_pod_actions(&PodSyncPlanInputs {
             pod: Some(&self.pod),
             desired_state: self.desired_state,
             containers: &self.containers,
@@ -119,19 +119,19 @@ impl PodPlanCase {
             .actions
             .iter()
             .map(|action| match action {
-                PodAction::CreateSandbox { attempt } => format!("sandbox{attempt}"),
-                PodAction::Pull { container } => format!("pull {container}"),
-                PodAction::Run { container, attempt, step } => format!("run {container}{attempt}/{step}"),
-                PodAction::Resize { id } => format!("resize {id}"),
-                PodAction::PostStart { id } => format!("post-start {id}"),
-                PodAction::BeginTermination { id, termination: ending, message } => {
+                PodSyncAction::CreateSandbox { attempt } => format!("sandbox{attempt}"),
+                PodSyncAction::Pull { container } => format!("pull {container}"),
+                PodSyncAction::Run { container, attempt, step } => format!("run {container}{attempt}/{step}"),
+                PodSyncAction::Resize { id } => format!("resize {id}"),
+                PodSyncAction::PostStart { id } => format!("post-start {id}"),
+                PodSyncAction::BeginTermination { id, termination: ending, message } => {
                     format!("end {id} ({}s: {message})", ending.grace_seconds)
                 }
-                PodAction::PreStop { id, seconds } => format!("pre-stop {id} {seconds}s"),
-                PodAction::Signal { id } => format!("signal {id}"),
-                PodAction::Kill { id } => format!("kill {id}"),
-                PodAction::Remove { id } => format!("remove {id}"),
-                PodAction::Release => "release".to_owned(),
+                PodSyncAction::PreStop { id, seconds } => format!("pre-stop {id} {seconds}s"),
+                PodSyncAction::Signal { id } => format!("signal {id}"),
+                PodSyncAction::Kill { id } => format!("kill {id}"),
+                PodSyncAction::Remove { id } => format!("remove {id}"),
+                PodSyncAction::Release => "release".to_owned(),
             })
             .collect();
         if let Some(again) = plan.requeue_at {
@@ -148,12 +148,12 @@ use RuntimeContainerState::{Created, Exited, Running};
 
 #[test]
 fn new_pod_gets_a_sandbox_an_image_and_a_container() {
-    PodPlanCase::new(vec![]).check("sandbox0");
-    PodPlanCase::with_sandbox(vec![]).check("pull web");
-    PodPlanCase::with_sandbox(vec![]).image(ImagePullState::Pulling).check("");
-    PodPlanCase::with_sandbox(vec![]).image(ImagePullState::Ready).check("run web0/0");
-    PodPlanCase::with_sandbox(vec![container("web", 0, Created)]).check("remove web0");
-    PodPlanCase::with_sandbox(vec![container("web", 0, Running)]).check("");
+    PodSyncPlanTestCase::new(vec![]).check("sandbox0");
+    PodSyncPlanTestCase::with_sandbox(vec![]).check("pull web");
+    PodSyncPlanTestCase::with_sandbox(vec![]).image(ImagePullState::Pulling).check("");
+    PodSyncPlanTestCase::with_sandbox(vec![]).image(ImagePullState::Ready).check("run web0/0");
+    PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Created)]).check("remove web0");
+    PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Running)]).check("");
 }
 
 #[test]
@@ -164,14 +164,16 @@ fn failures_back_off() {
         at: at(NOW - ago),
         tries,
     };
-    PodPlanCase::with_sandbox(vec![]).image(failed(1, 1)).check("+1s");
-    PodPlanCase::with_sandbox(vec![]).image(failed(5, 1)).check("+5s");
-    PodPlanCase::with_sandbox(vec![]).image(failed(10, 1)).check("pull web");
-    PodPlanCase::with_sandbox(vec![]).image(failed(10, 2)).check("+10s");
-    PodPlanCase::with_sandbox(vec![]).image(failed(299, 60)).check("+1s");
+    PodSyncPlanTestCase::with_sandbox(vec![]).image(failed(1, 1)).check("+1s");
+    PodSyncPlanTestCase::with_sandbox(vec![]).image(failed(5, 1)).check("+5s");
+    PodSyncPlanTestCase::with_sandbox(vec![]).image(failed(10, 1)).check("pull web");
+    PodSyncPlanTestCase::with_sandbox(vec![]).image(failed(10, 2)).check("+10s");
+    PodSyncPlanTestCase::with_sandbox(vec![]).image(failed(299, 60)).check("+1s");
     let broken = |tries| {
-        let failure = SyncFailure { reason: "FailedMount", message: String::new(), at: at(NOW - 1), attempts: tries };
-        PodPlanCase::new(vec![]).with_state(|memory| drop(memory.failures.insert(label::SANDBOX.to_owned(), failure)))
+        let failure =
+            PodSyncFailure { reason: "FailedMount", message: String::new(), at: at(NOW - 1), attempts: tries };
+        PodSyncPlanTestCase::new(vec![])
+            .with_state(|memory| drop(memory.failures.insert(label::SANDBOX.to_owned(), failure)))
     };
     broken(3).check("+3s");
     broken(1).check("sandbox0");
@@ -179,10 +181,11 @@ fn failures_back_off() {
 
 #[test]
 fn exited_containers_restart_by_policy_and_back_off() {
-    let ended =
-        |attempt, code| PodPlanCase::with_sandbox(vec![exited("web", attempt, code)]).image(ImagePullState::Ready);
+    let ended = |attempt, code| {
+        PodSyncPlanTestCase::with_sandbox(vec![exited("web", attempt, code)]).image(ImagePullState::Ready)
+    };
     ended(0, 0).check("run web1/1");
-    PodPlanCase::with_sandbox(vec![container("web", 0, Exited)]).check("pull web");
+    PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Exited)]).check("pull web");
     ended(1, 1).check("+5s");
     ended(3, 1).check("+35s");
     ended(30, 1).check("+295s");
@@ -191,7 +194,7 @@ fn exited_containers_restart_by_policy_and_back_off() {
     ended(0, 1).policy("Never").check("kill S0, finished");
     let mut long = container("web", 5, Exited);
     long.started = Some(at(NOW - 700));
-    PodPlanCase::with_sandbox(vec![long]).image(ImagePullState::Ready).check("run web6/1");
+    PodSyncPlanTestCase::with_sandbox(vec![long]).image(ImagePullState::Ready).check("run web6/1");
 }
 
 #[test]
@@ -201,7 +204,7 @@ fn container_restart_policy_overrides_the_pod_policy() {
         let rules = [rule("In", &[42]), rule("NotIn", &[0, 1, 2])];
         let web = json!({"name": "web", "restartPolicy": policy, "restartPolicyRules": rules});
         let spec = json!({"restartPolicy": "Never", "containers": [web]});
-        PodPlanCase::with_sandbox(vec![exited("web", 0, code)]).spec(spec).image(ImagePullState::Ready)
+        PodSyncPlanTestCase::with_sandbox(vec![exited("web", 0, code)]).spec(spec).image(ImagePullState::Ready)
     };
     own("Never", 42).check("run web1/1");
     own("Never", 3).check("run web1/1");
@@ -214,31 +217,31 @@ fn container_restart_policy_overrides_the_pod_policy() {
 #[test]
 fn only_the_current_and_previous_container_are_kept() {
     let all = vec![container("web", 1, Exited), container("web", 2, Exited), container("web", 3, Running)];
-    PodPlanCase::with_sandbox(all).check("remove web1");
+    PodSyncPlanTestCase::with_sandbox(all).check("remove web1");
 }
 
 #[test]
 fn containers_are_stopped_when_the_sandbox_is_lost() {
     let end = "end web0 (30s: Stopping container web), signal web0, +30s";
-    PodPlanCase::new(vec![container("S", 0, Exited), container("web", 0, Running)]).check(end);
-    PodPlanCase::new(vec![container("S", 0, Exited), container("web", 0, Exited)]).check("remove S0, sandbox1");
-    PodPlanCase::new(vec![container("web", 0, Running)]).check(end);
-    PodPlanCase::new(vec![container("S", 0, Created)]).check("remove S0, sandbox1");
+    PodSyncPlanTestCase::new(vec![container("S", 0, Exited), container("web", 0, Running)]).check(end);
+    PodSyncPlanTestCase::new(vec![container("S", 0, Exited), container("web", 0, Exited)]).check("remove S0, sandbox1");
+    PodSyncPlanTestCase::new(vec![container("web", 0, Running)]).check(end);
+    PodSyncPlanTestCase::new(vec![container("S", 0, Created)]).check("remove S0, sandbox1");
 }
 
 #[test]
 fn after_a_reboot_ordinary_pods_start_and_finished_ones_do_not() {
     let killed = || vec![container("S", 0, Exited), exited("web", 0, 255)];
-    PodPlanCase::new(killed()).check("remove S0, sandbox1");
-    PodPlanCase::new(killed()).policy("Never").check("finished");
-    PodPlanCase::new(vec![]).policy("Never").with_state(|memory| memory.finished = true).check("finished");
+    PodSyncPlanTestCase::new(killed()).check("remove S0, sandbox1");
+    PodSyncPlanTestCase::new(killed()).policy("Never").check("finished");
+    PodSyncPlanTestCase::new(vec![]).policy("Never").with_state(|memory| memory.finished = true).check("finished");
 }
 
 #[test]
 fn containers_without_a_pod_object_are_left_alone() {
     let containers = [container("S", 0, Running), container("web", 0, Running)];
     let memory = &PodWorkerState::default();
-    let given = PodPlanInputs {
+    let given = PodSyncPlanInputs {
         pod: None,
         desired_state: DesiredPodState::Run,
         containers: &containers,
@@ -246,17 +249,17 @@ fn containers_without_a_pod_object_are_left_alone() {
         start_time: at(NOW),
         now: at(NOW),
     };
-    assert_eq!(compute_pod_actions(&given), PodPlan::default());
+    assert_eq!(compute_pod_actions(&given), PodSyncPlan::default());
 }
 
 #[test]
 fn an_ephemeral_container_runs_once() {
     let spec = json!({"ephemeralContainers": [{"name": "debugger", "image": "i:1"}]});
     let planned = |more: &[RuntimeContainer]| {
-        let up = PodPlanCase::with_sandbox([&[container("web", 0, Running)], more].concat()).spec(spec.clone());
+        let up = PodSyncPlanTestCase::with_sandbox([&[container("web", 0, Running)], more].concat()).spec(spec.clone());
         up.with_state(|memory| drop(memory.images.insert("debugger".to_owned(), ImagePullState::Ready)))
     };
-    PodPlanCase::with_sandbox(vec![container("web", 0, Running)]).spec(spec.clone()).check("pull debugger");
+    PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Running)]).spec(spec.clone()).check("pull debugger");
     planned(&[]).check("run debugger0/0");
     planned(&[container("debugger", 0, Created)]).check("remove debugger0");
     planned(&[container("debugger", 0, Running)]).check("");
@@ -272,18 +275,19 @@ fn an_ephemeral_container_runs_once() {
 #[test]
 fn pod_is_terminated_at_its_active_deadline() {
     let limited = |seconds: i64| json!({"activeDeadlineSeconds": seconds});
-    let up = || PodPlanCase::with_sandbox(vec![container("web", 0, Running)]);
+    let up = || PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Running)]);
     up().spec(limited(130)).check("+30s");
     let end = "end web0 (30s: Stopping container web), signal web0, +30s, finished, exceeded";
     up().spec(limited(100)).check(end);
     // A pod that finished before its deadline has not exceeded it.
     let done = json!({"activeDeadlineSeconds": 1, "restartPolicy": "Never"});
-    PodPlanCase::with_sandbox(vec![exited("web", 0, 0)]).spec(done).check("kill S0, finished");
+    PodSyncPlanTestCase::with_sandbox(vec![exited("web", 0, 0)]).spec(done).check("kill S0, finished");
 }
 
 #[test]
 fn a_replaced_container_that_was_started_from_outside_is_killed() {
-    PodPlanCase::with_sandbox(vec![container("web", 0, Running), container("web", 1, Running)]).check("kill web0");
+    PodSyncPlanTestCase::with_sandbox(vec![container("web", 0, Running), container("web", 1, Running)])
+        .check("kill web0");
 }
 
 #[test]
@@ -292,11 +296,12 @@ fn a_container_that_the_kubelet_stopped_for_a_restart_has_not_completed() {
         memory.terminations.insert("web0".to_owned(), ContainerTermination::new(at(NOW - 6), 30));
     };
     let old_image = labelled(exited("web", 0, 0), label::SPEC_HASH, "old");
-    PodPlanCase::with_sandbox(vec![old_image])
+    PodSyncPlanTestCase::with_sandbox(vec![old_image])
         .policy("Never")
         .image(ImagePullState::Ready)
         .with_state(stopped)
         .check("run web1/0");
-    let case = PodPlanCase::with_sandbox(vec![exited("web", 0, 0)]).policy("OnFailure").image(ImagePullState::Ready);
+    let case =
+        PodSyncPlanTestCase::with_sandbox(vec![exited("web", 0, 0)]).policy("OnFailure").image(ImagePullState::Ready);
     case.with_state(stopped).check("run web1/1");
 }

@@ -25,23 +25,23 @@ fn since(
 
 #[test]
 fn deleted_pod_is_signalled_killed_and_released() {
-    PodPlanCase::with_sandbox(running_web())
+    PodSyncPlanTestCase::with_sandbox(running_web())
         .stopping(30, NOW)
         .check("end web0 (30s: Stopping container web), signal web0, +30s");
     // Even with a grace period of 0, a container gets a minimum time to exit.
-    PodPlanCase::with_sandbox(running_web())
+    PodSyncPlanTestCase::with_sandbox(running_web())
         .stopping(0, NOW)
         .check("end web0 (0s: Stopping container web), signal web0, +2s");
     let asked = |ago: i64| since(ago, 30, move |ending| ending.signalled = Some(at(NOW - ago)));
-    PodPlanCase::with_sandbox(running_web()).stopping(30, NOW - 10).with_state(asked(10)).check("+20s");
-    PodPlanCase::with_sandbox(running_web()).stopping(30, NOW - 30).with_state(asked(30)).check("kill web0");
+    PodSyncPlanTestCase::with_sandbox(running_web()).stopping(30, NOW - 10).with_state(asked(10)).check("+20s");
+    PodSyncPlanTestCase::with_sandbox(running_web()).stopping(30, NOW - 30).with_state(asked(30)).check("kill web0");
     // A second deletion can shorten the grace period, but a kubelet restart does not extend it.
-    PodPlanCase::with_sandbox(running_web()).stopping(12, NOW - 10).with_state(asked(10)).check("+2s");
-    PodPlanCase::with_sandbox(running_web()).stopping(30, NOW).with_state(asked(10)).check("+20s");
-    PodPlanCase::new(vec![container("web", 0, Exited), container("S", 0, Running)])
+    PodSyncPlanTestCase::with_sandbox(running_web()).stopping(12, NOW - 10).with_state(asked(10)).check("+2s");
+    PodSyncPlanTestCase::with_sandbox(running_web()).stopping(30, NOW).with_state(asked(10)).check("+20s");
+    PodSyncPlanTestCase::new(vec![container("web", 0, Exited), container("S", 0, Running)])
         .stopping(30, NOW)
         .check("remove web0, remove S0, release");
-    PodPlanCase::new(vec![]).stopping(30, NOW).check("release");
+    PodSyncPlanTestCase::new(vec![]).stopping(30, NOW).check("release");
 }
 
 #[test]
@@ -50,19 +50,22 @@ fn evicted_pod_stops_with_the_eviction_grace_period() {
         memory.finished = true;
         memory.failed_by_node = Some((at(NOW), 1));
     };
-    PodPlanCase::with_sandbox(running_web())
+    PodSyncPlanTestCase::with_sandbox(running_web())
         .with_state(ended)
         .check("end web0 (1s: Stopping container web), signal web0, +2s, finished");
     let signalled = since(2, 1, |ending| ending.signalled = Some(at(NOW - 2)));
-    PodPlanCase::with_sandbox(running_web()).with_state(signalled).with_state(ended).check("kill web0, finished");
+    PodSyncPlanTestCase::with_sandbox(running_web())
+        .with_state(signalled)
+        .with_state(ended)
+        .check("kill web0, finished");
 }
 
 #[test]
 fn pre_stop_hook_counts_against_the_grace_period() {
     let stopping = |change: fn(&mut ContainerTermination)| {
-        PodPlanCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 10).with_state(since(10, 30, change))
+        PodSyncPlanTestCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 10).with_state(since(10, 30, change))
     };
-    PodPlanCase::with_sandbox(web_with_pre_stop())
+    PodSyncPlanTestCase::with_sandbox(web_with_pre_stop())
         .stopping(30, NOW)
         .check("end web0 (30s: Stopping container web), pre-stop web0 30s, +30s");
     // A restarted kubelet runs the hook again.
@@ -70,12 +73,12 @@ fn pre_stop_hook_counts_against_the_grace_period() {
     stopping(|ending| ending.hook = LifecycleHookState::Running).check("+20s");
     stopping(|ending| ending.hook = LifecycleHookState::Ended).check("signal web0, +20s");
     let late = |change: fn(&mut ContainerTermination)| {
-        PodPlanCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 30).with_state(since(30, 30, change))
+        PodSyncPlanTestCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 30).with_state(since(30, 30, change))
     };
     late(|ending| ending.hook = LifecycleHookState::Running).check("signal web0, +2s");
     late(|ending| ending.signalled = Some(at(NOW - 1))).check("+1s");
     late(|ending| ending.signalled = Some(at(NOW - 2))).check("kill web0");
-    PodPlanCase::with_sandbox(web_with_pre_stop())
+    PodSyncPlanTestCase::with_sandbox(web_with_pre_stop())
         .stopping(0, NOW)
         .check("end web0 (0s: Stopping container web), signal web0, +2s");
 }
@@ -91,7 +94,7 @@ fn sidecars_end_last_and_in_reverse() {
             memory.terminations.insert(id.to_owned(), ContainerTermination::new(at(NOW), 30));
         }
     };
-    let stopping = |containers| PodPlanCase::with_sandbox(containers).stopping(30, NOW);
+    let stopping = |containers| PodSyncPlanTestCase::with_sandbox(containers).stopping(30, NOW);
     let reported = |name: &str| format!("end {name}0 (30s: Stopping container {name})");
     let all =
         [reported("side0"), reported("side1"), reported("web"), "signal web0".to_owned(), "+30s".to_owned()].join(", ");
@@ -99,14 +102,15 @@ fn sidecars_end_last_and_in_reverse() {
     stopping(vec![side(0), side(1)]).with_state(known).check("signal side10, +30s");
     stopping(vec![side(0)]).with_state(known).check("signal side00, +30s");
     // After the grace period, containers no longer wait for each other.
-    let late = PodPlanCase::with_sandbox(vec![side(0), running_web().remove(0)]).stopping(0, NOW).with_state(known);
+    let late =
+        PodSyncPlanTestCase::with_sandbox(vec![side(0), running_web().remove(0)]).stopping(0, NOW).with_state(known);
     late.check("signal side00, signal web0, +2s");
 }
 
 #[test]
 fn unhealthy_and_changed_containers_stop_gracefully() {
     let ill = |reason| {
-        PodPlanCase::with_sandbox(running_web()).with_state(|memory| {
+        PodSyncPlanTestCase::with_sandbox(running_web()).with_state(|memory| {
             memory.unhealthy.insert("web0".to_owned(), reason);
         })
     };
@@ -121,16 +125,16 @@ fn unhealthy_and_changed_containers_stop_gracefully() {
     let own = "end web0 (7s: Container web failed liveness probe, will be restarted), signal web0, +7s";
     ill(ContainerKillReason::Liveness).spec(spec).check(own);
     // The termination continues even if the probe result is lost.
-    PodPlanCase::with_sandbox(running_web())
+    PodSyncPlanTestCase::with_sandbox(running_web())
         .with_state(since(5, 7, |ending| ending.signalled = Some(at(NOW - 5))))
         .check("+2s");
-    PodPlanCase::with_sandbox(running_web())
+    PodSyncPlanTestCase::with_sandbox(running_web())
         .with_state(since(7, 7, |ending| ending.signalled = Some(at(NOW - 7))))
         .check("kill web0");
     let other = |state| labelled(container("web", 0, state), label::SPEC_HASH, "old");
     let changed = "end web0 (30s: Container web definition changed, will be restarted), signal web0, +30s";
-    PodPlanCase::with_sandbox(vec![other(Running)]).check(changed);
-    PodPlanCase::with_sandbox(vec![other(Exited)]).image(ImagePullState::Ready).check("run web1/0");
+    PodSyncPlanTestCase::with_sandbox(vec![other(Running)]).check(changed);
+    PodSyncPlanTestCase::with_sandbox(vec![other(Exited)]).image(ImagePullState::Ready).check("run web1/0");
 }
 
 #[test]
@@ -138,7 +142,8 @@ fn post_start_hook_delays_later_containers() {
     let hook = json!({"postStart": {"sleep": {"seconds": 1}}});
     let spec = json!({"containers": [{"name": "web", "lifecycle": hook}, {"name": "app"}]});
     let web = |state| labelled(container("web", 0, state), label::POST_START, "{}");
-    let case = |containers| PodPlanCase::with_sandbox(containers).spec(spec.clone()).image(ImagePullState::Ready);
+    let case =
+        |containers| PodSyncPlanTestCase::with_sandbox(containers).spec(spec.clone()).image(ImagePullState::Ready);
     let hook_is = |hook: LifecycleHookState| {
         move |memory: &mut PodWorkerState| {
             memory.post_start.insert("web0".to_owned(), hook);

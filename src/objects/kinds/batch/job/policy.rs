@@ -136,7 +136,7 @@ fn validate_success_rule(spec: &FieldRef<'_>, rule: &FieldRef<'_>, errors: &mut 
 
 /// The reason why a list of a Job's completion indexes is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum IndexListError {
+pub(crate) enum JobCompletionIndexListError {
     /// This index is not below the number of completions.
     #[error("too large index: {0:?}")]
     TooLarge(String),
@@ -154,21 +154,21 @@ pub(crate) enum IndexListError {
 }
 
 /// Counts the indexes in an interval list such as `0,2-4`. Fails unless they are ascending and below `completions`.
-pub(crate) fn number_of_indexes(text: &str, completions: i64) -> Result<i64, IndexListError> {
+pub(crate) fn number_of_indexes(text: &str, completions: i64) -> Result<i64, JobCompletionIndexListError> {
     let index = |text: &str| match text.parse::<u32>().map(i64::from) {
-        Ok(index) if index >= completions => Err(IndexListError::TooLarge(text.to_owned())),
+        Ok(index) if index >= completions => Err(JobCompletionIndexListError::TooLarge(text.to_owned())),
         Ok(index) => Ok(index),
-        Err(_) => Err(IndexListError::NotANumber(text.to_owned())),
+        Err(_) => Err(JobCompletionIndexListError::NotANumber(text.to_owned())),
     };
     let (mut total, mut last) = (0, -1);
     for interval in text.split(',').filter(|_| !text.is_empty()) {
         let ends: Vec<i64> = interval.split('-').map(index).collect::<Result<_, _>>()?;
         if ends.len() > 2 {
-            return Err(IndexListError::MalformedInterval(interval.to_owned()));
+            return Err(JobCompletionIndexListError::MalformedInterval(interval.to_owned()));
         }
         for end in &ends {
             if *end <= last {
-                return Err(IndexListError::NotIncreasing { previous: last, current: *end });
+                return Err(JobCompletionIndexListError::NotIncreasing { previous: last, current: *end });
             }
             last = *end;
         }

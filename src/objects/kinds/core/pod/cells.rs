@@ -45,7 +45,7 @@ pub(super) static COLUMNS: &[TableColumn] = &[
 #[derive(Default)]
 struct PodStatusSummary {
     reason: String,
-    restarts: RestartSummary,
+    restarts: ContainerRestartSummary,
     ready: usize,
     running: bool,
     /// Termination reason of a container that exited with a non-zero code, if any.
@@ -54,12 +54,12 @@ struct PodStatusSummary {
 
 /// The total restart count of a set of containers, and the time of the most recent restart.
 #[derive(Clone, Copy, Default)]
-struct RestartSummary {
+struct ContainerRestartSummary {
     count: i64,
     last: Option<Timestamp>,
 }
 
-impl RestartSummary {
+impl ContainerRestartSummary {
     fn add(&mut self, status: &Value) {
         self.count = self.count.saturating_add(meta::int(status, &["restartCount"]).unwrap_or(0));
         self.last = self.last.max(meta::time(status, &["lastState", "terminated", "finishedAt"]));
@@ -75,10 +75,10 @@ fn sidecars(pod: &Value) -> BTreeSet<&str> {
 pub(super) fn row(pod: &Value, now: Timestamp) -> Vec<Value> {
     let summary = summarize(pod);
     let restarts = match summary.restarts {
-        RestartSummary { count, last: Some(last) } if count > 0 => {
+        ContainerRestartSummary { count, last: Some(last) } if count > 0 => {
             format!("{count} ({} ago)", table::human_duration(now.duration_since(last).as_secs()))
         }
-        RestartSummary { count, .. } => count.to_string(),
+        ContainerRestartSummary { count, .. } => count.to_string(),
     };
     let text = |path: &[&str]| table::or_none(meta::text(pod, path).to_owned());
     let gates = meta::list(pod, &["spec", "readinessGates"]);
@@ -163,10 +163,10 @@ impl PodStatusSummary {
 
     /// Adds the init container statuses. Returns whether the pod is still initializing, and the restarts of its
     /// sidecars.
-    fn add_init(&mut self, pod: &Value) -> (bool, RestartSummary) {
+    fn add_init(&mut self, pod: &Value) -> (bool, ContainerRestartSummary) {
         let total = meta::list(pod, &["spec", "initContainers"]).len();
         let sidecars = sidecars(pod);
-        let mut sidecar_restarts = RestartSummary::default();
+        let mut sidecar_restarts = ContainerRestartSummary::default();
         for (i, status) in meta::list(pod, &["status", "initContainerStatuses"]).iter().enumerate() {
             self.restarts.add(status);
             let is_sidecar = sidecars.contains(meta::text(status, &["name"]));

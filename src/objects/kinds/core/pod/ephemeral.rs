@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::update::IMMUTABLE_SPEC_MESSAGE;
 use super::validate::{names_of, validate_container, validate_unique_name};
-use crate::{FieldErrorType, FieldErrors, FieldRef, UpdateTarget, meta};
+use crate::{FieldErrorType, FieldErrors, FieldRef, UpdatedSubresource, meta};
 
 const LIST: &str = "ephemeralContainers";
 const FORBIDDEN_MESSAGE: &str = "cannot be set for an Ephemeral Container";
@@ -49,9 +49,14 @@ pub(crate) fn forbid(spec: &FieldRef<'_>, why: &str, errors: &mut FieldErrors) {
 }
 
 /// Validates that ephemeral containers are only added, and only through the `/ephemeralcontainers` subresource.
-pub(super) fn validate_change(new: &FieldRef<'_>, old: &FieldRef<'_>, part: UpdateTarget, errors: &mut FieldErrors) {
+pub(super) fn validate_change(
+    new: &FieldRef<'_>,
+    old: &FieldRef<'_>,
+    part: UpdatedSubresource,
+    errors: &mut FieldErrors,
+) {
     let (now, before) = (new.field(LIST), old.field(LIST));
-    if part != UpdateTarget::EphemeralContainers {
+    if part != UpdatedSubresource::EphemeralContainers {
         if now.len() != before.len() || !meta::semantic_eq(now.value, before.value) {
             errors.push(new.forbidden(format!("{IMMUTABLE_SPEC_MESSAGE}; spec.{LIST} differs")));
         }
@@ -125,17 +130,17 @@ mod tests {
         };
         let (one, two) = (spec(&[("a", "i")]), spec(&[("b", "i"), ("a", "i")]));
         let (none, other) = (json!({}), spec(&[("a", "j")]));
-        let ours = UpdateTarget::EphemeralContainers;
+        let ours = UpdatedSubresource::EphemeralContainers;
         let list = "ephemeralContainers Forbidden";
         for (old, new, part, want) in [
             (&none, &one, ours, None),
             (&one, &two, ours, None),
-            (&one, &one, UpdateTarget::Main, None),
-            (&none, &json!({"ephemeralContainers": []}), UpdateTarget::Main, None),
+            (&one, &one, UpdatedSubresource::Main, None),
+            (&none, &json!({"ephemeralContainers": []}), UpdatedSubresource::Main, None),
             (&two, &one, ours, Some(list)),
             (&one, &other, ours, Some(list)),
-            (&one, &two, UpdateTarget::Main, Some(" Forbidden")),
-            (&one, &none, UpdateTarget::Main, Some(" Forbidden")),
+            (&one, &two, UpdatedSubresource::Main, Some(" Forbidden")),
+            (&one, &none, UpdatedSubresource::Main, Some(" Forbidden")),
         ] {
             let mut errors = FieldErrors::default();
             validate_change(&FieldRef::root(new), &FieldRef::root(old), part, &mut errors);

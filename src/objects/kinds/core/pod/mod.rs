@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use crate::kinds::{
     BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, Subresource, TypedCodec, UPDATE_SUBRESOURCE_VERBS,
-    UpdateTarget, spec_changed,
+    UpdatedSubresource, spec_changed,
 };
 use crate::quantity::Quantity;
 use crate::quota::{self, ObjectQuotaUsage};
@@ -93,7 +93,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
             scheduling::prepare(object);
         },
         update: |new, old, part| {
-            if part == UpdateTarget::Status && meta::text(new, &["status", "qosClass"]).is_empty() {
+            if part == UpdatedSubresource::Status && meta::text(new, &["status", "qosClass"]).is_empty() {
                 meta::copy(new, old, &["status", "qosClass"]);
             }
         },
@@ -115,10 +115,10 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, target: UpdateTarget, errors: &mut FieldErrors) {
+fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, target: UpdatedSubresource, errors: &mut FieldErrors) {
     let (spec, before) = (new.field("spec"), old.field("spec"));
     match target {
-        UpdateTarget::Resize => resize::validate(new, old, errors),
+        UpdatedSubresource::Resize => resize::validate(new, old, errors),
         _ => update::validate(&spec, &before, errors),
     }
     ephemeral::validate_change(&spec, &before, target, errors);

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::{FieldErrors, FieldRef, meta};
 
 /// The condition under which an unsupported pod field is rejected.
-enum RejectionCondition {
+enum UnsupportedPodFieldCondition {
     /// The field has a non-zero value.
     Set,
     /// The field is present, even if it is empty.
@@ -18,11 +18,11 @@ enum RejectionCondition {
     Keys(&'static str),
 }
 
-use RejectionCondition::{Keys, Not, Present, Set};
+use UnsupportedPodFieldCondition::{Keys, Not, Present, Set};
 
 /// An unsupported pod field: its path in the spec (`[]` means every list item), when it is rejected, and the error
 /// message.
-type UnsupportedPodField = (&'static str, RejectionCondition, &'static str);
+type UnsupportedPodField = (&'static str, UnsupportedPodFieldCondition, &'static str);
 
 const OTHER_VOLUME: &str =
     "no node has a driver for it; use a persistentVolumeClaim on a local directory or a Docker volume driver";
@@ -117,7 +117,7 @@ fn visit(at: &FieldRef<'_>, path: &[&str], f: &mut dyn FnMut(&FieldRef<'_>)) {
     }
 }
 
-fn applies(when: &RejectionCondition, at: &FieldRef<'_>) -> bool {
+fn applies(when: &UnsupportedPodFieldCondition, at: &FieldRef<'_>) -> bool {
     match when {
         Set => !is_unset(at.value),
         Present => at.is_set(),

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
 use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, Subresource, TableColumn, TypedCodec, UpdateTarget, table,
+    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, Subresource, TableColumn, TypedCodec, UpdatedSubresource,
+    table,
 };
 use crate::quota::ObjectQuotaUsage;
 use crate::{meta, names};
@@ -143,8 +144,8 @@ fn add_quota_usage(service: &Value, uses: &mut ObjectQuotaUsage) {
 }
 
 /// When a Service's type changes, drops the fields that only the old type used, unless the client changed them too.
-fn update(new: &mut Value, old: &Value, part: UpdateTarget) {
-    if part != UpdateTarget::Main {
+fn update(new: &mut Value, old: &Value, part: UpdatedSubresource) {
+    if part != UpdatedSubresource::Main {
         return;
     }
     let is_load_balancer = |service: &Value| service_type(service) == "LoadBalancer";
