@@ -24,8 +24,10 @@ impl RaftVoterLastContact {
 /// Explains why there is no leader and what to do. Returns an empty string while a leader is reachable.
 pub fn no_leader_message(shared: &MasterContext) -> String {
     let leadership = shared.replica.leadership().borrow().clone();
+    // A leader without a quorum still names itself, and it calls its own address to detect duplicates.
     let led = leadership
         .leader
+        .filter(|id| *id != shared.config.member_id)
         .and_then(|id| shared.peers.since_last_contact(id))
         .is_some_and(|ago| ago < LIVENESS_THRESHOLD);
     if leadership.leading.is_some() || led {
