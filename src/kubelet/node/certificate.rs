@@ -48,9 +48,9 @@ enum CertificateRenewalError {
     Timeout,
     /// The request failed, and the current certificate has expired.
     #[error(
-        "{0}. The certificate has expired. Masters renew it within their setting certificate-grace: raise it there \
-         until this node is back, or take this machine out (`hactl cluster leave --force`, which keeps volume data; \
-         `kubectl delete node`) and join it again under the same name"
+        "{0}. The certificate has expired. Masters renew it within their setting certificate-grace-period: raise it \
+         there until this node is back, or remove this machine (`hactl cluster leave --force`, which keeps volume \
+         data; `kubectl delete node`) and join it again under the same name"
     )]
     Expired(Box<CertificateRenewalError>),
     /// The new certificate is not valid according to this machine's clock.
