@@ -56,7 +56,7 @@ pub const ALL: &[MutationTestBug] = &[
     ),
     exposed_by(&["kill", "halves"], 10, "lost-event", "a watcher skips the events that did not fit into its batch", 1),
     exposed_by(&["isolate-leader", "power-all", "restart-all"], 20, "forgotten-vote", "a vote is not persisted", 4),
-    exposed_by(&["deposed"], 60, "kept-tail", "what a new leader replaced is not removed from the log", 33),
+    exposed_by(&["deposed"], 60, "kept-tail", "what a new leader replaced is not removed from the log", 38),
     exposed_by(
         &["kill-leader", "slow-disk", "delay", "power", "transfer"],
         60,

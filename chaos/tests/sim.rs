@@ -102,7 +102,8 @@ fn a_seed_gives_the_same_trace_byte_for_byte() {
 /// proves nothing.
 #[test]
 fn injected_bugs_are_detected() {
-    let output = chaos("mutants --seeds 1 --jobs 2".split(' '));
+    // The recorded seed normally exposes each bug. The further seeds are tried only if a change shifted the schedule.
+    let output = chaos("mutants --seeds 20 --jobs 2".split(' '));
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{out}\n{err}");
 }

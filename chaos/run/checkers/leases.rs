@@ -58,7 +58,7 @@ fn lock_intervals<'a>(history: &[&'a RecordedChaosClientOperation]) -> Vec<Lease
         let client = one.client.as_str();
         match (&one.call, &one.outcome) {
             (ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(_)) => {
-                drop(open.entry(client).or_insert(one.end()))
+                open.entry(client).or_insert(one.end());
             }
             (ChaosClientRequest::Read, ChaosClientRequestOutcome::Value(Some(holder), _)) if holder == client => {
                 open.entry(client).or_insert(one.end());
