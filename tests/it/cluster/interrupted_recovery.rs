@@ -150,7 +150,7 @@ async fn an_interrupted_command_is_not_completed_while_other_masters_serve() {
     for (marker, command) in [("recovery.json", &recover[..]), ("restoring", &restore[..])] {
         std::fs::write(data_dir.join(marker), "").expect("write");
         let rejected = local.fails(command);
-        assert!(rejected.contains("leads") && rejected.contains("hactl cluster replace"), "{rejected}");
+        assert!(rejected.contains("is the leader") && rejected.contains("hactl cluster replace"), "{rejected}");
     }
     local.ok(&["cluster", "replace", "--data-dir", &dir]);
     local.serves(&follower).await;

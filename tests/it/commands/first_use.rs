@@ -87,7 +87,7 @@ async fn without_a_quorum_every_error_names_the_cause_and_the_next_step() {
     assert!(local.ok(&["local", "status"]).contains("There is no leader: 1 of 3 masters runs, 2 are needed"));
 
     let waited = local.fails(&["get", "ns"]);
-    assert!(waited.contains("waiting for the masters to answer, at most 20 s"), "{waited}");
+    assert!(waited.contains("waiting for the masters to respond, at most 20 s"), "{waited}");
     let last = waited.lines().last().unwrap_or_default();
     assert!(last.starts_with("error: gave up after 20 s: "), "{waited}");
     assert!(last.contains("master-3 last heard master-1 ") && last.contains("2 of 3 masters are needed"), "{waited}");

@@ -313,7 +313,7 @@ async fn expired_cas_sign_until_they_are_rotated() {
         let arguments = ["cluster", "certs", "renew", "--offline", "--data-dir", data.to_str().expect("a path")];
         let printed = local.ok(&[&arguments[..], &["-o", kubeconfig.to_str().expect("a path")]].concat());
         assert!(
-            printed.contains("issuer itself has ended") && printed.contains("rotate-issuers --finish"),
+            printed.contains("issuer itself has expired") && printed.contains("rotate-issuers --finish"),
             "{printed}"
         );
     }

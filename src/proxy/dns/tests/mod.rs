@@ -1,5 +1,7 @@
-#[cfg(test)]
+//! Tests of the cluster DNS server.
+
 mod forwarding;
+
 use rand::{Rng as _, SeedableRng as _};
 use rpc::pb::{self, feed_item::Item};
 
