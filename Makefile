@@ -1,7 +1,8 @@
 # make cluster   build hactl, start a highly available cluster on this machine, deploy the sample application
 # make test      every test of the workspace; with FILTER=text, those whose name contains the text
 # make test-pure the tests of the pure crates (objects, state, control), which need no Docker, RocksDB or root; takes FILTER
-# make lint      check the format, the lints and the API documentation
+# make lint      check the format and the lints
+# make doc       build the API documentation; warnings are errors
 # make deny      check the dependencies' licenses, sources and advisories with cargo-deny (needs the internet)
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/network.md)
@@ -28,7 +29,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-.PHONY: setup rocksdb cluster test container-suites other-suites test-pure lint deny test-stability test-hosts fuzz image clean
+.PHONY: setup rocksdb cluster test container-suites other-suites test-pure lint doc deny test-stability test-hosts fuzz image clean
 
 setup:
 	@sh deploy/setup
@@ -67,6 +68,8 @@ test-pure:
 lint: setup
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
+
+doc: setup
 	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --document-private-items --locked
 
 deny:
