@@ -82,7 +82,7 @@ impl CloudSettings {
     }
 }
 
-/// What the leader has observed of the cloud and of machine health, outside the replicated state. A new leader starts
+/// The cloud state and machine health that the leader observed, outside the replicated state. A new leader starts
 /// empty, and reaches the same decisions once it has observed again.
 #[derive(Clone, Debug, Default)]
 pub struct ObservedCloudState {

@@ -101,7 +101,7 @@ impl NamespaceLimits {
     }
 }
 
-/// What the user data installs on a new cloud machine: the hactl binary and an optional SSH key.
+/// The files that user data installs on a new cloud machine: the hactl binary and an optional SSH key.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 pub struct MachineInstallSpec {

@@ -16,7 +16,7 @@ use objects::names;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct InvalidSettingValue {
-    /// What is wrong with the text.
+    /// The reason why the text is not a valid value.
     pub reason: String,
     /// A valid value of the same type.
     pub example: &'static str,
