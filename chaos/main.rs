@@ -17,7 +17,7 @@ enum ChaosCommand {
     Relay(TcpDelayRelayArgs),
     /// Run the client of the `database` workload inside a pod
     #[command(hide = true)]
-    Probe(stability::ChaosDatabaseProbeArgs),
+    Probe(stability::ChaosDatabaseClientArgs),
     /// Simulate clusters in virtual time, one per seed
     Sim(chaos::sim::command::SimulationArgs),
     /// Inject known bugs one at a time and check that the simulation finds each; an optimized build needs `--features

@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 use super::report::{ChaosReportHeader, ChaosRunReport};
 use super::scenarios::ChaosScenario;
 use super::stability::{self, StabilityTestScenario};
-use super::targets::{ChaosTarget, ChaosTargetArgs, systemd};
-use super::{ChaosRunSpec, ChaosSession, check_capabilities, cluster_spec, nemeses, run_spec, take_record};
+use super::targets::{ChaosClusterDriver, ChaosTargetArgs, systemd};
+use super::{ChaosRunSpec, RunningChaosTest, check_capabilities, cluster_spec, nemeses, run_spec, take_record};
 use crate::{SeededRng, parse_duration};
 
 /// Arguments of `chaos run`.
@@ -132,7 +132,7 @@ impl ChaosRunArgs {
     /// Awaits the run, takes the target down and writes the report.
     async fn run_and_report(
         &self,
-        target: &dyn ChaosTarget,
+        target: &dyn ChaosClusterDriver,
         seed: u64,
         run: impl Future<Output = Result<ChaosRunReport>>,
     ) -> Result<()> {
@@ -180,13 +180,13 @@ impl ChaosRunArgs {
 
     async fn run_on_target(
         &self,
-        target: &Arc<dyn ChaosTarget>,
+        target: &Arc<dyn ChaosClusterDriver>,
         script: &ChaosRunSpec,
         scenario: &ChaosScenario,
         seed: u64,
     ) -> Result<ChaosRunReport> {
         target.up().await?;
-        let mut session = ChaosSession::begin(target.clone(), SeededRng::new(seed), seed).await?;
+        let mut session = RunningChaosTest::begin(target.clone(), SeededRng::new(seed), seed).await?;
         session.pace = self.pace;
         session.context.upgrade_to = self.upgrade_to.as_ref().map(std::path::absolute).transpose()?;
         if script.nemeses.iter().any(|nemesis| nemesis.name == "certificates") {

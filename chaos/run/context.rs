@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 use super::clients::MasterApiClients;
-use super::history::{ChaosHistoryRecorder, LeadershipSample};
-use super::targets::{ChaosTarget, ChaosTargetMachine};
+use super::history::{ChaosHistoryRecorder, ObservedRaftLeadershipStatus};
+use super::targets::{ChaosClusterDriver, ChaosTargetMachine};
 use crate::SeededRng;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -19,7 +19,7 @@ const READYZ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The cluster under test and the shared state that nemeses use to choose their victims.
 pub struct NemesisContext {
-    pub target: Arc<dyn ChaosTarget>,
+    pub target: Arc<dyn ChaosClusterDriver>,
     pub history: Arc<ChaosHistoryRecorder>,
     pub master_clients: MasterApiClients,
     pub random: SeededRng,
@@ -43,7 +43,7 @@ pub enum NemesisVictimPreference {
 impl NemesisContext {
     /// Creates a context in which no machine is under a fault.
     pub fn new(
-        target: Arc<dyn ChaosTarget>,
+        target: Arc<dyn ChaosClusterDriver>,
         history: Arc<ChaosHistoryRecorder>,
         master_clients: MasterApiClients,
         random: SeededRng,
@@ -185,8 +185,8 @@ impl NemesisContext {
 }
 
 /// Returns the master that leads in the highest term, according to the latest sample of each.
-pub fn leader(samples: &[LeadershipSample]) -> Option<String> {
-    let mut latest: BTreeMap<&str, &LeadershipSample> = BTreeMap::new();
+pub fn leader(samples: &[ObservedRaftLeadershipStatus]) -> Option<String> {
+    let mut latest: BTreeMap<&str, &ObservedRaftLeadershipStatus> = BTreeMap::new();
     for sample in samples {
         latest.insert(&sample.master, sample);
     }
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn the_latest_sample_determines_the_leader() {
-        let sample = |at, master: &str, reachable, leads, term| LeadershipSample {
+        let sample = |at, master: &str, reachable, leads, term| ObservedRaftLeadershipStatus {
             at,
             master: master.into(),
             reachable,

@@ -136,7 +136,7 @@ pub struct RecordedSnapshotRestore {
 
 /// A master's leadership status according to its own metrics, recorded whenever it changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct LeadershipSample {
+pub struct ObservedRaftLeadershipStatus {
     pub at: Micros,
     pub master: String,
     #[serde(rename = "answers")]
@@ -147,7 +147,7 @@ pub struct LeadershipSample {
 
 /// A change to an object, as a watch client received it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct WatchedChange {
+pub struct RecordedWatchEvent {
     pub revision: ObservedRevision,
     pub object: String,
     /// The new value, or `None` if the object was deleted.
@@ -169,12 +169,12 @@ pub struct GaplessWatchHistorySegment {
     pub after: ObservedRevision,
     /// The revision up to which the client must have seen every change.
     pub until: ObservedRevision,
-    pub changes: Vec<WatchedChange>,
+    pub changes: Vec<RecordedWatchEvent>,
 }
 
 /// The node and phase of a pod at one time, as reported by a watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct PodObservation {
+pub struct ObservedPodNodeAndPhase {
     pub at: Micros,
     pub uid: String,
     pub name: String,
@@ -229,7 +229,7 @@ impl ChaosFinalObjectSummary {
 
 /// The startup time of one pod of the `bystander` workload.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct PodStartupSample {
+pub struct PodStartupLatencySample {
     pub name: String,
     pub begun: Micros,
     /// The time until it was Ready, or until the wait ended without that.
@@ -242,7 +242,7 @@ pub struct PodStartupSample {
 pub struct HostileTenantTestObservations {
     /// The number of the hostile tenant's objects that the API accepted.
     pub hostile_objects: usize,
-    pub pod_starts: Vec<PodStartupSample>,
+    pub pod_starts: Vec<PodStartupLatencySample>,
     /// For each machine, the pid and start time of its `hactl run` process before the attacks, if it was running.
     pub processes_before: BTreeMap<String, Option<String>>,
     pub processes_after: BTreeMap<String, Option<String>>,
@@ -265,10 +265,10 @@ pub struct ChaosRunHistory {
     pub operations: Vec<RecordedChaosClientOperation>,
     pub faults: Vec<RecordedFault>,
     #[serde(rename = "seats")]
-    pub leadership: Vec<LeadershipSample>,
+    pub leadership: Vec<ObservedRaftLeadershipStatus>,
     pub restores: Vec<RecordedSnapshotRestore>,
     pub followers: BTreeMap<String, ChaosWatchClientHistory>,
-    pub pods: Vec<PodObservation>,
+    pub pods: Vec<ObservedPodNodeAndPhase>,
     #[serde(rename = "rest")]
     pub final_state: ChaosFinalClusterState,
     /// Number of times that running containers were inspected during the faults.

@@ -40,9 +40,9 @@ use tokio_util::sync::CancellationToken;
 use clients::{ChaosWorkloadClient, MasterApiClients};
 use context::NemesisContext;
 use history::{ChaosHistoryRecorder, ChaosRunHistory, ConfiguredWorkloadsAndNemeses, ObservedRevision};
-use nemeses::NemesisSpec;
+use nemeses::NemesisRegistryEntry;
 use scheduler::NemesisScheduler;
-use targets::{ChaosTarget, ChaosTargetClusterSpec};
+use targets::{ChaosClusterDriver, ChaosTargetClusterSpec};
 use workloads::ChaosApiClientWorkload;
 
 pub use checkers::ALL as CHECKERS;
@@ -93,7 +93,7 @@ impl ChaosHistoryRecorderTasks {
 }
 
 /// A chaos run in progress: the cluster, its observers and the run's namespace.
-pub struct ChaosSession {
+pub struct RunningChaosTest {
     context: NemesisContext,
     namespace: String,
     /// Factor by which the clients' pauses between requests are multiplied.
@@ -101,12 +101,12 @@ pub struct ChaosSession {
     observers: ChaosHistoryRecorderTasks,
 }
 
-impl ChaosSession {
+impl RunningChaosTest {
     /// Connects to the cluster, creates the namespace and starts the observers.
     ///
     /// # Errors
     /// Fails if the cluster does not become healthy or accepts no writes.
-    async fn begin(target: Arc<dyn ChaosTarget>, mut random: SeededRng, seed: u64) -> Result<Self> {
+    async fn begin(target: Arc<dyn ChaosClusterDriver>, mut random: SeededRng, seed: u64) -> Result<Self> {
         let master_clients = MasterApiClients::open(&target.kubeconfig(), &target.masters()).await?;
         if master_clients.0.is_empty() {
             bail!("the target {} has no masters", target.name());
@@ -230,13 +230,13 @@ async fn create_namespace(context: &NemesisContext, name: &str) -> Result<()> {
 /// The workloads, nemeses and duration of one chaos run.
 struct ChaosRunSpec {
     workloads: Vec<&'static ChaosApiClientWorkload>,
-    nemeses: Vec<&'static NemesisSpec>,
+    nemeses: Vec<&'static NemesisRegistryEntry>,
     max_concurrent_faults: usize,
     duration: Duration,
 }
 
 /// Returns the cluster configuration that the given nemeses require.
-fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisSpec]) -> ChaosTargetClusterSpec {
+fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisRegistryEntry]) -> ChaosTargetClusterSpec {
     let has = |name: &str| nemeses.iter().any(|nemesis| nemesis.name == name);
     let mut plan = ChaosTargetClusterSpec { masters, nodes, ..ChaosTargetClusterSpec::default() };
     plan.shim = has("slow-disk") || has("clock");
@@ -255,7 +255,7 @@ fn cluster_spec(masters: usize, nodes: usize, nemeses: &[&NemesisSpec]) -> Chaos
 ///
 /// # Errors
 /// Names the nemesis, the missing capability and the ways to proceed.
-fn check_capabilities(target: &dyn ChaosTarget, nemeses: &[&NemesisSpec]) -> Result<()> {
+fn check_capabilities(target: &dyn ChaosClusterDriver, nemeses: &[&NemesisRegistryEntry]) -> Result<()> {
     let abilities = target.capabilities();
     for nemesis in nemeses {
         if let Some(lacks) = nemesis.needs.iter().find(|need| !abilities.contains(need)) {
@@ -273,7 +273,7 @@ fn check_capabilities(target: &dyn ChaosTarget, nemeses: &[&NemesisSpec]) -> Res
 }
 
 /// Runs the workloads and nemeses on a running cluster and records the history.
-async fn run_spec(session: &mut ChaosSession, script: &ChaosRunSpec, interrupted: CancellationToken) -> Result<()> {
+async fn run_spec(session: &mut RunningChaosTest, script: &ChaosRunSpec, interrupted: CancellationToken) -> Result<()> {
     let has_hostile_tenant = script.workloads.iter().any(|workload| workload.name == workloads::HOSTILE_TENANT);
     if has_hostile_tenant {
         let processes = observe::processes(&*session.context.target).await;

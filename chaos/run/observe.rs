@@ -17,9 +17,10 @@ use super::checkers::pods::find_duplicates as doubled;
 use super::clients::{MasterApiClient, MasterApiClients, revision};
 use super::context::NemesisContext;
 use super::history::{
-    ChaosFinalClusterState, ChaosFinalObjectSummary, ChaosHistoryRecorder, LeadershipSample, PodObservation,
+    ChaosFinalClusterState, ChaosFinalObjectSummary, ChaosHistoryRecorder, ObservedPodNodeAndPhase,
+    ObservedRaftLeadershipStatus,
 };
-use super::targets::ChaosTarget;
+use super::targets::ChaosClusterDriver;
 use super::workloads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -40,8 +41,8 @@ pub async fn record_leadership(
     history: &ChaosHistoryRecorder,
     stop: CancellationToken,
 ) {
-    let mut last: Option<LeadershipSample> = None;
-    let same = |one: &LeadershipSample, other: &LeadershipSample| {
+    let mut last: Option<ObservedRaftLeadershipStatus> = None;
+    let same = |one: &ObservedRaftLeadershipStatus, other: &ObservedRaftLeadershipStatus| {
         (one.reachable, one.leads, one.term) == (other.reachable, other.leads, other.term)
     };
     while !stop.is_cancelled() {
@@ -57,14 +58,17 @@ pub async fn record_leadership(
     }
 }
 
-async fn sample_leadership(master_client: &MasterApiClient, history: &ChaosHistoryRecorder) -> LeadershipSample {
+async fn sample_leadership(
+    master_client: &MasterApiClient,
+    history: &ChaosHistoryRecorder,
+) -> ObservedRaftLeadershipStatus {
     let text = master_client.text("/metrics", METRICS_TIMEOUT).await;
     let metric = |name: &str| {
         let text = text.as_deref().unwrap_or_default();
         let line = text.lines().find(|line| line.starts_with(name));
         line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).unwrap_or_default()
     };
-    LeadershipSample {
+    ObservedRaftLeadershipStatus {
         at: history.now(),
         master: master_client.master.clone(),
         reachable: text.is_ok(),
@@ -94,7 +98,7 @@ pub async fn record_pods(
 }
 
 /// The latest observation of each pod, by uid.
-type LatestPodObservations = BTreeMap<String, PodObservation>;
+type LatestPodObservations = BTreeMap<String, ObservedPodNodeAndPhase>;
 
 async fn follow_pods(
     master_client: &MasterApiClient,
@@ -122,9 +126,10 @@ fn record_pod(history: &ChaosHistoryRecorder, last: &mut LatestPodObservations, 
     let phase = pod.status.and_then(|status| status.phase).unwrap_or_default();
     let ending = pod.metadata.deletion_timestamp.is_some();
     let (uid, name) = (pod.metadata.uid.unwrap_or_default(), pod.metadata.name.unwrap_or_default());
-    let seen = PodObservation { at: history.now(), uid, name, node, phase, ending };
-    let known =
-        |before: &PodObservation| (&before.node, &before.phase, before.ending) == (&seen.node, &seen.phase, ending);
+    let seen = ObservedPodNodeAndPhase { at: history.now(), uid, name, node, phase, ending };
+    let known = |before: &ObservedPodNodeAndPhase| {
+        (&before.node, &before.phase, before.ending) == (&seen.node, &seen.phase, ending)
+    };
     if !last.get(&seen.uid).is_some_and(known) {
         last.insert(seen.uid.clone(), seen.clone());
         history.record().pods.push(seen);
@@ -272,7 +277,7 @@ pub fn is_ready(pod: &Value) -> bool {
 }
 
 /// Returns the id and start time of each machine's `hactl run`; `None` where it cannot be found.
-pub async fn processes(target: &dyn ChaosTarget) -> BTreeMap<String, Option<String>> {
+pub async fn processes(target: &dyn ChaosClusterDriver) -> BTreeMap<String, Option<String>> {
     let mut all = BTreeMap::new();
     for machine in target.masters().into_iter().chain(target.nodes()) {
         let lock = format!("{}/lock", target.data_dir(&machine.name));
@@ -295,13 +300,13 @@ async fn containers(context: &NemesisContext, final_state: &mut ChaosFinalCluste
     Ok(())
 }
 
-async fn cluster_id(target: &dyn ChaosTarget) -> Result<String> {
+async fn cluster_id(target: &dyn ChaosClusterDriver) -> Result<String> {
     let status: Value = serde_json::from_str(&target.hactl(&["cluster", "status", "-o", "json"]).await?)?;
     Ok(text(&status["clusterId"]).to_owned())
 }
 
 /// Returns the pod uid and name of each running container of this cluster.
-async fn running_containers(target: &dyn ChaosTarget, cluster: &str) -> Result<Option<Vec<(String, String)>>> {
+async fn running_containers(target: &dyn ChaosClusterDriver, cluster: &str) -> Result<Option<Vec<(String, String)>>> {
     let filter = format!("label={CLUSTER_LABEL}={cluster}");
     let format = format!("{{{{.Label \"{POD_LABEL}\"}}}} {{{{.Label \"{CONTAINER_LABEL}\"}}}}");
     let lines = target.docker(&["ps", "--filter", &filter, "--format", &format]).await?;
@@ -311,7 +316,7 @@ async fn running_containers(target: &dyn ChaosTarget, cluster: &str) -> Result<O
 /// Periodically records containers that run more than once, until stopped. A container runtime that is down reports
 /// none.
 pub async fn record_duplicate_containers(
-    target: Arc<dyn ChaosTarget>,
+    target: Arc<dyn ChaosClusterDriver>,
     history: &ChaosHistoryRecorder,
     stop: CancellationToken,
 ) {

@@ -176,7 +176,7 @@ impl ChaosScenario {
     }
 
     /// Looks up the scenario's nemeses. Fails if a name is unknown.
-    pub fn nemeses(&self) -> anyhow::Result<Vec<&'static nemeses::NemesisSpec>> {
+    pub fn nemeses(&self) -> anyhow::Result<Vec<&'static nemeses::NemesisRegistryEntry>> {
         self.nemeses.iter().copied().flatten().map(|name| nemeses::find(name)).collect()
     }
 

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::context::NemesisContext;
 use super::history::RecordedFault;
-use super::nemeses::{InjectedFault, Nemesis, NemesisSpec, is_quarantined, replace};
+use super::nemeses::{InjectedFaultDescription, Nemesis, NemesisRegistryEntry, is_quarantined, replace};
 
 /// Range of the pause between two fault injections, in milliseconds.
 const PAUSE_MS: (u64, u64) = (300, 2_500);
@@ -20,8 +20,8 @@ const PAUSE_MS: (u64, u64) = (300, 2_500);
 const HEAL_TIMEOUT: Duration = Duration::from_secs(120);
 const HEAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-struct ActiveFault {
-    spec: &'static NemesisSpec,
+struct ActiveNemesisFault {
+    spec: &'static NemesisRegistryEntry,
     nemesis: Box<dyn Nemesis>,
     until: Instant,
     fault: usize,
@@ -33,16 +33,16 @@ struct ActiveFault {
 
 /// Injects and heals the faults of a chaos run in a seeded random order.
 pub struct NemesisScheduler {
-    nemeses: Vec<&'static NemesisSpec>,
+    nemeses: Vec<&'static NemesisRegistryEntry>,
     /// The nemeses that have not had their turn in this round.
-    remaining: Vec<&'static NemesisSpec>,
+    remaining: Vec<&'static NemesisRegistryEntry>,
     max_concurrent_faults: usize,
-    active: Vec<ActiveFault>,
+    active: Vec<ActiveNemesisFault>,
 }
 
 impl NemesisScheduler {
     /// Creates a scheduler for the given nemeses, with a limit on concurrent faults.
-    pub fn new(nemeses: Vec<&'static NemesisSpec>, at_once: usize) -> Self {
+    pub fn new(nemeses: Vec<&'static NemesisRegistryEntry>, at_once: usize) -> Self {
         Self { nemeses, remaining: Vec::new(), max_concurrent_faults: at_once, active: Vec::new() }
     }
 
@@ -88,7 +88,7 @@ impl NemesisScheduler {
     }
 
     /// Chooses the next nemesis that may inject its fault now.
-    fn choose(&mut self, context: &mut NemesisContext) -> Option<&'static NemesisSpec> {
+    fn choose(&mut self, context: &mut NemesisContext) -> Option<&'static NemesisRegistryEntry> {
         let full = self.active.len() >= self.max_concurrent_faults;
         if full || self.active.iter().any(|active| active.spec.exclusive || active.heal_failed) {
             return None;
@@ -131,9 +131,9 @@ impl NemesisScheduler {
             Ok(Some(strike)) => strike,
             Ok(None) => return Ok(()),
             // A partly injected fault must still be healed.
-            Err(error) => InjectedFault::ineffective(format!("injection failed: {error:#}")),
+            Err(error) => InjectedFaultDescription::ineffective(format!("injection failed: {error:#}")),
         };
-        let InjectedFault { description: what, leader, effective } = strike;
+        let InjectedFaultDescription { description: what, leader, effective } = strike;
         eprintln!("{:>8.1} s  {}: {what}", begun as f64 / 1e6, spec.name);
         let fault = context.history.record_fault(RecordedFault {
             nemesis: spec.name,
@@ -144,7 +144,7 @@ impl NemesisScheduler {
             effective,
         });
         let duration = Duration::from_millis(context.random.between(spec.duration_ms.0, spec.duration_ms.1 + 1));
-        self.active.push(ActiveFault {
+        self.active.push(ActiveNemesisFault {
             spec,
             nemesis,
             until: Instant::now() + duration,

@@ -15,9 +15,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use consensus::storage::RaftStorageBackend as _;
-use consensus::storage::sim::SimStorage;
-use consensus::{Config, ConsensusNode, Error, RaftMember};
-use replica::Replica;
+use consensus::storage::sim::SimulatedDisk;
+use consensus::{Config, Error, RaftMember, RaftMemberHandle};
+use replica::ReplicatedStoreHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -40,7 +40,7 @@ const SMALL_QUOTA_BYTES: u64 = 4 << 20;
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between two attempts at a membership change.
 const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How often [`World::wait_until`] checks its condition.
+/// How often [`SimCluster::wait_until`] checks its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A whole simulated cluster: masters, nodes, network, clocks and checkers.
@@ -86,7 +86,7 @@ struct ClockSkew {
 }
 
 struct SimMasterMachine {
-    disk: SimStorage,
+    disk: SimulatedDisk,
     /// The newest state version that the installed hactl supports.
     version: u32,
     process: Option<SimMasterProcess>,
@@ -103,8 +103,8 @@ struct SimMasterMachine {
 /// A running master process in the simulation.
 #[derive(Clone)]
 pub struct SimMasterProcess {
-    pub consensus: Arc<ConsensusNode>,
-    pub replica: Replica,
+    pub consensus: Arc<RaftMemberHandle>,
+    pub replica: ReplicatedStoreHandle,
     pub control_plane: Arc<SimControlPlane>,
     /// The newest state version that this process supports.
     pub version: u32,
@@ -251,7 +251,7 @@ impl SimCluster {
 
     fn add_machine(&self, id: u64, version: u32) {
         let machine = SimMasterMachine {
-            disk: SimStorage::non_blocking(),
+            disk: SimulatedDisk::non_blocking(),
             version,
             process: None,
             starting: false,
@@ -293,7 +293,7 @@ impl SimCluster {
     }
 
     /// Returns the simulated disk of a master.
-    pub fn disk(&self, id: u64) -> Option<SimStorage> {
+    pub fn disk(&self, id: u64) -> Option<SimulatedDisk> {
         self.machines().get(&id).map(|machine| machine.disk.clone())
     }
 
@@ -365,7 +365,7 @@ impl SimCluster {
         }
     }
 
-    fn begin_start(&self, id: u64) -> Option<(SimStorage, u32)> {
+    fn begin_start(&self, id: u64) -> Option<(SimulatedDisk, u32)> {
         let mut machines = self.machines();
         let machine = machines.get_mut(&id)?;
         if machine.process.is_some() || machine.starting || machine.retired || machine.holds > 0 {
@@ -378,7 +378,7 @@ impl SimCluster {
     async fn launch(
         self: &Arc<Self>,
         id: u64,
-        disk: SimStorage,
+        disk: SimulatedDisk,
         version: u32,
         shutdown: &CancellationToken,
     ) -> Result<SimMasterProcess, Error> {
@@ -529,7 +529,7 @@ impl SimCluster {
     }
 
     /// Requests a membership change at random masters other than `about` until it succeeds.
-    async fn change_membership<F>(&self, about: u64, what: &str, change: impl Fn(Arc<ConsensusNode>) -> F)
+    async fn change_membership<F>(&self, about: u64, what: &str, change: impl Fn(Arc<RaftMemberHandle>) -> F)
     where
         F: Future<Output = Result<(), Error>>,
     {

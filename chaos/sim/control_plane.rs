@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use ::control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use ::control::object::encryption::{EncryptionError, SecretEncryptor};
-use ::control::{ControlSettings, ReconcileRandomSeedGenerator};
+use ::control::{ControllerAndAdmissionConfig, ReconcileRandomSeedGenerator};
 use apiserver::{
-    HealthCheckResult, HealthChecker, NodeStreamError, NodeStreamOpener, PodLogOptions, PodLogStream, PodStream,
-    PodStreamRequest, StreamTargetPod,
+    ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamError, KubeletStreamOpener, MasterHealthCheckProvider,
+    PodLogOptions, PodLogStream, PodStream, PodStreamRequest,
 };
 use axum::body::Body;
-use consensus::ConsensusNode;
+use consensus::RaftMemberHandle;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Method, Request};
 use http_body_util::BodyExt as _;
-use master::StoreLimits;
-use master::leader::{LeaderContext, LeaderTask, NodeHeartbeats};
+use master::ClusterStoreSizeLimits;
+use master::leader::{LeaderContext, LeaderOnlyBackgroundTask, NodeHeartbeats};
 use master::membership::versions::StateVersionUpgrader;
 use master::sessions::{NodeSessionDependencies, NodeSessionManager};
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use rpc::pb;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -60,9 +60,9 @@ impl SecretEncryptor for SimPlaintextEncryption {
     }
 }
 
-struct StubApiBackend;
+struct SimApiServerDependencyStub;
 
-impl HealthChecker for StubApiBackend {
+impl MasterHealthCheckProvider for SimApiServerDependencyStub {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
@@ -73,23 +73,23 @@ impl HealthChecker for StubApiBackend {
 }
 
 #[async_trait::async_trait]
-impl NodeStreamOpener for StubApiBackend {
+impl KubeletStreamOpener for SimApiServerDependencyStub {
     async fn logs(
         &self,
         _: &UserIdentity,
-        pod: StreamTargetPod,
+        pod: ExecOrLogsTargetPodRef,
         _: PodLogOptions,
-    ) -> Result<PodLogStream, NodeStreamError> {
-        Err(NodeStreamError::Unavailable(format!("{} has no logs in a simulation", pod.node)))
+    ) -> Result<PodLogStream, KubeletStreamError> {
+        Err(KubeletStreamError::Unavailable(format!("{} has no logs in a simulation", pod.node)))
     }
 
     async fn open(
         &self,
         _: &UserIdentity,
-        pod: StreamTargetPod,
+        pod: ExecOrLogsTargetPodRef,
         _: PodStreamRequest,
-    ) -> Result<PodStream, NodeStreamError> {
-        Err(NodeStreamError::Unavailable(format!("{} has no streams in a simulation", pod.node)))
+    ) -> Result<PodStream, KubeletStreamError> {
+        Err(KubeletStreamError::Unavailable(format!("{} has no streams in a simulation", pod.node)))
     }
 }
 
@@ -102,7 +102,7 @@ pub fn address(id: u64) -> String {
 fn version_query(
     cluster: &Arc<SimCluster>,
     id: u64,
-    consensus: &Arc<ConsensusNode>,
+    consensus: &Arc<RaftMemberHandle>,
 ) -> impl Fn() -> BoxFuture<'static, Vec<Option<u32>>> + Send + Sync + 'static {
     // Hold a weak reference, because the function may be called after the process has ended.
     let (cluster, consensus) = (cluster.clone(), Arc::downgrade(consensus));
@@ -129,7 +129,7 @@ impl SimControlPlane {
     pub fn start(
         cluster: &Arc<SimCluster>,
         id: u64,
-        consensus: &Arc<ConsensusNode>,
+        consensus: &Arc<RaftMemberHandle>,
         version: u32,
         shutdown: &CancellationToken,
     ) -> Arc<Self> {
@@ -137,8 +137,10 @@ impl SimControlPlane {
         let replica = &consensus.replica();
         let addresses = cluster.master_ids();
         let socket = |id: &u64| SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, *id as u8)), 6443);
-        let settings =
-            Arc::new(ControlSettings { masters: addresses.iter().map(socket).collect(), ..ControlSettings::default() });
+        let settings = Arc::new(ControllerAndAdmissionConfig {
+            masters: addresses.iter().map(socket).collect(),
+            ..ControllerAndAdmissionConfig::default()
+        });
         let clock = cluster.clone();
         let now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync> = Arc::new(move || clock.wall_clock(id));
         let heartbeats = NodeHeartbeats::default();
@@ -163,11 +165,11 @@ impl SimControlPlane {
         let api = apiserver::service(apiserver::Config {
             replica: replica.clone(),
             settings: settings.clone(),
-            streams: Arc::new(StubApiBackend),
+            streams: Arc::new(SimApiServerDependencyStub),
             usages: Arc::new(()),
             tokens: None,
             audit: None,
-            health: Arc::new(StubApiBackend),
+            health: Arc::new(SimApiServerDependencyStub),
             metrics: None,
             limits: apiserver::ApiServerLimits::default(),
             now: now.clone(),
@@ -185,8 +187,8 @@ impl SimControlPlane {
             now: now.clone(),
             seeds,
             store_limits: match cluster.quota() {
-                0 => StoreLimits::default(),
-                quota => StoreLimits { quota, ..StoreLimits::default() },
+                0 => ClusterStoreSizeLimits::default(),
+                quota => ClusterStoreSizeLimits { quota, ..ClusterStoreSizeLimits::default() },
             },
         };
         let raise = StateVersionUpgrader {
@@ -207,7 +209,7 @@ impl SimControlPlane {
             };
             tokio::join!(
                 leader.run(shutdown.clone()),
-                shutdown.run_until_cancelled(LeaderTask::state_version(raise).run(replica.clone())),
+                shutdown.run_until_cancelled(LeaderOnlyBackgroundTask::state_version(raise).run(replica.clone())),
                 reporting.report(&cluster, id, &replica, &masters, &shutdown),
                 shutdown.run_until_cancelled(reporting.sessions.run_pings(exchange)),
             );
@@ -220,7 +222,7 @@ impl SimControlPlane {
         &self,
         cluster: &SimCluster,
         id: u64,
-        replica: &Replica,
+        replica: &ReplicatedStoreHandle,
         masters: &watch::Sender<Vec<String>>,
         shutdown: &CancellationToken,
     ) {
@@ -249,10 +251,10 @@ impl SimControlPlane {
         &self,
         cluster: &SimCluster,
         id: u64,
-        replica: &Replica,
+        replica: &ReplicatedStoreHandle,
         results: Vec<pb::PingResult>,
     ) -> Option<Vec<pb::PingTarget>> {
-        let leads = |replica: &Replica| replica.leadership().borrow().leading.is_some();
+        let leads = |replica: &ReplicatedStoreHandle| replica.leadership().borrow().leading.is_some();
         if leads(replica) {
             return Some(self.heartbeats.reachability().exchange(&results));
         }

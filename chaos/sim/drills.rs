@@ -1,4 +1,5 @@
-//! Scripted failures of an otherwise calm cluster. They check what random faults cannot: deadlines, and outages of minutes.
+//! Scripted failures of an otherwise calm cluster. They check what random faults cannot: deadlines, and outages of
+//! minutes.
 //!
 //! A drill replaces the random faults and the client workloads. All invariants are checked while it runs.
 

@@ -31,7 +31,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use state::{Command, CommandOp};
+use state::{Command, StoreTransactionOp};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -411,7 +411,7 @@ async fn wait_until_quiescent(cluster: &Arc<SimCluster>) -> Result<(), String> {
 async fn check_final_state(cluster: &Arc<SimCluster>) -> Result<(), String> {
     // Propose one entry that all replicas must reach.
     let (_, first) = cluster.processes().into_iter().next().ok_or("nobody runs")?;
-    let last = Command { ops: vec![CommandOp::delete(workloads::key("after-1"))], ..Command::default() };
+    let last = Command { ops: vec![StoreTransactionOp::delete(workloads::key("after-1"))], ..Command::default() };
     first.replica.propose(last).await.map_err(|error| error.to_string())?;
     let target = first.replica.local_state().applied().index;
     for (id, process) in cluster.processes() {

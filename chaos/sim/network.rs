@@ -1,4 +1,5 @@
-//! The simulated network, which implements [`RaftPeerTransport`]: real messages are delivered late, twice or not at all.
+//! The simulated network, which implements [`RaftPeerTransport`]: real messages are delivered late, twice or not at
+//! all.
 //!
 //! ```text
 //!   call ──travel──▶ the other process (a task of its own) ──travel──▶ response
@@ -42,7 +43,7 @@ pub struct SimNetwork {
 
 struct SimNetworkState {
     random: SeededRng,
-    hosts: BTreeMap<u64, SimPeerEndpoint>,
+    hosts: BTreeMap<u64, SimRaftPeerEndpoint>,
     /// Number of faults that currently block each direction.
     blocked: BTreeMap<(u64, u64), u32>,
     /// Maximum extra delay of each slow link.
@@ -65,7 +66,7 @@ pub struct NetworkFaultCounts {
 
 /// A simulated master process that accepts peer RPCs.
 #[derive(Clone)]
-struct SimPeerEndpoint {
+struct SimRaftPeerEndpoint {
     peers: RaftPeerService,
     shutdown: CancellationToken,
 }
@@ -92,7 +93,7 @@ impl SimNetwork {
 
     /// Makes a master process reachable under its member id.
     pub fn listen(&self, id: u64, peers: RaftPeerService, shutdown: CancellationToken) {
-        self.lock().hosts.insert(id, SimPeerEndpoint { peers, shutdown });
+        self.lock().hosts.insert(id, SimRaftPeerEndpoint { peers, shutdown });
     }
 
     /// Makes a master refuse connections.
@@ -102,7 +103,7 @@ impl SimNetwork {
 
     /// Returns the peer transport for one master process.
     pub fn link(self: &Arc<Self>, from: u64, shutdown: CancellationToken) -> Arc<dyn RaftPeerTransport> {
-        Arc::new(SimPeerTransport { net: self.clone(), from, shutdown })
+        Arc::new(SimRaftPeerTransport { net: self.clone(), from, shutdown })
     }
 
     /// Blocks the given directions until [`Self::unblock`] has been called equally often.
@@ -167,7 +168,7 @@ impl SimNetwork {
         self.lock().blocked.get(&(from, to)).is_some_and(|count| *count > 0)
     }
 
-    fn host(&self, id: u64) -> Option<SimPeerEndpoint> {
+    fn host(&self, id: u64) -> Option<SimRaftPeerEndpoint> {
         self.lock().hosts.get(&id).cloned()
     }
 
@@ -261,7 +262,7 @@ impl SimNetwork {
     }
 }
 
-struct SimPeerTransport {
+struct SimRaftPeerTransport {
     net: Arc<SimNetwork>,
     from: u64,
     /// Cancelled when the sending process has died. Its remaining tasks can then reach no one.
@@ -272,7 +273,7 @@ fn reset() -> Status {
     Status::unavailable("the connection was reset")
 }
 
-impl SimPeerTransport {
+impl SimRaftPeerTransport {
     fn alive(&self) -> Result<(), Status> {
         if self.shutdown.is_cancelled() { Err(reset()) } else { Ok(()) }
     }
@@ -346,7 +347,7 @@ fn spawn_stream<T: Send + 'static>(
 }
 
 #[async_trait::async_trait]
-impl RaftPeerTransport for SimPeerTransport {
+impl RaftPeerTransport for SimRaftPeerTransport {
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         self.call(to, "vote", body.len(), move |peers| {
             let body = body.clone();

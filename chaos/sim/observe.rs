@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replica::watch::WatchFilter;
-use state::ChangeEvent;
+use state::ObjectChangeEvent;
 
 use super::checkers::SimWatchEvent;
 use super::cluster::{SimCluster, SimMasterProcess};
@@ -31,7 +31,8 @@ pub async fn check_containers(cluster: Arc<SimCluster>) {
             cluster.checker.report_violation("a pod's containers run once", twice);
             return;
         }
-        // The state comes first: a container may have been stopped for a deletion that was committed at this very instant.
+        // The state comes first: a container may have been stopped for a deletion that was committed at this very
+        // instant.
         for (_, process) in cluster.processes() {
             report_instability(&cluster, cluster.stability.check_state(&process.replica.local_state()));
         }
@@ -150,7 +151,7 @@ pub async fn roam(cluster: Arc<SimCluster>) {
 }
 
 /// Converts a watch event for the checkers. Returns `None` if the object does not belong to a checked workload.
-fn to_observed_change(event: &ChangeEvent) -> Option<SimWatchEvent> {
+fn to_observed_change(event: &ObjectChangeEvent) -> Option<SimWatchEvent> {
     let name = &event.key.name;
     let (name, value) = if event.key.resource == configs::RESOURCE {
         let value = event.new.as_ref().map(|record| configs::value(&::control::object::record::parse(record)));

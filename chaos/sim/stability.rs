@@ -1,8 +1,9 @@
 //! The static stability invariant: no failure of kubelets or masters harms a pod that needs no fencing lease.
 //!
-//! A pod is *protected* once it runs and is Ready. From then on its containers must keep running, it must stay Ready, and it must
-//! not be evicted before its node has been not Ready for 300 s. Protection ends when a workload deletes the pod, or a fault hits
-//! the pod or its machine. Such a fault declares itself with [`StaticStabilityChecker::exempt`]; every other fault must be harmless.
+//! A pod is *protected* once it runs and is Ready. From then on its containers must keep running, it must stay Ready,
+//! and it must not be evicted before its node has been not Ready for 300 s. Protection ends when a workload deletes the
+//! pod, or a fault hits the pod or its machine. Such a fault declares itself with [`StaticStabilityChecker::exempt`];
+//! every other fault must be harmless.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,14 +13,15 @@ use control::node::fencing_lease;
 use control::object::header::{NodeHeader, PodHeader};
 use control::object::{json, record};
 use kubelet::runtime::{RuntimeContainer, label};
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 use tokio::time::Instant;
 
 use super::workloads::steady;
 
 /// The name under which violations are reported.
 pub const INVARIANT: &str = "a healthy pod outlives failures of hactl";
-/// After a fault, how long a pod must run before it is protected again. The leader acts on ping results that are up to 5 s old.
+/// After a fault, how long a pod must run before it is protected again. The leader acts on ping results that are up to
+/// 5 s old.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(10);
 /// 300 s, as measured by the fastest clock of the fault `drift`.
 const MIN_EVICTION_DELAY: Duration = Duration::from_secs(270);
@@ -33,7 +35,8 @@ pub enum SimFaultTarget {
     Machine(String),
     /// A container of the pod with this uid.
     Pod(String),
-    /// The wall clock of a master. Tolerations are measured by it, so a jump excuses an early eviction and nothing else.
+    /// The wall clock of a master. Tolerations are measured by it, so a jump excuses an early eviction and nothing
+    /// else.
     Clock,
 }
 
@@ -46,13 +49,13 @@ struct StaticStabilityCheckerState {
     /// The newest state that any master has published.
     state: Arc<State>,
     /// The protected and recovering pods, by uid.
-    pods: BTreeMap<String, StabilityCheckedPod>,
-    faults: BTreeMap<SimFaultTarget, SimFaultActivity>,
+    pods: BTreeMap<String, StabilityCheckerTrackedPod>,
+    faults: BTreeMap<SimFaultTarget, SimActiveFaultCounter>,
     /// The time since which each node has been not Ready, by node name.
     not_ready_since: BTreeMap<String, Instant>,
 }
 
-struct StabilityCheckedPod {
+struct StabilityCheckerTrackedPod {
     key: Key,
     node: String,
     container_ids: BTreeSet<String>,
@@ -60,7 +63,7 @@ struct StabilityCheckedPod {
 }
 
 #[derive(Default)]
-struct SimFaultActivity {
+struct SimActiveFaultCounter {
     active: u32,
     last_end: Option<Instant>,
 }
@@ -143,7 +146,7 @@ fn targets(uid: &str, node: &str) -> [SimFaultTarget; 2] {
     [SimFaultTarget::Pod(uid.to_owned()), SimFaultTarget::Machine(node.to_owned())]
 }
 
-impl StabilityCheckedPod {
+impl StabilityCheckerTrackedPod {
     fn violation(&self, harm: &str) -> Option<String> {
         (self.protected_from <= Instant::now()).then(|| format!("pod {} on {} {harm}", self.key.name, self.node))
     }
@@ -151,7 +154,7 @@ impl StabilityCheckedPod {
 
 impl StaticStabilityCheckerState {
     /// Returns `None` if the running pod with this uid is fenced, unhealthy or under a fault.
-    fn track(&self, uid: &str, container_ids: BTreeSet<String>) -> Option<StabilityCheckedPod> {
+    fn track(&self, uid: &str, container_ids: BTreeSet<String>) -> Option<StabilityCheckerTrackedPod> {
         let key = self.state.by_uid(uid)?;
         let pod =
             self.state.get(key).filter(|pod| PodHeader::new(pod).is_active() && PodHeader::new(pod).is_ready())?;
@@ -160,7 +163,7 @@ impl StaticStabilityCheckerState {
         // Without a fault of the machine, "unreachable" is a false verdict and no reason to leave a pod unprotected.
         let is_recovering =
             faults.iter().any(|fault| fault.active > 0 || NodeHeader::new(node).pods_unreachable_since_ms().is_some());
-        (fencing_lease::duration(pod).is_none() && !is_recovering).then(|| StabilityCheckedPod {
+        (fencing_lease::duration(pod).is_none() && !is_recovering).then(|| StabilityCheckerTrackedPod {
             key: key.clone(),
             node: pod.header.node.clone(),
             container_ids,
@@ -168,7 +171,7 @@ impl StaticStabilityCheckerState {
         })
     }
 
-    fn check_event(&mut self, event: &ChangeEvent) -> Option<String> {
+    fn check_event(&mut self, event: &ObjectChangeEvent) -> Option<String> {
         if event.key.resource == "nodes" {
             if event.new.as_deref().is_some_and(|node| !NodeHeader::new(node).is_ready()) {
                 self.not_ready_since.entry(event.key.name.clone()).or_insert_with(Instant::now);
@@ -216,16 +219,20 @@ fn is_evicted(pod: &Record) -> bool {
 mod tests {
     use kubelet::runtime::hollow::HollowRuntime;
     use kubelet::runtime::{ContainerConfig, ImageService as _, RuntimeService as _};
-    use state::{Command, CommandOp, PutOp, RaftEntryId, RecordHeader};
+    use state::{Command, PutObjectOp, RaftEntryId, StoreTransactionOp, StoredObjectIndexedMetadata};
 
     use super::*;
 
     /// Returns a checker that knows one Ready pod on node n1, and the running containers of that pod.
     async fn one_pod() -> (StaticStabilityChecker, Vec<RuntimeContainer>) {
         let put = |key: Key, node: &str| {
-            let mut header = RecordHeader { uid: key.name.clone(), node: node.to_owned(), ..RecordHeader::default() };
+            let mut header = StoredObjectIndexedMetadata {
+                uid: key.name.clone(),
+                node: node.to_owned(),
+                ..StoredObjectIndexedMetadata::default()
+            };
             header.fields = [("ready".to_owned(), "true".to_owned())].into_iter().collect();
-            CommandOp::put(PutOp { key, header, ..PutOp::default() })
+            StoreTransactionOp::put(PutObjectOp { key, header, ..PutObjectOp::default() })
         };
         let pod = Key::new("", "pods", "default", "a");
         let ops = vec![put(Key::node("n1"), ""), put(Key::namespace("default"), ""), put(pod, "n1")];

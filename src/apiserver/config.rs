@@ -6,14 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
 use futures::stream::BoxStream;
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use serde_json::Value;
 use state::State;
 use tokio_util::sync::CancellationToken;
 
 use crate::filters::limits::ApiServerLimits;
 use crate::metrics_api::usage::ResourceUsageSource;
-use crate::streams::pod_stream::{NodeStreamError, PodStream, PodStreamRequest};
+use crate::streams::pod_stream::{KubeletStreamError, PodStream, PodStreamRequest};
 
 /// The Kubernetes major version that `/version` reports. Clients adapt their behaviour to it.
 pub const KUBERNETES_MAJOR: &str = "1";
@@ -24,19 +24,19 @@ pub const KUBERNETES_MINOR: &str = "36";
 #[derive(Clone)]
 pub struct Config {
     /// The replicated store that serves all reads and writes.
-    pub replica: Replica,
+    pub replica: ReplicatedStoreHandle,
     /// Cluster settings that admission needs, such as the service CIDR and the default tolerations.
-    pub settings: Arc<control::ControlSettings>,
+    pub settings: Arc<control::ControllerAndAdmissionConfig>,
     /// Opens streams to kubelets for logs, exec, attach and port forwarding.
-    pub streams: Arc<dyn NodeStreamOpener>,
+    pub streams: Arc<dyn KubeletStreamOpener>,
     /// Provides the current resource usage of nodes and pods for `metrics.k8s.io`.
     pub usages: Arc<dyn ResourceUsageSource>,
     /// Signs and verifies ServiceAccount tokens. `None` disables token authentication.
-    pub tokens: Option<Arc<dyn ServiceAccountTokenKeys>>,
+    pub tokens: Option<Arc<dyn ServiceAccountJwtSignerVerifier>>,
     /// Receives audit events. `None` disables audit logging.
     pub audit: Option<Arc<dyn AuditBackend>>,
     /// Provides the checks behind `/livez`, `/healthz` and `/readyz`.
-    pub health: Arc<dyn HealthChecker>,
+    pub health: Arc<dyn MasterHealthCheckProvider>,
     /// Renders `/metrics`; absent in tests.
     pub metrics: Option<metrics_exporter_prometheus::PrometheusHandle>,
     /// Limits on the size of a request and on concurrent requests, per user and in total.
@@ -63,7 +63,7 @@ pub struct HealthCheckResult {
 }
 
 /// Provides the liveness and readiness checks of a master.
-pub trait HealthChecker: Send + Sync + 'static {
+pub trait MasterHealthCheckProvider: Send + Sync + 'static {
     /// Runs the liveness checks behind `/livez` and `/healthz`.
     fn liveness(&self) -> Vec<HealthCheckResult>;
     /// Runs the readiness checks behind `/readyz`, which pass if the master can serve requests now.
@@ -77,7 +77,7 @@ pub trait HealthChecker: Send + Sync + 'static {
 
 /// Signs and verifies ServiceAccount tokens with the keys in the cluster state. It does not interpret the claims.
 #[async_trait::async_trait]
-pub trait ServiceAccountTokenKeys: Send + Sync + 'static {
+pub trait ServiceAccountJwtSignerVerifier: Send + Sync + 'static {
     /// Signs `claims` and returns the token. `until` is the token's expiry, in seconds since the Unix epoch.
     ///
     /// # Errors
@@ -104,7 +104,7 @@ pub trait AuditBackend: Send + Sync + 'static {
 /// Identifies the pod that a stream is opened to. The UID lets the kubelet detect a pod that was replaced. An empty
 /// name means the node itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StreamTargetPod {
+pub struct ExecOrLogsTargetPodRef {
     /// The namespace of the pod.
     pub namespace: String,
     /// The name of the pod, or empty if the stream goes to the node itself.
@@ -138,11 +138,11 @@ pub struct PodLogOptions {
 
 /// The raw bytes of a container log. An error aborts the response, so that the client can tell that the log is
 /// incomplete.
-pub type PodLogStream = BoxStream<'static, Result<Bytes, NodeStreamError>>;
+pub type PodLogStream = BoxStream<'static, Result<Bytes, KubeletStreamError>>;
 
 /// Opens streams to the containers of a node, through whichever master holds the node's session.
 #[async_trait::async_trait]
-pub trait NodeStreamOpener: Send + Sync + 'static {
+pub trait KubeletStreamOpener: Send + Sync + 'static {
     /// Opens the log of a container. `user` is already authorized, and is authorized again by any master that the
     /// request is relayed to.
     ///
@@ -151,9 +151,9 @@ pub trait NodeStreamOpener: Send + Sync + 'static {
     async fn logs(
         &self,
         user: &UserIdentity,
-        pod: StreamTargetPod,
+        pod: ExecOrLogsTargetPodRef,
         options: PodLogOptions,
-    ) -> Result<PodLogStream, NodeStreamError>;
+    ) -> Result<PodLogStream, KubeletStreamError>;
 
     /// Opens an exec, attach or port stream. Returns once the node has started the command or connected to the port.
     ///
@@ -162,9 +162,9 @@ pub trait NodeStreamOpener: Send + Sync + 'static {
     async fn open(
         &self,
         user: &UserIdentity,
-        pod: StreamTargetPod,
+        pod: ExecOrLogsTargetPodRef,
         session: PodStreamRequest,
-    ) -> Result<PodStream, NodeStreamError>;
+    ) -> Result<PodStream, KubeletStreamError>;
 }
 
 /// Returns the CPU architecture under its Go name (`GOARCH`), such as `amd64`.

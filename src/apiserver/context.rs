@@ -12,7 +12,7 @@ use control::object::encryption::{self, SecretEncryptor};
 use futures::future::BoxFuture;
 use http::HeaderMap;
 use objects::selector::FieldSelector;
-use objects::{Kind, Kinds, ServedVersion};
+use objects::{Kind, NonStorageApiVersion, ServedKindSet};
 use serde_json::Value;
 use state::Record;
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ use crate::request::route::ResourceRequestInfo;
 use crate::response::encode::ResponseEncoder;
 use crate::response::status::{Result, StatusError};
 use crate::response::warnings::ApiWarningRecorder;
-use crate::response::watch_cache::WatchEventCache;
+use crate::response::watch_cache::EncodedWatchEventCache;
 use crate::workers::{LargeRequestWorkerHandle, LargeRequestWorkerPool};
 
 /// The state that all requests to one API server share.
@@ -39,7 +39,7 @@ pub struct ApiServer {
     pub config: Config,
     catalogs: ApiDiscoveryCatalogCache,
     /// Recently encoded watch events of large objects, shared by all watches.
-    pub watch_event_cache: WatchEventCache,
+    pub watch_event_cache: EncodedWatchEventCache,
     /// Enforces the limits on concurrent requests.
     pub limiter: InflightLimiter,
     /// Limits the rate of each node's writes other than Events, keyed by node name.
@@ -60,11 +60,11 @@ pub struct RequestContext {
     /// The API server that handles the request.
     pub server: Arc<ApiServer>,
     /// The kinds that were served when the request arrived.
-    pub kinds: Arc<Kinds>,
+    pub kinds: Arc<ServedKindSet>,
     /// The requested kind, in its storage version.
     pub kind: Arc<Kind>,
     /// The requested API version, or `None` if it is the storage version.
-    pub served_version: Option<&'static ServedVersion>,
+    pub served_version: Option<&'static NonStorageApiVersion>,
     /// The verb, namespace, name and subresource of the request.
     pub resource: ResourceRequestInfo,
     /// The query parameters of the request.
@@ -91,7 +91,7 @@ impl ApiServer {
     pub fn new(config: Config) -> Self {
         Self {
             catalogs: ApiDiscoveryCatalogCache::new(format!("{} {}", config.version, config.commit)),
-            watch_event_cache: WatchEventCache::default(),
+            watch_event_cache: EncodedWatchEventCache::default(),
             limiter: InflightLimiter::new(&config.limits),
             workers: Arc::default(),
             node_writes: KeyedRateLimiter::new(NODE_WRITE_RATE),
@@ -178,7 +178,7 @@ impl RequestContext {
     }
 
     /// Returns the replicated store.
-    pub fn replica(&self) -> &replica::Replica {
+    pub fn replica(&self) -> &replica::ReplicatedStoreHandle {
         &self.server.config.replica
     }
 

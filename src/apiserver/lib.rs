@@ -4,8 +4,8 @@
 //! passes the user of the client certificate as the request extension [`control::auth::authorizer::UserIdentity`].
 //! Without that extension, the request is authenticated by its bearer token.
 //!
-//! This crate does not depend on Raft, Docker or kubelet sessions: the store is a [`replica::Replica`], streams to
-//! nodes go through [`NodeStreamOpener`], and resource usage comes from a [`ResourceUsageSource`].
+//! This crate does not depend on Raft, Docker or kubelet sessions: the store is a [`replica::ReplicatedStoreHandle`],
+//! streams to nodes go through [`KubeletStreamOpener`], and resource usage comes from a [`ResourceUsageSource`].
 //!
 //! ```text
 //! request ─ route ─ authn ─ authorize ─┬─ path: health, discovery, OpenAPI
@@ -38,20 +38,20 @@ mod workers;
 use std::sync::Arc;
 
 pub use config::{
-    AuditBackend, Config, HealthCheckResult, HealthChecker, NodeStreamOpener, PodLogOptions, PodLogStream,
-    ServiceAccountTokenKeys, StreamTargetPod,
+    AuditBackend, Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamOpener, MasterHealthCheckProvider,
+    PodLogOptions, PodLogStream, ServiceAccountJwtSignerVerifier,
 };
 pub use connection::{ClientConnectionHandle, FiniteResponse};
 pub use filters::authn::TokenAuthenticatedCallback;
 pub use filters::limits::{
-    ApiServerLimits, ConcurrencyLimitReached, ConcurrencyPermitPool, InflightPermit, hold_until_sent, user_limit_key,
+    ApiServerLimits, ConcurrencyLimitError, ConcurrencyPermitPool, InflightPermit, hold_until_sent, user_limit_key,
 };
 pub use filters::request_metrics::record_panic;
 pub use metrics_api::usage::{
     CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, ResourceUsageSource,
 };
 pub use streams::pod_stream::{
-    NodeStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
+    KubeletStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
     ProxyRequestAttributes, RemoteCommandStdio,
 };
 

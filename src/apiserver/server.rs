@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use control::auth::authorizer::{self, AuthorizationAttributes, UserIdentity};
 use futures::FutureExt;
 use http::{HeaderMap, Method, Request, StatusCode, header};
-use objects::Kinds;
+use objects::ServedKindSet;
 use tokio::time::Instant;
 
 use crate::connection::ClientConnectionHandle;
@@ -20,7 +20,7 @@ use crate::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, Pe
 use crate::filters::limits::{hold_until_sent, user_limit_key};
 use crate::filters::request_metrics::{RequestMetricLabels, record_panic};
 use crate::filters::{audit, authn, impersonation};
-use crate::metrics_api::local_api::ComputedApiGroup;
+use crate::metrics_api::local_api::VirtualMetricsApiGroup;
 use crate::metrics_api::{resource_metrics, traffic_metrics};
 use crate::request::query::QueryParams;
 use crate::request::route::{RequestInfo, ResourceRequestInfo};
@@ -210,10 +210,10 @@ impl ApiServer {
         let (resource, query) = (authorized.resource, authorized.query);
         match catalog.backend(&resource.group, &resource.version).ok_or_else(StatusError::no_such_path)? {
             ApiGroupVersionBackend::Stored => self.handle_stored(&catalog.kinds, authorized, request).await,
-            ApiGroupVersionBackend::Local(ComputedApiGroup::ResourceMetrics) => {
+            ApiGroupVersionBackend::Local(VirtualMetricsApiGroup::ResourceMetrics) => {
                 resource_metrics::serve(self, resource, query, request.headers()).await
             }
-            ApiGroupVersionBackend::Local(ComputedApiGroup::Traffic(group)) => {
+            ApiGroupVersionBackend::Local(VirtualMetricsApiGroup::Traffic(group)) => {
                 traffic_metrics::serve(self, group, resource, query, request.headers()).await
             }
         }
@@ -222,7 +222,7 @@ impl ApiServer {
     /// Serves a request for a kind of the registry: a stored kind or a review.
     async fn handle_stored(
         self: &Arc<Self>,
-        kinds: &Arc<Kinds>,
+        kinds: &Arc<ServedKindSet>,
         authorized: AuthorizedRequest<'_>,
         request: Request<Body>,
     ) -> Result<Response> {

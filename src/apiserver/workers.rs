@@ -127,8 +127,8 @@ impl LargeRequestWorkerHandle {
         Self(Arc::new(WorkerHandleState { pool, user: user.to_owned(), is_large, bytes }))
     }
 
-    /// Runs a request: in place at first, and on the pool once it has called [`LargeRequestWorkerHandle::reserve`] with a large
-    /// size.
+    /// Runs a request: in place at first, and on the pool once it has called [`LargeRequestWorkerHandle::reserve`] with
+    /// a large size.
     pub async fn drive<T>(&self, request: impl Future<Output = T>) -> T {
         let mut request = std::pin::pin!(request);
         loop {

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use daemon::docker_host::{self, DockerHostSelection};
+use daemon::docker_host::{self, SelectedDockerEndpoint};
 use daemon::installation::DEFAULT_DATA_DIR;
 use daemon::settings::SettingFlags;
 
@@ -22,7 +22,7 @@ pub struct DataDirFlag {
 /// # Errors
 /// Fails if the selected engine is not a local socket, or the Docker context cannot be read.
 pub fn select_docker_host(flags: &mut SettingFlags) -> Result<()> {
-    if let Some(DockerHostSelection { host, origin }) = docker_host::select(flags)? {
+    if let Some(SelectedDockerEndpoint { host, origin }) = docker_host::select(flags)? {
         note(format!("using the Docker Engine at {host}, selected by {origin}"));
     }
     Ok(())

@@ -67,7 +67,7 @@ enum TopLevelCommand {
     Why(workload::ExplainPendingPodArgs),
     /// Change one property of an object
     #[command(subcommand)]
-    Set(workload::SetCommand),
+    Set(workload::SetSubcommand),
     /// Watch, undo, pause or restart the rollout of a deployment
     #[command(subcommand)]
     Rollout(workload::RolloutCommand),
@@ -82,7 +82,7 @@ enum TopLevelCommand {
     Bench(bench::BenchCommand),
     Completion(completion::ShellCompletionArgs),
     /// List all settings with their defaults and descriptions
-    Settings(settings::SettingsArgs),
+    Settings(settings::ListSettingsArgs),
     /// Show the version, the commit and the Kubernetes version
     Version(version::VersionArgs),
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use daemon::installation::{self, ADMIN_KUBECONFIG};
-use master::snapshot::RecoveryKey;
+use master::snapshot::SnapshotRecoveryKey;
 use rpc::pb;
 
 use super::client::admin;
@@ -47,7 +47,7 @@ impl RecoveryKeyCommand {
 
 impl RotateRecoveryKeyArgs {
     async fn run(self) -> Result<()> {
-        let key = RecoveryKey::generate();
+        let key = SnapshotRecoveryKey::generate();
         let local = local_file(&self.access)?;
         // The new key replaces the file only after the cluster has accepted it.
         let temp_file = local.as_ref().map(|file| file.with_extension("key.new"));
@@ -140,7 +140,11 @@ fn replace_key_file(file: &Path, temp_file: &Path) -> Result<PathBuf> {
 
 /// Sends the public recovery key to the cluster. Returns `false` if `only_first` is set and the cluster already has
 /// another key.
-pub async fn set(access: &KubeconfigFlags, key: &RecoveryKey, only_first: bool) -> Result<bool, SetRecoveryKeyError> {
+pub async fn set(
+    access: &KubeconfigFlags,
+    key: &SnapshotRecoveryKey,
+    only_first: bool,
+) -> Result<bool, SetRecoveryKeyError> {
     let mut client = admin::connect(access).await.map_err(SetRecoveryKeyError::Rejected)?;
     let request = pb::SetRecoveryKeyRequest { recipient: key.recipient(), only_first };
     match client.set_recovery_key(admin::with_timeout(request)).await {
@@ -160,7 +164,7 @@ fn is_definite_rejection(code: tonic::Code) -> bool {
 }
 
 /// Prints the private recovery key with a warning that it is shown only once.
-pub fn show(key: &RecoveryKey) {
+pub fn show(key: &SnapshotRecoveryKey) {
     println!(
         "\nRecovery key, shown this once and stored nowhere. Whoever has it can read every snapshot of this cluster; \
          without"
@@ -170,7 +174,7 @@ pub fn show(key: &RecoveryKey) {
 }
 
 /// Writes the key to a new file that only its owner can read.
-pub fn write(file: &Path, key: &RecoveryKey) -> Result<()> {
+pub fn write(file: &Path, key: &SnapshotRecoveryKey) -> Result<()> {
     if file.exists() {
         bail!("{} exists; a recovery key is not overwritten, give another file", file.display());
     }
@@ -187,7 +191,7 @@ pub struct RecoveryKeyFlag {
 
 impl RecoveryKeyFlag {
     /// Reads the recovery key from `--recovery-key-file`, or returns `None` if the flag is not given.
-    pub fn find(&self) -> Result<Option<RecoveryKey>> {
+    pub fn find(&self) -> Result<Option<SnapshotRecoveryKey>> {
         let text = match &self.recovery_key_file {
             None => return Ok(None),
             Some(path) if path == Path::new("-") => stdin()?,
@@ -199,14 +203,14 @@ impl RecoveryKeyFlag {
                 text
             }
         };
-        Ok(Some(RecoveryKey::parse(&text)?))
+        Ok(Some(SnapshotRecoveryKey::parse(&text)?))
     }
 
     /// Reads the recovery key from `--recovery-key-file`, or from standard input if the flag is not given.
-    pub fn require(&self) -> Result<RecoveryKey> {
+    pub fn require(&self) -> Result<SnapshotRecoveryKey> {
         match self.find()? {
             Some(key) => Ok(key),
-            None => Ok(RecoveryKey::parse(&stdin()?)?),
+            None => Ok(SnapshotRecoveryKey::parse(&stdin()?)?),
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use daemon::installation::{DEFAULT_DATA_DIR, MachineInstallation};
+use daemon::installation::{DEFAULT_DATA_DIR, InstalledMachineConfig};
 use daemon::roles;
 use daemon::settings::SettingFlags;
 
@@ -22,7 +22,7 @@ pub struct DaemonRunArgs {
 impl DaemonRunArgs {
     /// Loads the installation and runs its roles until a signal arrives or a role fails.
     pub async fn run(self) -> Result<()> {
-        let installation = MachineInstallation::load(&self.data_dir)?;
+        let installation = InstalledMachineConfig::load(&self.data_dir)?;
         Ok(roles::run(&self.data_dir, &installation, &self.flags, COMMIT).await?)
     }
 }

@@ -9,7 +9,7 @@ const WIDTH: usize = 100;
 
 /// List all settings with their defaults and descriptions
 #[derive(Debug, clap::Args)]
-pub struct SettingsArgs {
+pub struct ListSettingsArgs {
     /// Show only settings whose name or description contains this word
     #[arg(value_name = "WORD")]
     word: Option<String>,
@@ -18,7 +18,7 @@ pub struct SettingsArgs {
     output: Option<String>,
 }
 
-impl SettingsArgs {
+impl ListSettingsArgs {
     /// Prints the matching settings as text or JSON.
     pub fn run(self) -> Result<()> {
         let word = self.word.as_deref().unwrap_or_default().to_lowercase();

@@ -7,8 +7,9 @@
 use std::time::Duration;
 
 use control::cloud::model::{
-    CloudDisk, CloudErrorKind, CloudInstance, CloudInstancePool, CloudInventory, CloudLoadBalancer, CloudMachineSpec,
-    CloudNetwork, CloudResource, CloudResourceOutputs, LoadBalancerListener, LoadBalancerOptions, PodCidrRoute,
+    CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudInstance, CloudInstancePool, CloudInventory,
+    CloudLoadBalancer, CloudLoadBalancerSettings, CloudMachineSpec, CloudNetwork, DesiredCloudResource,
+    LoadBalancerListener, PodCidrRoute,
 };
 
 use crate::{CloudProvider, Result, retry_transient};
@@ -77,7 +78,7 @@ impl CloudProviderContractTest<'_> {
             instance_identity: self.instance_identity,
             ..CloudMachineSpec::default()
         };
-        let network = CloudResource::Network(CloudNetwork {
+        let network = DesiredCloudResource::Network(CloudNetwork {
             cidr: "10.0.0.0/16".into(),
             pod_cidr: "10.244.0.0/16".into(),
             zones,
@@ -90,10 +91,10 @@ impl CloudProviderContractTest<'_> {
             .inspect(|()| (self.on_passed)("nothing is left"))
     }
 
-    async fn check_resources(&self, network: &CloudResource, machine: CloudMachineSpec) -> Result<()> {
+    async fn check_resources(&self, network: &DesiredCloudResource, machine: CloudMachineSpec) -> Result<()> {
         self.ensure("", network).await?;
         (self.on_passed)("network");
-        let master = CloudResource::Machine(machine.clone());
+        let master = DesiredCloudResource::Machine(machine.clone());
         let created = self.ensure("-master", &master).await?;
         let listed = self.wait_for_instances("", 1).await?.remove(0);
         let is_it = listed.id == created.id
@@ -106,7 +107,7 @@ impl CloudProviderContractTest<'_> {
             size: 2,
             ..CloudInstancePool::default()
         };
-        self.ensure("-pool", &CloudResource::Pool(pool.clone())).await?;
+        self.ensure("-pool", &DesiredCloudResource::Pool(pool.clone())).await?;
         let nodes = self.wait_for_instances(&self.name("-pool"), 2).await?;
         let before = retry_transient(self.step_timeout, || self.provider.inventory()).await?;
         self.check_load_balancers(&nodes).await?;
@@ -114,13 +115,13 @@ impl CloudProviderContractTest<'_> {
         self.check_disks(&nodes).await?;
         self.wait_for_inventory("load balancers, routes and disks leave nothing behind", &before).await?;
         (pool.size, pool.to_terminate) = (0, [nodes[1].id.clone()].into());
-        self.ensure("-pool", &CloudResource::Pool(pool.clone())).await?;
+        self.ensure("-pool", &DesiredCloudResource::Pool(pool.clone())).await?;
         self.wait_until_gone(&nodes[1]).await?;
         require(self.wait_for_instances(&self.name("-pool"), 1).await? == nodes[..1], "a pool ends only the doomed")?;
-        self.ensure("-pool", &CloudResource::Pool(CloudInstancePool { size: 2, ..pool.clone() })).await?;
+        self.ensure("-pool", &DesiredCloudResource::Pool(CloudInstancePool { size: 2, ..pool.clone() })).await?;
         self.wait_for_instances(&self.name("-pool"), 2).await?;
         for (name, resource, instance) in
-            [("-pool", CloudResource::Pool(pool), &nodes[0]), ("-master", master, &listed)]
+            [("-pool", DesiredCloudResource::Pool(pool), &nodes[0]), ("-master", master, &listed)]
         {
             self.remove(name, &resource).await?;
             self.wait_until_gone(instance).await?;
@@ -148,10 +149,10 @@ impl CloudProviderContractTest<'_> {
             ..first.clone()
         };
         let inner = CloudLoadBalancer {
-            options: LoadBalancerOptions { internal: true, ..LoadBalancerOptions::default() },
+            options: CloudLoadBalancerSettings { internal: true, ..CloudLoadBalancerSettings::default() },
             ..first.clone()
         };
-        let [first, then, inner] = [first, then, inner].map(CloudResource::Balancer);
+        let [first, then, inner] = [first, then, inner].map(DesiredCloudResource::Balancer);
         let created = self.ensure("-web", &first).await?;
         require(
             self.ensure("-inner", &inner).await?.address != created.address && !created.address.is_empty(),
@@ -164,7 +165,7 @@ impl CloudProviderContractTest<'_> {
 
     async fn check_routes(&self, nodes: &[CloudInstance]) -> Result<()> {
         let route = |to: &CloudInstance| {
-            CloudResource::Route(PodCidrRoute { cidr: "10.244.7.0/24".into(), target: to.target() })
+            DesiredCloudResource::Route(PodCidrRoute { cidr: "10.244.7.0/24".into(), target: to.target() })
         };
         for node in nodes {
             self.ensure("-route", &route(node)).await?;
@@ -174,12 +175,12 @@ impl CloudProviderContractTest<'_> {
 
     async fn check_disks(&self, nodes: &[CloudInstance]) -> Result<()> {
         let mut disk = CloudDisk { zone: nodes[0].zone.clone(), gib: 10, ..CloudDisk::default() };
-        disk.id = self.ensure("-disk", &CloudResource::Disk(disk.clone())).await?.id;
+        disk.id = self.ensure("-disk", &DesiredCloudResource::Disk(disk.clone())).await?.id;
         for (instance, gib, force) in [(nodes[0].id.as_str(), 10, false), (&nodes[1].id, 20, false), ("", 10, true)] {
             let created = self
                 .ensure(
                     "-disk",
-                    &CloudResource::Disk(CloudDisk { instance: instance.into(), gib, force, ..disk.clone() }),
+                    &DesiredCloudResource::Disk(CloudDisk { instance: instance.into(), gib, force, ..disk.clone() }),
                 )
                 .await?;
             require(
@@ -187,7 +188,7 @@ impl CloudProviderContractTest<'_> {
                 "a disk keeps its id, and has devices while it is attached",
             )?;
         }
-        let disk = CloudResource::Disk(disk);
+        let disk = DesiredCloudResource::Disk(disk);
         self.remove("-disk", &disk).await?;
         let again = self.ensure("-disk", &disk).await;
         require(again.is_err_and(|error| error.cause == CloudErrorKind::NotFound), "a lost disk is not made anew")
@@ -198,7 +199,7 @@ impl CloudProviderContractTest<'_> {
         format!("{}{suffix}", self.cluster)
     }
 
-    async fn ensure(&self, suffix: &str, resource: &CloudResource) -> Result<CloudResourceOutputs> {
+    async fn ensure(&self, suffix: &str, resource: &DesiredCloudResource) -> Result<CloudAssignedAttributes> {
         let name = self.name(suffix);
         let once = || retry_transient(self.step_timeout, || self.provider.ensure(&name, resource));
         let created = once().await?;
@@ -206,7 +207,7 @@ impl CloudProviderContractTest<'_> {
     }
 
     /// Deletes a resource twice, to check that deletion is idempotent.
-    async fn remove(&self, suffix: &str, resource: &CloudResource) -> Result<()> {
+    async fn remove(&self, suffix: &str, resource: &DesiredCloudResource) -> Result<()> {
         let name = self.name(suffix);
         let once = || retry_transient(self.step_timeout, || self.provider.remove(&name, resource));
         once().await?;

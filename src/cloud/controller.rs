@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use control::ReconcileContext;
 use control::cloud::boot::{self, JoinTokenAllowedMachines};
-use control::cloud::journal::{self, CloudJournalEntry, CloudResourcePhase};
+use control::cloud::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
 use control::cloud::masters::{self, ObservedMasterHealth};
 use control::cloud::model::{
-    CloudError, CloudErrorKind, CloudInstance, CloudInstancePool, CloudResource, CloudResourceOutputs, MachineTypeInfo,
+    CloudAssignedAttributes, CloudError, CloudErrorKind, CloudInstance, CloudInstancePool, DesiredCloudResource,
+    MachineTypeInfo,
 };
 use control::cloud::spec::CloudClusterSpec;
 use control::cloud::{CloudSettings, ObservedCloudState, RECONCILERS};
-use control::{WriteIntent, admission};
+use control::{PreAdmissionWriteBatch, admission};
 use futures::StreamExt as _;
-use replica::{Replica, Term};
+use replica::{ReplicatedStoreHandle, Term};
 use state::{Command, Revision, State};
 use tokio::task::JoinSet;
 
@@ -58,28 +59,28 @@ pub trait CloudControllerDependencies: Send + Sync {
 
 /// Identifies a background task of the cloud controller. At most one task per key is in flight.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum CloudTaskKey {
+enum CloudControllerTaskKey {
     List,
     Members,
     Shape(String),
     Effect(String),
 }
 
-enum CloudTaskResult {
+enum CloudControllerTaskResult {
     /// The time of the request in Unix milliseconds, the instance IDs that were looked up, and the listed instances.
     List(i64, Vec<String>, Result<Vec<CloudInstance>>),
     Members(Vec<ObservedMasterHealth>),
     Shape(String, Result<MachineTypeInfo>),
-    Effect(String, Box<CloudJournalEntry>, Result<CloudResourceOutputs>),
+    Effect(String, Box<CloudResourceStateEntry>, Result<CloudAssignedAttributes>),
 }
 
 #[derive(Clone, Copy, Default)]
-struct CloudBackoff {
+struct CloudApiRetryBackoff {
     failures: u32,
     until_ms: i64,
 }
 
-impl CloudBackoff {
+impl CloudApiRetryBackoff {
     fn fail(&mut self, cause: CloudErrorKind, cx: &mut ReconcileContext) {
         let (first_ms, most_ms) =
             if cause == CloudErrorKind::Pending && self.failures < 30 { (1_000, 15_000) } else { (2_000, 300_000) };
@@ -93,19 +94,19 @@ impl CloudBackoff {
 
 /// The leader's loop that reconciles cloud resources and executes the effect journal.
 pub struct CloudController {
-    replica: Replica,
+    replica: ReplicatedStoreHandle,
     term: Term,
     host: Arc<dyn CloudControllerDependencies>,
     provider: Arc<dyn CloudProvider>,
     calls: Arc<CloudApiClient>,
     observed: ObservedCloudState,
-    tasks: JoinSet<(CloudTaskKey, CloudTaskResult)>,
-    running: BTreeSet<CloudTaskKey>,
-    backoffs: BTreeMap<CloudTaskKey, CloudBackoff>,
+    tasks: JoinSet<(CloudControllerTaskKey, CloudControllerTaskResult)>,
+    running: BTreeSet<CloudControllerTaskKey>,
+    backoffs: BTreeMap<CloudControllerTaskKey, CloudApiRetryBackoff>,
     /// Backoff for all cloud requests, after throttling or an authentication failure.
-    global_backoff: CloudBackoff,
+    global_backoff: CloudApiRetryBackoff,
     /// The last attempted version of each effect, with the time of the attempt in Unix milliseconds.
-    last_attempts: BTreeMap<String, (CloudJournalEntry, i64)>,
+    last_attempts: BTreeMap<String, (CloudResourceStateEntry, i64)>,
     /// The request count at the start of the drift check that is in flight, if any.
     drift_check_start_count: Option<u64>,
     next_drift_check_ms: i64,
@@ -121,7 +122,7 @@ impl CloudController {
     /// Returns an error that names the invalid setting.
     pub fn new(
         settings: &CloudSettings,
-        replica: Replica,
+        replica: ReplicatedStoreHandle,
         term: Term,
         host: Arc<dyn CloudControllerDependencies>,
     ) -> Result<Self> {
@@ -133,7 +134,7 @@ impl CloudController {
     pub(crate) fn with_provider(
         (provider, calls): (Arc<dyn CloudProvider>, Arc<CloudApiClient>),
         settings: &CloudSettings,
-        replica: Replica,
+        replica: ReplicatedStoreHandle,
         term: Term,
         host: Arc<dyn CloudControllerDependencies>,
     ) -> Result<Self> {
@@ -154,7 +155,7 @@ impl CloudController {
             tasks: JoinSet::new(),
             running: BTreeSet::new(),
             backoffs: BTreeMap::new(),
-            global_backoff: CloudBackoff::default(),
+            global_backoff: CloudApiRetryBackoff::default(),
             last_attempts: BTreeMap::new(),
             drift_check_start_count: None,
             next_drift_check_ms: 0,
@@ -227,7 +228,7 @@ impl CloudController {
 
     /// Admits and proposes the intents, and returns whether all were applied. A rejected or lost write is planned again
     /// later.
-    async fn propose(&self, intents: Vec<WriteIntent>) -> bool {
+    async fn propose(&self, intents: Vec<PreAdmissionWriteBatch>) -> bool {
         let (state, mut cx) = (self.replica.local_state(), self.host.context());
         let admitted = admission::admit_all(intents, "cloud-controller", &state, &mut cx).await;
         drop(state);
@@ -242,11 +243,15 @@ impl CloudController {
             && outcomes.iter().all(|outcome| outcome.as_ref().is_ok_and(|outcome| outcome.rejection.is_none()))
     }
 
-    fn can_start(&self, task: &CloudTaskKey, now_ms: i64) -> bool {
+    fn can_start(&self, task: &CloudControllerTaskKey, now_ms: i64) -> bool {
         !self.running.contains(task) && self.backoffs.get(task).is_none_or(|back_off| back_off.until_ms <= now_ms)
     }
 
-    fn start(&mut self, task: CloudTaskKey, work: impl Future<Output = CloudTaskResult> + Send + 'static) {
+    fn start(
+        &mut self,
+        task: CloudControllerTaskKey,
+        work: impl Future<Output = CloudControllerTaskResult> + Send + 'static,
+    ) {
         if self.running.insert(task.clone()) {
             self.tasks.spawn(async move { (task, work.await) });
         }
@@ -254,22 +259,22 @@ impl CloudController {
 
     fn poll_members(&mut self, state: &State) {
         let (host, dismissed) = (self.host.clone(), masters::member_to_remove(state, &self.observed).cloned());
-        self.start(CloudTaskKey::Members, async move {
+        self.start(CloudControllerTaskKey::Members, async move {
             if let Some(member) = dismissed {
                 host.remove_member(&member).await;
             }
-            CloudTaskResult::Members(host.members().await)
+            CloudControllerTaskResult::Members(host.members().await)
         });
     }
 
     fn poll_provider(&mut self, state: &State, lists: bool, now_ms: i64) {
-        if lists && self.can_start(&CloudTaskKey::List, now_ms) {
+        if lists && self.can_start(&CloudControllerTaskKey::List, now_ms) {
             let (provider, mut doubted, mut cx) =
                 (self.provider.clone(), Vec::from_iter(self.observed.suspect_instance_ids(state)), self.host.context());
             doubted.sort_by_cached_key(|_| cx.next_random());
             doubted.truncate(MAX_INSTANCE_LOOKUPS);
-            self.start(CloudTaskKey::List, async move {
-                CloudTaskResult::List(now_ms, doubted.clone(), provider.instances(&doubted).await)
+            self.start(CloudControllerTaskKey::List, async move {
+                CloudControllerTaskResult::List(now_ms, doubted.clone(), provider.instances(&doubted).await)
             });
         }
         let types = BTreeSet::from_iter(
@@ -280,9 +285,12 @@ impl CloudController {
         );
         self.observed.machine_types.retain(|name, _| types.contains(name));
         for name in types {
-            let (task, provider) = (CloudTaskKey::Shape(name.clone()), self.provider.clone());
+            let (task, provider) = (CloudControllerTaskKey::Shape(name.clone()), self.provider.clone());
             if self.observed.machine_types.get(&name).is_none_or(Result::is_err) && self.can_start(&task, now_ms) {
-                self.start(task, async move { CloudTaskResult::Shape(name.clone(), provider.shape(&name).await) });
+                self.start(
+                    task,
+                    async move { CloudControllerTaskResult::Shape(name.clone(), provider.shape(&name).await) },
+                );
             }
         }
     }
@@ -302,11 +310,15 @@ impl CloudController {
                 .is_some_and(|(now, (then, _))| now.resource == then.resource && now.is_wanted() == then.is_wanted())
         };
         let changed = Vec::from_iter(
-            self.backoffs.keys().filter(|task| matches!(task, CloudTaskKey::Effect(name) if !is_same(name))).cloned(),
+            self.backoffs
+                .keys()
+                .filter(|task| matches!(task, CloudControllerTaskKey::Effect(name) if !is_same(name)))
+                .cloned(),
         );
         self.backoffs.retain(|task, _| !changed.contains(task));
         let age_ms = |name: &String| now_ms - self.last_attempts.get(name).map_or(0, |(_, at_ms)| *at_ms);
-        let free = all.iter().filter(|(name, _)| self.can_start(&CloudTaskKey::Effect((*name).clone()), now_ms));
+        let free =
+            all.iter().filter(|(name, _)| self.can_start(&CloudControllerTaskKey::Effect((*name).clone()), now_ms));
         let (done, mut due): (Vec<_>, Vec<_>) = free.partition(|(_, effect)| effect.phase == CloudResourcePhase::Done);
         due.retain(|(_, effect)| {
             effect.phase != CloudResourcePhase::Removed || now_ms - effect.phase_ms >= journal::SETTLE_MS
@@ -319,10 +331,11 @@ impl CloudController {
         });
         // A master's machine is created only once, and the instance list shows whether it exists. Load balancers are
         // checked more often, because they are few and matter most.
-        let checked = done.into_iter().filter(|(_, effect)| !matches!(effect.resource, CloudResource::Machine(_)));
+        let checked =
+            done.into_iter().filter(|(_, effect)| !matches!(effect.resource, DesiredCloudResource::Machine(_)));
         let check = checked.max_by_key(|(name, effect)| {
             age_ms(name).min(now_ms - effect.phase_ms)
-                * if matches!(effect.resource, CloudResource::Balancer(_)) { 8 } else { 1 }
+                * if matches!(effect.resource, DesiredCloudResource::Balancer(_)) { 8 } else { 1 }
         });
         if let Some(check) = check
             .filter(|_| self.drift_check_start_count.is_none() && now_ms >= self.next_drift_check_ms && due.is_empty())
@@ -336,25 +349,26 @@ impl CloudController {
         }
     }
 
-    fn start_effect(&mut self, name: String, effect: CloudJournalEntry) {
+    fn start_effect(&mut self, name: String, effect: CloudResourceStateEntry) {
         let (provider, mut resource) = (self.provider.clone(), effect.resource.clone());
-        if let CloudResource::Machine(machine) | CloudResource::Pool(CloudInstancePool { machine, .. }) = &mut resource
+        if let DesiredCloudResource::Machine(machine) | DesiredCloudResource::Pool(CloudInstancePool { machine, .. }) =
+            &mut resource
         {
             machine.user_data =
                 machine.user_data.replace(boot::TOKEN_PLACEHOLDER, &self.host.join_token(&name).to_string());
         }
-        self.start(CloudTaskKey::Effect(name.clone()), async move {
+        self.start(CloudControllerTaskKey::Effect(name.clone()), async move {
             let outcome = match effect.is_wanted() {
                 true => provider.ensure(&name, &resource).await,
-                false => provider.remove(&name, &resource).await.map(|()| CloudResourceOutputs::default()),
+                false => provider.remove(&name, &resource).await.map(|()| CloudAssignedAttributes::default()),
             };
-            CloudTaskResult::Effect(name, effect.into(), outcome)
+            CloudControllerTaskResult::Effect(name, effect.into(), outcome)
         });
     }
 
     async fn handle_task_result(
         &mut self,
-        ended: std::result::Result<(CloudTaskKey, CloudTaskResult), tokio::task::JoinError>,
+        ended: std::result::Result<(CloudControllerTaskKey, CloudControllerTaskResult), tokio::task::JoinError>,
     ) {
         let (task, response) = match ended.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(ended) => ended,
@@ -364,13 +378,13 @@ impl CloudController {
         self.running.remove(&task);
         let (state, mut cx) = (self.replica.local_state(), self.host.context());
         let error = match response {
-            CloudTaskResult::Members(members) => {
+            CloudControllerTaskResult::Members(members) => {
                 if self.observed.record_members(members) {
                     self.next_resync_ms = 0;
                 }
                 return;
             }
-            CloudTaskResult::List(requested_ms, doubted, listed) => {
+            CloudControllerTaskResult::List(requested_ms, doubted, listed) => {
                 self.observed.list_error = listed
                     .map(|listed| self.observed.record_instance_list(&state, requested_ms, doubted, listed))
                     .err();
@@ -379,10 +393,12 @@ impl CloudController {
                 }
                 self.observed.list_error.clone()
             }
-            CloudTaskResult::Shape(name, shape) => {
+            CloudControllerTaskResult::Shape(name, shape) => {
                 self.observed.machine_types.entry(name).insert_entry(shape).get().clone().err()
             }
-            CloudTaskResult::Effect(name, effect, outcome) => self.record_outcome(&name, &effect, outcome, &cx).await,
+            CloudControllerTaskResult::Effect(name, effect, outcome) => {
+                self.record_outcome(&name, &effect, outcome, &cx).await
+            }
         };
         self.next_resync_ms = 0;
         let Some(error) = error else {
@@ -405,8 +421,8 @@ impl CloudController {
     async fn record_outcome(
         &mut self,
         name: &str,
-        tried: &CloudJournalEntry,
-        outcome: Result<CloudResourceOutputs>,
+        tried: &CloudResourceStateEntry,
+        outcome: Result<CloudAssignedAttributes>,
         cx: &ReconcileContext,
     ) -> Option<CloudError> {
         if let Some(before) = self.drift_check_start_count.take_if(|_| tried.phase == CloudResourcePhase::Done) {

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use control::cloud::CloudSettings;
 use control::cloud::annotations::CloudLoadBalancerCapabilities;
 use control::cloud::model::{
-    CloudError, CloudErrorKind, CloudInstance, CloudInventory, CloudResource, CloudResourceOutputs, MachineTypeInfo,
+    CloudAssignedAttributes, CloudError, CloudErrorKind, CloudInstance, CloudInventory, DesiredCloudResource,
+    MachineTypeInfo,
 };
 use rpc::cloud::provider_client::ProviderClient;
 use rpc::cloud::{self as pb, provider_server};
@@ -113,13 +114,13 @@ impl CloudProvider for ExternalCloudProviderClient {
         )?)
     }
 
-    async fn ensure(&self, name: &str, resource: &CloudResource) -> Result<CloudResourceOutputs> {
+    async fn ensure(&self, name: &str, resource: &DesiredCloudResource) -> Result<CloudAssignedAttributes> {
         convert(from_grpc_result(
             self.client.clone().ensure(self.request(json!({"name": name, "resource": resource})).await?).await,
         )?)
     }
 
-    async fn remove(&self, name: &str, resource: &CloudResource) -> Result<()> {
+    async fn remove(&self, name: &str, resource: &DesiredCloudResource) -> Result<()> {
         from_grpc_result(
             self.client.clone().remove(self.request(json!({"name": name, "resource": resource})).await?).await,
         )

@@ -63,7 +63,7 @@ pub(crate) const NOT_A_MEMBER: VerifyIdentityError =
 
 /// A cloud provider's scheme for creating and verifying instance identity proofs.
 #[async_trait::async_trait]
-pub trait InstanceIdentity: Send + Sync {
+pub trait InstanceAttestationScheme: Send + Sync {
     /// Runs on the new machine and returns a proof that is valid for `challenge` only. It needs no credentials.
     async fn prove(&self, metadata: &CloudMetadataClient, challenge: &str) -> Result<String>;
     /// Runs on a master and returns the instance that created `proof`, which is untrusted input of at most
@@ -76,7 +76,7 @@ pub trait InstanceIdentity: Send + Sync {
 }
 
 /// Returns the instance identity scheme of the configured provider, or `None` if it has none. Makes no request.
-pub(crate) fn scheme_for_provider(settings: &CloudSettings) -> Option<Arc<dyn InstanceIdentity>> {
+pub(crate) fn scheme_for_provider(settings: &CloudSettings) -> Option<Arc<dyn InstanceAttestationScheme>> {
     crate::install_crypto_provider();
     // Verification only reads, so it does not need the leader's lease.
     let calls = CloudApiClient::with_lease(|| true);
@@ -108,13 +108,13 @@ pub async fn prove(settings: &CloudSettings, challenge: &str) -> Result<String> 
 
 /// Verifies instance identity proofs, with limits on size, concurrency and time.
 pub struct InstanceIdentityVerifier {
-    identity: Arc<dyn InstanceIdentity>,
+    identity: Arc<dyn InstanceAttestationScheme>,
     permits: Semaphore,
 }
 
 impl InstanceIdentityVerifier {
     /// Wraps a provider's scheme.
-    pub fn new(identity: Arc<dyn InstanceIdentity>) -> Self {
+    pub fn new(identity: Arc<dyn InstanceAttestationScheme>) -> Self {
         Self { identity, permits: Semaphore::new(MAX_CONCURRENT_VERIFICATIONS) }
     }
 

@@ -36,10 +36,11 @@ use std::sync::Arc;
 
 pub use api_client::{CloudApiClient, retry_transient};
 #[cfg(feature = "aws")]
-pub use aws::credentials::CredentialCache as AwsCredentialCache;
+pub use aws::credentials::AwsCredentialChainCache as AwsCredentialCache;
 use control::cloud::CloudSettings;
 use control::cloud::model::{
-    CloudError, CloudErrorKind, CloudInstance, CloudInventory, CloudResource, CloudResourceOutputs, MachineTypeInfo,
+    CloudAssignedAttributes, CloudError, CloudErrorKind, CloudInstance, CloudInventory, DesiredCloudResource,
+    MachineTypeInfo,
 };
 pub use controller::{CloudController, CloudControllerDependencies};
 use serde_json::Value;
@@ -65,10 +66,10 @@ pub trait CloudProvider: Send + Sync {
     async fn shape(&self, machine_type: &str) -> Result<MachineTypeInfo>;
     /// Creates the resource or updates it to match `resource`. The error [`CloudErrorKind::Pending`] means that the
     /// caller should retry.
-    async fn ensure(&self, name: &str, resource: &CloudResource) -> Result<CloudResourceOutputs>;
+    async fn ensure(&self, name: &str, resource: &DesiredCloudResource) -> Result<CloudAssignedAttributes>;
     /// Deletes a resource with all its parts, including those of earlier versions. Deleting a network deletes every
     /// resource of the cluster, starting with the masters.
-    async fn remove(&self, name: &str, resource: &CloudResource) -> Result<()>;
+    async fn remove(&self, name: &str, resource: &DesiredCloudResource) -> Result<()>;
     /// Lists the cluster's cloud resources by kind. Disks of PersistentVolumes are listed under `disk`; boot disks are
     /// not.
     async fn inventory(&self) -> Result<CloudInventory>;

@@ -11,7 +11,7 @@ use control::cloud::model::CloudErrorKind;
 
 use crate::agent::CloudMetadataService;
 use crate::environment::CloudEnvironmentVariables;
-use crate::identity::InstanceIdentity;
+use crate::identity::InstanceAttestationScheme;
 use crate::{CloudApiClient, CloudProvider, Result};
 
 /// The cloud providers of this build.
@@ -48,7 +48,7 @@ pub struct CloudProviderDescriptor {
     /// Creates the client that manages the provider's resources.
     pub(crate) connect: Constructor<Result<Arc<dyn CloudProvider>>>,
     /// Creates the provider's scheme for instance identity proofs, if it has one.
-    pub(crate) identity: Option<Constructor<Arc<dyn InstanceIdentity>>>,
+    pub(crate) identity: Option<Constructor<Arc<dyn InstanceAttestationScheme>>>,
     /// The protocol of the provider's instance metadata server, if it has one.
     pub(crate) metadata: Option<&'static dyn CloudMetadataService>,
 }

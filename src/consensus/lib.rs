@@ -1,5 +1,5 @@
-//! The replicated log: openraft on top of RocksDB. Implements [`replica::Backend`], so the rest of a master sees only a
-//! [`replica::Replica`]. No other crate depends on openraft or RocksDB.
+//! The replicated log: openraft on top of RocksDB. Implements [`replica::ReplicatedStoreBackend`], so the rest of a
+//! master sees only a [`replica::ReplicatedStoreHandle`]. No other crate depends on openraft or RocksDB.
 //!
 //! ```text
 //!   propose ──▶ batcher ──one entry──▶ openraft ──▶ log/ (synced by the storage thread) ──▶ majority
@@ -27,9 +27,9 @@ pub mod raft;
 mod tests;
 
 pub use error::Error;
-pub use node::{Config, ConsensusNode, start, start_on_current_runtime, start_with_storage};
+pub use node::{Config, RaftMemberHandle, start, start_on_current_runtime, start_with_storage};
 pub use raft::async_runtime::seed_thread;
-pub use raft::members::{ConsensusStatus, MemberProgress, RaftRole};
+pub use raft::members::{LocalRaftMemberStatus, RaftMemberReplicationProgress, RaftRole};
 pub use raft::peers::RaftPeerService;
 pub use raft::timers::MeasuredRaftTiming;
 pub use raft::transport::{RaftPeerTransport, RaftSnapshotChunk};

@@ -1,4 +1,5 @@
-//! A running Raft member. Opens the storage, starts openraft and its helper tasks, and implements [`replica::Backend`].
+//! A running Raft member. Opens the storage, starts openraft and its helper tasks, and implements
+//! [`replica::ReplicatedStoreBackend`].
 //!
 //! Consensus has a runtime of its own, so that nothing else in the process delays a heartbeat.
 
@@ -12,23 +13,23 @@ use openraft::SnapshotPolicy;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use replica::hub::WatchHub;
-use replica::{LeadershipStatus, MemberId, Replica, StoreReplicaBackend, Term};
-use state::{ApplyError, Command, Revision, State, StateCommandOutcome};
+use replica::hub::WatchNotificationHub;
+use replica::{MemberId, RaftLeaderAndTerm, ReplicatedStoreBackend, ReplicatedStoreHandle, Term};
+use state::{Command, Revision, State, StateMachineCommandOutcome, StateMachineRejection};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::Error;
-use crate::log::retention::RaftLogRetention;
-use crate::log::{RaftLogOwner, RaftLogStore};
+use crate::log::retention::RaftLogRetentionTracker;
+use crate::log::{RaftLogClusterAndMemberId, RaftLogStore};
 use crate::raft::batcher::{
-    MAX_COMMAND_BYTES, ProposalBatcher, ProposalBatcherContext, ProposalResult, REQUEST_TIMEOUT,
+    MAX_COMMAND_BYTES, ProposalBatcherContext, REQUEST_TIMEOUT, RaftProposalBatcher, RaftProposalResult,
 };
 use crate::raft::leadership::{LastLeaderContact, LeadershipWatcher};
-use crate::raft::members::{ConsensusStatus, MemberProgress};
+use crate::raft::members::{LocalRaftMemberStatus, RaftMemberReplicationProgress};
 use crate::raft::network::RaftPeerConnectionFactory;
-use crate::raft::peer_disks::PeerDiskStatus;
+use crate::raft::peer_disks::RaftPeersWithFullDisk;
 use crate::raft::peers::RaftPeerService;
 use crate::raft::reads::ReadIndexBatcher;
 use crate::raft::ticks::RaftTicker;
@@ -36,13 +37,13 @@ use crate::raft::timers::{AdaptiveRaftTimers, MeasuredRaftTiming};
 use crate::raft::transport::{MembershipChange, RaftPeerTransport};
 use crate::raft::types::{RaftHandle, RaftMember};
 use crate::recovery::quarantine;
-use crate::runtime::ConsensusRuntime;
+use crate::runtime::RaftTokioRuntime;
 use crate::state_machine::repair;
 use crate::state_machine::snapshot::RaftSnapshotStore;
-use crate::state_machine::store::{self, LoadedStateDatabase, StateDatabaseHandle, StateDatabaseRebuildSources};
+use crate::state_machine::store::{self, LoadedStateDatabase, StateDatabaseRebuildSources, StateDatabaseWriterHandle};
 use crate::state_machine::{ClusterStateMachine, PublishedStateMachineState};
-use crate::storage::disk_space::DiskMonitor;
-use crate::storage::{RaftStorageBackend, rocks::RocksStorage};
+use crate::storage::disk_space::RaftDiskHealthMonitor;
+use crate::storage::{RaftStorageBackend, rocks::RocksDbStorageBackend};
 use crate::supervisor::{RaftMemberContext, RaftSupervisor};
 
 /// Interval between retries of a proposal or read while there is no leader. A leadership change ends the wait early.
@@ -154,24 +155,24 @@ pub(crate) struct RaftInstance {
     /// The adaptive Raft timers.
     pub timers: Arc<AdaptiveRaftTimers>,
     /// Batches proposals into log entries.
-    pub batcher: ProposalBatcher,
+    pub batcher: RaftProposalBatcher,
     /// Serves linearizable reads.
     pub reads: ReadIndexBatcher,
-    leadership: watch::Receiver<LeadershipStatus>,
+    leadership: watch::Receiver<RaftLeaderAndTerm>,
     /// Monitor of this member's disk.
-    pub disk: Arc<DiskMonitor>,
-    peer_disks: Arc<PeerDiskStatus>,
+    pub disk: Arc<RaftDiskHealthMonitor>,
+    peer_disks: Arc<RaftPeersWithFullDisk>,
     random: Arc<Mutex<StdRng>>,
     member: RaftMember,
     log: RaftLogStore,
-    store: StateDatabaseHandle,
+    store: StateDatabaseWriterHandle,
 }
 
 /// Handle to a running Raft member: membership changes, status and shutdown.
-pub struct ConsensusNode {
+pub struct RaftMemberHandle {
     supervisor: Arc<RaftSupervisor>,
     /// The dedicated consensus runtime. `None` after stopping, or if the member runs on the caller's runtime.
-    runtime: Mutex<Option<ConsensusRuntime>>,
+    runtime: Mutex<Option<RaftTokioRuntime>>,
     handle: Handle,
 }
 
@@ -184,8 +185,8 @@ pub struct ConsensusNode {
 pub fn start(
     config: Config,
     transport: Arc<dyn RaftPeerTransport>,
-) -> BoxFuture<'static, Result<ConsensusNode, Error>> {
-    start_with_storage(config, transport, RocksStorage::new())
+) -> BoxFuture<'static, Result<RaftMemberHandle, Error>> {
+    start_with_storage(config, transport, RocksDbStorageBackend::new())
 }
 
 /// Starts a member like [`start`], but on the given storage backend.
@@ -193,13 +194,13 @@ pub fn start_with_storage(
     config: Config,
     transport: Arc<dyn RaftPeerTransport>,
     storage: Arc<dyn RaftStorageBackend>,
-) -> BoxFuture<'static, Result<ConsensusNode, Error>> {
+) -> BoxFuture<'static, Result<RaftMemberHandle, Error>> {
     Box::pin(async move {
-        let runtime = ConsensusRuntime::start()?;
+        let runtime = RaftTokioRuntime::start()?;
         let handle = runtime.handle().clone();
         let started = handle.spawn(RaftSupervisor::open(member_context(config, transport, storage))).await;
         let outcome = started.map_err(|error| Error::Stopped(error.to_string())).and_then(|outcome| outcome);
-        Ok(ConsensusNode { supervisor: outcome?, runtime: Mutex::new(Some(runtime)), handle })
+        Ok(RaftMemberHandle { supervisor: outcome?, runtime: Mutex::new(Some(runtime)), handle })
     })
 }
 
@@ -209,10 +210,10 @@ pub fn start_on_current_runtime(
     config: Config,
     transport: Arc<dyn RaftPeerTransport>,
     storage: Arc<dyn RaftStorageBackend>,
-) -> BoxFuture<'static, Result<ConsensusNode, Error>> {
+) -> BoxFuture<'static, Result<RaftMemberHandle, Error>> {
     Box::pin(async move {
         let supervisor = RaftSupervisor::open(member_context(config, transport, storage)).await?;
-        Ok(ConsensusNode { supervisor, runtime: Mutex::new(None), handle: Handle::current() })
+        Ok(RaftMemberHandle { supervisor, runtime: Mutex::new(None), handle: Handle::current() })
     })
 }
 
@@ -221,8 +222,8 @@ fn member_context(
     transport: Arc<dyn RaftPeerTransport>,
     storage: Arc<dyn RaftStorageBackend>,
 ) -> RaftMemberContext {
-    let disk = DiskMonitor::new(storage.clone(), &config.data_dir, config.disk_reserve);
-    let leadership = Arc::new(watch::Sender::new(LeadershipStatus::default()));
+    let disk = RaftDiskHealthMonitor::new(storage.clone(), &config.data_dir, config.disk_reserve);
+    let leadership = Arc::new(watch::Sender::new(RaftLeaderAndTerm::default()));
     let random = Arc::new(Mutex::new(StdRng::seed_from_u64(config.seed)));
     RaftMemberContext { config, transport, storage, disk, leadership, random }
 }
@@ -235,7 +236,7 @@ pub(crate) async fn open(
 ) -> Result<Arc<RaftInstance>, Error> {
     let RaftMemberContext { config, transport, storage, disk, leadership: out, random } = context;
     let id = config.member.id;
-    let owner = RaftLogOwner { cluster_id: config.cluster_id.clone(), member_id: id };
+    let owner = RaftLogClusterAndMemberId { cluster_id: config.cluster_id.clone(), member_id: id };
     let (dir, files, watched) = (config.data_dir.clone(), storage.clone(), disk.clone());
     let executor = storage.executor();
     let opened = executor.call(move || {
@@ -262,13 +263,13 @@ pub(crate) async fn open(
         return Err(error);
     }
     let published = published.unwrap_or_else(|| {
-        let retention = RaftLogRetention::new(config.keep_entries, config.snapshot_bytes / 2);
+        let retention = RaftLogRetentionTracker::new(config.keep_entries, config.snapshot_bytes / 2);
         Arc::new(PublishedStateMachineState::new(&loaded, config.snapshot_bytes, retention))
     });
     let covered = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
     published.init_log_sizes(&log.take_sizes(), covered, loaded.applied);
     let machine = ClusterStateMachine::new(loaded, published.clone(), store.clone(), snapshots.clone());
-    let peer_disks = Arc::new(PeerDiskStatus::default());
+    let peer_disks = Arc::new(RaftPeersWithFullDisk::default());
     let timers = Arc::new(AdaptiveRaftTimers::new(&config));
     let raft_config = Arc::new(config.to_openraft()?);
     let network = RaftPeerConnectionFactory {
@@ -331,7 +332,7 @@ pub(crate) async fn open(
     };
     let inner = Arc::new(RaftInstance {
         id,
-        batcher: ProposalBatcher::start(parts),
+        batcher: RaftProposalBatcher::start(parts),
         reads: ReadIndexBatcher::start(id, raft.clone(), transport.clone(), published.clone()),
         raft,
         transport,
@@ -361,7 +362,7 @@ async fn load_state(
     transport: &Arc<dyn RaftPeerTransport>,
     log: &RaftLogStore,
     snapshots: &Arc<RaftSnapshotStore>,
-) -> Result<(StateDatabaseHandle, LoadedStateDatabase), Error> {
+) -> Result<(StateDatabaseWriterHandle, LoadedStateDatabase), Error> {
     let (id, data_dir, newest) = (config.member.id, config.data_dir.as_path(), config.newest_version);
     // Read the recorded membership before opening the store overwrites it.
     let (files, dir) = (storage.clone(), data_dir.to_owned());
@@ -376,7 +377,7 @@ async fn load_state(
                 purged: log.purged(),
                 snapshots: &snapshots,
             };
-            StateDatabaseHandle::open(storage, &dir, &rebuild, newest)
+            StateDatabaseWriterHandle::open(storage, &dir, &rebuild, newest)
         });
         async move { open.await? }
     };
@@ -395,7 +396,7 @@ async fn load_state(
 /// Completes a joint-consensus membership change each time this member becomes leader or regains its lease.
 async fn complete_membership_changes(
     inner: std::sync::Weak<RaftInstance>,
-    mut leadership: watch::Receiver<LeadershipStatus>,
+    mut leadership: watch::Receiver<RaftLeaderAndTerm>,
 ) {
     loop {
         let leading = leadership.borrow_and_update().leading;
@@ -447,10 +448,10 @@ async fn purge_behind_snapshots(raft: RaftHandle, published: Arc<PublishedStateM
     }
 }
 
-impl ConsensusNode {
+impl RaftMemberHandle {
     /// Returns the handle through which the rest of the master proposes, reads and watches.
-    pub fn replica(&self) -> Replica {
-        Replica::new(self.supervisor.clone())
+    pub fn replica(&self) -> ReplicatedStoreHandle {
+        ReplicatedStoreHandle::new(self.supervisor.clone())
     }
 
     /// Returns the handler for Raft RPCs from other members.
@@ -521,7 +522,7 @@ impl ConsensusNode {
     }
 
     /// Returns all members with their replication progress, sorted by id.
-    pub fn members(&self) -> Vec<MemberProgress> {
+    pub fn members(&self) -> Vec<RaftMemberReplicationProgress> {
         self.supervisor.current().members()
     }
 
@@ -537,7 +538,7 @@ impl ConsensusNode {
     }
 
     /// Returns the Raft and storage status of this member.
-    pub async fn status(&self) -> Result<ConsensusStatus, Error> {
+    pub async fn status(&self) -> Result<LocalRaftMemberStatus, Error> {
         let supervisor = self.supervisor.clone();
         let executor = supervisor.current().storage.executor();
         let status = executor.call(move || {
@@ -704,15 +705,15 @@ impl RaftInstance {
     }
 
     /// Waits for a leadership change or for the retry interval, whichever comes first.
-    async fn wait_before_retry(&self, leadership: &mut watch::Receiver<LeadershipStatus>, deadline: Instant) {
+    async fn wait_before_retry(&self, leadership: &mut watch::Receiver<RaftLeaderAndTerm>, deadline: Instant) {
         let until = deadline.min(Instant::now() + RETRY_INTERVAL);
         let _ = tokio::time::timeout_at(until, leadership.changed()).await;
     }
 }
 
 #[async_trait::async_trait]
-impl StoreReplicaBackend for RaftInstance {
-    async fn propose(&self, command: Command) -> Result<StateCommandOutcome, replica::Error> {
+impl ReplicatedStoreBackend for RaftInstance {
+    async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, replica::Error> {
         self.ensure_writable()?;
         let bytes = self.encode(command)?;
         let deadline = Instant::now() + REQUEST_TIMEOUT;
@@ -728,12 +729,14 @@ impl StoreReplicaBackend for RaftInstance {
                 bytes.clone()
             };
             let reason = match self.batcher.attempt(vec![bytes], deadline).await {
-                ProposalResult::Applied { outcomes, .. } => return Ok(outcomes.into_iter().next().unwrap_or_default()),
+                RaftProposalResult::Applied { outcomes, .. } => {
+                    return Ok(outcomes.into_iter().next().unwrap_or_default());
+                }
                 // An attempt cut short by the deadline is less informative than the previous one.
-                ProposalResult::Rejected(reason) if Instant::now() >= deadline => rejected.take().unwrap_or(reason),
-                ProposalResult::Rejected(reason) => rejected.insert(reason).clone(),
-                ProposalResult::Unknown(reason) => unknown.insert(reason).clone(),
-                ProposalResult::InsufficientSpace(reason) => {
+                RaftProposalResult::Rejected(reason) if Instant::now() >= deadline => rejected.take().unwrap_or(reason),
+                RaftProposalResult::Rejected(reason) => rejected.insert(reason).clone(),
+                RaftProposalResult::Unknown(reason) => unknown.insert(reason).clone(),
+                RaftProposalResult::InsufficientSpace(reason) => {
                     return Err(unknown.map_or(replica::Error::Unavailable(reason), replica::Error::Unknown));
                 }
             };
@@ -744,7 +747,11 @@ impl StoreReplicaBackend for RaftInstance {
         }
     }
 
-    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<StateCommandOutcome, replica::Error> {
+    async fn propose_as_leader(
+        &self,
+        term: Term,
+        mut command: Command,
+    ) -> Result<StateMachineCommandOutcome, replica::Error> {
         let leads = || self.leadership.borrow().leading == Some(term);
         if !leads() {
             return Err(replica::Error::Deposed(term));
@@ -753,17 +760,17 @@ impl StoreReplicaBackend for RaftInstance {
         command.term = term;
         let bytes = self.encode(command)?;
         match self.batcher.attempt_local(vec![bytes], Instant::now() + REQUEST_TIMEOUT).await {
-            ProposalResult::Applied { outcomes, .. } => {
+            RaftProposalResult::Applied { outcomes, .. } => {
                 let outcome = outcomes.into_iter().next().unwrap_or_default();
                 match outcome.rejection {
-                    Some(ApplyError::Deposed(_)) => Err(replica::Error::Deposed(term)),
+                    Some(StateMachineRejection::Deposed(_)) => Err(replica::Error::Deposed(term)),
                     _ => Ok(outcome),
                 }
             }
-            ProposalResult::InsufficientSpace(reason) => Err(replica::Error::Unavailable(reason)),
-            ProposalResult::Rejected(reason) if leads() => Err(replica::Error::Unavailable(reason)),
-            ProposalResult::Rejected(_) => Err(replica::Error::Deposed(term)),
-            ProposalResult::Unknown(reason) => Err(replica::Error::Unknown(reason)),
+            RaftProposalResult::InsufficientSpace(reason) => Err(replica::Error::Unavailable(reason)),
+            RaftProposalResult::Rejected(reason) if leads() => Err(replica::Error::Unavailable(reason)),
+            RaftProposalResult::Rejected(_) => Err(replica::Error::Deposed(term)),
+            RaftProposalResult::Unknown(reason) => Err(replica::Error::Unknown(reason)),
         }
     }
 
@@ -797,11 +804,11 @@ impl StoreReplicaBackend for RaftInstance {
         self.published.revision.subscribe()
     }
 
-    fn leadership(&self) -> watch::Receiver<LeadershipStatus> {
+    fn leadership(&self) -> watch::Receiver<RaftLeaderAndTerm> {
         self.leadership.clone()
     }
 
-    fn hub(&self) -> &WatchHub {
+    fn hub(&self) -> &WatchNotificationHub {
         &self.published.hub
     }
 }

@@ -15,7 +15,7 @@ const BLOCKING_THREADS: usize = 4;
 const NICE: i32 = -10;
 
 /// The dedicated Tokio runtime for consensus. Dropping it cancels all its tasks.
-pub struct ConsensusRuntime {
+pub struct RaftTokioRuntime {
     handle: Handle,
     /// Dropping this sender stops the runtime; no value is ever sent.
     running: oneshot::Sender<()>,
@@ -23,7 +23,7 @@ pub struct ConsensusRuntime {
     stopped: oneshot::Receiver<()>,
 }
 
-impl ConsensusRuntime {
+impl RaftTokioRuntime {
     /// Spawns the consensus thread with its runtime.
     pub fn start() -> Result<Self, std::io::Error> {
         let runtime = Builder::new_current_thread()

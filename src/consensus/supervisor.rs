@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use rand::rngs::StdRng;
-use replica::hub::WatchHub;
-use replica::{LeadershipStatus, StoreReplicaBackend, Term};
-use state::{Command, Revision, State, StateCommandOutcome};
+use replica::hub::WatchNotificationHub;
+use replica::{RaftLeaderAndTerm, ReplicatedStoreBackend, Term};
+use state::{Command, Revision, State, StateMachineCommandOutcome};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ use crate::raft::transport::RaftPeerTransport;
 use crate::recovery::quarantine;
 use crate::state_machine::PublishedStateMachineState;
 use crate::storage::RaftStorageBackend;
-use crate::storage::disk_space::DiskMonitor;
+use crate::storage::disk_space::RaftDiskHealthMonitor;
 
 /// Initial back-off between attempts to reopen failed storage.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
@@ -48,9 +48,9 @@ pub(crate) struct RaftMemberContext {
     /// The storage backend: RocksDB or a simulated disk.
     pub storage: Arc<dyn RaftStorageBackend>,
     /// Monitor of the member's disk.
-    pub disk: Arc<DiskMonitor>,
+    pub disk: Arc<RaftDiskHealthMonitor>,
     /// The channel on which leadership changes are published.
-    pub leadership: Arc<watch::Sender<LeadershipStatus>>,
+    pub leadership: Arc<watch::Sender<RaftLeaderAndTerm>>,
     /// Generator of proposal ids. An id must never repeat, because a repeated id gets the outcome of its first use.
     pub random: Arc<Mutex<StdRng>>,
 }
@@ -61,8 +61,8 @@ pub(crate) struct RaftSupervisor {
     /// The applied state, which stays readable while the storage is closed.
     pub published: Arc<PublishedStateMachineState>,
     /// Monitor of the member's disk.
-    pub disk: Arc<DiskMonitor>,
-    leadership: watch::Receiver<LeadershipStatus>,
+    pub disk: Arc<RaftDiskHealthMonitor>,
+    leadership: watch::Receiver<RaftLeaderAndTerm>,
     /// The reason why the storage is currently closed.
     storage_error: Mutex<Option<String>>,
     /// The reason why the storage will never be reopened.
@@ -97,7 +97,7 @@ impl RaftSupervisor {
             stopping: watch::Sender::new(false),
             opening: tokio::sync::Mutex::default(),
         });
-        tokio::spawn(DiskMonitor::watch(Arc::downgrade(&context.disk)));
+        tokio::spawn(RaftDiskHealthMonitor::watch(Arc::downgrade(&context.disk)));
         tokio::spawn(reopen_on_failure(supervisor.clone(), context));
         Ok(supervisor)
     }
@@ -230,12 +230,16 @@ async fn reopen_on_failure(supervisor: Arc<RaftSupervisor>, context: RaftMemberC
 }
 
 #[async_trait::async_trait]
-impl StoreReplicaBackend for RaftSupervisor {
-    async fn propose(&self, command: Command) -> Result<StateCommandOutcome, replica::Error> {
+impl ReplicatedStoreBackend for RaftSupervisor {
+    async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, replica::Error> {
         self.current().propose(command).await
     }
 
-    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateCommandOutcome, replica::Error> {
+    async fn propose_as_leader(
+        &self,
+        term: Term,
+        command: Command,
+    ) -> Result<StateMachineCommandOutcome, replica::Error> {
         self.current().propose_as_leader(term, command).await
     }
 
@@ -251,11 +255,11 @@ impl StoreReplicaBackend for RaftSupervisor {
         self.published.revision.subscribe()
     }
 
-    fn leadership(&self) -> watch::Receiver<LeadershipStatus> {
+    fn leadership(&self) -> watch::Receiver<RaftLeaderAndTerm> {
         self.leadership.clone()
     }
 
-    fn hub(&self) -> &WatchHub {
+    fn hub(&self) -> &WatchNotificationHub {
         &self.published.hub
     }
 }

@@ -2,16 +2,16 @@
 //!
 //! | Budget | Enforced by |
 //! |---|---|
-//! | commands and bytes that one reconcile writes | `BoundedWriteIntentList`, while the plan is built |
+//! | commands and bytes that one reconcile writes | `SizeLimitedWriteBatches`, while the plan is built |
 //! | bytes of related objects that one reconcile keeps parsed | `readable_count` |
 //! | size of a command, and of an object that a controller grows | `check`, when the plan is admitted |
 //! | a namespace's share of the store | [`check_share`], for controllers and API clients |
 //!
 //! A reconcile that runs out of budget is not an error: its commands are applied, and the next reconcile continues.
 
-use state::{Command, PutOp, Record, State, op};
+use state::{Command, PutObjectOp, Record, State, op};
 
-use crate::WriteIntent;
+use crate::PreAdmissionWriteBatch;
 use crate::object::record::MAX_OBJECT_BYTES;
 
 /// The number of commands after which a plan is full.
@@ -32,7 +32,7 @@ const MIN_SHARE_BYTES: u64 = 8 << 20;
 
 /// The budget that a write exceeds. The messages hold no current figures, so that Events with them are aggregated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WriteBudgetError {
+pub enum WriteLimitExceededError {
     /// A controller's command is too large for one Raft entry.
     #[error("one change would write more than {MAX_COMMAND_BYTES} bytes")]
     CommandTooLarge,
@@ -55,12 +55,12 @@ pub enum WriteBudgetError {
 /// The intents of one plan, limited in number and size. A full list accepts no more and does not consume the iterators
 /// passed to it.
 #[derive(Debug, Default)]
-pub struct BoundedWriteIntentList {
-    list: Vec<WriteIntent>,
+pub struct SizeLimitedWriteBatches {
+    list: Vec<PreAdmissionWriteBatch>,
     bytes: u64,
 }
 
-impl BoundedWriteIntentList {
+impl SizeLimitedWriteBatches {
     /// Returns whether the plan's budget is used up. The controller should then stop building intents; its key is
     /// requeued immediately.
     pub fn is_full(&self) -> bool {
@@ -73,12 +73,12 @@ impl BoundedWriteIntentList {
     }
 
     /// Adds an intent unless the list is full.
-    pub fn push(&mut self, intent: WriteIntent) {
+    pub fn push(&mut self, intent: PreAdmissionWriteBatch) {
         self.extend([intent]);
     }
 
     /// Adds intents until the list is full.
-    pub fn extend(&mut self, intents: impl IntoIterator<Item = WriteIntent>) {
+    pub fn extend(&mut self, intents: impl IntoIterator<Item = PreAdmissionWriteBatch>) {
         let mut intents = intents.into_iter();
         while !self.is_full()
             && let Some(intent) = intents.next()
@@ -88,40 +88,40 @@ impl BoundedWriteIntentList {
     }
 
     /// Adds the write of the reconciled object's own status, even to a full list, so that users see the progress.
-    pub fn push_status(&mut self, intent: Option<WriteIntent>) {
-        self.bytes += intent.as_ref().map_or(0, WriteIntent::bytes);
+    pub fn push_status(&mut self, intent: Option<PreAdmissionWriteBatch>) {
+        self.bytes += intent.as_ref().map_or(0, PreAdmissionWriteBatch::bytes);
         self.list.extend(intent);
     }
 }
 
-impl std::ops::Deref for BoundedWriteIntentList {
-    type Target = [WriteIntent];
+impl std::ops::Deref for SizeLimitedWriteBatches {
+    type Target = [PreAdmissionWriteBatch];
 
-    fn deref(&self) -> &[WriteIntent] {
+    fn deref(&self) -> &[PreAdmissionWriteBatch] {
         &self.list
     }
 }
 
-impl FromIterator<WriteIntent> for BoundedWriteIntentList {
-    fn from_iter<I: IntoIterator<Item = WriteIntent>>(intents: I) -> Self {
+impl FromIterator<PreAdmissionWriteBatch> for SizeLimitedWriteBatches {
+    fn from_iter<I: IntoIterator<Item = PreAdmissionWriteBatch>>(intents: I) -> Self {
         let mut all = Self::default();
         all.extend(intents);
         all
     }
 }
 
-impl IntoIterator for BoundedWriteIntentList {
-    type Item = WriteIntent;
-    type IntoIter = std::vec::IntoIter<WriteIntent>;
+impl IntoIterator for SizeLimitedWriteBatches {
+    type Item = PreAdmissionWriteBatch;
+    type IntoIter = std::vec::IntoIter<PreAdmissionWriteBatch>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.list.into_iter()
     }
 }
 
-impl<'a> IntoIterator for &'a BoundedWriteIntentList {
-    type Item = &'a WriteIntent;
-    type IntoIter = std::slice::Iter<'a, WriteIntent>;
+impl<'a> IntoIterator for &'a SizeLimitedWriteBatches {
+    type Item = &'a PreAdmissionWriteBatch;
+    type IntoIter = std::slice::Iter<'a, PreAdmissionWriteBatch>;
 
     fn into_iter(self) -> Self::IntoIter {
         self.list.iter()
@@ -129,7 +129,7 @@ impl<'a> IntoIterator for &'a BoundedWriteIntentList {
 }
 
 /// Returns the put operations of a command.
-pub fn puts(command: &Command) -> impl Iterator<Item = &PutOp> {
+pub fn puts(command: &Command) -> impl Iterator<Item = &PutObjectOp> {
     command.ops.iter().filter_map(|op| match &op.kind {
         Some(op::OpKind::Put(put)) => Some(put),
         _ => None,
@@ -138,7 +138,7 @@ pub fn puts(command: &Command) -> impl Iterator<Item = &PutOp> {
 
 /// Returns the approximate bytes that a command takes in memory and in the log.
 pub fn command_bytes(command: &Command) -> u64 {
-    puts(command).map(PutOp::stored_bytes).sum::<u64>()
+    puts(command).map(PutObjectOp::stored_bytes).sum::<u64>()
         + KEY_BYTES * (command.ops.len() + command.preconditions.len()) as u64
 }
 
@@ -160,8 +160,8 @@ pub(crate) fn readable_count<'a>(records: impl IntoIterator<Item = &'a Record>) 
 /// size.
 ///
 /// # Errors
-/// [`WriteBudgetError::ShareUsedUp`] if the write would exceed the share.
-pub fn check_share(state: &State, put: &PutOp) -> Result<(), WriteBudgetError> {
+/// [`WriteLimitExceededError::ShareUsedUp`] if the write would exceed the share.
+pub fn check_share(state: &State, put: &PutObjectOp) -> Result<(), WriteLimitExceededError> {
     let (namespace, quota) = (put.key.namespace.as_str(), state.quota());
     if quota == 0 || matches!(namespace, "" | "kube-system" | "kube-node-lease") {
         return Ok(());
@@ -175,16 +175,16 @@ pub fn check_share(state: &State, put: &PutOp) -> Result<(), WriteBudgetError> {
     if growth == 0 || starts_deletion || state.namespace_bytes(namespace) + growth <= share {
         return Ok(());
     }
-    Err(WriteBudgetError::ShareUsedUp { namespace: namespace.to_owned(), quota })
+    Err(WriteLimitExceededError::ShareUsedUp { namespace: namespace.to_owned(), quota })
 }
 
 /// Checks the size of a controller's command, the size of its objects, and their namespace's share of the store.
 ///
 /// # Errors
 /// Returns the first limit that is exceeded.
-pub(crate) fn check(state: &State, command: &Command) -> Result<(), WriteBudgetError> {
+pub(crate) fn check(state: &State, command: &Command) -> Result<(), WriteLimitExceededError> {
     if command_bytes(command) > MAX_COMMAND_BYTES {
-        return Err(WriteBudgetError::CommandTooLarge);
+        return Err(WriteLimitExceededError::CommandTooLarge);
     }
     puts(command).try_for_each(|put| {
         let allowed = state.get(&put.key).map_or(MAX_OBJECT_BYTES, |old| {
@@ -194,7 +194,7 @@ pub(crate) fn check(state: &State, command: &Command) -> Result<(), WriteBudgetE
             if is_deletion { usize::MAX } else { limit }
         });
         if put.body.len() + put.managed_fields.len() > allowed {
-            return Err(WriteBudgetError::ObjectTooLarge(put.key.resource.clone()));
+            return Err(WriteLimitExceededError::ObjectTooLarge(put.key.resource.clone()));
         }
         check_share(state, put)
     })

@@ -11,14 +11,14 @@ use std::sync::Arc;
 
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use objects::selector::LabelSelector;
-use objects::typed::{DecodeError, Typed};
+use objects::typed::{DecodeError, TypedApiObject};
 use serde_json::Value;
 use state::{Key, Record, State};
 
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 pub(crate) const GROUP: &str = "policy";
 pub(crate) const BUDGETS: &str = "poddisruptionbudgets";
@@ -50,7 +50,7 @@ pub fn decrement_budget(
     key: &Key,
     pod: &Record,
     cx: &ReconcileContext,
-) -> Result<Option<WriteIntent>, EvictionError> {
+) -> Result<Option<PreAdmissionWriteBatch>, EvictionError> {
     let header = PodHeader::new(pod);
     if header.is_pending() || !header.is_active() {
         return Ok(None);
@@ -61,7 +61,8 @@ pub fn decrement_budget(
         [budget] => *budget,
         _ => return Err(EvictionError::MultipleBudgets),
     };
-    let mut budget: Typed<PodDisruptionBudget> = record::read(current).map_err(EvictionError::DamagedBudget)?;
+    let mut budget: TypedApiObject<PodDisruptionBudget> =
+        record::read(current).map_err(EvictionError::DamagedBudget)?;
     let always_allows_unhealthy =
         budget.spec.as_ref().is_some_and(|spec| spec.unhealthy_pod_eviction_policy.as_deref() == Some("AlwaysAllow"));
     let allowed = disruptions_allowed(&budget);

@@ -8,8 +8,8 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use objects::quota;
-use objects::typed::TypedJson;
-use state::{ChangeEvent, Key, QuotaLimits, Record, Revision, State, namespace_quota};
+use objects::typed::JsonConvertibleApiType;
+use state::{Key, ObjectChangeEvent, QuotaLimits, Record, Revision, State, namespace_quota};
 
 use crate::controllers::core::garbage_collector;
 use crate::eviction;
@@ -53,7 +53,7 @@ const QUIESCENT: &[InvariantCheck<State>] = &[
 ];
 
 /// Invariants that hold for every change to an object.
-const CHANGES: &[InvariantCheck<ChangeEvent>] = &[
+const CHANGES: &[InvariantCheck<ObjectChangeEvent>] = &[
     ("a bound pod never moves", pods_stay),
     ("a key changes its uid only by deletion", uids_stay),
     ("a pod's phase never goes back", phases_advance),
@@ -73,7 +73,7 @@ pub fn check_quiescent(state: &State) -> Vec<InvariantViolation> {
 }
 
 /// Checks the invariants that hold for a single change to an object.
-pub fn check_event(event: &ChangeEvent) -> Vec<InvariantViolation> {
+pub fn check_event(event: &ObjectChangeEvent) -> Vec<InvariantViolation> {
     run_checks(CHANGES, event)
 }
 
@@ -81,9 +81,9 @@ pub fn check_event(event: &ChangeEvent) -> Vec<InvariantViolation> {
 /// changes made before the state version that enforces quotas. Reports nothing if the history has been compacted past
 /// `since`.
 pub fn check_history(state: &State, since: Revision) -> Vec<InvariantViolation> {
-    let events: Vec<&Arc<ChangeEvent>> = state.events_after(since).into_iter().flatten().collect();
+    let events: Vec<&Arc<ObjectChangeEvent>> = state.events_after(since).into_iter().flatten().collect();
     let bounds = |record: &Arc<Record>| QuotaLimits::from_header(&record.header).is_some();
-    let concerned = |event: &ChangeEvent| {
+    let concerned = |event: &ObjectChangeEvent| {
         state.namespace_quotas(&event.key.namespace).next().is_some()
             || [&event.old, &event.new].into_iter().flatten().any(bounds)
     };
@@ -94,12 +94,13 @@ pub fn check_history(state: &State, since: Revision) -> Vec<InvariantViolation> 
 }
 
 /// Rewinds the namespace to before the events and replays them, recomputing quota usage object by object.
-fn quota_violations(state: &State, namespace: &str, events: &[&Arc<ChangeEvent>]) -> Vec<String> {
+fn quota_violations(state: &State, namespace: &str, events: &[&Arc<ObjectChangeEvent>]) -> Vec<String> {
     let kinds = KindRegistry::default().kinds(state);
     let namespaced = kinds.all().filter(|kind| kind.namespaced);
     let all = namespaced.flat_map(|kind| state.list(&kind.group, &kind.plural, Some(namespace)));
     let mut objects: BTreeMap<&Key, &Arc<Record>> = all.collect();
-    let events: Vec<&&Arc<ChangeEvent>> = events.iter().filter(|event| event.key.namespace == namespace).collect();
+    let events: Vec<&&Arc<ObjectChangeEvent>> =
+        events.iter().filter(|event| event.key.namespace == namespace).collect();
     let put = |objects: &mut BTreeMap<_, _>, key, record| match record {
         Some(record) => objects.insert(key, record),
         None => objects.remove(key),
@@ -146,7 +147,7 @@ fn total_usage(objects: &BTreeMap<&Key, &Arc<Record>>, quota: &QuotaLimits, reso
 }
 
 /// Checks each object of a resource as its struct. An object that cannot be decoded is a violation.
-fn check_each<T: TypedJson>(
+fn check_each<T: JsonConvertibleApiType>(
     state: &State,
     (group, resource): (&str, &str),
     check: impl Fn(&Key, &Record, T) -> Option<String>,
@@ -282,12 +283,12 @@ fn deployments_complete(state: &State) -> Vec<String> {
 }
 
 /// Returns the old and new version of an object if the event is an update that keeps its UID.
-fn versions(event: &ChangeEvent) -> Option<(&Record, &Record)> {
+fn versions(event: &ObjectChangeEvent) -> Option<(&Record, &Record)> {
     let (old, new) = (event.old.as_ref()?, event.new.as_ref()?);
     (old.header.uid == new.header.uid).then_some((old, new))
 }
 
-fn pods_stay(event: &ChangeEvent) -> Vec<String> {
+fn pods_stay(event: &ObjectChangeEvent) -> Vec<String> {
     versions(event)
         .filter(|(old, new)| !old.header.node.is_empty() && old.header.node != new.header.node)
         .map(|(old, new)| format!("{} from {} to {:?}", event.key, old.header.node, new.header.node))
@@ -295,14 +296,14 @@ fn pods_stay(event: &ChangeEvent) -> Vec<String> {
         .collect()
 }
 
-fn uids_stay(event: &ChangeEvent) -> Vec<String> {
+fn uids_stay(event: &ObjectChangeEvent) -> Vec<String> {
     match (&event.old, &event.new) {
         (Some(old), Some(new)) if old.header.uid != new.header.uid => vec![event.key.to_string()],
         _ => Vec::new(),
     }
 }
 
-fn phases_advance(event: &ChangeEvent) -> Vec<String> {
+fn phases_advance(event: &ObjectChangeEvent) -> Vec<String> {
     let finished =
         |(old, new): &(&Record, &Record)| PodHeader::new(old).is_finished() && !PodHeader::new(new).is_finished();
     let pod = event.key.group.is_empty() && event.key.resource == "pods";
@@ -315,7 +316,7 @@ fn phases_advance(event: &ChangeEvent) -> Vec<String> {
         .collect()
 }
 
-fn deletions_stay(event: &ChangeEvent) -> Vec<String> {
+fn deletions_stay(event: &ObjectChangeEvent) -> Vec<String> {
     versions(event)
         .filter(|(old, new)| old.header.deletion_ms != 0 && new.header.deletion_ms == 0)
         .map(|_| event.key.to_string())
@@ -326,16 +327,17 @@ fn deletions_stay(event: &ChangeEvent) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use state::{Command, CommandOp, RaftEntryId, RaiseStateVersionOp, op};
+    use state::{Command, RaftEntryId, RaiseStateVersionOp, StoreTransactionOp, op};
 
     use super::*;
 
     #[test]
     fn a_quota_that_was_exceeded_is_found_and_one_set_below_what_is_used_is_not() {
-        let raise = |version: u32| CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version })) };
+        let raise =
+            |version: u32| StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version })) };
         let put = |resource: &str, object: Value| {
-            CommandOp::put(
-                record::put(objects::Kinds::builtin().by_resource("", resource).expect("a kind"), &object)
+            StoreTransactionOp::put(
+                record::put(objects::ServedKindSet::builtin().by_resource("", resource).expect("a kind"), &object)
                     .expect("complete"),
             )
         };

@@ -20,13 +20,13 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use jiff::Timestamp;
-use objects::Kinds;
+use objects::ServedKindSet;
 use objects::typed::DecodeError;
 use serde_json::Value;
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::write;
-pub use crate::object::write::WriteIntent;
+pub use crate::object::write::PreAdmissionWriteBatch;
 
 pub mod admission;
 pub mod auth;
@@ -58,7 +58,7 @@ extern crate self as control;
 /// Cluster-wide configuration for controllers and admission, together with the masters' addresses and keys. Cheap to
 /// share.
 #[derive(Clone, Debug)]
-pub struct ControlSettings {
+pub struct ControllerAndAdmissionConfig {
     /// Time without a heartbeat after which a Node's Ready condition becomes Unknown, like
     /// `--node-monitor-grace-period`.
     pub node_monitor_grace_period: Duration,
@@ -71,7 +71,7 @@ pub struct ControlSettings {
     /// CIDR for the cluster IPs of Services. The first address belongs to the Service `kubernetes`.
     pub service_cidr: Ipv4Net,
     /// Settings for the pod network, load balancer addresses and DNS.
-    pub network: network::NetworkSettings,
+    pub network: network::ClusterNetworkSettings,
     /// Settings of the cloud provider; `None` on bare metal.
     pub cloud: Option<cloud::CloudSettings>,
     /// Time after which Event objects are deleted, like kube-apiserver's `--event-ttl`.
@@ -94,7 +94,7 @@ pub struct ControlSettings {
     pub kind_registry: Arc<registry::KindRegistry>,
 }
 
-impl Default for ControlSettings {
+impl Default for ControllerAndAdmissionConfig {
     fn default() -> Self {
         Self {
             node_monitor_grace_period: Duration::from_secs(5),
@@ -102,7 +102,7 @@ impl Default for ControlSettings {
             eviction_nodes: 5,
             cluster_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 244, 0, 0), 16),
             service_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 96, 0, 0), 16),
-            network: network::NetworkSettings::default(),
+            network: network::ClusterNetworkSettings::default(),
             cloud: None,
             event_ttl: Duration::from_secs(3600),
             masters: Vec::new(),
@@ -146,16 +146,16 @@ pub struct ReconcileContext {
     /// State of the pseudo-random generator for UIDs and name suffixes.
     pub seed: u64,
     /// The cluster-wide settings for controllers and admission.
-    pub settings: Arc<ControlSettings>,
+    pub settings: Arc<ControllerAndAdmissionConfig>,
     /// The kinds that are served in the state that is reconciled.
-    pub kinds: Arc<Kinds>,
+    pub kinds: Arc<ServedKindSet>,
     /// The write of this key's previous plan that admission has just rejected, if any.
     pub rejection: Option<admission::WriteAdmissionRejection>,
 }
 
 impl ReconcileContext {
     /// Creates a reconcile context for a state from the current time, a random seed and the cluster settings.
-    pub fn new(state: &State, now: Timestamp, seed: u64, settings: Arc<ControlSettings>) -> Self {
+    pub fn new(state: &State, now: Timestamp, seed: u64, settings: Arc<ControllerAndAdmissionConfig>) -> Self {
         Self { now, seed, kinds: settings.kind_registry.kinds(state), settings, rejection: None }
     }
 
@@ -204,15 +204,15 @@ impl ReconcileContext {
 
 /// The result of reconciling one key: the writes to make, and when to requeue the key.
 #[derive(Debug, Default)]
-pub struct Plan {
+pub struct ReconcilePlan {
     /// The writes to make, most important first, because those beyond the budget are left to the next reconciliation.
     /// Each intent is admitted and proposed separately and has its own outcome.
-    pub writes: budget::BoundedWriteIntentList,
+    pub writes: budget::SizeLimitedWriteBatches,
     /// Delay after which the key is reconciled again even if nothing changes.
     pub requeue_after: Option<Duration>,
 }
 
-impl Plan {
+impl ReconcilePlan {
     /// Adds the creation of an object, unless the plan is full.
     pub fn create(&mut self, resource: (&str, &str), object: Value, cx: &mut ReconcileContext) {
         self.writes.push(write::create(resource, object, cx));
@@ -264,10 +264,10 @@ pub struct Controller {
     /// The (group, resource) pairs whose changes trigger the controller. An empty list means all resources.
     pub watches: &'static [(&'static str, &'static str)],
     /// Maps a watch event to the keys to enqueue. The event itself is never passed to the reconcile function.
-    pub keys: fn(&State, &ChangeEvent) -> Vec<Key>,
+    pub keys: fn(&State, &ObjectChangeEvent) -> Vec<Key>,
     /// Computes the plan that moves the object at one key towards its desired state. It fails if a record that it
     /// needs is damaged.
-    pub reconcile: fn(&State, &Key, &mut ReconcileContext) -> Result<Plan, DecodeError>,
+    pub reconcile: fn(&State, &Key, &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError>,
     /// Returns all keys of the controller. They are enqueued when a master becomes the leader.
     pub resync: fn(&State) -> Vec<Key>,
 }
@@ -275,7 +275,7 @@ pub struct Controller {
 impl Controller {
     /// Reconciles one key, and requeues it at once if the plan is full. The plan then goes to
     /// [`admission::admit_plan`].
-    pub fn reconcile_within_budget(&self, state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+    pub fn reconcile_within_budget(&self, state: &State, key: &Key, cx: &mut ReconcileContext) -> ReconcilePlan {
         let mut plan = (self.reconcile)(state, key, cx).unwrap_or_else(|error| self.report(&error, state, key, cx));
         if plan.writes.is_full() {
             plan.requeue_after(Duration::ZERO);
@@ -288,7 +288,7 @@ impl Controller {
 
     /// Returns the plan for a key that cannot be reconciled: a `FailedReconcile` Event and a later retry. The Event's
     /// subject is built from the key and the header, because the object itself may be the damaged one.
-    fn report(&self, error: &DecodeError, state: &State, key: &Key, cx: &mut ReconcileContext) -> Plan {
+    fn report(&self, error: &DecodeError, state: &State, key: &Key, cx: &mut ReconcileContext) -> ReconcilePlan {
         let kind = cx.kinds.by_resource(&key.group, &key.resource);
         let subject = serde_json::json!({
             "apiVersion": kind.map(objects::Kind::api_version),
@@ -301,7 +301,7 @@ impl Controller {
         });
         let message = format!("A stored object {error}");
         let warning = object::event::warn_once(state, &subject, (self.name, "FailedReconcile"), &message, cx);
-        Plan { writes: warning.into_iter().collect(), requeue_after: Some(DAMAGED_RECORD_RETRY_DELAY) }
+        ReconcilePlan { writes: warning.into_iter().collect(), requeue_after: Some(DAMAGED_RECORD_RETRY_DELAY) }
     }
 
     /// Returns whether changes to this resource trigger the controller.

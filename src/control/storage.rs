@@ -12,14 +12,14 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::kinds::{CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM};
 use objects::selector::LabelSelector;
-use objects::typed::{self, Typed, items, text};
+use objects::typed::{self, TypedApiObject, items, text};
 use objects::{meta, quantity};
 use serde_json::Value;
 use state::{CompactStringMap, Key, Record, State};
 
 use crate::object::header::{ClaimHeader, PodHeader, VolumeHeader};
 use crate::object::{query, record, write};
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 /// Resource name of PersistentVolumeClaims.
 pub const CLAIMS: &str = "persistentvolumeclaims";
@@ -223,23 +223,23 @@ pub(crate) fn claim_ref(claim: &PersistentVolumeClaim) -> ObjectReference {
 }
 
 /// A PersistentVolume that could be bound to a given claim.
-pub(crate) struct CandidateVolume<'a> {
+pub(crate) struct CandidatePersistentVolume<'a> {
     /// The storage key of the PersistentVolume.
     pub key: &'a Key,
     /// The stored record of the PersistentVolume.
     pub record: &'a Record,
     /// The decoded PersistentVolume.
-    pub volume: Typed<PersistentVolume>,
+    pub volume: TypedApiObject<PersistentVolume>,
 }
 
-impl CandidateVolume<'_> {
+impl CandidatePersistentVolume<'_> {
     /// Returns whether the volume's `claimRef` already reserves it for the claim.
     pub fn is_reserved(&self) -> bool {
         VolumeHeader::new(self.record).claim().is_some()
     }
 
     /// Returns the intent that sets the volume's `claimRef` to the claim, or `None` if it is already set.
-    pub fn bind_to(&self, claim: &PersistentVolumeClaim, cx: &ReconcileContext) -> Option<WriteIntent> {
+    pub fn bind_to(&self, claim: &PersistentVolumeClaim, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
         let mut volume = self.volume.clone();
         if !self.is_reserved() {
             typed::set_annotation(&mut volume.edit().metadata, BOUND_BY_CONTROLLER, "yes");
@@ -266,7 +266,7 @@ pub(crate) fn candidate_volumes<'a>(
     state: &'a State,
     key: &Key,
     claim: &PersistentVolumeClaim,
-) -> Vec<CandidateVolume<'a>> {
+) -> Vec<CandidatePersistentVolume<'a>> {
     let (named, class) = (named_volume(claim), class_name(claim));
     let mut matching = Vec::new();
     for (volume_key, record) in state.list("", VOLUMES, None) {
@@ -276,11 +276,13 @@ pub(crate) fn candidate_volumes<'a>(
             && (named.is_empty() || named == volume_key.name)
             && let Ok(volume) = record::read(record)
         {
-            matching.extend(Some(CandidateVolume { key: volume_key, record, volume }).filter(|one| one.fits(claim)));
+            matching.extend(
+                Some(CandidatePersistentVolume { key: volume_key, record, volume }).filter(|one| one.fits(claim)),
+            );
         }
     }
-    if matching.iter().any(CandidateVolume::is_reserved) {
-        matching.retain(CandidateVolume::is_reserved);
+    if matching.iter().any(CandidatePersistentVolume::is_reserved) {
+        matching.retain(CandidatePersistentVolume::is_reserved);
     }
     matching.sort_by_key(|candidate| capacity_bytes(&candidate.volume));
     matching
@@ -380,7 +382,7 @@ pub fn to_reclaim<'a>(state: &'a State, node: &str) -> Vec<(&'a Key, &'a Arc<Rec
 }
 
 /// Returns the intent that removes a volume's protection finalizer after the node has reported its data removed.
-pub fn finish_reclaim(state: &State, node: &str, uid: &str, cx: &ReconcileContext) -> Option<WriteIntent> {
+pub fn finish_reclaim(state: &State, node: &str, uid: &str, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
     let (key, volume) = to_reclaim(state, node).into_iter().find(|(_, volume)| volume.header.uid == uid)?;
     write::remove_finalizer(key, volume, VOLUME_PROTECTION, cx)
 }

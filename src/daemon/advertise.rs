@@ -16,8 +16,8 @@ use kubelet::node::interfaces::{InterfaceAddresses, source_towards};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::error::{AddressError, Context, DataDirError, Result, format_error_chain};
-use crate::installation::{ADMIN_KUBECONFIG, MachineInstallation, write_private};
+use crate::error::{DataDirError, ErrorContextExt, InvalidNetworkAddressError, Result, format_error_chain};
+use crate::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig, write_private};
 use crate::settings::Settings;
 
 /// The file in the data dir that holds the [`AdvertisedAddressRecord`].
@@ -45,7 +45,7 @@ pub fn split_host_port(text: &str) -> Result<(String, Option<u16>)> {
     let is_name = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
     let is_valid = (is_name || text.parse::<SocketAddr>().is_ok()) && port != Some(None);
     if !is_valid {
-        return Err(AddressError::Malformed(text.to_owned()).into());
+        return Err(InvalidNetworkAddressError::Malformed(text.to_owned()).into());
     }
     Ok((host.to_owned(), port.flatten()))
 }
@@ -93,18 +93,18 @@ fn default_address(
         IpAddr::V6(_) => None,
     });
     let preferred = node_ip.into_iter().chain(towards_master).find(|address| interfaces.is_usable(*address));
-    Ok(preferred.or_else(|| interfaces.default_address()).ok_or(AddressError::NoDefault)?)
+    Ok(preferred.or_else(|| interfaces.default_address()).ok_or(InvalidNetworkAddressError::NoDefault)?)
 }
 
 fn validate_advertised_ip(interfaces: &InterfaceAddresses, address: IpAddr, listens_on_ipv6: bool) -> Result<()> {
     if address.is_unspecified() || address.is_multicast() {
-        return Err(AddressError::NotUnicast(address).into());
+        return Err(InvalidNetworkAddressError::NotUnicast(address).into());
     }
     match address {
-        IpAddr::V6(_) if !listens_on_ipv6 => Err(AddressError::NotListeningOnIpv6(address).into()),
+        IpAddr::V6(_) if !listens_on_ipv6 => Err(InvalidNetworkAddressError::NotListeningOnIpv6(address).into()),
         IpAddr::V4(address) if !address.is_loopback() && interfaces.name_of(address).is_none() => {
             match interfaces.on_link_with(address) {
-                Some(own) => Err(AddressError::OtherMachine { address, own }.into()),
+                Some(own) => Err(InvalidNetworkAddressError::OtherMachine { address, own }.into()),
                 // The address may reach this machine through NAT.
                 None => Ok(()),
             }
@@ -125,7 +125,7 @@ pub fn local_api(settings: &Settings) -> Option<String> {
 
 /// Returns the master addresses that the kubelet must never forget: the local master (`local_api`) and the first master
 /// recorded at join.
-fn pinned_masters(installation: &MachineInstallation, local_api: Option<&str>) -> Vec<String> {
+fn pinned_masters(installation: &InstalledMachineConfig, local_api: Option<&str>) -> Vec<String> {
     let own = local_api.filter(|_| installation.master.is_some()).map(str::to_owned);
     own.into_iter().chain(installation.node.as_ref().and_then(|node| node.masters.first().cloned())).collect()
 }
@@ -175,7 +175,7 @@ pub fn is_copied_master(data_dir: &Path) -> bool {
 /// # Errors
 /// Fails if this machine is not a master, or a file cannot be written.
 pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<()> {
-    let mut installation = MachineInstallation::load(data_dir)?;
+    let mut installation = InstalledMachineConfig::load(data_dir)?;
     let role = installation.master.as_mut().ok_or(DataDirError::NotAMaster)?;
     let previous = std::mem::replace(&mut role.advertise_api, api.clone());
     role.advertise_peer = peer;
@@ -199,7 +199,7 @@ pub fn set_advertised(data_dir: &Path, (api, peer): (String, String)) -> Result<
 
 /// Whether a master's advertised IPv4 address is still assigned to its machine.
 #[derive(Debug, PartialEq, Eq)]
-enum AdvertisedAddressPresence {
+enum AdvertisedIpAssignmentStatus {
     /// The address is on the machine. Holds the interface name if it is that interface's first address.
     Present(Option<String>),
     ReplacedBy(Ipv4Addr),
@@ -214,23 +214,23 @@ fn address_presence(
     record: &AdvertisedAddressRecord,
     machine: &str,
     interfaces: &InterfaceAddresses,
-) -> AdvertisedAddressPresence {
+) -> AdvertisedIpAssignmentStatus {
     if let Some(interface) = interfaces.name_of(address) {
-        return AdvertisedAddressPresence::Present(
+        return AdvertisedIpAssignmentStatus::Present(
             (interfaces.primary(interface) == Some(address)).then(|| interface.to_owned()),
         );
     }
     if record.address != Some(address) {
         return if interfaces.may_be_nat(address) {
-            AdvertisedAddressPresence::BehindNat
+            AdvertisedIpAssignmentStatus::BehindNat
         } else {
-            AdvertisedAddressPresence::Missing
+            AdvertisedIpAssignmentStatus::Missing
         };
     }
     let interface = record.interface.as_ref().filter(|_| record.machine == machine);
     let primary = interface.and_then(|interface| interfaces.primary(interface));
     let replacement = primary.filter(|new| record.has_no_subnet || !interfaces.has_no_subnet(*new));
-    replacement.map_or(AdvertisedAddressPresence::Missing, AdvertisedAddressPresence::ReplacedBy)
+    replacement.map_or(AdvertisedIpAssignmentStatus::Missing, AdvertisedIpAssignmentStatus::ReplacedBy)
 }
 
 /// Polls for address changes and publishes them to the master and the kubelet of the running process.
@@ -244,14 +244,14 @@ pub(crate) struct HostAddressWatcher {
     /// The number of polls in a row that have not found the advertised address.
     missing_polls: u32,
     /// Publishes the master's advertised addresses and any problem with them to the master role.
-    pub master: watch::Sender<master::AdvertisedAddressState>,
+    pub master: watch::Sender<master::AdvertisedAddressChangeStatus>,
     /// Publishes the master addresses that the kubelet must never forget.
     pub pinned_masters: watch::Sender<Vec<String>>,
 }
 
 impl HostAddressWatcher {
     /// Creates a watcher for a process that starts with this installation and these settings.
-    pub fn new(data_dir: &Path, installation: &MachineInstallation, settings: &Settings) -> Self {
+    pub fn new(data_dir: &Path, installation: &InstalledMachineConfig, settings: &Settings) -> Self {
         let local_api = local_api(settings);
         Self {
             data_dir: data_dir.to_owned(),
@@ -284,13 +284,13 @@ impl HostAddressWatcher {
 
     /// Checks the addresses once and publishes any change. Performs blocking IO.
     fn poll(&mut self) -> Result<()> {
-        let installation = MachineInstallation::load(&self.data_dir)?;
+        let installation = InstalledMachineConfig::load(&self.data_dir)?;
         let pinned = pinned_masters(&installation, self.local_api.as_deref());
         self.pinned_masters.send_if_modified(|known| std::mem::replace(known, pinned) != *known);
         let Some(role) = installation.master else { return Ok(()) };
         let record = AdvertisedAddressRecord::load(&self.data_dir);
         let advertised = (role.advertise_api, role.advertise_peer);
-        let state = master::AdvertisedAddressState {
+        let state = master::AdvertisedAddressChangeStatus {
             problem: self.check_master(&advertised, &record)?,
             advertised: Some(advertised).filter(|advertised| Some(advertised) != self.initial.as_ref()),
             changed_at: record.changed_at,
@@ -313,7 +313,7 @@ impl HostAddressWatcher {
         let machine = kubelet::machine_id(&self.data_dir).context("failed to read this machine's ID")?;
         let interfaces = InterfaceAddresses::read().context("failed to read this machine's addresses")?;
         match address_presence(address, record, &machine, &interfaces) {
-            AdvertisedAddressPresence::Present(interface) => {
+            AdvertisedIpAssignmentStatus::Present(interface) => {
                 let (has_no_subnet, changed_at) = (interfaces.has_no_subnet(address), record.changed_at);
                 let current =
                     AdvertisedAddressRecord { machine, address: Some(address), interface, has_no_subnet, changed_at };
@@ -321,7 +321,7 @@ impl HostAddressWatcher {
                     current.save(&self.data_dir)?;
                 }
             }
-            AdvertisedAddressPresence::ReplacedBy(new) => {
+            AdvertisedIpAssignmentStatus::ReplacedBy(new) => {
                 let polls = replacement.filter(|(known, _)| *known == new).map_or(0, |(_, polls)| polls) + 1;
                 self.replacement = Some((new, polls));
                 if polls >= STABLE_POLLS {
@@ -334,11 +334,11 @@ impl HostAddressWatcher {
                     );
                 }
             }
-            AdvertisedAddressPresence::Missing => {
+            AdvertisedIpAssignmentStatus::Missing => {
                 self.missing_polls = missing_polls.wrapping_add(1);
                 return Ok(self.missing_problem(api, missing_polls, &interfaces));
             }
-            AdvertisedAddressPresence::BehindNat => {}
+            AdvertisedIpAssignmentStatus::BehindNat => {}
         }
         Ok(None)
     }
@@ -433,43 +433,43 @@ mod tests {
         let renumbered = interfaces(&[("eth0", "10.0.0.6/24")]);
         assert_eq!(
             address_presence(old, &record(Some("eth0")), "m", &renumbered),
-            AdvertisedAddressPresence::ReplacedBy(new)
+            AdvertisedIpAssignmentStatus::ReplacedBy(new)
         );
         assert_eq!(
             address_presence(old, &record(Some("eth0")), "clone", &renumbered),
-            AdvertisedAddressPresence::Missing
+            AdvertisedIpAssignmentStatus::Missing
         );
         assert_eq!(
             address_presence(old, &record(Some("eth1")), "m", &renumbered),
-            AdvertisedAddressPresence::Missing,
+            AdvertisedIpAssignmentStatus::Missing,
             "it comes up late"
         );
         let link_local = interfaces(&[("eth0", "169.254.0.6/16")]);
         assert_eq!(
             address_presence(old, &record(Some("eth0")), "m", &link_local),
-            AdvertisedAddressPresence::Missing,
+            AdvertisedIpAssignmentStatus::Missing,
             "DHCP has failed"
         );
         let only_virtual = interfaces(&[("eth0", "10.0.0.9/32")]);
         assert_eq!(
             address_presence(old, &record(Some("eth0")), "m", &only_virtual),
-            AdvertisedAddressPresence::Missing,
+            AdvertisedIpAssignmentStatus::Missing,
             "the lease has ended"
         );
         let floating = interfaces(&[("eth0", "10.0.0.6/24"), ("eth0", "10.0.0.5/24")]);
         assert_eq!(
             address_presence(old, &AdvertisedAddressRecord::default(), "m", &floating),
-            AdvertisedAddressPresence::Present(None)
+            AdvertisedIpAssignmentStatus::Present(None)
         );
         assert_eq!(
             address_presence(old, &record(None), "m", &renumbered),
-            AdvertisedAddressPresence::Missing,
+            AdvertisedIpAssignmentStatus::Missing,
             "it has floated away"
         );
         let public = Ipv4Addr::new(203, 0, 113, 1);
         assert_eq!(
             address_presence(public, &AdvertisedAddressRecord::default(), "m", &renumbered),
-            AdvertisedAddressPresence::BehindNat
+            AdvertisedIpAssignmentStatus::BehindNat
         );
     }
 }

@@ -8,7 +8,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Context, DataDirError, Result};
+use crate::error::{DataDirError, ErrorContextExt, Result};
 
 /// Directories that hold private keys. They are removed first, and also where they are symbolic links.
 const KEY_DIRECTORIES: [&str; 3] = ["pki", "kubelet", "proxy"];
@@ -75,7 +75,7 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// The entries of a data dir, by who created them. `volumes`, `lost+found` and a `kubelet` that holds only the
 /// user's seccomp profiles are in neither list.
 #[derive(Debug, Default)]
-pub struct DataDirEntries {
+pub struct DataDirEntriesByCreator {
     /// Names of the entries that hactl created, in removal order.
     pub owned: Vec<String>,
     /// Names of the entries that hactl did not create.
@@ -117,9 +117,9 @@ fn removal_order(name: &str) -> Option<usize> {
 ///
 /// # Errors
 /// Fails if the directory cannot be read.
-pub fn list_entries(data_dir: &Path) -> Result<DataDirEntries> {
+pub fn list_entries(data_dir: &Path) -> Result<DataDirEntriesByCreator> {
     let volumes = kubelet::provisioned_volumes(data_dir);
-    let mut entries = DataDirEntries::default();
+    let mut entries = DataDirEntriesByCreator::default();
     for path in children(data_dir)?.into_iter().filter(|path| *path != volumes) {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if name == "kubelet" && path.is_dir() && children(&path)? == [data_dir.join(SECCOMP_PROFILES)] {
@@ -155,8 +155,8 @@ pub fn reject_owned_path(path: &Path, data_dir: Option<&Path>) -> Result<()> {
     Ok(())
 }
 
-/// Removes one of [`DataDirEntries::owned`], except the user's files in it. For a symbolic link to a directory, removes
-/// the link and hactl's key files, and returns the link's target.
+/// Removes one of [`DataDirEntriesByCreator::owned`], except the user's files in it. For a symbolic link to a
+/// directory, removes the link and hactl's key files, and returns the link's target.
 ///
 /// # Errors
 /// Fails if a file cannot be removed.
@@ -201,7 +201,7 @@ pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<PathsKept
         }
         remove_if_empty(&volumes)?;
     }
-    let DataDirEntries { owned, unknown } = list_entries(data_dir)?;
+    let DataDirEntriesByCreator { owned, unknown } = list_entries(data_dir)?;
     for name in owned {
         kept.others.extend(remove_entry(data_dir, &name)?);
     }

@@ -6,8 +6,8 @@ use std::net::SocketAddrV4;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::error::{Context, Error, Result};
-use crate::installation::{ADMIN_KUBECONFIG, InstalledMasterConfig, InstalledNodeConfig, MachineInstallation};
+use crate::error::{Error, ErrorContextExt, Result};
+use crate::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig, InstalledMasterConfig, InstalledNodeConfig};
 use crate::settings::{ResolvedSettings, SettingDefinition, Settings};
 use crate::{cleanup, setting};
 
@@ -30,7 +30,7 @@ pub fn check_snapshot_dir(data_dir: &Path, settings: &Settings) -> Result<()> {
 /// Fails if a setting is out of range or conflicts with another.
 pub fn master_config(
     data_dir: &Path,
-    installation: &MachineInstallation,
+    installation: &InstalledMachineConfig,
     role: &InstalledMasterConfig,
     settings: &ResolvedSettings,
 ) -> Result<master::Config> {
@@ -89,8 +89,8 @@ pub fn lifetimes(settings: &ResolvedSettings) -> Result<rpc::pki::CertificateLif
 }
 
 /// Returns the validated size and retention limits of the replicated store.
-fn store_limits(settings: &ResolvedSettings) -> Result<master::StoreLimits> {
-    let limits = master::StoreLimits {
+fn store_limits(settings: &ResolvedSettings) -> Result<master::ClusterStoreSizeLimits> {
+    let limits = master::ClusterStoreSizeLimits {
         disk_reserve: settings.disk_reserve,
         disk_slow: settings.disk_slow_threshold,
         log_entries: settings.raft_log_entries,
@@ -153,7 +153,7 @@ fn api_limits(settings: &ResolvedSettings) -> Result<(master::ApiServerLimits, m
 /// Builds the kubelet's configuration, without its links to the other roles.
 pub(crate) fn node_config(
     data_dir: &Path,
-    installation: &MachineInstallation,
+    installation: &InstalledMachineConfig,
     role: &InstalledNodeConfig,
     settings: &Settings,
 ) -> kubelet::Config {
@@ -205,7 +205,7 @@ pub(crate) fn node_config(
 /// Builds the node proxy's configuration.
 pub(crate) fn proxy_config(
     data_dir: &Path,
-    installation: &MachineInstallation,
+    installation: &InstalledMachineConfig,
     role: &InstalledNodeConfig,
 ) -> proxy::Config {
     proxy::Config {
@@ -221,7 +221,7 @@ pub fn virtual_api(settings: &Settings) -> Option<SocketAddrV4> {
     settings.virtual_ip.map(|address| SocketAddrV4::new(address, 6443))
 }
 
-fn network_settings(settings: &ResolvedSettings) -> Result<control::network::NetworkSettings> {
+fn network_settings(settings: &ResolvedSettings) -> Result<control::network::ClusterNetworkSettings> {
     let pool = settings.load_balancer_pool.clone().unwrap_or_default();
     for (other, range) in [
         (setting!(cluster_cidr).name, settings.cluster_cidr),
@@ -235,7 +235,7 @@ fn network_settings(settings: &ResolvedSettings) -> Result<control::network::Net
         let rule = format!("{address} is in load-balancer-pool: remove it from the pool");
         settings.require(!pool.overlaps(address.into()), setting!(virtual_ip), &rule)?;
     }
-    Ok(control::network::NetworkSettings {
+    Ok(control::network::ClusterNetworkSettings {
         mode: settings.pod_network.clone(),
         load_balancer_pool: pool,
         external_ips: settings.external_ips.clone().unwrap_or_default(),
@@ -279,8 +279,8 @@ fn node_labels(settings: &Settings) -> BTreeMap<String, String> {
 ///
 /// # Errors
 /// Fails if the network or cloud settings conflict with each other.
-pub fn control_settings(settings: &ResolvedSettings) -> Result<control::ControlSettings> {
-    Ok(control::ControlSettings {
+pub fn control_settings(settings: &ResolvedSettings) -> Result<control::ControllerAndAdmissionConfig> {
+    Ok(control::ControllerAndAdmissionConfig {
         node_monitor_grace_period: settings.node_monitor_grace_period,
         event_ttl: settings.event_ttl,
         default_toleration_seconds: i64::try_from(settings.pod_eviction_timeout.as_secs()).unwrap_or(i64::MAX),
@@ -289,7 +289,7 @@ pub fn control_settings(settings: &ResolvedSettings) -> Result<control::ControlS
         eviction_nodes: settings.node_eviction_limit,
         network: network_settings(settings)?,
         cloud: cloud_settings(settings)?,
-        ..control::ControlSettings::default()
+        ..control::ControllerAndAdmissionConfig::default()
     })
 }
 

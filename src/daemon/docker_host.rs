@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 use kubelet::runtime::docker::DEFAULT_HOST;
 use serde_json::Value;
 
-use crate::error::{Context, DockerHostError, Result, format_error_chain};
+use crate::error::{DockerHostError, ErrorContextExt, Result, format_error_chain};
 use crate::setting;
 use crate::settings::{SettingFlags, Settings};
 
 /// A Docker Engine endpoint selected by an environment variable or a Docker context.
 #[derive(Debug, PartialEq, Eq)]
-pub struct DockerHostSelection {
+pub struct SelectedDockerEndpoint {
     /// Address of the engine, such as `unix:///var/run/docker.sock`.
     pub host: String,
     /// The environment variable or Docker context that selected the engine, for error messages.
@@ -31,15 +31,15 @@ pub struct DockerHostSelection {
 ///
 /// # Errors
 /// Fails if the selected engine is not a local socket, or the Docker context cannot be read.
-pub fn select(flags: &mut SettingFlags) -> Result<Option<DockerHostSelection>> {
+pub fn select(flags: &mut SettingFlags) -> Result<Option<SelectedDockerEndpoint>> {
     let settings = flags.resolve(&BTreeMap::new())?;
     if !settings.is_default(setting!(docker_host)) {
         return local_socket(&settings.docker_host, "the setting docker-host").map(|_| None);
     }
-    let Some(DockerHostSelection { host, origin }) = from_environment(&variable)? else { return Ok(None) };
+    let Some(SelectedDockerEndpoint { host, origin }) = from_environment(&variable)? else { return Ok(None) };
     let host = local_socket(&host, &origin)?;
     flags.set(setting!(docker_host), &host);
-    Ok(Some(DockerHostSelection { host, origin }))
+    Ok(Some(SelectedDockerEndpoint { host, origin }))
 }
 
 /// Returns the Docker Engine address that the environment selects, or the default one.
@@ -56,12 +56,12 @@ pub fn mismatch_warning(settings: &Settings) -> Option<String> {
     let file = |host: &str| Path::new(host.strip_prefix("unix://").unwrap_or(host)).canonicalize().ok();
     let problem = match from_environment(&variable) {
         Ok(None) => return None,
-        Ok(Some(DockerHostSelection { host, .. }))
+        Ok(Some(SelectedDockerEndpoint { host, .. }))
             if host == used || file(&host).is_some_and(|path| Some(path) == file(used)) =>
         {
             return None;
         }
-        Ok(Some(DockerHostSelection { host, origin })) => format!("{origin} selects the Docker Engine at {host}"),
+        Ok(Some(SelectedDockerEndpoint { host, origin })) => format!("{origin} selects the Docker Engine at {host}"),
         Err(error) => format_error_chain(&error),
     };
     Some(format!(
@@ -74,9 +74,9 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-fn from_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<DockerHostSelection>> {
+fn from_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<SelectedDockerEndpoint>> {
     if let Some(host) = variable("DOCKER_HOST") {
-        return Ok(Some(DockerHostSelection { host, origin: "DOCKER_HOST".to_owned() }));
+        return Ok(Some(SelectedDockerEndpoint { host, origin: "DOCKER_HOST".to_owned() }));
     }
     let home = || variable("HOME").map_or_else(|| PathBuf::from("/root"), PathBuf::from);
     let config_dir = variable("DOCKER_CONFIG").map_or_else(|| home().join(".docker"), PathBuf::from);
@@ -89,7 +89,7 @@ fn from_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<
     for entry in std::fs::read_dir(config_dir.join("contexts/meta")).into_iter().flatten().flatten() {
         let meta = read_json(&entry.path().join("meta.json"))?;
         if let Some(host) = meta["Endpoints"]["docker"]["Host"].as_str().filter(|_| meta["Name"] == name.as_str()) {
-            return Ok(Some(DockerHostSelection {
+            return Ok(Some(SelectedDockerEndpoint {
                 host: host.to_owned(),
                 origin: format!("the Docker context {name:?}"),
             }));

@@ -21,7 +21,7 @@ pub enum Error {
     DataDir(#[from] DataDirError),
     /// An address, a name or a range must be corrected.
     #[error(transparent)]
-    Address(#[from] AddressError),
+    Address(#[from] InvalidNetworkAddressError),
     /// Another Docker Engine must be selected.
     #[error(transparent)]
     DockerHost(#[from] DockerHostError),
@@ -122,7 +122,7 @@ pub enum DataDirError {
 
 /// An address, a machine name or a CIDR range that cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum AddressError {
+pub enum InvalidNetworkAddressError {
     /// The text is not `host` or `host:port`.
     #[error("`{0}` is not a host name or an address, with an optional port")]
     Malformed(String),
@@ -268,7 +268,7 @@ pub enum SystemdError {
 }
 
 /// Converts the error of a system call or a component into [`Error::Failed`].
-pub(crate) trait Context<T>: Sized {
+pub(crate) trait ErrorContextExt<T>: Sized {
     /// Names the operation that failed. `operation` is only called on failure.
     fn with_context(self, operation: impl FnOnce() -> String) -> Result<T>;
 
@@ -278,7 +278,7 @@ pub(crate) trait Context<T>: Sized {
     }
 }
 
-impl<T, E: Into<BoxError>> Context<T> for Result<T, E> {
+impl<T, E: Into<BoxError>> ErrorContextExt<T> for Result<T, E> {
     fn with_context(self, operation: impl FnOnce() -> String) -> Result<T> {
         self.map_err(|source| Error::Failed { operation: operation(), source: source.into() })
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::Flock;
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Context, DataDirError, Result};
+use crate::error::{DataDirError, ErrorContextExt, Result};
 use crate::settings::{ResolvedSettings, SettingFlags};
 use crate::{cleanup, lock};
 
@@ -27,7 +27,7 @@ const DRAFT_MARKER: &str = "draft";
 /// Contents of `hactl.json`: the cluster that this machine belongs to, its roles, and its recorded settings.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct MachineInstallation {
+pub struct InstalledMachineConfig {
     /// ID of the cluster.
     pub cluster_id: String,
     /// Epoch of the cluster when this machine joined, or was last restored or recovered.
@@ -67,7 +67,7 @@ pub struct InstalledNodeConfig {
     pub masters: Vec<String>,
 }
 
-impl MachineInstallation {
+impl InstalledMachineConfig {
     /// Checks that `dir` holds no installation.
     ///
     /// # Errors
@@ -140,7 +140,7 @@ impl DataDirSetupGuard {
     /// # Errors
     /// Fails if the directory is in use, or holds something other than what `hactl cluster leave` keeps.
     pub fn begin(dir: &Path) -> Result<Self> {
-        MachineInstallation::reject_existing(dir)?;
+        InstalledMachineConfig::reject_existing(dir)?;
         let created = !dir.exists();
         std::fs::DirBuilder::new()
             .recursive(true)
@@ -301,7 +301,7 @@ mod tests {
         let error = DataDirSetupGuard::begin(dir.path()).err().expect("refused").to_string();
         assert!(error.contains("letters.txt"), "{error}");
         std::fs::remove_file(dir.path().join("letters.txt")).expect("remove");
-        let installation = MachineInstallation {
+        let installation = InstalledMachineConfig {
             cluster_id: "c1".into(),
             epoch: 1,
             name: "m".into(),

@@ -26,4 +26,6 @@ mod routes;
 pub mod settings;
 pub mod systemd;
 
-pub use error::{AddressError, DataDirError, DockerHostError, Error, Result, SystemdError, format_error_chain};
+pub use error::{
+    DataDirError, DockerHostError, Error, InvalidNetworkAddressError, Result, SystemdError, format_error_chain,
+};

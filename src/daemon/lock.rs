@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::LocalBoxFuture;
 use nix::fcntl::{Flock, FlockArg};
 
-use crate::error::{Context, DataDirError, Error, Result};
+use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 
 /// Time that the roles get to drain after a signal before they are aborted.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use futures::future::LocalBoxFuture;
 use ipnet::Ipv4Net;
 
-use crate::error::{AddressError, Context, Result};
+use crate::error::{ErrorContextExt, InvalidNetworkAddressError, Result};
 use crate::installation::{
-    ADMIN_KUBECONFIG, DataDirSetupGuard, InstalledMasterConfig, InstalledNodeConfig, MachineInstallation,
+    ADMIN_KUBECONFIG, DataDirSetupGuard, InstalledMachineConfig, InstalledMasterConfig, InstalledNodeConfig,
 };
 use crate::settings::{self, SettingFlags, Settings};
 use crate::{config, routes, setting};
@@ -35,7 +35,7 @@ pub struct ClusterInitOptions {
 }
 
 /// Parameters for joining a machine to an existing cluster.
-pub struct JoinOptions {
+pub struct MachineJoinOptions {
     /// The data directory to prepare.
     pub data_dir: PathBuf,
     /// Name of this machine in the cluster.
@@ -54,7 +54,7 @@ pub struct JoinOptions {
     pub flags: SettingFlags,
 }
 
-impl JoinOptions {
+impl MachineJoinOptions {
     /// Builds the join request for the masters. `nonce` identifies this machine if it retries.
     pub(crate) fn request(&self, nonce: String) -> master::ClusterJoinOptions {
         let master = self.master.clone().map(|(advertise_api, advertise_peer)| master::MasterJoinOptions {
@@ -81,7 +81,7 @@ impl JoinOptions {
 ///
 /// # Errors
 /// Fails if a check fails, a setting is invalid, or the directory is in use or cannot be written.
-pub fn init(options: ClusterInitOptions) -> Result<MachineInstallation> {
+pub fn init(options: ClusterInitOptions) -> Result<InstalledMachineConfig> {
     let settings = options.flags.resolve(&Default::default())?;
     check_ports(&settings)?;
     check_ranges(&settings)?;
@@ -92,7 +92,7 @@ pub fn init(options: ClusterInitOptions) -> Result<MachineInstallation> {
 ///
 /// # Errors
 /// Fails if a setting is invalid, or the directory is in use or cannot be written.
-pub fn init_after_preflight(options: ClusterInitOptions) -> Result<MachineInstallation> {
+pub fn init_after_preflight(options: ClusterInitOptions) -> Result<InstalledMachineConfig> {
     let settings = options.flags.resolve(&Default::default())?;
     config::check_snapshot_dir(&options.data_dir, &settings)?;
     let pending = DataDirSetupGuard::begin(&options.data_dir)?;
@@ -110,7 +110,7 @@ pub fn init_after_preflight(options: ClusterInitOptions) -> Result<MachineInstal
         uid,
         masters: vec![options.advertise_api.clone()],
     });
-    let installation = MachineInstallation {
+    let installation = InstalledMachineConfig {
         cluster_id: created.cluster_id,
         epoch: created.epoch,
         name: options.name,
@@ -131,7 +131,7 @@ pub fn init_after_preflight(options: ClusterInitOptions) -> Result<MachineInstal
 ///
 /// # Errors
 /// Fails if a check fails, the masters reject the machine, or the directory is in use or cannot be written.
-pub fn join(options: JoinOptions) -> LocalBoxFuture<'static, Result<MachineInstallation>> {
+pub fn join(options: MachineJoinOptions) -> LocalBoxFuture<'static, Result<InstalledMachineConfig>> {
     join_instance(options, None)
 }
 
@@ -140,11 +140,11 @@ pub fn join(options: JoinOptions) -> LocalBoxFuture<'static, Result<MachineInsta
 /// # Errors
 /// Fails like [`join`].
 pub fn join_instance(
-    options: JoinOptions,
+    options: MachineJoinOptions,
     cloud: Option<&control::cloud::CloudSettings>,
-) -> LocalBoxFuture<'_, Result<MachineInstallation>> {
+) -> LocalBoxFuture<'_, Result<InstalledMachineConfig>> {
     Box::pin(async move {
-        MachineInstallation::reject_existing(&options.data_dir)?;
+        InstalledMachineConfig::reject_existing(&options.data_dir)?;
         if options.master.is_some() {
             let settings = options.flags.resolve(&Default::default())?;
             check_ports(&settings)?;
@@ -158,11 +158,14 @@ pub fn join_instance(
 ///
 /// # Errors
 /// Fails like [`join`].
-pub fn join_after_preflight(options: JoinOptions) -> LocalBoxFuture<'static, Result<MachineInstallation>> {
+pub fn join_after_preflight(options: MachineJoinOptions) -> LocalBoxFuture<'static, Result<InstalledMachineConfig>> {
     Box::pin(register(options, None))
 }
 
-async fn register(options: JoinOptions, cloud: Option<&control::cloud::CloudSettings>) -> Result<MachineInstallation> {
+async fn register(
+    options: MachineJoinOptions,
+    cloud: Option<&control::cloud::CloudSettings>,
+) -> Result<InstalledMachineConfig> {
     let settings = options.flags.resolve(&Default::default())?;
     if options.master.is_some() {
         config::check_snapshot_dir(&options.data_dir, &settings)?;
@@ -193,7 +196,7 @@ async fn register(options: JoinOptions, cloud: Option<&control::cloud::CloudSett
     let mut shared = settings.immutable_values();
     shared.extend(joined.settings);
     let recorded = settings_to_record(options.flags.given(), shared);
-    let installation = MachineInstallation {
+    let installation = InstalledMachineConfig {
         cluster_id: joined.cluster_id,
         epoch: joined.epoch,
         name: options.name,
@@ -226,11 +229,11 @@ pub fn settings_to_record(
 }
 
 /// Returns an error for each of a master's listen addresses that cannot be bound.
-pub(crate) fn unavailable_ports(settings: &Settings) -> Vec<AddressError> {
+pub(crate) fn unavailable_ports(settings: &Settings) -> Vec<InvalidNetworkAddressError> {
     let ports = [(setting!(listen_api).name, settings.listen_api), (setting!(listen_peer).name, settings.listen_peer)];
     let errors = ports.into_iter().filter_map(|(setting, address)| {
         let reason = std::net::TcpListener::bind(address).err()?;
-        Some(AddressError::CannotListen { address, setting, reason })
+        Some(InvalidNetworkAddressError::CannotListen { address, setting, reason })
     });
     errors.collect()
 }
@@ -252,12 +255,12 @@ fn check_ranges(settings: &Settings) -> Result<()> {
 pub fn machine_name(given: Option<&str>) -> Result<String> {
     let name = match given {
         Some(name) => name.to_owned(),
-        None => config::host_name().ok_or(AddressError::NoHostName)?.to_lowercase(),
+        None => config::host_name().ok_or(InvalidNetworkAddressError::NoHostName)?.to_lowercase(),
     };
     let part = |part: &str| !part.is_empty() && !part.starts_with('-') && !part.ends_with('-');
     let letters = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'));
     if name.len() > 253 || !letters || !name.split('.').all(part) {
-        return Err(AddressError::InvalidName(name).into());
+        return Err(InvalidNetworkAddressError::InvalidName(name).into());
     }
     Ok(name)
 }
@@ -274,7 +277,7 @@ pub fn free_range(taken: Ipv4Net) -> Result<Ipv4Net> {
     let first = rand::random::<u8>() % 127;
     let mut ranges = (0..127).map(|step| Ipv4Net::new_assert(Ipv4Addr::new(10, 128 + (first + step) % 127, 0, 0), 16));
     let free = ranges.find(|range| !networks.iter().any(|network| routes::overlap(*range, *network)));
-    Ok(free.ok_or(AddressError::NoFreeRange)?)
+    Ok(free.ok_or(InvalidNetworkAddressError::NoFreeRange)?)
 }
 
 #[cfg(test)]

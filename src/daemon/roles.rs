@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::advertise::HostAddressWatcher;
 use crate::config::{cloud_settings, master_config, node_config, proxy_config, virtual_api};
-use crate::error::{Context, DataDirError, Error, Result};
-use crate::installation::{InstalledNodeConfig, MachineInstallation};
+use crate::error::{DataDirError, Error, ErrorContextExt, Result};
+use crate::installation::{InstalledMachineConfig, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::process::{cancel_on_signal, init_logging, memory, raise_open_file_limit};
 use crate::settings::SettingFlags;
@@ -30,7 +30,7 @@ const MUTANT_ENV: &str = "HACTL_MUTANT";
 /// Fails if a setting is invalid, the data directory is locked or needs repair, or a role fails.
 pub fn run<'a>(
     data_dir: &'a Path,
-    installation: &'a MachineInstallation,
+    installation: &'a InstalledMachineConfig,
     flags: &'a SettingFlags,
     commit: &'a str,
 ) -> LocalBoxFuture<'a, Result<()>> {
@@ -39,7 +39,7 @@ pub fn run<'a>(
 
 async fn run_roles(
     data_dir: &Path,
-    installation: &MachineInstallation,
+    installation: &InstalledMachineConfig,
     flags: &SettingFlags,
     commit: &str,
 ) -> Result<()> {
@@ -63,7 +63,7 @@ async fn run_roles(
     let [signalled, shutdown, stop_kubelet] = std::array::from_fn(|_| CancellationToken::new());
     cancel_on_signal(signalled.clone())?;
     let (mut roles, mut kubelet) = (JoinSet::new(), JoinSet::new());
-    let restart = kubelet::KubeletRestartAnnouncement::default();
+    let restart = kubelet::KubeletPlannedRestartNotifier::default();
     let addresses = HostAddressWatcher::new(data_dir, installation, &settings);
     if let Some(role) = &installation.master {
         let mut config = master_config(data_dir, installation, role, &settings)?;
@@ -73,7 +73,7 @@ async fn run_roles(
         roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
     }
     if let Some(role) = &installation.node {
-        let link = std::sync::Arc::<rpc::link::KubeletProxyLink>::default();
+        let link = std::sync::Arc::<rpc::link::KubeletKubeProxyChannels>::default();
         let config =
             kubelet::Config { proxy: Some(link.clone()), ..node_config(data_dir, installation, role, &settings) };
         if let Some(cloud) = cloud_settings(&settings)? {
@@ -194,7 +194,7 @@ pub fn run_dataplane(data_dir: PathBuf) -> LocalBoxFuture<'static, Result<(), pr
 /// Fails if a setting is invalid, or the kernel rejects a change.
 pub fn remove_network<'a>(
     data_dir: &'a Path,
-    installation: &'a MachineInstallation,
+    installation: &'a InstalledMachineConfig,
     role: &'a InstalledNodeConfig,
 ) -> LocalBoxFuture<'a, Result<()>> {
     Box::pin(async move {

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use ipnet::Ipv4Net;
 use kubelet::node::interfaces::InterfaceAddresses;
 
-use crate::error::{AddressError, Context, Result};
+use crate::error::{ErrorContextExt, InvalidNetworkAddressError, Result};
 use crate::setting;
 use crate::settings::Settings;
 
@@ -55,14 +55,18 @@ pub fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
 /// Fails if they overlap.
 pub fn check_disjoint(settings: &Settings) -> Result<()> {
     let (pods, services) = (settings.cluster_cidr, settings.service_cluster_ip_range);
-    if overlap(pods, services) { Err(AddressError::RangesOverlap { pods, services }.into()) } else { Ok(()) }
+    if overlap(pods, services) {
+        Err(InvalidNetworkAddressError::RangesOverlap { pods, services }.into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns an error for each range of a new cluster that overlaps a route of this machine.
 ///
 /// # Errors
 /// Fails if the routes cannot be read.
-pub fn conflicts_of_new_cluster(settings: &Settings) -> Result<Vec<AddressError>> {
+pub fn conflicts_of_new_cluster(settings: &Settings) -> Result<Vec<InvalidNetworkAddressError>> {
     let routes = read()?;
     let ranges = [
         (setting!(cluster_cidr).name, settings.cluster_cidr),
@@ -70,7 +74,7 @@ pub fn conflicts_of_new_cluster(settings: &Settings) -> Result<Vec<AddressError>
     ];
     let conflicts = ranges.into_iter().filter_map(|(setting, range)| {
         let HostRoute { interface, network, .. } = routes.iter().find(|route| overlap(range, route.network))?.clone();
-        Some(AddressError::RangeInUse { range, setting, network, interface })
+        Some(InvalidNetworkAddressError::RangeInUse { range, setting, network, interface })
     });
     Ok(conflicts.collect())
 }

@@ -20,9 +20,9 @@ use crate::client::uplink::{IncomingMasterMessages, MasterConnectError, MasterCo
 use crate::config::Config;
 use crate::fencing::guard;
 use crate::network::BENCHMARK_SUBNET;
-use crate::node::host::{HostIdentity, HostMachine, HostStats};
+use crate::node::host::{HostStats, HostSystemIdentifiers, KubeletHostInterface};
 use crate::run::{Error, KubeletDependencies, run_with_certificates};
-use crate::runtime::RuntimeServices;
+use crate::runtime::ContainerRuntimeServices;
 use crate::runtime::hollow::HollowRuntime;
 
 /// Runs a hollow node until `shutdown`.
@@ -33,9 +33,9 @@ pub fn run_hollow(config: Config, shutdown: CancellationToken) -> BoxFuture<'sta
     Box::pin(async move {
         let runtime = Arc::new(HollowRuntime::new(&config.cluster_id, &config.node_uid));
         runtime.publish("*");
-        let guard = Arc::new(guard::HollowNodeFencingGuard::start(runtime.clone()));
+        let guard = Arc::new(guard::HollowNodeFencingWatchdog::start(runtime.clone()));
         let dependencies = |masters| KubeletDependencies {
-            services: RuntimeServices::new(runtime),
+            services: ContainerRuntimeServices::new(runtime),
             uplink: Arc::new(HollowNodeMasterConnector(masters)),
             host: Arc::new(HollowNodeHost),
             guard,
@@ -46,7 +46,7 @@ pub fn run_hollow(config: Config, shutdown: CancellationToken) -> BoxFuture<'sta
 
 struct HollowNodeHost;
 
-impl HostMachine for HollowNodeHost {
+impl KubeletHostInterface for HollowNodeHost {
     fn stats(&self, _: &Path) -> HostStats {
         HostStats {
             cores: 32,
@@ -57,8 +57,8 @@ impl HostMachine for HollowNodeHost {
         }
     }
 
-    fn identity(&self) -> HostIdentity {
-        HostIdentity::default()
+    fn identity(&self) -> HostSystemIdentifiers {
+        HostSystemIdentifiers::default()
     }
 }
 

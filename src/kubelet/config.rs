@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::client::restart_announcement::KubeletRestartAnnouncement;
+use crate::client::restart_announcement::KubeletPlannedRestartNotifier;
 use crate::image::gc::ImageGcPolicy;
 use crate::node::pressure::EvictionThresholds;
 
@@ -30,7 +30,7 @@ pub struct Config {
     /// Address that the Node object reports as InternalIP. Detected automatically when `None`.
     pub node_ip: Option<std::net::IpAddr>,
     /// Link to this node's proxy. Without one, pods have no Services, network policies or cluster DNS.
-    pub proxy: Option<std::sync::Arc<rpc::link::KubeletProxyLink>>,
+    pub proxy: Option<std::sync::Arc<rpc::link::KubeletKubeProxyChannels>>,
     /// Overrides for the detected CPU, memory and pod capacity of the node.
     pub capacity: NodeCapacityOverrides,
     /// Resources reserved for system processes and subtracted from the node's allocatable amounts.
@@ -42,7 +42,7 @@ pub struct Config {
     /// Notified when the cloud provider is about to terminate this machine.
     pub interrupted: std::sync::Arc<tokio::sync::Notify>,
     /// Lets the caller announce a restart before it stops the kubelet.
-    pub restart: KubeletRestartAnnouncement,
+    pub restart: KubeletPlannedRestartNotifier,
     /// Thresholds for the garbage collection of unused images.
     pub images: ImageGcPolicy,
     /// Thresholds at which the node reports pressure, rejects new pods and evicts running ones.

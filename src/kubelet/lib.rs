@@ -30,12 +30,12 @@ mod streams;
 pub mod util;
 mod volumes;
 
-pub use client::restart_announcement::KubeletRestartAnnouncement;
+pub use client::restart_announcement::KubeletPlannedRestartNotifier;
 pub use client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
 pub use config::{Config, NodeCapacityOverrides, ReservedResources};
 pub use image::gc::ImageGcPolicy;
 pub use network::bridge_interface;
-pub use node::host::{HostIdentity, HostMachine, HostStats};
+pub use node::host::{HostStats, HostSystemIdentifiers, KubeletHostInterface};
 pub use node::ownership::{is_copy, machine_id};
 pub use node::pressure::EvictionThresholds;
 pub use run::{

@@ -13,38 +13,38 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::StatusOutbox;
+use crate::client::outbox::KubeletStatusUpdateQueue;
 use crate::client::session::KubeletSession;
 use crate::client::uplink::MasterConnector;
 use crate::config::Config;
-use crate::fencing::guard::{self, FencingGuard};
+use crate::fencing::guard::{self, PodFencingWatchdog};
 use crate::fencing::lease::FencingLeaseManager;
 use crate::image::gc::ImageGarbageCollector;
 use crate::image::pull::ImageManager;
 use crate::image::unpack::ImageUnpacker;
 use crate::network::bridge_manager::{PodBridge, PodBridgeError, PodBridgeManager};
-use crate::network::proxy::NodeProxyClient;
+use crate::network::proxy::KubeletToKubeProxyClient;
 use crate::node::address::{NodeAddressSubscribers, NodeAddressTracker};
-use crate::node::certificate::{NodeCertificateManager, UnusableCertificate};
-use crate::node::host::{HostMachine, LinuxHost};
-use crate::node::ownership::NodeOwnershipClaim;
+use crate::node::certificate::{NodeCertificateManager, UnreadableNodeCertError};
+use crate::node::host::{KubeletHostInterface, LinuxHost};
+use crate::node::ownership::MachineClaimOnNodeName;
 use crate::node::pressure::EvictionManager;
 use crate::node::{self, MachineInfo, NodeStatusInputs};
-use crate::pod::checkpoint::{CheckpointStore, KubeletCheckpoint, KubeletCheckpointError};
+use crate::pod::checkpoint::{KubeletCheckpoint, KubeletCheckpointError, KubeletCheckpointStore};
 use crate::pod::manager::{CHECKPOINT_START_DELAY, PodManager, adopt};
 use crate::pod::static_pods;
 use crate::pod::worker::PodWorkerContext;
-use crate::runtime::{self, RuntimeServices};
+use crate::runtime::{self, ContainerRuntimeServices};
 use crate::spec::podspec;
 use crate::stats::disk_usage::DiskUsageMeter;
 use crate::stats::endpoint::KubeletStatsSources;
 use crate::stats::usage;
-use crate::store::KubeletStore;
-use crate::streams::StreamServer;
+use crate::store::KubeletStateStore;
+use crate::streams::KubeletStreamingServer;
 use crate::util::blocking;
 use crate::util::containment::restart_on_panic;
 use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS, PerNamespaceSemaphore};
-use crate::volumes::limits::StorageLimitEnforcer;
+use crate::volumes::limits::EphemeralStorageLimitEnforcer;
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::plugins::{self, cloud_disk::MountedCloudDisks};
 use crate::volumes::tokens::ServiceAccountTokenClient;
@@ -66,7 +66,7 @@ pub enum Error {
     },
     /// The node's certificate cannot be read.
     #[error(transparent)]
-    Certificate(#[from] UnusableCertificate),
+    Certificate(#[from] UnreadableNodeCertError),
     /// The checkpoint's key cannot be read or created.
     #[error(transparent)]
     Checkpoint(#[from] KubeletCheckpointError),
@@ -88,7 +88,7 @@ pub enum Error {
 /// error.
 pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
     let services = runtime::select::connect(&config.runtime_endpoint, &config.cluster_id, &config.node_uid);
-    let guard = Arc::new(guard::FencingGuardProcess::for_node(&config.cluster_id, &config.node_uid));
+    let guard = Arc::new(guard::PodFencingWatchdogProcess::for_node(&config.cluster_id, &config.node_uid));
     let dependencies = move |uplink| KubeletDependencies { services, uplink, host: Arc::new(LinuxHost), guard };
     Box::pin(run_with_certificates(config, dependencies, shutdown))
 }
@@ -119,13 +119,13 @@ pub async fn run_with_certificates(
 /// The external systems that a kubelet uses. Tests, simulations and hollow nodes replace them with fakes.
 pub struct KubeletDependencies {
     /// The container runtime that runs the pods.
-    pub services: RuntimeServices,
+    pub services: ContainerRuntimeServices,
     /// Opens sessions with the masters.
     pub uplink: Arc<dyn MasterConnector>,
     /// Provides statistics and identifiers of the machine.
-    pub host: Arc<dyn HostMachine>,
+    pub host: Arc<dyn KubeletHostInterface>,
     /// Stops pods whose fencing leases expire.
-    pub guard: Arc<dyn FencingGuard>,
+    pub guard: Arc<dyn PodFencingWatchdog>,
 }
 
 /// Runs the kubelet on the given dependencies until `shutdown`, without managing certificates.
@@ -145,7 +145,7 @@ pub fn run_with_dependencies(
 
 /// Loads the checkpoint, and updates it for the configured epoch and this boot. Also returns whether the machine has
 /// rebooted since it was written.
-fn load_checkpoint(file: &CheckpointStore, config: &Config, boot_id: &str) -> (KubeletCheckpoint, bool) {
+fn load_checkpoint(file: &KubeletCheckpointStore, config: &Config, boot_id: &str) -> (KubeletCheckpoint, bool) {
     let mut checkpoint = file.load();
     if checkpoint.epoch < config.epoch {
         checkpoint.epoch = config.epoch;
@@ -160,7 +160,7 @@ fn load_checkpoint(file: &CheckpointStore, config: &Config, boot_id: &str) -> (K
 /// The parts of one kubelet that its tasks have in common. Each task is given only those that it uses.
 pub(crate) struct KubeletSharedComponents {
     pub workers: Arc<PodWorkerContext>,
-    pub storage: Arc<StorageLimitEnforcer>,
+    pub storage: Arc<EphemeralStorageLimitEnforcer>,
     pub garbage_collector: Arc<ImageGarbageCollector>,
     pub eviction: Arc<EvictionManager>,
     disks: MountedCloudDisks,
@@ -172,18 +172,18 @@ impl KubeletSharedComponents {
     /// Creates and connects the parts. It starts no task.
     pub fn new(
         config: &Config,
-        services: &RuntimeServices,
-        host: Arc<dyn HostMachine>,
-        guard: Arc<dyn FencingGuard>,
-        store: Arc<KubeletStore>,
+        services: &ContainerRuntimeServices,
+        host: Arc<dyn KubeletHostInterface>,
+        guard: Arc<dyn PodFencingWatchdog>,
+        store: Arc<KubeletStateStore>,
         tokens: ServiceAccountTokenClient,
         host_ip: String,
     ) -> Self {
-        let RuntimeServices { runtime, images, network, .. } = services.clone();
+        let ContainerRuntimeServices { runtime, images, network, .. } = services.clone();
         let (data_dir, name_prefix) = (&config.data_dir, podspec::short_hash(&config.cluster_id, &config.node_uid));
         let (host_ip, shutting_down) = (watch::Sender::new(host_ip), watch::Sender::new(false));
         let (pressures, disks) = (watch::Sender::new(BTreeSet::new()), MountedCloudDisks::default());
-        let outbox = Arc::new(StatusOutbox::default());
+        let outbox = Arc::new(KubeletStatusUpdateQueue::default());
         let recorder = Arc::new(KubeletEventRecorder::new(&store.node_name, outbox.clone()));
         let operations = Arc::new(PerNamespaceSemaphore::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
         let unpacker = Arc::new(ImageUnpacker::new(services, host.clone(), data_dir.clone(), name_prefix.clone()));
@@ -193,7 +193,7 @@ impl KubeletSharedComponents {
             plugins: plugins::all(data_dir, services, disks.clone()),
             runtime: runtime.profile(),
         });
-        let storage = Arc::new(StorageLimitEnforcer {
+        let storage = Arc::new(EphemeralStorageLimitEnforcer {
             runtime: runtime.clone(),
             store: store.clone(),
             volumes: volumes.clone(),
@@ -225,7 +225,7 @@ impl KubeletSharedComponents {
                 pressures.subscribe(),
             ),
             leases: Arc::new(FencingLeaseManager::new(guard)),
-            proxy: NodeProxyClient(config.proxy.clone()),
+            proxy: KubeletToKubeProxyClient(config.proxy.clone()),
             bridge: PodBridge::new(Err(PodBridgeError::Starting)),
             host_ip: host_ip.subscribe(),
             pressures: pressures.subscribe(),
@@ -248,7 +248,11 @@ impl KubeletSharedComponents {
     }
 
     /// Returns the server for the masters' stream requests.
-    fn stream_server(&self, config: &Config, usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>) -> StreamServer {
+    fn stream_server(
+        &self,
+        config: &Config,
+        usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>,
+    ) -> KubeletStreamingServer {
         let PodWorkerContext { runtime, store, proxy, host, host_ip, .. } = &*self.workers;
         let stats = KubeletStatsSources {
             runtime: runtime.clone(),
@@ -260,7 +264,7 @@ impl KubeletSharedComponents {
             usage,
             metrics: config.metrics,
         };
-        StreamServer {
+        KubeletStreamingServer {
             runtime: runtime.clone(),
             store: store.clone(),
             host_ip: host_ip.clone(),
@@ -280,7 +284,12 @@ impl KubeletSharedComponents {
         tasks.spawn(restart_on_panic("image_gc", self.garbage_collector.clone(), shutdown.clone(), collect));
         let evict = move |eviction: Arc<EvictionManager>, stop| eviction.run(thresholds, stop);
         tasks.spawn(restart_on_panic("pressure", self.eviction.clone(), shutdown.clone(), evict));
-        tasks.spawn(restart_on_panic("limits", self.storage.clone(), shutdown.clone(), StorageLimitEnforcer::run));
+        tasks.spawn(restart_on_panic(
+            "limits",
+            self.storage.clone(),
+            shutdown.clone(),
+            EphemeralStorageLimitEnforcer::run,
+        ));
         if let Some(grace) = config.shutdown_grace {
             let (shutting_down, interrupted) = (self.shutting_down.clone(), config.interrupted.clone());
             tasks.spawn(node::shutdown::run(
@@ -309,17 +318,17 @@ async fn run_tasks(
     // The container runtime needs absolute paths.
     let absolute = std::fs::create_dir_all(&config.data_dir).and_then(|()| config.data_dir.canonicalize());
     config.data_dir = absolute.map_err(|cause| Error::Io { path: config.data_dir.clone(), cause })?;
-    let file = CheckpointStore::open(&config.data_dir)?;
+    let file = KubeletCheckpointStore::open(&config.data_dir)?;
     let identity = host.identity();
     let (checkpoint, rebooted) = load_checkpoint(&file, &config, &identity.boot_id);
     uplink.set_addresses(known_masters(&config, &checkpoint));
     let mut address =
         NodeAddressTracker::new(host.clone(), uplink.clone(), config.node_ip, &checkpoint.machine.address);
     address.start().await;
-    let claim = Arc::new(NodeOwnershipClaim::new(host.machine_id(&config.data_dir), address.local(), &checkpoint));
+    let claim = Arc::new(MachineClaimOnNodeName::new(host.machine_id(&config.data_dir), address.local(), &checkpoint));
     let machine = MachineInfo::new(identity, &host.stats(&config.data_dir), &config);
     let (cidr, cidr_rx) = watch::channel(checkpoint.pod_cidr.clone());
-    let store = Arc::new(KubeletStore::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
+    let store = Arc::new(KubeletStateStore::new(checkpoint, &config.node_name, machine.allocatable, machine.pods));
     let tokens = ServiceAccountTokenClient::new(uplink.client());
     let parts = KubeletSharedComponents::new(
         &config,
@@ -453,7 +462,7 @@ async fn run_tasks(
 /// Returns the masters' API addresses from the checkpoint in this data directory. The list is empty if the node has
 /// never run.
 pub fn checkpointed_masters(data_dir: &Path) -> Vec<String> {
-    CheckpointStore::open(data_dir).map(|store| store.load().masters).unwrap_or_default()
+    KubeletCheckpointStore::open(data_dir).map(|store| store.load().masters).unwrap_or_default()
 }
 
 /// Returns the masters' addresses from the checkpoint, followed by the configured ones.
@@ -465,7 +474,7 @@ fn known_masters(config: &Config, checkpoint: &KubeletCheckpoint) -> Vec<String>
 }
 
 /// Writes the checkpoint whenever it changes. Changes made during a write are included in the next one.
-async fn write_checkpoints(store: Arc<KubeletStore>, file: CheckpointStore, shutdown: CancellationToken) {
+async fn write_checkpoints(store: Arc<KubeletStateStore>, file: KubeletCheckpointStore, shutdown: CancellationToken) {
     let file = Arc::new(file);
     loop {
         let last = tokio::select! {
@@ -507,7 +516,7 @@ pub fn kill_containers<'a>(
                 removed?;
             }
         }
-        guard::FencingGuardProcess::for_node(cluster_id, node_uid).remove();
+        guard::PodFencingWatchdogProcess::for_node(cluster_id, node_uid).remove();
         Ok(containers.len())
     })
 }

@@ -13,12 +13,12 @@ use tokio::sync::Notify;
 use crate::network::PodIpAllocator;
 use crate::pod::allocation::{InsufficientResource, PodResourceAllocation};
 use crate::pod::checkpoint::{KubeletCachedApiObject, KubeletCheckpoint, KubeletPodCheckpoint, STATIC_PODS};
-use crate::pod::pod_failure::PodFailure;
+use crate::pod::pod_failure::KubeletPodFailureReason;
 use crate::spec::env::{NodeResourceAmounts, PodReferencedObjectSource};
 use crate::volumes::tokens::ProjectedTokenSpec;
 
 /// The in-memory state of one kubelet, from which its checkpoint is written.
-pub struct KubeletStore {
+pub struct KubeletStateStore {
     /// Name of this node's Node object.
     pub node_name: String,
     /// The node's resources that are available to pods.
@@ -39,10 +39,10 @@ struct KubeletState {
     objects: BTreeMap<(String, String, String), KubeletCachedApiObject>,
     addresses: PodIpAllocator,
     /// Pod failures that the pods' workers have not picked up yet, by pod UID.
-    pending_failures: BTreeMap<String, PodFailure>,
+    pending_failures: BTreeMap<String, KubeletPodFailureReason>,
 }
 
-impl KubeletStore {
+impl KubeletStateStore {
     /// Creates the store, and restores the assigned objects and pod IP addresses from the checkpoint.
     pub fn new(
         mut checkpoint: KubeletCheckpoint,
@@ -175,13 +175,13 @@ impl KubeletStore {
     }
 
     /// Asks the pod's worker to fail the pod.
-    pub fn request_pod_failure(&self, uid: &str, end: PodFailure) {
+    pub fn request_pod_failure(&self, uid: &str, end: KubeletPodFailureReason) {
         self.state().pending_failures.insert(uid.to_owned(), end);
         self.pod_failed.notify_one();
     }
 
     /// Removes and returns the pending failure of a pod, if there is one.
-    pub fn take_pod_failure(&self, uid: &str) -> Option<PodFailure> {
+    pub fn take_pod_failure(&self, uid: &str) -> Option<KubeletPodFailureReason> {
         self.state().pending_failures.remove(uid)
     }
 
@@ -229,7 +229,7 @@ pub fn key(object: &KubeletCachedApiObject) -> (String, String, String) {
 
 /// The assigned objects that a pod of this namespace may use.
 pub struct NamespacedPodObjectSource<'a> {
-    store: &'a KubeletStore,
+    store: &'a KubeletStateStore,
     namespace: &'a str,
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rpc::pb::MemberInfo;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, ListenerConnectionLimits, StoreLimits};
+use crate::{ClusterStoreSizeLimits, Error, ListenerConnectionLimits};
 
 /// The Raft heartbeat interval and election timeout range.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ impl Default for RaftTimeoutConfig {
 
 /// The changes of a master's address since its start, as the process that runs it observes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AdvertisedAddressState {
+pub struct AdvertisedAddressChangeStatus {
     /// The `host:port` of the API and of the peer port, if they are no longer those in [`Config`].
     pub advertised: Option<(String, String)>,
     /// The time at which the master's address last changed, possibly before this start, in Unix seconds.
@@ -65,13 +65,13 @@ pub struct Config {
     pub advertise_peer: String,
     /// Overrides the two advertised addresses while the master runs. Read the current addresses with
     /// [`Config::member`].
-    pub address: tokio::sync::watch::Sender<AdvertisedAddressState>,
+    pub address: tokio::sync::watch::Sender<AdvertisedAddressChangeStatus>,
     /// Settings for controllers, the scheduler and admission. The master fills in `masters` and `root_ca_pem`.
-    pub settings: control::ControlSettings,
+    pub settings: control::ControllerAndAdmissionConfig,
     /// The Raft heartbeat interval and election timeouts.
     pub timing: RaftTimeoutConfig,
     /// Limits on the size of the store and of its history.
-    pub store_limits: StoreLimits,
+    pub store_limits: ClusterStoreSizeLimits,
     /// Settings for the snapshots that the leader saves periodically; `None` disables them.
     pub automatic_snapshots: Option<crate::snapshot::AutoSnapshotConfig>,
     /// Validity periods of the certificates that this master issues.
@@ -95,8 +95,8 @@ pub struct Config {
     /// Publishes the result of `/readyz` to the component that holds the virtual IP. It is updated only if there is a
     /// virtual IP.
     pub ready: tokio::sync::watch::Sender<bool>,
-    /// Lets joining machines verify the first master of a cloud cluster (see `rpc::join::sign_founder_certificate`). Empty on all
-    /// other masters.
+    /// Lets joining machines verify the first master of a cloud cluster (see `rpc::join::sign_founder_certificate`).
+    /// Empty on all other masters.
     pub founder: String,
     /// The hactl version that this master reports.
     pub version: String,
@@ -117,9 +117,9 @@ impl Config {
             listen_peer: "0.0.0.0:6444".into(),
             advertise_api: "127.0.0.1:6443".into(),
             advertise_peer: "127.0.0.1:6444".into(),
-            settings: control::ControlSettings::default(),
+            settings: control::ControllerAndAdmissionConfig::default(),
             timing: RaftTimeoutConfig::default(),
-            store_limits: StoreLimits::default(),
+            store_limits: ClusterStoreSizeLimits::default(),
             automatic_snapshots: None,
             lifetimes: rpc::pki::CertificateLifetimes::default(),
             certificate_grace: Duration::from_secs(30 * 24 * 3600),
@@ -147,10 +147,10 @@ impl Config {
     }
 
     /// Returns the names that this master's API certificate must have.
-    pub fn api_name(&self) -> rpc::pki::ApiCertSubject {
+    pub fn api_name(&self) -> rpc::pki::ApiServerCertSubject {
         let mut hosts = api_hosts(&self.member().api_address, &self.api_names);
         hosts.extend(self.tls_sans.iter().cloned());
-        rpc::pki::ApiCertSubject { member: self.member_id, hosts, shared_ips: shared_ips(&self.settings) }
+        rpc::pki::ApiServerCertSubject { member: self.member_id, hosts, shared_ips: shared_ips(&self.settings) }
     }
 }
 
@@ -247,13 +247,13 @@ pub fn host(address: &str) -> &str {
 }
 
 /// Returns the IP addresses that all masters share: the ClusterIP of the `kubernetes` Service and the virtual IP.
-pub fn shared_ips(settings: &control::ControlSettings) -> Vec<IpAddr> {
+pub fn shared_ips(settings: &control::ControllerAndAdmissionConfig) -> Vec<IpAddr> {
     settings.service_cidr.hosts().take(1).chain(settings.network.virtual_ip).map(IpAddr::V4).collect()
 }
 
 /// Returns the cluster's network settings under their stored names (`docs/settings.md`). They are sent to joining
 /// machines and stored in snapshots.
-pub fn network_settings(settings: &control::ControlSettings) -> impl Iterator<Item = (String, String)> {
+pub fn network_settings(settings: &control::ControllerAndAdmissionConfig) -> impl Iterator<Item = (String, String)> {
     let network = &settings.network;
     let all = [
         ("cluster-cidr", settings.cluster_cidr.to_string()),

@@ -4,15 +4,15 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use consensus::ConsensusNode;
+use consensus::RaftMemberHandle;
 use control::auth::authorizer::RequestAuthorizer;
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use rpc::pb;
 use rpc::peer::RaftPeerClientPool;
 
 use crate::Config;
 use crate::leader::NodeHeartbeats;
-use crate::membership::addresses::{MemberAddresses, raft_members};
+use crate::membership::addresses::{MasterAddressList, raft_members};
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::rotation_state::KeyRotationLock;
 use crate::pki::trust::MasterCertificateManager;
@@ -23,11 +23,11 @@ pub struct MasterContext {
     /// The master's start-up configuration.
     pub config: Config,
     /// The local Raft node, for membership changes and status.
-    pub consensus: ConsensusNode,
+    pub consensus: RaftMemberHandle,
     /// The state hash mismatch that the periodic check found. Only a restart clears it.
-    pub hash_mismatch: ReportedMasterProblem,
+    pub hash_mismatch: MasterBackgroundTaskProblem,
     /// The handle for reading, watching and proposing to the replicated state.
-    pub replica: Replica,
+    pub replica: ReplicatedStoreHandle,
     /// gRPC clients for the other masters.
     pub peers: RaftPeerClientPool,
     /// The sessions of the nodes connected to this master.
@@ -35,7 +35,7 @@ pub struct MasterContext {
     /// The time of each node's last heartbeat.
     pub heartbeats: NodeHeartbeats,
     /// The current masters and their addresses.
-    pub addresses: MemberAddresses,
+    pub addresses: MasterAddressList,
     /// This master's CAs, certificates and TLS configurations.
     pub trust: Arc<MasterCertificateManager>,
     /// The keys that encrypt Secrets at rest.
@@ -52,7 +52,7 @@ pub struct MasterContext {
     /// data directory.
     pub incarnation: u64,
     /// The last failure of automatic snapshots, shown by `cluster status`.
-    pub snapshot_failure: ReportedMasterProblem,
+    pub snapshot_failure: MasterBackgroundTaskProblem,
     /// The main runtime, for long-running work. Calls on the peer port arrive on the Raft runtime, whose single thread
     /// must never block.
     pub runtime: tokio::runtime::Handle,
@@ -78,9 +78,9 @@ impl MasterContext {
 
 /// A problem of this master that a background task found, for `hactl cluster status`.
 #[derive(Debug, Default)]
-pub struct ReportedMasterProblem(Mutex<Option<String>>);
+pub struct MasterBackgroundTaskProblem(Mutex<Option<String>>);
 
-impl ReportedMasterProblem {
+impl MasterBackgroundTaskProblem {
     /// Returns the problem as a phrase that follows the master's name, or `None` if there is none.
     pub fn get(&self) -> Option<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()

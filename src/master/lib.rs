@@ -28,7 +28,7 @@ pub mod sessions;
 pub mod snapshot;
 
 pub use apiserver::ApiServerLimits;
-pub use config::{AdvertisedAddressState, Config, MasterBootstrapFile, RaftTimeoutConfig, host};
+pub use config::{AdvertisedAddressChangeStatus, Config, MasterBootstrapFile, RaftTimeoutConfig, host};
 pub use consensus::THREAD_NAME as CONSENSUS_THREAD;
 pub use error::Error;
 pub use membership::bootstrap::{
@@ -44,7 +44,7 @@ pub use run::run;
 pub use server::limits::ListenerConnectionLimits;
 pub use server::metrics::render as render_metrics;
 pub use storage::fsync_latency::measure_fsync_latency;
-pub use storage::limits::StoreLimits;
+pub use storage::limits::ClusterStoreSizeLimits;
 
 pub mod membership;
 mod pki;

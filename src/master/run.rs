@@ -5,16 +5,16 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::HealthChecker;
-use control::ControlSettings;
+use apiserver::MasterHealthCheckProvider;
+use control::ControllerAndAdmissionConfig;
 use control::auth::authorizer::RequestAuthorizer;
 use futures::future::BoxFuture;
 use replica::watch::WatchFilter;
-use rpc::TlsIdentity;
+use rpc::AuthenticatedCertIdentity;
 use rpc::pb;
 use rpc::peer::RaftPeerClientPool;
-use rpc::pki::{CaBundles, PeerCertSubject, PkiDir, files, inspect};
-use rpc::transport::{TcpTransport, Transport};
+use rpc::pki::{CaBundles, PkiDir, RaftPeerCertSubject, files, inspect};
+use rpc::transport::{ByteStreamTransport, TcpTransport};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -24,29 +24,29 @@ use crate::Error;
 use crate::config::{Config, MasterBootstrapFile};
 use crate::context::MasterContext;
 use crate::grpc::bench::BenchGrpcService;
-use crate::grpc::cluster::ClusterGrpcService;
+use crate::grpc::cluster::ClusterAdminGrpcService;
 use crate::grpc::node::NodeGrpcService;
-use crate::grpc::peer::PeerGrpcService;
+use crate::grpc::peer::MasterPeerGrpcService;
 use crate::grpc::peer_transport::GrpcPeerTransport;
-use crate::grpc::stream_relay::InterMasterPodStreamRelay;
-use crate::grpc::usage::ClusterUsageCollector;
+use crate::grpc::stream_relay::GrpcCrossMasterStreamRelay;
+use crate::grpc::usage::ClusterResourceUsageCollector;
 use crate::grpc::{audit_layer, authorization};
 use crate::leader::{LeaderContext, NodeHeartbeats};
-use crate::membership::addresses::{MemberAddresses, raft_members};
-use crate::membership::epoch_proof::ClusterEpochProofAuthority;
+use crate::membership::addresses::{MasterAddressList, raft_members};
+use crate::membership::epoch_proof::RecoveryEpochProofSigner;
 use crate::membership::{fence, hash_check, maintenance};
-use crate::network::NetworkGrpcService;
+use crate::network::ProxyConfigGrpcService;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::rotation_state::KeyRotationLock;
-use crate::pki::token_signing::ReplicatedTokenSigner;
+use crate::pki::token_signing::MasterServiceAccountSigner;
 use crate::pki::trust::MasterCertificateManager;
-use crate::server::health::MasterHealth;
+use crate::server::health::MasterLivezReadyzChecks;
 use crate::server::limits::ListenerConnectionLimits;
 use crate::server::listeners::{
     self, ClientCertificateRejection, IdentityCheckFn, ListenerRequestHandlers, RevocationWatchFn, TlsListener,
 };
 use crate::server::{audit, metrics};
-use crate::sessions::{NodeSessionDependencies, NodeSessionManager, NodeStreamDialer, OtherMasterClients};
+use crate::sessions::{LocalOrRelayedStreamDialer, NodeSessionDependencies, NodeSessionManager, OtherMasterClients};
 use crate::storage::{disk_space, records};
 
 /// Maximum size of a gRPC message on either port, in bytes: a batch of commands, or an assignment with many large
@@ -96,8 +96,9 @@ pub(crate) async fn run_with(
     let audit = config.audit.clone().map(audit::FileAuditLog::start).transpose()?;
 
     let prometheus = metrics::install();
-    let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
-    let me = PeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
+    let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
+    let me =
+        RaftPeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
     let peers = RaftPeerClientPool::new(transport.clone(), trust.peer_client.clone(), me);
     fence::check_no_duplicate(&peers, &config).await?;
     // Bind both ports before opening the databases.
@@ -128,7 +129,7 @@ pub(crate) async fn run_with(
     on_listening(addresses);
 
     make_private(&config.data_dir)?;
-    let member_addresses = MemberAddresses::new(Vec::new());
+    let member_addresses = MasterAddressList::new(Vec::new());
     let transport = Arc::new(GrpcPeerTransport::with_current_addresses(peers.clone(), member_addresses.clone()));
     // Starting may wait for a state snapshot from another member, so keep renewing certificates meanwhile.
     let consensus = tokio::select! {
@@ -170,7 +171,7 @@ pub(crate) async fn run_with(
         seeds: seeds.clone(),
         settings: Arc::new(config.settings.clone()),
         encryptor: keys.clone(),
-        epochs: Some(ClusterEpochProofAuthority {
+        epochs: Some(RecoveryEpochProofSigner {
             trust: trust.clone(),
             cluster_id: config.cluster_id.clone(),
             peers: peers.clone(),
@@ -208,21 +209,22 @@ pub(crate) async fn run_with(
         runtime: tokio::runtime::Handle::current(),
     });
 
-    let usages = Arc::new(ClusterUsageCollector {
+    let usages = Arc::new(ClusterResourceUsageCollector {
         member_id: config.member_id,
         sessions: sessions.clone(),
         peers: peers.clone(),
         addresses: member_addresses.clone(),
         now: now.clone(),
     });
-    let relay = Arc::new(InterMasterPodStreamRelay { member_id: config.member_id, peers, addresses: member_addresses });
-    let health: Arc<dyn HealthChecker> = Arc::new(MasterHealth { shared: shared.clone() });
+    let relay =
+        Arc::new(GrpcCrossMasterStreamRelay { member_id: config.member_id, peers, addresses: member_addresses });
+    let health: Arc<dyn MasterHealthCheckProvider> = Arc::new(MasterLivezReadyzChecks { shared: shared.clone() });
     let signer =
-        Arc::new(ReplicatedTokenSigner { replica: replica.clone(), keys: shared.keys.clone(), now: now.clone() });
+        Arc::new(MasterServiceAccountSigner { replica: replica.clone(), keys: shared.keys.clone(), now: now.clone() });
     let http = apiserver::service(apiserver::Config {
         replica: replica.clone(),
-        settings: Arc::new(ControlSettings::clone(&config.settings)),
-        streams: Arc::new(NodeStreamDialer { sessions, relay }),
+        settings: Arc::new(ControllerAndAdmissionConfig::clone(&config.settings)),
+        streams: Arc::new(LocalOrRelayedStreamDialer { sessions, relay }),
         usages: usages.clone(),
         tokens: Some(signer.clone()),
         audit: audit.clone().map(|log| log as Arc<dyn apiserver::AuditBackend>),
@@ -283,7 +285,9 @@ pub(crate) async fn run_with(
     tasks.spawn(stop.clone().run_until_cancelled_owned(crate::membership::address_change::run(shared.clone())));
     tasks.spawn(essential(&panicked, maintenance::become_voter(shared.clone(), file, stop.clone())));
     if config.settings.network.virtual_ip.is_some() {
-        tasks.spawn(stop.clone().run_until_cancelled_owned(MasterHealth { shared: shared.clone() }.publish()));
+        tasks.spawn(
+            stop.clone().run_until_cancelled_owned(MasterLivezReadyzChecks { shared: shared.clone() }.publish()),
+        );
     }
     tasks.spawn(essential(&panicked, trust.run(now, stop.clone())));
     for task in crate::leader::all_tasks(&shared, signer) {
@@ -364,12 +368,14 @@ fn check_owner(config: &Config, file: &MasterBootstrapFile, dir: &PkiDir, bundle
     }
     let pem = dir.credential(files::PEER)?.certificate_pem;
     match inspect::identity_of_pem(&pem, bundles)? {
-        Some(TlsIdentity::Peer { cluster_id, member, .. })
+        Some(AuthenticatedCertIdentity::Peer { cluster_id, member, .. })
             if cluster_id == config.cluster_id && member == config.member_id =>
         {
             Ok(())
         }
-        Some(TlsIdentity::Peer { cluster_id, member, .. }) => Err(theirs("pki/peer.pem", &cluster_id, member)),
+        Some(AuthenticatedCertIdentity::Peer { cluster_id, member, .. }) => {
+            Err(theirs("pki/peer.pem", &cluster_id, member))
+        }
         _ => Err(Error::Fenced(format!(
             "{}/peer.pem was not issued by peer-issuer.pem beside it: restore both from one backup, or make this machine a \
              new member with `hactl cluster replace`",
@@ -418,8 +424,8 @@ fn consensus_config(config: &Config) -> consensus::Config {
 }
 
 fn api_grpc(shared: &Arc<MasterContext>, stop: &CancellationToken) -> axum::Router {
-    let network = pb::network_server::NetworkServer::new(NetworkGrpcService::new(shared.clone(), stop.clone()));
-    let cluster = pb::cluster_server::ClusterServer::new(ClusterGrpcService(shared.clone()));
+    let network = pb::network_server::NetworkServer::new(ProxyConfigGrpcService::new(shared.clone(), stop.clone()));
+    let cluster = pb::cluster_server::ClusterServer::new(ClusterAdminGrpcService(shared.clone()));
     let node = pb::node_session_server::NodeSessionServer::new(NodeGrpcService(shared.clone()))
         .max_decoding_message_size(MAX_NODE_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
@@ -428,7 +434,7 @@ fn api_grpc(shared: &Arc<MasterContext>, stop: &CancellationToken) -> axum::Rout
 }
 
 fn peer_grpc(shared: &Arc<MasterContext>) -> axum::Router {
-    let peer = pb::peer_server::PeerServer::new(PeerGrpcService(shared.clone()))
+    let peer = pb::peer_server::PeerServer::new(MasterPeerGrpcService(shared.clone()))
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     Routes::new(peer).prepare().into_axum_router()
@@ -439,8 +445,8 @@ fn peer_grpc(shared: &Arc<MasterContext>) -> axum::Router {
 fn identity_check(shared: &Arc<MasterContext>) -> IdentityCheckFn {
     let (replica, cluster) = (shared.replica.clone(), shared.config.cluster_id.clone());
     Arc::new(move |identity| {
-        let (TlsIdentity::Node { cluster_id, name, uid } | TlsIdentity::ExpiredNode { cluster_id, name, uid }) =
-            identity
+        let (AuthenticatedCertIdentity::Node { cluster_id, name, uid }
+        | AuthenticatedCertIdentity::ExpiredNode { cluster_id, name, uid }) = identity
         else {
             return Ok(());
         };
@@ -472,11 +478,13 @@ fn revocation_watch(shared: &Arc<MasterContext>, admitted: IdentityCheckFn) -> R
     let replica = shared.replica.clone();
     Arc::new(move |identity| {
         let filter = match identity {
-            TlsIdentity::Node { name, .. } | TlsIdentity::ExpiredNode { name, .. } => {
+            AuthenticatedCertIdentity::Node { name, .. } | AuthenticatedCertIdentity::ExpiredNode { name, .. } => {
                 WatchFilter::resource("", "nodes").named(name.clone())
             }
-            TlsIdentity::Peer { member, .. } => records::member_filter(*member),
-            TlsIdentity::User { .. } | TlsIdentity::Anonymous => return Some(Box::pin(std::future::pending())),
+            AuthenticatedCertIdentity::Peer { member, .. } => records::member_filter(*member),
+            AuthenticatedCertIdentity::User { .. } | AuthenticatedCertIdentity::Anonymous => {
+                return Some(Box::pin(std::future::pending()));
+            }
         };
         check_not_revoked(identity, &replica, &admitted).ok()?;
         let (replica, admitted, identity) = (replica.clone(), admitted.clone(), identity.clone());
@@ -502,12 +510,12 @@ fn revocation_watch(shared: &Arc<MasterContext>, admitted: IdentityCheckFn) -> R
 }
 
 fn check_not_revoked(
-    identity: &TlsIdentity,
-    replica: &replica::Replica,
+    identity: &AuthenticatedCertIdentity,
+    replica: &replica::ReplicatedStoreHandle,
     admitted: &IdentityCheckFn,
 ) -> Result<(), ClientCertificateRejection> {
     match identity {
-        TlsIdentity::Peer { member, .. } if records::is_removed(&replica.local_state(), *member) => {
+        AuthenticatedCertIdentity::Peer { member, .. } if records::is_removed(&replica.local_state(), *member) => {
             Err(ClientCertificateRejection::MemberRemoved { member: *member })
         }
         identity => admitted(identity),

@@ -9,14 +9,14 @@ static NULL: Value = Value::Null;
 
 /// A field of a JSON object: its path and its value (null if absent). The counterpart of Kubernetes' `field.Path`.
 #[derive(Clone, Debug)]
-pub struct FieldRef<'a> {
+pub struct JsonFieldPathAndValue<'a> {
     /// Path from the top of the object, such as `spec.containers[0].image`.
     pub path: String,
     /// Value of the field; null if the field is absent.
     pub value: &'a Value,
 }
 
-impl<'a> FieldRef<'a> {
+impl<'a> JsonFieldPathAndValue<'a> {
     /// Creates a reference to the whole object, with an empty path.
     pub fn root(value: &'a Value) -> Self {
         Self { path: String::new(), value }
@@ -28,36 +28,36 @@ impl<'a> FieldRef<'a> {
     }
 
     /// Returns the child field `name`, whether or not it is present.
-    pub fn field(&self, name: &str) -> FieldRef<'a> {
+    pub fn field(&self, name: &str) -> JsonFieldPathAndValue<'a> {
         let path = if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) };
-        FieldRef { path, value: self.value.get(name).unwrap_or(&NULL) }
+        JsonFieldPathAndValue { path, value: self.value.get(name).unwrap_or(&NULL) }
     }
 
     /// Returns the nested field reached by following `names` in order.
-    pub fn fields(&self, names: &[&str]) -> FieldRef<'a> {
+    pub fn fields(&self, names: &[&str]) -> JsonFieldPathAndValue<'a> {
         names.iter().fold(self.clone(), |at, name| at.field(name))
     }
 
     /// Returns the map entry `key`, with a path like `metadata.labels[app]`.
-    pub fn key(&self, key: &str) -> FieldRef<'a> {
-        FieldRef { path: format!("{}[{key}]", self.path), value: self.value.get(key).unwrap_or(&NULL) }
+    pub fn key(&self, key: &str) -> JsonFieldPathAndValue<'a> {
+        JsonFieldPathAndValue { path: format!("{}[{key}]", self.path), value: self.value.get(key).unwrap_or(&NULL) }
     }
 
     /// Iterates over the items of a list field. Yields nothing if the value is not a list.
-    pub fn items(&self) -> impl Iterator<Item = FieldRef<'a>> + use<'a> {
+    pub fn items(&self) -> impl Iterator<Item = JsonFieldPathAndValue<'a>> + use<'a> {
         let path = self.path.clone();
         let list: &'a [Value] = self.value.as_array().map(Vec::as_slice).unwrap_or_default();
-        list.iter().enumerate().map(move |(i, value)| FieldRef { path: format!("{path}[{i}]"), value })
+        list.iter().enumerate().map(move |(i, value)| JsonFieldPathAndValue { path: format!("{path}[{i}]"), value })
     }
 
     /// Iterates over the entries of a map field. Yields nothing if the value is not a map.
-    pub fn entries(&self) -> impl Iterator<Item = (&'a str, FieldRef<'a>)> + use<'a> {
+    pub fn entries(&self) -> impl Iterator<Item = (&'a str, JsonFieldPathAndValue<'a>)> + use<'a> {
         let path = self.path.clone();
         self.value
             .as_object()
             .into_iter()
             .flatten()
-            .map(move |(key, value)| (key.as_str(), FieldRef { path: format!("{path}[{key}]"), value }))
+            .map(move |(key, value)| (key.as_str(), JsonFieldPathAndValue { path: format!("{path}[{key}]"), value }))
     }
 
     /// Returns the number of list items or map entries; 0 for any other value.
@@ -164,7 +164,7 @@ impl<'a> FieldRef<'a> {
     }
 
     /// Validates that an update leaves the field semantically equal to `old`.
-    pub fn immutable(&self, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+    pub fn immutable(&self, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
         if !crate::meta::semantic_eq(self.value, old.value) {
             errors.push(self.invalid("field is immutable"));
         }

@@ -30,8 +30,9 @@ mod size;
 pub mod typed;
 
 pub use error::{FieldError, FieldErrorType, FieldErrors, aggregate};
-pub use field_ref::FieldRef;
+pub use field_ref::JsonFieldPathAndValue;
 pub use kinds::{
-    Kind, RequestOnlyApiKind, RequestingUser, ServedVersion, Subresource, TableColumn, UpdatedSubresource,
+    Kind, NonPersistedApiKind, NonStorageApiVersion, RequestingUser, SubresourceDiscoveryInfo, TableColumn,
+    UpdateTargetSubresource,
 };
-pub use registry::{KindNameConflict, Kinds};
+pub use registry::{KindNameConflict, ServedKindSet};

@@ -1,6 +1,6 @@
 //! The patch types of the API: JSON Patch, merge patch and strategic merge patch.
 //!
-//! Strategic merge takes the patch strategy and merge key of each field from the [schema](crate::schema). Without a
+//! Strategic merge takes the patch strategy and merge key of each field from the [`crate::schema`]. Without a
 //! strategy, maps are merged and lists are replaced. Supported directives: `$patch`, `$retainKeys`,
 //! `$setElementOrder/<list>`, `$deleteFromPrimitiveList/<list>`.
 
@@ -396,10 +396,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::Kinds;
+    use crate::ServedKindSet;
 
     fn apply(group: &str, plural: &str, mut doc: Value, patch: &Value) -> Result<Value, PatchError> {
-        let kind = Kinds::builtin().by_resource(group, plural).expect("a built-in kind");
+        let kind = ServedKindSet::builtin().by_resource(group, plural).expect("a built-in kind");
         strategic(kind, &mut doc, patch)?;
         Ok(doc)
     }

@@ -150,10 +150,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::Kinds;
+    use crate::ServedKindSet;
 
     fn uses(resource: &str, object: Value) -> (Value, Vec<String>) {
-        let kind = Kinds::builtin().by_resource("", resource).expect("a kind");
+        let kind = ServedKindSet::builtin().by_resource("", resource).expect("a kind");
         let uses = kind.quota_usage(&object);
         (json!(uses.amounts), uses.scope_tags)
     }

@@ -1,18 +1,18 @@
 //! The kind registry: the set of resources that the API serves at one revision of the cluster state.
 //!
-//! Routing, discovery, OpenAPI, garbage collection, namespace deletion and autoscaling all read a [`Kinds`] value that
-//! they are given. **Invariant:** a value never changes, so whatever is derived from it can be cached for as long as
-//! the same `Arc` is current.
+//! Routing, discovery, OpenAPI, garbage collection, namespace deletion and autoscaling all read a [`ServedKindSet`]
+//! value that they are given. **Invariant:** a value never changes, so whatever is derived from it can be cached for as
+//! long as the same `Arc` is current.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use crate::kinds::{builtin, reviews, served_versions};
-use crate::{Kind, RequestOnlyApiKind, ServedVersion};
+use crate::{Kind, NonPersistedApiKind, NonStorageApiVersion};
 
 /// An immutable set of served kinds. Upstream: `RESTMapper` together with `runtime.Scheme`.
 #[derive(Clone, Debug)]
-pub struct Kinds {
+pub struct ServedKindSet {
     /// The stored kinds, in the order of discovery.
     stored: Vec<Arc<Kind>>,
     /// The stored kinds by API group and then by plural resource name.
@@ -28,19 +28,19 @@ pub struct KindNameConflict {
     pub resource: String,
 }
 
-static BUILTIN: LazyLock<Arc<Kinds>> = LazyLock::new(|| {
+static BUILTIN: LazyLock<Arc<ServedKindSet>> = LazyLock::new(|| {
     let component_status = Arc::new(Kind::clone(&builtin::COMPONENT_STATUS));
-    let mut kinds = Kinds { stored: Vec::new(), groups: BTreeMap::new(), component_status };
+    let mut kinds = ServedKindSet { stored: Vec::new(), groups: BTreeMap::new(), component_status };
     for &kind in builtin::STORED {
         kinds.insert(Kind::clone(kind));
     }
     Arc::new(kinds)
 });
 
-impl Kinds {
+impl ServedKindSet {
     /// Returns the registry that has only the built-in kinds. It is the starting point of every other registry; code
     /// that serves or reconciles objects uses the registry of its context instead.
-    pub fn builtin() -> &'static Arc<Kinds> {
+    pub fn builtin() -> &'static Arc<ServedKindSet> {
         &BUILTIN
     }
 
@@ -113,7 +113,7 @@ impl Kinds {
         group: &str,
         version: &str,
         plural: &str,
-    ) -> Option<(&Arc<Kind>, Option<&'static ServedVersion>)> {
+    ) -> Option<(&Arc<Kind>, Option<&'static NonStorageApiVersion>)> {
         let kind = self.shared(group, plural).unwrap_or(&self.component_status);
         if kind.resource() == (group, plural) && kind.version == version {
             return Some((kind, None));
@@ -124,17 +124,17 @@ impl Kinds {
     }
 
     /// Iterates over all served versions that are not storage versions.
-    pub fn served_versions(&self) -> impl Iterator<Item = &'static ServedVersion> {
+    pub fn served_versions(&self) -> impl Iterator<Item = &'static NonStorageApiVersion> {
         served_versions::ALL.iter()
     }
 
     /// Iterates over the request-only kinds, such as TokenReview, that have their own URL path.
-    pub fn reviews(&self) -> impl Iterator<Item = &'static RequestOnlyApiKind> {
+    pub fn reviews(&self) -> impl Iterator<Item = &'static NonPersistedApiKind> {
         reviews::ALL.iter()
     }
 
     /// Looks up a request-only kind, such as TokenReview, by group, version and resource.
-    pub fn review(&self, group: &str, version: &str, plural: &str) -> Option<&'static RequestOnlyApiKind> {
+    pub fn review(&self, group: &str, version: &str, plural: &str) -> Option<&'static NonPersistedApiKind> {
         self.reviews().find(|review| (review.group, review.version, review.plural) == (group, version, plural))
     }
 }
@@ -147,7 +147,7 @@ mod tests {
     fn a_scale_target_is_found_in_its_api_group() {
         let mut custom = Kind::custom("example.com", "v1", "Deployment", "deployments");
         custom.scale = Some(crate::kinds::ScaleSubresourceFieldPaths::default());
-        let kinds = Kinds::builtin().with(custom).expect("new names");
+        let kinds = ServedKindSet::builtin().with(custom).expect("new names");
         for (api_version, kind, group) in [
             ("apps/v1", "Deployment", Some("apps")),
             ("example.com/v1", "Deployment", Some("example.com")),
@@ -162,10 +162,11 @@ mod tests {
 
     #[test]
     fn adding_a_kind_leaves_the_original_unchanged_and_rejects_names_in_use() {
-        let kinds = Kinds::builtin().with(Kind::custom("example.com", "v1", "Widget", "widgets")).expect("new names");
+        let kinds =
+            ServedKindSet::builtin().with(Kind::custom("example.com", "v1", "Widget", "widgets")).expect("new names");
         assert!(kinds.by_version("example.com", "v1", "widgets").is_some());
         assert!(kinds.by_version("example.com", "v2", "widgets").is_none());
-        assert!(Kinds::builtin().by_kind("example.com", "Widget").is_none());
+        assert!(ServedKindSet::builtin().by_kind("example.com", "Widget").is_none());
         for (group, kind, plural) in [
             ("example.com", "Widget", "gadgets"),
             ("example.com", "Gadget", "widgets"),

@@ -16,7 +16,7 @@ use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::kernel::{netfilter::NftablesMonitor, nft::NftRunner};
 use crate::mesh::PodNetworkMode;
 use crate::problems::ProxyProblemReporter;
-use crate::run::{NodeProxyContext, blocking};
+use crate::run::{KubeProxySharedState, blocking};
 use crate::sync::NftablesSyncer;
 use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, gateway};
 use crate::{dns, sockets};
@@ -154,7 +154,7 @@ pub fn run(services: u32, each: Duration) -> Result<ProxyBenchResults> {
             "ip link set lo up; ip link add hbenchn0 address 02:00:00:00:00:01 up type bridge; ip address add 10.244.0.1/24 dev hbenchn0",
         )?;
         crate::kernel::prepare().await?;
-        let shared = NodeProxyContext::new(
+        let shared = KubeProxySharedState::new(
             Arc::default(),
             synthetic_network_state(services),
             ProxyProblemReporter::new().0,

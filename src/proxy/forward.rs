@@ -10,7 +10,7 @@ use rand::seq::SliceRandom as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
-use crate::run::NodeProxyContext;
+use crate::run::KubeProxySharedState;
 use crate::sockets;
 
 const MAX_CONNECTIONS: usize = 8192;
@@ -18,7 +18,8 @@ const FAILURE_PENALTY_PERIOD: Duration = Duration::from_secs(5);
 /// Keepalive interval of connections to a master. After about three without a response the connection fails, and the
 /// pod's client reconnects to another master.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a connection waits while no master accepts it, so that a restart of the masters is a delay and not an error.
+/// How long a connection waits while no master accepts it, so that a restart of the masters is a delay and not an
+/// error.
 const MASTER_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -41,7 +42,7 @@ impl RecentlyFailedServers {
     }
 }
 
-pub(crate) async fn serve_api(shared: Arc<NodeProxyContext>, listener: TcpListener) {
+pub(crate) async fn serve_api(shared: Arc<KubeProxySharedState>, listener: TcpListener) {
     let recently_failed = Arc::new(RecentlyFailedServers::default());
     let forward = |client| {
         let (views, recently_failed) = (shared.view.subscribe(), recently_failed.clone());
@@ -63,7 +64,8 @@ pub(crate) async fn serve_api(shared: Arc<NodeProxyContext>, listener: TcpListen
     sockets::serve(listener, MAX_CONNECTIONS, forward).await;
 }
 
-/// Connects to the first of `servers` that accepts, and returns its index. Each attempt starts `delay` after the one before.
+/// Connects to the first of `servers` that accepts, and returns its index. Each attempt starts `delay` after the one
+/// before.
 pub async fn connect_any(servers: &[SocketAddr], delay: Duration) -> Option<(usize, TcpStream)> {
     async fn connect(server: SocketAddr) -> std::io::Result<TcpStream> {
         tokio::time::timeout(rpc::transport::CONNECT_TIMEOUT, TcpStream::connect(server)).await?

@@ -140,8 +140,9 @@ pub fn plan(
     plan
 }
 
-/// Describes the first of the machine's other routes, given as interface and destination, that lies in a range of the cluster.
-/// A Docker network or a VPN may add one at any time. A wider route does no harm, because the cluster's own take precedence.
+/// Describes the first of the machine's other routes, given as interface and destination, that lies in a range of the
+/// cluster. A Docker network or a VPN may add one at any time. A wider route does no harm, because the cluster's own
+/// take precedence.
 pub fn overlap<'a>(config: &NodeNetworkConfig, mut routes: impl Iterator<Item = (&'a str, IpNet)>) -> Option<String> {
     routes.find_map(|(interface, network)| {
         let (setting, range) = if config.services.contains(&network) {

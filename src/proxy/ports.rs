@@ -8,8 +8,8 @@
 //! The kernel does not forward loopback traffic, so this module relays connections to `127.0.0.1`. It also serves
 //! health check ports.
 //!
-//! `NodePortTracker` runs in `hactl run` and decides which ports are free; `NodePortServers` runs in the dataplane and
-//! binds them.
+//! `NodePortAvailabilityTracker` runs in `hactl run` and decides which ports are free; `NodePortServers` runs in the
+//! dataplane and binds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,7 +29,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey, parse_valid};
-use crate::run::NodeProxyContext;
+use crate::run::KubeProxySharedState;
 use crate::tables::protocol_name;
 use crate::tables::services::node_ports;
 use crate::{forward, sockets};
@@ -43,7 +43,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A host port that a Service uses, as a node port or a health check port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ServiceHostPort {
+pub struct ServiceNodeOrHealthCheckPort {
     /// Transport protocol of the host port.
     pub protocol: Protocol,
     /// Port number on the host.
@@ -53,15 +53,15 @@ pub struct ServiceHostPort {
 }
 
 /// The ports that the dataplane holds, by Service. No entry is empty.
-pub type NodePortsByService = imbl::OrdMap<String, BTreeSet<ServiceHostPort>>;
+pub type NodePortsByService = imbl::OrdMap<String, BTreeSet<ServiceNodeOrHealthCheckPort>>;
 
-impl ServiceHostPort {
+impl ServiceNodeOrHealthCheckPort {
     fn bind(self, shared: bool) -> io::Result<Socket> {
         let kind = if self.protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
         sockets::bound((Ipv4Addr::UNSPECIFIED, self.number).into(), kind, shared)
     }
 
-    fn report_in_use(self, shared: &NodeProxyContext, node: &str, service: &str, error: &io::Error) {
+    fn report_in_use(self, shared: &KubeProxySharedState, node: &str, service: &str, error: &io::Error) {
         let why =
             format!("port {} of node {node} cannot be bound, so the Service does not use it: {error}", self.number);
         shared.problems.report(&format!("service/{service}"), "NodePortInUse", why);
@@ -69,8 +69,8 @@ impl ServiceHostPort {
 }
 
 /// Tracks which node ports are free on this machine and publishes them for the dataplane to bind.
-pub struct NodePortTracker {
-    shared: Arc<NodeProxyContext>,
+pub struct NodePortAvailabilityTracker {
+    shared: Arc<KubeProxySharedState>,
     node: String,
     view: ProxyClusterNetworkState,
     /// Services to check again, because one of their ports is in use or is unbound and may be taken at any time.
@@ -84,9 +84,9 @@ pub struct NodePortTracker {
     has_reconciled: bool,
 }
 
-impl NodePortTracker {
+impl NodePortAvailabilityTracker {
     /// Creates a tracker for `node` that starts from the ports the dataplane already holds.
-    pub fn new(shared: Arc<NodeProxyContext>, node: String) -> Self {
+    pub fn new(shared: Arc<KubeProxySharedState>, node: String) -> Self {
         // The dataplane may hold ports of Services that were deleted meanwhile.
         let waiting = shared.node_ports.borrow().keys().cloned().collect();
         let (view, claims, yielded, ingress_held_at) = Default::default();
@@ -154,7 +154,7 @@ impl NodePortTracker {
     }
 
     /// Returns the name of a pod that asks for the port.
-    fn claimant(&self, port: ServiceHostPort) -> Option<&str> {
+    fn claimant(&self, port: ServiceNodeOrHealthCheckPort) -> Option<&str> {
         let word = protocol_name(port.protocol);
         let mut claims = self.claims.values();
         let claim =
@@ -162,8 +162,9 @@ impl NodePortTracker {
         Some(claim.pod.as_str())
     }
 
-    /// Returns the name of another Service that has this port on the node's address, as an external or load balancer IP.
-    fn service_on_node_address(&self, port: ServiceHostPort) -> Option<&str> {
+    /// Returns the name of another Service that has this port on the node's address, as an external or load balancer
+    /// IP.
+    fn service_on_node_address(&self, port: ServiceNodeOrHealthCheckPort) -> Option<&str> {
         let address = self.view.node(&self.node)?.address.parse().ok()?;
         let is_same = |one: &pb::Port| one.protocol() == port.protocol && one.port == u32::from(port.number);
         self.view.lookup(ServiceIndexKey::Address(address)).find_map(|(name, item)| match item {
@@ -174,15 +175,16 @@ impl NodePortTracker {
         })
     }
 
-    /// Returns true for the Ingress proxy's own port numbers, and false for node ports that were allocated to its Service.
-    fn is_ingress_port(&self, service: &str, port: ServiceHostPort) -> bool {
+    /// Returns true for the Ingress proxy's own port numbers, and false for node ports that were allocated to its
+    /// Service.
+    fn is_ingress_port(&self, service: &str, port: ServiceNodeOrHealthCheckPort) -> bool {
         self.view.service(service).is_some_and(|service| service.builtin() == Builtin::Ingress)
             && port.target.is_some_and(|target| target.port() == port.number)
     }
 
     /// Describes the user of one of the Ingress proxy's ports, or returns `None` if it is free. `is_held` says that the
     /// dataplane holds it.
-    fn ingress_port_owner(&mut self, port: ServiceHostPort, is_held: bool) -> Option<String> {
+    fn ingress_port_owner(&mut self, port: ServiceNodeOrHealthCheckPort, is_held: bool) -> Option<String> {
         if is_held {
             self.ingress_held_at = Some(Instant::now());
         }
@@ -232,20 +234,23 @@ impl NodePortTracker {
         problems.raise(NodeProblemType::IngressPort, reason, message);
     }
 
-    fn desired_ports(&self, name: &str) -> Vec<ServiceHostPort> {
+    fn desired_ports(&self, name: &str) -> Vec<ServiceNodeOrHealthCheckPort> {
         let service = self.view.service(name).filter(|service| !service.foreign);
         let Some((service, address)) = service.and_then(|one| Some((one, parse_valid(&one.cluster_ips).next()?)))
         else {
             return Vec::new();
         };
         let health = u16::try_from(service.health_port).ok().filter(|number| *number != 0);
-        let mut all =
-            Vec::from_iter(health.map(|number| ServiceHostPort { protocol: Protocol::Tcp, number, target: None }));
+        let mut all = Vec::from_iter(health.map(|number| ServiceNodeOrHealthCheckPort {
+            protocol: Protocol::Tcp,
+            number,
+            target: None,
+        }));
         for port in &service.ports {
             let (protocol, leads_to) =
                 (port.protocol(), u16::try_from(port.port).ok().map(|port| SocketAddr::new(address, port)));
             if protocol != Protocol::Sctp {
-                all.extend(node_ports(&self.view, service, port).map(|number| ServiceHostPort {
+                all.extend(node_ports(&self.view, service, port).map(|number| ServiceNodeOrHealthCheckPort {
                     protocol,
                     number,
                     target: leads_to,
@@ -262,7 +267,7 @@ impl NodePortTracker {
     }
 
     /// Checks that no other program has the port. `is_ours`: the dataplane holds it already.
-    fn probe(&self, port: ServiceHostPort, is_ours: bool) -> io::Result<()> {
+    fn probe(&self, port: ServiceNodeOrHealthCheckPort, is_ours: bool) -> io::Result<()> {
         if let Some(pod) = self.claimant(port) {
             return Err(io::Error::other(format!("pod {pod} has it as a host port")));
         }
@@ -276,11 +281,11 @@ impl NodePortTracker {
 
 /// Holds and serves the ports in `shared.node_ports`. Dropping it releases them; open connections go on.
 pub struct NodePortServers {
-    shared: Arc<NodeProxyContext>,
+    shared: Arc<KubeProxySharedState>,
     node: String,
     applied: NodePortsByService,
     /// The task that serves each bound port, by Service.
-    servers: BTreeMap<String, BTreeMap<ServiceHostPort, AbortOnDropHandle<()>>>,
+    servers: BTreeMap<String, BTreeMap<ServiceNodeOrHealthCheckPort, AbortOnDropHandle<()>>>,
     /// The sockets of the TCP servers, which own them, by address.
     listeners: BTreeMap<SocketAddr, Weak<OwnedFd>>,
     /// Services of which a port could not be bound; the next call of `reconcile` retries them.
@@ -288,9 +293,9 @@ pub struct NodePortServers {
 }
 
 impl NodePortServers {
-    /// Binds the current ports. `inherited` are the listening sockets of the previous dataplane; using them instead of new ones
-    /// keeps the connections in their queues.
-    pub fn start(shared: Arc<NodeProxyContext>, node: String, inherited: Vec<Arc<OwnedFd>>) -> Self {
+    /// Binds the current ports. `inherited` are the listening sockets of the previous dataplane; using them instead of
+    /// new ones keeps the connections in their queues.
+    pub fn start(shared: Arc<KubeProxySharedState>, node: String, inherited: Vec<Arc<OwnedFd>>) -> Self {
         let address = |socket: &OwnedFd| socket2::SockRef::from(socket).local_addr().ok()?.as_socket();
         let listeners =
             inherited.iter().filter_map(|socket| Some((address(socket)?, Arc::downgrade(socket)))).collect();
@@ -350,7 +355,7 @@ impl NodePortServers {
         }))
     }
 
-    fn hold(&mut self, service: &str, port: ServiceHostPort) -> io::Result<AbortOnDropHandle<()>> {
+    fn hold(&mut self, service: &str, port: ServiceNodeOrHealthCheckPort) -> io::Result<AbortOnDropHandle<()>> {
         let [everywhere, loopback] =
             [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| SocketAddr::from((ip, port.number)));
         let (socket, draining) = (port.bind(true)?, self.shared.draining.clone());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use rpc::link::{KubeletProxyLink, PodNetworkSettings, interface_prefix};
+use rpc::link::{KubeletKubeProxyChannels, PodNetworkSettings, interface_prefix};
 use rpc::node_problems::NodeProblemType;
 use rpc::pb;
 use tokio::sync::watch::{Receiver, Sender};
@@ -17,7 +17,7 @@ use crate::dataplane::supervisor::{DataplaneListenStatus, DataplaneSupervisor};
 use crate::feed::network_state::{ProxyClusterNetworkState, parse_valid};
 use crate::feed::{self, ProxyNetworkConfigCheckpoint};
 use crate::floating::FloatingIpState;
-use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler, RouteNetlink};
+use crate::kernel::links::{HostNetworkWatcher, PodRouteReconciler, RtnetlinkConnection};
 use crate::kernel::netfilter::NftablesMonitor;
 use crate::kernel::{self, nft::NftRunner};
 use crate::mesh::PodNetworkMode;
@@ -35,9 +35,9 @@ const MIN_ROUTE_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state shared by all components of the proxy. `hactl run` and the dataplane process each have one, and
 /// `dataplane` keeps the two in sync.
-pub struct NodeProxyContext {
+pub struct KubeProxySharedState {
     /// The channels to the kubelet in the same process.
-    pub link: Arc<KubeletProxyLink>,
+    pub link: Arc<KubeletKubeProxyChannels>,
     /// The current network state, built from the network feed.
     pub view: Sender<ProxyClusterNetworkState>,
     /// Whether a master currently keeps the network state up to date.
@@ -62,10 +62,10 @@ pub struct NodeProxyContext {
     pub draining: TaskTracker,
 }
 
-impl NodeProxyContext {
+impl KubeProxySharedState {
     /// Creates the shared proxy state with `view` as the initial network state.
     pub fn new(
-        link: Arc<KubeletProxyLink>,
+        link: Arc<KubeletKubeProxyChannels>,
         view: ProxyClusterNetworkState,
         problems: ProxyProblemReporter,
         shutdown: CancellationToken,
@@ -122,7 +122,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 /// Fails if the data directory cannot be used.
 pub fn run(
     config: Config,
-    link: Arc<KubeletProxyLink>,
+    link: Arc<KubeletKubeProxyChannels>,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), Error>> {
     // This must happen before the caller starts roles that spawn child processes.
@@ -138,7 +138,7 @@ pub fn run(
         // Both processes were killed: the kernel's rules still work, and may be newer than the checkpoint.
         let wait_for_feed = has_stored_sockets && running.is_none();
         let running = running.unwrap_or_default();
-        let shared = NodeProxyContext::new(link, checkpoint.or_newer(running.view), problems, shutdown.clone());
+        let shared = KubeProxySharedState::new(link, checkpoint.or_newer(running.view), problems, shutdown.clone());
         shared.node_ports.send_replace(running.node_ports);
         shared.floating.send_replace(running.floating);
 
@@ -178,7 +178,7 @@ pub fn run(
 }
 
 /// Follows the network feed while the kubelet publishes the node's address, and reconnects when the address changes.
-async fn follow_feed(shared: Arc<NodeProxyContext>, mut problems: tokio::sync::mpsc::Receiver<pb::Problem>) {
+async fn follow_feed(shared: Arc<KubeProxySharedState>, mut problems: tokio::sync::mpsc::Receiver<pb::Problem>) {
     let mut sites = shared.link.registration.subscribe();
     loop {
         let site = sites.borrow_and_update().clone();
@@ -197,7 +197,7 @@ async fn follow_feed(shared: Arc<NodeProxyContext>, mut problems: tokio::sync::m
 }
 
 /// Waits until a master keeps the view current, for at most [`FEED_TIMEOUT`].
-async fn await_feed(shared: &NodeProxyContext) {
+async fn await_feed(shared: &KubeProxySharedState) {
     let mut informed = shared.feed_is_current.subscribe();
     // Without a master the checkpoint is the best there is.
     let _ = tokio::time::timeout(FEED_TIMEOUT, informed.wait_for(|is| *is)).await;
@@ -205,7 +205,7 @@ async fn await_feed(shared: &NodeProxyContext) {
 
 /// Runs [`serve`], and restarts it when it fails or the node's network configuration changes.
 async fn serve_with_restarts(
-    shared: &Arc<NodeProxyContext>,
+    shared: &Arc<KubeProxySharedState>,
     config: &Config,
     address: IpAddr,
     listening: Receiver<DataplaneListenStatus>,
@@ -244,7 +244,7 @@ pub fn network_config(config: &Config, view: &ProxyClusterNetworkState) -> Optio
 /// # Errors
 /// Fails if the setup fails or a task panics. Tasks report and retry their other errors themselves.
 async fn serve(
-    shared: &Arc<NodeProxyContext>,
+    shared: &Arc<KubeProxySharedState>,
     config: &Config,
     network: &NodeNetworkConfig,
     address: IpAddr,
@@ -293,7 +293,7 @@ fn check_service_cidr(range: ipnet::IpNet) -> Result<(), Error> {
     Ok(())
 }
 
-async fn run_pod_network_publisher(shared: Arc<NodeProxyContext>, mtu: u32) {
+async fn run_pod_network_publisher(shared: Arc<KubeProxySharedState>, mtu: u32) {
     let (mut views, mut dns) = (shared.view.subscribe(), None);
     views.mark_changed();
     while views.changed().await.is_ok() {
@@ -307,7 +307,11 @@ async fn run_pod_network_publisher(shared: Arc<NodeProxyContext>, mtu: u32) {
     }
 }
 
-async fn run_route_sync(shared: Arc<NodeProxyContext>, mut mesh: PodRouteReconciler, mut changes: HostNetworkWatcher) {
+async fn run_route_sync(
+    shared: Arc<KubeProxySharedState>,
+    mut mesh: PodRouteReconciler,
+    mut changes: HostNetworkWatcher,
+) {
     let mut views = shared.view.subscribe();
     loop {
         let mut view = views.borrow_and_update().clone();
@@ -346,6 +350,6 @@ pub fn teardown(config: &Config, pods: ipnet::IpNet) -> BoxFuture<'_, Result<(),
         if let Err(error) = crate::firewall::remove(&config.bridge).await {
             tracing::warn!(%error, "failed to remove an exception from the host firewall");
         }
-        RouteNetlink::open()?.clear(&interface_prefix(&config.cluster_id), pods).await
+        RtnetlinkConnection::open()?.clear(&interface_prefix(&config.cluster_id), pods).await
     })
 }

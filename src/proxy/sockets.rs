@@ -73,7 +73,8 @@ impl KeepaliveTcpStream {
 
     fn is_peer_unresponsive(&self) -> bool {
         let mut size = size_of::<libc::tcp_info>() as libc::socklen_t;
-        // SAFETY: it is integers only, and the kernel writes no more of it than `size`. Where the call fails, all stay 0.
+        // SAFETY: it is integers only, and the kernel writes no more of it than `size`. Where the call fails, all stay
+        // 0.
         let info = unsafe {
             let mut info: libc::tcp_info = std::mem::zeroed();
             libc::getsockopt(

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey};
 use crate::kernel::netfilter;
-use crate::run::{NodeProxyContext, blocking};
+use crate::run::{KubeProxySharedState, blocking};
 use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
 
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);
@@ -22,7 +22,7 @@ const COLLECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The quantities that are counted for each Service and pod. The first three are in the order of [`COUNTERS`].
 #[derive(Clone, Copy)]
-pub enum TrafficMetric {
+pub enum ServiceTrafficMetricKind {
     /// Number of new connections.
     Connections,
     /// Bytes that the pod received.
@@ -35,20 +35,20 @@ pub enum TrafficMetric {
     LatencyMicros,
 }
 
-/// For each `TrafficMetric`, its Prometheus name and the divisor that converts a count to the exported unit.
+/// For each `ServiceTrafficMetricKind`, its Prometheus name and the divisor that converts a count to the exported unit.
 const METRICS: [(&str, f64); 5] =
     [("connections", 1.0), ("received_bytes", 1.0), ("sent_bytes", 1.0), ("requests", 1.0), ("request_seconds", 1e6)];
 
 /// A map keyed by Service name and pod name.
 type ByServiceAndPod<T> = BTreeMap<(String, String), T>;
 
-/// The atomic counters of one Service and pod, indexed by `TrafficMetric`.
+/// The atomic counters of one Service and pod, indexed by `ServiceTrafficMetricKind`.
 #[derive(Default)]
-pub struct TrafficCounters([AtomicU64; 5]);
+pub struct ServicePodTrafficCounters([AtomicU64; 5]);
 
-impl TrafficCounters {
+impl ServicePodTrafficCounters {
     /// Adds `amount` to one counter.
-    pub fn add(&self, count: TrafficMetric, amount: u64) {
+    pub fn add(&self, count: ServiceTrafficMetricKind, amount: u64) {
         self.0[count as usize].fetch_add(amount, Ordering::Relaxed);
     }
 }
@@ -56,7 +56,7 @@ impl TrafficCounters {
 /// The Ingress proxy's traffic counters, by Service and pod.
 #[derive(Default)]
 pub struct IngressTrafficCounters {
-    by_pod: Mutex<ByServiceAndPod<Arc<TrafficCounters>>>,
+    by_pod: Mutex<ByServiceAndPod<Arc<ServicePodTrafficCounters>>>,
     /// Asks the supervisor to fetch the dataplane's counts.
     pub collection_requested: Notify,
     collected: Notify,
@@ -64,7 +64,7 @@ pub struct IngressTrafficCounters {
 
 impl IngressTrafficCounters {
     /// Returns the counters of a Service's pod, and creates them if necessary.
-    pub fn counters(&self, service: &str, pod: &str) -> Arc<TrafficCounters> {
+    pub fn counters(&self, service: &str, pod: &str) -> Arc<ServicePodTrafficCounters> {
         self.by_pod
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -77,11 +77,11 @@ impl IngressTrafficCounters {
     pub fn add_collected(&self, flows: Vec<pb::Flow>) {
         for flow in flows {
             let counters = self.counters(&format!("{}/{}", flow.namespace, flow.service), &flow.pod);
-            counters.add(TrafficMetric::Connections, flow.connections);
-            counters.add(TrafficMetric::ReceivedBytes, flow.received_bytes);
-            counters.add(TrafficMetric::SentBytes, flow.sent_bytes);
-            counters.add(TrafficMetric::Requests, flow.requests);
-            counters.add(TrafficMetric::LatencyMicros, flow.latency_us);
+            counters.add(ServiceTrafficMetricKind::Connections, flow.connections);
+            counters.add(ServiceTrafficMetricKind::ReceivedBytes, flow.received_bytes);
+            counters.add(ServiceTrafficMetricKind::SentBytes, flow.sent_bytes);
+            counters.add(ServiceTrafficMetricKind::Requests, flow.requests);
+            counters.add(ServiceTrafficMetricKind::LatencyMicros, flow.latency_us);
         }
         self.collected.notify_waiters();
     }
@@ -114,7 +114,7 @@ struct ServiceTrafficMeter {
 }
 
 /// Measures traffic periodically, and publishes it for the masters and as Prometheus metrics.
-pub async fn run(shared: Arc<NodeProxyContext>, network: NodeNetworkConfig) {
+pub async fn run(shared: Arc<KubeProxySharedState>, network: NodeNetworkConfig) {
     let (mut meter, mut since) = (ServiceTrafficMeter::default(), Instant::now());
     loop {
         tokio::time::sleep(MEASUREMENT_INTERVAL).await;
@@ -173,7 +173,11 @@ impl ServiceTrafficMeter {
         let mut now = BTreeMap::new();
         for (count, set) in COUNTERS.into_iter().enumerate() {
             for counter in netfilter::counters(&table_name(&network.bridge), set)? {
-                let value = if count == TrafficMetric::Connections as usize { counter.packets } else { counter.bytes };
+                let value = if count == ServiceTrafficMetricKind::Connections as usize {
+                    counter.packets
+                } else {
+                    counter.bytes
+                };
                 now.insert((count, counter.frontend, counter.backend), value);
             }
         }

@@ -10,7 +10,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use state::{ChangeEvent, WatchTopic};
+use state::{ObjectChangeEvent, WatchTopic};
 use tokio::sync::Notify;
 
 /// The number of subscribers and the shared notifier of each watch topic.
@@ -18,16 +18,16 @@ type TopicSubscribers = HashMap<WatchTopic, (usize, Arc<Notify>)>;
 
 /// Notifies a member's watchers when events of their topic are applied.
 #[derive(Clone, Debug, Default)]
-pub struct WatchHub(Arc<Mutex<TopicSubscribers>>);
+pub struct WatchNotificationHub(Arc<Mutex<TopicSubscribers>>);
 
-impl WatchHub {
+impl WatchNotificationHub {
     /// Creates a watch hub without subscribers.
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Wakes the watchers of these events. Call it after publishing the state that contains them.
-    pub fn publish(&self, events: &[Arc<ChangeEvent>]) {
+    pub fn publish(&self, events: &[Arc<ObjectChangeEvent>]) {
         if events.is_empty() {
             return;
         }
@@ -69,7 +69,7 @@ impl WatchHub {
 /// A watcher's registration for one topic of the watch hub. Dropping it unsubscribes.
 #[derive(Debug)]
 pub(crate) struct WatchTopicSubscription {
-    hub: WatchHub,
+    hub: WatchNotificationHub,
     topic: WatchTopic,
     notify: Arc<Notify>,
 }

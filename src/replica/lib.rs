@@ -14,11 +14,11 @@ mod tests;
 
 use std::sync::Arc;
 
-use state::{Command, Revision, State, StateCommandOutcome};
+use state::{Command, Revision, State, StateMachineCommandOutcome};
 use tokio::sync::watch::Receiver;
 
-use crate::hub::WatchHub;
-use crate::watch::{StateWatcher, WatchFilter};
+use crate::hub::WatchNotificationHub;
+use crate::watch::{StoreWatchCursor, WatchFilter};
 
 /// The ID of a Raft member. IDs are never reused.
 pub type MemberId = u64;
@@ -45,7 +45,7 @@ pub enum Error {
 
 /// One member's view of the current Raft leader and term.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LeadershipStatus {
+pub struct RaftLeaderAndTerm {
     /// ID of the current leader, if this member knows one.
     pub leader: Option<MemberId>,
     /// Current Raft term as seen by this member.
@@ -58,33 +58,33 @@ pub struct LeadershipStatus {
     pub serving: bool,
 }
 
-/// The implementation behind a [`Replica`]: Raft in a master, or an in-memory store in tests.
+/// The implementation behind a [`ReplicatedStoreHandle`]: Raft in a master, or an in-memory store in tests.
 #[async_trait::async_trait]
-pub trait StoreReplicaBackend: Send + Sync + 'static {
-    /// Proposes a command through the current leader; see [`Replica::propose`].
-    async fn propose(&self, command: Command) -> Result<StateCommandOutcome, Error>;
-    /// Proposes a command only if this member leads `term`; see [`Replica::propose_as_leader`].
-    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateCommandOutcome, Error>;
-    /// Performs a linearizable read; see [`Replica::read`].
+pub trait ReplicatedStoreBackend: Send + Sync + 'static {
+    /// Proposes a command through the current leader; see [`ReplicatedStoreHandle::propose`].
+    async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, Error>;
+    /// Proposes a command only if this member leads `term`; see [`ReplicatedStoreHandle::propose_as_leader`].
+    async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateMachineCommandOutcome, Error>;
+    /// Performs a linearizable read; see [`ReplicatedStoreHandle::read`].
     async fn read(&self) -> Result<Arc<State>, Error>;
     /// Returns the latest locally applied state, which may lag behind the leader.
     fn local_state(&self) -> Arc<State>;
     /// Returns the hub on which watchers wait. The backend publishes each event there after publishing the state that
     /// contains it.
-    fn hub(&self) -> &WatchHub;
+    fn hub(&self) -> &WatchNotificationHub;
     /// Subscribes to the revision of the latest published state. The value changes after the state is published.
     fn applied(&self) -> Receiver<Revision>;
     /// Subscribes to changes of this member's leadership status.
-    fn leadership(&self) -> Receiver<LeadershipStatus>;
+    fn leadership(&self) -> Receiver<RaftLeaderAndTerm>;
 }
 
 /// A handle to one member of the replicated store. Cloning it is cheap.
 #[derive(Clone)]
-pub struct Replica(Arc<dyn StoreReplicaBackend>);
+pub struct ReplicatedStoreHandle(Arc<dyn ReplicatedStoreBackend>);
 
-impl Replica {
+impl ReplicatedStoreHandle {
     /// Creates a replica handle for the given backend.
-    pub fn new(backend: Arc<dyn StoreReplicaBackend>) -> Self {
+    pub fn new(backend: Arc<dyn ReplicatedStoreBackend>) -> Self {
         Self(backend)
     }
 
@@ -95,7 +95,7 @@ impl Replica {
     /// # Errors
     /// Fails if no leader is reachable, the command is too large, or its outcome is unknown. A rejected command is an
     /// `Ok` outcome.
-    pub async fn propose(&self, command: Command) -> Result<StateCommandOutcome, Error> {
+    pub async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, Error> {
         self.0.propose(command).await
     }
 
@@ -104,7 +104,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns [`Error::Deposed`] if this member does not lead `term`; otherwise fails like [`Self::propose`].
-    pub async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateCommandOutcome, Error> {
+    pub async fn propose_as_leader(&self, term: Term, command: Command) -> Result<StateMachineCommandOutcome, Error> {
         self.0.propose_as_leader(term, command).await
     }
 
@@ -122,11 +122,11 @@ impl Replica {
     }
 
     /// Starts a watch for changes that match `filter` after a revision, usually the revision of a list.
-    pub fn watch(&self, filter: WatchFilter, after: Revision) -> StateWatcher {
-        StateWatcher::new(self.clone(), filter, after)
+    pub fn watch(&self, filter: WatchFilter, after: Revision) -> StoreWatchCursor {
+        StoreWatchCursor::new(self.clone(), filter, after)
     }
 
-    pub(crate) fn hub(&self) -> &WatchHub {
+    pub(crate) fn hub(&self) -> &WatchNotificationHub {
         self.0.hub()
     }
 
@@ -136,7 +136,7 @@ impl Replica {
     }
 
     /// Subscribes to this member's view of the Raft leader and term.
-    pub fn leadership(&self) -> Receiver<LeadershipStatus> {
+    pub fn leadership(&self) -> Receiver<RaftLeaderAndTerm> {
         self.0.leadership()
     }
 }

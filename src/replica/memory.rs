@@ -1,8 +1,8 @@
 //! An in-memory, single-member replica for the tests of other crates.
 //!
 //! A proposal is applied immediately as the next log entry and published in the same order as in `consensus`: state,
-//! applied revision, watch hub. [`StoreReplicaTestControls`] can remove leadership and pause proposals. Proposal IDs come
-//! from a counter, so tests are reproducible.
+//! applied revision, watch hub. [`StoreReplicaTestControls`] can remove leadership and pause proposals. Proposal IDs
+//! come from a counter, so tests are reproducible.
 //!
 //! **Invariant:** the member leads from the start (term 1 for an empty state) until a test changes that.
 
@@ -10,37 +10,37 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use state::{Command, ProposalId, RaftEntryId, Revision, State, StateCommandOutcome};
+use state::{Command, ProposalId, RaftEntryId, Revision, State, StateMachineCommandOutcome};
 use tokio::sync::watch;
 
-use crate::hub::WatchHub;
-use crate::{Error, LeadershipStatus, MemberId, Replica, StoreReplicaBackend, Term};
+use crate::hub::WatchNotificationHub;
+use crate::{Error, MemberId, RaftLeaderAndTerm, ReplicatedStoreBackend, ReplicatedStoreHandle, Term};
 
 /// Member ID of the in-memory replica's only member.
 pub const MEMBER: MemberId = 1;
 
 /// Starts an in-memory replica with an empty state.
-pub fn start() -> Replica {
+pub fn start() -> ReplicatedStoreHandle {
     start_with(State::default())
 }
 
 /// Starts an in-memory replica with the given initial state.
-pub fn start_with(state: State) -> Replica {
+pub fn start_with(state: State) -> ReplicatedStoreHandle {
     start_controlled(state).0
 }
 
 /// Starts an in-memory replica and returns it with the controls that let a test pause or depose it.
-pub fn start_controlled(state: State) -> (Replica, StoreReplicaTestControls) {
+pub fn start_controlled(state: State) -> (ReplicatedStoreHandle, StoreReplicaTestControls) {
     let term = state.applied().term.max(1);
     let memory = Arc::new(InMemoryStoreBackend {
-        hub: WatchHub::new(),
+        hub: WatchNotificationHub::new(),
         applied: watch::Sender::new(state.revision()),
         published: ArcSwap::from_pointee(state.clone()),
         writer: Mutex::new(InMemoryStoreWriter { state, last_proposal_id: 0 }),
         leadership: watch::Sender::new(leadership_status(Some(term), term)),
         paused: watch::Sender::new(false),
     });
-    (Replica::new(memory.clone()), StoreReplicaTestControls(memory))
+    (ReplicatedStoreHandle::new(memory.clone()), StoreReplicaTestControls(memory))
 }
 
 /// Lets a test change the leadership of an in-memory replica and pause its proposals and reads.
@@ -69,17 +69,17 @@ impl StoreReplicaTestControls {
     }
 }
 
-fn leadership_status(leading: Option<Term>, term: Term) -> LeadershipStatus {
-    LeadershipStatus { leader: leading.map(|_| MEMBER), term, leading, serving: leading.is_some() }
+fn leadership_status(leading: Option<Term>, term: Term) -> RaftLeaderAndTerm {
+    RaftLeaderAndTerm { leader: leading.map(|_| MEMBER), term, leading, serving: leading.is_some() }
 }
 
 struct InMemoryStoreBackend {
-    hub: WatchHub,
+    hub: WatchNotificationHub,
     published: ArcSwap<State>,
     applied: watch::Sender<Revision>,
     /// Serializes writes. Locked while a command is applied and published.
     writer: Mutex<InMemoryStoreWriter>,
-    leadership: watch::Sender<LeadershipStatus>,
+    leadership: watch::Sender<RaftLeaderAndTerm>,
     paused: watch::Sender<bool>,
 }
 
@@ -100,7 +100,7 @@ impl InMemoryStoreBackend {
         self.leadership.borrow().leading.ok_or_else(|| Error::Unavailable("no leader".into()))
     }
 
-    fn apply(&self, term: Term, mut command: Command) -> StateCommandOutcome {
+    fn apply(&self, term: Term, mut command: Command) -> StateMachineCommandOutcome {
         let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let InMemoryStoreWriter { state, last_proposal_id: fresh } = &mut *writer;
         if command.proposal.is_empty() {
@@ -121,13 +121,13 @@ impl InMemoryStoreBackend {
 }
 
 #[async_trait::async_trait]
-impl StoreReplicaBackend for InMemoryStoreBackend {
-    async fn propose(&self, command: Command) -> Result<StateCommandOutcome, Error> {
+impl ReplicatedStoreBackend for InMemoryStoreBackend {
+    async fn propose(&self, command: Command) -> Result<StateMachineCommandOutcome, Error> {
         self.wait_until_resumed().await;
         Ok(self.apply(self.term()?, command))
     }
 
-    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<StateCommandOutcome, Error> {
+    async fn propose_as_leader(&self, term: Term, mut command: Command) -> Result<StateMachineCommandOutcome, Error> {
         self.wait_until_resumed().await;
         if self.leadership.borrow().leading != Some(term) {
             return Err(Error::Deposed(term));
@@ -146,7 +146,7 @@ impl StoreReplicaBackend for InMemoryStoreBackend {
         self.published.load_full()
     }
 
-    fn hub(&self) -> &WatchHub {
+    fn hub(&self) -> &WatchNotificationHub {
         &self.hub
     }
 
@@ -154,7 +154,7 @@ impl StoreReplicaBackend for InMemoryStoreBackend {
         self.applied.subscribe()
     }
 
-    fn leadership(&self) -> watch::Receiver<LeadershipStatus> {
+    fn leadership(&self) -> watch::Receiver<RaftLeaderAndTerm> {
         self.leadership.subscribe()
     }
 }

@@ -6,32 +6,35 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use proptest::prelude::*;
-use state::{ApplyError, Command, CommandOp, CompactHistoryOp, Key, Precondition, PutOp, RecordHeader, State, op};
+use state::{
+    Command, CompactHistoryOp, Key, Precondition, PutObjectOp, State, StateMachineRejection, StoreTransactionOp,
+    StoredObjectIndexedMetadata, op,
+};
 
-use crate::watch::{MAX_BATCH_EVENTS, StateWatcher, WatchBatch, WatchFilter};
-use crate::{Error, Replica, memory};
+use crate::watch::{MAX_BATCH_EVENTS, StoreWatchCursor, WatchEventBatch, WatchFilter};
+use crate::{Error, ReplicatedStoreHandle, memory};
 
-fn put(key: Key, node: &str, body: u64) -> CommandOp {
-    let header = RecordHeader { node: node.into(), ..RecordHeader::default() };
-    CommandOp::put(PutOp { key, header, body: body.to_string().into(), ..PutOp::default() })
+fn put(key: Key, node: &str, body: u64) -> StoreTransactionOp {
+    let header = StoredObjectIndexedMetadata { node: node.into(), ..StoredObjectIndexedMetadata::default() };
+    StoreTransactionOp::put(PutObjectOp { key, header, body: body.to_string().into(), ..PutObjectOp::default() })
 }
 
-fn pod(namespace: &str, name: &str, node: &str, body: u64) -> CommandOp {
+fn pod(namespace: &str, name: &str, node: &str, body: u64) -> StoreTransactionOp {
     put(Key::new("", "pods", namespace, name), node, body)
 }
 
-fn command(ops: Vec<CommandOp>) -> Command {
+fn command(ops: Vec<StoreTransactionOp>) -> Command {
     Command { ops, ..Command::default() }
 }
 
-async fn propose(replica: &Replica, ops: Vec<CommandOp>) -> u64 {
+async fn propose(replica: &ReplicatedStoreHandle, ops: Vec<StoreTransactionOp>) -> u64 {
     let outcome = replica.propose(command(ops)).await.expect("leads");
     assert_eq!(outcome.rejection, None);
     outcome.revision
 }
 
 /// Starts a replica with namespaces `a` and `b` and nodes `n1` and `n2`, at revision 4.
-async fn seeded_replica() -> Replica {
+async fn seeded_replica() -> ReplicatedStoreHandle {
     let replica = memory::start();
     let ops = [Key::namespace("a"), Key::namespace("b"), Key::node("n1"), Key::node("n2")];
     propose(&replica, ops.map(|key| put(key, "", 0)).to_vec()).await;
@@ -43,14 +46,14 @@ fn pods() -> WatchFilter {
 }
 
 /// Polls the watcher once and returns its next batch if one is ready.
-fn ready(watcher: &mut StateWatcher) -> Option<WatchBatch> {
+fn ready(watcher: &mut StoreWatchCursor) -> Option<WatchEventBatch> {
     match pin!(watcher.next()).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(batch) => Some(batch.expect("not compacted")),
         Poll::Pending => None,
     }
 }
 
-fn revisions(batch: Option<WatchBatch>) -> Vec<u64> {
+fn revisions(batch: Option<WatchEventBatch>) -> Vec<u64> {
     batch.into_iter().flat_map(|batch| batch.events).map(|event| event.revision).collect()
 }
 
@@ -66,7 +69,7 @@ async fn proposals_apply_at_once_and_in_order() {
         .propose(Command { preconditions: vec![Precondition::absent(Key::node("n1"))], ..Command::default() })
         .await
         .expect("leads");
-    assert_eq!(refused.rejection, Some(ApplyError::AlreadyExists(Key::node("n1"))));
+    assert_eq!(refused.rejection, Some(StateMachineRejection::AlreadyExists(Key::node("n1"))));
 }
 
 #[tokio::test]
@@ -112,7 +115,8 @@ async fn filters_select_matching_events() {
     let replica = seeded_replica().await;
     propose(&replica, vec![pod("a", "x", "", 1), pod("b", "x", "", 1), pod("a", "y", "n1", 1)]).await;
     propose(&replica, vec![pod("a", "x", "n1", 1), pod("b", "x", "n2", 1)]).await;
-    propose(&replica, vec![CommandOp::delete(Key::new("", "pods", "a", "x")), put(Key::node("n1"), "", 9)]).await;
+    propose(&replica, vec![StoreTransactionOp::delete(Key::new("", "pods", "a", "x")), put(Key::node("n1"), "", 9)])
+        .await;
     let cases = [
         (pods(), 4, vec![5, 6, 7, 8, 9, 10]),
         (pods(), 8, vec![9, 10]),
@@ -156,7 +160,7 @@ async fn only_watchers_of_the_topic_are_woken() {
     }
 }
 
-async fn ready_or_wait(watcher: &mut StateWatcher) {
+async fn ready_or_wait(watcher: &mut StoreWatchCursor) {
     assert_eq!(watcher.next().await.expect("not compacted").events.len(), 1);
 }
 
@@ -208,7 +212,7 @@ async fn slow_watcher_gets_a_compacted_error() {
     assert_eq!(settled.advance_if_idle(), 5);
     propose(&replica, vec![pod("a", "x", "", 1)]).await;
     assert_eq!(settled.advance_if_idle(), 5);
-    let compact = CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision: 5 })) };
+    let compact = StoreTransactionOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision: 5 })) };
     replica.propose(command(vec![compact])).await.expect("leads");
     assert!(slow.next().await.is_err_and(|error| (error.requested, error.compacted) == (4, 5)));
     assert_eq!(slow.advance_if_idle(), 4);
@@ -224,7 +228,7 @@ async fn an_idle_watcher_is_not_overtaken_by_compaction() {
         let revision = propose(&replica, vec![put(Key::node("n1"), "", body)]).await;
         // Paused time advances as soon as all tasks are idle.
         tokio::time::sleep(std::time::Duration::from_secs(60)).await;
-        let compact = CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) };
+        let compact = StoreTransactionOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) };
         replica.propose(command(vec![compact])).await.expect("leads");
     }
     let revision = propose(&replica, vec![pod("a", "x", "", 1)]).await;
@@ -264,10 +268,10 @@ fn a_filter() -> impl Strategy<Value = WatchFilter> {
 }
 
 /// Generates a put or a delete of a pod.
-fn a_step() -> impl Strategy<Value = CommandOp> {
+fn a_step() -> impl Strategy<Value = StoreTransactionOp> {
     prop_oneof![
         3 => ("[ab]", "[xyz]", "n[12]", 0..3u64).prop_map(|(namespace, name, node, body)| pod(&namespace, &name, &node, body)),
-        1 => ("[ab]", "[xyz]").prop_map(|(namespace, name)| CommandOp::delete(Key::new("", "pods", namespace, name))),
+        1 => ("[ab]", "[xyz]").prop_map(|(namespace, name)| StoreTransactionOp::delete(Key::new("", "pods", namespace, name))),
     ]
 }
 

@@ -9,15 +9,15 @@
 //! A watcher holds only a position and a filter, not a queue. A slow watcher therefore costs nothing, and at worst
 //! finds its position compacted. A watch can be resumed at its position on any member.
 //!
-//! **Invariant:** every matching change is returned exactly once, in order. [`StateWatcher::next`] is cancel-safe,
+//! **Invariant:** every matching change is returned exactly once, in order. [`StoreWatchCursor::next`] is cancel-safe,
 //! because the position advances past events only when they are returned.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use state::{ChangeEvent, CompactedError, Record, Revision, State, WatchTopic};
+use state::{CompactedError, ObjectChangeEvent, Record, Revision, State, WatchTopic};
 
-use crate::Replica;
+use crate::ReplicatedStoreHandle;
 use crate::hub::WatchTopicSubscription;
 
 /// Maximum number of events in one watch batch. Remaining events follow in the next batch without waiting.
@@ -66,7 +66,7 @@ impl WatchFilter {
     }
 
     /// Returns whether a change event passes the watch filter.
-    pub fn matches(&self, event: &ChangeEvent) -> bool {
+    pub fn matches(&self, event: &ObjectChangeEvent) -> bool {
         let same = |expected: &Option<String>, is: &str| expected.as_deref().is_none_or(|expected| expected == is);
         let on_node = |record: &Option<Arc<Record>>| record.as_ref().is_some_and(|r| same(&self.node, &r.header.node));
         event.key.group == self.group
@@ -90,24 +90,25 @@ impl WatchFilter {
 
 /// A non-empty batch of change events that match a watch filter.
 #[derive(Clone, Debug, PartialEq)]
-pub struct WatchBatch {
+pub struct WatchEventBatch {
     /// The matching change events, in revision order.
-    pub events: Vec<Arc<ChangeEvent>>,
+    pub events: Vec<Arc<ObjectChangeEvent>>,
     /// Revision up to which the watch has delivered every matching event. At least the last event's revision.
     pub revision: Revision,
 }
 
-/// A cursor over the state's change history that yields the events matching a filter. Created by [`Replica::watch`].
-pub struct StateWatcher {
-    replica: Replica,
+/// A cursor over the state's change history that yields the events matching a filter. Created by
+/// [`ReplicatedStoreHandle::watch`].
+pub struct StoreWatchCursor {
+    replica: ReplicatedStoreHandle,
     filter: WatchFilter,
     topic: WatchTopic,
     subscription: WatchTopicSubscription,
     position: Revision,
 }
 
-impl StateWatcher {
-    pub(crate) fn new(replica: Replica, filter: WatchFilter, after: Revision) -> Self {
+impl StoreWatchCursor {
+    pub(crate) fn new(replica: ReplicatedStoreHandle, filter: WatchFilter, after: Revision) -> Self {
         let topic = filter.topic();
         let subscription = replica.hub().subscribe(topic);
         Self { replica, filter, topic, subscription, position: after }
@@ -133,7 +134,7 @@ impl StateWatcher {
     ///
     /// # Errors
     /// Returns `CompactedError` if the history after the position has been compacted. The client must list again.
-    pub async fn next(&mut self) -> Result<WatchBatch, CompactedError> {
+    pub async fn next(&mut self) -> Result<WatchEventBatch, CompactedError> {
         loop {
             let notified = self.subscription.notify().notified();
             tokio::pin!(notified);
@@ -150,9 +151,9 @@ impl StateWatcher {
         }
     }
 
-    fn collect_batch(&self, state: &State) -> Result<WatchBatch, CompactedError> {
+    fn collect_batch(&self, state: &State) -> Result<WatchEventBatch, CompactedError> {
         let events = state.events_on(self.topic, self.position)?;
-        let mut batch = WatchBatch { events: Vec::new(), revision: self.position.max(state.revision()) };
+        let mut batch = WatchEventBatch { events: Vec::new(), revision: self.position.max(state.revision()) };
         let mut bytes = 0;
         for event in events.filter(|event| self.filter.matches(event)) {
             bytes += event.new.as_ref().or(event.old.as_ref()).map_or(0, |record| record.body.len());

@@ -1,4 +1,4 @@
-//! gRPC channels over a `Transport`, with hactl's own TLS configuration.
+//! gRPC channels over a `ByteStreamTransport`, with hactl's own TLS configuration.
 
 use std::io;
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
 use crate::tls::{ReloadableTlsConfig, for_bulk};
-use crate::transport::{Transport, connect_tls};
+use crate::transport::{ByteStreamTransport, connect_tls};
 
 /// HTTP/2 flow control window of one stream, in bytes.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -62,7 +62,7 @@ impl std::error::Error for NeverConnectedError {}
 #[derive(Clone)]
 pub struct GrpcChannelConfig {
     /// The transport that opens connections.
-    pub transport: Arc<dyn Transport>,
+    pub transport: Arc<dyn ByteStreamTransport>,
     /// The TLS client configuration, which is read again for each connection.
     pub tls: ReloadableTlsConfig<ClientConfig>,
     /// The server's address, as `host:port`.

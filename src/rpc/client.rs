@@ -15,7 +15,7 @@ use tower::ServiceExt;
 use crate::channel::GrpcChannelConfig;
 use crate::dial::{ATTEMPT_DELAY, first_success_with_retries};
 use crate::tls::ReloadableTlsConfig;
-use crate::transport::{CONNECT_TIMEOUT, TcpTransport, Transport};
+use crate::transport::{ByteStreamTransport, CONNECT_TIMEOUT, TcpTransport};
 
 /// A connection to a master is closed when a ping gets no response within this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
@@ -32,7 +32,7 @@ pub struct MastersUnreachable(pub Vec<String>);
 /// current master.
 #[derive(Clone)]
 pub struct MasterFailoverClient {
-    transport: Arc<dyn Transport>,
+    transport: Arc<dyn ByteStreamTransport>,
     tls: ReloadableTlsConfig<ClientConfig>,
     addresses: Arc<ArcSwap<Vec<String>>>,
     next: Arc<AtomicUsize>,
@@ -49,7 +49,11 @@ impl MasterFailoverClient {
     }
 
     /// Creates a client that uses `transport` instead of TCP.
-    pub fn with_transport(transport: Arc<dyn Transport>, addresses: Vec<String>, tls: Arc<ClientConfig>) -> Self {
+    pub fn with_transport(
+        transport: Arc<dyn ByteStreamTransport>,
+        addresses: Vec<String>,
+        tls: Arc<ClientConfig>,
+    ) -> Self {
         let addresses = Arc::new(ArcSwap::from_pointee(addresses));
         Self {
             transport,

@@ -14,8 +14,8 @@ pub const ADVICE: &str = "certificates, tokens and timestamps depend on the time
 pub struct ClockOffset(pub i64);
 
 impl ClockOffset {
-    /// Returns the offset of the local clock, given its times of sending and receiving and the remote time in the response.
-    /// A slow link or machine can only make the result smaller.
+    /// Returns the offset of the local clock, given its times of sending and receiving and the remote time in the
+    /// response. A slow link or machine can only make the result smaller.
     pub fn of_local(sent_ms: i64, remote_ms: i64, received_ms: i64) -> Self {
         Self(remote_ms.min(received_ms).max(sent_ms).saturating_sub(remote_ms))
     }

@@ -1,5 +1,5 @@
-//! Staggered connection attempts, as in Happy Eyeballs (RFC 8305). A server that does not respond is passed over after a short
-//! delay, and one that is merely far away or slow keeps its whole timeout.
+//! Staggered connection attempts, as in Happy Eyeballs (RFC 8305). A server that does not respond is passed over after
+//! a short delay, and one that is merely far away or slow keeps its whole timeout.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 /// How long a connection attempt runs alone before the next one starts in parallel.
 pub const ATTEMPT_DELAY: Duration = Duration::from_millis(500);
 
-/// Starts the attempts in order and returns the first success with its index; the others are dropped. The attempt with index `i`
-/// starts `delay(i)` after the one before it, or as soon as an attempt fails.
+/// Starts the attempts in order and returns the first success with its index; the others are dropped. The attempt with
+/// index `i` starts `delay(i)` after the one before it, or as soon as an attempt fails.
 ///
 /// # Errors
 /// The errors of all attempts, in the order of their failure.
@@ -41,8 +41,8 @@ where
     }
 }
 
-/// Like [`first_success`] with the attempts `0..count`, but repeats those that failed for as long as another is pending. A server
-/// that restarts is thus reached without waiting for the timeout of one that drops packets.
+/// Like [`first_success`] with the attempts `0..count`, but repeats those that failed for as long as another is
+/// pending. A server that restarts is thus reached without waiting for the timeout of one that drops packets.
 ///
 /// # Errors
 /// The first error of each attempt, in the order of their failure.

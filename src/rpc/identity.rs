@@ -3,7 +3,7 @@
 /// The holder of a verified certificate. The peer port (6444) yields only `Peer`, and the API port (6443) only the
 /// other variants.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TlsIdentity {
+pub enum AuthenticatedCertIdentity {
     /// A master, with a certificate of the peer CA that names its Raft member ID and the cluster's epoch.
     Peer {
         /// The ID of the cluster that issued the certificate.
@@ -43,23 +43,23 @@ pub enum TlsIdentity {
     Anonymous,
 }
 
-impl TlsIdentity {
+impl AuthenticatedCertIdentity {
     /// Returns true for a user in the group `system:masters`, who may do everything.
     pub fn is_admin(&self) -> bool {
-        matches!(self, TlsIdentity::User { groups, .. } if groups.iter().any(|group| group == "system:masters"))
+        matches!(self, AuthenticatedCertIdentity::User { groups, .. } if groups.iter().any(|group| group == "system:masters"))
     }
 }
 
-impl std::fmt::Display for TlsIdentity {
+impl std::fmt::Display for AuthenticatedCertIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            TlsIdentity::Peer { member, .. } => write!(f, "master {member}"),
-            TlsIdentity::Node { name, .. } => write!(f, "node {name}"),
-            TlsIdentity::ExpiredNode { name, .. } => {
+            AuthenticatedCertIdentity::Peer { member, .. } => write!(f, "master {member}"),
+            AuthenticatedCertIdentity::Node { name, .. } => write!(f, "node {name}"),
+            AuthenticatedCertIdentity::ExpiredNode { name, .. } => {
                 write!(f, "node {name}, whose certificate is not currently valid,")
             }
-            TlsIdentity::User { name, .. } => write!(f, "user {name}"),
-            TlsIdentity::Anonymous => f.write_str("a client without certificate"),
+            AuthenticatedCertIdentity::User { name, .. } => write!(f, "user {name}"),
+            AuthenticatedCertIdentity::Anonymous => f.write_str("a client without certificate"),
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::pb::{IssuersRequest, IssuersResponse};
 use crate::pki::CaBundles;
 use crate::tls;
 use crate::token::JoinToken;
-use crate::transport::{TcpTransport, Transport};
+use crate::transport::{ByteStreamTransport, TcpTransport};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -80,7 +80,7 @@ pub async fn connect(address: &str, token: &JoinToken) -> Result<(Channel, CaBun
 }
 
 async fn dial(
-    transport: Arc<dyn Transport>,
+    transport: Arc<dyn ByteStreamTransport>,
     address: &str,
     tls: Arc<rustls::ClientConfig>,
 ) -> Result<Channel, JoinConnectError> {
@@ -101,7 +101,7 @@ async fn dial(
 }
 
 async fn fetch_ca_bundles(
-    transport: Arc<dyn Transport>,
+    transport: Arc<dyn ByteStreamTransport>,
     address: &str,
     request: IssuersRequest,
 ) -> Result<(CaBundles, IssuersResponse), JoinConnectError> {
@@ -118,8 +118,8 @@ async fn fetch_ca_bundles(
     Ok((CaBundles { peer, node, client }, response))
 }
 
-/// Name of the file that holds the result of [`sign_founder_certificate`], in the data directory of a first master that was started
-/// in a cloud.
+/// Name of the file that holds the result of [`sign_founder_certificate`], in the data directory of a first master that
+/// was started in a cloud.
 pub const FOUNDER_FILE: &str = "founder";
 
 /// Returns the certificate of the user who created the cluster, preceded by an HMAC over it and the CA pin, keyed with

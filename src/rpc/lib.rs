@@ -42,7 +42,7 @@ pub mod token;
 pub mod transport;
 pub mod version;
 
-pub use identity::TlsIdentity;
+pub use identity::AuthenticatedCertIdentity;
 
 #[cfg(test)]
 mod tests;

@@ -20,10 +20,10 @@ pub type PodNetworkError = Arc<dyn std::error::Error + Send + Sync>;
 
 /// The watch channels through which a node's kubelet and proxy share state.
 #[derive(Default)]
-pub struct KubeletProxyLink {
+pub struct KubeletKubeProxyChannels {
     /// The node's address and its client for the masters. It is first set once `pods` holds the pods that already run,
     /// and again when the address changes. `None` while another machine uses this Node object.
-    pub registration: Sender<Option<NodeNetworkRegistration>>,
+    pub registration: Sender<Option<NodeRegistrationForProxy>>,
     /// The pods that have an IP address on this node. Written by the kubelet.
     pub pods: Sender<LocalPods>,
     /// The host ports that pods request, including pods on the host network. The proxy does not use these ports.
@@ -37,16 +37,16 @@ pub struct KubeletProxyLink {
     /// The network settings for pods, or the reason why the pod network is not ready; `None` until that is known.
     pub pod_network: Sender<Option<Result<PodNetworkSettings, PodNetworkError>>>,
     /// The pods and the revision whose NetworkPolicies the kernel enforces. Written by the proxy.
-    pub enforced: Sender<EnforcedNetworkPolicies>,
+    pub enforced: Sender<NetworkPolicyEnforcementAck>,
     /// The proxy's traffic metrics, in Prometheus text format.
     pub metrics: Sender<String>,
     /// The state of the proxy's network probe, for other nodes; `None` while it does not run.
     pub probe_report: Sender<Option<crate::pb::ProbeReport>>,
     /// The Node's problem conditions. Both sides write here, each its own types.
-    pub problems: crate::node_problems::NodeProblems,
+    pub problems: crate::node_problems::NodeProblemRegistry,
 }
 
-impl std::fmt::Debug for KubeletProxyLink {
+impl std::fmt::Debug for KubeletKubeProxyChannels {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Link")
     }
@@ -54,7 +54,7 @@ impl std::fmt::Debug for KubeletProxyLink {
 
 /// The information that the proxy needs from a registered kubelet to join the cluster's network.
 #[derive(Clone)]
-pub struct NodeNetworkRegistration {
+pub struct NodeRegistrationForProxy {
     /// Connects to the masters with the node's certificate.
     pub masters: MasterFailoverClient,
     /// The IP address at which other machines reach this node.
@@ -115,7 +115,7 @@ pub struct PodNetworkSettings {
 
 /// The proxy's confirmation that the kernel enforces the NetworkPolicies of a revision for a set of pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct EnforcedNetworkPolicies {
+pub struct NetworkPolicyEnforcementAck {
     /// The revision of the network feed whose policies are applied.
     pub revision: u64,
     /// The pods to which the policies are applied.

@@ -81,11 +81,12 @@ pub type ActiveNodeProblems = BTreeMap<NodeProblemType, NodeProblem>;
 
 /// A handle to the problems of one node. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct NodeProblems(watch::Sender<ActiveNodeProblems>);
+pub struct NodeProblemRegistry(watch::Sender<ActiveNodeProblems>);
 
-impl NodeProblems {
-    /// Sets the condition to True. Repeating a call costs nothing, but every new message is a write of the Node and an Event,
-    /// so the message must not contain a counter or a time. It should not name this node: equal messages are grouped.
+impl NodeProblemRegistry {
+    /// Sets the condition to True. Repeating a call costs nothing, but every new message is a write of the Node and an
+    /// Event, so the message must not contain a counter or a time. It should not name this node: equal messages are
+    /// grouped.
     pub fn raise(&self, kind: NodeProblemType, reason: &'static str, message: impl Into<String>) {
         let mut message = message.into();
         message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));

@@ -1,7 +1,7 @@
 //! gRPC clients for the peer port of other Raft members, and authentication of their calls.
 //!
-//! There are several connections to each member, one per [`RaftPeerTrafficClass`], so that neither a large append nor a snapshot delays
-//! a heartbeat.
+//! There are several connections to each member, one per [`RaftPeerTrafficClass`], so that neither a large append nor a
+//! snapshot delays a heartbeat.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,11 +18,11 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::channel::GrpcChannelConfig;
-use crate::identity::TlsIdentity;
+use crate::identity::AuthenticatedCertIdentity;
 use crate::pb::peer_client::PeerClient;
-use crate::pki::PeerCertSubject;
+use crate::pki::RaftPeerCertSubject;
 use crate::tls::ReloadableTlsConfig;
-use crate::transport::{CONNECT_TIMEOUT, Transport};
+use crate::transport::{ByteStreamTransport, CONNECT_TIMEOUT};
 use crate::version;
 
 const CLUSTER: &str = "hactl-cluster";
@@ -52,7 +52,7 @@ pub enum RaftPeerTrafficClass {
 }
 
 /// The identity of the local Raft member, as its certificate states it.
-pub type LocalPeerName = PeerCertSubject;
+pub type LocalPeerName = RaftPeerCertSubject;
 
 /// A gRPC client for another member's peer port, which identifies the caller in every call.
 pub type PeerRpcClient = PeerClient<InterceptedService<Channel, PeerMetadataInterceptor>>;
@@ -91,7 +91,7 @@ type PeerChannels = BTreeMap<(u64, RaftPeerTrafficClass), (String, Channel)>;
 /// A pool of gRPC clients for the other Raft members. It is cheap to clone.
 #[derive(Clone)]
 pub struct RaftPeerClientPool {
-    transport: Arc<dyn Transport>,
+    transport: Arc<dyn ByteStreamTransport>,
     tls: ReloadableTlsConfig<ClientConfig>,
     me: Arc<LocalPeerName>,
     channels: Arc<Mutex<PeerChannels>>,
@@ -106,7 +106,7 @@ pub struct RaftPeerClientPool {
 impl RaftPeerClientPool {
     /// Creates an empty client pool. `tls` comes from [`crate::tls::peer_client`].
     pub fn new(
-        transport: Arc<dyn Transport>,
+        transport: Arc<dyn ByteStreamTransport>,
         tls: impl Into<ReloadableTlsConfig<ClientConfig>>,
         me: LocalPeerName,
     ) -> Self {
@@ -134,7 +134,7 @@ impl RaftPeerClientPool {
         let channel = match channels.get(&(id, lane)) {
             Some((known, channel)) if known == address => channel.clone(),
             _ => {
-                let name = PeerCertSubject::dns(&self.me.cluster_id, id);
+                let name = RaftPeerCertSubject::dns(&self.me.cluster_id, id);
                 let severed = self.lock_cancel_tokens().entry(id).or_default().clone();
                 let channel = GrpcChannelConfig {
                     bulk: lane == RaftPeerTrafficClass::Relay,
@@ -151,7 +151,7 @@ impl RaftPeerClientPool {
     /// Returns a client for whichever member of the cluster now has this address. The connection closes when the client
     /// is dropped.
     pub fn client_by_address(&self, address: &str) -> PeerRpcClient {
-        let name = PeerCertSubject::any_dns(&self.me.cluster_id);
+        let name = RaftPeerCertSubject::any_dns(&self.me.cluster_id);
         self.client_for_channel(self.target(address, name, CancellationToken::new()).connect_lazy())
     }
 
@@ -225,9 +225,14 @@ impl RaftPeerClientPool {
 /// # Errors
 /// `PERMISSION_DENIED` with a description of the mismatch, or `FAILED_PRECONDITION` if the wire versions are
 /// incompatible.
-pub fn check(metadata: &MetadataMap, identity: &TlsIdentity, cluster_id: &str, epoch: u64) -> Result<u64, Status> {
+pub fn check(
+    metadata: &MetadataMap,
+    identity: &AuthenticatedCertIdentity,
+    cluster_id: &str,
+    epoch: u64,
+) -> Result<u64, Status> {
     let denied = |message: String| Err(Status::permission_denied(message));
-    let TlsIdentity::Peer { cluster_id: theirs, epoch: certified, member } = identity else {
+    let AuthenticatedCertIdentity::Peer { cluster_id: theirs, epoch: certified, member } = identity else {
         return denied(format!("{identity} is not a master; this port is for masters only"));
     };
     if theirs != cluster_id {

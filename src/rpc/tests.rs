@@ -6,15 +6,15 @@ use std::time::Duration;
 use tokio_rustls::TlsAcceptor;
 use tonic::{Request, Response, Status};
 
-use crate::identity::TlsIdentity;
+use crate::identity::AuthenticatedCertIdentity;
 use crate::pb;
 use crate::pki::{
-    ApiCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeCertSubject,
-    PeerCertSubject, PkiDir, inspect, request, signing_request,
+    ApiServerCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeCertSubject,
+    PkiDir, RaftPeerCertSubject, inspect, request, signing_request,
 };
 use crate::tls;
 use crate::token::JoinToken;
-use crate::transport::{TcpTransport, Transport, TransportListener, connect_tls};
+use crate::transport::{ByteStreamTransport, TcpTransport, TransportListener, connect_tls};
 
 const CLUSTER: &str = "0b1c";
 const LIFE: Duration = Duration::from_secs(3600);
@@ -42,7 +42,7 @@ impl TestPki {
     }
 
     fn peer(&self, member: u64) -> CertifiedKeyPem {
-        let name = PeerCertSubject { cluster_id: CLUSTER.into(), epoch: 1, member };
+        let name = RaftPeerCertSubject { cluster_id: CLUSTER.into(), epoch: 1, member };
         self.issue_credential(|issuers, csr| issuers.issue_peer(csr, &name, LIFE, self.now))
     }
 
@@ -57,24 +57,24 @@ impl TestPki {
 
     fn api(&self) -> CertifiedKeyPem {
         let name =
-            ApiCertSubject { member: 1, hosts: vec!["10.1.2.3".into()], shared_ips: vec![[10, 96, 0, 1].into()] };
+            ApiServerCertSubject { member: 1, hosts: vec!["10.1.2.3".into()], shared_ips: vec![[10, 96, 0, 1].into()] };
         self.issue_credential(|issuers, csr| issuers.issue_api(csr, &name, LIFE, self.now))
     }
 }
 
-fn node_identity() -> TlsIdentity {
-    TlsIdentity::Node { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() }
+fn node_identity() -> AuthenticatedCertIdentity {
+    AuthenticatedCertIdentity::Node { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() }
 }
 
-fn admin_identity() -> TlsIdentity {
-    TlsIdentity::User { name: "admin".into(), groups: vec!["system:masters".into()] }
+fn admin_identity() -> AuthenticatedCertIdentity {
+    AuthenticatedCertIdentity::User { name: "admin".into(), groups: vec!["system:masters".into()] }
 }
 
 #[test]
 fn the_signing_ca_determines_the_identity() {
     let pki = TestPki::new();
     let cases = [
-        (pki.peer(7), Some(TlsIdentity::Peer { cluster_id: CLUSTER.into(), epoch: 1, member: 7 })),
+        (pki.peer(7), Some(AuthenticatedCertIdentity::Peer { cluster_id: CLUSTER.into(), epoch: 1, member: 7 })),
         (pki.node(), Some(node_identity())),
         (pki.user(), Some(admin_identity())),
     ];
@@ -107,7 +107,7 @@ fn an_external_csr_is_signed_with_its_own_subject_and_key() {
         let uses = request::CertificateKeyUsages { digital_signature, key_encipherment };
         let pem = pki.issuers.issue_requested(REQUEST, uses, month, pki.now).expect("signed");
         let identity = inspect::identity_of_pem(&pem, &pki.bundles).expect("parses");
-        assert_eq!(identity, Some(TlsIdentity::User { name: "jane".into(), groups: groups.clone() }));
+        assert_eq!(identity, Some(AuthenticatedCertIdentity::User { name: "jane".into(), groups: groups.clone() }));
         let expiry = crate::pki::expiry(&pem, "user").expect("parses");
         assert_eq!((expiry.not_before, expiry.not_after), (pki.now - 3600, pki.now + 30 * 24 * 3600));
         let der = &inspect::certificates(&pem, "user").expect("parses")[0];
@@ -192,7 +192,7 @@ async fn handshake(
     client: Arc<rustls::ClientConfig>,
     name: &str,
     bundles: &CaBundles,
-) -> Result<TlsIdentity, String> {
+) -> Result<AuthenticatedCertIdentity, String> {
     let identifier = tls::CertificateAuthenticator::new(bundles).expect("identifier");
     let listener = TcpTransport.listen("127.0.0.1:0").await.expect("listens");
     let address = listener.local_address().expect("address").to_string();
@@ -203,7 +203,7 @@ async fn handshake(
             .identify(stream.get_ref().1.peer_certificates(), crate::pki::unix_now())
             .ok_or_else(|| "names nobody".to_owned())
     };
-    let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
+    let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
     let dial = connect_tls(&transport, &address, name, client, Duration::from_secs(20));
     let (served, dialled) = tokio::join!(serve, dial);
     dialled.map_err(|e| e.to_string())?;
@@ -215,16 +215,16 @@ async fn the_peer_port_accepts_only_peer_certificates() {
     let pki = TestPki::new();
     let certificate = |credential: CertifiedKeyPem| tls::ReloadableCertificate::new(&credential, "test").expect("pair");
     let server = tls::peer_server(&certificate(pki.peer(1)), &pki.bundles).expect("server");
-    let name = PeerCertSubject::dns(CLUSTER, 1);
+    let name = RaftPeerCertSubject::dns(CLUSTER, 1);
     let member = tls::peer_client(&certificate(pki.peer(2)), &pki.bundles).expect("client");
     let got = handshake(server.clone(), member.clone(), &name, &pki.bundles).await;
-    assert_eq!(got, Ok(TlsIdentity::Peer { cluster_id: CLUSTER.into(), epoch: 1, member: 2 }));
+    assert_eq!(got, Ok(AuthenticatedCertIdentity::Peer { cluster_id: CLUSTER.into(), epoch: 1, member: 2 }));
     for (what, credential) in [("node", pki.node()), ("user", pki.user()), ("stranger", TestPki::new().peer(2))] {
         let client = tls::peer_client(&certificate(credential), &pki.bundles).expect("client");
         let got = handshake(server.clone(), client, &name, &pki.bundles).await;
         assert!(got.is_err(), "{what}: {got:?}");
     }
-    let got = handshake(server, member, &PeerCertSubject::dns(CLUSTER, 3), &pki.bundles).await;
+    let got = handshake(server, member, &RaftPeerCertSubject::dns(CLUSTER, 3), &pki.bundles).await;
     assert!(got.is_err(), "another member answered: {got:?}");
 }
 
@@ -234,7 +234,7 @@ async fn the_api_port_accepts_nodes_users_and_anonymous_clients() {
     let certificate = |credential: CertifiedKeyPem| tls::ReloadableCertificate::new(&credential, "test").expect("pair");
     let server = tls::api_server(&certificate(pki.api()), &pki.bundles, GRACE).expect("server");
     let cases = [
-        (None, Some(TlsIdentity::Anonymous)),
+        (None, Some(AuthenticatedCertIdentity::Anonymous)),
         (Some(pki.node()), Some(node_identity())),
         (Some(pki.user()), Some(admin_identity())),
         (Some(pki.peer(2)), None),
@@ -249,17 +249,17 @@ async fn the_api_port_accepts_nodes_users_and_anonymous_clients() {
     let client = tls::api_client(&pki.bundles.client, None).expect("client");
     for name in ["localhost", "10.1.2.3", "10.96.0.1", "kubernetes.default.svc.cluster.local"] {
         let got = handshake(server.clone(), client.clone(), name, &pki.bundles).await;
-        assert_eq!(got, Ok(TlsIdentity::Anonymous), "{name}");
+        assert_eq!(got, Ok(AuthenticatedCertIdentity::Anonymous), "{name}");
     }
     let got = handshake(server, client, "example.org", &pki.bundles).await;
     assert!(got.is_err());
 }
 
 /// A fake cluster service that returns the given CA certificates and fails every other call.
-struct FakeClusterService(CaBundles);
+struct FakeClusterGrpcService(CaBundles);
 
 #[tonic::async_trait]
-impl pb::cluster_server::Cluster for FakeClusterService {
+impl pb::cluster_server::Cluster for FakeClusterGrpcService {
     type RotateStream = tokio_stream::Pending<Result<pb::Progress, Status>>;
 
     async fn rotate(&self, _: Request<pb::RotateRequest>) -> Result<Response<Self::RotateStream>, Status> {
@@ -347,7 +347,7 @@ async fn serve_issuers(pki: &TestPki, shown: CaBundles) -> String {
         let (stream, _) = listener.accept().await.ok()?;
         Some((acceptor.accept(stream).await, (listener, acceptor)))
     });
-    let service = pb::cluster_server::ClusterServer::new(FakeClusterService(shown));
+    let service = pb::cluster_server::ClusterServer::new(FakeClusterGrpcService(shown));
     tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
     address
 }
@@ -456,7 +456,8 @@ async fn only_nodes_may_connect_with_a_recently_expired_or_future_certificate() 
     // Each certificate is valid for a minute. The argument is the number of seconds since it expired.
     let ended = |ago: i64| pki.now - 60 - ago;
     let node_of = |ago| pki.issue_credential(|issuers, csr| issuers.issue_node(csr, &node, minute, ended(ago)));
-    let late = TlsIdentity::ExpiredNode { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
+    let late =
+        AuthenticatedCertIdentity::ExpiredNode { cluster_id: CLUSTER.into(), name: "node-1".into(), uid: "u-1".into() };
     let user_of = |ago| {
         pki.issue_credential(|issuers, csr| {
             issuers.issue_user(csr, "admin", Some("system:masters"), minute, ended(ago))
@@ -481,7 +482,7 @@ async fn only_nodes_may_connect_with_a_recently_expired_or_future_certificate() 
 
 #[test]
 fn old_and_new_cas_overlap_during_rotation() {
-    use crate::pki::files::CaGeneration;
+    use crate::pki::files::NextOrPreviousCa;
     let pki = TestPki::new();
     let lifetimes = CertificateLifetimes::default();
     let old = pki.issuers.keys_pem();
@@ -498,9 +499,9 @@ fn old_and_new_cas_overlap_during_rotation() {
     // The new CAs are first trusted, then sign, and finally are the only ones.
     let trusted = CertificateAuthorities::from_parts(&both, &old).expect("fits");
     assert!(trusted.are_rotating() && trusted.signing_certificates() == pki.bundles);
-    dir.write_rotation_keys(CaGeneration::Next, Some(&new.keys_pem())).expect("writes");
+    dir.write_rotation_keys(NextOrPreviousCa::Next, Some(&new.keys_pem())).expect("writes");
     dir.write_authorities(&trusted).expect("writes");
-    assert_eq!(dir.rotation_keys(CaGeneration::Next).expect("reads"), Some(new.keys_pem()));
+    assert_eq!(dir.rotation_keys(NextOrPreviousCa::Next).expect("reads"), Some(new.keys_pem()));
     assert_eq!(dir.authorities().expect("opens").keys_pem(), old);
     let signing = CertificateAuthorities::from_parts(&both, &new.keys_pem()).expect("fits");
     let key = signing_request().expect("request");
@@ -513,8 +514,8 @@ fn old_and_new_cas_overlap_during_rotation() {
     );
     assert_eq!(inspect::summarize(&made, &pki.bundles.node, "node").expect("parses").issuer, "");
     dir.write_authorities(&signing).expect("writes");
-    dir.write_rotation_keys(CaGeneration::Next, None).expect("removes");
-    dir.write_rotation_keys(CaGeneration::Next, None).expect("is gone already");
+    dir.write_rotation_keys(NextOrPreviousCa::Next, None).expect("removes");
+    dir.write_rotation_keys(NextOrPreviousCa::Next, None).expect("is gone already");
     assert_eq!(dir.authorities().expect("opens").signing_certificates(), new.bundles());
     // After a crash between writing the keys and the bundles, both CA certificates exist, so either key matches.
     dir.write_authorities(&new).expect("writes");

@@ -22,8 +22,8 @@ use rustls::{
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
-use crate::identity::TlsIdentity;
-use crate::pki::{CaBundles, CertificateAuthorityRole, CertifiedKeyPem, PkiError, inspect};
+use crate::identity::AuthenticatedCertIdentity;
+use crate::pki::{CaBundles, CertificateAuthorityPurpose, CertifiedKeyPem, PkiError, inspect};
 
 /// The server name by which hactl's clients verify the API port of any master.
 pub const API_NAME: &str = "kubernetes";
@@ -158,7 +158,7 @@ pub fn web_server(credential: &CertifiedKeyPem) -> Result<Arc<ServerConfig>, Pki
 
 /// Returns the TLS server configuration of the API port (6443). It accepts node and client certificates, and requires
 /// neither. A node certificate that expired less than `grace` ago, or is not valid yet, is accepted as
-/// [`Identity::ExpiredNode`].
+/// [`AuthenticatedCertIdentity::ExpiredNode`].
 ///
 /// # Errors
 /// Fails if a CA certificate is malformed.
@@ -436,7 +436,7 @@ impl ServerCertVerifier for InsecureServerCertVerifier {
 #[derive(Clone, Debug)]
 pub struct CertificateAuthenticator(Arc<ArcSwap<CaCertificatesByRole>>);
 
-type CaCertificatesByRole = Vec<(CertificateAuthorityRole, Vec<CertificateDer<'static>>)>;
+type CaCertificatesByRole = Vec<(CertificateAuthorityPurpose, Vec<CertificateDer<'static>>)>;
 
 impl CertificateAuthenticator {
     /// Creates an authenticator that trusts the CA certificates in `bundles`.
@@ -458,13 +458,13 @@ impl CertificateAuthenticator {
 
     /// Returns the identity for the certificate chain that the other end presented, at the Unix time `now`, in seconds.
     /// Returns `None` if the certificate names no known identity, or is not valid at that time and is not a node's.
-    pub fn identify(&self, chain: Option<&[CertificateDer<'_>]>, now: i64) -> Option<TlsIdentity> {
-        let Some(leaf) = chain.and_then(<[_]>::first) else { return Some(TlsIdentity::Anonymous) };
+    pub fn identify(&self, chain: Option<&[CertificateDer<'_>]>, now: i64) -> Option<AuthenticatedCertIdentity> {
+        let Some(leaf) = chain.and_then(<[_]>::first) else { return Some(AuthenticatedCertIdentity::Anonymous) };
         let identity = inspect::identity(leaf, &self.0.load())?;
         match (identity, inspect::validity(leaf)?.is_valid_at(now)) {
             (identity, true) => Some(identity),
-            (TlsIdentity::Node { cluster_id, name, uid }, false) => {
-                Some(TlsIdentity::ExpiredNode { cluster_id, name, uid })
+            (AuthenticatedCertIdentity::Node { cluster_id, name, uid }, false) => {
+                Some(AuthenticatedCertIdentity::ExpiredNode { cluster_id, name, uid })
             }
             _ => None,
         }
@@ -473,7 +473,7 @@ impl CertificateAuthenticator {
 
 fn parse_ca_certificates(bundles: &CaBundles) -> Result<CaCertificatesByRole, PkiError> {
     let mut issuers = Vec::new();
-    for role in CertificateAuthorityRole::ALL {
+    for role in CertificateAuthorityPurpose::ALL {
         issuers.push((role, inspect::certificates(bundles.for_role(role), &format!("the {} issuer", role.name()))?));
     }
     Ok(issuers)

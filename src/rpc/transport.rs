@@ -23,19 +23,19 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub trait AsyncReadWrite: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncReadWrite for T {}
 
-/// An open connection of any [`Transport`].
+/// An open connection of any [`ByteStreamTransport`].
 pub type BoxedConnection = Pin<Box<dyn AsyncReadWrite>>;
 
 /// A way to listen for and open byte stream connections: TCP, a proxy or a simulated network.
 #[async_trait::async_trait]
-pub trait Transport: Send + Sync + 'static {
+pub trait ByteStreamTransport: Send + Sync + 'static {
     /// Listens on `address` (`host:port`). Port 0 selects a free port.
     async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>>;
     /// Opens a connection to `address` (`host:port`).
     async fn connect(&self, address: &str) -> io::Result<BoxedConnection>;
 }
 
-/// A listening socket of a [`Transport`].
+/// A listening socket of a [`ByteStreamTransport`].
 #[async_trait::async_trait]
 pub trait TransportListener: Send + Sync + 'static {
     /// Waits for the next connection, and returns it with the client's address.
@@ -49,7 +49,7 @@ pub trait TransportListener: Send + Sync + 'static {
 pub struct TcpTransport;
 
 #[async_trait::async_trait]
-impl Transport for TcpTransport {
+impl ByteStreamTransport for TcpTransport {
     async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>> {
         Ok(Box::new(TcpListener::bind(address).await?))
     }
@@ -96,9 +96,9 @@ pub async fn tls_handshake(
     TlsConnector::from(config).connect(name, stream).await
 }
 
-/// Connects. Beside the first attempt, which a slow link needs, it keeps making short ones: the kernel waits for seconds
-/// between retransmissions, which would delay the end of a partition.
-async fn connect_with_retries(transport: &Arc<dyn Transport>, address: &str) -> io::Result<BoxedConnection> {
+/// Connects. Beside the first attempt, which a slow link needs, it keeps making short ones: the kernel waits for
+/// seconds between retransmissions, which would delay the end of a partition.
+async fn connect_with_retries(transport: &Arc<dyn ByteStreamTransport>, address: &str) -> io::Result<BoxedConnection> {
     let retries = async {
         tokio::time::sleep(ATTEMPT_DELAY).await;
         loop {
@@ -119,7 +119,7 @@ async fn connect_with_retries(transport: &Arc<dyn Transport>, address: &str) -> 
 /// # Errors
 /// Fails if the connection or the handshake fails, and with `TimedOut` if both together take longer than `limit`.
 pub async fn connect_tls(
-    transport: &Arc<dyn Transport>,
+    transport: &Arc<dyn ByteStreamTransport>,
     address: &str,
     name: &str,
     config: Arc<ClientConfig>,

@@ -17,8 +17,9 @@ use bytes::Bytes;
 use crate::index::size;
 use crate::key::RefCountedObjectKey;
 use crate::{
-    AppliedCommandEffects, ApplyError, ChangeEvent, Command, CommandOp, Key, Precondition, PreconditionKind,
-    ProposalId, PutOp, RaftEntryId, Record, RecordHeader, Revision, State, StateCommandOutcome, op,
+    AppliedCommandEffects, Command, Key, ObjectChangeEvent, Precondition, PreconditionKind, ProposalId, PutObjectOp,
+    RaftEntryId, Record, Revision, State, StateMachineCommandOutcome, StateMachineRejection, StoreTransactionOp,
+    StoredObjectIndexedMetadata, op,
 };
 
 impl State {
@@ -47,16 +48,20 @@ impl State {
         applied
     }
 
-    fn rejected(&self, rejection: ApplyError) -> AppliedCommandEffects {
+    fn rejected(&self, rejection: StateMachineRejection) -> AppliedCommandEffects {
         let outcome =
-            StateCommandOutcome { revision: self.revision, revisions: Vec::new(), rejection: Some(rejection) };
+            StateMachineCommandOutcome { revision: self.revision, revisions: Vec::new(), rejection: Some(rejection) };
         AppliedCommandEffects { outcome, events: Vec::new(), compacted_events: Vec::new(), recorded_outcome: None }
     }
 
-    fn execute(&mut self, entry: RaftEntryId, command: &Command) -> Result<AppliedCommandEffects, ApplyError> {
+    fn execute(
+        &mut self,
+        entry: RaftEntryId,
+        command: &Command,
+    ) -> Result<AppliedCommandEffects, StateMachineRejection> {
         let ops = command.ops.iter().map(|op| validate_op(op, self.version)).collect::<Result<Vec<_>, _>>()?;
         if command.term != 0 && command.term != entry.term {
-            return Err(ApplyError::Deposed(command.term));
+            return Err(StateMachineRejection::Deposed(command.term));
         }
         for precondition in &command.preconditions {
             self.check_precondition(precondition)?;
@@ -85,24 +90,24 @@ impl State {
                 op::OpKind::Put(_) | op::OpKind::Delete(_) => {}
             }
         }
-        let outcome = StateCommandOutcome { revision: self.revision, revisions, rejection: None };
+        let outcome = StateMachineCommandOutcome { revision: self.revision, revisions, rejection: None };
         Ok(AppliedCommandEffects { outcome, events, compacted_events, recorded_outcome: None })
     }
 
-    fn check_precondition(&self, precondition: &Precondition) -> Result<(), ApplyError> {
+    fn check_precondition(&self, precondition: &Precondition) -> Result<(), StateMachineRejection> {
         let key = &precondition.key;
-        let record = || self.get(key).ok_or_else(|| ApplyError::NotFound(key.clone()));
+        let record = || self.get(key).ok_or_else(|| StateMachineRejection::NotFound(key.clone()));
         let holds = match &precondition.condition {
             Some(PreconditionKind::Absent(_)) if self.get(key).is_some() => {
-                return Err(ApplyError::AlreadyExists(key.clone()));
+                return Err(StateMachineRejection::AlreadyExists(key.clone()));
             }
             Some(PreconditionKind::Absent(_)) => true,
             Some(PreconditionKind::Exists(_)) => record().map(|_| true)?,
             Some(PreconditionKind::Revision(revision)) => record()?.revision == *revision,
             Some(PreconditionKind::Uid(uid)) => record()?.header.uid == *uid,
-            None => return Err(ApplyError::Invalid(format!("an unknown condition on {key}"))),
+            None => return Err(StateMachineRejection::Invalid(format!("an unknown condition on {key}"))),
         };
-        if holds { Ok(()) } else { Err(ApplyError::Conflict(key.clone())) }
+        if holds { Ok(()) } else { Err(StateMachineRejection::Conflict(key.clone())) }
     }
 
     /// Applies one op to the objects. Returns the new revision, or the current revision of the object (0 if absent) if
@@ -111,8 +116,8 @@ impl State {
         &mut self,
         op: &op::OpKind,
         is_system: bool,
-        events: &mut Vec<Arc<ChangeEvent>>,
-    ) -> Result<Revision, ApplyError> {
+        events: &mut Vec<Arc<ObjectChangeEvent>>,
+    ) -> Result<Revision, StateMachineRejection> {
         let (key, new) = match op {
             op::OpKind::Put(put) => {
                 let (key, old) = self.get_entry(&put.key).unzip();
@@ -133,11 +138,11 @@ impl State {
         };
         self.revision += 1;
         let old = self.replace(&key, new.clone());
-        events.push(Arc::new(ChangeEvent { revision: self.revision, key: Key::clone(&key), old, new }));
+        events.push(Arc::new(ObjectChangeEvent { revision: self.revision, key: Key::clone(&key), old, new }));
         Ok(self.revision)
     }
 
-    fn undo(&mut self, events: &[Arc<ChangeEvent>]) {
+    fn undo(&mut self, events: &[Arc<ObjectChangeEvent>]) {
         for event in events.iter().rev() {
             self.replace(&RefCountedObjectKey::new(event.key.clone()), event.old.clone());
         }
@@ -145,7 +150,11 @@ impl State {
     }
 
     /// Checks the cross-object rules for a put before it is stored.
-    fn check_put(&self, put: &PutOp, old: Option<&RecordHeader>) -> Result<(), ApplyError> {
+    fn check_put(
+        &self,
+        put: &PutObjectOp,
+        old: Option<&StoredObjectIndexedMetadata>,
+    ) -> Result<(), StateMachineRejection> {
         if old.is_none() {
             self.check_namespace_active(&put.key)?;
         }
@@ -163,7 +172,7 @@ impl State {
         old: Option<&Arc<Record>>,
         new: &Record,
         is_system: bool,
-    ) -> Result<(), ApplyError> {
+    ) -> Result<(), StateMachineRejection> {
         if self.quota == 0 || self.version < VERSION_QUOTA || new.header.deletion_ms != 0 {
             return Ok(());
         }
@@ -179,7 +188,7 @@ impl State {
         if after <= before || projected_bytes <= limit {
             return Ok(());
         }
-        Err(ApplyError::StoreFull(format!(
+        Err(StateMachineRejection::StoreFull(format!(
             "the store is full: with {key} its objects would take {projected_bytes} bytes of {} (setting store-quota); \
              delete objects, which is always possible, or raise the setting",
             self.quota
@@ -187,14 +196,16 @@ impl State {
     }
 
     /// Checks that a new object's namespace exists and is not terminating.
-    fn check_namespace_active(&self, key: &Key) -> Result<(), ApplyError> {
+    fn check_namespace_active(&self, key: &Key) -> Result<(), StateMachineRejection> {
         if key.namespace.is_empty() {
             return Ok(());
         }
         let namespace = Key::namespace(key.namespace.as_str());
         match self.get(&namespace) {
-            None => Err(ApplyError::NamespaceMissing(namespace)),
-            Some(record) if record.header.deletion_ms != 0 => Err(ApplyError::NamespaceTerminating(namespace)),
+            None => Err(StateMachineRejection::NamespaceMissing(namespace)),
+            Some(record) if record.header.deletion_ms != 0 => {
+                Err(StateMachineRejection::NamespaceTerminating(namespace))
+            }
             Some(_) => Ok(()),
         }
     }
@@ -203,44 +214,46 @@ impl State {
     fn check_allocations(
         &self,
         key: &Key,
-        old: Option<&RecordHeader>,
-        header: &RecordHeader,
-    ) -> Result<(), ApplyError> {
+        old: Option<&StoredObjectIndexedMetadata>,
+        header: &StoredObjectIndexedMetadata,
+    ) -> Result<(), StateMachineRejection> {
         if old.is_some_and(|old| old.uid == header.uid && old.allocations == header.allocations) {
             return Ok(());
         }
         let other = |holder: Option<&Key>| holder.filter(|holder| *holder != key).cloned();
         for claim in &header.allocations {
             if let Some(holder) = other(self.allocation_holder(claim)) {
-                return Err(ApplyError::AlreadyAllocated(format!("{claim} held by {holder}")));
+                return Err(StateMachineRejection::AlreadyAllocated(format!("{claim} held by {holder}")));
             }
         }
         match other(self.by_uid(&header.uid)) {
-            Some(holder) => Err(ApplyError::AlreadyAllocated(format!("uid/{} held by {holder}", header.uid))),
+            Some(holder) => {
+                Err(StateMachineRejection::AlreadyAllocated(format!("uid/{} held by {holder}", header.uid)))
+            }
             None => Ok(()),
         }
     }
 
     /// Checks that a pod is bound only once, to a node that exists, and is never moved.
-    fn check_binding(&self, key: &Key, old: &str, new: &str) -> Result<(), ApplyError> {
+    fn check_binding(&self, key: &Key, old: &str, new: &str) -> Result<(), StateMachineRejection> {
         if old == new {
             return Ok(());
         }
         if !old.is_empty() {
-            return Err(ApplyError::InvalidBinding(format!("{key} is already assigned to node {old:?}")));
+            return Err(StateMachineRejection::InvalidBinding(format!("{key} is already assigned to node {old:?}")));
         }
         if self.get(&Key::node(new)).is_none() {
-            return Err(ApplyError::InvalidBinding(format!("node {new:?} does not exist")));
+            return Err(StateMachineRejection::InvalidBinding(format!("node {new:?} does not exist")));
         }
         Ok(())
     }
 }
 
-fn proposal_id(bytes: &Bytes) -> Result<Option<ProposalId>, ApplyError> {
+fn proposal_id(bytes: &Bytes) -> Result<Option<ProposalId>, StateMachineRejection> {
     match <[u8; 16]>::try_from(bytes.as_ref()) {
         Ok(id) => Ok(Some(ProposalId::from_be_bytes(id))),
         Err(_) if bytes.is_empty() => Ok(None),
-        Err(_) => Err(ApplyError::Invalid(format!("a proposal id of {} bytes", bytes.len()))),
+        Err(_) => Err(StateMachineRejection::Invalid(format!("a proposal id of {} bytes", bytes.len()))),
     }
 }
 
@@ -254,8 +267,8 @@ const VERSION_SYSTEM_HEADROOM: u32 = 3;
 const HEADROOM_DIVISOR: u64 = 16;
 
 /// Validates an op without reading any object, and returns its kind.
-fn validate_op(op: &CommandOp, version: u32) -> Result<&op::OpKind, ApplyError> {
-    let unknown = || ApplyError::Invalid("an unknown operation".into());
+fn validate_op(op: &StoreTransactionOp, version: u32) -> Result<&op::OpKind, StateMachineRejection> {
+    let unknown = || StateMachineRejection::Invalid("an unknown operation".into());
     let kind = op.kind.as_ref().ok_or_else(unknown)?;
     // Reject it exactly as an older member that does not know the op would.
     if matches!(kind, op::OpKind::SetQuota(_)) && version < VERSION_QUOTA {
@@ -264,22 +277,22 @@ fn validate_op(op: &CommandOp, version: u32) -> Result<&op::OpKind, ApplyError> 
     if let op::OpKind::Put(put) = kind {
         validate_key(&put.key)?;
         if put.split as usize > put.body.len() {
-            return Err(ApplyError::Invalid(format!("{} is split behind its end", put.key)));
+            return Err(StateMachineRejection::Invalid(format!("{} is split behind its end", put.key)));
         }
     }
     Ok(kind)
 }
 
 /// Validates that a key has a resource and a name and no zero byte, which separates its parts in storage.
-fn validate_key(key: &Key) -> Result<(), ApplyError> {
+fn validate_key(key: &Key) -> Result<(), StateMachineRejection> {
     let parts = [&key.group, &key.resource, &key.namespace, &key.name];
     if key.resource.is_empty() || key.name.is_empty() || parts.iter().any(|part| part.contains('\0')) {
-        return Err(ApplyError::Invalid(format!("{:?} cannot be a key", key.to_string())));
+        return Err(StateMachineRejection::Invalid(format!("{:?} cannot be a key", key.to_string())));
     }
     Ok(())
 }
 
-fn is_same(record: &Record, put: &PutOp) -> bool {
+fn is_same(record: &Record, put: &PutObjectOp) -> bool {
     record.header == put.header
         && record.body == put.body
         && record.split == put.split
@@ -288,7 +301,7 @@ fn is_same(record: &Record, put: &PutOp) -> bool {
 
 /// Builds the record for a put. The bytes are copied, so that a small object does not keep its whole log entry in
 /// memory.
-fn build_record(put: &PutOp, created: Revision, revision: Revision) -> Record {
+fn build_record(put: &PutObjectOp, created: Revision, revision: Revision) -> Record {
     Record {
         header: put.header.clone(),
         body: Bytes::copy_from_slice(&put.body),

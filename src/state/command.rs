@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::{Key, QuotaExceeded, RecordHeader, Revision};
+use crate::{Key, QuotaExceeded, Revision, StoredObjectIndexedMetadata};
 
 /// A random 128-bit ID of a proposal. It ensures that a retried proposal gets its original outcome and is not applied
 /// twice.
@@ -27,7 +27,7 @@ pub struct Command {
     pub preconditions: Vec<Precondition>,
     /// Operations to apply, in order.
     #[prost(message, repeated, tag = "5")]
-    pub ops: Vec<CommandOp>,
+    pub ops: Vec<StoreTransactionOp>,
     /// Marks a system write that does not come from the leader, such as node status or a join. It may use the store
     /// quota's reserved headroom. Since state version 3.
     #[prost(bool, tag = "6")]
@@ -64,7 +64,7 @@ pub enum PreconditionKind {
 
 /// One operation of a command. Each operation that changes an object consumes one new revision.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct CommandOp {
+pub struct StoreTransactionOp {
     /// The operation to perform. `None` is an operation from a newer version, and the command is rejected.
     #[prost(oneof = "op::OpKind", tags = "1, 2, 3, 4, 5")]
     pub kind: Option<op::OpKind>,
@@ -79,7 +79,7 @@ pub mod op {
     pub enum OpKind {
         /// Creates or replaces an object.
         #[prost(message, tag = "1")]
-        Put(super::PutOp),
+        Put(super::PutObjectOp),
         /// Deletes the object with this key. Does nothing if it does not exist.
         #[prost(message, tag = "2")]
         Delete(crate::Key),
@@ -97,13 +97,13 @@ pub mod op {
 
 /// An operation that creates or replaces one object.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct PutOp {
+pub struct PutObjectOp {
     /// Key of the object to write.
     #[prost(message, required, tag = "1")]
     pub key: Key,
     /// Record header that the proposer computed from the object.
     #[prost(message, required, tag = "2")]
-    pub header: RecordHeader,
+    pub header: StoredObjectIndexedMetadata,
     /// The object's JSON without `resourceVersion` and `managedFields`; see [`crate::Record::body`].
     #[prost(bytes = "bytes", tag = "3")]
     pub body: Bytes,
@@ -140,9 +140,9 @@ pub struct SetStoreSizeQuotaOp {
     pub bytes: u64,
 }
 
-impl CommandOp {
+impl StoreTransactionOp {
     /// Creates an operation that creates or replaces an object.
-    pub fn put(put: PutOp) -> Self {
+    pub fn put(put: PutObjectOp) -> Self {
         Self { kind: Some(op::OpKind::Put(put)) }
     }
 
@@ -176,7 +176,7 @@ impl Precondition {
 
 /// The result of applying a command, which is identical on every replica. A rejection is a normal outcome.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct StateCommandOutcome {
+pub struct StateMachineCommandOutcome {
     /// The store's revision after the command, even if nothing changed.
     #[prost(uint64, tag = "1")]
     pub revision: Revision,
@@ -184,13 +184,13 @@ pub struct StateCommandOutcome {
     #[prost(uint64, repeated, tag = "2")]
     pub revisions: Vec<Revision>,
     /// Reason the command was rejected; `None` if it was accepted.
-    #[prost(oneof = "ApplyError", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
-    pub rejection: Option<ApplyError>,
+    #[prost(oneof = "StateMachineRejection", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13")]
+    pub rejection: Option<StateMachineRejection>,
 }
 
 /// The reason the state machine rejected a command. A rejected command changes nothing.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub enum ApplyError {
+pub enum StateMachineRejection {
     /// A precondition required the object to be absent, but it exists.
     #[prost(message, tag = "3")]
     AlreadyExists(Key),

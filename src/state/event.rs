@@ -6,7 +6,7 @@ use crate::{Key, Record, Revision, hash};
 
 /// One change to a stored object, as watchers see it. At least one of `old` and `new` is set.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ChangeEvent {
+pub struct ObjectChangeEvent {
     /// Revision at which the change happened, including for a deletion.
     pub revision: Revision,
     /// Key of the changed object.
@@ -19,7 +19,7 @@ pub struct ChangeEvent {
 
 /// Whether a change event created, updated or deleted its object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ChangeEventKind {
+pub enum ObjectChangeEventKind {
     /// The object did not exist before the change.
     Created,
     /// The object was replaced by a new version.
@@ -28,13 +28,13 @@ pub enum ChangeEventKind {
     Deleted,
 }
 
-impl ChangeEvent {
+impl ObjectChangeEvent {
     /// Returns whether this event is a creation, an update or a deletion.
-    pub fn kind(&self) -> ChangeEventKind {
+    pub fn kind(&self) -> ObjectChangeEventKind {
         match (&self.old, &self.new) {
-            (None, _) => ChangeEventKind::Created,
-            (Some(_), Some(_)) => ChangeEventKind::Updated,
-            (Some(_), None) => ChangeEventKind::Deleted,
+            (None, _) => ObjectChangeEventKind::Created,
+            (Some(_), Some(_)) => ObjectChangeEventKind::Updated,
+            (Some(_), None) => ObjectChangeEventKind::Deleted,
         }
     }
 

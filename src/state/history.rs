@@ -8,14 +8,17 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::index::history_size;
-use crate::{ChangeEvent, CompactedError, Key, Record, Revision, State, WatchTopic};
+use crate::{CompactedError, Key, ObjectChangeEvent, Record, Revision, State, WatchTopic};
 
 impl State {
     /// Iterates over the change events after `revision`, in order.
     ///
     /// # Errors
     /// Fails if `revision` has been compacted.
-    pub fn events_after(&self, revision: Revision) -> Result<impl Iterator<Item = &Arc<ChangeEvent>>, CompactedError> {
+    pub fn events_after(
+        &self,
+        revision: Revision,
+    ) -> Result<impl Iterator<Item = &Arc<ObjectChangeEvent>>, CompactedError> {
         self.check_not_compacted(revision)?;
         Ok(self.events.range((Bound::Excluded(revision), Bound::Unbounded)).map(|(_, event)| event))
     }
@@ -29,7 +32,7 @@ impl State {
         &self,
         topic: WatchTopic,
         revision: Revision,
-    ) -> Result<impl Iterator<Item = &Arc<ChangeEvent>>, CompactedError> {
+    ) -> Result<impl Iterator<Item = &Arc<ObjectChangeEvent>>, CompactedError> {
         self.check_not_compacted(revision)?;
         let range = (Bound::Excluded((topic, revision)), Bound::Included((topic, Revision::MAX)));
         Ok(self.topics.range(range).filter_map(|(_, revision)| self.events.get(revision)))
@@ -105,7 +108,7 @@ impl State {
 
     /// Drops history up to and including `revision` and returns the dropped events. The cost is proportional to their
     /// number, so compact often.
-    pub(crate) fn compact(&mut self, revision: Revision) -> Vec<Arc<ChangeEvent>> {
+    pub(crate) fn compact(&mut self, revision: Revision) -> Vec<Arc<ObjectChangeEvent>> {
         let revision = revision.min(self.revision);
         if revision <= self.compacted {
             return Vec::new();

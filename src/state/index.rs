@@ -7,7 +7,7 @@ use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
 use crate::key::{BorrowedObjectKey, RefCountedObjectKey};
-use crate::{ChangeEvent, Key, PutOp, Record, RecordHeader, State, hash, visits};
+use crate::{Key, ObjectChangeEvent, PutObjectOp, Record, State, StoredObjectIndexedMetadata, hash, visits};
 
 /// Bytes charged per object or event in addition to its content, for keys, pointers and index entries.
 const OVERHEAD_BYTES: u64 = 256;
@@ -47,13 +47,20 @@ impl State {
     }
 
     /// Updates only the secondary index entries that differ. Most changes affect only status and touch no entry.
-    fn update_index(&mut self, key: &RefCountedObjectKey, old: Option<&RecordHeader>, new: Option<&RecordHeader>) {
+    fn update_index(
+        &mut self,
+        key: &RefCountedObjectKey,
+        old: Option<&StoredObjectIndexedMetadata>,
+        new: Option<&StoredObjectIndexedMetadata>,
+    ) {
         if let (Some(old), Some(new)) = (old, new)
             && has_same_index_keys(old, new)
         {
             return;
         }
-        let of = |header: Option<&RecordHeader>| header.map_or_else(Vec::new, |header| index_keys(key, header));
+        let of = |header: Option<&StoredObjectIndexedMetadata>| {
+            header.map_or_else(Vec::new, |header| index_keys(key, header))
+        };
         let (mut old, mut new) = (of(old), of(new));
         old.sort_unstable();
         new.sort_unstable();
@@ -83,7 +90,7 @@ impl State {
     }
 
     /// Appends an applied change to the history.
-    pub(crate) fn append_to_history(&mut self, event: &Arc<ChangeEvent>) {
+    pub(crate) fn append_to_history(&mut self, event: &Arc<ObjectChangeEvent>) {
         for topic in event.topics() {
             self.topics.insert((topic, event.revision));
         }
@@ -92,7 +99,7 @@ impl State {
     }
 
     /// Removes the oldest change from the history.
-    pub(crate) fn remove_from_history(&mut self, event: &ChangeEvent) {
+    pub(crate) fn remove_from_history(&mut self, event: &ObjectChangeEvent) {
         for topic in event.topics() {
             self.topics.remove(&(topic, event.revision));
         }
@@ -113,7 +120,7 @@ impl Record {
     }
 }
 
-impl PutOp {
+impl PutObjectOp {
     /// Returns the number of bytes that the written object will contribute to [`State::bytes`].
     pub fn stored_bytes(&self) -> u64 {
         (self.body.len() + self.managed_fields.len() + self.header.encoded_len()) as u64 + OVERHEAD_BYTES
@@ -122,7 +129,7 @@ impl PutOp {
 
 /// Returns the bytes that history holds for one event. `new` is not counted, because it is the current version or the
 /// next event's `old`.
-pub(crate) fn history_size(event: &ChangeEvent) -> u64 {
+pub(crate) fn history_size(event: &ObjectChangeEvent) -> u64 {
     OVERHEAD_BYTES + event.old.as_deref().map_or(0, size)
 }
 
@@ -173,7 +180,7 @@ pub(crate) fn keys(index: &SecondaryIndex, entry: SecondaryIndexKey) -> impl Ite
 }
 
 /// Returns all secondary index keys of one object.
-fn index_keys(key: &Key, header: &RecordHeader) -> Vec<SecondaryIndexKey> {
+fn index_keys(key: &Key, header: &StoredObjectIndexedMetadata) -> Vec<SecondaryIndexKey> {
     let mut all = Vec::with_capacity(8);
     if !header.uid.is_empty() {
         all.push(SecondaryIndexKey::uid(&header.uid));
@@ -189,7 +196,7 @@ fn index_keys(key: &Key, header: &RecordHeader) -> Vec<SecondaryIndexKey> {
 }
 
 /// Returns whether two versions of an object have the same index keys, without computing the hashes.
-fn has_same_index_keys(old: &RecordHeader, new: &RecordHeader) -> bool {
+fn has_same_index_keys(old: &StoredObjectIndexedMetadata, new: &StoredObjectIndexedMetadata) -> bool {
     old.uid == new.uid
         && old.node == new.node
         && old.labels == new.labels
@@ -197,7 +204,7 @@ fn has_same_index_keys(old: &RecordHeader, new: &RecordHeader) -> bool {
         && old.owners.iter().map(|owner| &owner.uid).eq(new.owners.iter().map(|owner| &owner.uid))
 }
 
-fn allocations(header: Option<&RecordHeader>) -> impl Iterator<Item = &str> + Clone {
+fn allocations(header: Option<&StoredObjectIndexedMetadata>) -> impl Iterator<Item = &str> + Clone {
     header.into_iter().flat_map(|header| header.allocations.iter().map(String::as_str))
 }
 

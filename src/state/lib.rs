@@ -32,16 +32,16 @@ pub mod visits;
 mod tests;
 
 pub use codec::export::EPOCH_REVISION_BUMP;
-pub use codec::restore::{CorruptStateError, StateRestorer};
+pub use codec::restore::{CorruptStateError, StateFromRowsLoader};
 pub use command::{
-    ApplyError, Command, CommandOp, CompactHistoryOp, Precondition, PreconditionKind, ProposalId, PutOp,
-    RaiseStateVersionOp, SetStoreSizeQuotaOp, StateCommandOutcome, op,
+    Command, CompactHistoryOp, Precondition, PreconditionKind, ProposalId, PutObjectOp, RaiseStateVersionOp,
+    SetStoreSizeQuotaOp, StateMachineCommandOutcome, StateMachineRejection, StoreTransactionOp, op,
 };
-pub use event::{ChangeEvent, ChangeEventKind, WatchTopic};
+pub use event::{ObjectChangeEvent, ObjectChangeEventKind, WatchTopic};
 pub use key::Key;
 pub use namespace_quota::{ExceededQuotaLimit, QuotaExceeded, QuotaLimit, QuotaLimits};
 pub use outcomes::{MAX_OUTCOMES, RecordedProposalOutcome};
-pub use record::{Record, RecordHeader, StoredOwnerReference};
+pub use record::{Record, StoredObjectIndexedMetadata, StoredOwnerReference};
 pub use store::{AppliedCommandEffects, CompactedError, RaftEntryId, State};
 pub use string_map::CompactStringMap;
 

@@ -22,7 +22,7 @@ use equivalent::{Comparable, Equivalent};
 use imbl::OrdMap;
 
 use crate::key::RefCountedObjectKey;
-use crate::{ApplyError, Key, RecordHeader, State};
+use crate::{Key, State, StateMachineRejection, StoredObjectIndexedMetadata};
 
 /// Prefix of the header fields that hold an object's quota usage. The resource name follows it.
 pub const USAGE_PREFIX: &str = "uses/";
@@ -64,7 +64,7 @@ struct QuotaScopeTagMatcher {
 
 impl QuotaLimits {
     /// Parses the quota limits in a record header, skipping malformed ones. Returns `None` if there are none.
-    pub fn from_header(header: &RecordHeader) -> Option<Self> {
+    pub fn from_header(header: &StoredObjectIndexedMetadata) -> Option<Self> {
         let all: Vec<QuotaLimit> = header
             .fields
             .iter()
@@ -153,7 +153,7 @@ pub(crate) type QuotaUsageTotals = OrdMap<QuotaUsageKey, u128>;
 pub(crate) type QuotasByNamespace = OrdMap<Arc<str>, Arc<Vec<(RefCountedObjectKey, QuotaLimits)>>>;
 
 /// Iterates over the quota usage in a record header, which does not include the object count.
-pub fn usage(header: &RecordHeader) -> impl Iterator<Item = (&str, u64)> + Clone {
+pub fn usage(header: &StoredObjectIndexedMetadata) -> impl Iterator<Item = (&str, u64)> + Clone {
     header.fields.iter().filter_map(|(field, amount)| Some((field.strip_prefix(USAGE_PREFIX)?, amount.parse().ok()?)))
 }
 
@@ -166,7 +166,7 @@ pub fn count_resource(key: &Key) -> String {
 }
 
 /// Returns the comma-separated quota scope tags in a record header.
-pub fn scope_tags(header: &RecordHeader) -> &str {
+pub fn scope_tags(header: &StoredObjectIndexedMetadata) -> &str {
     header.fields.get(SCOPE_TAGS_FIELD).unwrap_or("")
 }
 
@@ -189,27 +189,27 @@ impl State {
     }
 
     /// Returns the first quota whose limits a put of this header would exceed, if any.
-    pub fn exceeded_quota(&self, key: &Key, header: &RecordHeader) -> Option<QuotaExceeded> {
+    pub fn exceeded_quota(&self, key: &Key, header: &StoredObjectIndexedMetadata) -> Option<QuotaExceeded> {
         self.quota_exceeded_by_change(key, self.get(key).map(|record| &record.header), header)
     }
 
     fn quota_exceeded_by_change(
         &self,
         key: &Key,
-        old: Option<&RecordHeader>,
-        new: &RecordHeader,
+        old: Option<&StoredObjectIndexedMetadata>,
+        new: &StoredObjectIndexedMetadata,
     ) -> Option<QuotaExceeded> {
         if self.version < VERSION {
             return None;
         }
         let quotas = self.quotas.get(key.namespace.as_str())?;
         let counted = count_resource(key);
-        let usage_of = |header: &RecordHeader, resource: &str| {
+        let usage_of = |header: &StoredObjectIndexedMetadata, resource: &str| {
             let used = usage(header).find(|(used, _)| *used == resource).map_or(0, |(_, amount)| amount);
             u128::from(used) + u128::from(resource == counted)
         };
         quotas.iter().find_map(|(by, limits)| {
-            let usage_of = |header: Option<&RecordHeader>, resource: &str| {
+            let usage_of = |header: Option<&StoredObjectIndexedMetadata>, resource: &str| {
                 header
                     .filter(|header| limits.matches_scope(scope_tags(header)))
                     .map_or(0, |header| usage_of(header, resource))
@@ -234,21 +234,23 @@ impl State {
     pub(crate) fn check_namespace_quota(
         &self,
         key: &Key,
-        old: Option<&RecordHeader>,
-        new: &RecordHeader,
-    ) -> Result<(), ApplyError> {
-        self.quota_exceeded_by_change(key, old, new).map_or(Ok(()), |exceeded| Err(ApplyError::QuotaExceeded(exceeded)))
+        old: Option<&StoredObjectIndexedMetadata>,
+        new: &StoredObjectIndexedMetadata,
+    ) -> Result<(), StateMachineRejection> {
+        self.quota_exceeded_by_change(key, old, new)
+            .map_or(Ok(()), |exceeded| Err(StateMachineRejection::QuotaExceeded(exceeded)))
     }
 
     /// Updates usage totals and quota limits when one version of a namespaced object replaces another.
     pub(crate) fn update_quota_accounting(
         &mut self,
         key: &RefCountedObjectKey,
-        old: Option<&RecordHeader>,
-        new: Option<&RecordHeader>,
+        old: Option<&StoredObjectIndexedMetadata>,
+        new: Option<&StoredObjectIndexedMetadata>,
     ) {
-        let unchanged =
-            |old: &RecordHeader, new: &RecordHeader| scope_tags(old) == scope_tags(new) && usage(old).eq(usage(new));
+        let unchanged = |old: &StoredObjectIndexedMetadata, new: &StoredObjectIndexedMetadata| {
+            scope_tags(old) == scope_tags(new) && usage(old).eq(usage(new))
+        };
         if !old.zip(new).is_some_and(|(old, new)| unchanged(old, new)) {
             if let Some(header) = old {
                 self.adjust_object_usage(key, header, |total, n| total - n);
@@ -263,7 +265,7 @@ impl State {
         }
     }
 
-    fn adjust_object_usage(&mut self, key: &Key, header: &RecordHeader, change: fn(u128, u128) -> u128) {
+    fn adjust_object_usage(&mut self, key: &Key, header: &StoredObjectIndexedMetadata, change: fn(u128, u128) -> u128) {
         self.adjust_usage(key, scope_tags(header), &count_resource(key), |total| change(total, 1));
         for (resource, n) in usage(header) {
             self.adjust_usage(key, scope_tags(header), resource, |total| change(total, n.into()));

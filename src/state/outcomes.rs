@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use imbl::OrdMap;
 use siphasher::sip::SipHasher13;
 
-use crate::{ProposalId, State, StateCommandOutcome};
+use crate::{ProposalId, State, StateMachineCommandOutcome};
 
 /// Maximum number of proposal outcomes that the state retains for deduplication.
 pub const MAX_OUTCOMES: usize = 65_536;
@@ -24,7 +24,7 @@ pub struct RecordedProposalOutcome {
 }
 
 /// Proposal outcomes in the order they were applied, keyed by an increasing sequence number.
-pub(crate) type OutcomeTable = OrdMap<u64, (ProposalId, Arc<StateCommandOutcome>)>;
+pub(crate) type OutcomeTable = OrdMap<u64, (ProposalId, Arc<StateMachineCommandOutcome>)>;
 
 /// A lazily built index from proposal ID to sequence number in the outcome table.
 ///
@@ -63,7 +63,7 @@ impl LazyProposalOutcomeIndex {
 
 impl State {
     /// Returns the outcome of a proposal if it was applied recently enough to be still retained.
-    pub fn outcome_of(&self, proposal: ProposalId) -> Option<&StateCommandOutcome> {
+    pub fn outcome_of(&self, proposal: ProposalId) -> Option<&StateMachineCommandOutcome> {
         let number = self.proposal_index.get_or_build(&self.outcomes).get(&proposal)?;
         self.outcomes.get(number).map(|(_, outcome)| outcome.as_ref())
     }
@@ -71,7 +71,7 @@ impl State {
     pub(crate) fn record_outcome(
         &mut self,
         proposal: ProposalId,
-        outcome: &StateCommandOutcome,
+        outcome: &StateMachineCommandOutcome,
     ) -> RecordedProposalOutcome {
         let number = self.proposals_next;
         self.proposals_next += 1;
@@ -84,7 +84,12 @@ impl State {
     }
 
     /// Inserts an outcome into the table. Returns false if the proposal already had one.
-    pub(crate) fn insert_outcome(&mut self, number: u64, proposal: ProposalId, outcome: StateCommandOutcome) -> bool {
+    pub(crate) fn insert_outcome(
+        &mut self,
+        number: u64,
+        proposal: ProposalId,
+        outcome: StateMachineCommandOutcome,
+    ) -> bool {
         let new = self.proposal_index.get_or_build_mut(&self.outcomes).insert(proposal, number).is_none();
         self.outcomes.insert(number, (proposal, Arc::new(outcome)));
         new

@@ -25,7 +25,7 @@ pub struct StoredOwnerReference {
 /// The metadata of a stored object that selectors, controllers and indexes read without parsing its JSON. The proposer
 /// computes it from the body.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RecordHeader {
+pub struct StoredObjectIndexedMetadata {
     /// The object's `metadata.uid`.
     pub uid: String,
     /// The object's `metadata.labels`.
@@ -52,7 +52,7 @@ pub struct RecordHeader {
 
 /// Protobuf encoding of a record header. Fields 2 and 4 are `map<string, string>`, and field 3 is a repeated
 /// [`StoredOwnerReference`].
-impl prost::Message for RecordHeader {
+impl prost::Message for StoredObjectIndexedMetadata {
     fn encode_raw(&self, out: &mut impl BufMut) {
         encode_text(1, &self.uid, out);
         self.labels.encode(2, out);
@@ -108,7 +108,7 @@ impl prost::Message for RecordHeader {
     }
 }
 
-impl RecordHeader {
+impl StoredObjectIndexedMetadata {
     fn numbers(&self) -> [(u32, i64); 3] {
         [(7, self.deletion_ms), (8, self.creation_ms), (9, self.generation)]
     }
@@ -135,7 +135,7 @@ fn encode_text(tag: u32, text: &String, out: &mut impl BufMut) {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
     /// Metadata that can be read without parsing the body.
-    pub header: RecordHeader,
+    pub header: StoredObjectIndexedMetadata,
     /// The object's JSON without `metadata.resourceVersion` and `metadata.managedFields`.
     pub body: Bytes,
     /// Byte offset in `body` at which the quoted revision is inserted, directly after `"resourceVersion":`.

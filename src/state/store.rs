@@ -11,8 +11,8 @@ use crate::key::{BorrowedObjectKey, RefCountedObjectKey};
 use crate::namespace_quota::{QuotaUsageTotals, QuotasByNamespace};
 use crate::outcomes::{LazyProposalOutcomeIndex, OutcomeTable};
 use crate::{
-    ChangeEvent, CompactStringMap, Key, Record, RecordedProposalOutcome, Revision, StateCommandOutcome, WatchTopic,
-    visits,
+    CompactStringMap, Key, ObjectChangeEvent, Record, RecordedProposalOutcome, Revision, StateMachineCommandOutcome,
+    WatchTopic, visits,
 };
 
 /// The term and index that identify an entry in the Raft log.
@@ -38,11 +38,11 @@ pub struct CompactedError {
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppliedCommandEffects {
     /// Result to return to the proposer.
-    pub outcome: StateCommandOutcome,
+    pub outcome: StateMachineCommandOutcome,
     /// Change events that the command produced, in revision order.
-    pub events: Vec<Arc<ChangeEvent>>,
+    pub events: Vec<Arc<ObjectChangeEvent>>,
     /// Events that a compaction in the command dropped from history.
-    pub compacted_events: Vec<Arc<ChangeEvent>>,
+    pub compacted_events: Vec<Arc<ObjectChangeEvent>>,
     /// The entry added to the outcome table. `None` if the command has no proposal ID or is a duplicate of an earlier
     /// proposal.
     pub recorded_outcome: Option<RecordedProposalOutcome>,
@@ -53,7 +53,7 @@ pub struct AppliedCommandEffects {
 pub struct State {
     pub(crate) objects: OrdMap<RefCountedObjectKey, Arc<Record>>,
     /// All change events after `compacted`, without gaps.
-    pub(crate) events: OrdMap<Revision, Arc<ChangeEvent>>,
+    pub(crate) events: OrdMap<Revision, Arc<ObjectChangeEvent>>,
     /// Index of the change history by watch topic.
     pub(crate) topics: OrdSet<(WatchTopic, Revision)>,
     pub(crate) index: SecondaryIndex,

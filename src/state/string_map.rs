@@ -190,7 +190,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
-    use crate::RecordHeader;
+    use crate::StoredObjectIndexedMetadata;
 
     /// A message whose labels are encoded by prost's own map support, to compare the hand-written encoding with.
     #[derive(Clone, PartialEq, prost::Message)]
@@ -217,10 +217,10 @@ mod tests {
             prop_assert_eq!(pairs == map.iter().collect::<CompactStringMap>(), true);
 
             let reference = ProstLabelsMessage { labels: map }.encode_to_vec();
-            let header = RecordHeader { labels: pairs, ..RecordHeader::default() };
+            let header = StoredObjectIndexedMetadata { labels: pairs, ..StoredObjectIndexedMetadata::default() };
             prop_assert_eq!(&header.encode_to_vec(), &reference);
             prop_assert_eq!(header.encoded_len(), reference.len());
-            prop_assert_eq!(RecordHeader::decode(reference.as_slice()).expect("decodes"), header);
+            prop_assert_eq!(StoredObjectIndexedMetadata::decode(reference.as_slice()).expect("decodes"), header);
         }
     }
 }

@@ -24,12 +24,12 @@ const LABEL: &str = "kept=secret";
 const LEASE_SECONDS: i32 = 2;
 const NAMESPACE: &str = "controller";
 
-struct TestControllerInstance {
+struct KubeRsTestController {
     name: String,
     client: Client,
 }
 
-impl TestControllerInstance {
+impl KubeRsTestController {
     fn api<K>(&self) -> Api<K>
     where
         K: Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
@@ -87,7 +87,7 @@ impl TestControllerInstance {
 
 async fn reconcile(
     map: Arc<ConfigMap>,
-    instance: Arc<TestControllerInstance>,
+    instance: Arc<KubeRsTestController>,
 ) -> Result<Action, kube_runtime::finalizer::Error<kube::Error>> {
     let (maps, instance) = (&instance.api::<ConfigMap>(), &instance);
     finalizer(maps, FINALIZER, map, |event| async move {
@@ -103,7 +103,7 @@ async fn reconcile(
     .await
 }
 
-async fn apply_secret(instance: &TestControllerInstance, map: &ConfigMap) -> kube::Result<Action> {
+async fn apply_secret(instance: &KubeRsTestController, map: &ConfigMap) -> kube::Result<Action> {
     let name = map.name_any();
     let data = map.data.clone().unwrap_or_default();
     let secret = json!({
@@ -122,8 +122,8 @@ pub async fn survives_failover(local: &LocalTestCluster) {
     let namespaces: Api<k8s_openapi::api::core::v1::Namespace> = Api::all(client.clone());
     let namespace = serde_json::from_value(json!({"metadata": {"name": NAMESPACE}})).expect("a namespace");
     namespaces.create(&PostParams::default(), &namespace).await.expect("made");
-    let start = |name: &str| tokio::spawn(TestControllerInstance { name: name.into(), client: client.clone() }.run());
-    let here = TestControllerInstance { name: String::new(), client: client.clone() };
+    let start = |name: &str| tokio::spawn(KubeRsTestController { name: name.into(), client: client.clone() }.run());
+    let here = KubeRsTestController { name: String::new(), client: client.clone() };
     let (maps, secrets) = (here.api::<ConfigMap>(), here.api::<Secret>());
     let first = start("first");
     let map = json!({"metadata": {"name": "a", "labels": {"kept": "secret"}}, "data": {"k": "1"}});

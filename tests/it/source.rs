@@ -111,7 +111,7 @@ fn only_its_own_folder_of_the_kubelet_names_docker() {
     const ALLOWED: &[(&str, &[&str])] = &[
         ("runtime/mod.rs", &["pub mod docker;"]),
         ("runtime/select.rs", &["docker::DockerRuntime", "DockerRuntime::new"]),
-        ("image/registry.rs", &["docker.io", "dockerconfigjson", "dockercfg", "Docker configuration"]),
+        ("image/registry.rs", &["docker.io", "dockerconfigjson", "dockercfg", "Docker configuration", "DockerConfig"]),
         ("node/interfaces.rs", &["\"docker\""]),
     ];
     let (kubelet, mut found) = (root().join("src/kubelet"), Vec::new());

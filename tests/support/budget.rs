@@ -1,5 +1,5 @@
-//! A time and memory budget for one piece of work, for the tests that use `objects::extreme`. A test binary includes this
-//! file once with `#[path]`; it becomes that binary's allocator. The crate needs `libc`.
+//! A time and memory budget for one piece of work, for the tests that use `objects::extreme`. A test binary includes
+//! this file once with `#[path]`; it becomes that binary's allocator. The crate needs `libc`.
 //!
 //! Both measures belong to the calling thread, so other tests and a loaded machine do not affect them.
 

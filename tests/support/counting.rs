@@ -1,5 +1,5 @@
-//! An allocator that counts the bytes in use, for tests of what something costs in memory. A test binary includes it with
-//! `#[path]`; it becomes that binary's allocator.
+//! An allocator that counts the bytes in use, for tests of what something costs in memory. A test binary includes it
+//! with `#[path]`; it becomes that binary's allocator.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicI64, Ordering};

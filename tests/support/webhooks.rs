@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use control::ControlSettings;
-use control::admission::{AdmissionError, AdmissionOperation, AdmissionPhase, AdmissionRequest, AdmissionWebhooks};
+use control::ControllerAndAdmissionConfig;
+use control::admission::{
+    AdmissionError, AdmissionOperation, AdmissionRequest, AdmissionWebhookPhase, AdmissionWebhooks,
+};
 use objects::{Kind, meta};
 use serde_json::Value;
 use state::State;
@@ -19,8 +21,8 @@ pub struct FakePodAdmissionWebhooks {
 
 impl FakePodAdmissionWebhooks {
     /// Returns default settings with these webhooks.
-    pub fn settings(self) -> ControlSettings {
-        ControlSettings { webhooks: Some(Arc::new(self)), ..ControlSettings::default() }
+    pub fn settings(self) -> ControllerAndAdmissionConfig {
+        ControllerAndAdmissionConfig { webhooks: Some(Arc::new(self)), ..ControllerAndAdmissionConfig::default() }
     }
 }
 
@@ -32,7 +34,7 @@ impl AdmissionWebhooks for FakePodAdmissionWebhooks {
 
     async fn call(
         &self,
-        phase: AdmissionPhase,
+        phase: AdmissionWebhookPhase,
         request: &AdmissionRequest<'_>,
         _: &State,
     ) -> Result<Option<Value>, AdmissionError> {
@@ -43,7 +45,7 @@ impl AdmissionWebhooks for FakePodAdmissionWebhooks {
         })
         .await;
         let mut pod = request.object.clone();
-        if phase == AdmissionPhase::Validating {
+        if phase == AdmissionWebhookPhase::Validating {
             let is_denied = pod.to_string().contains("forbidden");
             return if is_denied { Err(AdmissionError::Forbidden("denied by the webhook".into())) } else { Ok(None) };
         }

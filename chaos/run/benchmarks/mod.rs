@@ -22,13 +22,13 @@ use anyhow::{Context as _, Result, bail};
 
 use super::history::Micros;
 use super::report::{format_micros, gap_at, quantile};
-use super::targets::{ChaosTarget, ChaosTargetArgs, ChaosTargetCapability, ChaosTargetClusterSpec};
-use super::{ChaosHistoryRecorderTasks, ChaosSession, command};
+use super::targets::{ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetArgs, ChaosTargetClusterSpec};
+use super::{ChaosHistoryRecorderTasks, RunningChaosTest, command};
 use crate::{SeededRng, parse_duration};
 
 /// The kind of cluster that an availability benchmark needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BenchmarkClusterRequirement {
+pub enum BenchmarkRequiredClusterKind {
     /// Only masters.
     Masters,
     /// Masters and two nodes.
@@ -50,7 +50,7 @@ pub struct AvailabilityBenchmark {
     /// Description of the target that the result must meet.
     pub objective: &'static str,
     /// The kind of cluster that the benchmark needs.
-    pub requires: BenchmarkClusterRequirement,
+    pub requires: BenchmarkRequiredClusterKind,
     /// Settings that differ from the defaults for this benchmark.
     settings: &'static [(&'static str, &'static str)],
     /// Default duration, for benchmarks that run for a fixed time.
@@ -63,7 +63,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "leader-killed",
         objective: "last to next accepted write: median at most 500 ms, p99 at most 1.5 s",
-        requires: BenchmarkClusterRequirement::Masters,
+        requires: BenchmarkRequiredClusterKind::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(leader_killed::measure(bench)),
@@ -71,7 +71,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "restarts",
         objective: "planned restart of every master under load: no request fails with retries, none takes more than 500 ms",
-        requires: BenchmarkClusterRequirement::Masters,
+        requires: BenchmarkRequiredClusterKind::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(restarts::measure(bench)),
@@ -79,7 +79,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "controllers",
         objective: "after loss of the leader controllers act within 1 s of the new leader's first write",
-        requires: BenchmarkClusterRequirement::Masters,
+        requires: BenchmarkRequiredClusterKind::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(controllers::measure(bench)),
@@ -87,7 +87,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "follower",
         objective: "a follower that was down under load catches up without slowing writes",
-        requires: BenchmarkClusterRequirement::Masters,
+        requires: BenchmarkRequiredClusterKind::Masters,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(follower::measure(bench)),
@@ -95,7 +95,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "node-killed",
         objective: "a dead node's pods run elsewhere within 15 s",
-        requires: BenchmarkClusterRequirement::Nodes,
+        requires: BenchmarkRequiredClusterKind::Nodes,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(node_killed::measure(bench, false, Duration::from_secs(15))),
@@ -103,7 +103,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "node-killed-tuned",
         objective: "the same within 5 s, with node-monitor-grace-period and pod-eviction-timeout at 1 s",
-        requires: BenchmarkClusterRequirement::Nodes,
+        requires: BenchmarkRequiredClusterKind::Nodes,
         settings: &[("node-monitor-grace-period", "1s"), ("pod-eviction-timeout", "1s")],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(node_killed::measure(bench, false, Duration::from_secs(5))),
@@ -111,7 +111,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "machine-killed",
         objective: "a machine that leads and runs pods dies: pods elsewhere within 15 s, and the gap of a killed leader",
-        requires: BenchmarkClusterRequirement::Nodes,
+        requires: BenchmarkRequiredClusterKind::Nodes,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(node_killed::measure(bench, true, Duration::from_secs(15))),
@@ -119,7 +119,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "cut-off",
         objective: "the leader is cut off: a write is accepted within 2 s, and the old leader serves no stale read",
-        requires: BenchmarkClusterRequirement::Machines,
+        requires: BenchmarkRequiredClusterKind::Machines,
         settings: &[],
         default_duration: Duration::ZERO,
         measure: |bench| Box::pin(leader_partitioned::measure(bench)),
@@ -127,7 +127,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "topology",
         objective: "one-way and flapping partitions: at most one change of leader per change of topology",
-        requires: BenchmarkClusterRequirement::Machines,
+        requires: BenchmarkRequiredClusterKind::Machines,
         settings: &[],
         default_duration: Duration::from_secs(1_800),
         measure: |bench| Box::pin(topology::measure(bench)),
@@ -135,7 +135,7 @@ pub const ALL: &[AvailabilityBenchmark] = &[
     AvailabilityBenchmark {
         name: "needless",
         objective: "10 % of packets lost, every core busy: no pod is moved",
-        requires: BenchmarkClusterRequirement::MachinesAndNodes,
+        requires: BenchmarkRequiredClusterKind::MachinesAndNodes,
         settings: &[],
         default_duration: Duration::from_secs(3_600),
         measure: |bench| Box::pin(false_evictions::measure(bench)),
@@ -151,7 +151,7 @@ pub struct AvailabilityBenchmarkResult {
 
 /// The cluster and parameters with which an availability benchmark runs.
 pub struct AvailabilityBenchmarkContext {
-    session: ChaosSession,
+    session: RunningChaosTest,
     kills: usize,
     duration: Duration,
     follower_downtime: Duration,
@@ -237,7 +237,7 @@ impl AvailabilityBenchmarkArgs {
     ) -> Result<Option<AvailabilityBenchmarkResult>> {
         let nodes = if matches!(
             figure.requires,
-            BenchmarkClusterRequirement::Nodes | BenchmarkClusterRequirement::MachinesAndNodes
+            BenchmarkRequiredClusterKind::Nodes | BenchmarkRequiredClusterKind::MachinesAndNodes
         ) {
             2
         } else {
@@ -251,9 +251,9 @@ impl AvailabilityBenchmarkArgs {
         let abilities = target.capabilities();
         let machines = matches!(
             figure.requires,
-            BenchmarkClusterRequirement::Machines | BenchmarkClusterRequirement::MachinesAndNodes
+            BenchmarkRequiredClusterKind::Machines | BenchmarkRequiredClusterKind::MachinesAndNodes
         );
-        if machines && !abilities.contains(&ChaosTargetCapability::Partitions) {
+        if machines && !abilities.contains(&ChaosDriverFaultCapability::Partitions) {
             return Ok(None);
         }
         eprintln!("measuring {}", figure.name);
@@ -265,11 +265,11 @@ impl AvailabilityBenchmarkArgs {
     async fn run_on_target(
         &self,
         figure: &AvailabilityBenchmark,
-        target: &Arc<dyn ChaosTarget>,
+        target: &Arc<dyn ChaosClusterDriver>,
         seed: u64,
     ) -> Result<AvailabilityBenchmarkResult> {
         target.up().await?;
-        let session = ChaosSession::begin(target.clone(), SeededRng::new(seed), seed).await?;
+        let session = RunningChaosTest::begin(target.clone(), SeededRng::new(seed), seed).await?;
         let mut bench = AvailabilityBenchmarkContext {
             session,
             kills: self.kills,

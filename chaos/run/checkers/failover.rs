@@ -38,7 +38,8 @@ mod tests {
     use super::*;
     use crate::run::stability::record::ContainerStartEvent;
 
-    /// Returns the violations after a change to a good history, in which `c` is powered off at 100 and the pod is released at 130.
+    /// Returns the violations after a change to a good history, in which `c` is powered off at 100 and the pod is
+    /// released at 130.
     fn broken(change: impl FnOnce(&mut PowerOffTestObservations)) -> String {
         let starts = PowerOffTestPodRole::ALL.into_iter().zip([111, 115, 132]);
         let starts = starts.map(|(role, at)| ContainerStartEvent { at, machine: "a".into(), role }).collect();

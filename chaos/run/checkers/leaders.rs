@@ -23,14 +23,14 @@ pub fn check_one_leader_per_term(record: &ChaosRunHistory) -> ChaosCheckerFindin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::{LeadershipSample, RecordedSnapshotRestore};
+    use crate::run::history::{ObservedRaftLeadershipStatus, RecordedSnapshotRestore};
 
     #[test]
     fn two_leaders_of_a_term_are_found() {
         let check = |samples: &[(u64, &str, bool, u64)],
                      restores: Vec<RecordedSnapshotRestore>,
                      (checked, broken): (usize, usize)| {
-            let sample = |&(at, master, leads, term): &(u64, &str, bool, u64)| LeadershipSample {
+            let sample = |&(at, master, leads, term): &(u64, &str, bool, u64)| ObservedRaftLeadershipStatus {
                 at,
                 master: master.into(),
                 reachable: true,

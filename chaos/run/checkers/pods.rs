@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::ChaosCheckerFindings;
-use crate::run::history::{ChaosRunHistory, PodObservation};
+use crate::run::history::{ChaosRunHistory, ObservedPodNodeAndPhase};
 
 /// Checks that a pod's node, terminal phase and deletion timestamp never change once set.
 pub fn check_pod_transitions(record: &ChaosRunHistory) -> ChaosCheckerFindings {
-    let mut pods: BTreeMap<&str, &PodObservation> = BTreeMap::new();
+    let mut pods: BTreeMap<&str, &ObservedPodNodeAndPhase> = BTreeMap::new();
     let mut result = ChaosCheckerFindings::default();
     let mut restores = record.restores.iter().map(|restore| restore.restored).peekable();
     for seen in &record.pods {
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn a_pod_that_moves_or_is_unbound_is_found() {
-        let seen = |uid: &str, node: &str| PodObservation {
+        let seen = |uid: &str, node: &str| ObservedPodNodeAndPhase {
             at: 0,
             uid: uid.into(),
             name: "p".into(),
@@ -92,15 +92,15 @@ mod tests {
             phase: "Running".into(),
             ending: false,
         };
-        let judge = |pods: Vec<PodObservation>, broken: usize| {
+        let judge = |pods: Vec<ObservedPodNodeAndPhase>, broken: usize| {
             let record = ChaosRunHistory { pods, ..ChaosRunHistory::default() };
             assert_eq!(check_pod_transitions(&record).violations.len(), broken, "{:?}", record.pods);
         };
         let check = |all: &[(&str, &str)], broken: usize| {
             judge(all.iter().map(|(uid, node)| seen(uid, node)).collect(), broken);
         };
-        let failed = PodObservation { phase: "Failed".into(), ..seen("1", "a") };
-        let ending = PodObservation { ending: true, ..seen("1", "a") };
+        let failed = ObservedPodNodeAndPhase { phase: "Failed".into(), ..seen("1", "a") };
+        let ending = ObservedPodNodeAndPhase { ending: true, ..seen("1", "a") };
         judge(vec![seen("1", "a"), failed.clone(), failed.clone()], 0);
         judge(vec![failed, seen("1", "a")], 1);
         judge(vec![seen("1", "a"), ending.clone(), ending.clone()], 0);

@@ -11,7 +11,7 @@ use crate::run::history::{
 
 /// The creation history of one element of a set.
 #[derive(Default)]
-struct ChaosSetElementHistory {
+struct SetCheckerElementHistory {
     begun: Micros,
     acknowledged: Option<Micros>,
     possible: bool,
@@ -42,12 +42,12 @@ fn check_set(
     restores: &[RecordedSnapshotRestore],
     result: &mut ChaosCheckerFindings,
 ) {
-    let mut elements: BTreeMap<&str, ChaosSetElementHistory> = BTreeMap::new();
+    let mut elements: BTreeMap<&str, SetCheckerElementHistory> = BTreeMap::new();
     for one in history {
         let ChaosClientRequest::Create(name) = &one.call else { continue };
         let element = elements
             .entry(name)
-            .or_insert_with(|| ChaosSetElementHistory { begun: one.begun, ..ChaosSetElementHistory::default() });
+            .or_insert_with(|| SetCheckerElementHistory { begun: one.begun, ..SetCheckerElementHistory::default() });
         match &one.outcome {
             ChaosClientRequestOutcome::Done(_) => {
                 element.times += 1;

@@ -44,7 +44,7 @@ pub fn no_process_restarts(record: &ChaosRunHistory) -> ChaosCheckerFindings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::history::{HostileTenantTestObservations, PodStartupSample};
+    use crate::run::history::{HostileTenantTestObservations, PodStartupLatencySample};
 
     fn counts(
         judge: fn(&ChaosRunHistory) -> ChaosCheckerFindings,
@@ -57,10 +57,10 @@ mod tests {
     #[test]
     fn a_slow_or_missing_start_is_found() {
         let check = |hostile_objects, starts: &[(u64, bool)]| {
-            let start = |&(seconds, is_ready): &(u64, bool)| PodStartupSample {
+            let start = |&(seconds, is_ready): &(u64, bool)| PodStartupLatencySample {
                 waited: seconds * 1_000_000,
                 is_ready,
-                ..PodStartupSample::default()
+                ..PodStartupLatencySample::default()
             };
             let pod_starts = starts.iter().map(start).collect();
             counts(

@@ -1,5 +1,5 @@
-//! Static stability: whatever happens to hactl, no container restarts, no pod is replaced, no session breaks and no connection
-//! or lookup fails. `ToleratedClientFailureCause` lists the only failures that do not count.
+//! Static stability: whatever happens to hactl, no container restarts, no pod is replaced, no session breaks and no
+//! connection or lookup fails. `ToleratedClientFailureCause` lists the only failures that do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::ChaosCheckerFindings;
 use crate::run::history::{
-    ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, ObservedRevision, WatchedChange,
+    ChaosClientRequest, ChaosClientRequestOutcome, ChaosRunHistory, ObservedRevision, RecordedWatchEvent,
 };
 
 /// The workloads whose objects the watch clients follow.
@@ -15,7 +15,7 @@ const WATCHED_WORKLOADS: [&str; 4] = ["registers", "set", "append", "counter"];
 pub fn check_watches(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     let mut result = ChaosCheckerFindings::default();
     // Every change that any client saw, as the first client saw it.
-    let mut known: BTreeMap<ObservedRevision, &WatchedChange> = BTreeMap::new();
+    let mut known: BTreeMap<ObservedRevision, &RecordedWatchEvent> = BTreeMap::new();
     for (name, followed) in &record.followers {
         for part in &followed.parts {
             let mut last = part.after;
@@ -87,8 +87,8 @@ mod tests {
     use super::*;
     use crate::run::history::{ChaosWatchClientHistory, GaplessWatchHistorySegment, RecordedChaosClientOperation};
 
-    fn change(revision: ObservedRevision, value: &str) -> WatchedChange {
-        WatchedChange { revision, object: "o".into(), value: Some(value.into()) }
+    fn change(revision: ObservedRevision, value: &str) -> RecordedWatchEvent {
+        RecordedWatchEvent { revision, object: "o".into(), value: Some(value.into()) }
     }
 
     /// A test watch segment: its start revision, its end revision and the changes received.

@@ -15,13 +15,13 @@ use anyhow::{Result, bail};
 use async_trait::async_trait;
 
 use super::context::NemesisContext;
-use super::targets::ChaosTargetCapability;
+use super::targets::ChaosDriverFaultCapability;
 
 pub use disk::corruption::{is_quarantined, replace};
 pub use process::certificates::LIFE as CERTIFICATE_LIFE;
 
 /// The description of a fault that a nemesis has injected.
-pub struct InjectedFault {
+pub struct InjectedFaultDescription {
     /// The text that describes the fault in the output and the report.
     pub description: String,
     /// Whether the fault affects the leader, so that a write gap is expected.
@@ -30,7 +30,7 @@ pub struct InjectedFault {
     pub effective: bool,
 }
 
-impl InjectedFault {
+impl InjectedFaultDescription {
     /// Describes a fault that was injected. `leader` says whether it affects the leader.
     pub fn new(what: String, leader: bool) -> Self {
         Self { description: what, leader, effective: true }
@@ -46,20 +46,20 @@ impl InjectedFault {
 #[async_trait]
 pub trait Nemesis: Send {
     /// Injects the fault. Returns `None` if no suitable victim is available at the moment.
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>>;
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>>;
 
     /// Heals the fault. It is retried after an error.
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()>;
 }
 
 /// A registry entry that describes a nemesis and creates instances of it.
-pub struct NemesisSpec {
+pub struct NemesisRegistryEntry {
     /// The name by which the nemesis is selected and reported.
     pub name: &'static str,
     /// A one-line description of the nemesis.
     pub about: &'static str,
     /// The capabilities that the nemesis needs from the target.
-    pub needs: &'static [ChaosTargetCapability],
+    pub needs: &'static [ChaosDriverFaultCapability],
     /// Whether no other fault may be active at the same time, because this one needs the other masters or is slow.
     pub exclusive: bool,
     /// Range of the fault's duration, in milliseconds.
@@ -71,23 +71,23 @@ pub struct NemesisSpec {
 const fn nemesis(
     name: &'static str,
     about: &'static str,
-    needs: &'static [ChaosTargetCapability],
+    needs: &'static [ChaosDriverFaultCapability],
     duration: (u64, u64),
     make: fn() -> Box<dyn Nemesis>,
-) -> NemesisSpec {
-    NemesisSpec { name, about, needs, exclusive: false, duration_ms: duration, create: make }
+) -> NemesisRegistryEntry {
+    NemesisRegistryEntry { name, about, needs, exclusive: false, duration_ms: duration, create: make }
 }
 
-const fn exclusive(spec: NemesisSpec) -> NemesisSpec {
-    NemesisSpec { exclusive: true, ..spec }
+const fn exclusive(spec: NemesisRegistryEntry) -> NemesisRegistryEntry {
+    NemesisRegistryEntry { exclusive: true, ..spec }
 }
 
-use ChaosTargetCapability::{
+use ChaosDriverFaultCapability::{
     Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks,
 };
 
 /// All nemeses that scenarios can use.
-pub const ALL: &[NemesisSpec] = &[
+pub const ALL: &[NemesisRegistryEntry] = &[
     nemesis("kill", "kill -9 of a master", &[], (100, 4_000), || Box::new(process::kill::MasterKillNemesis::default())),
     nemesis("pause", "SIGSTOP of a master, later SIGCONT", &[], (500, 6_000), || {
         Box::new(process::pause::MasterPauseNemesis::default())
@@ -162,7 +162,7 @@ pub const ALL: &[NemesisSpec] = &[
         Box::new(admin::snapshot::SnapshotSaveNemesis)
     }),
     nemesis("upgrade", "a master is restarted with the program of --upgrade-to", &[Program], (0, 500), || {
-        Box::new(process::upgrade::UpgradeNemesis)
+        Box::new(process::upgrade::MasterUpgradeNemesis)
     }),
     nemesis(
         "certificates",
@@ -193,7 +193,7 @@ pub const ALL: &[NemesisSpec] = &[
 ///
 /// # Errors
 /// Fails if there is no such nemesis.
-pub fn find(name: &str) -> Result<&'static NemesisSpec> {
+pub fn find(name: &str) -> Result<&'static NemesisRegistryEntry> {
     match ALL.iter().find(|spec| spec.name == name) {
         Some(found) => Ok(found),
         None => bail!("there is no nemesis `{name}`; `chaos list` shows them"),

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use super::chart::{self, ChartSeries, TimeAxis, TimelineBar, escape_html};
 use super::{BUCKET_US, ChaosRunReport, PerSecondRequestStats, format_micros, quantile};
-use crate::run::history::{LeadershipSample, Micros};
+use crate::run::history::{Micros, ObservedRaftLeadershipStatus};
 
 const STYLE: &str = "
 :root { color-scheme: light dark; --text: #1d2733; --soft: #5b6876; --line: #d9dfe6; --back: #fff; --card: #f5f7f9; --good: #1a7f4b;
@@ -140,12 +140,12 @@ fn write_verdicts(page: &mut String, report: &ChaosRunReport) {
 
 /// Returns one timeline lane per master with its leadership status.
 fn leadership_lanes(report: &ChaosRunReport) -> Vec<(String, Vec<TimelineBar>)> {
-    let mut lanes: BTreeMap<&str, Vec<&LeadershipSample>> =
+    let mut lanes: BTreeMap<&str, Vec<&ObservedRaftLeadershipStatus>> =
         report.title.masters.iter().map(|name| (name.as_str(), Vec::new())).collect();
     for sample in &report.leadership {
         lanes.entry(&sample.master).or_default().push(sample);
     }
-    let bar = |sample: &LeadershipSample, to: Micros| {
+    let bar = |sample: &ObservedRaftLeadershipStatus, to: Micros| {
         let (class, label) = match (sample.reachable, sample.leads) {
             (false, _) => ("away", "does not answer".to_owned()),
             (true, true) => ("leads", format!("leads in term {}", sample.term)),

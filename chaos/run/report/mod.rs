@@ -12,7 +12,8 @@ use serde::Serialize;
 
 use super::checkers::{self, ChaosCheckerVerdict};
 use super::history::{
-    ChaosClientRequestOutcome, ChaosRunHistory, LeadershipSample, Micros, RecordedChaosClientOperation, RecordedFault,
+    ChaosClientRequestOutcome, ChaosRunHistory, Micros, ObservedRaftLeadershipStatus, RecordedChaosClientOperation,
+    RecordedFault,
 };
 
 /// Time without an accepted write above which the cluster counts as unavailable, in microseconds.
@@ -87,7 +88,7 @@ pub struct ChaosRunReport {
     pub gaps: Vec<WriteUnavailabilityWindow>,
     pub faults: Vec<RecordedFault>,
     #[serde(rename = "seats")]
-    pub leadership: Vec<LeadershipSample>,
+    pub leadership: Vec<ObservedRaftLeadershipStatus>,
     pub moments: Vec<PerSecondRequestStats>,
     pub faults_from: Micros,
     pub healed: Micros,
@@ -150,7 +151,7 @@ fn per_second_stats(record: &ChaosRunHistory) -> Vec<PerSecondRequestStats> {
 }
 
 /// Returns the times at which a different master became leader.
-pub fn leader_changes(samples: &[LeadershipSample]) -> Vec<Micros> {
+pub fn leader_changes(samples: &[ObservedRaftLeadershipStatus]) -> Vec<Micros> {
     let mut last: Option<(&str, u64)> = None;
     let mut changes = Vec::new();
     for sample in samples.iter().filter(|sample| sample.leads) {
@@ -384,8 +385,13 @@ mod tests {
 
     #[test]
     fn changes_of_leader_are_counted_by_term() {
-        let sample =
-            |master: &str, term| LeadershipSample { at: 0, master: master.into(), reachable: true, leads: true, term };
+        let sample = |master: &str, term| ObservedRaftLeadershipStatus {
+            at: 0,
+            master: master.into(),
+            reachable: true,
+            leads: true,
+            term,
+        };
         assert_eq!(
             leader_changes(&[
                 sample("a", 1),

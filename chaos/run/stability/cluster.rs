@@ -12,8 +12,8 @@ use crate::SeededRng;
 use crate::run::clients::MasterApiClients;
 use crate::run::context::NemesisContext;
 use crate::run::history::ChaosHistoryRecorder;
-use crate::run::targets::systemd::{MACHINES, SystemdChaosTarget};
-use crate::run::targets::{ChaosTarget as _, shell_quote};
+use crate::run::targets::systemd::{MACHINES, SystemdChaosClusterDriver};
+use crate::run::targets::{ChaosClusterDriver as _, shell_quote};
 
 /// Timeout for every wait for a condition. It only detects what never happens; the checkers decide what is too slow.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -35,7 +35,7 @@ pub async fn eventually<T>(condition: &str, check: impl AsyncFn() -> Result<T>) 
 
 /// The installed cluster of a stability run. Queries go to the first machine and use the namespace `default`.
 pub struct StabilityTestCluster {
-    pub lab: Arc<SystemdChaosTarget>,
+    pub lab: Arc<SystemdChaosClusterDriver>,
     pub context: NemesisContext,
 }
 
@@ -44,7 +44,7 @@ impl StabilityTestCluster {
     ///
     /// # Errors
     /// When a step of the installation fails, or the cluster does not become healthy.
-    pub async fn install(lab: Arc<SystemdChaosTarget>, seed: u64) -> Result<Self> {
+    pub async fn install(lab: Arc<SystemdChaosClusterDriver>, seed: u64) -> Result<Self> {
         lab.up().await?;
         let master_clients = MasterApiClients::open(&lab.kubeconfig(), &lab.masters()).await?;
         let context = NemesisContext::new(

@@ -1,4 +1,5 @@
-//! The workload `database` (`database.yaml`): deploys it, collects its clients' attempts and lists its pods and containers.
+//! The workload `database` (`database.yaml`): deploys it, collects its clients' attempts and lists its pods and
+//! containers.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +15,7 @@ use super::cluster::{StabilityTestCluster, eventually};
 use super::probes;
 use super::record::{PodAndContainerInventory, StabilityTestRequestAttempt, StabilityTestRequestKind, now};
 use crate::run::history::Micros;
-use crate::run::targets::ChaosTarget as _;
+use crate::run::targets::ChaosClusterDriver as _;
 use crate::run::targets::systemd::{MACHINES, POSTGRES_ARCHIVE};
 
 /// The machine on which `database.yaml` places PostgreSQL.
@@ -70,7 +71,8 @@ impl<'a> PostgresTestWorkload<'a> {
         Ok(workload)
     }
 
-    /// Waits until the machine's Ingress has served a request that began after this call, and returns when that one began.
+    /// Waits until the machine's Ingress has served a request that began after this call, and returns when that one
+    /// began.
     ///
     /// # Errors
     /// When it does not within the limit of [`eventually`].

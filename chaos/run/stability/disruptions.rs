@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use super::cluster::{StabilityTestCluster, eventually};
 use super::database::PostgresTestWorkload;
 use super::record::{ToleratedClientFailureCause, ToleratedClientFailureWindow, now};
-use crate::run::targets::ChaosTarget as _;
+use crate::run::targets::ChaosClusterDriver as _;
 use crate::run::targets::systemd::{MACHINES, RECOVERY_KEY};
 
 /// Script that kills hactl with SIGKILL and waits until the process is gone.

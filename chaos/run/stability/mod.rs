@@ -1,7 +1,7 @@
 //! Static stability: scenarios that disrupt hactl under a real database, on the target `systemd`.
 //!
 //! Unlike the other scenarios, these are fixed sequences with one fault at a time, and their clients are applications
-//! rather than API clients. The `undisturbed` and `failover` checkers evaluate the [`record`].
+//! rather than API clients. The `undisturbed` and `failover` checkers evaluate the `record` of the run.
 
 mod cluster;
 mod database;
@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::history::{ChaosHistoryRecorder, ConfiguredWorkloadsAndNemeses, RecordedFault};
 use super::report::{ChaosReportHeader, ChaosRunReport};
-use super::targets::systemd::{MACHINES, SystemdChaosTarget};
+use super::targets::systemd::{MACHINES, SystemdChaosClusterDriver};
 use super::{CONVERGENCE_TIMEOUT, FAULT_FREE_PERIOD, observe, take_record};
 use cluster::StabilityTestCluster;
 use database::{DATABASE_MACHINE, PostgresTestWorkload};
@@ -26,7 +26,7 @@ use disruptions::{StabilityTestDisruption, StabilityTestDisruptionRunner};
 use power_off::{PowerOffTestTimeLimits, VICTIM};
 use record::{StabilityTestWorkloadResults, now};
 
-pub use probes::ChaosDatabaseProbeArgs;
+pub use probes::ChaosDatabaseClientArgs;
 
 /// The name of the workload that all stability scenarios run.
 pub const WORKLOAD: &str = "database";
@@ -101,7 +101,7 @@ impl StabilityTestScenario {
     /// Fails if the cluster or the workload does not start. Later errors are findings in the report.
     pub(super) async fn perform(
         &self,
-        lab: Arc<SystemdChaosTarget>,
+        lab: Arc<SystemdChaosClusterDriver>,
         seed: u64,
         stop: CancellationToken,
     ) -> Result<ChaosRunReport> {
@@ -109,7 +109,7 @@ impl StabilityTestScenario {
         run.await.unwrap_or_else(|| Err(anyhow!("interrupted")))
     }
 
-    async fn run(&self, lab: Arc<SystemdChaosTarget>, seed: u64) -> Result<ChaosRunReport> {
+    async fn run(&self, lab: Arc<SystemdChaosClusterDriver>, seed: u64) -> Result<ChaosRunReport> {
         let cluster = StabilityTestCluster::install(lab, seed).await?;
         let history = &cluster.context.history;
         log(history, "three masters and three nodes are installed");

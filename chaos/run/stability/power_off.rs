@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use super::cluster::{StabilityTestCluster, eventually};
 use super::record::{ContainerStartEvent, PowerOffTestObservations, PowerOffTestPodRole, micros, now};
 use crate::run::history::Micros;
-use crate::run::targets::ChaosTarget as _;
+use crate::run::targets::ChaosClusterDriver as _;
 use crate::run::targets::systemd::MACHINES;
 
 /// The machine that is powered off. It has neither the database nor the kubeconfig's master.
@@ -91,7 +91,8 @@ async fn place_stateful_pods(cluster: &StabilityTestCluster) -> Result<()> {
     cluster.await_healthy().await
 }
 
-/// Waits until `command` prints how to release the waiting pod, which either it or its output must name. Returns the printed command.
+/// Waits until `command` prints how to release the waiting pod, which either it or its output must name. Returns the
+/// printed command.
 async fn advice(cluster: &StabilityTestCluster, command: &str) -> Result<String> {
     let (printed, advice) = eventually(&format!("`{command}` says how to release {WAITING_POD}"), async || {
         // Both commands may report a problem through their exit code.

@@ -25,7 +25,7 @@ type ProbeAttemptResult<T = ()> = Result<T, StabilityTestRequestFailure>;
 
 /// Arguments of `chaos probe`, which runs the database workload's clients in a pod on every machine.
 #[derive(Debug, clap::Args)]
-pub struct ChaosDatabaseProbeArgs {
+pub struct ChaosDatabaseClientArgs {
     /// The machine that the pod runs on
     #[arg(long, env = "NODE_NAME")]
     machine: String,
@@ -34,7 +34,7 @@ pub struct ChaosDatabaseProbeArgs {
     log: PathBuf,
 }
 
-impl ChaosDatabaseProbeArgs {
+impl ChaosDatabaseClientArgs {
     /// Runs until the process is killed.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use tokio::process::Command;
 
-use super::{ChaosTarget, ChaosTargetCapability, ChaosTargetMachine, ProcessSignal, run, run_hactl};
+use super::{ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetMachine, ProcessSignal, run, run_hactl};
 
 /// The master services and their API ports, as in docker-compose.yml.
 const MASTERS: [(&str, u16); 3] = [("master-1", 16443), ("master-2", 17443), ("master-3", 18443)];
@@ -16,13 +16,13 @@ const DATA_DIR: &str = "/var/lib/hactl";
 const NODE_DATA_DIR: &str = "/var/lib/hactl-compose";
 
 /// Chaos target for a cluster that runs under Docker Compose.
-pub struct DockerComposeChaosTarget {
+pub struct DockerComposeClusterDriver {
     program: PathBuf,
     file: PathBuf,
     kubeconfig: tempfile::TempDir,
 }
 
-impl DockerComposeChaosTarget {
+impl DockerComposeClusterDriver {
     /// Creates the target for the services of a Compose file.
     pub fn new(program: PathBuf, file: PathBuf) -> Result<Self> {
         let file = std::path::absolute(file)?;
@@ -60,13 +60,13 @@ fn signal_args(service: &str, signal: ProcessSignal) -> Vec<&str> {
 }
 
 #[async_trait]
-impl ChaosTarget for DockerComposeChaosTarget {
+impl ChaosClusterDriver for DockerComposeClusterDriver {
     fn name(&self) -> &'static str {
         "compose"
     }
 
-    fn capabilities(&self) -> Vec<ChaosTargetCapability> {
-        vec![ChaosTargetCapability::Nodes]
+    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability> {
+        vec![ChaosDriverFaultCapability::Nodes]
     }
 
     async fn up(&self) -> Result<()> {

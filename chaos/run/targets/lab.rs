@@ -15,8 +15,8 @@ use tokio::process::{Child, Command};
 use super::binaries::HactlBinaryOverrides;
 use super::docker_daemon::{PrivateDockerDaemon, command_in_namespace};
 use super::{
-    ChaosTarget, ChaosTargetCapability, ChaosTargetClusterSpec, ChaosTargetMachine, ProcessSignal, remove_cluster_dir,
-    restore_arguments, run, run_hactl, shim,
+    ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetClusterSpec, ChaosTargetMachine, ProcessSignal,
+    remove_cluster_dir, restore_arguments, run, run_hactl, shim,
 };
 
 const API_PORT: u16 = 6443;
@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Chaos target whose machines are network namespaces on this host.
-pub struct NetworkNamespaceChaosTarget {
+pub struct NetnsChaosClusterDriver {
     program: PathBuf,
     dir: PathBuf,
     spec: ChaosTargetClusterSpec,
@@ -46,7 +46,7 @@ fn number() -> u32 {
     std::process::id()
 }
 
-impl NetworkNamespaceChaosTarget {
+impl NetnsChaosClusterDriver {
     /// Creates the target without starting it. Fails without root, `ip` or `nft`, or if `dir` exists.
     pub fn new(program: PathBuf, dir: PathBuf, spec: ChaosTargetClusterSpec) -> Result<Self> {
         // SAFETY: geteuid(2) cannot fail.
@@ -262,7 +262,7 @@ async fn ip(arguments: &[&str]) -> Result<String> {
     run(Command::new("ip").args(arguments)).await
 }
 
-impl Drop for NetworkNamespaceChaosTarget {
+impl Drop for NetnsChaosClusterDriver {
     /// Removes the network if the run ended without `down`. The processes exit together with this one.
     fn drop(&mut self) {
         for (machine, _) in self.host_numbers() {
@@ -279,13 +279,13 @@ impl Drop for NetworkNamespaceChaosTarget {
 }
 
 #[async_trait]
-impl ChaosTarget for NetworkNamespaceChaosTarget {
+impl ChaosClusterDriver for NetnsChaosClusterDriver {
     fn name(&self) -> &'static str {
         "lab"
     }
 
-    fn capabilities(&self) -> Vec<ChaosTargetCapability> {
-        use ChaosTargetCapability::{
+    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability> {
+        use ChaosDriverFaultCapability::{
             Files, Join, Nodes, Partitions, PrivateDocker, Program, Relay, Settings, Shim, SmallDisks,
         };
         vec![Partitions, Relay, Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Program, Nodes]

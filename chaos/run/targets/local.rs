@@ -13,8 +13,8 @@ use tokio::process::Command;
 use super::binaries::HactlBinaryOverrides;
 use super::docker_daemon::PrivateDockerDaemon;
 use super::{
-    ChaosTarget, ChaosTargetCapability, ChaosTargetClusterSpec, ChaosTargetMachine, ProcessSignal, remove_cluster_dir,
-    restore_arguments, run, run_hactl, shim,
+    ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetClusterSpec, ChaosTargetMachine, ProcessSignal,
+    remove_cluster_dir, restore_arguments, run, run_hactl, shim,
 };
 
 /// Size of a master's small file system, in MiB.
@@ -23,7 +23,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Chaos target for a cluster of local processes, managed by `hactl local`.
-pub struct LocalProcessChaosTarget {
+pub struct LocalProcessClusterDriver {
     program: PathBuf,
     dir: PathBuf,
     /// Whether the user chose the directory, in which case it is never removed.
@@ -34,7 +34,7 @@ pub struct LocalProcessChaosTarget {
     docker_daemon: tokio::sync::Mutex<PrivateDockerDaemon>,
 }
 
-impl LocalProcessChaosTarget {
+impl LocalProcessClusterDriver {
     /// Creates the target without starting it. Fails if `dir` holds a cluster and the scenario needs special features.
     pub fn new(program: PathBuf, dir: PathBuf, keep_dir: bool, spec: ChaosTargetClusterSpec) -> Result<Self> {
         let dir = std::path::absolute(dir)?;
@@ -149,13 +149,13 @@ pub fn send_signal(pid: u32, signal: i32) -> Result<()> {
 }
 
 #[async_trait]
-impl ChaosTarget for LocalProcessChaosTarget {
+impl ChaosClusterDriver for LocalProcessClusterDriver {
     fn name(&self) -> &'static str {
         "local"
     }
 
-    fn capabilities(&self) -> Vec<ChaosTargetCapability> {
-        use ChaosTargetCapability::{Files, Join, Nodes, PrivateDocker, Program, Settings, Shim, SmallDisks};
+    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability> {
+        use ChaosDriverFaultCapability::{Files, Join, Nodes, PrivateDocker, Program, Settings, Shim, SmallDisks};
         vec![Files, Join, Shim, SmallDisks, PrivateDocker, Settings, Program, Nodes]
     }
 

@@ -29,7 +29,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A kind of manipulation that a chaos target supports and that a nemesis may require.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ChaosTargetCapability {
+pub enum ChaosDriverFaultCapability {
     /// Each machine has its own address and nftables, so it can be partitioned.
     Partitions,
     /// A delaying relay can be put between two machines.
@@ -52,7 +52,7 @@ pub enum ChaosTargetCapability {
     Nodes,
 }
 
-impl ChaosTargetCapability {
+impl ChaosDriverFaultCapability {
     /// Returns a description of the capability, for error messages.
     pub fn description(self) -> &'static str {
         match self {
@@ -107,10 +107,10 @@ pub struct ChaosTargetClusterSpec {
 
 /// A cluster that chaos tests run against, with administrative access to its machines.
 #[async_trait]
-pub trait ChaosTarget: Send + Sync {
+pub trait ChaosClusterDriver: Send + Sync {
     fn name(&self) -> &'static str;
 
-    fn capabilities(&self) -> Vec<ChaosTargetCapability>;
+    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability>;
 
     /// Creates the cluster, or verifies that it exists.
     async fn up(&self) -> Result<()>;
@@ -176,11 +176,12 @@ pub trait ChaosTarget: Send + Sync {
 /// Command-line arguments that select and configure the chaos target.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ChaosTargetArgs {
-    /// `local`: processes of this machine; `lab`: network namespaces of this machine; `systemd`: containers with systemd
-    /// and Docker on this machine; `compose`: docker-compose.yml; `ssh`: your hosts
+    /// `local`: processes of this machine; `lab`: network namespaces of this machine; `systemd`: containers with
+    /// systemd and Docker on this machine; `compose`: docker-compose.yml; `ssh`: your hosts
     #[arg(long, value_name = "TARGET", default_value = "local", value_parser = ["local", "lab", "systemd", "compose", "ssh"])]
     pub target: String,
-    /// The cluster's directory (local, lab, systemd); on local one that exists is used and kept [default: a new one, removed after success]
+    /// The cluster's directory (local, lab, systemd); on local one that exists is used and kept [default: a new one,
+    /// removed after success]
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// The hactl binary [default: the one next to this program]
@@ -227,27 +228,31 @@ impl ChaosTargetArgs {
     ///
     /// # Errors
     /// When the program is missing, a setting is malformed or the directory exists.
-    pub fn create_systemd(&self, seed: u64) -> Result<systemd::SystemdChaosTarget> {
-        systemd::SystemdChaosTarget::new(self.program()?, &self.directory(seed), &self.parsed_settings()?)
+    pub fn create_systemd(&self, seed: u64) -> Result<systemd::SystemdChaosClusterDriver> {
+        systemd::SystemdChaosClusterDriver::new(self.program()?, &self.directory(seed), &self.parsed_settings()?)
     }
 
     /// Creates the selected target. Nothing is started yet.
     ///
     /// # Errors
     /// Fails if an argument, program or privilege that the target needs is missing.
-    pub fn create(&self, mut spec: ChaosTargetClusterSpec, seed: u64) -> Result<Arc<dyn ChaosTarget>> {
+    pub fn create(&self, mut spec: ChaosTargetClusterSpec, seed: u64) -> Result<Arc<dyn ChaosClusterDriver>> {
         spec.settings.extend(self.parsed_settings()?);
         let dir = || self.directory(seed);
         Ok(match self.target.as_str() {
-            "local" => Arc::new(local::LocalProcessChaosTarget::new(self.program()?, dir(), self.dir.is_some(), spec)?),
-            "lab" => Arc::new(lab::NetworkNamespaceChaosTarget::new(self.program()?, dir(), spec)?),
+            "local" => {
+                Arc::new(local::LocalProcessClusterDriver::new(self.program()?, dir(), self.dir.is_some(), spec)?)
+            }
+            "lab" => Arc::new(lab::NetnsChaosClusterDriver::new(self.program()?, dir(), spec)?),
             "systemd" => Arc::new(self.create_systemd(seed)?),
-            "compose" => Arc::new(compose::DockerComposeChaosTarget::new(self.program()?, self.compose_file.clone())?),
+            "compose" => {
+                Arc::new(compose::DockerComposeClusterDriver::new(self.program()?, self.compose_file.clone())?)
+            }
             _ => {
                 // Report missing arguments before looking for the binary.
                 let hosts = self.hosts.as_ref().context("the target ssh needs --hosts FILE")?;
                 let kubeconfig = self.kubeconfig.clone().context("the target ssh needs --kubeconfig FILE")?;
-                Arc::new(ssh::SshChaosTarget::new(self.program()?, hosts, kubeconfig)?)
+                Arc::new(ssh::SshChaosClusterDriver::new(self.program()?, hosts, kubeconfig)?)
             }
         })
     }

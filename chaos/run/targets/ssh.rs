@@ -9,7 +9,9 @@ use async_trait::async_trait;
 use tokio::process::Command;
 
 use super::hosts::{self, SshHost};
-use super::{ChaosTarget, ChaosTargetCapability, ChaosTargetMachine, ProcessSignal, run, run_hactl, shell_quote};
+use super::{
+    ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetMachine, ProcessSignal, run, run_hactl, shell_quote,
+};
 
 const API_PORT: u16 = 6443;
 const PEER_PORT: u16 = 6444;
@@ -18,13 +20,13 @@ const PROGRAM: &str = "/usr/local/bin/hactl";
 const CONNECT_TIMEOUT_OPTION: &str = "ConnectTimeout=10";
 
 /// Chaos target for an existing cluster whose hosts are reached over SSH.
-pub struct SshChaosTarget {
+pub struct SshChaosClusterDriver {
     program: PathBuf,
     hosts: Vec<SshHost>,
     kubeconfig: PathBuf,
 }
 
-impl SshChaosTarget {
+impl SshChaosClusterDriver {
     /// Creates the target from a hosts file. Fails if the file cannot be read or parsed.
     pub fn new(program: PathBuf, hosts: &Path, kubeconfig: PathBuf) -> Result<Self> {
         let text = std::fs::read_to_string(hosts).with_context(|| format!("cannot read {}", hosts.display()))?;
@@ -64,15 +66,15 @@ pub(super) fn signal_script(signal: ProcessSignal) -> &'static str {
 }
 
 #[async_trait]
-impl ChaosTarget for SshChaosTarget {
+impl ChaosClusterDriver for SshChaosClusterDriver {
     fn name(&self) -> &'static str {
         "ssh"
     }
 
-    fn capabilities(&self) -> Vec<ChaosTargetCapability> {
-        let mut capabilities = vec![ChaosTargetCapability::Partitions, ChaosTargetCapability::Files];
+    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability> {
+        let mut capabilities = vec![ChaosDriverFaultCapability::Partitions, ChaosDriverFaultCapability::Files];
         if self.hosts.iter().any(|host| !host.master) {
-            capabilities.push(ChaosTargetCapability::Nodes);
+            capabilities.push(ChaosDriverFaultCapability::Nodes);
         }
         capabilities
     }

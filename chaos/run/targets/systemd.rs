@@ -1,5 +1,5 @@
-//! Three Debian machines of `tests/systemd-lab`, installed as the README says: each is a master and a node, and systemd runs
-//! hactl. Needs root. The machines are powered off when this process ends, however it ends.
+//! Three Debian machines of `tests/systemd-lab`, installed as the README says: each is a master and a node, and systemd
+//! runs hactl. Needs root. The machines are powered off when this process ends, however it ends.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -11,8 +11,8 @@ use futures::future::try_join_all;
 use tokio::process::{Child, Command};
 
 use super::{
-    ChaosTarget, ChaosTargetCapability, ChaosTargetMachine, ProcessSignal, remove_cluster_dir, run, run_hactl,
-    shell_quote, ssh,
+    ChaosClusterDriver, ChaosDriverFaultCapability, ChaosTargetMachine, ProcessSignal, remove_cluster_dir, run,
+    run_hactl, shell_quote, ssh,
 };
 
 /// The machines' names, which are also their names as masters and as nodes.
@@ -32,7 +32,8 @@ const FLAVOURS: [(&str, std::ops::RangeInclusive<u32>); 3] =
     [("newer", 28..=u32::MAX), ("stable", 26..=26), ("newer", 28..=u32::MAX)];
 
 /// Builds the lab's images if they are not cached, then moves this process into an empty network namespace, which
-/// [`Target::up`] connects to the lab. Call it before any thread is started: existing threads would stay behind.
+/// [`ChaosClusterDriver::up`] connects to the lab. Call it before any thread is started: existing threads would stay
+/// behind.
 ///
 /// # Errors
 /// When the process is not root's, or the images cannot be built.
@@ -49,7 +50,7 @@ pub fn prepare_process() -> Result<()> {
 }
 
 /// Chaos target of three Debian machines on this host, on which systemd runs hactl.
-pub struct SystemdChaosTarget {
+pub struct SystemdChaosClusterDriver {
     program: PathBuf,
     dir: PathBuf,
     /// The settings as flags of `init` and `join`, quoted for a shell.
@@ -58,7 +59,7 @@ pub struct SystemdChaosTarget {
     watchdog: OnceLock<Child>,
 }
 
-impl SystemdChaosTarget {
+impl SystemdChaosClusterDriver {
     /// Creates the target without starting it.
     ///
     /// # Errors
@@ -167,13 +168,13 @@ fn join_command(printed: &str) -> Option<String> {
 }
 
 #[async_trait]
-impl ChaosTarget for SystemdChaosTarget {
+impl ChaosClusterDriver for SystemdChaosClusterDriver {
     fn name(&self) -> &'static str {
         "systemd"
     }
 
-    fn capabilities(&self) -> Vec<ChaosTargetCapability> {
-        vec![ChaosTargetCapability::Partitions, ChaosTargetCapability::Nodes]
+    fn capabilities(&self) -> Vec<ChaosDriverFaultCapability> {
+        vec![ChaosDriverFaultCapability::Partitions, ChaosDriverFaultCapability::Nodes]
     }
 
     async fn up(&self) -> Result<()> {

@@ -12,7 +12,7 @@ use kube::core::WatchEvent;
 
 use super::LABEL;
 use crate::run::clients::{ChaosWorkloadClient, revision};
-use crate::run::history::{ChaosHistoryRecorder, GaplessWatchHistorySegment, ObservedRevision, WatchedChange};
+use crate::run::history::{ChaosHistoryRecorder, GaplessWatchHistorySegment, ObservedRevision, RecordedWatchEvent};
 
 /// Range of the time for which a client watches one master, in milliseconds.
 const STAY_MS: (u64, u64) = (4_000, 15_000);
@@ -88,7 +88,7 @@ async fn follow(client: &mut ChaosWorkloadClient, mut position: ObservedRevision
 }
 
 /// Returns the change in a watch event, if any, and the revision reached. An error event yields its status code.
-fn parse_event(event: WatchEvent<ConfigMap>) -> Result<(Option<WatchedChange>, ObservedRevision), u16> {
+fn parse_event(event: WatchEvent<ConfigMap>) -> Result<(Option<RecordedWatchEvent>, ObservedRevision), u16> {
     let (object, deleted) = match event {
         WatchEvent::Added(object) | WatchEvent::Modified(object) => (object, false),
         WatchEvent::Deleted(object) => (object, true),
@@ -100,7 +100,7 @@ fn parse_event(event: WatchEvent<ConfigMap>) -> Result<(Option<WatchedChange>, O
     let revision = object.metadata.resource_version.and_then(|text| text.parse().ok()).unwrap_or_default();
     let value = object.data.and_then(|data: BTreeMap<String, String>| data.into_values().next());
     let value = if deleted { None } else { Some(value.unwrap_or_default()) };
-    let change = WatchedChange { revision, object: object.metadata.name.unwrap_or_default(), value };
+    let change = RecordedWatchEvent { revision, object: object.metadata.name.unwrap_or_default(), value };
     Ok((Some(change), revision))
 }
 

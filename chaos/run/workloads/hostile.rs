@@ -10,7 +10,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::run::clients::{ApiRequestError, ChaosWorkloadClient};
-use crate::run::history::PodStartupSample;
+use crate::run::history::PodStartupLatencySample;
 use crate::run::observe::is_ready;
 
 /// The name of the tenant's workload.
@@ -124,7 +124,7 @@ fn extreme_objects(seed: u64) -> Vec<Value> {
 /// Returns the path of the collection that `object` belongs to in `namespace`.
 fn collection(namespace: &str, object: &Value) -> Option<String> {
     let api_version = object["apiVersion"].as_str()?;
-    let kind = objects::Kinds::builtin().by_api_version(api_version, object["kind"].as_str()?)?;
+    let kind = objects::ServedKindSet::builtin().by_api_version(api_version, object["kind"].as_str()?)?;
     let prefix = if api_version == "v1" { "api" } else { "apis" };
     Some(format!("/{prefix}/{api_version}/namespaces/{namespace}/{}", kind.plural))
 }
@@ -219,7 +219,7 @@ pub async fn start_pods(client: &mut ChaosWorkloadClient) {
             () = client.stop.cancelled() => false,
         };
         let waited = client.history.now() - begun;
-        client.history.record().tenants.pod_starts.push(PodStartupSample { name, begun, waited, is_ready });
+        client.history.record().tenants.pod_starts.push(PodStartupLatencySample { name, begun, waited, is_ready });
         // A pod that stays is harmless.
         let _ = client.master_client().request(Method::DELETE, &path, None).await;
         client.switch_master();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use control::object::header::PodHeader;
 use control::object::record;
-use state::{ChangeEvent, Key, Record, Revision, State};
+use state::{Key, ObjectChangeEvent, Record, Revision, State};
 
 /// Maximum delay between a reconcile and its writes. Pods may still be created for a replica count that was desired
 /// this long ago.
@@ -22,7 +22,7 @@ pub struct StateChangeInvariantChecker {
     /// The revision up to which changes have been checked.
     position: Revision,
     allocations: BTreeMap<String, Key>,
-    replica_sets: BTreeMap<String, SimCheckedReplicaSet>,
+    replica_sets: BTreeMap<String, ReplicaSetInvariantState>,
     /// The quota of the last state that was checked, in bytes.
     quota: u64,
     bytes: u64,
@@ -30,7 +30,7 @@ pub struct StateChangeInvariantChecker {
 
 /// The recent desired replica counts and the active pods of one ReplicaSet.
 #[derive(Default)]
-struct SimCheckedReplicaSet {
+struct ReplicaSetInvariantState {
     /// The recent desired replica counts, each with the time at which it was set.
     desired: VecDeque<(Duration, usize)>,
     pods: BTreeSet<Key>,
@@ -76,7 +76,7 @@ impl StateChangeInvariantChecker {
         broken.then(|| ("the store keeps its quota", format!("from {before} to {bytes} bytes, of {quota}")))
     }
 
-    fn check_event(&mut self, event: &ChangeEvent, now: Duration, found: &mut Vec<(&'static str, String)>) {
+    fn check_event(&mut self, event: &ObjectChangeEvent, now: Duration, found: &mut Vec<(&'static str, String)>) {
         for claim in event.old.iter().flat_map(|old| &old.header.allocations) {
             self.allocations.remove(claim);
         }
@@ -92,7 +92,7 @@ impl StateChangeInvariantChecker {
         }
     }
 
-    fn set_changed(&mut self, event: &ChangeEvent, now: Duration) {
+    fn set_changed(&mut self, event: &ObjectChangeEvent, now: Duration) {
         let Some(new) = &event.new else {
             self.replica_sets.remove(&event.old.as_ref().map_or_else(String::new, |old| old.header.uid.clone()));
             return;
@@ -104,7 +104,7 @@ impl StateChangeInvariantChecker {
         }
     }
 
-    fn pod_changed(&mut self, event: &ChangeEvent, now: Duration, found: &mut Vec<(&'static str, String)>) {
+    fn pod_changed(&mut self, event: &ObjectChangeEvent, now: Duration, found: &mut Vec<(&'static str, String)>) {
         let versions = event.new.iter().chain(&event.old);
         let Some(uid) = versions.flat_map(|pod| &pod.header.owners).find(|owner| owner.controller) else { return };
         let Some(set) = self.replica_sets.get_mut(&uid.uid) else { return };
@@ -129,11 +129,11 @@ mod tests {
     use std::sync::Arc;
 
     use serde_json::json;
-    use state::{RecordHeader, StoredOwnerReference};
+    use state::{StoredObjectIndexedMetadata, StoredOwnerReference};
 
     use super::*;
 
-    fn record(header: RecordHeader, spec: &serde_json::Value) -> Option<Arc<Record>> {
+    fn record(header: StoredObjectIndexedMetadata, spec: &serde_json::Value) -> Option<Arc<Record>> {
         const BEFORE: &str = "{\"metadata\":{\"resourceVersion\":";
         let body = format!("{BEFORE}}},\"spec\":{spec}}}").into();
         let split = BEFORE.len() as u32;
@@ -141,16 +141,25 @@ mod tests {
     }
 
     fn set(replicas: u64) -> Option<Arc<Record>> {
-        record(RecordHeader { uid: "set".into(), ..RecordHeader::default() }, &json!({ "replicas": replicas }))
+        record(
+            StoredObjectIndexedMetadata { uid: "set".into(), ..StoredObjectIndexedMetadata::default() },
+            &json!({ "replicas": replicas }),
+        )
     }
 
     fn pod(name: &str) -> Option<Arc<Record>> {
         let owners = vec![StoredOwnerReference { uid: "set".into(), controller: true, block_deletion: false }];
-        record(RecordHeader { uid: name.into(), owners, ..RecordHeader::default() }, &json!({}))
+        record(
+            StoredObjectIndexedMetadata { uid: name.into(), owners, ..StoredObjectIndexedMetadata::default() },
+            &json!({}),
+        )
     }
 
     fn service(claim: &str) -> Option<Arc<Record>> {
-        record(RecordHeader { allocations: vec![claim.into()], ..RecordHeader::default() }, &json!({}))
+        record(
+            StoredObjectIndexedMetadata { allocations: vec![claim.into()], ..StoredObjectIndexedMetadata::default() },
+            &json!({}),
+        )
     }
 
     type TestChange<'a> = (&'a str, &'a str, Option<Arc<Record>>, Option<Arc<Record>>);
@@ -161,7 +170,7 @@ mod tests {
         let mut found = Vec::new();
         for (at, (resource, name, old, new)) in changes.iter().enumerate() {
             let key = Key::new("", *resource, "default", *name);
-            let event = ChangeEvent { revision: at as u64 + 1, key, old: old.clone(), new: new.clone() };
+            let event = ObjectChangeEvent { revision: at as u64 + 1, key, old: old.clone(), new: new.clone() };
             all.check_event(&event, Duration::from_secs(at as u64), &mut found);
         }
         let found: Vec<&str> = found.iter().map(|(invariant, _)| *invariant).collect();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::storage::RaftDatabaseKind;
-use consensus::storage::sim::{SimDiskOperationKind, SimStorage};
+use consensus::storage::sim::{SimDiskOperationKind, SimulatedDisk};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
@@ -161,7 +161,7 @@ pub async fn power_at(cluster: Arc<SimCluster>, mut random: SeededRng, duration:
     // Rare operations are never skipped.
     let pass = if matches!(operation, SimDiskOperationKind::Write(_)) { random.between(0, 20) } else { 0 };
     let then = random.between(0, 4);
-    let disks: Vec<(u64, SimStorage)> =
+    let disks: Vec<(u64, SimulatedDisk)> =
         cluster.master_ids().into_iter().filter_map(|id| Some((id, cluster.disk(id)?))).collect();
     let mut hits: Vec<_> = disks.iter().map(|(_, disk)| disk.power_cuts()).collect();
     let before: Vec<u64> = hits.iter().map(|hits| *hits.borrow()).collect();

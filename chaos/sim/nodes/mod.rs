@@ -10,10 +10,10 @@ use async_trait::async_trait;
 use futures::StreamExt as _;
 use kubelet::fencing::guard;
 use kubelet::runtime::hollow::HollowRuntime;
-use kubelet::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeService as _, RuntimeServices, label};
+use kubelet::runtime::{ContainerRuntimeServices, RuntimeContainer, RuntimeContainerState, RuntimeService as _, label};
 use kubelet::{
-    Config, HostIdentity, HostMachine, HostStats, IncomingMasterMessages, KubeletDependencies,
-    KubeletRestartAnnouncement, MasterConnectError, MasterConnector, NodeCapacityOverrides,
+    Config, HostStats, HostSystemIdentifiers, IncomingMasterMessages, KubeletDependencies, KubeletHostInterface,
+    KubeletPlannedRestartNotifier, MasterConnectError, MasterConnector, NodeCapacityOverrides,
 };
 use rpc::client::MasterFailoverClient;
 use rpc::pb;
@@ -43,7 +43,7 @@ const PING_ROUND_TRIP: Duration = Duration::from_millis(1);
 pub struct SimNodes(Mutex<BTreeMap<u64, SimNode>>);
 
 struct SimNode {
-    guard: Arc<guard::HollowNodeFencingGuard>,
+    guard: Arc<guard::HollowNodeFencingWatchdog>,
     runtime: Arc<HollowRuntime>,
     machine: Arc<SimNodeMachine>,
     data_dir: PathBuf,
@@ -53,7 +53,7 @@ struct SimNode {
 
 impl SimNode {
     fn new(runtime: Arc<HollowRuntime>, data_dir: PathBuf) -> Self {
-        let guard = Arc::new(guard::HollowNodeFencingGuard::start(runtime.clone()));
+        let guard = Arc::new(guard::HollowNodeFencingWatchdog::start(runtime.clone()));
         Self { guard, runtime, machine: Arc::default(), data_dir, running: None, holds: 0 }
     }
 }
@@ -81,13 +81,13 @@ impl SimNodeMachine {
 }
 
 /// The host that a simulated kubelet sees: its machine and its connectivity to other nodes.
-struct SimKubeletHost {
+struct SimKubeletHostMachine {
     world: Arc<SimCluster>,
     node: u64,
     machine: Arc<SimNodeMachine>,
 }
 
-impl SimKubeletHost {
+impl SimKubeletHostMachine {
     /// Whether a sandbox runs at one of the target's addresses, on a node that this one reaches in both directions.
     fn reaches(&self, target: &pb::PingTarget) -> bool {
         let SimCluster { net, nodes, .. } = &*self.world;
@@ -99,7 +99,7 @@ impl SimKubeletHost {
 }
 
 #[async_trait]
-impl HostMachine for SimKubeletHost {
+impl KubeletHostInterface for SimKubeletHostMachine {
     async fn ping(&self, targets: &[pb::PingTarget]) -> Vec<pb::PingResult> {
         let failure = |target: &pb::PingTarget| pb::PingResult { node: target.node.clone(), reachable: false };
         let mut results = Vec::from_iter(targets.iter().map(failure));
@@ -136,15 +136,15 @@ impl HostMachine for SimKubeletHost {
         }
     }
 
-    fn identity(&self) -> HostIdentity {
+    fn identity(&self) -> HostSystemIdentifiers {
         let boot_id = format!("boot-{}", self.machine.boots.load(Ordering::Relaxed));
-        HostIdentity { boot_id, ..HostIdentity::default() }
+        HostSystemIdentifiers { boot_id, ..HostSystemIdentifiers::default() }
     }
 }
 
 struct SimKubeletProcess {
     uplink: Arc<SimKubeletMasterConnection>,
-    restart: KubeletRestartAnnouncement,
+    restart: KubeletPlannedRestartNotifier,
     shutdown: CancellationToken,
     task: tokio::task::JoinHandle<()>,
 }
@@ -277,9 +277,9 @@ impl SimCluster {
             addresses: Mutex::new(addresses),
         });
         let ways = KubeletDependencies {
-            services: RuntimeServices::new(node.runtime.clone()),
+            services: ContainerRuntimeServices::new(node.runtime.clone()),
             uplink: uplink.clone(),
-            host: Arc::new(SimKubeletHost { world: self.clone(), node: id, machine: node.machine.clone() }),
+            host: Arc::new(SimKubeletHostMachine { world: self.clone(), node: id, machine: node.machine.clone() }),
             guard: node.guard.clone(),
         };
         let (cluster, stop) = (self.clone(), shutdown.clone());
@@ -334,7 +334,7 @@ impl SimCluster {
             node.runtime.exit_container(&container.id, 137);
         }
         // Fencing leases do not survive a reboot.
-        node.guard = Arc::new(guard::HollowNodeFencingGuard::start(node.runtime.clone()));
+        node.guard = Arc::new(guard::HollowNodeFencingWatchdog::start(node.runtime.clone()));
         ran
     }
 

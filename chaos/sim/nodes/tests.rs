@@ -1,7 +1,7 @@
 //! Tests the checks on running containers, with container runtimes that are populated by hand.
 
 use kubelet::runtime::{ContainerConfig, ImageService as _};
-use state::{Command, CommandOp, Key, PutOp, RaftEntryId, RecordHeader};
+use state::{Command, Key, PutObjectOp, RaftEntryId, StoreTransactionOp, StoredObjectIndexedMetadata};
 
 use super::*;
 use crate::SeededRng;
@@ -43,11 +43,15 @@ async fn nodes(of: &[TestNodeContainers<'_>]) -> Arc<SimCluster> {
 /// Returns a state with the given pods, each bound to a node.
 fn bound(pods: &[(&str, u64)]) -> state::State {
     let put = |key: Key, uid: &str, node: &str| {
-        let header = RecordHeader { uid: uid.to_owned(), node: node.to_owned(), ..RecordHeader::default() };
-        CommandOp::put(PutOp { key, header, ..PutOp::default() })
+        let header = StoredObjectIndexedMetadata {
+            uid: uid.to_owned(),
+            node: node.to_owned(),
+            ..StoredObjectIndexedMetadata::default()
+        };
+        StoreTransactionOp::put(PutObjectOp { key, header, ..PutObjectOp::default() })
     };
     let ids = [FIRST_NODE_ID, FIRST_NODE_ID + 1];
-    let mut ops: Vec<CommandOp> = ids.iter().map(|id| put(Key::node(name(*id)), &uid(*id), "")).collect();
+    let mut ops: Vec<StoreTransactionOp> = ids.iter().map(|id| put(Key::node(name(*id)), &uid(*id), "")).collect();
     ops.push(put(Key::namespace("default"), "uid-of-default", ""));
     ops.extend(pods.iter().map(|(pod, id)| put(Key::new("", "pods", "default", *pod), pod, &name(*id))));
     let mut state = state::State::default();

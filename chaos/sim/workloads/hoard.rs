@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use state::{ApplyError, Command, CommandOp};
+use state::{Command, StateMachineRejection, StoreTransactionOp};
 
 use super::{key, put};
 use crate::SeededRng;
@@ -34,7 +34,8 @@ async fn fill(cluster: &SimCluster, random: &mut SeededRng, round: u64) {
         let Some((_, process)) = random.pick(&processes) else { return };
         let value = format!("h{round}-{number}-{}", "x".repeat(OBJECT_BYTES));
         let outcome = process.replica.propose(put(&format!("hoard-{number}"), &value)).await;
-        if outcome.as_ref().is_ok_and(|outcome| matches!(outcome.rejection, Some(ApplyError::StoreFull(_)))) {
+        if outcome.as_ref().is_ok_and(|outcome| matches!(outcome.rejection, Some(StateMachineRejection::StoreFull(_))))
+        {
             cluster.record_over_quota();
         }
         if !outcome.is_ok_and(|outcome| outcome.rejection.is_none()) || cluster.stop_workloads.is_cancelled() {
@@ -51,7 +52,7 @@ async fn delete_with_retries(cluster: &SimCluster, random: &mut SeededRng, name:
             if process.replica.local_state().get(&key(name)).is_none() && cluster.stop_workloads.is_cancelled() {
                 return;
             }
-            let command = Command { ops: vec![CommandOp::delete(key(name))], ..Command::default() };
+            let command = Command { ops: vec![StoreTransactionOp::delete(key(name))], ..Command::default() };
             if process.replica.propose(command).await.is_ok() {
                 return;
             }

@@ -14,14 +14,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use state::{Command, CommandOp, Key, PutOp, Record, RecordHeader};
+use state::{Command, Key, PutObjectOp, Record, StoreTransactionOp, StoredObjectIndexedMetadata};
 
 use super::cluster::SimCluster;
 use super::observe::{GROUP, RESOURCE};
 use crate::SeededRng;
 
 /// A client workload of the simulation. It runs until the workloads are stopped.
-pub struct SimWorkload {
+pub struct SimClientWorkload {
     /// The name by which the workload is selected and reported.
     pub name: &'static str,
     /// A one-line description of the workload.
@@ -31,38 +31,38 @@ pub struct SimWorkload {
 }
 
 /// All workloads that run in every simulation.
-pub const ALL: &[SimWorkload] = &[
-    SimWorkload {
+pub const ALL: &[SimClientWorkload] = &[
+    SimClientWorkload {
         name: "registers",
         about: "clients read, write, create, swap and delete a few keys through any master",
         run: |world, random| Box::pin(registers::run(world, random)),
     },
-    SimWorkload {
+    SimClientWorkload {
         name: "configs",
         about: "ConfigMaps are created, read, listed, replaced, deleted and watched through any master's API server",
         run: |world, random| Box::pin(configs::run(world, random)),
     },
-    SimWorkload {
+    SimClientWorkload {
         name: "deployments",
         about: "deployments are created, scaled, rolled out and deleted through any master's API server",
         run: |world, random| Box::pin(deployments::run(world, random)),
     },
-    SimWorkload {
+    SimClientWorkload {
         name: "services",
         about: "services that compete for addresses and ports are created and deleted through any master's API server",
         run: |world, random| Box::pin(services::run(world, random)),
     },
-    SimWorkload {
+    SimClientWorkload {
         name: "hoard",
         about: "if the store quota is small, the store is filled until writes are rejected, and emptied",
         run: |world, random| Box::pin(hoard::run(world, random)),
     },
-    SimWorkload {
+    SimClientWorkload {
         name: "terms",
         about: "each leader writes its term, fenced by that term",
         run: |world, random| Box::pin(terms::run(world, random)),
     },
-    SimWorkload {
+    SimClientWorkload {
         name: "quotas",
         about: "clients request more than a ResourceQuota allows, through any master's API server, while it is changed",
         run: |world, random| Box::pin(quotas::run(world, random)),
@@ -78,9 +78,9 @@ pub fn key(name: &str) -> Key {
 pub fn put(name: &str, value: &str) -> Command {
     const BEFORE: &str = "{\"metadata\":{\"resourceVersion\":";
     let body: Bytes = format!("{BEFORE}}},\"value\":\"{value}\"}}").into();
-    let header = RecordHeader { uid: format!("uid-{name}"), ..RecordHeader::default() };
-    let put = PutOp { key: key(name), header, body, split: BEFORE.len() as u32, managed_fields: Bytes::new() };
-    Command { ops: vec![CommandOp::put(put)], ..Command::default() }
+    let header = StoredObjectIndexedMetadata { uid: format!("uid-{name}"), ..StoredObjectIndexedMetadata::default() };
+    let put = PutObjectOp { key: key(name), header, body, split: BEFORE.len() as u32, managed_fields: Bytes::new() };
+    Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }
 }
 
 /// Returns the value of a test object.

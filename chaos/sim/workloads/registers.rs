@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use state::{ApplyError, Command, CommandOp, Precondition, Revision, StateCommandOutcome};
+use state::{Command, Precondition, Revision, StateMachineCommandOutcome, StateMachineRejection, StoreTransactionOp};
 
 use super::{key, put, value};
 use crate::SeededRng;
@@ -87,7 +87,7 @@ impl SimLinearizabilityTestClient {
             }
             _ => (
                 SimRegisterOperation::Delete,
-                Command { ops: vec![CommandOp::delete(key(register))], ..Command::default() },
+                Command { ops: vec![StoreTransactionOp::delete(key(register))], ..Command::default() },
             ),
         };
         let number = self.world.checker.begin(&self.name, register, call.clone());
@@ -137,10 +137,12 @@ impl SimLinearizabilityTestClient {
 
 fn classify_outcome(
     call: &SimRegisterOperation,
-    outcome: Result<StateCommandOutcome, replica::Error>,
+    outcome: Result<StateMachineCommandOutcome, replica::Error>,
 ) -> SimRegisterOperationResult {
     match outcome {
-        Ok(StateCommandOutcome { rejection: Some(ApplyError::StoreFull(_)), .. }) => SimRegisterOperationResult::Failed,
+        Ok(StateMachineCommandOutcome { rejection: Some(StateMachineRejection::StoreFull(_)), .. }) => {
+            SimRegisterOperationResult::Failed
+        }
         Ok(outcome) if outcome.rejection.is_some() => SimRegisterOperationResult::Rejected(outcome.revision),
         // Nothing was there to delete.
         Ok(outcome) if *call == SimRegisterOperation::Delete && outcome.revisions.first() == Some(&0) => {

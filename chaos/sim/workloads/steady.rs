@@ -1,4 +1,5 @@
-//! Applications that are deployed before the first fault and never changed, so that anything that happens to them is hactl's doing.
+//! Applications that are deployed before the first fault and never changed, so that anything that happens to them is
+//! hactl's doing.
 
 use std::time::Duration;
 

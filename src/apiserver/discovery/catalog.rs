@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use objects::Kinds;
+use objects::ServedKindSet;
 
 use crate::discovery::groups::DiscoveryDocuments;
 use crate::discovery::openapi::OpenApiDocuments;
 use crate::discovery::served;
-use crate::metrics_api::local_api::ComputedApiGroup;
+use crate::metrics_api::local_api::VirtualMetricsApiGroup;
 
 /// The part of the API server that serves one API group and version. Upstream: the target of an `APIService`.
 #[derive(Clone, Copy)]
@@ -18,13 +18,13 @@ pub enum ApiGroupVersionBackend {
     /// The generic verbs serve the kinds of the registry from the store.
     Stored,
     /// A dedicated handler computes the objects for each request.
-    Local(ComputedApiGroup),
+    Local(VirtualMetricsApiGroup),
 }
 
 /// The API groups, versions and documents that are served for one kind registry.
 pub struct ApiDiscoveryCatalog {
     /// The kind registry from which the catalog was derived.
-    pub kinds: Arc<Kinds>,
+    pub kinds: Arc<ServedKindSet>,
     /// The discovery documents.
     pub discovery: DiscoveryDocuments,
     /// The OpenAPI documents, generated on first use.
@@ -34,10 +34,10 @@ pub struct ApiDiscoveryCatalog {
 }
 
 impl ApiDiscoveryCatalog {
-    fn new(kinds: Arc<Kinds>, build: &str) -> Self {
+    fn new(kinds: Arc<ServedKindSet>, build: &str) -> Self {
         let stored =
             served::all(&kinds).into_iter().map(|one| ((one.group, one.version), ApiGroupVersionBackend::Stored));
-        let local = ComputedApiGroup::ALL.map(|api| (api.group_version(), ApiGroupVersionBackend::Local(api)));
+        let local = VirtualMetricsApiGroup::ALL.map(|api| (api.group_version(), ApiGroupVersionBackend::Local(api)));
         let mut backends: BTreeMap<String, BTreeMap<String, ApiGroupVersionBackend>> = BTreeMap::new();
         for ((group, version), backend) in stored.chain(local) {
             backends.entry(group.to_owned()).or_default().insert(version.to_owned(), backend);
@@ -65,7 +65,7 @@ impl ApiDiscoveryCatalogCache {
     }
 
     /// Returns the catalog of a kind registry. It is built only if the registry differs from that of the last call.
-    pub fn get(&self, kinds: Arc<Kinds>) -> Arc<ApiDiscoveryCatalog> {
+    pub fn get(&self, kinds: Arc<ServedKindSet>) -> Arc<ApiDiscoveryCatalog> {
         let cached =
             |latest: &Option<Arc<ApiDiscoveryCatalog>>| latest.clone().filter(|one| Arc::ptr_eq(&one.kinds, &kinds));
         if let Some(catalog) = cached(&self.latest.read().unwrap_or_else(PoisonError::into_inner)) {

@@ -11,11 +11,11 @@ use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use objects::Kinds;
+use objects::ServedKindSet;
 use serde_json::{Value, json};
 
-use crate::discovery::served::{self, ServedResource};
-use crate::metrics_api::local_api::ComputedApiGroup;
+use crate::discovery::served::{self, DiscoveryApiResource};
+use crate::metrics_api::local_api::VirtualMetricsApiGroup;
 use crate::response::status::{Result, StatusError};
 
 const AGGREGATED_V2_MEDIA_TYPE: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
@@ -73,9 +73,9 @@ struct DiscoveryGroup<'a> {
     versions: Vec<&'a str>,
 }
 
-fn collect_groups<'a>(served: &[ServedResource<'a>]) -> Vec<DiscoveryGroup<'a>> {
+fn collect_groups<'a>(served: &[DiscoveryApiResource<'a>]) -> Vec<DiscoveryGroup<'a>> {
     let mut groups: Vec<DiscoveryGroup<'a>> = Vec::new();
-    for &ServedResource { group, version, .. } in served {
+    for &DiscoveryApiResource { group, version, .. } in served {
         match groups.iter_mut().find(|known| known.name == group) {
             None => groups.push(DiscoveryGroup { name: group, versions: vec![version] }),
             Some(known) if !known.versions.contains(&version) => known.versions.push(version),
@@ -87,7 +87,7 @@ fn collect_groups<'a>(served: &[ServedResource<'a>]) -> Vec<DiscoveryGroup<'a>> 
 
 impl DiscoveryDocuments {
     /// Builds the discovery documents for the given kinds and for the metrics APIs.
-    pub fn new(kinds: &Kinds) -> Self {
+    pub fn new(kinds: &ServedKindSet) -> Self {
         let served = served::all(kinds);
         let all = collect_groups(&served);
         let (core, groups): (Vec<_>, Vec<_>) = all.iter().partition(|group| group.name.is_empty());
@@ -101,7 +101,7 @@ impl DiscoveryDocuments {
                 "serverAddressByClientCIDRs": [{"clientCIDR": "0.0.0.0/0", "serverAddress": ""}],
             }),
         );
-        let local_groups = ComputedApiGroup::ALL.map(ComputedApiGroup::group_version);
+        let local_groups = VirtualMetricsApiGroup::ALL.map(VirtualMetricsApiGroup::group_version);
         let local_groups = local_groups.map(|(name, version)| DiscoveryGroup { name, versions: vec![version] });
         let every = || groups.iter().copied().chain(&local_groups);
         let entries: Vec<Value> = every().map(group_entry).collect();
@@ -120,7 +120,7 @@ impl DiscoveryDocuments {
                 );
             }
         }
-        for api in ComputedApiGroup::ALL {
+        for api in VirtualMetricsApiGroup::ALL {
             let (group, version) = api.group_version();
             put(format!("/apis/{group}/{version}"), &api.resource_list());
         }
@@ -129,7 +129,7 @@ impl DiscoveryDocuments {
             for (path, groups) in [("/api", &core), ("/apis", &groups)] {
                 let mut items: Vec<Value> = groups.iter().map(|group| aggregated_group(&served, group)).collect();
                 if path == "/apis" {
-                    items.extend(ComputedApiGroup::ALL.map(ComputedApiGroup::aggregated_group));
+                    items.extend(VirtualMetricsApiGroup::ALL.map(VirtualMetricsApiGroup::aggregated_group));
                 }
                 let list = json!({
                     "kind": "APIGroupDiscoveryList",
@@ -195,10 +195,10 @@ fn accepted_formats(headers: &HeaderMap) -> Vec<Option<&'static str>> {
 }
 
 fn resources_in<'a>(
-    served: &'a [ServedResource<'a>],
+    served: &'a [DiscoveryApiResource<'a>],
     group: &'a str,
     version: &'a str,
-) -> impl Iterator<Item = &'a ServedResource<'a>> {
+) -> impl Iterator<Item = &'a DiscoveryApiResource<'a>> {
     served.iter().filter(move |resource| resource.group == group && resource.version == version)
 }
 
@@ -208,7 +208,7 @@ fn group_entry(group: &DiscoveryGroup<'_>) -> Value {
     json!({"name": group.name, "preferredVersion": versions[0], "versions": versions})
 }
 
-fn resource_list(served: &[ServedResource<'_>], group: &str, version: &str) -> Value {
+fn resource_list(served: &[DiscoveryApiResource<'_>], group: &str, version: &str) -> Value {
     let mut resources = Vec::new();
     for resource in resources_in(served, group, version) {
         let mut out = json!({
@@ -246,7 +246,7 @@ fn storage_hash(storage: &str) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, hash(storage.as_bytes()).to_be_bytes())
 }
 
-fn aggregated_group(served: &[ServedResource<'_>], group: &DiscoveryGroup<'_>) -> Value {
+fn aggregated_group(served: &[DiscoveryApiResource<'_>], group: &DiscoveryGroup<'_>) -> Value {
     let metadata = if group.name.is_empty() { json!({}) } else { json!({"name": group.name}) };
     let versions: Vec<Value> = group
         .versions
@@ -259,7 +259,7 @@ fn aggregated_group(served: &[ServedResource<'_>], group: &DiscoveryGroup<'_>) -
     json!({"metadata": metadata, "versions": versions})
 }
 
-fn aggregated_resource(resource: &ServedResource<'_>) -> Value {
+fn aggregated_resource(resource: &DiscoveryApiResource<'_>) -> Value {
     let response = |group: &str, version: &str, kind: &str| json!({"group": group, "version": version, "kind": kind});
     let subs: Vec<Value> = resource
         .subresources
@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn accept_header_selects_the_discovery_format() {
-        let discovery = DiscoveryDocuments::new(Kinds::builtin());
+        let discovery = DiscoveryDocuments::new(ServedKindSet::builtin());
         let both = format!("{AGGREGATED_V2_MEDIA_TYPE},{AGGREGATED_V2BETA1_MEDIA_TYPE},application/json");
         let peer =
             "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList;profile=nopeer,application/json";

@@ -10,13 +10,13 @@ use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use objects::Kinds;
+use objects::ServedKindSet;
 use objects::schemas::OpenApiType;
 use serde_json::{Map, Value, json};
 
 use crate::config::{KUBERNETES_MAJOR, KUBERNETES_MINOR};
 use crate::discovery::groups::{etag, hash};
-use crate::discovery::served::{self, ServedResource};
+use crate::discovery::served::{self, DiscoveryApiResource};
 use crate::discovery::swagger;
 use crate::request::negotiate;
 use crate::request::query::QueryParams;
@@ -34,7 +34,7 @@ const PATCH_MEDIA_TYPES: &[&str] = &[
 
 /// The OpenAPI v3 index, one v3 document per group and version, and the v2 document.
 pub struct OpenApiDocuments {
-    kinds: Arc<Kinds>,
+    kinds: Arc<ServedKindSet>,
     index: CachedOpenApiBody,
     /// The v3 documents, keyed by path such as `api/v1` or `apis/apps/v1`.
     documents: BTreeMap<String, OnceLock<CachedOpenApiBody>>,
@@ -68,7 +68,7 @@ impl CachedOpenApiBody {
 impl OpenApiDocuments {
     /// Builds the OpenAPI index. `build` identifies the binary. It is hashed into the document URLs together with the
     /// kinds that were defined at run time, so that clients do not reuse outdated documents.
-    pub fn new(kinds: &Arc<Kinds>, build: &str) -> Self {
+    pub fn new(kinds: &Arc<ServedKindSet>, build: &str) -> Self {
         let (mut paths, mut documents) = (Map::new(), BTreeMap::new());
         for (prefix, resources) in resources_by_prefix(kinds) {
             let mut content = format!("{build} {prefix}");
@@ -126,8 +126,8 @@ impl OpenApiDocuments {
 }
 
 /// Groups the served resources by the URL prefix of their group and version.
-fn resources_by_prefix(kinds: &Kinds) -> BTreeMap<String, Vec<ServedResource<'_>>> {
-    let mut groups: BTreeMap<String, Vec<ServedResource<'_>>> = BTreeMap::new();
+fn resources_by_prefix(kinds: &ServedKindSet) -> BTreeMap<String, Vec<DiscoveryApiResource<'_>>> {
+    let mut groups: BTreeMap<String, Vec<DiscoveryApiResource<'_>>> = BTreeMap::new();
     for resource in served::all(kinds) {
         groups.entry(resource.path_prefix()).or_default().push(resource);
     }
@@ -155,7 +155,7 @@ fn send(page: &CachedOpenApiBody, media: &'static str, hashed: bool, headers: &H
     response
 }
 
-fn build_v3_document(resources: &[ServedResource<'_>]) -> Value {
+fn build_v3_document(resources: &[DiscoveryApiResource<'_>]) -> Value {
     let mut paths = Map::new();
     for resource in resources {
         let scope = if resource.namespaced { "namespaces/{namespace}/" } else { "" };
@@ -197,7 +197,7 @@ fn method(action: &str) -> &str {
     if action == "list" { "get" } else { action }
 }
 
-fn operation(resource: &ServedResource<'_>, action: &str) -> Value {
+fn operation(resource: &DiscoveryApiResource<'_>, action: &str) -> Value {
     let (group, version, kind) = resource.schema.gvk();
     let mut out = json!({
         "x-kubernetes-action": action,
@@ -226,8 +226,8 @@ mod tests {
 
     #[test]
     fn every_kind_can_be_patched_with_field_validation() {
-        let openapi = OpenApiDocuments::new(Kinds::builtin(), "1");
-        for resource in served::all(Kinds::builtin()).iter().filter(|resource| resource.supports("create")) {
+        let openapi = OpenApiDocuments::new(ServedKindSet::builtin(), "1");
+        for resource in served::all(ServedKindSet::builtin()).iter().filter(|resource| resource.supports("create")) {
             let document: Value =
                 serde_json::from_slice(&openapi.v3(&resource.path_prefix()).expect("served").bytes).unwrap_or_default();
             let wanted = if resource.supports("patch") { "patch" } else { "post" };
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn documents_are_compressed_if_the_client_accepts_gzip() {
-        let openapi = OpenApiDocuments::new(Kinds::builtin(), "1");
+        let openapi = OpenApiDocuments::new(ServedKindSet::builtin(), "1");
         let ask = |path: &str, encoding: &'static str| {
             let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(encoding))]);
             let response = openapi.serve(path, &QueryParams::default(), &headers).and_then(Result::ok).expect("served");

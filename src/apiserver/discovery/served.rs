@@ -5,13 +5,13 @@ use objects::kinds::UPDATE_SUBRESOURCE_VERBS;
 use objects::kinds::builtin::COMPONENT_STATUS;
 use objects::kinds::reviews::TOKEN_REQUEST;
 use objects::schemas::OpenApiType;
-use objects::{Kind, Kinds, RequestOnlyApiKind, ServedVersion, Subresource};
+use objects::{Kind, NonPersistedApiKind, NonStorageApiVersion, ServedKindSet, SubresourceDiscoveryInfo};
 
 const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 const DELETE_COLLECTION: &str = "deletecollection";
 
 /// One resource of one API group and version, as described in discovery and OpenAPI.
-pub struct ServedResource<'a> {
+pub struct DiscoveryApiResource<'a> {
     /// The API group, empty for the core group.
     pub group: &'a str,
     /// The API version, such as `v1`.
@@ -31,7 +31,7 @@ pub struct ServedResource<'a> {
     /// The verbs that the resource supports.
     pub verbs: Vec<&'static str>,
     /// The subresources of the resource, sorted by name.
-    pub subresources: Vec<Subresource<'a>>,
+    pub subresources: Vec<SubresourceDiscoveryInfo<'a>>,
     /// The stored group, version and kind, from which `storageVersionHash` is computed. Empty for a resource that is
     /// not stored.
     pub storage: String,
@@ -40,11 +40,12 @@ pub struct ServedResource<'a> {
 }
 
 /// Returns all served resources. The first version listed for a group is its preferred version.
-pub fn all(kinds: &Kinds) -> Vec<ServedResource<'_>> {
+pub fn all(kinds: &ServedKindSet) -> Vec<DiscoveryApiResource<'_>> {
     let views = kinds
         .served_versions()
         .filter_map(|view| Some(from_served_version(view, kinds.by_resource(view.storage_group, view.plural)?)));
-    let shown = ServedResource { verbs: vec!["get", "list"], storage: String::new(), ..from_kind(&COMPONENT_STATUS) };
+    let shown =
+        DiscoveryApiResource { verbs: vec!["get", "list"], storage: String::new(), ..from_kind(&COMPONENT_STATUS) };
     kinds.all().map(from_kind).chain(views).chain(kinds.reviews().map(from_review)).chain([shown]).collect()
 }
 
@@ -53,7 +54,7 @@ pub fn subresource_body_schemas<'a>() -> [OpenApiType<'a>; 1] {
     [OpenApiType::Review(&TOKEN_REQUEST)]
 }
 
-impl ServedResource<'_> {
+impl DiscoveryApiResource<'_> {
     /// Returns the URL prefix of the resource's group and version, such as `api/v1` or `apis/apps/v1`.
     pub fn path_prefix(&self) -> String {
         path_prefix(self.group, self.version)
@@ -80,8 +81,8 @@ pub fn path_prefix(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-fn from_kind(kind: &Kind) -> ServedResource<'_> {
-    ServedResource {
+fn from_kind(kind: &Kind) -> DiscoveryApiResource<'_> {
+    DiscoveryApiResource {
         group: &kind.group,
         version: &kind.version,
         kind: &kind.kind,
@@ -101,12 +102,12 @@ fn from_kind(kind: &Kind) -> ServedResource<'_> {
     }
 }
 
-fn from_served_version<'a>(view: &'static ServedVersion, kind: &'a Kind) -> ServedResource<'a> {
+fn from_served_version<'a>(view: &'static NonStorageApiVersion, kind: &'a Kind) -> DiscoveryApiResource<'a> {
     let mut subresources = subresources(kind);
     for sub in subresources.iter_mut().filter(|sub| sub.group == kind.group && sub.version == kind.version) {
         (sub.group, sub.version) = (view.group, view.version);
     }
-    ServedResource {
+    DiscoveryApiResource {
         group: view.group,
         version: view.version,
         kind: view.kind,
@@ -116,8 +117,8 @@ fn from_served_version<'a>(view: &'static ServedVersion, kind: &'a Kind) -> Serv
     }
 }
 
-fn from_review<'a>(review: &'static RequestOnlyApiKind) -> ServedResource<'a> {
-    ServedResource {
+fn from_review<'a>(review: &'static NonPersistedApiKind) -> DiscoveryApiResource<'a> {
+    DiscoveryApiResource {
         group: review.group,
         version: review.version,
         kind: review.kind,
@@ -133,10 +134,10 @@ fn from_review<'a>(review: &'static RequestOnlyApiKind) -> ServedResource<'a> {
     }
 }
 
-fn subresources(kind: &Kind) -> Vec<Subresource<'_>> {
-    let mut out: Vec<Subresource<'_>> = kind.subresources.clone();
+fn subresources(kind: &Kind) -> Vec<SubresourceDiscoveryInfo<'_>> {
+    let mut out: Vec<SubresourceDiscoveryInfo<'_>> = kind.subresources.clone();
     if kind.scale.is_some() {
-        out.push(Subresource {
+        out.push(SubresourceDiscoveryInfo {
             name: "scale",
             group: "autoscaling",
             version: "v1",
@@ -146,7 +147,7 @@ fn subresources(kind: &Kind) -> Vec<Subresource<'_>> {
     }
     if kind.status {
         let (group, version, kind) = (&*kind.group, &*kind.version, &*kind.kind);
-        out.push(Subresource { name: "status", group, version, kind, verbs: UPDATE_SUBRESOURCE_VERBS });
+        out.push(SubresourceDiscoveryInfo { name: "status", group, version, kind, verbs: UPDATE_SUBRESOURCE_VERBS });
     }
     out.sort_by_key(|sub| sub.name);
     out

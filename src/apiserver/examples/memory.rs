@@ -13,17 +13,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use apiserver::{
-    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreamOpener, PodLogOptions, PodLogStream,
-    PodStream, PodStreamRequest, StreamTargetPod,
+    Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamError, KubeletStreamOpener,
+    MasterHealthCheckProvider, PodLogOptions, PodLogStream, PodStream, PodStreamRequest,
 };
 use axum::extract::Request;
 use axum::middleware::{self, Next};
 use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use http_body_util::BodyExt;
 
-struct StubBackend;
+struct ApiServerDependencyStub;
 
-impl HealthChecker for StubBackend {
+impl MasterHealthCheckProvider for ApiServerDependencyStub {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
@@ -34,23 +34,23 @@ impl HealthChecker for StubBackend {
 }
 
 #[async_trait::async_trait]
-impl NodeStreamOpener for StubBackend {
+impl KubeletStreamOpener for ApiServerDependencyStub {
     async fn logs(
         &self,
         _: &UserIdentity,
-        pod: StreamTargetPod,
+        pod: ExecOrLogsTargetPodRef,
         _: PodLogOptions,
-    ) -> Result<PodLogStream, NodeStreamError> {
-        Err(NodeStreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
+    ) -> Result<PodLogStream, KubeletStreamError> {
+        Err(KubeletStreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
     }
 
     async fn open(
         &self,
         _: &UserIdentity,
-        pod: StreamTargetPod,
+        pod: ExecOrLogsTargetPodRef,
         _: PodStreamRequest,
-    ) -> Result<PodStream, NodeStreamError> {
-        Err(NodeStreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
+    ) -> Result<PodStream, KubeletStreamError> {
+        Err(KubeletStreamError::Unavailable(format!("node {:?} is not connected", pod.node)))
     }
 }
 
@@ -66,11 +66,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = Config {
         replica,
         settings: Arc::default(),
-        streams: Arc::new(StubBackend),
+        streams: Arc::new(ApiServerDependencyStub),
         usages: Arc::new(()),
         tokens: None,
         audit: None,
-        health: Arc::new(StubBackend),
+        health: Arc::new(ApiServerDependencyStub),
         metrics: None,
         limits: apiserver::ApiServerLimits::default(),
         now: Arc::new(jiff::Timestamp::now),
@@ -115,14 +115,14 @@ async fn serve(listener: tokio::net::TcpListener, router: axum::Router) -> Resul
     }
 }
 
-async fn seed(replica: &replica::Replica, name: &str) -> Result<(), Box<dyn std::error::Error>> {
+async fn seed(replica: &replica::ReplicatedStoreHandle, name: &str) -> Result<(), Box<dyn std::error::Error>> {
     let kind = &objects::kinds::builtin::NAMESPACE;
     let object = serde_json::json!({
         "metadata": {"name": name, "uid": name, "creationTimestamp": "2026-01-01T00:00:00Z"},
         "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"},
     });
     let put = control::object::record::put(kind, &object)?;
-    let command = state::Command { ops: vec![state::CommandOp::put(put)], ..state::Command::default() };
+    let command = state::Command { ops: vec![state::StoreTransactionOp::put(put)], ..state::Command::default() };
     replica.propose(command).await?;
     Ok(())
 }

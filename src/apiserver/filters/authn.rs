@@ -12,13 +12,13 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use control::auth::authorizer::{UNAUTHENTICATED_GROUP, UserIdentity};
 use control::auth::bootstrap_tokens;
-use control::auth::tokens::{self, AuthenticatedToken, ISSUER, InvalidTokenError, ServiceAccountTokenClaims};
+use control::auth::tokens::{self, ISSUER, InvalidTokenError, ServiceAccountTokenClaims, TokenAuthenticationResult};
 use http::{HeaderMap, StatusCode, header};
 use serde_json::json;
 use state::State;
 use tokio::time::Instant;
 
-use crate::config::ServiceAccountTokenKeys;
+use crate::config::ServiceAccountJwtSignerVerifier;
 use crate::context::ApiServer;
 use crate::response::status::{Result, StatusError};
 
@@ -85,7 +85,7 @@ pub async fn verify_token(
     server: &ApiServer,
     token: &str,
     audiences: &[String],
-) -> Result<Result<AuthenticatedToken, InvalidTokenError>> {
+) -> Result<Result<TokenAuthenticationResult, InvalidTokenError>> {
     let invalid = |reason: &str| Ok(Err(InvalidTokenError::Permanent(reason.to_owned())));
     let Some(keys) = &server.config.tokens else { return invalid("token authentication is not enabled") };
     if token.len() > MAX_TOKEN_BYTES {
@@ -111,12 +111,12 @@ pub async fn verify_token(
 }
 
 fn verify_service_account_token(
-    keys: &dyn ServiceAccountTokenKeys,
+    keys: &dyn ServiceAccountJwtSignerVerifier,
     token: &str,
     audiences: &[String],
     state: &State,
     now: jiff::Timestamp,
-) -> Result<AuthenticatedToken, InvalidTokenError> {
+) -> Result<TokenAuthenticationResult, InvalidTokenError> {
     let payload = keys.verify(token, state).ok_or_else(|| {
         InvalidTokenError::InCurrentState("the token is not signed by a key of this cluster".to_owned())
     })?;

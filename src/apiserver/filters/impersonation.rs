@@ -1,5 +1,5 @@
-//! Parses the `Impersonate-*` headers (`kubectl --as`). `control::auth::rbac::impersonation` authorizes the impersonation and
-//! builds the resulting user.
+//! Parses the `Impersonate-*` headers (`kubectl --as`). `control::auth::rbac::impersonation` authorizes the
+//! impersonation and builds the resulting user.
 
 use control::auth::rbac::impersonation::ImpersonationRequest;
 use http::{HeaderMap, HeaderValue};

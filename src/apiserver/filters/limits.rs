@@ -113,9 +113,9 @@ impl ConcurrencyLimit {
         Self { setting, max, used, rejected }
     }
 
-    fn reject(&self) -> ConcurrencyLimitReached {
+    fn reject(&self) -> ConcurrencyLimitError {
         self.rejected.increment(1);
-        ConcurrencyLimitReached(self.setting)
+        ConcurrencyLimitError(self.setting)
     }
 }
 
@@ -128,7 +128,7 @@ struct ConcurrencyPermitCounts {
 
 /// The error for a permit that was denied. It holds the name of the setting whose limit was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ConcurrencyLimitReached(pub &'static str);
+pub struct ConcurrencyLimitError(pub &'static str);
 
 /// A permit from a [`ConcurrencyPermitPool`], released when dropped.
 #[derive(Debug)]
@@ -145,7 +145,8 @@ impl ConcurrencyPermitPool {
         Self::with_system(all, each, ("", 0))
     }
 
-    /// Creates a pool with additional reserved permits that only [`ConcurrencyPermitPool::try_acquire_system`] hands out.
+    /// Creates a pool with additional reserved permits that only [`ConcurrencyPermitPool::try_acquire_system`] hands
+    /// out.
     pub fn with_system(all: (&'static str, usize), each: (&'static str, usize), system: (&'static str, usize)) -> Self {
         let [all, each, system] = [all, each, system].map(ConcurrencyLimit::new);
         Self(Arc::new(ConcurrencyPermitPoolState { total: all, per_key: each, system, counts: Mutex::default() }))
@@ -155,7 +156,7 @@ impl ConcurrencyPermitPool {
     ///
     /// # Errors
     /// Fails with the name of the setting whose limit is reached.
-    pub fn try_acquire(&self, key: &str) -> Result<InflightPermit, ConcurrencyLimitReached> {
+    pub fn try_acquire(&self, key: &str) -> Result<InflightPermit, ConcurrencyLimitError> {
         let mut counts = self.lock_counts();
         let of_key = counts.per_key.get(key).copied().unwrap_or(0);
         if of_key >= self.0.per_key.max {
@@ -175,7 +176,7 @@ impl ConcurrencyPermitPool {
 
     /// Acquires a permit like `try_acquire`, but the last tenth of a pool of 100 or more is reserved for keys that hold
     /// less than a hundredth of it. A tenant with a few identities therefore cannot lock out the others.
-    fn try_acquire_fair(&self, key: &str) -> Result<InflightPermit, ConcurrencyLimitReached> {
+    fn try_acquire_fair(&self, key: &str) -> Result<InflightPermit, ConcurrencyLimitError> {
         let small_share = self.0.total.max / 100;
         let counts = self.lock_counts();
         let is_in_reserve = small_share > 0 && counts.total >= self.0.total.max - 10 * small_share;
@@ -250,7 +251,7 @@ pub(crate) struct InflightLimiter {
 
 /// The concurrency permits that one request holds while it runs.
 #[derive(Default)]
-pub(crate) struct RequestPermits {
+pub(crate) struct RequestConcurrencyPermits {
     request: Option<InflightPermit>,
     /// The permit of a long-running request: a watch or a stream to a node.
     long_running: Option<InflightPermit>,
@@ -295,8 +296,7 @@ impl InflightLimiter {
     /// 429 if too many large bodies are in flight.
     pub fn acquire_large_body(&self, user: &UserIdentity) -> Result<InflightPermit> {
         // The per-user limit is half of the total and has no setting of its own.
-        self.acquire_from(&self.large_bodies, user)
-            .map_err(|_| limit_error(ConcurrencyLimitReached("api-large-bodies")))
+        self.acquire_from(&self.large_bodies, user).map_err(|_| limit_error(ConcurrencyLimitError("api-large-bodies")))
     }
 
     /// Acquires a permit for an additional stream to a pod within a request, such as a forwarded connection.
@@ -317,9 +317,9 @@ impl InflightLimiter {
         query: &QueryParams,
         user: &UserIdentity,
         is_upgrade: bool,
-    ) -> Result<RequestPermits> {
+    ) -> Result<RequestConcurrencyPermits> {
         if is_probe(route) {
-            return Ok(RequestPermits::default());
+            return Ok(RequestConcurrencyPermits::default());
         }
         let system = if is_system(route, user) { self.requests.try_acquire_system() } else { None };
         let request = Some(system.map_or_else(|| self.acquire_from(&self.requests, user), Ok).map_err(limit_error)?);
@@ -333,14 +333,14 @@ impl InflightLimiter {
             _ => None,
         };
         let long = long.map(|pool| self.acquire_from(pool, user).map_err(limit_error)).transpose()?;
-        Ok(RequestPermits { request, long_running: long })
+        Ok(RequestConcurrencyPermits { request, long_running: long })
     }
 
     fn acquire_from(
         &self,
         pool: &ConcurrencyPermitPool,
         user: &UserIdentity,
-    ) -> Result<InflightPermit, ConcurrencyLimitReached> {
+    ) -> Result<InflightPermit, ConcurrencyLimitError> {
         pool.try_acquire_fair(user_limit_key(user)).or_else(|full| {
             let reserved =
                 user.is_in_group(MASTERS_GROUP).then(|| self.administrators.try_acquire(pool.0.total.setting));
@@ -357,7 +357,7 @@ pub fn user_limit_key(user: &UserIdentity) -> &str {
     }
 }
 
-impl RequestPermits {
+impl RequestConcurrencyPermits {
     /// Holds the request's permit (the long-running one, if any) until the response body has been sent or the upgraded
     /// connection has closed.
     pub fn hold_until_sent(mut self, response: Response) -> Response {
@@ -396,7 +396,7 @@ fn is_system(route: &RequestInfo, user: &UserIdentity) -> bool {
     }
 }
 
-fn limit_error(full: ConcurrencyLimitReached) -> StatusError {
+fn limit_error(full: ConcurrencyLimitError) -> StatusError {
     // A limit is identified by its metric label, which for these settings is an alias.
     let setting = full.0.replace("api-requests", "max-requests-inflight").replace("api-logs", "api-streaming-sessions");
     StatusError::too_many_requests(format!(
@@ -460,9 +460,9 @@ mod tests {
         let pool = pool();
         let first = pool.try_acquire("a").expect("a permit");
         let _second = pool.try_acquire("a").expect("a permit");
-        assert_eq!(pool.try_acquire("a").expect_err("full"), ConcurrencyLimitReached("each"));
+        assert_eq!(pool.try_acquire("a").expect_err("full"), ConcurrencyLimitError("each"));
         let _third = pool.try_acquire("b").expect("a permit");
-        assert_eq!(pool.try_acquire("c").expect_err("full"), ConcurrencyLimitReached("all"));
+        assert_eq!(pool.try_acquire("c").expect_err("full"), ConcurrencyLimitError("all"));
         drop(first);
         let _again = pool.try_acquire("a").expect("given back");
         assert_eq!(pool.used(), 3);
@@ -476,7 +476,7 @@ mod tests {
         assert!(pool.try_acquire_system().is_none());
         assert_eq!(pool.used(), 4);
         drop(reserved);
-        assert_eq!(pool.try_acquire("d").expect_err("not for users"), ConcurrencyLimitReached("all"));
+        assert_eq!(pool.try_acquire("d").expect_err("not for users"), ConcurrencyLimitError("all"));
     }
 
     #[test]
@@ -524,7 +524,7 @@ mod tests {
         assert_eq!(counts.iter().filter(|permits| permits[0].is_ok()).count(), 4);
         assert_eq!(
             limiter.acquire_from(&limiter.requests, &account("a", "z")).expect_err("full"),
-            ConcurrencyLimitReached("api-requests-per-user")
+            ConcurrencyLimitError("api-requests-per-user")
         );
         let user = UserIdentity::authenticated("jane", vec![]);
         let admin = UserIdentity::authenticated("admin", vec![MASTERS_GROUP.into()]);

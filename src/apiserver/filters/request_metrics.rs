@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, Method, StatusCode};
 use metrics::{Counter, Gauge, Histogram, Label};
-use objects::{Kind, Kinds};
+use objects::{Kind, ServedKindSet};
 
 use crate::metrics_api::usage;
 use crate::request::negotiate;
@@ -37,7 +37,7 @@ pub struct RequestMetricLabels<'a> {
 impl<'a> RequestMetricLabels<'a> {
     /// Derives the metric labels of a request.
     pub fn from_request(
-        kinds: &'a Kinds,
+        kinds: &'a ServedKindSet,
         route: &RequestInfo,
         method: &Method,
         query: Option<&QueryParams>,
@@ -77,7 +77,7 @@ impl<'a> RequestMetricLabels<'a> {
     }
 
     /// Derives the metric labels of a resource request. They are empty for a resource that is not served.
-    fn from_resource(kinds: &'a Kinds, request: &ResourceRequestInfo) -> Self {
+    fn from_resource(kinds: &'a ServedKindSet, request: &ResourceRequestInfo) -> Self {
         let ResourceRequestInfo { group, version, resource: plural, subresource, .. } = request;
         let served = if let Some((kind, view)) = kinds.by_version(group, version, plural) {
             let (group, version) = view.map_or((&*kind.group, &*kind.version), |view| (view.group, view.version));
@@ -128,11 +128,11 @@ fn subresource_label(kind: &Kind, request: &str) -> &'static str {
 }
 
 /// Counts one open watch in `apiserver_longrunning_requests` until it is dropped.
-pub struct WatchGaugeGuard(Gauge);
+pub struct OpenWatchMetricGuard(Gauge);
 
-impl WatchGaugeGuard {
+impl OpenWatchMetricGuard {
     /// Increments the gauge of open watches for the requested resource.
-    pub fn new(kinds: &Kinds, request: &ResourceRequestInfo) -> Self {
+    pub fn new(kinds: &ServedKindSet, request: &ResourceRequestInfo) -> Self {
         let series = RequestMetricLabels { verb: "WATCH", ..RequestMetricLabels::from_resource(kinds, request) };
         let gauge = metrics::gauge!("apiserver_longrunning_requests", series.labels(&[]));
         gauge.increment(1.0);
@@ -140,7 +140,7 @@ impl WatchGaugeGuard {
     }
 }
 
-impl Drop for WatchGaugeGuard {
+impl Drop for OpenWatchMetricGuard {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }
@@ -214,7 +214,7 @@ mod tests {
     fn anonymous_requests_name_no_resource() {
         let series = |path| {
             let route = RequestInfo::parse(&Method::GET, path, false);
-            RequestMetricLabels::from_request(Kinds::builtin(), &route, &Method::GET, None, &HeaderMap::new())
+            RequestMetricLabels::from_request(ServedKindSet::builtin(), &route, &Method::GET, None, &HeaderMap::new())
                 .without_resource()
         };
         assert_eq!(series("/api/v1/namespaces/a/pods/p/status"), series("/api/v1/nodes/n"));
@@ -259,7 +259,7 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(header::CONTENT_TYPE, "application/apply-patch+yaml".parse().expect("a header"));
             let RequestMetricLabels { verb, dry_run, group, version, resource, subresource, scope } =
-                RequestMetricLabels::from_request(Kinds::builtin(), &route, &method, Some(&query), &headers);
+                RequestMetricLabels::from_request(ServedKindSet::builtin(), &route, &method, Some(&query), &headers);
             let got = format!("{verb} {group}/{version} {resource}/{subresource} {scope} {dry_run}");
             assert_eq!(got, want, "{method} {target}");
         }

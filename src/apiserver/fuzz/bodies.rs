@@ -2,7 +2,7 @@
 //! stored.
 
 use control::object::record;
-use objects::{Kind, Kinds, UpdatedSubresource, meta};
+use objects::{Kind, ServedKindSet, UpdateTargetSubresource, meta};
 use serde_json::Value;
 
 use crate::codec::json::{ParsedRequestBody, parse_json, parse_yaml};
@@ -14,7 +14,7 @@ pub const NOW: jiff::Timestamp = jiff::Timestamp::UNIX_EPOCH;
 /// Returns the built-in kind that an object's `apiVersion` and `kind` name.
 pub fn kind_of(object: &Value) -> Option<&'static Kind> {
     let (version, name) = (meta::text(object, &["apiVersion"]), meta::text(object, &["kind"]));
-    Kinds::builtin().all().find(|kind| kind.kind == name && kind.api_version() == version)
+    ServedKindSet::builtin().all().find(|kind| kind.kind == name && kind.api_version() == version)
 }
 
 /// Fuzzes the JSON decoder, and compares its result with `serde_json`.
@@ -79,7 +79,7 @@ fn assert_write_path(mut object: Value) {
     assert_eq!(stored, object, "as it was stored");
     assert_eq!(kind.row(&object, NOW).len(), kind.columns().len());
     let mut same = object.clone();
-    kind.prepare_update(&mut same, &object, UpdatedSubresource::Main);
+    kind.prepare_update(&mut same, &object, UpdateTargetSubresource::Main);
     assert_eq!(same, object, "a no-op update must change nothing");
     assert_eq!(kind.validate(&same, Some(&object)), Vec::new(), "{object}");
 }

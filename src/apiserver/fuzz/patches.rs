@@ -1,6 +1,6 @@
 //! Fuzz targets for patches and server-side apply. An input is an object and a patch, separated by a zero byte.
 
-use objects::{Kind, Kinds, apply, meta, patch};
+use objects::{Kind, ServedKindSet, apply, meta, patch};
 use serde_json::Value;
 
 use super::bodies::{NOW, kind_of};
@@ -17,7 +17,7 @@ pub fn patch(bytes: &[u8]) {
     let Some((object, patch)) = split_input(bytes) else { return };
     let Ok(parsed) = parse_json(patch) else { return };
     let patch = parsed.value;
-    let kind = kind_of(&object).or_else(|| Kinds::builtin().by_resource("", "pods")).expect("pods");
+    let kind = kind_of(&object).or_else(|| ServedKindSet::builtin().by_resource("", "pods")).expect("pods");
     let mut patched = object.clone();
     if patch::json_patch(&mut patched, &patch).is_err() {
         assert_eq!(patched, object, "a failed patch must change nothing");

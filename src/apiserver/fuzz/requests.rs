@@ -5,10 +5,10 @@ use std::cell::LazyCell;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{HeaderMap, Method, Uri};
-use objects::Kinds;
+use objects::ServedKindSet;
 use objects::selector::{FieldSelector, LabelSelector};
 
-use crate::request::query::{ContinueToken, ListOptions, QueryParams, WriteOptions, WriteVerb};
+use crate::request::query::{ApiWriteQueryOptions, ContinueToken, ListOptions, QueryParams, WriteVerb};
 use crate::request::route::RequestInfo;
 use crate::streams::spdy;
 
@@ -20,11 +20,11 @@ pub fn query(bytes: &[u8]) {
     }
     let Ok(query) = QueryParams::parse(&uri) else { return };
     for verb in [WriteVerb::Create, WriteVerb::Patch, WriteVerb::Apply] {
-        if let Ok(options) = WriteOptions::parse(&query, &HeaderMap::new(), verb) {
+        if let Ok(options) = ApiWriteQueryOptions::parse(&query, &HeaderMap::new(), verb) {
             assert!(options.manager.len() <= 128, "{}", options.manager);
         }
     }
-    let pods = Kinds::builtin().by_resource("", "pods").expect("built in");
+    let pods = ServedKindSet::builtin().by_resource("", "pods").expect("built in");
     for watch in [false, true] {
         let Ok(options) = ListOptions::from_query(pods, None, &query, watch) else { continue };
         if let Some(token) = options.continue_token {

@@ -31,12 +31,12 @@ const ALIAS_BYTES: usize = 128 * 1024;
 const MAX_FIELD_WARNINGS: usize = 20;
 
 /// A completely read request body. A large body also holds a permit of the `api-large-bodies` limit.
-pub struct BufferedBody {
+pub struct BufferedRequestBody {
     bytes: BytesMut,
     permit: Option<InflightPermit>,
 }
 
-impl std::ops::Deref for BufferedBody {
+impl std::ops::Deref for BufferedRequestBody {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -48,7 +48,7 @@ impl std::ops::Deref for BufferedBody {
 ///
 /// # Errors
 /// 413 for a body beyond the setting `api-body`, 429 when too many large requests are in progress.
-pub async fn read(call: &RequestContext, body: Body) -> Result<BufferedBody> {
+pub async fn read(call: &RequestContext, body: Body) -> Result<BufferedRequestBody> {
     let buffered = read_for_user(&call.server, &call.user, body).await?;
     let is_named = !call.resource.name.is_empty();
     let stored = is_named.then(|| call.replica().local_state().get(&call.key()).map(|record| record_bytes(record)));
@@ -67,17 +67,17 @@ pub fn decoding_cost(headers: &HeaderMap, bytes: &[u8]) -> usize {
 ///
 /// # Errors
 /// 413 if the body is too large, 429 if too many large bodies are in flight, 504 on timeout, 400 if reading fails.
-pub async fn read_for_user(server: &ApiServer, user: &UserIdentity, body: Body) -> Result<BufferedBody> {
+pub async fn read_for_user(server: &ApiServer, user: &UserIdentity, body: Body) -> Result<BufferedRequestBody> {
     let read = tokio::time::timeout(BODY_READ_TIMEOUT, collect(server, user, body));
     read.await.unwrap_or_else(|_| {
         Err(StatusError::timeout(format!("the request body did not arrive within {} s", BODY_READ_TIMEOUT.as_secs())))
     })
 }
 
-async fn collect(server: &ApiServer, user: &UserIdentity, mut body: Body) -> Result<BufferedBody> {
+async fn collect(server: &ApiServer, user: &UserIdentity, mut body: Body) -> Result<BufferedRequestBody> {
     let bytes_max = server.config.limits.body_bytes;
     let expected = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX).min(LARGE_BODY_BYTES);
-    let mut buffered = BufferedBody { bytes: BytesMut::with_capacity(expected), permit: None };
+    let mut buffered = BufferedRequestBody { bytes: BytesMut::with_capacity(expected), permit: None };
     while let Some(frame) = body.frame().await {
         let frame =
             frame.map_err(|error| StatusError::bad_request(format!("the request body could not be read: {error}")))?;

@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, Uri, header};
 use objects::selector::{FieldSelector, LabelSelector};
-use objects::{FieldError, FieldErrorType, Kind, ServedVersion};
+use objects::{FieldError, FieldErrorType, Kind, NonStorageApiVersion};
 use serde_json::Value;
 use state::Revision;
 
@@ -82,7 +82,7 @@ impl ListSelectors {
     ///
     /// # Errors
     /// 400 if a selector is malformed or names an unsupported field.
-    pub fn from_query(kind: &Kind, view: Option<&ServedVersion>, query: &QueryParams) -> Result<Self> {
+    pub fn from_query(kind: &Kind, view: Option<&NonStorageApiVersion>, query: &QueryParams) -> Result<Self> {
         let labels = LabelSelector::parse(query.get("labelSelector")).map_err(StatusError::bad_request)?;
         let fields = FieldSelector::parse(query.get("fieldSelector")).map_err(StatusError::bad_request)?;
         let fields = match view {
@@ -143,7 +143,12 @@ impl ListOptions {
     ///
     /// # Errors
     /// 400 for a malformed parameter, 422 for an invalid combination.
-    pub fn from_query(kind: &Kind, view: Option<&ServedVersion>, query: &QueryParams, watch: bool) -> Result<Self> {
+    pub fn from_query(
+        kind: &Kind,
+        view: Option<&NonStorageApiVersion>,
+        query: &QueryParams,
+        watch: bool,
+    ) -> Result<Self> {
         let limit = query.number::<i64>("limit")?.unwrap_or(0);
         let limit = usize::try_from(limit).map_err(|_| StatusError::bad_request("limit must not be negative"))?;
         let token = match query.get("continue") {
@@ -278,7 +283,7 @@ pub enum FieldValidation {
 
 /// The query parameters of a create, update or patch request.
 #[derive(Clone, Debug)]
-pub struct WriteOptions {
+pub struct ApiWriteQueryOptions {
     /// Whether the request is only checked and not persisted (`dryRun=All`).
     pub dry_run: bool,
     /// How unknown and duplicate fields are treated.
@@ -313,7 +318,7 @@ impl WriteVerb {
     }
 }
 
-impl WriteOptions {
+impl ApiWriteQueryOptions {
     /// Parses the options of a write request. The field manager defaults to the client's user agent.
     ///
     /// # Errors

@@ -16,8 +16,8 @@ use crate::context::RequestContext;
 use crate::filters::limits::hold_until_sent;
 use crate::request::negotiate::{self, ResponseEncoding};
 use crate::response::encode::{JSON, MIN_GZIP_BYTES, ResponseEncoder, YAML, pretty_print};
-use crate::response::list_cursor::{ListCursor, ListResponseObjectBatch};
-use crate::response::render::{ListResponseMeta, ObjectRenderer};
+use crate::response::list_cursor::{ListResponseObjectBatch, ObjectListCursor};
+use crate::response::render::{ListResponseMeta, ObjectJsonRenderer};
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
 use crate::workers::LargeRequestWorkerHandle;
@@ -30,7 +30,7 @@ impl ResponseEncoder<'_> {
     pub async fn list(
         self,
         call: &RequestContext,
-        renderer: ObjectRenderer,
+        renderer: ObjectJsonRenderer,
         meta: &ListResponseMeta,
         items: ListResponseItemSource,
     ) -> Result<Response> {
@@ -72,7 +72,7 @@ pub enum ListResponseItemSource {
     /// The objects of one page of a paginated list.
     Page(std::vec::IntoIter<Arc<Record>>),
     /// All matching objects, read from the state in batches.
-    All(ListCursor),
+    All(ObjectListCursor),
 }
 
 impl ListResponseItemSource {
@@ -96,7 +96,7 @@ impl ListResponseItemSource {
 }
 
 /// The encoding of a list.
-enum ListEncoding {
+enum ListResponseEncoding {
     Json,
     PrettyJson,
     Yaml,
@@ -107,8 +107,8 @@ enum ListEncoding {
 struct ListChunkEncoder {
     work: LargeRequestWorkerHandle,
     encryptor: Option<Arc<dyn SecretEncryptor>>,
-    renderer: ObjectRenderer,
-    format: ListEncoding,
+    renderer: ObjectJsonRenderer,
+    format: ListResponseEncoding,
     /// The bytes before the first item, until they are written.
     head: Vec<u8>,
     items: ListResponseItemSource,
@@ -120,7 +120,7 @@ impl ListChunkEncoder {
     async fn new(
         call: &RequestContext,
         encoding: ResponseEncoding,
-        renderer: ObjectRenderer,
+        renderer: ObjectJsonRenderer,
         meta: &ListResponseMeta,
         items: ListResponseItemSource,
     ) -> Result<Self> {
@@ -135,13 +135,15 @@ impl ListChunkEncoder {
             list
         };
         let (format, head) = match encoding {
-            ResponseEncoding::Json => (ListEncoding::Json, head),
-            ResponseEncoding::PrettyJson => (ListEncoding::PrettyJson, without(pretty_print(&head)?, "]\n}")),
+            ResponseEncoding::Json => (ListResponseEncoding::Json, head),
+            ResponseEncoding::PrettyJson => (ListResponseEncoding::PrettyJson, without(pretty_print(&head)?, "]\n}")),
             ResponseEncoding::Yaml => {
-                (ListEncoding::Yaml, without(yaml::from_json(&head).map_err(StatusError::internal)?, " []\n"))
+                (ListResponseEncoding::Yaml, without(yaml::from_json(&head).map_err(StatusError::internal)?, " []\n"))
             }
             ResponseEncoding::Protobuf => (
-                ListEncoding::Protobuf(protobuf::ProtobufListEncoder::new(head).map_err(StatusError::internal)?),
+                ListResponseEncoding::Protobuf(
+                    protobuf::ProtobufListEncoder::new(head).map_err(StatusError::internal)?,
+                ),
                 Vec::new(),
             ),
         };
@@ -161,7 +163,7 @@ impl ListChunkEncoder {
             length += self.next().await?.len();
         }
         self.items = items;
-        let ListEncoding::Protobuf(list) = &self.format else { return Ok(()) };
+        let ListResponseEncoding::Protobuf(list) = &self.format else { return Ok(()) };
         list.write_head(length, &mut self.head).map_err(StatusError::internal)
     }
 
@@ -169,7 +171,7 @@ impl ListChunkEncoder {
     async fn next(&mut self) -> Result<Vec<u8>> {
         let work = self.work.clone();
         let batch = self.items.next_batch(&work).await;
-        let is_plain = matches!(self.format, ListEncoding::Json) && self.gzip.is_none();
+        let is_plain = matches!(self.format, ListResponseEncoding::Json) && self.gzip.is_none();
         let cost = if is_plain { self.renderer.cost(batch.bytes) } else { batch.bytes };
         work.run(cost, || self.encode(&batch).and_then(|chunk| self.compress(chunk))).await
     }
@@ -187,19 +189,19 @@ impl ListChunkEncoder {
         }
         if self.items.is_exhausted() {
             match (&self.format, self.has_items) {
-                (ListEncoding::Json, _) => self.renderer.write_tail(&mut out),
-                (ListEncoding::PrettyJson, true) => out.extend_from_slice(b"\n  ]\n}"),
-                (ListEncoding::PrettyJson, false) => out.extend_from_slice(b"]\n}"),
-                (ListEncoding::Yaml, true) => out.push(b'\n'),
-                (ListEncoding::Yaml, false) => out.extend_from_slice(b" []\n"),
-                (ListEncoding::Protobuf(_), _) => {}
+                (ListResponseEncoding::Json, _) => self.renderer.write_tail(&mut out),
+                (ListResponseEncoding::PrettyJson, true) => out.extend_from_slice(b"\n  ]\n}"),
+                (ListResponseEncoding::PrettyJson, false) => out.extend_from_slice(b"]\n}"),
+                (ListResponseEncoding::Yaml, true) => out.push(b'\n'),
+                (ListResponseEncoding::Yaml, false) => out.extend_from_slice(b" []\n"),
+                (ListResponseEncoding::Protobuf(_), _) => {}
             }
         }
         Ok(out)
     }
 
     fn write_item(&self, record: &Record, out: &mut Vec<u8>) -> Result<()> {
-        if self.has_items && matches!(self.format, ListEncoding::Json | ListEncoding::PrettyJson) {
+        if self.has_items && matches!(self.format, ListResponseEncoding::Json | ListResponseEncoding::PrettyJson) {
             out.push(b',');
         }
         let json = || {
@@ -208,19 +210,19 @@ impl ListChunkEncoder {
             json
         };
         match &self.format {
-            ListEncoding::Json => self.renderer.write_item(record, out),
-            ListEncoding::PrettyJson => {
+            ListResponseEncoding::Json => self.renderer.write_item(record, out),
+            ListResponseEncoding::PrettyJson => {
                 for line in pretty_print(&json())?.split(|byte| *byte == b'\n') {
                     out.extend_from_slice(b"\n    ");
                     out.extend_from_slice(line);
                 }
             }
-            ListEncoding::Yaml => {
+            ListResponseEncoding::Yaml => {
                 let entry = yaml::from_json(&[&b"["[..], &json(), b"]"].concat()).map_err(StatusError::internal)?;
                 out.push(b'\n');
                 out.extend_from_slice(entry.trim_ascii_end());
             }
-            ListEncoding::Protobuf(list) => list.write_item(&json(), out).map_err(StatusError::internal)?,
+            ListResponseEncoding::Protobuf(list) => list.write_item(&json(), out).map_err(StatusError::internal)?,
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ impl ListResponseObjectBatch {
 
 /// A cursor over the objects of one kind that match the selectors, in key order.
 #[derive(Clone)]
-pub struct ListCursor {
+pub struct ObjectListCursor {
     state: Option<Arc<State>>,
     kind: Arc<Kind>,
     /// The namespace to list, or empty for all namespaces.
@@ -43,7 +43,7 @@ pub struct ListCursor {
     after: Option<Key>,
 }
 
-impl ListCursor {
+impl ObjectListCursor {
     /// Creates a cursor at the first object of a kind in `namespace` (empty for all namespaces).
     pub fn new(state: Arc<State>, kind: Arc<Kind>, namespace: &str, selectors: ListSelectors) -> Self {
         Self { state: Some(state), kind, namespace: namespace.to_owned(), selectors, after: None }

@@ -1,6 +1,6 @@
 //! Builds the response for a single object: the object, its metadata or a Table, as the client requested.
 //!
-//! **Invariant:** an `ObjectResponder` is created before anything is written, so a request that fails content
+//! **Invariant:** an `ObjectResponseBuilder` is created before anything is written, so a request that fails content
 //! negotiation has no effect.
 
 use axum::response::Response;
@@ -9,32 +9,36 @@ use serde_json::Value;
 
 use crate::context::RequestContext;
 use crate::request::negotiate::ResponseEncoding;
-use crate::response::render::ObjectRenderer;
+use crate::response::render::ObjectJsonRenderer;
 use crate::response::status::{Result, StatusError};
 
 /// Builds the response for a single object in the negotiated representation and encoding.
-pub struct ObjectResponder<'a> {
+pub struct ObjectResponseBuilder<'a> {
     call: &'a RequestContext,
     encoding: ResponseEncoding,
-    renderer: ObjectRenderer,
+    renderer: ObjectJsonRenderer,
 }
 
 /// The result of a successful write request: the HTTP status and the resulting object.
-pub struct WriteResult {
+pub struct ApiWriteResponse {
     /// The HTTP status of the response, such as 201 for a created object.
     pub status: StatusCode,
     /// The JSON of the object as it is now stored, or as it would be stored after a dry run.
     pub json: Vec<u8>,
 }
 
-impl<'a> ObjectResponder<'a> {
+impl<'a> ObjectResponseBuilder<'a> {
     /// Negotiates the representation and encoding of the response.
     ///
     /// # Errors
     /// 406 if the client accepts no supported media type.
     pub fn new(call: &'a RequestContext) -> Result<Self> {
         let accepted = call.negotiate_response()?;
-        Ok(Self { call, encoding: accepted.encoding, renderer: ObjectRenderer::new(call, accepted.representation)? })
+        Ok(Self {
+            call,
+            encoding: accepted.encoding,
+            renderer: ObjectJsonRenderer::new(call, accepted.representation)?,
+        })
     }
 
     /// Responds with 200 and an object, given as its stored JSON.
@@ -42,14 +46,14 @@ impl<'a> ObjectResponder<'a> {
     /// # Errors
     /// 500 if the object cannot be encoded.
     pub fn object(&self, stored: Vec<u8>) -> Result<Response> {
-        self.write_result(WriteResult { status: StatusCode::OK, json: stored })
+        self.write_result(ApiWriteResponse { status: StatusCode::OK, json: stored })
     }
 
     /// Responds with the result of a write.
     ///
     /// # Errors
     /// 500 if the object cannot be encoded.
-    pub fn write_result(&self, written: WriteResult) -> Result<Response> {
+    pub fn write_result(&self, written: ApiWriteResponse) -> Result<Response> {
         let json = if self.renderer.is_verbatim() {
             written.json
         } else {

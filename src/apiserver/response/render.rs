@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use objects::kinds::scale;
-use objects::{Kind, ServedVersion, meta};
+use objects::{Kind, NonStorageApiVersion, meta};
 use serde_json::{Value, json};
 use state::{Record, Revision};
 
@@ -29,11 +29,11 @@ pub enum IncludeObjectPolicy {
 
 /// Renders the objects of one kind as JSON, in the version and representation that a request asked for.
 #[derive(Clone)]
-pub struct ObjectRenderer {
+pub struct ObjectJsonRenderer {
     /// The kind of the rendered objects, in its storage version.
     pub kind: Arc<Kind>,
     /// The requested API version, or `None` if it is the storage version.
-    pub served_version: Option<&'static ServedVersion>,
+    pub served_version: Option<&'static NonStorageApiVersion>,
     /// Whether to render each object's `Scale` subresource instead of the object.
     pub scale: bool,
     /// Whether to render full objects, a Table or only metadata.
@@ -68,7 +68,7 @@ impl ListResponseMeta {
     }
 }
 
-impl ObjectRenderer {
+impl ObjectJsonRenderer {
     /// Creates the renderer for a request.
     ///
     /// # Errors
@@ -103,7 +103,7 @@ impl ObjectRenderer {
     }
 
     fn api_version(&self) -> String {
-        self.served_version.map_or_else(|| self.kind.api_version(), ServedVersion::api_version)
+        self.served_version.map_or_else(|| self.kind.api_version(), NonStorageApiVersion::api_version)
     }
 
     fn kind_name(&self) -> &str {

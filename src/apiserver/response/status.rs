@@ -2,7 +2,7 @@
 
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};
-use objects::{FieldError, Kind, RequestOnlyApiKind};
+use objects::{FieldError, Kind, NonPersistedApiKind};
 use serde_json::{Map, Value, json};
 
 /// The error of a failed API request, sent to the client as a `Status` object.
@@ -215,7 +215,7 @@ impl StatusError {
     }
 
     /// Creates a 422 Invalid error for a review or a TokenRequest that failed validation.
-    pub fn invalid_review(review: &RequestOnlyApiKind, name: &str, errors: &[FieldError]) -> Self {
+    pub fn invalid_review(review: &NonPersistedApiKind, name: &str, errors: &[FieldError]) -> Self {
         let qualified = format!("{}.{}", review.kind, review.group);
         Self::invalid_as(&qualified, (review.group, review.kind), name, errors)
     }

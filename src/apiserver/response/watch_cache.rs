@@ -11,15 +11,15 @@ const MAX_CACHED_EVENTS: usize = 16;
 
 /// A cache of encoded watch events for large objects, so that a change is encoded only once for all watches.
 #[derive(Clone, Default)]
-pub struct WatchEventCache(Arc<Mutex<VecDeque<CachedWatchEvent>>>);
+pub struct EncodedWatchEventCache(Arc<Mutex<VecDeque<CachedEncodedWatchEvent>>>);
 
-struct CachedWatchEvent {
+struct CachedEncodedWatchEvent {
     revision: Revision,
     kind: &'static str,
     bytes: Bytes,
 }
 
-impl WatchEventCache {
+impl EncodedWatchEventCache {
     /// Returns the event of type `kind` at a revision, and encodes it with `write` unless it is cached.
     pub fn get_or_encode(&self, revision: Revision, kind: &'static str, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
         let mut frames = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -33,7 +33,7 @@ impl WatchEventCache {
         if frames.len() == MAX_CACHED_EVENTS {
             frames.pop_front();
         }
-        frames.push_back(CachedWatchEvent { revision, kind, bytes: bytes.clone() });
+        frames.push_back(CachedEncodedWatchEvent { revision, kind, bytes: bytes.clone() });
         bytes
     }
 }

@@ -13,11 +13,11 @@ use axum::body::Body;
 use axum::response::Response;
 use control::auth::authorizer::UserIdentity;
 use http::{Request, StatusCode};
-use objects::{RequestOnlyApiKind, meta};
+use objects::{NonPersistedApiKind, meta};
 use serde_json::Value;
 
 use crate::context::ApiServer;
-use crate::request::query::{QueryParams, WriteOptions, WriteVerb};
+use crate::request::query::{ApiWriteQueryOptions, QueryParams, WriteVerb};
 use crate::request::route::ResourceRequestInfo;
 use crate::request::{body, negotiate};
 use crate::response::encode::ResponseEncoder;
@@ -25,7 +25,7 @@ use crate::response::status::{Result, StatusError};
 use crate::response::warnings::ApiWarningRecorder;
 use crate::verbs::write;
 use crate::workers::LargeRequestWorkerHandle;
-use request::AuthReviewRequest;
+use request::TokenOrAccessReviewRequest;
 
 /// Evaluates a review and responds with the review object and its status.
 ///
@@ -33,7 +33,7 @@ use request::AuthReviewRequest;
 /// 405 for a verb other than create, 404 for the wrong scope, 400 or 422 for an invalid review.
 pub async fn serve(
     server: &Arc<ApiServer>,
-    review: &'static RequestOnlyApiKind,
+    review: &'static NonPersistedApiKind,
     resource: &ResourceRequestInfo,
     query: &QueryParams,
     (user, warnings): (&UserIdentity, &ApiWarningRecorder),
@@ -48,7 +48,7 @@ pub async fn serve(
     }
     let (parts, body) = request.into_parts();
     let headers = parts.headers;
-    let options = WriteOptions::parse(query, &headers, WriteVerb::Create)?;
+    let options = ApiWriteQueryOptions::parse(query, &headers, WriteVerb::Create)?;
     let bytes = body::read_for_user(server, user, body).await?;
     work.reserve(body::decoding_cost(&headers, &bytes)).await?;
     let parsed = body::decode(&headers, &bytes)?;
@@ -56,7 +56,7 @@ pub async fn serve(
     let of = (review.api_version(), review.kind);
     warnings.add(body::check_field_validation(options.field_validation, (&of.0, of.1), &parsed.duplicates, &unknown)?);
     meta::remove(&mut object, &["status"]);
-    let review_request = AuthReviewRequest { server, review, namespace: &resource.namespace, user, object };
+    let review_request = TokenOrAccessReviewRequest { server, review, namespace: &resource.namespace, user, object };
     let status = match review.kind {
         "SelfSubjectReview" => identity::self_subject_review(&review_request),
         "TokenReview" => identity::token_review(&review_request).await?,
@@ -74,7 +74,7 @@ pub async fn serve(
 ///
 /// # Errors
 /// 400 if the kind does not match or a value has the wrong type.
-pub fn decode(review: &'static RequestOnlyApiKind, mut object: Value) -> Result<(Value, Vec<String>)> {
+pub fn decode(review: &'static NonPersistedApiKind, mut object: Value) -> Result<(Value, Vec<String>)> {
     write::check_kind(&review.api_version(), review.kind, &object)?;
     let unknown = review.decode(&mut object).map_err(|error| StatusError::bad_request(error.message))?;
     Ok((object, unknown))

@@ -1,17 +1,17 @@
 //! The input from which the status of a review is computed.
 
 use control::auth::authorizer::UserIdentity;
-use objects::RequestOnlyApiKind;
+use objects::NonPersistedApiKind;
 use serde_json::Value;
 
 use crate::context::ApiServer;
 
 /// A decoded request for a review, such as a SubjectAccessReview or a TokenReview.
-pub struct AuthReviewRequest<'a> {
+pub struct TokenOrAccessReviewRequest<'a> {
     /// The API server that evaluates the review.
     pub server: &'a ApiServer,
     /// The kind of the review.
-    pub review: &'static RequestOnlyApiKind,
+    pub review: &'static NonPersistedApiKind,
     /// The namespace in the URL, or empty for a cluster-scoped review.
     pub namespace: &'a str,
     /// The user who requested the review.

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::websocket::{self, PONG_INTERVAL, WebSocketChannelMessage, channel_message, parse_message};
 use crate::response::status::StatusError;
 use crate::streams::pod_stream::{
-    NodeStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, RemoteCommandStdio,
+    KubeletStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, RemoteCommandStdio,
 };
 use crate::streams::spdy::{self, SpdyStreamEvent};
 
@@ -29,7 +29,7 @@ const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds the final `Status` that reports the exit code or the error to the client.
-fn exit_status(ended: Option<Result<PodStreamOutput, NodeStreamError>>) -> Value {
+fn exit_status(ended: Option<Result<PodStreamOutput, KubeletStreamError>>) -> Value {
     let success = json!({"metadata": {}, "status": "Success"});
     match ended {
         Some(Ok(PodStreamOutput::Exit(0))) => success,
@@ -53,7 +53,7 @@ fn parse_resize(bytes: &[u8]) -> Option<PodStreamInput> {
     Some(PodStreamInput::Resize { width: side("Width")?, height: side("Height")? })
 }
 
-async fn send_stdin(input: &mut PodInputSink, mut bytes: Bytes) -> Result<(), NodeStreamError> {
+async fn send_stdin(input: &mut PodInputSink, mut bytes: Bytes) -> Result<(), KubeletStreamError> {
     while !bytes.is_empty() {
         input.send(PodStreamInput::Data(bytes.split_to(bytes.len().min(MAX_CHUNK_BYTES)))).await?;
     }
@@ -272,7 +272,7 @@ mod tests {
         assert_eq!((&failed["status"], &failed["reason"]), (&json!("Failure"), &json!("NonZeroExitCode")));
         assert_eq!(failed["details"]["causes"][0], json!({"reason": "ExitCode", "message": "3"}));
         assert_eq!(exit_status(None)["status"], "Failure");
-        let broken = exit_status(Some(Err(NodeStreamError::Internal("Docker is down".into()))));
+        let broken = exit_status(Some(Err(KubeletStreamError::Internal("Docker is down".into()))));
         assert!(broken["message"].as_str().is_some_and(|text| text.contains("Docker is down")), "{broken}");
     }
 

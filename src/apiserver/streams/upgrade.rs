@@ -53,12 +53,12 @@ pub enum UpgradedConnection {
 
 /// A protocol upgrade that has been negotiated but not yet confirmed with a 101 response.
 pub struct PendingProtocolUpgrade {
-    transport: ProtocolUpgradeTransport,
+    transport: WebSocketOrRawUpgrade,
     connection: ClientConnectionHandle,
     cancelled: BoxFuture<'static, ()>,
 }
 
-enum ProtocolUpgradeTransport {
+enum WebSocketOrRawUpgrade {
     WebSocket(Box<WebSocketUpgrade>),
     Raw { on_upgrade: OnUpgrade, response: Response },
 }
@@ -82,7 +82,7 @@ impl PendingProtocolUpgrade {
     /// Creates the upgrade that relays a proxied backend's 101 response to the client.
     pub fn from_backend(call: &RequestContext, on_upgrade: OnUpgrade, response: Response) -> Self {
         Self {
-            transport: ProtocolUpgradeTransport::Raw { on_upgrade, response },
+            transport: WebSocketOrRawUpgrade::Raw { on_upgrade, response },
             connection: call.connection.clone(),
             cancelled: call.cancelled(),
         }
@@ -111,14 +111,14 @@ impl PendingProtocolUpgrade {
         }
         let chosen = chosen.cloned();
         let upgrade = websocket_upgrade(&mut parts).await?.protocols(chosen.clone());
-        let transport = ProtocolUpgradeTransport::WebSocket(Box::new(upgrade));
+        let transport = WebSocketOrRawUpgrade::WebSocket(Box::new(upgrade));
         let pending = Self { transport, connection: call.connection.clone(), cancelled: call.cancelled() };
         Ok(Some((pending, chosen.unwrap_or_default())))
     }
 
     /// Returns whether the forwarded ports must be given in the query. Over SPDY, the stream headers name them instead.
     pub fn needs_ports_in_query(&self) -> bool {
-        matches!(&self.transport, ProtocolUpgradeTransport::WebSocket(upgrade) if upgrade.selected_protocol().is_some_and(|name| name != SPDY_TUNNEL_PROTOCOL))
+        matches!(&self.transport, WebSocketOrRawUpgrade::WebSocket(upgrade) if upgrade.selected_protocol().is_some_and(|name| name != SPDY_TUNNEL_PROTOCOL))
     }
 
     /// Returns the 101 response and runs `session` on the upgraded connection. The session is cancelled when the
@@ -144,7 +144,7 @@ impl PendingProtocolUpgrade {
             }
         };
         let mut response = match self.transport {
-            ProtocolUpgradeTransport::WebSocket(upgrade) => {
+            WebSocketOrRawUpgrade::WebSocket(upgrade) => {
                 let tunnel = upgrade.selected_protocol().is_some_and(|protocol| protocol == SPDY_TUNNEL_PROTOCOL);
                 (*upgrade)
                     .max_message_size(MAX_MESSAGE_BYTES)
@@ -158,7 +158,7 @@ impl PendingProtocolUpgrade {
                         })
                     })
             }
-            ProtocolUpgradeTransport::Raw { on_upgrade, response: answer } => {
+            WebSocketOrRawUpgrade::Raw { on_upgrade, response: answer } => {
                 tokio::spawn(async move {
                     match on_upgrade.await {
                         Ok(upgraded) => run(UpgradedConnection::Raw(TokioIo::new(upgraded))).await,
@@ -174,16 +174,16 @@ impl PendingProtocolUpgrade {
 }
 
 impl StreamSubprotocols {
-    async fn websocket(&self, parts: &mut Parts) -> Result<ProtocolUpgradeTransport> {
+    async fn websocket(&self, parts: &mut Parts) -> Result<WebSocketOrRawUpgrade> {
         // Echo only a supported subprotocol, because the client's list may also contain its bearer token.
         let upgrade = websocket_upgrade(parts).await?.protocols(self.websocket.iter().copied());
         if upgrade.selected_protocol().is_none() {
             return Err(unsupported_subprotocol(self.websocket));
         }
-        Ok(ProtocolUpgradeTransport::WebSocket(Box::new(upgrade)))
+        Ok(WebSocketOrRawUpgrade::WebSocket(Box::new(upgrade)))
     }
 
-    fn spdy(&self, parts: &mut Parts) -> Result<ProtocolUpgradeTransport> {
+    fn spdy(&self, parts: &mut Parts) -> Result<WebSocketOrRawUpgrade> {
         let offered = offered_protocols(&parts.headers, &SPDY_PROTOCOL);
         if !offered.iter().any(|protocol| protocol == self.spdy) {
             return Err(StatusError::bad_request(format!(
@@ -192,7 +192,7 @@ impl StreamSubprotocols {
                 self.spdy
             )));
         }
-        Ok(ProtocolUpgradeTransport::Raw {
+        Ok(WebSocketOrRawUpgrade::Raw {
             on_upgrade: take_on_upgrade(parts)?,
             response: spdy_upgrade_response(self.spdy),
         })

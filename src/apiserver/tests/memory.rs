@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use apiserver::{
-    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreamOpener, PodLogOptions, PodLogStream,
-    PodStream, PodStreamRequest, StreamTargetPod,
+    Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamError, KubeletStreamOpener,
+    MasterHealthCheckProvider, PodLogOptions, PodLogStream, PodStream, PodStreamRequest,
 };
 use axum::body::{Body, BodyDataStream};
 use bytes::Bytes;
 use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use futures::{Stream, StreamExt};
 use http::Request;
-use objects::Kinds;
+use objects::ServedKindSet;
 use serde_json::{Value, json};
-use state::{Command, CommandOp};
+use state::{Command, StoreTransactionOp};
 use tower::ServiceExt;
 
 #[path = "../../../tests/support/counting.rs"]
@@ -24,9 +24,9 @@ mod counting;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-struct StubBackendWithoutNodes;
+struct NodelessApiDependencyStub;
 
-impl HealthChecker for StubBackendWithoutNodes {
+impl MasterHealthCheckProvider for NodelessApiDependencyStub {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
@@ -37,29 +37,29 @@ impl HealthChecker for StubBackendWithoutNodes {
 }
 
 #[async_trait::async_trait]
-impl NodeStreamOpener for StubBackendWithoutNodes {
+impl KubeletStreamOpener for NodelessApiDependencyStub {
     async fn logs(
         &self,
         _: &UserIdentity,
-        _: StreamTargetPod,
+        _: ExecOrLogsTargetPodRef,
         _: PodLogOptions,
-    ) -> Result<PodLogStream, NodeStreamError> {
-        Err(NodeStreamError::Unavailable("no node".into()))
+    ) -> Result<PodLogStream, KubeletStreamError> {
+        Err(KubeletStreamError::Unavailable("no node".into()))
     }
 
     async fn open(
         &self,
         _: &UserIdentity,
-        _: StreamTargetPod,
+        _: ExecOrLogsTargetPodRef,
         _: PodStreamRequest,
-    ) -> Result<PodStream, NodeStreamError> {
-        Err(NodeStreamError::Unavailable("no node".into()))
+    ) -> Result<PodStream, KubeletStreamError> {
+        Err(KubeletStreamError::Unavailable("no node".into()))
     }
 }
 
 struct MemoryUsageTestApiServer {
     router: axum::Router,
-    replica: replica::Replica,
+    replica: replica::ReplicatedStoreHandle,
 }
 
 impl MemoryUsageTestApiServer {
@@ -68,11 +68,11 @@ impl MemoryUsageTestApiServer {
         let config = Config {
             replica: replica.clone(),
             settings: Arc::default(),
-            streams: Arc::new(StubBackendWithoutNodes),
+            streams: Arc::new(NodelessApiDependencyStub),
             usages: Arc::new(()),
             tokens: None,
             audit: None,
-            health: Arc::new(StubBackendWithoutNodes),
+            health: Arc::new(NodelessApiDependencyStub),
             metrics: None,
             limits: apiserver::ApiServerLimits::default(),
             now: Arc::new(|| "2026-01-01T00:00:00Z".parse().expect("a time")),
@@ -85,9 +85,10 @@ impl MemoryUsageTestApiServer {
     }
 
     async fn put(&self, resource: &str, object: &Value) {
-        let kind = Kinds::builtin().by_resource("", resource).expect("a kind");
+        let kind = ServedKindSet::builtin().by_resource("", resource).expect("a kind");
         let put = control::object::record::put(kind, object).expect("complete");
-        let outcome = self.replica.propose(Command { ops: vec![CommandOp::put(put)], ..Command::default() }).await;
+        let outcome =
+            self.replica.propose(Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }).await;
         assert_eq!(outcome.expect("applied").rejection, None);
     }
 

@@ -12,7 +12,7 @@ use state::Record;
 use crate::config::HealthCheckResult;
 use crate::context::RequestContext;
 use crate::response::list::ListResponseItemSource;
-use crate::response::render::{ListResponseMeta, ObjectRenderer};
+use crate::response::render::{ListResponseMeta, ObjectJsonRenderer};
 use crate::response::status::{Result, StatusError};
 use crate::verbs::write;
 
@@ -29,7 +29,7 @@ pub async fn serve(call: &RequestContext) -> Result<Response> {
         return Err(StatusError::no_such_path());
     }
     let accepted = call.negotiate_response()?;
-    let renderer = ObjectRenderer::new(call, accepted.representation)?;
+    let renderer = ObjectJsonRenderer::new(call, accepted.representation)?;
     let revision = call.replica().local_state().revision();
     let mut all = components(call, revision)?;
     match resource.verb {

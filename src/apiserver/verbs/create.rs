@@ -7,14 +7,14 @@ use control::object::record;
 use http::StatusCode;
 use objects::meta;
 use serde_json::Value;
-use state::{ApplyError, CommandOp, Precondition, PutOp, State};
+use state::{Precondition, PutObjectOp, State, StateMachineRejection, StoreTransactionOp};
 
 use crate::context::RequestContext;
 use crate::request::body;
-use crate::request::query::{WriteOptions, WriteVerb};
-use crate::response::object::{ObjectResponder, WriteResult};
+use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
+use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
-use crate::verbs::write::{self, MAX_ATTEMPTS, RequestFieldManager};
+use crate::verbs::write::{self, FieldManagerAndSubresource, MAX_ATTEMPTS};
 
 /// Maximum number of attempts to find a free name for an object with `generateName`.
 const MAX_GENERATE_NAME_ATTEMPTS: usize = 8;
@@ -24,12 +24,12 @@ const MAX_GENERATE_NAME_ATTEMPTS: usize = 8;
 /// # Errors
 /// Fails if the body is invalid, admission rejects it, the name exists, or the write fails.
 pub async fn create(call: &RequestContext, body: Body) -> Result<Response> {
-    let responder = ObjectResponder::new(call)?;
-    let options = WriteOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
+    let responder = ObjectResponseBuilder::new(call)?;
+    let options = ApiWriteQueryOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
     let bytes = body::read(call, body).await?;
     let parsed = body::decode(&call.headers, &bytes)?;
     let object = write::decode(call, parsed.value, &parsed.duplicates, &options)?;
-    let field_manager = RequestFieldManager { manager: &options.manager, subresource: "", is_apply: false };
+    let field_manager = FieldManagerAndSubresource { manager: &options.manager, subresource: "", is_apply: false };
     responder.write_result(create_object(call, object, &field_manager, &options).await?)
 }
 
@@ -41,9 +41,9 @@ pub async fn create(call: &RequestContext, body: Body) -> Result<Response> {
 pub async fn create_object(
     call: &RequestContext,
     decoded: Value,
-    field_manager: &RequestFieldManager<'_>,
-    options: &WriteOptions,
-) -> Result<WriteResult> {
+    field_manager: &FieldManagerAndSubresource<'_>,
+    options: &ApiWriteQueryOptions,
+) -> Result<ApiWriteResponse> {
     let base = meta::text(&decoded, &["metadata", "generateName"]).to_owned();
     let generated = meta::name(&decoded).is_empty() && !base.is_empty();
     if !matches!(meta::resource_version(&decoded), "" | "0") {
@@ -73,26 +73,30 @@ pub async fn create_object(
         let put = write::encode_put(&call.kind, &object)?;
         if options.dry_run {
             check_dry_run(call, &put, &state)?;
-            return Ok(WriteResult { status: StatusCode::CREATED, json: object.to_string().into_bytes() });
+            return Ok(ApiWriteResponse { status: StatusCode::CREATED, json: object.to_string().into_bytes() });
         }
         let key = put.key.clone();
         let outcome =
-            write::propose(call, &cx, vec![Precondition::absent(key)], vec![CommandOp::put(put.clone())]).await?;
+            write::propose(call, &cx, vec![Precondition::absent(key)], vec![StoreTransactionOp::put(put.clone())])
+                .await?;
         match outcome.rejection {
             None => {
                 let revision = outcome.revisions.first().copied().unwrap_or(outcome.revision);
-                return Ok(WriteResult { status: StatusCode::CREATED, json: record::from_put(put, revision).json() });
+                return Ok(ApiWriteResponse {
+                    status: StatusCode::CREATED,
+                    json: record::from_put(put, revision).json(),
+                });
             }
             // Retry if the generated name, or the address that admission allocated, was taken concurrently.
-            Some(ApplyError::AlreadyExists(_)) if generated && attempt < attempts => {}
-            Some(ApplyError::AlreadyAllocated(_)) if attempt < attempts => {}
+            Some(StateMachineRejection::AlreadyExists(_)) if generated && attempt < attempts => {}
+            Some(StateMachineRejection::AlreadyAllocated(_)) if attempt < attempts => {}
             Some(rejection) => return Err(write::rejection_error(call, &name, rejection)),
         }
     }
 }
 
 /// Runs the name and quota checks of the state machine, for a dry run.
-fn check_dry_run(call: &RequestContext, put: &PutOp, state: &State) -> Result<()> {
+fn check_dry_run(call: &RequestContext, put: &PutObjectOp, state: &State) -> Result<()> {
     if state.get(&put.key).is_some() {
         return Err(StatusError::already_exists(&call.kind, &put.key.name));
     }

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use control::admission::{self, AdmissionOperation, WriteIntentAuthor};
+use control::admission::{self, AdmissionOperation, WriteBatchAuthor};
 use control::eviction;
 use http::StatusCode;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::{Value, json};
-use state::{ApplyError, CommandOp, Key, Precondition, Record};
+use state::{Key, Precondition, Record, StateMachineRejection, StoreTransactionOp};
 
 use crate::context::RequestContext;
 use crate::request::body;
 use crate::request::query::{self, QueryParams};
-use crate::response::object::ObjectResponder;
+use crate::response::object::ObjectResponseBuilder;
 use crate::response::status::{self, Result, StatusError};
 use crate::verbs::write::{self, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
@@ -136,19 +136,19 @@ fn parse_propagation(text: &str, orphan: Option<bool>) -> Result<Option<Deletion
 /// # Errors
 /// Fails for invalid options, a missing object, a failed precondition, or a rejection by admission.
 pub async fn delete(call: &RequestContext, body: Body) -> Result<Response> {
-    let responder = ObjectResponder::new(call)?;
+    let responder = ObjectResponseBuilder::new(call)?;
     let bytes = body::read(call, body).await?;
     let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
     match delete_object(call, &call.key(), &options).await? {
-        DeleteOutcome::Removed { uid } => {
+        ApiDeleteResult::Removed { uid } => {
             responder.status(StatusCode::OK, &status::success(&call.kind, &call.resource.name, &uid))
         }
-        DeleteOutcome::Terminating { object } => responder.object(object.to_string().into_bytes()),
+        ApiDeleteResult::Terminating { object } => responder.object(object.to_string().into_bytes()),
     }
 }
 
 /// The result of a successful delete request.
-pub enum DeleteOutcome {
+pub enum ApiDeleteResult {
     /// The object with this UID was removed from the store.
     Removed { uid: String },
     /// The object has a `deletionTimestamp`, set by this request or an earlier one.
@@ -159,7 +159,7 @@ pub enum DeleteOutcome {
 ///
 /// # Errors
 /// Fails for a missing object, a failed precondition, a blocked eviction, or too many conflicts.
-pub async fn delete_object(call: &RequestContext, key: &Key, options: &DeleteOptions) -> Result<DeleteOutcome> {
+pub async fn delete_object(call: &RequestContext, key: &Key, options: &DeleteOptions) -> Result<ApiDeleteResult> {
     // An eviction needs the most recent state of the PodDisruptionBudget.
     let mut fresh = options.is_eviction;
     let attempts = if options.is_eviction { MAX_EVICTION_ATTEMPTS } else { MAX_ATTEMPTS };
@@ -190,7 +190,7 @@ async fn try_delete(
     state: &state::State,
     record: &Arc<Record>,
     options: &DeleteOptions,
-) -> Result<Option<DeleteOutcome>> {
+) -> Result<Option<ApiDeleteResult>> {
     check_preconditions(&call.kind, key, record, options)?;
     call.work.reserve(record_bytes(record)).await?;
     let old = control::object::record::parse(&*call.decrypt(record)?);
@@ -198,15 +198,15 @@ async fn try_delete(
     write::admit(call, AdmissionOperation::Delete, (&mut old.clone(), Some(&old)), None, &mut cx, state).await?;
     let next = plan_deletion(&call.kind, &old, options, cx.now);
     let (op, removal) = match next {
-        DeleteAction::Nothing => return Ok(Some(DeleteOutcome::Terminating { object: old })),
-        DeleteAction::Remove => {
-            (CommandOp::delete(key.clone()), DeleteOutcome::Removed { uid: record.header.uid.clone() })
+        RemoveOrMarkTerminating::Nothing => return Ok(Some(ApiDeleteResult::Terminating { object: old })),
+        RemoveOrMarkTerminating::Remove => {
+            (StoreTransactionOp::delete(key.clone()), ApiDeleteResult::Removed { uid: record.header.uid.clone() })
         }
-        DeleteAction::MarkTerminating(mut object) => {
+        RemoveOrMarkTerminating::MarkTerminating(mut object) => {
             if options.is_eviction {
                 eviction::set_disruption_target(&mut object, &cx);
             }
-            (CommandOp::put(write::encode_put(&call.kind, &object)?), DeleteOutcome::Terminating { object })
+            (StoreTransactionOp::put(write::encode_put(&call.kind, &object)?), ApiDeleteResult::Terminating { object })
         }
     };
     let charged = if options.is_eviction {
@@ -220,20 +220,20 @@ async fn try_delete(
     let (mut preconditions, mut ops) = (vec![Precondition::revision(key.clone(), record.revision)], vec![op]);
     // The pod's deletion and the update of its PodDisruptionBudget are one atomic command.
     if let Some(charged) = charged {
-        let admitted = admission::admit_intent(charged, WriteIntentAuthor::ControlPlane, state, &cx).await;
+        let admitted = admission::admit_intent(charged, WriteBatchAuthor::ControlPlane, state, &cx).await;
         let command = admitted.map_err(|rejection| write::write_error(&call.kind, &key.name, rejection.error))?;
         preconditions.extend(command.preconditions);
         ops.extend(command.ops);
     }
     let outcome = write::propose(call, &cx, preconditions, ops).await?;
     Ok(match (outcome.rejection, removal) {
-        (None, DeleteOutcome::Terminating { mut object }) => {
+        (None, ApiDeleteResult::Terminating { mut object }) => {
             let revision = outcome.revisions.first().copied().unwrap_or(outcome.revision);
             meta::set(&mut object, &["metadata", "resourceVersion"], revision.to_string().into());
-            Some(DeleteOutcome::Terminating { object })
+            Some(ApiDeleteResult::Terminating { object })
         }
         (None, removal) => Some(removal),
-        (Some(ApplyError::Conflict(_) | ApplyError::NotFound(_)), _) => None,
+        (Some(StateMachineRejection::Conflict(_) | StateMachineRejection::NotFound(_)), _) => None,
         (Some(rejection), _) => return Err(write::rejection_error(call, &key.name, rejection)),
     })
 }
@@ -270,13 +270,13 @@ fn check_preconditions(kind: &Kind, key: &Key, record: &Record, options: &Delete
 }
 
 /// The change that a delete request makes to an object.
-enum DeleteAction {
+enum RemoveOrMarkTerminating {
     Nothing,
     Remove,
     MarkTerminating(Value),
 }
 
-fn plan_deletion(kind: &Kind, old: &Value, options: &DeleteOptions, now: jiff::Timestamp) -> DeleteAction {
+fn plan_deletion(kind: &Kind, old: &Value, options: &DeleteOptions, now: jiff::Timestamp) -> RemoveOrMarkTerminating {
     let grace = if kind.graceful_deletion { pod_grace_period(old, options.grace_seconds) } else { 0 };
     let mut object = old.clone();
     let finalizers_changed = set_gc_finalizers(&mut object, options.policy.or_else(|| default_policy(kind, old)));
@@ -287,12 +287,16 @@ fn plan_deletion(kind: &Kind, old: &Value, options: &DeleteOptions, now: jiff::T
     if !deleting || shorter {
         kind.mark_deleted(&mut object, now, Some(grace));
     } else if !finalizers_changed && !is_ready_for_removal(kind, &object) {
-        return DeleteAction::Nothing;
+        return RemoveOrMarkTerminating::Nothing;
     }
     if kind.group.is_empty() && kind.plural == "namespaces" {
         meta::set(&mut object, &["status", "phase"], "Terminating".into());
     }
-    if is_ready_for_removal(kind, &object) { DeleteAction::Remove } else { DeleteAction::MarkTerminating(object) }
+    if is_ready_for_removal(kind, &object) {
+        RemoveOrMarkTerminating::Remove
+    } else {
+        RemoveOrMarkTerminating::MarkTerminating(object)
+    }
 }
 
 /// Returns the propagation policy for a request that specifies none. An existing garbage collection finalizer takes

@@ -11,7 +11,7 @@ use super::list;
 use crate::context::RequestContext;
 use crate::request::body;
 use crate::response::list::ListResponseItemSource;
-use crate::response::render::ObjectRenderer;
+use crate::response::render::ObjectJsonRenderer;
 use crate::response::status::Result;
 use crate::workers::{MAX_USER_BYTES, record_bytes};
 
@@ -24,7 +24,7 @@ const MAX_CONCURRENT_DELETES: usize = 16;
 /// Fails for invalid options, or if a deletion fails for any reason other than NotFound.
 pub async fn delete(call: RequestContext, body: Body) -> Result<Response> {
     let accepted = call.negotiate_response()?;
-    let renderer = ObjectRenderer::new(&call, accepted.representation)?;
+    let renderer = ObjectJsonRenderer::new(&call, accepted.representation)?;
     let bytes = body::read(&call, body).await?;
     let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
     let page = list::read_page(&call, &call.list_options(false)?).await?;

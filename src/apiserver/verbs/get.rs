@@ -3,7 +3,7 @@
 use axum::response::Response;
 
 use crate::context::RequestContext;
-use crate::response::object::ObjectResponder;
+use crate::response::object::ObjectResponseBuilder;
 use crate::response::status::{Result, StatusError};
 use crate::verbs::read;
 use crate::workers::record_bytes;
@@ -13,7 +13,7 @@ use crate::workers::record_bytes;
 /// # Errors
 /// 404 if it does not exist. Also fails if the requested revision cannot be read.
 pub async fn get(call: &RequestContext) -> Result<Response> {
-    let responder = ObjectResponder::new(call)?;
+    let responder = ObjectResponseBuilder::new(call)?;
     let version = read::get_consistency(&call.query)?;
     let state = read::state_for(call.replica(), version).await?;
     let record = state.get(&call.key()).ok_or_else(|| StatusError::not_found(&call.kind, &call.resource.name))?;

@@ -8,8 +8,8 @@ use state::{Key, Record, Revision};
 use crate::context::RequestContext;
 use crate::request::query::{ContinueToken, ListOptions, ReadConsistency};
 use crate::response::list::ListResponseItemSource;
-use crate::response::list_cursor::ListCursor;
-use crate::response::render::{ListResponseMeta, ObjectRenderer};
+use crate::response::list_cursor::ObjectListCursor;
+use crate::response::render::{ListResponseMeta, ObjectJsonRenderer};
 use crate::response::status::{Result, StatusError};
 use crate::verbs::read;
 
@@ -25,7 +25,7 @@ const TOKEN_EXPIRED: &str = "The provided continue parameter is too old to displ
 pub async fn list(call: &RequestContext) -> Result<Response> {
     let accepted = call.negotiate_response()?;
     let options = call.list_options(false)?;
-    let renderer = ObjectRenderer::new(call, accepted.representation)?;
+    let renderer = ObjectJsonRenderer::new(call, accepted.representation)?;
     // A label selector usually matches few objects, so use the label index instead of streaming the whole collection.
     let by_label = !call.resource.namespace.is_empty() && !options.selectors.labels.required_labels().is_empty();
     let is_unpaginated = options.limit == 0
@@ -36,7 +36,7 @@ pub async fn list(call: &RequestContext) -> Result<Response> {
         let meta = ListResponseMeta { revision: state.revision(), ..ListResponseMeta::default() };
         (
             meta,
-            ListResponseItemSource::All(ListCursor::new(
+            ListResponseItemSource::All(ObjectListCursor::new(
                 state,
                 call.kind.clone(),
                 &call.resource.namespace,

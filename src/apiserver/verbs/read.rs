@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use state::{Revision, State};
 
 use crate::request::query::{QueryParams, ReadConsistency, parse_revision};
@@ -30,7 +30,7 @@ pub fn get_consistency(query: &QueryParams) -> Result<ReadConsistency> {
 ///
 /// # Errors
 /// Fails if the linearizable read fails or the revision is not reached in time.
-pub async fn state_for(replica: &Replica, version: ReadConsistency) -> Result<Arc<State>> {
+pub async fn state_for(replica: &ReplicatedStoreHandle, version: ReadConsistency) -> Result<Arc<State>> {
     match version {
         ReadConsistency::MostRecent => Ok(replica.read().await?),
         ReadConsistency::Any => Ok(replica.local_state()),
@@ -44,7 +44,7 @@ pub async fn state_for(replica: &Replica, version: ReadConsistency) -> Result<Ar
 ///
 /// # Errors
 /// 504 if the revision is not reached in time.
-pub async fn wait_for_revision(replica: &Replica, revision: Revision) -> Result<Arc<State>> {
+pub async fn wait_for_revision(replica: &ReplicatedStoreHandle, revision: Revision) -> Result<Arc<State>> {
     let state = replica.local_state();
     if state.revision() >= revision {
         return Ok(state);

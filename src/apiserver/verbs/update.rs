@@ -15,16 +15,16 @@ use objects::kinds::decode_error_message;
 use objects::patch::{self, PatchError};
 use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
-use state::{ApplyError, CommandOp, Precondition, Record};
+use state::{Precondition, Record, StateMachineRejection, StoreTransactionOp};
 
 use super::create;
 use crate::codec::json::ParsedRequestBody;
 use crate::context::RequestContext;
-use crate::request::query::{WriteOptions, WriteVerb};
+use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
 use crate::request::{body, negotiate};
-use crate::response::object::{ObjectResponder, WriteResult};
+use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
-use crate::verbs::write::{self, MAX_ATTEMPTS, RequestFieldManager};
+use crate::verbs::write::{self, FieldManagerAndSubresource, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
 
 /// The change that an update or patch request makes to the current object.
@@ -53,7 +53,7 @@ const PATCH_TYPES: &str = "application/json-patch+json, application/merge-patch+
 /// # Errors
 /// Fails for an invalid body, a missing object, a conflict, or a rejection by admission or validation.
 pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Response> {
-    let responder = ObjectResponder::new(call)?;
+    let responder = ObjectResponseBuilder::new(call)?;
     let is_patch = call.resource.verb == "patch";
     let patch = if is_patch { patch_type(negotiate::content_type(&call.headers))? } else { None };
     let verb = match patch {
@@ -61,7 +61,7 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
         None if is_patch => WriteVerb::Apply,
         None => WriteVerb::Update,
     };
-    let options = WriteOptions::parse(&call.query, &call.headers, verb)?;
+    let options = ApiWriteQueryOptions::parse(&call.query, &call.headers, verb)?;
     let bytes = body::read(call, body).await?;
     let change = match patch {
         Some(kind) => RequestedObjectUpdate::Patch(kind, decode_patch(&bytes)?),
@@ -73,7 +73,7 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
     {
         call.work.reserve(COPY_BYTES).await?;
     }
-    let field_manager = RequestFieldManager {
+    let field_manager = FieldManagerAndSubresource {
         manager: &options.manager,
         subresource: match call.resource.subresource.as_str() {
             "finalize" => "",
@@ -136,9 +136,9 @@ async fn try_update(
     state: &state::State,
     record: &Arc<Record>,
     change: &RequestedObjectUpdate,
-    field_manager: &RequestFieldManager<'_>,
-    options: &WriteOptions,
-) -> Result<WriteResult, UpdateAttemptError> {
+    field_manager: &FieldManagerAndSubresource<'_>,
+    options: &ApiWriteQueryOptions,
+) -> Result<ApiWriteResponse, UpdateAttemptError> {
     // The object may have grown since the body was read.
     call.work.reserve(record_bytes(record)).await?;
     let old = control::object::record::parse(&*call.decrypt(record)?);
@@ -152,21 +152,23 @@ async fn try_update(
         meta::set(&mut object, &["spec", "finalizers"], finalizers);
     }
     let put = write::encode_put(&call.kind, &object)?;
-    let written = |record: Record| WriteResult { status: StatusCode::OK, json: record.json() };
+    let written = |record: Record| ApiWriteResponse { status: StatusCode::OK, json: record.json() };
     if options.dry_run {
         write::check_quota(call, &put, state)?;
         return Ok(written(from_put(put, record.revision)));
     }
     let key = call.key();
     let is_removed = super::delete::is_ready_for_removal(&call.kind, &object);
-    let op = if is_removed { CommandOp::delete(key.clone()) } else { CommandOp::put(put.clone()) };
+    let op = if is_removed { StoreTransactionOp::delete(key.clone()) } else { StoreTransactionOp::put(put.clone()) };
     let outcome = write::propose(call, &cx, vec![Precondition::revision(key, record.revision)], vec![op]).await?;
     match outcome.rejection {
         None => {
             let revision = outcome.revisions.first().copied().filter(|revision| *revision != 0);
             Ok(written(from_put(put, revision.unwrap_or(outcome.revision))))
         }
-        Some(rejection @ (ApplyError::Conflict(_) | ApplyError::AlreadyAllocated(_))) if !has_resource_version => {
+        Some(rejection @ (StateMachineRejection::Conflict(_) | StateMachineRejection::AlreadyAllocated(_)))
+            if !has_resource_version =>
+        {
             Err(UpdateAttemptError::Retryable(write::rejection_error(call, &call.resource.name, rejection)))
         }
         Some(rejection) => Err(UpdateAttemptError::Final(write::rejection_error(call, &call.resource.name, rejection))),
@@ -178,8 +180,8 @@ fn updated_object(
     call: &RequestContext,
     change: &RequestedObjectUpdate,
     old: &Value,
-    field_manager: &RequestFieldManager<'_>,
-    options: &WriteOptions,
+    field_manager: &FieldManagerAndSubresource<'_>,
+    options: &ApiWriteQueryOptions,
     cx: &control::ReconcileContext,
 ) -> Result<Value> {
     let scale = call.resource.subresource == "scale";
@@ -295,9 +297,9 @@ fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -
 async fn create_by_put(
     call: &RequestContext,
     parsed: &ParsedRequestBody,
-    field_manager: &RequestFieldManager<'_>,
-    options: &WriteOptions,
-) -> Result<WriteResult> {
+    field_manager: &FieldManagerAndSubresource<'_>,
+    options: &ApiWriteQueryOptions,
+) -> Result<ApiWriteResponse> {
     call.authorize_create()?;
     if !meta::resource_version(&parsed.value).is_empty() {
         return Err(StatusError::not_found(&call.kind, &call.resource.name));
@@ -309,9 +311,9 @@ async fn create_by_put(
 async fn create_by_apply(
     call: &RequestContext,
     applied: &Value,
-    field_manager: &RequestFieldManager<'_>,
-    options: &WriteOptions,
-) -> Result<WriteResult> {
+    field_manager: &FieldManagerAndSubresource<'_>,
+    options: &ApiWriteQueryOptions,
+) -> Result<ApiWriteResponse> {
     call.authorize_create()?;
     let uid = meta::uid(applied);
     if !uid.is_empty() {
@@ -327,7 +329,7 @@ async fn create_by_apply(
 fn decode_apply_configuration(
     call: &RequestContext,
     bytes: &[u8],
-    options: &WriteOptions,
+    options: &ApiWriteQueryOptions,
 ) -> Result<RequestedObjectUpdate> {
     // Most clients send JSON, which is valid YAML but much faster to parse as JSON.
     let ParsedRequestBody { value, duplicates } = crate::codec::json::parse_json(bytes)

@@ -24,20 +24,20 @@ use control::object::encryption::{self, SecretEncryptor};
 use futures::{Stream, StreamExt, stream};
 use http::request::Parts;
 use http::{HeaderValue, header};
-use replica::watch::{StateWatcher, WatchFilter};
-use state::{ChangeEvent, CompactedError, Record, Revision};
+use replica::watch::{StoreWatchCursor, WatchFilter};
+use state::{CompactedError, ObjectChangeEvent, Record, Revision};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::context::RequestContext;
-use crate::filters::request_metrics::WatchGaugeGuard;
+use crate::filters::request_metrics::OpenWatchMetricGuard;
 use crate::request::negotiate;
 use crate::request::query::{ListSelectors, ReadConsistency};
-use crate::response::list_cursor::ListCursor;
-use crate::response::render::ObjectRenderer;
+use crate::response::list_cursor::ObjectListCursor;
+use crate::response::render::ObjectJsonRenderer;
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
-use crate::response::watch_cache::WatchEventCache;
+use crate::response::watch_cache::EncodedWatchEventCache;
 use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, messages};
 use crate::verbs::read;
 use crate::workers::{LargeRequestWorkerHandle, record_bytes};
@@ -61,7 +61,7 @@ const MIN_CACHED_EVENT_BYTES: usize = 16 * 1024;
 pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
     let representation = negotiate::negotiate_watch(&call.headers)?;
     let options = call.list_options(true)?;
-    let renderer = ObjectRenderer::new(&call, representation)?;
+    let renderer = ObjectJsonRenderer::new(&call, representation)?;
     let state = read::state_for(call.replica(), options.consistency).await?;
     let start = match options.consistency {
         ReadConsistency::NotOlderThan(revision) | ReadConsistency::Exact(revision)
@@ -100,9 +100,9 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         shutdown: call.server.config.shutdown.clone(),
         initial_guard: initial.then(|| close_when_compacted(&call, state.revision())),
         initial: if initial {
-            ListCursor::new(state, call.kind.clone(), namespace, options.selectors.clone())
+            ObjectListCursor::new(state, call.kind.clone(), namespace, options.selectors.clone())
         } else {
-            ListCursor::empty(call.kind.clone(), options.selectors.clone())
+            ObjectListCursor::empty(call.kind.clone(), options.selectors.clone())
         },
         work: call.work.clone(),
         ready: VecDeque::new(),
@@ -116,7 +116,7 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         renderer,
         deadline: end,
         done: false,
-        _gauge: WatchGaugeGuard::new(&call.kinds, &call.resource),
+        _gauge: OpenWatchMetricGuard::new(&call.kinds, &call.resource),
     };
     let body = stream::unfold(frames, |mut frames| async {
         let chunk = frames.next().await?;
@@ -172,7 +172,7 @@ fn bookmark_time(now: Instant, end: Instant) -> Instant {
 
 /// Produces the encoded events of one watch, one chunk at a time.
 struct WatchEventStream {
-    watcher: StateWatcher,
+    watcher: StoreWatchCursor,
     now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
     shutdown: CancellationToken,
     /// Completes when this master stops serving. The watch must then end, because silence would suggest that nothing
@@ -180,14 +180,14 @@ struct WatchEventStream {
     stopped_serving: futures::future::BoxFuture<'static, ()>,
     encryptor: Option<Arc<dyn SecretEncryptor>>,
     selectors: ListSelectors,
-    renderer: ObjectRenderer,
-    initial: ListCursor,
+    renderer: ObjectJsonRenderer,
+    initial: ObjectListCursor,
     /// Held while `initial` keeps its state in memory.
     initial_guard: Option<DropGuard>,
     work: LargeRequestWorkerHandle,
     /// Encoded chunks that have not been sent yet. A large event is a chunk of its own.
     ready: VecDeque<Bytes>,
-    cache: WatchEventCache,
+    cache: EncodedWatchEventCache,
     /// The revision of the bookmark that must follow the initial events, until it is sent.
     initial_end: Option<Revision>,
     bookmarks: bool,
@@ -196,7 +196,7 @@ struct WatchEventStream {
     needs_columns: bool,
     deadline: Instant,
     done: bool,
-    _gauge: WatchGaugeGuard,
+    _gauge: OpenWatchMetricGuard,
 }
 
 impl WatchEventStream {
@@ -263,7 +263,7 @@ impl WatchEventStream {
         out
     }
 
-    async fn write_changes(&mut self, events: &[Arc<ChangeEvent>], out: &mut Vec<u8>) {
+    async fn write_changes(&mut self, events: &[Arc<ObjectChangeEvent>], out: &mut Vec<u8>) {
         let records = events.iter().filter_map(|event| event.new.as_ref().or(event.old.as_ref()));
         let bytes: usize = records.map(|record| record_bytes(record)).sum();
         let (work, cost) = (self.work.clone(), self.renderer.cost(bytes).max(self.selectors.cost));
@@ -272,7 +272,7 @@ impl WatchEventStream {
 
     /// Writes the event for one change. An object that starts or stops matching the selectors is reported as ADDED or
     /// DELETED.
-    fn write_change(&mut self, event: &ChangeEvent, out: &mut Vec<u8>) {
+    fn write_change(&mut self, event: &ObjectChangeEvent, out: &mut Vec<u8>) {
         let old = event.old.as_ref().filter(|record| self.selectors.matches(record));
         let new = event.new.as_ref().filter(|record| self.selectors.matches(record));
         match (old, new) {

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use control::admission::{
-    self, AdmissionError, AdmissionOperation, ClientWriteContext, WriteAdmissionError, WriteUnderAdmission, Writer,
+    self, AdmissionError, AdmissionOperation, ApiWriteAdmissionContext, WriteAdmissionError, WriteOrigin,
+    WriteUnderAdmission,
 };
 use control::budget;
 use control::object::encryption;
@@ -12,11 +13,13 @@ use objects::apply::{self, ServerSideApplyError};
 use objects::kinds::decode_error_message;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::Value;
-use state::{ApplyError, Command, CommandOp, Precondition, PutOp, State, StateCommandOutcome};
+use state::{
+    Command, Precondition, PutObjectOp, State, StateMachineCommandOutcome, StateMachineRejection, StoreTransactionOp,
+};
 
 use crate::context::RequestContext;
 use crate::request::body;
-use crate::request::query::WriteOptions;
+use crate::request::query::ApiWriteQueryOptions;
 use crate::response::status::{Result, StatusError};
 
 /// Maximum number of attempts for a write whose precondition fails because of a concurrent change.
@@ -30,7 +33,7 @@ pub fn decode(
     call: &RequestContext,
     mut object: Value,
     duplicates: &[String],
-    options: &WriteOptions,
+    options: &ApiWriteQueryOptions,
 ) -> Result<Value> {
     let (api_version, kind) = match call.served_version {
         Some(view) => (view.api_version(), view.kind),
@@ -124,12 +127,12 @@ pub async fn admit(
     call: &RequestContext,
     operation: AdmissionOperation,
     (object, old): (&mut Value, Option<&Value>),
-    field_manager: Option<&RequestFieldManager<'_>>,
+    field_manager: Option<&FieldManagerAndSubresource<'_>>,
     cx: &mut control::ReconcileContext,
     state: &State,
 ) -> Result<()> {
     let seed = cx.next_random();
-    let client = ClientWriteContext {
+    let client = ApiWriteAdmissionContext {
         field_manager: field_manager.filter(|field| !field.is_apply).map(|field| (field.manager, field.subresource)),
         uid: if operation == AdmissionOperation::Create { cx.uid() } else { String::new() },
         url_name: &call.resource.name,
@@ -146,7 +149,7 @@ pub async fn admit(
         seed,
         settings: &cx.settings,
     };
-    let mut write = WriteUnderAdmission::new(request, Writer::Client(client), state);
+    let mut write = WriteUnderAdmission::new(request, WriteOrigin::Client(client), state);
     let admitted = admission::admit(&mut write).await;
     let diagnostics = write.diagnostics;
     call.audit_annotations.add(diagnostics.audit_annotations);
@@ -160,7 +163,7 @@ pub async fn admit(
 
 /// The field manager and subresource of a write, which are recorded in `managedFields` as the owner of the written
 /// fields.
-pub struct RequestFieldManager<'a> {
+pub struct FieldManagerAndSubresource<'a> {
     /// The name of the field manager, such as `kubectl`.
     pub manager: &'a str,
     /// The written subresource, such as `status`, `scale` or `approval`. Empty for the main resource.
@@ -169,7 +172,7 @@ pub struct RequestFieldManager<'a> {
     pub is_apply: bool,
 }
 
-impl RequestFieldManager<'_> {
+impl FieldManagerAndSubresource<'_> {
     /// Merges an applied configuration into the live object (server-side apply) and returns the result.
     ///
     /// # Errors
@@ -223,7 +226,7 @@ pub fn write_error(kind: &Kind, name: &str, error: WriteAdmissionError) -> Statu
 ///
 /// # Errors
 /// 422 if the object cannot be encoded, 413 if it is too large.
-pub fn encode_put(kind: &Kind, object: &Value) -> Result<PutOp> {
+pub fn encode_put(kind: &Kind, object: &Value) -> Result<PutObjectOp> {
     let put = admission::encode(kind, object).and_then(|put| admission::check_size(&put).map(|()| put));
     put.map_err(|error| write_error(kind, meta::name(object), error))
 }
@@ -232,7 +235,7 @@ pub fn encode_put(kind: &Kind, object: &Value) -> Result<PutOp> {
 ///
 /// # Errors
 /// 403 if a ResourceQuota is exceeded, 507 if the namespace's share of the store is exceeded.
-pub fn check_quota(call: &RequestContext, put: &PutOp, state: &State) -> Result<()> {
+pub fn check_quota(call: &RequestContext, put: &PutObjectOp, state: &State) -> Result<()> {
     admission::check_quota(state, put).map_err(|error| write_error(&call.kind, &put.key.name, error))
 }
 
@@ -245,8 +248,8 @@ pub async fn propose(
     call: &RequestContext,
     cx: &control::ReconcileContext,
     preconditions: Vec<Precondition>,
-    ops: Vec<CommandOp>,
-) -> Result<StateCommandOutcome> {
+    ops: Vec<StoreTransactionOp>,
+) -> Result<StateMachineCommandOutcome> {
     limit_node(call, &ops)?;
     let ops = ops.into_iter().map(|op| encrypt_op(call, op)).collect::<Result<_>>()?;
     let command = Command { time_ms: cx.now_ms(), preconditions, ops, ..Command::default() };
@@ -257,7 +260,7 @@ pub async fn propose(
 }
 
 /// Charges the write to its user's budget if that user is a node.
-fn limit_node(call: &RequestContext, ops: &[CommandOp]) -> Result<()> {
+fn limit_node(call: &RequestContext, ops: &[StoreTransactionOp]) -> Result<()> {
     let Some(node) = call.user.as_node().map(str::to_owned) else { return Ok(()) };
     let bytes: usize = ops.iter().map(prost::Message::encoded_len).sum();
     let (limiter, bytes) = match call.kind.plural.as_str() {
@@ -272,7 +275,7 @@ fn limit_node(call: &RequestContext, ops: &[CommandOp]) -> Result<()> {
 }
 
 /// Encrypts a `Put` of a Secret, so that no plaintext leaves this process.
-fn encrypt_op(call: &RequestContext, mut op: CommandOp) -> Result<CommandOp> {
+fn encrypt_op(call: &RequestContext, mut op: StoreTransactionOp) -> Result<StoreTransactionOp> {
     if let (Some(state::op::OpKind::Put(put)), Some(encryptor)) = (&mut op.kind, call.encryptor())
         && encryption::is_encrypted_resource(&put.key)
     {
@@ -283,15 +286,15 @@ fn encrypt_op(call: &RequestContext, mut op: CommandOp) -> Result<CommandOp> {
 }
 
 /// Converts the state machine's rejection of a write, which will not be retried, to an API error.
-pub fn rejection_error(call: &RequestContext, name: &str, rejection: ApplyError) -> StatusError {
+pub fn rejection_error(call: &RequestContext, name: &str, rejection: StateMachineRejection) -> StatusError {
     let kind = &*call.kind;
     match rejection {
-        ApplyError::AlreadyExists(_) => StatusError::already_exists(kind, name),
-        ApplyError::NotFound(_) => StatusError::not_found(kind, name),
-        ApplyError::Conflict(_) => StatusError::modified(kind, name),
-        ApplyError::NamespaceMissing(key) => StatusError::namespace_not_found(&key.name),
-        ApplyError::NamespaceTerminating(key) => StatusError::namespace_terminating(kind, name, &key.name),
-        ApplyError::AlreadyAllocated(claim) => {
+        StateMachineRejection::AlreadyExists(_) => StatusError::already_exists(kind, name),
+        StateMachineRejection::NotFound(_) => StatusError::not_found(kind, name),
+        StateMachineRejection::Conflict(_) => StatusError::modified(kind, name),
+        StateMachineRejection::NamespaceMissing(key) => StatusError::namespace_not_found(&key.name),
+        StateMachineRejection::NamespaceTerminating(key) => StatusError::namespace_terminating(kind, name, &key.name),
+        StateMachineRejection::AlreadyAllocated(claim) => {
             let field = if claim.starts_with("nodeport/") { "spec.ports" } else { "spec.clusterIPs" };
             let error = FieldError::new(
                 field,
@@ -300,11 +303,11 @@ pub fn rejection_error(call: &RequestContext, name: &str, rejection: ApplyError)
             );
             StatusError::invalid(kind, name, &[error])
         }
-        ApplyError::InvalidBinding(reason) => StatusError::conflict(kind, name, reason),
-        ApplyError::Deposed(term) => StatusError::unavailable(format!("term {term} is over")),
-        ApplyError::Invalid(reason) => StatusError::bad_request(reason),
-        ApplyError::StoreFull(reason) => StatusError::insufficient_storage(reason),
-        ApplyError::QuotaExceeded(exceeded) => {
+        StateMachineRejection::InvalidBinding(reason) => StatusError::conflict(kind, name, reason),
+        StateMachineRejection::Deposed(term) => StatusError::unavailable(format!("term {term} is over")),
+        StateMachineRejection::Invalid(reason) => StatusError::bad_request(reason),
+        StateMachineRejection::StoreFull(reason) => StatusError::insufficient_storage(reason),
+        StateMachineRejection::QuotaExceeded(exceeded) => {
             StatusError::forbidden(kind, name, admission::quota_exceeded_message(&exceeded))
         }
     }

@@ -89,9 +89,9 @@ impl EtcdBenchConnections {
         KvClient::new(self.channels[number % self.channels.len()].clone())
     }
 
-    fn clients(&self, keys: u64, value: Option<&[u8]>, count: u32) -> Vec<EtcdLoadClient> {
+    fn clients(&self, keys: u64, value: Option<&[u8]>, count: u32) -> Vec<EtcdLoadGeneratorClient> {
         (0..count as usize)
-            .map(|number| EtcdLoadClient {
+            .map(|number| EtcdLoadGeneratorClient {
                 client: self.client(number),
                 run: self.run.clone(),
                 value: value.map(<[u8]>::to_vec),
@@ -128,14 +128,14 @@ impl EtcdBenchConnections {
 }
 
 /// A load-generating etcd client that writes if it has a value, and reads otherwise.
-struct EtcdLoadClient {
+struct EtcdLoadGeneratorClient {
     client: KvClient<Channel>,
     run: String,
     value: Option<Vec<u8>>,
     keys: u64,
 }
 
-impl LoadGeneratorClient for EtcdLoadClient {
+impl LoadGeneratorClient for EtcdLoadGeneratorClient {
     async fn send_request(&mut self, number: u64) -> Result<u64> {
         let key = |number: u64| format!("{}.{number:07}", self.run).into();
         match &self.value {

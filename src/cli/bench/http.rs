@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use kube::client::ConfigExt;
-use rpc::transport::{TcpTransport, Transport, connect_tls};
+use rpc::transport::{ByteStreamTransport, TcpTransport, connect_tls};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 use tokio_util::io::StreamReader;
@@ -82,7 +82,7 @@ impl ApiServerEndpoints {
     /// Opens the connection with index `number`. Connections are assigned to endpoints round-robin.
     pub async fn connect(&self, number: usize) -> Result<ApiServerConnection> {
         let address = &self.endpoints[number % self.endpoints.len()];
-        let tcp: Arc<dyn Transport> = Arc::new(TcpTransport);
+        let tcp: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
         let name = self.name.as_deref().unwrap_or(host.trim_matches(['[', ']']));
         let stream = connect_tls(&tcp, address, name, self.tls.clone(), CONNECT_TIMEOUT).await;

@@ -156,9 +156,9 @@ pub fn interrupt_token() -> Result<CancellationToken> {
 mod tests {
     use super::*;
 
-    struct FakeLoadClient(u64);
+    struct FakeLoadGeneratorClient(u64);
 
-    impl LoadGeneratorClient for FakeLoadClient {
+    impl LoadGeneratorClient for FakeLoadGeneratorClient {
         async fn send_request(&mut self, number: u64) -> Result<u64> {
             anyhow::ensure!(number % 2 == self.0 || self.0 > 1, "odd");
             tokio::task::yield_now().await;
@@ -177,13 +177,14 @@ mod tests {
             connections: None,
             output: None,
         };
-        let measured = run(&load, vec![FakeLoadClient(2), FakeLoadClient(2)], &CancellationToken::new())
-            .await
-            .expect("some succeed");
+        let measured =
+            run(&load, vec![FakeLoadGeneratorClient(2), FakeLoadGeneratorClient(2)], &CancellationToken::new())
+                .await
+                .expect("some succeed");
         assert_eq!(measured.latencies.len(), measured.bytes);
         assert_eq!(measured.errors, 0);
         let stopped = CancellationToken::new();
         stopped.cancel();
-        assert!(run(&load, vec![FakeLoadClient(2)], &stopped).await.is_err(), "nothing was measured");
+        assert!(run(&load, vec![FakeLoadGeneratorClient(2)], &stopped).await.is_err(), "nothing was measured");
     }
 }

@@ -30,15 +30,15 @@ use anyhow::Result;
 /// The subcommands of `hactl bench`.
 #[derive(Debug, clap::Subcommand)]
 pub enum BenchCommand {
-    Put(kv::PutBenchArgs),
-    Get(kv::GetBenchArgs),
+    Put(kv::KvPutBenchArgs),
+    Get(kv::KvGetBenchArgs),
     List(list::ListBenchArgs),
     Watch(watch::WatchBenchArgs),
     Api(api::ApiBenchArgs),
-    Nodes(nodes::NodesBenchArgs),
-    Pods(pods::PodsBenchArgs),
+    Nodes(nodes::HollowNodesBenchArgs),
+    Pods(pods::PodStartupBenchArgs),
     Proxy(proxy::ProxyBenchArgs),
-    Schedule(schedule::ScheduleBenchArgs),
+    Schedule(schedule::SchedulerBenchArgs),
     Failover(failover::FailoverBenchArgs),
     EtcdPut(etcd::EtcdPutBenchArgs),
     EtcdGet(etcd::EtcdGetBenchArgs),

@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Simulate many hollow nodes; only pods that tolerate the taint hactl.io/hollow are scheduled to them
 #[derive(Debug, clap::Args)]
-pub struct NodesBenchArgs {
+pub struct HollowNodesBenchArgs {
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     count: u32,
@@ -49,7 +49,7 @@ struct HollowNodeFleet {
     token: String,
 }
 
-impl NodesBenchArgs {
+impl HollowNodesBenchArgs {
     /// Joins the hollow nodes, runs them until the duration ends or a signal arrives, and deletes them.
     pub async fn run(self) -> Result<()> {
         process::raise_open_file_limit()?;

@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Measure how fast a local node starts pods and restarts containers, compared with plain Docker
 #[derive(Debug, clap::Args)]
-pub struct PodsBenchArgs {
+pub struct PodStartupBenchArgs {
     /// Name of the node; it must run on this machine
     node: String,
     /// Number of pods to start sequentially
@@ -43,7 +43,7 @@ pub struct PodsBenchArgs {
     access: KubeconfigFlags,
 }
 
-impl PodsBenchArgs {
+impl PodStartupBenchArgs {
     /// Runs the pod start benchmark, prints the results and deletes its pods and containers.
     pub async fn run(self) -> Result<()> {
         let client = self.access.kube_client().await?;

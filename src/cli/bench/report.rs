@@ -11,7 +11,7 @@ use crate::cli::output::pluralize;
 
 /// The fsync latency of one server's disk, and the round-trip time to that server.
 #[derive(Clone, Debug, Serialize)]
-pub struct DiskLatency {
+pub struct ServerFsyncAndRttLatency {
     pub endpoint: String,
     pub fsync_p50_ms: f64,
     pub fsync_p99_ms: f64,
@@ -23,7 +23,7 @@ pub struct DiskLatency {
 pub struct BenchReport {
     pub name: &'static str,
     pub measured: LoadTestResults,
-    pub disks: Vec<DiskLatency>,
+    pub disks: Vec<ServerFsyncAndRttLatency>,
     pub endpoints: Vec<String>,
     /// Additional benchmark-specific results, by JSON key.
     pub extra: Map<String, Value>,
@@ -95,8 +95,8 @@ impl BenchReport {
     }
 
     /// Returns the disk with the median fsync latency, which determines how fast a quorum commits.
-    fn median_disk(&self) -> Option<&DiskLatency> {
-        let mut sorted: Vec<&DiskLatency> = self.disks.iter().collect();
+    fn median_disk(&self) -> Option<&ServerFsyncAndRttLatency> {
+        let mut sorted: Vec<&ServerFsyncAndRttLatency> = self.disks.iter().collect();
         sorted.sort_by(|a, b| a.fsync_p50_ms.total_cmp(&b.fsync_p50_ms));
         sorted.get(sorted.len() / 2).copied()
     }
@@ -152,7 +152,7 @@ mod tests {
         let mut measured = LoadTestResults::new();
         (1..=1000).for_each(|ms| measured.record_latency(Duration::from_millis(ms)));
         measured.time = Duration::from_secs(2);
-        let disk = |fsync| DiskLatency {
+        let disk = |fsync| ServerFsyncAndRttLatency {
             endpoint: "a:1".into(),
             fsync_p50_ms: fsync,
             fsync_p99_ms: 9.0,

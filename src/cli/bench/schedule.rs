@@ -15,7 +15,7 @@ use control::scheduler::{Scheduler, SchedulingDecision};
 use daemon::process;
 use hyper::Method;
 use serde_json::{Value, json};
-use state::{Command, CommandOp, RaftEntryId, State};
+use state::{Command, RaftEntryId, State, StoreTransactionOp};
 use tokio_util::sync::CancellationToken;
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Measure pods scheduled per second: in memory, and through Raft on fake Nodes
 #[derive(Debug, clap::Args)]
-pub struct ScheduleBenchArgs {
+pub struct SchedulerBenchArgs {
     /// Number of nodes, spread over three zones
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(12..=20_000))]
     nodes: u32,
@@ -83,7 +83,7 @@ fn print_rate(what: &str, pods: usize, took: Duration, aim: f64) {
     println!("{:<7} {what}: {rate:.0} pods/s (aim: {aim})", verdict(rate >= aim));
 }
 
-impl ScheduleBenchArgs {
+impl SchedulerBenchArgs {
     /// Runs the scheduler benchmarks and prints each result next to its target.
     pub async fn run(self) -> Result<()> {
         let (nodes, pods) = (self.nodes as usize, self.pods as usize);
@@ -131,15 +131,15 @@ async fn through_raft(api: &ApiServerConnection, run: &str, nodes: usize, pods: 
 
 fn in_memory(nodes: usize, pods: usize) -> Result<()> {
     let plain = |number| pod("default", number, json!({}));
-    let took = InMemoryCluster::new(nodes, 110)?.bind((0..pods).map(plain))?;
+    let took = SchedulerBenchCluster::new(nodes, 110)?.bind((0..pods).map(plain))?;
     print_rate("alone, plain", pods, took, 20_000.0);
     let group = (nodes / 2).min(100);
-    let took =
-        InMemoryCluster::new(nodes, 220)?.bind((0..pods).map(|number| constrained_pod(number, number / group)))?;
+    let took = SchedulerBenchCluster::new(nodes, 220)?
+        .bind((0..pods).map(|number| constrained_pod(number, number / group)))?;
     print_rate("alone, with anti-affinity and spread", pods, took, 3000.0);
 
     let pod_capacity = pods.div_ceil(nodes);
-    let mut full = InMemoryCluster::new(nodes, pod_capacity)?;
+    let mut full = SchedulerBenchCluster::new(nodes, pod_capacity)?;
     full.bind((0..nodes * pod_capacity).map(plain))?;
     let times = (0..PREEMPTIONS).map(|number| {
         let spec = json!({"priorityClassName": "system-cluster-critical"});
@@ -158,19 +158,19 @@ fn in_memory(nodes: usize, pods: usize) -> Result<()> {
 
 /// An in-memory cluster state with a scheduler. Timings cover all scheduler work, from reading events to encoding
 /// commands, but not applying the commands.
-struct InMemoryCluster {
+struct SchedulerBenchCluster {
     root: State,
     scheduler: Scheduler,
     cx: ReconcileContext,
     index: u64,
 }
 
-impl InMemoryCluster {
+impl SchedulerBenchCluster {
     fn new(nodes: usize, pod_capacity: usize) -> Result<Self> {
         let cx = ReconcileContext::new(&state::State::default(), jiff::Timestamp::now(), 1, Arc::default());
         let mut model = Self { root: State::default(), scheduler: Scheduler::default(), cx, index: 0 };
         let version = state::op::OpKind::RaiseVersion(state::RaiseStateVersionOp { version: state::VERSION });
-        model.apply(&Command { ops: vec![CommandOp { kind: Some(version) }], ..Command::default() });
+        model.apply(&Command { ops: vec![StoreTransactionOp { kind: Some(version) }], ..Command::default() });
         // Run the controllers twice: first to create the namespaces, then the objects in them.
         for controller in [control::controllers::ALL; 2].into_iter().flatten() {
             for key in (controller.resync)(&model.root) {

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use daemon::installation::{DEFAULT_DATA_DIR, MachineInstallation};
-use daemon::prepare::{self, ClusterInitOptions, JoinOptions};
+use daemon::installation::{DEFAULT_DATA_DIR, InstalledMachineConfig};
+use daemon::prepare::{self, ClusterInitOptions, MachineJoinOptions};
 use daemon::settings::{ResolvedSettings, SettingFlags};
 use daemon::{advertise, config};
 use rpc::pki::{self, kubeconfig};
@@ -41,7 +41,7 @@ impl CloudBootArgs {
     pub async fn run(self) -> Result<()> {
         let (settings, data_dir) = (self.flags.resolve(&Default::default())?, Path::new(DEFAULT_DATA_DIR));
         let installation = match self.founder {
-            _ if MachineInstallation::exists(data_dir) => MachineInstallation::load(data_dir)?,
+            _ if InstalledMachineConfig::exists(data_dir) => InstalledMachineConfig::load(data_dir)?,
             Some(_) => {
                 let ((advertise_api, advertise_peer), name) =
                     (advertise::advertised_addresses(None, None, &settings)?, self.name(&settings).await?);
@@ -82,11 +82,11 @@ impl CloudBootArgs {
 
     /// Joins the cluster, with retries: the token is valid only after the leader has seen this machine in the cloud's
     /// instance list.
-    async fn join(&self, settings: &ResolvedSettings) -> Result<MachineInstallation> {
+    async fn join(&self, settings: &ResolvedSettings) -> Result<InstalledMachineConfig> {
         let (name, since) = (self.name(settings).await?, Instant::now());
         let cloud = config::cloud_settings(settings)?.filter(|_| self.instance_identity);
         for address in self.join.iter().cycle().take_while(|_| since.elapsed() < STEP_TIMEOUT) {
-            let options = JoinOptions {
+            let options = MachineJoinOptions {
                 data_dir: DEFAULT_DATA_DIR.into(),
                 name: name.clone(),
                 address: address.clone(),

@@ -13,7 +13,7 @@ use std::io::IsTerminal as _;
 use anyhow::{Context, Result, bail, ensure};
 use cloud::retry_transient;
 use control::cloud::CloudSettings;
-use control::cloud::model::{CloudErrorKind, CloudNetwork, CloudResource};
+use control::cloud::model::{CloudErrorKind, CloudNetwork, DesiredCloudResource};
 
 use self::target::{CloudClusterFlags, STEP_TIMEOUT, connect, print_inventory};
 use super::output::{ProgressLine, note};
@@ -62,7 +62,7 @@ impl CloudClusterFlags {
                 self.name
             )
         };
-        Ok(up::SavedCloudCluster::load(self)?.with_context(none)?.cloud)
+        Ok(up::CloudClusterConfigFile::load(self)?.with_context(none)?.cloud)
     }
 
     async fn status(self) -> Result<()> {
@@ -124,7 +124,7 @@ impl CloudDownArgs {
         self.confirm()?;
         let progress = ProgressLine::start("deleting the cluster");
         let removed = retry_transient(STEP_TIMEOUT, || async {
-            provider.remove(&cloud.cluster, &CloudResource::Network(CloudNetwork::default())).await?;
+            provider.remove(&cloud.cluster, &DesiredCloudResource::Network(CloudNetwork::default())).await?;
             let left = provider.inventory().await?;
             if left.is_empty() {
                 Ok(left)

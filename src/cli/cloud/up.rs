@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use cloud::{CloudProvider, retry_transient};
-use control::cloud::model::{API_PORT, CloudErrorKind, CloudNetwork, CloudResource, CloudResourceOutputs};
-use control::cloud::spec::{CloudClusterSpec, MachineInstallSpec, MasterGroupSpec, NodeGroupSpec};
+use control::cloud::model::{API_PORT, CloudAssignedAttributes, CloudErrorKind, CloudNetwork, DesiredCloudResource};
+use control::cloud::spec::{CloudClusterSpec, CloudInitInstallFiles, MasterGroupSpec, NodeGroupSpec};
 use control::cloud::{CloudSettings, boot, masters};
 use ipnet::Ipv4Net;
 use rpc::pki::{CertifiedKeyPem, files, kubeconfig};
@@ -70,7 +70,7 @@ pub struct CloudUpArgs {
 
 /// Contents of `cluster.json`: the configuration and secrets of a cloud cluster, saved by the first `hactl cloud up`.
 #[derive(Serialize, Deserialize)]
-pub struct SavedCloudCluster {
+pub struct CloudClusterConfigFile {
     pub cloud: CloudSettings,
     network: CloudNetwork,
     pod_network: String,
@@ -93,9 +93,9 @@ pub fn machine_type(given: Option<&str>, cloud: &CloudSettings) -> Result<String
 
 impl CloudUpArgs {
     /// Loads the saved cluster configuration, or builds a new one from the flags.
-    async fn load_or_build(&self) -> Result<SavedCloudCluster> {
+    async fn load_or_build(&self) -> Result<CloudClusterConfigFile> {
         ensure!(self.cluster.id.is_none(), "--id is for `status` and `down`");
-        if let Some(saved) = SavedCloudCluster::load(&self.cluster)? {
+        if let Some(saved) = CloudClusterConfigFile::load(&self.cluster)? {
             note(format!(
                 "Cluster {} keeps its saved configuration; flags are ignored. To change its machines: kubectl -n \
                  kube-system edit configmap hactl-cloud. To start over: hactl cloud down",
@@ -103,7 +103,7 @@ impl CloudUpArgs {
             ));
             return Ok(saved);
         }
-        let (cloud, defaults) = (self.cluster.settings_from_flags()?, control::ControlSettings::default());
+        let (cloud, defaults) = (self.cluster.settings_from_flags()?, control::ControllerAndAdmissionConfig::default());
         ensure!((16..=24).contains(&self.cidr.prefix_len()), "--cidr must be from /16 to /24");
         for taken in [defaults.cluster_cidr, defaults.service_cidr, "172.17.0.0/16".parse()?] {
             ensure!(!taken.contains(&self.cidr), "--cidr overlaps {taken}, which pods, Services or Docker use");
@@ -118,7 +118,7 @@ impl CloudUpArgs {
         };
         let ((key_pem, request_pem), secret) =
             (rpc::pki::signing_request()?, format!("{:032x}", rand::random::<u128>()));
-        Ok(SavedCloudCluster {
+        Ok(CloudClusterConfigFile {
             cloud,
             network,
             pod_network: self.pod_network.clone(),
@@ -174,7 +174,7 @@ impl CloudUpArgs {
         Ok(spec)
     }
 
-    fn install(&self) -> Result<MachineInstallSpec> {
+    fn install(&self) -> Result<CloudInitInstallFiles> {
         let url = self
             .download
             .clone()
@@ -185,7 +185,7 @@ impl CloudUpArgs {
         );
         let own = || std::fs::read("/proc/self/exe").map(|program| rpc::pki::fingerprint(&program));
         let key = self.ssh_key.as_ref().map(std::fs::read_to_string).transpose().context("cannot read --ssh-key")?;
-        Ok(MachineInstallSpec {
+        Ok(CloudInitInstallFiles {
             url,
             sha256: self.sha256.clone().map_or_else(own, Ok)?,
             ssh_key: key.unwrap_or_default().trim().into(),
@@ -194,7 +194,7 @@ impl CloudUpArgs {
 
     /// Prints the resources that `up` would create, and those that already exist.
     pub async fn plan(self) -> Result<()> {
-        let SavedCloudCluster { cloud, network, spec, .. } = &self.load_or_build().await?;
+        let CloudClusterConfigFile { cloud, network, spec, .. } = &self.load_or_build().await?;
         println!("In {} {}, zones {}:", cloud.provider, cloud.region, spec.zones.join(", "));
         println!("  a network {} with its firewall, and the masters' rights", network.cidr);
         println!("  a load balancer for the API, open to {}", spec.api_from.join(", "));
@@ -237,8 +237,8 @@ impl CloudUpArgs {
 async fn ensure_resource(
     provider: &dyn CloudProvider,
     name: &str,
-    resource: CloudResource,
-) -> Result<CloudResourceOutputs> {
+    resource: DesiredCloudResource,
+) -> Result<CloudAssignedAttributes> {
     let progress = ProgressLine::start(format!("creating {} {name}", resource.kind()));
     Ok(retry_transient(STEP_TIMEOUT, || provider.ensure(name, &resource))
         .await
@@ -261,7 +261,7 @@ async fn wait<T>(what: &str, attempt: impl AsyncFn() -> Result<T>) -> Result<T> 
     }
 }
 
-impl SavedCloudCluster {
+impl CloudClusterConfigFile {
     /// Reads the cluster's saved configuration, if there is one.
     ///
     /// # Errors
@@ -284,13 +284,13 @@ impl SavedCloudCluster {
     /// machines.
     async fn provision(&self, flags: &CloudClusterFlags) -> Result<String> {
         let provider = connect(&self.cloud)?;
-        ensure_resource(&*provider, &self.cloud.cluster, CloudResource::Network(self.network.clone())).await?;
+        ensure_resource(&*provider, &self.cloud.cluster, DesiredCloudResource::Network(self.network.clone())).await?;
         if !flags.kubeconfig()?.try_exists()? {
             self.bootstrap(&*provider, flags).await?;
         }
         let key_file = flags.dir()?.join(recovery_key::LOCAL_FILE);
         if !key_file.try_exists()? {
-            recovery_key::write(&key_file, &master::snapshot::RecoveryKey::generate())?;
+            recovery_key::write(&key_file, &master::snapshot::SnapshotRecoveryKey::generate())?;
         }
         let key = RecoveryKeyFlag { recovery_key_file: Some(key_file) }.require()?;
         wait("the API", async || {

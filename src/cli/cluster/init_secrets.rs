@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use master::snapshot::RecoveryKey;
+use master::snapshot::SnapshotRecoveryKey;
 use tokio::time::Instant;
 
 use crate::cli::client::admin;
@@ -39,7 +39,7 @@ pub async fn create_token(access: &KubeconfigFlags, master: bool, description: &
 /// # Errors
 /// Returns the last error if no attempt succeeded within a minute.
 pub async fn create_recovery_key(access: &KubeconfigFlags) -> Result<()> {
-    let (key, deadline) = (RecoveryKey::generate(), Instant::now() + STEP_TIMEOUT);
+    let (key, deadline) = (SnapshotRecoveryKey::generate(), Instant::now() + STEP_TIMEOUT);
     let mut is_shown = false;
     loop {
         let outcome = recovery_key::set(access, &key, true).await;

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use daemon::installation::{ADMIN_KUBECONFIG, MachineInstallation};
-use daemon::prepare::{self, JoinOptions};
+use daemon::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig};
+use daemon::prepare::{self, MachineJoinOptions};
 use daemon::settings::SettingFlags;
 use daemon::{advertise, systemd};
 
@@ -70,7 +70,7 @@ impl ClusterJoinArgs {
         };
         // Validate the token first: the most common mistake is an incomplete copy.
         rpc::token::JoinToken::parse(&self.token)?;
-        let options = JoinOptions {
+        let options = MachineJoinOptions {
             data_dir: data_dir.clone(),
             name: name.clone(),
             address,
@@ -96,7 +96,7 @@ impl ClusterJoinArgs {
 }
 
 /// Waits until the installation's master, if it has one, is a Raft voter, and prints the result.
-pub async fn announce(data_dir: &Path, installation: &MachineInstallation) -> Result<()> {
+pub async fn announce(data_dir: &Path, installation: &InstalledMachineConfig) -> Result<()> {
     let Some(role) = &installation.master else { return Ok(()) };
     let access = KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG));
     let mut progress = ProgressLine::start("waiting until this master is a voter");

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Result, bail};
-use daemon::installation::MachineInstallation;
+use daemon::installation::InstalledMachineConfig;
 use daemon::preflight::{PreflightCheck, PreflightFindings};
 use futures::future::LocalBoxFuture;
 
@@ -34,7 +34,7 @@ impl PreflightFlags {
         data_dir: &Path,
         check: impl FnOnce(Vec<PreflightCheck>) -> LocalBoxFuture<'a, daemon::Result<PreflightFindings>>,
     ) -> Result<()> {
-        MachineInstallation::reject_existing(data_dir)?;
+        InstalledMachineConfig::reject_existing(data_dir)?;
         let progress = ProgressLine::start("checking this machine");
         let PreflightFindings { errors, warnings, .. } = check(self.ignore_preflight_errors.clone()).await?;
         progress.done(if errors.is_empty() { "passed" } else { "failed" });

@@ -3,13 +3,13 @@
 
 use anyhow::{Context, Result};
 use daemon::advertise;
-use daemon::installation::MachineInstallation;
+use daemon::installation::InstalledMachineConfig;
 
 use crate::cli::flags::DataDirFlag;
 
 /// Change the address of this master, or tell this node where the masters are now
 #[derive(Debug, clap::Args)]
-pub struct SetAddressArgs {
+pub struct SetMasterAddressArgs {
     /// On a master: the address or name that users, nodes and other masters reach it at from now on
     #[arg(long, value_name = "HOST", required_unless_present = "master")]
     advertise: Option<String>,
@@ -20,7 +20,7 @@ pub struct SetAddressArgs {
     data_dir: DataDirFlag,
 }
 
-impl SetAddressArgs {
+impl SetMasterAddressArgs {
     /// Updates the advertised address or the list of masters in `hactl.json`.
     ///
     /// # Errors
@@ -28,7 +28,7 @@ impl SetAddressArgs {
     pub fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
         if let Some(host) = &self.advertise {
-            let settings = MachineInstallation::load(&data_dir)?.resolve_settings()?;
+            let settings = InstalledMachineConfig::load(&data_dir)?.resolve_settings()?;
             let (api, peer) = advertise::advertised_addresses(Some(host.as_str()), None, &settings)?;
             advertise::set_advertised(&data_dir, (api.clone(), peer))?;
             println!("This master advertises {api} now; no restart is needed.");
@@ -36,7 +36,7 @@ impl SetAddressArgs {
         }
         if let Some(master) = &self.master {
             let address = advertise::master_address(master)?;
-            let mut installation = MachineInstallation::load(&data_dir)?;
+            let mut installation = InstalledMachineConfig::load(&data_dir)?;
             let node = installation.node.as_mut().context("this machine is not a node")?;
             node.masters.retain(|known| *known != address);
             node.masters.insert(0, address.clone());

@@ -17,8 +17,8 @@ use anyhow::{Context, Result};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use super::layout::LocalCluster;
-use super::ports::PortReservations;
+use super::layout::LocalClusterLayout;
+use super::ports::ReservedPortSockets;
 use crate::cli::client::credentials::client_for_master;
 
 /// Delay before the next master is tried in parallel. On loopback a running master accepts immediately; only a
@@ -42,7 +42,7 @@ struct LocalApiForwarderBackends {
 
 /// Forwards connections to the masters of the local cluster in `dir` until `shutdown` is cancelled.
 pub async fn run(dir: PathBuf, shutdown: CancellationToken) -> Result<()> {
-    let layout = LocalCluster::load(&dir)?;
+    let layout = LocalClusterLayout::load(&dir)?;
     let port = layout.spec.port;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
@@ -50,7 +50,7 @@ pub async fn run(dir: PathBuf, shutdown: CancellationToken) -> Result<()> {
     let masters = Arc::new(LocalApiForwarderBackends::new(ports(&layout)));
     let _looks =
         tokio_util::task::AbortOnDropHandle::new(tokio::spawn(probe_readiness(layout.clone(), masters.clone())));
-    let mut reservations = PortReservations::default();
+    let mut reservations = ReservedPortSockets::default();
     let mut reload = tokio::time::interval(RELOAD_INTERVAL);
     loop {
         tokio::select! {
@@ -67,14 +67,14 @@ pub async fn run(dir: PathBuf, shutdown: CancellationToken) -> Result<()> {
     }
 }
 
-fn ports(layout: &LocalCluster) -> Vec<u16> {
+fn ports(layout: &LocalClusterLayout) -> Vec<u16> {
     layout.spec.masters.iter().map(|master| master.api).collect()
 }
 
 /// Reloads the layout to pick up masters that a later `up` added, and reserves the ports of stopped masters against
 /// other local clusters.
-fn refresh(dir: &Path, masters: &LocalApiForwarderBackends, reservations: &mut PortReservations) {
-    let Ok(layout) = LocalCluster::load(dir) else { return };
+fn refresh(dir: &Path, masters: &LocalApiForwarderBackends, reservations: &mut ReservedPortSockets) {
+    let Ok(layout) = LocalClusterLayout::load(dir) else { return };
     for master in &layout.spec.masters {
         reservations.reserve_shared(master.api);
         reservations.reserve_shared(master.peer);
@@ -102,7 +102,7 @@ impl LocalApiForwarderBackends {
 }
 
 /// Polls `/readyz` of every master over persistent connections, and records those that are not ready.
-async fn probe_readiness(layout: LocalCluster, masters: Arc<LocalApiForwarderBackends>) {
+async fn probe_readiness(layout: LocalClusterLayout, masters: Arc<LocalApiForwarderBackends>) {
     let mut clients: BTreeMap<u16, kube::Client> = BTreeMap::new();
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;

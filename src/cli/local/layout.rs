@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::MachineInstallation;
+use daemon::installation::InstalledMachineConfig;
 use serde::{Deserialize, Serialize};
 
 use super::ports::LocalPortAllocator;
@@ -24,7 +24,7 @@ pub fn is_recovery_key(name: &str) -> bool {
 
 /// A local cluster's directory, with the names and ports of its machines.
 #[derive(Clone, Debug)]
-pub struct LocalCluster {
+pub struct LocalClusterLayout {
     pub dir: PathBuf,
     pub spec: LocalClusterSpec,
 }
@@ -34,13 +34,13 @@ pub struct LocalCluster {
 pub struct LocalClusterSpec {
     /// Port of the TCP forwarder, which `admin.kubeconfig` points to.
     pub port: u16,
-    pub masters: Vec<LocalClusterMaster>,
+    pub masters: Vec<LocalMasterNameAndPorts>,
     pub nodes: Vec<LocalClusterNode>,
 }
 
 /// The name and loopback ports of a master in a local cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct LocalClusterMaster {
+pub struct LocalMasterNameAndPorts {
     pub name: String,
     pub api: u16,
     pub peer: u16,
@@ -52,14 +52,14 @@ pub struct LocalClusterNode {
     pub name: String,
 }
 
-impl LocalClusterMaster {
+impl LocalMasterNameAndPorts {
     /// Returns the URL of this master's API server.
     pub fn url(&self) -> String {
         format!("https://127.0.0.1:{}", self.api)
     }
 }
 
-impl LocalCluster {
+impl LocalClusterLayout {
     /// Loads the local cluster in `dir`.
     ///
     /// # Errors
@@ -105,7 +105,7 @@ impl LocalCluster {
             .spec
             .masters
             .iter()
-            .map(|master| MachineInstallation::exists(&layout.data_dir(&master.name)))
+            .map(|master| InstalledMachineConfig::exists(&layout.data_dir(&master.name)))
             .collect();
         let plan = &mut layout.spec;
         for (master, _) in plan.masters.iter_mut().zip(created).filter(|(_, created)| !created) {
@@ -114,7 +114,7 @@ impl LocalCluster {
             (master.api, master.peer) = (chosen(master.api)?, chosen(master.peer)?);
         }
         for number in plan.masters.len() + 1..=masters {
-            plan.masters.push(LocalClusterMaster {
+            plan.masters.push(LocalMasterNameAndPorts {
                 name: format!("master-{number}"),
                 api: ports.allocate()?,
                 peer: ports.allocate()?,
@@ -205,8 +205,8 @@ impl LocalClusterDirFlag {
     ///
     /// # Errors
     /// Fails if the directory holds no local cluster.
-    pub fn load(&self) -> Result<LocalCluster> {
-        LocalCluster::load(&self.path())
+    pub fn load(&self) -> Result<LocalClusterLayout> {
+        LocalClusterLayout::load(&self.path())
     }
 }
 
@@ -217,14 +217,14 @@ mod tests {
     #[test]
     fn ports_are_distinct_and_kept() {
         let dir = tempfile::tempdir().expect("dir");
-        let (first, kept) = LocalCluster::load_or_create(dir.path(), 3, 2).expect("plan");
+        let (first, kept) = LocalClusterLayout::load_or_create(dir.path(), 3, 2).expect("plan");
         let mut ports = first.spec.used_ports();
         assert_eq!(ports.len(), 7);
         ports.sort_unstable();
         ports.dedup();
         assert_eq!(ports.len(), 7, "distinct");
         drop(kept);
-        let (again, kept) = LocalCluster::load_or_create(dir.path(), 3, 3).expect("again");
+        let (again, kept) = LocalClusterLayout::load_or_create(dir.path(), 3, 3).expect("again");
         assert_eq!(again.spec.used_ports(), first.spec.used_ports());
         assert_eq!(again.names(), ["master-1", "master-2", "master-3", "node-1", "node-2", "node-3"]);
         drop(kept);
@@ -234,25 +234,25 @@ mod tests {
         std::fs::create_dir(first.data_dir(&one.name)).expect("dir");
         std::fs::write(first.data_dir(&one.name).join("hactl.json"), "{}").expect("write");
         let taken = [one.api, two.peer].map(|port| std::net::TcpListener::bind(("127.0.0.1", port)).expect("free"));
-        let (third, _kept) = LocalCluster::load_or_create(dir.path(), 3, 2).expect("again");
+        let (third, _kept) = LocalClusterLayout::load_or_create(dir.path(), 3, 2).expect("again");
         drop(taken);
         let [same, moved] = [&third.spec.masters[0], &third.spec.masters[1]];
         assert_eq!((same.api, same.peer, moved.api), (one.api, one.peer, two.api));
         assert_ne!(moved.peer, two.peer);
-        assert_eq!(LocalCluster::load(dir.path()).expect("kept").spec.used_ports(), third.spec.used_ports());
+        assert_eq!(LocalClusterLayout::load(dir.path()).expect("kept").spec.used_ports(), third.spec.used_ports());
     }
 
     #[test]
     fn a_master_that_lost_its_data_gets_its_reserved_ports_back() {
         let dir = tempfile::tempdir().expect("dir");
-        let (first, kept) = LocalCluster::load_or_create(dir.path(), 3, 0).expect("plan");
+        let (first, kept) = LocalClusterLayout::load_or_create(dir.path(), 3, 0).expect("plan");
         drop(kept);
         std::fs::write(first.kubeconfig(), "").expect("write");
         let (lost, moved) = (&first.spec.masters[0], &first.spec.masters[1]);
-        let mut forwarder = super::super::ports::PortReservations::default();
+        let mut forwarder = super::super::ports::ReservedPortSockets::default();
         assert!(forwarder.reserve_shared(lost.api) && forwarder.reserve_shared(lost.peer));
         let taken = std::net::TcpListener::bind(("127.0.0.1", moved.api)).expect("free");
-        let (again, _kept) = LocalCluster::load_or_create(dir.path(), 3, 0).expect("again");
+        let (again, _kept) = LocalClusterLayout::load_or_create(dir.path(), 3, 0).expect("again");
         drop(taken);
         assert_eq!((again.spec.masters[0].api, again.spec.masters[0].peer), (lost.api, lost.peer));
         assert_ne!(again.spec.masters[1].api, moved.api, "somebody listens there");

@@ -24,7 +24,7 @@ use daemon::process::cancel_on_signal;
 use tokio_util::sync::CancellationToken;
 
 use layout::LocalClusterDirFlag;
-pub use layout::{LocalCluster, LocalClusterMaster};
+pub use layout::{LocalClusterLayout, LocalMasterNameAndPorts};
 pub use status::collect;
 pub use stop::{kill, start, start_and_wait};
 
@@ -32,15 +32,15 @@ pub use stop::{kill, start, start_and_wait};
 #[derive(Debug, clap::Subcommand)]
 pub enum LocalClusterCommand {
     /// Start a cluster in the background and return when it is ready; running it again is harmless
-    Up(up::LocalUpArgs),
+    Up(up::LocalClusterUpArgs),
     /// Stop all processes and pods of the cluster
-    Down(stop::LocalDownArgs),
+    Down(stop::LocalClusterDownArgs),
     /// Kill one process with SIGKILL, to simulate a power failure of one machine
-    Kill(stop::LocalKillArgs),
+    Kill(stop::LocalClusterKillProcessArgs),
     /// Start a killed process again, and wait until it serves
-    Start(stop::LocalStartArgs),
+    Start(stop::LocalClusterStartProcessArgs),
     /// Show the processes of the cluster
-    Status(status::LocalStatusArgs),
+    Status(status::LocalClusterStatusArgs),
     /// Run the TCP forwarder to the masters
     #[command(hide = true)]
     Forward(LocalApiForwarderArgs),

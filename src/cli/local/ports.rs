@@ -24,7 +24,7 @@ const RANGE: std::ops::Range<u16> = 10_000..30_000;
 pub struct LocalPortAllocator {
     ephemeral: std::ops::RangeInclusive<u16>,
     taken: Vec<u16>,
-    reservations: PortReservations,
+    reservations: ReservedPortSockets,
 }
 
 impl LocalPortAllocator {
@@ -32,7 +32,7 @@ impl LocalPortAllocator {
     pub fn new(taken: Vec<u16>) -> Self {
         // Where the file cannot be read, Linux's default holds.
         let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-        Self { ephemeral: ephemeral(&text), taken, reservations: PortReservations::default() }
+        Self { ephemeral: ephemeral(&text), taken, reservations: ReservedPortSockets::default() }
     }
 
     /// Allocates and reserves a random free port.
@@ -71,9 +71,9 @@ impl LocalPortAllocator {
 
 /// Bound, non-listening sockets that reserve ports.
 #[derive(Default)]
-pub struct PortReservations(BTreeMap<u16, TcpSocket>);
+pub struct ReservedPortSockets(BTreeMap<u16, TcpSocket>);
 
-impl PortReservations {
+impl ReservedPortSockets {
     /// Reserves a port exclusively. Returns `false` if it is in use or already reserved by another process.
     fn reserve_exclusive(&mut self, port: u16) -> bool {
         self.bind(port, false)
@@ -124,7 +124,7 @@ mod tests {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("its own process may listen");
         drop(ports);
         assert_ne!(other.reserve_or_allocate(port).expect("another"), port, "listened on");
-        let mut reservations = PortReservations::default();
+        let mut reservations = ReservedPortSockets::default();
         reservations.reserve_shared(port);
         drop(listener);
         reservations.reserve_shared(port);

@@ -3,14 +3,14 @@
 use anyhow::{Result, bail};
 use serde::Serialize;
 
-use super::layout::{LocalCluster, LocalClusterDirFlag};
+use super::layout::{LocalClusterDirFlag, LocalClusterLayout};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::output::pluralize;
 
 /// Show the processes of the cluster
 #[derive(Debug, clap::Args)]
-pub struct LocalStatusArgs {
+pub struct LocalClusterStatusArgs {
     #[command(flatten)]
     dir: LocalClusterDirFlag,
     /// Output format: `json`
@@ -49,7 +49,7 @@ impl LocalClusterStatus {
 }
 
 /// Collects the state of the cluster's processes, and the leader if a master responds.
-pub async fn collect(layout: &LocalCluster) -> LocalClusterStatus {
+pub async fn collect(layout: &LocalClusterLayout) -> LocalClusterStatus {
     let alive = |name: &str| layout.process(name).pid();
     let masters: Vec<LocalMasterStatus> = layout
         .spec
@@ -81,7 +81,7 @@ pub async fn collect(layout: &LocalCluster) -> LocalClusterStatus {
     status
 }
 
-impl LocalStatusArgs {
+impl LocalClusterStatusArgs {
     /// Prints the processes of the local cluster as a table or as JSON.
     pub async fn run(self) -> Result<()> {
         let layout = self.dir.load()?;

@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use daemon::cleanup::{self, PathsKeptByCleanup};
-use daemon::installation::MachineInstallation;
+use daemon::installation::InstalledMachineConfig;
 use daemon::roles;
 use rpc::pki;
 
-use super::layout::{self, LocalCluster, LocalClusterDirFlag, LocalClusterMaster};
+use super::layout::{self, LocalClusterDirFlag, LocalClusterLayout, LocalMasterNameAndPorts};
 use super::up;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Stop all processes and pods of the cluster
 #[derive(Debug, clap::Args)]
-pub struct LocalDownArgs {
+pub struct LocalClusterDownArgs {
     #[command(flatten)]
     dir: LocalClusterDirFlag,
     /// Also delete the cluster's state and keys; volume data is kept
@@ -37,7 +37,7 @@ pub struct LocalDownArgs {
 
 /// Kill one process with SIGKILL
 #[derive(Debug, clap::Args)]
-pub struct LocalKillArgs {
+pub struct LocalClusterKillProcessArgs {
     /// Name of the machine, such as `master-1` or `node-2`
     name: String,
     /// For a node: also kill its containers and its dataplane process, as if the machine had failed
@@ -49,7 +49,7 @@ pub struct LocalKillArgs {
 
 /// Start a killed process again, and wait until it serves
 #[derive(Debug, clap::Args)]
-pub struct LocalStartArgs {
+pub struct LocalClusterStartProcessArgs {
     /// Name of the machine, such as `master-1` or `node-2`
     name: String,
     /// Return immediately instead of waiting until the process serves
@@ -59,7 +59,7 @@ pub struct LocalStartArgs {
     dir: LocalClusterDirFlag,
 }
 
-impl LocalDownArgs {
+impl LocalClusterDownArgs {
     /// Stops all processes, removes the pods, and with `--delete` also deletes the cluster's files.
     pub async fn run(self) -> Result<()> {
         let path = self.dir.path();
@@ -67,7 +67,7 @@ impl LocalDownArgs {
             note(format!("there is no local cluster in {}; nothing to do", path.display()));
             return Ok(());
         }
-        let layout = LocalCluster::load(&path)?;
+        let layout = LocalClusterLayout::load(&path)?;
         let _lock = up::lock(&layout.dir)?;
         let mut progress = ProgressLine::start("stopping the cluster");
         // Stop the nodes first, so that no kubelet restarts the pods being removed; then stop all masters together.
@@ -101,7 +101,7 @@ impl LocalDownArgs {
 }
 
 /// Removes the files of a stopped cluster. `--dir` may name a directory that holds other files too; those stay.
-fn delete(layout: &LocalCluster, delete_volumes: bool) -> Result<()> {
+fn delete(layout: &LocalClusterLayout, delete_volumes: bool) -> Result<()> {
     let mut names = layout.names();
     names.push("forwarder".to_owned());
     let mut has_unknown_files = false;
@@ -148,12 +148,12 @@ fn keep_recovery_key(mut key: std::path::PathBuf) -> Result<()> {
 }
 
 /// Removes a node's containers, network and nftables rules. Does nothing if the node never joined.
-async fn teardown(layout: &LocalCluster, name: &str) -> Result<()> {
+async fn teardown(layout: &LocalClusterLayout, name: &str) -> Result<()> {
     let data_dir = layout.data_dir(name);
-    if !MachineInstallation::exists(&data_dir) {
+    if !InstalledMachineConfig::exists(&data_dir) {
         return Ok(());
     }
-    let installation = MachineInstallation::load(&data_dir)?;
+    let installation = InstalledMachineConfig::load(&data_dir)?;
     let Some(node) = &installation.node else { return Ok(()) };
     let docker = installation.resolve_settings()?.docker_host.clone();
     roles::remove_network(&data_dir, &installation, node).await?;
@@ -162,7 +162,7 @@ async fn teardown(layout: &LocalCluster, name: &str) -> Result<()> {
         .with_context(|| format!("cannot remove the pods of {name}; is Docker running?"))
 }
 
-impl LocalKillArgs {
+impl LocalClusterKillProcessArgs {
     /// Kills the machine's process, and with `--with-pods` also its containers.
     pub async fn run(self) -> Result<()> {
         let layout = self.dir.load()?;
@@ -176,7 +176,7 @@ impl LocalKillArgs {
         note(format!("{} {}", self.name, if killed { "killed" } else { "was dead already" }));
         if self.with_pods {
             proxy::dataplane::kill(&layout.data_dir(&self.name)).await?;
-            let installation = MachineInstallation::load(&layout.data_dir(&self.name))?;
+            let installation = InstalledMachineConfig::load(&layout.data_dir(&self.name))?;
             let Some(node) = &installation.node else { return Ok(()) };
             let docker = installation.resolve_settings()?.docker_host.clone();
             let count = kubelet::kill_containers(&docker, &installation.cluster_id, &node.uid).await?;
@@ -186,7 +186,7 @@ impl LocalKillArgs {
     }
 }
 
-impl LocalStartArgs {
+impl LocalClusterStartProcessArgs {
     /// Starts the machine's process unless it is already running.
     pub async fn run(self) -> Result<()> {
         let layout = self.dir.load()?;
@@ -207,7 +207,7 @@ impl LocalStartArgs {
 }
 
 /// Kills the process of the machine with this name with SIGKILL. Returns `false` if it was not running.
-pub fn kill(layout: &LocalCluster, name: &str) -> Result<bool> {
+pub fn kill(layout: &LocalClusterLayout, name: &str) -> Result<bool> {
     layout.process(name).kill()
 }
 
@@ -216,7 +216,7 @@ pub fn kill(layout: &LocalCluster, name: &str) -> Result<bool> {
 ///
 /// # Errors
 /// Fails with the process's last error if it exits or times out.
-pub async fn start_and_wait(layout: &LocalCluster, name: &str) -> Result<()> {
+pub async fn start_and_wait(layout: &LocalClusterLayout, name: &str) -> Result<()> {
     let process = layout.process(name);
     let (log_offset, since) = (process.log_length(), Instant::now());
     let mut progress = ProgressLine::start(format!("starting {name}"));
@@ -260,7 +260,10 @@ enum LocalProcessStartupState {
 }
 
 /// Checks that a master accepts TLS connections.
-async fn accepts_connections(layout: &LocalCluster, master: &LocalClusterMaster) -> LocalProcessStartupState {
+async fn accepts_connections(
+    layout: &LocalClusterLayout,
+    master: &LocalMasterNameAndPorts,
+) -> LocalProcessStartupState {
     let address = format!("127.0.0.1:{}", master.api);
     let connected = async {
         // Connect without a client certificate, because ours may have expired.
@@ -279,7 +282,7 @@ async fn accepts_connections(layout: &LocalCluster, master: &LocalClusterMaster)
 
 /// Checks that a master has a session with this node. Without a leader no session is expected, and a short uptime is
 /// enough.
-async fn has_session(layout: &LocalCluster, name: &str, since: Duration) -> LocalProcessStartupState {
+async fn has_session(layout: &LocalClusterLayout, name: &str, since: Duration) -> LocalProcessStartupState {
     let status = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await.ok();
     let status = status.filter(|status| admin::leader_name(status).is_some());
     let Some(status) = status else {
@@ -301,11 +304,11 @@ async fn has_session(layout: &LocalCluster, name: &str, since: Duration) -> Loca
 ///
 /// # Errors
 /// Fails if the machine never joined, or its data is gone.
-pub fn start(layout: &LocalCluster, name: &str) -> Result<i32> {
+pub fn start(layout: &LocalClusterLayout, name: &str) -> Result<i32> {
     let data_dir = layout.data_dir(name);
-    if !MachineInstallation::exists(&data_dir) {
+    if !InstalledMachineConfig::exists(&data_dir) {
         bail!("{name} has no data any more; `hactl local up --dir {}` creates it again", layout.dir.display());
     }
-    MachineInstallation::load(&data_dir)?;
+    InstalledMachineConfig::load(&data_dir)?;
     up::start_machine(layout, name)
 }

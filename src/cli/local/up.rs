@@ -7,13 +7,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::MachineInstallation;
-use daemon::prepare::{self, ClusterInitOptions, JoinOptions};
+use daemon::installation::InstalledMachineConfig;
+use daemon::prepare::{self, ClusterInitOptions, MachineJoinOptions};
 use daemon::settings::SettingFlags;
 use daemon::{config, docker_host, setting};
 use nix::fcntl::{Flock, FlockArg};
 
-use super::layout::{LocalCluster, LocalClusterDirFlag, LocalClusterMaster};
+use super::layout::{LocalClusterDirFlag, LocalClusterLayout, LocalMasterNameAndPorts};
 use super::process::BackgroundProcess;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::client::{admin, api};
@@ -30,7 +30,7 @@ const TOKEN_TTL: Duration = Duration::from_secs(600);
 
 /// Start a cluster in the background and return when it is ready
 #[derive(Debug, clap::Args)]
-pub struct LocalUpArgs {
+pub struct LocalClusterUpArgs {
     /// Number of masters: 1, 3, 5 or 7 [default: unchanged, or 3 for a new cluster]
     #[arg(long, value_name = "N")]
     masters: Option<usize>,
@@ -46,7 +46,7 @@ pub struct LocalUpArgs {
     flags: SettingFlags,
 }
 
-impl LocalUpArgs {
+impl LocalClusterUpArgs {
     /// Creates and starts the missing masters and nodes, and waits until the cluster is ready.
     pub async fn run(mut self) -> Result<()> {
         if self.masters.is_some_and(|count| count == 0 || count.is_multiple_of(2) || count > 7) {
@@ -62,7 +62,7 @@ impl LocalUpArgs {
         // Validate the settings before anything is created or recorded.
         self.flags.resolve(&std::collections::BTreeMap::new())?;
         let dir = self.dir.path();
-        let current = if local_dir::has_cluster(&dir) { Some(LocalCluster::load(&dir)?) } else { None };
+        let current = if local_dir::has_cluster(&dir) { Some(LocalClusterLayout::load(&dir)?) } else { None };
         let size = |flag: Option<usize>, first: usize| flag.unwrap_or(if current.is_some() { 0 } else { first });
         let (masters, nodes) = (size(self.masters, 3), size(self.nodes, 2));
         if nodes > 0 || current.as_ref().is_some_and(|layout| !layout.spec.nodes.is_empty()) {
@@ -74,10 +74,10 @@ impl LocalUpArgs {
         }
         let _lock = lock(&dir)?;
         // The ports stay reserved until every process listens.
-        let (layout, _ports) = LocalCluster::load_or_create(&dir, masters, nodes)?;
+        let (layout, _ports) = LocalClusterLayout::load_or_create(&dir, masters, nodes)?;
         // Start the existing masters first, because one master out of three has no quorum.
         for master in
-            layout.spec.masters.iter().filter(|master| MachineInstallation::exists(&layout.data_dir(&master.name)))
+            layout.spec.masters.iter().filter(|master| InstalledMachineConfig::exists(&layout.data_dir(&master.name)))
         {
             start_machine(&layout, &master.name)?;
         }
@@ -98,14 +98,14 @@ impl LocalUpArgs {
     }
 
     /// A cluster that has a node stays on that node's engine; a new one takes the engine from the environment.
-    fn select_docker(&mut self, current: Option<&LocalCluster>) -> Result<()> {
+    fn select_docker(&mut self, current: Option<&LocalClusterLayout>) -> Result<()> {
         let mut nodes =
             current.into_iter().flat_map(|layout| layout.spec.nodes.iter().map(|node| layout.data_dir(&node.name)));
-        let existing = nodes.find(|data_dir| MachineInstallation::exists(data_dir));
+        let existing = nodes.find(|data_dir| InstalledMachineConfig::exists(data_dir));
         let Some(data_dir) = existing.filter(|_| !self.flags.is_given(setting!(docker_host))) else {
             return flags::select_docker_host(&mut self.flags);
         };
-        let settings = self.flags.resolve(&MachineInstallation::load(&data_dir)?.settings)?;
+        let settings = self.flags.resolve(&InstalledMachineConfig::load(&data_dir)?.settings)?;
         if let Some(warning) = docker_host::mismatch_warning(&settings) {
             note(format!("warning: {warning}"));
         }
@@ -122,16 +122,16 @@ impl LocalUpArgs {
         self.flags.clone()
     }
 
-    fn master_settings(&self, master: &LocalClusterMaster) -> SettingFlags {
+    fn master_settings(&self, master: &LocalMasterNameAndPorts) -> SettingFlags {
         let mut flags = self.settings();
         flags.set(setting!(listen_api), format!("127.0.0.1:{}", master.api));
         flags.set(setting!(listen_peer), format!("127.0.0.1:{}", master.peer));
         flags
     }
 
-    async fn start_first_master(&self, layout: &LocalCluster, first: &LocalClusterMaster) -> Result<()> {
+    async fn start_first_master(&self, layout: &LocalClusterLayout, first: &LocalMasterNameAndPorts) -> Result<()> {
         let data_dir = layout.data_dir(&first.name);
-        if !MachineInstallation::exists(&data_dir) {
+        if !InstalledMachineConfig::exists(&data_dir) {
             let progress = ProgressLine::start(format!("creating the cluster with {}", first.name));
             let mut flags = self.master_settings(first);
             let settings = flags.resolve(&Default::default())?;
@@ -163,12 +163,12 @@ impl LocalUpArgs {
 
     /// Creates the recovery key and stores it in a file instead of printing it, since the cluster and its key are on
     /// one machine anyway.
-    async fn recovery_key(&self, layout: &LocalCluster) -> Result<()> {
+    async fn recovery_key(&self, layout: &LocalClusterLayout) -> Result<()> {
         let file = layout.dir.join(recovery_key::LOCAL_FILE);
         if file.exists() {
             return Ok(());
         }
-        let key = ::master::snapshot::RecoveryKey::generate();
+        let key = ::master::snapshot::SnapshotRecoveryKey::generate();
         recovery_key::write(&file, &key)?;
         let first = recovery_key::set(&KubeconfigFlags::from_path(layout.kubeconfig()), &key, true).await;
         match first {
@@ -178,7 +178,7 @@ impl LocalUpArgs {
         }
     }
 
-    async fn forwarder(&self, layout: &LocalCluster) -> Result<()> {
+    async fn forwarder(&self, layout: &LocalClusterLayout) -> Result<()> {
         let dir = layout.dir.as_os_str();
         let process = layout.forwarder();
         process.start(&[OsStr::new("local"), OsStr::new("forward"), OsStr::new("--dir"), dir])?;
@@ -190,13 +190,13 @@ impl LocalUpArgs {
         .await
     }
 
-    async fn join_master(&self, layout: &LocalCluster, master: &LocalClusterMaster) -> Result<()> {
+    async fn join_master(&self, layout: &LocalClusterLayout, master: &LocalMasterNameAndPorts) -> Result<()> {
         let data_dir = layout.data_dir(&master.name);
-        if !MachineInstallation::exists(&data_dir) {
+        if !InstalledMachineConfig::exists(&data_dir) {
             let progress = ProgressLine::start(format!("joining {}", master.name));
-            let token = LocalJoinToken::create(layout, true).await?;
+            let token = LocalClusterJoinToken::create(layout, true).await?;
             let replaces = self.lost_member(layout, master).await?;
-            let joined = prepare::join(JoinOptions {
+            let joined = prepare::join(MachineJoinOptions {
                 data_dir,
                 name: master.name.clone(),
                 address: format!("127.0.0.1:{}", self.running_master(layout)?.api),
@@ -216,21 +216,25 @@ impl LocalUpArgs {
 
     /// Returns the ID of the unreachable member that this master was before it lost its data directory. Unless
     /// replaced, that member would remain a voter.
-    async fn lost_member(&self, layout: &LocalCluster, master: &LocalClusterMaster) -> Result<Option<String>> {
+    async fn lost_member(
+        &self,
+        layout: &LocalClusterLayout,
+        master: &LocalMasterNameAndPorts,
+    ) -> Result<Option<String>> {
         let status = admin::fetch_status(&KubeconfigFlags::from_path(layout.kubeconfig())).await?;
         let same = |info: &&rpc::pb::MemberInfo| info.name == master.name;
         let unreachable = status.members.iter().filter(|member| !member.reachable);
         Ok(unreachable.filter_map(|member| member.member.as_ref()).find(same).map(|info| info.id.to_string()))
     }
 
-    async fn join_node(&self, layout: &LocalCluster, name: &str) -> Result<()> {
+    async fn join_node(&self, layout: &LocalClusterLayout, name: &str) -> Result<()> {
         let data_dir = layout.data_dir(name);
-        if !MachineInstallation::exists(&data_dir) {
+        if !InstalledMachineConfig::exists(&data_dir) {
             let progress = ProgressLine::start(format!("joining {name}"));
             let mut flags = self.settings();
             split_node_capacity(&mut flags, layout.spec.nodes.len())?;
-            let token = LocalJoinToken::create(layout, false).await?;
-            let joined = prepare::join(JoinOptions {
+            let token = LocalClusterJoinToken::create(layout, false).await?;
+            let joined = prepare::join(MachineJoinOptions {
                 data_dir,
                 name: name.to_owned(),
                 address: format!("127.0.0.1:{}", self.running_master(layout)?.api),
@@ -249,8 +253,8 @@ impl LocalUpArgs {
     }
 
     /// Returns a running master through which a machine can join.
-    fn running_master<'a>(&self, layout: &'a LocalCluster) -> Result<&'a LocalClusterMaster> {
-        let serves = |master: &&LocalClusterMaster| {
+    fn running_master<'a>(&self, layout: &'a LocalClusterLayout) -> Result<&'a LocalMasterNameAndPorts> {
+        let serves = |master: &&LocalMasterNameAndPorts| {
             // One that was only just started may not listen yet.
             let address = std::net::SocketAddr::from(([127, 0, 0, 1], master.api));
             let connected = std::net::TcpStream::connect_timeout(&address, Duration::from_millis(250));
@@ -260,7 +264,7 @@ impl LocalUpArgs {
         living.context("no master is running; look at the logs in the cluster's directory")
     }
 
-    async fn wait_for_masters(&self, layout: &LocalCluster) -> Result<()> {
+    async fn wait_for_masters(&self, layout: &LocalClusterLayout) -> Result<()> {
         let all = layout.spec.masters.len();
         let processes: Vec<BackgroundProcess> =
             layout.spec.masters.iter().map(|master| layout.process(&master.name)).collect();
@@ -281,7 +285,7 @@ impl LocalUpArgs {
         .await
     }
 
-    async fn wait_for_nodes(&self, layout: &LocalCluster) -> Result<()> {
+    async fn wait_for_nodes(&self, layout: &LocalClusterLayout) -> Result<()> {
         let names: Vec<&str> = layout.spec.nodes.iter().map(|node| node.name.as_str()).collect();
         if names.is_empty() {
             return Ok(());
@@ -330,17 +334,17 @@ impl LocalUpArgs {
 }
 
 /// A short-lived join token for one machine of a local cluster.
-struct LocalJoinToken(String);
+struct LocalClusterJoinToken(String);
 
-impl LocalJoinToken {
+impl LocalClusterJoinToken {
     /// Creates a join token for a master if `master` is set, and for a node otherwise.
-    async fn create(layout: &LocalCluster, master: bool) -> Result<Self> {
+    async fn create(layout: &LocalClusterLayout, master: bool) -> Result<Self> {
         let access = KubeconfigFlags::from_path(layout.kubeconfig());
         admin::create_token(&access, master, !master, TOKEN_TTL, "hactl local up").await.map(Self)
     }
 
     /// Revokes the token. If that fails, prints a note; the token then expires on its own.
-    async fn revoke(self, layout: &LocalCluster) {
+    async fn revoke(self, layout: &LocalClusterLayout) {
         let revoked = async {
             let id = rpc::token::JoinToken::parse(&self.0)?.id;
             admin::revoke_token(&KubeconfigFlags::from_path(layout.kubeconfig()), &id).await
@@ -369,14 +373,14 @@ async fn unready(client: &kube::Client, names: &[&str]) -> Result<Vec<String>> {
 
 /// Returns the master that the others join: the first one that is already installed, or else the first one listed,
 /// which then creates the cluster.
-fn bootstrap_master(layout: &LocalCluster) -> Result<&LocalClusterMaster> {
+fn bootstrap_master(layout: &LocalClusterLayout) -> Result<&LocalMasterNameAndPorts> {
     let mut masters = layout.spec.masters.iter();
-    let created = masters.find(|master| MachineInstallation::exists(&layout.data_dir(&master.name)));
+    let created = masters.find(|master| InstalledMachineConfig::exists(&layout.data_dir(&master.name)));
     created.or(layout.spec.masters.first()).context("a cluster has a master")
 }
 
 /// Starts `hactl run` for one machine, unless it runs.
-pub fn start_machine(layout: &LocalCluster, name: &str) -> Result<i32> {
+pub fn start_machine(layout: &LocalClusterLayout, name: &str) -> Result<i32> {
     let data_dir = layout.data_dir(name);
     layout.process(name).start(&[OsStr::new("run"), OsStr::new("--data-dir"), data_dir.as_os_str()])
 }
@@ -392,8 +396,8 @@ pub fn lock(dir: &Path) -> Result<Flock<std::fs::File>> {
 
 /// Fails if all masters have lost their data but nodes or the recovery key remain, because creating a new cluster would
 /// discard those.
-fn reject_orphaned_cluster(layout: &LocalCluster) -> Result<()> {
-    let created = |name: &String| MachineInstallation::exists(&layout.data_dir(name));
+fn reject_orphaned_cluster(layout: &LocalClusterLayout) -> Result<()> {
+    let created = |name: &String| InstalledMachineConfig::exists(&layout.data_dir(name));
     let nodes: Vec<&str> = layout.spec.nodes.iter().map(|node| node.name.as_str()).collect();
     let left =
         nodes.iter().any(|name| created(&(*name).to_owned())) || layout.dir.join(recovery_key::LOCAL_FILE).exists();
@@ -444,7 +448,7 @@ fn split_node_capacity(flags: &mut SettingFlags, nodes: usize) -> Result<()> {
 }
 
 /// Writes the administrator's kubeconfig, with the forwarder as the first context and one more context per master.
-fn write_kubeconfig(layout: &LocalCluster) -> Result<()> {
+fn write_kubeconfig(layout: &LocalClusterLayout) -> Result<()> {
     let first = bootstrap_master(layout)?;
     let mut addresses = vec![("local".to_owned(), format!("https://127.0.0.1:{}", layout.spec.port))];
     addresses.extend(layout.spec.masters.iter().map(|master| (master.name.clone(), master.url())));
@@ -452,7 +456,7 @@ fn write_kubeconfig(layout: &LocalCluster) -> Result<()> {
         .into_iter()
         .map(|(context, url)| rpc::pki::kubeconfig::KubeconfigServer { context, url, tls_name: None })
         .collect();
-    let installation = MachineInstallation::load(&layout.data_dir(&first.name))?;
+    let installation = InstalledMachineConfig::load(&layout.data_dir(&first.name))?;
     let lifetimes = config::lifetimes(&installation.resolve_settings()?)?;
     master::write_kubeconfig(&layout.data_dir(&first.name), &layout.kubeconfig(), &servers, &lifetimes)?;
     chown_to_sudo_user(&layout.kubeconfig())

@@ -5,12 +5,12 @@ use control::network::traffic;
 use control::object::json::items;
 use k8s_openapi::api::networking::v1::Ingress;
 use objects::meta;
-use objects::typed::TypedJson as _;
+use objects::typed::JsonConvertibleApiType as _;
 use serde_json::{Value, json};
 
-use super::client::{NamespaceFlags, read};
+use super::client::{KubeconfigAndNamespaceFlags, read};
 use super::discovery::DiscoveredApiResources;
-use super::dry_run::CreateFlags;
+use super::dry_run::DryRunAndOutputFlags;
 use crate::cli::output::note;
 
 /// Scale the number of pods automatically with the load
@@ -39,9 +39,9 @@ pub struct AutoscaleArgs {
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
     #[command(flatten)]
-    create_flags: CreateFlags,
+    create_flags: DryRunAndOutputFlags,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 impl AutoscaleArgs {

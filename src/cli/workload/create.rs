@@ -3,9 +3,9 @@
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use super::client::NamespaceFlags;
+use super::client::KubeconfigAndNamespaceFlags;
 use super::discovery::DiscoveredApiResources;
-use super::dry_run::CreateFlags;
+use super::dry_run::DryRunAndOutputFlags;
 
 /// The subcommands of `hactl create`.
 #[derive(Debug, clap::Subcommand)]
@@ -32,9 +32,9 @@ pub struct CreateDeploymentArgs {
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
     #[command(flatten)]
-    create_flags: CreateFlags,
+    create_flags: DryRunAndOutputFlags,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 impl CreateCommand {

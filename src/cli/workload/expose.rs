@@ -3,9 +3,9 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
 
-use super::client::{NamespaceFlags, read};
+use super::client::{KubeconfigAndNamespaceFlags, read};
 use super::discovery::DiscoveredApiResources;
-use super::dry_run::CreateFlags;
+use super::dry_run::DryRunAndOutputFlags;
 
 /// Create a service for the pods of a deployment, a pod or another service
 #[derive(Debug, clap::Args)]
@@ -36,9 +36,9 @@ pub struct ExposeArgs {
     #[arg(short, long, value_name = "LABELS")]
     labels: Option<String>,
     #[command(flatten)]
-    create_flags: CreateFlags,
+    create_flags: DryRunAndOutputFlags,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 impl ExposeArgs {
@@ -144,14 +144,14 @@ mod tests {
     use super::*;
 
     #[derive(clap::Parser)]
-    struct ExposeTestCli {
+    struct ExposeArgsTestParser {
         #[command(flatten)]
         expose: ExposeArgs,
     }
 
     fn service(line: &str, plural: &str, object: &Value) -> Result<Value, String> {
         let words = ["expose", "deploy/web"].into_iter().chain(line.split_whitespace());
-        let expose = ExposeTestCli::try_parse_from(words).map_err(|error| error.to_string())?.expose;
+        let expose = ExposeArgsTestParser::try_parse_from(words).map_err(|error| error.to_string())?.expose;
         expose.service(plural, object, "default").map_err(|error| error.to_string())
     }
 

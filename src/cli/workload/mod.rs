@@ -31,7 +31,7 @@ pub use inspect::top::TopCommand;
 pub use inspect::why::ExplainPendingPodArgs;
 pub use rollout::RolloutCommand;
 pub use scale::ScaleArgs;
-pub use set::SetCommand;
+pub use set::SetSubcommand;
 pub use streams::exec::{AttachArgs, ExecArgs};
 pub use streams::logs::LogsArgs;
 pub use streams::port_forward::PortForwardArgs;

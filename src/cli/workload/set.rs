@@ -3,12 +3,12 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
-use super::client::{NamespaceFlags, read, send};
+use super::client::{KubeconfigAndNamespaceFlags, read, send};
 use super::discovery::DiscoveredApiResources;
 
 /// The subcommands of `hactl set`.
 #[derive(Debug, clap::Subcommand)]
-pub enum SetCommand {
+pub enum SetSubcommand {
     Image(SetImageArgs),
 }
 
@@ -19,10 +19,10 @@ pub struct SetImageArgs {
     #[arg(required = true, value_name = "RESOURCE NAME CONTAINER=IMAGE")]
     what: Vec<String>,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
-impl SetCommand {
+impl SetSubcommand {
     /// Runs the selected `hactl set` subcommand.
     pub async fn run(self) -> Result<()> {
         match self {

@@ -22,13 +22,13 @@ const RENEW_BEFORE: Duration = Duration::from_secs(120);
 
 /// Finds AWS credentials in the environment, a profile, a web identity, the container or the instance's role.
 #[derive(Debug)]
-pub struct CredentialCache {
+pub struct AwsCredentialChainCache {
     region: String,
     ca_bundle: Option<PathBuf>,
     cached: Mutex<Option<Credentials>>,
 }
 
-impl CredentialCache {
+impl AwsCredentialChainCache {
     /// `region` selects the STS endpoint, and `ca_bundle` replaces the machine's root certificates.
     pub fn new(region: &str, ca_bundle: Option<PathBuf>) -> Self {
         Self { region: region.to_owned(), ca_bundle, cached: Mutex::default() }
@@ -78,7 +78,8 @@ impl CredentialCache {
     }
 }
 
-/// Proxies HTTPS only. The plain HTTP requests of the chain go to the instance's or the container's own metadata service.
+/// Proxies HTTPS only. The plain HTTP requests of the chain go to the instance's or the container's own metadata
+/// service.
 fn proxy_config() -> Result<ProxyConfig> {
     let rules = HttpProxyRules::from_env();
     let exempts_all = rules.no_proxy().split(',').any(|entry| entry.trim() == "*");

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use control::cloud::annotations::LoadBalancerAnnotationMeaning::{
+use control::cloud::annotations::LoadBalancerAnnotationKind::{
     Certificate, CrossZone, HealthInterval, HealthPath, Internal, OneOf, ProxyProtocol, TlsPorts, Type,
 };
-use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationMeaning};
+use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationKind};
 
 use super::AwsProvider;
 use crate::agent::{CloudMetadataClient, CloudMetadataService, fetch_text};
@@ -33,7 +33,7 @@ pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
     metadata: Some(&AwsMetadataService),
 };
 
-const ANNOTATIONS: &[(&str, LoadBalancerAnnotationMeaning)] = &[
+const ANNOTATIONS: &[(&str, LoadBalancerAnnotationKind)] = &[
     ("service.beta.kubernetes.io/aws-load-balancer-internal", Internal(["true", "false"])),
     ("service.beta.kubernetes.io/aws-load-balancer-scheme", Internal(["internal", "internet-facing"])),
     // `external` selects the AWS Load Balancer Controller, whose load balancers are internal unless a scheme is set.

@@ -1,6 +1,6 @@
 //! EBS volumes, always encrypted.
 
-use control::cloud::model::{CloudDisk, CloudErrorKind, CloudResourceOutputs};
+use control::cloud::model::{CloudAssignedAttributes, CloudDisk, CloudErrorKind};
 use control::object::json::{items, text};
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ impl AwsProvider {
         }
     }
 
-    pub(super) async fn ensure_disk(&self, name: &str, disk: &CloudDisk) -> Result<CloudResourceOutputs> {
+    pub(super) async fn ensure_disk(&self, name: &str, disk: &CloudDisk) -> Result<CloudAssignedAttributes> {
         let kind = if disk.disk_type.is_empty() { "gp3" } else { &disk.disk_type };
         let desired = json!({"ClientToken": name, "AvailabilityZone": disk.zone, "Size": disk.gib, "VolumeType": kind, "Encrypted": true});
         let volume = match disk.id.as_str() {
@@ -32,13 +32,15 @@ impl AwsProvider {
             ("available", _) | ("in-use", "attached") if number(&volume, "size") < disk.gib => {
                 self.call(EC2, "ModifyVolume", json!({"VolumeId": id, "Size": disk.gib})).await.map(|_| "growing")?
             }
-            ("available", _) => return Ok(CloudResourceOutputs { id: id.into(), ..CloudResourceOutputs::default() }),
+            ("available", _) => {
+                return Ok(CloudAssignedAttributes { id: id.into(), ..CloudAssignedAttributes::default() });
+            }
             ("in-use", "attached") => {
                 let nitro = format!("/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_{}", id.replace('-', ""));
-                return Ok(CloudResourceOutputs {
+                return Ok(CloudAssignedAttributes {
                     id: id.into(),
                     devices: vec![nitro, text(attachment, "device").into()],
-                    ..CloudResourceOutputs::default()
+                    ..CloudAssignedAttributes::default()
                 });
             }
             ("in-use", state) | (state, _) => state,

@@ -16,7 +16,7 @@ use crate::Result;
 use crate::agent::CloudMetadataClient;
 use crate::api_client::unavailable;
 use crate::identity::{
-    BAD_SIGNATURE, InstanceIdentity, MALFORMED, NOT_A_MEMBER, VerifiedCloudInstance, VerifyIdentityError,
+    BAD_SIGNATURE, InstanceAttestationScheme, MALFORMED, NOT_A_MEMBER, VerifiedCloudInstance, VerifyIdentityError,
     is_path_segment,
 };
 
@@ -51,7 +51,7 @@ impl AwsProvider {
 }
 
 #[async_trait::async_trait]
-impl InstanceIdentity for AwsProvider {
+impl InstanceAttestationScheme for AwsProvider {
     async fn prove(&self, metadata: &CloudMetadataClient, challenge: &str) -> Result<String> {
         let key: Value = serde_json::from_str(&metadata.get(CREDENTIALS_PATH).await?).map_err(unavailable)?;
         let [id, secret, session_token] = ["AccessKeyId", "SecretAccessKey", "Token"].map(|name| text(&key, name));

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use control::cloud::digest;
-use control::cloud::model::{CloudErrorKind, CloudLoadBalancer, CloudResourceOutputs, LoadBalancerListener};
+use control::cloud::model::{CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, LoadBalancerListener};
 use control::object::json::{items, text};
 use serde_json::{Value, json};
 
@@ -75,7 +75,7 @@ impl AwsProvider {
         &self,
         name: &str,
         desired: &CloudLoadBalancer,
-    ) -> Result<CloudResourceOutputs> {
+    ) -> Result<CloudAssignedAttributes> {
         let balancer = self.ensure_balancer_resource(name, desired).await?;
         let own = json!({"LoadBalancerArn": balancer["LoadBalancerArn"]});
         let mut groups = self.list_elb_resources("TargetGroup", &self.group_prefix(name)).await?;
@@ -115,7 +115,7 @@ impl AwsProvider {
             groups.into_values().filter_map(|(group, is_ours)| is_ours.then_some(group)).collect(),
         )
         .await?;
-        Ok(CloudResourceOutputs { address: text(&balancer, "DNSName").into(), ..CloudResourceOutputs::default() })
+        Ok(CloudAssignedAttributes { address: text(&balancer, "DNSName").into(), ..CloudAssignedAttributes::default() })
     }
 
     /// Ensures the load balancer and its security group, without listeners and target groups.

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use control::cloud::model::{CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, CloudResourceOutputs};
+use control::cloud::model::{
+    CloudAssignedAttributes, CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec,
+};
 use control::object::json::{items, text};
 use serde_json::{Value, json};
 
@@ -83,16 +85,23 @@ impl AwsProvider {
         }))
     }
 
-    pub(super) async fn ensure_machine(&self, name: &str, machine: &CloudMachineSpec) -> Result<CloudResourceOutputs> {
+    pub(super) async fn ensure_machine(
+        &self,
+        name: &str,
+        machine: &CloudMachineSpec,
+    ) -> Result<CloudAssignedAttributes> {
         if let Some(current) = self.list_instances(&[]).await?.into_iter().find(|one| one.name == name) {
-            return Ok(CloudResourceOutputs { id: current.id, ..CloudResourceOutputs::default() });
+            return Ok(CloudAssignedAttributes { id: current.id, ..CloudAssignedAttributes::default() });
         }
         let subnet = self.require_id(&SUBNET, &format!("-{}", machine.zone)).await?;
         let once = json!({"ClientToken": name, "MinCount": 1, "MaxCount": 1, "SubnetId": subnet, "IamInstanceProfile": {"Name": self.role_name()}});
         let made = self
             .call(EC2, "RunInstances", merged(self.launch_parameters(machine, name, "hactl-master").await?, once))
             .await?;
-        Ok(CloudResourceOutputs { id: parse_instance(&made["instancesSet"][0]).id, ..CloudResourceOutputs::default() })
+        Ok(CloudAssignedAttributes {
+            id: parse_instance(&made["instancesSet"][0]).id,
+            ..CloudAssignedAttributes::default()
+        })
     }
 
     /// Terminates the selected instances. Returns a `Pending` error until they are gone.

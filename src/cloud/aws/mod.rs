@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use control::cloud::CloudSettings;
 use control::cloud::model::{
-    CloudErrorKind, CloudInstance, CloudInventory, CloudResource, CloudResourceOutputs, MachineTypeInfo,
+    CloudAssignedAttributes, CloudErrorKind, CloudInstance, CloudInventory, DesiredCloudResource, MachineTypeInfo,
 };
 use control::object::json::{items, text};
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ use crate::{
     CLUSTER_TAG, CloudApiClient, CloudProvider, Result, ignore_not_found, ignore_not_owned, not_owned_error,
     retry_transient,
 };
-use credentials::CredentialCache;
+use credentials::AwsCredentialChainCache;
 pub use descriptor::DESCRIPTOR;
 use query::EC2;
 
@@ -45,7 +45,7 @@ pub struct AwsProvider {
     settings: CloudSettings,
     calls: Arc<CloudApiClient>,
     environment: CloudEnvironmentVariables,
-    credentials: CredentialCache,
+    credentials: AwsCredentialChainCache,
     /// Held while a free device name is chosen and a volume is attached with it.
     attach_lock: Mutex<()>,
     /// The id of the account that the credentials belong to.
@@ -133,7 +133,7 @@ impl AwsProvider {
         if let Some(ca_bundle) = environment.aws_ca_bundle() {
             calls.trust_only(ca_bundle);
         }
-        let credentials = CredentialCache::new(&settings.region, environment.aws_ca_bundle());
+        let credentials = AwsCredentialChainCache::new(&settings.region, environment.aws_ca_bundle());
         let (attaching, account) = Default::default();
         Self { settings: settings.clone(), calls, environment, credentials, attach_lock: attaching, account }
     }
@@ -260,26 +260,26 @@ impl CloudProvider for AwsProvider {
         })
     }
 
-    async fn ensure(&self, name: &str, resource: &CloudResource) -> Result<CloudResourceOutputs> {
+    async fn ensure(&self, name: &str, resource: &DesiredCloudResource) -> Result<CloudAssignedAttributes> {
         match resource {
-            CloudResource::Machine(machine) => return self.ensure_machine(name, machine).await,
-            CloudResource::Balancer(balancer) => return self.ensure_balancer(name, balancer).await,
-            CloudResource::Disk(disk) => return self.ensure_disk(name, disk).await,
-            CloudResource::Network(network) => self.ensure_network(network).await?,
-            CloudResource::Pool(pool) => self.ensure_pool(name, pool).await?,
-            CloudResource::Route(route) => self.ensure_route(route).await?,
+            DesiredCloudResource::Machine(machine) => return self.ensure_machine(name, machine).await,
+            DesiredCloudResource::Balancer(balancer) => return self.ensure_balancer(name, balancer).await,
+            DesiredCloudResource::Disk(disk) => return self.ensure_disk(name, disk).await,
+            DesiredCloudResource::Network(network) => self.ensure_network(network).await?,
+            DesiredCloudResource::Pool(pool) => self.ensure_pool(name, pool).await?,
+            DesiredCloudResource::Route(route) => self.ensure_route(route).await?,
         }
-        Ok(CloudResourceOutputs::default())
+        Ok(CloudAssignedAttributes::default())
     }
 
-    async fn remove(&self, name: &str, resource: &CloudResource) -> Result<()> {
+    async fn remove(&self, name: &str, resource: &DesiredCloudResource) -> Result<()> {
         match resource {
-            CloudResource::Network(_) => self.remove_everything().await,
-            CloudResource::Machine(_) => self.terminate(|instance| instance.name == name).await,
-            CloudResource::Pool(_) => self.remove_pool(name).await,
-            CloudResource::Balancer(_) => self.remove_balancer(name).await,
-            CloudResource::Route(route) => self.remove_route(route).await,
-            CloudResource::Disk(disk) => self.remove_disk(name, disk).await,
+            DesiredCloudResource::Network(_) => self.remove_everything().await,
+            DesiredCloudResource::Machine(_) => self.terminate(|instance| instance.name == name).await,
+            DesiredCloudResource::Pool(_) => self.remove_pool(name).await,
+            DesiredCloudResource::Balancer(_) => self.remove_balancer(name).await,
+            DesiredCloudResource::Route(route) => self.remove_route(route).await,
+            DesiredCloudResource::Disk(disk) => self.remove_disk(name, disk).await,
         }
     }
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use control::cloud::annotations::LoadBalancerAnnotationMeaning::{
+use control::cloud::annotations::LoadBalancerAnnotationKind::{
     Address, DnsLabel, HealthInterval, HealthPath, IdleMinutes, Internal,
 };
-use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationMeaning};
+use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationKind};
 use control::object::json::{items, text};
 
 use super::AzureProvider;
@@ -36,7 +36,7 @@ pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
     metadata: Some(&AzureMetadataService),
 };
 
-const ANNOTATIONS: &[(&str, LoadBalancerAnnotationMeaning)] = &[
+const ANNOTATIONS: &[(&str, LoadBalancerAnnotationKind)] = &[
     ("service.beta.kubernetes.io/azure-load-balancer-internal", Internal(["true", "false"])),
     ("service.beta.kubernetes.io/azure-load-balancer-ipv4", Address),
     ("service.beta.kubernetes.io/azure-load-balancer-health-probe-request-path", HealthPath),

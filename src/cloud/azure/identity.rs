@@ -22,8 +22,8 @@ use crate::Result;
 use crate::agent::{CloudMetadataClient, node_name};
 use crate::api_client::{self, unavailable};
 use crate::identity::{
-    BAD_SIGNATURE, EXPIRED, InstanceIdentity, MALFORMED, MAX_CLOCK_SKEW_SECONDS, NOT_A_MEMBER, OTHER_CHALLENGE,
-    VerifiedCloudInstance, VerifyIdentityError, is_path_segment,
+    BAD_SIGNATURE, EXPIRED, InstanceAttestationScheme, MALFORMED, MAX_CLOCK_SKEW_SECONDS, NOT_A_MEMBER,
+    OTHER_CHALLENGE, VerifiedCloudInstance, VerifyIdentityError, is_path_segment,
 };
 
 const SIGNER_DOMAIN: &str = "metadata.azure.com";
@@ -155,7 +155,7 @@ impl AzureProvider {
 }
 
 #[async_trait::async_trait]
-impl InstanceIdentity for AzureProvider {
+impl InstanceAttestationScheme for AzureProvider {
     async fn prove(&self, metadata: &CloudMetadataClient, challenge: &str) -> Result<String> {
         let path = format!("metadata/attested/document?api-version=2021-02-01&nonce={challenge}");
         let response: Value = serde_json::from_str(&metadata.get(&path).await?).map_err(unavailable)?;

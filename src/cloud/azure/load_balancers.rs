@@ -3,7 +3,7 @@
 //! with the frontend address as their destination.
 
 use control::cloud::model::{
-    CloudErrorKind, CloudLoadBalancer, CloudResourceOutputs, LoadBalancerListener, LoadBalancerOptions,
+    CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, CloudLoadBalancerSettings, LoadBalancerListener,
 };
 use control::object::json::{count, items, list, text};
 use serde_json::{Value, json};
@@ -53,7 +53,7 @@ fn replace(whole: &mut Value, path: &str, prefix: &str, mut desired: Vec<Value>)
 
 impl AzureProvider {
     /// Returns the ID of the shared Azure load balancer that holds the named frontend.
-    fn shared_balancer_id(&self, name: &str, options: &LoadBalancerOptions) -> String {
+    fn shared_balancer_id(&self, name: &str, options: &CloudLoadBalancerSettings) -> String {
         let is_api = name == control::cloud::masters::api_name(&self.settings);
         let suffix = if is_api {
             "api"
@@ -79,7 +79,7 @@ impl AzureProvider {
     }
 
     /// Returns the properties of a load balancer frontend, and its address if it is public.
-    async fn frontend(&self, name: &str, options: &LoadBalancerOptions) -> Result<(Value, Option<String>)> {
+    async fn frontend(&self, name: &str, options: &CloudLoadBalancerSettings) -> Result<(Value, Option<String>)> {
         let given = Some(&options.address).filter(|address| !address.is_empty());
         if options.internal {
             let method = if given.is_some() { "Static" } else { "Dynamic" };
@@ -141,7 +141,7 @@ impl AzureProvider {
         &self,
         name: &str,
         CloudLoadBalancer { options, listeners, targets }: &CloudLoadBalancer,
-    ) -> Result<CloudResourceOutputs> {
+    ) -> Result<CloudAssignedAttributes> {
         let (id, (frontend, public)) = (self.shared_balancer_id(name, options), self.frontend(name, options).await?);
         let _one = self.network_lock.lock().await;
         let (probes, rules) = listeners.iter().map(|listener| probe_and_rule(&id, name, listener)).unzip();
@@ -172,7 +172,7 @@ impl AzureProvider {
             )
         };
         self.set_firewall(name, listeners.iter().map(open).collect()).await?;
-        Ok(CloudResourceOutputs { address, ..CloudResourceOutputs::default() })
+        Ok(CloudAssignedAttributes { address, ..CloudAssignedAttributes::default() })
     }
 
     pub(super) async fn remove_balancer(&self, name: &str, balancer: &CloudLoadBalancer) -> Result<()> {

@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use control::cloud::model::{CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, CloudResourceOutputs};
+use control::cloud::model::{
+    CloudAssignedAttributes, CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec,
+};
 use control::object::json::{count, items, text};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
@@ -106,7 +108,11 @@ impl AzureProvider {
         }))
     }
 
-    pub(super) async fn ensure_machine(&self, name: &str, machine: &CloudMachineSpec) -> Result<CloudResourceOutputs> {
+    pub(super) async fn ensure_machine(
+        &self,
+        name: &str,
+        machine: &CloudMachineSpec,
+    ) -> Result<CloudAssignedAttributes> {
         let (id, mut properties) = (self.id(MACHINES, name), self.profile(name, "computerName", machine)?);
         properties["hardwareProfile"] = json!({"vmSize": machine.machine_type});
         let identity = json!({"type": "UserAssigned", "userAssignedIdentities": {self.singleton_id("ManagedIdentity/userAssignedIdentities"): {}}});
@@ -120,7 +126,7 @@ impl AzureProvider {
         ) {
             self.send_and_wait("POST", &format!("{id}/reapply"), Value::Null).await?;
         }
-        Ok(CloudResourceOutputs { id: format!("azure://{id}"), ..CloudResourceOutputs::default() })
+        Ok(CloudAssignedAttributes { id: format!("azure://{id}"), ..CloudAssignedAttributes::default() })
     }
 
     /// Ensures a scale set. Azure lowers its capacity automatically for each VM that is deleted.

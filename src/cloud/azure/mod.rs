@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use control::cloud::CloudSettings;
 use control::cloud::model::{
-    CloudDisk, CloudErrorKind, CloudInstance, CloudInventory, CloudNetwork, CloudResource, CloudResourceOutputs,
-    MachineTypeInfo,
+    CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudInstance, CloudInventory, CloudNetwork,
+    DesiredCloudResource, MachineTypeInfo,
 };
 use control::object::json::{count, items, text};
 use serde_json::{Value, json};
@@ -110,7 +110,7 @@ impl AzureProvider {
         }
     }
 
-    async fn ensure_disk(&self, name: &str, desired: &CloudDisk) -> Result<CloudResourceOutputs> {
+    async fn ensure_disk(&self, name: &str, desired: &CloudDisk) -> Result<CloudAssignedAttributes> {
         let id = self.id("Compute/disks", name);
         let disk = if desired.id.is_empty() {
             let sku = if desired.disk_type.is_empty() { "StandardSSD_LRS" } else { &desired.disk_type };
@@ -130,7 +130,7 @@ impl AzureProvider {
         if count(&disk, "properties.diskSizeGB") < desired.gib.into() {
             self.send_and_wait("PATCH", &id, json!({"properties": {"diskSizeGB": desired.gib}})).await?;
         }
-        Ok(CloudResourceOutputs { id, devices, ..CloudResourceOutputs::default() })
+        Ok(CloudAssignedAttributes { id, devices, ..CloudAssignedAttributes::default() })
     }
 
     /// Attaches a disk to a VM and returns its possible device paths.
@@ -240,29 +240,29 @@ impl CloudProvider for AzureProvider {
         if shape.zones.is_empty() { Err(crate::unknown_machine_type_error(machine_type, region)) } else { Ok(shape) }
     }
 
-    async fn ensure(&self, name: &str, resource: &CloudResource) -> Result<CloudResourceOutputs> {
+    async fn ensure(&self, name: &str, resource: &DesiredCloudResource) -> Result<CloudAssignedAttributes> {
         match resource {
-            CloudResource::Balancer(balancer) => return self.ensure_balancer(name, balancer).await,
-            CloudResource::Machine(machine) => return self.ensure_machine(name, machine).await,
-            CloudResource::Disk(disk) => return self.ensure_disk(name, disk).await,
-            CloudResource::Route(route) => {
+            DesiredCloudResource::Balancer(balancer) => return self.ensure_balancer(name, balancer).await,
+            DesiredCloudResource::Machine(machine) => return self.ensure_machine(name, machine).await,
+            DesiredCloudResource::Disk(disk) => return self.ensure_disk(name, disk).await,
+            DesiredCloudResource::Route(route) => {
                 let desired = json!({"addressPrefix": route.cidr, "nextHopType": "VirtualAppliance", "nextHopIpAddress": route.target.address});
                 self.set_route(name, Some(desired)).await?;
             }
-            CloudResource::Network(network) => self.ensure_network(name, network).await?,
-            CloudResource::Pool(pool) => self.ensure_pool(name, pool).await?,
+            DesiredCloudResource::Network(network) => self.ensure_network(name, network).await?,
+            DesiredCloudResource::Pool(pool) => self.ensure_pool(name, pool).await?,
         }
-        Ok(CloudResourceOutputs::default())
+        Ok(CloudAssignedAttributes::default())
     }
 
-    async fn remove(&self, name: &str, resource: &CloudResource) -> Result<()> {
+    async fn remove(&self, name: &str, resource: &DesiredCloudResource) -> Result<()> {
         match resource {
-            CloudResource::Network(_) => self.remove_everything().await,
-            CloudResource::Machine(_) => self.delete(&self.id("Compute/virtualMachines", name)).await,
-            CloudResource::Pool(_) => self.delete(&self.id("Compute/virtualMachineScaleSets", name)).await,
-            CloudResource::Balancer(balancer) => self.remove_balancer(name, balancer).await,
-            CloudResource::Route(_) => self.set_route(name, None).await,
-            CloudResource::Disk(desired) => {
+            DesiredCloudResource::Network(_) => self.remove_everything().await,
+            DesiredCloudResource::Machine(_) => self.delete(&self.id("Compute/virtualMachines", name)).await,
+            DesiredCloudResource::Pool(_) => self.delete(&self.id("Compute/virtualMachineScaleSets", name)).await,
+            DesiredCloudResource::Balancer(balancer) => self.remove_balancer(name, balancer).await,
+            DesiredCloudResource::Route(_) => self.set_route(name, None).await,
+            DesiredCloudResource::Disk(desired) => {
                 let Some(disk) = ignore_not_owned(self.find(&self.id("Compute/disks", name)).await)? else {
                     return Ok(());
                 };

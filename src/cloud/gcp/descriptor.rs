@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use control::cloud::annotations::LoadBalancerAnnotationMeaning::{GlobalAccess, Internal, OneOf};
-use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationMeaning};
+use control::cloud::annotations::LoadBalancerAnnotationKind::{GlobalAccess, Internal, OneOf};
+use control::cloud::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationKind};
 
 use super::GcpProvider;
 use crate::Result;
@@ -28,7 +28,7 @@ pub static DESCRIPTOR: CloudProviderDescriptor = CloudProviderDescriptor {
     metadata: Some(&GcpMetadataService),
 };
 
-const ANNOTATIONS: &[(&str, LoadBalancerAnnotationMeaning)] = &[
+const ANNOTATIONS: &[(&str, LoadBalancerAnnotationKind)] = &[
     ("networking.gke.io/load-balancer-type", Internal(["Internal", "External"])),
     ("cloud.google.com/load-balancer-type", Internal(["Internal", "External"])),
     ("networking.gke.io/internal-load-balancer-allow-global-access", GlobalAccess),

@@ -14,8 +14,8 @@ use crate::Result;
 use crate::agent::CloudMetadataClient;
 use crate::api_client::{classify_status, unavailable};
 use crate::identity::{
-    BAD_SIGNATURE, EXPIRED, InstanceIdentity, MALFORMED, MAX_CLOCK_SKEW_SECONDS, NOT_A_MEMBER, OTHER_CHALLENGE,
-    VerifiedCloudInstance, VerifyIdentityError, is_path_segment,
+    BAD_SIGNATURE, EXPIRED, InstanceAttestationScheme, MALFORMED, MAX_CLOCK_SKEW_SECONDS, NOT_A_MEMBER,
+    OTHER_CHALLENGE, VerifiedCloudInstance, VerifyIdentityError, is_path_segment,
 };
 
 const ISSUER: &str = "https://accounts.google.com";
@@ -26,12 +26,12 @@ const MAX_KEYS_AGE: Duration = Duration::from_secs(3600);
 const MIN_KEYS_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Cached JSON Web Key Set with the keys that sign Google's instance identity tokens.
-pub(super) struct GoogleSigningKeys {
+pub(super) struct GoogleIdentityJwksCache {
     set: Value,
     fetched: Instant,
 }
 
-impl GoogleSigningKeys {
+impl GoogleIdentityJwksCache {
     fn find(&self, key_id: &str) -> Option<RsaPublicKeyComponents<Vec<u8>>> {
         let key = items(&self.set, "keys").iter().find(|key| key["kid"] == key_id)?;
         Some(RsaPublicKeyComponents { n: decode(text(key, "n"))?, e: decode(text(key, "e"))? })
@@ -66,12 +66,12 @@ impl GcpProvider {
         };
         let (_, body) = self.calls.send(request, parse_error).await?;
         let set = serde_json::from_str(&body).map_err(unavailable)?;
-        Ok(cached.insert(GoogleSigningKeys { set, fetched: Instant::now() }).find(key_id))
+        Ok(cached.insert(GoogleIdentityJwksCache { set, fetched: Instant::now() }).find(key_id))
     }
 }
 
 #[async_trait::async_trait]
-impl InstanceIdentity for GcpProvider {
+impl InstanceAttestationScheme for GcpProvider {
     async fn prove(&self, metadata: &CloudMetadataClient, challenge: &str) -> Result<String> {
         let path = "computeMetadata/v1/instance/service-accounts/default/identity";
         Ok(metadata.get(&format!("{path}?format=full&audience={}", audience(challenge))).await?.trim().to_owned())

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use control::cloud::model::{
-    CloudErrorKind, CloudLoadBalancer, CloudResourceOutputs, CloudTrafficTargetInstance, LoadBalancerListener,
-    LoadBalancerOptions,
+    CloudAssignedAttributes, CloudErrorKind, CloudLoadBalancer, CloudLoadBalancerSettings, CloudTrafficTargetInstance,
+    LoadBalancerListener,
 };
 use control::object::json::text;
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ impl GcpProvider {
         &self,
         name: &str,
         CloudLoadBalancer { options, listeners, targets }: &CloudLoadBalancer,
-    ) -> Result<CloudResourceOutputs> {
+    ) -> Result<CloudAssignedAttributes> {
         let address = if options.address.is_empty() {
             self.reserve_address(name, options.internal).await?
         } else {
@@ -57,7 +57,7 @@ impl GcpProvider {
             stale.retain(|one| names.iter().all(|name| one["name"] != *name));
             self.delete_each(stale).await?;
         }
-        Ok(CloudResourceOutputs { address, ..CloudResourceOutputs::default() })
+        Ok(CloudAssignedAttributes { address, ..CloudAssignedAttributes::default() })
     }
 
     async fn reserve_address(&self, name: &str, internal: bool) -> Result<String> {
@@ -116,7 +116,7 @@ impl GcpProvider {
         &self,
         name: &str,
         listener: &LoadBalancerListener,
-        options: &LoadBalancerOptions,
+        options: &CloudLoadBalancerSettings,
         address: &str,
         backends: &[Value],
     ) -> Result<()> {

@@ -1,7 +1,9 @@
 //! Compute Engine instances, and pools as managed instance groups. Automatic repair is off, because Google would give
 //! the replacement instance the name of the old one.
 
-use control::cloud::model::{CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, CloudResourceOutputs};
+use control::cloud::model::{
+    CloudAssignedAttributes, CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec,
+};
 use control::object::json::{size, text};
 use serde_json::{Value, json};
 
@@ -68,7 +70,11 @@ impl GcpProvider {
         })
     }
 
-    pub(super) async fn ensure_machine(&self, name: &str, machine: &CloudMachineSpec) -> Result<CloudResourceOutputs> {
+    pub(super) async fn ensure_machine(
+        &self,
+        name: &str,
+        machine: &CloudMachineSpec,
+    ) -> Result<CloudAssignedAttributes> {
         let made = self
             .ensure_resource(
                 &self.zonal(&machine.zone, "instances"),
@@ -77,7 +83,7 @@ impl GcpProvider {
                 self.properties(machine, None),
             )
             .await?;
-        Ok(CloudResourceOutputs { id: self.parse_instance(&made).id, ..CloudResourceOutputs::default() })
+        Ok(CloudAssignedAttributes { id: self.parse_instance(&made).id, ..CloudAssignedAttributes::default() })
     }
 
     pub(super) async fn ensure_pool(&self, name: &str, pool: &CloudInstancePool) -> Result<()> {

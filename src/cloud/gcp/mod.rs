@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use control::cloud::CloudSettings;
 use control::cloud::model::{
-    API_PORT, CloudDisk, CloudErrorKind, CloudInstance, CloudInventory, CloudNetwork, CloudResource,
-    CloudResourceOutputs, HEALTH_PORT, MachineTypeInfo,
+    API_PORT, CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudInstance, CloudInventory, CloudNetwork,
+    DesiredCloudResource, HEALTH_PORT, MachineTypeInfo,
 };
 use control::object::json::{count, items, text};
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ pub struct GcpProvider {
     settings: CloudSettings,
     calls: Arc<CloudApiClient>,
     credentials: Mutex<Option<google_cloud_auth::credentials::AccessTokenCredentials>>,
-    signing_keys: Mutex<Option<identity::GoogleSigningKeys>>,
+    signing_keys: Mutex<Option<identity::GoogleIdentityJwksCache>>,
 }
 
 /// Returns the zone in a provider ID of the form `gce://project/zone/name`.
@@ -124,7 +124,7 @@ impl GcpProvider {
         Ok(())
     }
 
-    async fn ensure_disk(&self, name: &str, desired: &CloudDisk) -> Result<CloudResourceOutputs> {
+    async fn ensure_disk(&self, name: &str, desired: &CloudDisk) -> Result<CloudAssignedAttributes> {
         let disks = self.zonal(&desired.zone, "disks");
         let (id, size) = (format!("{disks}/{name}"), desired.gib.to_string());
         let disk = if desired.id.is_empty() {
@@ -150,7 +150,7 @@ impl GcpProvider {
             self.send_and_wait("POST", &format!("{id}/resize"), json!({"sizeGb": size})).await?;
         }
         let devices = Vec::from_iter((!desired.instance.is_empty()).then(|| format!("/dev/disk/by-id/google-{name}")));
-        Ok(CloudResourceOutputs { id, devices, ..CloudResourceOutputs::default() })
+        Ok(CloudAssignedAttributes { id, devices, ..CloudAssignedAttributes::default() })
     }
 
     /// Detaches a disk from all instances other than `except`, and returns whether it is attached to that one. Google
@@ -222,35 +222,37 @@ impl CloudProvider for GcpProvider {
         })
     }
 
-    async fn ensure(&self, name: &str, resource: &CloudResource) -> Result<CloudResourceOutputs> {
+    async fn ensure(&self, name: &str, resource: &DesiredCloudResource) -> Result<CloudAssignedAttributes> {
         match resource {
-            CloudResource::Network(network) => {
-                self.ensure_network(name, network).await.map(|()| CloudResourceOutputs::default())
+            DesiredCloudResource::Network(network) => {
+                self.ensure_network(name, network).await.map(|()| CloudAssignedAttributes::default())
             }
-            CloudResource::Machine(machine) => self.ensure_machine(name, machine).await,
-            CloudResource::Pool(pool) => self.ensure_pool(name, pool).await.map(|()| CloudResourceOutputs::default()),
-            CloudResource::Balancer(balancer) => self.ensure_balancer(name, balancer).await,
-            CloudResource::Disk(disk) => self.ensure_disk(name, disk).await,
-            CloudResource::Route(route) => {
+            DesiredCloudResource::Machine(machine) => self.ensure_machine(name, machine).await,
+            DesiredCloudResource::Pool(pool) => {
+                self.ensure_pool(name, pool).await.map(|()| CloudAssignedAttributes::default())
+            }
+            DesiredCloudResource::Balancer(balancer) => self.ensure_balancer(name, balancer).await,
+            DesiredCloudResource::Disk(disk) => self.ensure_disk(name, disk).await,
+            DesiredCloudResource::Route(route) => {
                 let desired = json!({"network": self.network(), "destRange": route.cidr, "nextHopInstance": self.instance(&route.target.id)});
                 self.ensure_resource(&self.global("routes"), name, GcpResourceDriftPolicy::Replace, desired)
                     .await
-                    .map(|_| CloudResourceOutputs::default())
+                    .map(|_| CloudAssignedAttributes::default())
             }
         }
     }
 
-    async fn remove(&self, name: &str, resource: &CloudResource) -> Result<()> {
+    async fn remove(&self, name: &str, resource: &DesiredCloudResource) -> Result<()> {
         match resource {
-            CloudResource::Network(_) => self.remove_everything(name).await,
-            CloudResource::Machine(machine) => self.delete(&self.zonal(&machine.zone, "instances"), name).await,
-            CloudResource::Balancer(_) => self.clear(&self.balancer_collections(), name).await,
-            CloudResource::Route(_) => self.delete(&self.global("routes"), name).await,
-            CloudResource::Pool(pool) => {
+            DesiredCloudResource::Network(_) => self.remove_everything(name).await,
+            DesiredCloudResource::Machine(machine) => self.delete(&self.zonal(&machine.zone, "instances"), name).await,
+            DesiredCloudResource::Balancer(_) => self.clear(&self.balancer_collections(), name).await,
+            DesiredCloudResource::Route(_) => self.delete(&self.global("routes"), name).await,
+            DesiredCloudResource::Pool(pool) => {
                 self.delete(&self.zonal(&pool.machine.zone, "instanceGroupManagers"), name).await?;
                 self.delete(&self.global("instanceTemplates"), name).await
             }
-            CloudResource::Disk(disk) => {
+            DesiredCloudResource::Disk(disk) => {
                 let Some(disk) = ignore_not_owned(self.find(&self.zonal(&disk.zone, &format!("disks/{name}"))).await)?
                 else {
                     return Ok(());

@@ -14,13 +14,14 @@ use crate::api_client::unavailable;
 use crate::{Result, ignore_not_found, ignore_not_owned, last_segment, matches_desired, not_owned_error};
 
 /// A Google API with the variable by which gcloud overrides its endpoint.
-struct GoogleApi {
+struct GoogleApiEndpoint {
     url: &'static str,
     variable: &'static str,
 }
 
-const IAM: GoogleApi = GoogleApi { url: "https://iam.googleapis.com", variable: "CLOUDSDK_API_ENDPOINT_OVERRIDES_IAM" };
-const PROJECTS: GoogleApi = GoogleApi {
+const IAM: GoogleApiEndpoint =
+    GoogleApiEndpoint { url: "https://iam.googleapis.com", variable: "CLOUDSDK_API_ENDPOINT_OVERRIDES_IAM" };
+const PROJECTS: GoogleApiEndpoint = GoogleApiEndpoint {
     url: "https://cloudresourcemanager.googleapis.com",
     variable: "CLOUDSDK_API_ENDPOINT_OVERRIDES_CLOUDRESOURCEMANAGER",
 };
@@ -48,7 +49,7 @@ impl GcpProvider {
         format!("{}/roles/{}_masters", self.project_path(), self.settings.cluster.replace('-', "_"))
     }
 
-    async fn call_api(&self, api: &GoogleApi, method: &str, path: &str, body: Value) -> Result<Value> {
+    async fn call_api(&self, api: &GoogleApiEndpoint, method: &str, path: &str, body: Value) -> Result<Value> {
         let overridden = std::env::var(api.variable).unwrap_or_default();
         let endpoints = [overridden.trim_end_matches('/'), self.settings.endpoint.as_str()];
         let endpoint = endpoints.into_iter().find(|url| !url.is_empty()).unwrap_or(api.url);
@@ -64,7 +65,7 @@ impl GcpProvider {
     }
 
     /// Makes `binding` the only one of its role in the policy of `path`; `None` removes the role's bindings.
-    async fn bind(&self, api: &GoogleApi, path: &str, role: &str, binding: Option<Value>) -> Result<()> {
+    async fn bind(&self, api: &GoogleApiEndpoint, path: &str, role: &str, binding: Option<Value>) -> Result<()> {
         let (query, options) = match api.url == IAM.url {
             true => (format!("?options.requestedPolicyVersion={POLICY_VERSION}"), Value::Null),
             false => (String::new(), json!({"options": {"requestedPolicyVersion": POLICY_VERSION}})),

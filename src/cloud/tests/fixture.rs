@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use control::ReconcileContext;
 use control::cloud::journal::{self, CloudResourcePhase};
-use control::cloud::model::{CloudInstance, CloudInstancePool, CloudMachineSpec, CloudNetwork, CloudResource};
+use control::cloud::model::{CloudInstance, CloudInstancePool, CloudMachineSpec, CloudNetwork, DesiredCloudResource};
 use control::cloud::{CloudSettings, boot, masters};
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use replica::memory::StoreReplicaTestControls;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -53,7 +53,7 @@ struct FakeCloudControllerDependencies(AtomicI64);
 #[async_trait::async_trait]
 impl CloudControllerDependencies for FakeCloudControllerDependencies {
     fn context(&self) -> ReconcileContext {
-        let (now_ms, mut settings) = (self.0.fetch_add(1, Relaxed), control::ControlSettings::default());
+        let (now_ms, mut settings) = (self.0.fetch_add(1, Relaxed), control::ControllerAndAdmissionConfig::default());
         settings.network.mode = "cloud".into();
         ReconcileContext::new(
             &state::State::default(),
@@ -76,11 +76,11 @@ impl CloudControllerDependencies for FakeCloudControllerDependencies {
     async fn prune_joined_instances(&self, _: BTreeSet<String>) {}
 }
 
-pub struct CloudFixture {
+pub struct CloudProviderTestFixture {
     pub settings: CloudSettings,
     pub provider: Arc<dyn CloudProvider>,
     pub machine_type: &'static str,
-    pub replica: Replica,
+    pub replica: ReplicatedStoreHandle,
     controls: Arc<StoreReplicaTestControls>,
     clock: Arc<FakeCloudControllerDependencies>,
     calls: Arc<CloudApiClient>,
@@ -92,7 +92,7 @@ pub struct CloudFixture {
     client: reqwest::Client,
 }
 
-impl CloudFixture {
+impl CloudProviderTestFixture {
     pub async fn new(provider: &str, region: &str, machine_type: &'static str) -> Self {
         let (new, client) = (
             format!("http://{}/new/{provider}", SERVER.1),
@@ -182,11 +182,11 @@ impl CloudFixture {
         };
         let network =
             CloudNetwork { cidr: "10.0.0.0/16".into(), pod_cidr: "10.244.0.0/16".into(), zones, ssh_from: Vec::new() };
-        self.provider.ensure("test", &CloudResource::Network(network)).await.unwrap();
+        self.provider.ensure("test", &DesiredCloudResource::Network(network)).await.unwrap();
         self.provider
             .ensure(
                 "test-nodes",
-                &CloudResource::Pool(CloudInstancePool {
+                &DesiredCloudResource::Pool(CloudInstancePool {
                     machine: machine.clone(),
                     size,
                     ..CloudInstancePool::default()
@@ -201,7 +201,7 @@ impl CloudFixture {
         self.write(control::object::write::create(("", resource), object, &mut self.clock.context())).await;
     }
 
-    async fn write(&self, intent: control::WriteIntent) {
+    async fn write(&self, intent: control::PreAdmissionWriteBatch) {
         let command = control::admission::admit_now(intent, &self.replica.local_state(), &self.clock.context());
         assert_eq!(self.replica.propose(command.unwrap()).await.unwrap().rejection, None);
     }
@@ -239,7 +239,7 @@ impl CloudFixture {
 
     /// Journals a resource or its deletion and runs the controller until the effect is done. Returns whether the leader
     /// was deposed at call number `fatal`; 0 disables that.
-    pub async fn execute_effect(&mut self, name: &str, desired: Option<&CloudResource>, fatal: usize) -> bool {
+    pub async fn execute_effect(&mut self, name: &str, desired: Option<&DesiredCloudResource>, fatal: usize) -> bool {
         let (state, cx, term) =
             (self.replica.local_state(), self.clock.context(), self.replica.leadership().borrow().term);
         let intent = desired.map_or_else(

@@ -2,27 +2,27 @@
 
 use std::sync::Arc;
 
-use control::cloud::model::{CloudInstancePool, CloudMachineSpec, CloudResource};
+use control::cloud::model::{CloudInstancePool, CloudMachineSpec, DesiredCloudResource};
 use serde_json::json;
 
-use super::CloudFixture;
-use crate::identity::{self, InstanceIdentity, VerifiedCloudInstance, VerifyIdentityError, challenge};
+use super::CloudProviderTestFixture;
+use crate::identity::{self, InstanceAttestationScheme, VerifiedCloudInstance, VerifyIdentityError, challenge};
 
 /// A cluster with a master and two nodes.
 struct CloudIdentityTestCluster {
-    rig: CloudFixture,
-    identity: Arc<dyn InstanceIdentity>,
+    rig: CloudProviderTestFixture,
+    identity: Arc<dyn InstanceAttestationScheme>,
     nodes: Vec<String>,
     challenge: String,
 }
 
 impl CloudIdentityTestCluster {
-    async fn new(rig: CloudFixture) -> Self {
+    async fn new(rig: CloudProviderTestFixture) -> Self {
         let machine = CloudMachineSpec { instance_identity: true, ..rig.provision(0).await.0 };
         let pool = CloudInstancePool { machine: machine.clone(), size: 2, ..CloudInstancePool::default() };
-        rig.provider.ensure("test-pool", &CloudResource::Pool(pool)).await.unwrap();
+        rig.provider.ensure("test-pool", &DesiredCloudResource::Pool(pool)).await.unwrap();
         let nodes = rig.provider.instances(&[]).await.unwrap().into_iter().map(|one| one.name).collect();
-        rig.provider.ensure("test-master", &CloudResource::Machine(machine)).await.unwrap();
+        rig.provider.ensure("test-master", &DesiredCloudResource::Machine(machine)).await.unwrap();
         let identity = identity::scheme_for_provider(&rig.settings).unwrap();
         Self { rig, identity, nodes, challenge: challenge("pin", "nonce") }
     }
@@ -40,7 +40,7 @@ impl CloudIdentityTestCluster {
     }
 }
 
-pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: CloudFixture) {
+pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: CloudProviderTestFixture) {
     let cluster = CloudIdentityTestCluster::new(rig).await;
     let CloudIdentityTestCluster { rig, nodes, .. } = &cluster;
     let (first, second) = (cluster.prove(&nodes[0], "none").await, cluster.prove(&nodes[1], "none").await);
@@ -82,7 +82,7 @@ pub async fn only_a_live_instance_of_the_cluster_proves_its_identity(rig: CloudF
 
 #[tokio::test]
 async fn google_machines_get_the_accounts_of_the_cluster_and_other_bindings_are_kept() {
-    let rig = CloudFixture::new("gcp", "europe-west1", "e2-standard-2").await;
+    let rig = CloudProviderTestFixture::new("gcp", "europe-west1", "e2-standard-2").await;
     let before = rig.server_state().await["bindings"].take();
     let CloudIdentityTestCluster { rig, nodes, .. } = CloudIdentityTestCluster::new(rig).await;
     let (shown, masters) = (rig.server_state().await, "test-masters@p.iam.gserviceaccount.com");
@@ -90,7 +90,7 @@ async fn google_machines_get_the_accounts_of_the_cluster_and_other_bindings_are_
     assert_eq!(shown["machines"][&nodes[0]]["account"], "test-nodes@p.iam.gserviceaccount.com");
     let added = &shown["bindings"].as_array().unwrap()[1..];
     assert_eq!((added.len(), &added[0]["members"]), (1, &json!([format!("serviceAccount:{masters}")])));
-    let network = CloudResource::Network(Default::default());
+    let network = DesiredCloudResource::Network(Default::default());
     rig.provider.remove("test", &network).await.unwrap();
     assert_eq!(rig.server_state().await["bindings"], before);
     // The id of the deleted role is still taken.

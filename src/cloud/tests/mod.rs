@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use control::cloud::journal;
 use control::cloud::model::{
-    CloudDisk, CloudErrorKind, CloudInstancePool, CloudLoadBalancer, CloudResource, LoadBalancerListener,
-    LoadBalancerOptions, PodCidrRoute,
+    CloudDisk, CloudErrorKind, CloudInstancePool, CloudLoadBalancer, CloudLoadBalancerSettings, DesiredCloudResource,
+    LoadBalancerListener, PodCidrRoute,
 };
 use control::object::json::items;
 use serde_json::{Value, json};
 
 use crate::contract::{CloudProviderContractTest, listener};
 use crate::{CloudApiClient, external, from_config};
-use fixture::CloudFixture;
+use fixture::CloudProviderTestFixture;
 use identity::only_a_live_instance_of_the_cluster_proves_its_identity;
 
 macro_rules! for_each_provider {
@@ -24,15 +24,15 @@ macro_rules! for_each_provider {
         mod $test {
             #[tokio::test]
             async fn aws() {
-                super::$test(super::CloudFixture::new("aws", "eu-central-1", "m6i.large").await).await;
+                super::$test(super::CloudProviderTestFixture::new("aws", "eu-central-1", "m6i.large").await).await;
             }
             #[tokio::test]
             async fn azure() {
-                super::$test(super::CloudFixture::new("azure", "westeurope", "Standard_D2s_v5").await).await;
+                super::$test(super::CloudProviderTestFixture::new("azure", "westeurope", "Standard_D2s_v5").await).await;
             }
             #[tokio::test]
             async fn gcp() {
-                super::$test(super::CloudFixture::new("gcp", "europe-west1", "e2-standard-2").await).await;
+                super::$test(super::CloudProviderTestFixture::new("gcp", "europe-west1", "e2-standard-2").await).await;
             }
         }
     )*};
@@ -48,9 +48,9 @@ for_each_provider!(
     only_a_live_instance_of_the_cluster_proves_its_identity
 );
 
-async fn the_contract_holds_with_a_flaky_api(rig: CloudFixture) {
+async fn the_contract_holds_with_a_flaky_api(rig: CloudProviderTestFixture) {
     rig.control_server("set?rough=yes").await;
-    let CloudFixture { provider, machine_type, .. } = &rig;
+    let CloudProviderTestFixture { provider, machine_type, .. } = &rig;
     let (instance_identity, limit) =
         (crate::providers::find(&rig.settings.provider).unwrap().has_instance_identity(), Duration::from_secs(60));
     CloudProviderContractTest {
@@ -70,7 +70,7 @@ async fn the_contract_holds_with_a_flaky_api(rig: CloudFixture) {
 #[tokio::test]
 async fn the_contract_holds_through_grpc() {
     let (mut rig, dir) =
-        (CloudFixture::new("gcp", "europe-west1", "e2-standard-2").await, tempfile::tempdir().unwrap());
+        (CloudProviderTestFixture::new("gcp", "europe-west1", "e2-standard-2").await, tempfile::tempdir().unwrap());
     let socket = tokio_stream::wrappers::UnixListenerStream::new(
         tokio::net::UnixListener::bind(dir.path().join("socket")).unwrap(),
     );
@@ -88,44 +88,45 @@ async fn the_contract_holds_through_grpc() {
     the_contract_holds_with_a_flaky_api(rig).await;
 }
 
-async fn a_leader_may_die_at_any_call(rig: CloudFixture) {
+async fn a_leader_may_die_at_any_call(rig: CloudProviderTestFixture) {
     check_failover_at_every_call(rig, "set").await;
 }
 
-async fn a_leader_may_die_at_any_call_with_a_flaky_api(rig: CloudFixture) {
+async fn a_leader_may_die_at_any_call_with_a_flaky_api(rig: CloudProviderTestFixture) {
     check_failover_at_every_call(rig, "set?rough=yes").await;
 }
 
 /// Kills the leader after each API call of each step in each resource's life cycle, and checks that the next leader
 /// reaches the same result as an uninterrupted one.
-async fn check_failover_at_every_call(mut rig: CloudFixture, fault_mode: &str) {
+async fn check_failover_at_every_call(mut rig: CloudProviderTestFixture, fault_mode: &str) {
     let (machine, nodes) = rig.provision(2).await;
     let balancer = |port, to: usize| {
-        CloudResource::Balancer(CloudLoadBalancer {
+        DesiredCloudResource::Balancer(CloudLoadBalancer {
             listeners: vec![listener("TCP", port)],
             targets: vec![nodes[to].target()],
             ..CloudLoadBalancer::default()
         })
     };
     let disk = |to: usize| {
-        CloudResource::Disk(CloudDisk {
+        DesiredCloudResource::Disk(CloudDisk {
             zone: machine.zone.clone(),
             gib: 10,
             instance: nodes[to].id.clone(),
             ..CloudDisk::default()
         })
     };
-    let route =
-        |to: usize| CloudResource::Route(PodCidrRoute { cidr: "10.244.1.0/24".into(), target: nodes[to].target() });
+    let route = |to: usize| {
+        DesiredCloudResource::Route(PodCidrRoute { cidr: "10.244.1.0/24".into(), target: nodes[to].target() })
+    };
     let pool = |size| {
-        CloudResource::Pool(CloudInstancePool { machine: machine.clone(), size, ..CloudInstancePool::default() })
+        DesiredCloudResource::Pool(CloudInstancePool { machine: machine.clone(), size, ..CloudInstancePool::default() })
     };
     let lives = [
         vec![balancer(80, 0), balancer(81, 1)],
         vec![disk(0), disk(1)],
         vec![route(0), route(1)],
         vec![pool(1), pool(2)],
-        vec![CloudResource::Machine(machine.clone())],
+        vec![DesiredCloudResource::Machine(machine.clone())],
     ];
     let (before, mut deaths) = (outline(rig.server_state().await), 0);
     for (life, steps) in lives.into_iter().enumerate() {
@@ -167,7 +168,7 @@ fn outline(shown: Value) -> Value {
 
 /// Counts the API calls of an idle cluster with 100 nodes, their routes and a load balancer. Then checks that the load
 /// balancer is restored after an external deletion.
-async fn an_idle_cluster_makes_few_api_calls(mut rig: CloudFixture) {
+async fn an_idle_cluster_makes_few_api_calls(mut rig: CloudProviderTestFixture) {
     let (_, nodes) = rig.provision(100).await;
     for (number, node) in nodes.iter().enumerate() {
         rig.create(
@@ -192,10 +193,10 @@ async fn an_idle_cluster_makes_few_api_calls(mut rig: CloudFixture) {
     assert_eq!(items(&rig.server_state().await["ports"][0], "targets").len(), 100);
 }
 
-async fn resources_of_other_owners_are_not_modified(rig: CloudFixture) {
+async fn resources_of_other_owners_are_not_modified(rig: CloudProviderTestFixture) {
     rig.provision(0).await;
     let balancer = |listener| {
-        CloudResource::Balancer(CloudLoadBalancer { listeners: vec![listener], ..CloudLoadBalancer::default() })
+        DesiredCloudResource::Balancer(CloudLoadBalancer { listeners: vec![listener], ..CloudLoadBalancer::default() })
     };
     rig.provider.ensure("test-web", &balancer(listener("TCP", 80))).await.unwrap();
     rig.control_server("disown").await;
@@ -203,11 +204,11 @@ async fn resources_of_other_owners_are_not_modified(rig: CloudFixture) {
         (rig.server_state().await, balancer(LoadBalancerListener { sticky: true, ..listener("TCP", 81) }));
     assert_eq!(rig.provider.ensure("test-web", &other).await.unwrap_err().cause, CloudErrorKind::NotOurs);
     rig.provider.remove("test-web", &other).await.unwrap();
-    rig.provider.remove("test", &CloudResource::Network(Default::default())).await.unwrap();
+    rig.provider.remove("test", &DesiredCloudResource::Network(Default::default())).await.unwrap();
     assert_eq!(rig.server_state().await["writes"], before["writes"]);
 }
 
-async fn api_errors_are_reported_with_advice(mut rig: CloudFixture) {
+async fn api_errors_are_reported_with_advice(mut rig: CloudProviderTestFixture) {
     rig.provision(0).await;
     rig.create_service().await;
     let permission = match rig.settings.provider.as_str() {
@@ -239,11 +240,11 @@ async fn api_errors_are_reported_with_advice(mut rig: CloudFixture) {
 
 #[tokio::test]
 async fn aws_has_application_load_balancers() {
-    let rig = CloudFixture::new("aws", "eu-central-1", "m6i.large").await;
+    let rig = CloudProviderTestFixture::new("aws", "eu-central-1", "m6i.large").await;
     let (_, nodes) = rig.provision(1).await;
     let before = outline(rig.server_state().await);
-    let balancer = CloudResource::Balancer(CloudLoadBalancer {
-        options: LoadBalancerOptions { application: true, ..LoadBalancerOptions::default() },
+    let balancer = DesiredCloudResource::Balancer(CloudLoadBalancer {
+        options: CloudLoadBalancerSettings { application: true, ..CloudLoadBalancerSettings::default() },
         listeners: vec![LoadBalancerListener { health_path: "/".into(), sticky: true, ..listener("TCP", 80) }],
         targets: vec![nodes[0].target()],
     });

@@ -35,7 +35,7 @@ use tokio::sync::oneshot;
 use crate::Error;
 use crate::raft::types::{LogId, RaftLogEntry, RaftMembership, RaftTypes, RaftVote};
 use crate::raft::wire;
-use crate::storage::disk_space::DiskMonitor;
+use crate::storage::disk_space::RaftDiskHealthMonitor;
 use crate::storage::{
     BlockingExecutor, DatabaseWriteOp, KeyValueDatabase, RaftDatabaseKind, RaftStorageBackend, WriteDurability,
     rocks::corrupt,
@@ -58,7 +58,7 @@ const OWNER_KEY: &[u8] = b"m/owner";
 
 /// The cluster and member that a Raft log belongs to. Written once, when the log is created.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct RaftLogOwner {
+pub struct RaftLogClusterAndMemberId {
     /// Id of the cluster that the log belongs to.
     pub cluster_id: String,
     /// Raft id of the member that the log belongs to.
@@ -94,9 +94,9 @@ impl RaftLogStore {
     /// Opens and checks the log. Blocks.
     pub fn open(
         storage: &dyn RaftStorageBackend,
-        disk: Arc<DiskMonitor>,
+        disk: Arc<RaftDiskHealthMonitor>,
         data_dir: &Path,
-        owner: &RaftLogOwner,
+        owner: &RaftLogClusterAndMemberId,
     ) -> Result<Self, Error> {
         let dir = data_dir.join("log");
         let db = storage.database(&dir, RaftDatabaseKind::Log)?;
@@ -224,12 +224,12 @@ fn index_of(key: &[u8]) -> u64 {
     key.get(1..9).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes)
 }
 
-fn check_owner(db: &dyn KeyValueDatabase, dir: &Path, owner: &RaftLogOwner) -> Result<(), Error> {
+fn check_owner(db: &dyn KeyValueDatabase, dir: &Path, owner: &RaftLogClusterAndMemberId) -> Result<(), Error> {
     let Some(bytes) = db.get(OWNER_KEY)? else {
         let json = serde_json::to_vec(owner).map_err(|error| Error::Storage(error.to_string()))?;
         return db.write(vec![DatabaseWriteOp::Put(OWNER_KEY.to_vec(), json)], WriteDurability::Synced);
     };
-    let found: RaftLogOwner =
+    let found: RaftLogClusterAndMemberId =
         serde_json::from_slice(&bytes).map_err(|error| corrupt(dir, &format!("the owner is damaged: {error}")))?;
     if &found != owner {
         return Err(Error::Mismatch(format!(

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::{
-    COMMITTED_KEY, ENTRY_PREFIX, PURGED_KEY, RaftLogOwner, VOTE_KEY, check_entries, check_owner, corrupt, entry_key,
-    next_index, watermark::RaftLogFsyncWatermark,
+    COMMITTED_KEY, ENTRY_PREFIX, PURGED_KEY, RaftLogClusterAndMemberId, VOTE_KEY, check_entries, check_owner, corrupt,
+    entry_key, next_index, watermark::RaftLogFsyncWatermark,
 };
 use crate::Error;
 use crate::raft::types::{LogId, RaftLogEntry, RaftVote};
@@ -25,7 +25,7 @@ pub struct StoppedMemberRaftLogPositions {
 pub fn inspect(
     storage: &dyn RaftStorageBackend,
     data_dir: &Path,
-    owner: &RaftLogOwner,
+    owner: &RaftLogClusterAndMemberId,
 ) -> Result<StoppedMemberRaftLogPositions, Error> {
     let dir = data_dir.join("log");
     let db = storage.database(&dir, RaftDatabaseKind::Log)?;
@@ -70,7 +70,7 @@ pub fn entries(
 pub fn reset_after(
     storage: &dyn RaftStorageBackend,
     data_dir: &Path,
-    owner: &RaftLogOwner,
+    owner: &RaftLogClusterAndMemberId,
     at: LogId,
     vote: &RaftVote,
 ) -> Result<(), Error> {

@@ -11,11 +11,11 @@ use openraft::type_config::TypeConfigExt as _;
 
 use super::*;
 use crate::raft::types::{RaftCommandBatch, log_id};
-use crate::storage::rocks::RocksStorage;
-use crate::storage::sim::SimStorage;
+use crate::storage::rocks::RocksDbStorageBackend;
+use crate::storage::sim::SimulatedDisk;
 
-fn owner() -> RaftLogOwner {
-    RaftLogOwner { cluster_id: "c".into(), member_id: 1 }
+fn owner() -> RaftLogClusterAndMemberId {
+    RaftLogClusterAndMemberId { cluster_id: "c".into(), member_id: 1 }
 }
 
 fn entry(index: u64) -> RaftLogEntry {
@@ -26,7 +26,7 @@ fn entry(index: u64) -> RaftLogEntry {
 async fn open(storage: Arc<dyn RaftStorageBackend>, dir: &Path) -> Result<RaftLogStore, Error> {
     let dir = dir.to_path_buf();
     tokio::task::spawn_blocking(move || {
-        let disk = DiskMonitor::new(storage.clone(), &dir, 0);
+        let disk = RaftDiskHealthMonitor::new(storage.clone(), &dir, 0);
         RaftLogStore::open(storage.as_ref(), disk, &dir, &owner())
     })
     .await
@@ -58,7 +58,7 @@ fn wal(dir: &Path) -> PathBuf {
 /// Damages the write-ahead log of ten entries and opens it again.
 async fn check(damage: fn(&mut Vec<u8>), old_watermark: bool, expect: Result<u64, &str>) {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let before_last = fill(RocksStorage::new(), dir.path(), 10).await;
+    let before_last = fill(RocksDbStorageBackend::new(), dir.path(), 10).await;
     if old_watermark {
         fs::write(dir.path().join("log.synced"), before_last).expect("write");
     }
@@ -66,7 +66,7 @@ async fn check(damage: fn(&mut Vec<u8>), old_watermark: bool, expect: Result<u64
     let mut bytes = fs::read(&file).expect("read");
     damage(&mut bytes);
     fs::write(&file, bytes).expect("write");
-    let found = open(RocksStorage::new(), dir.path()).await.map(|log| log.last().map_or(0, |id| id.index + 1));
+    let found = open(RocksDbStorageBackend::new(), dir.path()).await.map(|log| log.last().map_or(0, |id| id.index + 1));
     match (found, expect) {
         (Ok(found), Ok(expected)) => assert_eq!(found, expected),
         (Err(Error::Corrupt(message)), Err(expected)) => {
@@ -105,7 +105,7 @@ async fn corruption_is_distinguished_from_a_torn_tail() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_corrupt_entry_is_rejected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let sim = SimStorage::new();
+    let sim = SimulatedDisk::new();
     fill(Arc::new(sim.clone()), dir.path(), 10).await;
     sim.flip(&dir.path().join("log"), &entry_key(4));
     let rejected = open(Arc::new(sim), dir.path()).await.err();
@@ -116,7 +116,7 @@ async fn a_corrupt_entry_is_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replaced_suffix_that_was_not_truncated_is_rejected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let sim = SimStorage::new();
+    let sim = SimulatedDisk::new();
     fill(Arc::new(sim.clone()), dir.path(), 10).await;
     let db = sim.database(&dir.path().join("log"), RaftDatabaseKind::Log).expect("the log");
     let later = RaftLogEntry { log_id: log_id(2, 7), ..entry(7) };
@@ -133,7 +133,7 @@ async fn a_replaced_suffix_that_was_not_truncated_is_rejected() {
 async fn a_misdirected_write_is_found_when_the_log_is_opened() {
     for number in 0..4 {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let sim = SimStorage::new();
+        let sim = SimulatedDisk::new();
         fill(Arc::new(sim.clone()), dir.path(), 10).await;
         sim.misdirect(RaftDatabaseKind::Log, number << 33);
         let mut log = open(Arc::new(sim.clone()), dir.path()).await.expect("all is well yet");
@@ -153,7 +153,7 @@ async fn a_misdirected_write_is_found_when_the_log_is_opened() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_of_a_newer_version_is_rejected_with_a_remedy() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let sim = SimStorage::new();
+    let sim = SimulatedDisk::new();
     fill(Arc::new(sim.clone()), dir.path(), 10).await;
     let db = sim.database(&dir.path().join("log"), RaftDatabaseKind::Log).expect("the log");
     let mut entry = db.get(&entry_key(4)).expect("read").expect("an entry");
@@ -168,7 +168,7 @@ async fn an_entry_of_a_newer_version_is_rejected_with_a_remedy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_appends_share_a_sync_and_old_entries_are_read_from_disk() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let sim = SimStorage::new();
+    let sim = SimulatedDisk::new();
     let mut log = open(Arc::new(sim.clone()), dir.path()).await.expect("a fresh log");
     let big = |index| RaftLogEntry {
         log_id: log_id(1, index),

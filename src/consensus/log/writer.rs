@@ -18,7 +18,7 @@ use super::{COMMITTED_KEY, ENTRY_PREFIX, PURGED_KEY, VOTE_KEY, entry_key};
 use crate::Error;
 use crate::raft::types::{LogId, RaftTypes};
 use crate::raft::wire;
-use crate::storage::disk_space::DiskMonitor;
+use crate::storage::disk_space::RaftDiskHealthMonitor;
 use crate::storage::{self, BlockingExecutor, DatabaseWriteOp, KeyValueDatabase, WriteDurability};
 
 /// Maximum size of one group commit, in bytes. Further jobs wait for the next one.
@@ -43,7 +43,7 @@ pub enum RaftLogWriteJob {
 /// Handle to the thread that writes the Raft log.
 pub struct RaftLogWriterHandle {
     jobs: mpsc::UnboundedSender<RaftLogWriteJob>,
-    worker: Mutex<Option<storage::StorageWorkerHandle>>,
+    worker: Mutex<Option<storage::RaftStorageThreadHandle>>,
 }
 
 impl RaftLogWriterHandle {
@@ -53,7 +53,7 @@ impl RaftLogWriterHandle {
         db: Arc<dyn KeyValueDatabase>,
         tail: Arc<RaftLogTailCache>,
         watermark: RaftLogFsyncWatermark,
-        disk: Arc<DiskMonitor>,
+        disk: Arc<RaftDiskHealthMonitor>,
     ) -> Result<Self, Error> {
         let (jobs, queue) = mpsc::unbounded_channel();
         let worker = RaftLogWriter { db, committed: tail.committed(), tail, watermark, disk, failed: None };
@@ -80,7 +80,7 @@ struct RaftLogWriter {
     db: Arc<dyn KeyValueDatabase>,
     tail: Arc<RaftLogTailCache>,
     watermark: RaftLogFsyncWatermark,
-    disk: Arc<DiskMonitor>,
+    disk: Arc<RaftDiskHealthMonitor>,
     /// The committed id that was last written to disk.
     committed: Option<LogId>,
     failed: Option<RaftLogWriteError>,

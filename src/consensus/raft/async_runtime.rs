@@ -32,9 +32,9 @@ fn next() -> u64 {
 
 /// Tokio as openraft's runtime, with seedable randomness and an adjustable clock.
 #[derive(Debug)]
-pub struct RaftAsyncRuntime(TokioRuntime);
+pub struct OpenraftRuntimeAdapter(TokioRuntime);
 
-impl AsyncRuntime for RaftAsyncRuntime {
+impl AsyncRuntime for OpenraftRuntimeAdapter {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;

@@ -23,17 +23,17 @@ use futures::{FutureExt as _, StreamExt as _};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use prost::Message as _;
-use state::StateCommandOutcome;
+use state::StateMachineCommandOutcome;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::raft::leadership::wait_leader_change;
-use crate::raft::peer_disks::PeerDiskStatus;
+use crate::raft::peer_disks::RaftPeersWithFullDisk;
 use crate::raft::transport::{RaftPeerTransport, is_insufficient_space, is_rejected};
 use crate::raft::types::{RaftCommandBatch, RaftHandle, RaftMember};
 use crate::state_machine::PublishedStateMachineState;
-use crate::storage::disk_space::DiskMonitor;
+use crate::storage::disk_space::RaftDiskHealthMonitor;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 /// Maximum size of one encoded command, in bytes. With its framing it stays below the gRPC message limit between peers.
@@ -52,9 +52,9 @@ const IN_FLIGHT_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// The result of one attempt to replicate some commands.
 #[derive(Debug)]
-pub enum ProposalResult {
+pub enum RaftProposalResult {
     /// The commands were applied to the local state. Holds their outcomes, in order, and the index of the log entry.
-    Applied { outcomes: Vec<StateCommandOutcome>, index: u64 },
+    Applied { outcomes: Vec<StateMachineCommandOutcome>, index: u64 },
     /// The commands were rejected and are certainly not in any log.
     Rejected(String),
     /// The commands are not in any log, and a retry would fail too: no majority of the voters has free disk space.
@@ -75,12 +75,12 @@ const QUEUED: u8 = 0;
 const TAKEN: u8 = 1;
 const WITHDRAWN: u8 = 2;
 
-struct QueuedProposal {
+struct QueuedRaftProposal {
     commands: Vec<Bytes>,
     bytes: usize,
     route: ProposalForwardingPolicy,
     state: Arc<AtomicU8>,
-    done: oneshot::Sender<ProposalResult>,
+    done: oneshot::Sender<RaftProposalResult>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -101,8 +101,8 @@ impl Drop for ProposalCancellationGuard {
 }
 
 /// Handle to the task that batches proposals into Raft log entries.
-pub struct ProposalBatcher {
-    queue: mpsc::Sender<QueuedProposal>,
+pub struct RaftProposalBatcher {
+    queue: mpsc::Sender<QueuedRaftProposal>,
     bytes: Arc<Semaphore>,
 }
 
@@ -117,14 +117,14 @@ pub struct ProposalBatcherContext {
     /// The applied state, used to wait until a forwarded batch has been applied locally.
     pub published: Arc<PublishedStateMachineState>,
     /// Monitor of the free space on this member's disk.
-    pub disk: Arc<DiskMonitor>,
+    pub disk: Arc<RaftDiskHealthMonitor>,
     /// The other members that report a full disk.
-    pub peer_disks: Arc<PeerDiskStatus>,
+    pub peer_disks: Arc<RaftPeersWithFullDisk>,
     /// Maximum encoded size of the commands in one log entry, in bytes. A single larger command gets its own entry.
     pub batch_bytes: usize,
 }
 
-impl ProposalBatcher {
+impl RaftProposalBatcher {
     /// Spawns the batching task on the current Tokio runtime.
     pub fn start(parts: ProposalBatcherContext) -> Self {
         let (queue, items) = mpsc::channel(MAX_QUEUED_PROPOSALS);
@@ -133,12 +133,12 @@ impl ProposalBatcher {
     }
 
     /// Makes one attempt to replicate `commands`, forwarding them to the leader if necessary.
-    pub async fn attempt(&self, commands: Vec<Bytes>, deadline: Instant) -> ProposalResult {
+    pub async fn attempt(&self, commands: Vec<Bytes>, deadline: Instant) -> RaftProposalResult {
         self.enqueue(commands, ProposalForwardingPolicy::Forward, deadline).await
     }
 
     /// Makes one attempt to append `commands` to this member's own log. Rejects them if this member is not the leader.
-    pub async fn attempt_local(&self, commands: Vec<Bytes>, deadline: Instant) -> ProposalResult {
+    pub async fn attempt_local(&self, commands: Vec<Bytes>, deadline: Instant) -> RaftProposalResult {
         self.enqueue(commands, ProposalForwardingPolicy::LocalOnly, deadline).await
     }
 
@@ -147,38 +147,38 @@ impl ProposalBatcher {
         commands: Vec<Bytes>,
         route: ProposalForwardingPolicy,
         deadline: Instant,
-    ) -> ProposalResult {
+    ) -> RaftProposalResult {
         let bytes: usize = commands.iter().map(Bytes::len).sum();
         let kib = (bytes >> 10).min(MAX_QUEUED_KIB - 1) as u32 + 1;
-        let stopped = || ProposalResult::Rejected("this member is stopping".into());
+        let stopped = || RaftProposalResult::Rejected("this member is stopping".into());
         let enqueued = async {
             let permit = self.bytes.clone().acquire_many_owned(kib).await.ok()?;
             let (done, outcome) = oneshot::channel();
             let state = Arc::new(AtomicU8::new(QUEUED));
             let ticket = ProposalCancellationGuard(state.clone());
-            let item = QueuedProposal { commands, bytes, route, state, done, _permit: permit };
+            let item = QueuedRaftProposal { commands, bytes, route, state, done, _permit: permit };
             self.queue.send(item).await.ok()?;
             Some((ticket, outcome))
         };
         let (ticket, outcome) = match tokio::time::timeout_at(deadline, enqueued).await {
             Ok(Some(enqueued)) => enqueued,
             Ok(None) => return stopped(),
-            Err(_) => return ProposalResult::Rejected("too many pending proposals".into()),
+            Err(_) => return RaftProposalResult::Rejected("too many pending proposals".into()),
         };
         tokio::pin!(outcome);
         let response = match tokio::time::timeout_at(deadline, &mut outcome).await {
             Ok(response) => response,
-            Err(_) if ticket.withdraw() => return ProposalResult::Rejected("too many pending proposals".into()),
+            Err(_) if ticket.withdraw() => return RaftProposalResult::Rejected("too many pending proposals".into()),
             // The proposal is in flight, so the response usually arrives soon.
             Err(_) => match tokio::time::timeout(IN_FLIGHT_GRACE_PERIOD, outcome).await {
                 Ok(response) => response,
-                Err(_) => return ProposalResult::Unknown("not committed in time".into()),
+                Err(_) => return RaftProposalResult::Unknown("not committed in time".into()),
             },
         };
         match response {
             Ok(attempt) => attempt,
             Err(_) if ticket.withdraw() => stopped(),
-            Err(_) => ProposalResult::Unknown("this member is stopping".into()),
+            Err(_) => RaftProposalResult::Unknown("this member is stopping".into()),
         }
     }
 }
@@ -186,7 +186,7 @@ impl ProposalBatcher {
 /// A batch in flight. The future completes when every caller has received its result.
 type InFlightBatch<'a> = BoxFuture<'a, ()>;
 
-async fn run(parts: ProposalBatcherContext, mut queue: mpsc::Receiver<QueuedProposal>) {
+async fn run(parts: ProposalBatcherContext, mut queue: mpsc::Receiver<QueuedRaftProposal>) {
     let mut in_flight: FuturesUnordered<InFlightBatch<'_>> = FuturesUnordered::new();
     let mut carried_over = None;
     loop {
@@ -217,11 +217,11 @@ async fn run(parts: ProposalBatcherContext, mut queue: mpsc::Receiver<QueuedProp
 
 /// Takes queued proposals up to `batch_bytes`. The first one that does not fit is carried over to the next batch.
 fn take_batch(
-    first: QueuedProposal,
-    queue: &mut mpsc::Receiver<QueuedProposal>,
-    carried_over: &mut Option<QueuedProposal>,
+    first: QueuedRaftProposal,
+    queue: &mut mpsc::Receiver<QueuedRaftProposal>,
+    carried_over: &mut Option<QueuedRaftProposal>,
     batch_bytes: usize,
-) -> Vec<QueuedProposal> {
+) -> Vec<QueuedRaftProposal> {
     let mut items = Vec::new();
     let mut bytes = 0;
     let mut next = Some(first);
@@ -243,7 +243,7 @@ impl ProposalBatcherContext {
     /// Sends a batch. On the leader, the batch is in openraft's queue behind all earlier batches when this returns. On
     /// a follower, the calls to the leader start in order but may arrive in any order: a caller that needs ordering
     /// must wait for the first change, or put both changes into one command.
-    async fn dispatch(&self, items: Vec<QueuedProposal>) -> InFlightBatch<'_> {
+    async fn dispatch(&self, items: Vec<QueuedRaftProposal>) -> InFlightBatch<'_> {
         let (leader, member) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -260,23 +260,23 @@ impl ProposalBatcherContext {
             Some(id) => format!("member {id} leads"),
             None => "there is no leader".into(),
         };
-        respond_to_all(here, || ProposalResult::Rejected(reason.clone()));
+        respond_to_all(here, || RaftProposalResult::Rejected(reason.clone()));
         match member {
             Some(member) if !forwardable.is_empty() => self.forward_to_leader(member, forwardable).boxed(),
             _ => {
-                respond_to_all(forwardable, || ProposalResult::Rejected(reason.clone()));
+                respond_to_all(forwardable, || RaftProposalResult::Rejected(reason.clone()));
                 std::future::ready(()).boxed()
             }
         }
     }
 
-    async fn propose_local(&self, items: Vec<QueuedProposal>) -> InFlightBatch<'_> {
+    async fn propose_local(&self, items: Vec<QueuedRaftProposal>) -> InFlightBatch<'_> {
         let commands: Vec<Bytes> = items.iter().flat_map(|item| item.commands.iter().cloned()).collect();
         metrics::histogram!("hactl_raft_batch_commands").record(commands.len() as f64);
         let started = Instant::now();
         let (responder, applied) = ProgressResponder::complete_only();
         if let Err(error) = self.raft.write(RaftCommandBatch::new(commands)).responder(responder).await {
-            respond_to_all(items, || ProposalResult::Rejected(error.to_string()));
+            respond_to_all(items, || RaftProposalResult::Rejected(error.to_string()));
             return std::future::ready(()).boxed();
         }
         async move {
@@ -284,7 +284,7 @@ impl ProposalBatcherContext {
                 biased;
                 outcome = tokio::time::timeout(REQUEST_TIMEOUT, applied) => outcome,
                 reason = self.wait_insufficient_space() => {
-                    return respond_to_all(items, || ProposalResult::Unknown(format!("it is in the leader's log, which {reason}")));
+                    return respond_to_all(items, || RaftProposalResult::Unknown(format!("it is in the leader's log, which {reason}")));
                 }
             };
             match outcome {
@@ -293,11 +293,11 @@ impl ProposalBatcherContext {
                     distribute_outcomes(items, response.data.outcomes, response.log_id.index);
                 }
                 Ok(Ok(Err(ClientWriteError::ForwardToLeader(error)))) => {
-                    respond_to_all(items, || ProposalResult::Rejected(error.to_string()));
+                    respond_to_all(items, || RaftProposalResult::Rejected(error.to_string()));
                 }
-                Ok(Ok(Err(error))) => respond_to_all(items, || ProposalResult::Unknown(error.to_string())),
-                Ok(Err(_)) => respond_to_all(items, || ProposalResult::Unknown("this member is stopping".into())),
-                Err(_) => respond_to_all(items, || ProposalResult::Unknown(format!("not committed within {REQUEST_TIMEOUT:?}"))),
+                Ok(Ok(Err(error))) => respond_to_all(items, || RaftProposalResult::Unknown(error.to_string())),
+                Ok(Err(_)) => respond_to_all(items, || RaftProposalResult::Unknown("this member is stopping".into())),
+                Err(_) => respond_to_all(items, || RaftProposalResult::Unknown(format!("not committed within {REQUEST_TIMEOUT:?}"))),
             }
         }
         .boxed()
@@ -320,7 +320,7 @@ impl ProposalBatcherContext {
         }
     }
 
-    async fn forward_to_leader(&self, leader: RaftMember, items: Vec<QueuedProposal>) {
+    async fn forward_to_leader(&self, leader: RaftMember, items: Vec<QueuedRaftProposal>) {
         let commands = items.iter().flat_map(|item| item.commands.iter().cloned()).collect();
         let call = async {
             // A call to a dead leader may hang for a long time. The retry goes to the next leader, which deduplicates
@@ -337,43 +337,43 @@ impl ProposalBatcherContext {
         };
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(Ok(proposed)) => {
-                match proposed.outcomes.into_iter().map(StateCommandOutcome::decode).collect::<Result<_, _>>() {
+                match proposed.outcomes.into_iter().map(StateMachineCommandOutcome::decode).collect::<Result<_, _>>() {
                     Ok(outcomes) => distribute_outcomes(items, outcomes, proposed.index),
                     // The batch was applied, but only a newer version can decode its outcomes.
                     Err(error) => respond_to_all(items, || {
-                        ProposalResult::Unknown(format!("invalid response from the leader: {error}"))
+                        RaftProposalResult::Unknown(format!("invalid response from the leader: {error}"))
                     }),
                 }
             }
             Ok(Err(status)) if is_insufficient_space(&status) => {
-                respond_to_all(items, || ProposalResult::InsufficientSpace(status.message().to_string()));
+                respond_to_all(items, || RaftProposalResult::InsufficientSpace(status.message().to_string()));
             }
             Ok(Err(status)) if is_rejected(&status) => {
-                respond_to_all(items, || ProposalResult::Rejected(status.message().to_string()));
+                respond_to_all(items, || RaftProposalResult::Rejected(status.message().to_string()));
             }
-            Ok(Err(status)) => respond_to_all(items, || ProposalResult::Unknown(status.message().to_string())),
+            Ok(Err(status)) => respond_to_all(items, || RaftProposalResult::Unknown(status.message().to_string())),
             Err(_) => {
-                respond_to_all(items, || ProposalResult::Unknown(format!("not applied within {REQUEST_TIMEOUT:?}")))
+                respond_to_all(items, || RaftProposalResult::Unknown(format!("not applied within {REQUEST_TIMEOUT:?}")))
             }
         }
     }
 }
 
-fn respond_to_all(items: Vec<QueuedProposal>, attempt: impl Fn() -> ProposalResult) {
+fn respond_to_all(items: Vec<QueuedRaftProposal>, attempt: impl Fn() -> RaftProposalResult) {
     for item in items {
         // Sending fails only if the caller has given up.
         let _ = item.done.send(attempt());
     }
 }
 
-fn distribute_outcomes(items: Vec<QueuedProposal>, outcomes: Vec<StateCommandOutcome>, index: u64) {
+fn distribute_outcomes(items: Vec<QueuedRaftProposal>, outcomes: Vec<StateMachineCommandOutcome>, index: u64) {
     let mut outcomes = outcomes.into_iter();
     for item in items {
-        let item_outcomes: Vec<StateCommandOutcome> = outcomes.by_ref().take(item.commands.len()).collect();
+        let item_outcomes: Vec<StateMachineCommandOutcome> = outcomes.by_ref().take(item.commands.len()).collect();
         let attempt = if item_outcomes.len() == item.commands.len() {
-            ProposalResult::Applied { outcomes: item_outcomes, index }
+            RaftProposalResult::Applied { outcomes: item_outcomes, index }
         } else {
-            ProposalResult::Unknown("the leader returned fewer outcomes than commands".into())
+            RaftProposalResult::Unknown("the leader returned fewer outcomes than commands".into())
         };
         let _ = item.done.send(attempt);
     }

@@ -3,9 +3,9 @@
 //! openraft's timers are fixed when it starts. Slowing its clock stretches all of them by one factor while it runs: the
 //! timeouts of heartbeats, votes and reads, the election timeout and the lease. The `timers` module chooses the factor.
 //!
-//! openraft reads the time through static functions, so a member's clock is a task-local value that every task spawned by
-//! openraft inherits. Other tasks must use [`Clock::enter`] when they poll openraft's streams, and [`RaftInstant::age`] on the
-//! instants in its metrics.
+//! openraft reads the time through static functions, so a member's clock is a task-local value that every task spawned
+//! by openraft inherits. Other tasks must use [`RaftClock::enter`] when they poll openraft's streams, and
+//! [`RaftInstant::age`] on the instants in its metrics.
 //!
 //! **Invariant:** the clock is monotonic, never stops, and never runs faster than real time.
 
@@ -32,8 +32,8 @@ pub struct RaftInstant {
 }
 
 impl RaftInstant {
-    /// A reading in a task that has no clock. It advances in real time, but is older than the readings of every clock: taken as
-    /// the send time of a request by mistake, it can neither extend a lease nor confirm a read.
+    /// A reading in a task that has no clock. It advances in real time, but is older than the readings of every clock:
+    /// taken as the send time of a request by mistake, it can neither extend a lease nor confirm a read.
     fn unscoped() -> Self {
         let real = Instant::now();
         Self { scaled: real - UNSCOPED_LAG, real }

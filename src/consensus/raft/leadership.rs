@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{RaftMetrics, ServerState};
-use replica::LeadershipStatus;
+use replica::RaftLeaderAndTerm;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -76,7 +76,7 @@ pub async fn wait_for_term(raft: &RaftHandle, term: u64) {
     let _ = raft.metrics().wait_until(|metrics| metrics.current_term >= term).await;
 }
 
-/// The task that derives the published `LeadershipStatus` from openraft's metrics and the leader lease.
+/// The task that derives the published `RaftLeaderAndTerm` from openraft's metrics and the leader lease.
 pub struct LeadershipWatcher {
     /// Raft id of this member.
     pub id: u64,
@@ -92,7 +92,7 @@ pub struct LeadershipWatcher {
     /// applied.
     pub last_at_start: Option<u64>,
     /// The channel on which leadership changes are published.
-    pub out: Arc<watch::Sender<LeadershipStatus>>,
+    pub out: Arc<watch::Sender<RaftLeaderAndTerm>>,
 }
 
 impl LeadershipWatcher {
@@ -116,13 +116,13 @@ impl LeadershipWatcher {
             }
         }
         self.out.send_if_modified(|observed| {
-            let over = LeadershipStatus { term: observed.term, ..LeadershipStatus::default() };
+            let over = RaftLeaderAndTerm { term: observed.term, ..RaftLeaderAndTerm::default() };
             std::mem::replace(observed, over.clone()) != over
         });
     }
 
     /// Publishes the current leadership and returns how long it stays valid if nothing else happens.
-    fn evaluate(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<RaftStartupCatchUp>) -> Duration {
+    fn evaluate(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<RaftStartupCatchUpState>) -> Duration {
         let acked = self.quorum_acked(metrics);
         let leads = metrics.running_state.is_ok()
             && metrics.state == ServerState::Leader
@@ -139,11 +139,11 @@ impl LeadershipWatcher {
             self.contact.expired.store(true, Ordering::Relaxed);
         }
         self.update_catch_up(metrics, recovered);
-        let done = matches!(recovered, Some(RaftStartupCatchUp::Done)) || leading.is_some();
+        let done = matches!(recovered, Some(RaftStartupCatchUpState::Done)) || leading.is_some();
         // A member whose state has diverged neither leads nor serves, whatever its Raft role.
         let trusted = self.published.quarantined.get().is_none();
         let leading = leading.filter(|_| trusted);
-        let now = LeadershipStatus {
+        let now = RaftLeaderAndTerm {
             leader: metrics.current_leader.filter(|_| metrics.running_state.is_ok()),
             term: metrics.current_term,
             leading,
@@ -193,7 +193,7 @@ impl LeadershipWatcher {
 
     /// Advances the catch-up after a restart. openraft never restores `cluster_committed` from disk, so its first value
     /// that covers the log at startup is the index that must be applied.
-    fn update_catch_up(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<RaftStartupCatchUp>) {
+    fn update_catch_up(&self, metrics: &RaftMetrics<RaftTypes>, recovered: &mut Option<RaftStartupCatchUpState>) {
         let committed = metrics.cluster_committed.map(|id| id.index);
         // A tail that a new leader replaced was never committed.
         let tail = self.last_at_start.min(metrics.last_log_index);
@@ -201,17 +201,17 @@ impl LeadershipWatcher {
             && let Some(committed) = committed
             && Some(committed) >= tail
         {
-            *recovered = Some(RaftStartupCatchUp::Until(committed));
+            *recovered = Some(RaftStartupCatchUpState::Until(committed));
         }
-        if let Some(RaftStartupCatchUp::Until(index)) = recovered
+        if let Some(RaftStartupCatchUpState::Until(index)) = recovered
             && metrics.last_applied.is_some_and(|id| id.index >= *index)
         {
-            *recovered = Some(RaftStartupCatchUp::Done);
+            *recovered = Some(RaftStartupCatchUpState::Done);
         }
     }
 }
 
-enum RaftStartupCatchUp {
+enum RaftStartupCatchUpState {
     /// The member must apply the log up to this index before it serves.
     Until(u64),
     Done,

@@ -1,4 +1,5 @@
-//! Implements openraft's network traits on a [`RaftPeerTransport`], choosing the RPC and the connection for each message.
+//! Implements openraft's network traits on a [`RaftPeerTransport`], choosing the RPC and the connection for each
+//! message.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -21,8 +22,8 @@ use openraft::{AnyError, OptionalSend};
 use tonic::Status;
 
 use crate::raft::clock::REAL_TIME;
-use crate::raft::peer_disks::PeerDiskStatus;
-use crate::raft::timers::{AdaptiveRaftTimers, PreVoteCandidacy, RESPONSE_TIMEOUT};
+use crate::raft::peer_disks::RaftPeersWithFullDisk;
+use crate::raft::timers::{AdaptiveRaftTimers, RESPONSE_TIMEOUT, RaftPreVoteCandidateRank};
 use crate::raft::transport::RaftPeerTransport;
 use crate::raft::types::{RaftMember, RaftTypes, RaftVote};
 use crate::raft::wire::{self, RaftWireDecodeError};
@@ -37,7 +38,7 @@ pub struct RaftPeerConnectionFactory {
     /// Transport for the RPCs to other members.
     pub transport: Arc<dyn RaftPeerTransport>,
     /// Receives the disk status that members report in heartbeat responses.
-    pub peer_disks: Arc<PeerDiskStatus>,
+    pub peer_disks: Arc<RaftPeersWithFullDisk>,
     /// The adaptive timers, which receive round-trip samples.
     pub timers: Arc<AdaptiveRaftTimers>,
     /// openraft's configuration, used for the retry back-off.
@@ -47,7 +48,7 @@ pub struct RaftPeerConnectionFactory {
 /// openraft's client for the RPCs to one other member.
 pub struct RaftPeerConnection {
     transport: Arc<dyn RaftPeerTransport>,
-    peer_disks: Arc<PeerDiskStatus>,
+    peer_disks: Arc<RaftPeersWithFullDisk>,
     timers: Arc<AdaptiveRaftTimers>,
     config: Arc<openraft::Config>,
     to: RaftMember,
@@ -89,8 +90,8 @@ fn status(status: Status) -> RPCError<RaftTypes> {
     unreachable(format!("{:?}: {}", status.code(), status.message()))
 }
 
-/// A call that runs to its end even if openraft's timeout drops it. When a link turns slow, heartbeats therefore still reach
-/// the follower, and their late responses are the samples that raise the timers.
+/// A call that runs to its end even if openraft's timeout drops it. When a link turns slow, heartbeats therefore still
+/// reach the follower, and their late responses are the samples that raise the timers.
 struct UncancellableRaftRpc<T: Send + 'static>(Option<BoxFuture<'static, T>>);
 
 impl<T: Send + 'static> Future for UncancellableRaftRpc<T> {
@@ -243,7 +244,7 @@ impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
         request: VoteRequest<RaftTypes>,
         _option: RPCOption,
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
-        self.timers.record_candidacy(PreVoteCandidacy::from_request(&request));
+        self.timers.record_candidacy(RaftPreVoteCandidateRank::from_request(&request));
         let (transport, to, body) = (self.transport.clone(), self.to.clone(), wire::encode_vote(&request, true));
         let response = self.measure(async move { transport.vote(&to, body).await }).await;
         wire::decode_vote_response(response.map_err(status)?).map_err(malformed)

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::Error;
-use crate::raft::batcher::{ProposalResult, REQUEST_TIMEOUT};
-use crate::raft::timers::PreVoteCandidacy;
+use crate::raft::batcher::{REQUEST_TIMEOUT, RaftProposalResult};
+use crate::raft::timers::RaftPreVoteCandidateRank;
 use crate::raft::transport::{ForwardedProposalOutcomes, MembershipChange, RaftSnapshotChunk, insufficient_space};
 use crate::raft::wire::{self, RaftWireDecodeError};
 use crate::state_machine::snapshot::{self, RaftSnapshot};
@@ -47,7 +47,7 @@ impl RaftPeerService {
     /// Handles an encoded RequestVote or PreVote request and returns the encoded response.
     pub async fn vote(&self, body: Bytes) -> Result<Bytes, Status> {
         let (request, pre_vote) = wire::decode_vote(body).map_err(malformed)?;
-        let (inner, rival) = (self.0.current(), PreVoteCandidacy::from_request(&request));
+        let (inner, rival) = (self.0.current(), RaftPreVoteCandidateRank::from_request(&request));
         let raft = &inner.raft;
         if pre_vote && let Some(deadline) = inner.timers.hold_back_until(rival) {
             // openraft rejects the competing candidate once this member's own election has begun, and otherwise handles
@@ -205,13 +205,13 @@ impl RaftPeerService {
         }
         self.ensure_available()?;
         match inner.batcher.attempt_local(commands, Instant::now() + REQUEST_TIMEOUT).await {
-            ProposalResult::Applied { outcomes, index } => Ok(ForwardedProposalOutcomes {
+            RaftProposalResult::Applied { outcomes, index } => Ok(ForwardedProposalOutcomes {
                 outcomes: outcomes.iter().map(|outcome| prost::Message::encode_to_vec(outcome).into()).collect(),
                 index,
             }),
-            ProposalResult::Rejected(reason) => Err(Status::failed_precondition(reason)),
-            ProposalResult::InsufficientSpace(reason) => Err(insufficient_space(&reason)),
-            ProposalResult::Unknown(reason) => Err(Status::aborted(reason)),
+            RaftProposalResult::Rejected(reason) => Err(Status::failed_precondition(reason)),
+            RaftProposalResult::InsufficientSpace(reason) => Err(insufficient_space(&reason)),
+            RaftProposalResult::Unknown(reason) => Err(Status::aborted(reason)),
         }
     }
 

@@ -9,8 +9,9 @@
 //! trips and a vote four. With the defaults, scaling begins at 38 ms, and an election starts after 10 to 16 round
 //! trips.
 //!
-//! **Invariant:** a leader counts on a follower only for as long as that follower granted, in real time from when the heartbeat
-//! was sent, and a follower never shortens what it granted. Members may therefore have different timers at any moment.
+//! **Invariant:** a leader counts on a follower only for as long as that follower granted, in real time from when the
+//! heartbeat was sent, and a follower never shortens what it granted. Members may therefore have different timers at
+//! any moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -46,7 +47,7 @@ pub struct MeasuredRaftTiming {
 
 /// A request for pre-votes. Among those of one term, the longer log takes precedence, and then the higher member id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct PreVoteCandidacy {
+pub struct RaftPreVoteCandidateRank {
     /// The term that the candidate would begin.
     pub term: u64,
     /// The term and index of the candidate's last log entry.
@@ -54,7 +55,7 @@ pub struct PreVoteCandidacy {
     member: u64,
 }
 
-impl PreVoteCandidacy {
+impl RaftPreVoteCandidateRank {
     /// Returns the candidacy that a pre-vote request announces.
     pub fn from_request(request: &VoteRequest<RaftTypes>) -> Self {
         Self {
@@ -82,12 +83,12 @@ struct AdaptiveRaftTimerState {
     round_trip: Duration,
     /// Time until which this follower has promised not to vote for another member.
     granted_until: Instant,
-    peers: BTreeMap<u64, PeerRoundTrips>,
+    peers: BTreeMap<u64, RaftPeerRttSamples>,
     /// This member's last request for pre-votes, and when the responses are due.
-    candidacy: Option<(PreVoteCandidacy, Instant)>,
+    candidacy: Option<(RaftPreVoteCandidateRank, Instant)>,
 }
 
-struct PeerRoundTrips {
+struct RaftPeerRttSamples {
     /// Recent round-trip times, newest last.
     samples: [Duration; SAMPLES],
     sampled_at: Instant,
@@ -96,7 +97,7 @@ struct PeerRoundTrips {
     grant: Option<(u64, Instant)>,
 }
 
-impl PeerRoundTrips {
+impl RaftPeerRttSamples {
     fn round_trip(&self) -> Option<Duration> {
         let mut sorted = self.samples;
         sorted.sort_unstable();
@@ -157,7 +158,7 @@ impl AdaptiveRaftTimers {
     }
 
     fn adopt_slowest(&self, state: &mut AdaptiveRaftTimerState) {
-        let slowest = state.peers.values().filter_map(PeerRoundTrips::round_trip).max().unwrap_or_default();
+        let slowest = state.peers.values().filter_map(RaftPeerRttSamples::round_trip).max().unwrap_or_default();
         self.adopt(state, slowest);
     }
 
@@ -177,8 +178,12 @@ impl AdaptiveRaftTimers {
     pub fn begin_call(&self, peer: u64) -> Instant {
         let (mut state, now) = (self.state(), Instant::now());
         let samples = [state.round_trip; SAMPLES];
-        let peer =
-            state.peers.entry(peer).or_insert(PeerRoundTrips { samples, sampled_at: now, called_at: now, grant: None });
+        let peer = state.peers.entry(peer).or_insert(RaftPeerRttSamples {
+            samples,
+            sampled_at: now,
+            called_at: now,
+            grant: None,
+        });
         peer.called_at = now;
         now
     }
@@ -195,14 +200,14 @@ impl AdaptiveRaftTimers {
     }
 
     /// Records that this member is requesting pre-votes.
-    pub fn record_candidacy(&self, own: PreVoteCandidacy) {
+    pub fn record_candidacy(&self, own: RaftPreVoteCandidateRank) {
         let due = Instant::now() + self.clock.stretch(self.tolerated);
         self.state().candidacy = Some((own, due));
     }
 
     /// Returns how long to delay the pre-vote request of `rival`, if it crossed this member's own and has lower
     /// precedence. Two members that grant each other's pre-votes split the vote, which costs another election timeout.
-    pub fn hold_back_until(&self, rival: PreVoteCandidacy) -> Option<Instant> {
+    pub fn hold_back_until(&self, rival: RaftPreVoteCandidateRank) -> Option<Instant> {
         let (own, due) = self.state().candidacy?;
         (own.term == rival.term && own > rival && Instant::now() < due).then_some(due)
     }
@@ -215,7 +220,8 @@ impl AdaptiveRaftTimers {
         }
     }
 
-    /// Stops counting peers that no longer respond, and forgets those that left. The leader calls this with each heartbeat.
+    /// Stops counting peers that no longer respond, and forgets those that left. The leader calls this with each
+    /// heartbeat.
     pub fn expire(&self) {
         let mut state = self.state();
         state.peers.retain(|_, peer| peer.called_at.elapsed() < 2 * RESPONSE_TIMEOUT);
@@ -319,7 +325,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_crossing_pre_vote_of_lower_precedence_is_held_back() {
         let timers = AdaptiveRaftTimers::new(&config());
-        let candidacy = |term, index, member| PreVoteCandidacy { term, last_entry: Some((1, index)), member };
+        let candidacy = |term, index, member| RaftPreVoteCandidateRank { term, last_entry: Some((1, index)), member };
         let is_held_back = |rival| timers.hold_back_until(rival).is_some();
         timers.record_candidacy(candidacy(3, 10, 4));
         assert!(is_held_back(candidacy(3, 10, 2)));

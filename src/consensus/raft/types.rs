@@ -6,7 +6,7 @@ use bytes::Bytes;
 use openraft::impls::leader_id_std;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
-use state::{Command, StateCommandOutcome};
+use state::{Command, StateMachineCommandOutcome};
 
 openraft::declare_raft_types!(
     /// openraft's type configuration. It allows one leader per term (`leader_id_std`), which fencing by term depends
@@ -17,7 +17,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = RaftMember,
         LeaderId = leader_id_std::LeaderId<u64, u64>,
-        AsyncRuntime = crate::raft::async_runtime::RaftAsyncRuntime,
+        AsyncRuntime = crate::raft::async_runtime::OpenraftRuntimeAdapter,
 );
 
 /// Handle to an openraft instance that runs the cluster state machine.
@@ -71,7 +71,7 @@ impl fmt::Display for RaftCommandBatch {
 
 /// Protobuf encoding of a command batch. It is stored in the log, so fields may only be added.
 #[derive(Clone, PartialEq, prost::Message)]
-struct WireCommandBatch {
+struct WireRaftCommandBatch {
     /// Each `state::Command` is encoded separately, so that one that this version cannot decode does not affect the
     /// others.
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -81,13 +81,13 @@ struct WireCommandBatch {
 impl RaftCommandBatch {
     /// Creates a batch from encoded commands.
     pub fn new(commands: Vec<Bytes>) -> Self {
-        Self(WireCommandBatch { commands }.encode_to_vec().into())
+        Self(WireRaftCommandBatch { commands }.encode_to_vec().into())
     }
 
     /// Decodes the commands, in order. An undecodable one becomes an empty command, which every member rejects or
     /// ignores in the same way.
     pub fn commands(&self) -> Vec<Command> {
-        let commands = WireCommandBatch::decode(self.0.clone()).unwrap_or_default().commands;
+        let commands = WireRaftCommandBatch::decode(self.0.clone()).unwrap_or_default().commands;
         commands.into_iter().map(|bytes| Command::decode(bytes).unwrap_or_default()).collect()
     }
 }
@@ -97,5 +97,5 @@ impl RaftCommandBatch {
 pub struct RaftCommandBatchOutcomes {
     /// One outcome per command, in order.
     #[serde(skip)]
-    pub outcomes: Vec<StateCommandOutcome>,
+    pub outcomes: Vec<StateMachineCommandOutcome>,
 }

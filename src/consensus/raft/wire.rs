@@ -1,8 +1,8 @@
 //! Encodings of everything that this crate stores or sends. Each format is defined once and may only be extended.
 //!
 //! A log entry has the same bytes on disk and on the wire: `version(1) crc32(4) body`, where the body is an
-//! [`WireRaftLogEntry`]. Raft messages are prost messages rather than openraft's serde forms, so that they do not depend on
-//! openraft's types.
+//! [`WireRaftLogEntry`]. Raft messages are prost messages rather than openraft's serde forms, so that they do not
+//! depend on openraft's types.
 
 use std::path::Path;
 use std::time::Duration;

@@ -21,13 +21,14 @@ use openraft::EntryPayload;
 use state::{Command, RaftEntryId, Revision, State};
 
 use crate::Error;
-use crate::log::{RaftLogOwner, offline};
+use crate::log::{RaftLogClusterAndMemberId, offline};
 use crate::raft::types::{LogId, RaftMember, RaftMembership, RaftVote, SnapshotMeta, StoredMembership, log_id};
 use crate::raft::wire;
 use crate::state_machine::rows;
 use crate::state_machine::store::{self, APPLIED_META_KEY};
 use crate::storage::{
-    DatabaseWriteOp, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::RocksStorage, rocks::corrupt,
+    DatabaseWriteOp, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::RocksDbStorageBackend,
+    rocks::corrupt,
 };
 
 /// Size of the rows written in one batch, in bytes.
@@ -58,7 +59,7 @@ pub struct StoppedRaftMemberState {
 /// # Errors
 /// [`Error::Corrupt`] if the data is corrupt, and [`Error::Mismatch`] if it belongs to another member or cluster.
 pub fn read_offline_state(data_dir: &Path, cluster_id: &str, member_id: u64) -> Result<StoppedRaftMemberState, Error> {
-    read_offline_state_from(RocksStorage::new().as_ref(), data_dir, cluster_id, member_id).map_err(|error| match error {
+    read_offline_state_from(RocksDbStorageBackend::new().as_ref(), data_dir, cluster_id, member_id).map_err(|error| match error {
         Error::Corrupt(reason) => Error::Corrupt(format!(
             "{reason}. Nothing can begin from this member: take another survivor, or the newest snapshot (`hactl cluster snapshot \
              restore`)"
@@ -73,7 +74,7 @@ fn read_offline_state_from(
     cluster_id: &str,
     member_id: u64,
 ) -> Result<StoppedRaftMemberState, Error> {
-    let owner = RaftLogOwner { cluster_id: cluster_id.to_owned(), member_id };
+    let owner = RaftLogClusterAndMemberId { cluster_id: cluster_id.to_owned(), member_id };
     let log = offline::inspect(storage, data_dir, &owner)?;
     let dir = data_dir.join("state");
     let current = storage.read(&dir.join("current"))?;
@@ -125,7 +126,7 @@ impl StoppedRaftMemberState {
 /// Returns the members last recorded next to the databases of a stopped or corrupt member, or an empty list if that
 /// file is lost too. Blocks.
 pub fn members(data_dir: &Path) -> Vec<RaftMember> {
-    let recorded = store::members(RocksStorage::new().as_ref(), data_dir);
+    let recorded = store::members(RocksDbStorageBackend::new().as_ref(), data_dir);
     recorded
         .map(|recorded| recorded.membership().nodes().map(|(_, member)| member.clone()).collect())
         .unwrap_or_default()
@@ -133,7 +134,7 @@ pub fn members(data_dir: &Path) -> Vec<RaftMember> {
 
 /// The log position and revision at which a new epoch starts.
 #[derive(Clone, Copy, Debug)]
-pub struct ClusterEpochStartPosition {
+pub struct RecoveryEpochStartPosition {
     /// Log position of the new epoch, after every entry that the state has seen.
     pub at: RaftEntryId,
     /// Amount added to the revision; at least [`state::EPOCH_REVISION_BUMP`].
@@ -150,10 +151,10 @@ pub fn start_new_epoch(
     cluster_id: &str,
     member: RaftMember,
     state: State,
-    beginning: ClusterEpochStartPosition,
+    beginning: RecoveryEpochStartPosition,
     commands: &[Command],
 ) -> Result<State, Error> {
-    start_new_epoch_on(RocksStorage::new(), data_dir, cluster_id, member, state, beginning, commands)
+    start_new_epoch_on(RocksDbStorageBackend::new(), data_dir, cluster_id, member, state, beginning, commands)
 }
 
 fn start_new_epoch_on(
@@ -162,7 +163,7 @@ fn start_new_epoch_on(
     cluster_id: &str,
     member: RaftMember,
     mut state: State,
-    ClusterEpochStartPosition { at, revision_bump: ahead }: ClusterEpochStartPosition,
+    RecoveryEpochStartPosition { at, revision_bump: ahead }: RecoveryEpochStartPosition,
     commands: &[Command],
 ) -> Result<State, Error> {
     state.skip(at);
@@ -172,7 +173,7 @@ fn start_new_epoch_on(
         }
     }
     state.discard_history(ahead);
-    let owner = RaftLogOwner { cluster_id: cluster_id.to_owned(), member_id: member.id };
+    let owner = RaftLogClusterAndMemberId { cluster_id: cluster_id.to_owned(), member_id: member.id };
     let position = log_id(at.term, at.index);
     let nodes = BTreeMap::from([(member.id, member.clone())]);
     let membership = RaftMembership::new(vec![BTreeSet::from([member.id])], nodes)

@@ -20,18 +20,18 @@ use futures::{Stream, TryStreamExt as _};
 use openraft::EntryPayload;
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
-use replica::hub::WatchHub;
-use state::{ChangeEvent, RaftEntryId, Revision, State, StateCommandOutcome};
+use replica::hub::WatchNotificationHub;
+use state::{ObjectChangeEvent, RaftEntryId, Revision, State, StateMachineCommandOutcome};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::log::retention::RaftLogRetention;
+use crate::log::retention::RaftLogRetentionTracker;
 use crate::raft::types::{
     LogId, RaftCommandBatch, RaftCommandBatchOutcomes, RaftTypes, SnapshotMeta, StoredMembership,
 };
 use crate::raft::wire;
 use crate::state_machine::snapshot::{RaftSnapshot, RaftSnapshotStore, SnapshotData};
-use crate::state_machine::store::{LoadedStateDatabase, StateDatabaseHandle};
+use crate::state_machine::store::{LoadedStateDatabase, StateDatabaseWriterHandle};
 use crate::storage::DatabaseWriteOp;
 
 /// Size of the applied entries, in bytes, after which their rows are passed to the state database.
@@ -65,7 +65,7 @@ pub struct PublishedStateMachineState {
     /// Log position of the latest applied state.
     pub applied: watch::Sender<AppliedRaftLogPosition>,
     /// Notifies watchers of changed objects.
-    pub hub: WatchHub,
+    pub hub: WatchNotificationHub,
     /// Bytes of log applied since the last snapshot began.
     pub unsnapshotted: AtomicU64,
     /// Notified when `unsnapshotted` reaches `snapshot_bytes`.
@@ -73,7 +73,7 @@ pub struct PublishedStateMachineState {
     /// Size of applied log entries, in bytes, after which a snapshot is due.
     pub snapshot_bytes: u64,
     /// The log entries that are retained after a snapshot.
-    retention: Mutex<RaftLogRetention>,
+    retention: Mutex<RaftLogRetentionTracker>,
     /// Index of the last entry covered by the newest locally built snapshot.
     snapshot_upto: AtomicU64,
     snapshot_taken: tokio::sync::Notify,
@@ -91,13 +91,13 @@ const MAX_RECENT_HASHES: usize = 4096;
 
 impl PublishedStateMachineState {
     /// Publishes the state that was loaded from disk.
-    pub fn new(loaded: &LoadedStateDatabase, snapshot_bytes: u64, retention: RaftLogRetention) -> Self {
+    pub fn new(loaded: &LoadedStateDatabase, snapshot_bytes: u64, retention: RaftLogRetentionTracker) -> Self {
         let known = VecDeque::from([(loaded.state.revision(), loaded.state.hash())]);
         Self {
             state: ArcSwap::from_pointee(loaded.state.clone()),
             revision: watch::Sender::new(loaded.state.revision()),
             applied: watch::Sender::new(AppliedRaftLogPosition::from_log_id(loaded.applied)),
-            hub: WatchHub::default(),
+            hub: WatchNotificationHub::default(),
             unsnapshotted: AtomicU64::new(0),
             snapshot_wanted: tokio::sync::Notify::new(),
             snapshot_bytes,
@@ -151,7 +151,7 @@ impl PublishedStateMachineState {
         }
     }
 
-    fn retention(&self) -> std::sync::MutexGuard<'_, RaftLogRetention> {
+    fn retention(&self) -> std::sync::MutexGuard<'_, RaftLogRetentionTracker> {
         self.retention.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -179,7 +179,7 @@ pub struct ClusterStateMachine {
     applied: Option<LogId>,
     membership: StoredMembership,
     published: Arc<PublishedStateMachineState>,
-    store: StateDatabaseHandle,
+    store: StateDatabaseWriterHandle,
     snapshots: Arc<RaftSnapshotStore>,
     rows: Vec<DatabaseWriteOp>,
     rows_bytes: usize,
@@ -190,7 +190,7 @@ impl ClusterStateMachine {
     pub fn new(
         loaded: LoadedStateDatabase,
         published: Arc<PublishedStateMachineState>,
-        store: StateDatabaseHandle,
+        store: StateDatabaseWriterHandle,
         snapshots: Arc<RaftSnapshotStore>,
     ) -> Self {
         Self {
@@ -209,7 +209,7 @@ impl ClusterStateMachine {
         &mut self,
         entry: RaftEntryId,
         batch: &RaftCommandBatch,
-    ) -> (Vec<StateCommandOutcome>, Vec<Arc<ChangeEvent>>) {
+    ) -> (Vec<StateMachineCommandOutcome>, Vec<Arc<ObjectChangeEvent>>) {
         let mut outcomes = Vec::new();
         let mut events = Vec::new();
         let mut began = Instant::now();
@@ -226,7 +226,7 @@ impl ClusterStateMachine {
         (outcomes, events)
     }
 
-    fn publish(&self, events: &[Arc<ChangeEvent>]) {
+    fn publish(&self, events: &[Arc<ObjectChangeEvent>]) {
         let published = &self.published;
         // After the storage was reopened, entries are applied again. Readers must not go back to an older state.
         if self.state.applied() < published.state.load().applied() {
@@ -344,7 +344,7 @@ impl RaftStateMachine<RaftTypes> for ClusterStateMachine {
         self.state = loaded.state;
         self.applied = loaded.applied;
         self.membership = loaded.membership;
-        let events: Vec<Arc<ChangeEvent>> = self
+        let events: Vec<Arc<ObjectChangeEvent>> = self
             .state
             .events_after(self.published.state.load().revision().max(self.state.compacted()))
             .map(|events| events.cloned().collect())
@@ -362,7 +362,7 @@ impl RaftStateMachine<RaftTypes> for ClusterStateMachine {
 /// Builds a snapshot concurrently with the state machine. The state store's queue orders it between two applied
 /// batches.
 pub struct StateSnapshotBuilder {
-    store: StateDatabaseHandle,
+    store: StateDatabaseWriterHandle,
     snapshots: Arc<RaftSnapshotStore>,
     published: Arc<PublishedStateMachineState>,
 }

@@ -22,7 +22,7 @@ use crate::log::RaftLogStore;
 use crate::raft::transport::RaftSnapshotChunk;
 use crate::raft::types::{LogId, RaftTypes, RaftVote, SnapshotMeta};
 use crate::raft::wire;
-use crate::state_machine::store::StateDatabaseHandle;
+use crate::state_machine::store::StateDatabaseWriterHandle;
 use crate::storage::RaftStorageBackend;
 
 /// Maximum size of the file data in one snapshot chunk, in bytes.
@@ -32,7 +32,7 @@ const MAX_FILE_NAME_LEN: usize = 64;
 
 /// The directory of one complete snapshot. Once replaced by a newer snapshot, it is deleted when its last user drops
 /// it.
-pub struct SnapshotDir {
+pub struct RaftSnapshotDir {
     storage: Arc<dyn RaftStorageBackend>,
     dir: PathBuf,
     /// The last log id and the membership that the snapshot covers.
@@ -41,24 +41,24 @@ pub struct SnapshotDir {
 }
 
 /// Shared handle to a snapshot directory; openraft's snapshot data type.
-pub type SnapshotData = Arc<SnapshotDir>;
+pub type SnapshotData = Arc<RaftSnapshotDir>;
 /// A Raft snapshot: its metadata and its directory.
 pub type RaftSnapshot = openraft::alias::SnapshotOf<RaftTypes, SnapshotData>;
 
-impl SnapshotDir {
+impl RaftSnapshotDir {
     /// Returns the directory that holds the snapshot's database files.
     pub fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
 }
 
-impl std::fmt::Debug for SnapshotDir {
+impl std::fmt::Debug for RaftSnapshotDir {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.dir.display())
     }
 }
 
-impl Drop for SnapshotDir {
+impl Drop for RaftSnapshotDir {
     fn drop(&mut self) {
         if self.replaced.load(Ordering::Relaxed)
             && let Err(error) = self.storage.remove_directory(&self.dir)
@@ -90,7 +90,7 @@ impl RaftSnapshotStore {
             let meta = meta.and_then(|bytes| wire::decode_snapshot_meta(&bytes.into()).ok()).map(|(meta, _)| meta);
             match meta {
                 Some(meta) if newest.as_ref().is_none_or(|known| known.meta.last_log_id < meta.last_log_id) => {
-                    let found = SnapshotDir { storage: storage.clone(), dir: path, meta, replaced: false.into() };
+                    let found = RaftSnapshotDir { storage: storage.clone(), dir: path, meta, replaced: false.into() };
                     if let Some(older) = newest.replace(Arc::new(found)) {
                         older.replaced.store(true, Ordering::Relaxed);
                     }
@@ -150,11 +150,11 @@ impl RaftSnapshotStore {
             self.storage.sync_directory(&dir.join("data"))?;
         }
         self.storage.replace(&dir.join("meta"), &wire::encode_snapshot_meta(&meta, None))?;
-        Ok(Arc::new(SnapshotDir { storage: self.storage.clone(), dir, meta, replaced: false.into() }))
+        Ok(Arc::new(RaftSnapshotDir { storage: self.storage.clone(), dir, meta, replaced: false.into() }))
     }
 
     /// Builds a snapshot from a checkpoint of the state database and makes it current.
-    pub async fn build(self: &Arc<Self>, store: &StateDatabaseHandle) -> Result<RaftSnapshot, Error> {
+    pub async fn build(self: &Arc<Self>, store: &StateDatabaseWriterHandle) -> Result<RaftSnapshot, Error> {
         let dir = self.fresh_dir(None);
         let meta = store.checkpoint(dir.join("data")).await?;
         let this = self.clone();
@@ -169,7 +169,7 @@ impl RaftSnapshotStore {
     pub async fn ensure_covers_state(
         self: &Arc<Self>,
         log: &RaftLogStore,
-        store: &StateDatabaseHandle,
+        store: &StateDatabaseWriterHandle,
         applied: Option<LogId>,
     ) -> Result<(), Error> {
         let covered = self.current().and_then(|snapshot| snapshot.meta.last_log_id);
@@ -264,7 +264,7 @@ fn validate_chunk(chunk: &RaftSnapshotChunk, expected_offset: u64) -> Result<(),
 /// the receiver detects.
 pub fn chunks(snapshot: SnapshotData, vote: RaftVote) -> impl Stream<Item = RaftSnapshotChunk> + Send + 'static {
     let header = wire::encode_snapshot_meta(&snapshot.meta, Some(&vote));
-    let state = SnapshotReadCursor { snapshot, header, files: None, file_index: 0, offset: 0 };
+    let state = RaftSnapshotReadCursor { snapshot, header, files: None, file_index: 0, offset: 0 };
     futures::stream::unfold(Some(state), |state| async move {
         let cursor = state?;
         let executor = cursor.snapshot.storage.executor();
@@ -283,7 +283,7 @@ pub fn chunks(snapshot: SnapshotData, vote: RaftVote) -> impl Stream<Item = Raft
     })
 }
 
-struct SnapshotReadCursor {
+struct RaftSnapshotReadCursor {
     snapshot: SnapshotData,
     header: Bytes,
     files: Option<Vec<(String, u64)>>,
@@ -291,7 +291,7 @@ struct SnapshotReadCursor {
     offset: u64,
 }
 
-impl SnapshotReadCursor {
+impl RaftSnapshotReadCursor {
     fn next(mut self) -> Result<Option<(RaftSnapshotChunk, Self)>, Error> {
         let dir = self.snapshot.data();
         let storage = self.snapshot.storage.clone();

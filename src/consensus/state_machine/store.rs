@@ -55,9 +55,9 @@ enum StateDatabaseWriterJob {
 
 /// Handle to the thread that writes the state database. Cheap to clone.
 #[derive(Clone)]
-pub struct StateDatabaseHandle {
+pub struct StateDatabaseWriterHandle {
     jobs: mpsc::Sender<StateDatabaseWriterJob>,
-    worker: Arc<Mutex<Option<storage::StorageWorkerHandle>>>,
+    worker: Arc<Mutex<Option<storage::RaftStorageThreadHandle>>>,
     failure: watch::Receiver<Option<String>>,
     newest: u32,
 }
@@ -72,7 +72,7 @@ pub struct StateDatabaseRebuildSources<'a> {
     pub snapshots: &'a RaftSnapshotStore,
 }
 
-impl StateDatabaseHandle {
+impl StateDatabaseWriterHandle {
     /// Opens the database and loads the state, rebuilding it if it is corrupt. Fails if its state version is newer than
     /// `newest`. Blocks.
     pub fn open(

@@ -35,7 +35,7 @@ const SYNC_WINDOW: Duration = Duration::from_secs(60);
 const MAX_SYNC_SAMPLES: usize = 50;
 
 /// Tracks the free space, fsync latency and detected log corruption of a member's disk.
-pub struct DiskMonitor {
+pub struct RaftDiskHealthMonitor {
     storage: Arc<dyn RaftStorageBackend>,
     data_dir: PathBuf,
     /// Free space, in bytes, below which the disk counts as full. Zero disables the check.
@@ -49,7 +49,7 @@ pub struct DiskMonitor {
     pub syncs: FsyncLatencyTracker,
 }
 
-impl DiskMonitor {
+impl RaftDiskHealthMonitor {
     /// Creates a monitor for `data_dir` that reports a full disk when fewer than `watermark` bytes are free.
     pub fn new(storage: Arc<dyn RaftStorageBackend>, data_dir: &Path, watermark: u64) -> Arc<Self> {
         Arc::new(Self {
@@ -258,12 +258,12 @@ impl FsyncLatencyTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::sim::SimStorage;
+    use crate::storage::sim::SimulatedDisk;
 
     #[test]
     fn disk_is_full_below_the_watermark_and_recovers_with_hysteresis() {
-        let sim = SimStorage::new();
-        let disk = DiskMonitor::new(Arc::new(sim.clone()), Path::new("/d"), 80 << 20);
+        let sim = SimulatedDisk::new();
+        let disk = RaftDiskHealthMonitor::new(Arc::new(sim.clone()), Path::new("/d"), 80 << 20);
         let cases = [(81, false), (79, true), (81, true), (89, true), (90, false), (81, false), (0, true)];
         for (free, full) in cases {
             sim.set_free(free << 20);

@@ -16,7 +16,7 @@ pub enum BlockingExecutor {
 }
 
 /// Join handle of a long-running storage worker.
-pub enum StorageWorkerHandle {
+pub enum RaftStorageThreadHandle {
     /// A worker on a dedicated thread.
     Thread(JoinHandle<()>),
     /// A worker that runs as a Tokio task.
@@ -38,18 +38,18 @@ impl BlockingExecutor {
         self,
         name: &str,
         work: impl Future<Output = ()> + Send + 'static,
-    ) -> Result<StorageWorkerHandle, Error> {
+    ) -> Result<RaftStorageThreadHandle, Error> {
         Ok(match self {
             Self::Threads => {
                 let thread = std::thread::Builder::new().name(name.into());
-                StorageWorkerHandle::Thread(thread.spawn(move || futures::executor::block_on(work))?)
+                RaftStorageThreadHandle::Thread(thread.spawn(move || futures::executor::block_on(work))?)
             }
-            Self::Tasks => StorageWorkerHandle::Task(tokio::spawn(work)),
+            Self::Tasks => RaftStorageThreadHandle::Task(tokio::spawn(work)),
         })
     }
 }
 
-impl StorageWorkerHandle {
+impl RaftStorageThreadHandle {
     /// Waits until the worker has finished.
     pub async fn join(self) {
         // Ignore the result: a panic has already been printed.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use crate::Error;
 
-pub use executor::{BlockingExecutor, StorageWorkerHandle};
+pub use executor::{BlockingExecutor, RaftStorageThreadHandle};
 
 /// One operation of an atomic write batch on a key-value database.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -56,17 +56,17 @@ const SYNC_BYTES: u64 = 512 << 10;
 const MAX_OPEN_FILES: i32 = 64;
 
 /// The RocksDB storage backend. There is one per process, and its databases share a block cache.
-pub struct RocksStorage {
+pub struct RocksDbStorageBackend {
     cache: Cache,
 }
 
-impl Default for RocksStorage {
+impl Default for RocksDbStorageBackend {
     fn default() -> Self {
         Self { cache: Cache::new_lru_cache(BLOCK_CACHE_BYTES) }
     }
 }
 
-impl RocksStorage {
+impl RocksDbStorageBackend {
     /// Creates a backend with an empty block cache.
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
@@ -161,7 +161,7 @@ impl RocksDatabase {
     }
 }
 
-impl RaftStorageBackend for RocksStorage {
+impl RaftStorageBackend for RocksDbStorageBackend {
     fn database(&self, dir: &Path, purpose: RaftDatabaseKind) -> Result<Arc<dyn KeyValueDatabase>, Error> {
         fs::create_dir_all(dir)?;
         // Without `CURRENT`, RocksDB would silently create an empty database.
@@ -185,7 +185,7 @@ impl RaftStorageBackend for RocksStorage {
         if new && let Some(dir) = path.parent() {
             fs::File::open(dir)?.sync_all()?;
         }
-        Ok(Box::new(OsInPlaceFile { file }))
+        Ok(Box::new(OsOverwriteInPlaceFile { file }))
     }
 
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
@@ -392,11 +392,11 @@ impl KeyValueDatabase for RocksDatabase {
     }
 }
 
-struct OsInPlaceFile {
+struct OsOverwriteInPlaceFile {
     file: fs::File,
 }
 
-impl OverwriteInPlaceFile for OsInPlaceFile {
+impl OverwriteInPlaceFile for OsOverwriteInPlaceFile {
     fn load(&self) -> Result<Option<Vec<u8>>, Error> {
         let len = self.file.metadata()?.len() as usize;
         let mut bytes = vec![0; len];

@@ -43,7 +43,7 @@ const SCAN_ROWS: usize = 64;
 
 /// A simulated in-memory disk with fault injection: power failures, failing syncs, corruption and latency.
 #[derive(Clone, Default)]
-pub struct SimStorage {
+pub struct SimulatedDisk {
     disk: Arc<Mutex<SimDiskState>>,
     executor: BlockingExecutor,
     /// The only incarnation of the disk for which this handle works. `None` means that it works for all of them.
@@ -99,7 +99,7 @@ struct SimDiskState {
     unsynced: BTreeSet<PathBuf>,
     /// Files that were not synced at the last power failure.
     torn: Vec<PathBuf>,
-    cells: BTreeMap<PathBuf, SimInPlaceFileContents>,
+    cells: BTreeMap<PathBuf, SimSyncedAndUnsyncedFileData>,
 }
 
 struct SimDatabaseContents {
@@ -138,7 +138,7 @@ impl From<DatabaseWriteOp> for RefCountedDatabaseWriteOp {
 }
 
 #[derive(Clone, Default)]
-struct SimInPlaceFileContents {
+struct SimSyncedAndUnsyncedFileData {
     durable: Option<Vec<u8>>,
     current: Option<Vec<u8>>,
 }
@@ -180,7 +180,7 @@ impl SimDatabaseContents {
     }
 }
 
-impl SimStorage {
+impl SimulatedDisk {
     /// Creates an empty disk whose calls run on blocking threads.
     pub fn new() -> Self {
         Self::default()
@@ -402,14 +402,14 @@ fn power_cut() -> Error {
     Error::Storage("the power was cut".into())
 }
 
-struct SimDatabase {
-    sim: SimStorage,
+struct SimKeyValueDatabase {
+    sim: SimulatedDisk,
     dir: PathBuf,
     incarnation: u64,
     purpose: RaftDatabaseKind,
 }
 
-impl SimDatabase {
+impl SimKeyValueDatabase {
     fn with<T>(&self, action: impl FnOnce(&mut SimDiskState) -> Result<T, Error>) -> Result<T, Error> {
         let mut disk = self.sim.lock();
         if disk.incarnation != self.incarnation {
@@ -460,7 +460,7 @@ fn unreadable(dir: &Path) -> Error {
     super::rocks::corrupt(dir, "a block does not have its checksum")
 }
 
-impl KeyValueDatabase for SimDatabase {
+impl KeyValueDatabase for SimKeyValueDatabase {
     fn write(&self, writes: Vec<DatabaseWriteOp>, durability: WriteDurability) -> Result<(), Error> {
         let slow = self.with(|disk| {
             if disk.out_of_space {
@@ -572,13 +572,13 @@ fn decode(mut bytes: &[u8]) -> SimulatedRows {
     rows
 }
 
-struct SimInPlaceFile {
-    sim: SimStorage,
+struct SimOverwriteInPlaceFile {
+    sim: SimulatedDisk,
     path: PathBuf,
     incarnation: u64,
 }
 
-impl OverwriteInPlaceFile for SimInPlaceFile {
+impl OverwriteInPlaceFile for SimOverwriteInPlaceFile {
     fn load(&self) -> Result<Option<Vec<u8>>, Error> {
         Ok(self.sim.lock_mounted()?.cells.get(&self.path).and_then(|cell| cell.current.clone()))
     }
@@ -600,7 +600,7 @@ impl OverwriteInPlaceFile for SimInPlaceFile {
     }
 }
 
-impl RaftStorageBackend for SimStorage {
+impl RaftStorageBackend for SimulatedDisk {
     fn executor(&self) -> BlockingExecutor {
         self.executor
     }
@@ -622,12 +622,12 @@ impl RaftStorageBackend for SimStorage {
         }
         let incarnation = disk.incarnation;
         drop(disk);
-        Ok(Arc::new(SimDatabase { sim: self.clone(), dir: dir.to_path_buf(), incarnation, purpose }))
+        Ok(Arc::new(SimKeyValueDatabase { sim: self.clone(), dir: dir.to_path_buf(), incarnation, purpose }))
     }
 
     fn in_place_file(&self, path: &Path) -> Result<Box<dyn OverwriteInPlaceFile>, Error> {
         let incarnation = self.lock_mounted()?.incarnation;
-        Ok(Box::new(SimInPlaceFile { sim: self.clone(), path: path.to_path_buf(), incarnation }))
+        Ok(Box::new(SimOverwriteInPlaceFile { sim: self.clone(), path: path.to_path_buf(), incarnation }))
     }
 
     fn read(&self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
@@ -755,9 +755,9 @@ mod tests {
 
     #[test]
     fn power_fails_at_the_scheduled_operation() {
-        let sim = SimStorage::non_blocking();
+        let sim = SimulatedDisk::non_blocking();
         let dir = Path::new("/d");
-        let open = |sim: &SimStorage| sim.mount().database(dir, RaftDatabaseKind::Log).expect("a database");
+        let open = |sim: &SimulatedDisk| sim.mount().database(dir, RaftDatabaseKind::Log).expect("a database");
         let (db, mounted) = (open(&sim), sim.mount());
         sim.schedule_power_cut(SimDiskOperationKind::Write(RaftDatabaseKind::Log), 1, 1);
         let hits = sim.power_cuts();
@@ -777,7 +777,7 @@ mod tests {
 
     #[test]
     fn a_crash_tears_unsynced_files() {
-        let sim = SimStorage::non_blocking();
+        let sim = SimulatedDisk::non_blocking();
         let mut cell = sim.in_place_file(Path::new("/c")).expect("a cell");
         cell.store(b"old bytes", WriteDurability::Synced).expect("stored");
         cell.store(b"NEW", WriteDurability::Buffered).expect("stored");
@@ -791,7 +791,7 @@ mod tests {
 
     #[test]
     fn a_misdirected_write_shows_only_after_a_crash() {
-        let sim = SimStorage::non_blocking();
+        let sim = SimulatedDisk::non_blocking();
         let db = sim.database(Path::new("/d"), RaftDatabaseKind::State).expect("a database");
         db.write([row(1), row(2)].concat(), WriteDurability::Synced).expect("written");
         sim.misdirect(RaftDatabaseKind::State, 1 << 32);

@@ -8,21 +8,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
-use replica::{LeadershipStatus, Replica};
-use state::{Command, CommandOp, Key, Precondition, PutOp, RecordHeader, State, StateCommandOutcome};
+use replica::{RaftLeaderAndTerm, ReplicatedStoreHandle};
+use state::{
+    Command, Key, Precondition, PutObjectOp, State, StateMachineCommandOutcome, StoreTransactionOp,
+    StoredObjectIndexedMetadata,
+};
 use tokio::runtime::Handle;
 use tonic::Status;
 
 use crate::raft::transport::{ForwardedProposalOutcomes, MembershipChange, RaftPeerTransport, RaftSnapshotChunk};
-use crate::storage::{RaftStorageBackend, rocks::RocksStorage, sim::SimStorage};
-use crate::{Config, ConsensusNode, Error, RaftMember, RaftPeerService, start_on_current_runtime, start_with_storage};
+use crate::storage::{RaftStorageBackend, rocks::RocksDbStorageBackend, sim::SimulatedDisk};
+use crate::{
+    Config, Error, RaftMember, RaftMemberHandle, RaftPeerService, start_on_current_runtime, start_with_storage,
+};
 
 /// Timeout for every wait in these tests.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The in-memory network between test members, with partitions and latency.
 #[derive(Default)]
-pub struct InMemoryNetwork {
+pub struct InMemoryRaftTestNetwork {
     peers: Mutex<BTreeMap<u64, (RaftPeerService, Handle)>>,
     cut: Mutex<BTreeSet<u64>>,
     /// The round trip between two members, by their ids in ascending order.
@@ -30,7 +35,7 @@ pub struct InMemoryNetwork {
     changed: tokio::sync::Notify,
 }
 
-impl InMemoryNetwork {
+impl InMemoryRaftTestNetwork {
     fn reach(&self, from: u64, to: u64) -> Result<(RaftPeerService, Handle), Status> {
         let cut = self.cut.lock().unwrap_or_else(PoisonError::into_inner);
         let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -83,12 +88,12 @@ impl InMemoryNetwork {
     }
 }
 
-struct InMemoryTransport {
-    net: Arc<InMemoryNetwork>,
+struct InMemoryRaftPeerTransport {
+    net: Arc<InMemoryRaftTestNetwork>,
     from: u64,
 }
 
-impl InMemoryTransport {
+impl InMemoryRaftPeerTransport {
     async fn call<T: Send + 'static, F>(
         &self,
         to: &RaftMember,
@@ -144,7 +149,7 @@ impl InMemoryTransport {
 }
 
 #[async_trait::async_trait]
-impl RaftPeerTransport for InMemoryTransport {
+impl RaftPeerTransport for InMemoryRaftPeerTransport {
     async fn vote(&self, to: &RaftMember, body: Bytes) -> Result<Bytes, Status> {
         self.call(to, |peers| async move { peers.vote(body).await }).await
     }
@@ -196,7 +201,7 @@ impl RaftPeerTransport for InMemoryTransport {
 }
 
 #[derive(Clone, Copy)]
-pub enum TestStorageKind {
+pub enum RealOrSimulatedDisk {
     Real,
     Sim,
     /// A simulated disk, with the members running as tasks on the test's runtime, whose clock may be paused.
@@ -205,10 +210,10 @@ pub enum TestStorageKind {
 
 /// A Raft cluster for tests: members 1 to n, each with its own data directory and, if simulated, its own disk.
 pub struct RaftTestCluster {
-    pub net: Arc<InMemoryNetwork>,
-    pub members: BTreeMap<u64, ConsensusNode>,
-    pub sims: BTreeMap<u64, SimStorage>,
-    disk: TestStorageKind,
+    pub net: Arc<InMemoryRaftTestNetwork>,
+    pub members: BTreeMap<u64, RaftMemberHandle>,
+    pub sims: BTreeMap<u64, SimulatedDisk>,
+    disk: RealOrSimulatedDisk,
     dir: tempfile::TempDir,
     starts: u64,
     pub tune: fn(&mut Config),
@@ -220,7 +225,7 @@ pub fn member(id: u64) -> RaftMember {
 
 impl RaftTestCluster {
     /// Creates a cluster without starting any member.
-    pub fn new(disk: TestStorageKind) -> Self {
+    pub fn new(disk: RealOrSimulatedDisk) -> Self {
         Self {
             net: Arc::default(),
             members: BTreeMap::new(),
@@ -233,7 +238,7 @@ impl RaftTestCluster {
     }
 
     /// Starts a cluster of `n` voters.
-    pub async fn with_voters(n: u64, disk: TestStorageKind) -> Self {
+    pub async fn with_voters(n: u64, disk: RealOrSimulatedDisk) -> Self {
         let mut cluster = Self::new(disk);
         cluster.start(1).await.expect("starts");
         cluster.members[&1].initialize().await.expect("the first member");
@@ -267,14 +272,16 @@ impl RaftTestCluster {
     pub async fn start(&mut self, id: u64) -> Result<(), Error> {
         let config = self.config(id);
         let storage: Arc<dyn RaftStorageBackend> = match self.disk {
-            TestStorageKind::Real => RocksStorage::new(),
-            TestStorageKind::Sim => Arc::new(self.sims.entry(id).or_default().clone()),
-            TestStorageKind::Tasks => Arc::new(self.sims.entry(id).or_insert_with(SimStorage::non_blocking).clone()),
+            RealOrSimulatedDisk::Real => RocksDbStorageBackend::new(),
+            RealOrSimulatedDisk::Sim => Arc::new(self.sims.entry(id).or_default().clone()),
+            RealOrSimulatedDisk::Tasks => {
+                Arc::new(self.sims.entry(id).or_insert_with(SimulatedDisk::non_blocking).clone())
+            }
         };
-        let link = Arc::new(InMemoryTransport { net: self.net.clone(), from: id });
+        let link = Arc::new(InMemoryRaftPeerTransport { net: self.net.clone(), from: id });
         let consensus = match self.disk {
-            TestStorageKind::Real | TestStorageKind::Sim => start_with_storage(config, link, storage).await?,
-            TestStorageKind::Tasks => start_on_current_runtime(config, link, storage).await?,
+            RealOrSimulatedDisk::Real | RealOrSimulatedDisk::Sim => start_with_storage(config, link, storage).await?,
+            RealOrSimulatedDisk::Tasks => start_on_current_runtime(config, link, storage).await?,
         };
         self.net.set_peers(id, Some((consensus.peers(), consensus.runtime().clone())));
         self.members.insert(id, consensus);
@@ -289,7 +296,7 @@ impl RaftTestCluster {
         }
     }
 
-    pub fn replica(&self, id: u64) -> Replica {
+    pub fn replica(&self, id: u64) -> ReplicatedStoreHandle {
         self.members[&id].replica()
     }
 
@@ -302,8 +309,8 @@ impl RaftTestCluster {
         &self,
         id: u64,
         what: &str,
-        holds: impl FnMut(&LeadershipStatus) -> bool,
-    ) -> LeadershipStatus {
+        holds: impl FnMut(&RaftLeaderAndTerm) -> bool,
+    ) -> RaftLeaderAndTerm {
         let mut leadership = self.replica(id).leadership();
         let found = tokio::time::timeout(TEST_TIMEOUT, leadership.wait_for(holds)).await;
         found.unwrap_or_else(|_| panic!("member {id}: {what}")).expect("running").clone()
@@ -344,9 +351,9 @@ pub fn key(name: &str) -> Key {
 pub fn put(name: &str, value: &str) -> Command {
     let body = format!("{{\"metadata\":{{\"resourceVersion\":}},\"value\":\"{value}\"}}");
     let split = body.find('}').expect("just written") as u32;
-    let header = RecordHeader { uid: format!("uid-{name}"), ..RecordHeader::default() };
-    let put = PutOp { key: key(name), header, body: body.into(), split, managed_fields: Bytes::new() };
-    Command { ops: vec![CommandOp::put(put)], ..Command::default() }
+    let header = StoredObjectIndexedMetadata { uid: format!("uid-{name}"), ..StoredObjectIndexedMetadata::default() };
+    let put = PutObjectOp { key: key(name), header, body: body.into(), split, managed_fields: Bytes::new() };
+    Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }
 }
 
 /// Returns a command that creates the test object `name` and is rejected if it exists.
@@ -354,7 +361,7 @@ pub fn create(name: &str) -> Command {
     Command { preconditions: vec![Precondition::absent(key(name))], ..put(name, "new") }
 }
 
-pub fn accepted(outcome: Result<StateCommandOutcome, replica::Error>) -> StateCommandOutcome {
+pub fn accepted(outcome: Result<StateMachineCommandOutcome, replica::Error>) -> StateMachineCommandOutcome {
     let outcome = outcome.expect("an outcome");
     assert_eq!(outcome.rejection, None);
     outcome

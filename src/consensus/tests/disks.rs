@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 
 use super::cluster::{TEST_TIMEOUT, accepted, create, key, put};
-use super::{RaftTestCluster, TestStorageKind};
+use super::{RaftTestCluster, RealOrSimulatedDisk};
 use crate::Error;
 use crate::storage::{RaftDatabaseKind, RaftStorageBackend as _};
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -40,7 +40,7 @@ fn another(than: u64) -> u64 {
 /// After a failed log sync no acknowledged write is lost, and the member recovers by itself when the disk does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_sync_closes_the_storage_and_the_other_members_continue() {
-    let cluster = RaftTestCluster::with_voters(3, TestStorageKind::Sim).await;
+    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
     let leader = cluster.leader().await;
     cluster.sims[&leader].fail_syncs(RaftDatabaseKind::Log);
     accepted(cluster.replica(another(leader)).propose(create("in-spite")).await);
@@ -58,7 +58,7 @@ async fn a_failed_sync_closes_the_storage_and_the_other_members_continue() {
 /// Corruption in purged entries matters too: startup does not read them, but every compaction does and fails.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_corruption_found_at_run_time_quarantines_the_member() {
-    let cluster = RaftTestCluster::with_voters(3, TestStorageKind::Sim).await;
+    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
     let leader = cluster.leader().await;
     cluster.sims[&leader].report_corruption(RaftDatabaseKind::Log);
     accepted(cluster.replica(another(leader)).propose(create("in-spite")).await);
@@ -73,7 +73,7 @@ async fn log_corruption_found_at_run_time_quarantines_the_member() {
 async fn a_snapshot_that_fills_the_disk_is_aborted() {
     use crate::raft::transport::RaftSnapshotChunk;
     const MIB: u64 = 1 << 20;
-    let mut cluster = RaftTestCluster::new(TestStorageKind::Sim);
+    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
     cluster.tune = |config| config.disk_reserve = 64 << 20;
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -117,7 +117,7 @@ async fn a_snapshot_that_fills_the_disk_is_aborted() {
 /// Running out of space at any point must cause neither a panic nor a false acknowledgement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_recover_from_a_full_disk_with_all_acknowledged_writes() {
-    let cluster = RaftTestCluster::with_voters(3, TestStorageKind::Sim).await;
+    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Sim).await;
     let mut acknowledged = Vec::new();
     for round in 0..3 {
         for id in 1..=3 {
@@ -164,7 +164,7 @@ async fn members_recover_from_a_full_disk_with_all_acknowledged_writes() {
 /// Nothing is written to `state/` after its first failed write, and the log retains the entries that the state lacks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_state_database_is_reopened_after_a_failed_write() {
-    let mut cluster = RaftTestCluster::new(TestStorageKind::Sim);
+    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
     cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (10, 1);
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -200,7 +200,7 @@ async fn the_state_database_is_reopened_after_a_failed_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_a_full_disk_rejects_entries_and_catches_up_later() {
     const MIB: u64 = 1 << 20;
-    let mut cluster = RaftTestCluster::new(TestStorageKind::Sim);
+    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
     cluster.tune = |config| config.disk_reserve = 64 << 20;
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -246,7 +246,7 @@ async fn a_member_with_a_full_disk_rejects_entries_and_catches_up_later() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_are_rejected_while_a_majority_of_disks_is_full() {
     const MIB: u64 = 1 << 20;
-    let mut cluster = RaftTestCluster::new(TestStorageKind::Sim);
+    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
     cluster.tune = |config| config.disk_reserve = 64 << 20;
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -334,7 +334,7 @@ fn damage(dir: &Path, name: &str) {
 /// Returns a cleanly stopped single member with a state on disk, and its state hash. If `purged`, the start of its log
 /// is purged.
 async fn stopped(purged: bool) -> (RaftTestCluster, u128) {
-    let mut cluster = RaftTestCluster::new(TestStorageKind::Real);
+    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Real);
     if purged {
         cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (10, 1);
     }
@@ -389,7 +389,7 @@ async fn a_state_that_cannot_be_rebuilt_quarantines_the_member() {
 
 /// Returns a cluster of three and the id of a cleanly stopped member whose log has been purged.
 async fn three_with_one_stopped() -> (RaftTestCluster, u64) {
-    let mut cluster = RaftTestCluster::new(TestStorageKind::Real);
+    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Real);
     cluster.tune = |config| (config.snapshot_entries, config.keep_entries) = (10, 1);
     cluster.start(1).await.expect("starts");
     cluster.members[&1].initialize().await.expect("the first member");
@@ -509,7 +509,7 @@ async fn a_lost_log_quarantines_the_member_even_with_healthy_peers() {
 /// Models a member whose state differs from the majority's, in any Raft role.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quarantined_member_neither_serves_nor_leads() {
-    let mut cluster = RaftTestCluster::with_voters(3, TestStorageKind::Real).await;
+    let mut cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Real).await;
     let leader = cluster.leader().await;
     accepted(cluster.replica(leader).propose(create("before")).await);
     cluster.members[&leader].quarantine("it differs").await;

@@ -7,10 +7,10 @@ use std::path::Path;
 use openraft::EntryPayload;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use state::{Command, CommandOp, CompactHistoryOp, Precondition, RaftEntryId, Revision, State, codec, op};
+use state::{Command, CompactHistoryOp, Precondition, RaftEntryId, Revision, State, StoreTransactionOp, codec, op};
 
 use super::cluster::{TEST_TIMEOUT, create, key, member, put};
-use super::{RaftTestCluster, TestStorageKind};
+use super::{RaftTestCluster, RealOrSimulatedDisk};
 use crate::log::offline;
 use crate::storage::{RaftDatabaseKind, RaftStorageBackend};
 
@@ -21,11 +21,11 @@ const WITNESS: u64 = 1;
 fn random_command(random: &mut StdRng, now: Revision) -> Command {
     let name = format!("thing-{}", random.random_range(0..12));
     let value = "v".repeat(random.random_range(0..200));
-    let ops = |ops: Vec<CommandOp>| Command { ops, ..Command::default() };
+    let ops = |ops: Vec<StoreTransactionOp>| Command { ops, ..Command::default() };
     match random.random_range(0..20) {
         0..9 => put(&name, &value),
         9..12 => create(&name),
-        12..15 => ops(vec![CommandOp::delete(key(&name))]),
+        12..15 => ops(vec![StoreTransactionOp::delete(key(&name))]),
         15..17 => Command { preconditions: vec![Precondition::exists(key(&name))], ..put(&name, &value) },
         17..19 => {
             let other = put(&format!("thing-{}", random.random_range(0..12)), &value);
@@ -33,7 +33,7 @@ fn random_command(random: &mut StdRng, now: Revision) -> Command {
         }
         _ => {
             let revision = now.saturating_sub(random.random_range(0..60));
-            ops(vec![CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) }])
+            ops(vec![StoreTransactionOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) }])
         }
     }
 }
@@ -73,7 +73,7 @@ fn rows(storage: &dyn RaftStorageBackend, data_dir: &Path) -> Vec<(Vec<u8>, Vec<
 
 async fn check_random_history(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut cluster = RaftTestCluster::new(TestStorageKind::Sim);
+    let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
     cluster.tune = |config| {
         (config.snapshot_entries, config.keep_entries) =
             if config.member.id == WITNESS { (u64::MAX / 4, u64::MAX / 4) } else { (15, 1) };
@@ -86,7 +86,8 @@ async fn check_random_history(seed: u64) {
     for _ in 0..STEPS {
         let id = random.random_range(1..=3);
         match random.random_range(0..40) {
-            // A crash of the process, and of the machine; never the witness's disk alone, which all this is compared with.
+            // A crash of the process, and of the machine; never the witness's disk alone, which all this is compared
+            // with.
             what @ 0..2 => {
                 if what == 0 {
                     cluster.sims[&id].crash();

@@ -29,14 +29,15 @@ use objects::{FieldError, Kind};
 use serde_json::Value;
 use state::State;
 
-use crate::ControlSettings;
+use crate::ControllerAndAdmissionConfig;
 use crate::auth::authorizer::UserIdentity;
 
 pub(crate) use default_classes::default_storage_class;
 pub use pipeline::{
-    AdmissionPhase, AdmissionWebhooks, AdmittedReconcilePlan, AdmittedWrites, ClientWriteContext, WriteAdmissionError,
-    WriteAdmissionRejection, WriteIntentAuthor, WriteUnderAdmission, Writer, admit, admit_all, admit_intent, admit_now,
-    admit_plan, check_quota, check_size, controller_user, encode, poll_once,
+    AdmissionWebhookPhase, AdmissionWebhooks, AdmittedCommandsAndRejections, ApiWriteAdmissionContext,
+    ReconcilePlanAdmissionResult, WriteAdmissionError, WriteAdmissionRejection, WriteBatchAuthor, WriteOrigin,
+    WriteUnderAdmission, admit, admit_all, admit_intent, admit_now, admit_plan, check_quota, check_size,
+    controller_user, encode, poll_once,
 };
 pub use resource_quota::quota_exceeded_message;
 
@@ -70,7 +71,7 @@ pub struct AdmissionRequest<'a> {
     /// The seed for random choices, such as a Service's cluster IP.
     pub seed: u64,
     /// The cluster settings that plugins depend on.
-    pub settings: &'a ControlSettings,
+    pub settings: &'a ControllerAndAdmissionConfig,
 }
 
 /// The reason why an admission plugin rejects a write.
@@ -98,7 +99,7 @@ impl From<objects::typed::DecodeError> for AdmissionError {
 
 /// The warnings and audit annotations that admission produces for a write, whether or not it is rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AdmissionDiagnostics {
+pub struct AdmissionWarningsAndAnnotations {
     /// Warnings for the client, sent only if the write is admitted.
     pub warnings: Vec<String>,
     /// Annotations for the request's audit event.
@@ -114,10 +115,10 @@ struct AdmissionPlugin {
     /// The API groups and resources that the plugin applies to. Empty means all resources.
     resources: &'static [(&'static str, &'static str)],
     operations: &'static [AdmissionOperation],
-    handler: AdmissionHandler,
+    handler: MutateOrValidateFn,
 }
 
-enum AdmissionHandler {
+enum MutateOrValidateFn {
     Mutate(MutatingAdmissionFn),
     Validate(ValidatingAdmissionFn),
 }
@@ -131,157 +132,157 @@ static PLUGINS: &[AdmissionPlugin] = &[
         name: "namespace lifecycle",
         resources: &[],
         operations: &[Create],
-        handler: AdmissionHandler::Mutate(namespace_lifecycle::require_active),
+        handler: MutateOrValidateFn::Mutate(namespace_lifecycle::require_active),
     },
     AdmissionPlugin {
         name: "namespace identity",
         resources: &[("", "namespaces")],
         operations: &[Create, Update],
-        handler: AdmissionHandler::Mutate(namespace_lifecycle::set_label_and_finalizer),
+        handler: MutateOrValidateFn::Mutate(namespace_lifecycle::set_label_and_finalizer),
     },
     AdmissionPlugin {
         name: "limit defaults",
         resources: &[PODS],
         operations: &[Create],
-        handler: AdmissionHandler::Mutate(limit_ranger::apply_defaults),
+        handler: MutateOrValidateFn::Mutate(limit_ranger::apply_defaults),
     },
     AdmissionPlugin {
         name: "service account",
         resources: &[PODS],
         operations: &[Create],
-        handler: AdmissionHandler::Mutate(pods::service_account),
+        handler: MutateOrValidateFn::Mutate(pods::service_account),
     },
     AdmissionPlugin {
         name: "priority",
         resources: &[PODS],
         operations: &[Create, Update],
-        handler: AdmissionHandler::Mutate(priority_class::resolve_pod_priority),
+        handler: MutateOrValidateFn::Mutate(priority_class::resolve_pod_priority),
     },
     AdmissionPlugin {
         name: "default tolerations",
         resources: &[PODS],
         operations: &[Create],
-        handler: AdmissionHandler::Mutate(pods::default_tolerations),
+        handler: MutateOrValidateFn::Mutate(pods::default_tolerations),
     },
     AdmissionPlugin {
         name: "default storage class",
         resources: &[PVCS],
         operations: &[Create],
-        handler: AdmissionHandler::Mutate(default_classes::set_default_storage_class),
+        handler: MutateOrValidateFn::Mutate(default_classes::set_default_storage_class),
     },
     AdmissionPlugin {
         name: "storage protection",
         resources: &[PVCS, ("", "persistentvolumes")],
         operations: &[Create],
-        handler: AdmissionHandler::Mutate(storage::add_protection_finalizer),
+        handler: MutateOrValidateFn::Mutate(storage::add_protection_finalizer),
     },
     AdmissionPlugin {
         name: "at most once",
         resources: &[PODS],
         operations: &[Create, Update],
-        handler: AdmissionHandler::Mutate(pods::at_most_once),
+        handler: MutateOrValidateFn::Mutate(pods::at_most_once),
     },
     AdmissionPlugin {
         name: "runtime class",
         resources: &[PODS],
         operations: &[Create],
-        handler: AdmissionHandler::Mutate(runtime_class::apply_runtime_class),
+        handler: MutateOrValidateFn::Mutate(runtime_class::apply_runtime_class),
     },
     AdmissionPlugin {
         name: "default ingress class",
         resources: &[("networking.k8s.io", "ingresses")],
         operations: &[Create],
-        handler: AdmissionHandler::Mutate(default_classes::set_default_ingress_class),
+        handler: MutateOrValidateFn::Mutate(default_classes::set_default_ingress_class),
     },
     AdmissionPlugin {
         name: "ingress claims",
         resources: &[("networking.k8s.io", "ingresses")],
         operations: &[Create, Update],
-        handler: AdmissionHandler::Mutate(ingresses::record_claims),
+        handler: MutateOrValidateFn::Mutate(ingresses::record_claims),
     },
     AdmissionPlugin {
         name: "service addresses",
         resources: &[("", "services")],
         operations: &[Create, Update],
-        handler: AdmissionHandler::Mutate(services::allocate),
+        handler: MutateOrValidateFn::Mutate(services::allocate),
     },
     AdmissionPlugin {
         name: "certificate conditions",
         resources: &[CERTIFICATE_REQUESTS],
         operations: &[Update],
-        handler: AdmissionHandler::Mutate(certificates::default_condition_times),
+        handler: MutateOrValidateFn::Mutate(certificates::default_condition_times),
     },
     AdmissionPlugin {
         name: "namespace protection",
         resources: &[("", "namespaces")],
         operations: &[Delete],
-        handler: AdmissionHandler::Validate(namespace_lifecycle::reject_system_deletion),
+        handler: MutateOrValidateFn::Validate(namespace_lifecycle::reject_system_deletion),
     },
     AdmissionPlugin {
         name: "limits",
         resources: &[PODS, PVCS],
         operations: &[Create, Update],
-        handler: AdmissionHandler::Validate(limit_ranger::validate),
+        handler: MutateOrValidateFn::Validate(limit_ranger::validate),
     },
     AdmissionPlugin {
         name: "node restriction",
         resources: &[],
         operations: &[Create, Update, Delete],
-        handler: AdmissionHandler::Validate(node_restriction::restrict),
+        handler: MutateOrValidateFn::Validate(node_restriction::restrict),
     },
     AdmissionPlugin {
         name: "pod security labels",
         resources: &[("", "namespaces")],
         operations: &[Create, Update],
-        handler: AdmissionHandler::Validate(pod_security::validate_labels),
+        handler: MutateOrValidateFn::Validate(pod_security::validate_labels),
     },
     AdmissionPlugin {
         name: "pod security",
         resources: &[PODS],
         operations: &[Create, Update],
-        handler: AdmissionHandler::Validate(pod_security::enforce),
+        handler: MutateOrValidateFn::Validate(pod_security::enforce),
     },
     AdmissionPlugin {
         name: "default priority",
         resources: &[("scheduling.k8s.io", "priorityclasses")],
         operations: &[Create, Update],
-        handler: AdmissionHandler::Validate(priority_class::reject_second_default),
+        handler: MutateOrValidateFn::Validate(priority_class::reject_second_default),
     },
     AdmissionPlugin {
         name: "external addresses",
         resources: &[("", "services")],
         operations: &[Create, Update],
-        handler: AdmissionHandler::Validate(services::validate_external_ips),
+        handler: MutateOrValidateFn::Validate(services::validate_external_ips),
     },
     AdmissionPlugin {
         name: "claim resize",
         resources: &[PVCS],
         operations: &[Update],
-        handler: AdmissionHandler::Validate(storage::validate_resize),
+        handler: MutateOrValidateFn::Validate(storage::validate_resize),
     },
     AdmissionPlugin {
         name: "claims in use",
         resources: &[PODS],
         operations: &[Create],
-        handler: AdmissionHandler::Validate(storage::validate_claim_access),
+        handler: MutateOrValidateFn::Validate(storage::validate_claim_access),
     },
     AdmissionPlugin {
         name: "overhead",
         resources: &[PODS],
         operations: &[Create],
-        handler: AdmissionHandler::Validate(runtime_class::validate_overhead),
+        handler: MutateOrValidateFn::Validate(runtime_class::validate_overhead),
     },
     AdmissionPlugin {
         name: "certificate subject",
         resources: &[CERTIFICATE_REQUESTS],
         operations: &[Create],
-        handler: AdmissionHandler::Validate(certificates::restrict_subject),
+        handler: MutateOrValidateFn::Validate(certificates::restrict_subject),
     },
     AdmissionPlugin {
         name: "quota",
         resources: &[PODS],
         operations: &[Create],
-        handler: AdmissionHandler::Validate(resource_quota::require_limited_resources),
+        handler: MutateOrValidateFn::Validate(resource_quota::require_limited_resources),
     },
 ];
 
@@ -302,7 +303,7 @@ impl AdmissionPlugin {
 /// Returns the first plugin's rejection, for example if no cluster IP is free.
 pub fn mutate(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     for plugin in PLUGINS {
-        if let (true, AdmissionHandler::Mutate(handler)) = (plugin.handles(request), &plugin.handler) {
+        if let (true, MutateOrValidateFn::Mutate(handler)) = (plugin.handles(request), &plugin.handler) {
             handler(request, state)?;
         }
     }
@@ -315,7 +316,7 @@ pub fn mutate(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), A
 /// Returns the first plugin's rejection.
 pub(crate) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     for plugin in PLUGINS {
-        if let (true, AdmissionHandler::Validate(handler)) = (plugin.handles(request), &plugin.handler) {
+        if let (true, MutateOrValidateFn::Validate(handler)) = (plugin.handles(request), &plugin.handler) {
             handler(request, state)?;
         }
     }
@@ -323,7 +324,7 @@ pub(crate) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<
 }
 
 /// Returns the warnings and audit annotations for the mutated object.
-pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionDiagnostics {
+pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionWarningsAndAnnotations {
     pod_security::diagnostics(request, state)
 }
 

@@ -1,15 +1,15 @@
 //! Tests of the admission plugins on a small cluster.
 
-use objects::{Kinds, meta};
+use objects::{ServedKindSet, meta};
 use serde_json::{Value, json};
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest, mutate, validate};
 use crate::auth::authorizer::UserIdentity;
-use crate::harness::ControlHarness;
+use crate::harness::ControllerTestHarness;
 
 /// Admits one write as the API server does, and returns the object as it would be stored.
 fn admit(
-    world: &ControlHarness,
+    world: &ControllerTestHarness,
     user: &UserIdentity,
     operation: AdmissionOperation,
     resource: (&str, &str),
@@ -17,7 +17,7 @@ fn admit(
     old: Option<&Value>,
     seed: u64,
 ) -> Result<Value, AdmissionError> {
-    let kind = Kinds::builtin().by_resource(resource.0, resource.1).expect("a built-in kind");
+    let kind = ServedKindSet::builtin().by_resource(resource.0, resource.1).expect("a built-in kind");
     let mut object = object;
     kind.default(&mut object);
     let mut request = AdmissionRequest {
@@ -48,7 +48,7 @@ fn admin() -> UserIdentity {
     UserIdentity::authenticated("admin", vec!["system:masters".into()])
 }
 
-fn create(world: &ControlHarness, resource: (&str, &str), object: Value) -> Result<Value, AdmissionError> {
+fn create(world: &ControllerTestHarness, resource: (&str, &str), object: Value) -> Result<Value, AdmissionError> {
     admit(world, &admin(), AdmissionOperation::Create, resource, object, None, 7)
 }
 
@@ -58,7 +58,7 @@ fn service(name: &str, spec: Value) -> Value {
 
 #[test]
 fn namespaces_get_a_label_and_finalizer_and_system_ones_are_protected() {
-    let world = ControlHarness::new();
+    let world = ControllerTestHarness::new();
     let created = create(&world, ("", "namespaces"), json!({"metadata": {"name": "shop"}})).expect("admitted");
     assert_eq!(created["metadata"]["labels"], json!({"kubernetes.io/metadata.name": "shop"}));
     assert_eq!(created["spec"]["finalizers"], json!(["kubernetes"]));
@@ -71,7 +71,7 @@ fn namespaces_get_a_label_and_finalizer_and_system_ones_are_protected() {
 
 #[test]
 fn pods_get_a_default_account_priority_and_tolerations() {
-    let world = ControlHarness::new();
+    let world = ControllerTestHarness::new();
     let pod = |spec: Value| create(&world, ("", "pods"), pod(spec)).expect("admitted");
     let created = pod(json!({}));
     assert_eq!(created["spec"]["serviceAccountName"], json!("default"));
@@ -109,7 +109,7 @@ fn assert_rejected(result: Result<Value, AdmissionError>, reason: &str) {
 
 #[test]
 fn objects_are_created_only_in_active_namespaces() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let gone = world.create("", "namespaces", json!({"metadata": {"name": "gone", "finalizers": ["example.com/x"]}}));
     world.settle();
     world.delete(&gone);
@@ -135,7 +135,7 @@ fn objects_are_created_only_in_active_namespaces() {
 
 #[test]
 fn pods_run_as_accounts_that_exist() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let robot = || pod(json!({"serviceAccountName": "robot"}));
     assert_rejected(
         create(&world, ("", "pods"), robot()),
@@ -163,7 +163,7 @@ fn pods_run_as_accounts_that_exist() {
 
 #[test]
 fn pods_get_the_token_of_their_account() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     world.settings.mount_tokens = true;
     let account = |name: &str, automount: bool| json!({"metadata": {"name": name, "namespace": "default"}, "automountServiceAccountToken": automount});
     world.create("", "serviceaccounts", account("robot", true));
@@ -192,7 +192,7 @@ fn pods_get_the_token_of_their_account() {
     let own = json!({"volumes": [{"name": "own", "emptyDir": {}}], "containers": [
         {"name": "c", "image": "i", "volumeMounts": [{"name": "own", "mountPath": token_dir}]}]});
     assert_eq!(created(own)["spec"]["volumes"].as_array().map(Vec::len), Some(1));
-    let mut older = ControlHarness::with_version(4);
+    let mut older = ControllerTestHarness::with_version(4);
     older.settings.mount_tokens = true;
     let created = create(&older, ("", "pods"), pod(json!({}))).expect("admitted");
     assert_eq!(created["spec"]["volumes"], Value::Null, "an older master would reject the volume");
@@ -200,13 +200,13 @@ fn pods_get_the_token_of_their_account() {
 
 #[test]
 fn runtime_class_sets_overhead_and_scheduling() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let class = json!({
         "metadata": {"name": "sealed"}, "handler": "runsc", "overhead": {"podFixed": {"cpu": "100m"}},
         "scheduling": {"nodeSelector": {"sealed": "yes"}, "tolerations": [{"key": "sealed", "operator": "Exists"}]},
     });
     world.create("node.k8s.io", "runtimeclasses", class);
-    let of = |world: &ControlHarness, spec: Value| create(world, ("", "pods"), pod(spec));
+    let of = |world: &ControllerTestHarness, spec: Value| create(world, ("", "pods"), pod(spec));
     let created = of(&world, json!({"runtimeClassName": "sealed", "nodeSelector": {"zone": "a"}})).expect("admitted");
     assert_eq!(created["spec"]["overhead"], json!({"cpu": "100m"}));
     assert_eq!(created["spec"]["nodeSelector"], json!({"sealed": "yes", "zone": "a"}));
@@ -233,10 +233,10 @@ fn runtime_class_sets_overhead_and_scheduling() {
 
 #[test]
 fn priority_is_resolved_from_the_priority_class() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let class = |name: &str, value: i64, default: bool| json!({"metadata": {"name": name}, "value": value, "globalDefault": default, "preemptionPolicy": "Never"});
     let classes = ("scheduling.k8s.io", "priorityclasses");
-    let of = |world: &ControlHarness, spec: Value| create(world, ("", "pods"), pod(spec));
+    let of = |world: &ControllerTestHarness, spec: Value| create(world, ("", "pods"), pod(spec));
     let priority_of =
         |created: &Value| (created["spec"]["priorityClassName"].clone(), created["spec"]["priority"].clone());
     assert_eq!(priority_of(&of(&world, json!({})).expect("admitted")), (Value::Null, json!(0)));
@@ -286,7 +286,7 @@ fn range(limits: Value) -> Value {
 
 #[test]
 fn containers_get_limit_range_defaults() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let limits =
         json!([{"type": "Container", "default": {"cpu": "2", "memory": "1Gi"}, "defaultRequest": {"cpu": "1"}}]);
     world.create("", "limitranges", range(limits));
@@ -347,7 +347,7 @@ fn limit_range_violations_are_rejected() {
             "[maximum cpu usage per Pod is 1, but limit is 2, maximum memory usage per Pod is 1Gi, but limit is 2Gi]",
         ),
     ] {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         world.create("", "limitranges", range(json!([limit])));
         let mut containers = containers;
         for (i, container) in containers.as_array_mut().into_iter().flatten().enumerate() {
@@ -371,11 +371,11 @@ fn claim(class: Value, storage: &str) -> Value {
 #[test]
 fn limit_ranges_apply_to_claims() {
     const CLAIMS: (&str, &str) = ("", "persistentvolumeclaims");
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let limit = json!({"type": "PersistentVolumeClaim", "min": {"storage": "1Gi"}, "max": {"storage": "2Gi"}});
     let mut bound = claim(json!("c"), "3Gi");
     meta::set(&mut bound, &["status"], json!({"phase": "Bound", "capacity": {"storage": "3Gi"}}));
-    Kinds::builtin().by_resource("", CLAIMS.1).expect("a kind").default(&mut bound);
+    ServedKindSet::builtin().by_resource("", CLAIMS.1).expect("a kind").default(&mut bound);
     world.create("", "limitranges", range(json!([limit])));
     assert!(create(&world, CLAIMS, claim(json!("c"), "2Gi")).is_ok());
     assert_rejected(
@@ -397,12 +397,12 @@ fn limit_ranges_apply_to_claims() {
 /// The resources of an existing pod change only through a resize.
 #[test]
 fn limit_ranges_apply_to_resized_pods() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     world.create("", "limitranges", range(json!([{"type": "Container", "max": {"cpu": "1"}}])));
     let asks =
         |cpu: &str| pod(json!({"containers": [{"name": "c", "image": "i:1", "resources": {"limits": {"cpu": cpu}}}]}));
     let mut large = asks("2");
-    Kinds::builtin().by_resource("", "pods").expect("a kind").default(&mut large);
+    ServedKindSet::builtin().by_resource("", "pods").expect("a kind").default(&mut large);
     let update = |new: Value| admit(&world, &admin(), AdmissionOperation::Update, ("", "pods"), new, Some(&large), 1);
     assert!(update(large.clone()).is_ok(), "it was there before");
     assert_rejected(update(asks("3")), "maximum cpu usage per Container is 1, but limit is 3");
@@ -411,14 +411,14 @@ fn limit_ranges_apply_to_resized_pods() {
 
 #[test]
 fn the_newest_default_class_is_taken() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let storage = |name: &str| {
         json!({
             "metadata": {"name": name, "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
             "provisioner": "example.com/disk",
         })
     };
-    let class = |world: &ControlHarness, class: Value| {
+    let class = |world: &ControllerTestHarness, class: Value| {
         let created = create(world, ("", "persistentvolumeclaims"), claim(class, "1Gi")).expect("admitted");
         created["spec"]["storageClassName"].clone()
     };
@@ -452,7 +452,7 @@ fn the_newest_default_class_is_taken() {
 
 #[test]
 fn quotas_require_pods_to_specify_limited_resources() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let hard = json!({"cpu": "9", "limits.memory": "9Gi", "pods": "9"});
     let quota =
         json!({"metadata": {"name": "q", "namespace": "default"}, "spec": {"hard": hard, "scopes": ["NotBestEffort"]}});
@@ -483,7 +483,7 @@ fn quotas_require_pods_to_specify_limited_resources() {
 
 #[test]
 fn cluster_ips_are_allocated_and_validated() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let created = create(&world, ("", "services"), service("a", json!({"ports": [{"port": 80}]}))).expect("admitted");
     let ip: std::net::Ipv4Addr = meta::text(&created, &["spec", "clusterIP"]).parse().expect("an address");
     assert!(world.settings.service_cidr.contains(&ip));
@@ -516,7 +516,7 @@ fn cluster_ips_are_allocated_and_validated() {
 
 #[test]
 fn a_port_of_an_external_address_belongs_to_one_namespace() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     world.settings.network.external_ips = "192.0.2.0/24".parse().expect("a range");
     world.settings.network.load_balancer_pool = "192.0.2.10-20".parse().expect("a range");
     let external =
@@ -542,7 +542,7 @@ fn a_port_of_an_external_address_belongs_to_one_namespace() {
 
 #[test]
 fn node_ports_follow_the_service_type() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let spec = json!({"type": "NodePort", "ports": [{"name": "t", "port": 53}, {"name": "u", "port": 53, "protocol": "UDP"}, {"name": "x", "port": 80}]});
     let created = create(&world, ("", "services"), service("a", spec)).expect("admitted");
     let ports = |service: &Value| -> Vec<i64> {
@@ -577,7 +577,7 @@ fn node_ports_follow_the_service_type() {
     }
     let outer = update(outer);
     assert_eq!(meta::text(&outer, &["spec", "clusterIP"]), "");
-    let services = Kinds::builtin().by_resource("", "services").expect("a built-in kind");
+    let services = ServedKindSet::builtin().by_resource("", "services").expect("a built-in kind");
     assert_eq!(services.allocations(&outer), Vec::<String>::new());
 
     let taken = service("b", json!({"type": "NodePort", "ports": [{"port": 1, "nodePort": first[2]}]}));
@@ -587,7 +587,7 @@ fn node_ports_follow_the_service_type() {
 
 #[test]
 fn requested_node_ports_are_kept() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let services = ("", "services");
     let balancer = |ports: Value| {
         let spec = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false,
@@ -622,7 +622,7 @@ fn requested_node_ports_are_kept() {
 
 #[test]
 fn create_is_rejected_when_the_service_cidr_is_full() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     world.settings.service_cidr = "10.9.0.0/30".parse().expect("a network");
     let one = create(&world, ("", "services"), service("a", json!({"ports": [{"port": 80}]}))).expect("admitted");
     assert_eq!(one["spec"]["clusterIP"], json!("10.9.0.2"), "the first address is the API's, the last the broadcast's");
@@ -633,8 +633,10 @@ fn create_is_rejected_when_the_service_cidr_is_full() {
 
 #[test]
 fn a_node_cannot_change_its_spec_finalizers_or_owners() {
-    let (world, old) =
-        (ControlHarness::with_nodes(1), json!({"metadata": {"name": "node-1"}, "spec": {"unschedulable": true}}));
+    let (world, old) = (
+        ControllerTestHarness::with_nodes(1),
+        json!({"metadata": {"name": "node-1"}, "spec": {"unschedulable": true}}),
+    );
     for (path, value, is_allowed) in [
         (["metadata", "annotations"], json!({"a": "b"}), true),
         (["metadata", "finalizers"], json!(["a.example/stay"]), false),
@@ -651,7 +653,8 @@ fn a_node_cannot_change_its_spec_finalizers_or_owners() {
 
 #[test]
 fn only_its_node_can_create_a_mirror_pod() {
-    let (world, mut pod) = (ControlHarness::with_nodes(1), crate::harness::pod("p", json!({"nodeName": "node-1"})));
+    let (world, mut pod) =
+        (ControllerTestHarness::with_nodes(1), crate::harness::pod("p", json!({"nodeName": "node-1"})));
     pod["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "the uid of another's pod"});
     let may = |user| admit(&world, &user, AdmissionOperation::Create, ("", "pods"), pod.clone(), None, 1).is_ok();
     assert_eq!([UserIdentity::node("node-1"), UserIdentity::node("node-2"), admin()].map(may), [true, false, false]);
@@ -659,7 +662,7 @@ fn only_its_node_can_create_a_mirror_pod() {
 
 #[test]
 fn a_node_can_set_only_kubelet_labels() {
-    let world = ControlHarness::with_nodes(1);
+    let world = ControllerTestHarness::with_nodes(1);
     let node = UserIdentity::node("node-1");
     let labelled = |labels: Value| json!({"metadata": {"name": "node-1", "labels": labels}});
     for (label, is_allowed) in [
@@ -691,7 +694,7 @@ fn a_node_can_set_only_kubelet_labels() {
 
 #[test]
 fn a_node_can_write_only_its_own_objects() {
-    let world = ControlHarness::with_nodes(2);
+    let world = ControllerTestHarness::with_nodes(2);
     let node = UserIdentity::node("node-1");
     let pod = |bound: &str| json!({"metadata": {"name": "p", "namespace": "default"}, "spec": {"nodeName": bound, "containers": [{"name": "c", "image": "i"}]}});
     let named = |name: &str| json!({"metadata": {"name": name}});
@@ -718,7 +721,7 @@ fn a_node_can_write_only_its_own_objects() {
 
 #[test]
 fn node_restrictions_apply_to_api_requests() {
-    let world = ControlHarness::with_nodes(2);
+    let world = ControllerTestHarness::with_nodes(2);
     let node = json!({"metadata": {"name": "node-1"}});
     let pod = json!({"metadata": {"name": "p", "namespace": "default"}, "spec": {"nodeName": "node-1"}});
     let event = json!({"metadata": {"name": "e", "namespace": "default"}, "source": {"host": "node-1"},
@@ -741,7 +744,7 @@ fn node_restrictions_apply_to_api_requests() {
     ] {
         let mut new = old.clone();
         meta::set(&mut new, &path, value);
-        let kind = objects::Kinds::builtin().by_resource("", resource).expect("a kind");
+        let kind = objects::ServedKindSet::builtin().by_resource("", resource).expect("a kind");
         let request = AdmissionRequest {
             kind,
             subresource: "",

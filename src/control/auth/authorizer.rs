@@ -151,13 +151,13 @@ impl RequestAuthorizer {
         user: &UserIdentity,
         attributes: &AuthorizationAttributes,
         state: &State,
-    ) -> Result<(), Box<Forbidden>> {
+    ) -> Result<(), Box<AuthorizationDeniedError>> {
         let AuthorizationDecision { allowed, reason } = self.decide(user, attributes, state);
         if allowed {
             return Ok(());
         }
         let attributes = with_effective_namespace(attributes).into_owned();
-        Err(Box::new(Forbidden { user: user.name.clone(), attributes, reason }))
+        Err(Box::new(AuthorizationDeniedError { user: user.name.clone(), attributes, reason }))
     }
 
     /// Returns the RBAC rules that apply to a user in a namespace. For a node, the result is marked as incomplete.
@@ -184,7 +184,7 @@ fn with_effective_namespace(attributes: &AuthorizationAttributes) -> Cow<'_, Aut
 
 /// The error for a request that its user may not make. It displays as the message of Kubernetes' 403 response.
 #[derive(Clone, Debug)]
-pub struct Forbidden {
+pub struct AuthorizationDeniedError {
     /// The name of the user who made the request.
     pub user: String,
     /// The request that was denied.
@@ -193,9 +193,9 @@ pub struct Forbidden {
     pub reason: String,
 }
 
-impl std::error::Error for Forbidden {}
+impl std::error::Error for AuthorizationDeniedError {}
 
-impl std::fmt::Display for Forbidden {
+impl std::fmt::Display for AuthorizationDeniedError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&forbidden_message(&self.user, &self.attributes))?;
         if self.reason.is_empty() { Ok(()) } else { write!(f, ": {}", self.reason) }
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_node_can_read_only_objects_that_its_pods_reference() {
-        let mut world = crate::harness::ControlHarness::with_nodes(2);
+        let mut world = crate::harness::ControllerTestHarness::with_nodes(2);
         let pod = json!({
             "metadata": {"name": "p", "namespace": "default"},
             "spec": {

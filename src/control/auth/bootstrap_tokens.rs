@@ -12,7 +12,7 @@ use serde_json::Value;
 use state::{Key, State};
 
 use crate::auth::authorizer::UserIdentity;
-use crate::auth::tokens::{AuthenticatedToken, ISSUER, InvalidTokenError};
+use crate::auth::tokens::{ISSUER, InvalidTokenError, TokenAuthenticationResult};
 use crate::object::encryption::{self, SecretEncryptor};
 use crate::object::header::SecretHeader;
 use crate::object::{json, record};
@@ -42,7 +42,7 @@ pub fn authenticate(
     state: &State,
     encryptor: Option<&dyn SecretEncryptor>,
     now: Timestamp,
-) -> Result<AuthenticatedToken, InvalidTokenError> {
+) -> Result<TokenAuthenticationResult, InvalidTokenError> {
     // The Secret may just have been created through another master.
     let unknown =
         || InvalidTokenError::InCurrentState(format!("the bootstrap token {id} is unknown or does not match"));
@@ -81,7 +81,7 @@ pub fn authenticate(
         ));
     }
     let user = UserIdentity::authenticated(format!("system:bootstrap:{id}"), groups.into_iter().collect());
-    Ok(AuthenticatedToken { user, audiences: vec![ISSUER.to_owned()], valid_until: until.as_second() })
+    Ok(TokenAuthenticationResult { user, audiences: vec![ISSUER.to_owned()], valid_until: until.as_second() })
 }
 
 fn secret_value(secret: &Value, name: &str) -> String {

@@ -99,11 +99,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
 
     #[test]
     fn a_secret_is_populated_once_and_deleted_with_its_account() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         let account = world.create("", "serviceaccounts", json!({"metadata": {"name": "ci", "namespace": "default"}}));
         let [secret, other] = ["s", "t"].map(|name| {
             let metadata =
@@ -111,9 +111,10 @@ mod tests {
             let key = world.create("", "secrets", json!({"type": SECRET_TYPE, "metadata": metadata}));
             crate::object::record::decode::<Secret>(world.state.get(&key).expect("there")).expect("a Secret")
         });
-        let need = |world: &ControlHarness, secret: &Secret, current_claims: Option<&ServiceAccountTokenClaims>| {
-            reconcile(secret, current_claims, &world.state, world.now, "id".into())
-        };
+        let need =
+            |world: &ControllerTestHarness, secret: &Secret, current_claims: Option<&ServiceAccountTokenClaims>| {
+                reconcile(secret, current_claims, &world.state, world.now, "id".into())
+            };
         let ServiceAccountTokenSecretAction::IssueToken(claims) = need(&world, &secret, None) else {
             panic!("it needs a token")
         };

@@ -159,7 +159,7 @@ pub enum InvalidTokenError {
 
 /// The result of authenticating a bearer token: its user, audiences and expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AuthenticatedToken {
+pub struct TokenAuthenticationResult {
     /// The user that the token authenticates as.
     pub user: UserIdentity,
     /// The requested audiences for which the token is valid.
@@ -325,7 +325,7 @@ pub fn authenticate(
     audiences: &[String],
     state: &State,
     now: Timestamp,
-) -> Result<AuthenticatedToken, InvalidTokenError> {
+) -> Result<TokenAuthenticationResult, InvalidTokenError> {
     let invalid = |reason: &str| Err(InvalidTokenError::Permanent(reason.to_owned()));
     let now_s = now.as_second();
     if claims.iss != ISSUER {
@@ -361,7 +361,7 @@ pub fn authenticate(
     if let (Some(node), None) = (node, pod) {
         check_exists(state, "nodes", "", node, now)?;
     }
-    Ok(AuthenticatedToken { user: user_from_claims(claims), audiences, valid_until: until })
+    Ok(TokenAuthenticationResult { user: user_from_claims(claims), audiences, valid_until: until })
 }
 
 fn check_exists(
@@ -412,14 +412,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(1_800_000_000 + second).expect("a time")
     }
 
-    fn world() -> ControlHarness {
-        let mut world = ControlHarness::with_nodes(2);
+    fn world() -> ControllerTestHarness {
+        let mut world = ControllerTestHarness::with_nodes(2);
         let meta = |name: &str| json!({"name": name, "namespace": "default"});
         world.create("", "serviceaccounts", json!({"metadata": meta("app")}));
         world.create("", "serviceaccounts", json!({"metadata": meta("other")}));
@@ -436,7 +436,7 @@ mod tests {
         world
     }
 
-    fn uid(world: &ControlHarness, resource: &str, name: &str) -> String {
+    fn uid(world: &ControllerTestHarness, resource: &str, name: &str) -> String {
         let namespace = if resource == "nodes" { "" } else { "default" };
         world.state.get(&Key::new("", resource, namespace, name)).expect("there").header.uid.clone()
     }
@@ -457,7 +457,7 @@ mod tests {
         }
     }
 
-    fn issued(world: &ControlHarness, wanted: &TokenRequestParams) -> ServiceAccountTokenClaims {
+    fn issued(world: &ControllerTestHarness, wanted: &TokenRequestParams) -> ServiceAccountTokenClaims {
         issue(wanted, &UserIdentity::default(), &world.state, at(0), "id".into()).expect("issued")
     }
 
@@ -538,10 +538,11 @@ mod tests {
 
     #[test]
     fn a_token_is_invalid_after_expiry_or_deletion_of_its_objects() {
-        let check = |claims: &ServiceAccountTokenClaims, audiences: &[&str], world: &ControlHarness, second: i64| {
-            let audiences: Vec<String> = audiences.iter().map(|audience| (*audience).to_owned()).collect();
-            authenticate(claims, &audiences, &world.state, at(second)).map(|holder| holder.audiences)
-        };
+        let check =
+            |claims: &ServiceAccountTokenClaims, audiences: &[&str], world: &ControllerTestHarness, second: i64| {
+                let audiences: Vec<String> = audiences.iter().map(|audience| (*audience).to_owned()).collect();
+                authenticate(claims, &audiences, &world.state, at(second)).map(|holder| holder.audiences)
+            };
         let mut world = world();
         let plain = issued(&world, &token_request(None));
         let for_others =

@@ -19,7 +19,7 @@ use objects::typed::{DecodeError, items};
 use state::{Key, Record, State};
 
 use super::behavior::HpaScalingBehavior;
-use super::{ContainerUsage, HpaMetricSamples};
+use super::{ContainerResourceUsage, HpaMetricSamples};
 use crate::network;
 use crate::network::traffic::{self, NodeToPodTrafficRate};
 use crate::object::header::PodHeader;
@@ -86,7 +86,7 @@ pub enum HpaMetricError {
 }
 
 /// The workload that an autoscaler scales, with the samples needed to evaluate its metrics.
-pub struct ScaleTarget<'a> {
+pub struct HpaScaleTargetWithMetrics<'a> {
     /// The cluster state in which the autoscaler is reconciled.
     pub state: &'a State,
     /// Namespace of the autoscaler and its target.
@@ -104,7 +104,7 @@ pub struct ScaleTarget<'a> {
 }
 
 /// The result of evaluating one metric of an autoscaler.
-pub struct MetricRecommendation {
+pub struct HpaReplicaRecommendation {
     /// The replica count that the metric recommends.
     pub replicas: i64,
     /// The metric's entry for the autoscaler's `status.currentMetrics`.
@@ -145,12 +145,12 @@ fn positive_milli(amount: Option<&ApiQuantity>) -> Option<f64> {
     amount.map(|amount| quantity::milli(&amount.0) as f64).filter(|milli| *milli > 0.0)
 }
 
-impl ScaleTarget<'_> {
+impl HpaScaleTargetWithMetrics<'_> {
     /// Evaluates one entry of `spec.metrics`.
     ///
     /// # Errors
     /// Returns the reason why the metric is unavailable.
-    pub fn evaluate(&self, spec: &MetricSpec) -> Result<MetricRecommendation, HpaMetricError> {
+    pub fn evaluate(&self, spec: &MetricSpec) -> Result<HpaReplicaRecommendation, HpaMetricError> {
         let mut status = MetricStatus { type_: spec.type_.clone(), ..MetricStatus::default() };
         let (replicas, name) = match (spec.type_.as_str(), spec) {
             ("Resource", MetricSpec { resource: Some(ResourceMetricSource { name, target }), .. }) => {
@@ -183,7 +183,7 @@ impl ScaleTarget<'_> {
             }
             _ => return Err(HpaMetricError::MissingSource),
         };
-        Ok(MetricRecommendation { replicas, status, name: name.clone() })
+        Ok(HpaReplicaRecommendation { replicas, status, name: name.clone() })
     }
 
     fn is_within_tolerance(&self, ratio: f64) -> bool {
@@ -197,7 +197,7 @@ impl ScaleTarget<'_> {
         container: Option<&str>,
         target: &MetricTarget,
     ) -> Result<MetricReading, HpaMetricError> {
-        let milli_used: fn(&ContainerUsage) -> f64 = match resource {
+        let milli_used: fn(&ContainerResourceUsage) -> f64 = match resource {
             "cpu" => |usage| usage.cpu_millis,
             "memory" => |usage| usage.memory_bytes * 1e3,
             _ => return Err(HpaMetricError::UnknownResource),

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAutoscalerStatus, MetricStatus};
 use objects::selector::LabelSelector;
-use objects::typed::{self, DecodeError, Typed, items};
+use objects::typed::{self, DecodeError, TypedApiObject, items};
 use objects::{Kind, meta};
 use state::{Key, Record, State};
 
@@ -25,9 +25,9 @@ use crate::network::traffic::NodeToPodTrafficRate;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{AutoscalerHeader, PodHeader};
 use crate::object::{event, query, record, write};
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 use behavior::{HpaScaleHistory, HpaScalingBehavior};
-use metrics::{MetricRecommendation, ScaleTarget};
+use metrics::{HpaReplicaRecommendation, HpaScaleTargetWithMetrics};
 
 /// API group and resource name of HorizontalPodAutoscalers.
 pub const AUTOSCALERS: (&str, &str) = ("autoscaling", "horizontalpodautoscalers");
@@ -39,7 +39,7 @@ const MAX_METRICS: usize = 64;
 
 /// The latest resource usage of one container.
 #[derive(Clone, Debug)]
-pub struct ContainerUsage {
+pub struct ContainerResourceUsage {
     /// The name of the container.
     pub name: String,
     /// The container's CPU usage in millicores.
@@ -52,18 +52,18 @@ pub struct ContainerUsage {
 #[derive(Debug, Default)]
 pub struct HpaMetricSamples {
     /// The resource usage of each pod's containers, by pod UID.
-    pub usage: BTreeMap<String, Vec<ContainerUsage>>,
+    pub usage: BTreeMap<String, Vec<ContainerResourceUsage>>,
     /// Service traffic by namespace; `None` if no proxy has reported yet.
     pub traffic: Option<BTreeMap<String, Vec<NodeToPodTrafficRate>>>,
 }
 
 /// Reconciles HorizontalPodAutoscalers, and keeps what it has to remember about each one by UID.
 #[derive(Debug, Default)]
-pub struct HpaController(BTreeMap<String, HpaRememberedState>);
+pub struct HpaController(BTreeMap<String, HpaStateBetweenReconciles>);
 
 /// The in-memory state of one HorizontalPodAutoscaler.
 #[derive(Debug, Default)]
-struct HpaRememberedState {
+struct HpaStateBetweenReconciles {
     /// The recent recommendations and scale events; `None` until the target has been found.
     history: Option<HpaScaleHistory>,
     /// The time of the last status update in milliseconds since the Unix epoch.
@@ -92,15 +92,15 @@ struct HpaTargetObject<'a> {
 }
 
 /// The working state of one reconciliation of a HorizontalPodAutoscaler.
-struct HpaReconcileState<'a> {
+struct SingleHpaReconciler<'a> {
     state: &'a State,
     namespace: &'a str,
-    autoscaler: &'a Typed<HorizontalPodAutoscaler>,
+    autoscaler: &'a TypedApiObject<HorizontalPodAutoscaler>,
     /// The autoscaler's new status.
     status: HorizontalPodAutoscalerStatus,
     cx: &'a mut ReconcileContext,
     /// The writes to apply atomically with the autoscaler's status update.
-    writes: WriteIntent,
+    writes: PreAdmissionWriteBatch,
 }
 
 impl HpaController {
@@ -120,21 +120,21 @@ impl HpaController {
         key: &Key,
         samples: &HpaMetricSamples,
         cx: &mut ReconcileContext,
-    ) -> Result<Option<WriteIntent>, DecodeError> {
+    ) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
         let Some(current) = state.get(key).filter(|current| current.header.deletion_ms == 0) else { return Ok(None) };
         let memory = self.0.entry(current.header.uid.clone()).or_default();
-        let mut autoscaler: Typed<HorizontalPodAutoscaler> = record::read(current)?;
+        let mut autoscaler: TypedApiObject<HorizontalPodAutoscaler> = record::read(current)?;
         let before = autoscaler.status.clone().unwrap_or_default();
-        let mut sync = HpaReconcileState {
+        let mut sync = SingleHpaReconciler {
             state,
             namespace: &key.namespace,
             autoscaler: &autoscaler,
             status: before.clone(),
             cx,
-            writes: WriteIntent::default(),
+            writes: PreAdmissionWriteBatch::default(),
         };
         sync.scale(&mut memory.history, samples);
-        let HpaReconcileState { status, writes, .. } = sync;
+        let SingleHpaReconciler { status, writes, .. } = sync;
         let only_metrics_changed = writes.is_empty()
             && (before.current_replicas, before.desired_replicas) == (status.current_replicas, status.desired_replicas)
             && before.conditions == status.conditions;
@@ -148,8 +148,8 @@ impl HpaController {
     }
 }
 
-impl<'a> HpaReconcileState<'a> {
-    fn add_write(&mut self, intent: Option<WriteIntent>) {
+impl<'a> SingleHpaReconciler<'a> {
+    fn add_write(&mut self, intent: Option<PreAdmissionWriteBatch>) {
         self.writes = std::mem::take(&mut self.writes).and(intent);
     }
 
@@ -199,7 +199,7 @@ impl<'a> HpaReconcileState<'a> {
         let mut pods = query::selected(state, ("", "pods"), namespace, &selector);
         pods.retain(|(_, pod)| PodHeader::new(pod).is_active());
         let behavior = HpaScalingBehavior::from_spec(&self.autoscaler.spec);
-        let target = ScaleTarget { state, namespace, replicas, pods, behavior, samples, now_ms };
+        let target = HpaScaleTargetWithMetrics { state, namespace, replicas, pods, behavior, samples, now_ms };
         let history = history.get_or_insert_with(|| {
             HpaScaleHistory::new(replicas, typed::time_ms(&self.status.last_scale_time), now_ms)
         });
@@ -226,7 +226,7 @@ impl<'a> HpaReconcileState<'a> {
     }
 
     /// Returns the highest replica count that any metric recommends, with the reason for the rescale Event.
-    fn recommend(&mut self, target: &ScaleTarget<'_>) -> (i64, String) {
+    fn recommend(&mut self, target: &HpaScaleTargetWithMetrics<'_>) -> (i64, String) {
         const LIMITS: &str = "minReplicas and maxReplicas";
         let autoscaler = self.autoscaler;
         let metrics = items(&autoscaler.spec.metrics);
@@ -238,7 +238,7 @@ impl<'a> HpaReconcileState<'a> {
         let (mut statuses, mut recommendations, mut first_failure) = (Vec::new(), Vec::new(), None);
         for metric in metrics {
             match target.evaluate(metric) {
-                Ok(MetricRecommendation { replicas, status, name }) => {
+                Ok(HpaReplicaRecommendation { replicas, status, name }) => {
                     statuses.push(status);
                     recommendations.push((replicas, name));
                 }
@@ -267,7 +267,12 @@ impl<'a> HpaReconcileState<'a> {
     }
 
     /// Applies the stabilization windows, scaling policies and replica limits to a recommendation.
-    fn normalize(&mut self, target: &ScaleTarget<'_>, history: &mut HpaScaleHistory, recommendation: i64) -> i64 {
+    fn normalize(
+        &mut self,
+        target: &HpaScaleTargetWithMetrics<'_>,
+        history: &mut HpaScaleHistory,
+        recommendation: i64,
+    ) -> i64 {
         use std::cmp::Ordering::{Equal, Greater, Less};
         let stable = history.stabilize(&target.behavior, target.replicas, recommendation, target.now_ms);
         let allowed = history.limit(&target.behavior, target.replicas, stable, target.now_ms);

@@ -5,19 +5,19 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::harness::{ControlHarness, deployment, named, with};
+use crate::harness::{ControllerTestHarness, deployment, named, with};
 use crate::network::traffic::REQUESTS;
 
 /// Test fixture with an autoscaler for four pods that request 100m CPU each, behind a Service and an Ingress.
 struct HpaFixture {
-    world: ControlHarness,
+    world: ControllerTestHarness,
     autoscaler: HpaController,
     key: Key,
 }
 
 impl HpaFixture {
     fn new(spec: Value) -> Self {
-        let (mut world, mut web) = (ControlHarness::with_nodes(1), deployment("web", 4));
+        let (mut world, mut web) = (ControllerTestHarness::with_nodes(1), deployment("web", 4));
         web["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "100m"}});
         world.create("apps", "deployments", web);
         world.create("", "services", named("web", json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
@@ -46,7 +46,7 @@ impl HpaFixture {
             pod,
             rates: [each; 5],
         });
-        let usage = ContainerUsage { name: "c".into(), cpu_millis: each, memory_bytes: each };
+        let usage = ContainerResourceUsage { name: "c".into(), cpu_millis: each, memory_bytes: each };
         let samples = HpaMetricSamples {
             usage: pods.iter().map(|(_, pod)| (pod.header.uid.clone(), vec![usage.clone()])).collect(),
             traffic: Some([("default".into(), flows.collect())].into()),

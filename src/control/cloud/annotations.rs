@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use objects::typed::{items, text};
 
 use super::load_balancers::MAX_PORTS;
-use super::model::{HEALTH_PORT, LoadBalancerListener, LoadBalancerOptions};
+use super::model::{CloudLoadBalancerSettings, HEALTH_PORT, LoadBalancerListener};
 
 /// Maximum edit distance from a known annotation name at which a name counts as a misspelling.
 const MAX_TYPO_DISTANCE: usize = 3;
@@ -23,10 +23,10 @@ const MAX_SOURCE_RANGES: usize = 1000;
 /// The annotation prefix that is reserved for load balancers on every provider.
 const COMMON_PREFIX: &str = "hactl.io/load-balancer";
 /// The annotations that every provider supports.
-const COMMON_ANNOTATIONS: &[(&str, LoadBalancerAnnotationMeaning)] = &[
-    ("hactl.io/load-balancer-name", LoadBalancerAnnotationMeaning::SharedName),
-    ("hactl.io/load-balancer-internal", LoadBalancerAnnotationMeaning::Internal(BOOLEANS)),
-    ("service.beta.kubernetes.io/load-balancer-source-ranges", LoadBalancerAnnotationMeaning::SourceRanges),
+const COMMON_ANNOTATIONS: &[(&str, LoadBalancerAnnotationKind)] = &[
+    ("hactl.io/load-balancer-name", LoadBalancerAnnotationKind::SharedName),
+    ("hactl.io/load-balancer-internal", LoadBalancerAnnotationKind::Internal(BOOLEANS)),
+    ("service.beta.kubernetes.io/load-balancer-source-ranges", LoadBalancerAnnotationKind::SourceRanges),
 ];
 const BOOLEANS: [&str; 2] = ["true", "false"];
 
@@ -34,7 +34,7 @@ const BOOLEANS: [&str; 2] = ["true", "false"];
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CloudLoadBalancerCapabilities {
     /// The provider's own annotations, by name.
-    pub annotations: &'static [(&'static str, LoadBalancerAnnotationMeaning)],
+    pub annotations: &'static [(&'static str, LoadBalancerAnnotationKind)],
     /// The annotation prefixes under which an unknown name is an error.
     pub reserved_prefixes: &'static [&'static str],
     /// Whether the provider's load balancers send traffic to node ports, so that every port needs one.
@@ -59,7 +59,7 @@ impl CloudLoadBalancerCapabilities {
 /// The property of a load balancer that a Service annotation sets, with the syntax of its value. Keywords are compared
 /// without regard to case.
 #[derive(Clone, Copy, Debug)]
-pub enum LoadBalancerAnnotationMeaning {
+pub enum LoadBalancerAnnotationKind {
     /// The name under which Services of one namespace share a load balancer.
     SharedName,
     /// The first keyword makes the load balancer internal, the second public. If annotations disagree, internal wins.
@@ -169,7 +169,7 @@ pub struct LoadBalancerSpec {
     /// Name of a shared load balancer. Services of one namespace with the same non-empty name share it.
     pub shared_name: String,
     /// Options that apply to the whole load balancer.
-    pub options: LoadBalancerOptions,
+    pub options: CloudLoadBalancerSettings,
     /// One listener for each port of the Service.
     pub listeners: Vec<LoadBalancerListener>,
 }
@@ -239,40 +239,40 @@ impl LoadBalancerAnnotationParser {
     fn apply(
         &mut self,
         name: &'static str,
-        meaning: LoadBalancerAnnotationMeaning,
+        meaning: LoadBalancerAnnotationKind,
         value: &str,
     ) -> Result<(), LoadBalancerAnnotationValueError> {
         let (options, listener) = (&mut self.spec.options, &mut self.listener_template);
         match meaning {
-            LoadBalancerAnnotationMeaning::SharedName => self.spec.shared_name = value.into(),
-            LoadBalancerAnnotationMeaning::Internal(keywords) => {
+            LoadBalancerAnnotationKind::SharedName => self.spec.shared_name = value.into(),
+            LoadBalancerAnnotationKind::Internal(keywords) => {
                 options.internal |= is_first_choice(value, &keywords)?;
                 self.has_scheme = true;
             }
-            LoadBalancerAnnotationMeaning::SourceRanges => listener.sources = list(value),
-            LoadBalancerAnnotationMeaning::Type { application, network, internal_by_default } => {
+            LoadBalancerAnnotationKind::SourceRanges => listener.sources = list(value),
+            LoadBalancerAnnotationKind::Type { application, network, internal_by_default } => {
                 options.application = is_first_choice(value, &[application, network, internal_by_default])?;
                 self.is_internal_by_default = value.eq_ignore_ascii_case(internal_by_default);
             }
-            LoadBalancerAnnotationMeaning::OneOf(keywords) => return is_first_choice(value, keywords).map(drop),
-            LoadBalancerAnnotationMeaning::Certificate => listener.certificate = printable(value)?,
-            LoadBalancerAnnotationMeaning::TlsPorts => {
+            LoadBalancerAnnotationKind::OneOf(keywords) => return is_first_choice(value, keywords).map(drop),
+            LoadBalancerAnnotationKind::Certificate => listener.certificate = printable(value)?,
+            LoadBalancerAnnotationKind::TlsPorts => {
                 (self.tls_ports, self.tls_ports_annotation) = (list(value), name);
                 if self.tls_ports.len() > MAX_PORTS {
                     return Err(LoadBalancerAnnotationValueError::TooManyPorts);
                 }
             }
-            LoadBalancerAnnotationMeaning::ProxyProtocol => listener.proxy_protocol = is_first_choice(value, &["*"])?,
-            LoadBalancerAnnotationMeaning::CrossZone => options.zonal = !is_first_choice(value, &BOOLEANS)?,
-            LoadBalancerAnnotationMeaning::GlobalAccess => options.global = is_first_choice(value, &BOOLEANS)?,
-            LoadBalancerAnnotationMeaning::HealthPath if !value.starts_with('/') => {
+            LoadBalancerAnnotationKind::ProxyProtocol => listener.proxy_protocol = is_first_choice(value, &["*"])?,
+            LoadBalancerAnnotationKind::CrossZone => options.zonal = !is_first_choice(value, &BOOLEANS)?,
+            LoadBalancerAnnotationKind::GlobalAccess => options.global = is_first_choice(value, &BOOLEANS)?,
+            LoadBalancerAnnotationKind::HealthPath if !value.starts_with('/') => {
                 return Err(LoadBalancerAnnotationValueError::RelativePath);
             }
-            LoadBalancerAnnotationMeaning::HealthPath => listener.health_path = printable(value)?,
-            LoadBalancerAnnotationMeaning::HealthInterval => listener.health_seconds = number(value, 5, 300)?,
-            LoadBalancerAnnotationMeaning::Address => options.address = value.into(),
-            LoadBalancerAnnotationMeaning::IdleMinutes { min, max } => listener.idle_minutes = number(value, min, max)?,
-            LoadBalancerAnnotationMeaning::DnsLabel => options.dns_label = printable(value)?,
+            LoadBalancerAnnotationKind::HealthPath => listener.health_path = printable(value)?,
+            LoadBalancerAnnotationKind::HealthInterval => listener.health_seconds = number(value, 5, 300)?,
+            LoadBalancerAnnotationKind::Address => options.address = value.into(),
+            LoadBalancerAnnotationKind::IdleMinutes { min, max } => listener.idle_minutes = number(value, min, max)?,
+            LoadBalancerAnnotationKind::DnsLabel => options.dns_label = printable(value)?,
         }
         Ok(())
     }

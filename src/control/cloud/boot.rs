@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::Node;
 use objects::typed::text;
 use state::{Key, State};
 
-use super::model::{CloudInstancePool, CloudResource};
-use super::spec::{CloudClusterSpec, MachineInstallSpec};
+use super::model::{CloudInstancePool, DesiredCloudResource};
+use super::spec::{CloudClusterSpec, CloudInitInstallFiles};
 use super::{CloudSettings, ObservedCloudState, journal};
 use crate::object::header::NodeHeader;
 use crate::object::{conditions, record};
@@ -42,7 +42,7 @@ pub(super) fn master_addresses(observed: &ObservedCloudState) -> String {
 }
 
 /// Returns whether user data is still usable: it has the current download URL and the address of a current master.
-pub(super) fn is_usable(user_data: &str, install: &MachineInstallSpec, observed: &ObservedCloudState) -> bool {
+pub(super) fn is_usable(user_data: &str, install: &CloudInitInstallFiles, observed: &ObservedCloudState) -> bool {
     user_data.contains(&quoted(&install.url))
         && observed.members.iter().any(|member| user_data.contains(&member.address))
 }
@@ -71,9 +71,11 @@ pub fn admitted_machines(state: &State, observed: &ObservedCloudState) -> BTreeM
         };
         let owner = if master { name } else { &instance.pool };
         let is_new = !has_joined && !instance.stopping && observed.listed_ms - since_ms < super::JOIN_TIMEOUT_MS;
-        let effect = is_new.then(|| journal::get(state, owner)).flatten().filter(journal::CloudJournalEntry::is_wanted);
-        let Some(CloudResource::Machine(machine) | CloudResource::Pool(CloudInstancePool { machine, .. })) =
-            effect.map(|one| one.resource)
+        let effect =
+            is_new.then(|| journal::get(state, owner)).flatten().filter(journal::CloudResourceStateEntry::is_wanted);
+        let Some(
+            DesiredCloudResource::Machine(machine) | DesiredCloudResource::Pool(CloudInstancePool { machine, .. }),
+        ) = effect.map(|one| one.resource)
         else {
             continue;
         };

@@ -19,12 +19,12 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::kinds::{ATTACHED, CLOUD_DRIVER, disk_in_use};
 use objects::quantity;
-use objects::typed::{self, Typed, text};
+use objects::typed::{self, TypedApiObject, text};
 use state::{Key, Record, State};
 
-use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
-use super::model::{CloudDisk, CloudError, CloudErrorKind, CloudResource};
-use super::spec::NamespaceLimits;
+use super::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
+use super::model::{CloudDisk, CloudError, CloudErrorKind, DesiredCloudResource};
+use super::spec::NamespaceCloudResourceLimits;
 use super::{ObservedCloudState, has_finalizer, nodes, read_or_warn, warn};
 use crate::controllers::node::node_lifecycle::is_out_of_service;
 use crate::controllers::storage::provision;
@@ -32,7 +32,7 @@ use crate::node::placement;
 use crate::object::header::{ClaimHeader, NodeHeader, PodHeader};
 use crate::object::write;
 use crate::storage::{self, CLAIMS, VolumeClaimSharingMode};
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 const FINALIZER: &str = "hactl.io/disk-cleanup";
 
@@ -43,14 +43,14 @@ struct NamespaceCloudDiskUsage {
     gib: u64,
 }
 
-/// Keeps the cloud disks of each namespace within its [`NamespaceLimits`].
+/// Keeps the cloud disks of each namespace within its [`NamespaceCloudResourceLimits`].
 struct NamespaceCloudDiskBudget {
-    limits: NamespaceLimits,
+    limits: NamespaceCloudResourceLimits,
     usage: BTreeMap<String, NamespaceCloudDiskUsage>,
 }
 
 impl NamespaceCloudDiskBudget {
-    fn new(state: &State, known: &BTreeMap<String, CloudJournalEntry>) -> Self {
+    fn new(state: &State, known: &BTreeMap<String, CloudResourceStateEntry>) -> Self {
         let mut usage = BTreeMap::<_, NamespaceCloudDiskUsage>::new();
         for effect in known.values().filter(|effect| effect.phase != CloudResourcePhase::Removed) {
             // A retained disk outlives its claim, and still counts.
@@ -59,12 +59,12 @@ impl NamespaceCloudDiskBudget {
                 Some(storage::claim_of(volume).map(|claim| claim.namespace).unwrap_or_default())
             };
             let namespace = state.by_uid(&effect.owner).map(|claim| claim.namespace.to_string()).or_else(from_volume);
-            if let (CloudResource::Disk(disk), Some(namespace)) = (&effect.resource, namespace) {
+            if let (DesiredCloudResource::Disk(disk), Some(namespace)) = (&effect.resource, namespace) {
                 let used = usage.entry(namespace).or_default();
                 *used = NamespaceCloudDiskUsage { disks: used.disks + 1, gib: used.gib + u64::from(disk.gib) };
             }
         }
-        Self { limits: NamespaceLimits::from_state(state), usage }
+        Self { limits: NamespaceCloudResourceLimits::from_state(state), usage }
     }
 
     /// Adds `more` to the usage of the claim's namespace, unless that would exceed a limit.
@@ -72,17 +72,21 @@ impl NamespaceCloudDiskBudget {
         let used = self.usage.entry(text(&claim.metadata.namespace).to_owned()).or_default();
         let total = NamespaceCloudDiskUsage { disks: used.disks + more.disks, gib: used.gib + more.gib };
         if more.disks > 0 && total.disks > self.limits.disks {
-            return Err(NamespaceLimits::exceeded("disks", self.limits.disks));
+            return Err(NamespaceCloudResourceLimits::exceeded("disks", self.limits.disks));
         }
         if more.gib > 0 && total.gib > self.limits.disk_gib {
-            return Err(NamespaceLimits::exceeded("diskGiB", self.limits.disk_gib));
+            return Err(NamespaceCloudResourceLimits::exceeded("diskGiB", self.limits.disk_gib));
         }
         *used = total;
         Ok(())
     }
 }
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+pub(super) fn reconcile(
+    state: &State,
+    observed: &ObservedCloudState,
+    cx: &mut ReconcileContext,
+) -> Vec<PreAdmissionWriteBatch> {
     let (known, mut writes) = (journal::all(state, "disk"), Vec::new());
     let mut budget = NamespaceCloudDiskBudget::new(state, &known);
     for (key, current) in state.list("", CLAIMS, None).filter(|(_, claim)| ClaimHeader::new(claim).is_pending()) {
@@ -94,7 +98,9 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
             continue;
         };
         if current.header.deletion_ms == 0
-            && !storage::candidate_volumes(state, key, &claim).iter().any(storage::CandidateVolume::is_reserved)
+            && !storage::candidate_volumes(state, key, &claim)
+                .iter()
+                .any(storage::CandidatePersistentVolume::is_reserved)
         {
             let created =
                 provision_claim(state, observed, (&name, known.get(&name)), (key, &*claim), &class, &mut budget, cx);
@@ -103,7 +109,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
     }
     let users = if known.is_empty() { BTreeMap::new() } else { claim_nodes(state) };
     for (name, effect) in &known {
-        let (CloudResource::Disk(disk), key) =
+        let (DesiredCloudResource::Disk(disk), key) =
             (&effect.resource, storage::volume_key(&provision::volume_name(&effect.owner)))
         else {
             continue;
@@ -121,7 +127,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
                     Some(None) => continue,
                     claim => claim.flatten(),
                 };
-                let disk_volume = CloudDiskVolume { state, observed, name, effect, disk, key: &key, current };
+                let disk_volume = CloudDiskPersistentVolume { state, observed, name, effect, disk, key: &key, current };
                 disk_volume.reconcile(volume, claim, &users, &mut budget, cx)
             }
             None if !effect.is_wanted() || is_awaited => None,
@@ -152,12 +158,12 @@ fn gib(claim: &PersistentVolumeClaim) -> u32 {
 fn provision_claim(
     state: &State,
     observed: &ObservedCloudState,
-    (name, effect): (&str, Option<&CloudJournalEntry>),
+    (name, effect): (&str, Option<&CloudResourceStateEntry>),
     (key, claim): (&Key, &PersistentVolumeClaim),
     class: &StorageClass,
     budget: &mut NamespaceCloudDiskBudget,
     cx: &mut ReconcileContext,
-) -> Result<Option<WriteIntent>, CloudError> {
+) -> Result<Option<PreAdmissionWriteBatch>, CloudError> {
     let Some(mut effect) = effect.cloned() else {
         let disk = disk_for_claim(state, observed, claim, class)?;
         if let Some(disk) = &disk {
@@ -167,15 +173,15 @@ fn provision_claim(
             journal::put(
                 state,
                 name,
-                &CloudJournalEntry {
+                &CloudResourceStateEntry {
                     owner: text(&claim.metadata.uid).into(),
-                    ..CloudJournalEntry::new(CloudResource::Disk(disk), cx)
+                    ..CloudResourceStateEntry::new(DesiredCloudResource::Disk(disk), cx)
                 },
             )
         }));
     };
     effect.failure().cloned().map_or(Ok(()), Err)?;
-    let (CloudResource::Disk(disk), CloudResourcePhase::Done) = (&mut effect.resource, effect.phase) else {
+    let (DesiredCloudResource::Disk(disk), CloudResourcePhase::Done) = (&mut effect.resource, effect.phase) else {
         return Ok(None);
     };
     disk.id.clone_from(&effect.outputs.id);
@@ -231,29 +237,29 @@ fn disk_for_claim(
 }
 
 /// A PersistentVolume together with its cloud disk and that disk's journal entry.
-struct CloudDiskVolume<'a> {
+struct CloudDiskPersistentVolume<'a> {
     state: &'a State,
     observed: &'a ObservedCloudState,
     name: &'a str,
-    effect: &'a CloudJournalEntry,
+    effect: &'a CloudResourceStateEntry,
     disk: &'a CloudDisk,
     key: &'a Key,
     current: &'a Record,
 }
 
-impl CloudDiskVolume<'_> {
+impl CloudDiskPersistentVolume<'_> {
     fn reconcile(
         &self,
-        mut volume: Typed<PersistentVolume>,
-        claim: Option<Typed<PersistentVolumeClaim>>,
+        mut volume: TypedApiObject<PersistentVolume>,
+        claim: Option<TypedApiObject<PersistentVolumeClaim>>,
         users: &BTreeMap<Key, &str>,
         budget: &mut NamespaceCloudDiskBudget,
         cx: &mut ReconcileContext,
-    ) -> Option<WriteIntent> {
+    ) -> Option<PreAdmissionWriteBatch> {
         let Self { state, name, effect, key, current, .. } = *self;
         let bound_to = storage::bound_uid(&volume);
         let deletes = claim.is_none() && !bound_to.is_empty() && storage::reclaim_policy(&volume) == "Delete";
-        let subject = claim.as_ref().map_or(volume.raw(), Typed::raw);
+        let subject = claim.as_ref().map_or(volume.raw(), TypedApiObject::raw);
         if let Some(warning) = effect.failure().and_then(|problem| warn(state, subject, problem, cx)) {
             return Some(warning);
         }
@@ -291,7 +297,7 @@ impl CloudDiskVolume<'_> {
                     typed::remove_annotation(&mut volume.edit().metadata, ATTACHED);
                 }
                 let detached = volume.changed().and_then(|volume| write::update(key, current, &volume, cx));
-                return Some(journal::ensure(state, name, CloudResource::Disk(disk), cx)?.and(detached));
+                return Some(journal::ensure(state, name, DesiredCloudResource::Disk(disk), cx)?.and(detached));
             }
             _ if deletes => return journal::mark_for_deletion(state, name, cx),
             CloudResourcePhase::Wanted

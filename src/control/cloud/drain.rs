@@ -12,7 +12,7 @@
 //! a pod without a controller, or a local volume.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
-use objects::typed::{PartialObjectMetadata, Typed, annotation, remove_annotation, set_annotation};
+use objects::typed::{PartialObjectMetadata, TypedApiObject, annotation, remove_annotation, set_annotation};
 use state::{Key, Record, State};
 
 use super::model::CloudInstance;
@@ -23,8 +23,8 @@ use crate::controllers::storage::provision;
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{event, query, record, write};
-use crate::scheduler::SchedulingSimulation;
-use crate::{ReconcileContext, WriteIntent, eviction, storage};
+use crate::scheduler::AutoscalerSchedulingSimulator;
+use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction, storage};
 
 /// The Cluster Autoscaler's scale-down taint. This and the next two keys are reused because Helm charts know them.
 const TAINT: &str = "ToBeDeletedByClusterAutoscaler";
@@ -106,7 +106,7 @@ struct CloudNodeGroupMember<'a> {
     pool_state: &'a CloudInstancePoolState<'a>,
     instance: &'a CloudInstance,
     current: &'a Record,
-    object: Typed<Node>,
+    object: TypedApiObject<Node>,
 }
 
 impl CloudNodeGroupMember<'_> {
@@ -128,7 +128,7 @@ impl CloudNodeGroupMember<'_> {
         annotation(&self.object.metadata, SUCCESSORS)?.parse().ok()
     }
 
-    fn edit(&self, cx: &ReconcileContext, change: impl FnOnce(&mut Node)) -> Option<WriteIntent> {
+    fn edit(&self, cx: &ReconcileContext, change: impl FnOnce(&mut Node)) -> Option<PreAdmissionWriteBatch> {
         let mut node = self.object.clone();
         change(node.edit());
         write::update_spec(&Key::node(&self.instance.name), self.current, &mut node.changed()?, cx)
@@ -155,7 +155,7 @@ impl CloudNodeGroupMember<'_> {
         })
     }
 
-    fn start_drain(&self, why: &str, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+    fn start_drain(&self, why: &str, cx: &mut ReconcileContext) -> Option<PreAdmissionWriteBatch> {
         let tainted = self.edit(cx, |node| {
             set_taint(node, TAINT, true);
             set_annotation(&mut node.metadata, DRAINED_SINCE, cx.time());
@@ -164,7 +164,7 @@ impl CloudNodeGroupMember<'_> {
         Some(tainted.and(event::record_normal_event(self.state, self.object.raw(), source, &message, cx)))
     }
 
-    fn cancel_drain(&self, cx: &ReconcileContext) -> Option<WriteIntent> {
+    fn cancel_drain(&self, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
         let keys = [SUCCESSORS, DRAINED_SINCE, IDLE_SINCE];
         // Most nodes have nothing to cancel, and are not copied.
         if !is_draining(self.current) && keys.iter().all(|key| annotation(&self.object.metadata, key).is_none()) {
@@ -176,7 +176,7 @@ impl CloudNodeGroupMember<'_> {
         })
     }
 
-    fn warn_blocked(&self, why: &str, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+    fn warn_blocked(&self, why: &str, cx: &mut ReconcileContext) -> Option<PreAdmissionWriteBatch> {
         event::warn_once(
             self.state,
             self.object.raw(),
@@ -188,7 +188,7 @@ impl CloudNodeGroupMember<'_> {
 
     /// Evicts the node's pods. Of several pods under one PodDisruptionBudget only the first eviction is applied; the
     /// others are rejected and retried in a later reconcile.
-    fn evict(&self, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+    fn evict(&self, cx: &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch> {
         let evict = |(key, pod): (&Key, &Record)| match eviction::decrement_budget(self.state, key, pod, cx) {
             Ok(charge) => {
                 Some(write::delete_with(key, pod, cx, |pod| eviction::set_disruption_target(pod, cx))?.and(charge))
@@ -201,7 +201,7 @@ impl CloudNodeGroupMember<'_> {
         self.evictable_pods().filter_map(evict).collect()
     }
 
-    fn terminate(&self, cx: &ReconcileContext) -> Option<WriteIntent> {
+    fn terminate(&self, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
         let mut pool_state = CloudInstancePoolState {
             effect: self.pool_state.effect.clone(),
             pool: self.pool_state.pool.clone(),
@@ -219,7 +219,11 @@ struct NodeScaleDownPlanner<'a> {
     nodes: Vec<CloudNodeGroupMember<'a>>,
 }
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+pub(super) fn reconcile(
+    state: &State,
+    observed: &ObservedCloudState,
+    cx: &mut ReconcileContext,
+) -> Vec<PreAdmissionWriteBatch> {
     let Some(spec) = &CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list()) else {
         return Vec::new();
     };
@@ -289,7 +293,11 @@ impl NodeScaleDownPlanner<'_> {
             .map(|(name, _)| format!("group {name} is below its minimum"))
     }
 
-    fn continue_removal(&self, node: &CloudNodeGroupMember<'_>, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+    fn continue_removal(
+        &self,
+        node: &CloudNodeGroupMember<'_>,
+        cx: &mut ReconcileContext,
+    ) -> Vec<PreAdmissionWriteBatch> {
         let (is_current, has_group) =
             (node.pool_state.is_up_to_date(self.spec), self.spec.groups.contains_key(node.group()));
         Vec::from_iter(match (node.age_ms(DRAINED_SINCE, cx), node.required_ready_nodes()) {
@@ -313,7 +321,7 @@ impl NodeScaleDownPlanner<'_> {
 
     /// Annotates idle nodes with the time since when they are idle, and drains those that have been idle long enough:
     /// all empty ones, and one with pods.
-    fn scale_down_idle(&self, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+    fn scale_down_idle(&self, cx: &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch> {
         let spare = self.spec.groups.iter().map(|(name, group)| {
             (
                 name.as_str(),
@@ -324,7 +332,7 @@ impl NodeScaleDownPlanner<'_> {
         if spare.values().all(|spare| *spare == 0) {
             return self.nodes.iter().filter_map(|node| node.cancel_drain(cx)).collect();
         }
-        let mut simulation = SchedulingSimulation::from_state(self.state);
+        let mut simulation = AutoscalerSchedulingSimulator::from_state(self.state);
         // Place the pending pods first, so that a machine that was just added for them does not count as idle.
         for (key, pod) in node_groups::pending_pods(self.state).take(1000) {
             simulation.place(key, pod);

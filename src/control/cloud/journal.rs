@@ -12,11 +12,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use state::{Key, Precondition, PutOp, Record, RecordHeader, State};
+use state::{Key, Precondition, PutObjectOp, Record, State, StoredObjectIndexedMetadata};
 
-use super::model::{CloudError, CloudErrorKind, CloudResource, CloudResourceOutputs};
+use super::model::{CloudAssignedAttributes, CloudError, CloudErrorKind, DesiredCloudResource};
 use crate::object::{record, write};
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 const GROUP: &str = "hactl.io";
 /// The header field with the kind of an entry's cloud resource.
@@ -41,16 +41,16 @@ pub enum CloudResourcePhase {
 
 /// The journal entry of one cloud resource: its desired state, its phase, and the result of the last attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CloudJournalEntry {
+pub struct CloudResourceStateEntry {
     /// The desired state of the cloud resource.
-    pub resource: CloudResource,
+    pub resource: DesiredCloudResource,
     /// The lifecycle phase of the cloud resource.
     pub phase: CloudResourcePhase,
     /// Time at which the entry entered its current phase, in Unix milliseconds.
     pub phase_ms: i64,
     /// The values that the cloud assigned to the resource, such as its ID.
     #[serde(rename = "made")]
-    pub outputs: CloudResourceOutputs,
+    pub outputs: CloudAssignedAttributes,
     /// The error of the last attempt to ensure or remove the resource, if it failed.
     pub problem: Option<CloudError>,
     /// For a pool, its node group; for a disk, the UID of its claim; for a master's machine, `member` once it has
@@ -66,14 +66,14 @@ pub struct CloudJournalEntry {
     pub backoff: Option<(i64, CloudError)>,
 }
 
-impl CloudJournalEntry {
+impl CloudResourceStateEntry {
     /// Creates a journal entry for a resource that is yet to be created.
-    pub fn new(resource: CloudResource, cx: &ReconcileContext) -> Self {
+    pub fn new(resource: DesiredCloudResource, cx: &ReconcileContext) -> Self {
         Self {
             resource,
             phase: CloudResourcePhase::Wanted,
             phase_ms: cx.now_ms(),
-            outputs: CloudResourceOutputs::default(),
+            outputs: CloudAssignedAttributes::default(),
             problem: None,
             owner: String::new(),
             revision: String::new(),
@@ -93,7 +93,7 @@ impl CloudJournalEntry {
         }
     }
 
-    pub(super) fn set_desired(&mut self, resource: CloudResource, cx: &ReconcileContext) {
+    pub(super) fn set_desired(&mut self, resource: DesiredCloudResource, cx: &ReconcileContext) {
         if self.resource != resource || !self.is_wanted() {
             self.resource = resource;
             self.enter(CloudResourcePhase::Wanted, cx);
@@ -111,21 +111,21 @@ fn key(name: &str) -> Key {
 }
 
 /// Parses a journal entry. Returns `None` for an entry of a newer version, which is left for that version to handle.
-fn read(record: &Record) -> Option<CloudJournalEntry> {
+fn read(record: &Record) -> Option<CloudResourceStateEntry> {
     #[derive(Deserialize)]
-    struct CloudJournalRecordBody {
-        spec: CloudJournalEntry,
+    struct CloudResourceStateRecordBody {
+        spec: CloudResourceStateEntry,
     }
-    record::typed(record).map(|CloudJournalRecordBody { spec }| spec)
+    record::typed(record).map(|CloudResourceStateRecordBody { spec }| spec)
 }
 
 /// Returns the journal entry of the cloud resource with this name.
-pub fn get(state: &State, name: &str) -> Option<CloudJournalEntry> {
+pub fn get(state: &State, name: &str) -> Option<CloudResourceStateEntry> {
     read(state.get(&key(name))?)
 }
 
 /// Returns the journal entries of one resource kind by name, or all entries if `kind` is empty.
-pub fn all(state: &State, kind: &str) -> BTreeMap<String, CloudJournalEntry> {
+pub fn all(state: &State, kind: &str) -> BTreeMap<String, CloudResourceStateEntry> {
     let found = state
         .list(GROUP, EFFECTS, None)
         .filter(|(_, one)| kind.is_empty() || one.header.fields.get(KIND_FIELD) == Some(kind));
@@ -133,7 +133,7 @@ pub fn all(state: &State, kind: &str) -> BTreeMap<String, CloudJournalEntry> {
 }
 
 /// Returns the intent that stores a journal entry, or `None` if it is unchanged.
-pub(super) fn put(state: &State, name: &str, effect: &CloudJournalEntry) -> Option<WriteIntent> {
+pub(super) fn put(state: &State, name: &str, effect: &CloudResourceStateEntry) -> Option<PreAdmissionWriteBatch> {
     let key = key(name);
     let head = format!(r#"{{"metadata":{{"name":{},"resourceVersion":"#, serde_json::Value::from(name));
     let body = format!(r#"{head}}},"spec":{}}}"#, serde_json::to_string(effect).ok()?);
@@ -142,29 +142,35 @@ pub(super) fn put(state: &State, name: &str, effect: &CloudJournalEntry) -> Opti
         Some(current) => Precondition::revision(key.clone(), current.revision),
         None => Precondition::absent(key.clone()),
     };
-    let mut header = RecordHeader { uid: key.to_string(), ..RecordHeader::default() };
+    let mut header = StoredObjectIndexedMetadata { uid: key.to_string(), ..StoredObjectIndexedMetadata::default() };
     header.fields.insert(KIND_FIELD, effect.resource.kind());
-    let put = PutOp { key, header, body: body.into(), split: head.len().try_into().ok()?, ..PutOp::default() };
+    let put =
+        PutObjectOp { key, header, body: body.into(), split: head.len().try_into().ok()?, ..PutObjectOp::default() };
     Some(write::put_internal(put).require(expect))
 }
 
 /// Returns the intent that records `resource` as the desired state of the cloud resource `name`, or `None` if it
 /// already is.
-pub fn ensure(state: &State, name: &str, resource: CloudResource, cx: &ReconcileContext) -> Option<WriteIntent> {
-    let mut effect = get(state, name).unwrap_or_else(|| CloudJournalEntry::new(resource.clone(), cx));
+pub fn ensure(
+    state: &State,
+    name: &str,
+    resource: DesiredCloudResource,
+    cx: &ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
+    let mut effect = get(state, name).unwrap_or_else(|| CloudResourceStateEntry::new(resource.clone(), cx));
     effect.set_desired(resource, cx);
     put(state, name, &effect)
 }
 
 /// Returns the intent that marks a cloud resource for deletion, or `None` if it is unknown or already marked.
-pub fn mark_for_deletion(state: &State, name: &str, cx: &ReconcileContext) -> Option<WriteIntent> {
-    let mut effect = get(state, name).filter(CloudJournalEntry::is_wanted)?;
+pub fn mark_for_deletion(state: &State, name: &str, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+    let mut effect = get(state, name).filter(CloudResourceStateEntry::is_wanted)?;
     effect.enter(CloudResourcePhase::Unwanted, cx);
     put(state, name, &effect)
 }
 
 /// Returns the intent that drops a journal entry without deleting its resource in the cloud.
-pub(super) fn forget(state: &State, name: &str) -> Option<WriteIntent> {
+pub(super) fn forget(state: &State, name: &str) -> Option<PreAdmissionWriteBatch> {
     Some(write::remove_key(key(name)).if_unchanged(&key(name), state.get(&key(name))?))
 }
 
@@ -173,10 +179,10 @@ pub(super) fn forget(state: &State, name: &str) -> Option<WriteIntent> {
 pub fn record(
     state: &State,
     name: &str,
-    tried: &CloudJournalEntry,
-    outcome: &Result<CloudResourceOutputs, CloudError>,
+    tried: &CloudResourceStateEntry,
+    outcome: &Result<CloudAssignedAttributes, CloudError>,
     cx: &ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     let mut effect = get(state, name).filter(|now| now.is_wanted() == tried.is_wanted())?;
     effect.problem = outcome.clone().err();
     effect.outputs = outcome.clone().unwrap_or(effect.outputs);

@@ -6,22 +6,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::Service;
-use objects::typed::{Typed, text};
+use objects::typed::{TypedApiObject, text};
 use state::{Key, Record, State};
 
-use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
+use super::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
 use super::model::{
-    CloudError, CloudErrorKind, CloudLoadBalancer, CloudResource, CloudTrafficTargetInstance, LoadBalancerListener,
-    LoadBalancerOptions,
+    CloudError, CloudErrorKind, CloudLoadBalancer, CloudLoadBalancerSettings, CloudTrafficTargetInstance,
+    DesiredCloudResource, LoadBalancerListener,
 };
-use super::spec::NamespaceLimits;
+use super::spec::NamespaceCloudResourceLimits;
 use super::{
     COMPONENT, ObservedCloudState, annotations, digest, drain, has_finalizer, masters, nodes, read_or_warn, warn,
 };
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, write};
-use crate::{ReconcileContext, WriteIntent, network};
+use crate::{PreAdmissionWriteBatch, ReconcileContext, network};
 
 const FINALIZER: &str = "hactl.io/load-balancer-cleanup";
 const READY: &str = "LoadBalancerReady";
@@ -38,15 +38,15 @@ pub(super) fn is_managed(service: &Record) -> bool {
 struct LoadBalancerPlanner<'a> {
     observed: &'a ObservedCloudState,
     /// The journal entry of the API's load balancer.
-    api: Option<CloudJournalEntry>,
-    known: BTreeMap<String, CloudJournalEntry>,
+    api: Option<CloudResourceStateEntry>,
+    known: BTreeMap<String, CloudResourceStateEntry>,
     desired: BTreeMap<String, CloudLoadBalancer>,
     /// The names of the load balancers that each namespace has in the cloud, or is about to get.
     by_namespace: BTreeMap<String, BTreeSet<String>>,
-    limits: NamespaceLimits,
+    limits: NamespaceCloudResourceLimits,
 }
 
-fn by_namespace(known: &BTreeMap<String, CloudJournalEntry>) -> BTreeMap<String, BTreeSet<String>> {
+fn by_namespace(known: &BTreeMap<String, CloudResourceStateEntry>) -> BTreeMap<String, BTreeSet<String>> {
     let mut names = BTreeMap::<_, BTreeSet<_>>::new();
     for (name, effect) in known.iter().filter(|(_, effect)| effect.phase != CloudResourcePhase::Removed) {
         if let Some((namespace, _)) = balancer(effect).and_then(|one| one.listeners.first()?.service.split_once('/')) {
@@ -56,10 +56,14 @@ fn by_namespace(known: &BTreeMap<String, CloudJournalEntry>) -> BTreeMap<String,
     names
 }
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+pub(super) fn reconcile(
+    state: &State,
+    observed: &ObservedCloudState,
+    cx: &mut ReconcileContext,
+) -> Vec<PreAdmissionWriteBatch> {
     let mut known = journal::all(state, "load balancer");
     let api = known.remove(&masters::api_name(&observed.cloud));
-    let (by_namespace, limits) = (by_namespace(&known), NamespaceLimits::from_state(state));
+    let (by_namespace, limits) = (by_namespace(&known), NamespaceCloudResourceLimits::from_state(state));
     let mut all = LoadBalancerPlanner { observed, api, known, desired: BTreeMap::new(), by_namespace, limits };
     let (mut writes, mut services, mut served) = (Vec::new(), Vec::new(), Vec::new());
     for (key, current) in state.list("", "services", None).filter(|(_, service)| is_managed(service)) {
@@ -93,7 +97,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
     for (name, mut balancer) in all.desired {
         balancer.listeners.sort_by_key(LoadBalancerListener::name);
         balancer.targets = targets(state, observed, &balancer, all.known.get(&name).and_then(self::balancer));
-        if let Some(changed) = journal::ensure(state, &name, CloudResource::Balancer(balancer), cx) {
+        if let Some(changed) = journal::ensure(state, &name, DesiredCloudResource::Balancer(balancer), cx) {
             writes.push(changed);
             all.known.remove(&name);
         }
@@ -104,8 +108,8 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
     writes
 }
 
-fn balancer(effect: &CloudJournalEntry) -> Option<&CloudLoadBalancer> {
-    if let CloudResource::Balancer(balancer) = &effect.resource { Some(balancer) } else { None }
+fn balancer(effect: &CloudResourceStateEntry) -> Option<&CloudLoadBalancer> {
+    if let DesiredCloudResource::Balancer(balancer) = &effect.resource { Some(balancer) } else { None }
 }
 
 fn belongs_to(listener: &LoadBalancerListener, key: &Key) -> bool {
@@ -124,7 +128,7 @@ impl LoadBalancerPlanner<'_> {
         } else {
             format!("{namespace}/{}", requested.shared_name)
         };
-        let LoadBalancerOptions { internal, application, .. } = requested.options;
+        let CloudLoadBalancerSettings { internal, application, .. } = requested.options;
         let name = |address: &str| {
             format!("{}-{}", cloud.cluster, digest(&format!("{owner} {internal} {application} {address}")))
         };
@@ -134,7 +138,7 @@ impl LoadBalancerPlanner<'_> {
         }
         let address = &requested.options.address;
         let was_given =
-            |effect: &&CloudJournalEntry| balancer(effect).is_some_and(|one| one.options.address.is_empty());
+            |effect: &&CloudResourceStateEntry| balancer(effect).is_some_and(|one| one.options.address.is_empty());
         if !address.is_empty()
             && self.known.values().chain(&self.api).filter(was_given).any(|other| other.outputs.address == *address)
         {
@@ -171,7 +175,7 @@ impl LoadBalancerPlanner<'_> {
         }
         let owned = self.by_namespace.entry(namespace.to_owned()).or_default();
         if !owned.contains(&name) && owned.len() as u64 >= self.limits.load_balancers {
-            return Err(NamespaceLimits::exceeded("loadBalancers", self.limits.load_balancers));
+            return Err(NamespaceCloudResourceLimits::exceeded("loadBalancers", self.limits.load_balancers));
         }
         owned.insert(name.clone());
         self.desired.insert(name.clone(), balancer);
@@ -202,11 +206,11 @@ impl LoadBalancerPlanner<'_> {
         &self,
         state: &State,
         (key, current): (&Key, &Record),
-        mut service: Typed<Service>,
+        mut service: TypedApiObject<Service>,
         cx: &mut ReconcileContext,
-    ) -> Option<WriteIntent> {
+    ) -> Option<PreAdmissionWriteBatch> {
         let published = network::load_balancer_ingress(&service);
-        let holds = |effect: &&CloudJournalEntry| match effect.phase {
+        let holds = |effect: &&CloudResourceStateEntry| match effect.phase {
             CloudResourcePhase::Removed => false,
             // A shared load balancer has not dropped this Service's ports yet.
             CloudResourcePhase::Wanted if published == [network::ingress_point(&effect.outputs.address)] => true,
@@ -248,11 +252,12 @@ fn targets(
 fn update_status(
     state: &State,
     (key, current): (&Key, &Record),
-    mut service: Typed<Service>,
-    effect: Result<Option<&CloudJournalEntry>, CloudError>,
+    mut service: TypedApiObject<Service>,
+    effect: Result<Option<&CloudResourceStateEntry>, CloudError>,
     cx: &mut ReconcileContext,
-) -> Option<WriteIntent> {
-    let effect = effect.and_then(|effect| effect.and_then(CloudJournalEntry::failure).cloned().map_or(Ok(effect), Err));
+) -> Option<PreAdmissionWriteBatch> {
+    let effect =
+        effect.and_then(|effect| effect.and_then(CloudResourceStateEntry::failure).cloned().map_or(Ok(effect), Err));
     let has_condition =
         service.status.as_ref().is_some_and(|status| conditions::find(&status.conditions, READY).is_some());
     let (status, reason, message) = match &effect {

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use state::State;
 
-use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
+use super::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
 use super::model::{
-    API_PORT, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, CloudResource, CloudTrafficTargetInstance,
+    API_PORT, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, CloudTrafficTargetInstance, DesiredCloudResource,
     LoadBalancerListener,
 };
 use super::spec::CloudClusterSpec;
 use super::{CloudSettings, JOIN_TIMEOUT_MS, ObservedCloudState, UNRESPONSIVE_TIMEOUT, boot};
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 const DISK_GIB: u32 = 30;
 /// Time after which even the slowest cloud load balancer sends traffic to a new target, in milliseconds.
@@ -50,7 +50,7 @@ pub fn first_name(cloud: &CloudSettings) -> String {
 }
 
 /// Returns the desired load balancer for the API, with the given masters as targets.
-pub fn api(spec: &CloudClusterSpec, targets: Vec<CloudTrafficTargetInstance>) -> CloudResource {
+pub fn api(spec: &CloudClusterSpec, targets: Vec<CloudTrafficTargetInstance>) -> DesiredCloudResource {
     let listener = LoadBalancerListener {
         protocol: "TCP".into(),
         port: API_PORT,
@@ -60,13 +60,17 @@ pub fn api(spec: &CloudClusterSpec, targets: Vec<CloudTrafficTargetInstance>) ->
         health_seconds: 5,
         ..LoadBalancerListener::default()
     };
-    CloudResource::Balancer(CloudLoadBalancer { listeners: vec![listener], targets, ..CloudLoadBalancer::default() })
+    DesiredCloudResource::Balancer(CloudLoadBalancer {
+        listeners: vec![listener],
+        targets,
+        ..CloudLoadBalancer::default()
+    })
 }
 
 /// Returns the desired machine for a master in `zone`.
-pub fn machine(spec: &CloudClusterSpec, zone: &str, user_data: String) -> CloudResource {
+pub fn machine(spec: &CloudClusterSpec, zone: &str, user_data: String) -> DesiredCloudResource {
     let (machine_type, image) = (spec.masters.machine_type.clone(), spec.masters.image.clone());
-    CloudResource::Machine(CloudMachineSpec {
+    DesiredCloudResource::Machine(CloudMachineSpec {
         zone: zone.into(),
         machine_type,
         image,
@@ -77,15 +81,19 @@ pub fn machine(spec: &CloudClusterSpec, zone: &str, user_data: String) -> CloudR
     })
 }
 
-fn zone(effect: &CloudJournalEntry) -> &str {
-    if let CloudResource::Machine(machine) = &effect.resource { &machine.zone } else { "" }
+fn zone(effect: &CloudResourceStateEntry) -> &str {
+    if let DesiredCloudResource::Machine(machine) = &effect.resource { &machine.zone } else { "" }
 }
 
-fn is_outdated(spec: &CloudClusterSpec, effect: &CloudJournalEntry) -> bool {
+fn is_outdated(spec: &CloudClusterSpec, effect: &CloudResourceStateEntry) -> bool {
     effect.revision != spec.revision(None) || !spec.zones.iter().any(|one| one == zone(effect))
 }
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+pub(super) fn reconcile(
+    state: &State,
+    observed: &ObservedCloudState,
+    cx: &mut ReconcileContext,
+) -> Vec<PreAdmissionWriteBatch> {
     let Some(spec) =
         CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list() && !observed.members.is_empty())
     else {
@@ -104,19 +112,19 @@ fn next_machine_change(
     state: &State,
     observed: &ObservedCloudState,
     spec: &CloudClusterSpec,
-    known: &BTreeMap<String, CloudJournalEntry>,
+    known: &BTreeMap<String, CloudResourceStateEntry>,
     cx: &mut ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     let member = |name: &str| observed.members.iter().find(|member| member.name == name);
-    let new = |zone, user_data, cx: &ReconcileContext| CloudJournalEntry {
+    let new = |zone, user_data, cx: &ReconcileContext| CloudResourceStateEntry {
         revision: spec.revision(None),
-        ..CloudJournalEntry::new(machine(spec, zone, user_data), cx)
+        ..CloudResourceStateEntry::new(machine(spec, zone, user_data), cx)
     };
     let first = first_name(&observed.cloud);
     if member(&first).is_some() && !known.contains_key(&first) {
         let instance = observed.instance(&first)?;
         let mut adopted =
-            CloudJournalEntry { phase: CloudResourcePhase::Done, ..new(&instance.zone, String::new(), cx) };
+            CloudResourceStateEntry { phase: CloudResourcePhase::Done, ..new(&instance.zone, String::new(), cx) };
         adopted.outputs.id.clone_from(&instance.id);
         return journal::put(state, &first, &adopted);
     }
@@ -137,14 +145,14 @@ fn next_machine_change(
             .filter(|_| member(name).is_none() && (is_late || is_rejected || is_outdated(spec, effect)));
     }
     if let Some((name, effect)) = wanted.iter().find(|(_, effect)| effect.owner != JOINED) {
-        return journal::put(state, name, &CloudJournalEntry { owner: JOINED.into(), ..(*effect).clone() });
+        return journal::put(state, name, &CloudResourceStateEntry { owner: JOINED.into(), ..(*effect).clone() });
     }
     let has_outdated = wanted.iter().any(|(_, effect)| is_outdated(spec, effect));
     if observed.members.len() >= spec.masters.count + usize::from(has_outdated) || !all_members_healthy(observed) {
         return None;
     }
     // A zone that recently failed to provide a machine counts as fuller.
-    let weight = |(name, effect): (&String, &CloudJournalEntry)| match member(name) {
+    let weight = |(name, effect): (&String, &CloudResourceStateEntry)| match member(name) {
         Some(_) => usize::from(!is_outdated(spec, effect)),
         None => 2 * usize::from(effect.owner != JOINED && !is_outdated(spec, effect)),
     };
@@ -178,13 +186,14 @@ pub fn member_to_remove<'a>(state: &State, observed: &'a ObservedCloudState) -> 
         })
     });
     let masters_in_zone =
-        |effect: &CloudJournalEntry| ours.iter().filter(|(_, other)| zone(other) == zone(effect)).count();
+        |effect: &CloudResourceStateEntry| ours.iter().filter(|(_, other)| zone(other) == zone(effect)).count();
     let surplus = ours
         .iter()
         .max_by_key(|(member, effect)| (is_outdated(&spec, effect), masters_in_zone(effect), !member.is_leader));
     // Clients must be able to reach the remaining masters through the load balancer.
     let is_balanced = journal::get(state, &api_name(&observed.cloud)).is_some_and(|api| {
-        let has_all = matches!(&api.resource, CloudResource::Balancer(all) if all.targets.len() >= ours.len().max(2));
+        let has_all =
+            matches!(&api.resource, DesiredCloudResource::Balancer(all) if all.targets.len() >= ours.len().max(2));
         has_all && api.phase == CloudResourcePhase::Done && observed.listed_ms - api.phase_ms >= HEALTHY_AFTER_MS
     });
     dead.or(

@@ -32,14 +32,14 @@ use std::hash::Hasher;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Taint};
-use objects::typed::{self, Typed, TypedJson};
+use objects::typed::{self, JsonConvertibleApiType, TypedApiObject};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::header::PodHeader;
 use crate::object::{event, record};
-use crate::{ReconcileContext, WriteIntent, storage};
+use crate::{PreAdmissionWriteBatch, ReconcileContext, storage};
 use model::{CloudError, CloudErrorKind, CloudInstance, MachineTypeInfo};
 pub use nodes::UNINITIALIZED;
 pub use status::STATUS_CONFIG_MAP;
@@ -128,7 +128,7 @@ impl ObservedCloudState {
         let is_busy = journal::all(state, "pool").values().any(|one| {
             one.is_wanted()
                 && (one.shortage_since_ms.is_some()
-                    || matches!(&one.resource, model::CloudResource::Pool(pool) if !pool.to_terminate.is_empty()))
+                    || matches!(&one.resource, model::DesiredCloudResource::Pool(pool) if !pool.to_terminate.is_empty()))
         }) || journal::all(state, "machine")
             .iter()
             .any(|(name, one)| one.phase == journal::CloudResourcePhase::Done && self.instance(name).is_none())
@@ -190,7 +190,7 @@ impl ObservedCloudState {
 
 /// One step of the cloud controller. It reconciles all objects of its concern, on a state that includes the writes of
 /// the steps before it.
-pub type CloudReconciler = fn(&State, &ObservedCloudState, &mut ReconcileContext) -> Vec<WriteIntent>;
+pub type CloudReconciler = fn(&State, &ObservedCloudState, &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch>;
 
 /// All steps of the cloud controller, in the order in which they run.
 pub const RECONCILERS: &[CloudReconciler] = &[
@@ -206,7 +206,7 @@ pub const RECONCILERS: &[CloudReconciler] = &[
 ];
 
 /// Returns whether a state change should trigger the cloud reconcilers soon.
-pub fn depends_on(event: &ChangeEvent) -> bool {
+pub fn depends_on(event: &ObjectChangeEvent) -> bool {
     let any = |holds: fn(&Record) -> bool| event.old.iter().chain(&event.new).any(|one| holds(one));
     match event.key.resource.as_str() {
         "nodes" | journal::EFFECTS | storage::CLAIMS | storage::VOLUMES => true,
@@ -225,18 +225,23 @@ pub fn digest(text: &str) -> String {
     format!("{:010x}", hasher.finish() >> 24)
 }
 
-fn warn(state: &State, object: &Value, problem: &CloudError, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+fn warn(
+    state: &State,
+    object: &Value,
+    problem: &CloudError,
+    cx: &mut ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
     event::warn_once(state, object, (COMPONENT, &problem.reason()), &problem.to_string(), cx)
 }
 
 /// Reads an object that a step reconciles. For a damaged one it adds a Warning Event to `writes` and returns `None`,
 /// so that the step goes on with the others.
-fn read_or_warn<T: TypedJson>(
+fn read_or_warn<T: JsonConvertibleApiType>(
     state: &State,
     current: &Record,
-    writes: &mut Vec<WriteIntent>,
+    writes: &mut Vec<PreAdmissionWriteBatch>,
     cx: &mut ReconcileContext,
-) -> Option<Typed<T>> {
+) -> Option<TypedApiObject<T>> {
     match record::read(current) {
         Ok(object) => Some(object),
         Err(error) => {

@@ -14,7 +14,7 @@ pub const HEALTH_PORT: u16 = 10256;
 /// The complete desired state of one cloud resource. Its name is passed separately and is its only identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum CloudResource {
+pub enum DesiredCloudResource {
     /// The cluster's network.
     Network(CloudNetwork),
     /// A single machine, used for a master.
@@ -29,7 +29,7 @@ pub enum CloudResource {
     Disk(CloudDisk),
 }
 
-impl CloudResource {
+impl DesiredCloudResource {
     /// Returns the kind of the cloud resource, as stored in the journal and shown in messages.
     pub fn kind(&self) -> &'static str {
         match self {
@@ -102,7 +102,7 @@ pub struct CloudInstancePool {
 #[serde(default)]
 pub struct CloudLoadBalancer {
     /// Options that apply to the whole load balancer.
-    pub options: LoadBalancerOptions,
+    pub options: CloudLoadBalancerSettings,
     /// One listener for each port of the load balancer.
     pub listeners: Vec<LoadBalancerListener>,
     /// The machines that receive the load balancer's traffic.
@@ -113,7 +113,7 @@ pub struct CloudLoadBalancer {
 /// `address` never change for a given name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct LoadBalancerOptions {
+pub struct CloudLoadBalancerSettings {
     /// Whether the load balancer is reachable only from within the cloud network.
     pub internal: bool,
     /// Whether this is an application (HTTP) load balancer rather than a network one.
@@ -207,7 +207,7 @@ pub struct CloudDisk {
 /// The values that the cloud assigns to a resource when it is created or attached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct CloudResourceOutputs {
+pub struct CloudAssignedAttributes {
     /// The cloud's ID of a machine or a disk.
     pub id: String,
     /// The IP address or host name of a load balancer.

@@ -11,13 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition, NodeStatus, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use objects::typed::{self, TypedJson as _};
+use objects::typed::{self, JsonConvertibleApiType as _};
 use serde_json::{Value, json};
 use state::{Key, Record, State};
 
-use super::journal::{self, CloudJournalEntry, CloudResourcePhase};
+use super::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
 use super::model::{
-    CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, CloudResource, MachineTypeInfo,
+    CloudErrorKind, CloudInstance, CloudInstancePool, CloudMachineSpec, DesiredCloudResource, MachineTypeInfo,
 };
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
 use super::{
@@ -25,8 +25,8 @@ use super::{
 };
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{conditions, event, query, record};
-use crate::scheduler::SchedulingSimulation;
-use crate::{ReconcileContext, WriteIntent};
+use crate::scheduler::AutoscalerSchedulingSimulator;
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 /// Time for which a pool that failed to provide a machine is skipped, in milliseconds.
 const POOL_BACKOFF_MS: i64 = 5 * 60_000;
@@ -44,7 +44,7 @@ const EXPENDABLE_PRIORITY_CUTOFF: i64 = -10;
 /// An instance pool with its journal entry and the instances that are not being terminated.
 pub(super) struct CloudInstancePoolState<'a> {
     /// The pool's journal entry.
-    pub effect: CloudJournalEntry,
+    pub effect: CloudResourceStateEntry,
     /// The desired pool, which `write` stores in the journal.
     pub pool: CloudInstancePool,
     /// The listed instances of the pool that are not being terminated.
@@ -53,9 +53,9 @@ pub(super) struct CloudInstancePoolState<'a> {
 
 impl CloudInstancePoolState<'_> {
     /// Returns the intent that stores the desired pool in the journal, or `None` if nothing changed.
-    pub fn write(&self, state: &State, name: &str, cx: &ReconcileContext) -> Option<WriteIntent> {
+    pub fn write(&self, state: &State, name: &str, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
         let mut effect = self.effect.clone();
-        effect.set_desired(CloudResource::Pool(self.pool.clone()), cx);
+        effect.set_desired(DesiredCloudResource::Pool(self.pool.clone()), cx);
         journal::put(state, name, &effect)
     }
 
@@ -118,8 +118,8 @@ fn pool_name(observed: &ObservedCloudState, (group, revision): (&str, &str), mac
 pub(super) type PoolsByName<'a> = BTreeMap<String, CloudInstancePoolState<'a>>;
 
 pub(super) fn fleet<'a>(state: &State, observed: &'a ObservedCloudState) -> PoolsByName<'a> {
-    let pool_state = |(name, effect): (String, CloudJournalEntry)| match effect.resource.clone() {
-        CloudResource::Pool(pool) if effect.is_wanted() => {
+    let pool_state = |(name, effect): (String, CloudResourceStateEntry)| match effect.resource.clone() {
+        DesiredCloudResource::Pool(pool) if effect.is_wanted() => {
             Some((name, CloudInstancePoolState { effect, pool, instances: Vec::new() }))
         }
         _ => None,
@@ -149,7 +149,7 @@ pub(super) fn repair_pools(
     state: &State,
     observed: &ObservedCloudState,
     cx: &mut ReconcileContext,
-) -> Vec<WriteIntent> {
+) -> Vec<PreAdmissionWriteBatch> {
     if !observed.has_current_list() {
         return Vec::new();
     }
@@ -255,7 +255,11 @@ struct NodeScaleUpPlanner<'a> {
     added: usize,
 }
 
-pub(super) fn scale_up(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+pub(super) fn scale_up(
+    state: &State,
+    observed: &ObservedCloudState,
+    cx: &mut ReconcileContext,
+) -> Vec<PreAdmissionWriteBatch> {
     let Some(spec) =
         &CloudClusterSpec::from_state(state).filter(|_| observed.has_current_list() && !observed.members.is_empty())
     else {
@@ -296,7 +300,7 @@ impl NodeScaleUpPlanner<'_> {
     }
 
     /// Adds machines for unschedulable pods, and returns the intents that record the pods' Events.
-    fn scale_for_pending_pods(&mut self, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+    fn scale_for_pending_pods(&mut self, cx: &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch> {
         let Self { state, spec, .. } = *self;
         let (mut simulation, mut unschedulable_classes, mut events, mut budget) =
             (None, BTreeSet::new(), Vec::new(), MAX_PENDING_PODS);
@@ -403,10 +407,10 @@ impl NodeScaleUpPlanner<'_> {
     fn add(&mut self, group: (&str, &NodeGroupSpec), machine: CloudMachineSpec, cx: &ReconcileContext) {
         let pool_state = self.fleet.entry(self.pool_name(group, &machine)).or_insert_with(|| {
             let pool = CloudInstancePool { machine, ..CloudInstancePool::default() };
-            let effect = CloudJournalEntry {
+            let effect = CloudResourceStateEntry {
                 owner: group.0.into(),
                 revision: self.spec.revision(Some(group.1)),
-                ..CloudJournalEntry::new(CloudResource::Pool(pool.clone()), cx)
+                ..CloudResourceStateEntry::new(DesiredCloudResource::Pool(pool.clone()), cx)
             };
             CloudInstancePoolState { effect, pool, instances: Vec::new() }
         });
@@ -449,8 +453,8 @@ impl NodeScaleUpPlanner<'_> {
 
 impl<'a> NodeScaleUpPlanner<'a> {
     /// Returns a scheduler simulation of the cluster that includes the machines still being provisioned.
-    fn simulation(&self, cx: &ReconcileContext) -> SchedulingSimulation<'a> {
-        let mut simulation = SchedulingSimulation::from_state(self.state);
+    fn simulation(&self, cx: &ReconcileContext) -> AutoscalerSchedulingSimulator<'a> {
+        let mut simulation = AutoscalerSchedulingSimulator::from_state(self.state);
         for pool_state in self.fleet.values() {
             let name = pool_state.effect.owner.as_str();
             let Some(node) = self

@@ -12,7 +12,7 @@ use objects::typed::{self, set_label};
 use state::{Key, Record, State};
 
 use super::journal::{self, CloudResourcePhase};
-use super::model::{CloudInstance, CloudResource, MachineTypeInfo, PodCidrRoute};
+use super::model::{CloudInstance, DesiredCloudResource, MachineTypeInfo, PodCidrRoute};
 use super::spec::{CloudClusterSpec, NodeGroupSpec};
 use super::{COMPONENT, ObservedCloudState, digest, read_or_warn, set_taint, taints, warn};
 use crate::controllers::node::node_lifecycle::delete_orphaned_pod;
@@ -20,7 +20,7 @@ use crate::node::{fencing_lease, placement};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::NodeHeader;
 use crate::object::{event, record, write};
-use crate::{ReconcileContext, WriteIntent, eviction};
+use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction};
 
 /// The taint that a cloud machine joins with, until the cloud controller has initialized its Node.
 pub const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
@@ -33,7 +33,11 @@ pub(super) fn instance_id(node: &Record) -> &str {
     NodeHeader::new(node).provider_id()
 }
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+pub(super) fn reconcile(
+    state: &State,
+    observed: &ObservedCloudState,
+    cx: &mut ReconcileContext,
+) -> Vec<PreAdmissionWriteBatch> {
     let mut writes = Vec::new();
     for (key, current) in state.list("", "nodes", None) {
         let is_unresponsive = observed.unresponsive_nodes.contains_key(&key.name);
@@ -69,7 +73,7 @@ pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut R
 
 /// Deletes a Node whose instance is gone. The cloud's confirmation acts as the fence, so at-most-once pods are ended
 /// with the Node without waiting for their fencing leases to expire.
-fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext) -> WriteIntent {
+fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext) -> PreAdmissionWriteBatch {
     let message = format!("Deleting node {} because its instance {} is gone", key.name, instance_id(current));
     let event = event::record_normal_event(state, &record::parse(current), (COMPONENT, "DeletingNode"), &message, cx);
     let pods = state
@@ -77,7 +81,7 @@ fn delete(state: &State, key: &Key, current: &Record, cx: &mut ReconcileContext)
         .filter_map(|key| Some((key, state.get(key).filter(|pod| fencing_lease::duration(pod).is_some())?)));
     pods.map(|(key, pod)| delete_orphaned_pod(key, pod, cx))
         .chain([event])
-        .fold(write::remove(key, current), WriteIntent::and)
+        .fold(write::remove(key, current), PreAdmissionWriteBatch::and)
 }
 
 /// Sets the provider ID, labels and taints of a new cloud Node. Returns `None` while its group's taints are unknown
@@ -91,7 +95,7 @@ fn initialize(
 ) -> Option<()> {
     node.spec.get_or_insert_default().provider_id = Some(instance.id.clone());
     set_topology_labels(node, observed, &instance.zone, &instance.machine_type);
-    if let Some(journal::CloudJournalEntry { resource: CloudResource::Pool(pool), owner, .. }) =
+    if let Some(journal::CloudResourceStateEntry { resource: DesiredCloudResource::Pool(pool), owner, .. }) =
         journal::get(state, &instance.pool)
     {
         set_label(&mut node.metadata, POOL, &instance.pool);
@@ -155,7 +159,7 @@ pub(super) fn reconcile_routes(
     state: &State,
     observed: &ObservedCloudState,
     cx: &mut ReconcileContext,
-) -> Vec<WriteIntent> {
+) -> Vec<PreAdmissionWriteBatch> {
     if cx.settings.network.mode != "cloud" {
         return Vec::new();
     }
@@ -172,7 +176,7 @@ pub(super) fn reconcile_routes(
         let Some(instance) = observed.instance(&key.name).filter(|instance| !instance.address.is_empty()) else {
             continue;
         };
-        let route = CloudResource::Route(PodCidrRoute { cidr: cidr.into(), target: instance.target() });
+        let route = DesiredCloudResource::Route(PodCidrRoute { cidr: cidr.into(), target: instance.target() });
         let Some(effect) = known.get(&name).filter(|effect| effect.resource == route && effect.is_wanted()) else {
             writes.extend(journal::ensure(state, &name, route, cx));
             continue;

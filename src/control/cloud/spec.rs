@@ -48,7 +48,7 @@ pub struct CloudClusterSpec {
     /// CIDR ranges that may connect to the API's load balancer.
     pub api_from: Vec<String>,
     /// How new machines download hactl.
-    pub install: MachineInstallSpec,
+    pub install: CloudInitInstallFiles,
     /// The number and type of the masters.
     pub masters: MasterGroupSpec,
     /// The node groups, by name.
@@ -58,15 +58,15 @@ pub struct CloudClusterSpec {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub instance_identity: bool,
     /// Limits on the cloud resources that one namespace can cause to be created.
-    #[serde(default, skip_serializing_if = "NamespaceLimits::is_default")]
-    pub namespace_limits: NamespaceLimits,
+    #[serde(default, skip_serializing_if = "NamespaceCloudResourceLimits::is_default")]
+    pub namespace_limits: NamespaceCloudResourceLimits,
 }
 
 /// Limits on the load balancers and disks that the Services and claims of one namespace can cause to be created.
 /// Existing resources are never deleted to meet them.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct NamespaceLimits {
+pub struct NamespaceCloudResourceLimits {
     /// Maximum number of cloud load balancers per namespace.
     pub load_balancers: u64,
     /// Maximum number of cloud disks per namespace.
@@ -76,13 +76,13 @@ pub struct NamespaceLimits {
     pub disk_gib: u64,
 }
 
-impl Default for NamespaceLimits {
+impl Default for NamespaceCloudResourceLimits {
     fn default() -> Self {
         Self { load_balancers: 50, disks: 1000, disk_gib: 100 * 1024 }
     }
 }
 
-impl NamespaceLimits {
+impl NamespaceCloudResourceLimits {
     /// Returns the limits of the spec, or the defaults while there is no valid one.
     pub(super) fn from_state(state: &State) -> Self {
         CloudClusterSpec::from_state(state).map(|spec| spec.namespace_limits).unwrap_or_default()
@@ -104,7 +104,7 @@ impl NamespaceLimits {
 /// The files that user data installs on a new cloud machine: the hactl binary and an optional SSH key.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub struct MachineInstallSpec {
+pub struct CloudInitInstallFiles {
     /// URL from which new machines download the hactl binary.
     pub url: String,
     /// SHA-256 checksum of the hactl binary, in hex.
@@ -215,7 +215,7 @@ impl CloudClusterSpec {
             holds.then_some(()).ok_or_else(error)
         };
         let is_word = |text: &String| !text.is_empty() && names::label_value(text).is_empty();
-        let MachineInstallSpec { url, sha256, ssh_key } = &self.install;
+        let CloudInitInstallFiles { url, sha256, ssh_key } = &self.install;
         must(!self.zones.is_empty() && self.zones.iter().all(is_word), "zones", "name at least one")?;
         let is_range = |text: &String| text.parse::<Ipv4Net>().is_ok_and(|range| range == range.trunc());
         must(

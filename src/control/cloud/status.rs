@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use objects::typed::{self, TypedJson as _};
+use objects::typed::{self, JsonConvertibleApiType as _};
 use state::{Key, State};
 
 use super::model::{CloudError, CloudErrorKind};
@@ -12,14 +12,18 @@ use super::node_groups::{self, sum_over_group};
 use super::spec::{self, CloudClusterSpec};
 use super::{ObservedCloudState, journal, read_or_warn, warn};
 use crate::object::write;
-use crate::{ReconcileContext, WriteIntent, network};
+use crate::{PreAdmissionWriteBatch, ReconcileContext, network};
 
 /// Name of the cloud controller's status ConfigMap in `kube-system`. Its keys `machines` and `problems` hold one line
 /// per item, and `ready` tells whether every group has reached its minimum.
 pub const STATUS_CONFIG_MAP: &str = "hactl-cloud-status";
 const MAX_PROBLEMS: usize = 20;
 
-pub(super) fn reconcile(state: &State, observed: &ObservedCloudState, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+pub(super) fn reconcile(
+    state: &State,
+    observed: &ObservedCloudState,
+    cx: &mut ReconcileContext,
+) -> Vec<PreAdmissionWriteBatch> {
     if observed.listed_ms == 0 && observed.list_error.is_none() {
         return Vec::new();
     }

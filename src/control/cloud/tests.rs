@@ -1,30 +1,30 @@
 use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
 
-use super::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationMeaning};
+use super::annotations::{CloudLoadBalancerCapabilities, LoadBalancerAnnotationKind};
 use super::journal::CloudResourcePhase;
 use super::model::{
-    CloudDisk, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, CloudResource, CloudResourceOutputs,
+    CloudAssignedAttributes, CloudDisk, CloudErrorKind, CloudLoadBalancer, CloudMachineSpec, DesiredCloudResource,
 };
 use super::spec::CloudClusterSpec;
 use super::*;
-use crate::harness::{ControlHarness, deployment, named, node, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, named, node, pod, with};
 use crate::object::json;
 
 /// The load balancer rules of the fake cloud.
 const RULES: CloudLoadBalancerCapabilities = CloudLoadBalancerCapabilities {
     annotations: &[
-        ("example.com/load-balancer-internal", LoadBalancerAnnotationMeaning::Internal(["true", "false"])),
-        ("example.com/load-balancer-healthcheck-path", LoadBalancerAnnotationMeaning::HealthPath),
-        ("example.com/load-balancer-ssl-cert", LoadBalancerAnnotationMeaning::Certificate),
-        ("example.com/load-balancer-ssl-ports", LoadBalancerAnnotationMeaning::TlsPorts),
+        ("example.com/load-balancer-internal", LoadBalancerAnnotationKind::Internal(["true", "false"])),
+        ("example.com/load-balancer-healthcheck-path", LoadBalancerAnnotationKind::HealthPath),
+        ("example.com/load-balancer-ssl-cert", LoadBalancerAnnotationKind::Certificate),
+        ("example.com/load-balancer-ssl-ports", LoadBalancerAnnotationKind::TlsPorts),
     ],
     ..CloudLoadBalancerCapabilities::COMMON
 };
 
 /// A simulated cluster in a fake cloud that immediately carries out every journal entry.
 struct FakeCloudCluster {
-    world: ControlHarness,
+    world: ControllerTestHarness,
     observed: ObservedCloudState,
     instances: Vec<CloudInstance>,
     has_spot: bool,
@@ -50,7 +50,7 @@ impl FakeCloudCluster {
             ..ObservedCloudState::default()
         };
         let mut cluster =
-            Self { world: ControlHarness::new(), observed, instances: Vec::new(), has_spot: true, launched: 0 };
+            Self { world: ControllerTestHarness::new(), observed, instances: Vec::new(), has_spot: true, launched: 0 };
         cluster.world.settings.cloud = Some(cloud);
         let install = json!({"url": "https://example.com/hactl", "sha256": "0".repeat(64)});
         let spec = json!({"zones": ["a", "b", "c"], "apiFrom": ["0.0.0.0/0"], "install": install, "masters": {"count": 3, "type": "4"}, "groups": groups});
@@ -122,12 +122,12 @@ impl FakeCloudCluster {
     fn carry_out(
         &mut self,
         name: &str,
-        effect: &journal::CloudJournalEntry,
-    ) -> Result<CloudResourceOutputs, CloudError> {
+        effect: &journal::CloudResourceStateEntry,
+    ) -> Result<CloudAssignedAttributes, CloudError> {
         match &effect.resource {
             _ if !effect.is_wanted() => self.kill(name),
-            CloudResource::Machine(machine) => self.launch(name, "", machine),
-            CloudResource::Pool(pool) => {
+            DesiredCloudResource::Machine(machine) => self.launch(name, "", machine),
+            DesiredCloudResource::Pool(pool) => {
                 pool.to_terminate.iter().for_each(|id| self.kill(id));
                 while self.instances.iter().filter(|one| one.pool == name).count() < pool.size as usize {
                     if pool.machine.spot && !self.has_spot {
@@ -139,7 +139,7 @@ impl FakeCloudCluster {
             _ => {}
         }
         let address = std::net::Ipv4Addr::from(json::fnv32(name.as_bytes())).to_string();
-        Ok(CloudResourceOutputs { id: name.into(), address, devices: vec!["/dev/x".into()] })
+        Ok(CloudAssignedAttributes { id: name.into(), address, devices: vec!["/dev/x".into()] })
     }
 
     /// Runs the given number of reconcile rounds, each 20 s apart.
@@ -206,8 +206,8 @@ impl FakeCloudCluster {
 
     /// Returns the ports of each load balancer except the API's.
     fn ports(&self) -> Vec<Vec<u16>> {
-        let ports = |(name, effect): (String, journal::CloudJournalEntry)| match effect.resource {
-            CloudResource::Balancer(CloudLoadBalancer { listeners, .. }) if name != "c-api" => {
+        let ports = |(name, effect): (String, journal::CloudResourceStateEntry)| match effect.resource {
+            DesiredCloudResource::Balancer(CloudLoadBalancer { listeners, .. }) if name != "c-api" => {
                 Some(listeners.iter().map(|one| one.port).collect())
             }
             _ => None,
@@ -231,7 +231,7 @@ impl FakeCloudCluster {
     fn disk(&self) -> Option<CloudDisk> {
         journal::all(&self.world.state, "")
             .into_values()
-            .find_map(|effect| if let CloudResource::Disk(disk) = effect.resource { Some(disk) } else { None })
+            .find_map(|effect| if let DesiredCloudResource::Disk(disk) = effect.resource { Some(disk) } else { None })
     }
 
     fn has_event(&self, words: &str) -> bool {

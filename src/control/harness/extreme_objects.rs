@@ -8,18 +8,18 @@ use jiff::SignedDuration;
 use objects::extreme::{self, ExtremeValueTestObject};
 use objects::meta;
 use serde_json::Value;
-use state::{Command, CommandOp, Key, RaftEntryId, State};
+use state::{Command, Key, RaftEntryId, State, StoreTransactionOp};
 
 use crate::admission::{self, AdmissionOperation};
 use crate::auth::authorizer;
-use crate::autoscaler::{AUTOSCALERS, ContainerUsage, HpaController, HpaMetricSamples};
+use crate::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaMetricSamples};
 use crate::controllers::ALL;
-use crate::harness::ControlHarness;
+use crate::harness::ControllerTestHarness;
 use crate::item_budget::within_budget;
 use crate::node::{node_health, outage};
 use crate::object::record;
-use crate::scheduler::{Scheduler, SchedulingSimulation, explain};
-use crate::{ReconcileContext, WriteIntent, eviction};
+use crate::scheduler::{AutoscalerSchedulingSimulator, Scheduler, explain};
+use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction};
 
 /// The seconds that pass before each round, in which everything that is due runs once.
 const ROUNDS: [i64; 4] = [0, 1, 700, 400 * 86_400];
@@ -49,8 +49,9 @@ impl ExtremeValueTestCluster {
                 let (key, now) = (&event.key, self.context.now);
                 let woken = self.run(format_args!("the write of {key} by {writer}"), |state, _| {
                     if let Some(written) = &event.new {
-                        let kind =
-                            objects::Kinds::builtin().by_resource(&key.group, &key.resource).expect("a built-in kind");
+                        let kind = objects::ServedKindSet::builtin()
+                            .by_resource(&key.group, &key.resource)
+                            .expect("a built-in kind");
                         let mut object = record::parse(written);
                         assert_eq!(kind.row(&object, now).len(), kind.columns().len());
                         assert_eq!(kind.decode(&mut object).err(), None);
@@ -68,7 +69,7 @@ impl ExtremeValueTestCluster {
     }
 
     /// Admits and applies the intents of a loop that has no work queue.
-    fn write(&mut self, writer: &str, intents: Vec<WriteIntent>) {
+    fn write(&mut self, writer: &str, intents: Vec<PreAdmissionWriteBatch>) {
         let admitted = self.run(format_args!("the writes of {writer}"), |state, context| {
             admission::poll_once(admission::admit_all(intents, "test", state, context)).expect("no webhooks")
         });
@@ -83,7 +84,7 @@ impl ExtremeValueTestCluster {
             admit(extreme, AdmissionOperation::Update, Some(object), state, context);
             record::put(kind, object).expect("a complete object")
         });
-        self.apply("a client", &[Command { ops: vec![CommandOp::put(put)], ..Command::default() }]);
+        self.apply("a client", &[Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }]);
     }
 
     fn reconcile(&mut self) {
@@ -123,7 +124,7 @@ impl ExtremeValueTestCluster {
     fn autoscale(&mut self, autoscaler: &mut HpaController, usage: f64) {
         let writes = self.run("the autoscaler", |state, context| {
             let pods = state.list("", "pods", None);
-            let container = ContainerUsage { name: "c".to_owned(), cpu_millis: usage, memory_bytes: usage };
+            let container = ContainerResourceUsage { name: "c".to_owned(), cpu_millis: usage, memory_bytes: usage };
             let usage = pods.map(|(_, pod)| (pod.header.uid.clone(), vec![container.clone()])).collect();
             let samples = HpaMetricSamples { usage, traffic: Some(Default::default()) };
             let autoscalers = state.list(AUTOSCALERS.0, AUTOSCALERS.1, None);
@@ -140,7 +141,7 @@ impl ExtremeValueTestCluster {
             let Some(pod) = state.get(&key) else { return };
             explain(state, &key, pod);
             outage::explain_pod(state, &key, pod);
-            SchedulingSimulation::from_state(state).place(&key, pod);
+            AutoscalerSchedulingSimulator::from_state(state).place(&key, pod);
             // A budget may forbid the eviction.
             let _ = eviction::decrement_budget(state, &key, pod, context);
         });
@@ -183,7 +184,7 @@ fn admit(
 
 #[test]
 fn extreme_objects_break_no_controller() {
-    let world = ControlHarness::new();
+    let world = ControllerTestHarness::new();
     for seed in extreme::seeds(0..5) {
         let scene = within_budget(format_args!("the validation of seed {seed}"), || extreme::scene(seed));
         let changed = scene.iter().filter(|extreme| !extreme.changes.is_empty());

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use objects::UpdatedSubresource;
+use objects::UpdateTargetSubresource;
 use serde_json::{Value, json};
-use state::{Command, CommandOp, Key, RaftEntryId, Record, State, StateCommandOutcome};
+use state::{Command, Key, RaftEntryId, Record, State, StateMachineCommandOutcome, StoreTransactionOp};
 
 use crate::admission::{
-    self, AdmissionRequest, AdmittedReconcilePlan, WriteAdmissionError, WriteAdmissionRejection, WriteUnderAdmission,
-    Writer,
+    self, AdmissionRequest, ReconcilePlanAdmissionResult, WriteAdmissionError, WriteAdmissionRejection, WriteOrigin,
+    WriteUnderAdmission,
 };
 use crate::controllers::ALL;
 use crate::node::node_health;
@@ -23,15 +23,15 @@ use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
 use crate::object::{json as read, record, write};
 use crate::scheduler::Scheduler;
-use crate::{ControlSettings, ReconcileContext, WriteIntent, invariants};
+use crate::{ControllerAndAdmissionConfig, PreAdmissionWriteBatch, ReconcileContext, invariants};
 
 /// Number of reconciliations after which a test fails if the cluster has not settled.
 const MAX_RECONCILES: usize = 20_000;
 
-pub struct ControlHarness {
+pub struct ControllerTestHarness {
     pub state: State,
     pub now: Timestamp,
-    pub settings: ControlSettings,
+    pub settings: ControllerAndAdmissionConfig,
     index: u64,
     seed: u64,
     scheduler: Scheduler,
@@ -44,7 +44,7 @@ pub struct ControlHarness {
     next_ip: u32,
 }
 
-impl ControlHarness {
+impl ControllerTestHarness {
     /// Creates an empty cluster that has completed bootstrap.
     pub fn new() -> Self {
         Self::with_version(state::VERSION)
@@ -55,7 +55,10 @@ impl ControlHarness {
         let mut world = Self {
             state: State::default(),
             now: "2026-01-02T03:04:05Z".parse().expect("a time"),
-            settings: ControlSettings { masters: vec![([192, 0, 2, 1], 6443).into()], ..ControlSettings::default() },
+            settings: ControllerAndAdmissionConfig {
+                masters: vec![([192, 0, 2, 1], 6443).into()],
+                ..ControllerAndAdmissionConfig::default()
+            },
             index: 0,
             seed: 1,
             scheduler: Scheduler::default(),
@@ -67,7 +70,7 @@ impl ControlHarness {
         };
         let version = state::RaiseStateVersionOp { version };
         world.apply(&Command {
-            ops: vec![CommandOp { kind: Some(state::op::OpKind::RaiseVersion(version)) }],
+            ops: vec![StoreTransactionOp { kind: Some(state::op::OpKind::RaiseVersion(version)) }],
             ..Command::default()
         });
         world.become_leader();
@@ -99,7 +102,7 @@ impl ControlHarness {
     }
 
     /// Applies one command, checks the invariants on changes, and enqueues the affected keys.
-    pub fn apply(&mut self, command: &Command) -> StateCommandOutcome {
+    pub fn apply(&mut self, command: &Command) -> StateMachineCommandOutcome {
         self.index += 1;
         let before = self.state.revision();
         let applied = self.state.apply(RaftEntryId { term: 1, index: self.index }, command);
@@ -116,13 +119,13 @@ impl ControlHarness {
     }
 
     /// Passes an intent of the control plane through the write path.
-    pub fn admit(&self, intent: WriteIntent) -> Result<Command, WriteAdmissionError> {
+    pub fn admit(&self, intent: PreAdmissionWriteBatch) -> Result<Command, WriteAdmissionError> {
         let cx = ReconcileContext::new(&self.state, self.now, self.seed << 20, Arc::new(self.settings.clone()));
         admission::admit_now(intent, &self.state, &cx)
     }
 
     /// Admits and applies an intent.
-    pub fn write(&mut self, intent: WriteIntent) -> StateCommandOutcome {
+    pub fn write(&mut self, intent: PreAdmissionWriteBatch) -> StateMachineCommandOutcome {
         let command = self.admit(intent).expect("admitted");
         self.apply(&command)
     }
@@ -146,7 +149,7 @@ impl ControlHarness {
             seed,
             settings: &self.settings,
         };
-        let mut write = WriteUnderAdmission::new(request, Writer::Controller, &self.state);
+        let mut write = WriteUnderAdmission::new(request, WriteOrigin::Controller, &self.state);
         write.mutate().expect("admitted");
         write.prepare();
         if matches!(resource, "pods" | "jobs" | "persistentvolumeclaims") {
@@ -156,7 +159,7 @@ impl ControlHarness {
         let put = admission::encode(kind, &object).expect("complete");
         let key = put.key.clone();
         let preconditions = vec![state::Precondition::absent(key.clone())];
-        let command = Command { preconditions, ops: vec![CommandOp::put(put)], ..Command::default() };
+        let command = Command { preconditions, ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
         let outcome = self.apply(&command);
         assert_eq!(outcome.rejection, None, "{key}");
         key
@@ -170,7 +173,7 @@ impl ControlHarness {
         let mut new = old.clone();
         change(&mut new);
         kind.default(&mut new);
-        kind.prepare_update(&mut new, &old, UpdatedSubresource::Main);
+        kind.prepare_update(&mut new, &old, UpdateTargetSubresource::Main);
         self.put(&new, key);
     }
 
@@ -179,7 +182,7 @@ impl ControlHarness {
         let kinds = self.settings.kind_registry.kinds(&self.state);
         let kind = kinds.by_resource(&key.group, &key.resource).expect("a kind");
         let put = record::put(kind, object).expect("complete");
-        let outcome = self.apply(&Command { ops: vec![CommandOp::put(put)], ..Command::default() });
+        let outcome = self.apply(&Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() });
         assert_eq!(outcome.rejection, None, "{key}");
     }
 
@@ -191,7 +194,7 @@ impl ControlHarness {
     }
 
     pub fn remove(&mut self, key: &Key) {
-        self.apply(&Command { ops: vec![CommandOp::delete(key.clone())], ..Command::default() });
+        self.apply(&Command { ops: vec![StoreTransactionOp::delete(key.clone())], ..Command::default() });
     }
 
     pub fn object(&self, key: &Key) -> Value {
@@ -234,7 +237,7 @@ impl ControlHarness {
         &mut self,
         (controller, key): &(usize, Key),
         rejection: Option<WriteAdmissionRejection>,
-    ) -> AdmittedReconcilePlan {
+    ) -> ReconcilePlanAdmissionResult {
         let (controller, mut cx) = (&ALL[*controller], ReconcileContext { rejection, ..self.cx() });
         let plan = controller.reconcile_within_budget(&self.state, key, &mut cx);
         admission::poll_once(admission::admit_plan(plan, (controller.name, key), &self.state, &mut cx))

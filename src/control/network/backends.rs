@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::selector::LabelSelector;
 use objects::typed::{items, text};
 use serde::Deserialize;
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::header::PodHeader;
 use crate::object::{query, record};
@@ -21,7 +21,7 @@ const MAX_UNLIMITED_PORTS: usize = 20;
 const MAX_PORTS_TIMES_PODS: usize = 200_000;
 
 /// A pod that a Service selects, and that has an IP address and has not finished.
-pub struct ServiceBackend<'a> {
+pub struct ServiceEndpointPod<'a> {
     /// The IP address of the backend pod.
     pub address: &'a str,
     /// Whether the backend pod's Ready condition is true.
@@ -39,7 +39,7 @@ pub struct ServiceBackend<'a> {
     pod: &'a Key,
 }
 
-impl ServiceBackend<'_> {
+impl ServiceEndpointPod<'_> {
     /// Returns the endpoint's `targetRef`, which refers to the pod.
     pub fn target_ref(&self) -> ObjectReference {
         ObjectReference {
@@ -69,29 +69,29 @@ pub struct ServiceBackendPort {
 /// The fields of a pod that backends need and its header lacks. Decoding the whole `Pod` for every backend of a large
 /// Service would cost several times as much.
 #[derive(Default, Deserialize)]
-struct ServiceBackendPod {
-    spec: ServiceBackendPodSpec,
+struct PartialEndpointPod {
+    spec: PartialEndpointPodSpec,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct ServiceBackendPodSpec {
+struct PartialEndpointPodSpec {
     hostname: String,
     subdomain: String,
-    containers: Vec<ServiceBackendContainer>,
-    init_containers: Vec<ServiceBackendContainer>,
+    containers: Vec<PartialEndpointContainer>,
+    init_containers: Vec<PartialEndpointContainer>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct ServiceBackendContainer {
+struct PartialEndpointContainer {
     restart_policy: String,
-    ports: Vec<BackendContainerPort>,
+    ports: Vec<PartialEndpointContainerPort>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct BackendContainerPort {
+struct PartialEndpointContainerPort {
     name: String,
     protocol: String,
     container_port: i32,
@@ -134,7 +134,7 @@ pub fn list_for_service<'a>(
     key: &'a Key,
     service: &Service,
     selector: &LabelSelector,
-) -> Vec<ServiceBackend<'a>> {
+) -> Vec<ServiceEndpointPod<'a>> {
     let ports = ports_of(service);
     let has_named_target = ports.iter().any(|port| matches!(port.target_port, Some(IntOrString::String(_))));
     let subdomain_json = format!("\"subdomain\":\"{}\"", key.name);
@@ -148,9 +148,9 @@ pub fn list_for_service<'a>(
         // The body is parsed only for the Services that need it. A damaged pod has no named ports and no host name,
         // and does not keep the other pods from being published.
         let needs_body = has_named_target || str::from_utf8(&pod.body).is_ok_and(|body| body.contains(&subdomain_json));
-        let ServiceBackendPod { spec } = needs_body.then(|| record::typed(pod)).flatten().unwrap_or_default();
+        let PartialEndpointPod { spec } = needs_body.then(|| record::typed(pod)).flatten().unwrap_or_default();
         let by_name = ports_by_name(&spec);
-        ServiceBackend {
+        ServiceEndpointPod {
             address: PodHeader::new(pod).pod_ip(),
             ready: PodHeader::new(pod).is_ready(),
             terminating: pod.header.deletion_ms != 0,
@@ -166,7 +166,7 @@ pub fn list_for_service<'a>(
 }
 
 /// Returns the ports of a pod's containers and sidecars by name.
-fn ports_by_name(spec: &ServiceBackendPodSpec) -> BTreeMap<&str, Vec<&BackendContainerPort>> {
+fn ports_by_name(spec: &PartialEndpointPodSpec) -> BTreeMap<&str, Vec<&PartialEndpointContainerPort>> {
     let sidecars = spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
     let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for port in spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports) {
@@ -176,7 +176,10 @@ fn ports_by_name(spec: &ServiceBackendPodSpec) -> BTreeMap<&str, Vec<&BackendCon
 }
 
 /// Resolves a Service port on one pod. Returns `None` if the pod has no port with the target name.
-fn resolve(port: &ServicePort, by_name: &BTreeMap<&str, Vec<&BackendContainerPort>>) -> Option<ServiceBackendPort> {
+fn resolve(
+    port: &ServicePort,
+    by_name: &BTreeMap<&str, Vec<&PartialEndpointContainerPort>>,
+) -> Option<ServiceBackendPort> {
     let protocol = match text(&port.protocol) {
         "" => "TCP",
         protocol => protocol,
@@ -207,7 +210,7 @@ fn is_same_backend(old: &Record, new: &Record) -> bool {
 }
 
 /// Returns the Services that a pod event affects. The list is empty if no field that endpoints use has changed.
-pub fn services_of_pod(state: &State, event: &ChangeEvent) -> Vec<Key> {
+pub fn services_of_pod(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     if event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| is_same_backend(old, new)) {
         return Vec::new();
     }

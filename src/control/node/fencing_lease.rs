@@ -21,14 +21,14 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use objects::kinds::annotations::AT_MOST_ONCE;
 use objects::typed::{self, DecodeError};
-use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
+use state::{Key, ObjectChangeEvent, Precondition, Record, Revision, State};
 
 use crate::controllers::node::node_lifecycle::{delete_orphaned_pod, force_delete};
 use crate::node::node_health;
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::record;
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 /// The first state version in which every master treats fencing as opt-in and waits for leases that a restart extended.
 pub const OPT_IN_VERSION: u32 = 6;
@@ -64,14 +64,15 @@ pub(crate) fn was_fenced_by_default(pod: &serde_json::Value) -> bool {
 
 /// The pods for which a node may obtain fencing leases.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum FencingLeaseEligibility {
+enum PodsEligibleForFencingLease {
     All,
-    /// Only pods that are not terminating, because the node's container runtime is down and cannot stop the others.
+    /// Only pods that are not terminating get a fencing lease, because the node's container runtime is down and cannot
+    /// stop the others.
     NotTerminating,
     None,
 }
 
-impl FencingLeaseEligibility {
+impl PodsEligibleForFencingLease {
     fn from_node(node: Option<&Record>) -> Self {
         let is_runtime_down = |node: &Record| {
             let reason = node_health::ready_condition(node).and_then(|ready| ready.reason);
@@ -96,7 +97,7 @@ impl FencingLeaseEligibility {
 /// Returns the UIDs of the pods for which a node gets a fencing lease, each with the duration counted from the node's
 /// request. The state must have been confirmed by a quorum after that request.
 pub fn leases_for_node<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a str, Duration)> {
-    let eligibility = FencingLeaseEligibility::for_node_name(state, node);
+    let eligibility = PodsEligibleForFencingLease::for_node_name(state, node);
     let pods = state.on_node(node).filter_map(|key| state.get(key)).filter(move |pod| eligibility.covers(pod));
     pods.filter_map(|pod| Some((pod.header.uid.as_str(), duration(pod)?)))
 }
@@ -107,7 +108,7 @@ pub fn leases_for_node<'a>(state: &'a State, node: &'a str) -> impl Iterator<Ite
 ///
 /// # Errors
 /// Fails if the record of such a Node is damaged.
-pub fn assume_extended(state: &State, cx: &ReconcileContext) -> Result<Vec<WriteIntent>, DecodeError> {
+pub fn assume_extended(state: &State, cx: &ReconcileContext) -> Result<Vec<PreAdmissionWriteBatch>, DecodeError> {
     let has_fenced_pod =
         |node: &str| state.on_node(node).filter_map(|key| state.get(key)).any(|pod| duration(pod).is_some());
     let nodes = state.list("", "nodes", None).filter(|(key, _)| has_fenced_pod(&key.name));
@@ -128,7 +129,12 @@ pub struct FencingLeaseExpiryTracker {
 impl FencingLeaseExpiryTracker {
     /// Returns the intents that end pods that must be replaced and whose leases have expired. `now` comes from a
     /// monotonic clock and must be read after the state was taken.
-    pub fn reconcile(&mut self, state: &State, now: Duration, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+    pub fn reconcile(
+        &mut self,
+        state: &State,
+        now: Duration,
+        cx: &mut ReconcileContext,
+    ) -> Vec<PreAdmissionWriteBatch> {
         match self.revision.replace(state.revision()).map(|revision| state.events_after(revision)) {
             Some(Ok(events)) => events.for_each(|event| self.handle_event(state, event, now)),
             _ => {
@@ -156,7 +162,7 @@ impl FencingLeaseExpiryTracker {
         due.filter_map(|(key, pod)| fence_pod(state, key, pod, cx)).collect()
     }
 
-    fn handle_event(&mut self, state: &State, event: &ChangeEvent, now: Duration) {
+    fn handle_event(&mut self, state: &State, event: &ObjectChangeEvent, now: Duration) {
         if let (Some(node), None, "nodes") = (&event.old, &event.new, event.key.resource.as_str()) {
             match NodeHeader::new(node).restarting_instance() {
                 Some(_) => self.deleted_without_restart.remove(&event.key.name),
@@ -172,8 +178,8 @@ impl FencingLeaseExpiryTracker {
             }
             // The node may have obtained a lease, however briefly it was eligible.
             ("", "nodes")
-                if FencingLeaseEligibility::from_node(event.old.as_deref())
-                    != FencingLeaseEligibility::from_node(event.new.as_deref()) =>
+                if PodsEligibleForFencingLease::from_node(event.old.as_deref())
+                    != PodsEligibleForFencingLease::from_node(event.new.as_deref()) =>
             {
                 for key in state.on_node(&event.key.name) {
                     self.withheld.remove(key);
@@ -186,7 +192,7 @@ impl FencingLeaseExpiryTracker {
 
     fn track_pod(&mut self, state: &State, key: &Key, now: Duration) {
         let is_withheld = |pod: &Record| {
-            duration(pod).is_some() && !FencingLeaseEligibility::for_node_name(state, &pod.header.node).covers(pod)
+            duration(pod).is_some() && !PodsEligibleForFencingLease::for_node_name(state, &pod.header.node).covers(pod)
         };
         if state.get(key).is_some_and(|pod| is_withheld(pod)) {
             self.withheld.entry(key.clone()).or_insert(now);
@@ -198,7 +204,7 @@ impl FencingLeaseExpiryTracker {
 
 /// Returns the intent that fences a pod, or `None` if the pod still tolerates its node's absence and will run there
 /// again when the node returns.
-fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+fn fence_pod(state: &State, key: &Key, pod: &Record, cx: &mut ReconcileContext) -> Option<PreAdmissionWriteBatch> {
     let node = Key::node(&pod.header.node);
     let still_withheld = match state.get(&node) {
         Some(_) if pod.header.deletion_ms == 0 => return None,
@@ -219,11 +225,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::{ControlHarness, deployment};
+    use crate::harness::{ControllerTestHarness, deployment};
 
     /// Returns a cluster with one at-most-once pod, and the name of the pod's node, whose kubelet is dead.
-    fn cluster_with_dead_node() -> (ControlHarness, String) {
-        let mut world = ControlHarness::with_nodes(2);
+    fn cluster_with_dead_node() -> (ControllerTestHarness, String) {
+        let mut world = ControllerTestHarness::with_nodes(2);
         let mut once = deployment("once", 1);
         once["spec"]["template"]["metadata"]["annotations"] = json!({AT_MOST_ONCE: "true"});
         world.create("apps", "deployments", once);
@@ -238,7 +244,7 @@ mod tests {
     }
 
     /// Runs the fencing tracker at the given second and returns whether a pod is then on another node.
-    fn has_moved(world: &mut ControlHarness, fence: &mut FencingLeaseExpiryTracker, second: u64) -> bool {
+    fn has_moved(world: &mut ControllerTestHarness, fence: &mut FencingLeaseExpiryTracker, second: u64) -> bool {
         let mut cx = world.cx();
         for intent in fence.reconcile(&world.state, Duration::from_secs(second), &mut cx) {
             world.write(intent);
@@ -281,7 +287,7 @@ mod tests {
         let key = Key::new("apps", "deployments", "default", "once");
         world.edit(&key, |once| once["spec"]["template"]["spec"]["containers"][0]["image"] = json!("image:2"));
         world.settle();
-        let counts = |world: &mut ControlHarness| {
+        let counts = |world: &mut ControllerTestHarness| {
             world.settle();
             (world.list("", "pods", "default").len(), world.pods().len())
         };

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use objects::kinds::{PODS_UNREACHABLE, RESTARTING};
-use objects::typed::{self, DecodeError, Typed};
+use objects::typed::{self, DecodeError, TypedApiObject};
 use state::{Key, Record, State};
 
 use crate::controllers::node::node_lifecycle::{STATUS_UNKNOWN_REASON, UNREACHABLE, sync_taints};
@@ -26,7 +26,7 @@ use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{record, write};
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 /// How long a node stays Ready after its kubelet announced a restart and fell silent.
 pub const RESTART_GRACE: Duration = Duration::from_secs(120);
@@ -43,14 +43,14 @@ const READY_BEFORE: &str = "hactl.io/ready-before-silence";
 const PRESSURES_BEFORE: &str = "hactl.io/pressures-before-silence";
 
 /// The two forms in which a kubelet reports a pressure condition.
-struct PressureCondition {
+struct PressureConditionTemplates {
     /// The condition while the node is under pressure.
     raised: StatusConditionFields<'static>,
     /// The condition while the node is not.
     cleared: StatusConditionFields<'static>,
 }
 
-impl PressureCondition {
+impl PressureConditionTemplates {
     /// Creates both forms from the condition's type and the reason and message of each.
     const fn new(
         kind: &'static str,
@@ -64,18 +64,18 @@ impl PressureCondition {
     }
 }
 
-const PRESSURES: &[PressureCondition] = &[
-    PressureCondition::new(
+const PRESSURES: &[PressureConditionTemplates] = &[
+    PressureConditionTemplates::new(
         "MemoryPressure",
         ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
         ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
     ),
-    PressureCondition::new(
+    PressureConditionTemplates::new(
         "DiskPressure",
         ("KubeletHasDiskPressure", "kubelet has disk pressure"),
         ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
     ),
-    PressureCondition::new(
+    PressureConditionTemplates::new(
         "PIDPressure",
         ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
         ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
@@ -93,7 +93,11 @@ pub struct NodeLivenessObservations {
 }
 
 /// Returns the intents that update readiness and reachability, and renew the Leases of nodes with a recent heartbeat.
-pub fn reconcile(state: &State, observed: &NodeLivenessObservations, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+pub fn reconcile(
+    state: &State,
+    observed: &NodeLivenessObservations,
+    cx: &mut ReconcileContext,
+) -> Vec<PreAdmissionWriteBatch> {
     let mut writes = Vec::new();
     let mut alive = Vec::new();
     for (name, silent_ms) in &observed.silence_ms {
@@ -115,7 +119,7 @@ fn sync_node(
     silence: Duration,
     pods_reachable: Option<bool>,
     cx: &mut ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     let is_silent = silence > cx.settings.node_monitor_grace_period;
     let header = NodeHeader::new(current);
     let is_restarting = header.restarting_instance().is_some() && silence <= RESTART_GRACE;
@@ -193,8 +197,8 @@ pub fn record_restart(
     current: &Record,
     instance: Option<&str>,
     cx: &ReconcileContext,
-) -> Result<Option<WriteIntent>, DecodeError> {
-    let mut node: Typed<Node> = record::read(current)?;
+) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+    let mut node: TypedApiObject<Node> = record::read(current)?;
     match instance {
         Some(instance) => typed::set_annotation(&mut node.edit().metadata, RESTARTING, instance),
         None => typed::remove_annotation(&mut node.edit().metadata, RESTARTING),
@@ -205,7 +209,7 @@ pub fn record_restart(
 
 /// The addresses at which other nodes can check whether the pods of a node still run.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PodPingTargets {
+pub struct PodIpsToPing {
     /// The pod IP addresses to ping.
     pub addresses: Vec<String>,
     /// Whether the only address is that of the machine, which its `hostNetwork` pods share.
@@ -214,7 +218,7 @@ pub struct PodPingTargets {
 
 /// Selects a few running pods of the node to ping. Ordinary pods are preferred: a fenced pod stops when its kubelet is
 /// silent, and the address of a `hostNetwork` pod shows only that the machine is up.
-pub fn pod_addresses(state: &State, node: &str) -> PodPingTargets {
+pub fn pod_addresses(state: &State, node: &str) -> PodIpsToPing {
     let pods = state.on_node(node).filter_map(|key| state.get(key));
     let has_address = |pod: PodHeader<'_>| !pod.is_finished() && !pod.pod_ip().is_empty();
     let mut pods = Vec::from_iter(pods.filter(|pod| has_address(PodHeader::new(pod))));
@@ -227,7 +231,7 @@ pub fn pod_addresses(state: &State, node: &str) -> PodPingTargets {
     let is_host_network = pods.first().is_some_and(|pod| PodHeader::new(pod).uses_host_network());
     let alike = pods.iter().map(|pod| PodHeader::new(pod)).filter(|pod| pod.uses_host_network() == is_host_network);
     let selected = alike.take(if is_host_network { 1 } else { MAX_PING_ADDRESSES });
-    PodPingTargets { addresses: selected.map(|pod| pod.pod_ip().to_owned()).collect(), is_host_network }
+    PodIpsToPing { addresses: selected.map(|pod| pod.pod_ip().to_owned()).collect(), is_host_network }
 }
 
 fn mark_conditions_unknown(node: &mut Node, ready_status: &str, cx: &ReconcileContext) {
@@ -253,7 +257,7 @@ fn restore_conditions(node: &mut Node, cx: &ReconcileContext) {
     let was_ready = typed::annotation(&node.metadata, READY_BEFORE) != Some("False");
     let raised_before = typed::annotation(&node.metadata, PRESSURES_BEFORE).unwrap_or("").to_owned();
     clear_saved_conditions(node);
-    for PressureCondition { raised, cleared } in PRESSURES {
+    for PressureConditionTemplates { raised, cleared } in PRESSURES {
         if is_set_by_leader(node, raised.kind) {
             let was_raised = raised_before.split(',').any(|kind| kind == raised.kind);
             set_condition(node, if was_raised { raised } else { cleared }, cx);

@@ -29,7 +29,7 @@ fn has_out_of_service_taint(node: &Record) -> bool {
 
 /// The known condition of a node that is not Ready.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum NodeOutage {
+enum NotReadyNodeState {
     /// The kubelet runs and reports a problem.
     NotReady,
     /// The kubelet sends no heartbeats, but the pods respond or cannot be checked.
@@ -40,7 +40,7 @@ enum NodeOutage {
     OutOfService,
 }
 
-impl NodeOutage {
+impl NotReadyNodeState {
     fn from_node(node: &Record) -> Option<Self> {
         let header = NodeHeader::new(node);
         match header.readiness() {
@@ -112,19 +112,19 @@ impl PodFailoverWaitReason {
     }
 
     /// Returns what the operator can do, or `None` where the description of the node says it all.
-    fn advice(self, node: &str, outage: NodeOutage) -> Option<String> {
+    fn advice(self, node: &str, outage: NotReadyNodeState) -> Option<String> {
         match (self, outage) {
-            (Self::LocalVolume, NodeOutage::Unreachable | NodeOutage::OutOfService) => Some(format!(
+            (Self::LocalVolume, NotReadyNodeState::Unreachable | NotReadyNodeState::OutOfService) => Some(format!(
                 "A pod with a local volume cannot move: its data is on {node}, and it resumes when that machine \
                  returns. Only if the machine is gone for good, run `kubectl delete node {node}` and then delete the \
                  claim: the pod starts empty elsewhere, which gives up that data and cannot be undone. Do not delete \
                  the claim first: it stays Terminating, and the data is deleted with the pod even if the machine has \
                  returned"
             )),
-            (Self::FencingLease, NodeOutage::Unreachable) => {
+            (Self::FencingLease, NotReadyNodeState::Unreachable) => {
                 Some("A pod that runs at most once moves by itself when its fencing lease has expired".to_owned())
             }
-            (Self::Unconfirmed, NodeOutage::Unreachable) => Some(format!(
+            (Self::Unconfirmed, NotReadyNodeState::Unreachable) => Some(format!(
                 "A StatefulSet pod or a ReadWriteOnce claim moves only when the old pod is known to have stopped. Only \
                  if the machine is really off (otherwise two pods may write the same data), run `kubectl taint node \
                  {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute`. When the machine is back, run {}",
@@ -160,7 +160,7 @@ fn pods_on<'a>(state: &'a State, node: &'a str) -> impl Iterator<Item = (&'a Key
 pub fn explain_pod(state: &State, key: &Key, pod: &Record) -> Option<String> {
     let is_bound = !pod.header.node.is_empty();
     let nodes = state.list("", "nodes", None).filter(|(node, _)| !is_bound || node.name == pod.header.node);
-    nodes.filter_map(|(node, record)| Some((node.name.as_str(), NodeOutage::from_node(record)?))).find_map(
+    nodes.filter_map(|(node, record)| Some((node.name.as_str(), NotReadyNodeState::from_node(record)?))).find_map(
         |(node, outage)| {
             let reason = PodFailoverWaitReason::for_pod(state, key, pod, node);
             let subject = match (is_bound, reason) {
@@ -189,16 +189,16 @@ pub fn describe_node_problems(state: &State) -> Vec<String> {
     if nodes.is_empty() {
         return Vec::new();
     }
-    nodes.sort_by_cached_key(|(_, node)| NodeOutage::from_node(node) != Some(NodeOutage::Unreachable));
+    nodes.sort_by_cached_key(|(_, node)| NotReadyNodeState::from_node(node) != Some(NotReadyNodeState::Unreachable));
     let pending = state.list("", "pods", None).map(|(key, pod)| (key, &**pod)).filter(|(_, pod)| {
         pod.header.node.is_empty() && PodHeader::new(pod).is_active() && PodHeader::new(pod).has_claims()
     });
     let pending = Vec::from_iter(pending.take(MAX_PENDING_PODS));
     let mut problems = Vec::new();
     for (Key { name, .. }, node) in nodes.iter().take(MAX_NODES) {
-        match NodeOutage::from_node(node) {
+        match NotReadyNodeState::from_node(node) {
             Some(outage) => {
-                let reported = not_ready_message(node).filter(|_| outage == NodeOutage::NotReady);
+                let reported = not_ready_message(node).filter(|_| outage == NotReadyNodeState::NotReady);
                 let status = reported.map_or_else(|| outage.describe(name), |why| format!("is not ready: {why}"));
                 problems.push(format!("node {name} {status}"));
                 problems.extend(waiting_pods(state, name, outage, &pending));
@@ -229,7 +229,7 @@ fn not_ready_message(node: &Record) -> Option<String> {
 }
 
 /// Returns one line for each reason for which pods wait for this node.
-fn waiting_pods(state: &State, node: &str, outage: NodeOutage, pending: &[(&Key, &Record)]) -> Vec<String> {
+fn waiting_pods(state: &State, node: &str, outage: NotReadyNodeState, pending: &[(&Key, &Record)]) -> Vec<String> {
     let mut waiting = Vec::new();
     waiting.extend(
         pods_on(state, node)
@@ -261,7 +261,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::harness::{ControlHarness, deployment, named, with};
+    use crate::harness::{ControllerTestHarness, deployment, named, with};
     use crate::object::json;
     use crate::scheduler::explain;
 
@@ -269,8 +269,8 @@ mod tests {
     const UNTAINT: &str = "`kubectl taint node node-1 node.kubernetes.io/out-of-service-`";
 
     /// Returns two nodes with a workload `db` on node-1, and a ReadWriteOnce claim of this class unless that is empty.
-    fn cluster(resource: &str, class: &str, replicas: i64) -> ControlHarness {
-        let mut world = ControlHarness::with_nodes(1);
+    fn cluster(resource: &str, class: &str, replicas: i64) -> ControllerTestHarness {
+        let mut world = ControllerTestHarness::with_nodes(1);
         let shared = json!({
             "metadata": {"name": "shared"}, "provisioner": objects::kinds::DOCKER_DRIVER,
             "parameters": {"driver": "plugin", "shared": "true"},
@@ -291,16 +291,16 @@ mod tests {
     }
 
     /// Returns what `hactl why` says about each pod that does not run on node-2.
-    fn why(world: &ControlHarness) -> Vec<String> {
+    fn why(world: &ControllerTestHarness) -> Vec<String> {
         let pods = world.state.list("", "pods", None).filter(|(_, pod)| pod.header.node != "node-2");
         pods.map(|(key, pod)| explain(&world.state, key, pod).summary).collect()
     }
 
-    fn add_taint(world: &mut ControlHarness, taint: Value) {
+    fn add_taint(world: &mut ControllerTestHarness, taint: Value) {
         world.edit(&Key::node("node-1"), |node| json::list(node, "spec.taints").push(taint));
     }
 
-    fn mark_out_of_service(world: &mut ControlHarness) {
+    fn mark_out_of_service(world: &mut ControllerTestHarness) {
         add_taint(world, json!({"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"}));
     }
 
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn ready_nodes_are_listed_while_restarting_or_out_of_service() {
-        let mut world = ControlHarness::with_nodes(2);
+        let mut world = ControllerTestHarness::with_nodes(2);
         assert!(describe_node_problems(&world.state).is_empty());
         mark_out_of_service(&mut world);
         let now = world.cx().time();
@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn the_status_says_why_a_node_is_not_ready() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let mut node = world.object(&Key::node("node-1"));
         node["status"]["conditions"] = json!([{"type": "Ready", "status": "False", "message": "nft is missing"}]);
         world.put(&node, &Key::node("node-1"));

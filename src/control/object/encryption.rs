@@ -25,7 +25,7 @@ use base64::engine::general_purpose::STANDARD;
 use objects::kinds::builtin::SECRET;
 use objects::meta;
 use serde_json::{Map, Value, json};
-use state::{Key, PutOp, Record};
+use state::{Key, PutObjectOp, Record};
 
 use crate::object::record;
 
@@ -90,7 +90,7 @@ pub fn key_id(record: &Record) -> Option<&str> {
 ///
 /// # Errors
 /// Fails if [`SecretEncryptor::encrypt`] fails.
-pub fn encrypt_put(put: PutOp, encryptor: &dyn SecretEncryptor) -> Result<PutOp, EncryptionError> {
+pub fn encrypt_put(put: PutObjectOp, encryptor: &dyn SecretEncryptor) -> Result<PutObjectOp, EncryptionError> {
     if !is_encrypted_resource(&put.key) || put.header.fields.contains_key(KEY_ID_FIELD) {
         return Ok(put);
     }
@@ -105,7 +105,7 @@ pub fn encrypt_put(put: PutOp, encryptor: &dyn SecretEncryptor) -> Result<PutOp,
     };
     let object = encrypt_object(&record::parse(&record), encryptor)?;
     let fresh = record::put(kind, &object)?;
-    Ok(PutOp { managed_fields: record.managed_fields, ..fresh })
+    Ok(PutObjectOp { managed_fields: record.managed_fields, ..fresh })
 }
 
 /// Returns the plaintext form of a record. A record that is not encrypted is borrowed unchanged.
@@ -137,10 +137,10 @@ pub fn decrypt_record<'a>(
 ///
 /// # Errors
 /// Fails if the record cannot be decrypted or encrypted.
-pub fn reencrypt(record: &Record, encryptor: &dyn SecretEncryptor) -> Result<Option<PutOp>, EncryptionError> {
+pub fn reencrypt(record: &Record, encryptor: &dyn SecretEncryptor) -> Result<Option<PutObjectOp>, EncryptionError> {
     let decrypted = decrypt_record(record, Some(encryptor))?;
     let put = record::put(&SECRET, &record::parse(&decrypted))?;
-    let put = encrypt_put(PutOp { managed_fields: decrypted.managed_fields.clone(), ..put }, encryptor)?;
+    let put = encrypt_put(PutObjectOp { managed_fields: decrypted.managed_fields.clone(), ..put }, encryptor)?;
     Ok((put.body != record.body).then_some(put))
 }
 
@@ -234,7 +234,7 @@ mod tests {
         })
     }
 
-    fn stored(put: PutOp) -> Arc<Record> {
+    fn stored(put: PutObjectOp) -> Arc<Record> {
         Arc::new(Record {
             header: put.header,
             body: put.body,

@@ -7,9 +7,9 @@ use objects::meta;
 use serde_json::{Value, json};
 use state::{Key, State};
 
-use crate::object::write::{self, ObjectWritePurpose};
+use crate::object::write::{self, ObjectWriteCategory};
 use crate::object::{json, record};
-use crate::{ReconcileContext, WriteIntent, admission};
+use crate::{PreAdmissionWriteBatch, ReconcileContext, admission};
 
 /// An Event larger than this many bytes was not written by a controller, and its count is not incremented.
 const MAX_EVENT_BYTES: u64 = 64 << 10;
@@ -33,7 +33,7 @@ pub fn record_normal_event(
     (component, reason): (&str, &str),
     message: &str,
     cx: &mut ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     record_event(state, object, &EventSpec { component, event_type: "Normal", reason, message }, cx)
 }
 
@@ -44,7 +44,7 @@ pub fn warn_once(
     (component, reason): (&str, &str),
     message: &str,
     cx: &mut ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     record_event_once(state, object, &EventSpec { component, event_type: "Warning", reason, message }, cx)
 }
 
@@ -54,7 +54,7 @@ pub fn record_event_once(
     object: &Value,
     spec: &EventSpec<'_>,
     cx: &mut ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     record_event(state, object, spec, cx).filter(|event| event.keys().all(|key| state.get(key).is_none()))
 }
 
@@ -68,7 +68,7 @@ pub fn record_event(
     object: &Value,
     spec: &EventSpec<'_>,
     cx: &mut ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     let spec = EventSpec { message: json::truncated(spec.message), ..*spec };
     let namespace = match meta::namespace(object) {
         "" => "default",
@@ -133,12 +133,12 @@ pub fn record_event(
 }
 
 /// Returns the intent to store an Event, or `None` if it would exceed a quota of its namespace.
-fn put(state: &State, key: &Key, event: &Value) -> Option<WriteIntent> {
+fn put(state: &State, key: &Key, event: &Value) -> Option<PreAdmissionWriteBatch> {
     let encoded = admission::encode(&builtin::EVENT, event).and_then(|put| {
         admission::check_size(&put)?;
         admission::check_quota(state, &put).map(|()| put)
     });
     // An Event that cannot be stored is left out on purpose; see `record_event`.
     let current = state.get(key).map(|current| &**current);
-    write::put_if_changed(key, current, Ok(encoded.ok()?), ObjectWritePurpose::Event)
+    write::put_if_changed(key, current, Ok(encoded.ok()?), ObjectWriteCategory::Event)
 }

@@ -1,7 +1,7 @@
 //! Sets single fields of a pod's JSON without decoding the pod.
 //!
 //! Binding is the scheduler's hot path, and failover must not depend on a pod being decodable, because a node writes
-//! its status. All other code edits pods through `Typed<Pod>`. Conditions are set with
+//! its status. All other code edits pods through `TypedApiObject<Pod>`. Conditions are set with
 //! [`set_on_pod`](super::conditions::set_on_pod).
 
 use objects::meta;
@@ -35,7 +35,7 @@ pub fn end_grace_period(pod: &mut Value) {
 mod tests {
     use jiff::Timestamp;
     use k8s_openapi::api::core::v1::Pod;
-    use objects::typed::TypedJson;
+    use objects::typed::JsonConvertibleApiType;
     use serde_json::json;
 
     use super::*;

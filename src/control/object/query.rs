@@ -36,7 +36,7 @@ pub fn dependents<'a>(
 }
 
 /// Returns whether an event creates or deletes the object, or changes the value that `part` extracts from it.
-pub fn changes<'a, T: PartialEq>(event: &'a state::ChangeEvent, part: impl Fn(&'a Record) -> T) -> bool {
+pub fn changes<'a, T: PartialEq>(event: &'a state::ObjectChangeEvent, part: impl Fn(&'a Record) -> T) -> bool {
     event.old.as_deref().map(&part) != event.new.as_deref().map(&part)
 }
 

@@ -12,11 +12,11 @@
 //!
 //! **Invariant:** `parse(put(object))` equals the object, except for `resourceVersion`, which is the record's revision.
 
-use objects::typed::{DecodeError, Typed, TypedJson};
+use objects::typed::{DecodeError, JsonConvertibleApiType, TypedApiObject};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use state::{Key, PutOp, Record, RecordHeader, StoredOwnerReference, namespace_quota};
+use state::{Key, PutObjectOp, Record, StoredObjectIndexedMetadata, StoredOwnerReference, namespace_quota};
 
 use crate::object::encryption;
 
@@ -25,7 +25,7 @@ use crate::object::encryption;
 ///
 /// # Errors
 /// Fails if the object has no name, is namespaced but has no namespace, or is nested too deeply.
-pub fn put(kind: &Kind, object: &Value) -> Result<PutOp, FieldError> {
+pub fn put(kind: &Kind, object: &Value) -> Result<PutObjectOp, FieldError> {
     let (name, namespace) = (meta::name(object), meta::namespace(object));
     if name.is_empty() {
         return Err(FieldError::new("metadata.name", FieldErrorType::Required, "name or generateName is required"));
@@ -43,7 +43,7 @@ pub fn put(kind: &Kind, object: &Value) -> Result<PutOp, FieldError> {
         Some(fields) if !meta::is_empty(fields) => fields.to_string().into_bytes(),
         _ => Vec::new(),
     };
-    Ok(PutOp {
+    Ok(PutObjectOp {
         key: key(kind, namespace, name),
         header: header(kind, object),
         body: body.into(),
@@ -68,8 +68,8 @@ fn is_deeper(value: &Value, levels: usize) -> bool {
 pub const MAX_OBJECT_BYTES: usize = 1536 * 1024;
 
 /// Builds the record that a put operation stores at `revision`.
-pub fn from_put(put: PutOp, revision: u64) -> Record {
-    let PutOp { header, body, split, managed_fields, .. } = put;
+pub fn from_put(put: PutObjectOp, revision: u64) -> Record {
+    let PutObjectOp { header, body, split, managed_fields, .. } = put;
     Record { header, body, split, managed_fields, created: revision, revision }
 }
 
@@ -83,15 +83,15 @@ pub fn parse(record: &Record) -> Value {
 ///
 /// # Errors
 /// Fails if the record is damaged or holds another kind.
-pub fn read<T: TypedJson>(record: &Record) -> Result<Typed<T>, DecodeError> {
-    Typed::from_slice(&record.json())
+pub fn read<T: JsonConvertibleApiType>(record: &Record) -> Result<TypedApiObject<T>, DecodeError> {
+    TypedApiObject::from_slice(&record.json())
 }
 
 /// Reads a record as its `k8s-openapi` struct, which lacks unknown fields and must not be written back.
 ///
 /// # Errors
 /// Fails if the record is damaged or holds another kind.
-pub fn decode<T: TypedJson>(record: &Record) -> Result<T, DecodeError> {
+pub fn decode<T: JsonConvertibleApiType>(record: &Record) -> Result<T, DecodeError> {
     T::from_slice(&record.json())
 }
 
@@ -144,10 +144,10 @@ fn quota_fields(object: &Value) -> Vec<(String, String)> {
     fields
 }
 
-fn header(kind: &Kind, object: &Value) -> RecordHeader {
+fn header(kind: &Kind, object: &Value) -> StoredObjectIndexedMetadata {
     let millis = |path: &[&str]| meta::time(object, path).map_or(0, |time| time.as_millisecond());
     let pod = kind.group.is_empty() && kind.plural == "pods";
-    RecordHeader {
+    StoredObjectIndexedMetadata {
         uid: meta::uid(object).to_owned(),
         labels: meta::labels(object).into_iter().collect(),
         owners: meta::owners(object)
@@ -248,7 +248,7 @@ fn write(out: &mut Vec<u8>, value: &Value) -> Result<(), serde_json::Error> {
 mod tests {
     use std::sync::Arc;
 
-    use objects::Kinds;
+    use objects::ServedKindSet;
     use serde_json::json;
 
     use super::*;
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn an_object_round_trips_through_a_record() {
-        let kind = Kinds::builtin().by_resource("", "pods").expect("built in");
+        let kind = ServedKindSet::builtin().by_resource("", "pods").expect("built in");
         let mut object = json!({
             "apiVersion": "v1",
             "kind": "Pod",
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn equal_objects_have_equal_bytes() {
-        let kind = Kinds::builtin().by_resource("", "configmaps").expect("built in");
+        let kind = ServedKindSet::builtin().by_resource("", "configmaps").expect("built in");
         let one = json!({"metadata": {"name": "a", "namespace": "b", "uid": "u"}, "data": {"x": "1", "y": "2"}});
         let other =
             json!({"data": {"y": "2", "x": "1", "z": null}, "metadata": {"uid": "u", "namespace": "b", "name": "a"}});
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn the_deepest_accepted_object_can_be_parsed() {
-        let kind = Kinds::builtin().by_resource("apps", "controllerrevisions").expect("built in");
+        let kind = ServedKindSet::builtin().by_resource("apps", "controllerrevisions").expect("built in");
         let nested = |levels| (0..levels).fold(json!(1), |inner, _| json!([inner]));
         let of = |data| json!({"metadata": {"name": "a", "namespace": "b"}, "data": data});
         let deepest = record(&of(nested(MAX_DEPTH - 1)), kind);
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn objects_without_a_name_are_rejected() {
-        let kind = Kinds::builtin().by_resource("", "pods").expect("built in");
+        let kind = ServedKindSet::builtin().by_resource("", "pods").expect("built in");
         let error = put(kind, &json!({"metadata": {"namespace": "x"}})).expect_err("no name");
         assert_eq!(error.field, "metadata.name");
     }

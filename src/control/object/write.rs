@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use objects::kinds::builtin;
 use objects::{Kind, meta};
 use serde_json::{Value, json};
-use state::{Key, Precondition, PutOp, Record};
+use state::{Key, Precondition, PutObjectOp, Record};
 
 use crate::ReconcileContext;
 use crate::admission::{self, AdmissionOperation, WriteAdmissionError};
@@ -26,27 +26,27 @@ const DEFAULT_GRACE_PERIOD_SECONDS: i64 = 30;
 
 /// A group of writes that have not been admitted yet. They are applied atomically, and only if all preconditions hold.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct WriteIntent {
+pub struct PreAdmissionWriteBatch {
     /// The conditions that must hold when the writes are applied.
     pub preconditions: Vec<Precondition>,
-    pub(crate) writes: Vec<ObjectWrite>,
+    pub(crate) writes: Vec<PendingObjectWrite>,
 }
 
-/// The write of one object within a [`WriteIntent`].
+/// The write of one object within a [`PreAdmissionWriteBatch`].
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct ObjectWrite {
+pub(crate) struct PendingObjectWrite {
     pub key: Key,
     pub action: ObjectWriteAction,
 }
 
-/// The change that an [`ObjectWrite`] makes.
+/// The change that an [`PendingObjectWrite`] makes.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "most writes are the large one")]
 pub(crate) enum ObjectWriteAction {
     /// Creates an object of about `bytes` bytes. Admission makes its random choices with `seed`.
     Create { object: Value, seed: u64, bytes: u64 },
     /// Stores an encoded object.
-    Put(PutOp, ObjectWritePurpose),
+    Put(PutObjectOp, ObjectWriteCategory),
     /// Removes the object from the store.
     Remove,
     /// A write that could not be built. It is reported like any other rejection.
@@ -55,7 +55,7 @@ pub(crate) enum ObjectWriteAction {
 
 /// The reason for storing an encoded object, which decides how it is admitted.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum ObjectWritePurpose {
+pub(crate) enum ObjectWriteCategory {
     /// Any field may have changed.
     Update,
     /// The status has changed, and at most the metadata with it.
@@ -72,7 +72,7 @@ pub(crate) enum ObjectWritePurpose {
     NodeReport { subresource: &'static str, excerpt: Value, old: Option<Value> },
 }
 
-impl ObjectWritePurpose {
+impl ObjectWriteCategory {
     /// Returns the subresource to which an API client would send such a write.
     pub fn subresource(&self) -> &'static str {
         match self {
@@ -84,12 +84,12 @@ impl ObjectWritePurpose {
     }
 }
 
-impl ObjectWrite {
+impl PendingObjectWrite {
     /// Returns the operation as admission sees it. An update of an object that is not stored is admitted as a create.
     pub fn operation(&self) -> AdmissionOperation {
         match self.action {
             ObjectWriteAction::Create { .. } => AdmissionOperation::Create,
-            ObjectWriteAction::Remove | ObjectWriteAction::Put(_, ObjectWritePurpose::Deletion) => {
+            ObjectWriteAction::Remove | ObjectWriteAction::Put(_, ObjectWriteCategory::Deletion) => {
                 AdmissionOperation::Delete
             }
             ObjectWriteAction::Put(..) | ObjectWriteAction::Failed(_) => AdmissionOperation::Update,
@@ -98,13 +98,13 @@ impl ObjectWrite {
 
     /// Returns whether this is an Event of the control plane.
     pub fn is_event(&self) -> bool {
-        matches!(self.action, ObjectWriteAction::Put(_, ObjectWritePurpose::Event))
+        matches!(self.action, ObjectWriteAction::Put(_, ObjectWriteCategory::Event))
     }
 }
 
-impl WriteIntent {
+impl PreAdmissionWriteBatch {
     pub(super) fn new(key: Key, action: ObjectWriteAction) -> Self {
-        Self { preconditions: Vec::new(), writes: vec![ObjectWrite { key, action }] }
+        Self { preconditions: Vec::new(), writes: vec![PendingObjectWrite { key, action }] }
     }
 
     /// Adds the writes and preconditions of another intent, usually the Event that reports this one. An Event is thus
@@ -172,14 +172,14 @@ pub(crate) fn kind<'a>(
 }
 
 /// Returns the intent to create an object, which gets its UID and creation time here.
-pub fn create(resource: (&str, &str), mut object: Value, cx: &mut ReconcileContext) -> WriteIntent {
+pub fn create(resource: (&str, &str), mut object: Value, cx: &mut ReconcileContext) -> PreAdmissionWriteBatch {
     json::set(&mut object, "metadata.uid", cx.uid().into());
     json::set(&mut object, "metadata.creationTimestamp", cx.time().into());
     let is_namespaced = kind(resource, cx).is_ok_and(|kind| kind.namespaced);
     let namespace = if is_namespaced { meta::namespace(&object) } else { "" };
     let key = Key::new(resource.0, resource.1, namespace, meta::name(&object));
     let action = ObjectWriteAction::Create { seed: cx.next_random(), bytes: json_bytes(&object), object };
-    WriteIntent::new(key.clone(), action).require(Precondition::absent(key))
+    PreAdmissionWriteBatch::new(key.clone(), action).require(Precondition::absent(key))
 }
 
 /// Estimates the length of a value's JSON without serializing it.
@@ -194,22 +194,32 @@ fn json_bytes(value: &Value) -> u64 {
 
 /// Returns the intent to replace an object if it is still at the revision that was read, or `None` if nothing would
 /// change.
-pub fn update(key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) -> Option<WriteIntent> {
-    put(key, current, object, ObjectWritePurpose::Update, cx)
+pub fn update(key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+    put(key, current, object, ObjectWriteCategory::Update, cx)
 }
 
 /// Like [`update`], for a change of the status and at most the metadata. Validation never blocks it.
-pub fn update_status(key: &Key, current: &Record, object: &Value, cx: &ReconcileContext) -> Option<WriteIntent> {
-    put(key, current, object, ObjectWritePurpose::Status, cx)
+pub fn update_status(
+    key: &Key,
+    current: &Record,
+    object: &Value,
+    cx: &ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
+    put(key, current, object, ObjectWriteCategory::Status, cx)
 }
 
 /// Like [`update`], for a pod that has got its `spec.nodeName`. The state machine checks the binding.
-pub fn bind(key: &Key, current: &Record, pod: &Value, cx: &ReconcileContext) -> Option<WriteIntent> {
-    put(key, current, pod, ObjectWritePurpose::Binding, cx)
+pub fn bind(key: &Key, current: &Record, pod: &Value, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+    put(key, current, pod, ObjectWriteCategory::Binding, cx)
 }
 
 /// Like [`update`], for a change of the spec: also increments `metadata.generation` if the kind has one.
-pub fn update_spec(key: &Key, current: &Record, object: &mut Value, cx: &ReconcileContext) -> Option<WriteIntent> {
+pub fn update_spec(
+    key: &Key,
+    current: &Record,
+    object: &mut Value,
+    cx: &ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
     let intent = update(key, current, object, cx)?;
     if !kind((&key.group, &key.resource), cx).is_ok_and(Kind::has_generation) {
         return Some(intent);
@@ -220,17 +230,17 @@ pub fn update_spec(key: &Key, current: &Record, object: &mut Value, cx: &Reconci
 
 /// Returns the intent to store an object unchanged with the header that this version computes, or `None` if it has
 /// that header already. A damaged record fails to encode and is not overwritten.
-pub fn refresh_header(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
-    put(key, current, &record::parse(current), ObjectWritePurpose::Bookkeeping, cx)
+pub fn refresh_header(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+    put(key, current, &record::parse(current), ObjectWriteCategory::Bookkeeping, cx)
 }
 
 fn put(
     key: &Key,
     current: &Record,
     object: &Value,
-    purpose: ObjectWritePurpose,
+    purpose: ObjectWriteCategory,
     cx: &ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     let encoded = kind((&key.group, &key.resource), cx).and_then(|kind| admission::encode(kind, object));
     put_if_changed(key, Some(current), encoded, purpose)
 }
@@ -239,9 +249,9 @@ fn put(
 pub(super) fn put_if_changed(
     key: &Key,
     current: Option<&Record>,
-    encoded: Result<PutOp, WriteAdmissionError>,
-    purpose: ObjectWritePurpose,
-) -> Option<WriteIntent> {
+    encoded: Result<PutObjectOp, WriteAdmissionError>,
+    purpose: ObjectWriteCategory,
+) -> Option<PreAdmissionWriteBatch> {
     let action = match encoded {
         Ok(put) if current.is_some_and(|current| put.body == current.body && put.header == current.header) => {
             return None;
@@ -249,7 +259,7 @@ pub(super) fn put_if_changed(
         Ok(put) => ObjectWriteAction::Put(put, purpose),
         Err(error) => ObjectWriteAction::Failed(error),
     };
-    let intent = WriteIntent::new(key.clone(), action);
+    let intent = PreAdmissionWriteBatch::new(key.clone(), action);
     Some(match current {
         Some(current) => intent.if_unchanged(key, current),
         None => intent.require(Precondition::absent(key.clone())),
@@ -257,28 +267,28 @@ pub(super) fn put_if_changed(
 }
 
 /// Returns the intent to create or replace an object that only the control plane writes, without a precondition.
-pub fn replace(kind: &Kind, object: &Value) -> WriteIntent {
+pub fn replace(kind: &Kind, object: &Value) -> PreAdmissionWriteBatch {
     let action = admission::encode(kind, object)
-        .map_or_else(ObjectWriteAction::Failed, |put| ObjectWriteAction::Put(put, ObjectWritePurpose::Bookkeeping));
-    WriteIntent::new(record::key(kind, meta::namespace(object), meta::name(object)), action)
+        .map_or_else(ObjectWriteAction::Failed, |put| ObjectWriteAction::Put(put, ObjectWriteCategory::Bookkeeping));
+    PreAdmissionWriteBatch::new(record::key(kind, meta::namespace(object), meta::name(object)), action)
 }
 
 /// Returns the intent to store a record that is no API object, without a precondition.
-pub fn put_internal(put: PutOp) -> WriteIntent {
-    WriteIntent::new(put.key.clone(), ObjectWriteAction::Put(put, ObjectWritePurpose::Bookkeeping))
+pub fn put_internal(put: PutObjectOp) -> PreAdmissionWriteBatch {
+    PreAdmissionWriteBatch::new(put.key.clone(), ObjectWriteAction::Put(put, ObjectWriteCategory::Bookkeeping))
 }
 
 /// Returns the intent to store a Node or Event that is built from a node's report, or `None` if nothing would change.
 /// `current` is the stored record with its parsed object, if there is one.
-pub fn report(kind: &Kind, object: Value, current: Option<(&Record, Value)>) -> Option<WriteIntent> {
+pub fn report(kind: &Kind, object: Value, current: Option<(&Record, Value)>) -> Option<PreAdmissionWriteBatch> {
     let key = record::key(kind, meta::namespace(&object), meta::name(&object));
     let (encoded, (current, old)) = (admission::encode(kind, &object), current.unzip());
     let subresource = if kind.status && old.is_some() { "status" } else { "" };
-    put_if_changed(&key, current, encoded, ObjectWritePurpose::NodeReport { subresource, excerpt: object, old })
+    put_if_changed(&key, current, encoded, ObjectWriteCategory::NodeReport { subresource, excerpt: object, old })
 }
 
 /// Returns the intent to give the parsed `pod` the status that its kubelet reports, or `None` if nothing would change.
-pub fn report_pod_status(key: &Key, current: &Record, mut pod: Value, status: Value) -> Option<WriteIntent> {
+pub fn report_pod_status(key: &Key, current: &Record, mut pod: Value, status: Value) -> Option<PreAdmissionWriteBatch> {
     // Only the status changes, so the built-in stages get no more of a pod, however large it is, than they need.
     let excerpt = |status: Value| {
         let spec = json!({"nodeName": current.header.node, "hostNetwork": PodHeader::new(current).uses_host_network()});
@@ -288,24 +298,25 @@ pub fn report_pod_status(key: &Key, current: &Record, mut pod: Value, status: Va
     };
     let old = Some(excerpt(std::mem::replace(&mut pod["status"], status)));
     let encoded = admission::encode(&builtin::POD, &pod);
-    let purpose = ObjectWritePurpose::NodeReport { subresource: "status", excerpt: excerpt(pod["status"].take()), old };
+    let purpose =
+        ObjectWriteCategory::NodeReport { subresource: "status", excerpt: excerpt(pod["status"].take()), old };
     put_if_changed(key, Some(current), encoded, purpose)
 }
 
 /// Returns the intent to remove whatever object has this key, without a precondition.
-pub fn remove_key(key: Key) -> WriteIntent {
-    WriteIntent::new(key, ObjectWriteAction::Remove)
+pub fn remove_key(key: Key) -> PreAdmissionWriteBatch {
+    PreAdmissionWriteBatch::new(key, ObjectWriteAction::Remove)
 }
 
 /// Returns the intent to remove an object immediately, ignoring its finalizers.
-pub fn remove(key: &Key, current: &Record) -> WriteIntent {
+pub fn remove(key: &Key, current: &Record) -> PreAdmissionWriteBatch {
     remove_key(key.clone()).require(Precondition::uid(key.clone(), current.header.uid.clone()))
 }
 
 /// Returns the intent to delete an object as an API DELETE would. A running pod gets a deletion timestamp and grace
 /// period, an object with finalizers gets a deletion timestamp, and any other object is removed. Returns `None` if
 /// deletion is already in progress.
-pub fn delete(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
+pub fn delete(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
     delete_with(key, current, cx, |_| {})
 }
 
@@ -315,11 +326,11 @@ pub fn delete_with(
     current: &Record,
     cx: &ReconcileContext,
     edit: impl FnOnce(&mut Value),
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     let header = &current.header;
     let kind = match kind((&key.group, &key.resource), cx) {
         Ok(kind) => kind,
-        Err(unknown) => return Some(WriteIntent::new(key.clone(), ObjectWriteAction::Failed(unknown))),
+        Err(unknown) => return Some(PreAdmissionWriteBatch::new(key.clone(), ObjectWriteAction::Failed(unknown))),
     };
     let on_node = kind.graceful_deletion && !header.node.is_empty();
     // The kubelet reports when the pod is fully cleaned up. Exited containers alone do not mean that.
@@ -340,7 +351,7 @@ pub fn delete_with(
     });
     kind.mark_deleted(&mut object, cx.now, grace_s);
     edit(&mut object);
-    put(key, current, &object, ObjectWritePurpose::Deletion, cx)
+    put(key, current, &object, ObjectWriteCategory::Deletion, cx)
 }
 
 /// Returns whether this is a Namespace whose `spec.finalizers` keep it until its content is deleted.
@@ -352,7 +363,7 @@ fn has_spec_finalizers(key: &Key, current: &Record) -> bool {
 
 /// Returns the intent to delete an object in the foreground, unless a finalizer already selects its propagation
 /// policy. Returns `None` if deletion is already in progress.
-pub fn delete_in_foreground(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
+pub fn delete_in_foreground(key: &Key, current: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
     if current.header.deletion_ms != 0
         || current.header.finalizers.iter().any(|f| f == ORPHAN_FINALIZER || f == FOREGROUND_FINALIZER)
     {
@@ -364,12 +375,17 @@ pub fn delete_in_foreground(key: &Key, current: &Record, cx: &ReconcileContext) 
         json::list(&mut object, "metadata.finalizers").push(FOREGROUND_FINALIZER.into());
         admission::encode(kind, &object)
     });
-    put_if_changed(key, Some(current), encoded, ObjectWritePurpose::Deletion)
+    put_if_changed(key, Some(current), encoded, ObjectWriteCategory::Deletion)
 }
 
 /// Returns the intent to remove one finalizer, or to remove the object if it is terminating and this was its
 /// last finalizer.
-pub fn remove_finalizer(key: &Key, current: &Record, finalizer: &str, cx: &ReconcileContext) -> Option<WriteIntent> {
+pub fn remove_finalizer(
+    key: &Key,
+    current: &Record,
+    finalizer: &str,
+    cx: &ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
     let header = &current.header;
     if !header.finalizers.iter().any(|f| f == finalizer) {
         return None;
@@ -384,21 +400,26 @@ pub fn remove_finalizer(key: &Key, current: &Record, finalizer: &str, cx: &Recon
     if last {
         json::remove(&mut object, "metadata.finalizers");
     }
-    put(key, current, &object, ObjectWritePurpose::Bookkeeping, cx)
+    put(key, current, &object, ObjectWriteCategory::Bookkeeping, cx)
 }
 
 /// Returns the intent to remove the owner reference with this UID from a dependent.
-pub fn remove_owner(key: &Key, current: &Record, owner: &str, cx: &ReconcileContext) -> Option<WriteIntent> {
+pub fn remove_owner(key: &Key, current: &Record, owner: &str, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
     remove_owners(key, current, &[owner], cx)
 }
 
 /// Returns the intent to remove the owner references with these UIDs, or `None` if the object has none of them.
-pub fn remove_owners(key: &Key, current: &Record, uids: &[&str], cx: &ReconcileContext) -> Option<WriteIntent> {
+pub fn remove_owners(
+    key: &Key,
+    current: &Record,
+    uids: &[&str],
+    cx: &ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
     let (mut object, uids) = (record::parse(current), BTreeSet::from_iter(uids.iter().copied()));
     json::list(&mut object, "metadata.ownerReferences")
         .retain(|reference| !uids.contains(json::text(reference, "uid")));
     if json::items(&object, "metadata.ownerReferences").is_empty() {
         json::remove(&mut object, "metadata.ownerReferences");
     }
-    put(key, current, &object, ObjectWritePurpose::Bookkeeping, cx)
+    put(key, current, &object, ObjectWriteCategory::Bookkeeping, cx)
 }

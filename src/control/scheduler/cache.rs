@@ -26,7 +26,7 @@ const CANDIDATE_COST: u64 = 64;
 
 /// The pods of one namespace that have the same pod affinity.
 #[derive(Debug, Default)]
-pub struct AffinityPodGroup {
+pub struct PodsWithSameAffinity {
     /// The pod affinity and anti-affinity terms that all pods of the group have.
     pub terms: Arc<[AffinityTerm]>,
     /// The number of the group's pods on each node, by node index.
@@ -35,9 +35,9 @@ pub struct AffinityPodGroup {
 
 /// Candidate nodes that satisfy a pod's node constraints and that the pod prefers equally.
 #[derive(Debug, Default)]
-pub struct CandidateNodeTier {
+pub struct EquallyPreferredNodes {
     /// How much the pod prefers the nodes of this tier.
-    pub preference: scores::NodePreference,
+    pub preference: scores::NodePreferenceScore,
     /// The cache indexes of the nodes in this tier.
     pub nodes: Vec<usize>,
     /// The position in `nodes` at which the search for the next pod starts.
@@ -54,7 +54,7 @@ pub struct EquivalentPodSchedulingCache {
     /// The keys of all node labels in the cluster.
     label_keys: Option<BTreeSet<String>>,
     /// Candidate nodes by a pod's `node_constraints_key`, with the most preferred tier first.
-    pub candidates: BTreeMap<String, Vec<CandidateNodeTier>>,
+    pub candidates: BTreeMap<String, Vec<EquallyPreferredNodes>>,
 }
 
 /// The scheduler's in-memory view of all nodes and the pods on them.
@@ -65,7 +65,7 @@ pub struct SchedulerCache {
     /// The index of each node by name.
     pub by_name: BTreeMap<String, usize>,
     /// The bound pods that have pod affinity or anti-affinity, grouped by namespace and affinity JSON.
-    pub affinity_groups: BTreeMap<(String, String), AffinityPodGroup>,
+    pub affinity_groups: BTreeMap<(String, String), PodsWithSameAffinity>,
     /// The number of pods that use each claim on each node.
     claims: BTreeMap<(Key, usize), i64>,
     /// The number of bound pods with each priority.
@@ -150,7 +150,7 @@ impl SchedulerCache {
         self.count(node, &pod, 1);
         adjust_count(&mut self.priorities, &pod.priority, 1);
         if !pod.affinity.is_empty() {
-            let new = || AffinityPodGroup {
+            let new = || PodsWithSameAffinity {
                 terms: topology::parse_terms(state, &pod.key.namespace, &pod.affinity),
                 nodes: BTreeMap::new(),
             };
@@ -297,14 +297,14 @@ impl SchedulerCache {
 
     /// Groups the nodes that satisfy a pod spec's node constraints into tiers by preference. Each tier is shuffled
     /// deterministically, so that any part of it covers all zones.
-    pub fn tiers(&self, spec: &PodSpec, nodes: impl Iterator<Item = usize>) -> Vec<CandidateNodeTier> {
+    pub fn tiers(&self, spec: &PodSpec, nodes: impl Iterator<Item = usize>) -> Vec<EquallyPreferredNodes> {
         let mut tiers = BTreeMap::<_, Vec<usize>>::new();
         for node in nodes.filter(|node| filters::check_node(spec, &self.nodes[*node]).is_none()) {
-            tiers.entry(Reverse(scores::NodePreference::compute(spec, &self.nodes[node]))).or_default().push(node);
+            tiers.entry(Reverse(scores::NodePreferenceScore::compute(spec, &self.nodes[node]))).or_default().push(node);
         }
         let tiers = tiers.into_iter().map(|(Reverse(preference), mut nodes)| {
             nodes.sort_by_cached_key(|node| json::fnv32(self.nodes[*node].name.as_bytes()).wrapping_mul(0x9e37_79b9));
-            CandidateNodeTier { preference, nodes, next: 0 }
+            EquallyPreferredNodes { preference, nodes, next: 0 }
         });
         tiers.collect()
     }

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use state::{Key, State};
 
 use super::node::PodInfo;
-use super::pod::SchedulingPod;
-use super::scores::{self, NodePreference};
+use super::pod::PodBeingScheduled;
+use super::scores::{self, NodePreferenceScore};
 use super::{Scheduler, filters};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{event, query, record, write};
-use crate::{ReconcileContext, WriteIntent, eviction};
+use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction};
 
 /// Maximum number of pods that one descheduling round examines. Each round starts at a random node.
 const MAX_PODS_EXAMINED: usize = 500;
@@ -23,7 +23,7 @@ const MAX_EVICTIONS: usize = 10;
 
 impl Scheduler {
     /// Runs one descheduling round and returns the writes that evict pods.
-    pub fn deschedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<WriteIntent> {
+    pub fn deschedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<PreAdmissionWriteBatch> {
         self.sync_cache(state);
         let nodes = &self.cache.nodes;
         let rotated =
@@ -63,7 +63,7 @@ impl Scheduler {
         node: usize,
         pod_info: Arc<PodInfo>,
         cx: &mut ReconcileContext,
-    ) -> Option<WriteIntent> {
+    ) -> Option<PreAdmissionWriteBatch> {
         let current = state.get(&pod_info.key)?;
         // Whether pods leave a node that is silent or restarting is for the node controller to decide.
         state
@@ -72,7 +72,7 @@ impl Scheduler {
             .filter(|node| node.is_ready() && node.restarting_instance().is_none())?;
         let object = record::parse(current);
         // A pod that no node could take stays where it is.
-        let pod = SchedulingPod::read(state, &mut self.cache, (pod_info.clone(), current), &object).ok()?;
+        let pod = PodBeingScheduled::read(state, &mut self.cache, (pod_info.clone(), current), &object).ok()?;
         self.cache.count(node, &pod_info, -1);
         let better = self.find_better_node(&pod, node);
         self.cache.count(node, &pod_info, 1);
@@ -90,9 +90,9 @@ impl Scheduler {
 
     /// Returns a node that suits the pod better than its current one. Having more free resources is not enough, because
     /// that changes constantly.
-    fn find_better_node(&mut self, pod: &SchedulingPod<'_>, node: usize) -> Option<usize> {
+    fn find_better_node(&mut self, pod: &PodBeingScheduled<'_>, node: usize) -> Option<usize> {
         let mut fits = self.find_feasible_nodes(pod);
-        let (cluster, here) = (&self.cache, (node, NodePreference::compute(&pod.spec, &self.cache.nodes[node])));
+        let (cluster, here) = (&self.cache, (node, NodePreferenceScore::compute(&pod.spec, &self.cache.nodes[node])));
         match filters::all_failures(pod, cluster, node).next() {
             // The user who cordoned the node decides when to drain it.
             Some(filters::SchedulerFilterFailure::Cordoned) => return None,

@@ -12,7 +12,7 @@ use state::{Key, Record, State};
 use super::cache::SchedulerCache;
 use super::filters::{self, InsufficientResource, SchedulerFilterFailure};
 use super::node::NodeInfo;
-use super::pod::{SchedulingPod, UnschedulablePodError};
+use super::pod::{PodBeingScheduled, UnschedulablePodError};
 use super::scores;
 use super::topology::{TopologyDomainPodCounts, TopologyPodCountSelector};
 use super::volumes::VolumeNodeConflict::{InUse, NoVolume, NodeAffinityMismatch, TooManyDisks};
@@ -53,7 +53,7 @@ pub fn explain(state: &State, key: &Key, current: &Record) -> SchedulingExplanat
         format!("It waits for the scheduler {:?}, which is not one of hactl's: {ours}.", header.scheduler_name())
     } else {
         let mut cluster = SchedulerCache::from_state(state);
-        match SchedulingPod::from_record(state, &mut cluster, key, current) {
+        match PodBeingScheduled::from_record(state, &mut cluster, key, current) {
             Err(UnschedulablePodError::Claim(error)) => {
                 format!("No node can take it: {error}; `kubectl describe pvc` tells more.")
             }
@@ -97,7 +97,7 @@ fn describe_gates(pod: &Record) -> String {
 }
 
 /// Returns the FailedScheduling message for a pod that fits on no node.
-pub fn summary(pod: &SchedulingPod<'_>, cluster: &SchedulerCache) -> String {
+pub fn summary(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache) -> String {
     let mut reasons = BTreeMap::<String, usize>::new();
     // For a DaemonSet pod only its target node is checked, because one such pod may be pending for each node.
     let named = placement::named_node(&pod.spec)
@@ -119,7 +119,7 @@ pub fn summary(pod: &SchedulingPod<'_>, cluster: &SchedulerCache) -> String {
 }
 
 impl SchedulerFilterFailure<'_> {
-    fn reasons(&self, pod: &SchedulingPod<'_>, node: &NodeInfo) -> Vec<String> {
+    fn reasons(&self, pod: &PodBeingScheduled<'_>, node: &NodeInfo) -> Vec<String> {
         let reason = match self {
             Self::Resources => {
                 let short = filters::insufficient_resources(&pod.info.request, &node.properties, &node.requested);
@@ -153,7 +153,7 @@ impl SchedulerFilterFailure<'_> {
         vec![format!("node(s) {reason}")]
     }
 
-    fn explain(&self, pod: &SchedulingPod<'_>, node: &NodeInfo) -> SchedulerFilterExplanation {
+    fn explain(&self, pod: &PodBeingScheduled<'_>, node: &NodeInfo) -> SchedulerFilterExplanation {
         let (filter, advice) = match self {
             Self::Cordoned => ("NodeUnschedulable", "it is cordoned: `kubectl uncordon` it".into()),
             Self::Taint(Taint { key, value, effect, .. }) => {
@@ -223,7 +223,7 @@ fn describe_matching_pods(counts: &TopologyDomainPodCounts) -> String {
     format!("pods {which} in its {}", counts.topology)
 }
 
-fn describe_shortages(pod: &SchedulingPod<'_>, node: &NodeInfo) -> String {
+fn describe_shortages(pod: &PodBeingScheduled<'_>, node: &NodeInfo) -> String {
     let all = filters::insufficient_resources(&pod.info.request, &node.properties, &node.requested).map(
         |InsufficientResource { name, requested, free }| {
             let [requested, free] = [requested, free.max(0)].map(|amount| match name {

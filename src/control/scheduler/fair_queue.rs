@@ -16,7 +16,7 @@ pub struct FairPodQueue {
     /// The queue of each namespace that has at least one queued pod.
     namespaces: BTreeMap<String, NamespacePendingPodQueue>,
     /// The first pod of each namespace that has budget left.
-    heads: BTreeSet<NamespacePodQueueHead>,
+    heads: BTreeSet<NamespaceSchedulingRank>,
     /// The accumulated cost at which a namespace enters: that of the namespace that was served last.
     virtual_time: u64,
     /// The cost of each namespace in this pass.
@@ -30,16 +30,16 @@ struct NamespacePendingPodQueue {
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct NamespacePodQueueHead {
+struct NamespaceSchedulingRank {
     precedence: (Reverse<i64>, bool),
     cost: u64,
     pod: QueuedPod,
 }
 
 impl NamespacePendingPodQueue {
-    fn head(&self) -> Option<NamespacePodQueueHead> {
+    fn head(&self) -> Option<NamespaceSchedulingRank> {
         let pod = self.pods.first()?;
-        Some(NamespacePodQueueHead { precedence: pod.precedence(), cost: self.cost, pod: pod.clone() })
+        Some(NamespaceSchedulingRank { precedence: pod.precedence(), cost: self.cost, pod: pod.clone() })
     }
 }
 

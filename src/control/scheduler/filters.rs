@@ -9,7 +9,7 @@ use super::cache::SchedulerCache;
 use super::node::{
     NodeInfo, NodeResourceRequestTotals, NodeSchedulingProperties, PodResourceRequests, split_host_port,
 };
-use super::pod::SchedulingPod;
+use super::pod::PodBeingScheduled;
 use super::topology::TopologyDomainPodCounts;
 use super::volumes;
 use crate::controllers::node::node_lifecycle::{NOT_READY, UNSCHEDULABLE};
@@ -60,14 +60,14 @@ pub fn check_node<'a>(spec: &PodSpec, node: &'a NodeInfo) -> Option<SchedulerFil
         .or_else(|| (!placement::matches_node(spec, &node.name, labels)).then_some(SchedulerFilterFailure::Selector))
 }
 
-type FilterFn = for<'a> fn(&'a SchedulingPod<'_>, &'a SchedulerCache, usize) -> Option<SchedulerFilterFailure<'a>>;
+type FilterFn = for<'a> fn(&'a PodBeingScheduled<'_>, &'a SchedulerCache, usize) -> Option<SchedulerFilterFailure<'a>>;
 
 /// The filters that depend on other pods, in order. The first failure is the one reported for a node.
 const FILTERS: &[FilterFn] = &[host_ports, resources, claims, spread, affinity, anti_affinity];
 
 /// Runs the filters that depend on the pods on the node and in its topology domains, and returns the first failure.
 pub fn check_against_pods<'a>(
-    pod: &'a SchedulingPod<'_>,
+    pod: &'a PodBeingScheduled<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<SchedulerFilterFailure<'a>> {
@@ -76,7 +76,7 @@ pub fn check_against_pods<'a>(
 
 /// Runs all filters for a pod on a node and returns every failure.
 pub fn all_failures<'a>(
-    pod: &'a SchedulingPod<'_>,
+    pod: &'a PodBeingScheduled<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> impl Iterator<Item = SchedulerFilterFailure<'a>> {
@@ -86,7 +86,7 @@ pub fn all_failures<'a>(
 }
 
 fn host_ports<'a>(
-    pod: &'a SchedulingPod<'_>,
+    pod: &'a PodBeingScheduled<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<SchedulerFilterFailure<'a>> {
@@ -134,7 +134,7 @@ pub fn insufficient_resources<'a>(
 }
 
 fn resources<'a>(
-    pod: &'a SchedulingPod<'_>,
+    pod: &'a PodBeingScheduled<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<SchedulerFilterFailure<'a>> {
@@ -143,7 +143,7 @@ fn resources<'a>(
 }
 
 fn claims<'a>(
-    pod: &'a SchedulingPod<'_>,
+    pod: &'a PodBeingScheduled<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<SchedulerFilterFailure<'a>> {
@@ -151,7 +151,7 @@ fn claims<'a>(
 }
 
 fn spread<'a>(
-    pod: &'a SchedulingPod<'_>,
+    pod: &'a PodBeingScheduled<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<SchedulerFilterFailure<'a>> {
@@ -169,7 +169,7 @@ fn spread<'a>(
 }
 
 fn affinity<'a>(
-    pod: &'a SchedulingPod<'_>,
+    pod: &'a PodBeingScheduled<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<SchedulerFilterFailure<'a>> {
@@ -183,7 +183,7 @@ fn affinity<'a>(
 }
 
 fn anti_affinity<'a>(
-    pod: &'a SchedulingPod<'_>,
+    pod: &'a PodBeingScheduled<'_>,
     cluster: &'a SchedulerCache,
     node: usize,
 ) -> Option<SchedulerFilterFailure<'a>> {

@@ -32,22 +32,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value;
-use state::{ChangeEvent, Key, Precondition, Record, Revision, State};
+use state::{Key, ObjectChangeEvent, Precondition, Record, Revision, State};
 
 use crate::node::placement;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::PodHeader;
 use crate::object::{pod_edit, record, write};
-use crate::{ReconcileContext, WriteIntent, budget, eviction, storage};
-use cache::{CandidateNodeTier, SchedulerCache};
+use crate::{PreAdmissionWriteBatch, ReconcileContext, budget, eviction, storage};
+use cache::{EquallyPreferredNodes, SchedulerCache};
 pub use explain::{SchedulingExplanation, explain};
 use node::PodInfo;
 pub(crate) use pod::MAX_CLAIMS;
-use pod::SchedulingPod;
+use pod::PodBeingScheduled;
 use preemption::{PreemptionCandidate, PreemptionState};
 use queue::{QueuedPod, SchedulerRequeueEvent, SchedulingQueue};
-pub use simulation::SchedulingSimulation;
+pub use simulation::AutoscalerSchedulingSimulator;
 
 /// Maximum number of pods that one scheduling pass writes. The rest wait for the next pass.
 const MAX_PODS_PER_PASS: usize = 1000;
@@ -74,14 +74,14 @@ pub enum SchedulingDecision {
 
 /// The result of one scheduling attempt for a pod.
 #[derive(Clone, Debug, PartialEq)]
-pub struct PodPlacement {
+pub struct PodSchedulingOutcome {
     /// The key of the pod that the scheduler attempted to place.
     pub pod: Key,
     /// The node that was chosen for the pod, or the reason why there is none.
     pub decision: SchedulingDecision,
     /// The writes of the binding, or of the changed PodScheduled condition and any preemptions, together with the
     /// Event.
-    pub writes: Vec<WriteIntent>,
+    pub writes: Vec<PreAdmissionWriteBatch>,
 }
 
 /// Returns whether a change to the object at this key can affect scheduling.
@@ -137,7 +137,7 @@ fn attempt_cost(state: &State, key: &Key) -> u64 {
 }
 
 #[derive(Default)]
-struct SchedulingPass {
+struct SchedulerBatchState {
     preemptions: PreemptionState,
     /// The Unschedulable message of each equivalence class that has failed in this pass.
     unschedulable: BTreeMap<String, String>,
@@ -146,7 +146,7 @@ struct SchedulingPass {
 
 enum SchedulingAttemptResult {
     /// The pod fits on the node with this index. The intent binds the pod's claims.
-    Fits(usize, WriteIntent),
+    Fits(usize, PreAdmissionWriteBatch),
     Nominated(PreemptionCandidate, String),
     Unschedulable(String),
 }
@@ -169,9 +169,9 @@ impl Scheduler {
 
     /// Runs one scheduling pass over the pending pods. The state must include the outcomes of all writes of the
     /// previous pass. Unschedulable pods are skipped unless something relevant has changed.
-    pub fn schedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<PodPlacement> {
+    pub fn schedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<PodSchedulingOutcome> {
         self.sync_cache(state);
-        let (mut pass, mut placements, mut to_retry) = (SchedulingPass::default(), Vec::new(), Vec::new());
+        let (mut pass, mut placements, mut to_retry) = (SchedulerBatchState::default(), Vec::new(), Vec::new());
         let mut bytes = 0;
         self.cache.cost = 0;
         self.queue.active.begin_pass();
@@ -191,7 +191,7 @@ impl Scheduler {
                 std::mem::take(&mut self.cache.cost) + if is_free { 0 } else { attempt_cost(state, &queued.key) };
             self.queue.active.charge(&queued.key.namespace, cost);
             pass.written += placement.writes.len();
-            bytes += placement.writes.iter().map(WriteIntent::bytes).sum::<u64>();
+            bytes += placement.writes.iter().map(PreAdmissionWriteBatch::bytes).sum::<u64>();
             placements.push(placement);
             // The pod is queued again, in case its write fails.
             to_retry.extend((!is_parked).then_some(queued));
@@ -248,7 +248,7 @@ impl Scheduler {
             self.progress.enter(&key);
             let Some(current) = state.get(&key) else { continue };
             // A pod that no node can take does not benefit from free capacity.
-            let Ok(pod) = SchedulingPod::from_record(state, &mut self.cache, &key, current) else { continue };
+            let Ok(pod) = PodBeingScheduled::from_record(state, &mut self.cache, &key, current) else { continue };
             let (cluster, preempts) = (&self.cache, self.may_preempt(&pod));
             let mut to_retry = freed.iter().filter(|at| filters::check_node(&pod.spec, &cluster.nodes[**at]).is_none());
             if to_retry.any(|at| preempts || filters::check_against_pods(&pod, cluster, *at).is_none()) {
@@ -257,12 +257,12 @@ impl Scheduler {
         }
     }
 
-    fn may_preempt(&self, pod: &SchedulingPod<'_>) -> bool {
+    fn may_preempt(&self, pod: &PodBeingScheduled<'_>) -> bool {
         pod.spec.preemption_policy.as_deref() != Some("Never")
             && self.cache.priorities.range(..pod.info.priority).next().is_some()
     }
 
-    fn handle_event(&mut self, state: &State, event: &ChangeEvent) -> SchedulerRequeueEvent {
+    fn handle_event(&mut self, state: &State, event: &ObjectChangeEvent) -> SchedulerRequeueEvent {
         if !self.progress.enter(&event.key) {
             return SchedulerRequeueEvent::None;
         }
@@ -278,7 +278,11 @@ impl Scheduler {
         SchedulerRequeueEvent::CapacityChanged
     }
 
-    fn pod_changed(&mut self, state: &State, ChangeEvent { key, old, new, .. }: &ChangeEvent) -> SchedulerRequeueEvent {
+    fn pod_changed(
+        &mut self,
+        state: &State,
+        ObjectChangeEvent { key, old, new, .. }: &ObjectChangeEvent,
+    ) -> SchedulerRequeueEvent {
         let [waited, waits] = [old, new].map(|pod| QueuedPod::from_record(key, pod.as_ref()?));
         let [had, has] = [old, new].map(|pod| {
             pod.as_ref()
@@ -322,9 +326,9 @@ impl Scheduler {
         state: &State,
         queued: &QueuedPod,
         current: &Record,
-        pass: &mut SchedulingPass,
+        pass: &mut SchedulerBatchState,
         cx: &mut ReconcileContext,
-    ) -> (PodPlacement, bool) {
+    ) -> (PodSchedulingOutcome, bool) {
         let (key, mut object) = (&queued.key, record::parse(current));
         let pod_info = Arc::new(PodInfo::from_record(key, current));
         let equivalence_class = (self.queue.has_unschedulable() || !pass.unschedulable.is_empty())
@@ -364,7 +368,7 @@ impl Scheduler {
                 pass.unschedulable.insert(equivalence_class, why);
             }
         }
-        (PodPlacement { pod: key.clone(), decision, writes: Vec::from_iter(intent) }, is_parked)
+        (PodSchedulingOutcome { pod: key.clone(), decision, writes: Vec::from_iter(intent) }, is_parked)
     }
 
     fn select_node(
@@ -375,7 +379,7 @@ impl Scheduler {
         preemptions: &mut PreemptionState,
         cx: &ReconcileContext,
     ) -> SchedulingAttemptResult {
-        let pod = match SchedulingPod::read(state, &mut self.cache, (pod_info, current), object) {
+        let pod = match PodBeingScheduled::read(state, &mut self.cache, (pod_info, current), object) {
             Ok(pod) => pod,
             Err(why) => {
                 return SchedulingAttemptResult::Unschedulable(format!(
@@ -414,8 +418,8 @@ impl Scheduler {
 
     fn with_candidates<T>(
         &mut self,
-        pod: &SchedulingPod<'_>,
-        work: impl FnOnce(&SchedulerCache, &mut [CandidateNodeTier]) -> T,
+        pod: &PodBeingScheduled<'_>,
+        work: impl FnOnce(&SchedulerCache, &mut [EquallyPreferredNodes]) -> T,
     ) -> T {
         let cluster = &mut self.cache;
         if let Some(name) = placement::named_node(&pod.spec) {
@@ -431,12 +435,12 @@ impl Scheduler {
 
     /// Returns feasible nodes for a pod, the most preferred first. The number is limited, unless the pod is bin-packed
     /// or has a positive affinity that few nodes may satisfy.
-    fn find_feasible_nodes(&mut self, pod: &SchedulingPod<'_>) -> Vec<scores::FeasibleNode> {
+    fn find_feasible_nodes(&mut self, pod: &PodBeingScheduled<'_>) -> Vec<scores::FeasibleNode> {
         let searches_all =
             pod.profile.bin_packs || pod.inter_pod.preferred_affinity.iter().any(|(_, worth)| *worth > 0);
         self.with_candidates(pod, |cluster, tiers| {
             let mut fits = Vec::with_capacity(MAX_NODES_TO_SCORE);
-            for CandidateNodeTier { preference, nodes, next } in tiers {
+            for EquallyPreferredNodes { preference, nodes, next } in tiers {
                 for at in (*next..nodes.len()).chain(0..*next) {
                     if fits.len() == MAX_NODES_TO_SCORE && !searches_all {
                         *next = at;
@@ -465,12 +469,12 @@ impl Scheduler {
         result: &SchedulingAttemptResult,
         records_event: bool,
         cx: &mut ReconcileContext,
-    ) -> (SchedulingDecision, Option<WriteIntent>) {
+    ) -> (SchedulingDecision, Option<PreAdmissionWriteBatch>) {
         let component = PodHeader::new(current).scheduler_name();
         pod_edit::set_nominated_node(object, None);
         let (decision, extra) = match result {
             SchedulingAttemptResult::Unschedulable(why) => {
-                (SchedulingDecision::Unschedulable(why.clone()), WriteIntent::default())
+                (SchedulingDecision::Unschedulable(why.clone()), PreAdmissionWriteBatch::default())
             }
             SchedulingAttemptResult::Fits(node, claims) => {
                 let node = &self.cache.nodes[*node].name;
@@ -481,8 +485,11 @@ impl Scheduler {
                 pod_edit::set_nominated_node(object, Some(&self.cache.nodes[preemption.node].name));
                 // Victims beyond the budget are preempted in the next pass.
                 let victims = preemption.victims.iter().filter_map(|victim| preempt(state, &victim.key, current, cx));
-                let all = budget::BoundedWriteIntentList::from_iter(victims).into_iter();
-                (SchedulingDecision::Unschedulable(why.clone()), all.fold(WriteIntent::default(), WriteIntent::and))
+                let all = budget::SizeLimitedWriteBatches::from_iter(victims).into_iter();
+                (
+                    SchedulingDecision::Unschedulable(why.clone()),
+                    all.fold(PreAdmissionWriteBatch::default(), PreAdmissionWriteBatch::and),
+                )
             }
         };
         let (status, reason, message) = match &decision {
@@ -494,7 +501,7 @@ impl Scheduler {
             SchedulingDecision::Bind(_) => write::bind(key, current, object, cx),
             SchedulingDecision::Unschedulable(_) => write::update_status(key, current, object, cx),
         };
-        let intent = update.or_else(|| (!extra.is_empty()).then(WriteIntent::default));
+        let intent = update.or_else(|| (!extra.is_empty()).then(PreAdmissionWriteBatch::default));
         let recorded = match &decision {
             _ if !records_event || intent.is_none() => None,
             SchedulingDecision::Bind(node) => {
@@ -511,7 +518,12 @@ impl Scheduler {
 }
 
 /// Returns the intent that deletes a victim of `preemptor`, together with its Event.
-fn preempt(state: &State, victim: &Key, preemptor: &Record, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+fn preempt(
+    state: &State,
+    victim: &Key,
+    preemptor: &Record,
+    cx: &mut ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
     let (current, scheduler) = (state.get(victim)?, PodHeader::new(preemptor).scheduler_name());
     let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
     let condition = eviction::disruption_target("PreemptionByScheduler", &message);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{NodeStatus, Taint};
 use objects::quantity;
-use objects::typed::{TypedJson, items};
+use objects::typed::{JsonConvertibleApiType, items};
 use serde::Deserialize;
 use serde_json::Value;
 use state::{CompactStringMap, Key, Record};
@@ -16,7 +16,7 @@ use crate::object::{json, query, record};
 /// Pod capacity of a node that reports none.
 const DEFAULT_MAX_PODS: i64 = 110;
 /// The CPU and memory assumed for scoring when a pod requests none.
-const DEFAULT_REQUESTS: Resources = Resources { cpu_millis: 100, memory_bytes: 200 << 20 };
+const DEFAULT_REQUESTS: CpuAndMemoryAmounts = CpuAndMemoryAmounts { cpu_millis: 100, memory_bytes: 200 << 20 };
 /// Upper limit for any resource amount: about a trillion cores, or a pebibyte. Sums overflow only beyond 8,000 pods,
 /// far more than a node runs.
 const MAX_AMOUNT: i64 = 1 << 50;
@@ -26,14 +26,14 @@ pub const MAX_AFFINITY_BYTES: usize = 16 << 10;
 
 /// An amount of CPU and of memory. Amounts are ordered by CPU first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Resources {
+pub struct CpuAndMemoryAmounts {
     /// CPU in millicores.
     pub cpu_millis: i64,
     /// Memory in bytes.
     pub memory_bytes: i64,
 }
 
-impl Resources {
+impl CpuAndMemoryAmounts {
     /// Adds (`sign` 1) or subtracts (-1) amounts. Sums wrap around, so that subtracting always undoes adding.
     fn accumulate(&mut self, amounts: Self, sign: i64) {
         self.cpu_millis = self.cpu_millis.wrapping_add(sign * amounts.cpu_millis);
@@ -53,7 +53,7 @@ pub struct NodeSchedulingProperties {
     /// Whether the Node's Ready condition is true.
     pub ready: bool,
     /// The node's allocatable CPU and memory.
-    pub allocatable: Resources,
+    pub allocatable: CpuAndMemoryAmounts,
     /// The maximum number of pods on the node.
     pub pods: i64,
     /// The node's other allocatable resources by name, such as ephemeral storage and extended resources.
@@ -64,7 +64,7 @@ pub struct NodeSchedulingProperties {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodResourceRequests {
     /// The pod's requested CPU and memory.
-    pub resources: Resources,
+    pub resources: CpuAndMemoryAmounts,
     /// The pod's other resource requests, such as ephemeral storage and extended resources.
     pub other: Vec<(String, i64)>,
     /// The keys of the PersistentVolumeClaims that the pod uses.
@@ -82,9 +82,9 @@ pub fn split_host_port(port: &str) -> (String, &str) {
 
 impl PodResourceRequests {
     /// Returns the pod's CPU and memory requests for scoring, with defaults in place of zero.
-    pub fn non_zero(&self) -> Resources {
+    pub fn non_zero(&self) -> CpuAndMemoryAmounts {
         let or_default = |amount: i64, default: i64| if amount == 0 { default } else { amount };
-        Resources {
+        CpuAndMemoryAmounts {
             cpu_millis: or_default(self.resources.cpu_millis, DEFAULT_REQUESTS.cpu_millis),
             memory_bytes: or_default(self.resources.memory_bytes, DEFAULT_REQUESTS.memory_bytes),
         }
@@ -119,7 +119,7 @@ impl PodInfo {
     pub fn from_record(key: &Key, pod: &Record) -> Self {
         let header = PodHeader::new(pod);
         let request = PodResourceRequests {
-            resources: Resources {
+            resources: CpuAndMemoryAmounts {
                 cpu_millis: header.cpu_request_millis().clamp(0, MAX_AMOUNT),
                 memory_bytes: header.memory_request_bytes().clamp(0, MAX_AMOUNT),
             },
@@ -158,9 +158,9 @@ pub fn adjust_count<K: Ord + Clone>(counts: &mut BTreeMap<K, i64>, key: &K, amou
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeResourceRequestTotals {
     /// The total CPU and memory that the node's pods request.
-    pub resources: Resources,
+    pub resources: CpuAndMemoryAmounts,
     /// The total CPU and memory requests for scoring, with defaults for pods that request none.
-    pub non_zero: Resources,
+    pub non_zero: CpuAndMemoryAmounts,
     /// The number of pods on the node.
     pub pods: i64,
     /// The total requests for other resources on the node, by resource name.
@@ -212,10 +212,10 @@ pub fn image_id(name: &str) -> u32 {
 /// Decodes only the status of a Node. Returns `None` for a damaged record, which the node lifecycle controller reports.
 fn node_status(node: &Record) -> Option<NodeStatus> {
     #[derive(Deserialize)]
-    struct StatusOnlyObject {
+    struct StatusFieldJsonView {
         status: Value,
     }
-    record::typed::<StatusOnlyObject>(node).and_then(|node| NodeStatus::from_json(&node.status).ok())
+    record::typed::<StatusFieldJsonView>(node).and_then(|node| NodeStatus::from_json(&node.status).ok())
 }
 
 impl NodeSchedulingProperties {
@@ -230,7 +230,7 @@ impl NodeSchedulingProperties {
             taints: header.taints(),
             unschedulable: header.is_unschedulable(),
             ready: header.is_ready() && status.is_some(),
-            allocatable: Resources {
+            allocatable: CpuAndMemoryAmounts {
                 cpu_millis: amount("cpu", quantity::milli).unwrap_or(0),
                 memory_bytes: amount("memory", quantity::value).unwrap_or(0),
             },

@@ -90,7 +90,7 @@ pub struct InterPodConstraints {
 }
 
 /// A pod during one scheduling attempt, with everything that filters and scores need.
-pub struct SchedulingPod<'a> {
+pub struct PodBeingScheduled<'a> {
     /// The pod's requests, labels and priority.
     pub info: Arc<PodInfo>,
     /// The scheduling fields of the pod's spec; see [`placement::scheduling_spec`].
@@ -158,7 +158,7 @@ pub fn has_inter_pod_constraints(pod: &PodInfo, object: &Value) -> bool {
     !pod.affinity.is_empty() || !meta::list(object, &["spec", SPREAD_FIELD]).is_empty()
 }
 
-impl<'a> SchedulingPod<'a> {
+impl<'a> PodBeingScheduled<'a> {
     /// Prepares a stored pod for a scheduling attempt.
     ///
     /// # Errors

@@ -14,7 +14,7 @@ use state::{Key, State};
 use super::cache::SchedulerCache;
 use super::filters;
 use super::node::PodInfo;
-use super::pod::SchedulingPod;
+use super::pod::PodBeingScheduled;
 use crate::budget;
 use crate::eviction::{self, BUDGETS, GROUP};
 use crate::object::{query, record};
@@ -71,7 +71,7 @@ impl PreemptionState {
         &mut self,
         state: &State,
         cluster: &mut SchedulerCache,
-        pod: &SchedulingPod<'_>,
+        pod: &PodBeingScheduled<'_>,
         nodes: Vec<usize>,
     ) -> Option<PreemptionCandidate> {
         let cost = |candidate: &PreemptionCandidate| {
@@ -109,7 +109,7 @@ impl PreemptionState {
         &mut self,
         state: &State,
         cluster: &mut SchedulerCache,
-        pod: &SchedulingPod<'_>,
+        pod: &PodBeingScheduled<'_>,
         node: usize,
     ) -> Option<PreemptionCandidate> {
         let lower =

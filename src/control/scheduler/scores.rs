@@ -7,7 +7,7 @@ use state::Record;
 
 use super::cache::SchedulerCache;
 use super::node::NodeInfo;
-use super::pod::SchedulingPod;
+use super::pod::PodBeingScheduled;
 use super::topology::TopologyPodCountSelector;
 use crate::node::placement;
 use crate::object::header::PodHeader;
@@ -18,12 +18,12 @@ const IMAGE_LOCALITY_BYTES: (i64, i64) = (23 << 20, 1000 << 20);
 /// How much a pod prefers a node by `PreferNoSchedule` taints and preferred node affinity, regardless of other pods.
 /// Higher is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NodePreference {
+pub struct NodePreferenceScore {
     taints: i64,
     affinity: i64,
 }
 
-impl NodePreference {
+impl NodePreferenceScore {
     /// Computes a pod spec's preference for a node.
     pub fn compute(spec: &PodSpec, node: &NodeInfo) -> Self {
         let preferred = placement::node_affinity(spec)
@@ -37,9 +37,9 @@ impl NodePreference {
 }
 
 /// A node that has passed all filters for a pod: its cache index and the pod's preference for it.
-pub type FeasibleNode = (usize, NodePreference);
+pub type FeasibleNode = (usize, NodePreferenceScore);
 
-type ScoreFn = fn(&SchedulingPod<'_>, &SchedulerCache, FeasibleNode) -> i64;
+type ScoreFn = fn(&PodBeingScheduled<'_>, &SchedulerCache, FeasibleNode) -> i64;
 
 #[derive(Clone, Copy)]
 enum ScoreNormalization {
@@ -95,7 +95,7 @@ pub fn profile(pod: &Record) -> Option<&'static SchedulerProfile> {
 }
 
 /// Returns the feasible node with the highest total score, or the first of several with the same score.
-pub fn best(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, fits: &[FeasibleNode]) -> Option<FeasibleNode> {
+pub fn best(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, fits: &[FeasibleNode]) -> Option<FeasibleNode> {
     let (mut totals, mut scores) = (vec![0; fits.len()], Vec::with_capacity(fits.len()));
     for (weight, scale, score) in PREFERENCE_SCORES.iter().chain(pod.profile.scores) {
         scores.clear();
@@ -115,7 +115,7 @@ pub fn best(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, fits: &[FeasibleN
 }
 
 /// Scores a node by the percentage of its CPU and memory that would remain free.
-fn least_allocated(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+fn least_allocated(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
     let (node, requested) = (&cluster.nodes[node], pod.info.request.non_zero());
     let (allocatable, used) = (node.properties.allocatable, node.requested.non_zero);
     let free_percent = |total: i64, used: i64, requested: i64| (total - used - requested).max(0) * 100 / total.max(1);
@@ -126,7 +126,7 @@ fn least_allocated(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _):
 
 /// Scores a node higher if it has fewer pods of the same controller, unless the pod has its own soft spread
 /// constraints.
-pub fn owner_spread(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+pub fn owner_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
     let stated = pod.inter_pod.preferred_spread.first().is_some_and(|counts| {
         matches!(cluster.shared.topology_counts[*counts].counted, TopologyPodCountSelector::SelectedActive(_))
     });
@@ -134,7 +134,7 @@ pub fn owner_spread(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _)
 }
 
 /// Scores a node higher if its topology domains have fewer pods that match the pod's soft spread constraints.
-pub fn topology_spread(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+pub fn topology_spread(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
     let constraints = pod.inter_pod.preferred_spread.iter().map(|counts| &cluster.shared.topology_counts[*counts]);
     let around = constraints.map(|counts| match counts.counted {
         TopologyPodCountSelector::Owned(..) => counts.in_domain_of(node).unwrap_or(counts.min_count()),
@@ -144,7 +144,7 @@ pub fn topology_spread(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node,
 }
 
 /// Scores a node by the weighted number of pods in its domains that match preferred affinity and anti-affinity terms.
-pub fn inter_pod_affinity(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+pub fn inter_pod_affinity(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
     pod.inter_pod
         .preferred_affinity
         .iter()
@@ -152,7 +152,7 @@ pub fn inter_pod_affinity(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (no
         .sum()
 }
 
-fn image_locality(pod: &SchedulingPod<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
+fn image_locality(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache, (node, _): FeasibleNode) -> i64 {
     let ((least, most), there) = (IMAGE_LOCALITY_BYTES, &cluster.nodes[node].images);
     let bytes = pod.images.iter().filter_map(|image| there.get(image)).fold(0, |sum, bytes| most.min(sum + bytes));
     (bytes - least).max(0) * 100 / (most - least)

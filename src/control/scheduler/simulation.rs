@@ -11,13 +11,13 @@ use state::{Key, Record, State};
 
 use super::cache::SchedulerCache;
 use super::node::PodInfo;
-use super::pod::SchedulingPod;
+use super::pod::PodBeingScheduled;
 use super::{Scheduler, filters};
 use crate::node::placement;
 use crate::object::record;
 
 /// A private copy of the scheduler's cache on which the node autoscaler tries adding and removing nodes.
-pub struct SchedulingSimulation<'a> {
+pub struct AutoscalerSchedulingSimulator<'a> {
     state: &'a State,
     scheduler: Scheduler,
     /// A template pod for each DaemonSet, with the scheduling fields of its spec.
@@ -44,7 +44,7 @@ fn synthetic_record(kind: &Kind, namespace: &str, name: &str, mut object: Value)
     })
 }
 
-impl<'a> SchedulingSimulation<'a> {
+impl<'a> AutoscalerSchedulingSimulator<'a> {
     /// Starts a simulation from the cluster state. The cost is proportional to the number of pods.
     pub fn from_state(state: &'a State) -> Self {
         let daemons = state.list("apps", "daemonsets", None).filter_map(|(key, set)| {
@@ -77,7 +77,7 @@ impl<'a> SchedulingSimulation<'a> {
     /// Places a pod on the fullest node on which it fits, and returns that node's index, or `None` if no node can run
     /// it.
     pub fn place(&mut self, key: &Key, current: &Record) -> Option<usize> {
-        let pod = SchedulingPod::from_record(self.state, &mut self.scheduler.cache, key, current).ok()?;
+        let pod = PodBeingScheduled::from_record(self.state, &mut self.scheduler.cache, key, current).ok()?;
         let fits = self.scheduler.find_feasible_nodes(&pod);
         let node = fits
             .into_iter()

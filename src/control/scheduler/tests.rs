@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use state::Key;
 
 use super::*;
-use crate::harness::{ControlHarness, deployment, named, node, pick, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, named, node, pick, pod, with};
 use crate::node::placement::ZONE;
 use crate::object::json;
 
@@ -13,7 +13,7 @@ const HOST: &str = "kubernetes.io/hostname";
 
 /// Schedules one pod on the given nodes, and returns the chosen node or the Unschedulable message.
 fn placed(nodes: Vec<Value>, spec: Value) -> String {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     for node in nodes {
         world.create("", "nodes", node);
     }
@@ -21,8 +21,8 @@ fn placed(nodes: Vec<Value>, spec: Value) -> String {
     world.create("", "pods", pod("it", spec));
     let mut cx = world.cx();
     match &Scheduler::default().schedule(&world.state, &mut cx)[..] {
-        [PodPlacement { decision: SchedulingDecision::Bind(node), .. }] => node.clone(),
-        [PodPlacement { decision: SchedulingDecision::Unschedulable(reason), .. }] => reason.clone(),
+        [PodSchedulingOutcome { decision: SchedulingDecision::Bind(node), .. }] => node.clone(),
+        [PodSchedulingOutcome { decision: SchedulingDecision::Unschedulable(reason), .. }] => reason.clone(),
         other => panic!("{other:?}"),
     }
 }
@@ -82,7 +82,7 @@ fn filters_and_their_reasons() {
 
 #[test]
 fn one_pass_counts_its_own_bindings() {
-    let mut world = ControlHarness::with_nodes(2);
+    let mut world = ControllerTestHarness::with_nodes(2);
     let spec = container(json!({ "ports": [{ "containerPort": 80, "hostPort": 80 }] }));
     for name in ["p1", "p2", "p3"] {
         world.create("", "pods", pod(name, spec.clone()));
@@ -99,7 +99,7 @@ fn one_pass_counts_its_own_bindings() {
 
 #[test]
 fn a_binding_happens_with_its_event_or_not_at_all() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     for name in ["p1", "p2"] {
         world.create("", "pods", pod(name, json!({})));
     }
@@ -112,12 +112,12 @@ fn a_binding_happens_with_its_event_or_not_at_all() {
 
 #[test]
 fn an_unschedulable_pod_gets_one_event_and_is_bound_when_a_node_joins() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let key = world.create("", "pods", pod("it", json!({})));
     world.settle();
     let condition = json::condition(&world.object(&key), "PodScheduled").cloned().expect("there");
     assert_eq!(json::text(&condition, "reason"), "Unschedulable");
-    let expected = |world: &ControlHarness| {
+    let expected = |world: &ControllerTestHarness| {
         world.events_about("it").iter().filter(|(reason, _)| reason == "FailedScheduling").count()
     };
     assert_eq!(expected(&world), 1);
@@ -131,7 +131,7 @@ fn an_unschedulable_pod_gets_one_event_and_is_bound_when_a_node_joins() {
 
 #[test]
 fn a_removed_pod_reactivates_only_pods_that_fit_on_its_node() {
-    let (mut world, mut scheduler) = (ControlHarness::with_nodes(1), Scheduler::default());
+    let (mut world, mut scheduler) = (ControllerTestHarness::with_nodes(1), Scheduler::default());
     for (name, cpu) in [("a", "4"), ("b", "3"), ("huge", "9")] {
         world.create("", "pods", pod(name, container(json!({"resources": {"requests": {"cpu": cpu}}}))));
     }
@@ -144,7 +144,7 @@ fn a_removed_pod_reactivates_only_pods_that_fit_on_its_node() {
 
 #[test]
 fn pods_of_one_owner_spread() {
-    let mut world = ControlHarness::with_nodes(3);
+    let mut world = ControllerTestHarness::with_nodes(3);
     world.create("apps", "deployments", deployment("web", 9));
     world.settle_and_verify();
     for i in 1..=3 {
@@ -156,7 +156,7 @@ fn pods_of_one_owner_spread() {
 
 #[test]
 fn the_highest_priority_pod_is_scheduled_first() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     world.create("", "nodes", with(node("a"), "status.allocatable.pods", "1".into()));
     let class = json!({ "metadata": { "name": "high" }, "value": 10 });
     world.create("scheduling.k8s.io", "priorityclasses", class);
@@ -169,8 +169,8 @@ fn the_highest_priority_pod_is_scheduled_first() {
 }
 
 /// Returns a cluster with nodes `n0`, `n1`, … in the given zones, each with the given pod capacity.
-fn zoned(zones: &str, capacity: usize) -> ControlHarness {
-    let mut world = ControlHarness::new();
+fn zoned(zones: &str, capacity: usize) -> ControllerTestHarness {
+    let mut world = ControllerTestHarness::new();
     for (at, zone) in zones.char_indices() {
         let mut node = with(node(&format!("n{at}")), "status.allocatable.pods", capacity.to_string().into());
         node["metadata"]["labels"][ZONE] = zone.to_string().into();
@@ -198,7 +198,7 @@ fn spread(app: &str, topology: &str) -> Value {
     json!({"topologySpreadConstraints": [constraint]})
 }
 
-fn deploy(world: &mut ControlHarness, name: &str, replicas: i64, spec: Value) -> Key {
+fn deploy(world: &mut ControllerTestHarness, name: &str, replicas: i64, spec: Value) -> Key {
     let key = world.create(
         "apps",
         "deployments",
@@ -209,7 +209,7 @@ fn deploy(world: &mut ControlHarness, name: &str, replicas: i64, spec: Value) ->
 }
 
 /// Returns the sorted zones of the pods of `app`, with `-` for each unscheduled pod.
-fn zones_of(world: &ControlHarness, app: &str) -> String {
+fn zones_of(world: &ControllerTestHarness, app: &str) -> String {
     let pods = world.pods().into_iter().filter(|(_, pod)| pod.header.labels.get("app") == Some(app));
     let zone = |pod: &Record| world.state.get(&Key::node(&pod.header.node))?.header.labels.get(ZONE);
     let mut zones = Vec::from_iter(pods.map(|(_, pod)| zone(&pod).unwrap_or("-")));
@@ -412,7 +412,7 @@ fn a_pod_beyond_a_limit_is_unschedulable_with_the_field_and_the_limit() {
 
 #[test]
 fn a_flood_of_older_pods_does_not_come_before_another_namespace() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     world.create("", "namespaces", json!({ "metadata": { "name": "other" } }));
     world.settle();
     (0..20).for_each(|number| drop(world.create("", "pods", pod(&format!("flood-{number}"), json!({})))));
@@ -424,7 +424,7 @@ fn a_flood_of_older_pods_does_not_come_before_another_namespace() {
 
 #[test]
 fn a_namespace_that_has_used_up_its_budget_continues_in_the_next_pass() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     for number in 0..10 {
         world.create("", "pods", pod(&format!("large-{number}"), json!({})));
     }
@@ -439,7 +439,7 @@ fn a_namespace_that_has_used_up_its_budget_continues_in_the_next_pass() {
 
 #[test]
 fn excluded_pods_and_namespaces_are_not_tried() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     let [first, second] = ["a", "b"].map(|name| world.create("", "pods", pod(name, json!({}))));
     let mut cx = world.cx();
     let mut tried = |excluded: Key| {
@@ -452,7 +452,7 @@ fn excluded_pods_and_namespaces_are_not_tried() {
 
 #[test]
 fn the_load_of_a_node_survives_any_number_of_the_largest_requests() {
-    let resources = node::Resources { cpu_millis: 1 << 50, memory_bytes: 1 << 50 };
+    let resources = node::CpuAndMemoryAmounts { cpu_millis: 1 << 50, memory_bytes: 1 << 50 };
     let request = node::PodResourceRequests { resources, other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
     let (pod, mut load) = (PodInfo { request, ..PodInfo::default() }, node::NodeResourceRequestTotals::default());
     for sign in [1, -1] {

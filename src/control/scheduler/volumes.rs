@@ -6,23 +6,23 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::StorageClass;
 use objects::kinds::CLOUD_DRIVER;
-use objects::typed::{self, DecodeError, Typed};
+use objects::typed::{self, DecodeError, TypedApiObject};
 use state::{Key, Precondition, Record, State};
 
 use super::cache::SchedulerCache;
 use super::node::NodeInfo;
 use crate::node::placement;
 use crate::object::{record, write};
-use crate::storage::{self, CandidateVolume, SELECTED_NODE, VolumeClaimSharingMode};
-use crate::{ReconcileContext, WriteIntent};
+use crate::storage::{self, CandidatePersistentVolume, SELECTED_NODE, VolumeClaimSharingMode};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 /// A PersistentVolumeClaim of a pod that is being scheduled, with the volumes that could satisfy it.
 pub struct SchedulerVolumeClaim<'a> {
     key: Key,
     current: &'a Record,
-    object: Typed<PersistentVolumeClaim>,
+    object: TypedApiObject<PersistentVolumeClaim>,
     /// The claim's bound volume, or the volumes that could be bound to it.
-    candidates: Vec<CandidateVolume<'a>>,
+    candidates: Vec<CandidatePersistentVolume<'a>>,
     is_bound: bool,
     /// The StorageClass that would provision a volume for the claim, if any.
     provisioning_class: Option<StorageClass>,
@@ -72,7 +72,7 @@ impl<'a> SchedulerVolumeClaim<'a> {
             return Err(UnusableVolumeClaimError::Terminating(key.name.clone()));
         }
         let malformed = |error| UnusableVolumeClaimError::Malformed(key.name.clone(), error);
-        let object: Typed<PersistentVolumeClaim> = record::read(current).map_err(malformed)?;
+        let object: TypedApiObject<PersistentVolumeClaim> = record::read(current).map_err(malformed)?;
         let bound = storage::volume_of(current).and_then(|key| {
             let record = state.get(&key)?;
             Some((state.by_uid(&record.header.uid)?, &**record))
@@ -81,7 +81,7 @@ impl<'a> SchedulerVolumeClaim<'a> {
         let has_selected_node = !storage::selected_node(&object).is_empty();
         let candidates = match bound {
             Some((key, record)) => {
-                vec![CandidateVolume { key, record, volume: record::read(record).map_err(malformed)? }]
+                vec![CandidatePersistentVolume { key, record, volume: record::read(record).map_err(malformed)? }]
             }
             None if !storage::waits_for_consumer(state, &object) => return Err(UnusableVolumeClaimError::Unbound),
             None if is_used || has_selected_node => return Err(UnusableVolumeClaimError::BeingBound(key.name.clone())),
@@ -90,7 +90,7 @@ impl<'a> SchedulerVolumeClaim<'a> {
         // Without a class that can provision, only existing volumes are considered. The volume controller says why.
         let provisioning_class = storage::provisioning_class(state, &object)
             .ok()
-            .filter(|_| !candidates.iter().any(CandidateVolume::is_reserved));
+            .filter(|_| !candidates.iter().any(CandidatePersistentVolume::is_reserved));
         Ok(Self { key: key.clone(), current, object, candidates, is_bound, provisioning_class })
     }
 }
@@ -103,8 +103,8 @@ pub fn choose<'a>(
     claims: &'a [SchedulerVolumeClaim<'a>],
     cluster: &SchedulerCache,
     node: usize,
-) -> Result<Vec<Option<&'a CandidateVolume<'a>>>, (&'a str, VolumeNodeConflict)> {
-    let (node, mut chosen) = (&cluster.nodes[node], Vec::<Option<&CandidateVolume<'_>>>::new());
+) -> Result<Vec<Option<&'a CandidatePersistentVolume<'a>>>, (&'a str, VolumeNodeConflict)> {
+    let (node, mut chosen) = (&cluster.nodes[node], Vec::<Option<&CandidatePersistentVolume<'_>>>::new());
     for claim in claims {
         let sharing = VolumeClaimSharingMode::from_claim(&claim.object);
         if !cluster.nodes_using_claim(&claim.key).all(|holder| sharing.allows(holder, &node.name)) {
@@ -153,8 +153,8 @@ pub fn bind(
     cluster: &SchedulerCache,
     node: usize,
     cx: &ReconcileContext,
-) -> WriteIntent {
-    let mut writes = WriteIntent::default();
+) -> PreAdmissionWriteBatch {
+    let mut writes = PreAdmissionWriteBatch::default();
     for (claim, candidate) in claims.iter().zip(choose(claims, cluster, node).unwrap_or_default()) {
         let update = match candidate {
             Some(_) if claim.is_bound => None,

@@ -7,19 +7,21 @@ use std::sync::Arc;
 
 use control::invariants::{InvariantViolation, check, check_event, check_quiescent};
 use control::object::record;
-use objects::Kinds;
+use objects::ServedKindSet;
 use serde_json::{Value, json};
-use state::{ChangeEvent, Command, CommandOp, Key, RaftEntryId, Record, State, StateRestorer, codec};
+use state::{
+    Command, Key, ObjectChangeEvent, RaftEntryId, Record, State, StateFromRowsLoader, StoreTransactionOp, codec,
+};
 
 type TestObject = (&'static str, &'static str, Value);
 type StorageRows = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn put((group, resource, object): &TestObject) -> state::PutOp {
-    let kind = Kinds::builtin().by_resource(group, resource).expect("a kind");
+fn put((group, resource, object): &TestObject) -> state::PutObjectOp {
+    let kind = ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
     record::put(kind, object).expect("complete")
 }
 
-fn apply(state: &mut State, op: CommandOp) {
+fn apply(state: &mut State, op: StoreTransactionOp) {
     let entry = RaftEntryId { term: 1, index: state.applied().index + 1 };
     let outcome = state.apply(entry, &Command { ops: vec![op], ..Command::default() }).outcome;
     assert_eq!(outcome.rejection, None);
@@ -29,21 +31,21 @@ fn apply(state: &mut State, op: CommandOp) {
 fn with(objects: &[TestObject]) -> State {
     let mut state = State::default();
     for object in [&("", "namespaces", named("default", json!({}))), &("", "nodes", named("n1", json!({})))] {
-        apply(&mut state, CommandOp::put(put(object)));
+        apply(&mut state, StoreTransactionOp::put(put(object)));
     }
     for object in objects {
-        apply(&mut state, CommandOp::put(put(object)));
+        apply(&mut state, StoreTransactionOp::put(put(object)));
     }
     state
 }
 
 fn without(mut state: State, key: Key) -> State {
-    apply(&mut state, CommandOp::delete(key));
+    apply(&mut state, StoreTransactionOp::delete(key));
     state
 }
 
 fn restore(rows: &StorageRows) -> Result<State, String> {
-    let mut restore = StateRestorer::new();
+    let mut restore = StateFromRowsLoader::new();
     rows.iter().try_for_each(|(key, value)| restore.add_row(key, value)).map_err(|error| error.to_string())?;
     restore.finish().map_err(|error| error.to_string())
 }
@@ -236,11 +238,11 @@ fn each_change_invariant_detects_its_violation() {
     }
 }
 
-fn event((old, new): (Option<TestObject>, Option<TestObject>)) -> ChangeEvent {
+fn event((old, new): (Option<TestObject>, Option<TestObject>)) -> ObjectChangeEvent {
     let key = old.iter().chain(&new).next().map(|object| put(object).key).expect("a change of something");
     let version = |object: &TestObject| {
-        let state::PutOp { header, body, split, managed_fields, .. } = put(object);
+        let state::PutObjectOp { header, body, split, managed_fields, .. } = put(object);
         Arc::new(Record { header, body, split, managed_fields, created: 1, revision: 1 })
     };
-    ChangeEvent { revision: 2, key, old: old.as_ref().map(version), new: new.as_ref().map(version) }
+    ObjectChangeEvent { revision: 2, key, old: old.as_ref().map(version), new: new.as_ref().map(version) }
 }

@@ -3,9 +3,9 @@
 //!
 //! `HACTL_OBJECTS=100000 cargo test -p control --test memory -- --nocapture` prints the figures for as many objects.
 
-use objects::{Kind, Kinds};
+use objects::{Kind, ServedKindSet};
 use serde_json::{Value, json};
-use state::{Command, CommandOp, CompactHistoryOp, RaftEntryId, State, op};
+use state::{Command, CompactHistoryOp, RaftEntryId, State, StoreTransactionOp, op};
 
 #[path = "../../../tests/support/counting.rs"]
 mod counting;
@@ -60,11 +60,11 @@ fn config_map(i: usize) -> Value {
     })
 }
 
-fn put(kind: &Kind, object: &Value) -> CommandOp {
-    CommandOp::put(control::object::record::put(kind, object).expect("complete"))
+fn put(kind: &Kind, object: &Value) -> StoreTransactionOp {
+    StoreTransactionOp::put(control::object::record::put(kind, object).expect("complete"))
 }
 
-fn apply(state: &mut State, ops: Vec<CommandOp>) {
+fn apply(state: &mut State, ops: Vec<StoreTransactionOp>) {
     let entry = RaftEntryId { term: 1, index: state.applied().index + 1 };
     let outcome = state.apply(entry, &Command { ops, ..Command::default() }).outcome;
     assert_eq!(outcome.rejection, None);
@@ -72,7 +72,7 @@ fn apply(state: &mut State, ops: Vec<CommandOp>) {
 
 /// Returns the bytes of memory used per encoded byte, for `count` objects.
 fn ratio(resource: &str, count: usize, make: fn(usize) -> Value) -> f64 {
-    let kinds = Kinds::builtin();
+    let kinds = ServedKindSet::builtin();
     let kind = |resource| kinds.by_resource("", resource).expect("a kind");
     let mut state = State::default();
     let named = |name: &str| json!({"metadata": {"name": name, "uid": name}});
@@ -83,10 +83,11 @@ fn ratio(resource: &str, count: usize, make: fn(usize) -> Value) -> f64 {
     let mut encoded = 0;
     for first in (0..count).step_by(100) {
         // Insert in an order in which the names are not sorted.
-        let ops: Vec<CommandOp> = (first..first + 100).map(|i| put(kind(resource), &make(i * 7919 % count))).collect();
+        let ops: Vec<StoreTransactionOp> =
+            (first..first + 100).map(|i| put(kind(resource), &make(i * 7919 % count))).collect();
         apply(&mut state, ops);
         let revision = state.revision();
-        apply(&mut state, vec![CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) }]);
+        apply(&mut state, vec![StoreTransactionOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) }]);
     }
     for (_, record) in state.list("", resource, None) {
         encoded += record.body.len() + record.managed_fields.len();

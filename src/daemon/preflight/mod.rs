@@ -13,7 +13,7 @@ mod remote;
 use futures::future::LocalBoxFuture;
 
 use crate::error::Result;
-use crate::prepare::{ClusterInitOptions, JoinOptions};
+use crate::prepare::{ClusterInitOptions, MachineJoinOptions};
 use crate::{routes, systemd};
 pub use findings::{PreflightCheck, PreflightFindings};
 
@@ -52,7 +52,7 @@ pub fn check_init(
 /// # Errors
 /// Fails if the checks cannot be run. What they find is in the result.
 pub fn check_join(
-    options: &JoinOptions,
+    options: &MachineJoinOptions,
     foreground: bool,
     ignored: Vec<PreflightCheck>,
 ) -> LocalBoxFuture<'_, Result<PreflightFindings>> {

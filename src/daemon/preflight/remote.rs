@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use super::findings::{PreflightCheck, PreflightFindings};
 use super::host::{self, PortAndProtocol, master_ports, public_port};
-use crate::error::{Context, Result};
+use crate::error::{ErrorContextExt, Result};
 use crate::routes::{self, HostRoute};
 use crate::settings::ResolvedSettings;
 use crate::{prepare, setting};
@@ -47,7 +47,7 @@ struct JoinPreflightContext<'a> {
 /// # Errors
 /// Fails if this machine's routes cannot be read. All other problems are recorded in `findings`.
 pub(super) async fn check(
-    options: &prepare::JoinOptions,
+    options: &prepare::MachineJoinOptions,
     settings: &ResolvedSettings,
     ports_are_free: bool,
     findings: &mut PreflightFindings,
@@ -219,10 +219,10 @@ impl JoinPreflightContext<'_> {
         socket: &UdpSocket,
         own: SocketAddr,
         peer: Ipv4Addr,
-    ) -> Result<TunnelProbeResult, TunnelProbeError> {
+    ) -> Result<OverlayTunnelProbeResult, OverlayTunnelProbeError> {
         // The tunnel too sends from other ports, so a stateful firewall never takes its packets for responses.
         let sender = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
-        let mut result = TunnelProbeResult::default();
+        let mut result = OverlayTunnelProbeResult::default();
         for _ in 0..PROBE_ATTEMPTS {
             let probes = pb::JoinRequest { tunnel_probe_address: own.to_string(), ..Default::default() };
             let response = tokio::select! {
@@ -230,7 +230,7 @@ impl JoinPreflightContext<'_> {
                 never = keep_sending(&sender, SocketAddr::from((peer, own.port()))) => match never {},
             };
             if !response.tunnel_error.is_empty() {
-                return Err(TunnelProbeError::MasterCannotSend { to: own, reason: response.tunnel_error });
+                return Err(OverlayTunnelProbeError::MasterCannotSend { to: own, reason: response.tunnel_error });
             }
             result.outgoing |= !response.tunnel_probe_missed;
             if !result.incoming {
@@ -270,14 +270,14 @@ fn master_on_link<'a>(members: &'a [pb::MemberInfo], routes: &[HostRoute]) -> Op
 
 /// The directions in which tunnel probes have arrived.
 #[derive(Default)]
-struct TunnelProbeResult {
+struct OverlayTunnelProbeResult {
     incoming: bool,
     outgoing: bool,
 }
 
 /// A reason why the tunnel's port could not be tested.
 #[derive(Debug, thiserror::Error)]
-enum TunnelProbeError {
+enum OverlayTunnelProbeError {
     #[error(transparent)]
     Socket(#[from] std::io::Error),
     #[error(transparent)]

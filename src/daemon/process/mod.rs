@@ -7,7 +7,7 @@ use std::io::IsTerminal;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 
-use crate::error::{Context, Result};
+use crate::error::{ErrorContextExt, Result};
 use crate::settings::Settings;
 use crate::settings::units::LoggingFormat;
 

@@ -13,20 +13,20 @@ pub const DEFAULT_CONFIG_FILE: &str = "/etc/hactl/hactl.yaml";
 
 /// The unparsed value of a setting.
 #[derive(Clone, Debug)]
-pub(super) struct SettingValue {
+pub(super) struct UnparsedSettingValue {
     pub text: String,
     /// The flag, the variable or the `file:line` that set the value.
     pub origin: String,
 }
 
 /// Unparsed values by the current names of their settings.
-pub(super) type SettingValues = BTreeMap<&'static str, SettingValue>;
+pub(super) type SettingValues = BTreeMap<&'static str, UnparsedSettingValue>;
 
 /// Adds a value to one level of precedence. Fails if another name of the same setting has given it another value.
 pub(super) fn insert_once(
     values: &mut SettingValues,
     name: &'static str,
-    value: SettingValue,
+    value: UnparsedSettingValue,
 ) -> Result<(), SettingsError> {
     match values.insert(name, value.clone()) {
         Some(other) if other.text != value.text => {
@@ -68,7 +68,7 @@ fn parse(text: &str, file: &str) -> Result<SettingValues, SettingsError> {
             }
             _ => return Err(SettingsError::WrongShape { origin, name, expected: "one value" }),
         };
-        insert_once(&mut values, setting.name, SettingValue { text, origin })?;
+        insert_once(&mut values, setting.name, UnparsedSettingValue { text, origin })?;
     }
     Ok(values)
 }

@@ -10,7 +10,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use super::catalog::{self, SettingDefinition, definitions, find};
 use super::error::SettingsError;
 use super::fields::Settings;
-use super::file::{self, DEFAULT_CONFIG_FILE, SettingValue, SettingValues};
+use super::file::{self, DEFAULT_CONFIG_FILE, SettingValues, UnparsedSettingValue};
 use super::units::InvalidSettingValue;
 use crate::setting;
 
@@ -68,7 +68,7 @@ impl clap::FromArgMatches for SettingFlags {
                     Some(ValueSource::EnvVariable) => (&mut variables, name.variable.clone()),
                     _ => (&mut flags, format!("--{}", name.key)),
                 };
-                file::insert_once(level, setting.name, SettingValue { text, origin })
+                file::insert_once(level, setting.name, UnparsedSettingValue { text, origin })
                     .map_err(|error| clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, error))?;
             }
         }
@@ -98,7 +98,8 @@ impl SettingFlags {
 
     /// Sets a flag as if the user had passed it.
     pub fn set(&mut self, setting: &SettingDefinition, value: impl Into<String>) {
-        self.given.insert(setting.name, SettingValue { text: value.into(), origin: format!("--{}", setting.name) });
+        self.given
+            .insert(setting.name, UnparsedSettingValue { text: value.into(), origin: format!("--{}", setting.name) });
     }
 
     /// Adds the settings that a snapshot has `saved`, except those that are given. Skips settings of a newer version.
@@ -131,7 +132,7 @@ impl SettingFlags {
             // Ignoring a setting of a newer version could change what the machine does.
             let setting = find(name).ok_or_else(|| SettingsError::RecordedByNewerVersion(name.clone()))?;
             let origin = "hactl.json in the data dir".to_owned();
-            explicit.insert(setting.name, SettingValue { text: text.clone(), origin });
+            explicit.insert(setting.name, UnparsedSettingValue { text: text.clone(), origin });
         }
         explicit.extend(file::read(self.config.as_deref())?);
         explicit.extend(self.given.clone());
@@ -144,7 +145,7 @@ impl SettingFlags {
 
 /// Parses all values. Each is first parsed alone, so that an error can name its origin.
 fn parse(explicit: &SettingValues) -> Result<Settings, SettingsError> {
-    for (&name, SettingValue { text, origin }) in explicit {
+    for (&name, UnparsedSettingValue { text, origin }) in explicit {
         let Err(error) = catalog::parse(&[(name, text.as_str())]) else { continue };
         let invalid = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<InvalidSettingValue>());
         return Err(match invalid.cloned() {
@@ -216,7 +217,7 @@ impl ResolvedSettings {
     pub fn check_immutable(&self, fixed: &BTreeMap<String, String>) -> Result<(), SettingsError> {
         for (name, fixed) in fixed {
             if let Some(setting) = find(name).filter(|setting| setting.is_immutable)
-                && let Some(SettingValue { text, origin }) = self.explicit.get(setting.name)
+                && let Some(UnparsedSettingValue { text, origin }) = self.explicit.get(setting.name)
                 && text != fixed
             {
                 let (origin, value, fixed) = (origin.clone(), text.clone(), fixed.clone());

@@ -5,7 +5,7 @@ pub mod environment;
 use std::path::Path;
 use std::process::Command;
 
-use crate::error::{Context, Result, SystemdError};
+use crate::error::{ErrorContextExt, Result, SystemdError};
 
 const TEMPLATE: &str = include_str!("../../../deploy/hactl.service");
 const UNIT: &str = "/etc/systemd/system/hactl.service";

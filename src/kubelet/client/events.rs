@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use serde_json::json;
 
-use crate::client::outbox::StatusOutbox;
+use crate::client::outbox::KubeletStatusUpdateQueue;
 use crate::runtime::ContainerRole;
 use crate::spec::{podspec, roles};
 
@@ -41,13 +41,13 @@ struct EventRecorderState {
 /// Aggregates and rate limits the kubelet's Events, and queues them for the masters.
 pub struct KubeletEventRecorder {
     node: String,
-    outbox: Arc<StatusOutbox>,
+    outbox: Arc<KubeletStatusUpdateQueue>,
     state: Mutex<EventRecorderState>,
 }
 
 impl KubeletEventRecorder {
     /// Creates a recorder that names `node` as the source of its Events.
-    pub fn new(node: &str, outbox: Arc<StatusOutbox>) -> KubeletEventRecorder {
+    pub fn new(node: &str, outbox: Arc<KubeletStatusUpdateQueue>) -> KubeletEventRecorder {
         KubeletEventRecorder { node: node.to_owned(), outbox, state: Mutex::new(EventRecorderState::default()) }
     }
 

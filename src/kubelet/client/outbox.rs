@@ -19,7 +19,7 @@ const MAX_STATUS_BYTES: usize = 1536 * 1024;
 
 /// Identifies a queued or in-flight write to the masters. A newer write with the same key replaces a queued one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum StatusOutboxKey {
+pub enum StatusUpdateDedupKey {
     /// The status of this Node.
     Node,
     /// The status of the pod with this UID.
@@ -35,7 +35,7 @@ pub enum StatusOutboxKey {
 }
 
 #[derive(Debug, Default)]
-struct StatusOutboxQueues {
+struct PendingKubeletStatusUpdates {
     node: Option<Bytes>,
     statuses: BTreeMap<String, pb::PodStatus>,
     removed_pods: BTreeMap<String, pb::PodGone>,
@@ -46,16 +46,16 @@ struct StatusOutboxQueues {
 
 /// Queue of status updates and Events that the kubelet has yet to send to a master.
 #[derive(Debug, Default)]
-pub struct StatusOutbox {
-    queues: Mutex<StatusOutboxQueues>,
+pub struct KubeletStatusUpdateQueue {
+    queues: Mutex<PendingKubeletStatusUpdates>,
     changed: Notify,
 }
 
 /// A write to the masters, with the key that identifies it in the outbox.
-pub type OutboxEntry = (StatusOutboxKey, pb::write::Write);
+pub type OutboxEntry = (StatusUpdateDedupKey, pb::write::Write);
 
-impl StatusOutbox {
-    fn with<T>(&self, change: impl FnOnce(&mut StatusOutboxQueues) -> T) -> T {
+impl KubeletStatusUpdateQueue {
+    fn with<T>(&self, change: impl FnOnce(&mut PendingKubeletStatusUpdates) -> T) -> T {
         change(&mut self.queues.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
     }
 
@@ -117,44 +117,44 @@ impl StatusOutbox {
 
     /// Removes and returns the next write whose key is not in flight, because a master may apply concurrent writes in
     /// any order. Statuses are sent before Events, and a pod's last status before its removal.
-    pub fn take(&self, in_flight: &BTreeSet<StatusOutboxKey>) -> Option<OutboxEntry> {
+    pub fn take(&self, in_flight: &BTreeSet<StatusUpdateDedupKey>) -> Option<OutboxEntry> {
         use pb::write::Write as W;
         self.with(|queues| {
-            if !in_flight.contains(&StatusOutboxKey::Node)
+            if !in_flight.contains(&StatusUpdateDedupKey::Node)
                 && let Some(json) = queues.node.take()
             {
-                return Some((StatusOutboxKey::Node, W::NodeStatus(json)));
+                return Some((StatusUpdateDedupKey::Node, W::NodeStatus(json)));
             }
-            let free = |uid: &&String| !in_flight.contains(&StatusOutboxKey::Status((*uid).clone()));
+            let free = |uid: &&String| !in_flight.contains(&StatusUpdateDedupKey::Status((*uid).clone()));
             let status = queues.statuses.keys().find(free).cloned();
             if let Some((uid, status)) = status.and_then(|uid| queues.statuses.remove_entry(&uid)) {
-                return Some((StatusOutboxKey::Status(uid), W::PodStatus(status)));
+                return Some((StatusUpdateDedupKey::Status(uid), W::PodStatus(status)));
             }
             let gone = queues
                 .removed_pods
                 .keys()
-                .find(|uid| free(uid) && !in_flight.contains(&StatusOutboxKey::PodRemoved((*uid).clone())))
+                .find(|uid| free(uid) && !in_flight.contains(&StatusUpdateDedupKey::PodRemoved((*uid).clone())))
                 .cloned();
             if let Some((uid, gone)) = gone.and_then(|uid| queues.removed_pods.remove_entry(&uid)) {
-                return Some((StatusOutboxKey::PodRemoved(uid), W::PodGone(gone)));
+                return Some((StatusUpdateDedupKey::PodRemoved(uid), W::PodGone(gone)));
             }
             let mirror = queues
                 .mirrors
                 .keys()
-                .find(|name| !in_flight.contains(&StatusOutboxKey::Mirror((*name).clone())))
+                .find(|name| !in_flight.contains(&StatusUpdateDedupKey::Mirror((*name).clone())))
                 .cloned();
             if let Some((name, mirror)) = mirror.and_then(|name| queues.mirrors.remove_entry(&name)) {
-                return Some((StatusOutboxKey::Mirror(name), W::Mirror(mirror)));
+                return Some((StatusUpdateDedupKey::Mirror(name), W::Mirror(mirror)));
             }
             if let Some(uid) = queues.volumes.pop_first() {
-                return Some((StatusOutboxKey::Volume(uid.clone()), W::VolumeGone(uid)));
+                return Some((StatusUpdateDedupKey::Volume(uid.clone()), W::VolumeGone(uid)));
             }
             let at = queues
                 .events
                 .iter()
-                .position(|(name, _)| !in_flight.contains(&StatusOutboxKey::Event(name.clone())))?;
+                .position(|(name, _)| !in_flight.contains(&StatusUpdateDedupKey::Event(name.clone())))?;
             let (name, json) = queues.events.remove(at)?;
-            Some((StatusOutboxKey::Event(name), W::Event(json)))
+            Some((StatusUpdateDedupKey::Event(name), W::Event(json)))
         })
     }
 
@@ -162,19 +162,19 @@ impl StatusOutbox {
     pub fn requeue(&self, (key, write): OutboxEntry) {
         use pb::write::Write as W;
         self.with(|queues| match (key, write) {
-            (StatusOutboxKey::Node, W::NodeStatus(json)) => {
+            (StatusUpdateDedupKey::Node, W::NodeStatus(json)) => {
                 queues.node.get_or_insert(json);
             }
-            (StatusOutboxKey::Status(uid), W::PodStatus(status)) => {
+            (StatusUpdateDedupKey::Status(uid), W::PodStatus(status)) => {
                 queues.statuses.entry(uid).or_insert(status);
             }
-            (StatusOutboxKey::Mirror(name), W::Mirror(mirror)) => {
+            (StatusUpdateDedupKey::Mirror(name), W::Mirror(mirror)) => {
                 queues.mirrors.entry(name).or_insert(mirror);
             }
-            (StatusOutboxKey::PodRemoved(uid), W::PodGone(gone)) => {
+            (StatusUpdateDedupKey::PodRemoved(uid), W::PodGone(gone)) => {
                 queues.removed_pods.entry(uid).or_insert(gone);
             }
-            (StatusOutboxKey::Event(name), W::Event(json))
+            (StatusUpdateDedupKey::Event(name), W::Event(json))
                 if queues.events.len() < MAX_QUEUED_EVENTS
                     && !queues.events.iter().any(|(known, _)| *known == name) =>
             {
@@ -205,11 +205,11 @@ mod tests {
 
     #[test]
     fn newest_status_wins_and_is_sent_before_the_removal() {
-        let outbox = StatusOutbox::default();
+        let outbox = KubeletStatusUpdateQueue::default();
         outbox.push_pod_removed(pb::PodGone { uid: "a".to_owned(), ..Default::default() });
         outbox.push_pod_status(status("a", "1"));
         let first = outbox.take(&BTreeSet::new()).expect("a status");
-        assert_eq!(first.0, StatusOutboxKey::Status("a".to_owned()));
+        assert_eq!(first.0, StatusUpdateDedupKey::Status("a".to_owned()));
         outbox.push_pod_status(status("a", "2"));
         outbox.requeue(first);
         match outbox.take(&BTreeSet::new()) {
@@ -218,27 +218,33 @@ mod tests {
         }
         assert_eq!(
             outbox.take(&BTreeSet::new()).map(|(key, _)| key),
-            Some(StatusOutboxKey::PodRemoved("a".to_owned()))
+            Some(StatusUpdateDedupKey::PodRemoved("a".to_owned()))
         );
         assert!(outbox.take(&BTreeSet::new()).is_none());
         outbox.push_pod_status(status("a", "3"));
-        assert!(outbox.take(&BTreeSet::from([StatusOutboxKey::Status("a".to_owned())])).is_none());
+        assert!(outbox.take(&BTreeSet::from([StatusUpdateDedupKey::Status("a".to_owned())])).is_none());
     }
 
     #[test]
     fn a_status_that_no_master_accepts_is_not_sent() {
-        let outbox = StatusOutbox::default();
+        let outbox = KubeletStatusUpdateQueue::default();
         outbox.push_pod_status(status("a", &"x".repeat(MAX_STATUS_BYTES + 1)));
         outbox.push_pod_status(status("b", "1"));
-        assert_eq!(outbox.take(&BTreeSet::new()).map(|(key, _)| key), Some(StatusOutboxKey::Status("b".to_owned())));
+        assert_eq!(
+            outbox.take(&BTreeSet::new()).map(|(key, _)| key),
+            Some(StatusUpdateDedupKey::Status("b".to_owned()))
+        );
     }
 
     #[test]
     fn events_are_bounded() {
-        let outbox = StatusOutbox::default();
+        let outbox = KubeletStatusUpdateQueue::default();
         for at in 0..MAX_QUEUED_EVENTS + 3 {
             outbox.push_event(format!("e{at}"), Bytes::new());
         }
-        assert_eq!(outbox.take(&BTreeSet::new()).map(|(key, _)| key), Some(StatusOutboxKey::Event("e3".to_owned())));
+        assert_eq!(
+            outbox.take(&BTreeSet::new()).map(|(key, _)| key),
+            Some(StatusUpdateDedupKey::Event("e3".to_owned()))
+        );
     }
 }

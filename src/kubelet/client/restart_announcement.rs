@@ -10,12 +10,12 @@ const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connects the code that stops a kubelet with that kubelet's session. Clones share their state.
 #[derive(Clone, Debug, Default)]
-pub struct KubeletRestartAnnouncement {
+pub struct KubeletPlannedRestartNotifier {
     pub(crate) requested: CancellationToken,
     pub(crate) acknowledged: CancellationToken,
 }
 
-impl KubeletRestartAnnouncement {
+impl KubeletPlannedRestartNotifier {
     /// Announces the restart and waits up to 3 s for the masters to record it and extend the leases. Returns whether
     /// they did. The kubelet must still be running, and should be stopped soon afterwards: its node gets no new pods
     /// from now on.

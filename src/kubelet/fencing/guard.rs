@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::node::host::{HostMachine, LinuxHost};
+use crate::node::host::{KubeletHostInterface, LinuxHost};
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::processes;
 
@@ -96,7 +96,7 @@ fn parse_signal(text: &str) -> Option<Signal> {
 pub type LeaseDeadlines = BTreeMap<String, FencingLeaseDeadline>;
 
 /// Enforces fencing lease deadlines independently of the kubelet, and outlives it.
-pub trait FencingGuard: Send + Sync + 'static {
+pub trait PodFencingWatchdog: Send + Sync + 'static {
     /// Returns the time on a monotonic clock that keeps running while the machine is suspended.
     fn now(&self) -> Duration;
     /// Returns the deadlines that were last stored since the machine booted.
@@ -111,11 +111,11 @@ pub trait FencingGuard: Send + Sync + 'static {
 }
 
 /// The fencing guard of a real node, which runs as a separate `hactl guard` process.
-pub struct FencingGuardProcess {
+pub struct PodFencingWatchdogProcess {
     dir: PathBuf,
 }
 
-impl FencingGuardProcess {
+impl PodFencingWatchdogProcess {
     pub(crate) fn for_node(cluster_id: &str, node_uid: &str) -> Self {
         let name =
             format!("{}-{}", crate::spec::podspec::short_hash(cluster_id, node_uid), LinuxHost.identity().boot_id);
@@ -174,7 +174,7 @@ impl FencingGuardProcess {
     }
 }
 
-impl FencingGuard for FencingGuardProcess {
+impl PodFencingWatchdog for PodFencingWatchdogProcess {
     fn can_kill(&self, id: &str) -> bool {
         processes::can_kill(id)
     }
@@ -218,7 +218,7 @@ pub fn run(dir: PathBuf) -> io::Result<()> {
     let _ = fs::write("/proc/self/oom_score_adj", "-1000");
     // SAFETY: `nice` takes and returns plain integers.
     unsafe { libc::nice(-20) };
-    let (guard, lock) = (FencingGuardProcess { dir }, File::from(io::stdin().as_fd().try_clone_to_owned()?));
+    let (guard, lock) = (PodFencingWatchdogProcess { dir }, File::from(io::stdin().as_fd().try_clone_to_owned()?));
     let mut deadlines = guard.read()?;
     loop {
         let kept = guard.enforce(deadlines);
@@ -232,12 +232,12 @@ pub fn run(dir: PathBuf) -> io::Result<()> {
 }
 
 /// The fencing guard of a hollow node: a task on Tokio's clock that runs until this value is dropped.
-pub struct HollowNodeFencingGuard {
+pub struct HollowNodeFencingWatchdog {
     started_at: Instant,
     deadlines: watch::Sender<LeaseDeadlines>,
 }
 
-impl HollowNodeFencingGuard {
+impl HollowNodeFencingWatchdog {
     /// Spawns the task that kills containers of the hollow runtime when their leases expire.
     pub fn start(runtime: Arc<HollowRuntime>) -> Self {
         let (begun, (deadlines, mut reported)) = (Instant::now(), watch::channel(LeaseDeadlines::new()));
@@ -257,7 +257,7 @@ impl HollowNodeFencingGuard {
     }
 }
 
-impl FencingGuard for HollowNodeFencingGuard {
+impl PodFencingWatchdog for HollowNodeFencingWatchdog {
     fn can_kill(&self, _id: &str) -> bool {
         true
     }

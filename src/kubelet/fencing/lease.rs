@@ -12,7 +12,7 @@ use objects::kinds::annotations::FENCING_LEASE_SECONDS;
 use rpc::pb;
 use tokio::sync::{Mutex, Notify, watch};
 
-use crate::fencing::guard::{FencingGuard, LeaseDeadlines};
+use crate::fencing::guard::{LeaseDeadlines, PodFencingWatchdog};
 use crate::runtime::RuntimeContainer;
 use crate::util::blocking;
 
@@ -49,19 +49,19 @@ pub fn needs_lease(pod: &core::Pod) -> bool {
 
 /// Tracks the fencing leases of this node's at-most-once pods and passes every change to the guard.
 pub struct FencingLeaseManager {
-    guard: Arc<dyn FencingGuard>,
+    guard: Arc<dyn PodFencingWatchdog>,
     /// The lease deadlines that the guard has recorded.
     deadlines: watch::Sender<LeaseDeadlines>,
     update_lock: Mutex<()>,
     /// Notified when a pod needs its first fencing lease.
     pub requested: Notify,
     /// Timeout for a lease renewal request to one master.
-    pub timeout: crate::fencing::lease_timeout::LeaseTimeout,
+    pub timeout: crate::fencing::lease_timeout::FencingLeaseRenewalTimeout,
 }
 
 impl FencingLeaseManager {
     /// Creates a manager that starts with the leases that the previous kubelet process left with the guard.
-    pub fn new(guard: Arc<dyn FencingGuard>) -> Self {
+    pub fn new(guard: Arc<dyn PodFencingWatchdog>) -> Self {
         Self {
             deadlines: watch::Sender::new(guard.load_deadlines()),
             guard,

@@ -13,7 +13,7 @@ const LATENCY_FACTOR: u32 = 4;
 
 /// The timeout for a lease renewal, and for a new session while leases are held.
 #[derive(Default)]
-pub struct LeaseTimeout(Mutex<FencingRenewalTimeoutState>);
+pub struct FencingLeaseRenewalTimeout(Mutex<FencingRenewalTimeoutState>);
 
 #[derive(Default)]
 struct FencingRenewalTimeoutState {
@@ -22,7 +22,7 @@ struct FencingRenewalTimeoutState {
     expirations: usize,
 }
 
-impl LeaseTimeout {
+impl FencingLeaseRenewalTimeout {
     fn state(&self) -> MutexGuard<'_, FencingRenewalTimeoutState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn the_timeout_follows_the_link_and_not_one_dead_master() {
-        let timeout = LeaseTimeout::default();
+        let timeout = FencingLeaseRenewalTimeout::default();
         timeout.expired(3);
         assert_eq!(timeout.get(), MIN_TIMEOUT);
         timeout.expired(3);

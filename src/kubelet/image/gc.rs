@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use crate::client::events::KubeletEventRecorder;
 use crate::image::pull_records::ImagePullRecords;
 use crate::image::unpack::ImageUnpacker;
-use crate::node::host::HostMachine;
+use crate::node::host::KubeletHostInterface;
 use crate::runtime::{ImageService, Result, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 
 const IMAGE_GC_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -45,9 +45,9 @@ pub struct ImageGarbageCollector {
     /// Inspects and removes images.
     pub images: Arc<dyn ImageService>,
     /// Holds the records of the pulled images.
-    pub store: Arc<KubeletStore>,
+    pub store: Arc<KubeletStateStore>,
     /// Provides the usage of the runtime's disk.
-    pub host: Arc<dyn HostMachine>,
+    pub host: Arc<dyn KubeletHostInterface>,
     /// Owns the unpacked files of image volumes.
     pub unpacker: Arc<ImageUnpacker>,
     /// Records the Event about a collection that freed too little.

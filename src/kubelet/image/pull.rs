@@ -22,7 +22,7 @@ use crate::pod::plan::ImagePullState;
 use crate::runtime::{self, ImageService, RegistryCredentials, RuntimeImage};
 use crate::spec::env::PodReferencedObjectSource;
 use crate::spec::podspec;
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 use crate::util::blocking;
 use crate::util::containment::truncated;
 use crate::util::limiter::PerNamespaceSemaphore;
@@ -119,7 +119,7 @@ struct ImagePuller<'a> {
 /// Provides the images of this node's pods, like `pkg/kubelet/images`.
 pub struct ImageManager {
     images: Arc<dyn ImageService>,
-    store: Arc<KubeletStore>,
+    store: Arc<KubeletStateStore>,
     recorder: Arc<KubeletEventRecorder>,
     unpacker: Arc<ImageUnpacker>,
     operations: Arc<PerNamespaceSemaphore>,
@@ -135,7 +135,7 @@ impl ImageManager {
     /// Creates the manager. `operations` limits the calls to the container runtime other than pulls.
     pub fn new(
         images: Arc<dyn ImageService>,
-        store: Arc<KubeletStore>,
+        store: Arc<KubeletStateStore>,
         recorder: Arc<KubeletEventRecorder>,
         unpacker: Arc<ImageUnpacker>,
         operations: Arc<PerNamespaceSemaphore>,

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
 
-use crate::node::host::HostMachine;
-use crate::runtime::{Error, ImageService, Result, RuntimeServices};
+use crate::node::host::KubeletHostInterface;
+use crate::runtime::{ContainerRuntimeServices, Error, ImageService, Result};
 use crate::spec::container;
 use crate::util::blocking;
 use crate::volumes;
@@ -28,7 +28,7 @@ const MAX_FREE_SPACE_PERCENT: u64 = 45;
 /// Reads the files of images, and owns the unpacked files of image volumes.
 pub struct ImageUnpacker {
     images: Arc<dyn ImageService>,
-    host: Arc<dyn HostMachine>,
+    host: Arc<dyn KubeletHostInterface>,
     data_dir: PathBuf,
     name_prefix: String,
     added_paths: &'static [&'static str],
@@ -38,7 +38,12 @@ pub struct ImageUnpacker {
 
 impl ImageUnpacker {
     /// Creates the unpacker. `name_prefix` starts the names of the node's containers.
-    pub fn new(services: &RuntimeServices, host: Arc<dyn HostMachine>, data_dir: PathBuf, name_prefix: String) -> Self {
+    pub fn new(
+        services: &ContainerRuntimeServices,
+        host: Arc<dyn KubeletHostInterface>,
+        data_dir: PathBuf,
+        name_prefix: String,
+    ) -> Self {
         let (images, added_paths) = (services.images.clone(), services.runtime.profile().added_paths);
         Self { images, host, data_dir, name_prefix, added_paths, unpacking: tokio::sync::Mutex::default() }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1 as core;
 use rpc::link::{
-    EnforcedNetworkPolicies, HostPortClaim, HostPortMapping, KubeletProxyLink, LocalPodNetworkProperties,
+    HostPortClaim, HostPortMapping, KubeletKubeProxyChannels, LocalPodNetworkProperties, NetworkPolicyEnforcementAck,
     PodNetworkSettings,
 };
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use crate::pod::checkpoint::KubeletPodCheckpoint;
 use crate::spec::env::PodReferencedObjectSource as _;
 use crate::spec::podspec;
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 
 const POLICY_ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -28,9 +28,9 @@ pub struct NetworkPoliciesNotEnforcedError;
 
 /// The kubelet's connection to the node proxy. It is `None` on hollow nodes, which have no proxy.
 #[derive(Clone, Default)]
-pub struct NodeProxyClient(pub Option<Arc<KubeletProxyLink>>);
+pub struct KubeletToKubeProxyClient(pub Option<Arc<KubeletKubeProxyChannels>>);
 
-impl NodeProxyClient {
+impl KubeletToKubeProxyClient {
     /// Subscribes to the proxy's network settings for pods (MTU and DNS address), or to its error.
     pub fn watch_network_settings(
         &self,
@@ -105,7 +105,7 @@ impl NodeProxyClient {
 
     /// Publishes the existing pods. It must precede `publish_site`, because rules built without these pods would leave
     /// them unprotected.
-    pub fn announce_existing(&self, store: &KubeletStore) {
+    pub fn announce_existing(&self, store: &KubeletStateStore) {
         if self.0.is_none() {
             return;
         }
@@ -126,13 +126,13 @@ impl NodeProxyClient {
         let address: Option<IpAddr> = host_ip.parse().ok().filter(|_| !is_blocked);
         link.registration.send_if_modified(|site| {
             let is_changed = site.as_ref().map(|site| site.address) != address;
-            *site = address.map(|address| rpc::link::NodeNetworkRegistration { masters, address });
+            *site = address.map(|address| rpc::link::NodeRegistrationForProxy { masters, address });
             is_changed
         });
     }
 
     /// Returns whether a Service selects this pod, so that proxies may send traffic to it.
-    pub fn is_behind_service(&self, store: &KubeletStore, pod: &core::Pod) -> bool {
+    pub fn is_behind_service(&self, store: &KubeletStateStore, pod: &core::Pod) -> bool {
         let Some(labels) = pod.metadata.labels.as_ref().filter(|_| self.0.is_some()) else { return false };
         let mut selectors =
             store.source(podspec::namespace(pod)).services().into_iter().filter_map(|service| service.spec?.selector);
@@ -174,7 +174,7 @@ impl NodeProxyClient {
             .and_then(|text| text.parse().ok())
             .unwrap_or(0);
         link.required_revision.send_modify(|desired| *desired = revision.max(*desired));
-        let holds = |enforced: &EnforcedNetworkPolicies| {
+        let holds = |enforced: &NetworkPolicyEnforcementAck| {
             enforced.revision >= revision && enforced.pods.get(podspec::uid(pod)) == Some(&reported)
         };
         let waited =
@@ -190,8 +190,8 @@ mod tests {
 
     #[test]
     fn a_pod_without_an_object_is_announced_from_its_record() {
-        let link = Arc::new(KubeletProxyLink::default());
-        let proxy = NodeProxyClient(Some(link.clone()));
+        let link = Arc::new(KubeletKubeProxyChannels::default());
+        let proxy = KubeletToKubeProxyClient(Some(link.clone()));
         let identity =
             PodNetworkPolicyIdentity { namespace: "shop".into(), labels: [("app".into(), "db".into())].into() };
         let mut record =

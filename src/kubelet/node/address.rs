@@ -11,16 +11,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rpc::node_problems::{NodeProblemType, NodeProblems};
+use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::client::events::KubeletEventRecorder;
 use crate::client::uplink::MasterConnector;
-use crate::network::proxy::NodeProxyClient;
-use crate::node::host::HostMachine;
+use crate::network::proxy::KubeletToKubeProxyClient;
+use crate::node::host::KubeletHostInterface;
 use crate::node::interfaces::{InterfaceAddresses, source_towards};
-use crate::node::ownership::NodeOwnershipClaim;
+use crate::node::ownership::MachineClaimOnNodeName;
 
 /// Interval between two reads of the machine's network interfaces.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -126,18 +126,18 @@ pub struct NodeAddressSubscribers {
     /// Publishes the address that the node announces.
     pub host_ip: watch::Sender<String>,
     /// This machine's claim to own the Node, which includes its local address.
-    pub claim: Arc<NodeOwnershipClaim>,
+    pub claim: Arc<MachineClaimOnNodeName>,
     /// The node proxy, which registers with the address.
-    pub proxy: NodeProxyClient,
+    pub proxy: KubeletToKubeProxyClient,
     /// Receives the Node's `AddressProblem`.
-    pub problems: NodeProblems,
-    /// Records the Event about a change.
+    pub problems: NodeProblemRegistry,
+    /// The recorder for the Event that reports a change of the node's address.
     pub recorder: Arc<KubeletEventRecorder>,
 }
 
 /// Keeps the announced address, the address in the node's claim, and the proxy's site current.
 pub struct NodeAddressTracker {
-    host: Arc<dyn HostMachine>,
+    host: Arc<dyn KubeletHostInterface>,
     uplink: Arc<dyn MasterConnector>,
     configured: Option<Ipv4Addr>,
     /// The address on this machine. It differs from the announced one only if `node-ip` is not on the machine.
@@ -151,7 +151,7 @@ impl NodeAddressTracker {
     /// Creates a tracker. `configured` is the setting `node-ip`, and `saved` is the local address of the node's last
     /// session.
     pub fn new(
-        host: Arc<dyn HostMachine>,
+        host: Arc<dyn KubeletHostInterface>,
         uplink: Arc<dyn MasterConnector>,
         configured: Option<IpAddr>,
         checkpoint: &str,

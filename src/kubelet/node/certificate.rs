@@ -29,7 +29,7 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 /// The error for a node whose certificate or CA bundles cannot be read.
 #[derive(Debug, thiserror::Error)]
 #[error("the node's certificate cannot be used: {0}; join this machine again with `hactl cluster join`")]
-pub struct UnusableCertificate(pki::PkiError);
+pub struct UnreadableNodeCertError(pki::PkiError);
 
 /// The reason why the node's certificate was not renewed. The renewal is retried.
 #[derive(Debug, thiserror::Error)]
@@ -72,7 +72,7 @@ pub struct NodeCertificateManager {
 }
 
 /// Handles through which the session and the Node status task communicate with the certificate manager.
-pub struct NodeCertificateManagerHandles {
+pub struct NodeCertManagerChannels {
     /// Client for the masters that authenticates with the node's current certificate.
     pub masters: MasterFailoverClient,
     /// Passes trust updates from the session to the certificate manager.
@@ -86,21 +86,18 @@ impl NodeCertificateManager {
     ///
     /// # Errors
     /// Fails if the certificate or the CA bundles cannot be read.
-    pub fn load(config: &Config) -> Result<(Self, NodeCertificateManagerHandles), UnusableCertificate> {
+    pub fn load(config: &Config) -> Result<(Self, NodeCertManagerChannels), UnreadableNodeCertError> {
         let dir = PkiDir::new(&config.data_dir);
         let certificate =
-            tls::ReloadableCertificate::new(&dir.credential(files::NODE).map_err(UnusableCertificate)?, "node")
-                .map_err(UnusableCertificate)?;
-        let client = tls::api_client(&dir.bundles().map_err(UnusableCertificate)?.client, Some(&certificate))
-            .map_err(UnusableCertificate)?;
+            tls::ReloadableCertificate::new(&dir.credential(files::NODE).map_err(UnreadableNodeCertError)?, "node")
+                .map_err(UnreadableNodeCertError)?;
+        let client = tls::api_client(&dir.bundles().map_err(UnreadableNodeCertError)?.client, Some(&certificate))
+            .map_err(UnreadableNodeCertError)?;
         let masters = MasterFailoverClient::new(config.masters.clone(), client);
         let (told, seen) = watch::channel(None);
-        let reported = watch::Sender::new(read_report(&dir).map_err(UnusableCertificate)?);
-        let known = NodeCertificateManagerHandles {
-            masters: masters.clone(),
-            trust_updates: told,
-            report: reported.subscribe(),
-        };
+        let reported = watch::Sender::new(read_report(&dir).map_err(UnreadableNodeCertError)?);
+        let known =
+            NodeCertManagerChannels { masters: masters.clone(), trust_updates: told, report: reported.subscribe() };
         Ok((Self { dir, masters, certificate, trust_updates: seen, report: reported }, known))
     }
 

@@ -34,7 +34,7 @@ pub struct HostStats {
 
 /// Identifiers of a machine for the Node's `status.nodeInfo`. An unknown value is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HostIdentity {
+pub struct HostSystemIdentifiers {
     /// Random ID that the kernel generates at each boot.
     pub boot_id: String,
     /// Contents of `/etc/machine-id`.
@@ -47,11 +47,11 @@ pub struct HostIdentity {
 
 /// The kubelet's interface to the machine that it runs on. Simulations and hollow nodes replace it.
 #[async_trait]
-pub trait HostMachine: Send + Sync + 'static {
+pub trait KubeletHostInterface: Send + Sync + 'static {
     /// Returns the machine's current resource statistics. Disk values refer to the file system of `data_dir`.
     fn stats(&self, data_dir: &Path) -> HostStats;
     /// Returns the machine's identifiers and kernel version.
-    fn identity(&self) -> HostIdentity;
+    fn identity(&self) -> HostSystemIdentifiers;
     /// Returns the [`crate::machine_id`]. `None` turns the detection of copies off.
     fn machine_id(&self, _data_dir: &Path) -> Option<String> {
         None
@@ -85,7 +85,7 @@ pub fn max_threads() -> u64 {
 }
 
 #[async_trait]
-impl HostMachine for LinuxHost {
+impl KubeletHostInterface for LinuxHost {
     fn machine_id(&self, data_dir: &Path) -> Option<String> {
         let id = crate::node::ownership::machine_id(data_dir);
         id.inspect_err(|error| tracing::warn!(%error, "failed to identify this machine; copies of it are not detected"))
@@ -129,8 +129,8 @@ impl HostMachine for LinuxHost {
         }
     }
 
-    fn identity(&self) -> HostIdentity {
-        HostIdentity {
+    fn identity(&self) -> HostSystemIdentifiers {
+        HostSystemIdentifiers {
             boot_id: read("/proc/sys/kernel/random/boot_id"),
             machine_id: read("/etc/machine-id"),
             system_uuid: read("/sys/class/dmi/id/product_uuid"),

@@ -23,19 +23,19 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use rpc::node_problems::NodeProblems;
+use rpc::node_problems::NodeProblemRegistry;
 use rpc::pki::NodeCertificateReport;
 
 use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::StatusOutbox;
+use crate::client::outbox::KubeletStatusUpdateQueue;
 use crate::config::Config;
 use crate::network::bridge_manager::{BridgeState, PodBridge};
-use crate::node::host::{HostIdentity, HostStats};
+use crate::node::host::{HostStats, HostSystemIdentifiers};
 use crate::node::pressure::NodePressure;
 use crate::node::problems::{NodeProblemConditions, NodeProblemEvent};
 use crate::runtime::{ContainerRuntimeInfo, ImageService, RuntimeImage, RuntimeService};
 use crate::spec::env::NodeResourceAmounts;
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 use crate::volumes::plugins::cloud_disk::MountedDisks;
 
 const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
@@ -51,7 +51,7 @@ const MAX_NAMES_PER_IMAGE: usize = 5;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineInfo {
     /// Machine identifiers for `status.nodeInfo`.
-    pub identity: HostIdentity,
+    pub identity: HostSystemIdentifiers,
     /// Total resources of the node, for `status.capacity`.
     pub capacity: NodeResourceAmounts,
     /// Resources available to pods: the capacity minus reserved resources and eviction thresholds.
@@ -62,7 +62,7 @@ pub struct MachineInfo {
 
 impl MachineInfo {
     /// Computes capacity and allocatable resources from the host's statistics and the kubelet's configuration.
-    pub fn new(identity: HostIdentity, stats: &HostStats, config: &Config) -> MachineInfo {
+    pub fn new(identity: HostSystemIdentifiers, stats: &HostStats, config: &Config) -> MachineInfo {
         let Config { capacity: given, reserved, pressure, .. } = config;
         let amounts = |kept: [u64; 3]| {
             let rest = |all: u64, kept: u64| i64::try_from(all.saturating_sub(kept)).unwrap_or(i64::MAX);
@@ -155,9 +155,9 @@ pub struct NodeStatusInputs {
     /// Lists the node's images.
     pub images: Arc<dyn ImageService>,
     /// Provides the node's pod CIDR.
-    pub store: Arc<KubeletStore>,
+    pub store: Arc<KubeletStateStore>,
     /// The Node's problem conditions, shared with the proxy.
-    pub problems: NodeProblems,
+    pub problems: NodeProblemRegistry,
     /// The pod bridge.
     pub bridge: PodBridge,
     /// The address that the node announces.
@@ -275,7 +275,7 @@ pub async fn run(
     config: Config,
     machine: MachineInfo,
     inputs: NodeStatusInputs,
-    outbox: Arc<StatusOutbox>,
+    outbox: Arc<KubeletStatusUpdateQueue>,
     recorder: Arc<KubeletEventRecorder>,
     changed: watch::Sender<Bytes>,
     shutdown: CancellationToken,
@@ -390,7 +390,7 @@ mod tests {
             ..Config::default()
         };
         let stats = HostStats { cores: 2, memory_bytes: 2 << 30, ..HostStats::default() };
-        let machine = MachineInfo::new(HostIdentity::default(), &stats, &config);
+        let machine = MachineInfo::new(HostSystemIdentifiers::default(), &stats, &config);
         let mut since = BTreeMap::new();
         let ready = |health: &NodeHealth, since: &mut _| {
             let node = build_node(

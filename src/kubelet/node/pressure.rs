@@ -22,15 +22,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::image::gc::ImageGarbageCollector;
-use crate::node::host::{HostMachine, HostStats};
+use crate::node::host::{HostStats, KubeletHostInterface};
 use crate::pod::eviction;
 use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 use crate::spec::{podspec, security};
 use crate::stats::disk_usage::{
-    DiskUsage, DiskUsageMeasurement, DiskUsageMeter, DiskUsageOwner, DiskUsageScope, PodDiskUsage, Result, StorageError,
+    DiskUsage, DiskUsageChargeTarget, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, InProgressDiskUsageScan,
+    PodDiskUsage, Result,
 };
-use crate::store::KubeletStore;
-use crate::volumes::limits::StorageLimitEnforcer;
+use crate::store::KubeletStateStore;
+use crate::volumes::limits::EphemeralStorageLimitEnforcer;
 
 /// Interval between pressure checks. It is short because a check is cheap and memory can run out quickly.
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
@@ -210,11 +211,11 @@ pub struct EvictionManager {
     /// Lists, measures, kills and removes the pods' containers.
     pub runtime: Arc<dyn RuntimeService>,
     /// Provides the pods, and passes evictions to their workers.
-    pub store: Arc<KubeletStore>,
+    pub store: Arc<KubeletStateStore>,
     /// Provides the machine's free resources.
-    pub host: Arc<dyn HostMachine>,
+    pub host: Arc<dyn KubeletHostInterface>,
     /// Measures and frees the pods' local storage.
-    pub storage: Arc<StorageLimitEnforcer>,
+    pub storage: Arc<EphemeralStorageLimitEnforcer>,
     /// Removes dead containers and unused images.
     pub garbage_collector: Arc<ImageGarbageCollector>,
     /// Publishes the node's current pressure conditions.
@@ -361,7 +362,7 @@ impl EvictionManager {
                 match pod_usage {
                     Ok(pod_usage) => ranking.push(pod_usage),
                     // Without a response from the runtime, the ranking could be wrong.
-                    Err(error @ StorageError::Runtime(Error::Unavailable(_))) => return Err(error),
+                    Err(error @ EphemeralStorageError::Runtime(Error::Unavailable(_))) => return Err(error),
                     Err(error) => tracing::warn!(pod = podspec::uid(&candidate.pod), %error, "failed to measure a pod"),
                 }
             }
@@ -421,15 +422,16 @@ struct EvictablePod {
 impl EvictablePod {
     async fn measure_disk(&self, meter: &DiskUsageMeter, resource: &str) -> Result<EvictionCandidate> {
         let measurement =
-            DiskUsageMeasurement::prepare(meter, &self.pod, &self.containers, DiskUsageScope::Everything).await?;
+            InProgressDiskUsageScan::prepare(meter, &self.pod, &self.containers, DiskUsageScope::Everything).await?;
         let usage = match tokio::time::timeout(MEASUREMENT_TIMEOUT, measurement.run(meter, |_| false)).await {
             Ok(usage) => usage?,
             Err(_) => PodDiskUsage { is_incomplete: true, ..PodDiskUsage::default() },
         };
         let amount = |usage: &DiskUsage| if resource == INODES { usage.inodes } else { usage.bytes };
-        let others = usage.accounts.iter().filter(|(account, _)| !matches!(account, DiskUsageOwner::Container(_)));
+        let others =
+            usage.accounts.iter().filter(|(account, _)| !matches!(account, DiskUsageChargeTarget::Container(_)));
         let in_volumes = others.map(|(_, usage)| amount(usage)).fold(0, u64::saturating_add);
-        let used = |id: &str| usage.accounts.get(&DiskUsageOwner::Container(id.into())).map_or(0, amount);
+        let used = |id: &str| usage.accounts.get(&DiskUsageChargeTarget::Container(id.into())).map_or(0, amount);
         Ok(self.to_candidate(resource, used, if usage.is_incomplete { u64::MAX } else { in_volumes }))
     }
 

@@ -75,7 +75,7 @@ fn resolved_message(kind: NodeProblemType) -> String {
 
 #[cfg(test)]
 mod tests {
-    use rpc::node_problems::NodeProblems;
+    use rpc::node_problems::NodeProblemRegistry;
 
     use super::*;
 
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn only_changes_produce_events_and_transitions() {
-        let (problems, mut conditions) = (NodeProblems::default(), NodeProblemConditions::default());
+        let (problems, mut conditions) = (NodeProblemRegistry::default(), NodeProblemConditions::default());
         let mut step = |second| {
             let now = Timestamp::from_second(second).expect("a time");
             let events = conditions.update(&problems.subscribe().borrow(), now);

@@ -17,11 +17,11 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::pod::allocation::{PodResourceAllocation, ResourceAmounts};
-use crate::pod::checkpoint::{NodeFit, STATIC_PODS};
-use crate::pod::pod_failure::PodFailure;
+use crate::pod::checkpoint::{PodNodeFitCheckResult, STATIC_PODS};
+use crate::pod::pod_failure::KubeletPodFailureReason;
 use crate::runtime::ContainerHostPort;
 use crate::spec::podspec;
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
 /// Number of pods of one controller that are rejected without a delay.
@@ -38,23 +38,26 @@ pub enum PodAdmitResult {
     /// The pod fits once terminating pods have stopped.
     Wait,
     /// The pod is rejected and fails with this reason and message.
-    Reject(PodFailure),
+    Reject(KubeletPodFailureReason),
 }
 
 /// Runs the admission checks for a new pod, and allocates its resources if it is admitted.
 pub fn admit(
-    store: &KubeletStore,
+    store: &KubeletStateStore,
     lock: &Mutex<PodRejectionBackOff>,
     pod: &core::Pod,
-    fit: &NodeFit,
+    fit: &PodNodeFitCheckResult,
 ) -> PodAdmitResult {
     if !fit.reason.is_empty() {
-        return PodAdmitResult::Reject(PodFailure::rejected(&fit.reason, &fit.message));
+        return PodAdmitResult::Reject(KubeletPodFailureReason::rejected(&fit.reason, &fit.message));
     }
     let os = pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os"));
     if os.is_some_and(|os| os != "linux") {
         let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
-        return PodAdmitResult::Reject(PodFailure::rejected("PodOSSelectorNodeLabelDoesNotMatch", message));
+        return PodAdmitResult::Reject(KubeletPodFailureReason::rejected(
+            "PodOSSelectorNodeLabelDoesNotMatch",
+            message,
+        ));
     }
     let (uid, allocation) = (podspec::uid(pod), PodResourceAllocation::from_pod(pod));
     let mut capacity = fit.extended_resources.clone();
@@ -80,7 +83,9 @@ pub fn admit(
     let counted = staying.iter().filter(|other| !other.is_static);
     let used: Vec<ResourceAmounts> = counted.map(|other| other.allocated).collect();
     match allocation.fits(ResourceAmounts::default(), &used, store.allocatable, store.max_pods) {
-        Err(lack) => PodAdmitResult::Reject(PodFailure::rejected(&format!("OutOf{}", lack.resource), &lack.message)),
+        Err(lack) => {
+            PodAdmitResult::Reject(KubeletPodFailureReason::rejected(&format!("OutOf{}", lack.resource), &lack.message))
+        }
         Ok(()) => conflict(&staying).map_or(PodAdmitResult::Wait, PodAdmitResult::Reject),
     }
 }
@@ -94,7 +99,7 @@ struct AdmittedPod {
     is_static: bool,
 }
 
-fn admitted_pods(store: &KubeletStore, except_uid: &str) -> Vec<AdmittedPod> {
+fn admitted_pods(store: &KubeletStateStore, except_uid: &str) -> Vec<AdmittedPod> {
     let others = store.pods().into_iter().filter(|object| object.uid != except_uid);
     let admitted = others.filter_map(|object| {
         let allocated = store.read_checkpoint(|checkpoint| checkpoint.pods.get(&object.uid)?.allocated_resources())?;
@@ -122,7 +127,7 @@ fn resource_conflict(
     requested: &BTreeMap<String, i64>,
     capacity: &BTreeMap<String, i64>,
     others: &[AdmittedPod],
-) -> Option<PodFailure> {
+) -> Option<KubeletPodFailureReason> {
     let others: Vec<_> = others.iter().filter(|other| !other.is_static).map(|other| requests(&other.pod)).collect();
     requested.iter().find_map(|(name, requested)| {
         let capacity = capacity.get(name)?;
@@ -131,12 +136,12 @@ fn resource_conflict(
             let message = format!(
                 "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}"
             );
-            PodFailure::rejected(&format!("OutOf{name}"), &message)
+            KubeletPodFailureReason::rejected(&format!("OutOf{name}"), &message)
         })
     })
 }
 
-fn port_conflict(ports: &[ContainerHostPort], others: &[AdmittedPod]) -> Option<PodFailure> {
+fn port_conflict(ports: &[ContainerHostPort], others: &[AdmittedPod]) -> Option<KubeletPodFailureReason> {
     let is_wildcard = |port: &ContainerHostPort| matches!(port.host_ip.as_str(), "" | "0.0.0.0");
     let overlap = |one: &ContainerHostPort, other: &ContainerHostPort| {
         (one.host, &one.protocol) == (other.host, &other.protocol)
@@ -145,7 +150,7 @@ fn port_conflict(ports: &[ContainerHostPort], others: &[AdmittedPod]) -> Option<
     let mut used = others.iter().flat_map(|other| podspec::host_ports(&other.pod));
     used.any(|used| ports.iter().any(|port| overlap(port, &used))).then(|| {
         let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
-        PodFailure::rejected("NodePorts", message)
+        KubeletPodFailureReason::rejected("NodePorts", message)
     })
 }
 

@@ -16,9 +16,9 @@ use rpc::pki::files::write_private;
 use serde::{Deserialize, Serialize};
 
 use crate::image::pull_records::ImagePullRecords;
-use crate::pod::history::ContainerHistory;
-use crate::pod::plan::ContainerTermination;
-use crate::pod::pod_failure::PodFailure;
+use crate::pod::history::PodContainerRunHistory;
+use crate::pod::plan::ContainerGracefulStopProgress;
+use crate::pod::pod_failure::KubeletPodFailureReason;
 use crate::volumes::tokens::CachedServiceAccountToken;
 
 /// Pseudo resource name under which static pods are stored among the node's assigned objects.
@@ -39,7 +39,7 @@ pub enum KubeletCheckpointError {
 /// versions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct NodeFit {
+pub struct PodNodeFitCheckResult {
     /// The reason for rejecting the pod, or empty.
     pub reason: String,
     /// Human-readable message that explains the rejection, or empty.
@@ -48,7 +48,7 @@ pub struct NodeFit {
     pub extended_resources: BTreeMap<String, i64>,
 }
 
-impl From<rpc::pb::NodeFit> for NodeFit {
+impl From<rpc::pb::NodeFit> for PodNodeFitCheckResult {
     fn from(fit: rpc::pb::NodeFit) -> Self {
         let extended_resources = fit.extended_resources.into_iter().collect();
         Self { reason: fit.reason, message: fit.message, extended_resources }
@@ -86,7 +86,7 @@ pub struct KubeletCachedApiObject {
     pub json: Arc<serde_json::value::RawValue>,
     /// Result of the master's admission checks. Set only for a pending pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub node_fit: Option<NodeFit>,
+    pub node_fit: Option<PodNodeFitCheckResult>,
 }
 
 /// The properties by which NetworkPolicies select a pod.
@@ -112,7 +112,7 @@ pub struct KubeletPodCheckpoint {
     pub policy_identity: Option<PodNetworkPolicyIdentity>,
     /// The pod's started containers as last observed.
     #[serde(default)]
-    pub containers: ContainerHistory,
+    pub containers: PodContainerRunHistory,
     /// Whether the pod has reached a terminal phase and must never start again.
     pub finished: bool,
     /// Whether the pod was terminated because it exceeded `activeDeadlineSeconds`.
@@ -120,7 +120,7 @@ pub struct KubeletPodCheckpoint {
     pub deadline_exceeded: bool,
     /// Set if this node has rejected, evicted or shut down the pod.
     #[serde(default, rename = "ended", skip_serializing_if = "Option::is_none")]
-    pub failure: Option<PodFailure>,
+    pub failure: Option<KubeletPodFailureReason>,
     /// The node resources allocated to the pod when it was admitted or resized.
     #[serde(default)]
     pub allocation: Option<crate::pod::allocation::PodResourceAllocation>,
@@ -138,7 +138,7 @@ pub struct KubeletPodCheckpoint {
     pub post_started: BTreeSet<String>,
     /// Progress of container terminations, by container ID.
     #[serde(default, rename = "endings", skip_serializing_if = "BTreeMap::is_empty")]
-    pub terminations: BTreeMap<String, ContainerTermination>,
+    pub terminations: BTreeMap<String, ContainerGracefulStopProgress>,
     /// ServiceAccount tokens for the pod's projected volumes, by expiration and audience.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tokens: BTreeMap<String, CachedServiceAccountToken>,
@@ -210,20 +210,20 @@ impl KubeletCheckpoint {
 }
 
 /// Reads and writes the kubelet's encrypted checkpoint file.
-pub struct CheckpointStore {
+pub struct KubeletCheckpointStore {
     path: PathBuf,
     key: FileEncryptionKey,
 }
 
-impl CheckpointStore {
+impl KubeletCheckpointStore {
     /// Opens the checkpoint store in the data directory, creating its encryption key if needed.
     ///
     /// # Errors
     /// Fails if the key cannot be read or created.
-    pub fn open(data_dir: &Path) -> Result<CheckpointStore, KubeletCheckpointError> {
+    pub fn open(data_dir: &Path) -> Result<KubeletCheckpointStore, KubeletCheckpointError> {
         let dir = data_dir.join("kubelet");
         let key = FileEncryptionKey::load_or_create(&dir.join("key"))?;
-        Ok(CheckpointStore { path: dir.join("saved"), key })
+        Ok(KubeletCheckpointStore { path: dir.join("saved"), key })
     }
 
     /// Returns the last checkpoint, or an empty one if the file is missing or damaged.
@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn checkpoint_is_encrypted_and_a_damaged_one_is_moved_aside() {
         let dir = tempfile::tempdir().expect("a directory");
-        let store = CheckpointStore::open(dir.path()).expect("a store");
+        let store = KubeletCheckpointStore::open(dir.path()).expect("a store");
         assert_eq!(store.load().revision, 0);
         let json = serde_json::value::RawValue::from_string("{\"password\":\"hunter2\"}".to_owned()).expect("json");
         let object = KubeletCachedApiObject {
@@ -280,7 +280,7 @@ mod tests {
         let path = dir.path().join("kubelet/saved");
         let bytes = std::fs::read(&path).expect("a file");
         assert!(!bytes.windows(7).any(|part| part == b"hunter2"));
-        let again = CheckpointStore::open(dir.path()).expect("a store").load();
+        let again = KubeletCheckpointStore::open(dir.path()).expect("a store").load();
         assert_eq!((again.revision, again.objects.len()), (7, 1));
         let mut damaged = bytes;
         damaged[40] ^= 1;

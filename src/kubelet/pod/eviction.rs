@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::pod::pod_failure::PodFailure;
+use crate::pod::pod_failure::KubeletPodFailureReason;
 use crate::runtime::{self, RuntimeContainerState, RuntimeService};
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 
 /// Time beyond its grace period that a pod may take to stop before its containers are killed without its worker.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,12 +19,12 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Fails if a call to the container runtime fails.
 pub async fn evict(
     runtime: &dyn RuntimeService,
-    store: &KubeletStore,
+    store: &KubeletStateStore,
     uid: &str,
     message: String,
 ) -> runtime::Result<()> {
     tracing::warn!(pod = uid, message, "evicting pod");
-    fail_pod(runtime, store, uid, PodFailure::evicted(message)).await
+    fail_pod(runtime, store, uid, KubeletPodFailureReason::evicted(message)).await
 }
 
 /// Asks the pod's worker to fail the pod, and waits until the containers have stopped and their final states are
@@ -34,9 +34,9 @@ pub async fn evict(
 /// Fails if a call to the container runtime fails.
 pub async fn fail_pod(
     runtime: &dyn RuntimeService,
-    store: &KubeletStore,
+    store: &KubeletStateStore,
     uid: &str,
-    failure: PodFailure,
+    failure: KubeletPodFailureReason,
 ) -> runtime::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(failure.grace_seconds.unsigned_abs()) + STOP_TIMEOUT;
     store.request_pod_failure(uid, failure);

@@ -21,10 +21,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::StatusOutbox;
+use crate::client::outbox::KubeletStatusUpdateQueue;
 use crate::config::Config;
 use crate::pod::checkpoint::{KubeletCachedApiObject, STATIC_PODS};
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 use crate::util::blocking;
 
 const MIRROR_PODS_RESOURCE: &str = "mirrorpods";
@@ -42,7 +42,7 @@ pub fn is_static(pod: &core::Pod) -> bool {
 }
 
 /// Returns the UIDs of static pods whose manifest was removed or changed and that are still terminating.
-pub fn terminating_uids(store: &KubeletStore) -> Vec<String> {
+pub fn terminating_uids(store: &KubeletStateStore) -> Vec<String> {
     let current = store.objects_of(STATIC_PODS);
     let is_leaving = |uid: &&String| uid.ends_with(UID_SUFFIX) && current.iter().all(|pod| pod.uid != **uid);
     store.read_checkpoint(|checkpoint| checkpoint.pods.keys().filter(is_leaving).cloned().collect())
@@ -51,8 +51,8 @@ pub fn terminating_uids(store: &KubeletStore) -> Vec<String> {
 /// Watches the manifest directory, publishes the pods that should run on `static_pods`, and keeps their mirror pods in
 /// sync, until shutdown.
 pub async fn run(
-    store: Arc<KubeletStore>,
-    outbox: Arc<StatusOutbox>,
+    store: Arc<KubeletStateStore>,
+    outbox: Arc<KubeletStatusUpdateQueue>,
     recorder: Arc<KubeletEventRecorder>,
     static_pods: watch::Sender<Vec<KubeletCachedApiObject>>,
     config: Config,
@@ -214,7 +214,12 @@ struct MirrorPodReconciler(BTreeMap<(Option<String>, Option<u64>), Instant>);
 
 impl MirrorPodReconciler {
     /// Asks the masters to have mirror pods for exactly these static pods. The masters skip writes that change nothing.
-    fn reconcile(&mut self, store: &KubeletStore, outbox: &StatusOutbox, pods: &[KubeletCachedApiObject]) {
+    fn reconcile(
+        &mut self,
+        store: &KubeletStateStore,
+        outbox: &KubeletStatusUpdateQueue,
+        pods: &[KubeletCachedApiObject],
+    ) {
         self.0.retain(|_, sent_at| sent_at.elapsed() < MIRROR_RETRY_INTERVAL);
         let mirrors = store.objects_of(MIRROR_PODS_RESOURCE);
         for named in pods.iter().chain(&mirrors) {

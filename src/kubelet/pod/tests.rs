@@ -12,7 +12,7 @@ use objects::meta;
 use serde::de::DeserializeOwned;
 
 use crate::pod::allocation::PodResourceAllocation;
-use crate::pod::plan::{self, DesiredPodState, PodSyncPlanInputs, PodWorkerState};
+use crate::pod::plan::{self, PodRunOrTerminateGoal, PodSyncPlanInputs, PodWorkerState};
 use crate::pod::status;
 use crate::runtime::{ContainerConfig, RuntimeContainer, RuntimeContainerState};
 use crate::spec::env::{self, DownwardApiValues, NodeResourceAmounts, PodReferencedObjectSource};
@@ -88,7 +88,7 @@ fn plan_and_report(pod: &core::Pod, containers: &[RuntimeContainer]) {
     let grace_seconds = pod.metadata.deletion_grace_period_seconds.unwrap_or_else(|| roles::grace_seconds(pod));
     let (memory, empty, previous) = (&PodWorkerState::default(), &BTreeMap::new(), pod.status.as_ref());
     let begun = previous.and_then(|status| status.start_time.as_ref()).map_or(NOW, |start| start.0);
-    for order in [DesiredPodState::Run, DesiredPodState::Stop { grace_seconds, since: NOW }] {
+    for order in [PodRunOrTerminateGoal::Run, PodRunOrTerminateGoal::Stop { grace_seconds, since: NOW }] {
         plan::compute_pod_actions(&PodSyncPlanInputs {
             pod: Some(pod),
             desired_state: order,

@@ -42,7 +42,7 @@ async fn until(runtime: &dyn RuntimeService, id: &str, state: RuntimeContainerSt
 }
 
 /// Checks the rules that the kubelet relies on. `hash` makes the names and the subnet unique.
-pub async fn contract(services: RuntimeServices, hash: &str) {
+pub async fn contract(services: ContainerRuntimeServices, hash: &str) {
     assert_eq!(services.runtime.list_containers(None).await.expect("a list"), []);
     let image = image_contract(&*services.images, hash).await;
     let missing = services.volumes.volume_path("hactl-no-such-volume").await;
@@ -120,7 +120,7 @@ async fn image_contract(images: &dyn ImageService, hash: &str) -> String {
     images.remove_image(MISSING_IMAGE).await.expect("nothing to remove");
 
     let export = async |image: &str| {
-        let request = ImageExportRequest {
+        let request = ImageFileExtractionRequest {
             image: image.to_owned(),
             path: "/sample".to_owned(),
             max_bytes: 1 << 20,
@@ -173,5 +173,5 @@ async fn container_contract(runtime: &dyn RuntimeService, sandbox: &str, app: &C
 
 #[tokio::test]
 async fn hollow_runtime_meets_the_contract() {
-    contract(RuntimeServices::new(Arc::new(HollowRuntime::new("c", "n"))), "00000001").await;
+    contract(ContainerRuntimeServices::new(Arc::new(HollowRuntime::new("c", "n"))), "00000001").await;
 }

@@ -18,11 +18,11 @@ use jiff::Timestamp;
 use tokio::sync::{broadcast, watch};
 
 use super::{
-    AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerRole,
-    ContainerRuntimeConventions, ContainerRuntimeInfo, ContainerStats, ContainerStdio, Error, ExecResult,
-    ImageExportRequest, ImageService, PodBridgeConfig, PodNetwork, PodPortConnection, PodSandboxConfig,
+    AttachedStreams, CgroupResources, ContainerConfig, ContainerLogQuery, ContainerRole, ContainerRuntimeConventions,
+    ContainerRuntimeEvent, ContainerRuntimeInfo, ContainerStats, Error, ExecResult, ExecStdioSelection,
+    ImageFileExtractionRequest, ImageService, PodBridgeConfig, PodNetwork, PodPortConnection, PodSandboxConfig,
     ProcessOutputChunk, PullProgressCallback, RegistryCredentials, Result, RunSandboxError, RuntimeContainer,
-    RuntimeContainerState, RuntimeImage, RuntimeService, RuntimeVolumeService, SandboxNetwork, SandboxStartHook,
+    RuntimeContainerState, RuntimeImage, RuntimeNamedVolumeService, RuntimeService, SandboxNetwork, SandboxStartHook,
     TerminalResizeTarget, label,
 };
 
@@ -101,7 +101,7 @@ pub struct HollowRuntime {
     cluster_id: String,
     node_uid: String,
     state: Mutex<HollowRuntimeState>,
-    events: broadcast::Sender<ContainerEvent>,
+    events: broadcast::Sender<ContainerRuntimeEvent>,
     hangs: watch::Sender<bool>,
     created_at: tokio::time::Instant,
 }
@@ -225,8 +225,8 @@ impl HollowRuntime {
     }
 }
 
-fn event(container: &RuntimeContainer, action: &str) -> ContainerEvent {
-    ContainerEvent { pod_uid: container.label(label::POD_UID).to_owned(), action: action.to_owned() }
+fn event(container: &RuntimeContainer, action: &str) -> ContainerRuntimeEvent {
+    ContainerRuntimeEvent { pod_uid: container.label(label::POD_UID).to_owned(), action: action.to_owned() }
 }
 
 /// Returns a command's exit code: 1 for `false`, otherwise 0.
@@ -386,7 +386,7 @@ impl RuntimeService for HollowRuntime {
         Ok(ExecResult { code: i64::from(code(command)), output: String::new() })
     }
 
-    async fn exec(&self, id: &str, command: &[String], _stdio: ContainerStdio) -> Result<String> {
+    async fn exec(&self, id: &str, command: &[String], _stdio: ExecStdioSelection) -> Result<String> {
         self.running(id)?;
         let mut state = self.lock();
         state.last_id += 1;
@@ -395,7 +395,7 @@ impl RuntimeService for HollowRuntime {
         Ok(exec)
     }
 
-    async fn start_exec(&self, exec: &str, _stdio: ContainerStdio) -> Result<AttachedStreams> {
+    async fn start_exec(&self, exec: &str, _stdio: ExecStdioSelection) -> Result<AttachedStreams> {
         let command = self.lock().execs.get(exec).cloned();
         let command = command.ok_or_else(|| Error::NotFound(format!("No such exec instance: {exec}")))?;
         let mut echo = echo();
@@ -415,7 +415,7 @@ impl RuntimeService for HollowRuntime {
         Ok(())
     }
 
-    async fn attach(&self, id: &str, _stdio: ContainerStdio) -> Result<AttachedStreams> {
+    async fn attach(&self, id: &str, _stdio: ExecStdioSelection) -> Result<AttachedStreams> {
         self.running(id)?;
         Ok(echo())
     }
@@ -448,7 +448,7 @@ impl RuntimeService for HollowRuntime {
         }
     }
 
-    async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerEvent>> {
+    async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerRuntimeEvent>> {
         self.wait_until_responsive().await;
         let events = tokio_stream::wrappers::BroadcastStream::new(self.events.subscribe());
         // End the stream of a lagging subscriber. It has lost events and must resync, as after a broken connection.
@@ -525,7 +525,7 @@ impl ImageService for HollowRuntime {
     }
 
     /// Writes an archive with an empty file or directory, whatever path is requested.
-    async fn export_image_path(&self, request: &ImageExportRequest, spool: File) -> Result<File> {
+    async fn export_image_path(&self, request: &ImageFileExtractionRequest, spool: File) -> Result<File> {
         self.lock().require_image(&request.image)?;
         let name = request.path.rsplit('/').next().unwrap_or_default();
         let mut header = tar::Header::new_gnu();
@@ -557,7 +557,7 @@ impl PodNetwork for HollowRuntime {
 }
 
 #[async_trait]
-impl RuntimeVolumeService for HollowRuntime {
+impl RuntimeNamedVolumeService for HollowRuntime {
     async fn volume_path(&self, name: &str) -> Result<PathBuf> {
         Err(Error::NotFound(format!("get {name}: no such volume")))
     }

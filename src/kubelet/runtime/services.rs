@@ -86,7 +86,7 @@ pub trait RuntimeService: Send + Sync + 'static {
     /// container is gone or being removed.
     async fn container_logs(&self, id: &str, query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>>;
     /// Streams events about this node's containers. The stream ends when the connection to the runtime breaks.
-    async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerEvent>>;
+    async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerRuntimeEvent>>;
     /// Returns the exit code and the time of a removed container's last exit, if the runtime still remembers them.
     async fn last_exit(&self, _id: &str) -> Result<Option<(i32, Timestamp)>> {
         Ok(None)
@@ -95,16 +95,16 @@ pub trait RuntimeService: Send + Sync + 'static {
     /// Runs a command in a running container and returns its result. The command is killed after `timeout`.
     async fn exec_sync(&self, id: &str, command: &[String], timeout: Duration) -> Result<ExecResult>;
     /// Prepares a command in a running container, and returns the exec session's ID.
-    async fn exec(&self, id: &str, command: &[String], stdio: ContainerStdio) -> Result<String>;
+    async fn exec(&self, id: &str, command: &[String], stdio: ExecStdioSelection) -> Result<String>;
     /// Starts a prepared exec session, once. The command keeps running after its streams are dropped, until
     /// `kill_exec`.
-    async fn start_exec(&self, exec: &str, stdio: ContainerStdio) -> Result<AttachedStreams>;
+    async fn start_exec(&self, exec: &str, stdio: ExecStdioSelection) -> Result<AttachedStreams>;
     /// Waits until an exec session's command exits, and returns its exit code.
     async fn wait_exec(&self, exec: &str) -> Result<i32>;
     /// Kills an exec session's command and its child processes, if it is still running.
     async fn kill_exec(&self, id: &str, exec: &str) -> Result<()>;
     /// Attaches to the main process of a running container. The process keeps running after the streams are dropped.
-    async fn attach(&self, id: &str, stdio: ContainerStdio) -> Result<AttachedStreams>;
+    async fn attach(&self, id: &str, stdio: ExecStdioSelection) -> Result<AttachedStreams>;
     /// Sets the size of a terminal, in columns and rows.
     async fn resize_terminal(&self, terminal: TerminalResizeTarget<'_>, width: u16, height: u16) -> Result<()>;
     /// Connects to a port of a running pod, at `address` or, if that is `None`, on the pod's own loopback interface.
@@ -161,7 +161,7 @@ pub trait ImageService: Send + Sync + 'static {
     async fn remove_image(&self, name: &str) -> Result<()>;
     /// Writes a file or directory of an image to `spool` as a tar archive, and returns `spool`. Fails with `NotFound`
     /// if the image or the path does not exist.
-    async fn export_image_path(&self, request: &ImageExportRequest, spool: File) -> Result<File>;
+    async fn export_image_path(&self, request: &ImageFileExtractionRequest, spool: File) -> Result<File>;
     /// Provides an image from the repository that is reserved for the runtime's sandboxes, and returns its ID. Returns
     /// `None` unless `name` is the runtime's own sandbox image.
     async fn sandbox_image(&self, _name: &str) -> Result<Option<String>> {
@@ -184,7 +184,7 @@ pub trait PodNetwork: Send + Sync + 'static {
 
 /// Accesses the volumes that the runtime mounts itself, for the sandboxes that list them.
 #[async_trait]
-pub trait RuntimeVolumeService: Send + Sync + 'static {
+pub trait RuntimeNamedVolumeService: Send + Sync + 'static {
     /// Returns the host path of a runtime volume, which is valid while a sandbox keeps the volume mounted.
     async fn volume_path(&self, name: &str) -> Result<PathBuf>;
     /// Removes a runtime volume and its data. Succeeds if it does not exist, and fails if it is in use.
@@ -193,7 +193,7 @@ pub trait RuntimeVolumeService: Send + Sync + 'static {
 
 /// The services of a node's container runtime. Each part of the kubelet takes only those that it needs.
 #[derive(Clone)]
-pub struct RuntimeServices {
+pub struct ContainerRuntimeServices {
     /// Runs sandboxes and containers.
     pub runtime: Arc<dyn RuntimeService>,
     /// Pulls, inspects and removes images.
@@ -201,12 +201,12 @@ pub struct RuntimeServices {
     /// Manages the pod bridge.
     pub network: Arc<dyn PodNetwork>,
     /// Locates and removes the runtime's own volumes.
-    pub volumes: Arc<dyn RuntimeVolumeService>,
+    pub volumes: Arc<dyn RuntimeNamedVolumeService>,
 }
 
-impl RuntimeServices {
+impl ContainerRuntimeServices {
     /// Returns the services of a runtime that implements all of them.
-    pub fn new<T: RuntimeService + ImageService + PodNetwork + RuntimeVolumeService>(runtime: Arc<T>) -> Self {
+    pub fn new<T: RuntimeService + ImageService + PodNetwork + RuntimeNamedVolumeService>(runtime: Arc<T>) -> Self {
         Self { runtime: runtime.clone(), images: runtime.clone(), network: runtime.clone(), volumes: runtime }
     }
 }

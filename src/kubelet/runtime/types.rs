@@ -253,14 +253,14 @@ pub struct PodSandboxConfig {
     /// Sysctls to set in the pod's namespaces.
     pub sysctls: BTreeMap<String, String>,
     /// Runtime volumes that stay mounted on the node while the sandbox runs. Missing ones are created.
-    pub volumes: Vec<RuntimeVolume>,
+    pub volumes: Vec<RuntimeNamedVolume>,
     /// The runtime handler from the pod's RuntimeClass, or empty for the default.
     pub runtime_handler: String,
 }
 
 /// A request to export a file or directory of an image on behalf of a pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ImageExportRequest {
+pub struct ImageFileExtractionRequest {
     /// Name or ID of the image.
     pub image: String,
     /// Absolute path in the image.
@@ -287,7 +287,7 @@ pub enum PidNamespaceMode {
 
 /// The seccomp or AppArmor profile that confines a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum SecurityProfile {
+pub enum SeccompOrAppArmorProfile {
     /// The container runtime's default profile.
     #[default]
     RuntimeDefault,
@@ -310,7 +310,7 @@ pub struct CgroupResources {
 
 /// A named volume of one of the container runtime's volume drivers. It is never removed together with a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RuntimeVolume {
+pub struct RuntimeNamedVolume {
     /// The volume's name in the container runtime.
     pub name: String,
     /// Name of the volume driver, or `None` for the default one.
@@ -367,9 +367,9 @@ pub struct ContainerConfig {
     /// Whether processes are prevented from gaining privileges, for example through setuid.
     pub no_new_privileges: bool,
     /// The seccomp profile that filters the container's system calls.
-    pub seccomp: SecurityProfile,
+    pub seccomp: SeccompOrAppArmorProfile,
     /// The AppArmor profile that confines the container.
-    pub apparmor: SecurityProfile,
+    pub apparmor: SeccompOrAppArmorProfile,
     /// SELinux options, each as `user:x`, `role:x`, `type:x` or `level:x`. A runtime without SELinux ignores them.
     pub selinux: Vec<String>,
     /// The runtime handler from the pod's RuntimeClass, or empty for the default.
@@ -482,7 +482,7 @@ pub const MAX_EXEC_OUTPUT_BYTES: usize = 10 * 1024;
 
 /// Selects the standard streams that are connected in an exec or attach session.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ContainerStdio {
+pub struct ExecStdioSelection {
     /// Whether the process's standard input is connected.
     pub stdin: bool,
     /// Whether the process's standard output is connected.
@@ -525,7 +525,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> PodPortConnection for T {}
 
 /// A notification from the container runtime that a container has changed, so that its pod must be synced.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ContainerEvent {
+pub struct ContainerRuntimeEvent {
     /// UID of the pod that the container belongs to.
     pub pod_uid: String,
     /// The kind of change: `start`, `die`, `oom` or `destroy`.
@@ -544,12 +544,12 @@ pub struct ContainerLogQuery {
     /// Whether each line is prefixed with its timestamp.
     pub timestamps: bool,
     /// Return only this output stream. `None` returns both.
-    pub only: Option<ContainerLogStream>,
+    pub only: Option<StdoutOrStderr>,
 }
 
 /// One of the two output streams of a container's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ContainerLogStream {
+pub enum StdoutOrStderr {
     /// The container's standard output.
     Stdout,
     /// The container's standard error.

@@ -9,10 +9,11 @@ use objects::quantity;
 
 use crate::pod::hook;
 use crate::runtime::{
-    ContainerConfig, ContainerMount, ImageExportRequest, PidNamespaceMode, PodSandboxConfig, SandboxNetwork, label,
+    ContainerConfig, ContainerMount, ImageFileExtractionRequest, PidNamespaceMode, PodSandboxConfig, SandboxNetwork,
+    label,
 };
 use crate::spec::dns::{self, HostnameTooLong};
-use crate::spec::env::{ContainerEnvironment, DownwardApiValues, PodReferencedObjectSource};
+use crate::spec::env::{DownwardApiValues, ExpandedEnvAndCommand, PodReferencedObjectSource};
 use crate::spec::podspec::{
     amount, flag, host_network, host_ports, name, namespace, qos_class, resources, spec_hash, uid,
 };
@@ -89,8 +90,14 @@ fn runtime_handler(pod: &core::Pod, source: &dyn PodReferencedObjectSource) -> R
 }
 
 /// Builds the request to export `path` of an image for the pod, in an archive of at most `max_bytes`.
-pub fn image_export(hash: &str, pod: &core::Pod, image: &str, path: &str, max_bytes: u64) -> ImageExportRequest {
-    ImageExportRequest {
+pub fn image_export(
+    hash: &str,
+    pod: &core::Pod,
+    image: &str,
+    path: &str,
+    max_bytes: u64,
+) -> ImageFileExtractionRequest {
+    ImageFileExtractionRequest {
         image: image.to_owned(),
         path: path.to_owned(),
         max_bytes,
@@ -127,7 +134,7 @@ pub fn container_config(
     pod: &core::Pod,
     desired: &core::Container,
     context: ContainerCreateContext<'_>,
-    environment: &ContainerEnvironment,
+    environment: &ExpandedEnvAndCommand,
     source: &dyn PodReferencedObjectSource,
 ) -> Result<ContainerConfig, ContainerConfigError> {
     let mut labels = labels(pod, &desired.name, context.attempt);
@@ -265,7 +272,7 @@ mod tests {
             };
             let desired = pod.spec.as_ref().expect("spec").containers[0].clone();
             let made =
-                container_config(&pod, &desired, context, &ContainerEnvironment::default(), &EmptyPodObjectSource)
+                container_config(&pod, &desired, context, &ExpandedEnvAndCommand::default(), &EmptyPodObjectSource)
                     .expect("a spec");
             let sandbox = sandbox_config("abcd", &pod, None, 0, &EmptyPodObjectSource).expect("a spec");
             (sandbox.host_pid, made.processes)

@@ -1,7 +1,7 @@
 //! Builds the environment, command and arguments of a container as Kubernetes defines them. Does no IO.
 //!
-//! ConfigMaps and Secrets are read through a `PodReferencedObjectSource`. **Invariant:** every expansion has a budget in bytes,
-//! which is enforced while the text is built.
+//! ConfigMaps and Secrets are read through a `PodReferencedObjectSource`. **Invariant:** every expansion has a budget
+//! in bytes, which is enforced while the text is built.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -119,7 +119,7 @@ pub struct DownwardApiValues {
 
 /// The variables, command and arguments of a container, expanded.
 #[derive(Debug, Default)]
-pub struct ContainerEnvironment {
+pub struct ExpandedEnvAndCommand {
     /// Names and values, in the order of their first definition.
     pub variables: Vec<(String, String)>,
     /// The expanded command. `None` uses the image's entrypoint.
@@ -267,7 +267,7 @@ pub fn build(
     container: &core::Container,
     facts: &DownwardApiValues,
     source: &dyn PodReferencedObjectSource,
-) -> Result<ContainerEnvironment, ContainerEnvError> {
+) -> Result<ExpandedEnvAndCommand, ContainerEnvError> {
     let limit = MAX_CONTAINER_ENV_BYTES.min(MAX_POD_ENV_BYTES / podspec::container_count(pod).max(1));
     let mut all =
         EnvVarBuilder { order: Vec::new(), values: BTreeMap::new(), budget: EnvVarExpansionBudget::new(limit) };
@@ -327,7 +327,7 @@ pub fn build(
     let command = all.expand_words(container.command.as_deref()).map_err(|reason| too_large("command", reason))?;
     let args = all.expand_words(container.args.as_deref()).map_err(|reason| too_large("args", reason))?;
     let variables = all.order.iter().filter_map(|name| all.values.remove_entry(name)).collect();
-    Ok(ContainerEnvironment { variables, command, args })
+    Ok(ExpandedEnvAndCommand { variables, command, args })
 }
 
 const CONFIG_MAP: &str = "ConfigMap";

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1 as core;
 
-use crate::runtime::{ContainerConfig, SecurityProfile};
+use crate::runtime::{ContainerConfig, SeccompOrAppArmorProfile};
 use crate::spec::podspec;
 
 /// Reason and message for rejecting a pod whose security settings this node cannot provide.
@@ -189,9 +189,9 @@ pub fn apply(
     spec.cap_add = capabilities.add.unwrap_or_default();
     spec.cap_drop = capabilities.drop.unwrap_or_default();
     let profile = |kind: &str, own: Option<&str>| match kind {
-        "Unconfined" => SecurityProfile::Unconfined,
-        "Localhost" => SecurityProfile::Localhost(own.unwrap_or_default().to_owned()),
-        _ => SecurityProfile::RuntimeDefault,
+        "Unconfined" => SeccompOrAppArmorProfile::Unconfined,
+        "Localhost" => SeccompOrAppArmorProfile::Localhost(own.unwrap_or_default().to_owned()),
+        _ => SeccompOrAppArmorProfile::RuntimeDefault,
     };
     if let Some(desired) = own.seccomp_profile.or(pod_context.seccomp_profile) {
         spec.seccomp = profile(&desired.type_, inputs.seccomp);
@@ -334,7 +334,7 @@ mod tests {
         let spec = applied(context.clone(), json!({}), SecurityContextInputs::default()).expect("a spec");
         assert_eq!(
             (spec.seccomp, spec.apparmor),
-            (SecurityProfile::Unconfined, SecurityProfile::Localhost("a".to_owned()))
+            (SeccompOrAppArmorProfile::Unconfined, SeccompOrAppArmorProfile::Localhost("a".to_owned()))
         );
         assert_eq!(spec.selinux, ["type:t", "level:s0:c1"]);
         let own = json!({"seccompProfile": local("x.json"), "appArmorProfile": {"type": "RuntimeDefault"}});
@@ -346,7 +346,7 @@ mod tests {
                 .expect("a spec");
         assert_eq!(
             (spec.seccomp, spec.apparmor),
-            (SecurityProfile::Localhost("{}".to_owned()), SecurityProfile::RuntimeDefault)
+            (SeccompOrAppArmorProfile::Localhost("{}".to_owned()), SeccompOrAppArmorProfile::RuntimeDefault)
         );
     }
 

@@ -40,7 +40,7 @@ const BLOCK_BYTES: u64 = 512;
 
 /// The reason why a pod's local storage cannot be measured or freed.
 #[derive(Debug, thiserror::Error)]
-pub enum StorageError {
+pub enum EphemeralStorageError {
     /// A call to the container runtime failed.
     #[error(transparent)]
     Runtime(#[from] Error),
@@ -59,7 +59,7 @@ pub enum StorageError {
 }
 
 /// The result of measuring or freeing a pod's local storage.
-pub type Result<T> = std::result::Result<T, StorageError>;
+pub type Result<T> = std::result::Result<T, EphemeralStorageError>;
 
 /// Locates the files of pods, and limits the measurements that run on the node at the same time.
 pub struct DiskUsageMeter {
@@ -77,7 +77,7 @@ impl DiskUsageMeter {
 
 /// The part of a pod that a file's disk usage is charged to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DiskUsageOwner {
+pub enum DiskUsageChargeTarget {
     /// A container or a sandbox, by id.
     Container(Arc<str>),
     /// A volume, by name.
@@ -99,14 +99,14 @@ pub struct DiskUsage {
 #[derive(Debug, Default)]
 pub struct PodDiskUsage {
     /// Disk usage of each container and volume, and of the kubelet's files for the pod.
-    pub accounts: BTreeMap<DiskUsageOwner, DiskUsage>,
+    pub accounts: BTreeMap<DiskUsageChargeTarget, DiskUsage>,
     /// Whether the pod's files prevented a complete measurement, so that the amounts are lower bounds.
     pub is_incomplete: bool,
 }
 
 impl PodDiskUsage {
     /// Returns the bytes charged to one container or volume, or 0 if it has no files.
-    pub fn bytes(&self, account: &DiskUsageOwner) -> u64 {
+    pub fn bytes(&self, account: &DiskUsageChargeTarget) -> u64 {
         self.accounts.get(account).map_or(0, |usage| usage.bytes)
     }
 }
@@ -121,7 +121,7 @@ pub enum DiskUsageScope {
 }
 
 struct FileDiskUsage {
-    account: DiskUsageOwner,
+    account: DiskUsageChargeTarget,
     /// The device and the inode.
     identity: (u64, u64),
     links: u64,
@@ -130,7 +130,7 @@ struct FileDiskUsage {
 }
 
 impl FileDiskUsage {
-    fn new(account: DiskUsageOwner, metadata: &fs::Metadata) -> Self {
+    fn new(account: DiskUsageChargeTarget, metadata: &fs::Metadata) -> Self {
         Self {
             account,
             identity: (metadata.dev(), metadata.ino()),
@@ -146,7 +146,7 @@ type DiskScanStep = std::result::Result<Option<FileDiskUsage>, DirWalkError>;
 type DiskScanSteps = Box<dyn Iterator<Item = DiskScanStep> + Send>;
 
 /// A disk usage measurement of one pod that is prepared or in progress.
-pub struct DiskUsageMeasurement {
+pub struct InProgressDiskUsageScan {
     /// Stack of remaining scans. The last element runs first.
     pending: Vec<DiskScanSteps>,
     usage: PodDiskUsage,
@@ -154,7 +154,7 @@ pub struct DiskUsageMeasurement {
     entries: u64,
 }
 
-impl DiskUsageMeasurement {
+impl InProgressDiskUsageScan {
     /// Asks the runtime where the files of the pod's `containers` are.
     ///
     /// # Errors
@@ -170,14 +170,15 @@ impl DiskUsageMeasurement {
         // Each volume is a root of its own, because a volume with mount propagation is a mount point.
         let mut pending: Vec<DiskScanSteps> = volumes
             .iter()
-            .map(|name| tree(DiskUsageOwner::Volume(name.as_str().into()), pod_dir.volume(name)))
+            .map(|name| tree(DiskUsageChargeTarget::Volume(name.as_str().into()), pod_dir.volume(name)))
             .collect();
         if scope == DiskUsageScope::Everything {
-            pending.extend([pod_dir.files(), pod_dir.messages()].map(|path| tree(DiskUsageOwner::PodFiles, path)));
+            pending
+                .extend([pod_dir.files(), pod_dir.messages()].map(|path| tree(DiskUsageChargeTarget::PodFiles, path)));
         }
         let mut usage = PodDiskUsage::default();
         for container in containers {
-            let account = DiskUsageOwner::Container(container.id.as_str().into());
+            let account = DiskUsageChargeTarget::Container(container.id.as_str().into());
             let storage = match meter.runtime.container_storage(&container.id).await {
                 Err(Error::NotFound(_)) => continue,
                 storage => storage?,
@@ -219,7 +220,7 @@ impl DiskUsageMeasurement {
             let _turn = meter.slices.acquire().await;
             let slice = blocking::call(move || self.run_slice().map(|()| self)).await;
             let slice = slice.map_err(io::Error::other).flatten();
-            self = slice.map_err(StorageError::Measurement)?;
+            self = slice.map_err(EphemeralStorageError::Measurement)?;
         }
         Ok(self.usage)
     }
@@ -275,7 +276,7 @@ async fn volumes_on_disk(pod: &core::Pod, pod_dir: &PodDir, scope: DiskUsageScop
     Ok(spec.volumes.iter().flatten().filter(is_measured).map(|volume| volume.name.clone()).collect())
 }
 
-fn tree(account: DiskUsageOwner, root: PathBuf) -> DiskScanSteps {
+fn tree(account: DiskUsageChargeTarget, root: PathBuf) -> DiskScanSteps {
     Box::new(DirWalker::new(root).map(move |entry| Ok(Some(FileDiskUsage::new(account.clone(), &entry?.metadata)))))
 }
 
@@ -287,7 +288,7 @@ fn list(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
 
 /// Attributes each mount of a container to the container or to a pod volume, based on the mount's source.
 struct MountDiskUsageAttribution {
-    container: DiskUsageOwner,
+    container: DiskUsageChargeTarget,
     /// The end of the path of the pod's volumes: `<uid>/volumes`.
     volumes: PathBuf,
     image_volumes: Vec<PathBuf>,
@@ -297,14 +298,14 @@ impl MountDiskUsageAttribution {
     /// Returns the accounts by mount id, for a table in the format of `/proc/<pid>/mountinfo`.
     ///
     /// A source is relative to its file system. Therefore a tmpfs, a claim and a host path match nothing.
-    fn by_id(&self, table: &str) -> BTreeMap<u64, DiskUsageOwner> {
+    fn by_id(&self, table: &str) -> BTreeMap<u64, DiskUsageChargeTarget> {
         let account = |line: &str| {
             let mut fields = line.split(' ');
             let (id, source, target) = (fields.next()?.parse().ok()?, fields.nth(2)?, fields.next()?);
             let source = Path::new(source);
             let is_in_volumes = |path: &&Path| path.parent().is_some_and(|parent| parent.ends_with(&self.volumes));
             if let Some(volume) = source.ancestors().find(is_in_volumes) {
-                return Some((id, DiskUsageOwner::Volume(volume.file_name()?.to_str()?.into())));
+                return Some((id, DiskUsageChargeTarget::Volume(volume.file_name()?.to_str()?.into())));
             }
             // The runtime keeps a volume in `<name>/_data`.
             let name = source.parent().and_then(Path::file_name);
@@ -340,7 +341,7 @@ fn deleted_open_files(pids: Vec<i32>, mounts: MountDiskUsageAttribution) -> Disk
 }
 
 /// Measures the source of a line of the mount table if it is a writable `subPath` that was deleted from its volume.
-fn deleted_mount(line: &str, pid: i32, accounts: &BTreeMap<u64, DiskUsageOwner>) -> Option<DiskScanStep> {
+fn deleted_mount(line: &str, pid: i32, accounts: &BTreeMap<u64, DiskUsageChargeTarget>) -> Option<DiskScanStep> {
     let [id, _, _, source, target, options, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
     if !source.ends_with("//deleted") || !options.starts_with("rw") || !accounts.contains_key(&id.parse().ok()?) {
         return None;
@@ -355,7 +356,7 @@ fn deleted_mount(line: &str, pid: i32, accounts: &BTreeMap<u64, DiskUsageOwner>)
     Some(deleted_file(&path, accounts).map(Some).ok_or(DirWalkError::Obstructed))
 }
 
-fn deleted_file(link: &Path, accounts: &BTreeMap<u64, DiskUsageOwner>) -> Option<FileDiskUsage> {
+fn deleted_file(link: &Path, accounts: &BTreeMap<u64, DiskUsageChargeTarget>) -> Option<FileDiskUsage> {
     // The file may be on an unresponsive network file system. An error means that it was closed.
     let desired = StatxFlags::NLINK | StatxFlags::INO | StatxFlags::BLOCKS | StatxFlags::MNT_ID;
     let stat =
@@ -375,8 +376,8 @@ mod tests {
 
     use super::*;
 
-    fn measurement(pending: Vec<DiskScanSteps>) -> DiskUsageMeasurement {
-        DiskUsageMeasurement { pending, usage: PodDiskUsage::default(), linked: BTreeSet::new(), entries: 0 }
+    fn measurement(pending: Vec<DiskScanSteps>) -> InProgressDiskUsageScan {
+        InProgressDiskUsageScan { pending, usage: PodDiskUsage::default(), linked: BTreeSet::new(), entries: 0 }
     }
 
     #[test]
@@ -389,9 +390,9 @@ mod tests {
         fs::write(root.join("file"), vec![1; 100 << 10]).expect("written");
         fs::hard_link(root.join("file"), root.join("same")).expect("linked");
         fs::File::create(root.join("sparse")).and_then(|file| file.set_len(1 << 30)).expect("a sparse file");
-        let mut measurement = measurement(vec![tree(DiskUsageOwner::PodFiles, root)]);
+        let mut measurement = measurement(vec![tree(DiskUsageChargeTarget::PodFiles, root)]);
         measurement.run_slice().expect("measured");
-        let usage = measurement.usage.accounts[&DiskUsageOwner::PodFiles];
+        let usage = measurement.usage.accounts[&DiskUsageChargeTarget::PodFiles];
         assert!((100 << 10..150 << 10).contains(&usage.bytes), "{usage:?}");
         assert_eq!(usage.inodes, 4);
     }
@@ -408,7 +409,7 @@ mod tests {
 
     #[test]
     fn mounts_count_by_their_source_and_not_by_their_target() {
-        let container = DiskUsageOwner::Container("id".into());
+        let container = DiskUsageChargeTarget::Container("id".into());
         let image_volumes = vec!["/var/lib/docker/volumes/abc/_data".into()];
         let mounts =
             MountDiskUsageAttribution { container: container.clone(), volumes: "uid/volumes".into(), image_volumes };
@@ -417,7 +418,7 @@ mod tests {
             3 1 8:1 /volumes/abc/_data /dev/x rw\n\
             4 1 8:1 /data/volumes/claim /uid/volumes/cache rw\n\
             5 1 0:2 / /dev/shm rw\n";
-        let expected = [(1, container.clone()), (2, DiskUsageOwner::Volume("cache".into())), (3, container)];
+        let expected = [(1, container.clone()), (2, DiskUsageChargeTarget::Volume("cache".into())), (3, container)];
         assert_eq!(mounts.by_id(table), BTreeMap::from(expected));
     }
 }

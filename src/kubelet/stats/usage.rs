@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::NodeCapacityOverrides;
-use crate::node::host::{HostMachine, HostStats};
+use crate::node::host::{HostStats, KubeletHostInterface};
 use crate::runtime::{self, ContainerStats, RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ pub struct NodeResourceCounterSample {
 /// Samples resource usage until shutdown, and publishes each report for the session to send.
 pub async fn run(
     runtime: Arc<dyn RuntimeService>,
-    host: Arc<dyn HostMachine>,
+    host: Arc<dyn KubeletHostInterface>,
     capacity: NodeCapacityOverrides,
     data_dir: PathBuf,
     reported: watch::Sender<Option<Arc<pb::NodeUsage>>>,

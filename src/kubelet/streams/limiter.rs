@@ -10,7 +10,7 @@ const MAX_STREAMS_PER_USER: usize = MAX_STREAMS / 2;
 
 /// The limit that rejects a new stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NodeStreamLimitError {
+pub enum KubeletStreamLimitError {
     /// The node has too many streams.
     #[error("node has {MAX_STREAMS} streams open; try again later")]
     Node,
@@ -21,32 +21,32 @@ pub enum NodeStreamLimitError {
 
 /// Counts the open streams of each user on this node and enforces their limits.
 #[derive(Default)]
-pub struct NodeStreamLimiter(Mutex<BTreeMap<String, usize>>);
+pub struct PerUserKubeletStreamLimiter(Mutex<BTreeMap<String, usize>>);
 
 /// The permit for one open stream on this node, released when dropped.
-pub struct NodeStreamPermit<'a> {
-    limiter: &'a NodeStreamLimiter,
+pub struct KubeletStreamPermit<'a> {
+    limiter: &'a PerUserKubeletStreamLimiter,
     user: String,
 }
 
-impl NodeStreamLimiter {
+impl PerUserKubeletStreamLimiter {
     /// Acquires a permit for a new stream of `user`.
     ///
     /// # Errors
     /// Fails if the node's or the user's limit is reached.
-    pub fn try_acquire(&self, user: &str) -> Result<NodeStreamPermit<'_>, NodeStreamLimitError> {
+    pub fn try_acquire(&self, user: &str) -> Result<KubeletStreamPermit<'_>, KubeletStreamLimitError> {
         let account = user.strip_prefix("system:serviceaccount:").and_then(|_| user.rsplit_once(':'));
         let user = account.map_or(user, |(namespace, _)| namespace);
         let mut open = self.open();
         if open.values().sum::<usize>() >= MAX_STREAMS {
-            return Err(NodeStreamLimitError::Node);
+            return Err(KubeletStreamLimitError::Node);
         }
         let own = open.entry(user.to_owned()).or_default();
         if *own >= MAX_STREAMS_PER_USER {
-            return Err(NodeStreamLimitError::User(user.to_owned()));
+            return Err(KubeletStreamLimitError::User(user.to_owned()));
         }
         *own += 1;
-        Ok(NodeStreamPermit { limiter: self, user: user.to_owned() })
+        Ok(KubeletStreamPermit { limiter: self, user: user.to_owned() })
     }
 
     /// Returns the number of streams that are open on this node.
@@ -59,7 +59,7 @@ impl NodeStreamLimiter {
     }
 }
 
-impl Drop for NodeStreamPermit<'_> {
+impl Drop for KubeletStreamPermit<'_> {
     fn drop(&mut self) {
         let mut open = self.limiter.open();
         if let Some(own) = open.get_mut(&self.user) {
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn one_user_leaves_half_to_the_others() {
-        let limiter = NodeStreamLimiter::default();
+        let limiter = PerUserKubeletStreamLimiter::default();
         let mut accounts = ["a", "b"].map(|name| format!("system:serviceaccount:shop:{name}")).into_iter().cycle();
         let one: Vec<_> = std::iter::from_fn(|| limiter.try_acquire(&accounts.next()?).ok()).collect();
         assert_eq!(one.len(), MAX_STREAMS_PER_USER);

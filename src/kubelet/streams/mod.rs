@@ -17,36 +17,36 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
-use crate::network::proxy::NodeProxyClient;
-use crate::runtime::{ContainerLogQuery, ContainerLogStream, Error, RuntimeContainer, RuntimeService, label};
+use crate::network::proxy::KubeletToKubeProxyClient;
+use crate::runtime::{ContainerLogQuery, Error, RuntimeContainer, RuntimeService, StdoutOrStderr, label};
 use crate::stats::endpoint::KubeletStatsSources;
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 
-use limiter::NodeStreamLimiter;
-use sessions::StreamFrameChannels;
+use limiter::PerUserKubeletStreamLimiter;
+use sessions::KubeletStreamFrameChannels;
 
 const MAX_QUEUED_FRAMES: usize = 16;
 const MAX_FRAME_BYTES: usize = 32 * 1024;
 const LINGER: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// The parts of the kubelet that serve streams.
-pub struct StreamServer {
+pub struct KubeletStreamingServer {
     /// Connects to the containers.
     pub runtime: Arc<dyn RuntimeService>,
     /// Provides the pods' last statuses and their removed containers.
-    pub store: Arc<KubeletStore>,
+    pub store: Arc<KubeletStateStore>,
     /// The address that the node announces, at which host network pods are reached.
     pub host_ip: watch::Receiver<String>,
     /// Provides the report of the network probe.
-    pub proxy: NodeProxyClient,
+    pub proxy: KubeletToKubeProxyClient,
     /// Limits concurrent exec, attach, log and port-forward streams.
-    pub streams: Arc<NodeStreamLimiter>,
+    pub streams: Arc<PerUserKubeletStreamLimiter>,
     /// The data of the kubelet's HTTP API.
     pub stats: Arc<KubeletStatsSources>,
 }
 
 /// Serves one stream request from a master until the stream ends.
-pub async fn serve(server: Arc<StreamServer>, channel: Channel, request: pb::StreamRequest) {
+pub async fn serve(server: Arc<KubeletStreamingServer>, channel: Channel, request: pb::StreamRequest) {
     let Some(open) = request.open else { return };
     let (up, outgoing) = mpsc::channel(MAX_QUEUED_FRAMES);
     let (incoming, down) = mpsc::channel(MAX_QUEUED_FRAMES);
@@ -56,7 +56,7 @@ pub async fn serve(server: Arc<StreamServer>, channel: Channel, request: pb::Str
     let mut client = NodeSessionClient::new(channel);
     let taken = up.clone();
     let sending = async {
-        let last = dispatch(&server, &open, StreamFrameChannels { up: up.clone(), down }).await;
+        let last = dispatch(&server, &open, KubeletStreamFrameChannels { up: up.clone(), down }).await;
         let last = last.unwrap_or_else(|error| pb::StreamFrame { error: Some(error), eof: true, ..Default::default() });
         // The reader may have disconnected already.
         let _ = up.send(last).await;
@@ -85,9 +85,9 @@ pub async fn serve(server: Arc<StreamServer>, channel: Channel, request: pb::Str
 
 /// Runs the requested kind of stream, and returns its final frame.
 async fn dispatch(
-    server: &Arc<StreamServer>,
+    server: &Arc<KubeletStreamingServer>,
     open: &pb::StreamOpen,
-    frames: StreamFrameChannels,
+    frames: KubeletStreamFrameChannels,
 ) -> Result<pb::StreamFrame, pb::StreamError> {
     let _place = server
         .streams
@@ -139,7 +139,7 @@ fn pick<'a>(
 }
 
 /// Returns the reason why a container has no log yet, in the wording of Kubernetes.
-fn waiting_reason(server: &StreamServer, open: &pb::StreamOpen) -> String {
+fn waiting_reason(server: &KubeletStreamingServer, open: &pb::StreamOpen) -> String {
     let status = server.store.pod_checkpoint(&open.uid).status.unwrap_or_default();
     let statuses = [status.container_statuses, status.init_container_statuses, status.ephemeral_container_statuses];
     let own = statuses.into_iter().flatten().flatten().find(|status| status.name == open.container);
@@ -153,7 +153,7 @@ fn waiting_reason(server: &StreamServer, open: &pb::StreamOpen) -> String {
 }
 
 async fn logs(
-    server: &StreamServer,
+    server: &KubeletStreamingServer,
     open: &pb::StreamOpen,
     frames: &mpsc::Sender<pb::StreamFrame>,
 ) -> Result<(), pb::StreamError> {
@@ -212,8 +212,8 @@ fn query(options: &pb::LogOptions, now: Timestamp) -> ContainerLogQuery {
         since: since.max(0),
         timestamps: options.timestamps,
         only: match options.stream.as_str() {
-            "Stdout" => Some(ContainerLogStream::Stdout),
-            "Stderr" => Some(ContainerLogStream::Stderr),
+            "Stdout" => Some(StdoutOrStderr::Stdout),
+            "Stderr" => Some(StdoutOrStderr::Stderr),
             _ => None,
         },
     }

@@ -42,7 +42,7 @@ pub enum VolumeError {
     Unbound(String),
     /// The PersistentVolume of a claim cannot be used on this node.
     #[error("the volume of persistentvolumeclaim {claim:?} {reason}")]
-    Unusable { claim: String, reason: UnusableVolume },
+    Unusable { claim: String, reason: VolumeUnmountableReason },
     /// The volume was not provisioned by hactl, and is not deleted.
     #[error("the volume does not belong to a driver of hactl")]
     NotProvisioned,
@@ -128,7 +128,7 @@ pub enum VolumeError {
 
 /// The reason why a bound PersistentVolume cannot be mounted.
 #[derive(Debug, thiserror::Error)]
-pub enum UnusableVolume {
+pub enum VolumeUnmountableReason {
     /// The cloud disk is attached elsewhere, or its device has not appeared yet.
     #[error("is not attached to this node yet")]
     NotAttached,
@@ -149,7 +149,7 @@ pub enum UnusableVolume {
     "its files exceed the limit of {volume_mib} MiB for one volume or {pod_mib} MiB for all {kinds} volumes of a pod"
 )]
 pub struct ProjectedVolumeSizeLimit {
-    /// Maximum size of one volume, in MiB.
+    /// Size limit for the files of one projected, ConfigMap, Secret or downward API volume, in MiB.
     pub volume_mib: u64,
     /// Maximum total size of the pod's volumes of these kinds, in MiB.
     pub pod_mib: u64,

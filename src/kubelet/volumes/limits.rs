@@ -25,9 +25,10 @@ use crate::pod::{eviction, plan};
 use crate::runtime::{RuntimeContainer, RuntimeContainerState, RuntimeService, label};
 use crate::spec::{podspec, roles};
 use crate::stats::disk_usage::{
-    DiskUsageMeasurement, DiskUsageMeter, DiskUsageOwner, DiskUsageScope, PodDiskUsage, Result, StorageError,
+    DiskUsageChargeTarget, DiskUsageMeter, DiskUsageScope, EphemeralStorageError, InProgressDiskUsageScan,
+    PodDiskUsage, Result,
 };
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 use crate::util::blocking;
 use crate::volumes::{self, manager::VolumeManager};
 
@@ -40,27 +41,27 @@ const MAX_INCOMPLETE_CHECKS: u32 = 3;
 const STORAGE: &str = "ephemeral-storage";
 
 /// Handle of the task that enforces the storage limits of one pod.
-struct StorageLimitMonitor {
+struct EphemeralStorageMonitorHandle {
     pod: watch::Sender<Arc<RawValue>>,
     task: AbortOnDropHandle<()>,
 }
 
 /// Enforces the local storage limits of this node's pods.
-pub struct StorageLimitEnforcer {
+pub struct EphemeralStorageLimitEnforcer {
     /// Lists, kills and removes the pods' containers.
     pub runtime: Arc<dyn RuntimeService>,
     /// Provides the pods, and passes evictions to their workers.
-    pub store: Arc<KubeletStore>,
+    pub store: Arc<KubeletStateStore>,
     /// Frees the volumes of finished pods.
     pub volumes: Arc<VolumeManager>,
     /// Measures the pods' disk usage.
     pub meter: DiskUsageMeter,
 }
 
-impl StorageLimitEnforcer {
+impl EphemeralStorageLimitEnforcer {
     /// Starts a storage monitor for each pod that has a storage limit or has finished. Runs until shutdown.
     pub async fn run(self: Arc<Self>, shutdown: CancellationToken) {
-        let mut monitors: BTreeMap<String, StorageLimitMonitor> = BTreeMap::new();
+        let mut monitors: BTreeMap<String, EphemeralStorageMonitorHandle> = BTreeMap::new();
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -80,7 +81,7 @@ impl StorageLimitEnforcer {
                 } else if may_have_limit() || self.is_finished(&object.uid) {
                     let (pod, receiver) = watch::channel(object.json);
                     let task = AbortOnDropHandle::new(tokio::spawn(self.clone().monitor(object.uid.clone(), receiver)));
-                    monitors.insert(object.uid, StorageLimitMonitor { pod, task });
+                    monitors.insert(object.uid, EphemeralStorageMonitorHandle { pod, task });
                 }
             }
         }
@@ -112,8 +113,8 @@ impl StorageLimitEnforcer {
 
     /// Measures one pod, and evicts it if it exceeds a limit.
     async fn enforce(&self, json: &RawValue, obstructed_checks: &mut u32) -> Result<()> {
-        let value: Value = serde_json::from_str(json.get()).map_err(StorageError::InvalidPod)?;
-        let pod = core::Pod::deserialize(&value).map_err(StorageError::InvalidPod)?;
+        let value: Value = serde_json::from_str(json.get()).map_err(EphemeralStorageError::InvalidPod)?;
+        let pod = core::Pod::deserialize(&value).map_err(EphemeralStorageError::InvalidPod)?;
         let uid = podspec::uid(&pod);
         if let Some(message) = self.memory_violation(&pod).await? {
             return Ok(eviction::evict(&*self.runtime, &self.store, uid, message).await?);
@@ -124,9 +125,9 @@ impl StorageLimitEnforcer {
         }
         let mut containers = self.runtime.list_containers(Some(uid)).await?;
         containers.retain(|container| container.label(label::CONTAINER) != label::FILES);
-        let limits = PodStorageLimits::new(&pod, total, &containers);
+        let limits = PodEphemeralStorageLimits::new(&pod, total, &containers);
         let scope = if total.is_some() { DiskUsageScope::Everything } else { DiskUsageScope::LimitedVolumes };
-        let measurement = DiskUsageMeasurement::prepare(&self.meter, &pod, &containers, scope).await?;
+        let measurement = InProgressDiskUsageScan::prepare(&self.meter, &pod, &containers, scope).await?;
         let usage = measurement.run(&self.meter, |usage| limits.violation(usage).is_some()).await?;
         *obstructed_checks = if usage.is_incomplete { *obstructed_checks + 1 } else { 0 };
         let obstruction = (*obstructed_checks >= MAX_INCOMPLETE_CHECKS).then(|| {
@@ -185,27 +186,27 @@ impl StorageLimitEnforcer {
 }
 
 /// The local storage limit of one container or volume.
-struct StorageLimit {
-    account: DiskUsageOwner,
+struct EphemeralStorageLimit {
+    account: DiskUsageChargeTarget,
     bytes: u64,
     message: String,
 }
 
 /// The local storage limits of one pod.
-struct PodStorageLimits {
+struct PodEphemeralStorageLimits {
     total: Option<Quantity>,
-    accounts: Vec<StorageLimit>,
+    accounts: Vec<EphemeralStorageLimit>,
     /// The ids of exited containers that have a successor.
     replaced: BTreeSet<Arc<str>>,
 }
 
-impl PodStorageLimits {
+impl PodEphemeralStorageLimits {
     fn new(pod: &core::Pod, total: Option<Quantity>, containers: &[RuntimeContainer]) -> Self {
         let latest = plan::latest(containers);
         let of_containers = roles::long_running_containers(pod).filter_map(|container| {
             let (name, limit) = (&container.name, &container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?.0);
-            Some(StorageLimit {
-                account: DiskUsageOwner::Container(latest.get(name.as_str())?.id.as_str().into()),
+            Some(EphemeralStorageLimit {
+                account: DiskUsageChargeTarget::Container(latest.get(name.as_str())?.id.as_str().into()),
                 bytes: positive_bytes(limit)?,
                 message: format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". "),
             })
@@ -224,8 +225,7 @@ impl PodStorageLimits {
 
     /// Returns the message of the pod's eviction, if it exceeds a limit.
     fn violation(&self, usage: &PodDiskUsage) -> Option<String> {
-        let is_replaced =
-            |account: &DiskUsageOwner| matches!(account, DiskUsageOwner::Container(id) if self.replaced.contains(id));
+        let is_replaced = |account: &DiskUsageChargeTarget| matches!(account, DiskUsageChargeTarget::Container(id) if self.replaced.contains(id));
         let current = usage.accounts.iter().filter(|(account, _)| !is_replaced(account)).map(|(_, usage)| usage.bytes);
         if let Some(limit) = self.total.filter(|_| self.exceeds_total(current)) {
             return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "));
@@ -240,12 +240,12 @@ fn positive_bytes(text: &str) -> Option<u64> {
 
 /// Returns the `sizeLimit`s of the pod's disk-backed volumes. A memory-backed volume is limited by the size of its
 /// tmpfs instead.
-fn volume_limits(pod: &core::Pod) -> impl Iterator<Item = StorageLimit> {
+fn volume_limits(pod: &core::Pod) -> impl Iterator<Item = EphemeralStorageLimit> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter(|volume| volumes::is_on_disk(volume)).filter_map(|volume| {
         let (name, limit) = (&volume.name, &volume.empty_dir.as_ref()?.size_limit.as_ref()?.0);
-        Some(StorageLimit {
-            account: DiskUsageOwner::Volume(name.as_str().into()),
+        Some(EphemeralStorageLimit {
+            account: DiskUsageChargeTarget::Volume(name.as_str().into()),
             bytes: positive_bytes(limit)?,
             message: format!("Usage of EmptyDir volume \"{name}\" exceeds the limit \"{limit}\". "),
         })

@@ -11,14 +11,14 @@ use objects::kinds::RECLAIM;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::StatusOutbox;
+use crate::client::outbox::KubeletStatusUpdateQueue;
 use crate::pod::withheld;
-use crate::runtime::{ContainerRuntimeConventions, RuntimeVolume};
+use crate::runtime::{ContainerRuntimeConventions, RuntimeNamedVolume};
 use crate::spec::env::PodReferencedObjectSource;
 use crate::spec::podspec;
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 use crate::util::blocking;
-use crate::volumes::error::{UnusableVolume, VolumeError};
+use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
 use crate::volumes::plugins::{BoundVolume, VolumePlugin, VolumePublishTarget};
 use crate::volumes::{self, PodDir};
 
@@ -32,7 +32,7 @@ pub struct VolumeManager {
     /// Absolute path of the node's data directory.
     pub data_dir: PathBuf,
     /// Provides the objects that volumes refer to.
-    pub store: Arc<KubeletStore>,
+    pub store: Arc<KubeletStateStore>,
     /// The plugins that provide the storage behind claims.
     pub plugins: Vec<Box<dyn VolumePlugin>>,
     /// Names the container runtime in messages.
@@ -53,7 +53,7 @@ impl VolumeManager {
     ///
     /// # Errors
     /// Fails if the pod exceeds a limit, or with the first volume in the pod's spec that is not available.
-    pub async fn set_up(&self, pod: &Arc<core::Pod>) -> Result<Vec<RuntimeVolume>, VolumeError> {
+    pub async fn set_up(&self, pod: &Arc<core::Pod>) -> Result<Vec<RuntimeNamedVolume>, VolumeError> {
         let prepared = self.run_blocking(pod, volumes::prepare).await;
         let failed = match &prepared {
             Ok(()) => None,
@@ -135,7 +135,7 @@ impl VolumeManager {
     /// each deletion. Runs until `shutdown`.
     pub async fn reclaim(
         self: Arc<Self>,
-        outbox: Arc<StatusOutbox>,
+        outbox: Arc<KubeletStatusUpdateQueue>,
         recorder: Arc<KubeletEventRecorder>,
         node_uid: String,
         shutdown: CancellationToken,
@@ -193,14 +193,14 @@ impl VolumeManager {
             source.read_only == Some(true) || spec.csi.as_ref().is_some_and(|csi| csi.read_only == Some(true));
         let bound = BoundVolume { claim, node_name: self.store.node_name.clone(), metadata, spec, read_only };
         if bound.spec.volume_mode.as_deref() == Some("Block") {
-            return Err(bound.unusable(UnusableVolume::BlockMode));
+            return Err(bound.unusable(VolumeUnmountableReason::BlockMode));
         }
         if bound.spec.mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
-            return Err(bound.unusable(UnusableVolume::MountOptions(self.runtime.product)));
+            return Err(bound.unusable(VolumeUnmountableReason::MountOptions(self.runtime.product)));
         }
         match self.plugin(&bound.spec) {
             Some(plugin) => Ok((plugin, bound)),
-            None => Err(bound.unusable(UnusableVolume::NoPlugin(self.runtime.volume_driver))),
+            None => Err(bound.unusable(VolumeUnmountableReason::NoPlugin(self.runtime.volume_driver))),
         }
     }
 
@@ -234,7 +234,7 @@ mod tests {
 
     use super::*;
     use crate::pod::checkpoint::{KubeletCachedApiObject, KubeletCheckpoint};
-    use crate::runtime::RuntimeServices;
+    use crate::runtime::ContainerRuntimeServices;
     use crate::runtime::hollow::{HollowRuntime, PROFILE};
     use crate::volumes::plugins;
 
@@ -258,8 +258,9 @@ mod tests {
             ),
             object("persistentvolumes", "", json!({"metadata": {}, "spec": source})),
         ];
-        let store = KubeletStore::new(KubeletCheckpoint { objects, ..Default::default() }, "n", Default::default(), 1);
-        let services = RuntimeServices::new(Arc::new(HollowRuntime::new("c", "n")));
+        let store =
+            KubeletStateStore::new(KubeletCheckpoint { objects, ..Default::default() }, "n", Default::default(), 1);
+        let services = ContainerRuntimeServices::new(Arc::new(HollowRuntime::new("c", "n")));
         let plugins = plugins::all(dir.path(), &services, Default::default());
         let volumes = [&[json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}})], more].concat();
         let pod = json!({"metadata": {"uid": "u"}, "spec": {"containers": [], "volumes": volumes}});
@@ -296,7 +297,7 @@ mod tests {
         let attributes = json!({"driver": "nfs", "share": "a"});
         let csi = json!({"driver": PROFILE.volume_driver, "volumeHandle": "h", "volumeAttributes": attributes});
         let (manager, pod) = fixture(&dir, json!({"csi": csi}), &[]);
-        let expected = RuntimeVolume {
+        let expected = RuntimeNamedVolume {
             name: "h".into(),
             driver: Some("nfs".into()),
             options: [("share".into(), "a".into())].into(),

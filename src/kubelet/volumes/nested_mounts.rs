@@ -24,7 +24,7 @@ const MAX_POD_MOUNTS: usize = 768;
 
 /// The `VOLUME` paths of a container's image.
 #[derive(Debug, Default)]
-pub struct DockerfileVolumePaths {
+pub struct ImageDeclaredVolumes {
     /// Container paths that the image declares with `VOLUME`.
     pub paths: Vec<String>,
     /// The user that the container runs as. It owns a directory that is created for such a path, as if it had created
@@ -72,7 +72,7 @@ pub fn prepare(
     container: &core::Container,
     pod_dir: &PodDir,
     attempt: u32,
-    image: &DockerfileVolumePaths,
+    image: &ImageDeclaredVolumes,
     mut mounts: Vec<ContainerMount>,
 ) -> Result<Vec<ContainerMount>, VolumeError> {
     let specs = container.volume_mounts.iter().flatten();
@@ -247,7 +247,7 @@ mod tests {
             volumes::prepare(&pod, &pod_dir, &FakeSingleKeyConfigMaps("key")).expect("volumes");
             let mounts = volumes::mounts(&pod, &container, &pod_dir, 0, &[], &BTreeMap::new()).expect("mounts");
             let image =
-                DockerfileVolumePaths { paths: image_volumes.iter().map(ToString::to_string).collect(), owner: 70 };
+                ImageDeclaredVolumes { paths: image_volumes.iter().map(ToString::to_string).collect(), owner: 70 };
             let mounts = prepare(&pod, &container, &pod_dir, 0, &image, mounts).expect("nested mounts");
             Self { dir, home: pod_dir, pod, mounts }
         }

@@ -15,7 +15,7 @@ use control::auth::authorizer::UserIdentity;
 use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 use http_body_util::BodyExt;
-use rpc::TlsIdentity;
+use rpc::AuthenticatedCertIdentity;
 use tonic::{Code, Status};
 
 use crate::server::listeners;
@@ -48,8 +48,10 @@ pub fn with_audit_log(
                 return next.run(request).await;
             }
             let arrived = AuditRequestInfo::new(&request, uuid::Uuid::new_v4().to_string(), now());
-            let user =
-                request.extensions().get::<TlsIdentity>().map_or_else(UserIdentity::anonymous, listeners::api_user);
+            let user = request
+                .extensions()
+                .get::<AuthenticatedCertIdentity>()
+                .map_or_else(UserIdentity::anonymous, listeners::api_user);
             let who = AuditContext { user, ..AuditContext::default() };
             request.extensions_mut().insert(who.annotations.clone());
             let response = next.run(request).await;

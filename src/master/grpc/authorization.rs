@@ -3,7 +3,7 @@
 //! tonic reads and decodes a whole message before it calls a handler, so the handlers' own checks come too late to
 //! bound memory. They remain, and decide whatever depends on the message.
 //!
-//! **Invariant:** a method that `GrpcMethodAccess::for_path` does not list is for administrators only.
+//! **Invariant:** a method that `GrpcMethodAccessLevel::for_path` does not list is for administrators only.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::Response;
 use http_body_util::BodyExt;
-use rpc::TlsIdentity;
+use rpc::AuthenticatedCertIdentity;
 use tonic::Status;
 
 use super::node::NodeGrpcService;
 use super::{caller, require_admin};
 use crate::context::MasterContext;
-use crate::server::connections::ConnectionRegistration;
+use crate::server::connections::OpenConnectionGuard;
 
 /// Maximum size of a unary request from anyone but an administrator, in bytes. A `Join` with an instance identity is
 /// the largest.
@@ -37,7 +37,7 @@ const MAX_NODE_SESSIONS: usize = 16;
 
 /// The access class of a gRPC method, which determines who may call it and which concurrency limit applies.
 #[derive(Clone, Copy)]
-enum GrpcMethodAccess {
+enum GrpcMethodAccessLevel {
     /// Anyone may call the method, because a joining machine has no certificate yet.
     Public,
     /// A node may call the method, even if its certificate has recently expired.
@@ -51,7 +51,7 @@ enum GrpcMethodAccess {
     Administrator,
 }
 
-impl GrpcMethodAccess {
+impl GrpcMethodAccessLevel {
     fn for_path(path: &str) -> Self {
         match path.strip_prefix("/hactl.v1.").unwrap_or_default() {
             "Cluster/Issuers" | "Cluster/Join" | "Cluster/CheckPeerPort" => Self::Public,
@@ -90,15 +90,20 @@ pub fn with_authorization(router: axum::Router, shared: Arc<MasterContext>) -> a
 impl GrpcAuthorizationLayer {
     async fn call(&self, request: Request, next: Next) -> Result<Response, Status> {
         let mut head = tonic::Request::new(());
-        head.extensions_mut()
-            .insert(request.extensions().get::<TlsIdentity>().cloned().unwrap_or(TlsIdentity::Anonymous));
-        let access = GrpcMethodAccess::for_path(request.uri().path());
+        head.extensions_mut().insert(
+            request
+                .extensions()
+                .get::<AuthenticatedCertIdentity>()
+                .cloned()
+                .unwrap_or(AuthenticatedCertIdentity::Anonymous),
+        );
+        let access = GrpcMethodAccessLevel::for_path(request.uri().path());
         let Some(pool) = self.authorize(access, &head)? else { return Ok(next.run(request).await) };
-        let key = request.extensions().get::<Arc<ConnectionRegistration>>().map(|connection| connection.caller_key());
+        let key = request.extensions().get::<Arc<OpenConnectionGuard>>().map(|connection| connection.caller_key());
         let permit = pool
             .try_acquire(&key.unwrap_or_default())
             .map_err(|_| Status::unavailable("too many concurrent calls of this client; try again later"))?;
-        if matches!(access, GrpcMethodAccess::NodeSession) {
+        if matches!(access, GrpcMethodAccessLevel::NodeSession) {
             return Ok(apiserver::hold_until_sent(next.run(request).await, permit));
         }
         let (parts, body) = request.into_parts();
@@ -111,18 +116,22 @@ impl GrpcAuthorizationLayer {
     /// Returns the pool that limits the caller's concurrent calls, or `None` if the call is not limited here.
     fn authorize(
         &self,
-        access: GrpcMethodAccess,
+        access: GrpcMethodAccessLevel,
         head: &tonic::Request<()>,
     ) -> Result<Option<&ConcurrencyPermitPool>, Status> {
         let identity = caller(head);
         match access {
-            GrpcMethodAccess::Public => Ok(Some(&self.public_calls).filter(|_| !identity.is_admin())),
-            GrpcMethodAccess::Leave if matches!(identity, TlsIdentity::Node { .. }) => Ok(Some(&self.node_calls)),
-            GrpcMethodAccess::Leave | GrpcMethodAccess::Administrator => require_admin(head).map(|()| None),
-            GrpcMethodAccess::Renewal => self.nodes.require_node_allow_expired(head).map(|_| Some(&self.node_calls)),
-            GrpcMethodAccess::NodeUnary => self.nodes.require_node(head).map(|_| Some(&self.node_calls)),
-            GrpcMethodAccess::NodeSession => self.nodes.require_node(head).map(|_| Some(&self.node_sessions)),
-            GrpcMethodAccess::NodeStream => self.nodes.require_node(head).map(|_| None),
+            GrpcMethodAccessLevel::Public => Ok(Some(&self.public_calls).filter(|_| !identity.is_admin())),
+            GrpcMethodAccessLevel::Leave if matches!(identity, AuthenticatedCertIdentity::Node { .. }) => {
+                Ok(Some(&self.node_calls))
+            }
+            GrpcMethodAccessLevel::Leave | GrpcMethodAccessLevel::Administrator => require_admin(head).map(|()| None),
+            GrpcMethodAccessLevel::Renewal => {
+                self.nodes.require_node_allow_expired(head).map(|_| Some(&self.node_calls))
+            }
+            GrpcMethodAccessLevel::NodeUnary => self.nodes.require_node(head).map(|_| Some(&self.node_calls)),
+            GrpcMethodAccessLevel::NodeSession => self.nodes.require_node(head).map(|_| Some(&self.node_sessions)),
+            GrpcMethodAccessLevel::NodeStream => self.nodes.require_node(head).map(|_| None),
         }
     }
 }

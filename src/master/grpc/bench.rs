@@ -13,7 +13,9 @@ use futures::stream::BoxStream;
 use rpc::pb::bench_request::Ask;
 use rpc::pb::bench_response::Answer;
 use rpc::pb::{self, bench_server::Bench};
-use state::{Command, CommandOp, Key, PutOp, Record, RecordHeader, StateCommandOutcome};
+use state::{
+    Command, Key, PutObjectOp, Record, StateMachineCommandOutcome, StoreTransactionOp, StoredObjectIndexedMetadata,
+};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::require_admin;
@@ -55,7 +57,7 @@ fn prefix(run: &str) -> Result<String, Status> {
     Ok(format!("{run}."))
 }
 
-fn put(key: Key, value: &[u8], now_ms: i64) -> CommandOp {
+fn put(key: Key, value: &[u8], now_ms: i64) -> StoreTransactionOp {
     let mut body = String::with_capacity(key.name.len() + value.len() * 4 / 3 + 80);
     body.push_str(HEAD);
     body.push_str(&key.name);
@@ -64,8 +66,8 @@ fn put(key: Key, value: &[u8], now_ms: i64) -> CommandOp {
     body.push_str(TAIL);
     BASE64_STANDARD.encode_string(value, &mut body);
     body.push_str(r#""}}"#);
-    let header = RecordHeader { creation_ms: now_ms, ..RecordHeader::default() };
-    CommandOp::put(PutOp { key, header, body: body.into(), split, ..PutOp::default() })
+    let header = StoredObjectIndexedMetadata { creation_ms: now_ms, ..StoredObjectIndexedMetadata::default() };
+    StoreTransactionOp::put(PutObjectOp { key, header, body: body.into(), split, ..PutObjectOp::default() })
 }
 
 fn value(record: &Record) -> Option<Vec<u8>> {
@@ -75,7 +77,7 @@ fn value(record: &Record) -> Option<Vec<u8>> {
 }
 
 impl BenchGrpcService {
-    async fn propose(&self, ops: Vec<CommandOp>) -> Result<StateCommandOutcome, Status> {
+    async fn propose(&self, ops: Vec<StoreTransactionOp>) -> Result<StateMachineCommandOutcome, Status> {
         let time_ms = self.0.now().as_millisecond();
         let outcome = records::propose(&self.0.replica, Command { ops, time_ms, ..Command::default() }).await?;
         match outcome.rejection {
@@ -166,11 +168,11 @@ impl Bench for BenchGrpcService {
         require_admin(&request)?;
         let prefix = prefix(&request.get_ref().run)?;
         let state = self.0.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        let ops: Vec<CommandOp> = state
+        let ops: Vec<StoreTransactionOp> = state
             .list(GROUP, RESOURCE, None)
             .skip_while(|(key, _)| key.name < prefix)
             .take_while(|(key, _)| key.name.starts_with(&prefix))
-            .map(|(key, _)| CommandOp::delete(key.clone()))
+            .map(|(key, _)| StoreTransactionOp::delete(key.clone()))
             .take(MAX_KEYS_PER_CALL)
             .collect();
         let deleted = u32::try_from(ops.len()).unwrap_or(u32::MAX);

@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use consensus::Error as ConsensusError;
-use rpc::TlsIdentity;
+use rpc::AuthenticatedCertIdentity;
 use rpc::pb::{self, cluster_server::Cluster};
 use rpc::token::JoinToken;
-use state::{ApplyError, Command, CommandOp, Key, Precondition, State};
+use state::{Command, Key, Precondition, State, StateMachineRejection, StoreTransactionOp};
 use tonic::{Request, Response, Status};
 
 use super::audit_layer::add_audit_details;
@@ -23,7 +23,7 @@ const DEFAULT_TOKEN_TTL_SECONDS: u64 = 24 * 3600;
 const MAX_TOKEN_TTL_SECONDS: u64 = 365 * 24 * 3600;
 
 /// The gRPC service behind `hactl cluster`, which manages members, join tokens, snapshots and rotations.
-pub struct ClusterGrpcService(pub Arc<MasterContext>);
+pub struct ClusterAdminGrpcService(pub Arc<MasterContext>);
 
 fn roles(master: bool, node: bool) -> &'static str {
     match (master, node) {
@@ -43,7 +43,7 @@ fn consensus_status(error: ConsensusError) -> Status {
 }
 
 #[tonic::async_trait]
-impl Cluster for ClusterGrpcService {
+impl Cluster for ClusterAdminGrpcService {
     async fn issuers(&self, request: Request<pb::IssuersRequest>) -> Result<Response<pb::IssuersResponse>, Status> {
         let bundles = self.0.trust.bundles();
         let token = records::token(&self.0.replica.local_state(), &request.get_ref().token_id);
@@ -78,7 +78,7 @@ impl Cluster for ClusterGrpcService {
 
     async fn leave(&self, request: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {
         let own = match caller(&request) {
-            TlsIdentity::Node { name, uid, .. } => Some((name, uid)),
+            AuthenticatedCertIdentity::Node { name, uid, .. } => Some((name, uid)),
             _ => None,
         };
         let leave_request = request.get_ref();
@@ -225,7 +225,7 @@ impl Cluster for ClusterGrpcService {
         request: Request<pb::RenewCertificatesRequest>,
     ) -> Result<Response<pb::RenewCertificatesResponse>, Status> {
         require_admin(&request)?;
-        let TlsIdentity::User { name, groups } = caller(&request) else {
+        let AuthenticatedCertIdentity::User { name, groups } = caller(&request) else {
             return Err(Status::permission_denied("only a user has a kubeconfig"));
         };
         let [group] = groups.as_slice() else {
@@ -255,7 +255,7 @@ impl Cluster for ClusterGrpcService {
     }
 }
 
-impl ClusterGrpcService {
+impl ClusterAdminGrpcService {
     pub(super) async fn linearizable_read(&self) -> Result<Arc<State>, Status> {
         self.0.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))
     }
@@ -268,13 +268,13 @@ impl ClusterGrpcService {
         }
         let command = Command {
             preconditions,
-            ops: vec![CommandOp::delete(key)],
+            ops: vec![StoreTransactionOp::delete(key)],
             time_ms: self.0.now().as_millisecond(),
             ..Command::default()
         };
         match records::propose(&self.0.replica, command).await?.rejection {
-            None | Some(ApplyError::NotFound(_)) => Ok(()),
-            Some(ApplyError::Conflict(_)) => {
+            None | Some(StateMachineRejection::NotFound(_)) => Ok(()),
+            Some(StateMachineRejection::Conflict(_)) => {
                 Err(Status::permission_denied(format!("node {name} is another machine now")))
             }
             Some(other) => Err(Status::internal(format!("{other:?}"))),

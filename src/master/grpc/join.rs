@@ -7,15 +7,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use control::admission::{self, WriteIntentAuthor};
+use control::admission::{self, WriteBatchAuthor};
 use rpc::pb;
-use rpc::pki::files::CaGeneration;
-use rpc::pki::{ApiCertSubject, NodeCertSubject, PeerCertSubject, fingerprint};
+use rpc::pki::files::NextOrPreviousCa;
+use rpc::pki::{ApiServerCertSubject, NodeCertSubject, RaftPeerCertSubject, fingerprint};
 use rpc::token;
-use state::{ApplyError, Key, State};
+use state::{Key, State, StateMachineRejection};
 use tonic::Status;
 
-use super::cluster::ClusterGrpcService;
+use super::cluster::ClusterAdminGrpcService;
 use super::join_checks::nonce_fingerprint;
 use super::{invalid_argument, join_checks};
 use crate::config::{api_hosts, shared_ips};
@@ -25,7 +25,7 @@ use crate::sessions;
 use crate::status;
 use crate::storage::records;
 
-impl ClusterGrpcService {
+impl ClusterAdminGrpcService {
     /// Validates a join request, registers the machine and issues its certificates.
     pub(super) async fn handle_join(&self, request: &pb::JoinRequest) -> Result<pb::JoinResponse, Status> {
         let state = self.linearizable_read().await?;
@@ -181,8 +181,8 @@ impl ClusterGrpcService {
         if target.is_empty() {
             return Ok(None);
         }
-        // All members of an earlier epoch are removed already. A restored snapshot may not know the joiner's former id, or
-        // may have given it to another member.
+        // All members of an earlier epoch are removed already. A restored snapshot may not know the joiner's former id,
+        // or may have given it to another member.
         let is_from_earlier_epoch = (1..self.0.config.epoch).contains(&request.epoch);
         let matches_target =
             |id: u64, name: &str| name == target || (!is_from_earlier_epoch && id.to_string() == target);
@@ -303,8 +303,8 @@ impl ClusterGrpcService {
         };
         let now = self.0.unix_now();
         let id = records::register_member(&self.0.replica, &record, self.0.now()).await?;
-        let peer = PeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: id };
-        let api = ApiCertSubject {
+        let peer = RaftPeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: id };
+        let api = ApiServerCertSubject {
             member: id,
             hosts: api_hosts(&request.api_address, &[]),
             shared_ips: shared_ips(&config.settings),
@@ -324,7 +324,7 @@ impl ClusterGrpcService {
             .issue_api(&request.api_csr_pem, &api, lifetimes.api, now)
             .map_err(invalid_argument)?;
         response.master_secrets = serde_json::to_vec(&issuers.keys_pem()).map_err(invalid_argument)?.into();
-        if let Some(keys) = self.0.trust.other_keys(CaGeneration::Previous).map_err(invalid_argument)? {
+        if let Some(keys) = self.0.trust.other_keys(NextOrPreviousCa::Previous).map_err(invalid_argument)? {
             response.previous_secrets = serde_json::to_vec(&keys).map_err(invalid_argument)?.into();
         }
         response.data_keys = self.0.keys.to_json().map_err(invalid_argument)?.into();
@@ -333,7 +333,8 @@ impl ClusterGrpcService {
     }
 }
 
-/// Returns why a port of a joining master cannot be reached. The result is empty if it can, or if there is no such port.
+/// Returns why a port of a joining master cannot be reached. The result is empty if it can, or if there is no such
+/// port.
 async fn probe_master_port(request: &pb::JoinRequest, address: &str) -> String {
     if !request.master || address.is_empty() {
         return String::new();
@@ -354,7 +355,7 @@ fn node_uid(cluster_id: &str, request: &pb::JoinRequest) -> String {
 }
 
 /// Returns the settings that must be equal on all masters, keyed by their stored names (`docs/settings.md`).
-fn shared_settings(settings: &control::ControlSettings) -> std::collections::HashMap<String, String> {
+fn shared_settings(settings: &control::ControllerAndAdmissionConfig) -> std::collections::HashMap<String, String> {
     let text = |time: Duration| format!("{}ms", time.as_millis());
     let toleration = Duration::from_secs(u64::try_from(settings.default_toleration_seconds).unwrap_or(0));
     BTreeMap::from([
@@ -383,15 +384,15 @@ fn name_taken_error(name: &str) -> Status {
 pub async fn register_node(shared: &MasterContext, name: &str, uid: &str, taint: Option<&str>) -> Result<(), Status> {
     let (state, cx) = (shared.replica.local_state(), shared.sessions.context());
     let intent = sessions::new_node_intent(name, uid, taint, shared.now());
-    let mut command = admission::admit_intent(intent, WriteIntentAuthor::ControlPlane, &state, &cx)
+    let mut command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, &state, &cx)
         .await
-        .map_err(|rejection| invalid_argument(sessions::NodeWriteError::from(rejection.error).1))?;
+        .map_err(|rejection| invalid_argument(sessions::KubeletWriteRejection::from(rejection.error).1))?;
     drop(state);
     command.time_ms = shared.now().as_millisecond();
     command.system = true;
     match records::propose(&shared.replica, command).await?.rejection {
         None => Ok(()),
-        Some(ApplyError::AlreadyExists(_)) => {
+        Some(StateMachineRejection::AlreadyExists(_)) => {
             let state = shared.replica.local_state();
             if state.get(&Key::node(name)).is_some_and(|node| node.header.uid == uid) {
                 return Ok(());

@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 
 use cloud::identity::{InstanceIdentityVerifier, VerifyIdentityError};
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use rpc::pb;
 use serde::{Deserialize, Serialize};
-use state::{Command, CommandOp, Key, Precondition, State};
+use state::{Command, Key, Precondition, State, StoreTransactionOp};
 use tonic::Status;
 
 use super::invalid_argument;
@@ -87,7 +87,7 @@ pub(super) fn check_new_node(state: &State, token: &records::JoinTokenRecord, na
 
 /// Counts the node `uid` against the limit of its token, if that has one. The same uid counts once.
 pub(super) async fn count_node(
-    replica: &Replica,
+    replica: &ReplicatedStoreHandle,
     token_id: &str,
     uid: &str,
     now: jiff::Timestamp,
@@ -122,7 +122,7 @@ pub(super) async fn count_node(
 /// `UNAVAILABLE` if the cloud provider cannot be reached.
 pub(super) async fn admit_instance(
     verifier: Option<&InstanceIdentityVerifier>,
-    replica: &Replica,
+    replica: &ReplicatedStoreHandle,
     token: &records::JoinTokenRecord,
     request: &pb::JoinRequest,
     now: jiff::Timestamp,
@@ -174,7 +174,7 @@ pub(super) async fn admit_instance(
 /// # Errors
 /// Fails if the leader cannot be reached.
 pub async fn prune_joined_instances(
-    replica: &Replica,
+    replica: &ReplicatedStoreHandle,
     listed: &BTreeSet<String>,
     now: jiff::Timestamp,
 ) -> Result<(), Status> {
@@ -184,7 +184,7 @@ pub async fn prune_joined_instances(
         let is_in_use = listed.contains(&key.name) || state.get(&Key::node(&key.name)).is_some();
         if !is_in_use && time_ms - record.header.creation_ms > MIN_JOINED_INSTANCE_AGE_MS {
             command.preconditions.push(Precondition::revision(key.clone(), record.revision));
-            command.ops.push(CommandOp::delete(key.clone()));
+            command.ops.push(StoreTransactionOp::delete(key.clone()));
         }
     }
     if command.ops.is_empty() {
@@ -207,7 +207,7 @@ mod tests {
     use std::sync::Arc;
 
     use cloud::agent::CloudMetadataClient;
-    use cloud::identity::{InstanceIdentity, MAX_PROOF_BYTES, VerifiedCloudInstance, challenge};
+    use cloud::identity::{InstanceAttestationScheme, MAX_PROOF_BYTES, VerifiedCloudInstance, challenge};
     use jiff::Timestamp;
     use tonic::Code;
 
@@ -216,10 +216,10 @@ mod tests {
     const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
     /// Accepts proofs of the form `challenge,unique id,name,pool`.
-    struct FakeInstanceIdentity;
+    struct FakeInstanceAttestation;
 
     #[tonic::async_trait]
-    impl InstanceIdentity for FakeInstanceIdentity {
+    impl InstanceAttestationScheme for FakeInstanceAttestation {
         async fn prove(&self, _: &CloudMetadataClient, _: &str) -> cloud::Result<String> {
             unreachable!("the tests write their own proofs")
         }
@@ -244,8 +244,8 @@ mod tests {
         pb::JoinRequest { node: true, name: "n1".into(), nonce: nonce.into(), instance_identity, ..Default::default() }
     }
 
-    async fn admit(replica: &Replica, request: pb::JoinRequest) -> Result<(), Code> {
-        let verifier = InstanceIdentityVerifier::new(Arc::new(FakeInstanceIdentity));
+    async fn admit(replica: &ReplicatedStoreHandle, request: pb::JoinRequest) -> Result<(), Code> {
+        let verifier = InstanceIdentityVerifier::new(Arc::new(FakeInstanceAttestation));
         admit_instance(Some(&verifier), replica, &token("a"), &request, NOW).await.map_err(|status| status.code())
     }
 

@@ -13,12 +13,12 @@ pub mod snapshots;
 pub(crate) mod stream_relay;
 pub(crate) mod usage;
 
-use rpc::TlsIdentity;
+use rpc::AuthenticatedCertIdentity;
 use tonic::{Request, Status};
 
 /// Returns the caller's identity, as the listener established it from the TLS certificate.
-pub fn caller<T>(request: &Request<T>) -> TlsIdentity {
-    request.extensions().get::<TlsIdentity>().cloned().unwrap_or(TlsIdentity::Anonymous)
+pub fn caller<T>(request: &Request<T>) -> AuthenticatedCertIdentity {
+    request.extensions().get::<AuthenticatedCertIdentity>().cloned().unwrap_or(AuthenticatedCertIdentity::Anonymous)
 }
 
 fn require_admin<T>(request: &Request<T>) -> Result<(), Status> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt;
-use rpc::TlsIdentity;
+use rpc::AuthenticatedCertIdentity;
 use rpc::pb::{self, node_session_server::NodeSession};
 use rpc::pki::NodeCertSubject;
 use tokio_stream::wrappers::ReceiverStream;
@@ -26,12 +26,14 @@ impl NodeGrpcService {
     /// `PERMISSION_DENIED` unless the caller has a valid node certificate of this cluster.
     pub fn require_node<T>(&self, request: &Request<T>) -> Result<(String, String), Status> {
         match caller(request) {
-            TlsIdentity::Node { cluster_id, name, uid } if cluster_id == self.0.config.cluster_id => Ok((name, uid)),
-            TlsIdentity::Node { cluster_id, .. } => Err(Status::permission_denied(format!(
+            AuthenticatedCertIdentity::Node { cluster_id, name, uid } if cluster_id == self.0.config.cluster_id => {
+                Ok((name, uid))
+            }
+            AuthenticatedCertIdentity::Node { cluster_id, .. } => Err(Status::permission_denied(format!(
                 "you are a node of cluster {cluster_id}, this is {}",
                 self.0.config.cluster_id
             ))),
-            late @ TlsIdentity::ExpiredNode { .. } => {
+            late @ AuthenticatedCertIdentity::ExpiredNode { .. } => {
                 Err(Status::permission_denied(format!("{late} must renew it first")))
             }
             other => Err(Status::permission_denied(format!("{other} is not a node"))),
@@ -42,7 +44,9 @@ impl NodeGrpcService {
     /// that its Node exists.
     pub(super) fn require_node_allow_expired<T>(&self, request: &Request<T>) -> Result<(String, String), Status> {
         match caller(request) {
-            TlsIdentity::ExpiredNode { cluster_id, name, uid } if cluster_id == self.0.config.cluster_id => {
+            AuthenticatedCertIdentity::ExpiredNode { cluster_id, name, uid }
+                if cluster_id == self.0.config.cluster_id =>
+            {
                 Ok((name, uid))
             }
             _ => self.require_node(request),
@@ -80,7 +84,7 @@ impl NodeSession for NodeGrpcService {
         &self,
         request: Request<pb::RenewRequest>,
     ) -> Result<Response<pb::RenewResponse>, Status> {
-        let late = matches!(caller(&request), TlsIdentity::ExpiredNode { .. });
+        let late = matches!(caller(&request), AuthenticatedCertIdentity::ExpiredNode { .. });
         let (name, uid) = self.require_node_allow_expired(&request)?;
         // Only this linearizable check keeps a deleted node from obtaining a valid certificate.
         let state = self.0.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;

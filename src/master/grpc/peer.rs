@@ -7,7 +7,7 @@ use consensus::raft::transport::MembershipChange;
 use control::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer, UserIdentity};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use rpc::TlsIdentity;
+use rpc::AuthenticatedCertIdentity;
 use rpc::pb::membership_request::Change as RequestedChange;
 use rpc::pb::{self, peer_server::Peer};
 use rpc::peer;
@@ -26,16 +26,16 @@ use crate::status;
 use crate::storage::records;
 
 /// The gRPC service on the peer port: Raft messages, forwarded proposals, relayed streams and key distribution.
-pub struct PeerGrpcService(pub Arc<MasterContext>);
+pub struct MasterPeerGrpcService(pub Arc<MasterContext>);
 
-impl PeerGrpcService {
+impl MasterPeerGrpcService {
     /// Returns the caller's member ID after checking its cluster, epoch and membership.
     fn require_member<T>(&self, request: &Request<T>) -> Result<u64, Status> {
         let config = &self.0.config;
         let caller = caller(request);
         let member = peer::check(request.metadata(), &caller, &config.cluster_id, config.epoch).inspect_err(|_| {
             // The certificate is signed by this cluster's CA, so the caller may be a master of a later epoch.
-            if let TlsIdentity::Peer { cluster_id, epoch, .. } = &caller
+            if let AuthenticatedCertIdentity::Peer { cluster_id, epoch, .. } = &caller
                 && *cluster_id == config.cluster_id
             {
                 self.0.peers.record_epoch(*epoch);
@@ -61,7 +61,7 @@ fn body(bytes: bytes::Bytes) -> Response<pb::RaftMessage> {
 }
 
 #[tonic::async_trait]
-impl Peer for PeerGrpcService {
+impl Peer for MasterPeerGrpcService {
     async fn vote(&self, request: Request<pb::RaftMessage>) -> Result<Response<pb::RaftMessage>, Status> {
         self.require_member(&request)?;
         Ok(body(self.0.consensus.peers().vote(request.into_inner().body).await?))
@@ -329,16 +329,19 @@ fn stream_attributes(open: &pb::StreamOpen) -> Result<AuthorizationAttributes, S
 #[cfg(test)]
 mod tests {
     use control::auth::authorizer;
-    use state::{Command, CommandOp, PutOp, RaftEntryId, RecordHeader};
+    use state::{Command, PutObjectOp, RaftEntryId, StoreTransactionOp, StoredObjectIndexedMetadata};
 
     use super::*;
 
     #[test]
     fn a_relayed_stream_is_authorized_again() {
         let mut state = State::default();
-        let header =
-            |uid: &str, node: &str| RecordHeader { uid: uid.into(), node: node.into(), ..RecordHeader::default() };
-        let put = |key, header| CommandOp::put(PutOp { key, header, ..PutOp::default() });
+        let header = |uid: &str, node: &str| StoredObjectIndexedMetadata {
+            uid: uid.into(),
+            node: node.into(),
+            ..StoredObjectIndexedMetadata::default()
+        };
+        let put = |key, header| StoreTransactionOp::put(PutObjectOp { key, header, ..PutObjectOp::default() });
         let ops = vec![
             put(Key::namespace("default"), header("ns", "")),
             put(Key::node("n1"), header("n", "")),

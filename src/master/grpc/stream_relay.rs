@@ -4,7 +4,7 @@
 //! **Invariant:** no frame passes through the Raft thread on either side, because a log stream may arrive at full
 //! network speed.
 
-use apiserver::NodeStreamError;
+use apiserver::KubeletStreamError;
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
 use rpc::pb;
@@ -13,25 +13,25 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::membership::addresses::MemberAddresses;
-use crate::sessions::{NodeStreamRelay, OpenNodeStream};
+use crate::membership::addresses::MasterAddressList;
+use crate::sessions::{CrossMasterStreamRelay, EstablishedKubeletStream};
 
 /// Maximum number of relayed stream frames buffered for a slow node.
 const MAX_BUFFERED_FRAMES: usize = 16;
 
 /// Opens streams to nodes through the master that holds their session.
-pub struct InterMasterPodStreamRelay {
+pub struct GrpcCrossMasterStreamRelay {
     /// This master's Raft member ID.
     pub member_id: u64,
     /// gRPC clients for the other masters.
     pub peers: RaftPeerClientPool,
     /// The current masters and their addresses.
-    pub addresses: MemberAddresses,
+    pub addresses: MasterAddressList,
 }
 
 #[async_trait::async_trait]
-impl NodeStreamRelay for InterMasterPodStreamRelay {
-    async fn open(&self, open: pb::StreamOpen) -> Result<Option<OpenNodeStream>, NodeStreamError> {
+impl CrossMasterStreamRelay for GrpcCrossMasterStreamRelay {
+    async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, KubeletStreamError> {
         let others = self.addresses.members().into_iter().filter(|member| member.id != self.member_id);
         let mut attempts: FuturesUnordered<_> = others
             .map(|member| {
@@ -42,7 +42,7 @@ impl NodeStreamRelay for InterMasterPodStreamRelay {
                     let (down, frames) = mpsc::channel::<Result<pb::StreamFrame, Status>>(MAX_BUFFERED_FRAMES);
                     let frames = ReceiverStream::new(frames).filter_map(|frame| future::ready(frame.ok()));
                     let up = client.relay(futures::stream::iter([first]).chain(frames)).await?;
-                    Ok::<_, Status>(OpenNodeStream { up: up.into_inner().boxed(), down })
+                    Ok::<_, Status>(EstablishedKubeletStream { up: up.into_inner().boxed(), down })
                 }
             })
             .collect();
@@ -59,8 +59,8 @@ impl NodeStreamRelay for InterMasterPodStreamRelay {
             }
         }
         match (denied, timed_out) {
-            (Some(status), _) => Err(NodeStreamError::Forbidden(status.message().to_owned())),
-            (None, Some(status)) => Err(NodeStreamError::Unreachable(status.message().to_owned())),
+            (Some(status), _) => Err(KubeletStreamError::Forbidden(status.message().to_owned())),
+            (None, Some(status)) => Err(KubeletStreamError::Unreachable(status.message().to_owned())),
             (None, None) => Ok(None),
         }
     }

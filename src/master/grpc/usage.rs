@@ -15,13 +15,13 @@ use rpc::pb;
 use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
 use tonic::Status;
 
-use crate::membership::addresses::MemberAddresses;
+use crate::membership::addresses::MasterAddressList;
 use crate::sessions::NodeSessionManager;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Collects the latest resource usage samples of all nodes from all masters.
-pub struct ClusterUsageCollector {
+pub struct ClusterResourceUsageCollector {
     /// This master's Raft member ID.
     pub member_id: u64,
     /// The node sessions of this master, which cache their nodes' latest samples.
@@ -29,13 +29,13 @@ pub struct ClusterUsageCollector {
     /// gRPC clients for the other masters.
     pub peers: RaftPeerClientPool,
     /// The current masters and their addresses.
-    pub addresses: MemberAddresses,
+    pub addresses: MasterAddressList,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
 }
 
 #[async_trait::async_trait]
-impl ResourceUsageSource for ClusterUsageCollector {
+impl ResourceUsageSource for ClusterResourceUsageCollector {
     async fn usages(&self, query: &ResourceUsageQuery) -> Vec<NodeUsageSample> {
         let requested = pb::UsagesRequest { pods: query.pods, namespace: query.namespace.clone(), traffic: false };
         let (all, now) = (self.gather(requested).await, (self.now)());
@@ -49,7 +49,7 @@ impl ResourceUsageSource for ClusterUsageCollector {
     }
 }
 
-impl ClusterUsageCollector {
+impl ClusterResourceUsageCollector {
     /// Returns the newest usage sample of each node, keyed by node name.
     async fn gather(&self, requested: pb::UsagesRequest) -> BTreeMap<String, pb::HeldUsage> {
         let others = self.addresses.members().into_iter().filter(|member| member.id != self.member_id);

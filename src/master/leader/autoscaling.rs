@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use apiserver::ResourceUsageQuery;
-use control::WriteIntent;
-use control::autoscaler::{AUTOSCALERS, ContainerUsage, HpaController, HpaMetricSamples};
+use control::PreAdmissionWriteBatch;
+use control::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaMetricSamples};
 use control::object::header::AutoscalerHeader;
 use futures::StreamExt as _;
 use replica::Term;
@@ -13,7 +13,7 @@ use state::Key;
 use tokio::time::Instant;
 
 use super::LeaderContext;
-use super::panic_isolation::{PanicBackoff, block_in_place, catch_panic, panic_event};
+use super::panic_isolation::{PerObjectPanicBackoff, block_in_place, catch_panic, panic_event};
 
 /// The source of the Events that this loop records.
 const COMPONENT: &str = "horizontal-pod-autoscaler";
@@ -27,16 +27,21 @@ const MAX_ATTEMPTS: usize = 3;
 const MAX_TIME_PER_NAMESPACE: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-struct HpaEvaluator {
+struct HpaControllerRunner {
     autoscaler: HpaController,
-    backoff: PanicBackoff,
+    backoff: PerObjectPanicBackoff,
     /// Time spent evaluating autoscalers in this round, by namespace.
     spent: BTreeMap<String, Duration>,
 }
 
-impl HpaEvaluator {
+impl HpaControllerRunner {
     /// Evaluates one HorizontalPodAutoscaler. After a panic, returns the intent that records a Warning Event instead.
-    fn evaluate(&mut self, leader: &LeaderContext, key: &Key, samples: &HpaMetricSamples) -> Option<WriteIntent> {
+    fn evaluate(
+        &mut self,
+        leader: &LeaderContext,
+        key: &Key,
+        samples: &HpaMetricSamples,
+    ) -> Option<PreAdmissionWriteBatch> {
         let (started, spent) = (Instant::now(), self.spent.entry(key.namespace.clone()).or_default());
         if *spent >= MAX_TIME_PER_NAMESPACE || self.backoff.is_waiting(key, started) {
             return None;
@@ -63,7 +68,7 @@ impl HpaEvaluator {
 
 /// Evaluates all HorizontalPodAutoscalers periodically, until the future is dropped.
 pub async fn run(leader: LeaderContext, term: Term) {
-    let evaluator = std::sync::Mutex::new(HpaEvaluator::default());
+    let evaluator = std::sync::Mutex::new(HpaControllerRunner::default());
     let evaluator = || evaluator.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     for round in 0u64.. {
         tokio::time::sleep(SYNC_INTERVAL).await;
@@ -105,7 +110,7 @@ async fn collect_samples(leader: &LeaderContext, namespaces: BTreeSet<String>) -
     let (nodes, flows) = tokio::join!(usages, leader.usages.traffic(""));
     let pods =
         nodes.into_iter().flat_map(|node| node.pods).filter(|pod| namespaces.contains(&pod.namespace)).map(|pod| {
-            let containers = pod.containers.into_iter().map(|(name, used)| ContainerUsage {
+            let containers = pod.containers.into_iter().map(|(name, used)| ContainerResourceUsage {
                 name,
                 cpu_millis: used.cpu_nanos as f64 / 1e6,
                 memory_bytes: used.memory_bytes as f64,

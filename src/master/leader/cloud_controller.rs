@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::context::MasterContext;
-use crate::grpc::cluster::ClusterGrpcService;
+use crate::grpc::cluster::ClusterAdminGrpcService;
 use crate::grpc::join_checks;
 use crate::status;
 use crate::storage::records;
@@ -52,7 +52,7 @@ pub async fn run(shared: Arc<MasterContext>, cloud: control::cloud::CloudSetting
 /// Gives the cloud controller access to this master's clock, members, node heartbeats and join tokens.
 struct MasterCloudControllerAdapter {
     shared: Arc<MasterContext>,
-    settings: Arc<control::ControlSettings>,
+    settings: Arc<control::ControllerAndAdmissionConfig>,
     started: (jiff::Timestamp, Instant),
     /// The members that do not respond to status requests, by ID, with the time of the first failure.
     unresponsive_since: Mutex<BTreeMap<u64, Instant>>,
@@ -149,7 +149,7 @@ impl cloud::CloudControllerDependencies for MasterCloudControllerAdapter {
         tracing::warn!(name = member.name, silent = ?member.unresponsive_for, "removing a master that is dead, outdated or surplus");
         let done = match member.is_leader {
             true => self.shared.consensus.transfer_leader(0).await.map_err(|error| error.to_string()),
-            false => ClusterGrpcService(self.shared.clone())
+            false => ClusterAdminGrpcService(self.shared.clone())
                 .remove_member(member.id)
                 .await
                 .map_err(|status| status.message().to_owned()),

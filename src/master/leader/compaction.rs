@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use replica::{Error, Term};
-use state::{Command, CommandOp, CompactHistoryOp, Revision, op};
+use state::{Command, CompactHistoryOp, Revision, StoreTransactionOp, op};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
@@ -70,7 +70,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         drop(state);
         for revision in steps(compacted, target.unwrap_or(0)) {
             let command = Command {
-                ops: vec![CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) }],
+                ops: vec![StoreTransactionOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) }],
                 ..Command::default()
             };
             match leader.propose(term, command).await {
@@ -93,15 +93,15 @@ fn steps(from: Revision, to: Revision) -> impl Iterator<Item = Revision> {
 
 #[cfg(test)]
 mod tests {
-    use replica::{Replica, memory};
-    use state::{Key, PutOp, RecordHeader};
+    use replica::{ReplicatedStoreHandle, memory};
+    use state::{Key, PutObjectOp, StoredObjectIndexedMetadata};
     use tokio_util::task::AbortOnDropHandle;
 
     use super::super::tests::leader;
     use super::*;
 
     /// Starts the compaction loop on an in-memory replica with the given limits.
-    fn start_compaction(history: Duration, history_bytes: u64) -> (Replica, AbortOnDropHandle<()>) {
+    fn start_compaction(history: Duration, history_bytes: u64) -> (ReplicatedStoreHandle, AbortOnDropHandle<()>) {
         let replica = memory::start();
         let mut leader = leader(replica.clone());
         (leader.store_limits.history, leader.store_limits.history_bytes) = (history, history_bytes);
@@ -118,12 +118,13 @@ mod tests {
     }
 
     /// Writes a new version of one object and returns its revision.
-    async fn write(replica: &Replica, bytes: usize) -> Revision {
-        let header = RecordHeader { uid: "u".into(), ..RecordHeader::default() };
+    async fn write(replica: &ReplicatedStoreHandle, bytes: usize) -> Revision {
+        let header = StoredObjectIndexedMetadata { uid: "u".into(), ..StoredObjectIndexedMetadata::default() };
         // The body must differ, because an identical write creates no new version.
         let body = format!("{:bytes$}", replica.local_state().revision());
-        let put = PutOp { key: Key::node("n1"), header, body: body.into_bytes().into(), ..PutOp::default() };
-        let outcome = replica.propose(Command { ops: vec![CommandOp::put(put)], ..Command::default() }).await;
+        let put =
+            PutObjectOp { key: Key::node("n1"), header, body: body.into_bytes().into(), ..PutObjectOp::default() };
+        let outcome = replica.propose(Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }).await;
         outcome.expect("an outcome").revision
     }
 

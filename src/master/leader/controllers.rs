@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use control::Controller;
-use control::admission::{AdmittedReconcilePlan, WriteAdmissionRejection};
+use control::admission::{ReconcilePlanAdmissionResult, WriteAdmissionRejection};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use replica::{Error, Term};
@@ -139,7 +139,7 @@ async fn execute_plan(
     reconciled: ReconcileResult,
 ) -> ReconcilePlanExecutionResult {
     let ReconcileResult { item, plan, not_before, .. } = reconciled;
-    let Some(AdmittedReconcilePlan { commands, requeue_after, rejection }) = plan.await else {
+    let Some(ReconcilePlanAdmissionResult { commands, requeue_after, rejection }) = plan.await else {
         let (state, mut context) = (leader.replica.local_state(), leader.context());
         let event = block_in_place(|| panic_event(&state, &item.1, name, &mut context));
         drop(state);
@@ -179,9 +179,9 @@ async fn execute_plan(
 mod tests {
     use std::sync::{Arc, Mutex};
 
-    use control::Plan;
+    use control::ReconcilePlan;
     use control::object::record;
-    use replica::{Replica, memory};
+    use replica::{ReplicatedStoreHandle, memory};
     use serde_json::json;
     use state::{Command, Key, State};
 
@@ -194,9 +194,9 @@ mod tests {
     fn create(resource: &str, namespace: &str, name: &str) -> Command {
         let uid = format!("{resource}/{namespace}/{name}");
         let object = json!({ "metadata": { "name": name, "namespace": namespace, "uid": uid } });
-        let kind = objects::Kinds::builtin().by_resource("", resource).expect("a kind");
+        let kind = objects::ServedKindSet::builtin().by_resource("", resource).expect("a kind");
         Command {
-            ops: vec![state::CommandOp::put(record::put(kind, &object).expect("a record"))],
+            ops: vec![state::StoreTransactionOp::put(record::put(kind, &object).expect("a record"))],
             ..Command::default()
         }
     }
@@ -214,7 +214,7 @@ mod tests {
             if key.name == "slow" {
                 drop(SLOW.lock());
             }
-            let mut plan = Plan::default();
+            let mut plan = ReconcilePlan::default();
             let account = json!({ "metadata": { "name": key.name, "namespace": key.namespace } });
             plan.create(("", "serviceaccounts"), account, cx);
             Ok(plan)
@@ -227,7 +227,7 @@ mod tests {
     }];
 
     /// Creates the given ConfigMaps and their namespaces.
-    async fn write(replica: &Replica, config_maps: &[(&str, &str)]) {
+    async fn write(replica: &ReplicatedStoreHandle, config_maps: &[(&str, &str)]) {
         for (namespace, name) in config_maps {
             for command in [create("namespaces", "", namespace), create("configmaps", namespace, name)] {
                 assert_eq!(replica.propose(command).await.expect("an outcome").rejection, None);
@@ -235,18 +235,18 @@ mod tests {
         }
     }
 
-    async fn wait_for(replica: &Replica, holds: impl Fn(&State) -> bool) {
+    async fn wait_for(replica: &ReplicatedStoreHandle, holds: impl Fn(&State) -> bool) {
         let mut applied = replica.applied();
         let waited =
             tokio::time::timeout(Duration::from_secs(60), applied.wait_for(|_| holds(&replica.local_state()))).await;
         waited.expect("in time").expect("the replica lives");
     }
 
-    async fn wait_until_reconciled(replica: &Replica, namespace: &str, name: &str) {
+    async fn wait_until_reconciled(replica: &ReplicatedStoreHandle, namespace: &str, name: &str) {
         wait_for(replica, |state| state.get(&Key::new("", "serviceaccounts", namespace, name)).is_some()).await;
     }
 
-    fn start(replica: &Replica) -> tokio_util::task::AbortOnDropHandle<()> {
+    fn start(replica: &ReplicatedStoreHandle) -> tokio_util::task::AbortOnDropHandle<()> {
         let (choices, settings) = tokio::sync::watch::channel(Arc::default());
         let leader = LeaderContext { settings, ..leader(replica.clone()) };
         tokio_util::task::AbortOnDropHandle::new(tokio::spawn(async move {
@@ -293,7 +293,7 @@ mod tests {
                 "spec": { "replicas": 1, "selector": { "matchLabels": labels }, "template": template },
             });
             let put = record::put(&objects::kinds::builtin::REPLICA_SET, &set).expect("a record");
-            let command = Command { ops: vec![state::CommandOp::put(put)], ..Command::default() };
+            let command = Command { ops: vec![state::StoreTransactionOp::put(put)], ..Command::default() };
             assert_eq!(replica.propose(command).await.expect("an outcome").rejection, None);
         }
         let all = control::controllers::ALL;

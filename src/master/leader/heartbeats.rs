@@ -12,17 +12,17 @@ use super::reachability::PodReachabilityTracker;
 /// The time of each node's last heartbeat. Every master records the heartbeats of its own sessions, and the leader also
 /// records those that other masters report.
 #[derive(Clone, Debug, Default)]
-pub struct NodeHeartbeats(Arc<Mutex<BTreeMap<String, LastHeartbeat>>>, PodReachabilityTracker);
+pub struct NodeHeartbeats(Arc<Mutex<BTreeMap<String, LastNodeHeartbeat>>>, PodReachabilityTracker);
 
 /// The time of a node's last heartbeat, or the start of its initial grace period.
 #[derive(Clone, Copy, Debug)]
-struct LastHeartbeat {
+struct LastNodeHeartbeat {
     at: Instant,
     /// Whether no heartbeat has been received yet, so that `at` is the start of a grace period given by the leader.
     assumed: bool,
 }
 
-impl LastHeartbeat {
+impl LastNodeHeartbeat {
     fn assumed(at: Instant) -> Self {
         Self { at, assumed: true }
     }
@@ -42,7 +42,7 @@ impl NodeHeartbeats {
         match map.get_mut(node) {
             Some(known) if !known.assumed => known.at = at.max(known.at),
             _ => {
-                map.insert(node.to_owned(), LastHeartbeat { at, assumed: false });
+                map.insert(node.to_owned(), LastNodeHeartbeat { at, assumed: false });
             }
         }
     }
@@ -86,7 +86,8 @@ impl NodeHeartbeats {
     pub fn start_grace_period(&self, state: &State) {
         let now = Instant::now();
         let mut map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *map = state.list("", "nodes", None).map(|(key, _)| (key.name.clone(), LastHeartbeat::assumed(now))).collect();
+        *map =
+            state.list("", "nodes", None).map(|(key, _)| (key.name.clone(), LastNodeHeartbeat::assumed(now))).collect();
     }
 
     /// Starts a grace period for newly created nodes and drops deleted ones.
@@ -96,7 +97,7 @@ impl NodeHeartbeats {
         map.retain(|node, _| state.get(&state::Key::node(node)).is_some());
         for (key, _) in state.list("", "nodes", None) {
             if !map.contains_key(&key.name) {
-                map.insert(key.name.clone(), LastHeartbeat::assumed(now));
+                map.insert(key.name.clone(), LastNodeHeartbeat::assumed(now));
             }
         }
     }
@@ -135,7 +136,7 @@ mod tests {
     async fn the_initial_grace_period_does_not_count_as_a_heartbeat() {
         let heartbeats = NodeHeartbeats::default();
         let grace = Duration::from_secs(5);
-        heartbeats.0.lock().unwrap().insert("node-1".into(), LastHeartbeat::assumed(Instant::now()));
+        heartbeats.0.lock().unwrap().insert("node-1".into(), LastNodeHeartbeat::assumed(Instant::now()));
         assert!(heartbeats.ages_after_grace_ms(grace).is_empty(), "omitted during the grace period");
         tokio::time::advance(Duration::from_secs(6)).await;
         assert_eq!(heartbeats.ages_after_grace_ms(grace)["node-1"], 6000, "then silent");

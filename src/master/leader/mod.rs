@@ -36,28 +36,28 @@ mod worker;
 
 use std::sync::Arc;
 
-use control::admission::{self, AdmittedWrites};
-use control::{ControlSettings, ReconcileContext, ReconcileRandomSeedGenerator, WriteIntent};
+use control::admission::{self, AdmittedCommandsAndRejections};
+use control::{ControllerAndAdmissionConfig, PreAdmissionWriteBatch, ReconcileContext, ReconcileRandomSeedGenerator};
 use futures::StreamExt as _;
-use replica::{Error, Replica, Term};
-use state::{Command, StateCommandOutcome};
+use replica::{Error, ReplicatedStoreHandle, Term};
+use state::{Command, StateMachineCommandOutcome};
 use tokio::sync::watch;
 
 pub use heartbeats::NodeHeartbeats;
 pub(crate) use panic_isolation::count_panic;
 pub use reachability::PodReachabilityTracker;
-pub use tasks::LeaderTask;
+pub use tasks::LeaderOnlyBackgroundTask;
 pub(crate) use tasks::all_tasks;
 
-use crate::StoreLimits;
+use crate::ClusterStoreSizeLimits;
 
 /// The dependencies of the loops that run on the leader. Each loop gets a clone.
 #[derive(Clone)]
 pub struct LeaderContext {
     /// The replicated state that the loops read and propose to.
-    pub replica: Replica,
+    pub replica: ReplicatedStoreHandle,
     /// The cluster settings and the masters' addresses. A change triggers a resync of every controller.
-    pub settings: watch::Receiver<Arc<ControlSettings>>,
+    pub settings: watch::Receiver<Arc<ControllerAndAdmissionConfig>>,
     /// The time of each node's last heartbeat, as received by any master.
     pub heartbeats: NodeHeartbeats,
     /// The wall clock.
@@ -65,7 +65,7 @@ pub struct LeaderContext {
     /// The source of random seeds. Every reconcile draws one.
     pub seeds: Arc<ReconcileRandomSeedGenerator>,
     /// The limits for history compaction and the store quota.
-    pub store_limits: StoreLimits,
+    pub store_limits: ClusterStoreSizeLimits,
     /// The source of resource usage and traffic metrics for the autoscaler.
     pub usages: Arc<dyn apiserver::ResourceUsageSource>,
 }
@@ -78,9 +78,13 @@ impl LeaderContext {
     }
 
     /// Passes the intents of the loop `component` through the write path, and logs those that are rejected.
-    async fn admit(&self, component: &'static str, intents: Vec<WriteIntent>) -> AdmittedWrites {
+    async fn admit(
+        &self,
+        component: &'static str,
+        intents: Vec<PreAdmissionWriteBatch>,
+    ) -> AdmittedCommandsAndRejections {
         if intents.is_empty() {
-            return AdmittedWrites::default();
+            return AdmittedCommandsAndRejections::default();
         }
         let (state, mut context) = (self.replica.local_state(), self.context());
         let admitted = panic_isolation::poll_in_place(admission::admit_all(intents, component, &state, &mut context));
@@ -94,14 +98,14 @@ impl LeaderContext {
         &self,
         term: Term,
         component: &'static str,
-        intents: Vec<WriteIntent>,
-    ) -> Vec<Result<StateCommandOutcome, Error>> {
+        intents: Vec<PreAdmissionWriteBatch>,
+    ) -> Vec<Result<StateMachineCommandOutcome, Error>> {
         self.propose_all(term, self.admit(component, intents).await.commands).await
     }
 
     /// Proposes a command in `term` without forwarding it. If the outcome is unknown, waits until the command has been
     /// applied or never will be, so that the same change is not planned twice.
-    async fn propose(&self, term: Term, mut command: Command) -> Result<StateCommandOutcome, Error> {
+    async fn propose(&self, term: Term, mut command: Command) -> Result<StateMachineCommandOutcome, Error> {
         command.term = term;
         command.time_ms = (self.now)().as_millisecond();
         match self.replica.propose_as_leader(term, command).await {
@@ -114,7 +118,7 @@ impl LeaderContext {
 
     /// Proposes commands concurrently and in order, with few enough in flight that other writes do not queue behind
     /// them for long.
-    async fn propose_all(&self, term: Term, commands: Vec<Command>) -> Vec<Result<StateCommandOutcome, Error>> {
+    async fn propose_all(&self, term: Term, commands: Vec<Command>) -> Vec<Result<StateMachineCommandOutcome, Error>> {
         futures::stream::iter(commands)
             .map(|command| self.propose(term, command))
             .buffered(MAX_CONCURRENT_PROPOSALS)
@@ -155,15 +159,15 @@ mod tests {
 
     use super::*;
 
-    pub fn leader(replica: Replica) -> LeaderContext {
+    pub fn leader(replica: ReplicatedStoreHandle) -> LeaderContext {
         LeaderContext {
             usages: Arc::new(()),
             replica,
-            settings: watch::channel(Arc::new(ControlSettings::default())).1,
+            settings: watch::channel(Arc::new(ControllerAndAdmissionConfig::default())).1,
             heartbeats: NodeHeartbeats::default(),
             now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
             seeds: Arc::new(ReconcileRandomSeedGenerator::new(1)),
-            store_limits: StoreLimits::default(),
+            store_limits: ClusterStoreSizeLimits::default(),
         }
     }
 

@@ -26,8 +26,9 @@ fn monitor_period(grace: Duration) -> Duration {
     (grace / 4).clamp(MIN_MONITOR_PERIOD, MAX_MONITOR_PERIOD)
 }
 
-/// The nodes that the state records as Unknown or restarting. Only a live kubelet ends either, and its write can reach the
-/// leader before its master's next report of heartbeats. Without this, the leader would mark such a node Unknown on its return.
+/// The nodes that the state records as Unknown or restarting. Only a live kubelet ends either, and its write can reach
+/// the leader before its master's next report of heartbeats. Without this, the leader would mark such a node Unknown on
+/// its return.
 #[derive(Default)]
 struct UnknownOrRestartingNodes {
     unknown: BTreeSet<String>,

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use control::object::{event, record};
-use control::{ReconcileContext, WriteIntent};
+use control::{PreAdmissionWriteBatch, ReconcileContext};
 use state::{Key, State};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
@@ -33,7 +33,12 @@ pub fn count_panic(component: &'static str, item: impl std::fmt::Display) {
 
 /// Returns the intent to record a Warning Event for an object that made `source` panic. Returns `None` if the Event
 /// exists or the object does not.
-pub fn panic_event(state: &State, key: &Key, source: &'static str, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+pub fn panic_event(
+    state: &State,
+    key: &Key,
+    source: &'static str,
+    cx: &mut ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
     // An Event about an Event could cause the same panic in an endless loop.
     let current = state.get(key).filter(|_| key.resource != "events")?;
     let message = "An internal error occurred while this object was processed, and it will be retried. This is a bug \
@@ -44,14 +49,14 @@ pub fn panic_event(state: &State, key: &Key, source: &'static str, cx: &mut Reco
 
 /// The objects that recently caused a panic, each with an exponential back-off.
 #[derive(Default)]
-pub struct PanicBackoff(BTreeMap<Key, PanicRetrySchedule>);
+pub struct PerObjectPanicBackoff(BTreeMap<Key, PanicRetrySchedule>);
 
 struct PanicRetrySchedule {
     at: Instant,
     delay: Duration,
 }
 
-impl PanicBackoff {
+impl PerObjectPanicBackoff {
     /// Records a panic, and doubles the object's delay.
     pub fn record(&mut self, key: Key, now: Instant) {
         self.0.retain(|_, retry| now < retry.at + MAX_BACKOFF);
@@ -107,7 +112,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_delay_doubles_with_each_panic_of_the_same_object() {
-        let (mut backoff, key, mut now) = (PanicBackoff::default(), Key::node("a"), Instant::now());
+        let (mut backoff, key, mut now) = (PerObjectPanicBackoff::default(), Key::node("a"), Instant::now());
         for seconds in [10, 20, 40, 80, 160, 320, 600, 600] {
             backoff.record(key.clone(), now);
             assert!(backoff.is_waiting(&key, now) && !backoff.is_waiting(&Key::node("b"), now));

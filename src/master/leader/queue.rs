@@ -2,8 +2,8 @@
 //! timer.
 //!
 //! Work is divided into flows: one for each namespace, and one for each controller's cluster-scoped keys. A flow runs
-//! one [`Batch`] at a time, so a slow namespace occupies one worker. Of the flows that have work, the one that has cost
-//! least goes next (start-time fair queueing). A flow with many or large proposals in flight waits for them.
+//! one [`ReconcileBatch`] at a time, so a slow namespace occupies one worker. Of the flows that have work, the one that
+//! has cost least goes next (start-time fair queueing). A flow with many or large proposals in flight waits for them.
 //!
 //! **Invariant:** a key is in flight at most once, and is reconciled again only after it was marked done. A key that is
 //! enqueued while in flight becomes ready at that point.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use replica::{Error, Term};
-use state::{Command, CommandOp, SetStoreSizeQuotaOp, op};
+use state::{Command, SetStoreSizeQuotaOp, StoreTransactionOp, op};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -31,7 +31,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         }
         drop(state);
         let command = Command {
-            ops: vec![CommandOp { kind: Some(op::OpKind::SetQuota(SetStoreSizeQuotaOp { bytes })) }],
+            ops: vec![StoreTransactionOp { kind: Some(op::OpKind::SetQuota(SetStoreSizeQuotaOp { bytes })) }],
             ..Command::default()
         };
         match leader.propose(term, command).await {

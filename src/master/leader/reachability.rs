@@ -4,14 +4,14 @@
 //! leader: suspects ─▶ every master ─▶ a few of its Ready nodes ─▶ ICMP echo to the pods ─▶ results ─▶ leader
 //! ```
 //!
-//! **Invariant:** pods count as unreachable only if some node tried and failed, and no node succeeded for a whole grace period.
-//! A lack of results is never evidence, so trouble in the control plane cannot make a healthy node look dead.
+//! **Invariant:** pods count as unreachable only if some node tried and failed, and no node succeeded for a whole grace
+//! period. A lack of results is never evidence, so trouble in the control plane cannot make a healthy node look dead.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use control::ControlSettings;
+use control::ControllerAndAdmissionConfig;
 use control::node::node_health;
 use control::object::header::NodeHeader;
 use rpc::pb;
@@ -57,7 +57,8 @@ impl PodReachabilityTracker {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records ping results and returns the targets to ping next. Results for nodes that are no longer suspected are ignored.
+    /// Records ping results and returns the targets to ping next. Results for nodes that are no longer suspected are
+    /// ignored.
     pub fn exchange(&self, results: &[pb::PingResult]) -> Vec<pb::PingTarget> {
         let (now, mut suspects) = (Instant::now(), self.suspects());
         for result in results {
@@ -83,7 +84,7 @@ impl PodReachabilityTracker {
         &self,
         state: &State,
         heartbeat_age_ms: &BTreeMap<String, u64>,
-        settings: &ControlSettings,
+        settings: &ControllerAndAdmissionConfig,
     ) -> BTreeMap<String, bool> {
         let (now, mut suspects) = (Instant::now(), self.suspects());
         let mut previous = std::mem::take(&mut *suspects);

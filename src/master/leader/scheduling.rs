@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::LeaderContext;
-use super::panic_isolation::{PanicBackoff, block_in_place, count_panic, panic_event};
+use super::panic_isolation::{PerObjectPanicBackoff, block_in_place, count_panic, panic_event};
 
 /// The source of the Events that this loop records.
 const COMPONENT: &str = "default-scheduler";
@@ -32,7 +32,7 @@ const MAX_PANICS_PER_NAMESPACE: usize = 3;
 #[derive(Default)]
 struct PanicIsolatedScheduler {
     scheduler: Scheduler,
-    backoff: PanicBackoff,
+    backoff: PerObjectPanicBackoff,
     /// The time at which the earliest panic back-off ends.
     retry_at: Option<Instant>,
 }
@@ -71,7 +71,7 @@ impl PanicIsolatedScheduler {
 }
 
 /// Returns the objects that are in panic back-off, and the Namespaces that have too many of them.
-fn excluded(backoff: &PanicBackoff, now: Instant) -> BTreeSet<Key> {
+fn excluded(backoff: &PerObjectPanicBackoff, now: Instant) -> BTreeSet<Key> {
     let (mut excluded, mut counts) = (BTreeSet::new(), BTreeMap::<&str, usize>::new());
     for (key, _) in backoff.waiting(now) {
         excluded.insert(key.clone());
@@ -159,7 +159,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_namespace_is_paused_only_after_several_of_its_pods_caused_a_panic() {
-        let (mut backoff, now) = (PanicBackoff::default(), Instant::now());
+        let (mut backoff, now) = (PerObjectPanicBackoff::default(), Instant::now());
         for (count, name) in (1..).zip(["a", "b", "c"]) {
             let pod = Key::new("", "pods", "tenant", name);
             backoff.record(pod.clone(), now);

@@ -10,40 +10,47 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use replica::{Replica, Term};
+use replica::{ReplicatedStoreHandle, Term};
 
 use super::cloud_controller;
 use super::panic_isolation::{RESTART_DELAY, count_panic};
 use crate::context::MasterContext;
 use crate::membership::versions::StateVersionUpgrader;
-use crate::pki::token_signing::ReplicatedTokenSigner;
+use crate::pki::token_signing::MasterServiceAccountSigner;
 use crate::pki::{ca_rotation, encryption_keys, token_secrets, token_signing};
 use crate::snapshot;
 
 /// Returns the leader-only tasks of a master. To add a task, add it here.
-pub(crate) fn all_tasks(shared: &Arc<MasterContext>, signer: Arc<ReplicatedTokenSigner>) -> Vec<LeaderTask> {
+pub(crate) fn all_tasks(
+    shared: &Arc<MasterContext>,
+    signer: Arc<MasterServiceAccountSigner>,
+) -> Vec<LeaderOnlyBackgroundTask> {
     let mut tasks = vec![
-        LeaderTask::state_version(StateVersionUpgrader::new(shared.clone())),
-        LeaderTask::new("encryption-keys", shared, |shared, _| encryption_keys::run(shared)),
-        LeaderTask::new("token-signing-keys", shared, |shared, _| token_signing::run(shared)),
-        LeaderTask::new("token-secrets", shared, move |shared, term| token_secrets::run(shared, signer.clone(), term)),
-        LeaderTask::new("certificate-authorities", shared, |shared, _| ca_rotation::run(shared)),
+        LeaderOnlyBackgroundTask::state_version(StateVersionUpgrader::new(shared.clone())),
+        LeaderOnlyBackgroundTask::new("encryption-keys", shared, |shared, _| encryption_keys::run(shared)),
+        LeaderOnlyBackgroundTask::new("token-signing-keys", shared, |shared, _| token_signing::run(shared)),
+        LeaderOnlyBackgroundTask::new("token-secrets", shared, move |shared, term| {
+            token_secrets::run(shared, signer.clone(), term)
+        }),
+        LeaderOnlyBackgroundTask::new("certificate-authorities", shared, |shared, _| ca_rotation::run(shared)),
     ];
     if let Some(cloud) = shared.config.settings.cloud.clone() {
-        let task =
-            LeaderTask::new("cloud", shared, move |shared, term| cloud_controller::run(shared, cloud.clone(), term));
+        let task = LeaderOnlyBackgroundTask::new("cloud", shared, move |shared, term| {
+            cloud_controller::run(shared, cloud.clone(), term)
+        });
         tasks.push(task.surviving_lease_lapses());
     }
     if let Some(config) = shared.config.automatic_snapshots.clone() {
-        let task =
-            LeaderTask::new("snapshots", shared, move |shared, term| snapshot::auto::run(shared, config.clone(), term));
+        let task = LeaderOnlyBackgroundTask::new("snapshots", shared, move |shared, term| {
+            snapshot::auto::run(shared, config.clone(), term)
+        });
         tasks.push(task.surviving_lease_lapses());
     }
     tasks
 }
 
 /// A background task that runs only while this member leads.
-pub struct LeaderTask {
+pub struct LeaderOnlyBackgroundTask {
     /// The name of the task in log lines.
     name: &'static str,
     /// Whether the task continues while the leader lease has lapsed, and stops only when the Raft term changes.
@@ -51,7 +58,7 @@ pub struct LeaderTask {
     start: Box<dyn Fn(Term) -> BoxFuture<'static, ()> + Send + Sync>,
 }
 
-impl LeaderTask {
+impl LeaderOnlyBackgroundTask {
     fn new<C: Send + Sync + 'static, F: Future<Output = ()> + Send + 'static>(
         name: &'static str,
         context: &Arc<C>,
@@ -72,7 +79,7 @@ impl LeaderTask {
     }
 
     /// Runs the task whenever this member leads. Returns when the replica stops; drop the future to stop earlier.
-    pub async fn run(self, replica: Replica) {
+    pub async fn run(self, replica: ReplicatedStoreHandle) {
         let mut leadership = replica.leadership();
         loop {
             let leading = leadership.wait_for(|now| now.leading.is_some()).await.map(|now| now.leading);
@@ -111,7 +118,7 @@ mod tests {
     async fn a_task_runs_only_while_leading_and_is_restarted_after_a_panic() {
         let (replica, controls) = memory::start_controlled(State::default());
         let starts = Arc::new(Mutex::new(Vec::new()));
-        let task = LeaderTask::new("test", &starts, |starts: Arc<Mutex<Vec<Term>>>, term| async move {
+        let task = LeaderOnlyBackgroundTask::new("test", &starts, |starts: Arc<Mutex<Vec<Term>>>, term| async move {
             starts.lock().expect("not poisoned").push(term);
             let count = starts.lock().expect("not poisoned").len();
             assert!(count > 1, "a bug");

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use control::admission::{self, AdmittedReconcilePlan, WriteAdmissionRejection};
+use control::admission::{self, ReconcilePlanAdmissionResult, WriteAdmissionRejection};
 use control::budget::{self, MAX_PLAN_BYTES};
 use control::object::query;
-use control::{Controller, WriteIntent};
+use control::{Controller, PreAdmissionWriteBatch};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use state::{ChangeEvent, Key, Revision, State};
+use state::{Key, ObjectChangeEvent, Revision, State};
 use tokio::time::Instant;
 
 use super::LeaderContext;
@@ -32,7 +32,7 @@ pub struct ReconcileResult {
     /// The key that was reconciled, with its controller's index.
     pub item: WorkItem,
     /// The admitted plan, or `None` after a panic. It is ready unless admission waits for a webhook.
-    pub plan: BoxFuture<'static, Option<AdmittedReconcilePlan>>,
+    pub plan: BoxFuture<'static, Option<ReconcilePlanAdmissionResult>>,
     /// The number of commands of the plan; an estimate while a webhook is awaited.
     pub commands: usize,
     /// The size of those commands, in bytes.
@@ -52,7 +52,7 @@ pub struct ReconcileBatchResult {
     /// The results of the keys that were reconciled.
     pub reconciled: Vec<ReconcileResult>,
     /// The Warning Events for objects whose event-to-key mapping panicked.
-    pub warnings: Vec<WriteIntent>,
+    pub warnings: Vec<PreAdmissionWriteBatch>,
     /// The revision of a resync that has replaced the flow's events, because they had been compacted.
     pub resynced_at: Option<Revision>,
 }
@@ -185,7 +185,8 @@ pub fn resync(controllers: &[Controller], state: &State) -> Vec<WorkItem> {
 fn resync_one_by_one(controller: &Controller, state: &State) -> Vec<Key> {
     let watched = query::all_objects(state).filter(|(key, _)| controller.watches(&key.group, &key.resource));
     let keys = watched.filter_map(|(key, record)| {
-        let event = ChangeEvent { revision: record.revision, key: key.clone(), old: None, new: Some(record.clone()) };
+        let event =
+            ObjectChangeEvent { revision: record.revision, key: key.clone(), old: None, new: Some(record.clone()) };
         catch_panic("controller", format_args!("{} {key}", controller.name), || (controller.keys)(state, &event))
     });
     BTreeSet::from_iter(keys.flatten()).into_iter().collect()

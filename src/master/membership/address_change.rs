@@ -9,7 +9,7 @@ use std::time::Duration;
 use consensus::raft::transport::MembershipChange;
 use consensus::{RaftMember, RaftPeerTransport as _};
 
-use super::error::MembershipError;
+use super::error::RaftMembershipError;
 use crate::context::MasterContext;
 use crate::grpc::peer_transport::GrpcPeerTransport;
 use crate::membership::{fence, maintenance};
@@ -32,13 +32,13 @@ pub async fn run(shared: Arc<MasterContext>) {
     }
 }
 
-async fn reconcile(shared: &MasterContext) -> Result<(), MembershipError> {
+async fn reconcile(shared: &MasterContext) -> Result<(), RaftMembershipError> {
     let own = maintenance::member(&shared.config);
     let members = Vec::from_iter(shared.consensus.members().into_iter().map(|known| known.member));
     let Some(recorded) = members.iter().find(|member| member.id == own.id) else { return Ok(()) };
     if *recorded != own {
         if fence::has_duplicate_at(shared, &recorded.peer_address).await {
-            return Err(MembershipError::Duplicate { address: recorded.peer_address.clone() });
+            return Err(RaftMembershipError::Duplicate { address: recorded.peer_address.clone() });
         }
         change_membership(shared, &own, &members).await?;
         tracing::info!(api = own.api_address, peer = own.peer_address, "recorded this master's new address");
@@ -52,7 +52,7 @@ async fn change_membership(
     shared: &MasterContext,
     own: &RaftMember,
     members: &[RaftMember],
-) -> Result<(), MembershipError> {
+) -> Result<(), RaftMembershipError> {
     if shared.replica.leadership().borrow().leading.is_some() {
         return Ok(shared.consensus.add_learner(own.clone()).await?);
     }
@@ -65,5 +65,5 @@ async fn change_membership(
             Err(_) => errors.push(format!("{}: timed out", other.name)),
         }
     }
-    Err(MembershipError::AddressNotAccepted(errors))
+    Err(RaftMembershipError::AddressNotAccepted(errors))
 }

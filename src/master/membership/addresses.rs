@@ -1,17 +1,17 @@
 //! The current Raft members and their addresses, published to nodes, joining machines and the leader's controllers.
 
-use consensus::{ConsensusNode, RaftMember};
+use consensus::{RaftMember, RaftMemberHandle};
 use rpc::pb::MemberInfo;
 use tokio::sync::watch;
 
 /// The addresses of the current masters. Clones are cheap and share the same list.
 #[derive(Clone)]
-pub struct MemberAddresses {
+pub struct MasterAddressList {
     members: watch::Sender<Vec<MemberInfo>>,
     api: watch::Sender<Vec<String>>,
 }
 
-impl MemberAddresses {
+impl MasterAddressList {
     /// Creates the list from the initial members.
     pub fn new(members: Vec<MemberInfo>) -> Self {
         let addresses = Self { members: watch::Sender::default(), api: watch::Sender::default() };
@@ -58,7 +58,7 @@ impl MemberAddresses {
 }
 
 /// Returns the current Raft members as protobuf messages.
-pub fn raft_members(consensus: &ConsensusNode) -> Vec<MemberInfo> {
+pub fn raft_members(consensus: &RaftMemberHandle) -> Vec<MemberInfo> {
     consensus.members().iter().map(|state| member_to_proto(&state.member)).collect()
 }
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use rpc::pb;
 use rpc::pki::{
-    ApiCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, DataEncryptionKeys,
-    NodeCertSubject, PeerCertSubject, PkiDir, files, kubeconfig, signing_request, unix_now,
+    ApiServerCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, DataEncryptionKeys,
+    NodeCertSubject, PkiDir, RaftPeerCertSubject, files, kubeconfig, signing_request, unix_now,
 };
 use rpc::token::JoinToken;
 
@@ -40,7 +40,7 @@ pub struct CreateClusterOptions {
     /// Name of the Node on this machine, if the machine also runs pods.
     pub node: Option<String>,
     /// Cluster settings, which determine the shared IP addresses in the API serving certificate.
-    pub settings: control::ControlSettings,
+    pub settings: control::ControllerAndAdmissionConfig,
     /// Validity periods of the new CAs and certificates.
     pub lifetimes: CertificateLifetimes,
 }
@@ -78,7 +78,7 @@ pub fn create(options: &CreateClusterOptions) -> Result<CreateClusterResult, Err
     )?;
     let api = local_certificates::issue_api(
         &issuers,
-        &ApiCertSubject {
+        &ApiServerCertSubject {
             member: FIRST_MEMBER,
             hosts: api_hosts(&options.advertise_api, &options.api_names),
             shared_ips: shared_ips(&options.settings),
@@ -243,7 +243,7 @@ pub fn join_instance<'a>(
             if !response.previous_secrets.is_empty() {
                 let keys: [String; 3] = serde_json::from_slice(&response.previous_secrets)
                     .map_err(|cause| Error::Rejected(format!("the master's response is invalid: {cause}")))?;
-                dir.write_rotation_keys(files::CaGeneration::Previous, Some(&keys))?;
+                dir.write_rotation_keys(files::NextOrPreviousCa::Previous, Some(&keys))?;
             }
             if !response.data_keys.is_empty() {
                 dir.write_data_keys(&DataEncryptionKeys::from_json(&response.data_keys)?)?;
@@ -281,8 +281,8 @@ pub fn join_instance<'a>(
     })
 }
 
-/// Checks, before a master joins, that it and the other masters can reach each other's peer port. Listens on `listen_peer`
-/// (`host:port`) meanwhile. Changes nothing, here or in the cluster.
+/// Checks, before a master joins, that it and the other masters can reach each other's peer port. Listens on
+/// `listen_peer` (`host:port`) meanwhile. Changes nothing, here or in the cluster.
 ///
 /// # Errors
 /// `Error::Rejected` names the closed port and the direction. Other errors are those of [`join`].
@@ -478,6 +478,6 @@ fn credential(certificate_pem: &str, key_pem: String) -> CertifiedKeyPem {
     CertifiedKeyPem { certificate_pem: certificate_pem.to_owned(), key_pem }
 }
 
-fn peer_name(cluster_id: &str, epoch: u64, member: u64) -> PeerCertSubject {
-    PeerCertSubject { cluster_id: cluster_id.to_owned(), epoch, member }
+fn peer_name(cluster_id: &str, epoch: u64, member: u64) -> RaftPeerCertSubject {
+    RaftPeerCertSubject { cluster_id: cluster_id.to_owned(), epoch, member }
 }

@@ -16,11 +16,11 @@ use consensus::recovery;
 use control::node::fencing_lease;
 use futures::future::BoxFuture;
 use rpc::pki::{
-    ApiCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, DataEncryptionKeys, NodeCertSubject,
-    PeerCertSubject, PkiDir, files, kubeconfig, unix_now,
+    ApiServerCertSubject, CaBundles, CertificateAuthorities, CertificateLifetimes, DataEncryptionKeys, NodeCertSubject,
+    PkiDir, RaftPeerCertSubject, files, kubeconfig, unix_now,
 };
 use serde::{Deserialize, Serialize};
-use state::{Command, CommandOp, Key, RaftEntryId, Revision, State};
+use state::{Command, Key, RaftEntryId, Revision, State, StoreTransactionOp};
 
 use crate::config::{MasterBootstrapFile, api_hosts, shared_ips};
 use crate::membership::bootstrap::write_kubeconfig;
@@ -66,7 +66,7 @@ pub struct SnapshotRestoreOptions {
     /// The highest epoch that this machine knows of; 0 for an empty machine.
     pub known_epoch: u64,
     /// Cluster settings, which determine the shared IP addresses in the API serving certificate.
-    pub settings: control::ControlSettings,
+    pub settings: control::ControllerAndAdmissionConfig,
     /// Validity periods of the certificates issued during the restore.
     pub lifetimes: CertificateLifetimes,
 }
@@ -134,9 +134,9 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
     if !manifest.data_keys.is_empty() {
         dir.write_data_keys(&DataEncryptionKeys::from_json(&manifest.data_keys)?)?;
     }
-    let peer = PeerCertSubject { cluster_id: header.cluster_id.clone(), epoch, member: member_id };
+    let peer = RaftPeerCertSubject { cluster_id: header.cluster_id.clone(), epoch, member: member_id };
     dir.write_credential(files::PEER, &local_certificates::issue_peer(&issuers, &peer, &options.lifetimes, seconds)?)?;
-    let api = ApiCertSubject {
+    let api = ApiServerCertSubject {
         member: member_id,
         hosts: api_hosts(&options.advertise_api, &options.api_names),
         shared_ips: shared_ips(&options.settings),
@@ -166,7 +166,7 @@ pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> R
         &header.cluster_id,
         member,
         state,
-        recovery::ClusterEpochStartPosition { at, revision_bump: ahead },
+        recovery::RecoveryEpochStartPosition { at, revision_bump: ahead },
         &commands,
     )?;
     let file =
@@ -202,7 +202,7 @@ fn register_local_node(
             return Ok(node.header.uid.clone());
         }
         // The machine has left and joined again since the snapshot was saved.
-        let ops = vec![CommandOp::delete(Key::node(name))];
+        let ops = vec![StoreTransactionOp::delete(Key::node(name))];
         commands.push(Command { ops, time_ms: now.as_millisecond(), ..Command::default() });
     }
     let uid = current_uid.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
@@ -267,13 +267,13 @@ pub fn recover(
     files::write_private(&data_dir.join(RECOVERY_MARKER_FILE), &marker)?;
 
     let dir = PkiDir::new(data_dir);
-    let peer = PeerCertSubject { cluster_id: cluster_id.to_owned(), epoch, member: member.id };
+    let peer = RaftPeerCertSubject { cluster_id: cluster_id.to_owned(), epoch, member: member.id };
     dir.write_credential(
         files::PEER,
         &local_certificates::issue_peer(&dir.authorities()?, &peer, lifetimes, now.as_second())?,
     )?;
     let beginning =
-        recovery::ClusterEpochStartPosition { at: offline.next_position(), revision_bump: state::EPOCH_REVISION_BUMP };
+        recovery::RecoveryEpochStartPosition { at: offline.next_position(), revision_bump: state::EPOCH_REVISION_BUMP };
     let mut commands = vec![records::remove_members(&offline.state, Some(member.id), now)];
     commands.extend(assume_leases_extended(&offline.state, now)?);
     let member_id = member.id;
@@ -302,7 +302,7 @@ pub fn complete_recovery(data_dir: &Path) -> Result<(), Error> {
 }
 
 /// The result of probing another member before a recovery.
-pub struct MemberProbeResult {
+pub struct PreRecoveryPeerProbeResult {
     /// The member that was probed.
     pub member: RaftMember,
     /// Whether the probed member is a Raft voter.
@@ -320,10 +320,10 @@ pub struct MemberProbeResult {
 /// Fails if the data directory does not hold a master's CA keys.
 pub fn probe_other_members<'a>(
     data_dir: &'a Path,
-    me: &'a PeerCertSubject,
+    me: &'a RaftPeerCertSubject,
     offline: &'a StoppedRaftMemberState,
     lifetimes: &'a CertificateLifetimes,
-) -> BoxFuture<'a, Result<Vec<MemberProbeResult>, Error>> {
+) -> BoxFuture<'a, Result<Vec<PreRecoveryPeerProbeResult>, Error>> {
     Box::pin(async move {
         let issuers = PkiDir::new(data_dir).authorities()?;
         let credential = local_certificates::issue_peer(&issuers, me, lifetimes, unix_now())?;
@@ -354,7 +354,12 @@ pub fn probe_other_members<'a>(
                 } else {
                     (alive, message)
                 };
-                MemberProbeResult { voter: offline.voters.contains(&member.id), member: member.clone(), alive, message }
+                PreRecoveryPeerProbeResult {
+                    voter: offline.voters.contains(&member.id),
+                    member: member.clone(),
+                    alive,
+                    message,
+                }
             }
         });
         Ok(futures::future::join_all(others).await)

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rpc::TlsIdentity;
+use rpc::AuthenticatedCertIdentity;
 use rpc::peer::RaftPeerClientPool;
 use rpc::pki::{files, inspect};
 
@@ -11,7 +11,7 @@ use crate::pki::trust::MasterCertificateManager;
 /// Creates and verifies proofs of the cluster epoch. A proof is a certificate signed by the peer CA, which only a
 /// master of that epoch holds: a node can relay it, but nobody can forge it.
 #[derive(Clone)]
-pub struct ClusterEpochProofAuthority {
+pub struct RecoveryEpochProofSigner {
     /// The CAs and this master's certificates, used to create and verify proofs.
     pub trust: Arc<MasterCertificateManager>,
     /// ID of this cluster. Proofs from other clusters are ignored.
@@ -20,7 +20,7 @@ pub struct ClusterEpochProofAuthority {
     pub peers: RaftPeerClientPool,
 }
 
-impl ClusterEpochProofAuthority {
+impl RecoveryEpochProofSigner {
     /// Returns the proof of this master's epoch: its peer certificate in PEM format.
     pub fn proof(&self) -> Vec<u8> {
         // An empty proof proves nothing. A missing certificate is reported elsewhere.
@@ -34,7 +34,7 @@ impl ClusterEpochProofAuthority {
             return;
         }
         match inspect::identity_of_pem(pem, &self.trust.bundles()) {
-            Ok(Some(TlsIdentity::Peer { cluster_id, epoch, .. })) if cluster_id == self.cluster_id => {
+            Ok(Some(AuthenticatedCertIdentity::Peer { cluster_id, epoch, .. })) if cluster_id == self.cluster_id => {
                 self.peers.record_epoch(epoch);
             }
             _ => tracing::debug!("ignoring an invalid epoch proof"),

@@ -3,7 +3,7 @@
 /// The failure of one attempt to join the Raft membership or to update this master's addresses in it. The caller
 /// retries.
 #[derive(Debug, thiserror::Error)]
-pub enum MembershipError {
+pub enum RaftMembershipError {
     /// This master was added as a learner, and can be promoted once it has received the log.
     #[error("admitted as a learner; waiting for the log")]
     AwaitingLog,

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensus::ConsensusNode;
+use consensus::RaftMemberHandle;
 use rpc::pb;
 use rpc::peer::{PeerRpcClient, RaftPeerClientPool, RaftPeerTrafficClass, epoch_of, is_removed};
 use rpc::pki::files;
@@ -85,7 +85,7 @@ pub async fn check_no_duplicate(peers: &RaftPeerClientPool, config: &Config) -> 
 /// # Errors
 /// Returns [`Error::Fenced`] if this data directory must not participate in Raft.
 pub async fn check_with_peers(
-    consensus: &ConsensusNode,
+    consensus: &RaftMemberHandle,
     peers: &RaftPeerClientPool,
     config: &Config,
 ) -> Result<(), Error> {
@@ -146,7 +146,7 @@ pub async fn check_with_peers(
 const SUPERSEDED_MARKER_FILE: &str = "overtaken.json";
 
 #[derive(serde::Serialize, serde::Deserialize)]
-struct SupersededEpochMarker {
+struct StaleRecoveryEpochMarker {
     epoch: u64,
 }
 
@@ -174,14 +174,14 @@ pub fn known_epoch(data_dir: &Path) -> Result<u64, Error> {
         Err(source) if source.kind() == std::io::ErrorKind::NotFound => return Ok(0),
         Err(source) => return Err(Error::File { path, source }),
     };
-    let known: SupersededEpochMarker = serde_json::from_slice(&bytes)
+    let known: StaleRecoveryEpochMarker = serde_json::from_slice(&bytes)
         .map_err(|cause| Error::Invalid(format!("{} is damaged: {cause}", path.display())))?;
     Ok(known.epoch)
 }
 
 fn record_superseding_epoch(config: &Config, epoch: u64) {
     let path = config.data_dir.join(SUPERSEDED_MARKER_FILE);
-    let written = serde_json::to_vec(&SupersededEpochMarker { epoch })
+    let written = serde_json::to_vec(&StaleRecoveryEpochMarker { epoch })
         .map_err(|cause| cause.to_string())
         .and_then(|bytes| files::write_private(&path, &bytes).map_err(|cause| cause.to_string()));
     if let Err(cause) = written {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensus::raft::transport::MembershipChange;
-use consensus::{MemberProgress, RaftMember, RaftPeerTransport};
-use control::ControlSettings;
+use consensus::{RaftMember, RaftMemberReplicationProgress, RaftPeerTransport};
+use control::ControllerAndAdmissionConfig;
 use rpc::pb::{self, MemberInfo};
 use rpc::peer::RaftPeerTrafficClass;
 use rpc::pki::{files, inspect};
@@ -16,7 +16,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-use super::error::MembershipError;
+use super::error::RaftMembershipError;
 use crate::config::{Config, MasterBootstrapFile};
 use crate::context::MasterContext;
 use crate::grpc::join::register_node;
@@ -43,7 +43,7 @@ const MAX_HEARTBEAT_AGE_MS: u64 = 10_000;
 /// Once a second, refreshes the member list and the leader's settings, and reports node heartbeats to the leader.
 pub async fn run(
     shared: Arc<MasterContext>,
-    settings: watch::Sender<Arc<ControlSettings>>,
+    settings: watch::Sender<Arc<ControllerAndAdmissionConfig>>,
     shutdown: CancellationToken,
 ) {
     let mut ticker = tokio::time::interval(SYNC_INTERVAL);
@@ -72,7 +72,10 @@ pub async fn run(
         settings.send_if_modified(|settings| {
             let differs = settings.root_ca_pem != root_ca_pem;
             if differs {
-                *settings = Arc::new(ControlSettings { root_ca_pem, ..ControlSettings::clone(settings) });
+                *settings = Arc::new(ControllerAndAdmissionConfig {
+                    root_ca_pem,
+                    ..ControllerAndAdmissionConfig::clone(settings)
+                });
             }
             differs
         });
@@ -90,7 +93,7 @@ pub async fn run(
 /// fails to resolve keeps its last address. Runs until the future is dropped.
 async fn resolve_periodically(
     mut addresses: watch::Receiver<Vec<String>>,
-    settings: watch::Sender<Arc<ControlSettings>>,
+    settings: watch::Sender<Arc<ControllerAndAdmissionConfig>>,
 ) {
     let mut known = std::collections::BTreeMap::<String, SocketAddr>::new();
     loop {
@@ -106,7 +109,8 @@ async fn resolve_periodically(
         settings.send_if_modified(|settings| {
             let differs = settings.masters != masters;
             if differs {
-                *settings = Arc::new(ControlSettings { masters, ..ControlSettings::clone(settings) });
+                *settings =
+                    Arc::new(ControllerAndAdmissionConfig { masters, ..ControllerAndAdmissionConfig::clone(settings) });
             }
             differs
         });
@@ -222,14 +226,14 @@ pub async fn become_voter(shared: Arc<MasterContext>, file: MasterBootstrapFile,
 }
 
 /// Makes one attempt to become a voter, and returns the reason if this master is not one yet.
-async fn try_become_voter(shared: &MasterContext, file: &MasterBootstrapFile) -> Result<(), MembershipError> {
+async fn try_become_voter(shared: &MasterContext, file: &MasterBootstrapFile) -> Result<(), RaftMembershipError> {
     let own = member(&shared.config);
     let begins = file.members.is_empty();
     if begins && !file.started {
         shared.consensus.initialize().await?;
         register_first_member(shared).await?;
     }
-    let current: Option<MemberProgress> =
+    let current: Option<RaftMemberReplicationProgress> =
         shared.consensus.members().into_iter().find(|known| known.member.id == own.id);
     match current {
         Some(known) if known.member != own => Ok(shared.consensus.add_learner(own).await?),
@@ -237,7 +241,7 @@ async fn try_become_voter(shared: &MasterContext, file: &MasterBootstrapFile) ->
         Some(_) => Ok(shared.consensus.promote(own.id).await?),
         None => {
             request_add_learner(shared, file, own).await?;
-            Err(MembershipError::AwaitingLog)
+            Err(RaftMembershipError::AwaitingLog)
         }
     }
 }
@@ -253,7 +257,7 @@ async fn request_add_learner(
     shared: &MasterContext,
     file: &MasterBootstrapFile,
     own: RaftMember,
-) -> Result<(), MembershipError> {
+) -> Result<(), RaftMembershipError> {
     let transport = GrpcPeerTransport::new(shared.peers.clone());
     let mut known: Vec<RaftMember> = file.members.iter().cloned().map(RaftMember::from).collect();
     let mut reasons = Vec::new();
@@ -275,11 +279,11 @@ async fn request_add_learner(
             }
         }
     }
-    Err(MembershipError::NotAdded(reasons))
+    Err(RaftMembershipError::NotAdded(reasons))
 }
 
 /// Registers the first member in the registry of member IDs, together with its machine's Node.
-async fn register_first_member(shared: &MasterContext) -> Result<(), MembershipError> {
+async fn register_first_member(shared: &MasterContext) -> Result<(), RaftMembershipError> {
     let state = shared.replica.read().await?;
     // The Node comes first: once a member is registered, a missing Node counts as deleted.
     if let Some((name, uid)) = local_node(shared)
@@ -305,7 +309,7 @@ async fn register_first_member(shared: &MasterContext) -> Result<(), MembershipE
 fn local_node(shared: &MasterContext) -> Option<(String, String)> {
     let pem = shared.trust.dir().credential(files::NODE).ok()?.certificate_pem;
     match inspect::identity_of_pem(&pem, &shared.trust.bundles()).ok()?? {
-        rpc::TlsIdentity::Node { name, uid, .. } => Some((name, uid)),
+        rpc::AuthenticatedCertIdentity::Node { name, uid, .. } => Some((name, uid)),
         _ => None,
     }
 }

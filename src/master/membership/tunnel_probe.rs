@@ -1,7 +1,8 @@
-//! Tests the UDP port of the pod network's tunnel, in both directions, between this master's node and a node that is about to join.
+//! Tests the UDP port of the pod network's tunnel, in both directions, between this master's node and a node that is
+//! about to join.
 //!
-//! The joiner listens on the port with an ordinary socket. Here the kernel's tunnel has the port, so a raw socket is used: it gets a
-//! copy of each packet that the firewall has let in.
+//! The joiner listens on the port with an ordinary socket. Here the kernel's tunnel has the port, so a raw socket is
+//! used: it gets a copy of each packet that the firewall has let in.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use replica::Replica;
-use state::{Command, CommandOp, RaiseStateVersionOp, op};
+use replica::ReplicatedStoreHandle;
+use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
 
 use crate::context::MasterContext;
 use crate::status;
@@ -22,7 +22,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The leader's task that raises the state machine version to the newest one that all members support.
 pub struct StateVersionUpgrader {
     /// The replica whose state version is raised.
-    pub replica: Replica,
+    pub replica: ReplicatedStoreHandle,
     /// The newest state version that this member supports.
     pub newest: u32,
     /// Asks every other member for the newest state version that it supports. `None` stands for a member that does not
@@ -61,7 +61,9 @@ impl StateVersionUpgrader {
             return IDLE_INTERVAL;
         };
         let command = Command {
-            ops: vec![CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version: target })) }],
+            ops: vec![StoreTransactionOp {
+                kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version: target })),
+            }],
             time_ms: (self.now)().as_millisecond(),
             ..Command::default()
         };

@@ -20,7 +20,7 @@ pub fn limit(resource: &str) -> (usize, &'static str) {
 
 /// The cost of one object in the network feed, counted against its namespace's budget.
 #[derive(Clone, Copy, PartialEq)]
-pub struct ProxyConfigObjectCost {
+pub struct ObjectProxyConfigSize {
     /// The revision at which the object was created. Older objects are admitted first.
     pub created: Revision,
     /// The object's cost, in the unit of its resource's limit.
@@ -29,7 +29,7 @@ pub struct ProxyConfigObjectCost {
 
 #[derive(Default)]
 struct ProxyConfigNamespaceUsage {
-    charges: BTreeMap<Key, ProxyConfigObjectCost>,
+    charges: BTreeMap<Key, ObjectProxyConfigSize>,
     total: usize,
     rejected: BTreeSet<Key>,
 }
@@ -44,7 +44,7 @@ pub struct ProxyConfigNamespaceBudget {
 
 impl ProxyConfigNamespaceBudget {
     /// Replaces the cost of an object. Returns whether it is admitted, which the next `reevaluate` may reverse.
-    pub fn charge(&mut self, key: &Key, charge: Option<ProxyConfigObjectCost>) -> bool {
+    pub fn charge(&mut self, key: &Key, charge: Option<ObjectProxyConfigSize>) -> bool {
         let id = (key.resource.clone(), key.namespace.clone());
         let account = self.accounts.entry(id.clone()).or_default();
         let old = match charge {

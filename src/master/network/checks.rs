@@ -8,8 +8,8 @@ use rpc::pb;
 use tokio::net::TcpStream;
 
 use crate::context::MasterContext;
-use crate::grpc::stream_relay::InterMasterPodStreamRelay;
-use crate::sessions::NodeStreamRelay as _;
+use crate::grpc::stream_relay::GrpcCrossMasterStreamRelay;
+use crate::sessions::CrossMasterStreamRelay as _;
 
 /// Timeout for a response from another node or master. The requesting node's own timeout is longer.
 const TIMEOUT: Duration = Duration::from_secs(4);
@@ -34,7 +34,7 @@ async fn probe_report(shared: &MasterContext, caller: &str, node: String) -> Opt
         Some(opened) => opened.ok()?,
         None => {
             let (peers, addresses) = (shared.peers.clone(), shared.addresses.clone());
-            InterMasterPodStreamRelay { member_id: shared.config.member_id, peers, addresses }
+            GrpcCrossMasterStreamRelay { member_id: shared.config.member_id, peers, addresses }
                 .open(open)
                 .await
                 .ok()??

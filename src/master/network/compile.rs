@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use control::ControlSettings;
+use control::ControllerAndAdmissionConfig;
 use control::network::{self, GROUP, SYSTEM_NAMESPACE};
 use control::object::header::PodHeader;
 use control::object::query;
@@ -19,9 +19,9 @@ use k8s_openapi::api::networking::v1::Ingress;
 use prost::Message as _;
 use rpc::pb::{self, feed_item::Item};
 use rpc::service_cost::{MAX_SERVICE_ENTRIES, ServiceNftablesRuleCost};
-use state::{ChangeEvent, Key, Record, Revision, State};
+use state::{Key, ObjectChangeEvent, Record, Revision, State};
 
-use super::budget::{self, ITEM_OVERHEAD_BYTES, ProxyConfigNamespaceBudget, ProxyConfigObjectCost};
+use super::budget::{self, ITEM_OVERHEAD_BYTES, ObjectProxyConfigSize, ProxyConfigNamespaceBudget};
 use super::hosts::{ConflictResolvedIngress, IngressHostConflictResolver, IngressWithHostClaims};
 use super::items;
 use super::policies::{MAX_POD_GROUPS, NetworkPolicyIndex};
@@ -88,7 +88,7 @@ pub struct NetworkObjectWarningEvent {
 /// The part of a Service's feed cost that does not depend on its endpoints.
 #[derive(Clone, Copy)]
 struct ServiceProxyConfigBaseCost {
-    item: ProxyConfigObjectCost,
+    item: ObjectProxyConfigSize,
     rules: ServiceNftablesRuleCost,
 }
 
@@ -102,7 +102,7 @@ pub struct ProxyNetworkConfigCompiler {
     pub revision: Revision,
     /// Warnings that the caller has not taken yet, by namespace.
     pub warnings: BTreeMap<String, Vec<NetworkObjectWarningEvent>>,
-    settings: Arc<ControlSettings>,
+    settings: Arc<ControllerAndAdmissionConfig>,
     budget: ProxyConfigNamespaceBudget,
     policies: NetworkPolicyIndex,
     hosts: IngressHostConflictResolver,
@@ -133,8 +133,8 @@ fn recount(counts: &mut BTreeMap<Key, usize>, key: &Key, change: impl FnOnce(usi
     (old == 0) != (new == 0)
 }
 
-fn byte_charge(current: &Record, bytes: usize) -> ProxyConfigObjectCost {
-    ProxyConfigObjectCost { created: current.created, cost: bytes + ITEM_OVERHEAD_BYTES }
+fn byte_charge(current: &Record, bytes: usize) -> ObjectProxyConfigSize {
+    ObjectProxyConfigSize { created: current.created, cost: bytes + ITEM_OVERHEAD_BYTES }
 }
 
 /// Returns a pod's IP addresses, separated by commas. The result is empty for a terminated or host-network pod.
@@ -147,7 +147,7 @@ fn addresses(pod: &Record) -> &str {
 }
 
 /// Returns whether a store event can change a network feed item.
-pub fn depends_on(event: &ChangeEvent) -> bool {
+pub fn depends_on(event: &ObjectChangeEvent) -> bool {
     match (event.key.group.as_str(), event.key.resource.as_str()) {
         ("", "pods") => {
             event.old.iter().chain(&event.new).any(|pod| !addresses(pod).is_empty())
@@ -161,7 +161,7 @@ pub fn depends_on(event: &ChangeEvent) -> bool {
 
 impl ProxyNetworkConfigCompiler {
     /// Compiles the whole network feed from the given state.
-    pub fn new(state: &State, settings: Arc<ControlSettings>) -> Self {
+    pub fn new(state: &State, settings: Arc<ControllerAndAdmissionConfig>) -> Self {
         let mut compiler = Self { revision: state.revision(), settings, ..Self::default() };
         compiler.items.set("cluster", Some(Item::Cluster(items::cluster(&compiler.settings))));
         for source in SOURCES {
@@ -218,7 +218,7 @@ impl ProxyNetworkConfigCompiler {
     }
 
     /// Charges an object to its namespace. Returns whether it is admitted.
-    fn admit(&mut self, key: &Key, charge: Option<ProxyConfigObjectCost>) -> bool {
+    fn admit(&mut self, key: &Key, charge: Option<ObjectProxyConfigSize>) -> bool {
         let is_admitted = self.budget.charge(key, charge);
         if !is_admitted {
             let (resource, (limit, unit)) = (&key.resource, budget::limit(&key.resource));
@@ -289,7 +289,7 @@ impl ProxyNetworkConfigCompiler {
             let cost = (item.encoded_len() + ITEM_OVERHEAD_BYTES) / BYTES_PER_ENTRY;
             self.services.insert(
                 key.clone(),
-                ServiceProxyConfigBaseCost { item: ProxyConfigObjectCost { created: current.created, cost }, rules },
+                ServiceProxyConfigBaseCost { item: ObjectProxyConfigSize { created: current.created, cost }, rules },
             );
             Some(Item::Service(item))
         });
@@ -308,7 +308,7 @@ impl ProxyNetworkConfigCompiler {
         }
         self.admit(
             key,
-            size.map(|size| ProxyConfigObjectCost {
+            size.map(|size| ObjectProxyConfigSize {
                 cost: size.item.cost + size.rules.entries(endpoints),
                 ..size.item
             }),
@@ -411,12 +411,12 @@ impl ProxyNetworkConfigCompiler {
 mod tests {
     use rand::{Rng as _, SeedableRng as _};
     use serde_json::json;
-    use state::{Command, CommandOp, RaftEntryId};
+    use state::{Command, RaftEntryId, StoreTransactionOp};
 
     use super::*;
 
     /// Generates a random write to one of a few objects that all refer to each other.
-    fn change(random: &mut rand::rngs::StdRng) -> CommandOp {
+    fn change(random: &mut rand::rngs::StdRng) -> StoreTransactionOp {
         let [namespace, name, one, other] = [(); 4].map(|()| ["a", SYSTEM_NAMESPACE][random.random_range(0..2)]);
         let (group, resource, mut object) = match random.random_range(0..7) {
             0 => ("", "namespaces", json!({})),
@@ -434,15 +434,15 @@ mod tests {
             5 => (GROUP, "ingressclasses", json!({"spec": {"controller": network::INGRESS_CONTROLLER}})),
             _ => ("", "secrets", json!({"data": {"tls.crt": "YQ==", "tls.key": "Yg=="}})),
         };
-        let kind = objects::Kinds::builtin().by_resource(group, resource).expect("a kind");
+        let kind = objects::ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
         let (uid, labels) =
             (record::key(kind, namespace, name).to_string(), json!({"is": one, "kubernetes.io/service-name": one}));
         object["metadata"] = json!({"namespace": namespace, "name": name, "uid": uid, "labels": labels});
         let put = record::put(kind, &object).expect("complete");
         if resource != "namespaces" && random.random_ratio(1, 3) {
-            CommandOp::delete(put.key)
+            StoreTransactionOp::delete(put.key)
         } else {
-            CommandOp::put(put)
+            StoreTransactionOp::put(put)
         }
     }
 

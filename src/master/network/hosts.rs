@@ -1,8 +1,8 @@
 //! Gives each Ingress host to the namespace that claimed it first, and removes it from the others. This module does no
 //! I/O.
 //!
-//! `control::network::ingress_claims` defines the claims. Proxies receive only the remaining routes and know nothing about
-//! claims.
+//! `control::network::ingress_claims` defines the claims. Proxies receive only the remaining routes and know nothing
+//! about claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 

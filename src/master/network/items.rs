@@ -9,7 +9,7 @@ use control::network::{self, DNS_SERVICE, INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use control::object::json::{at, entry, int, items, text};
 use k8s_openapi::api::core::v1::Service;
 use objects::meta;
-use objects::typed::TypedJson as _;
+use objects::typed::JsonConvertibleApiType as _;
 use rpc::pb;
 use serde_json::Value;
 
@@ -33,7 +33,7 @@ pub fn protocol(port: &Value) -> pb::Protocol {
 }
 
 /// Converts the cluster's network settings to their feed item.
-pub fn cluster(settings: &control::ControlSettings) -> pb::ClusterNetwork {
+pub fn cluster(settings: &control::ControllerAndAdmissionConfig) -> pb::ClusterNetwork {
     let forwardings = settings.network.dns_forwarders.0.iter().map(|(domain, servers)| pb::Forwarding {
         domain: domain.clone(),
         servers: servers.iter().map(ToString::to_string).collect(),
@@ -70,7 +70,7 @@ fn port(port: &Value) -> pb::Port {
 }
 
 /// Converts a Service to its feed item, dropping external IPs that the settings do not allow.
-pub fn service(service: &Value, settings: &network::NetworkSettings) -> pb::Service {
+pub fn service(service: &Value, settings: &network::ClusterNetworkSettings) -> pb::Service {
     let spec = &service["spec"];
     let builtin = match (meta::namespace(service), meta::name(service)) {
         // A Service with a selector is served by its pods, such as CoreDNS, instead of the built-in implementation.

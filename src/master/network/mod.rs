@@ -27,7 +27,7 @@ use std::sync::{Arc, Once};
 
 use control::object::event::{self, EventSpec};
 use control::object::record;
-use control::{ReconcileContext, WriteIntent};
+use control::{PreAdmissionWriteBatch, ReconcileContext};
 use rpc::pb;
 use state::{Key, Revision, State};
 use tokio::sync::{mpsc, watch};
@@ -37,7 +37,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::context::MasterContext;
 use crate::grpc::node::NodeGrpcService;
-use crate::sessions::{NodeWriteRateLimitClass, StoreQuotaAllowance};
+use crate::sessions::{NodeWriteRateLimitClass, StoreSizeQuotaTier};
 use compile::{NetworkObjectWarningEvent, ProxyNetworkConfigCompiler, ProxyNetworkConfigSnapshot};
 
 /// Maximum number of the feed compiler's Warning Events that wait to be written.
@@ -66,9 +66,9 @@ pub struct ProxyNetworkConfigPublisher {
 }
 
 /// The gRPC service through which node proxies follow the network feed and run health checks.
-pub struct NetworkGrpcService(Arc<ProxyNetworkConfigPublisher>);
+pub struct ProxyConfigGrpcService(Arc<ProxyNetworkConfigPublisher>);
 
-impl NetworkGrpcService {
+impl ProxyConfigGrpcService {
     /// Creates the network service. The feed is compiled only once the first proxy connects.
     pub fn new(shared: Arc<MasterContext>, shutdown: CancellationToken) -> Self {
         let (compiled, progress) = Default::default();
@@ -83,7 +83,7 @@ impl NetworkGrpcService {
 }
 
 #[tonic::async_trait]
-impl pb::network_server::Network for NetworkGrpcService {
+impl pb::network_server::Network for ProxyConfigGrpcService {
     type FollowStream = ReceiverStream<Result<pb::FeedUpdate, Status>>;
 
     async fn follow(
@@ -169,7 +169,7 @@ impl ProxyNetworkConfigPublisher {
                 event::record_event_once(&state, &record::parse(state.get(&key)?), &notice, &mut cx)
             });
             if let Ok(Some(event)) = event.await
-                && let Err(error) = self.shared.sessions.write_for_node(event, StoreQuotaAllowance::Normal).await
+                && let Err(error) = self.shared.sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await
             {
                 tracing::warn!(%error, reason, "failed to write an Event of the network feed");
             }
@@ -246,14 +246,14 @@ impl ProxyNetworkConfigPublisher {
                 && sessions.try_charge(node, NodeWriteRateLimitClass::Event, event.bytes() as usize)
             {
                 // Ignore errors: the proxy reports the problem again for as long as it lasts.
-                let _ = sessions.write_for_node(event, StoreQuotaAllowance::Normal).await;
+                let _ = sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await;
             }
             if !report.wireguard_key.is_empty() {
                 wireguard_key = report.wireguard_key;
             }
             if let Some(update) = sessions.record_wireguard_key(node, &wireguard_key) {
                 sessions
-                    .write_for_node(update, StoreQuotaAllowance::Normal)
+                    .write_for_node(update, StoreSizeQuotaTier::Normal)
                     .await
                     .ok()
                     .filter(|outcome| outcome.rejection.is_none())?;
@@ -264,7 +264,12 @@ impl ProxyNetworkConfigPublisher {
 
 /// Returns the intent to record a Warning Event for a proxy's problem. Identical problems from several nodes become
 /// one Event.
-fn problem_event(state: &State, node: &str, problem: &pb::Problem, cx: &mut ReconcileContext) -> Option<WriteIntent> {
+fn problem_event(
+    state: &State,
+    node: &str,
+    problem: &pb::Problem,
+    cx: &mut ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
     let key = match Vec::from_iter(problem.about.split('/'))[..] {
         ["service", namespace, name] => Key::new("", "services", namespace, name),
         ["policy", namespace, name] => Key::new(control::network::GROUP, "networkpolicies", namespace, name),

@@ -6,7 +6,7 @@ use control::network::{GROUP, INGRESS_CONTROLLER};
 use prost::Message as _;
 use rpc::pb::feed_item::Item;
 use serde_json::{Value, json};
-use state::{Command, CommandOp, RaftEntryId};
+use state::{Command, RaftEntryId, StoreTransactionOp};
 
 use super::*;
 
@@ -40,7 +40,7 @@ impl ProxyConfigCompilerFixture {
         cluster
     }
 
-    fn apply(&mut self, op: CommandOp) {
+    fn apply(&mut self, op: StoreTransactionOp) {
         let entry = RaftEntryId { term: 1, index: self.root.applied().index + 1 };
         let applied = self.root.apply(entry, &Command { ops: vec![op], ..Command::default() });
         assert_eq!(applied.outcome.rejection, None);
@@ -51,14 +51,14 @@ impl ProxyConfigCompilerFixture {
     fn store(&mut self, group: &str, resource: &str, mut object: Value) {
         object["metadata"]["uid"] =
             format!("{resource}/{}/{}", objects::meta::namespace(&object), objects::meta::name(&object)).into();
-        let kind = objects::Kinds::builtin().by_resource(group, resource).expect("a kind");
-        self.apply(CommandOp::put(record::put(kind, &object).expect("complete")));
+        let kind = objects::ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
+        self.apply(StoreTransactionOp::put(record::put(kind, &object).expect("complete")));
     }
 
     /// Creates or replaces an Ingress as the API does.
     fn admit(&mut self, name: &str, ingress: Value) {
         let (kind, mut object) =
-            (objects::Kinds::builtin().by_resource(GROUP, "ingresses").expect("a kind"), named(name, ingress));
+            (objects::ServedKindSet::builtin().by_resource(GROUP, "ingresses").expect("a kind"), named(name, ingress));
         let key = record::key(kind, objects::meta::namespace(&object), objects::meta::name(&object));
         let old = self.root.get(&key).map(|old| record::parse(old));
         let mut request = admission::AdmissionRequest {
@@ -134,13 +134,13 @@ fn a_host_passes_on_only_when_its_namespace_shares_or_releases_it() {
         cluster.admit(name, shop.clone());
     }
     let served = |cluster: &ProxyConfigCompilerFixture| ["a/shop", "c/shop"].map(|name| cluster.routes(name).len());
-    cluster.apply(CommandOp::delete(Key::new(GROUP, "ingresses", "b", "first")));
+    cluster.apply(StoreTransactionOp::delete(Key::new(GROUP, "ingresses", "b", "first")));
     assert_eq!((served(&cluster), cluster.routes("b/second").len()), ([0, 0], 1));
     let mut shared = shop;
     shared["metadata"]["annotations"] = json!({SHARE_ANNOTATION: "x, c"});
     cluster.admit("b/second", shared);
     assert_eq!(served(&cluster), [0, 1]);
-    cluster.apply(CommandOp::delete(Key::new(GROUP, "ingresses", "b", "second")));
+    cluster.apply(StoreTransactionOp::delete(Key::new(GROUP, "ingresses", "b", "second")));
     assert_eq!(served(&cluster), [1, 0]);
     cluster.warnings();
 }
@@ -204,7 +204,7 @@ fn a_policy_over_budget_allows_nothing_and_affects_no_other() {
     assert_eq!(cluster.warnings(), ["a/huge PolicyTooLarge", "a/more PolicyTooLarge"]);
     assert!(matches!(cluster.item("pod/a/wide"), Some(Item::Pod(peer)) if peer.groups.len() == 1));
     for name in ["first", "same"] {
-        cluster.apply(CommandOp::delete(Key::new(GROUP, "networkpolicies", "a", name)));
+        cluster.apply(StoreTransactionOp::delete(Key::new(GROUP, "networkpolicies", "a", name)));
     }
     assert_eq!(cluster.allowed("a/more"), 1);
 }
@@ -227,7 +227,7 @@ fn the_newest_services_of_a_namespace_over_budget_are_left_out() {
         |cluster: &ProxyConfigCompilerFixture| names.map(|name| cluster.item(&format!("service/{name}")).is_some());
     assert_eq!(served(&cluster), [true, true, true, true, false, true]);
     assert_eq!(cluster.warnings(), ["a/s1 NetworkLimitExceeded"]);
-    cluster.apply(CommandOp::delete(Key::new("discovery.k8s.io", "endpointslices", "a", "s5")));
+    cluster.apply(StoreTransactionOp::delete(Key::new("discovery.k8s.io", "endpointslices", "a", "s5")));
     assert_eq!(served(&cluster), [true; 6]);
 }
 
@@ -255,7 +255,7 @@ fn extreme_objects_compile_to_bounded_items_and_rules() {
                 object["spec"]["ingressClassName"] = "hactl".into();
             }
             let (before, entry) = (cluster.compiler.items.clone(), cluster.root.applied().index + 1);
-            let ops = vec![CommandOp::put(record::put(extreme.kind, &object).expect("complete"))];
+            let ops = vec![StoreTransactionOp::put(record::put(extreme.kind, &object).expect("complete"))];
             // Another object may hold the same address.
             cluster.root.apply(RaftEntryId { term: 1, index: entry }, &Command { ops, ..Command::default() });
             cluster.compiler.update(&cluster.root);

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use rpc::pb;
 use rpc::peer::RaftPeerTrafficClass;
-use rpc::pki::files::CaGeneration;
+use rpc::pki::files::NextOrPreviousCa;
 use rpc::pki::{CaBundles, CertificateAuthorities, PkiError, inspect};
 use state::State;
 use tokio::time::Instant;
@@ -26,7 +26,7 @@ use tonic::{Request, Status};
 
 use crate::context::MasterContext;
 use crate::pki::rotation_state::KeyRotationProgressReporter;
-use crate::pki::trust::CaGenerations;
+use crate::pki::trust::CaRotationKeySet;
 use crate::status;
 use crate::storage::records;
 
@@ -45,7 +45,7 @@ fn internal(error: &PkiError) -> Status {
 /// The CAs at one stage of a rotation, with the hashes by which masters and nodes report that they have reached it.
 #[derive(Clone)]
 struct CaRotationStage {
-    generations: CaGenerations,
+    generations: CaRotationKeySet,
     trust: String,
     signs_with: String,
     /// The fingerprint of the CA that signs node certificates.
@@ -53,7 +53,7 @@ struct CaRotationStage {
 }
 
 impl CaRotationStage {
-    fn new(generations: CaGenerations) -> Result<Self, PkiError> {
+    fn new(generations: CaRotationKeySet) -> Result<Self, PkiError> {
         let issuers = CertificateAuthorities::from_parts(&generations.bundles, &generations.keys)?;
         let node = inspect::certificates(&issuers.signing_certificates().node, "the node issuer")?;
         Ok(Self {
@@ -67,18 +67,18 @@ impl CaRotationStage {
     /// Returns the rotation stage that this master's files represent.
     fn local(shared: &MasterContext) -> Result<Self, PkiError> {
         let issuers = shared.trust.signing_cas();
-        Self::new(CaGenerations {
+        Self::new(CaRotationKeySet {
             bundles: issuers.bundles(),
             // Next keys that are already the signing keys were left behind by a crash.
-            next: shared.trust.other_keys(CaGeneration::Next)?.filter(|next| *next != issuers.keys_pem()),
+            next: shared.trust.other_keys(NextOrPreviousCa::Next)?.filter(|next| *next != issuers.keys_pem()),
             keys: issuers.keys_pem(),
-            previous: shared.trust.other_keys(CaGeneration::Previous)?,
+            previous: shared.trust.other_keys(NextOrPreviousCa::Previous)?,
         })
     }
 
     fn request(&self) -> Result<pb::InstallIssuersRequest, Status> {
         let json = |keys: &[String; 3]| serde_json::to_vec(keys).map_err(|error| Status::internal(error.to_string()));
-        let CaGenerations { bundles, keys, next, previous } = &self.generations;
+        let CaRotationKeySet { bundles, keys, next, previous } = &self.generations;
         Ok(pb::InstallIssuersRequest {
             peer_issuer_pem: bundles.peer.clone(),
             node_issuer_pem: bundles.node.clone(),
@@ -110,15 +110,15 @@ pub async fn rotate(shared: &MasterContext, progress: &KeyRotationProgressReport
             .map_err(|e| internal(&e))?;
         let bundles = current.bundles().union(&created.bundles()).map_err(|error| internal(&error))?;
         let next = Some(created.keys_pem());
-        stage = CaRotationStage::new(CaGenerations { bundles, keys: current.keys_pem(), next, previous: None })
+        stage = CaRotationStage::new(CaRotationKeySet { bundles, keys: current.keys_pem(), next, previous: None })
             .map_err(|error| internal(&error))?;
         progress.report("created new CAs".to_owned()).await;
     }
     if let Some(next) = stage.generations.next.clone() {
         roll_out(shared, progress, &stage).await?;
         progress.report("all masters and nodes trust the new CAs".to_owned()).await;
-        let CaGenerations { bundles, keys: previous, .. } = stage.generations;
-        stage = CaRotationStage::new(CaGenerations { bundles, keys: next, next: None, previous: Some(previous) })
+        let CaRotationKeySet { bundles, keys: previous, .. } = stage.generations;
+        stage = CaRotationStage::new(CaRotationKeySet { bundles, keys: next, next: None, previous: Some(previous) })
             .map_err(|error| internal(&error))?;
     }
     roll_out(shared, progress, &stage).await?;
@@ -146,8 +146,12 @@ pub async fn finish(shared: &MasterContext, progress: &KeyRotationProgressReport
     if current.are_rotating() {
         roll_out(shared, progress, &stage).await?;
     }
-    let final_stage =
-        CaGenerations { bundles: current.signing_certificates(), keys: current.keys_pem(), next: None, previous: None };
+    let final_stage = CaRotationKeySet {
+        bundles: current.signing_certificates(),
+        keys: current.keys_pem(),
+        next: None,
+        previous: None,
+    };
     let final_stage = CaRotationStage::new(final_stage).map_err(|error| internal(&error))?;
     roll_out(shared, progress, &final_stage).await?;
     progress.report("dropped the previous CAs".to_owned()).await;
@@ -273,7 +277,7 @@ pub async fn install_locally(shared: &MasterContext, request: pb::InstallIssuers
     let bundles =
         CaBundles { peer: request.peer_issuer_pem, node: request.node_issuer_pem, client: request.client_issuer_pem };
     let other = |json: &[u8]| if json.is_empty() { Ok(None) } else { keys(json).map(Some) };
-    let generations = CaGenerations {
+    let generations = CaRotationKeySet {
         bundles,
         keys: keys(&request.master_secrets)?,
         next: other(&request.next_secrets)?,
@@ -281,7 +285,7 @@ pub async fn install_locally(shared: &MasterContext, request: pb::InstallIssuers
     };
     let own = CaRotationStage::local(shared).map_err(|error| internal(&error))?;
     let requested = CaRotationStage::new(generations).map_err(|error| internal(&error))?;
-    let same = |a: &CaGenerations, b: &CaGenerations| a.next == b.next && a.previous == b.previous;
+    let same = |a: &CaRotationKeySet, b: &CaRotationKeySet| a.next == b.next && a.previous == b.previous;
     if own.trust == requested.trust
         && own.signs_with == requested.signs_with
         && same(&own.generations, &requested.generations)
@@ -373,7 +377,7 @@ mod tests {
                      signs: &CertificateAuthorities,
                      next: Option<&CertificateAuthorities>,
                      previous: Option<&CertificateAuthorities>| {
-            CaRotationStage::new(CaGenerations {
+            CaRotationStage::new(CaRotationKeySet {
                 bundles: bundles.clone(),
                 keys: signs.keys_pem(),
                 next: next.map(CertificateAuthorities::keys_pem),

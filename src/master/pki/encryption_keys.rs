@@ -15,7 +15,7 @@ use std::time::Duration;
 use control::object::encryption;
 use rpc::pb;
 use rpc::peer::RaftPeerTrafficClass;
-use state::{Command, CommandOp, Precondition, State};
+use state::{Command, Precondition, State, StoreTransactionOp};
 use tonic::{Request, Status};
 
 use crate::context::MasterContext;
@@ -84,7 +84,7 @@ async fn reencrypt_secrets(shared: &MasterContext) -> Result<usize, Status> {
             let Some(put) = put else { return Ok(count) };
             let command = Command {
                 preconditions: vec![Precondition::revision(key, record.revision)],
-                ops: vec![CommandOp::put(put)],
+                ops: vec![StoreTransactionOp::put(put)],
                 time_ms: shared.now().as_millisecond(),
                 ..Command::default()
             };

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
 use control::object::encryption::{EncryptionError, SecretEncryptor};
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use rpc::pki::{DataEncryptionKeys, PkiDir, PkiError};
 use tonic::Status;
 
@@ -16,15 +16,15 @@ use crate::storage::records;
 pub struct EncryptionKeyring {
     dir: PkiDir,
     keys: ArcSwap<DataEncryptionKeys>,
-    store: OnceLock<KeyringStoreHandle>,
+    store: OnceLock<KeyringClusterStoreHandle>,
     writing: Mutex<()>,
 }
 
-struct KeyringStoreHandle(Replica);
+struct KeyringClusterStoreHandle(ReplicatedStoreHandle);
 
-impl std::fmt::Debug for KeyringStoreHandle {
+impl std::fmt::Debug for KeyringClusterStoreHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("KeyringStoreHandle")
+        f.write_str("KeyringClusterStoreHandle")
     }
 }
 
@@ -39,8 +39,8 @@ impl EncryptionKeyring {
     }
 
     /// Attaches the replica whose state names the active encryption key from now on.
-    pub fn attach_replica(&self, replica: Replica) {
-        let _ = self.store.set(KeyringStoreHandle(replica));
+    pub fn attach_replica(&self, replica: ReplicatedStoreHandle) {
+        let _ = self.store.set(KeyringClusterStoreHandle(replica));
     }
 
     /// Returns the IDs of all encryption keys that this master holds.

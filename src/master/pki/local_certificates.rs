@@ -1,14 +1,14 @@
 //! Issues the certificates of this master and of the node on its machine directly, because a master holds the CA keys.
 
 use rpc::pki::{
-    ApiCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeCertSubject, PeerCertSubject,
-    PkiError, signing_request,
+    ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeCertSubject, PkiError,
+    RaftPeerCertSubject, signing_request,
 };
 
 /// Generates a key and issues a peer certificate for it. `now` is in Unix seconds.
 pub fn issue_peer(
     issuers: &CertificateAuthorities,
-    name: &PeerCertSubject,
+    name: &RaftPeerCertSubject,
     lifetimes: &CertificateLifetimes,
     now: i64,
 ) -> Result<CertifiedKeyPem, PkiError> {
@@ -19,7 +19,7 @@ pub fn issue_peer(
 /// Generates a key and issues an API serving certificate for it. `now` is in Unix seconds.
 pub fn issue_api(
     issuers: &CertificateAuthorities,
-    name: &ApiCertSubject,
+    name: &ApiServerCertSubject,
     lifetimes: &CertificateLifetimes,
     now: i64,
 ) -> Result<CertifiedKeyPem, PkiError> {

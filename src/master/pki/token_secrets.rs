@@ -10,27 +10,27 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use apiserver::ServiceAccountTokenKeys;
-use control::admission::{self, WriteIntentAuthor};
+use apiserver::ServiceAccountJwtSignerVerifier;
+use control::admission::{self, WriteBatchAuthor};
 use control::auth::token_secrets::{self, SECRET_TYPE, ServiceAccountTokenSecretAction};
 use control::object::header::SecretHeader;
 use control::object::{encryption, record, write};
 use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::Secret;
 use replica::Term;
-use replica::watch::{StateWatcher, WatchFilter};
+use replica::watch::{StoreWatchCursor, WatchFilter};
 use state::{Command, Key, Record, Revision, State, op};
 use tokio::time::MissedTickBehavior;
 
 use crate::context::MasterContext;
-use crate::pki::token_signing::ReplicatedTokenSigner;
+use crate::pki::token_signing::MasterServiceAccountSigner;
 
 /// Interval of a full resync. It detects deleted signing keys, which change neither Secrets nor ServiceAccounts.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Reconciles ServiceAccount token Secrets in `term`. A leader task.
-pub async fn run(shared: Arc<MasterContext>, signer: Arc<ReplicatedTokenSigner>, term: Term) {
+pub async fn run(shared: Arc<MasterContext>, signer: Arc<MasterServiceAccountSigner>, term: Term) {
     let watch = |resource: &str| {
         shared.replica.watch(WatchFilter::resource("", resource), shared.replica.local_state().revision())
     };
@@ -52,7 +52,7 @@ pub async fn run(shared: Arc<MasterContext>, signer: Arc<ReplicatedTokenSigner>,
 }
 
 /// Waits for the next event, and restarts the watch if it fell behind compaction.
-async fn next_event(watcher: &mut StateWatcher, watch: impl Fn(&str) -> StateWatcher, resource: &str) {
+async fn next_event(watcher: &mut StoreWatchCursor, watch: impl Fn(&str) -> StoreWatchCursor, resource: &str) {
     if watcher.next().await.is_err() {
         *watcher = watch(resource);
     }
@@ -61,7 +61,7 @@ async fn next_event(watcher: &mut StateWatcher, watch: impl Fn(&str) -> StateWat
 /// Reconciles the token Secrets that are not known to be up to date, and returns the number of failures.
 async fn reconcile_all(
     shared: &MasterContext,
-    signer: &ReplicatedTokenSigner,
+    signer: &MasterServiceAccountSigner,
     term: Term,
     done: &mut BTreeMap<Key, Revision>,
 ) -> usize {
@@ -98,7 +98,7 @@ async fn reconcile_all(
 /// Reconciles one token Secret, and returns whether a write was needed. Every error is retried in the same way.
 async fn reconcile_secret(
     shared: &MasterContext,
-    signer: &ReplicatedTokenSigner,
+    signer: &MasterServiceAccountSigner,
     term: Term,
     (key, record): (&Key, &Arc<Record>),
     state: &State,
@@ -121,7 +121,7 @@ async fn reconcile_secret(
         }
     };
     let Some(intent) = intent else { return Ok(false) };
-    let admitted = admission::admit_intent(intent, WriteIntentAuthor::ControlPlane, state, &cx).await;
+    let admitted = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, state, &cx).await;
     let mut command = admitted.map_err(|rejection| rejection.to_string())?;
     // A Secret that only gets a deletion timestamp is still ciphertext.
     for op in command.ops.iter_mut().filter(|_| has_new_token) {

@@ -19,12 +19,12 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use control::object::encryption::{EncryptionError, SecretEncryptor};
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use rpc::pki::PkiError;
 use rpc::pki::jws::{self, TokenSigningKey, TokenVerificationKey};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use state::{ApplyError, Command, CommandOp, Key, Precondition, Record, State};
+use state::{Command, Key, Precondition, Record, State, StateMachineRejection, StoreTransactionOp};
 use tonic::Status;
 
 use crate::context::MasterContext;
@@ -153,9 +153,9 @@ pub fn uses_old_encryption_key(state: &State, active: &str) -> bool {
 }
 
 /// Signs and verifies ServiceAccount tokens for this master's API server.
-pub struct ReplicatedTokenSigner {
+pub struct MasterServiceAccountSigner {
     /// The replicated state, which stores the signing keys.
-    pub replica: Replica,
+    pub replica: ReplicatedStoreHandle,
     /// The encryption keys that decrypt the private signing keys.
     pub keys: Arc<EncryptionKeyring>,
     /// The wall clock.
@@ -163,7 +163,7 @@ pub struct ReplicatedTokenSigner {
 }
 
 #[async_trait::async_trait]
-impl apiserver::ServiceAccountTokenKeys for ReplicatedTokenSigner {
+impl apiserver::ServiceAccountJwtSignerVerifier for MasterServiceAccountSigner {
     async fn sign(&self, claims: &[u8], until: i64) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
         let mut state = self.replica.local_state();
         for _ in 0..MAX_ATTEMPTS {
@@ -199,7 +199,7 @@ async fn create_key(shared: &MasterContext, last: u64) -> Result<(), Status> {
         .await?
         .rejection
     {
-        None | Some(ApplyError::AlreadyExists(_) | ApplyError::Conflict(_)) => Ok(()),
+        None | Some(StateMachineRejection::AlreadyExists(_) | StateMachineRejection::Conflict(_)) => Ok(()),
         Some(refusal) => Err(Status::internal(format!("{refusal:?}"))),
     }
 }
@@ -219,7 +219,7 @@ async fn delete_old_keys(
     // The preconditions keep a key that has meanwhile signed a longer-lived token.
     let command = Command {
         preconditions: old_keys.iter().map(|entry| Precondition::revision(entry.key.clone(), entry.revision)).collect(),
-        ops: old_keys.iter().map(|entry| CommandOp::delete(entry.key.clone())).collect(),
+        ops: old_keys.iter().map(|entry| StoreTransactionOp::delete(entry.key.clone())).collect(),
         time_ms: shared.now().as_millisecond(),
         system: true,
         ..Command::default()

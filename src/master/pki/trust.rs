@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use rpc::pb;
-use rpc::pki::files::CaGeneration;
+use rpc::pki::files::NextOrPreviousCa;
 use rpc::pki::{
-    CaBundles, CertificateAuthorities, CertificateAuthorityRole, PeerCertSubject, PkiDir, PkiError, expiry, files,
-    inspect, kubeconfig, signing_request_for_key, summarize,
+    CaBundles, CertificateAuthorities, CertificateAuthorityPurpose, PkiDir, PkiError, RaftPeerCertSubject, expiry,
+    files, inspect, kubeconfig, signing_request_for_key, summarize,
 };
 use rpc::tls::{self, CertificateAuthenticator, ReloadableCertificate, ReloadableTlsConfig};
 use rustls::{ClientConfig, ServerConfig};
@@ -34,7 +34,7 @@ const MASTER_CERTIFICATES: [&str; 2] = [files::PEER, files::API];
 
 /// The trusted CA certificates of a cluster, with the private keys of the current, next and previous CAs.
 #[derive(Clone)]
-pub struct CaGenerations {
+pub struct CaRotationKeySet {
     /// All trusted CA certificates.
     pub bundles: CaBundles,
     /// PEM private keys of the three CAs that currently sign.
@@ -142,7 +142,7 @@ impl MasterCertificateManager {
     ///
     /// # Errors
     /// Fails if the key files are corrupt.
-    pub fn other_keys(&self, file_name: CaGeneration) -> Result<Option<[String; 3]>, PkiError> {
+    pub fn other_keys(&self, file_name: NextOrPreviousCa) -> Result<Option<[String; 3]>, PkiError> {
         self.dir.rotation_keys(file_name)
     }
 
@@ -151,8 +151,8 @@ impl MasterCertificateManager {
     ///
     /// # Errors
     /// Fails if the CAs are invalid, in which case nothing changes, or if the files cannot be written.
-    pub fn install(&self, generations: &CaGenerations, now: i64) -> Result<(), PkiError> {
-        let CaGenerations { bundles, keys, next, previous } = generations;
+    pub fn install(&self, generations: &CaRotationKeySet, now: i64) -> Result<(), PkiError> {
+        let CaRotationKeySet { bundles, keys, next, previous } = generations;
         let signing_cas = CertificateAuthorities::from_parts(bundles, keys)?;
         for other in [next, previous].into_iter().flatten() {
             CertificateAuthorities::from_parts(bundles, other)?;
@@ -165,12 +165,12 @@ impl MasterCertificateManager {
         // This order ensures that after a crash every key has its certificate and no key that is still needed is lost.
         self.dir.write_bundles(&bundles.union(&self.bundles())?)?;
         if next.is_some() {
-            self.dir.write_rotation_keys(CaGeneration::Next, next.as_ref())?;
+            self.dir.write_rotation_keys(NextOrPreviousCa::Next, next.as_ref())?;
         }
-        self.dir.write_rotation_keys(CaGeneration::Previous, previous.as_ref())?;
+        self.dir.write_rotation_keys(NextOrPreviousCa::Previous, previous.as_ref())?;
         self.dir.write_authorities(&signing_cas)?;
         if next.is_none() {
-            self.dir.write_rotation_keys(CaGeneration::Next, None)?;
+            self.dir.write_rotation_keys(NextOrPreviousCa::Next, None)?;
         }
         let (signing_cas, serving_cas) = read_cas(&self.dir)?;
         self.identifier.replace(&bundles)?;
@@ -259,7 +259,7 @@ impl MasterCertificateManager {
     /// Returns a warning if a signing CA has expired or has less than a tenth of its lifetime left.
     pub fn ca_expiry_warning(&self, now: i64) -> Option<&'static str> {
         let own = self.signing_cas.load().signing_certificates();
-        let ends: Vec<_> = CertificateAuthorityRole::ALL
+        let ends: Vec<_> = CertificateAuthorityPurpose::ALL
             .into_iter()
             .filter_map(|role| expiry(own.for_role(role), role.name()).ok())
             .collect();
@@ -339,7 +339,7 @@ fn fingerprint(bundle: &str, what: &str) -> Result<String, PkiError> {
 /// Reads the signing CAs and the CAs for API serving certificates from disk.
 fn read_cas(dir: &PkiDir) -> Result<(Arc<CertificateAuthorities>, Arc<CertificateAuthorities>), PkiError> {
     let signing_cas = Arc::new(dir.authorities()?);
-    let serving_cas = match dir.rotation_keys(CaGeneration::Previous)? {
+    let serving_cas = match dir.rotation_keys(NextOrPreviousCa::Previous)? {
         Some(keys) => Arc::new(CertificateAuthorities::from_parts(&signing_cas.bundles(), &keys)?),
         None => signing_cas.clone(),
     };
@@ -365,7 +365,7 @@ fn bundle_for<'a>(file_name: &str, bundles: &'a CaBundles) -> &'a str {
 
 fn is_issued_by(issuers: &CertificateAuthorities, about: &inspect::CertificateSummary) -> bool {
     let own = issuers.signing_certificates();
-    CertificateAuthorityRole::ALL
+    CertificateAuthorityPurpose::ALL
         .into_iter()
         .any(|role| fingerprint(own.for_role(role), role.name()).is_ok_and(|own| own == about.issuer))
 }
@@ -392,8 +392,11 @@ fn renew(
 ) -> Result<(), PkiError> {
     let csr = signing_request_for_key(&dir.credential(file_name)?.key_pem)?;
     let pem = if file_name == files::PEER {
-        let name =
-            PeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: config.member_id };
+        let name = RaftPeerCertSubject {
+            cluster_id: config.cluster_id.clone(),
+            epoch: config.epoch,
+            member: config.member_id,
+        };
         issuers.issue_peer(&csr, &name, config.lifetimes.peer, now)?
     } else {
         issuers.issue_api(&csr, &config.api_name(), config.lifetimes.api, now)?
@@ -419,7 +422,7 @@ fn list_certificates(dir: &PkiDir, bundles: &CaBundles, holder: &str, own: &[&st
         .filter_map(|file_name| Some((file_name, describe_certificate(dir, bundles, file_name).ok()?)))
         .map(|(file_name, about)| info(holder, (*file_name).to_owned(), about, file(&format!("{file_name}.pem"))))
         .collect();
-    for role in CertificateAuthorityRole::ALL {
+    for role in CertificateAuthorityPurpose::ALL {
         let certificates = inspect::certificates(bundles.for_role(role), role.name()).unwrap_or_default();
         for certificate in certificates {
             let pem = rpc::pki::certificate_to_pem(&certificate);

@@ -19,7 +19,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, ready};
 
-use apiserver::{ConcurrencyLimitReached, ConcurrencyPermitPool, InflightPermit};
+use apiserver::{ConcurrencyLimitError, ConcurrencyPermitPool, InflightPermit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
@@ -65,7 +65,7 @@ struct ConnectionsInAuthenticationStage {
     max: usize,
     len: usize,
     last_id: u64,
-    clients: HashMap<String, ClientConnections>,
+    clients: HashMap<String, ConnectionsOfOneClient>,
     /// Clients in eviction order: the last one has the most connections and, among equals, the oldest connection.
     ranking: BTreeSet<ClientConnectionEvictionRank>,
 }
@@ -78,7 +78,7 @@ struct ClientConnectionEvictionRank {
 }
 
 #[derive(Default)]
-struct ClientConnections {
+struct ConnectionsOfOneClient {
     connections: BTreeMap<u64, TrackedConnection>,
     budget: Arc<UnsentResponseBytesBudget>,
 }
@@ -96,7 +96,7 @@ impl ConnectionsInAuthenticationStage {
         Some(ClientConnectionEvictionRank { connections: connections.len(), oldest, client: client.to_owned() })
     }
 
-    fn update<T>(&mut self, client: &str, change: impl FnOnce(&mut ClientConnections) -> T) -> T {
+    fn update<T>(&mut self, client: &str, change: impl FnOnce(&mut ConnectionsOfOneClient) -> T) -> T {
         if let Some(rank) = self.rank(client) {
             self.len -= rank.connections;
             self.ranking.remove(&rank);
@@ -149,7 +149,7 @@ impl ConnectionTracker {
     ///
     /// # Errors
     /// Returns the limit that was reached if no unauthenticated connection can be evicted.
-    pub fn accept(self: &Arc<Self>, from: IpAddr) -> Result<Arc<ConnectionRegistration>, ConcurrencyLimitReached> {
+    pub fn accept(self: &Arc<Self>, from: IpAddr) -> Result<Arc<OpenConnectionGuard>, ConcurrencyLimitError> {
         let address = from.to_string();
         let seat = self.seats.try_acquire(&address).or_else(|_| {
             self.evict_unauthenticated(Some(address.as_str()).filter(|address| self.seats.is_key_full(address)));
@@ -159,7 +159,7 @@ impl ConnectionTracker {
         let entry = TrackedConnection { seats: vec![seat], evicted: evicted.clone() };
         let (position, _) = self.insert(ConnectionAuthenticationStage::Handshaking, &address, entry);
         let position = Mutex::new(position);
-        Ok(Arc::new(ConnectionRegistration {
+        Ok(Arc::new(OpenConnectionGuard {
             connections: self.clone(),
             address,
             position,
@@ -217,7 +217,7 @@ enum ConnectionTrackerSlot {
 }
 
 /// One open connection. It counts against the limits until it is dropped or evicted.
-pub struct ConnectionRegistration {
+pub struct OpenConnectionGuard {
     connections: Arc<ConnectionTracker>,
     address: String,
     position: Mutex<ConnectionTrackerSlot>,
@@ -227,7 +227,7 @@ pub struct ConnectionRegistration {
     pub evicted: CancellationToken,
 }
 
-impl ConnectionRegistration {
+impl OpenConnectionGuard {
     /// Records that the TLS handshake is complete and the client has presented no certificate.
     pub fn set_anonymous(&self) {
         let mut position = self.position();
@@ -290,7 +290,7 @@ impl ConnectionRegistration {
     }
 }
 
-impl Drop for ConnectionRegistration {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.connections.remove(&self.position());
     }
@@ -358,11 +358,11 @@ mod tests {
 
     use super::*;
 
-    fn accept(connections: &Arc<ConnectionTracker>, host: u8) -> Arc<ConnectionRegistration> {
+    fn accept(connections: &Arc<ConnectionTracker>, host: u8) -> Arc<OpenConnectionGuard> {
         connections.accept(IpAddr::from([10, 0, 0, host])).expect("accepted")
     }
 
-    fn evicted(all: &[Arc<ConnectionRegistration>]) -> Vec<usize> {
+    fn evicted(all: &[Arc<OpenConnectionGuard>]) -> Vec<usize> {
         (0..all.len()).filter(|index| all[*index].evicted.is_cancelled()).collect()
     }
 

@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
-use apiserver::{HealthCheckResult, HealthChecker};
+use apiserver::{HealthCheckResult, MasterHealthCheckProvider};
 
 use crate::context::MasterContext;
 
 /// Provides the API server with this master's liveness and readiness checks.
-pub struct MasterHealth {
+pub struct MasterLivezReadyzChecks {
     /// The components of the running master that the checks inspect.
     pub shared: Arc<MasterContext>,
 }
 
 const READINESS_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
 
-impl MasterHealth {
+impl MasterLivezReadyzChecks {
     /// Publishes this master's readiness to [`crate::Config::ready`] until the future is dropped.
     pub async fn publish(self) {
         loop {
@@ -24,7 +24,7 @@ impl MasterHealth {
     }
 }
 
-impl HealthChecker for MasterHealth {
+impl MasterHealthCheckProvider for MasterLivezReadyzChecks {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }

@@ -88,11 +88,11 @@ pub(crate) struct TlsHandshakeLimiter {
 pub(crate) struct TlsHandshakePermit {
     _address_permit: OwnedSemaphorePermit,
     _total_permit: OwnedSemaphorePermit,
-    waiter: TlsHandshakeWaiter,
+    waiter: TlsLimiterClientIpGuard,
 }
 
 /// Keeps a client address registered in the `TlsHandshakeLimiter` while one of its handshakes waits or runs.
-struct TlsHandshakeWaiter {
+struct TlsLimiterClientIpGuard {
     limiter: TlsHandshakeLimiter,
     from: IpAddr,
 }
@@ -120,7 +120,7 @@ impl TlsHandshakeLimiter {
             *waiting += 1;
             semaphore.clone()
         };
-        let waiter = TlsHandshakeWaiter { limiter: self.clone(), from };
+        let waiter = TlsLimiterClientIpGuard { limiter: self.clone(), from };
         let address_permit = semaphore.acquire_owned().await.expect("the semaphore is never closed");
         let total_permit = self.total.clone().acquire_owned().await.expect("the semaphore is never closed");
         self.add_to_usage_metric(1.0);
@@ -144,7 +144,7 @@ impl Drop for TlsHandshakePermit {
     }
 }
 
-impl Drop for TlsHandshakeWaiter {
+impl Drop for TlsLimiterClientIpGuard {
     fn drop(&mut self) {
         let mut addresses = self.limiter.addresses();
         if let Some((waiting, _)) = addresses.get_mut(&self.from) {
@@ -160,7 +160,7 @@ impl Drop for TlsHandshakeWaiter {
 ///
 /// The idle timer polls at the earliest time it could expire, so that a request never has to wake a task.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ConnectionActivity(Arc<Mutex<ConnectionRequestCounters>>);
+pub(crate) struct ConnectionIdleTracker(Arc<Mutex<ConnectionRequestCounters>>);
 
 #[derive(Debug)]
 struct ConnectionRequestCounters {
@@ -176,9 +176,9 @@ impl Default for ConnectionRequestCounters {
 }
 
 /// Marks one request as in flight on its connection until it is dropped.
-pub(crate) struct ActiveRequestGuard(ConnectionActivity);
+pub(crate) struct ActiveRequestGuard(ConnectionIdleTracker);
 
-impl ConnectionActivity {
+impl ConnectionIdleTracker {
     /// Records the start of a request. The request ends when the returned guard is dropped.
     pub fn begin(&self) -> ActiveRequestGuard {
         let mut requests = self.requests();
@@ -244,7 +244,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_idle_only_without_open_requests() {
         let limit = Duration::from_secs(60);
-        let activity = ConnectionActivity::default();
+        let activity = ConnectionIdleTracker::default();
         let open = activity.begin();
         assert!(tokio::time::timeout(limit * 3, activity.idle_for(limit)).await.is_err(), "one is open");
         let from = tokio::time::Instant::now();

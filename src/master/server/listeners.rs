@@ -14,8 +14,8 @@
 //! Handshakes and connections that announce bulk traffic run on a separate runtime if the port has one
 //! (`ListenerRequestHandlers::bulk`).
 //!
-//! **Invariant:** every request carries the verified [`Identity`] of its connection, which is attached before any
-//! handler runs.
+//! **Invariant:** every request carries the verified [`AuthenticatedCertIdentity`] of its connection, which is attached
+//! before any handler runs.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -33,10 +33,10 @@ use http::header::CONTENT_TYPE;
 use http::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use rpc::TlsIdentity;
+use rpc::AuthenticatedCertIdentity;
 use rpc::pki::inspect;
 use rpc::tls::{CertificateAuthenticator, ReloadableTlsConfig};
-use rpc::transport::{BoxedConnection, Transport, TransportListener};
+use rpc::transport::{BoxedConnection, ByteStreamTransport, TransportListener};
 use rustls::ServerConfig;
 use tokio::runtime::Handle;
 use tokio_rustls::LazyConfigAcceptor;
@@ -46,8 +46,8 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use crate::Error;
-use crate::server::connections::{ConnectionRegistration, ConnectionTracker, TlsHandshakeSizeLimitedStream};
-use crate::server::limits::{ConnectionActivity, ListenerConnectionLimits, TlsHandshakeLimiter};
+use crate::server::connections::{ConnectionTracker, OpenConnectionGuard, TlsHandshakeSizeLimitedStream};
+use crate::server::limits::{ConnectionIdleTracker, ListenerConnectionLimits, TlsHandshakeLimiter};
 use crate::server::slow_clients::{SlowClientDetector, WriteTimeoutStream};
 
 /// HTTP/2 keep-alive interval and timeout. A half-open connection is detected within twice this time.
@@ -96,10 +96,12 @@ pub enum ClientCertificateRejection {
 }
 
 /// Checks whether a client identity may use the port, and returns the reason if not.
-pub type IdentityCheckFn = Arc<dyn Fn(&TlsIdentity) -> Result<(), ClientCertificateRejection> + Send + Sync>;
+pub type IdentityCheckFn =
+    Arc<dyn Fn(&AuthenticatedCertIdentity) -> Result<(), ClientCertificateRejection> + Send + Sync>;
 /// Returns a future that yields the reason when a client's access is revoked. Returns `None` if the client already has
 /// no access; each of its requests then gets the reason.
-pub type RevocationWatchFn = Arc<dyn Fn(&TlsIdentity) -> Option<BoxFuture<'static, String>> + Send + Sync>;
+pub type RevocationWatchFn =
+    Arc<dyn Fn(&AuthenticatedCertIdentity) -> Option<BoxFuture<'static, String>> + Send + Sync>;
 
 /// The gRPC and HTTP routers and the access checks of one port.
 #[derive(Clone)]
@@ -123,12 +125,12 @@ pub struct TlsListener {
     tls: ReloadableTlsConfig<ServerConfig>,
     identifier: CertificateAuthenticator,
     limits: ListenerConnectionLimits,
-    profile: ListenerPortProperties,
+    profile: ApiOrPeerPortProfile,
 }
 
 /// The fixed properties in which the API port and the peer port differ.
 #[derive(Clone, Copy)]
-pub struct ListenerPortProperties {
+pub struct ApiOrPeerPortProfile {
     /// Name of the port in error messages: `API` or `peer`.
     pub name: &'static str,
     /// The flag that sets the port's listen address, for error messages.
@@ -141,7 +143,7 @@ pub struct ListenerPortProperties {
     stream_window_bytes: u32,
 }
 
-impl ListenerPortProperties {
+impl ApiOrPeerPortProfile {
     /// Returns the setting name that labels a limit in `/metrics`, or an empty string if this port exports no limits.
     fn metric_label(self, setting: &'static str) -> &'static str {
         if self.exports_limits { setting } else { "" }
@@ -149,8 +151,13 @@ impl ListenerPortProperties {
 
     /// Returns how long a connection may stay open, or `None` for no limit. `ends` is the certificate's expiry in Unix
     /// seconds.
-    fn connection_lifetime(self, identity: &TlsIdentity, ends: Option<i64>, now: i64) -> Option<Duration> {
-        if matches!(identity, TlsIdentity::ExpiredNode { .. }) {
+    fn connection_lifetime(
+        self,
+        identity: &AuthenticatedCertIdentity,
+        ends: Option<i64>,
+        now: i64,
+    ) -> Option<Duration> {
+        if matches!(identity, AuthenticatedCertIdentity::ExpiredNode { .. }) {
             return Some(RESTRICTED_CONNECTION_TTL);
         }
         let remaining = ends.filter(|_| self.closes_on_certificate_expiry)? - now;
@@ -159,7 +166,7 @@ impl ListenerPortProperties {
 }
 
 /// The profile of the API port, which serves users and nodes.
-pub const API: ListenerPortProperties = ListenerPortProperties {
+pub const API: ApiOrPeerPortProfile = ApiOrPeerPortProfile {
     name: "API",
     setting: "--listen-api",
     exports_limits: true,
@@ -168,7 +175,7 @@ pub const API: ListenerPortProperties = ListenerPortProperties {
 };
 /// The profile of the peer port. Certificate expiry closes no connection there, because membership is checked on every
 /// call and the connections are always in use.
-pub const PEER: ListenerPortProperties = ListenerPortProperties {
+pub const PEER: ApiOrPeerPortProfile = ApiOrPeerPortProfile {
     name: "peer",
     setting: "--listen-peer",
     exports_limits: false,
@@ -182,8 +189,8 @@ impl TlsListener {
     /// # Errors
     /// Fails if the address is in use or does not belong to this machine. The error names the flag to change.
     pub async fn bind(
-        transport: &Arc<dyn Transport>,
-        profile: ListenerPortProperties,
+        transport: &Arc<dyn ByteStreamTransport>,
+        profile: ApiOrPeerPortProfile,
         address: &str,
         tls: ReloadableTlsConfig<ServerConfig>,
         identifier: CertificateAuthenticator,
@@ -298,21 +305,21 @@ async fn tls_handshake(
 struct AcceptedConnection {
     stream: TlsStream<TlsHandshakeSizeLimitedStream<BoxedConnection>>,
     from: IpAddr,
-    registration: Arc<ConnectionRegistration>,
+    registration: Arc<OpenConnectionGuard>,
 }
 
 /// Registers the holder of a connection's certificate, and returns the connection's HTTP/2 window in bytes.
-fn register(registration: &ConnectionRegistration, identity: &TlsIdentity) -> u32 {
+fn register(registration: &OpenConnectionGuard, identity: &AuthenticatedCertIdentity) -> u32 {
     match identity {
-        TlsIdentity::Anonymous => registration.set_anonymous(),
-        TlsIdentity::User { .. } if !identity.is_admin() => {
+        AuthenticatedCertIdentity::Anonymous => registration.set_anonymous(),
+        AuthenticatedCertIdentity::User { .. } if !identity.is_admin() => {
             registration.set_user(apiserver::user_limit_key(&api_user(identity)))
         }
-        TlsIdentity::Node { name, .. } | TlsIdentity::ExpiredNode { name, .. } => {
+        AuthenticatedCertIdentity::Node { name, .. } | AuthenticatedCertIdentity::ExpiredNode { name, .. } => {
             registration.set_user(&UserIdentity::node(name).name);
             return CONNECTION_WINDOW_BYTES;
         }
-        TlsIdentity::User { .. } | TlsIdentity::Peer { .. } => {
+        AuthenticatedCertIdentity::User { .. } | AuthenticatedCertIdentity::Peer { .. } => {
             registration.set_exempt();
             return CONNECTION_WINDOW_BYTES;
         }
@@ -322,12 +329,12 @@ fn register(registration: &ConnectionRegistration, identity: &TlsIdentity) -> u3
 
 /// Serves the requests of one connection and holds the state that they share.
 struct ConnectionRequestHandler {
-    identity: TlsIdentity,
+    identity: AuthenticatedCertIdentity,
     from: IpAddr,
     handlers: ListenerRequestHandlers,
-    registration: Arc<ConnectionRegistration>,
+    registration: Arc<OpenConnectionGuard>,
     connection: apiserver::ClientConnectionHandle,
-    activity: ConnectionActivity,
+    activity: ConnectionIdleTracker,
     stalls: SlowClientDetector,
     anonymous_requests: AtomicUsize,
 }
@@ -393,7 +400,7 @@ async fn serve_connection(
     identifier: CertificateAuthenticator,
     handlers: ListenerRequestHandlers,
     limits: ListenerConnectionLimits,
-    profile: ListenerPortProperties,
+    profile: ApiOrPeerPortProfile,
     shutdown: CancellationToken,
 ) {
     let (now, chain) = (rpc::pki::unix_now(), stream.get_ref().1.peer_certificates());
@@ -413,7 +420,7 @@ async fn serve_connection(
     let lifetime = sleep_or_pending(lifetime);
     tokio::pin!(revoked, lifetime);
     let caller = identity.clone();
-    let activity = ConnectionActivity::default();
+    let activity = ConnectionIdleTracker::default();
     let stalls = SlowClientDetector::default();
     let api_connection = apiserver::ClientConnectionHandle::default();
     let _ends = api_connection.close.clone().drop_guard();
@@ -516,7 +523,7 @@ fn is_grpc<B>(request: &Request<B>) -> bool {
 
 async fn route_request(
     mut request: Request<hyper::body::Incoming>,
-    identity: TlsIdentity,
+    identity: AuthenticatedCertIdentity,
     handlers: ListenerRequestHandlers,
 ) -> Result<Response<Body>, Infallible> {
     let grpc = is_grpc(&request);
@@ -546,13 +553,13 @@ async fn route_request(
 }
 
 /// Converts a TLS identity to the user as which the API server authenticates the request.
-pub fn api_user(identity: &TlsIdentity) -> UserIdentity {
+pub fn api_user(identity: &AuthenticatedCertIdentity) -> UserIdentity {
     match identity {
-        TlsIdentity::User { name, groups } => UserIdentity::authenticated(name.clone(), groups.clone()),
-        TlsIdentity::Node { name, .. } => UserIdentity::node(name),
-        TlsIdentity::Peer { .. } | TlsIdentity::ExpiredNode { .. } | TlsIdentity::Anonymous => {
-            UserIdentity::anonymous()
-        }
+        AuthenticatedCertIdentity::User { name, groups } => UserIdentity::authenticated(name.clone(), groups.clone()),
+        AuthenticatedCertIdentity::Node { name, .. } => UserIdentity::node(name),
+        AuthenticatedCertIdentity::Peer { .. }
+        | AuthenticatedCertIdentity::ExpiredNode { .. }
+        | AuthenticatedCertIdentity::Anonymous => UserIdentity::anonymous(),
     }
 }
 

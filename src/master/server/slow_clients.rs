@@ -34,13 +34,13 @@ pub struct SlowClientDetector(Arc<SlowClientDetectorState>);
 
 #[derive(Default)]
 struct SlowClientDetectorState {
-    progress: Mutex<ResponseReadTimes>,
+    progress: Mutex<ResponseLastReadTimes>,
     /// Notified when a response starts being tracked.
     response_added: Notify,
 }
 
 #[derive(Default)]
-struct ResponseReadTimes {
+struct ResponseLastReadTimes {
     last_id: u64,
     last_read: BTreeMap<u64, Instant>,
 }
@@ -76,7 +76,7 @@ impl SlowClientDetector {
         }
     }
 
-    fn progress(&self) -> MutexGuard<'_, ResponseReadTimes> {
+    fn progress(&self) -> MutexGuard<'_, ResponseLastReadTimes> {
         self.0.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -34,7 +34,7 @@ const REFRESH_COST_BYTES: (usize, usize) = (256 << 10, 4 << 20);
 const OVER_BUDGET: &str = "overbudgetpods";
 
 /// Tracks the objects that were sent to one node, and computes the updates to its assignment.
-pub struct NodeAssignmentTracker {
+pub struct NodeObjectSyncTracker {
     /// The sent objects by namespace. The entry `""` holds the objects that belong to no pod's namespace.
     namespaces: BTreeMap<String, NamespaceObjectsSentToNode>,
     rate: KeyedRateLimiter<String>,
@@ -58,29 +58,29 @@ struct ObjectVersionSentToNode {
     revision: Revision,
 }
 
-/// An assignment update whose objects are not serialized yet. `NodeAssignmentTracker::next_part` turns it into
+/// An assignment update whose objects are not serialized yet. `NodeObjectSyncTracker::next_part` turns it into
 /// messages.
 pub struct PendingNodeAssignmentUpdate {
     /// The assignment message without its objects and removals.
     header: pb::Assignment,
     removed: VecDeque<pb::ObjectName>,
-    objects: VecDeque<(Key, NodeAssignedObjectContent)>,
+    objects: VecDeque<(Key, ObjectPayloadForNode)>,
     node: (String, Option<Arc<Record>>),
 }
 
-enum NodeAssignedObjectContent {
+enum ObjectPayloadForNode {
     Stored(Arc<Record>),
     /// A pod, and the reason why some of its objects are withheld.
     OverBudget(Arc<Record>, budget::PodReferencedObjectsLimitError),
 }
 
-impl Default for NodeAssignmentTracker {
+impl Default for NodeObjectSyncTracker {
     fn default() -> Self {
         Self::new(None)
     }
 }
 
-impl NodeAssignmentTracker {
+impl NodeObjectSyncTracker {
     /// Creates a tracker to which nothing has been sent. `encryptor` decrypts Secrets.
     pub fn new(encryptor: Option<Arc<dyn SecretEncryptor>>) -> Self {
         Self {
@@ -218,21 +218,19 @@ impl NodeAssignmentTracker {
     fn serialize(
         &self,
         key: &Key,
-        content: &NodeAssignedObjectContent,
+        content: &ObjectPayloadForNode,
         (node_name, node): &(String, Option<Arc<Record>>),
     ) -> Result<pb::AssignedObject, encryption::EncryptionError> {
         let (record, json) = match content {
-            NodeAssignedObjectContent::OverBudget(pod, reason) => {
-                (pod, json!(reason.to_string()).to_string().into_bytes())
-            }
+            ObjectPayloadForNode::OverBudget(pod, reason) => (pod, json!(reason.to_string()).to_string().into_bytes()),
             // Send only the fields that the kubelet reads, because a tenant can inflate the rest of a
             // PersistentVolumeClaim.
-            NodeAssignedObjectContent::Stored(claim) if key.resource == storage::CLAIMS => {
+            ObjectPayloadForNode::Stored(claim) if key.resource == storage::CLAIMS => {
                 let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": claim.header.uid});
                 let spec = json!({"volumeName": storage::volume_of(claim).map(|volume| volume.name)});
                 (claim, json!({"metadata": metadata, "spec": spec}).to_string().into_bytes())
             }
-            NodeAssignedObjectContent::Stored(record) => {
+            ObjectPayloadForNode::Stored(record) => {
                 let decrypted = encryption::decrypt_record(record, self.encryptor.as_deref())?.into_owned();
                 (record, Record { managed_fields: Default::default(), ..decrypted }.json())
             }
@@ -279,8 +277,8 @@ impl NamespaceObjectsSentToNode {
             configuration_changed |= budget::is_config_map_or_secret(key);
             bytes += record.body.len();
             let content = match reason {
-                Some(reason) => NodeAssignedObjectContent::OverBudget(record.clone(), *reason),
-                None => NodeAssignedObjectContent::Stored(record.clone()),
+                Some(reason) => ObjectPayloadForNode::OverBudget(record.clone(), *reason),
+                None => ObjectPayloadForNode::Stored(record.clone()),
             };
             update.objects.push_back((key.clone(), content));
         }
@@ -315,15 +313,15 @@ fn name_of(key: &Key, record: &Record) -> pb::ObjectName {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use objects::Kinds;
+    use objects::ServedKindSet;
     use serde_json::{Value, json};
-    use state::{Command, CommandOp, RaftEntryId};
+    use state::{Command, RaftEntryId, StoreTransactionOp};
 
     fn put(state: &mut State, resource: &str, object: Value) {
         let group = if resource == "runtimeclasses" { "node.k8s.io" } else { "" };
-        let kind = Kinds::builtin().by_resource(group, resource).unwrap();
+        let kind = ServedKindSet::builtin().by_resource(group, resource).unwrap();
         let put = control::object::record::put(kind, &object).unwrap();
-        let command = Command { ops: vec![CommandOp::put(put)], ..Command::default() };
+        let command = Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
         let applied = state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &command);
         assert_eq!(applied.outcome.rejection, None);
     }
@@ -348,12 +346,12 @@ mod tests {
         state
     }
 
-    fn full(assigned: &mut NodeAssignmentTracker, state: &State, node: &str, epoch: u64) -> pb::Assignment {
+    fn full(assigned: &mut NodeObjectSyncTracker, state: &State, node: &str, epoch: u64) -> pb::Assignment {
         let mut update = assigned.full(state, node, epoch);
         assigned.next_part(&mut update, usize::MAX)
     }
 
-    fn changed(assigned: &mut NodeAssignmentTracker, state: &State) -> Option<pb::Assignment> {
+    fn changed(assigned: &mut NodeObjectSyncTracker, state: &State) -> Option<pb::Assignment> {
         let mut update = assigned.changes(state, "n1", 3)?;
         Some(assigned.next_part(&mut update, usize::MAX))
     }
@@ -377,7 +375,7 @@ mod tests {
         put(&mut state, "configmaps", json!({"metadata": {"name": "other", "namespace": "default", "uid": "cm2"}}));
         put(&mut state, "pods", pod("a", "a", "n1"));
         put(&mut state, "pods", pod("b", "b", "n2"));
-        let mut assigned = NodeAssignmentTracker::default();
+        let mut assigned = NodeObjectSyncTracker::default();
         let full = full(&mut assigned, &state, "n1", 3);
         assert_eq!(names(&full), (vec!["configmaps/settings".into(), "pods/a".into()], vec![]));
         assert_eq!(
@@ -398,8 +396,10 @@ mod tests {
         assert!(!changes.full);
 
         // Deleting the pod also removes the objects that only it referred to.
-        let delete =
-            Command { ops: vec![CommandOp::delete(Key::new("", "pods", "default", "a"))], ..Command::default() };
+        let delete = Command {
+            ops: vec![StoreTransactionOp::delete(Key::new("", "pods", "default", "a"))],
+            ..Command::default()
+        };
         state.apply(RaftEntryId { term: 1, index: 99 }, &delete);
         let changes = changed(&mut assigned, &state).unwrap();
         assert_eq!(
@@ -434,9 +434,9 @@ mod tests {
             put(&mut state, "pods", pod);
         }
         let hello = json!({"metadata": {"labels": {"kubernetes.io/arch": "arm64"}}}).to_string();
-        let mut assigned = NodeAssignmentTracker {
+        let mut assigned = NodeObjectSyncTracker {
             reported_labels: node_fit::reported_labels("n3", hello.as_bytes()),
-            ..NodeAssignmentTracker::default()
+            ..NodeObjectSyncTracker::default()
         };
         let full = full(&mut assigned, &state, "n3", 1);
         let reasons = full.objects.iter().map(|object| object.node_fit.as_ref().map(|fit| fit.reason.as_str()));
@@ -450,7 +450,7 @@ mod tests {
         let mut sealed = pod("a", "a", "n1");
         sealed["spec"]["runtimeClassName"] = "sealed".into();
         put(&mut state, "pods", sealed);
-        let full = full(&mut NodeAssignmentTracker::default(), &state, "n1", 1);
+        let full = full(&mut NodeObjectSyncTracker::default(), &state, "n1", 1);
         assert_eq!(names(&full).0, ["pods/a", "runtimeclasses/sealed"]);
     }
 
@@ -458,12 +458,12 @@ mod tests {
     fn a_pod_replaced_under_its_name_is_removed_and_sent() {
         let mut state = base();
         put(&mut state, "pods", pod("a", "old", "n1"));
-        let mut assigned = NodeAssignmentTracker::default();
+        let mut assigned = NodeObjectSyncTracker::default();
         assigned.full(&state, "n1", 1);
         let key = Key::new("", "pods", "default", "a");
         state.apply(
             RaftEntryId { term: 1, index: 98 },
-            &Command { ops: vec![CommandOp::delete(key)], ..Command::default() },
+            &Command { ops: vec![StoreTransactionOp::delete(key)], ..Command::default() },
         );
         put(&mut state, "pods", pod("a", "new", "n1"));
         let changes = changed(&mut assigned, &state).unwrap();

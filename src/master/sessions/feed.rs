@@ -10,15 +10,15 @@ use std::time::Duration;
 use control::object::{event, record};
 use futures::stream::{AbortHandle, BoxStream, SelectAll};
 use futures::{FutureExt as _, StreamExt as _};
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use replica::watch::WatchFilter;
 use rpc::pb;
 use state::{Key, Revision, State};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::assignment::{NodeAssignmentTracker, PendingNodeAssignmentUpdate};
-use super::writes::StoreQuotaAllowance;
+use super::assignment::{NodeObjectSyncTracker, PendingNodeAssignmentUpdate};
+use super::writes::StoreSizeQuotaTier;
 use super::{NodeSessionManager, budget, change_signals, sleep_until_some};
 
 /// Size at which an assignment message is ended, in bytes. Its last object can add up to 1.5 MiB.
@@ -39,7 +39,7 @@ pub(super) struct NodePodAssignmentFeed {
     /// Name of the node that receives the assignment.
     pub node: String,
     /// The objects that were already sent to the node.
-    pub tracker: NodeAssignmentTracker,
+    pub tracker: NodeObjectSyncTracker,
     /// Whether the kubelet accepts an assignment that is split into several messages (`Hello.accepts_parts`).
     pub accepts_parts: bool,
     /// The queue of assignment messages to the node.
@@ -113,7 +113,7 @@ impl NodePodAssignmentFeed {
         for event in events {
             let sessions = self.sessions.clone();
             tokio::spawn(async move {
-                if let Err(error) = sessions.write_for_node(event, StoreQuotaAllowance::Normal).await {
+                if let Err(error) = sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await {
                     tracing::debug!(%error, "failed to write the Event about a withheld pod");
                 }
             });
@@ -128,14 +128,14 @@ struct NodePodAssignmentWatches {
 }
 
 impl NodePodAssignmentWatches {
-    fn new(replica: &Replica, node: &str, after: Revision) -> Self {
+    fn new(replica: &ReplicatedStoreHandle, node: &str, after: Revision) -> Self {
         let filters = [WatchFilter::resource("", "pods").on_node(node), WatchFilter::resource("", "nodes").named(node)];
         let signals = futures::stream::select_all(filters.map(|filter| change_signals(replica, filter, after)));
         Self { signals, referenced: BTreeMap::new() }
     }
 
     /// Watches exactly `keys` besides the pods and the Node.
-    fn set_referenced(&mut self, replica: &Replica, mut keys: BTreeSet<&Key>, after: Revision) {
+    fn set_referenced(&mut self, replica: &ReplicatedStoreHandle, mut keys: BTreeSet<&Key>, after: Revision) {
         self.referenced.retain(|key, watch| {
             let stays = keys.remove(key);
             if !stays {

@@ -40,7 +40,7 @@ use control::object::header::{NodeHeader, PodHeader};
 use control::{ReconcileContext, ReconcileRandomSeedGenerator};
 use futures::stream::{BoxStream, FuturesUnordered, PollNext};
 use futures::{FutureExt as _, Stream, StreamExt};
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use replica::watch::WatchFilter;
 use rpc::pb;
 use rpc::pb::master_message::Message as Down;
@@ -53,17 +53,19 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::leader::NodeHeartbeats;
-use crate::membership::epoch_proof::ClusterEpochProofAuthority;
-use assignment::NodeAssignmentTracker;
+use crate::membership::epoch_proof::RecoveryEpochProofSigner;
+use assignment::NodeObjectSyncTracker;
 use feed::NodePodAssignmentFeed;
-use ownership::NodeSessionAdmission;
+use ownership::NodeSessionAdmitDecision;
 
 pub use control::admission::node_restriction::CERTIFICATE_ANNOTATION;
 pub use ownership::OtherMasterClients;
 pub(crate) use rate_limits::NodeWriteRateLimitClass;
-pub use streams::{FramesFromNode, NodeStreamDialer, NodeStreamRelay, OpenNodeStream, forward_to_master};
+pub use streams::{
+    CrossMasterStreamRelay, EstablishedKubeletStream, FramesFromNode, LocalOrRelayedStreamDialer, forward_to_master,
+};
 pub use writes::new_node;
-pub(crate) use writes::{NodeWriteError, StoreQuotaAllowance, new_node_intent};
+pub(crate) use writes::{KubeletWriteRejection, StoreSizeQuotaTier, new_node_intent};
 
 /// Maximum number of messages queued for a slow node. Beyond it the session waits, and the next assignment diff is
 /// larger instead.
@@ -76,7 +78,8 @@ const MAX_PENDING_LEASE_RENEWALS: usize = 8;
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a kubelet's process ID, in bytes. The ID is stored on its Node.
 const MAX_INSTANCE_BYTES: usize = 64;
-/// Kubelets of earlier builds keep enforcing a lease after it was removed from the pod, so they get one that never expires.
+/// Kubelets of earlier builds keep enforcing a lease after it was removed from the pod, so they get one that never
+/// expires.
 const UNLIMITED_LEASE: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// Delay before a node registration is retried when there was no leader.
@@ -88,7 +91,7 @@ pub type MasterMessageStream = BoxStream<'static, Result<pb::MasterMessage, Stat
 /// The dependencies of the node sessions on one master.
 pub struct NodeSessionDependencies {
     /// The replicated state from which assignments are read and to which node writes are proposed.
-    pub replica: Replica,
+    pub replica: ReplicatedStoreHandle,
     /// The record of node heartbeats, which the sessions update.
     pub heartbeats: NodeHeartbeats,
     /// Unique ID of this cluster, sent to each node in the welcome message.
@@ -104,11 +107,11 @@ pub struct NodeSessionDependencies {
     /// The source of random seeds for generated names and UIDs.
     pub seeds: Arc<ReconcileRandomSeedGenerator>,
     /// The settings with which the nodes' writes are admitted.
-    pub settings: Arc<control::ControlSettings>,
+    pub settings: Arc<control::ControllerAndAdmissionConfig>,
     /// Decrypts the Secrets that assignments carry.
     pub encryptor: Arc<dyn SecretEncryptor>,
     /// Creates and verifies epoch proofs. `None` in a simulation, which has no certificates.
-    pub epochs: Option<ClusterEpochProofAuthority>,
+    pub epochs: Option<RecoveryEpochProofSigner>,
     /// Access to the other masters, for detecting duplicate nodes. `None` in a simulation, whose nodes report no
     /// machine identity.
     pub other_masters: Option<OtherMasterClients>,
@@ -123,13 +126,13 @@ pub struct NodeSessionManager(Arc<NodeSessionManagerState>);
 struct NodeSessionManagerState {
     deps: NodeSessionDependencies,
     connected: Mutex<BTreeMap<String, NodeSessionHandle>>,
-    pending_streams: streams::PendingNodeStreams,
+    pending_streams: streams::PendingKubeletStreams,
     pings: pings::PendingNodePings,
     claims: ownership::PendingNodeTakeovers,
     /// The round-trip time between the masters.
     master_round_trip: Mutex<Duration>,
-    usages: usage::NodeUsageCache,
-    traffic: usage::NodeUsageCache,
+    usages: usage::NodeUsageReportCache,
+    traffic: usage::NodeUsageReportCache,
     disconnect: Mutex<CancellationToken>,
     next_serial: AtomicU64,
     write_permits: tokio::sync::Semaphore,
@@ -156,13 +159,13 @@ impl NodeSessionManager {
         Self(Arc::new(NodeSessionManagerState {
             disconnect: Mutex::new(deps.shutdown.child_token()),
             deps,
-            traffic: usage::NodeUsageCache::default(),
+            traffic: usage::NodeUsageReportCache::default(),
             connected: Mutex::default(),
-            pending_streams: streams::PendingNodeStreams::default(),
+            pending_streams: streams::PendingKubeletStreams::default(),
             pings: pings::PendingNodePings::default(),
             claims: ownership::PendingNodeTakeovers::default(),
             master_round_trip: Mutex::default(),
-            usages: usage::NodeUsageCache::default(),
+            usages: usage::NodeUsageReportCache::default(),
             next_serial: AtomicU64::new(1),
             write_permits: tokio::sync::Semaphore::new(writes::MAX_CONCURRENT_WRITES),
             rates: rate_limits::NodeWriteRateLimiters::default(),
@@ -194,7 +197,7 @@ impl NodeSessionManager {
         self.0.connected.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn replica(&self) -> &Replica {
+    fn replica(&self) -> &ReplicatedStoreHandle {
         &self.0.deps.replica
     }
 
@@ -258,11 +261,11 @@ impl NodeSessionManager {
         let (down, stream) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let admission = match &hello.machine {
             Some(claim) => self.admit(&state, &name, claim, &hello).await?,
-            None => NodeSessionAdmission::Admitted(None),
+            None => NodeSessionAdmitDecision::Admitted(None),
         };
         let machine = match admission {
-            NodeSessionAdmission::Admitted(machine) => machine,
-            NodeSessionAdmission::Rejected(rejection) => {
+            NodeSessionAdmitDecision::Admitted(machine) => machine,
+            NodeSessionAdmitDecision::Rejected(rejection) => {
                 let message = pb::MasterMessage { message: Some(Down::Rejection(rejection)) };
                 down.try_send(Ok(message)).map_err(|error| Status::internal(error.to_string()))?;
                 return Ok(ReceiverStream::new(stream).boxed());
@@ -384,7 +387,7 @@ impl NodeSessionLoop<'_> {
         let deps = &self.sessions.0.deps;
         let mut masters = deps.masters.clone();
         let mut trust = deps.trust.clone();
-        let mut assigned = NodeAssignmentTracker::new(Some(deps.encryptor.clone()));
+        let mut assigned = NodeObjectSyncTracker::new(Some(deps.encryptor.clone()));
         assigned.reported_labels = node_fit::reported_labels(self.name, &hello.node_json);
         let own = WatchFilter::resource("", "nodes").named(self.name);
         let mut node_changes = change_signals(self.sessions.replica(), own, state.revision());
@@ -394,7 +397,7 @@ impl NodeSessionLoop<'_> {
             epoch: deps.epoch,
             cluster_id: deps.cluster_id.clone(),
             pod_cidr: assignment::pod_cidr(&state, self.name),
-            epoch_proof: deps.epochs.as_ref().map(ClusterEpochProofAuthority::proof).unwrap_or_default().into(),
+            epoch_proof: deps.epochs.as_ref().map(RecoveryEpochProofSigner::proof).unwrap_or_default().into(),
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,
         };
@@ -457,7 +460,7 @@ impl NodeSessionLoop<'_> {
                             };
                             let restart_pending = heartbeat.restarting && restart_write.is_some();
                             if let Some(intent) = restart_write.filter(|_| restart_writes.is_empty()) {
-                                restart_writes.push(self.sessions.write_for_node(intent, StoreQuotaAllowance::Reserve));
+                                restart_writes.push(self.sessions.write_for_node(intent, StoreSizeQuotaTier::Reserve));
                             }
                             if !self.send(Down::HeartbeatAck(pb::HeartbeatAck { sequence: heartbeat.sequence, restart_pending })).await {
                                 return "the node disconnected".into();
@@ -558,13 +561,13 @@ impl NodeSessionLoop<'_> {
     }
 
     /// Returns the intent to record the restart which this heartbeat announces, or to remove the record of an earlier
-    /// process. Only `earlier_restart`, the record at the start of this session, is ever removed, so that a delayed heartbeat
-    /// cannot hide an extended lease from the leader.
+    /// process. Only `earlier_restart`, the record at the start of this session, is ever removed, so that a delayed
+    /// heartbeat cannot hide an extended lease from the leader.
     fn restart_intent(
         &self,
         heartbeat: &pb::Heartbeat,
         earlier_restart: Option<&str>,
-    ) -> Result<Option<control::WriteIntent>, SupersededNodeSessionError> {
+    ) -> Result<Option<control::PreAdmissionWriteBatch>, SupersededNodeSessionError> {
         let (state, key) = (self.sessions.state(), Key::node(self.name));
         let Some(node) = state.get(&key).filter(|node| node.header.uid == self.uid) else { return Ok(None) };
         let instance = match NodeHeader::new(node).restarting_instance() {
@@ -640,7 +643,7 @@ fn may_reconnect(state: &State, name: &str) -> bool {
 
 /// Returns a stream with one signal per batch of matching events. A watch that falls behind compaction also signals and
 /// restarts at the newest state; the session compares whole states, so nothing is missed.
-fn change_signals(replica: &Replica, filter: WatchFilter, after: Revision) -> BoxStream<'static, ()> {
+fn change_signals(replica: &ReplicatedStoreHandle, filter: WatchFilter, after: Revision) -> BoxStream<'static, ()> {
     let (watcher, replica) = (replica.watch(filter.clone(), after), replica.clone());
     futures::stream::unfold((watcher, replica, filter), |(mut watcher, replica, filter)| async move {
         if watcher.next().await.is_err() {

@@ -1,7 +1,7 @@
 //! Decides which machine owns a Node when several hold its certificate, as after cloning a VM.
 //!
-//! The annotation [`MACHINE`] of the Node names its machine, so all masters and all later leaders agree on it. A Hello is compared
-//! with it:
+//! The annotation [`MACHINE`] of the Node names its machine, so all masters and all later leaders agree on it. A Hello
+//! is compared with it:
 //!
 //! | The Hello's machine has | Typical cause | It gets the Node |
 //! |---|---|---|
@@ -9,8 +9,8 @@
 //! | one of the two | new address, moved data dir, VM cloned with its memory | once the old session has been silent for 2 s |
 //! | neither | cloned VM, restored backup | once the Node has been Unknown for 2 minutes and all its fencing leases have expired |
 //!
-//! A machine that waits while the other one sends heartbeats is a duplicate. Kubernetes has no counterpart: there both kubelets
-//! run the pods.
+//! A machine that waits while the other one sends heartbeats is a duplicate. Kubernetes has no counterpart: there both
+//! kubelets run the pods.
 //!
 //! **Invariant:** a session gets a fencing lease only from a confirmed state in which the annotation names its machine.
 
@@ -29,8 +29,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::NodeSessionManager;
-use super::writes::StoreQuotaAllowance;
-use crate::membership::addresses::MemberAddresses;
+use super::writes::StoreSizeQuotaTier;
+use crate::membership::addresses::MasterAddressList;
 
 /// The annotation of a Node that names its machine, as `<id>@<address>`.
 const MACHINE: &str = "hactl.io/machine";
@@ -43,7 +43,8 @@ const MISSED_HEARTBEAT: Duration = Duration::from_secs(2);
 const HEARTBEAT_TRANSIT: Duration = Duration::from_secs(1);
 /// Time within which a running node that lost its session has opened a new one.
 const RECONNECT_TIME: Duration = Duration::from_secs(3);
-/// The time that an Unknown Node stays with its machine if its pods may still be running there.
+/// Minimum wait before another machine may take over the name of a Node whose Ready condition is Unknown, if the Node
+/// has unfinished pods that are not confirmed unreachable and so may still be running on the old machine.
 const RUNNING_PODS_DELAY: Duration = Duration::from_secs(30);
 /// Time for which an Unknown Node stays with its machine when an unrelated one claims it, in milliseconds, so that a
 /// reboot does not lose it to a clone.
@@ -62,7 +63,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct OtherMasterClients {
     pub(crate) own_id: u64,
     pub(crate) clients: RaftPeerClientPool,
-    pub(crate) addresses: MemberAddresses,
+    pub(crate) addresses: MasterAddressList,
 }
 
 /// A machine's pending request to take over a Node that another machine owns.
@@ -128,7 +129,7 @@ impl PendingNodeTakeovers {
 }
 
 /// The decision whether a machine may open a session for a Node.
-pub(super) enum NodeSessionAdmission {
+pub(super) enum NodeSessionAdmitDecision {
     /// The session may begin. It lasts for as long as the Node's annotation has this value, if there is one.
     Admitted(Option<String>),
     Rejected(pb::Rejection),
@@ -136,7 +137,7 @@ pub(super) enum NodeSessionAdmission {
 
 /// The observed state of the machine that owns a Node, at the time of another machine's claim.
 #[derive(Clone, Copy, Debug, Default)]
-struct NodeOwningMachineStatus {
+struct NodeOwnerMachineLiveness {
     /// The time since the owner's last heartbeat, or `None` if no master that responded has a session with it.
     heartbeat_age: Option<Duration>,
     all_masters_responded: bool,
@@ -144,14 +145,15 @@ struct NodeOwningMachineStatus {
     waited: Duration,
     /// Whether the Node has been Unknown for [`takeover_delay`].
     has_failed: bool,
-    /// Whether the Node has been Unknown for less than [`REBOOT_TIME_MS`], and the claim comes from a data dir that was in use.
+    /// Whether the Node has been Unknown for less than [`REBOOT_TIME_MS`], and the claim comes from a data dir that was
+    /// in use.
     may_be_rebooting: bool,
     /// Whether the owner has announced a restart and still counts as alive, and the claim comes from another boot.
     is_restarting: bool,
 }
 
 /// Returns why `claim` does not get the Node from the machine `(id, address)`, or `None` if it does.
-fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: NodeOwningMachineStatus) -> Option<Kind> {
+fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: NodeOwnerMachineLiveness) -> Option<Kind> {
     let recent_heartbeat = holder.heartbeat_age.filter(|heartbeat_age| *heartbeat_age < MISSED_HEARTBEAT);
     if claim.duplicate
         || recent_heartbeat.is_some_and(|heartbeat_age| heartbeat_age + HEARTBEAT_TRANSIT < holder.waited)
@@ -200,8 +202,8 @@ pub(super) fn is_holder(state: &State, name: &str, machine: Option<&str>) -> boo
 }
 
 impl NodeSessionManager {
-    /// Decides whether `claim` may open a session for the Node, and records it on the Node if it is new there. `state` must be
-    /// confirmed by a read index.
+    /// Decides whether `claim` may open a session for the Node, and records it on the Node if it is new there. `state`
+    /// must be confirmed by a read index.
     ///
     /// # Errors
     /// `INVALID_ARGUMENT` for a malformed claim, `UNAVAILABLE` if a takeover could not be written.
@@ -211,7 +213,7 @@ impl NodeSessionManager {
         name: &str,
         claim: &pb::Machine,
         hello: &pb::Hello,
-    ) -> Result<NodeSessionAdmission, Status> {
+    ) -> Result<NodeSessionAdmitDecision, Status> {
         if [&claim.id, &claim.address].iter().any(|field| field.len() > MAX_FIELD_BYTES || field.contains('@')) {
             return Err(Status::invalid_argument("machine: the id or the address is malformed"));
         }
@@ -221,14 +223,15 @@ impl NodeSessionManager {
         let holder = json::entry(&node, ANNOTATIONS, MACHINE).map(str::to_owned);
         if holder.as_ref() == Some(&machine) {
             self.0.claims.remove(name, &machine);
-            return Ok(NodeSessionAdmission::Admitted(Some(machine)));
+            return Ok(NodeSessionAdmitDecision::Admitted(Some(machine)));
         }
         if holder.is_none() && (claim.contested || claim.duplicate) {
-            // `kubectl replace` drops the annotation by accident. The Node's machine gets the time to record itself again.
+            // `kubectl replace` drops the annotation by accident. The Node's machine gets the time to record itself
+            // again.
             let vacant = format!("{machine}@vacant");
             let (waited, _) = self.0.claims.record(name, (vacant.as_str(), claim.sessions), current)?;
             if waited < 2 * RECONNECT_TIME {
-                return Ok(NodeSessionAdmission::Rejected(pb::Rejection {
+                return Ok(NodeSessionAdmitDecision::Rejected(pb::Rejection {
                     kind: Kind::Checking.into(),
                     ..Default::default()
                 }));
@@ -246,7 +249,7 @@ impl NodeSessionManager {
                 && NodeHeader::new(current).restarting_instance().is_some()
                 && !node_health::pod_addresses(state, name).addresses.is_empty()
                 && is_other_boot(&node, &hello.node_json);
-            let observed = NodeOwningMachineStatus {
+            let observed = NodeOwnerMachineLiveness {
                 heartbeat_age,
                 all_masters_responded,
                 waited,
@@ -264,7 +267,7 @@ impl NodeSessionManager {
                 if let Some(problem) = problem.filter(|_| kind == Kind::Duplicate) {
                     self.record_duplicate_event(state, &node, &problem).await;
                 }
-                return Ok(NodeSessionAdmission::Rejected(pb::Rejection {
+                return Ok(NodeSessionAdmitDecision::Rejected(pb::Rejection {
                     kind: kind.into(),
                     holder_address: address.to_owned(),
                 }));
@@ -274,18 +277,21 @@ impl NodeSessionManager {
         json::set_entry(&mut node, ANNOTATIONS, MACHINE, machine.as_str().into());
         let intent = write::update(&key, current, &node, &self.context())
             .ok_or_else(|| Status::internal("the Node cannot be written"))?;
-        match self.write_for_node(intent, StoreQuotaAllowance::Reserve).await.map(|done| done.rejection) {
+        match self.write_for_node(intent, StoreSizeQuotaTier::Reserve).await.map(|done| done.rejection) {
             Ok(None) => {
                 self.0.claims.remove(name, &machine);
-                Ok(NodeSessionAdmission::Admitted(Some(machine)))
+                Ok(NodeSessionAdmitDecision::Admitted(Some(machine)))
             }
-            Ok(Some(state::ApplyError::Conflict(_))) => {
-                Ok(NodeSessionAdmission::Rejected(pb::Rejection { kind: Kind::Checking.into(), ..Default::default() }))
+            Ok(Some(state::StateMachineRejection::Conflict(_))) => {
+                Ok(NodeSessionAdmitDecision::Rejected(pb::Rejection {
+                    kind: Kind::Checking.into(),
+                    ..Default::default()
+                }))
             }
             // A full store or disk must not lock out a node that no other machine claims. Its next session retries.
             failure if holder.is_none() => {
                 tracing::warn!(node = name, ?failure, "failed to record the node's machine");
-                Ok(NodeSessionAdmission::Admitted(None))
+                Ok(NodeSessionAdmitDecision::Admitted(None))
             }
             failure => Err(Status::unavailable(format!("failed to record the node's new machine: {failure:?}"))),
         }
@@ -299,7 +305,7 @@ impl NodeSessionManager {
             return;
         };
         tracing::warn!("this master {problem}");
-        if let Err(error) = self.write_for_node(event, StoreQuotaAllowance::Normal).await {
+        if let Err(error) = self.write_for_node(event, StoreSizeQuotaTier::Normal).await {
             tracing::warn!(%error, "failed to write the Event about a duplicate node; retrying at its next attempt");
         }
     }
@@ -370,16 +376,16 @@ mod tests {
     fn a_node_goes_to_another_machine_only_when_its_own_is_gone() {
         let machine =
             |id: &str, address: &str| pb::Machine { id: id.into(), address: address.into(), ..Default::default() };
-        let observed = |silence_ms: Option<u64>, waited_ms| NodeOwningMachineStatus {
+        let observed = |silence_ms: Option<u64>, waited_ms| NodeOwnerMachineLiveness {
             heartbeat_age: silence_ms.map(Duration::from_millis),
             all_masters_responded: true,
             waited: Duration::from_millis(waited_ms),
-            ..NodeOwningMachineStatus::default()
+            ..NodeOwnerMachineLiveness::default()
         };
-        let failed = NodeOwningMachineStatus { has_failed: true, ..observed(None, 0) };
-        let rebooting = NodeOwningMachineStatus { may_be_rebooting: true, ..failed };
-        let restarting = NodeOwningMachineStatus { is_restarting: true, ..observed(None, 9000) };
-        let partial = NodeOwningMachineStatus { all_masters_responded: false, ..observed(None, 0) };
+        let failed = NodeOwnerMachineLiveness { has_failed: true, ..observed(None, 0) };
+        let rebooting = NodeOwnerMachineLiveness { may_be_rebooting: true, ..failed };
+        let restarting = NodeOwnerMachineLiveness { is_restarting: true, ..observed(None, 9000) };
+        let partial = NodeOwnerMachineLiveness { all_masters_responded: false, ..observed(None, 0) };
         let (rebooted, moved_dir, clone) = (machine("id", "new"), machine("other", "old"), machine("other", "new"));
         let running = pb::Machine { previous_address: "old".into(), ..rebooted.clone() };
         let contested = pb::Machine { contested: true, ..running.clone() };

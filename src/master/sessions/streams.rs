@@ -15,7 +15,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use apiserver::{
-    NodeStreamError, NodeStreamOpener, PodLogOptions, PodLogStream, PodStream, PodStreamRequest, StreamTargetPod,
+    ExecOrLogsTargetPodRef, KubeletStreamError, KubeletStreamOpener, PodLogOptions, PodLogStream, PodStream,
+    PodStreamRequest,
 };
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
@@ -50,7 +51,7 @@ pub type FramesFromNode = BoxStream<'static, Result<pb::StreamFrame, Status>>;
 pub type FramesToNode = mpsc::Sender<Result<pb::StreamFrame, Status>>;
 
 /// Both directions of an open log, exec or port-forward stream to a node. It ends when `down` is dropped.
-pub struct OpenNodeStream {
+pub struct EstablishedKubeletStream {
     /// The frames that the node sends.
     pub up: FramesFromNode,
     /// The sender for frames to the node.
@@ -59,15 +60,15 @@ pub struct OpenNodeStream {
 
 /// The streams that were requested from nodes and not yet opened by them, keyed by stream ID.
 #[derive(Default)]
-pub(super) struct PendingNodeStreams(Mutex<BTreeMap<String, (String, oneshot::Sender<OpenNodeStream>)>>);
+pub(super) struct PendingKubeletStreams(Mutex<BTreeMap<String, (String, oneshot::Sender<EstablishedKubeletStream>)>>);
 
 /// Removes a stream from the pending streams when it is opened or abandoned.
-struct PendingNodeStreamGuard<'a> {
-    pending: &'a PendingNodeStreams,
+struct PendingKubeletStreamGuard<'a> {
+    pending: &'a PendingKubeletStreams,
     id: &'a str,
 }
 
-impl Drop for PendingNodeStreamGuard<'_> {
+impl Drop for PendingKubeletStreamGuard<'_> {
     fn drop(&mut self) {
         self.pending.0.lock().unwrap_or_else(PoisonError::into_inner).remove(self.id);
     }
@@ -75,14 +76,14 @@ impl Drop for PendingNodeStreamGuard<'_> {
 
 /// Opens streams to nodes whose session another master holds.
 #[async_trait::async_trait]
-pub trait NodeStreamRelay: Send + Sync + 'static {
+pub trait CrossMasterStreamRelay: Send + Sync + 'static {
     /// Opens the stream through whichever other master holds the node's session. Returns `None` if no master does.
-    async fn open(&self, open: pb::StreamOpen) -> Result<Option<OpenNodeStream>, NodeStreamError>;
+    async fn open(&self, open: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, KubeletStreamError>;
 }
 
 impl NodeSessionManager {
     /// Opens a stream to a node through its session on this master. Returns `None` if it has no session here.
-    pub async fn open_stream(&self, open: pb::StreamOpen) -> Option<Result<OpenNodeStream, Status>> {
+    pub async fn open_stream(&self, open: pb::StreamOpen) -> Option<Result<EstablishedKubeletStream, Status>> {
         let connected = self.connected().get(&open.node).cloned()?;
         if let Some(heartbeat_age) =
             self.0.deps.heartbeats.age(&open.node).filter(|heartbeat_age| *heartbeat_age > MAX_HEARTBEAT_AGE)
@@ -96,7 +97,7 @@ impl NodeSessionManager {
         let id = self.uid();
         let (sender, stream) = oneshot::channel();
         // The caller may cancel the request at any time.
-        let _forgotten = PendingNodeStreamGuard { pending: &self.0.pending_streams, id: &id };
+        let _forgotten = PendingKubeletStreamGuard { pending: &self.0.pending_streams, id: &id };
         {
             let mut pending = self.0.pending_streams.0.lock().unwrap_or_else(PoisonError::into_inner);
             let of_node = pending.values().filter(|(node, _)| *node == open.node).count();
@@ -145,28 +146,28 @@ impl NodeSessionManager {
         let (_, sender) = sender.ok_or_else(|| Status::not_found("no request is waiting for this stream"))?;
         let (down, stream) = mpsc::channel(MAX_BUFFERED_FRAMES);
         sender
-            .send(OpenNodeStream { up, down })
+            .send(EstablishedKubeletStream { up, down })
             .map_err(|_| Status::not_found("the request for this stream was cancelled"))?;
         Ok(ReceiverStream::new(stream))
     }
 }
 
 /// Opens log, exec and port-forward streams for the API server, through the local session or the master that holds it.
-pub struct NodeStreamDialer {
+pub struct LocalOrRelayedStreamDialer {
     /// The sessions of the nodes connected to this master.
     pub sessions: NodeSessionManager,
     /// The route to nodes that are connected to other masters.
-    pub relay: Arc<dyn NodeStreamRelay>,
+    pub relay: Arc<dyn CrossMasterStreamRelay>,
 }
 
 #[async_trait::async_trait]
-impl NodeStreamOpener for NodeStreamDialer {
+impl KubeletStreamOpener for LocalOrRelayedStreamDialer {
     async fn logs(
         &self,
         user: &UserIdentity,
-        pod: StreamTargetPod,
+        pod: ExecOrLogsTargetPodRef,
         options: PodLogOptions,
-    ) -> Result<PodLogStream, NodeStreamError> {
+    ) -> Result<PodLogStream, KubeletStreamError> {
         let open = open_logs(user, pod, options);
         log_stream(self.dial(open).await?).await
     }
@@ -174,15 +175,15 @@ impl NodeStreamOpener for NodeStreamDialer {
     async fn open(
         &self,
         user: &UserIdentity,
-        pod: StreamTargetPod,
+        pod: ExecOrLogsTargetPodRef,
         session: PodStreamRequest,
-    ) -> Result<PodStream, NodeStreamError> {
+    ) -> Result<PodStream, KubeletStreamError> {
         exec::connect(self.dial(exec::open_request(user, pod, session)).await?).await
     }
 }
 
-impl NodeStreamDialer {
-    async fn dial(&self, open: pb::StreamOpen) -> Result<OpenNodeStream, NodeStreamError> {
+impl LocalOrRelayedStreamDialer {
+    async fn dial(&self, open: pb::StreamOpen) -> Result<EstablishedKubeletStream, KubeletStreamError> {
         let since = Instant::now();
         loop {
             if let Some(opened) = self.sessions.open_stream(open.clone()).await {
@@ -192,7 +193,7 @@ impl NodeStreamDialer {
                 return Ok(opened);
             }
             if !super::may_reconnect(&self.sessions.state(), &open.node) || since.elapsed() > RECONNECT_TIMEOUT {
-                return Err(NodeStreamError::Unreachable(format!(
+                return Err(KubeletStreamError::Unreachable(format!(
                     "node {} cannot be reached: it is connected to no master; is its machine up, and `hactl run` running there?",
                     open.node
                 )));
@@ -203,15 +204,15 @@ impl NodeStreamDialer {
 }
 
 /// Converts the reason why a connected node did not open a stream into an API server error.
-fn open_error(status: Status) -> NodeStreamError {
+fn open_error(status: Status) -> KubeletStreamError {
     let reason = status.message().to_owned();
     match status.code() {
-        tonic::Code::DeadlineExceeded => NodeStreamError::Unreachable(reason),
-        _ => NodeStreamError::Unavailable(reason),
+        tonic::Code::DeadlineExceeded => KubeletStreamError::Unreachable(reason),
+        _ => KubeletStreamError::Unavailable(reason),
     }
 }
 
-fn open_logs(user: &UserIdentity, pod: StreamTargetPod, options: PodLogOptions) -> pb::StreamOpen {
+fn open_logs(user: &UserIdentity, pod: ExecOrLogsTargetPodRef, options: PodLogOptions) -> pb::StreamOpen {
     pb::StreamOpen {
         node: pod.node,
         user: user.name.clone(),
@@ -235,7 +236,7 @@ fn open_logs(user: &UserIdentity, pod: StreamTargetPod, options: PodLogOptions) 
 }
 
 /// Waits for the first frame, so that a failure becomes a proper HTTP response, and then streams the log bytes.
-async fn log_stream(mut stream: OpenNodeStream) -> Result<PodLogStream, NodeStreamError> {
+async fn log_stream(mut stream: EstablishedKubeletStream) -> Result<PodLogStream, KubeletStreamError> {
     let first = match stream.up.next().await {
         None => return Ok(futures::stream::empty().boxed()),
         Some(frame) => frame_data(frame)?,
@@ -248,7 +249,7 @@ async fn log_stream(mut stream: OpenNodeStream) -> Result<PodLogStream, NodeStre
     Ok(first.chain(until_end(stream)).boxed())
 }
 
-fn until_end(stream: OpenNodeStream) -> impl Stream<Item = Result<Bytes, NodeStreamError>> + Send {
+fn until_end(stream: EstablishedKubeletStream) -> impl Stream<Item = Result<Bytes, KubeletStreamError>> + Send {
     futures::stream::unfold(Some(stream), |stream| async move {
         let mut stream = stream?;
         match stream.up.next().await.map(frame_data) {
@@ -260,7 +261,7 @@ fn until_end(stream: OpenNodeStream) -> impl Stream<Item = Result<Bytes, NodeStr
 }
 
 /// Returns the payload of a frame, or `None` at the end of the stream.
-fn frame_data(frame: Result<pb::StreamFrame, Status>) -> Result<Option<Bytes>, NodeStreamError> {
+fn frame_data(frame: Result<pb::StreamFrame, Status>) -> Result<Option<Bytes>, KubeletStreamError> {
     let frame = frame.map_err(transport_error)?;
     match frame.error {
         Some(error) => Err(node_error(error)),
@@ -269,27 +270,27 @@ fn frame_data(frame: Result<pb::StreamFrame, Status>) -> Result<Option<Bytes>, N
     }
 }
 
-pub(super) fn transport_error(status: Status) -> NodeStreamError {
-    NodeStreamError::Unavailable(format!("the node's stream broke: {}", status.message()))
+pub(super) fn transport_error(status: Status) -> KubeletStreamError {
+    KubeletStreamError::Unavailable(format!("the node's stream broke: {}", status.message()))
 }
 
 /// Converts an error that a node reported on a stream into an API server error.
-pub(super) fn node_error(error: pb::StreamError) -> NodeStreamError {
+pub(super) fn node_error(error: pb::StreamError) -> KubeletStreamError {
     match error.code {
-        400 => NodeStreamError::BadRequest(error.message),
-        404 => NodeStreamError::NotFound(error.message),
-        503 => NodeStreamError::Unavailable(error.message),
-        _ => NodeStreamError::Internal(error.message),
+        400 => KubeletStreamError::BadRequest(error.message),
+        404 => KubeletStreamError::NotFound(error.message),
+        503 => KubeletStreamError::Unavailable(error.message),
+        _ => KubeletStreamError::Internal(error.message),
     }
 }
 
 /// Serves another master's `Relay` call by forwarding frames in both directions between it and the node.
 pub fn forward_to_master(
-    dialled: OpenNodeStream,
+    dialled: EstablishedKubeletStream,
     from: FramesFromNode,
 ) -> ReceiverStream<Result<pb::StreamFrame, Status>> {
     let (response, stream) = mpsc::channel(MAX_BUFFERED_FRAMES);
-    let OpenNodeStream { up, down } = dialled;
+    let EstablishedKubeletStream { up, down } = dialled;
     let downwards = async move {
         if forward_frames(from, &down).await.is_err() {
             // The node no longer reads, but frames that it has sent may still be in flight.
@@ -322,7 +323,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, AtomicUsize};
 
     use serde_json::json;
-    use state::{Command, CommandOp, RaftEntryId, State};
+    use state::{Command, RaftEntryId, State, StoreTransactionOp};
     use tokio_util::sync::CancellationToken;
 
     use super::super::NodeSessionHandle;
@@ -330,11 +331,11 @@ mod tests {
 
     /// A relay that finds no session on any other master, and counts its calls.
     #[derive(Default)]
-    struct FakeNodeStreamRelay(AtomicUsize);
+    struct FakeCrossMasterStreamRelay(AtomicUsize);
 
     #[async_trait::async_trait]
-    impl NodeStreamRelay for FakeNodeStreamRelay {
-        async fn open(&self, _: pb::StreamOpen) -> Result<Option<OpenNodeStream>, NodeStreamError> {
+    impl CrossMasterStreamRelay for FakeCrossMasterStreamRelay {
+        async fn open(&self, _: pb::StreamOpen) -> Result<Option<EstablishedKubeletStream>, KubeletStreamError> {
             self.0.fetch_add(1, Relaxed);
             Ok(None)
         }
@@ -346,10 +347,10 @@ mod tests {
         for (name, ready) in [("well", "True"), ("dead", "Unknown")] {
             let node = json!({"metadata": {"name": name, "uid": name},
                 "status": {"conditions": [{"type": "Ready", "status": ready}]}});
-            let kind = objects::Kinds::builtin().by_resource("", "nodes").expect("a kind");
+            let kind = objects::ServedKindSet::builtin().by_resource("", "nodes").expect("a kind");
             let put = control::object::record::put(kind, &node).expect("an object");
             let id = RaftEntryId { term: 1, index: state.revision() + 1 };
-            state.apply(id, &Command { ops: vec![CommandOp::put(put)], ..Command::default() });
+            state.apply(id, &Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() });
         }
         super::super::tests::sessions(state).0
     }
@@ -357,10 +358,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_without_a_session_is_waited_for_only_while_it_may_come_back() {
         for (node, again) in [("well", true), ("dead", false), ("none", false)] {
-            let relay = Arc::new(FakeNodeStreamRelay::default());
-            let streams = NodeStreamDialer { sessions: sessions(), relay: relay.clone() };
+            let relay = Arc::new(FakeCrossMasterStreamRelay::default());
+            let streams = LocalOrRelayedStreamDialer { sessions: sessions(), relay: relay.clone() };
             let response = streams.dial(pb::StreamOpen { node: node.into(), ..Default::default() }).await;
-            let Err(NodeStreamError::Unreachable(reason)) = response.map(drop) else { panic!("{node} was reached") };
+            let Err(KubeletStreamError::Unreachable(reason)) = response.map(drop) else { panic!("{node} was reached") };
             assert!(
                 reason.starts_with(&format!("node {node} cannot be reached: it is connected to no master")),
                 "{reason}"
@@ -378,9 +379,9 @@ mod tests {
         let connected = NodeSessionHandle { serial: 1, down, ended, can_ping: true, round_trip_us: 0, last_heartbeat };
         sessions.connected().insert("well".into(), connected);
         sessions.0.deps.heartbeats.record("well", MAX_HEARTBEAT_AGE + Duration::from_secs(1));
-        let streams = NodeStreamDialer { sessions, relay: Arc::new(FakeNodeStreamRelay::default()) };
+        let streams = LocalOrRelayedStreamDialer { sessions, relay: Arc::new(FakeCrossMasterStreamRelay::default()) };
         let response = streams.dial(pb::StreamOpen { node: "well".into(), ..Default::default() }).await;
-        let Err(NodeStreamError::Unreachable(reason)) = response.map(drop) else { panic!("it was reached") };
+        let Err(KubeletStreamError::Unreachable(reason)) = response.map(drop) else { panic!("it was reached") };
         assert_eq!(reason, "node well cannot be reached: it has sent no heartbeat for 4 s");
         assert!(requested.try_recv().is_err());
     }
@@ -402,7 +403,7 @@ mod tests {
             let _quiet = quiet;
             std::future::pending().await
         });
-        let stream = OpenNodeStream { up: frames.boxed(), down: mpsc::channel(1).0 };
+        let stream = EstablishedKubeletStream { up: frames.boxed(), down: mpsc::channel(1).0 };
         drop(forward_to_master(stream, futures::stream::pending().boxed()));
         while !ended.load(Relaxed) {
             tokio::task::yield_now().await;
@@ -411,9 +412,9 @@ mod tests {
 
     #[test]
     fn an_abandoned_stream_request_is_removed() {
-        let pending = PendingNodeStreams::default();
+        let pending = PendingKubeletStreams::default();
         pending.0.lock().unwrap().insert("1".into(), ("n1".into(), oneshot::channel().0));
-        drop(PendingNodeStreamGuard { pending: &pending, id: "1" });
+        drop(PendingKubeletStreamGuard { pending: &pending, id: "1" });
         assert!(pending.0.lock().unwrap().is_empty());
     }
 }

@@ -41,9 +41,9 @@ fn is_plausible_flow(flow: &pb::Flow, window_ms: u32) -> bool {
 
 /// The latest usage or traffic report of each node, with the time at which it arrived.
 #[derive(Default)]
-pub(super) struct NodeUsageCache(Mutex<BTreeMap<String, (Instant, pb::HeldUsage)>>);
+pub(super) struct NodeUsageReportCache(Mutex<BTreeMap<String, (Instant, pb::HeldUsage)>>);
 
-impl NodeUsageCache {
+impl NodeUsageReportCache {
     /// Stores a node's usage report, replacing the previous one.
     pub fn insert_usage(&self, node: &str, uid: &str, usage: pb::NodeUsage) {
         self.put(pb::HeldUsage { node: node.into(), uid: uid.into(), usage: Some(usage), ..Default::default() });
@@ -139,7 +139,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_latest_report_is_served_until_it_expires() {
-        let cache = NodeUsageCache::default();
+        let cache = NodeUsageReportCache::default();
         let query = |pods, namespace: &str| pb::UsagesRequest { pods, namespace: namespace.to_owned(), traffic: false };
         let names = |query: &pb::UsagesRequest| -> Vec<(String, u32, Vec<String>)> {
             let report = cache.query(query).into_iter();

@@ -9,11 +9,11 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use control::admission::node_restriction::{self, CERTIFICATE_ANNOTATION};
-use control::admission::{self, WriteAdmissionError, WriteAdmissionRejection, WriteIntentAuthor};
+use control::admission::{self, WriteAdmissionError, WriteAdmissionRejection, WriteBatchAuthor};
 use control::auth::authorizer::UserIdentity;
 use control::object::header::PodHeader;
 use control::object::{record, write};
-use control::{ReconcileContext, WriteIntent};
+use control::{PreAdmissionWriteBatch, ReconcileContext};
 use futures::FutureExt as _;
 use objects::kinds::builtin;
 use objects::{Kind, meta, names};
@@ -21,7 +21,7 @@ use prost::Message as _;
 use rpc::pb;
 use rpc::pb::write::Write as NodeWrite;
 use serde_json::{Value, json};
-use state::{ApplyError, Command, Key, Record, State, StateCommandOutcome};
+use state::{Command, Key, Record, State, StateMachineCommandOutcome, StateMachineRejection};
 
 use super::{NodeSessionManager, NodeWriteRateLimitClass};
 
@@ -59,9 +59,9 @@ fn is_kubelet_condition(condition: &Value) -> bool {
 
 /// The rejection of a node's write, as an HTTP status code and a message.
 #[derive(Debug, PartialEq, Eq)]
-pub struct NodeWriteError(pub u32, pub String);
+pub struct KubeletWriteRejection(pub u32, pub String);
 
-impl From<WriteAdmissionError> for NodeWriteError {
+impl From<WriteAdmissionError> for KubeletWriteRejection {
     fn from(error: WriteAdmissionError) -> Self {
         match &error {
             WriteAdmissionError::Invalid(errors) => {
@@ -74,11 +74,11 @@ impl From<WriteAdmissionError> for NodeWriteError {
 }
 
 /// The intent for a node's write, decided from one state snapshot. `Ok(None)` means that nothing needs to be written.
-pub type NodeWriteDecision = Result<Option<WriteIntent>, NodeWriteError>;
+pub type NodeWriteDecision = Result<Option<PreAdmissionWriteBatch>, KubeletWriteRejection>;
 
 /// The part of the store's quota that a write may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StoreQuotaAllowance {
+pub(crate) enum StoreSizeQuotaTier {
     /// The write is rejected when the store is full.
     Normal,
     /// The write may use the headroom that is reserved for the system.
@@ -87,7 +87,7 @@ pub(crate) enum StoreQuotaAllowance {
 
 /// The reason why a write that a master makes for a node has no outcome.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum MasterWriteError {
+pub(crate) enum WriteOnBehalfOfNodeError {
     /// Admission rejected the write.
     #[error(transparent)]
     Rejected(#[from] WriteAdmissionRejection),
@@ -136,14 +136,14 @@ impl NodeSessionManager {
             let decision = AssertUnwindSafe(decided).catch_unwind().await.unwrap_or_else(|_| {
                 super::count_panic(&node);
                 // A kubelet would repeat the write for ever after a code of 500 or above.
-                Err(NodeWriteError(422, "internal error; see the master's log".into()))
+                Err(KubeletWriteRejection(422, "internal error; see the master's log".into()))
             });
             drop(state);
             let done = || rejected_address.clone().map_or(respond(200, String::new()), |reason| respond(409, reason));
             let mut command = match decision {
                 Ok(Some(command)) => command,
                 Ok(None) => return done(),
-                Err(NodeWriteError(code, message)) => return respond(code, message),
+                Err(KubeletWriteRejection(code, message)) => return respond(code, message),
             };
             // A short status can rewrite a large pod.
             self.charge_excess(node, class, request.encoded_len(), command.encoded_len());
@@ -155,10 +155,16 @@ impl NodeSessionManager {
                 Ok(outcome) => match outcome.rejection {
                     None => return done(),
                     // Another write came first, so decide again from the current state.
-                    Some(ApplyError::Conflict(_) | ApplyError::NotFound(_) | ApplyError::AlreadyExists(_)) => {}
+                    Some(
+                        StateMachineRejection::Conflict(_)
+                        | StateMachineRejection::NotFound(_)
+                        | StateMachineRejection::AlreadyExists(_),
+                    ) => {}
                     // The node repeats its report until the store has space.
-                    Some(ApplyError::StoreFull(reason)) if system => return respond(507, reason),
-                    Some(ApplyError::NamespaceMissing(key)) => return respond(404, format!("{key} not found")),
+                    Some(StateMachineRejection::StoreFull(reason)) if system => return respond(507, reason),
+                    Some(StateMachineRejection::NamespaceMissing(key)) => {
+                        return respond(404, format!("{key} not found"));
+                    }
                     Some(other) => return respond(403, format!("{other:?}")),
                 },
                 Err(replica::Error::TooLarge(message)) => return respond(413, message),
@@ -171,19 +177,19 @@ impl NodeSessionManager {
     /// Admits and proposes a write that this master makes about a node or its pods, as the control plane.
     pub(crate) async fn write_for_node(
         &self,
-        intent: WriteIntent,
-        quota: StoreQuotaAllowance,
-    ) -> Result<StateCommandOutcome, MasterWriteError> {
+        intent: PreAdmissionWriteBatch,
+        quota: StoreSizeQuotaTier,
+    ) -> Result<StateMachineCommandOutcome, WriteOnBehalfOfNodeError> {
         let (state, cx) = (self.state(), self.context());
-        let command = admission::admit_intent(intent, WriteIntentAuthor::ControlPlane, &state, &cx).await?;
+        let command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, &state, &cx).await?;
         drop(state);
-        let system = quota == StoreQuotaAllowance::Reserve;
+        let system = quota == StoreSizeQuotaTier::Reserve;
         Ok(self.replica().propose(Command { time_ms: cx.now_ms(), system, ..command }).await?)
     }
 
     /// Returns the intent to record the WireGuard key of `node`. There is none if the key is malformed, is recorded
     /// already or belongs to another machine, or if the node has exceeded its write rate.
-    pub(crate) fn record_wireguard_key(&self, node: &str, public_key: &str) -> Option<WriteIntent> {
+    pub(crate) fn record_wireguard_key(&self, node: &str, public_key: &str) -> Option<PreAdmissionWriteBatch> {
         let (state, key) = (self.state(), Key::node(node));
         let current = state.get(&key).filter(|_| public_key.len() == WIREGUARD_KEY_BYTES)?;
         let mut object = record::parse(current);
@@ -208,7 +214,7 @@ async fn admit_request(
     request: &NodeWrite,
     cx: &mut ReconcileContext,
     rejected_address: &mut Option<String>,
-) -> Result<Option<Command>, NodeWriteError> {
+) -> Result<Option<Command>, KubeletWriteRejection> {
     let intent = match request {
         NodeWrite::NodeStatus(json) => node_status(state, (node, uid), json, rejected_address)?,
         NodeWrite::PodStatus(status) => pod_status(state, node, status)?,
@@ -221,11 +227,11 @@ async fn admit_request(
     let user = UserIdentity::node(node);
     // A node may not write PersistentVolumes, so the control plane completes the reclaim.
     let is_reclaim = matches!(request, NodeWrite::VolumeGone(_));
-    let author = if is_reclaim { WriteIntentAuthor::ControlPlane } else { WriteIntentAuthor::User(&user) };
+    let author = if is_reclaim { WriteBatchAuthor::ControlPlane } else { WriteBatchAuthor::User(&user) };
     match admission::admit_intent(intent, author, state, cx).await.map_err(|rejection| rejection.error) {
         Ok(command) => Ok(Some(command)),
         Err(error @ WriteAdmissionError::Invalid(_)) if matches!(request, NodeWrite::Mirror(_)) => {
-            Err(NodeWriteError(403, error.to_string()))
+            Err(KubeletWriteRejection(403, error.to_string()))
         }
         Err(error) => Err(error.into()),
     }
@@ -265,9 +271,9 @@ fn event(state: &State, node: &str, json: &[u8], cx: &mut ReconcileContext) -> N
 }
 
 /// Decodes the `status` of `reported`, and returns it with the stored conditions that stay.
-fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value, NodeWriteError> {
+fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value, KubeletWriteRejection> {
     if meta::list(reported, &["status", "conditions"]).len() > MAX_CONDITIONS {
-        return Err(NodeWriteError(422, format!("status.conditions: must have at most {MAX_CONDITIONS} items")));
+        return Err(KubeletWriteRejection(422, format!("status.conditions: must have at most {MAX_CONDITIONS} items")));
     }
     let decode = |status: Value| {
         let mut object = json!({});
@@ -286,7 +292,7 @@ fn decode_status(kind: &Kind, stored: &Value, reported: &Value) -> Result<Value,
 
 /// Returns the intent to create the Node of a joining machine, with the UID of its certificate, before it first
 /// connects.
-pub fn new_node_intent(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> WriteIntent {
+pub fn new_node_intent(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> PreAdmissionWriteBatch {
     let mut node = json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "uid": uid, "creationTimestamp": meta::format_time(now),
@@ -305,7 +311,12 @@ pub fn new_node_intent(name: &str, uid: &str, taint: Option<&str>, now: jiff::Ti
 ///
 /// # Errors
 /// Fails if the name is not a valid Node name.
-pub fn new_node(name: &str, uid: &str, taint: Option<&str>, now: jiff::Timestamp) -> Result<Command, NodeWriteError> {
+pub fn new_node(
+    name: &str,
+    uid: &str,
+    taint: Option<&str>,
+    now: jiff::Timestamp,
+) -> Result<Command, KubeletWriteRejection> {
     let state = State::default();
     let cx = ReconcileContext::new(&state, now, 0, Default::default());
     Ok(admission::admit_now(new_node_intent(name, uid, taint, now), &state, &cx)?)
@@ -323,9 +334,9 @@ fn node_status(
     let reported = parse_object(json)?;
     let kind = &*builtin::NODE;
     let key = Key::node(name);
-    let current = state.get(&key).ok_or_else(|| NodeWriteError(404, format!("node {name} was deleted")))?;
+    let current = state.get(&key).ok_or_else(|| KubeletWriteRejection(404, format!("node {name} was deleted")))?;
     if current.header.uid != uid {
-        return Err(NodeWriteError(
+        return Err(KubeletWriteRejection(
             403,
             format!("node {name} has another uid: this machine's certificate is of a deleted node"),
         ));
@@ -396,7 +407,10 @@ fn pod_status(state: &State, node: &str, update: &pb::PodStatus) -> NodeWriteDec
     let pod = record::parse(current);
     let phase = meta::text(&pod, &["status", "phase"]);
     if matches!(phase, "Succeeded" | "Failed") && meta::text(&reported, &["status", "phase"]) != phase {
-        return Err(NodeWriteError(409, format!("pod {}/{} has ended as {phase}", update.namespace, update.name)));
+        return Err(KubeletWriteRejection(
+            409,
+            format!("pod {}/{} has ended as {phase}", update.namespace, update.name),
+        ));
     }
     let mut status = decode_status(kind, &pod, &reported)?;
     for field in ["nominatedNodeName", "qosClass"] {
@@ -419,11 +433,11 @@ fn pod_gone(state: &State, node: &str, gone: &pb::PodGone, cx: &ReconcileContext
     let (key, current) = match found {
         Ok(found) => found,
         // The pod is already deleted, as requested.
-        Err(NodeWriteError(404, _)) => return Ok(None),
+        Err(KubeletWriteRejection(404, _)) => return Ok(None),
         Err(rejected) => return Err(rejected),
     };
     if current.header.deletion_ms == 0 {
-        return Err(NodeWriteError(409, format!("{key} is not being deleted")));
+        return Err(KubeletWriteRejection(409, format!("{key} is not being deleted")));
     }
     if !current.header.finalizers.is_empty() {
         let mut pod = record::parse(current);
@@ -440,14 +454,14 @@ pub fn pod_on_node<'a>(
     namespace: &str,
     name: &str,
     uid: &str,
-) -> Result<(Key, &'a Record), NodeWriteError> {
+) -> Result<(Key, &'a Record), KubeletWriteRejection> {
     let key = Key::new("", "pods", namespace, name);
-    let current = state.get(&key).ok_or_else(|| NodeWriteError(404, format!("{key} not found")))?;
+    let current = state.get(&key).ok_or_else(|| KubeletWriteRejection(404, format!("{key} not found")))?;
     if PodHeader::new(current).uid_on_node() != uid {
-        return Err(NodeWriteError(404, format!("{key} is another pod now: it has uid {}", current.header.uid)));
+        return Err(KubeletWriteRejection(404, format!("{key} is another pod now: it has uid {}", current.header.uid)));
     }
     if current.header.node != node {
-        return Err(NodeWriteError(403, format!("{key} is not bound to node {node}")));
+        return Err(KubeletWriteRejection(403, format!("{key} is not bound to node {node}")));
     }
     Ok((key, current))
 }
@@ -465,24 +479,24 @@ fn kept_conditions<'a>(stored: &'a Value, reported: &'a [Value]) -> impl Iterato
 }
 
 /// Parses a JSON object sent by a node, rejecting it if it exceeds the object size limit.
-pub fn parse_object(json: &[u8]) -> Result<Value, NodeWriteError> {
+pub fn parse_object(json: &[u8]) -> Result<Value, KubeletWriteRejection> {
     if json.len() > record::MAX_OBJECT_BYTES {
         return Err(WriteAdmissionError::TooLarge.into());
     }
     let value: Value =
-        serde_json::from_slice(json).map_err(|error| NodeWriteError(400, format!("not JSON: {error}")))?;
-    if value.is_object() { Ok(value) } else { Err(NodeWriteError(400, "not a JSON object".into())) }
+        serde_json::from_slice(json).map_err(|error| KubeletWriteRejection(400, format!("not JSON: {error}")))?;
+    if value.is_object() { Ok(value) } else { Err(KubeletWriteRejection(400, "not a JSON object".into())) }
 }
 
 /// Converts a validation error into a rejection with status 422.
-pub fn invalid(error: objects::FieldError) -> NodeWriteError {
-    NodeWriteError(422, format!("{}: {}", error.field, error.message))
+pub fn invalid(error: objects::FieldError) -> KubeletWriteRejection {
+    KubeletWriteRejection(422, format!("{}: {}", error.field, error.message))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use state::{CommandOp, RaftEntryId};
+    use state::{RaftEntryId, StoreTransactionOp};
 
     fn fixture_state() -> State {
         let mut state = State::default();
@@ -511,10 +525,11 @@ mod tests {
             ),
         ];
         for (resource, object) in objects {
-            let put = record::put(objects::Kinds::builtin().by_resource("", resource).unwrap(), &object).unwrap();
+            let put =
+                record::put(objects::ServedKindSet::builtin().by_resource("", resource).unwrap(), &object).unwrap();
             let applied = state.apply(
                 RaftEntryId { term: 1, index: state.revision() + 1 },
-                &Command { ops: vec![CommandOp::put(put)], ..Command::default() },
+                &Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() },
             );
             assert_eq!(applied.outcome.rejection, None, "{resource}");
         }
@@ -530,7 +545,7 @@ mod tests {
         }
     }
 
-    type Admitted = Result<Option<Command>, NodeWriteError>;
+    type Admitted = Result<Option<Command>, KubeletWriteRejection>;
 
     fn admit(state: &State, node: (&str, &str), request: &NodeWrite) -> Admitted {
         let mut cx = ReconcileContext::new(state, jiff::Timestamp::UNIX_EPOCH, 1, Default::default());
@@ -559,7 +574,7 @@ mod tests {
         let of = |bytes: usize| json!({"phase": "Running", "message": "x".repeat(bytes)});
         assert_eq!(code(pod_status(&state, "n1", &status("mine", "p1", of(1000)))), 200);
         let large = pod_status(&state, "n1", &status("mine", "p1", of(record::MAX_OBJECT_BYTES)));
-        let Err(NodeWriteError(code, message)) = large else { panic!("{large:?}") };
+        let Err(KubeletWriteRejection(code, message)) = large else { panic!("{large:?}") };
         assert_eq!((code, message.as_str()), (413, "Request entity too large: limit is 1572864"));
         let node = json!({"status": {"images": [{"names": ["x".repeat(record::MAX_OBJECT_BYTES)]}]}}).to_string();
         assert_eq!(node_status(&state, "n1", "u1", node.as_bytes()).map_err(|rejected| rejected.0), Err(413));

@@ -8,10 +8,10 @@ use std::io::{self, BufReader, Read, Write};
 
 use bytes::Bytes;
 use prost::Message;
-use state::{State, StateRestorer};
+use state::{State, StateFromRowsLoader};
 
 use super::format::{SnapshotChunkTotals, SnapshotFileHeader, SnapshotFileReader, SnapshotFileWriter};
-use super::key::{self, RecoveryKey};
+use super::key::{self, SnapshotRecoveryKey};
 use crate::Error;
 
 /// Size at which a batch of state rows is written as one item, in bytes.
@@ -157,7 +157,7 @@ pub struct DecryptedSnapshot {
 ///
 /// # Errors
 /// Fails if the file is encrypted to another key or is corrupt.
-pub fn open(input: impl Read, key: &RecoveryKey) -> Result<DecryptedSnapshot, Error> {
+pub fn open(input: impl Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot, Error> {
     let invalid = |what: String| Error::Invalid(what);
     let reader = SnapshotFileReader::begin(input).map_err(|error| invalid(error.to_string()))?;
     let header = reader.header().clone();
@@ -182,7 +182,7 @@ pub fn open(input: impl Read, key: &RecoveryKey) -> Result<DecryptedSnapshot, Er
     if manifest.header_sha256 != header.digest() {
         return Err(invalid("its header was exchanged: it is not the one its content was written under".into()));
     }
-    let mut restore = StateRestorer::new();
+    let mut restore = StateFromRowsLoader::new();
     let mut count = 0;
     loop {
         match read_item(&mut plain).map_err(damaged)? {
@@ -225,25 +225,28 @@ fn read_item(plain: &mut impl Read) -> io::Result<Option<SnapshotFileItemKind>> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use state::{Command, CommandOp, Key, PutOp, RaftEntryId, RecordHeader};
+    use state::{Command, Key, PutObjectOp, RaftEntryId, StoreTransactionOp, StoredObjectIndexedMetadata};
 
     fn fixture_state() -> State {
         let mut state = State::default();
         for index in 1..=300u64 {
-            let put = PutOp {
+            let put = PutObjectOp {
                 key: Key::namespace(format!("n{}", index % 100)),
-                header: RecordHeader { uid: format!("u{}", index % 100), ..RecordHeader::default() },
+                header: StoredObjectIndexedMetadata {
+                    uid: format!("u{}", index % 100),
+                    ..StoredObjectIndexedMetadata::default()
+                },
                 body: Bytes::from(vec![b'a' + (index % 26) as u8; 4096]),
-                ..PutOp::default()
+                ..PutObjectOp::default()
             };
             let proposal = Bytes::copy_from_slice(&u128::from(index).to_be_bytes());
-            let command = Command { proposal, ops: vec![CommandOp::put(put)], ..Command::default() };
+            let command = Command { proposal, ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
             assert_eq!(state.apply(RaftEntryId { term: 1, index }, &command).outcome.rejection, None);
         }
         state
     }
 
-    fn saved(state: &State, key: &RecoveryKey) -> Vec<u8> {
+    fn saved(state: &State, key: &SnapshotRecoveryKey) -> Vec<u8> {
         let header = header(state, "c-1", 1, 1_700_000_000, &key.recipient());
         let manifest = SnapshotManifest { master_secrets: b"[]".to_vec(), ..SnapshotManifest::default() };
         write(state, &header, manifest, Vec::new()).expect("write")
@@ -251,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_state_round_trips_through_a_snapshot_file() {
-        let (state, key) = (fixture_state(), RecoveryKey::generate());
+        let (state, key) = (fixture_state(), SnapshotRecoveryKey::generate());
         let file = saved(&state, &key);
         assert!(!file.windows(8).any(|part| part == b"aaaaaaaa"), "nothing of it can be read");
         let (header, sums) = check(file.as_slice()).expect("checked");
@@ -269,9 +272,9 @@ mod tests {
 
     #[test]
     fn a_wrong_key_or_a_swapped_header_is_rejected() {
-        let (state, key) = (fixture_state(), RecoveryKey::generate());
+        let (state, key) = (fixture_state(), SnapshotRecoveryKey::generate());
         let file = saved(&state, &key);
-        let error = open(file.as_slice(), &RecoveryKey::generate()).err().expect("another key").to_string();
+        let error = open(file.as_slice(), &SnapshotRecoveryKey::generate()).err().expect("another key").to_string();
         assert!(error.contains(&key.recipient()), "{error}");
 
         // Combine the chunks of one file with the header of another.

@@ -11,9 +11,9 @@ use crate::Error;
 const PREFIX: &str = "AGE-SECRET-KEY-1";
 
 /// The private age key that decrypts a cluster's snapshot files.
-pub struct RecoveryKey(pub(super) Identity);
+pub struct SnapshotRecoveryKey(pub(super) Identity);
 
-impl RecoveryKey {
+impl SnapshotRecoveryKey {
     /// Generates a new random recovery key.
     pub fn generate() -> Self {
         Self(Identity::generate())
@@ -55,9 +55,9 @@ impl RecoveryKey {
     }
 }
 
-impl std::fmt::Debug for RecoveryKey {
+impl std::fmt::Debug for SnapshotRecoveryKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "RecoveryKey({}, secret withheld)", self.recipient())
+        write!(f, "SnapshotRecoveryKey({}, secret withheld)", self.recipient())
     }
 }
 
@@ -76,13 +76,13 @@ mod tests {
 
     #[test]
     fn a_key_round_trips_through_its_file_and_is_not_logged() {
-        let key = RecoveryKey::generate();
-        let again = RecoveryKey::parse(&key.file()).expect("its own file");
+        let key = SnapshotRecoveryKey::generate();
+        let again = SnapshotRecoveryKey::parse(&key.file()).expect("its own file");
         assert_eq!(again.recipient(), key.recipient());
         assert!(recipient(&key.recipient()).is_ok());
         assert!(!format!("{key:?}").contains(&key.secret()));
         for wrong in ["", "age1abc", "AGE-SECRET-KEY-1NONSENSE"] {
-            assert!(RecoveryKey::parse(wrong).is_err(), "{wrong}");
+            assert!(SnapshotRecoveryKey::parse(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -17,7 +17,7 @@ pub mod target;
 
 pub use content::{DecryptedSnapshot, SnapshotManifest, check, open};
 pub use format::{SnapshotChunkTotals, SnapshotFileHeader};
-pub use key::RecoveryKey;
+pub use key::SnapshotRecoveryKey;
 pub use target::{AutoSnapshotConfig, SnapshotDestination};
 
 /// Formats a Unix time in seconds for display, such as `2026-11-21 05:15:00 UTC`.

@@ -1,5 +1,6 @@
-//! S3-compatible storage: `object_store` over our own HTTP client, so that no second TLS library and no second HTTP client is
-//! built. Endpoint, region, credentials and proxy come from the same variables and files as for the AWS command line.
+//! S3-compatible storage: `object_store` over our own HTTP client, so that no second TLS library and no second HTTP
+//! client is built. Endpoint, region, credentials and proxy come from the same variables and files as for the AWS
+//! command line.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -125,7 +125,7 @@ pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
     response
 }
 
-fn disk_status(status: &consensus::ConsensusStatus, state: &State) -> pb::DiskStatus {
+fn disk_status(status: &consensus::LocalRaftMemberStatus, state: &State) -> pb::DiskStatus {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let syncs = status.syncs.unwrap_or_default();
     pb::DiskStatus {
@@ -145,7 +145,7 @@ fn disk_status(status: &consensus::ConsensusStatus, state: &State) -> pb::DiskSt
 
 /// Describes a slow disk if the median fsync time of the last minute exceeds `limit`. Every write waits for the fsync
 /// of a quorum.
-fn slow_disk_problem(status: &consensus::ConsensusStatus, limit: Duration) -> Option<String> {
+fn slow_disk_problem(status: &consensus::LocalRaftMemberStatus, limit: Duration) -> Option<String> {
     let syncs = status.syncs.filter(|syncs| syncs.p50 > limit)?;
     Some(format!(
         "has a slow disk: {} syncs in the last minute took {:.0?} at the median and {:.0?} at most, and the limit is \

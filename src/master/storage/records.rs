@@ -6,11 +6,12 @@
 //!
 //! **Invariant:** a member ID is registered once and its record is never deleted, so IDs are never reused.
 
-use replica::Replica;
+use replica::ReplicatedStoreHandle;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use state::{
-    ApplyError, Command, CommandOp, Key, Precondition, PutOp, Record, RecordHeader, State, StateCommandOutcome,
+    Command, Key, Precondition, PutObjectOp, Record, State, StateMachineCommandOutcome, StateMachineRejection,
+    StoreTransactionOp, StoredObjectIndexedMetadata,
 };
 
 /// The API group of the masters' internal records.
@@ -147,7 +148,11 @@ pub fn is_removed(state: &State, id: u64) -> bool {
 ///
 /// # Errors
 /// Fails if the leader cannot be reached or the token ID exists.
-pub async fn put_token(replica: &Replica, token: &JoinTokenRecord, now: jiff::Timestamp) -> Result<(), Status> {
+pub async fn put_token(
+    replica: &ReplicatedStoreHandle,
+    token: &JoinTokenRecord,
+    now: jiff::Timestamp,
+) -> Result<(), Status> {
     let key = token_key(&token.id);
     let command = command(vec![Precondition::absent(key.clone())], put(key, token, false, now), now);
     check_applied(propose(replica, command).await?)
@@ -157,8 +162,12 @@ pub async fn put_token(replica: &Replica, token: &JoinTokenRecord, now: jiff::Ti
 ///
 /// # Errors
 /// Fails if the leader cannot be reached.
-pub async fn delete_tokens(replica: &Replica, ids: &[String], now: jiff::Timestamp) -> Result<(), Status> {
-    let ops = ids.iter().map(|id| CommandOp::delete(token_key(id))).collect();
+pub async fn delete_tokens(
+    replica: &ReplicatedStoreHandle,
+    ids: &[String],
+    now: jiff::Timestamp,
+) -> Result<(), Status> {
+    let ops = ids.iter().map(|id| StoreTransactionOp::delete(token_key(id))).collect();
     check_applied(propose(replica, Command { ops, time_ms: now.as_millisecond(), ..Command::default() }).await?)
 }
 
@@ -167,7 +176,7 @@ pub async fn delete_tokens(replica: &Replica, ids: &[String], now: jiff::Timesta
 /// # Errors
 /// Fails if the leader cannot be reached or concurrent joins keep taking the ID.
 pub async fn register_member(
-    replica: &Replica,
+    replica: &ReplicatedStoreHandle,
     member: &RaftMemberRecord,
     now: jiff::Timestamp,
 ) -> Result<u64, Status> {
@@ -189,7 +198,7 @@ pub async fn register_member(
         let command = command(vec![Precondition::absent(key.clone())], put(key, member, member.removed, now), now);
         match propose(replica, command).await?.rejection {
             None => return Ok(id),
-            Some(ApplyError::AlreadyExists(_) | ApplyError::Conflict(_)) => {}
+            Some(StateMachineRejection::AlreadyExists(_) | StateMachineRejection::Conflict(_)) => {}
             Some(other) => return Err(Status::internal(format!("{other:?}"))),
         }
     }
@@ -201,7 +210,7 @@ pub async fn register_member(
 /// # Errors
 /// Fails if the leader cannot be reached or the record changed concurrently.
 pub async fn set_member_addresses(
-    replica: &Replica,
+    replica: &ReplicatedStoreHandle,
     own: &rpc::pb::MemberInfo,
     now: jiff::Timestamp,
 ) -> Result<(), Status> {
@@ -227,7 +236,7 @@ fn last_member_id(state: &State) -> u64 {
 ///
 /// # Errors
 /// Fails if the leader cannot be reached.
-pub async fn remove_member(replica: &Replica, id: u64, now: jiff::Timestamp) -> Result<(), Status> {
+pub async fn remove_member(replica: &ReplicatedStoreHandle, id: u64, now: jiff::Timestamp) -> Result<(), Status> {
     let Some(mut current) = member(&replica.local_state(), id) else { return Ok(()) };
     current.removed = true;
     let key = member_key(id);
@@ -248,7 +257,7 @@ pub fn remove_members(state: &State, keep: Option<u64>, now: jiff::Timestamp) ->
     let ops =
         state.list(GROUP, MEMBERS, None).filter(|(key, _)| Some(*key) != kept.as_ref()).filter_map(|(key, record)| {
             let current = RaftMemberRecord { removed: true, ..spec(record)? };
-            Some(CommandOp::put(put(key.clone(), &current, true, now)))
+            Some(StoreTransactionOp::put(put(key.clone(), &current, true, now)))
         });
     Command { ops: ops.collect(), time_ms: now.as_millisecond(), ..Command::default() }
 }
@@ -292,7 +301,7 @@ pub fn active_cas(state: &State) -> Option<(String, String)> {
 /// # Errors
 /// Fails if the leader cannot be reached.
 pub async fn set_active_cas(
-    replica: &Replica,
+    replica: &ReplicatedStoreHandle,
     trust: &str,
     signs_with: &str,
     now: jiff::Timestamp,
@@ -315,7 +324,11 @@ fn active_key_key() -> Key {
 ///
 /// # Errors
 /// Fails if the leader cannot be reached.
-pub async fn put_recovery_recipient(replica: &Replica, recipient: &str, now: jiff::Timestamp) -> Result<(), Status> {
+pub async fn put_recovery_recipient(
+    replica: &ReplicatedStoreHandle,
+    recipient: &str,
+    now: jiff::Timestamp,
+) -> Result<(), Status> {
     let key = SnapshotEncryptionKeyRecord { recipient: recipient.to_owned() };
     let command = command(Vec::new(), put(recovery_key(), &key, false, now), now);
     check_applied(propose(replica, command).await?)
@@ -335,7 +348,7 @@ pub fn automatic_snapshot(state: &State) -> Option<AutomaticSnapshotRecord> {
 /// # Errors
 /// Fails if a quorum cannot be reached.
 pub async fn record_automatic_snapshot(
-    replica: &Replica,
+    replica: &ReplicatedStoreHandle,
     term: replica::Term,
     snapshot: &AutomaticSnapshotRecord,
     now: jiff::Timestamp,
@@ -352,7 +365,7 @@ pub async fn record_automatic_snapshot(
 ///
 /// # Errors
 /// Fails if the leader cannot be reached.
-pub async fn set_active_key(replica: &Replica, id: &str, now: jiff::Timestamp) -> Result<(), Status> {
+pub async fn set_active_key(replica: &ReplicatedStoreHandle, id: &str, now: jiff::Timestamp) -> Result<(), Status> {
     let put = put(active_key_key(), &ActiveEncryptionKeyRecord { id: id.to_owned() }, false, now);
     check_applied(propose(replica, command(Vec::new(), put, now)).await?)
 }
@@ -362,7 +375,7 @@ pub async fn set_active_key(replica: &Replica, id: &str, now: jiff::Timestamp) -
 /// # Errors
 /// `UNAVAILABLE` without a leader, `DEADLINE_EXCEEDED` if the outcome is unknown, and `INVALID_ARGUMENT` if the command
 /// is too large.
-pub async fn propose(replica: &Replica, command: Command) -> Result<StateCommandOutcome, Status> {
+pub async fn propose(replica: &ReplicatedStoreHandle, command: Command) -> Result<StateMachineCommandOutcome, Status> {
     replica.propose(command).await.map_err(|error| match error {
         replica::Error::TooLarge(_) => Status::invalid_argument(error.to_string()),
         replica::Error::Unknown(_) => Status::deadline_exceeded(error.to_string()),
@@ -370,7 +383,7 @@ pub async fn propose(replica: &Replica, command: Command) -> Result<StateCommand
     })
 }
 
-fn check_applied(outcome: StateCommandOutcome) -> Result<(), Status> {
+fn check_applied(outcome: StateMachineCommandOutcome) -> Result<(), Status> {
     match outcome.rejection {
         None => Ok(()),
         Some(refusal) => Err(Status::aborted(format!("conflict with a concurrent change: {refusal:?}"))),
@@ -378,33 +391,36 @@ fn check_applied(outcome: StateCommandOutcome) -> Result<(), Status> {
 }
 
 /// Builds a system command that writes one internal record under the given preconditions.
-pub fn command(preconditions: Vec<Precondition>, put: PutOp, now: jiff::Timestamp) -> Command {
+pub fn command(preconditions: Vec<Precondition>, put: PutObjectOp, now: jiff::Timestamp) -> Command {
     let time_ms = now.as_millisecond();
-    Command { preconditions, ops: vec![CommandOp::put(put)], time_ms, system: true, ..Command::default() }
+    Command { preconditions, ops: vec![StoreTransactionOp::put(put)], time_ms, system: true, ..Command::default() }
 }
 
 /// Builds the write of an internal record. `removed` sets the header field that [`is_removed`] reads.
-pub fn put(key: Key, spec: &impl Serialize, removed: bool, now: jiff::Timestamp) -> PutOp {
+pub fn put(key: Key, spec: &impl Serialize, removed: bool, now: jiff::Timestamp) -> PutObjectOp {
     let name = serde_json::Value::from(key.name.as_str());
     let head = format!(r#"{{"metadata":{{"name":{name},"resourceVersion":"#);
     // These specs are plain structs of strings, numbers and booleans: they always serialize.
     let spec = serde_json::to_string(spec).unwrap_or_else(|_| "null".into());
-    let mut header =
-        RecordHeader { uid: format!("{key}"), creation_ms: now.as_millisecond(), ..RecordHeader::default() };
+    let mut header = StoredObjectIndexedMetadata {
+        uid: format!("{key}"),
+        creation_ms: now.as_millisecond(),
+        ..StoredObjectIndexedMetadata::default()
+    };
     if removed {
         header.fields.insert(REMOVED_FIELD, "true");
     }
     let split = u32::try_from(head.len()).unwrap_or(u32::MAX);
-    PutOp { key, header, body: format!(r#"{head}}},"spec":{spec}}}"#).into(), split, ..PutOp::default() }
+    PutObjectOp { key, header, body: format!(r#"{head}}},"spec":{spec}}}"#).into(), split, ..PutObjectOp::default() }
 }
 
 /// Parses the `spec` of an internal record. Returns `None` if it does not match `T`.
 pub fn spec<T: DeserializeOwned>(record: &Record) -> Option<T> {
     #[derive(Deserialize)]
-    struct InternalRecordBody<T> {
+    struct InternalRecordSpecWrapper<T> {
         spec: T,
     }
-    serde_json::from_slice::<InternalRecordBody<T>>(&record.json()).ok().map(|body| body.spec)
+    serde_json::from_slice::<InternalRecordSpecWrapper<T>>(&record.json()).ok().map(|body| body.spec)
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::ListenerConnectionLimits;
 use crate::server::listeners::MAX_ANONYMOUS_REQUESTS;
 
 async fn connect(master: &RunningTestMaster) -> SendRequest<Body> {
-    let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
+    let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
     let trust = PkiDir::new(&master.config.data_dir).bundles().expect("bundles").client;
     let config = tls::api_client(&trust, None).expect("a client");
     let stream = connect_tls(&transport, &master.addresses.api.to_string(), tls::API_NAME, config, TIMEOUT).await;

@@ -1,8 +1,8 @@
 //! Tests that a master stops for good when it learns of a later epoch.
 
-use rpc::TlsIdentity;
+use rpc::AuthenticatedCertIdentity;
 use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
-use rpc::pki::{PeerCertSubject, files, inspect};
+use rpc::pki::{RaftPeerCertSubject, files, inspect};
 
 use super::*;
 
@@ -14,9 +14,9 @@ impl RunningTestMaster {
     }
 
     /// Issues the peer credential of a master in a later epoch of this cluster.
-    fn later_epoch_credential(&self) -> (PeerCertSubject, rpc::pki::CertifiedKeyPem) {
+    fn later_epoch_credential(&self) -> (RaftPeerCertSubject, rpc::pki::CertifiedKeyPem) {
         let issuers = self.dir().authorities().expect("issuers");
-        let name = PeerCertSubject { cluster_id: self.config.cluster_id.clone(), epoch: LATER_EPOCH, member: 7 };
+        let name = RaftPeerCertSubject { cluster_id: self.config.cluster_id.clone(), epoch: LATER_EPOCH, member: 7 };
         let credential =
             crate::pki::local_certificates::issue_peer(&issuers, &name, &CertificateLifetimes::default(), unix_now())
                 .expect("signed");
@@ -31,7 +31,7 @@ impl RunningTestMaster {
         let (dir, bundles) = (self.dir(), self.dir().bundles().expect("bundles"));
         let node = dir.credential(files::NODE).expect("pair");
         let uid = match inspect::identity_of_pem(&node.certificate_pem, &bundles) {
-            Ok(Some(TlsIdentity::Node { uid, .. })) => uid,
+            Ok(Some(AuthenticatedCertIdentity::Node { uid, .. })) => uid,
             other => panic!("{other:?}"),
         };
         let certificate = tls::ReloadableCertificate::new(&node, "node").expect("pair");
@@ -106,7 +106,7 @@ async fn callers_from_an_earlier_epoch_learn_the_current_one() {
 
     // A master of an earlier epoch is rejected and learns the current epoch, which fences it.
     let issuers = one.dir().authorities().expect("issuers");
-    let name = PeerCertSubject { cluster_id: one.config.cluster_id.clone(), epoch: NOW - 1, member: 7 };
+    let name = RaftPeerCertSubject { cluster_id: one.config.cluster_id.clone(), epoch: NOW - 1, member: 7 };
     let credential =
         crate::pki::local_certificates::issue_peer(&issuers, &name, &CertificateLifetimes::default(), unix_now())
             .expect("signed");

@@ -33,7 +33,7 @@ impl RunningTestMaster {
     }
 
     async fn tls(&self, credential: &CertifiedKeyPem) -> tokio_rustls::client::TlsStream<BoxedConnection> {
-        let transport: std::sync::Arc<dyn Transport> = std::sync::Arc::new(TcpTransport);
+        let transport: std::sync::Arc<dyn ByteStreamTransport> = std::sync::Arc::new(TcpTransport);
         let certificate = tls::ReloadableCertificate::new(credential, "client").expect("pair");
         let trust = PkiDir::new(&self.config.data_dir).bundles().expect("bundles").client;
         let config = tls::api_client(&trust, Some(&certificate)).expect("client");

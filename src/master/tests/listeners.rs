@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use rpc::pki::{CertificateAuthorities, PeerCertSubject, signing_request};
+use rpc::pki::{CertificateAuthorities, RaftPeerCertSubject, signing_request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
@@ -14,7 +14,7 @@ use crate::server::listeners::{ListenerRequestHandlers, PEER, TlsListener};
 
 /// Returns the name of the thread that serves a connection with this TLS configuration.
 async fn served_by(address: &str, name: &str, config: Arc<rustls::ClientConfig>) -> String {
-    let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
+    let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
     let io = connect_tls(&transport, address, name, config, TIMEOUT).await.expect("connects");
     let (mut sender, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(io)).await.expect("handshake");
@@ -35,7 +35,7 @@ struct PeerTlsFixture {
 fn peers() -> PeerTlsFixture {
     let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
     let peer = |member| {
-        let name = PeerCertSubject { cluster_id: "c".into(), epoch: 1, member };
+        let name = RaftPeerCertSubject { cluster_id: "c".into(), epoch: 1, member };
         let (key_pem, csr) = signing_request().expect("a key");
         let certificate_pem = issuers.issue_peer(&csr, &name, TIMEOUT * 60, unix_now()).expect("signed");
         tls::ReloadableCertificate::new(&rpc::pki::CertifiedKeyPem { certificate_pem, key_pem }, "peer").expect("pair")
@@ -45,13 +45,13 @@ fn peers() -> PeerTlsFixture {
         server: tls::peer_server(&peer(1), &bundles).expect("a server"),
         client: tls::peer_client(&peer(2), &bundles).expect("a client"),
         identifier: tls::CertificateAuthenticator::new(&bundles).expect("an identifier"),
-        name: PeerCertSubject::dns("c", 1),
+        name: RaftPeerCertSubject::dns("c", 1),
     }
 }
 
 impl PeerTlsFixture {
     async fn port(&self, limits: ListenerConnectionLimits) -> TlsListener {
-        let transport: Arc<dyn Transport> = Arc::new(TcpTransport);
+        let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
         let (server, identifier) = (self.server.clone().into(), self.identifier.clone());
         TlsListener::bind(&transport, PEER, "127.0.0.1:0", server, identifier, limits).await.expect("a port")
     }

@@ -6,7 +6,7 @@ use http::{Request, StatusCode};
 use rpc::pb;
 use rpc::pki::{CertificateLifetimes, PkiDir, kubeconfig, unix_now};
 use rpc::tls;
-use rpc::transport::{TcpTransport, Transport, connect_tls};
+use rpc::transport::{ByteStreamTransport, TcpTransport, connect_tls};
 use tokio_util::sync::CancellationToken;
 
 use crate::run::{ListenAddresses, run_with};
@@ -58,7 +58,7 @@ async fn start_first_master_with(change: impl FnOnce(&mut Config)) -> RunningTes
         advertise_api: "127.0.0.1:0".into(),
         api_names: Vec::new(),
         node: Some("node-1".into()),
-        settings: control::ControlSettings::default(),
+        settings: control::ControllerAndAdmissionConfig::default(),
         lifetimes: CertificateLifetimes::default(),
     })
     .expect("creates");
@@ -105,7 +105,7 @@ impl RunningTestMaster {
     }
 
     async fn get(&self, path: &str) -> StatusCode {
-        let transport: std::sync::Arc<dyn Transport> = std::sync::Arc::new(TcpTransport);
+        let transport: std::sync::Arc<dyn ByteStreamTransport> = std::sync::Arc::new(TcpTransport);
         let stream =
             connect_tls(&transport, &self.addresses.api.to_string(), tls::API_NAME, self.admin_tls(), TIMEOUT).await;
         let io = hyper_util::rt::TokioIo::new(stream.expect("connects"));
@@ -186,7 +186,10 @@ async fn a_master_starts_serves_and_lets_a_second_master_join_and_leave() {
     let first_answer = join(&options).await.expect("joins");
     let joined = join(&options).await.expect("joins again");
     assert_eq!((joined.member_id, first_answer.member_id), (Some(2), Some(2)));
-    assert_eq!(joined.settings["service-cidr"], control::ControlSettings::default().service_cidr.to_string());
+    assert_eq!(
+        joined.settings["service-cidr"],
+        control::ControllerAndAdmissionConfig::default().service_cidr.to_string()
+    );
     let two = start(on_loopback(Config::new(data.path(), joined.cluster_id, 2)), data).await;
     let voters = async {
         loop {
@@ -234,7 +237,7 @@ async fn a_node_has_a_session_until_its_node_is_deleted() {
     let mut client = pb::node_session_client::NodeSessionClient::new(channel.clone());
     let pem = dir.credential("node").expect("pair").certificate_pem;
     let uid = match rpc::pki::inspect::identity_of_pem(&pem, &dir.bundles().expect("bundles")) {
-        Ok(Some(rpc::TlsIdentity::Node { uid, .. })) => uid,
+        Ok(Some(rpc::AuthenticatedCertIdentity::Node { uid, .. })) => uid,
         other => panic!("{other:?}"),
     };
     let hello = |uid: &str| {

@@ -11,9 +11,9 @@ use super::*;
 const QUOTA: u64 = 2 << 20;
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-pub(super) struct AdminApiTestClient(pub(super) hyper::client::conn::http2::SendRequest<Body>);
+pub(super) struct ClusterAdminHttp2TestClient(pub(super) hyper::client::conn::http2::SendRequest<Body>);
 
-impl AdminApiTestClient {
+impl ClusterAdminHttp2TestClient {
     pub(super) async fn send(&mut self, method: Method, path: &str, body: Value) -> (StatusCode, Value) {
         let request = Request::builder()
             .method(method)
@@ -33,20 +33,20 @@ impl AdminApiTestClient {
 }
 
 impl RunningTestMaster {
-    pub(super) async fn api(&self) -> AdminApiTestClient {
-        let transport: std::sync::Arc<dyn Transport> = std::sync::Arc::new(TcpTransport);
+    pub(super) async fn api(&self) -> ClusterAdminHttp2TestClient {
+        let transport: std::sync::Arc<dyn ByteStreamTransport> = std::sync::Arc::new(TcpTransport);
         let stream =
             connect_tls(&transport, &self.addresses.api.to_string(), tls::API_NAME, self.admin_tls(), TIMEOUT).await;
         let io = TokioIo::new(stream.expect("connects"));
         let (sender, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.expect("handshake");
         tokio::spawn(connection);
-        AdminApiTestClient(sender)
+        ClusterAdminHttp2TestClient(sender)
     }
 }
 
 /// A session of the master's own node, which sends heartbeats in the background.
-pub(super) struct HeartbeatingTestSession {
+pub(super) struct HeartbeatingTestNodeSession {
     pub(super) up: tokio::sync::mpsc::Sender<pb::NodeMessage>,
     pub(super) down: tonic::Streaming<pb::MasterMessage>,
     _beats: tokio_util::task::AbortOnDropHandle<()>,
@@ -56,7 +56,7 @@ pub(super) fn up(message: pb::node_message::Message) -> pb::NodeMessage {
     pb::NodeMessage { message: Some(message) }
 }
 
-impl HeartbeatingTestSession {
+impl HeartbeatingTestNodeSession {
     pub(super) async fn open(one: &RunningTestMaster) -> Self {
         let dir = PkiDir::new(&one.config.data_dir);
         let bundles = dir.bundles().expect("bundles");
@@ -66,7 +66,7 @@ impl HeartbeatingTestSession {
         let masters = rpc::client::MasterFailoverClient::new(vec![one.addresses.api.to_string()], tls);
         let channel = connect_with_retries(&masters).await;
         let uid = match rpc::pki::inspect::identity_of_pem(&pair.certificate_pem, &bundles) {
-            Ok(Some(rpc::TlsIdentity::Node { uid, .. })) => uid,
+            Ok(Some(rpc::AuthenticatedCertIdentity::Node { uid, .. })) => uid,
             other => panic!("{other:?}"),
         };
         let hello = pb::Hello { node: "node-1".into(), uid, node_json: "{}".into(), ..Default::default() };
@@ -128,10 +128,10 @@ async fn node_status_and_lease_updates_continue_while_the_store_is_full() {
     const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/node-1";
     let one = start_first_master_with(|config| config.store_limits.quota = QUOTA).await;
     one.wait_for_quota().await;
-    let mut session = HeartbeatingTestSession::open(&one).await;
+    let mut session = HeartbeatingTestNodeSession::open(&one).await;
     let mut api = one.api().await;
     assert_eq!(session.report(1, 100).await, 200);
-    let renewed = async |api: &mut AdminApiTestClient, after: &str| {
+    let renewed = async |api: &mut ClusterAdminHttp2TestClient, after: &str| {
         let lease = async {
             loop {
                 let (status, lease) = api.send(Method::GET, LEASE, Value::Null).await;

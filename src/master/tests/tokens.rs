@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::quota::AdminApiTestClient;
+use super::quota::ClusterAdminHttp2TestClient;
 use super::*;
 
 const ACCOUNT: &str = "/api/v1/namespaces/default/serviceaccounts/default";
@@ -21,7 +21,7 @@ impl RunningTestMaster {
 }
 
 /// Requests a token, retrying until the ServiceAccount and the first signing key exist.
-async fn token(api: &mut AdminApiTestClient) -> String {
+async fn token(api: &mut ClusterAdminHttp2TestClient) -> String {
     let issued = async {
         loop {
             let (status, response) = api.send(Method::POST, &format!("{ACCOUNT}/token"), json!({})).await;
@@ -35,7 +35,7 @@ async fn token(api: &mut AdminApiTestClient) -> String {
     tokio::time::timeout(TIMEOUT, issued).await.expect("a token in time")
 }
 
-async fn are_valid(api: &mut AdminApiTestClient, tokens: &[&String]) -> Vec<bool> {
+async fn are_valid(api: &mut ClusterAdminHttp2TestClient, tokens: &[&String]) -> Vec<bool> {
     let mut all = Vec::new();
     for token in tokens {
         let (status, response) = api.send(Method::POST, REVIEWS, json!({"spec": {"token": token}})).await;
@@ -45,7 +45,7 @@ async fn are_valid(api: &mut AdminApiTestClient, tokens: &[&String]) -> Vec<bool
     all
 }
 
-async fn key_count(api: &mut AdminApiTestClient) -> usize {
+async fn key_count(api: &mut ClusterAdminHttp2TestClient) -> usize {
     let (_, set) = api.send(Method::GET, "/openid/v1/jwks", Value::Null).await;
     set["keys"].as_array().map_or(0, Vec::len)
 }

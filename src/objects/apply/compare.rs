@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value};
 
 use super::path::FieldPathElement;
-use super::schema::{ApplySchemaType, ApplyValueShape, AssociativeListSchema};
+use super::schema::{ApplySchemaType, AssociativeListSchema, ServerSideApplyValueKind};
 use super::set::FieldSet;
 
 /// Returns the fields that an applier of this value owns: every leaf, list item and map entry, but not the structs that
@@ -15,14 +15,14 @@ use super::set::FieldSet;
 pub(super) fn fields(schema_type: ApplySchemaType<'_>, value: &Value) -> FieldSet {
     let mut set = FieldSet::default();
     match (schema_type.shape([Some(value)]), value) {
-        (ApplyValueShape::Map, Value::Object(map)) => {
+        (ServerSideApplyValueKind::Map, Value::Object(map)) => {
             for (name, value) in map {
                 let member = schema_type.field_type(name);
                 let is_in = !schema_type.is_struct() || is_leaf(member, value);
                 set.attach(FieldPathElement::field(name), is_in, fields(member, value));
             }
         }
-        (ApplyValueShape::List(items), Value::Array(list)) => {
+        (ServerSideApplyValueKind::List(items), Value::Array(list)) => {
             for (element, same) in group_by_element(items, Some(list)) {
                 let below = if let [item] = same[..] { fields(items.item_type, item) } else { FieldSet::default() };
                 set.attach(element, true, below);
@@ -34,7 +34,8 @@ pub(super) fn fields(schema_type: ApplySchemaType<'_>, value: &Value) -> FieldSe
 }
 
 fn is_leaf(schema_type: ApplySchemaType<'_>, value: &Value) -> bool {
-    matches!(schema_type.shape([Some(value)]), ApplyValueShape::Leaf) || value.as_object().is_some_and(Map::is_empty)
+    matches!(schema_type.shape([Some(value)]), ServerSideApplyValueKind::Leaf)
+        || value.as_object().is_some_and(Map::is_empty)
 }
 
 /// Groups list items by their key. A stored list can have several items with the same key, because validation allows
@@ -78,7 +79,7 @@ fn field_value<'v>(
 
 /// The change at one field path, not counting the fields below it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ApplyFieldChange {
+enum ServerSideApplyFieldChange {
     None,
     Added,
     Changed,
@@ -112,21 +113,21 @@ impl FieldDiff {
         FieldDiff { added: keep(self.added), changed: keep(self.changed), removed: keep(self.removed) }
     }
 
-    /// Returns the change of the value itself and the changes below it. The sets are built from the leaves up: inserting
-    /// whole paths would cost a long key once per field below it.
+    /// Returns the change of the value itself and the changes below it. The sets are built from the leaves up:
+    /// inserting whole paths would cost a long key once per field below it.
     fn diff_values(
         schema_type: ApplySchemaType<'_>,
         old: Option<&Value>,
         new: Option<&Value>,
-    ) -> (ApplyFieldChange, FieldDiff) {
+    ) -> (ServerSideApplyFieldChange, FieldDiff) {
         let mut below = FieldDiff::default();
         // Most of an object is unchanged, so equal subtrees are skipped.
         if old.is_some() && old == new {
-            return (ApplyFieldChange::None, below);
+            return (ServerSideApplyFieldChange::None, below);
         }
         let empty = old.is_none_or(is_null_or_empty) && new.is_none_or(is_null_or_empty);
         match schema_type.shape([old, new]) {
-            ApplyValueShape::Map if !empty => {
+            ServerSideApplyValueKind::Map if !empty => {
                 let (olds, news) = (old.and_then(Value::as_object), new.and_then(Value::as_object));
                 for name in olds.into_iter().flat_map(Map::keys) {
                     let (old, new) = (olds.and_then(|olds| olds.get(name)), field_value(schema_type, news, name));
@@ -144,24 +145,24 @@ impl FieldDiff {
                     );
                 }
             }
-            ApplyValueShape::List(items) if !empty => {
+            ServerSideApplyValueKind::List(items) if !empty => {
                 below.diff_lists(items, old.and_then(Value::as_array), new.and_then(Value::as_array));
             }
-            _ if old.is_some() && new.is_some() => return (ApplyFieldChange::Changed, below),
+            _ if old.is_some() && new.is_some() => return (ServerSideApplyFieldChange::Changed, below),
             _ => {}
         }
         match (old, new) {
-            (None, _) => (ApplyFieldChange::Added, below),
-            (_, None) => (ApplyFieldChange::Removed, below),
-            _ => (ApplyFieldChange::None, below),
+            (None, _) => (ServerSideApplyFieldChange::Added, below),
+            (_, None) => (ServerSideApplyFieldChange::Removed, below),
+            _ => (ServerSideApplyFieldChange::None, below),
         }
     }
 
-    fn attach(&mut self, element: &FieldPathElement, (change, below): (ApplyFieldChange, FieldDiff)) {
+    fn attach(&mut self, element: &FieldPathElement, (change, below): (ServerSideApplyFieldChange, FieldDiff)) {
         for (set, kind, below) in [
-            (&mut self.added, ApplyFieldChange::Added, below.added),
-            (&mut self.changed, ApplyFieldChange::Changed, below.changed),
-            (&mut self.removed, ApplyFieldChange::Removed, below.removed),
+            (&mut self.added, ServerSideApplyFieldChange::Added, below.added),
+            (&mut self.changed, ServerSideApplyFieldChange::Changed, below.changed),
+            (&mut self.removed, ServerSideApplyFieldChange::Removed, below.removed),
         ] {
             if change == kind || !below.is_empty() {
                 set.attach(element.clone(), change == kind, below);

@@ -1,4 +1,4 @@
-//! Server-side apply's view of the [schema](crate::schema): which lists are sets or maps, and which values are atomic.
+//! Server-side apply's view of the [`crate::schema`]: which lists are sets or maps, and which values are atomic.
 //!
 //! A value that does not match its type is treated as atomic. Rejecting it is left to validation.
 
@@ -29,7 +29,7 @@ enum ApplySchemaNode<'a> {
 }
 
 /// The way server-side apply traverses a value: as a leaf, a map or an associative list.
-pub(super) enum ApplyValueShape<'a> {
+pub(super) enum ServerSideApplyValueKind<'a> {
     /// A scalar or atomic value, which is owned as a whole.
     Leaf,
     Map,
@@ -105,7 +105,7 @@ impl<'a> ApplySchemaType<'a> {
     }
 
     /// Returns how to traverse the given values of this type side by side. Null and absent values fit any shape.
-    pub(super) fn shape<'v>(self, values: impl IntoIterator<Item = Option<&'v Value>>) -> ApplyValueShape<'a> {
+    pub(super) fn shape<'v>(self, values: impl IntoIterator<Item = Option<&'v Value>>) -> ServerSideApplyValueKind<'a> {
         let (mut maps, mut lists, mut others) = (0, 0, 0);
         for value in values.into_iter().flatten() {
             match value {
@@ -117,10 +117,10 @@ impl<'a> ApplySchemaType<'a> {
         }
         match (maps, lists, others, self.items()) {
             (1.., 0, 0, _) if matches!(self.0, ApplySchemaNode::Deduced | ApplySchemaNode::Struct(_)) => {
-                ApplyValueShape::Map
+                ServerSideApplyValueKind::Map
             }
-            (0, 1.., 0, Some(items)) => ApplyValueShape::List(items),
-            _ => ApplyValueShape::Leaf,
+            (0, 1.., 0, Some(items)) => ServerSideApplyValueKind::List(items),
+            _ => ServerSideApplyValueKind::Leaf,
         }
     }
 

@@ -1,8 +1,8 @@
 //! A generator of valid but extreme objects, for the tests of everything that reads objects (docs/fuzzing.md).
 //!
 //! `scene.json` holds ordinary objects of every kind that select, own and reference each other. The generator changes
-//! them one field at a time, guided by the OpenAPI schemas, and keeps a change only if the real decoding, defaulting and
-//! validation accept it. New fields are therefore covered without any work here. Admission is not applied.
+//! them one field at a time, guided by the OpenAPI schemas, and keeps a change only if the real decoding, defaulting
+//! and validation accept it. New fields are therefore covered without any work here. Admission is not applied.
 //!
 //! Only tests call this module, so the linker leaves it out of the binary.
 //!
@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use crate::schemas::{OpenApiType, schemas};
-use crate::{FieldError, Kind, Kinds, UpdatedSubresource, aggregate, meta};
+use crate::{FieldError, Kind, ServedKindSet, UpdateTargetSubresource, aggregate, meta};
 use values::SplitMix64;
 
 /// The current time that tests should assume for generated objects, which were created an hour earlier.
@@ -40,12 +40,13 @@ const FIXED_FIELDS: &[&str] = &[
     "/metadata/uid",
 ];
 
-static SCHEMAS: LazyLock<Map<String, Value>> = LazyLock::new(|| schemas(Kinds::builtin().all().map(OpenApiType::Kind)));
+static SCHEMAS: LazyLock<Map<String, Value>> =
+    LazyLock::new(|| schemas(ServedKindSet::builtin().all().map(OpenApiType::Kind)));
 static BASE: LazyLock<Vec<(&'static Kind, Value)>> = LazyLock::new(|| {
     let objects: Vec<Value> = serde_json::from_str(include_str!("scene.json")).expect("scene.json is a JSON list");
     let with_kind = |mut object: Value| {
-        let kind =
-            Kinds::builtin().by_api_version(meta::text(&object, &["apiVersion"]), meta::text(&object, &["kind"]));
+        let kind = ServedKindSet::builtin()
+            .by_api_version(meta::text(&object, &["apiVersion"]), meta::text(&object, &["kind"]));
         let kind = kind.expect("scene.json has built-in kinds only");
         // Apply defaults first, so that the generator also changes defaulted fields.
         kind.default(&mut object);
@@ -136,8 +137,8 @@ fn simulate_create(kind: &Kind, draft: &Value) -> Result<Value, Vec<FieldError>>
     if let Some(status) = status.filter(|_| errors.is_empty()) {
         let old = object.clone();
         meta::set(&mut object, &["status"], status);
-        kind.prepare_update(&mut object, &old, UpdatedSubresource::Status);
-        errors = kind.validate_update(&object, &old, UpdatedSubresource::Status);
+        kind.prepare_update(&mut object, &old, UpdateTargetSubresource::Status);
+        errors = kind.validate_update(&object, &old, UpdateTargetSubresource::Status);
     }
     if is_deleting && (kind.graceful_deletion || !meta::finalizers(&object).is_empty()) {
         kind.mark_deleted(&mut object, NOW, grace_seconds.filter(|_| kind.graceful_deletion));
@@ -273,7 +274,7 @@ mod tests {
 
     #[test]
     fn the_scene_has_every_kind() {
-        for kind in Kinds::builtin().all() {
+        for kind in ServedKindSet::builtin().all() {
             assert!(BASE.iter().any(|(current, _)| *current == kind), "add a {} to scene.json", kind.kind);
         }
         for (kind, object) in BASE.iter() {

@@ -1,11 +1,11 @@
 //! The built-in kinds: one constant for each, for code that is about one particular kind. Code that handles any kind
-//! looks it up in a [`Kinds`](crate::Kinds) value instead.
+//! looks it up in a [`ServedKindSet`](crate::ServedKindSet) value instead.
 
 use std::sync::LazyLock;
 
 use super::{
-    Kind, KindDefinition, KindStrategy, ScaleSubresourceFieldPaths, Subresource, TableColumn, apps, batch, cluster,
-    core, horizontalpodautoscaler, networking, rbac, storage, table,
+    Kind, KindStrategy, KindStrategySource, ScaleSubresourceFieldPaths, SubresourceDiscoveryInfo, TableColumn, apps,
+    batch, cluster, core, horizontalpodautoscaler, networking, rbac, storage, table,
 };
 
 /// Declares a constant for each stored kind, and the list of all of them.
@@ -60,7 +60,8 @@ stored_kinds! {
     STORAGE_CLASS = storage::storageclass::KIND,
 }
 
-/// The ComponentStatus kind. It is served but never stored, so [`Kinds::all`](crate::Kinds::all) does not include it.
+/// The ComponentStatus kind. It is served but never stored, so [`ServedKindSet::all`](crate::ServedKindSet::all) does
+/// not include it.
 pub static COMPONENT_STATUS: LazyLock<Kind> = LazyLock::new(|| Kind::from_builtin(&core::componentstatus::KIND));
 
 /// The compile-time definition of a built-in kind, from which its [`Kind`] is made.
@@ -86,7 +87,7 @@ pub(crate) struct BuiltinKind {
     /// Whether the kind has a `/scale` subresource over `spec.replicas` and `status.replicas`.
     pub(super) scale: bool,
     /// Subresources other than `status` and `scale`, such as a Pod's `log` and `binding`.
-    pub(super) subresources: &'static [Subresource<'static>],
+    pub(super) subresources: &'static [SubresourceDiscoveryInfo<'static>],
     /// Fields that field selectors may use in addition to `metadata.name` and `metadata.namespace`.
     pub(super) selectable_fields: &'static [&'static str],
     /// Whether a PUT to a name that does not exist creates the object. Upstream: `AllowCreateOnUpdate`.
@@ -151,7 +152,7 @@ impl Kind {
             requires_resource_version: builtin.requires_resource_version,
             graceful_deletion: builtin.graceful_deletion,
             orphans_by_default: builtin.orphans_by_default,
-            definition: KindDefinition::Builtin(builtin),
+            definition: KindStrategySource::Builtin(builtin),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The kinds of API objects. To add a built-in kind, add a file in the folder of its API group and an entry in
-//! [`builtin`]; routes, discovery, Tables and watches follow from that. [`Kinds`](crate::Kinds) lists the served kinds.
+//! [`builtin`]; routes, discovery, Tables and watches follow from that. [`ServedKindSet`](crate::ServedKindSet) lists
+//! the served kinds.
 //!
 //! [`Kind`] implements the behaviour that all kinds share (metadata, status, generation). Each kind's `KindStrategy`
 //! adds its own.
@@ -29,9 +30,9 @@ use serde_json::{Map, Value, json};
 
 use crate::quota::ObjectQuotaUsage;
 use crate::selector::{FieldSelector, LabelSelector};
-use crate::{FieldError, FieldErrors, FieldRef, meta, names};
+use crate::{FieldError, FieldErrors, JsonFieldPathAndValue, meta, names};
 use builtin::BuiltinKind;
-use decode::{TypedCodec, decode};
+use decode::{TypeErasedKindCodec, decode};
 
 pub use apps::template::workload_fields;
 pub use batch::job::job_fields;
@@ -41,14 +42,14 @@ pub use core::event::event_fields;
 pub use core::node::node_fields;
 pub use core::node::{EVICTABLE_SINCE, PODS_UNREACHABLE, RESTARTING};
 pub use core::pod::pod_fields;
-pub use core::pod::{PodReferences, ResourceQuantities, amounts, annotations, pod_amounts, pod_references};
+pub use core::pod::{PodReferencedObjectNames, ResourceQuantities, amounts, annotations, pod_amounts, pod_references};
 pub use core::secret::secret_fields;
 pub use core::service::service_fields;
 pub use decode::decode_error_message;
 pub use horizontalpodautoscaler::autoscaler_fields;
-pub use reviews::RequestOnlyApiKind;
+pub use reviews::NonPersistedApiKind;
 pub use scale::ScaleSubresourceFieldPaths;
-pub use served_versions::ServedVersion;
+pub use served_versions::NonStorageApiVersion;
 pub use storage::volume::volume_fields;
 pub use storage::volume::{
     ATTACHED, CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, class as storage_class, disk_in_use,
@@ -70,7 +71,7 @@ pub type HeaderFields = BTreeMap<String, String>;
 
 /// The main resource or subresource that an update writes, which determines the fields it may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UpdatedSubresource {
+pub enum UpdateTargetSubresource {
     /// The main resource. The update cannot change `status`.
     Main,
     /// The `/status` subresource. The update changes only status, labels, annotations and finalizers.
@@ -85,22 +86,22 @@ pub enum UpdatedSubresource {
     Resize,
 }
 
-impl UpdatedSubresource {
+impl UpdateTargetSubresource {
     /// Returns whether this update target writes desired state (spec) rather than observed state (status).
     fn writes_spec(self) -> bool {
         matches!(
             self,
-            UpdatedSubresource::Main
-                | UpdatedSubresource::Scale
-                | UpdatedSubresource::EphemeralContainers
-                | UpdatedSubresource::Resize
+            UpdateTargetSubresource::Main
+                | UpdateTargetSubresource::Scale
+                | UpdateTargetSubresource::EphemeralContainers
+                | UpdateTargetSubresource::Resize
         )
     }
 }
 
 /// A subresource other than `status` and `scale`, as API discovery lists it.
 #[derive(Clone, Copy, Debug)]
-pub struct Subresource<'a> {
+pub struct SubresourceDiscoveryInfo<'a> {
     /// Last path segment of the subresource, such as `log`.
     pub name: &'static str,
     /// API verbs that the subresource supports.
@@ -172,7 +173,7 @@ pub struct Kind {
     /// The fields behind the `/scale` subresource, or `None` if the kind cannot be scaled.
     pub scale: Option<ScaleSubresourceFieldPaths>,
     /// Subresources other than `status` and `scale`, such as a Pod's `log` and `binding`.
-    pub subresources: Vec<Subresource<'static>>,
+    pub subresources: Vec<SubresourceDiscoveryInfo<'static>>,
     /// Fields that field selectors may use in addition to `metadata.name` and `metadata.namespace`.
     pub selectable_fields: Vec<String>,
     /// Whether a PUT to a name that does not exist creates the object. Upstream: `AllowCreateOnUpdate`.
@@ -183,12 +184,12 @@ pub struct Kind {
     pub graceful_deletion: bool,
     /// Whether a DELETE without a propagation policy orphans the object's dependents.
     pub orphans_by_default: bool,
-    definition: KindDefinition,
+    definition: KindStrategySource,
 }
 
 /// The origin of a kind's defaulting, validation and printing rules.
 #[derive(Clone)]
-enum KindDefinition {
+enum KindStrategySource {
     /// The kind is compiled in.
     Builtin(&'static BuiltinKind),
     /// The kind was defined at run time and has no schema. Only its `metadata` is validated.
@@ -207,21 +208,22 @@ pub struct UnsupportedFieldSelector {
 /// objects that have passed [`Kind::decode`].
 struct KindStrategy {
     /// The kind's `k8s-openapi` struct, which checks the types of fields and provides the OpenAPI schema.
-    typed: TypedCodec,
+    typed: TypeErasedKindCodec,
     /// Returns the reasons why a `metadata.name` is invalid. By default, a name must be a DNS subdomain.
     validate_name: fn(&str) -> Vec<String>,
     /// Fills in the default values of absent fields. It must be idempotent.
     default: fn(&mut Value),
     /// Validates the new object and, for an update, the change from the old one, which is the second argument.
-    validate: fn(&FieldRef<'_>, Option<&FieldRef<'_>>, &mut FieldErrors),
+    validate: fn(&JsonFieldPathAndValue<'_>, Option<&JsonFieldPathAndValue<'_>>, &mut FieldErrors),
     /// Validates the change from the old to the new object with rules that depend on the update target.
-    validate_update: fn(&FieldRef<'_>, &FieldRef<'_>, UpdatedSubresource, &mut FieldErrors),
+    validate_update:
+        fn(&JsonFieldPathAndValue<'_>, &JsonFieldPathAndValue<'_>, UpdateTargetSubresource, &mut FieldErrors),
     /// Sets a new object's initial status and other fields that a client may not choose.
     create: fn(&mut Value),
     /// Whether the object's spec records the requesting user, as in a CertificateSigningRequest.
     records_requester: bool,
     /// Restores the fields that an update must not change. Runs after the steps that all kinds share.
-    update: fn(&mut Value, &Value, UpdatedSubresource),
+    update: fn(&mut Value, &Value, UpdateTargetSubresource),
     /// Returns whether an update increments `metadata.generation`. `None` for kinds that have no generation.
     generation: Option<fn(&Value, &Value) -> bool>,
     /// Returns the selector of the object's pods, for the `/scale` subresource.
@@ -238,7 +240,7 @@ struct KindStrategy {
 
 impl KindStrategy {
     const DEFAULT: KindStrategy = KindStrategy {
-        typed: TypedCodec::SCHEMALESS,
+        typed: TypeErasedKindCodec::SCHEMALESS,
         validate_name: names::subdomain,
         default: |_| {},
         validate: |_, _, _| {},
@@ -288,7 +290,7 @@ impl Kind {
             plural: plural.to_owned(),
             singular: kind.to_lowercase(),
             requires_resource_version: true,
-            definition: KindDefinition::Custom,
+            definition: KindStrategySource::Custom,
             ..Self::from_builtin(&BuiltinKind::BASE)
         }
     }
@@ -301,8 +303,8 @@ impl Kind {
 
     fn builtin(&self) -> Option<&'static BuiltinKind> {
         match self.definition {
-            KindDefinition::Builtin(builtin) => Some(builtin),
-            KindDefinition::Custom => None,
+            KindStrategySource::Builtin(builtin) => Some(builtin),
+            KindStrategySource::Custom => None,
         }
     }
 
@@ -374,19 +376,19 @@ impl Kind {
 
     /// Validates an update of the main resource or a subresource. A spec that is unchanged or only scaled is not
     /// validated again, so that a new rule cannot make a stored object unwritable.
-    pub fn validate_update(&self, new: &Value, old: &Value, target: UpdatedSubresource) -> Vec<FieldError> {
+    pub fn validate_update(&self, new: &Value, old: &Value, target: UpdateTargetSubresource) -> Vec<FieldError> {
         let mut errors = FieldErrors::default();
         errors.ignore_spec(
-            matches!(target, UpdatedSubresource::Status | UpdatedSubresource::Scale)
+            matches!(target, UpdateTargetSubresource::Status | UpdateTargetSubresource::Scale)
                 || new.get("spec") == old.get("spec"),
         );
         self.validate_object(new, Some(old), &mut errors);
         errors.ignore_spec(false);
-        let (new, old) = (FieldRef::root(new), FieldRef::root(old));
+        let (new, old) = (JsonFieldPathAndValue::root(new), JsonFieldPathAndValue::root(old));
         match target {
-            UpdatedSubresource::Status if self.is_custom() => {}
-            UpdatedSubresource::Status => validation::status::validate(self, &new, &old, &mut errors),
-            UpdatedSubresource::Scale => self.validate_replicas(&new, &mut errors),
+            UpdateTargetSubresource::Status if self.is_custom() => {}
+            UpdateTargetSubresource::Status => validation::status::validate(self, &new, &old, &mut errors),
+            UpdateTargetSubresource::Scale => self.validate_replicas(&new, &mut errors),
             _ => errors.extend(decode::check_list_objects(new.value, Some(old.value))),
         }
         (self.strategy().validate_update)(&new, &old, target, &mut errors);
@@ -394,7 +396,7 @@ impl Kind {
     }
 
     fn validate_object(&self, new: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
-        let (new, old) = (FieldRef::root(new), old.map(FieldRef::root));
+        let (new, old) = (JsonFieldPathAndValue::root(new), old.map(JsonFieldPathAndValue::root));
         validation::metadata::validate(self, &new, old.as_ref(), errors);
         if self.is_workload() {
             apps::workload::validate(&new, errors);
@@ -434,20 +436,22 @@ impl Kind {
 
     /// Prepares an object for update: restores from `old` every field that the update target may not change, and
     /// updates the generation.
-    pub fn prepare_update(&self, new: &mut Value, old: &Value, target: UpdatedSubresource) {
+    pub fn prepare_update(&self, new: &mut Value, old: &Value, target: UpdateTargetSubresource) {
         match target {
-            UpdatedSubresource::Main => self.restore_server_fields(new, old),
-            UpdatedSubresource::Status => self.reset_all_except_status(new, old),
-            UpdatedSubresource::Scale => {
+            UpdateTargetSubresource::Main => self.restore_server_fields(new, old),
+            UpdateTargetSubresource::Status => self.reset_all_except_status(new, old),
+            UpdateTargetSubresource::Scale => {
                 let replicas = self.replicas(new);
                 let version = meta::resource_version(new).to_owned();
                 *new = old.clone();
                 self.set_replicas(new, replicas);
                 meta::set(new, &["metadata", "resourceVersion"], version.into());
             }
-            UpdatedSubresource::Approval => reset_all_except(&["status", "conditions"], new, old),
-            UpdatedSubresource::EphemeralContainers => reset_all_except(&["spec", "ephemeralContainers"], new, old),
-            UpdatedSubresource::Resize => core::pod::keep_all_but_resources(new, old),
+            UpdateTargetSubresource::Approval => reset_all_except(&["status", "conditions"], new, old),
+            UpdateTargetSubresource::EphemeralContainers => {
+                reset_all_except(&["spec", "ephemeralContainers"], new, old)
+            }
+            UpdateTargetSubresource::Resize => core::pod::keep_all_but_resources(new, old),
         }
         (self.strategy().update)(new, old, target);
         if let Some(changed) = self.strategy().generation {

@@ -7,11 +7,11 @@ use k8s_openapi::api::authorization::v1::{
 use k8s_openapi::api::core::v1::Binding;
 use serde_json::Value;
 
-use super::{TypedCodec, decode};
+use super::{TypeErasedKindCodec, decode};
 use crate::FieldError;
 
 /// A request-only kind, such as TokenReview or Binding. It is never stored and supports only the `create` verb.
-pub struct RequestOnlyApiKind {
+pub struct NonPersistedApiKind {
     /// API group of the kind; empty for the core group.
     pub group: &'static str,
     /// API version of the kind, always `v1`.
@@ -24,87 +24,91 @@ pub struct RequestOnlyApiKind {
     pub singular: &'static str,
     /// Whether the request's URL includes a namespace.
     pub namespaced: bool,
-    typed: TypedCodec,
+    typed: TypeErasedKindCodec,
 }
 
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const AUTHORIZATION: &str = "authorization.k8s.io";
 
-const BASE: RequestOnlyApiKind = RequestOnlyApiKind {
+const BASE: NonPersistedApiKind = NonPersistedApiKind {
     group: "",
     version: "v1",
     kind: "",
     plural: "",
     singular: "",
     namespaced: false,
-    typed: TypedCodec::SCHEMALESS,
+    typed: TypeErasedKindCodec::SCHEMALESS,
 };
 
-pub(crate) static ALL: &[RequestOnlyApiKind] = &[
-    RequestOnlyApiKind {
+pub(crate) static ALL: &[NonPersistedApiKind] = &[
+    NonPersistedApiKind {
         kind: "Binding",
         plural: "bindings",
         singular: "binding",
         namespaced: true,
-        typed: TypedCodec::of::<Binding>(),
+        typed: TypeErasedKindCodec::of::<Binding>(),
         ..BASE
     },
-    RequestOnlyApiKind {
+    NonPersistedApiKind {
         group: AUTHENTICATION,
         kind: "SelfSubjectReview",
         plural: "selfsubjectreviews",
         singular: "selfsubjectreview",
-        typed: TypedCodec::of::<SelfSubjectReview>(),
+        typed: TypeErasedKindCodec::of::<SelfSubjectReview>(),
         ..BASE
     },
-    RequestOnlyApiKind {
+    NonPersistedApiKind {
         group: AUTHENTICATION,
         kind: "TokenReview",
         plural: "tokenreviews",
         singular: "tokenreview",
-        typed: TypedCodec::of::<TokenReview>(),
+        typed: TypeErasedKindCodec::of::<TokenReview>(),
         ..BASE
     },
-    RequestOnlyApiKind {
+    NonPersistedApiKind {
         group: AUTHORIZATION,
         kind: "LocalSubjectAccessReview",
         plural: "localsubjectaccessreviews",
         singular: "localsubjectaccessreview",
         namespaced: true,
-        typed: TypedCodec::of::<LocalSubjectAccessReview>(),
+        typed: TypeErasedKindCodec::of::<LocalSubjectAccessReview>(),
         ..BASE
     },
-    RequestOnlyApiKind {
+    NonPersistedApiKind {
         group: AUTHORIZATION,
         kind: "SelfSubjectAccessReview",
         plural: "selfsubjectaccessreviews",
         singular: "selfsubjectaccessreview",
-        typed: TypedCodec::of::<SelfSubjectAccessReview>(),
+        typed: TypeErasedKindCodec::of::<SelfSubjectAccessReview>(),
         ..BASE
     },
-    RequestOnlyApiKind {
+    NonPersistedApiKind {
         group: AUTHORIZATION,
         kind: "SelfSubjectRulesReview",
         plural: "selfsubjectrulesreviews",
         singular: "selfsubjectrulesreview",
-        typed: TypedCodec::of::<SelfSubjectRulesReview>(),
+        typed: TypeErasedKindCodec::of::<SelfSubjectRulesReview>(),
         ..BASE
     },
-    RequestOnlyApiKind {
+    NonPersistedApiKind {
         group: AUTHORIZATION,
         kind: "SubjectAccessReview",
         plural: "subjectaccessreviews",
         singular: "subjectaccessreview",
-        typed: TypedCodec::of::<SubjectAccessReview>(),
+        typed: TypeErasedKindCodec::of::<SubjectAccessReview>(),
         ..BASE
     },
 ];
 
 /// The TokenRequest kind, which is the body of `serviceaccounts/token` and has no resource path of its own.
-pub static TOKEN_REQUEST: RequestOnlyApiKind =
-    RequestOnlyApiKind { group: AUTHENTICATION, kind: "TokenRequest", typed: TypedCodec::of::<TokenRequest>(), ..BASE };
+pub static TOKEN_REQUEST: NonPersistedApiKind = NonPersistedApiKind {
+    group: AUTHENTICATION,
+    kind: "TokenRequest",
+    typed: TypeErasedKindCodec::of::<TokenRequest>(),
+    ..BASE
+};
 
-impl RequestOnlyApiKind {
+impl NonPersistedApiKind {
     /// Returns the kind's `apiVersion`, such as `authentication.k8s.io/v1`.
     pub fn api_version(&self) -> String {
         if self.group.is_empty() { self.version.to_owned() } else { format!("{}/{}", self.group, self.version) }
@@ -124,7 +128,7 @@ impl RequestOnlyApiKind {
     }
 }
 
-impl std::fmt::Debug for RequestOnlyApiKind {
+impl std::fmt::Debug for NonPersistedApiKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.kind)
     }

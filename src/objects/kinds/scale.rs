@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::{Kind, TableColumn, table};
-use crate::{FieldErrors, FieldRef, meta};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 /// Table columns of a Scale object.
 pub static COLUMNS: &[TableColumn] = &[
@@ -90,7 +90,7 @@ impl Kind {
 
     /// Validates the replica count that a Scale has set. It bypasses the typed struct of the scaled object, so the
     /// `int32` range is checked here.
-    pub(super) fn validate_replicas(&self, object: &FieldRef<'_>, errors: &mut FieldErrors) {
+    pub(super) fn validate_replicas(&self, object: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
         let Some(paths) = &self.scale else { return };
         let replicas = object.fields(&segments(&paths.spec_replicas));
         replicas.non_negative(errors);

@@ -7,11 +7,11 @@ use k8s_openapi::api::autoscaling::v1::HorizontalPodAutoscaler;
 use k8s_openapi::api::events::v1::Event;
 use serde_json::Value;
 
-use super::{TypedCodec, decode, horizontalpodautoscaler};
+use super::{TypeErasedKindCodec, decode, horizontalpodautoscaler};
 use crate::{FieldError, meta};
 
 /// An API version in which a resource is served but not stored, with its conversion to and from the storage version.
-pub struct ServedVersion {
+pub struct NonStorageApiVersion {
     /// API group in which this version is served.
     pub group: &'static str,
     /// Name of the served API version, such as `v1`.
@@ -22,32 +22,32 @@ pub struct ServedVersion {
     pub plural: &'static str,
     /// API group of the storage version.
     pub storage_group: &'static str,
-    typed: TypedCodec,
+    typed: TypeErasedKindCodec,
     /// Fields that differ only in name, as pairs of served name and stored name.
     renamed: &'static [(&'static str, &'static str)],
     from_storage: fn(&mut Value),
     to_storage: fn(&mut Value),
 }
 
-pub(crate) static ALL: &[ServedVersion] = &[
-    ServedVersion {
+pub(crate) static ALL: &[NonStorageApiVersion] = &[
+    NonStorageApiVersion {
         group: "autoscaling",
         version: "v1",
         kind: "HorizontalPodAutoscaler",
         plural: "horizontalpodautoscalers",
         storage_group: "autoscaling",
-        typed: TypedCodec::of::<HorizontalPodAutoscaler>(),
+        typed: TypeErasedKindCodec::of::<HorizontalPodAutoscaler>(),
         renamed: &[],
         from_storage: horizontalpodautoscaler::v1::from_storage,
         to_storage: horizontalpodautoscaler::v1::to_storage,
     },
-    ServedVersion {
+    NonStorageApiVersion {
         group: "events.k8s.io",
         version: "v1",
         kind: "Event",
         plural: "events",
         storage_group: "",
-        typed: TypedCodec::of::<Event>(),
+        typed: TypeErasedKindCodec::of::<Event>(),
         renamed: &[
             ("regarding", "involvedObject"),
             ("note", "message"),
@@ -62,7 +62,7 @@ pub(crate) static ALL: &[ServedVersion] = &[
     },
 ];
 
-impl ServedVersion {
+impl NonStorageApiVersion {
     /// Returns the `apiVersion` of the served version, such as `autoscaling/v1`.
     pub fn api_version(&self) -> String {
         format!("{}/{}", self.group, self.version)
@@ -112,7 +112,7 @@ impl ServedVersion {
     }
 }
 
-impl std::fmt::Debug for ServedVersion {
+impl std::fmt::Debug for NonStorageApiVersion {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}.{}.{}", self.plural, self.version, self.group)
     }

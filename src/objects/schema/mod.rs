@@ -12,8 +12,9 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
-static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
-    Schema::parse(include_str!("schema.txt")).unwrap_or_else(|word| panic!("schema.txt is malformed at {word:?}"))
+static SCHEMA: LazyLock<BuiltinApiProtobufSchema> = LazyLock::new(|| {
+    BuiltinApiProtobufSchema::parse(include_str!("schema.txt"))
+        .unwrap_or_else(|word| panic!("schema.txt is malformed at {word:?}"))
 });
 
 /// Returns the message of a built-in kind. The `meta/v1` kinds, such as DeleteOptions and Status, are found under any
@@ -161,7 +162,7 @@ pub(crate) struct ListMapKey {
 }
 
 /// The messages of all built-in API types.
-struct Schema {
+struct BuiltinApiProtobufSchema {
     messages: Vec<ProtobufMessageDescriptor>,
     /// The messages by unqualified name and package. The name is in lower case, because `k8s-pb` capitalizes some
     /// acronyms differently from the API.
@@ -175,8 +176,8 @@ struct Schema {
 /// The part of `schema.txt` that could not be parsed.
 type MalformedText = &'static str;
 
-impl Schema {
-    fn parse(text: &'static str) -> Result<Schema, MalformedText> {
+impl BuiltinApiProtobufSchema {
+    fn parse(text: &'static str) -> Result<BuiltinApiProtobufSchema, MalformedText> {
         let (mut packages, mut ids, mut lines) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let (head, rest) = line.split_once(' ').unwrap_or((line, ""));
@@ -190,7 +191,8 @@ impl Schema {
             }
         }
         let partial_object = *ids.get("meta/v1.PartialObjectMetadata").ok_or("PartialObjectMetadata")?;
-        let mut schema = Schema { messages: Vec::new(), kinds: BTreeMap::new(), packages, partial_object };
+        let mut schema =
+            BuiltinApiProtobufSchema { messages: Vec::new(), kinds: BTreeMap::new(), packages, partial_object };
         for (mut message, fields) in lines {
             for word in fields.split_whitespace() {
                 message.fields.push(parse_field(word, &ids).ok_or(word)?);

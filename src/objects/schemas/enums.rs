@@ -92,11 +92,11 @@ pub fn enum_fields(name: &str) -> impl Iterator<Item = (&'static str, &'static [
 mod tests {
     use super::*;
     use crate::schemas::{OpenApiType, schemas};
-    use crate::{Kinds, meta};
+    use crate::{ServedKindSet, meta};
 
     #[test]
     fn every_enum_field_is_published() {
-        let schemas = schemas(Kinds::builtin().all().map(OpenApiType::Kind));
+        let schemas = schemas(ServedKindSet::builtin().all().map(OpenApiType::Kind));
         for (name, member, values) in ENUM_FIELDS {
             let published = meta::list(&schemas[&format!("io.k8s.api.{name}")], &["properties", member, "enum"]);
             assert!(published == *values && values.is_sorted(), "{name}.{member}: {published:?}");

@@ -13,7 +13,7 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
 use crate::schema::{ApplyOwnershipGranularity, ProtobufFieldCardinality, ProtobufMessageDescriptor, kind_or_metadata};
-use crate::{Kind, RequestOnlyApiKind, ServedVersion, meta};
+use crate::{Kind, NonPersistedApiKind, NonStorageApiVersion, meta};
 
 /// An API type for which an OpenAPI schema is published.
 #[derive(Clone, Copy, Debug)]
@@ -21,9 +21,9 @@ pub enum OpenApiType<'a> {
     /// A stored kind in its storage version.
     Kind(&'a Kind),
     /// An additional served version of a stored kind.
-    View(&'static ServedVersion),
+    View(&'static NonStorageApiVersion),
     /// A request-only kind that is never stored, such as TokenReview.
-    Review(&'static RequestOnlyApiKind),
+    Review(&'static NonPersistedApiKind),
 }
 
 impl<'a> OpenApiType<'a> {
@@ -119,7 +119,7 @@ pub(crate) fn reference(schema: &Value) -> Option<String> {
 /// Returns every built-in type for which a schema is published.
 #[cfg(test)]
 pub(crate) fn all_builtin_types() -> Vec<OpenApiType<'static>> {
-    let kinds = crate::Kinds::builtin();
+    let kinds = crate::ServedKindSet::builtin();
     let stored = kinds.all().map(OpenApiType::Kind).chain(kinds.served_versions().map(OpenApiType::View));
     stored.chain(kinds.reviews().chain([&crate::kinds::reviews::TOKEN_REQUEST]).map(OpenApiType::Review)).collect()
 }
@@ -127,7 +127,7 @@ pub(crate) fn all_builtin_types() -> Vec<OpenApiType<'static>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Kinds;
+    use crate::ServedKindSet;
 
     #[test]
     fn every_kind_is_described() {
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn lists_are_described_as_they_merge() {
-        let schemas = schemas(Kinds::builtin().all().map(OpenApiType::Kind));
+        let schemas = schemas(ServedKindSet::builtin().all().map(OpenApiType::Kind));
         for (gvk, member, list, keys, strategy, merge_key) in [
             ("core.v1.PodSpec", "containers", "map", json!(["name"]), json!("merge"), json!("name")),
             ("core.v1.PodSpec", "volumes", "map", json!(["name"]), json!("merge,retainKeys"), json!("name")),

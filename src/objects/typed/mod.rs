@@ -1,10 +1,10 @@
 //! Converts between JSON objects and the structs of `k8s-openapi`, and edits an object through its struct without
 //! losing the fields that the struct does not know.
 //!
-//! Serde generates much code for each struct, once per crate that uses it. The methods of [`TypedJson`] are not
-//! generic, so that code is compiled only here, where request decoding needs it anyway.
+//! Serde generates much code for each struct, once per crate that uses it. The methods of [`JsonConvertibleApiType`]
+//! are not generic, so that code is compiled only here, where request decoding needs it anyway.
 //!
-//! **Invariant:** [`Typed::to_json`] differs from the decoded JSON only in the fields that were edited.
+//! **Invariant:** [`TypedApiObject::to_json`] differs from the decoded JSON only in the fields that were edited.
 
 mod merge;
 #[cfg(test)]
@@ -35,13 +35,13 @@ pub struct DecodeError {
 
 impl DecodeError {
     /// Creates the error for a `T` that lacks a field which defaulting or validation guarantees.
-    pub fn missing<T: TypedJson>(field: &str) -> Self {
+    pub fn missing<T: JsonConvertibleApiType>(field: &str) -> Self {
         Self { type_name: T::TYPE_NAME, reason: format!("{field} is missing") }
     }
 }
 
 /// A `k8s-openapi` struct with conversions from and to JSON.
-pub trait TypedJson: Clone + PartialEq {
+pub trait JsonConvertibleApiType: Clone + PartialEq {
     /// The name of the struct, such as `Pod`.
     const TYPE_NAME: &'static str;
 
@@ -57,7 +57,7 @@ pub trait TypedJson: Clone + PartialEq {
     /// Decodes the struct from JSON text, ignoring unknown fields.
     ///
     /// # Errors
-    /// Fails if the text is not JSON, or like [`TypedJson::from_json`].
+    /// Fails if the text is not JSON, or like [`JsonConvertibleApiType::from_json`].
     fn from_slice(text: &[u8]) -> Result<Self, DecodeError> {
         Self::from_json(&parse(Self::TYPE_NAME, text)?)
     }
@@ -71,7 +71,7 @@ macro_rules! typed_json {
     ($($($module:ident)::+ { $($name:ident),+ })+) => {
         $(const _: () = {
             use $($module)::+ as module;
-            $(impl TypedJson for module::$name {
+            $(impl JsonConvertibleApiType for module::$name {
                 const TYPE_NAME: &'static str = stringify!($name);
 
                 #[inline(never)]
@@ -116,7 +116,7 @@ pub struct PartialObjectMetadata {
     pub metadata: ObjectMeta,
 }
 
-impl TypedJson for PartialObjectMetadata {
+impl JsonConvertibleApiType for PartialObjectMetadata {
     const TYPE_NAME: &'static str = "PartialObjectMetadata";
 
     fn from_json(json: &Value) -> Result<Self, DecodeError> {
@@ -131,18 +131,18 @@ impl TypedJson for PartialObjectMetadata {
 /// An object as its `k8s-openapi` struct, together with the JSON that it was decoded from. It dereferences to the
 /// struct.
 #[derive(Clone, Debug)]
-pub struct Typed<T> {
+pub struct TypedApiObject<T> {
     raw: Value,
     value: T,
     /// The struct as it was decoded; `None` until the first edit.
     original: Option<T>,
 }
 
-impl<T: TypedJson> Typed<T> {
+impl<T: JsonConvertibleApiType> TypedApiObject<T> {
     /// Decodes a JSON object and keeps it.
     ///
     /// # Errors
-    /// Fails like [`TypedJson::from_json`].
+    /// Fails like [`JsonConvertibleApiType::from_json`].
     pub fn decode(raw: Value) -> Result<Self, DecodeError> {
         Ok(Self { value: T::from_json(&raw)?, raw, original: None })
     }
@@ -150,7 +150,7 @@ impl<T: TypedJson> Typed<T> {
     /// Decodes JSON text and keeps the parsed JSON.
     ///
     /// # Errors
-    /// Fails like [`TypedJson::from_slice`].
+    /// Fails like [`JsonConvertibleApiType::from_slice`].
     pub fn from_slice(text: &[u8]) -> Result<Self, DecodeError> {
         Self::decode(parse(T::TYPE_NAME, text)?)
     }
@@ -180,18 +180,18 @@ impl<T: TypedJson> Typed<T> {
         self.as_json().into_owned()
     }
 
-    /// Like [`Typed::to_json`], but borrows the JSON if there are no edits.
+    /// Like [`TypedApiObject::to_json`], but borrows the JSON if there are no edits.
     pub fn as_json(&self) -> Cow<'_, Value> {
         self.changed().map_or(Cow::Borrowed(&self.raw), Cow::Owned)
     }
 
-    /// Like [`Typed::to_json`], but does not clone the JSON if there are no edits.
+    /// Like [`TypedApiObject::to_json`], but does not clone the JSON if there are no edits.
     pub fn into_json(self) -> Value {
         self.changed().unwrap_or(self.raw)
     }
 }
 
-impl<T> std::ops::Deref for Typed<T> {
+impl<T> std::ops::Deref for TypedApiObject<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -274,7 +274,7 @@ pub fn size(count: Option<i32>) -> usize {
 
 /// The direction in which a percentage of a total is rounded to an integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rounding {
+pub enum PercentRoundingDirection {
     /// Rounds to the next larger integer.
     Up,
     /// Rounds to the next smaller integer.
@@ -283,12 +283,12 @@ pub enum Rounding {
 
 /// Resolves an integer, or a percentage of `total` such as `"25%"`. Returns `None` for any other string. Upstream:
 /// `intstr.GetScaledValueFromIntOrPercent`.
-pub fn scaled(value: &IntOrString, total: i64, rounding: Rounding) -> Option<i64> {
+pub fn scaled(value: &IntOrString, total: i64, rounding: PercentRoundingDirection) -> Option<i64> {
     match value {
         IntOrString::Int(count) => Some((*count).into()),
         IntOrString::String(text) => {
             let hundredths = text.trim_end_matches('%').parse::<i64>().ok()?.saturating_mul(total);
-            Some(hundredths.saturating_add(if rounding == Rounding::Up { 99 } else { 0 }) / 100)
+            Some(hundredths.saturating_add(if rounding == PercentRoundingDirection::Up { 99 } else { 0 }) / 100)
         }
     }
 }

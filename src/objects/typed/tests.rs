@@ -19,7 +19,7 @@ fn newer_pod() -> Value {
 
 #[test]
 fn an_edit_that_changes_nothing_yields_nothing() {
-    let mut pod = Typed::<Pod>::decode(newer_pod()).expect("a pod");
+    let mut pod = TypedApiObject::<Pod>::decode(newer_pod()).expect("a pod");
     assert_eq!(pod.changed(), None);
     set_annotation(&mut pod.edit().metadata, "x", "y");
     assert_eq!(pod.changed(), None);
@@ -28,7 +28,7 @@ fn an_edit_that_changes_nothing_yields_nothing() {
 
 #[test]
 fn edits_keep_unknown_fields_and_untouched_values() {
-    let mut pod = Typed::<Pod>::decode(newer_pod()).expect("a pod");
+    let mut pod = TypedApiObject::<Pod>::decode(newer_pod()).expect("a pod");
     remove_annotation(&mut pod.edit().metadata, "x");
     let spec = pod.edit().spec.get_or_insert_default();
     spec.node_name = Some("n".into());
@@ -60,9 +60,12 @@ fn damaged_objects_are_errors() {
 #[test]
 fn percentages_are_rounded_up_or_down() {
     let quarter = IntOrString::String("25%".into());
-    assert_eq!((scaled(&quarter, 10, Rounding::Up), scaled(&quarter, 10, Rounding::Down)), (Some(3), Some(2)));
-    assert_eq!(scaled(&IntOrString::Int(4), 10, Rounding::Up), Some(4));
-    assert_eq!(scaled(&IntOrString::String("many".into()), 10, Rounding::Up), None);
+    assert_eq!(
+        (scaled(&quarter, 10, PercentRoundingDirection::Up), scaled(&quarter, 10, PercentRoundingDirection::Down)),
+        (Some(3), Some(2))
+    );
+    assert_eq!(scaled(&IntOrString::Int(4), 10, PercentRoundingDirection::Up), Some(4));
+    assert_eq!(scaled(&IntOrString::String("many".into()), 10, PercentRoundingDirection::Up), None);
 }
 
 #[test]

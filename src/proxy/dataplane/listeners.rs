@@ -9,7 +9,8 @@ use socket2::{Socket, Type};
 use crate::sockets;
 use crate::tables::DataplanePorts;
 
-/// The names of the sockets, in the order in which they are passed between processes. Names and order must never change.
+/// The names of the sockets, in the order in which they are passed between processes. Names and order must never
+/// change.
 pub const NAMES: [&str; 5] = ["api", "dns-udp", "dns-tcp", "http", "https"];
 
 /// One socket for each of [`NAMES`], all bound to the node's gateway address.

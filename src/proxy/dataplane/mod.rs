@@ -1,5 +1,6 @@
-//! `hactl dataplane`: the process that serves a node's DNS, API forwarder, Ingress, node ports and floating addresses. It outlives
-//! `hactl run`, so that a restart, an upgrade or a crash of that process is invisible to pods and their clients.
+//! `hactl dataplane`: the process that serves a node's DNS, API forwarder, Ingress, node ports and floating addresses.
+//! It outlives `hactl run`, so that a restart, an upgrade or a crash of that process is invisible to pods and their
+//! clients.
 //!
 //! ```text
 //!   hactl run (supervisor)                                   hactl dataplane (server)
@@ -8,13 +9,14 @@
 //!     then            ─── Update ─▶        ◀── Report ──       on every change, and once a second
 //! ```
 //!
-//! The server keeps the whole view, also the policies that it does not use: the checkpoint on disk lags behind the kernel's
-//! rules, so a restarted supervisor continues from the server's copy.
+//! The server keeps the whole view, also the policies that it does not use: the checkpoint on disk lags behind the
+//! kernel's rules, so a restarted supervisor continues from the server's copy.
 //!
 //! Not here: the feed, nftables and routes, which stay in `hactl run`.
 //!
-//! **Invariant:** the listening sockets stay open for as long as the server, the supervisor or systemd's file descriptor store
-//! exists. The ports in the kernel's rules therefore stay valid, and a client waits in the socket's queue instead of being refused.
+//! **Invariant:** the listening sockets stay open for as long as the server, the supervisor or systemd's file
+//! descriptor store exists. The ports in the kernel's rules therefore stay valid, and a client waits in the socket's
+//! queue instead of being refused.
 
 mod listeners;
 mod log;
@@ -51,13 +53,15 @@ fn socket_path(data_dir: &Path) -> PathBuf {
     data_dir.join("proxy").join(SOCKET_NAME)
 }
 
-/// Calls `action` with a path to `name` that fits into a socket address (108 bytes), however long the data dir's path is. Blocks.
+/// Calls `action` with a path to `name` that fits into a socket address (108 bytes), however long the data dir's path
+/// is. Blocks.
 fn with_short_path<T>(data_dir: &Path, name: &str, action: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let directory = File::open(data_dir.join("proxy"))?;
     action(Path::new(&format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())))
 }
 
-/// Connects to the running server and returns its pid, if it is visible from this pid namespace. `None`: no server runs.
+/// Connects to the running server and returns its pid, if it is visible from this pid namespace. `None`: no server
+/// runs.
 async fn connect(data_dir: &Path) -> io::Result<Option<(UnixStream, Option<Pid>)>> {
     let data_dir = data_dir.to_owned();
     let connected = blocking(move || {
@@ -76,7 +80,8 @@ async fn connect(data_dir: &Path) -> io::Result<Option<(UnixStream, Option<Pid>)
     Ok(Some((stream, pid)))
 }
 
-/// Stops the dataplane process of a node whose `hactl run` has ended. It hands its floating addresses to other nodes first.
+/// Stops the dataplane process of a node whose `hactl run` has ended. It hands its floating addresses to other nodes
+/// first.
 ///
 /// # Errors
 /// When the process cannot be reached or signalled, or does not exit.
@@ -124,8 +129,8 @@ async fn signal_until_exit(pid: Pid, signals: &[Signal]) -> io::Result<()> {
     Err(io::Error::other(format!("process {pid} does not exit")))
 }
 
-/// Returns true once the process has closed its sockets, which it does with its last thread. It may stay a zombie, because
-/// nothing reaps orphans in some containers.
+/// Returns true once the process has closed its sockets, which it does with its last thread. It may stay a zombie,
+/// because nothing reaps orphans in some containers.
 async fn has_exited(pid: Pid) -> bool {
     let status = tokio::fs::read_to_string(format!("/proc/{pid}/status")).await.ok();
     status.is_none_or(|status| status.contains("State:\tZ") && status.contains("Threads:\t1\n"))

@@ -1,8 +1,10 @@
 //! The messages between supervisor and server, on a unix stream socket.
 //!
-//! The handshake is one version byte that carries the listening sockets (`SCM_RIGHTS`), then a [`Snapshot`], then one byte
-//! for each listening socket of a node port. It is the only part that different builds exchange, so its fields are append-only.
-//! [`Update`] and [`Report`] pass only between processes of one binary. Every message is protobuf behind a 32-bit length.
+//! The handshake is one version byte that carries the listening sockets (`SCM_RIGHTS`), then a
+//! [`DataplaneStateMessage`], then one byte for each listening socket of a node port. It is the only part that
+//! different builds exchange, so its fields are append-only. [`SupervisorToDataplaneMessage`] and
+//! [`DataplaneActivityReport`] pass only between processes of one binary. Every message is protobuf behind a 32-bit
+//! length.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
@@ -18,7 +20,7 @@ use tokio::net::UnixStream;
 use super::listeners::DataplaneListeners;
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
-use crate::ports::{NodePortsByService, ServiceHostPort};
+use crate::ports::{NodePortsByService, ServiceNodeOrHealthCheckPort};
 use crate::run::blocking;
 
 const HANDSHAKE_VERSION: u8 = 1;
@@ -41,7 +43,7 @@ pub struct DataplaneNodeIdentity {
     pub network_namespace: u64,
 }
 
-/// The wire form of [`ServerState`].
+/// The wire form of [`DataplaneHandoverState`].
 #[derive(Message)]
 struct DataplaneStateMessage {
     #[prost(message, required, tag = "1")]
@@ -88,9 +90,10 @@ pub struct FloatingIpStateMessage {
     rejected: std::collections::BTreeMap<u32, String>,
 }
 
-/// A message from the supervisor with the changes since its previous one. The dataplane responds with one [`Report`].
+/// A message from the supervisor with the changes since its previous one. The dataplane responds with one
+/// [`DataplaneActivityReport`].
 #[derive(Message)]
-pub struct DataplaneUpdate {
+pub struct SupervisorToDataplaneMessage {
     /// The changes to the network state; absent if there are none.
     #[prost(message, optional, tag = "1")]
     pub view: Option<pb::FeedUpdate>,
@@ -110,7 +113,7 @@ pub struct DataplaneUpdate {
 
 /// A message from the dataplane to its supervisor with its activity since the previous report.
 #[derive(Message)]
-pub struct DataplaneReport {
+pub struct DataplaneActivityReport {
     /// Problems for the supervisor to log and record as Events.
     #[prost(message, repeated, tag = "1")]
     pub problems: Vec<pb::Problem>,
@@ -155,7 +158,8 @@ pub struct DataplaneHandoverState {
     pub node_ports: NodePortsByService,
     /// The floating addresses that this node holds or cannot use.
     pub floating: FloatingIpState,
-    /// The listening sockets of node ports. Whoever does not serve them must drop them, or their clients would wait forever.
+    /// The listening sockets of node ports. Whoever does not serve them must drop them, or their clients would wait
+    /// forever.
     pub node_port_sockets: Vec<Arc<OwnedFd>>,
 }
 
@@ -180,7 +184,7 @@ impl From<FloatingIpStateMessage> for FloatingIpState {
 
 /// Returns the changes that turn `old` into `new`, at a cost proportional to their number.
 pub fn diff_node_ports(old: &NodePortsByService, new: &NodePortsByService) -> Vec<ServiceNodePortsMessage> {
-    let encode = |port: &ServiceHostPort| NodePortMessage {
+    let encode = |port: &ServiceNodeOrHealthCheckPort| NodePortMessage {
         protocol: port.protocol.into(),
         number: port.number.into(),
         target: port.target.map(|target| target.to_string()).unwrap_or_default(),
@@ -197,7 +201,7 @@ pub fn diff_node_ports(old: &NodePortsByService, new: &NodePortsByService) -> Ve
 /// Applies the result of [`diff_node_ports`].
 pub fn patch_node_ports(all: &mut NodePortsByService, changes: Vec<ServiceNodePortsMessage>) {
     let decode = |port: &NodePortMessage| {
-        Some(ServiceHostPort {
+        Some(ServiceNodeOrHealthCheckPort {
             protocol: port.protocol(),
             number: port.number.try_into().ok()?,
             target: port.target.parse().ok(),

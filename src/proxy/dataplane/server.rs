@@ -19,11 +19,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::listeners::{AsyncDataplaneListeners, DataplaneListeners};
 use super::log::DataplaneLogBuffer;
-use super::protocol::{self, DataplaneHandoverState, DataplaneNodeIdentity, DataplaneReport, DataplaneUpdate};
+use super::protocol::{
+    self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity, SupervisorToDataplaneMessage,
+};
 use super::{SOCKET_NAME, socket_path, with_short_path};
 use crate::ports::NodePortServers;
 use crate::problems::ProxyProblemReporter;
-use crate::run::{NodeProxyContext, blocking, publish};
+use crate::run::{KubeProxySharedState, blocking, publish};
 use crate::{Error, dns, floating, forward, ingress, traffic};
 
 /// How long a replaced server keeps its open connections. Watches and WebSockets never end by themselves.
@@ -96,7 +98,7 @@ pub async fn serve(
     let handshake = protocol::receive_handshake(&mut supervisor).await;
     let (listeners, state) = handshake.map_err(Error::context("the handshake with `hactl run` failed"))?;
     let (problems, queued_problems) = ProxyProblemReporter::new();
-    let shared = NodeProxyContext::new(Arc::default(), state.view, problems, CancellationToken::new());
+    let shared = KubeProxySharedState::new(Arc::default(), state.view, problems, CancellationToken::new());
     shared.node_ports.send_replace(state.node_ports);
     shared.floating.send_replace(state.floating);
 
@@ -149,7 +151,7 @@ pub async fn serve(
 }
 
 /// Starts the servers. They stop accepting on `shared.shutdown`, and register their connections with `shared.draining`.
-fn spawn_servers(shared: &Arc<NodeProxyContext>, listeners: &DataplaneListeners) -> io::Result<JoinSet<()>> {
+fn spawn_servers(shared: &Arc<KubeProxySharedState>, listeners: &DataplaneListeners) -> io::Result<JoinSet<()>> {
     let AsyncDataplaneListeners { api, dns_udp, dns_tcp, http, https } = listeners.to_async()?;
     let (api, ingress) =
         (forward::serve_api(shared.clone(), api), ingress::run(shared.clone(), listeners.gateway, http, https));
@@ -165,7 +167,7 @@ fn spawn_servers(shared: &Arc<NodeProxyContext>, listeners: &DataplaneListeners)
 }
 
 /// Keeps `shared.feed_is_current` true for a grace period after each confirmation from the supervisor.
-async fn expire_feed_is_current(shared: Arc<NodeProxyContext>, mut confirmations: watch::Receiver<()>) {
+async fn expire_feed_is_current(shared: Arc<KubeProxySharedState>, mut confirmations: watch::Receiver<()>) {
     loop {
         match tokio::time::timeout(FEED_CURRENT_GRACE_PERIOD, confirmations.changed()).await {
             Ok(Ok(())) => publish(&shared.feed_is_current, true),
@@ -178,7 +180,7 @@ async fn expire_feed_is_current(shared: Arc<NodeProxyContext>, mut confirmations
 /// The dataplane's side of the control socket. It responds to one supervisor at a time; dropping it closes the control
 /// socket and the node ports.
 struct DataplaneControlServer {
-    shared: Arc<NodeProxyContext>,
+    shared: Arc<KubeProxySharedState>,
     node: DataplaneNodeIdentity,
     binary: String,
     listeners: DataplaneListeners,
@@ -247,7 +249,7 @@ impl DataplaneControlServer {
         let mut floating = self.shared.floating.subscribe();
         floating.mark_changed();
         loop {
-            let update: DataplaneUpdate = protocol::receive(stream).await?;
+            let update: SupervisorToDataplaneMessage = protocol::receive(stream).await?;
             if let Some(changes) = update.view {
                 let view = self.shared.view.borrow().clone();
                 self.shared.view.send_replace(blocking(move || view.updated(changes)).await?);
@@ -258,7 +260,7 @@ impl DataplaneControlServer {
                 self.feed_confirmations.send_replace(());
             }
             let requests = if update.collect_requests { self.shared.requests.take() } else { Default::default() };
-            let report = DataplaneReport {
+            let report = DataplaneActivityReport {
                 problems: std::iter::from_fn(|| self.queued_problems.try_recv().ok()).collect(),
                 log: self.log.take(update.debug_log),
                 requests: requests.into_iter().map(traffic::to_wire).collect(),

@@ -19,12 +19,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::listeners::DataplaneListeners;
-use super::protocol::{self, DataplaneHandoverState, DataplaneNodeIdentity, DataplaneReport, DataplaneUpdate};
+use super::protocol::{
+    self, DataplaneActivityReport, DataplaneHandoverState, DataplaneNodeIdentity, SupervisorToDataplaneMessage,
+};
 use super::{connect, log, send_signal, signal_until_exit, systemd};
 use crate::feed::network_state::ProxyClusterNetworkState;
 use crate::floating::FloatingIpState;
 use crate::ports::NodePortsByService;
-use crate::run::{NodeProxyContext, blocking, network_config, publish};
+use crate::run::{KubeProxySharedState, blocking, network_config, publish};
 use crate::tables::{DataplanePorts, gateway};
 use crate::{Config, Error};
 
@@ -73,7 +75,8 @@ struct DataplaneConnection {
 }
 
 impl DataplaneSupervisor {
-    /// Connects to the server that an earlier `hactl run` left, and returns its state. `stored` are the sockets from systemd.
+    /// Connects to the server that an earlier `hactl run` left, and returns its state. `stored` are the sockets from
+    /// systemd.
     ///
     /// # Errors
     /// When `/proc` or the working directory cannot be read.
@@ -133,7 +136,7 @@ impl DataplaneSupervisor {
     }
 
     /// Runs for as long as the node does. Failures are reported as problems and retried.
-    pub async fn run(mut self, shared: Arc<NodeProxyContext>, status: watch::Sender<DataplaneListenStatus>) {
+    pub async fn run(mut self, shared: Arc<KubeProxySharedState>, status: watch::Sender<DataplaneListenStatus>) {
         let (mut views, mut delay) = (shared.view.subscribe(), Duration::ZERO);
         loop {
             let Some(address) = gateway_of(&self.config, &views.borrow_and_update()) else {
@@ -156,7 +159,7 @@ impl DataplaneSupervisor {
     /// Keeps one server current until it fails or the node's gateway address changes.
     async fn supervise(
         &mut self,
-        shared: &NodeProxyContext,
+        shared: &KubeProxySharedState,
         address: IpAddr,
         status: &watch::Sender<DataplaneListenStatus>,
     ) -> Result<(), Error> {
@@ -203,7 +206,7 @@ impl DataplaneSupervisor {
     /// Starts a server and returns when it serves.
     async fn start(
         &mut self,
-        shared: &NodeProxyContext,
+        shared: &KubeProxySharedState,
         listeners: &DataplaneListeners,
     ) -> io::Result<DataplaneConnection> {
         let (stream, child) = self.spawn()?;
@@ -262,14 +265,15 @@ impl DataplaneSupervisor {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("hactl-dataplane").args(["dataplane", "--data-dir"]).arg(&self.data_dir).current_dir("/");
         command.stdin(OwnedFd::from(theirs.into_std()?)).stdout(Stdio::null()).stderr(Stdio::piped());
-        // SAFETY: setsid is async-signal-safe and touches no memory. It keeps a terminal's signals away from the server.
+        // SAFETY: setsid is async-signal-safe and touches no memory. It keeps a terminal's signals away from the
+        // server.
         unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
         Ok((ours, command.spawn()?))
     }
 }
 
-/// Returns when a process started, in clock ticks since boot, which tells it from a later one with its pid. `None`: it has
-/// exited. Blocks.
+/// Returns when a process started, in clock ticks since boot, which tells it from a later one with its pid. `None`: it
+/// has exited. Blocks.
 fn start_time(pid: Pid) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // Fields 3 (the state) and 22 of proc_pid_stat(5).
@@ -286,7 +290,7 @@ impl DataplaneConnection {
     /// Sends every change, and heartbeats in between, until `is_done` or an error.
     async fn follow(
         &mut self,
-        shared: &NodeProxyContext,
+        shared: &KubeProxySharedState,
         is_done: impl Fn(&ProxyClusterNetworkState) -> bool,
     ) -> io::Result<()> {
         let (mut views, mut node_ports) = (shared.view.subscribe(), shared.node_ports.subscribe());
@@ -308,10 +312,14 @@ impl DataplaneConnection {
 
     /// Computes the changes that the dataplane lacks, and records them as sent. This runs outside the response timeout,
     /// because it can be slow.
-    async fn next_update(&mut self, shared: &NodeProxyContext, collect_requests: bool) -> DataplaneUpdate {
+    async fn next_update(
+        &mut self,
+        shared: &KubeProxySharedState,
+        collect_requests: bool,
+    ) -> SupervisorToDataplaneMessage {
         let (view, node_ports) = (shared.view.borrow().clone(), shared.node_ports.borrow().clone());
         let old = std::mem::replace(&mut self.view, view.clone());
-        let update = DataplaneUpdate {
+        let update = SupervisorToDataplaneMessage {
             view: blocking(move || view.update_since(&old)).await,
             node_ports: protocol::diff_node_ports(&self.node_ports, &node_ports),
             feed_is_current: *shared.feed_is_current.borrow(),
@@ -323,9 +331,13 @@ impl DataplaneConnection {
     }
 
     /// Sends one update and processes the report.
-    async fn exchange(&mut self, shared: &NodeProxyContext, update: &DataplaneUpdate) -> io::Result<()> {
+    async fn exchange(
+        &mut self,
+        shared: &KubeProxySharedState,
+        update: &SupervisorToDataplaneMessage,
+    ) -> io::Result<()> {
         protocol::send(&mut self.stream, update).await?;
-        let report: DataplaneReport = protocol::receive(&mut self.stream).await?;
+        let report: DataplaneActivityReport = protocol::receive(&mut self.stream).await?;
         report.log.iter().for_each(log::emit);
         for problem in report.problems {
             shared.problems.report(&problem.about, &problem.reason, problem.message);

@@ -1,5 +1,5 @@
-//! systemd's file descriptor store (`sd_notify(3)`, `sd_listen_fds(3)`), which keeps the listening sockets open while both
-//! processes of the unit are dead.
+//! systemd's file descriptor store (`sd_notify(3)`, `sd_listen_fds(3)`), which keeps the listening sockets open while
+//! both processes of the unit are dead.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -18,7 +18,8 @@ use super::listeners::{DataplaneListeners, NAMES};
 const FIRST_DESCRIPTOR: RawFd = 3;
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Takes the sockets that systemd passed to this process. Call it before other programs are started, which would inherit them.
+/// Takes the sockets that systemd passed to this process. Call it before other programs are started, which would
+/// inherit them.
 pub fn take_stored_listeners() -> Option<DataplaneListeners> {
     static TAKEN: AtomicBool = AtomicBool::new(false);
     let variable = |name| std::env::var(name).ok();

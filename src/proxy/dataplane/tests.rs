@@ -1,4 +1,5 @@
-//! Tests of the server within one process, with the test as its supervisor. Real processes are in tests/e2e/network/restarts.rs.
+//! Tests of the server within one process, with the test as its supervisor. Real processes are in
+//! tests/e2e/network/restarts.rs.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -11,11 +12,11 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinHandle;
 
 use super::listeners::DataplaneListeners;
-use super::protocol::{self, DataplaneHandoverState, DataplaneReport, DataplaneUpdate};
+use super::protocol::{self, DataplaneActivityReport, DataplaneHandoverState, SupervisorToDataplaneMessage};
 use super::*;
 use crate::bench::{dns_query, service, slice};
 use crate::feed::network_state::ProxyClusterNetworkState;
-use crate::ports::{NodePortsByService, ServiceHostPort};
+use crate::ports::{NodePortsByService, ServiceNodeOrHealthCheckPort};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -80,10 +81,10 @@ async fn a_server_outlives_its_supervisor_and_gives_the_next_one_its_sockets_and
     let state = DataplaneHandoverState { binary: "first".into(), view: old.clone(), ..Default::default() };
     let (mut stream, server) = dir.start(&listeners, state).await;
     assert_eq!(resolve(ports.dns_udp).await, "10.96.0.5");
-    protocol::send(&mut stream, &DataplaneUpdate { view: new.update_since(&old), ..Default::default() })
+    protocol::send(&mut stream, &SupervisorToDataplaneMessage { view: new.update_since(&old), ..Default::default() })
         .await
         .expect("sent");
-    assert_eq!(protocol::receive::<DataplaneReport>(&mut stream).await.expect("a report").dns_queries, 1);
+    assert_eq!(protocol::receive::<DataplaneActivityReport>(&mut stream).await.expect("a report").dns_queries, 1);
 
     drop((stream, listeners));
     assert_eq!(resolve(ports.dns_udp).await, "10.96.0.6");
@@ -133,8 +134,11 @@ async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_serv
     let socket = crate::sockets::bound((Ipv4Addr::LOCALHOST, 0).into(), socket2::Type::STREAM, true).expect("bound");
     socket.listen(8).expect("listening");
     let address = socket.local_addr().ok().and_then(|address| address.as_socket()).expect("an address");
-    let port =
-        ServiceHostPort { protocol: pb::Protocol::Tcp, number: address.port(), target: backend.local_addr().ok() };
+    let port = ServiceNodeOrHealthCheckPort {
+        protocol: pb::Protocol::Tcp,
+        number: address.port(),
+        target: backend.local_addr().ok(),
+    };
     let mut state = DataplaneHandoverState { node_port_sockets: vec![Arc::new(socket.into())], ..Default::default() };
     state.node_ports.insert("a/web".into(), [port].into());
 
@@ -148,12 +152,12 @@ async fn a_connection_queued_at_a_node_port_survives_the_replacement_of_its_serv
 
 #[test]
 fn patching_with_a_node_port_diff_yields_the_new_ports() {
-    let port = |number, leads_to: Option<SocketAddr>| ServiceHostPort {
+    let port = |number, leads_to: Option<SocketAddr>| ServiceNodeOrHealthCheckPort {
         protocol: pb::Protocol::Udp,
         number,
         target: leads_to,
     };
-    let all = |entries: &[(&str, ServiceHostPort)]| {
+    let all = |entries: &[(&str, ServiceNodeOrHealthCheckPort)]| {
         NodePortsByService::from_iter(
             entries.iter().map(|(name, port)| (name.to_string(), std::collections::BTreeSet::from([*port]))),
         )

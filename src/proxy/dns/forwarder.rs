@@ -1,8 +1,9 @@
-//! Forwards queries to one list of name servers and caches the responses. CoreDNS' counterparts are `forward` and `cache`.
+//! Forwards queries to one list of name servers and caches the responses. CoreDNS' counterparts are `forward` and
+//! `cache`.
 //!
-//! Servers are preferred in their order, as by the node's C library, because an earlier one may know private names that a
-//! later one denies. The next server is asked when one fails or is slow. hickory's resolver is not used for this: it gives up
-//! on REFUSED, spends its whole timeout on a silent server, and cannot address a link-local one.
+//! Servers are preferred in their order, as by the node's C library, because an earlier one may know private names that
+//! a later one denies. The next server is asked when one fails or is slow. hickory's resolver is not used for this: it
+//! gives up on REFUSED, spends its whole timeout on a silent server, and cannot address a link-local one.
 //!
 //! **Invariant:** equal queries share one lookup, so a forwarding loop cannot multiply them.
 
@@ -157,7 +158,8 @@ impl DnsForwarder {
         }
         for index in waiting.into_iter().filter(|index| best.as_ref().is_none_or(|(winner, _)| index < winner)) {
             lock(&servers[index].probe_at).get_or_insert_with(Instant::now);
-            // The server may be slow only for this name. It must regain its rank before a later one denies its private names.
+            // The server may be slow only for this name. It must regain its rank before a later one denies its private
+            // names.
             if best.is_some() {
                 servers[index].probe(&Query::query(Name::root(), RecordType::NS));
             }
@@ -170,7 +172,8 @@ async fn indexed<T>(index: usize, work: impl Future<Output = T>) -> (usize, T) {
     (index, work.await)
 }
 
-/// Returns false for errors, and for the referral of a server that does not recurse. glibc then asks the next server too.
+/// Returns false for errors, and for the referral of a server that does not recurse. glibc then asks the next server
+/// too.
 fn is_conclusive(response: &Message) -> bool {
     let metadata = &response.metadata;
     match metadata.response_code {

@@ -23,7 +23,7 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio_util::codec::LengthDelimitedCodec;
 
 use crate::feed::network_state::ProxyClusterNetworkState;
-use crate::run::NodeProxyContext;
+use crate::run::KubeProxySharedState;
 use upstream::UpstreamDnsResolver;
 use zone::{DnsZoneLookupResult, TTL_S};
 
@@ -134,7 +134,7 @@ impl PendingDnsResponse {
 }
 
 /// Serves DNS until `shared.shutdown`. Queries that were already received still get a response.
-pub async fn run(shared: Arc<NodeProxyContext>, udp: UdpSocket, tcp: TcpListener) {
+pub async fn run(shared: Arc<KubeProxySharedState>, udp: UdpSocket, tcp: TcpListener) {
     let upstream = Arc::new(UpstreamDnsResolver::new(shared.clone()));
     let streams = crate::sockets::serve(tcp, MAX_CONNECTIONS, |stream| {
         shared.draining.track_future(serve_tcp(shared.clone(), upstream.clone(), stream))
@@ -143,7 +143,7 @@ pub async fn run(shared: Arc<NodeProxyContext>, udp: UdpSocket, tcp: TcpListener
 }
 
 /// Serves DNS over UDP. Send errors are ignored, because the client retries.
-async fn serve_udp(shared: &NodeProxyContext, upstream: &Arc<UpstreamDnsResolver>, socket: Arc<UdpSocket>) {
+async fn serve_udp(shared: &KubeProxySharedState, upstream: &Arc<UpstreamDnsResolver>, socket: Arc<UdpSocket>) {
     let (limiter, mut stopped) = (
         crate::sockets::FairConcurrencyLimiter::new(MAX_FORWARDED_QUERIES),
         std::pin::pin!(shared.shutdown.cancelled()),
@@ -175,7 +175,11 @@ async fn serve_udp(shared: &NodeProxyContext, upstream: &Arc<UpstreamDnsResolver
     }
 }
 
-async fn serve_tcp(shared: Arc<NodeProxyContext>, upstream: Arc<UpstreamDnsResolver>, stream: TcpStream) -> Option<()> {
+async fn serve_tcp(
+    shared: Arc<KubeProxySharedState>,
+    upstream: Arc<UpstreamDnsResolver>,
+    stream: TcpStream,
+) -> Option<()> {
     let mut frames = LengthDelimitedCodec::builder().length_field_length(2).new_framed(stream);
     loop {
         let question = tokio::time::timeout(IDLE_TIMEOUT, frames.next()).await.ok()??.ok()?;

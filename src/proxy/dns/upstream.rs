@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::forwarder::DnsForwarder;
 use super::resolv_conf::UpstreamResolvConf;
 use crate::feed::network_state::parse_valid;
-use crate::run::NodeProxyContext;
+use crate::run::KubeProxySharedState;
 use crate::tables::dns_fallback::DNS_SERVICE;
 
 /// The settings and /etc/resolv.conf are read at most this often.
@@ -38,7 +38,7 @@ struct DnsForwardZones {
 
 /// Resolves names outside the cluster through the upstream servers configured for their domain.
 pub struct UpstreamDnsResolver {
-    shared: Arc<NodeProxyContext>,
+    shared: Arc<KubeProxySharedState>,
     forwardings: tokio::sync::Mutex<DnsForwardZones>,
 }
 
@@ -74,7 +74,7 @@ pub(super) fn is_expanded_cluster_name(name: &Name, searches: &[Name]) -> bool {
 
 impl UpstreamDnsResolver {
     /// Creates a resolver that loads its configuration at the first query.
-    pub fn new(shared: Arc<NodeProxyContext>) -> Self {
+    pub fn new(shared: Arc<KubeProxySharedState>) -> Self {
         Self { shared, forwardings: Default::default() }
     }
 

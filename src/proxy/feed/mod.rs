@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::stream::{StreamExt as _, select};
 use prost::Message as _;
 use rpc::client::MasterFailoverClient;
-use rpc::link::{EnforcedNetworkPolicies, PodNetworkSettings};
+use rpc::link::{NetworkPolicyEnforcementAck, PodNetworkSettings};
 use rpc::pb::{self, ProxyReport, network_client::NetworkClient};
 use rpc::pki::encryption::FileEncryptionKey;
 use tokio::sync::mpsc;
@@ -21,7 +21,7 @@ use tonic::{Code, Status};
 
 use crate::Error;
 use crate::feed::network_state::ProxyClusterNetworkState;
-use crate::run::NodeProxyContext;
+use crate::run::KubeProxySharedState;
 
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ const CHECKPOINT_BYTES_PER_SECOND: u64 = 500_000;
 
 /// Follows the network feed forever, reconnecting to the next master with back-off, and sends `problems` to the master.
 pub async fn follow(
-    shared: Arc<NodeProxyContext>,
+    shared: Arc<KubeProxySharedState>,
     masters: MasterFailoverClient,
     problems: &mut mpsc::Receiver<pb::Problem>,
 ) {
@@ -55,7 +55,7 @@ pub async fn follow(
             // The masters are too old to serve a network feed, so pods start without waiting for one.
             Err(status) if status.code() == Code::Unimplemented && shared.view.borrow().cluster().is_none() => {
                 shared.publish_pod_network(Ok(PodNetworkSettings::default()));
-                shared.link.enforced.send_replace(EnforcedNetworkPolicies {
+                shared.link.enforced.send_replace(NetworkPolicyEnforcementAck {
                     revision: u64::MAX,
                     pods: shared.link.pods.borrow().clone(),
                 });
@@ -75,7 +75,7 @@ pub async fn follow(
 /// # Errors
 /// Fails if the session cannot be opened or an update cannot be decoded.
 async fn session(
-    shared: &NodeProxyContext,
+    shared: &KubeProxySharedState,
     channel: Channel,
     problems: &mut mpsc::Receiver<pb::Problem>,
 ) -> Result<(), Status> {
@@ -153,7 +153,7 @@ impl ProxyNetworkConfigCheckpoint {
     }
 
     /// Checkpoints the network state whenever it changes, at a limited rate.
-    pub async fn run(self, shared: Arc<NodeProxyContext>) {
+    pub async fn run(self, shared: Arc<KubeProxySharedState>) {
         let (mut views, mut saved) = (shared.view.subscribe(), 0);
         while let Ok(view) = views.wait_for(|view| view.position.digest != saved).await.map(|view| view.clone()) {
             saved = view.position.digest;

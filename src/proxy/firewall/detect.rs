@@ -5,7 +5,7 @@ use std::fmt;
 use futures::future::BoxFuture;
 
 use super::plan;
-use super::ruleset::{self, FirewallBackend, FirewallTable, NetfilterHook};
+use super::ruleset::{self, FirewallTable, NetfilterHook, NftOrIptablesBackend};
 
 /// A host firewall that filters incoming connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,8 +88,8 @@ pub(super) fn identify(tables: &[FirewallTable]) -> Option<HostFirewall> {
             .iter()
             .find(|chain| chain.hook == Some(NetfilterHook::Input) && plan::may_drop(table, chain))?;
         Some(match &table.backend {
-            FirewallBackend::Iptables { program } => HostFirewall::Iptables { program },
-            FirewallBackend::Nftables { family } => {
+            NftOrIptablesBackend::Iptables { program } => HostFirewall::Iptables { program },
+            NftOrIptablesBackend::Nftables { family } => {
                 HostFirewall::Nftables { family: family.clone(), table: table.name.clone(), chain: chain.name.clone() }
             }
         })

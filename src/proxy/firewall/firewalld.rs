@@ -1,9 +1,11 @@
 //! Lets firewalld forward the traffic of this node's pods.
 //!
-//! firewalld 2.2 and later lock their table, so the exception must be part of their configuration: a policy that accepts forwarded
-//! packets from and to the node's pod range. Input needs none, because firewalld accepts translated connections.
+//! firewalld 2.2 and later lock their table, so the exception must be part of their configuration: a policy that
+//! accepts forwarded packets from and to the node's pod range. Input needs none, because firewalld accepts translated
+//! connections.
 //!
-//! Adding the pod range or the nodes to the `trusted` zone would need no reload, but it would open every port of the host to them.
+//! Adding the pod range or the nodes to the `trusted` zone would need no reload, but it would open every port of the
+//! host to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -50,8 +52,8 @@ impl FirewalldPolicy {
 
     /// Returns the contents of the files of [`paths`].
     ///
-    /// firewalld applies no policy between two interfaces of the default zone. The zone exists only to avoid that case, and its low
-    /// precedence leaves the bridge in Docker's zone if it is there.
+    /// firewalld applies no policy between two interfaces of the default zone. The zone exists only to avoid that case,
+    /// and its low precedence leaves the bridge in Docker's zone if it is there.
     fn files(&self) -> [String; 2] {
         let subnet = self.subnet;
         let description = "<description>Pods of this node. Managed by hactl.</description>";
@@ -75,8 +77,8 @@ impl FirewalldPolicy {
         [zone, policy]
     }
 
-    /// Whether firewalld forwards to the pods already, by this policy or by the one that Docker 28 and later add for their bridges.
-    /// That one counts as soon as it is active for any bridge, because this node's may not exist yet.
+    /// Whether firewalld forwards to the pods already, by this policy or by the one that Docker 28 and later add for
+    /// their bridges. That one counts as soon as it is active for any bridge, because this node's may not exist yet.
     pub(super) fn is_effective(&self, table: &FirewallTable) -> bool {
         let subnet = self.subnet.to_string();
         let own = table.chain(&format!("filter_FWD_policy_{}-fw_allow", self.name));
@@ -109,7 +111,8 @@ impl FirewalldPolicy {
     }
 }
 
-/// Reloads firewalld and restores the zones' runtime settings, which a reload discards. `before` is the listing of all zones.
+/// Reloads firewalld and restores the zones' runtime settings, which a reload discards. `before` is the listing of all
+/// zones.
 async fn reload(before: String) -> Result<(), Error> {
     command::output(FIREWALL_CMD, &["--reload"]).await?;
     let after = command::output(FIREWALL_CMD, &["--list-all-zones"]).await?;
@@ -124,7 +127,8 @@ async fn reload(before: String) -> Result<(), Error> {
     result
 }
 
-/// Parses `firewall-cmd --list-all-zones` into the settings of each zone, as what follows `--add-` in the option that makes them.
+/// Parses `firewall-cmd --list-all-zones` into the settings of each zone, as what follows `--add-` in the option that
+/// makes them.
 fn zone_settings(listing: &str) -> BTreeMap<&str, BTreeSet<String>> {
     let (mut zones, mut zone, mut option) = (BTreeMap::<&str, BTreeSet<String>>::new(), "", "");
     for line in listing.lines().filter(|line| !line.trim().is_empty()) {

@@ -1,15 +1,17 @@
 //! Lets the cluster's traffic pass the host's own firewall and Docker's rules.
 //!
-//! A packet must be accepted by every base chain on its hook, so an accept in hactl's table does not bind any other. That table
-//! therefore only marks the connections that belong to the cluster (`tables::ADMITTED`), and this module adds one rule that accepts
-//! the mark to each foreign chain that would otherwise drop them. firewalld locks its table and gets a policy instead.
+//! A packet must be accepted by every base chain on its hook, so an accept in hactl's table does not bind any other.
+//! That table therefore only marks the connections that belong to the cluster (`tables::ADMITTED`), and this module
+//! adds one rule that accepts the mark to each foreign chain that would otherwise drop them. firewalld locks its table
+//! and gets a policy instead.
 //!
 //! ```text
 //!   ruleset (read) ─▶ plan (pure) ─▶ iptables, nft
 //!                  └───────────────▶ firewalld
 //! ```
 //!
-//! **Invariant:** no port of the host is opened. The ports of the masters and of the tunnel are left to the administrator.
+//! **Invariant:** no port of the host is opened. The ports of the masters and of the tunnel are left to the
+//! administrator.
 
 mod command;
 mod detect;
@@ -21,14 +23,14 @@ mod tests;
 
 use std::time::Duration;
 
-use rpc::node_problems::{NodeProblemType, NodeProblems};
+use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
 use tokio::sync::Notify;
 
 use crate::Error;
 use crate::tables::{NodeNetworkConfig, table_name};
 pub use detect::{HostFirewall, detect};
 use plan::FirewallEdit;
-use ruleset::{FirewallBackend, FirewallTable};
+use ruleset::{FirewallTable, NftOrIptablesBackend};
 
 /// The pause after each pass over the host firewall, which limits the cost of a program that changes its rules all the
 /// time.
@@ -44,7 +46,7 @@ const FAILURE_THRESHOLD: u32 = 3;
 /// Keeps the exceptions for this node in place, and raises `FirewallProblem` while it cannot. Never returns.
 ///
 /// `changed` must be notified when another program changes nftables.
-pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems: &NodeProblems) {
+pub(crate) async fn run(network: &NodeNetworkConfig, changed: &Notify, problems: &NodeProblemRegistry) {
     let (mut firewalld, mut failures) = (firewalld::FirewalldPolicy::new(network), 0_u32);
     loop {
         match reconcile(network, &mut firewalld).await {
@@ -109,8 +111,8 @@ pub(crate) async fn remove(bridge: &str) -> Result<(), Error> {
 
 async fn apply(table: &FirewallTable, edit: &FirewallEdit) -> Result<(), Error> {
     let program = match table.backend {
-        FirewallBackend::Iptables { program } => program,
-        FirewallBackend::Nftables { .. } => "nft",
+        NftOrIptablesBackend::Iptables { program } => program,
+        NftOrIptablesBackend::Nftables { .. } => "nft",
     };
     let arguments = edit.arguments(table);
     match command::output(program, &arguments).await {

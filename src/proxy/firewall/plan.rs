@@ -1,17 +1,18 @@
 //! Decides where a foreign table needs an exception. Pure.
 //!
-//! The exception overrides a firewall's *default*: its drop policy, and every drop that names no address or port, such as "all
-//! ICMP" or "everything else from eth0". It is placed directly before the first such rule, so a block list further up still
-//! applies. A chain that only drops certain addresses or ports is left alone.
+//! The exception overrides a firewall's *default*: its drop policy, and every drop that names no address or port, such
+//! as "all ICMP" or "everything else from eth0". It is placed directly before the first such rule, so a block list
+//! further up still applies. A chain that only drops certain addresses or ports is left alone.
 
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 
-use super::ruleset::{FirewallBackend, FirewallChain, FirewallRule, FirewallTable, NetfilterHook};
+use super::ruleset::{FirewallChain, FirewallRule, FirewallTable, NetfilterHook, NftOrIptablesBackend};
 use crate::tables::ADMITTED;
 
-/// Docker evaluates this chain before its own rules and never flushes it, so an exception here survives a restart of Docker.
+/// Docker evaluates this chain before its own rules and never flushes it, so an exception here survives a restart of
+/// Docker.
 const DOCKER_USER: &str = "DOCKER-USER";
 /// The words with which nft and iptables match an address or a port.
 const SELECTORS: [&str; 14] = [
@@ -43,7 +44,7 @@ pub enum HostFirewallAllowRule {
 /// One change to a table of the host firewall.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FirewallEdit {
-    /// Adds an exception before the rule with this [`Rule::id`], or at the end of the chain.
+    /// Adds an exception before the rule with this [`FirewallRule::id`], or at the end of the chain.
     Insert { chain: String, before: Option<u64>, exception: HostFirewallAllowRule, comment: String },
     /// Deletes an exception.
     Delete { chain: String, id: u64, text: String },
@@ -54,7 +55,7 @@ impl FirewallEdit {
     pub fn arguments(&self, table: &FirewallTable) -> Vec<String> {
         let name = &table.name;
         let line = match (&table.backend, self) {
-            (FirewallBackend::Iptables { .. }, Self::Insert { chain, before, exception, comment }) => {
+            (NftOrIptablesBackend::Iptables { .. }, Self::Insert { chain, before, exception, comment }) => {
                 let location =
                     before.map_or_else(|| format!("-A {chain}"), |position| format!("-I {chain} {position}"));
                 let matches = match exception {
@@ -64,10 +65,10 @@ impl FirewallEdit {
                 format!("-w 10 -t {name} {location} {matches} -m comment --comment {comment} -j ACCEPT")
             }
             // Delete by text, because the position may refer to another program's rule by now.
-            (FirewallBackend::Iptables { .. }, Self::Delete { chain, text, .. }) => {
+            (NftOrIptablesBackend::Iptables { .. }, Self::Delete { chain, text, .. }) => {
                 format!("-w 10 -t {name} -D {chain} {}", text.replace('"', ""))
             }
-            (FirewallBackend::Nftables { family }, Self::Insert { chain, before, exception, comment }) => {
+            (NftOrIptablesBackend::Nftables { family }, Self::Insert { chain, before, exception, comment }) => {
                 let location = match before {
                     Some(handle) => format!("insert rule {family} {name} {chain} position {handle}"),
                     None => format!("add rule {family} {name} {chain}"),
@@ -78,7 +79,7 @@ impl FirewallEdit {
                 };
                 format!("{location} {matches} accept comment \"{comment}\"")
             }
-            (FirewallBackend::Nftables { family }, Self::Delete { chain, id, .. }) => {
+            (NftOrIptablesBackend::Nftables { family }, Self::Delete { chain, id, .. }) => {
                 format!("delete rule {family} {name} {chain} handle {id}")
             }
         };
@@ -146,8 +147,9 @@ pub fn may_drop(table: &FirewallTable, chain: &FirewallChain) -> bool {
     first_default_deny(table, chain).is_some() || chain.rules.iter().any(|rule| is_drop(&words(rule)))
 }
 
-/// Whether this is the rule with which Docker 28 and later drop packets that are routed to a container. Docker adds it for networks
-/// without the gateway mode `nat-unprotected`, which older versions do not have and which cannot be set afterwards.
+/// Whether this is the rule with which Docker 28 and later drop packets that are routed to a container. Docker adds it
+/// for networks without the gateway mode `nat-unprotected`, which older versions do not have and which cannot be set
+/// afterwards.
 fn drops_direct_access(rule: &FirewallRule, bridge: &str) -> bool {
     let words = words(rule);
     is_drop(&words) && rule.text.contains(bridge) && words.iter().any(|word| matches!(*word, "-d" | "daddr"))
@@ -161,9 +163,11 @@ fn delete(chain: &FirewallChain, rule: &FirewallRule) -> FirewallEdit {
     FirewallEdit::Delete { chain: chain.name.clone(), id: rule.id, text: rule.text.clone() }
 }
 
-/// Returns the edits after which the table lets the cluster's traffic pass. `comment` identifies this node's exceptions.
+/// Returns the edits after which the table lets the cluster's traffic pass. `comment` identifies this node's
+/// exceptions.
 ///
-/// An exception that is no longer needed stays, so that it is in place if the firewall returns while hactl is not running.
+/// An exception that is no longer needed stays, so that it is in place if the firewall returns while hactl is not
+/// running.
 pub fn add_exceptions(table: &FirewallTable, comment: &str, bridge: &str, subnet: IpNet) -> Vec<FirewallEdit> {
     let mut edits = Vec::new();
     for chain in &table.chains {
@@ -192,8 +196,8 @@ pub fn add_exceptions(table: &FirewallTable, comment: &str, bridge: &str, subnet
         edits.extend(chain.rules.iter().filter(|rule| is_own(rule, comment)).map(|rule| delete(chain, rule)));
         let before = match table.backend {
             // All deleted rules come after `index`, so the position stays valid.
-            FirewallBackend::Iptables { .. } => chain.rules.get(index).map(|rule| rule.id),
-            FirewallBackend::Nftables { .. } => {
+            NftOrIptablesBackend::Iptables { .. } => chain.rules.get(index).map(|rule| rule.id),
+            NftOrIptablesBackend::Nftables { .. } => {
                 chain.rules.iter().skip(index).find(|rule| !is_own(rule, comment)).map(|rule| rule.id)
             }
         };

@@ -12,7 +12,7 @@ const IPTABLES_CHAINS: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", 
 
 /// The tool through which a table must be changed. iptables rejects its own tables once `nft` has added a rule to them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FirewallBackend {
+pub enum NftOrIptablesBackend {
     /// The table is changed with this variant of iptables.
     Iptables { program: &'static str },
     /// The table is changed with `nft`, and has this address family.
@@ -48,7 +48,7 @@ impl NetfilterHook {
 #[derive(Clone, Debug)]
 pub struct FirewallTable {
     /// The tool through which the table must be changed.
-    pub backend: FirewallBackend,
+    pub backend: NftOrIptablesBackend,
     /// Name of the table, such as `filter`.
     pub name: String,
     /// Only the process that created the table may change it (`flags owner`).
@@ -102,7 +102,7 @@ impl FirewallTable {
                 _ => {}
             }
         }
-        Self { backend: FirewallBackend::Iptables { program }, name: name.to_owned(), is_locked: false, chains }
+        Self { backend: NftOrIptablesBackend::Iptables { program }, name: name.to_owned(), is_locked: false, chains }
     }
 
     /// Parses the output of `nft --handle --terse list table FAMILY NAME`.
@@ -131,7 +131,7 @@ impl FirewallTable {
             }
         }
         Self {
-            backend: FirewallBackend::Nftables { family: family.to_owned() },
+            backend: NftOrIptablesBackend::Nftables { family: family.to_owned() },
             name: name.to_owned(),
             is_locked,
             chains,

@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{DesiredFloatingIps, FloatingIpCandidacy, FloatingIpState};
+use super::{DesiredFloatingIps, FloatingIpElectionCandidate, FloatingIpState};
 use crate::Error;
 use crate::kernel::nft::NftRunner;
 use crate::run::publish;
@@ -38,7 +38,7 @@ pub fn hold(
             let mut owner = None;
             while !shutdown.is_cancelled() {
                 let priority = 1 + u8::from(*ready.borrow_and_update());
-                publish(&desired, [(ip, FloatingIpCandidacy { priority, backends_digest: 0 })].into());
+                publish(&desired, [(ip, FloatingIpElectionCandidate { priority, backends_digest: 0 })].into());
                 tokio::select! {
                     () = shutdown.cancelled() => {}
                     Ok(()) = ready.changed() => {}

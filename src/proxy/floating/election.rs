@@ -75,8 +75,9 @@ impl FloatingIpElection {
         (self.phase, self.deadline) = (FloatingIpElectionPhase::Listening, now + HOLDER_TIMEOUT + self.skew);
     }
 
-    /// Returns the priority with which a holder's announcement counts. Moving an address breaks its connections, so a holder that
-    /// sends the traffic where this machine would keeps it, even when it has lost its `hactl run` or the masters.
+    /// Returns the priority with which a holder's announcement counts. Moving an address breaks its connections, so a
+    /// holder that sends the traffic where this machine would keeps it, even when it has lost its `hactl run` or the
+    /// masters.
     pub fn effective_priority(&self, announced: u8, backends_digest: u64) -> u8 {
         let is_equivalent = backends_digest != 0 && backends_digest == self.backends_digest;
         if is_equivalent && announced != 0 && self.phase != FloatingIpElectionPhase::Holding {

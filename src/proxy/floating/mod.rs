@@ -37,15 +37,16 @@ const REPLY: u8 = 2;
 
 /// This machine's entry in the election for one floating address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FloatingIpCandidacy {
+pub struct FloatingIpElectionCandidate {
     /// Election priority. The machine with the highest one gets the address.
     pub priority: u8,
-    /// Digest of the backends to which this machine would send the traffic. See [`FloatingIpElection::effective_priority`].
+    /// Digest of the backends to which this machine would send the traffic. See
+    /// [`FloatingIpElection::effective_priority`].
     pub backends_digest: u64,
 }
 
 /// The floating addresses for which this machine is a candidate.
-pub type DesiredFloatingIps = BTreeMap<Ipv4Addr, FloatingIpCandidacy>;
+pub type DesiredFloatingIps = BTreeMap<Ipv4Addr, FloatingIpElectionCandidate>;
 
 /// The election results for the floating addresses that this machine is a candidate for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -194,7 +195,7 @@ impl FloatingIpManager {
     fn set_desired(&mut self, desired: &DesiredFloatingIps) {
         let (networks, mut before) = (networks(), std::mem::take(&mut self.elections));
         self.rejected.clear();
-        for (address, FloatingIpCandidacy { priority, backends_digest }) in desired {
+        for (address, FloatingIpElectionCandidate { priority, backends_digest }) in desired {
             let Some((_, link)) = networks.iter().find(|(network, _)| network.contains(address)) else { continue };
             let (index, own) = (link.ifindex(), link.addr().unwrap_or_default());
             let opened = match self.sockets.contains_key(&index) {

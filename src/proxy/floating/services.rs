@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::{DesiredFloatingIps, FloatingIpCandidacy};
+use super::{DesiredFloatingIps, FloatingIpElectionCandidate};
 use crate::feed::network_state::{ChangedNetworkObjectKeys, ProxyClusterNetworkState, parse_valid};
-use crate::run::{NodeProxyContext, publish};
+use crate::run::{KubeProxySharedState, publish};
 
 /// Caches digests of what decides where the traffic of each Service goes.
 #[derive(Default)]
-struct ServiceBackendDigests {
+struct ServiceEndpointHashCache {
     services: BTreeMap<String, u64>,
     /// The digest of all Ingresses and their Secrets, and the Services that they name.
     ingresses: Option<(u64, BTreeSet<String>)>,
 }
 
-impl ServiceBackendDigests {
+impl ServiceEndpointHashCache {
     fn invalidate(&mut self, changes: &ChangedNetworkObjectKeys) {
         for service in changes.services() {
             self.services.remove(service);
@@ -52,29 +52,30 @@ fn candidacy(
     node: &str,
     name: &str,
     feed_is_current: bool,
-    digests: &mut ServiceBackendDigests,
-) -> Option<FloatingIpCandidacy> {
+    digests: &mut ServiceEndpointHashCache,
+) -> Option<FloatingIpElectionCandidate> {
     let own = view.node(node).filter(|own| !own.excluded)?;
     let local = view.endpoints(name).filter(|one| (one.ready || one.draining) && view.share_machine(&one.node, node));
     let service = view.service(name)?;
     let has_stable_backends =
         !service.external_local || service.builtin() != rpc::pb::Builtin::None || local.map(|one| one.ready).max()?;
-    Some(FloatingIpCandidacy {
+    Some(FloatingIpElectionCandidate {
         priority: 1 + u8::from(has_stable_backends) + u8::from(own.ready) + 3 * u8::from(feed_is_current),
         // A node whose last local endpoint terminates must lose the address although its view is current.
         backends_digest: if has_stable_backends { digests.get(view, name) } else { 0 },
     })
 }
 
-/// Takes part in the elections until `shared.shutdown`, then releases the addresses. `prefix` is the cluster's interface prefix.
-pub async fn run(shared: Arc<NodeProxyContext>, node: String, prefix: String) {
+/// Takes part in the elections until `shared.shutdown`, then releases the addresses. `prefix` is the cluster's
+/// interface prefix.
+pub async fn run(shared: Arc<KubeProxySharedState>, node: String, prefix: String) {
     let (desired, standing) = (watch::Sender::new(DesiredFloatingIps::new()), &shared.floating);
     let (mut views, mut feed_is_current, mut results) =
         (shared.view.subscribe(), shared.feed_is_current.subscribe(), standing.subscribe());
     let follow = async {
         let (mut view, mut services, mut held) =
             (ProxyClusterNetworkState::default(), BTreeMap::new(), BTreeSet::new());
-        let mut digests = ServiceBackendDigests::default();
+        let mut digests = ServiceEndpointHashCache::default();
         // Notify even if no address is desired, so that the addresses of a previous process are forgotten.
         desired.send_modify(|_| {});
         while !shared.shutdown.is_cancelled() {
@@ -128,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_digest_changes_only_with_the_backends_of_its_service() {
-        let (mut view, mut digests) = (ProxyClusterNetworkState::default(), ServiceBackendDigests::default());
+        let (mut view, mut digests) = (ProxyClusterNetworkState::default(), ServiceEndpointHashCache::default());
         let ingress = pb::Service { builtin: pb::Builtin::Ingress.into(), ..service("10.96.0.2") };
         view.set("service/system/ingress", Some(Item::Service(ingress)));
         view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));

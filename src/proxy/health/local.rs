@@ -16,7 +16,7 @@ use super::{
 };
 use crate::feed::network_state::parse_valid;
 use crate::firewall::{self, HostFirewall};
-use crate::run::NodeProxyContext;
+use crate::run::KubeProxySharedState;
 use crate::tables::NodeNetworkConfig;
 use crate::tables::dns_fallback::DNS_SERVICE;
 
@@ -29,14 +29,14 @@ const CONNTRACK_FULL_PERCENT: u64 = 95;
 const CONNTRACK_RECOVERED_PERCENT: u64 = 80;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum LocalNetworkCheck {
+enum NodeLocalNetworkCheckKind {
     Dns,
     UpstreamDns,
     Api,
     Service,
 }
 
-impl LocalNetworkCheck {
+impl NodeLocalNetworkCheckKind {
     /// Returns the label of the metric.
     fn label(self) -> &'static str {
         match self {
@@ -137,21 +137,27 @@ fn trust_command(network: &NodeNetworkConfig) -> String {
 
 /// Runs the checks from the probe's namespace. Never returns.
 pub async fn run(checker: &NetworkHealthChecker<'_>) {
-    let checks =
-        [LocalNetworkCheck::Dns, LocalNetworkCheck::UpstreamDns, LocalNetworkCheck::Api, LocalNetworkCheck::Service];
+    let checks = [
+        NodeLocalNetworkCheckKind::Dns,
+        NodeLocalNetworkCheckKind::UpstreamDns,
+        NodeLocalNetworkCheckKind::Api,
+        NodeLocalNetworkCheckKind::Service,
+    ];
     futures::future::join_all(checks.map(|check| repeat(checker, check))).await;
 }
 
-async fn repeat(checker: &NetworkHealthChecker<'_>, check: LocalNetworkCheck) {
+async fn repeat(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheckKind) {
     let NetworkHealthChecker { shared, network, .. } = checker;
     let (mut streak, mut upstream_until) = (HealthCheckResultStreak::default(), Instant::now());
     loop {
         let started = Instant::now();
-        if check == LocalNetworkCheck::UpstreamDns && shared.dns.upstream_failures.swap(0, Ordering::Relaxed) > 0 {
+        if check == NodeLocalNetworkCheckKind::UpstreamDns
+            && shared.dns.upstream_failures.swap(0, Ordering::Relaxed) > 0
+        {
             upstream_until = started + UPSTREAM_WINDOW;
         }
         // A cluster without access to the internet is healthy as long as its pods need none.
-        let is_unused = check == LocalNetworkCheck::UpstreamDns && upstream_until <= started;
+        let is_unused = check == NodeLocalNetworkCheckKind::UpstreamDns && upstream_until <= started;
         let passed = is_unused || attempt(checker, check).await.unwrap_or(true);
         if !passed {
             count_failure(check.label());
@@ -164,7 +170,7 @@ async fn repeat(checker: &NetworkHealthChecker<'_>, check: LocalNetworkCheck) {
             Some(HealthCheckTransition::Recovered) => shared.link.problems.clear(check.problem_type()),
             None => {}
         }
-        if check == LocalNetworkCheck::Service {
+        if check == NodeLocalNetworkCheckKind::Service {
             checker.forwarding_fails.store(streak.failures > 1, Ordering::Relaxed);
         }
         tokio::time::sleep_until(started + streak.interval()).await;
@@ -172,16 +178,16 @@ async fn repeat(checker: &NetworkHealthChecker<'_>, check: LocalNetworkCheck) {
 }
 
 /// Returns whether the check passes, or `None` if it does not apply to this cluster.
-async fn attempt(checker: &NetworkHealthChecker<'_>, check: LocalNetworkCheck) -> Option<bool> {
+async fn attempt(checker: &NetworkHealthChecker<'_>, check: NodeLocalNetworkCheckKind) -> Option<bool> {
     let NetworkHealthChecker { shared, network, probe, .. } = checker;
     match check {
-        LocalNetworkCheck::Dns => {
+        NodeLocalNetworkCheckKind::Dns => {
             let server = builtin_address(shared, DNS_SERVICE, Builtin::Dns)?;
             let both =
                 async move { tokio::join!(probes::query(server, API_NAME, RecordType::A), probes::connect(server)) };
             probe.run(both).await.map(|(udp, tcp)| udp.is_some() && tcp)
         }
-        LocalNetworkCheck::UpstreamDns => {
+        NodeLocalNetworkCheckKind::UpstreamDns => {
             let server = builtin_address(shared, DNS_SERVICE, Builtin::Dns)?;
             let both = async move {
                 tokio::join!(probes::query(server, API_NAME, RecordType::A), probes::query(server, ".", RecordType::NS))
@@ -190,16 +196,19 @@ async fn attempt(checker: &NetworkHealthChecker<'_>, check: LocalNetworkCheck) -
             // The other check reports a DNS server that does not respond at all.
             cluster.map(|_| matches!(upstream, Some(ResponseCode::NoError | ResponseCode::NXDomain)))
         }
-        LocalNetworkCheck::Api => probe.run(probes::connect(builtin_address(shared, API_SERVICE, Builtin::Api)?)).await,
-        LocalNetworkCheck::Service => {
+        NodeLocalNetworkCheckKind::Api => {
+            probe.run(probes::connect(builtin_address(shared, API_SERVICE, Builtin::Api)?)).await
+        }
+        NodeLocalNetworkCheckKind::Service => {
             let service = SocketAddr::new(network.services.network(), PROBE_PORT);
             probe.run(probes::echo(service, probes::SMALL_PACKET_BYTES)).await
         }
     }
 }
 
-/// Returns the ClusterIP and port of a Service, if hactl serves it. The user's pods may reject the probe by a NetworkPolicy.
-fn builtin_address(shared: &NodeProxyContext, name: &str, builtin: Builtin) -> Option<SocketAddr> {
+/// Returns the ClusterIP and port of a Service, if hactl serves it. The user's pods may reject the probe by a
+/// NetworkPolicy.
+fn builtin_address(shared: &KubeProxySharedState, name: &str, builtin: Builtin) -> Option<SocketAddr> {
     let view = shared.view.borrow();
     let service = view.service(name).filter(|service| service.builtin() == builtin && !service.foreign)?;
     let port = u16::try_from(service.ports.first()?.port).ok()?;
@@ -208,7 +217,7 @@ fn builtin_address(shared: &NodeProxyContext, name: &str, builtin: Builtin) -> O
 }
 
 /// Reports a full conntrack table, with which the kernel drops new connections. Never returns.
-pub async fn check_conntrack(shared: &NodeProxyContext) {
+pub async fn check_conntrack(shared: &KubeProxySharedState) {
     let read = |name: &'static str| async move {
         let text = tokio::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).await;
         text.inspect_err(|error| tracing::debug!(%error, name, "failed to read a conntrack figure"))

@@ -14,7 +14,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{FAILING_INTERVAL, count_failure, probes};
-use crate::run::NodeProxyContext;
+use crate::run::KubeProxySharedState;
 
 /// Timeout of one request to a master, including the time to connect.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -24,7 +24,7 @@ const CONNECTION_INTERVAL: Duration = Duration::from_secs(10);
 /// Another master is asked about a master after this many failed connections.
 const FAILURES_BEFORE_CONFIRMATION: u32 = 3;
 
-fn masters(shared: &NodeProxyContext) -> Result<MasterFailoverClient, Status> {
+fn masters(shared: &KubeProxySharedState) -> Result<MasterFailoverClient, Status> {
     let masters = shared.link.registration.borrow().as_ref().map(|site| site.masters.clone());
     masters.ok_or_else(|| Status::unavailable("the masters are not known yet"))
 }
@@ -36,7 +36,7 @@ async fn within_timeout<T>(request: impl Future<Output = Result<T, Status>>) -> 
         .inspect_err(|status| tracing::debug!(%status, "a master did not respond to a health check"))
 }
 
-async fn connect_to_any(shared: &NodeProxyContext) -> Result<Channel, Status> {
+async fn connect_to_any(shared: &KubeProxySharedState) -> Result<Channel, Status> {
     let connected = masters(shared)?.connect().await;
     connected.map(|(_, channel)| channel).map_err(|error| Status::unavailable(error.to_string()))
 }
@@ -45,7 +45,7 @@ async fn connect_to_any(shared: &NodeProxyContext) -> Result<Channel, Status> {
 ///
 /// # Errors
 /// When no master responds, or it is of a build without these checks.
-pub async fn check(shared: &NodeProxyContext, request: pb::CheckRequest) -> Result<pb::CheckResponse, Status> {
+pub async fn check(shared: &KubeProxySharedState, request: pb::CheckRequest) -> Result<pb::CheckResponse, Status> {
     within_timeout(async {
         let mut client = NetworkClient::new(connect_to_any(shared).await?);
         client.check(request).await.map(tonic::Response::into_inner)
@@ -58,7 +58,7 @@ fn now_ms() -> i64 {
 }
 
 /// Returns by how much this node's clock is ahead of that of the master at `address`, or of any master.
-async fn measure_offset(shared: &NodeProxyContext, address: Option<&str>) -> Option<ClockOffset> {
+async fn measure_offset(shared: &KubeProxySharedState, address: Option<&str>) -> Option<ClockOffset> {
     let measured = within_timeout(async {
         let channel = match address {
             Some(address) => masters(shared)?.connect_to(address).await?,
@@ -71,8 +71,8 @@ async fn measure_offset(shared: &NodeProxyContext, address: Option<&str>) -> Opt
     measured.await.ok()
 }
 
-/// Returns the offset that the condition should state, given the one that it states now. It changes only when the clock has
-/// changed much, because every new message is a write.
+/// Returns the offset that the condition should state, given the one that it states now. It changes only when the clock
+/// has changed much, because every new message is a write.
 fn offset_to_report(reported: Option<ClockOffset>, measured: ClockOffset) -> Option<ClockOffset> {
     match reported {
         Some(old) if measured.0.abs_diff(old.0) <= old.0.unsigned_abs() / 2 => Some(old),
@@ -81,7 +81,7 @@ fn offset_to_report(reported: Option<ClockOffset>, measured: ClockOffset) -> Opt
 }
 
 /// Reports a clock that differs from those of all masters. The masters compare their own clocks. Never returns.
-pub async fn check_clock(shared: &NodeProxyContext) {
+pub async fn check_clock(shared: &KubeProxySharedState) {
     let mut reported = None;
     loop {
         let started = Instant::now();
@@ -136,7 +136,7 @@ impl MasterConnectivityCheckState {
 }
 
 /// Reports masters that are alive but that this node cannot connect to. Never returns.
-pub async fn check_connections(shared: &NodeProxyContext) {
+pub async fn check_connections(shared: &KubeProxySharedState) {
     let mut checks = BTreeMap::<SocketAddr, MasterConnectivityCheckState>::new();
     loop {
         let started = Instant::now();

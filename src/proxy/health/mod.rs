@@ -1,4 +1,5 @@
-//! Checks continuously that this node's data path works, and raises a Node condition (`rpc::node_problems`) when it does not.
+//! Checks continuously that this node's data path works, and raises a Node condition (`rpc::node_problems`) when it
+//! does not.
 //!
 //! ```text
 //!   probe namespace ── veth ── pod bridge ─┬─ INPUT ───▶ DNS, the API                     local
@@ -7,11 +8,11 @@
 //!   host ─▶ the masters' API ports and clocks                                             masters
 //! ```
 //!
-//! The probe is attached like a pod, so its packets pass the same rules. They are UDP and TCP, because firewalls that drop
-//! those usually let ICMP pass.
+//! The probe is attached like a pod, so its packets pass the same rules. They are UDP and TCP, because firewalls that
+//! drop those usually let ICMP pass.
 //!
-//! **Invariant:** a check that involves another machine raises a problem only after a master has confirmed that this machine is
-//! alive. The work per node does not depend on the size of the cluster.
+//! **Invariant:** a check that involves another machine raises a problem only after a master has confirmed that this
+//! machine is alive. The work per node does not depend on the size of the cluster.
 
 mod local;
 mod masters;
@@ -29,8 +30,8 @@ use rpc::node_problems::NodeProblemType;
 use rpc::pb;
 use tokio::time::Instant;
 
-use crate::kernel::links::RouteNetlink;
-use crate::run::NodeProxyContext;
+use crate::kernel::links::RtnetlinkConnection;
+use crate::run::KubeProxySharedState;
 use crate::tables::NodeNetworkConfig;
 use namespace::{ConnectivityProbeNetns, PodBridge};
 
@@ -94,10 +95,10 @@ fn count_failure(check: &'static str) {
 
 /// The state that the checks from the probe's namespace share.
 struct NetworkHealthChecker<'a> {
-    shared: &'a NodeProxyContext,
+    shared: &'a KubeProxySharedState,
     network: &'a NodeNetworkConfig,
     probe: &'a ConnectivityProbeNetns,
-    netlink: &'a RouteNetlink,
+    netlink: &'a RtnetlinkConnection,
     /// The Service check fails, so this node probably forwards no traffic of pods at all.
     forwarding_fails: AtomicBool,
 }
@@ -113,7 +114,7 @@ impl NetworkHealthChecker<'_> {
     /// Publishes what other nodes need to interpret their failed probes. Never returns.
     async fn publish_reports(&self) {
         let started = Instant::now();
-        let _withdrawn_on_drop = NetworkProbeReportGuard(self.shared);
+        let _withdrawn_on_drop = ProbeReportWithdrawalGuard(self.shared);
         loop {
             self.shared.link.probe_report.send_replace(Some(pb::ProbeReport {
                 uptime_seconds: started.elapsed().as_secs(),
@@ -126,16 +127,16 @@ impl NetworkHealthChecker<'_> {
 }
 
 /// Withdraws the report when the probe stops, so that other nodes expect no responses.
-struct NetworkProbeReportGuard<'a>(&'a NodeProxyContext);
+struct ProbeReportWithdrawalGuard<'a>(&'a KubeProxySharedState);
 
-impl Drop for NetworkProbeReportGuard<'_> {
+impl Drop for ProbeReportWithdrawalGuard<'_> {
     fn drop(&mut self) {
         self.0.link.probe_report.send_replace(None);
     }
 }
 
 /// Runs all checks until the future is dropped, which also removes the probe from the machine.
-pub async fn run(shared: Arc<NodeProxyContext>, network: NodeNetworkConfig) {
+pub async fn run(shared: Arc<KubeProxySharedState>, network: NodeNetworkConfig) {
     tokio::join!(
         keep_probing(&shared, &network),
         masters::check_clock(&shared),
@@ -145,7 +146,7 @@ pub async fn run(shared: Arc<NodeProxyContext>, network: NodeNetworkConfig) {
 }
 
 /// Attaches the probe whenever that is possible, and reports when it is not.
-async fn keep_probing(shared: &NodeProxyContext, network: &NodeNetworkConfig) {
+async fn keep_probing(shared: &KubeProxySharedState, network: &NodeNetworkConfig) {
     let mut streak = HealthCheckResultStreak::default();
     loop {
         let result = probe_until_detached(shared, network).await;
@@ -169,14 +170,14 @@ async fn keep_probing(shared: &NodeProxyContext, network: &NodeNetworkConfig) {
 ///
 /// # Errors
 /// When the probe cannot be attached although it should be.
-async fn probe_until_detached(shared: &NodeProxyContext, network: &NodeNetworkConfig) -> Result<(), crate::Error> {
+async fn probe_until_detached(shared: &KubeProxySharedState, network: &NodeNetworkConfig) -> Result<(), crate::Error> {
     let address = probe_address(network.subnet);
     // A pod may have received the address from a build that did not reserve it.
     let is_address_taken = || shared.link.pods.borrow().values().any(|pod| pod.address == address);
     if is_address_taken() {
         return Ok(());
     }
-    let netlink = RouteNetlink::open()?;
+    let netlink = RtnetlinkConnection::open()?;
     let bridge = match PodBridge::find(&netlink, network).await {
         Ok(bridge) => bridge,
         // `docker network prune` removes an unused bridge, and the kubelet creates it again for the next pod.

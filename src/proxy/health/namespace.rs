@@ -2,8 +2,8 @@
 //!
 //! The namespace has no name. One thread holds it and runs everything that opens a socket there.
 //!
-//! **Invariant:** nothing has to be cleaned up. The kernel removes the namespace and the veth pair when the thread ends, even if
-//! the process is killed.
+//! **Invariant:** nothing has to be cleaned up. The kernel removes the namespace and the veth pair when the thread
+//! ends, even if the process is killed.
 
 use std::fs::File;
 use std::io;
@@ -21,12 +21,13 @@ use tokio_util::task::AbortOnDropHandle;
 use super::probes::{self, RecentPingSenders};
 use super::{PROBE_PORT, probe_address};
 use crate::Error;
-use crate::kernel::links::RouteNetlink;
+use crate::kernel::links::RtnetlinkConnection;
 use crate::tables::{NodeNetworkConfig, gateway};
 
 /// The probe's interface inside its namespace.
 const INTERFACE: &str = "eth0";
-/// The MTU of the veth pair. Older Docker versions let the bridge follow its smallest port, which must never be the probe.
+/// The MTU of the veth pair. Older Docker versions let the bridge follow its smallest port, which must never be the
+/// probe.
 const MAX_MTU: u32 = 65_535;
 
 /// The properties of the pod bridge that the probe depends on.
@@ -42,7 +43,7 @@ impl PodBridge {
     ///
     /// # Errors
     /// When it does not exist.
-    pub async fn find(netlink: &RouteNetlink, network: &NodeNetworkConfig) -> Result<Self, Error> {
+    pub async fn find(netlink: &RtnetlinkConnection, network: &NodeNetworkConfig) -> Result<Self, Error> {
         let link = netlink.link(&network.bridge).await?;
         let mtu = link.attributes.iter().find_map(|attribute| match attribute {
             LinkAttribute::Mtu(mtu) => Some(*mtu),
@@ -72,7 +73,11 @@ impl ConnectivityProbeNetns {
     ///
     /// # Errors
     /// When the kernel rejects a step.
-    pub async fn attach(netlink: &RouteNetlink, network: &NodeNetworkConfig, bridge: PodBridge) -> Result<Self, Error> {
+    pub async fn attach(
+        netlink: &RtnetlinkConnection,
+        network: &NodeNetworkConfig,
+        bridge: PodBridge,
+    ) -> Result<Self, Error> {
         let (stop, stopped) = oneshot::channel();
         let (runtime, namespace) =
             spawn_thread(stopped).await.map_err(Error::context("failed to create a network namespace"))?;
@@ -89,7 +94,7 @@ impl ConnectivityProbeNetns {
     }
 
     /// Whether the probe is still a port of the bridge.
-    pub async fn is_attached(&self, netlink: &RouteNetlink, network: &NodeNetworkConfig) -> bool {
+    pub async fn is_attached(&self, netlink: &RtnetlinkConnection, network: &NodeNetworkConfig) -> bool {
         let controller = LinkAttribute::Controller(self.bridge.index);
         netlink.link(&port_name(network)).await.is_ok_and(|port| port.attributes.contains(&controller))
     }
@@ -115,7 +120,7 @@ async fn spawn_thread(stopped: oneshot::Receiver<()>) -> io::Result<(Handle, Fil
 }
 
 async fn add_veth(
-    netlink: &RouteNetlink,
+    netlink: &RtnetlinkConnection,
     network: &NodeNetworkConfig,
     bridge: PodBridge,
     namespace: &File,
@@ -147,7 +152,7 @@ async fn add_veth(
 /// Gives the probe its address and route, and starts its responder. Must run inside the namespace.
 async fn configure(network: NodeNetworkConfig, senders: RecentPingSenders) -> Result<(), Error> {
     let IpAddr::V4(gateway) = gateway(network.subnet) else { return Err(Error::PodRangeNotIpv4) };
-    let netlink = RouteNetlink::open()?;
+    let netlink = RtnetlinkConnection::open()?;
     let (handle, index) = (&netlink.handle, netlink.link(INTERFACE).await?.header.index);
     let up = LinkUnspec::new_with_index(index).up().build();
     handle.link().set(up).execute().await.map_err(Error::context("failed to enable the probe's interface"))?;

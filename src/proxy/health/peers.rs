@@ -1,11 +1,11 @@
 //! Checks the pod network to the probes of a few other nodes.
 //!
-//! Each node checks the next two Ready nodes by name, so that every node is checked all the time, and one more that changes with
-//! every round, so that every pair is checked eventually.
+//! Each node checks the next two Ready nodes by name, so that every node is checked all the time, and one more that
+//! changes with every round, so that every pair is checked eventually.
 //!
-//! Silence alone proves nothing: the peer may be dead, restarting, hollow or of a build without a probe. After several failures
-//! this node therefore asks a master for the peer's report, which only a running probe has. The report also shows in which
-//! direction the packets are lost.
+//! Silence alone proves nothing: the peer may be dead, restarting, hollow or of a build without a probe. After several
+//! failures this node therefore asks a master for the peer's report, which only a running probe has. The report also
+//! shows in which direction the packets are lost.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -67,7 +67,7 @@ enum PeerNodeRouteKind {
 
 /// The facts that explain the failures to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct PeerNodeConnectivityEvidence {
+struct PeerUnreachableDiagnostics {
     route: PeerNodeRouteKind,
     /// The peer receives this node's requests, so the responses are lost.
     requests_arrive: bool,
@@ -79,7 +79,7 @@ struct PeerNodeConnectivityEvidence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ConfirmedNodeConnectivityFailure {
     symptom: PeerNodeProbeFailure,
-    evidence: PeerNodeConnectivityEvidence,
+    evidence: PeerUnreachableDiagnostics,
 }
 
 /// The state of the check of one peer.
@@ -89,7 +89,7 @@ struct PeerNodeConnectivityCheck {
     symptom: Option<PeerNodeProbeFailure>,
     failures_since_report: u32,
     /// The last report, until the next attempt shows whether the failure lasts.
-    evidence: Option<PeerNodeConnectivityEvidence>,
+    evidence: Option<PeerUnreachableDiagnostics>,
     /// The peer had no report, so it is not expected to respond.
     has_no_probe: bool,
     finding: Option<ConfirmedNodeConnectivityFailure>,
@@ -118,7 +118,7 @@ impl PeerNodeConnectivityCheck {
     }
 
     /// Records a master's response. `None` means that the peer runs no probe, or not for long enough.
-    fn record_report(&mut self, evidence: Option<PeerNodeConnectivityEvidence>) {
+    fn record_report(&mut self, evidence: Option<PeerUnreachableDiagnostics>) {
         (self.failures_since_report, self.evidence, self.has_no_probe) = (0, evidence, evidence.is_none());
         if self.has_no_probe {
             self.finding = None;
@@ -232,7 +232,7 @@ async fn gather_evidence(
     checker: &NetworkHealthChecker<'_>,
     peer: &ProbedNode,
     report: &pb::ProbeReport,
-) -> PeerNodeConnectivityEvidence {
+) -> PeerUnreachableDiagnostics {
     let config = checker.network;
     let route = if peer.shares_machine {
         PeerNodeRouteKind::SameMachine
@@ -247,7 +247,7 @@ async fn gather_evidence(
             }
         }
     };
-    PeerNodeConnectivityEvidence {
+    PeerUnreachableDiagnostics {
         route,
         requests_arrive: report.recent_senders.contains(&probe_address(config.subnet).to_string()),
         own_forwarding_fails: checker.forwarding_fails.load(Ordering::Relaxed),
@@ -374,15 +374,16 @@ mod tests {
 
     use super::*;
 
-    const TUNNEL: PeerNodeConnectivityEvidence = PeerNodeConnectivityEvidence {
+    const TUNNEL: PeerUnreachableDiagnostics = PeerUnreachableDiagnostics {
         route: PeerNodeRouteKind::Tunnel,
         requests_arrive: false,
         own_forwarding_fails: false,
         peer_forwarding_fails: false,
     };
 
-    /// Runs attempts (`+` passes, `-` fails) against a peer with this report. Returns `!` for each round with a finding.
-    fn findings(attempts: &str, report: impl Fn(usize) -> Option<PeerNodeConnectivityEvidence>) -> String {
+    /// Runs attempts (`+` passes, `-` fails) against a peer with this report. Returns `!` for each round with a
+    /// finding.
+    fn findings(attempts: &str, report: impl Fn(usize) -> Option<PeerUnreachableDiagnostics>) -> String {
         let mut check = PeerNodeConnectivityCheck::default();
         String::from_iter(attempts.chars().enumerate().map(|(round, attempt)| {
             check.record((attempt == '-').then_some(PeerNodeProbeFailure::NoResponse));
@@ -427,19 +428,19 @@ mod tests {
             (PeerNodeProbeFailure::NoResponse, TUNNEL, "TunnelBlocked", "8472 for incoming packets on nodes a, b."),
             (
                 PeerNodeProbeFailure::NoResponse,
-                PeerNodeConnectivityEvidence { requests_arrive: true, ..TUNNEL },
+                PeerUnreachableDiagnostics { requests_arrive: true, ..TUNNEL },
                 "TunnelBlocked",
                 "ufw allow 8472/udp",
             ),
             (
                 PeerNodeProbeFailure::NoResponse,
-                PeerNodeConnectivityEvidence { route: PeerNodeRouteKind::Direct, ..TUNNEL },
+                PeerUnreachableDiagnostics { route: PeerNodeRouteKind::Direct, ..TUNNEL },
                 "RouteBlocked",
                 "pod-network: vxlan",
             ),
             (
                 PeerNodeProbeFailure::NoResponse,
-                PeerNodeConnectivityEvidence { own_forwarding_fails: true, ..TUNNEL },
+                PeerUnreachableDiagnostics { own_forwarding_fails: true, ..TUNNEL },
                 "ForwardingBlocked",
                 "ufw route",
             ),

@@ -16,7 +16,8 @@ use tokio::time::Instant;
 /// Timeout of one network probe. It covers one retransmitted SYN on a link with a round trip of 800 ms.
 const TIMEOUT: Duration = Duration::from_millis(1800);
 const UDP_RESEND_INTERVAL: Duration = Duration::from_millis(600);
-/// An echo begins with one of these, followed by padding. They differ so that two responders cannot keep each other busy.
+/// An echo begins with one of these, followed by padding. They differ so that two responders cannot keep each other
+/// busy.
 const REQUEST: &[u8; 8] = b"hactl-rq";
 const RESPONSE: &[u8; 8] = b"hactl-rs";
 /// The IPv4 and UDP headers.
@@ -108,8 +109,8 @@ async fn exchange(target: SocketAddr, request: &[u8], limit: usize) -> io::Resul
 
 /// Whether a probe echoes an IP packet of this size.
 ///
-/// Linux sets "don't fragment" and follows ICMP "fragmentation needed", as it does for a pod. A narrow path therefore passes from
-/// the second attempt on if path MTU discovery works, and keeps failing if it is a black hole.
+/// Linux sets "don't fragment" and follows ICMP "fragmentation needed", as it does for a pod. A narrow path therefore
+/// passes from the second attempt on if path MTU discovery works, and keeps failing if it is a black hole.
 pub async fn echo(target: SocketAddr, packet_bytes: usize) -> bool {
     let mut request = REQUEST.to_vec();
     request.resize(packet_bytes.clamp(SMALL_PACKET_BYTES, MAX_PACKET_BYTES) - HEADER_BYTES, 0);

@@ -19,7 +19,7 @@ use tokio::net::TcpSocket;
 
 use crate::forward::RecentlyFailedServers;
 use crate::sockets::KeepaliveTcpStream;
-use crate::traffic::{IngressTrafficCounters, TrafficCounters, TrafficMetric};
+use crate::traffic::{IngressTrafficCounters, ServicePodTrafficCounters, ServiceTrafficMetricKind};
 
 const MAX_ATTEMPTS: usize = 4;
 /// Timeout for connecting to a pod. It is long enough for one retransmitted SYN.
@@ -35,8 +35,8 @@ pub struct ByteCountingHttpBody {
     unread: Arc<Mutex<Option<Incoming>>>,
     body: Option<Incoming>,
     /// The traffic counters of the pod that receives or sends this body.
-    pub counters: Arc<TrafficCounters>,
-    count: TrafficMetric,
+    pub counters: Arc<ServicePodTrafficCounters>,
+    count: ServiceTrafficMetricKind,
 }
 
 impl ByteCountingHttpBody {
@@ -137,20 +137,23 @@ impl IngressBackendClient {
                 unread: unread.clone(),
                 body: None,
                 counters: counters.clone(),
-                count: TrafficMetric::ReceivedBytes,
+                count: ServiceTrafficMetricKind::ReceivedBytes,
             };
             let mut request = Request::from_parts(head.clone(), body);
             let uri = format!("http://{address}{}", head.uri.path_and_query().map_or("/", |path| path.as_str()));
             *request.uri_mut() = uri.parse().map_err(|_| (StatusCode::BAD_REQUEST, "the path cannot be read"))?;
             match self.clients[usize::from(head.version == Version::HTTP_2)].request(request).await {
                 Ok(response) => {
-                    counters.add(TrafficMetric::Requests, 1);
-                    counters.add(TrafficMetric::LatencyMicros, started.elapsed().as_micros().try_into().unwrap_or(0));
+                    counters.add(ServiceTrafficMetricKind::Requests, 1);
+                    counters.add(
+                        ServiceTrafficMetricKind::LatencyMicros,
+                        started.elapsed().as_micros().try_into().unwrap_or(0),
+                    );
                     return Ok(response.map(|body| ByteCountingHttpBody {
                         unread: Arc::default(),
                         body: Some(body),
                         counters,
-                        count: TrafficMetric::SentBytes,
+                        count: ServiceTrafficMetricKind::SentBytes,
                     }));
                 }
                 Err(error) if error.is_connect() => self.recently_failed.add(*address),
@@ -158,7 +161,7 @@ impl IngressBackendClient {
                 Err(_) => break,
             }
         }
-        requests.counters(service, "").add(TrafficMetric::Requests, 1);
+        requests.counters(service, "").add(ServiceTrafficMetricKind::Requests, 1);
         Err(if pods.is_empty() {
             (StatusCode::SERVICE_UNAVAILABLE, "no pod is ready")
         } else {

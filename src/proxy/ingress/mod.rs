@@ -27,9 +27,9 @@ use tokio::sync::watch;
 use tokio_rustls::LazyConfigAcceptor;
 
 use crate::feed::network_state::{ProxyClusterNetworkState, usable_targets};
-use crate::run::{NodeProxyContext, blocking};
+use crate::run::{KubeProxySharedState, blocking};
 use crate::sockets;
-use crate::traffic::{TrafficCounters, TrafficMetric};
+use crate::traffic::{ServicePodTrafficCounters, ServiceTrafficMetricKind};
 use backend_client::{ByteCountingHttpBody, IngressBackendClient};
 use routes::IngressRoutingTable;
 
@@ -52,7 +52,7 @@ const HOP_BY_HOP: [&str; 7] =
 type IngressRejection = (StatusCode, &'static str);
 
 struct IngressProxy {
-    shared: Arc<NodeProxyContext>,
+    shared: Arc<KubeProxySharedState>,
     routes: watch::Sender<IngressRoutingTable>,
     pods: IngressBackendClient,
     websockets: sockets::FairConcurrencyLimiter,
@@ -70,7 +70,7 @@ struct IngressClientConnection {
 
 /// Serves Ingresses on both listeners, and rebuilds the routing table when an Ingress or TLS Secret changes. Connects
 /// to pods from the address `gateway`.
-pub async fn run(shared: Arc<NodeProxyContext>, gateway: IpAddr, http: TcpListener, https: TcpListener) {
+pub async fn run(shared: Arc<KubeProxySharedState>, gateway: IpAddr, http: TcpListener, https: TcpListener) {
     let proxy = Arc::new(IngressProxy {
         shared,
         routes: Default::default(),
@@ -211,7 +211,7 @@ impl IngressProxy {
         response
             .body()
             .counters
-            .add(TrafficMetric::Connections, (!client.counted.swap(true, Ordering::Relaxed)).into());
+            .add(ServiceTrafficMetricKind::Connections, (!client.counted.swap(true, Ordering::Relaxed)).into());
         let upgrade = upgrade.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
         strip_hop_by_hop_headers(response.headers_mut(), upgrade.is_some());
         *response.version_mut() = Version::HTTP_11;
@@ -229,7 +229,7 @@ impl IngressProxy {
         from: IpAddr,
         client: OnUpgrade,
         pod: OnUpgrade,
-        counters: Arc<TrafficCounters>,
+        counters: Arc<ServicePodTrafficCounters>,
     ) -> Result<(), IngressRejection> {
         let permit =
             self.websockets.try_acquire(from).ok_or((StatusCode::SERVICE_UNAVAILABLE, "too many WebSockets"))?;
@@ -238,8 +238,8 @@ impl IngressProxy {
                 && let Ok((received, sent)) =
                     tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(pod)).await
             {
-                counters.add(TrafficMetric::ReceivedBytes, received);
-                counters.add(TrafficMetric::SentBytes, sent);
+                counters.add(ServiceTrafficMetricKind::ReceivedBytes, received);
+                counters.add(ServiceTrafficMetricKind::SentBytes, sent);
             }
             drop(permit);
         });

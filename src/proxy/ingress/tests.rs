@@ -99,7 +99,7 @@ async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown
     view.set("service/a/web", Some(Item::Service(service("10.96.0.5"))));
     view.set("slice/a/web/1", Some(Item::Slice(pods)));
     view.set("ingress/a/web", ingress(1, &[("", "/web", false, "web"), ("", "/gone", false, "gone")]));
-    let shared = NodeProxyContext::new(Arc::default(), view, ProxyProblemReporter::new().0, Default::default());
+    let shared = KubeProxySharedState::new(Arc::default(), view, ProxyProblemReporter::new().0, Default::default());
     tokio::spawn(sockets::serve(backend, 100, pod));
     tokio::spawn(run(shared.clone(), address.ip(), http, https));
     let send = async |http2, path: &str, (name, value): (&str, &str), body: &str| {
@@ -112,7 +112,10 @@ async fn all_protocols_skip_dead_pods_and_an_in_flight_request_survives_shutdown
         let echoed = send(http2, "/web", forged, "order").await.collect().await.expect("whole").to_bytes();
         assert_eq!(echoed, r#"HTTP/1.1 "127.0.0.1" b"order""#);
     }
-    assert_eq!(shared.requests.take().values().map(|counts| counts[TrafficMetric::Requests as usize]).sum::<u64>(), 10);
+    assert_eq!(
+        shared.requests.take().values().map(|counts| counts[ServiceTrafficMetricKind::Requests as usize]).sum::<u64>(),
+        10
+    );
     for (path, status) in [("/other", 404), ("/gone", 503), ("/web/%2e%2E/other", 400)] {
         assert_eq!(send(false, path, forged, "").await.status(), status, "{path}");
     }

@@ -30,8 +30,8 @@ const ENTRIES_PER_CORE: usize = 32_768;
 const MIN_ENTRIES: usize = 131_072;
 const MAX_ENTRIES: usize = 1_048_576;
 
-/// Raises the conntrack sysctls to kube-proxy's values; higher ones stay. A failure is only logged, because the table's size is
-/// read-only in a container. Blocks.
+/// Raises the conntrack sysctls to kube-proxy's values; higher ones stay. A failure is only logged, because the table's
+/// size is read-only in a container. Blocks.
 pub fn raise_limits() {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let entries = (cores * ENTRIES_PER_CORE).clamp(MIN_ENTRIES, MAX_ENTRIES);
@@ -40,7 +40,8 @@ pub fn raise_limits() {
         ("buckets", entries / 4),
         ("tcp_timeout_established", 86_400),
         ("tcp_timeout_close_wait", 3600),
-        // A packet outside the TCP window would be INVALID and so not translated, and its receiver would reset the connection.
+        // A packet outside the TCP window would be INVALID and so not translated, and its receiver would reset the
+        // connection.
         ("tcp_be_liberal", 1),
     ] {
         let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
@@ -80,7 +81,8 @@ fn parse(entry: &[u8]) -> Option<ConntrackFlow> {
     })
 }
 
-/// Deletes the IPv4 entries that `is_stale` selects, so that their next packet is translated anew. Returns their number. Blocks.
+/// Deletes the IPv4 entries that `is_stale` selects, so that their next packet is translated anew. Returns their
+/// number. Blocks.
 pub fn delete_flows(is_stale: impl Fn(&ConntrackFlow) -> bool) -> io::Result<usize> {
     // The responses on this socket are not read: they only say that an entry has expired meanwhile.
     let (socket, mut count, mut sent) = (Socket::new(NETLINK_NETFILTER)?, 0, Ok(()));

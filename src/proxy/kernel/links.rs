@@ -59,7 +59,7 @@ pub fn tunnel_name(prefix: &str) -> String {
 }
 
 /// An rtnetlink connection for reading and changing interfaces, addresses and routes.
-pub struct RouteNetlink {
+pub struct RtnetlinkConnection {
     /// The handle through which rtnetlink requests are sent.
     pub handle: Handle,
     _connection: AbortOnDropHandle<()>,
@@ -91,7 +91,7 @@ impl NetlinkSnapshot {
     }
 }
 
-impl RouteNetlink {
+impl RtnetlinkConnection {
     /// Opens an rtnetlink connection in the calling thread's network namespace.
     pub fn open() -> Result<Self, Error> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(Error::context("netlink"))?;
@@ -143,7 +143,7 @@ impl RouteNetlink {
 /// Notifies when an interface, address or route of the machine changes.
 pub struct HostNetworkWatcher {
     events: BoxStream<'static, ()>,
-    _netlink: RouteNetlink,
+    _netlink: RtnetlinkConnection,
 }
 
 impl HostNetworkWatcher {
@@ -152,7 +152,7 @@ impl HostNetworkWatcher {
         let groups = [MulticastGroup::Link, MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv4Route];
         let (connection, handle, events) =
             rtnetlink::new_multicast_connection(&groups).map_err(Error::context("netlink"))?;
-        let _netlink = RouteNetlink { handle, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) };
+        let _netlink = RtnetlinkConnection { handle, _connection: AbortOnDropHandle::new(tokio::spawn(connection)) };
         Ok(Self { events: events.map(drop).chain(futures::stream::pending()).boxed(), _netlink })
     }
 
@@ -165,7 +165,7 @@ impl HostNetworkWatcher {
 
 /// Maintains the routes and the tunnel to the pods of other machines.
 pub struct PodRouteReconciler {
-    netlink: RouteNetlink,
+    netlink: RtnetlinkConnection,
     config: NodeNetworkConfig,
     node_address: IpAddr,
     key_file: PathBuf,
@@ -181,7 +181,7 @@ impl PodRouteReconciler {
     /// Creates a reconciler for a node with the address `own`. `key_file` stores the private WireGuard key.
     pub fn new(config: NodeNetworkConfig, own: IpAddr, key_file: PathBuf) -> Result<Self, Error> {
         Ok(Self {
-            netlink: RouteNetlink::open()?,
+            netlink: RtnetlinkConnection::open()?,
             config,
             node_address: own,
             key_file,

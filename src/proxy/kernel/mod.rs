@@ -28,8 +28,8 @@ pub async fn prepare() -> Result<(), Error> {
     Ok(())
 }
 
-/// Enables forwarding on an interface of the cluster, which inherits `net.ipv4.conf.default.forwarding` whatever `ip_forward` is.
-/// An interface that does not exist is no error.
+/// Enables forwarding on an interface of the cluster, which inherits `net.ipv4.conf.default.forwarding` whatever
+/// `ip_forward` is. An interface that does not exist is no error.
 pub async fn enable_forwarding(interface: &str) -> Result<(), Error> {
     let path = format!("/proc/sys/net/ipv4/conf/{interface}/forwarding");
     if tokio::fs::read(&path).await.is_ok_and(|value| value.starts_with(b"0")) {

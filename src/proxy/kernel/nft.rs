@@ -22,8 +22,8 @@ const MAX_ERROR_CHARS: usize = 600;
 #[derive(Clone, Default)]
 pub struct NftRunner(Arc<Mutex<VecDeque<u32>>>);
 
-/// Returns a file in memory that holds the script. From a pipe, `nft` would commit whatever part of a script it had read when this
-/// process was killed. Blocks.
+/// Returns a file in memory that holds the script. From a pipe, `nft` would commit whatever part of a script it had
+/// read when this process was killed. Blocks.
 fn script_file(script: &str) -> std::io::Result<File> {
     let mut file = File::from(memfd_create(c"nft-script", MFdFlags::MFD_CLOEXEC)?);
     writeln!(file, "{script}")?;

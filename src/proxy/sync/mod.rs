@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rpc::link::{EnforcedNetworkPolicies, LocalPods};
+use rpc::link::{LocalPods, NetworkPolicyEnforcementAck};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -21,8 +21,8 @@ use crate::floating::FloatingIpState;
 use crate::kernel::conntrack;
 use crate::kernel::netfilter::{self, NftablesMonitor};
 use crate::kernel::{self, nft::NftRunner};
-use crate::ports::NodePortTracker;
-use crate::run::{NodeProxyContext, blocking, publish};
+use crate::ports::NodePortAvailabilityTracker;
+use crate::run::{KubeProxySharedState, blocking, publish};
 use crate::sync::stale_flows::PendingConntrackCleanup;
 use crate::tables::services::OccupiedHostPortsAndAddresses;
 use crate::tables::{DataplanePorts, NftablesRuleInputs, NftablesRuleSet, NodeNetworkConfig, dns_fallback, table_name};
@@ -37,8 +37,8 @@ const MIN_RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum pause after a conntrack cleanup, which reads the whole table. The pause is also at least ten times as long
 /// as the cleanup took.
 const MIN_CLEANUP_PAUSE: Duration = Duration::from_millis(250);
-/// No rule changes during a cleanup, while a terminating pod drains for only a second. A cleanup that is not urgent therefore waits
-/// until the rules have been unchanged for this long, but at most for [`MAX_CLEANUP_DELAY`].
+/// No rule changes during a cleanup, while a terminating pod drains for only a second. A cleanup that is not urgent
+/// therefore waits until the rules have been unchanged for this long, but at most for [`MAX_CLEANUP_DELAY`].
 const CLEANUP_QUIET_PERIOD: Duration = Duration::from_secs(5);
 const MAX_CLEANUP_DELAY: Duration = Duration::from_secs(60);
 /// The rules of a namespace that `nft` has rejected are tried again after this time.
@@ -49,13 +49,13 @@ const MAX_NOTIFIED_OBJECTS: usize = 4;
 /// Applies the node's nftables rules and deletes the conntrack entries that they make stale, like kube-proxy's
 /// `syncProxyRules` loop.
 pub struct NftablesSyncer {
-    shared: Arc<NodeProxyContext>,
+    shared: Arc<KubeProxySharedState>,
     network: NodeNetworkConfig,
     dataplane_ports: DataplanePorts,
     nft: NftRunner,
     /// The rules as last applied; `None` when the kernel's table may differ and must be replaced.
     rules: Option<NftablesRuleSet>,
-    ports: NodePortTracker,
+    ports: NodePortAvailabilityTracker,
     floating: watch::Receiver<FloatingIpState>,
     table_modified: Arc<Notify>,
     cleanup: PendingConntrackCleanup,
@@ -74,13 +74,13 @@ pub struct NftablesSyncer {
 impl NftablesSyncer {
     /// Creates a syncer whose first step replaces the whole table.
     pub fn new(
-        shared: Arc<NodeProxyContext>,
+        shared: Arc<KubeProxySharedState>,
         network: &NodeNetworkConfig,
         dataplane_ports: DataplanePorts,
         nft: NftRunner,
     ) -> Self {
         let (ports, floating) =
-            (NodePortTracker::new(shared.clone(), network.node.clone()), shared.floating.subscribe());
+            (NodePortAvailabilityTracker::new(shared.clone(), network.node.clone()), shared.floating.subscribe());
         let (table_modified, cleanup, recorded) = Default::default();
         let now = Instant::now();
         Self {
@@ -176,7 +176,7 @@ impl NftablesSyncer {
     async fn apply(&mut self) -> Result<(), Error> {
         let started = Instant::now();
         let (view, pods) = (self.shared.view.borrow().clone(), self.shared.link.pods.borrow().clone());
-        let enforced = EnforcedNetworkPolicies { revision: view.position.revision, pods: pods.clone() };
+        let enforced = NetworkPolicyEnforcementAck { revision: view.position.revision, pods: pods.clone() };
         if self.cleanup.is_empty() {
             self.pending_since = started;
         }
@@ -301,8 +301,8 @@ impl NftablesSyncer {
     }
 }
 
-/// Returns the next transaction. One that replaces the whole table, as the first after a restart does, carries over which
-/// client sticks to which endpoint (`sessionAffinity: ClientIP`). Blocks.
+/// Returns the next transaction. One that replaces the whole table, as the first after a restart does, carries over
+/// which client sticks to which endpoint (`sessionAffinity: ClientIP`). Blocks.
 pub fn transaction_keeping_affinity(rules: &mut NftablesRuleSet, table: &str) -> String {
     let mut restore = String::new();
     for set in rules.replaced_affinity_sets() {

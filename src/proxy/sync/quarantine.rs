@@ -64,7 +64,7 @@ mod tests {
     use crate::bench::{isolated, service, test_network_config};
     use crate::feed::network_state::ProxyClusterNetworkState;
     use crate::problems::ProxyProblemReporter;
-    use crate::run::NodeProxyContext;
+    use crate::run::KubeProxySharedState;
 
     #[test]
     fn a_rule_that_nft_rejects_fails_closed_in_its_namespace_only() {
@@ -83,7 +83,7 @@ mod tests {
                 pods.insert(namespace.into(), pod.into());
             }
             let ((problems, mut reported), nft) = (ProxyProblemReporter::new(), NftRunner::default());
-            let shared = NodeProxyContext::new(Default::default(), view, problems, Default::default());
+            let shared = KubeProxySharedState::new(Default::default(), view, problems, Default::default());
             shared.link.pods.send_replace(pods);
             crate::sync::NftablesSyncer::new(shared, &test_network_config(), DataplanePorts::default(), nft.clone())
                 .step()

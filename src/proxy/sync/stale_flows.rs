@@ -1,7 +1,8 @@
-//! Decides which conntrack entries contradict the rules. Pure. kube-proxy's counterpart is `conntrack.CleanStaleEntries`.
+//! Decides which conntrack entries contradict the rules. Pure. kube-proxy's counterpart is
+//! `conntrack.CleanStaleEntries`.
 //!
-//! The kernel translates only the first packet of a flow. A client that keeps its source port would therefore stay with a pod
-//! that is gone, or bypass a Service or host port that is younger than its flow.
+//! The kernel translates only the first packet of a flow. A client that keeps its source port would therefore stay with
+//! a pod that is gone, or bypass a Service or host port that is younger than its flow.
 //!
 //! Only the frontends that changed are checked, because other nodes and clusters on this machine share the table.
 //!
@@ -47,7 +48,8 @@ struct ServiceFrontendKey {
     outside: bool,
 }
 
-/// The changes of the rules since conntrack was last cleaned. It holds at most one item for each frontend and pod address.
+/// The changes of the rules since conntrack was last cleaned. It holds at most one item for each frontend and pod
+/// address.
 #[derive(Default)]
 pub struct PendingConntrackCleanup {
     /// A frontend that was removed has no backends.
@@ -64,7 +66,8 @@ impl PendingConntrackCleanup {
         self.frontends.is_empty() && self.released.is_empty() && !self.complete
     }
 
-    /// Returns true when UDP or SCTP flows may be stale, which stay so for as long as their clients send. The rest can wait.
+    /// Returns true when UDP or SCTP flows may be stale, which stay so for as long as their clients send. The rest can
+    /// wait.
     pub fn is_urgent(&self) -> bool {
         self.complete || self.frontends.keys().any(|key| key.protocol != Protocol::Tcp)
     }

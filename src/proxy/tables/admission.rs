@@ -10,8 +10,8 @@ use super::{DataplanePorts, NodeNetworkConfig, gateway};
 
 /// Returns the chains that set [`ADMITTED`] on the input and output hooks.
 ///
-/// From outside only the dataplane's own ports are admitted, and only through a Service. So a Service whose endpoint is a port of
-/// the host does not expose that port.
+/// From outside only the dataplane's own ports are admitted, and only through a Service. So a Service whose endpoint is
+/// a port of the host does not expose that port.
 pub fn fragment(network: &NodeNetworkConfig, dataplane_ports: DataplanePorts) -> NftablesFragment {
     let (mut out, NodeNetworkConfig { bridge, pods, .. }, (ip, _)) =
         (NftablesFragment::default(), network, network.family_keywords());

@@ -92,7 +92,8 @@ fn add_nat_chains(network: &NodeNetworkConfig, negated_priority: usize, out: &mu
     out.chain("nat-postrouting", &postrouting);
 }
 
-/// Adds the ClusterIP of the health check, which leads to this node's probe. No Service can have the first address of the range.
+/// Adds the ClusterIP of the health check, which leads to this node's probe. No Service can have the first address of
+/// the range.
 fn probe_service(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
     let probe = SocketAddr::new(probe_address(network.subnet), PROBE_PORT);
     out.chain("probe-service", &format!("ct mark set ct mark | {SERVICE} meta l4proto udp dnat to {probe}"));
@@ -135,8 +136,9 @@ fn add_filter_chains(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
     } else {
         "ff00::/8 meta l4proto udp".into()
     };
-    // The priority puts the marks before the chains of any firewall. A pod with raw sockets can have a packet from or to the host
-    // bridged to another pod; its connection would be marked here, and then pass the firewall's input chain.
+    // The priority puts the marks before the chains of any firewall. A pod with raw sockets can have a packet from or
+    // to the host bridged to another pod; its connection would be marked here, and then pass the firewall's input
+    // chain.
     let forward = format!(
         r#"type filter hook forward priority -160
            oifname "{bridge}" {ip} daddr {many} drop

@@ -1,11 +1,11 @@
 //! Sends DNS queries to other nodes while this node's server is dead and no `hactl run` is there to start another.
 //!
-//! The kernel detects that by itself: when it refuses a query because the socket is closed, the Service's address enters the set
-//! `dns-down`, and the client's retry goes elsewhere. Closed sockets only come back with a new `hactl run`, which replaces the
-//! table and so empties the set.
+//! The kernel detects that by itself: when it refuses a query because the socket is closed, the Service's address
+//! enters the set `dns-down`, and the client's retry goes elsewhere. Closed sockets only come back with a new `hactl
+//! run`, which replaces the table and so empties the set.
 //!
-//! A connection is translated only once per kernel. A node on the same machine therefore cannot be reached at its port 53; its
-//! table takes over the queries that this one has marked.
+//! A connection is translated only once per kernel. A node on the same machine therefore cannot be reached at its port
+//! 53; its table takes over the queries that this one has marked.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -36,7 +36,8 @@ pub fn zone_probe(table: &str) -> String {
     )
 }
 
-/// Returns the gateway addresses of the next Ready nodes by name on other machines, so that nodes choose different peers.
+/// Returns the gateway addresses of the next Ready nodes by name on other machines, so that nodes choose different
+/// peers.
 fn peers(network: &NodeNetworkConfig, view: &ProxyClusterNetworkState) -> Vec<IpAddr> {
     let dataplane_ports = network.node.as_str();
     let others =
@@ -120,7 +121,8 @@ pub fn fragment(
             ),
         );
         out.chain(&format!("dns-serve-{hook}"), &format!("type nat hook {hook} priority -150\n{serve}"));
-        // musl and nginx retry from the same port, and conntrack would keep that flow on the dead server. In another zone it is new.
+        // musl and nginx retry from the same port, and conntrack would keep that flow on the dead server. In another
+        // zone it is new.
         if conntrack_zones {
             out.chain(
                 &format!("dns-zone-{hook}"),

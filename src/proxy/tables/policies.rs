@@ -254,7 +254,7 @@ fn port_matches(network: &NodeNetworkConfig, rule: &pb::PolicyRule) -> Vec<Netwo
 
 /// The limit at which the rules of a NetworkPolicy were cut off. The message completes a sentence in a Warning Event.
 #[derive(Debug, thiserror::Error)]
-enum NetworkPolicyRuleLimit {
+enum NetworkPolicyTruncationReason {
     #[error("the policies of a pod make more than {MAX_RULES_PER_POD} rules")]
     RulesPerPod,
     #[error("the rules of its namespace exceed {MAX_NAMESPACE_BYTES} bytes on a node")]
@@ -271,15 +271,15 @@ impl NetworkPolicyChainWriter<'_> {
         allowed: &CompiledNetworkPolicyRules,
         lines: &mut String,
         count: &mut usize,
-    ) -> Result<(), NetworkPolicyRuleLimit> {
+    ) -> Result<(), NetworkPolicyTruncationReason> {
         for (ports, peers) in &allowed.rules {
             for (port, peer) in ports.iter().flat_map(|port| peers.iter().map(move |peer| (port, peer))) {
                 if *count >= MAX_RULES_PER_POD {
-                    return Err(NetworkPolicyRuleLimit::RulesPerPod);
+                    return Err(NetworkPolicyTruncationReason::RulesPerPod);
                 }
                 let bytes = port.text.len() + peer.text.len() + RULE_OVERHEAD_BYTES;
                 self.remaining_bytes =
-                    self.remaining_bytes.checked_sub(bytes).ok_or(NetworkPolicyRuleLimit::NamespaceBytes)?;
+                    self.remaining_bytes.checked_sub(bytes).ok_or(NetworkPolicyTruncationReason::NamespaceBytes)?;
                 for (group, more) in [(port.group, " . inet_service"), (peer.group, "")] {
                     if let Some(id) = group.filter(|id| self.groups.insert(*id)) {
                         self.out.set(&group_set(id), &format!("type {}{more}", self.network.family_keywords().1));

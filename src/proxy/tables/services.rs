@@ -169,7 +169,8 @@ pub fn frontends(
             let ports = node_ports(view, service, port).filter(|port| !taken.ports.contains(&(protocol, *port)));
             for port in ports {
                 all.push(ServiceFrontend { port, ..side.clone() });
-                // No socket holds the Ingress proxy's ports. Loopback can be translated here, because the backend is local.
+                // No socket holds the Ingress proxy's ports. Loopback can be translated here, because the backend is
+                // local.
                 if service.builtin() == Builtin::Ingress && port == number && !side.outside {
                     all.push(ServiceFrontend { address: Some(Ipv4Addr::LOCALHOST.into()), ..side.clone() });
                 }

@@ -16,14 +16,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tower::ServiceExt;
 
 use super::rules::{HttpProxyRules, HttpProxyScheme, HttpProxyServer, is_plain, port_of};
-use crate::transport::{BoxedConnection, TcpTransport, Transport, TransportListener, tls_handshake};
+use crate::transport::{BoxedConnection, ByteStreamTransport, TcpTransport, TransportListener, tls_handshake};
 
 /// Timeout for connecting, including the handshake with the proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// [`HttpProxyOrDirectTransport`] starts the direct connection this long after the one through the proxy.
 const PROXY_HEAD_START: Duration = Duration::from_millis(300);
 
-/// Connects to each destination through the proxy that the rules select, or directly. TLS to the destination is left to the caller.
+/// Connects to each destination through the proxy that the rules select, or directly. TLS to the destination is left to
+/// the caller.
 #[derive(Clone, Debug, Default)]
 pub struct HttpProxyConnector(Arc<HttpProxyRules>);
 
@@ -33,8 +34,8 @@ impl HttpProxyConnector {
         Self(Arc::new(rules))
     }
 
-    /// Returns the `Proxy-Authorization` header that each request to `destination` needs. Only plain HTTP requests need one,
-    /// because the proxy forwards them instead of opening a tunnel.
+    /// Returns the `Proxy-Authorization` header that each request to `destination` needs. Only plain HTTP requests need
+    /// one, because the proxy forwards them instead of opening a tunnel.
     pub fn request_authorization(&self, destination: &Uri) -> Option<HeaderValue> {
         // A malformed proxy URL is reported by the connection attempt.
         self.0.proxy_for(destination).ok()?.filter(|proxy| forwards(proxy, destination))?.authorization()
@@ -144,7 +145,7 @@ impl tower::Service<Uri> for HttpProxyConnector {
 }
 
 #[async_trait::async_trait]
-impl Transport for HttpProxyConnector {
+impl ByteStreamTransport for HttpProxyConnector {
     async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>> {
         TcpTransport.listen(address).await
     }
@@ -156,13 +157,13 @@ impl Transport for HttpProxyConnector {
 
 /// Prefers the proxy of the environment, but also tries a direct connection and uses whichever succeeds first.
 ///
-/// The `hactl cluster` commands use it. They are needed when things are broken, and run both on workstations that only have the
-/// proxy and on masters whose proxy cannot reach the cluster's own network.
+/// The `hactl cluster` commands use it. They are needed when things are broken, and run both on workstations that only
+/// have the proxy and on masters whose proxy cannot reach the cluster's own network.
 #[derive(Clone, Debug)]
 pub struct HttpProxyOrDirectTransport(pub HttpProxyConnector);
 
 #[async_trait::async_trait]
-impl Transport for HttpProxyOrDirectTransport {
+impl ByteStreamTransport for HttpProxyOrDirectTransport {
     async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>> {
         TcpTransport.listen(address).await
     }
@@ -171,7 +172,7 @@ impl Transport for HttpProxyOrDirectTransport {
         if matches!(self.0.0.proxy_for(&https_uri(address)?), Ok(None)) {
             return TcpTransport.connect(address).await;
         }
-        let proxied = Transport::connect(&self.0, address);
+        let proxied = ByteStreamTransport::connect(&self.0, address);
         let direct = Box::pin(async {
             tokio::time::sleep(PROXY_HEAD_START).await;
             TcpTransport.connect(address).await
@@ -185,7 +186,7 @@ impl Transport for HttpProxyOrDirectTransport {
     }
 }
 
-/// A connection that [`Connector`] has opened.
+/// A connection that [`HttpProxyConnector`] has opened.
 pub struct HttpProxyStream {
     io: BoxedConnection,
     /// The other end is a proxy that expects absolute URLs in requests.

@@ -152,7 +152,8 @@ impl HttpProxyRules {
         proxy.as_ref().map(Some).map_err(Clone::clone)
     }
 
-    /// Returns the proxy for HTTPS destinations that are not exempt, for libraries that evaluate [`Self::no_proxy`] by themselves.
+    /// Returns the proxy for HTTPS destinations that are not exempt, for libraries that evaluate [`Self::no_proxy`] by
+    /// themselves.
     ///
     /// # Errors
     /// When the variable is malformed.

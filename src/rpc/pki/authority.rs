@@ -11,7 +11,7 @@ use rcgen::{
 use ring::rand::{SecureRandom, SystemRandom};
 
 use super::request::{self, CertificateKeyUsages, CertificateSigningParams};
-use super::{CaBundles, CertificateAuthorityRole, PkiError, inspect};
+use super::{CaBundles, CertificateAuthorityPurpose, PkiError, inspect};
 
 /// The lifetimes of the cluster's certificates. Each is renewed after two thirds of its lifetime.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
@@ -43,7 +43,7 @@ impl Default for CertificateLifetimes {
 
 /// The identity in a Raft member's peer certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerCertSubject {
+pub struct RaftPeerCertSubject {
     /// ID of the cluster that the member belongs to.
     pub cluster_id: String,
     /// The cluster's epoch when the certificate was issued. A restore or recovery raises it.
@@ -52,7 +52,7 @@ pub struct PeerCertSubject {
     pub member: u64,
 }
 
-impl PeerCertSubject {
+impl RaftPeerCertSubject {
     /// Returns the DNS name by which other members verify that they reached this member.
     pub fn dns(cluster_id: &str, member: u64) -> String {
         format!("member-{member}.{cluster_id}.hactl")
@@ -88,7 +88,7 @@ impl NodeCertSubject {
 
 /// The names and addresses in an API server's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ApiCertSubject {
+pub struct ApiServerCertSubject {
     /// The Raft member ID of the master that runs the API server.
     pub member: u64,
     /// Host names and IP addresses, without ports, at which users reach this API server.
@@ -97,7 +97,7 @@ pub struct ApiCertSubject {
     pub shared_ips: Vec<IpAddr>,
 }
 
-impl ApiCertSubject {
+impl ApiServerCertSubject {
     /// Returns the certificate's subject alternative names, in the form of [`inspect::server_names`].
     pub fn subject_alt_names(&self) -> Vec<String> {
         let fixed = [
@@ -124,7 +124,7 @@ impl ApiCertSubject {
 
 /// A certificate authority for one role, with its signing key.
 pub struct CertificateAuthority {
-    role: CertificateAuthorityRole,
+    role: CertificateAuthorityPurpose,
     /// The trusted CA certificates. The key belongs to the first; the others are present only during a rotation.
     bundle_pem: String,
     certificate_pem: String,
@@ -175,9 +175,9 @@ impl CertificateAuthorities {
     pub fn create(cluster_id: &str, lifetimes: &CertificateLifetimes, now: i64) -> Result<Self, PkiError> {
         let make = |role| CertificateAuthority::create(role, cluster_id, lifetimes.issuer, now);
         Ok(Self {
-            peer: make(CertificateAuthorityRole::Peer)?,
-            node: make(CertificateAuthorityRole::Node)?,
-            client: make(CertificateAuthorityRole::Client)?,
+            peer: make(CertificateAuthorityPurpose::Peer)?,
+            node: make(CertificateAuthorityPurpose::Node)?,
+            client: make(CertificateAuthorityPurpose::Client)?,
         })
     }
 
@@ -214,12 +214,13 @@ impl CertificateAuthorities {
     /// # Errors
     /// Fails if a key is malformed or matches no certificate of its bundle.
     pub fn from_parts(bundles: &CaBundles, keys_pem: &[String; 3]) -> Result<Self, PkiError> {
-        let load =
-            |role: CertificateAuthorityRole, key: &str| CertificateAuthority::load(role, bundles.for_role(role), key);
+        let load = |role: CertificateAuthorityPurpose, key: &str| {
+            CertificateAuthority::load(role, bundles.for_role(role), key)
+        };
         Ok(Self {
-            peer: load(CertificateAuthorityRole::Peer, &keys_pem[0])?,
-            node: load(CertificateAuthorityRole::Node, &keys_pem[1])?,
-            client: load(CertificateAuthorityRole::Client, &keys_pem[2])?,
+            peer: load(CertificateAuthorityPurpose::Peer, &keys_pem[0])?,
+            node: load(CertificateAuthorityPurpose::Node, &keys_pem[1])?,
+            client: load(CertificateAuthorityPurpose::Client, &keys_pem[2])?,
         })
     }
 
@@ -230,15 +231,15 @@ impl CertificateAuthorities {
     pub fn issue_peer(
         &self,
         csr_pem: &str,
-        name: &PeerCertSubject,
+        name: &RaftPeerCertSubject,
         life: Duration,
         now: i64,
     ) -> Result<String, PkiError> {
         let mut params = params(&format!("hactl:member:{}", name.member), Some("hactl:members"), life, now)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.subject_alt_names = vec![
-            dns(&PeerCertSubject::dns(&name.cluster_id, name.member))?,
-            dns(&PeerCertSubject::any_dns(&name.cluster_id))?,
+            dns(&RaftPeerCertSubject::dns(&name.cluster_id, name.member))?,
+            dns(&RaftPeerCertSubject::any_dns(&name.cluster_id))?,
             uri(&name.uri())?,
         ];
         self.peer.sign(csr_pem, &params)
@@ -307,7 +308,7 @@ impl CertificateAuthorities {
     pub fn issue_api(
         &self,
         csr_pem: &str,
-        name: &ApiCertSubject,
+        name: &ApiServerCertSubject,
         life: Duration,
         now: i64,
     ) -> Result<String, PkiError> {
@@ -320,7 +321,7 @@ impl CertificateAuthorities {
 }
 
 impl CertificateAuthority {
-    fn create(role: CertificateAuthorityRole, cluster_id: &str, life: Duration, now: i64) -> Result<Self, PkiError> {
+    fn create(role: CertificateAuthorityPurpose, cluster_id: &str, life: Duration, now: i64) -> Result<Self, PkiError> {
         let key = new_key()?;
         // Each generation has a distinct name, so that a client of another generation reports an unknown CA and not a
         // bad signature.
@@ -332,7 +333,7 @@ impl CertificateAuthority {
         Ok(Self { role, bundle_pem: certificate.clone(), certificate_pem: certificate, key })
     }
 
-    fn load(role: CertificateAuthorityRole, bundle_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
+    fn load(role: CertificateAuthorityPurpose, bundle_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let what = format!("the {} issuer", role.name());
         let key =
             KeyPair::from_pem(key_pem).map_err(|cause| PkiError::malformed(format!("the key of {what}"), cause))?;

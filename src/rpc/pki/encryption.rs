@@ -76,7 +76,7 @@ impl FileEncryptionKey {
     /// Decrypts a blob. `what` names it in the error.
     ///
     /// # Errors
-    /// [`Error::Decryption`] if the blob is corrupt or was encrypted with another key.
+    /// [`PkiError::Decryption`] if the blob is corrupt or was encrypted with another key.
     pub fn decrypt(&self, encrypted: &[u8], what: &str) -> Result<Vec<u8>, PkiError> {
         let wrong = || PkiError::Decryption { what: what.to_owned(), key: "this machine's encryption key".to_owned() };
         let (version, rest) = encrypted.split_first().ok_or_else(wrong)?;

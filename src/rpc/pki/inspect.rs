@@ -5,8 +5,8 @@ use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::request::CertificateSubject;
-use super::{CaBundles, CertificateAuthorityRole, PkiError};
-use crate::identity::TlsIdentity;
+use super::{CaBundles, CertificateAuthorityPurpose, PkiError};
+use crate::identity::AuthenticatedCertIdentity;
 
 /// Certificates are back-dated by this many seconds, so that a machine whose clock is behind accepts them. A
 /// certificate with a shorter lifetime is back-dated by that lifetime.
@@ -104,7 +104,8 @@ pub fn summarize(pem: &str, issuers: &str, what: &str) -> Result<CertificateSumm
     })
 }
 
-/// Returns the DNS names and IP addresses among the subject alternative names of the first certificate of `pem`, in their order.
+/// Returns the DNS names and IP addresses among the subject alternative names of the first certificate of `pem`, in
+/// their order.
 ///
 /// # Errors
 /// When the certificate is malformed.
@@ -165,14 +166,14 @@ pub(super) fn public_key(der: &[u8], what: &str) -> Result<Vec<u8>, PkiError> {
 /// did, or if it names no identity. The TLS stack must already have verified validity and key usage.
 pub fn identity(
     leaf: &[u8],
-    bundles: &[(CertificateAuthorityRole, Vec<CertificateDer<'static>>)],
-) -> Option<TlsIdentity> {
+    bundles: &[(CertificateAuthorityPurpose, Vec<CertificateDer<'static>>)],
+) -> Option<AuthenticatedCertIdentity> {
     let certificate = parse(leaf, "the peer's certificate").ok()?;
     let (role, _) = bundles.iter().find(|(_, issuers)| issuers.iter().any(|issuer| signed_by(&certificate, issuer)))?;
     match role {
-        CertificateAuthorityRole::Peer => peer(&certificate),
-        CertificateAuthorityRole::Node => node(&certificate),
-        CertificateAuthorityRole::Client => user(&certificate),
+        CertificateAuthorityPurpose::Peer => peer(&certificate),
+        CertificateAuthorityPurpose::Node => node(&certificate),
+        CertificateAuthorityPurpose::Client => user(&certificate),
     }
 }
 
@@ -180,10 +181,10 @@ pub fn identity(
 ///
 /// # Errors
 /// Fails if a certificate is malformed.
-pub fn identity_of_pem(pem: &str, bundles: &CaBundles) -> Result<Option<TlsIdentity>, PkiError> {
+pub fn identity_of_pem(pem: &str, bundles: &CaBundles) -> Result<Option<AuthenticatedCertIdentity>, PkiError> {
     let chain = certificates(pem, "the certificate")?;
     let mut roots = Vec::new();
-    for role in CertificateAuthorityRole::ALL {
+    for role in CertificateAuthorityPurpose::ALL {
         roots.push((role, certificates(bundles.for_role(role), role.name())?));
     }
     Ok(identity(&chain[0], &roots))
@@ -194,10 +195,10 @@ pub(super) fn parse<'a>(der: &'a [u8], what: &str) -> Result<X509Certificate<'a>
     Ok(certificate)
 }
 
-fn peer(certificate: &X509Certificate<'_>) -> Option<TlsIdentity> {
+fn peer(certificate: &X509Certificate<'_>) -> Option<AuthenticatedCertIdentity> {
     let path = hactl_uri(certificate)?;
     match path.as_slice() {
-        [cluster_id, "member", member, "epoch", epoch] => Some(TlsIdentity::Peer {
+        [cluster_id, "member", member, "epoch", epoch] => Some(AuthenticatedCertIdentity::Peer {
             cluster_id: (*cluster_id).to_owned(),
             epoch: epoch.parse().ok()?,
             member: member.parse().ok()?,
@@ -206,10 +207,10 @@ fn peer(certificate: &X509Certificate<'_>) -> Option<TlsIdentity> {
     }
 }
 
-fn node(certificate: &X509Certificate<'_>) -> Option<TlsIdentity> {
+fn node(certificate: &X509Certificate<'_>) -> Option<AuthenticatedCertIdentity> {
     let path = hactl_uri(certificate)?;
     match path.as_slice() {
-        [cluster_id, "node", name, uid] => Some(TlsIdentity::Node {
+        [cluster_id, "node", name, uid] => Some(AuthenticatedCertIdentity::Node {
             cluster_id: (*cluster_id).to_owned(),
             name: (*name).to_owned(),
             uid: (*uid).to_owned(),
@@ -218,9 +219,9 @@ fn node(certificate: &X509Certificate<'_>) -> Option<TlsIdentity> {
     }
 }
 
-fn user(certificate: &X509Certificate<'_>) -> Option<TlsIdentity> {
+fn user(certificate: &X509Certificate<'_>) -> Option<AuthenticatedCertIdentity> {
     let CertificateSubject { name, organizations: groups } = CertificateSubject::from_x509(certificate.subject());
-    (!name.is_empty()).then_some(TlsIdentity::User { name, groups })
+    (!name.is_empty()).then_some(AuthenticatedCertIdentity::User { name, groups })
 }
 
 /// Returns the path segments of the certificate's `hactl://` URI, if it has exactly one.

@@ -23,8 +23,8 @@ pub mod kubeconfig;
 pub mod request;
 
 pub use authority::{
-    ApiCertSubject, CertificateAuthorities, CertificateLifetimes, NodeCertSubject, PeerCertSubject, signing_request,
-    signing_request_for_key,
+    ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, NodeCertSubject, RaftPeerCertSubject,
+    signing_request, signing_request_for_key,
 };
 pub use data_keys::DataEncryptionKeys;
 pub use files::{CertifiedKeyPem, PkiDir};
@@ -34,7 +34,7 @@ use ring::digest;
 
 /// The kind of identity that a certificate authority signs certificates for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum CertificateAuthorityRole {
+pub enum CertificateAuthorityPurpose {
     /// Raft members, which authenticate each other on the peer port.
     Peer,
     /// Kubelets, which authenticate to the masters on the API port.
@@ -43,17 +43,17 @@ pub enum CertificateAuthorityRole {
     Client,
 }
 
-impl CertificateAuthorityRole {
+impl CertificateAuthorityPurpose {
     /// All CA roles, in the order in which their bundles and keys are stored.
-    pub const ALL: [CertificateAuthorityRole; 3] =
-        [CertificateAuthorityRole::Peer, CertificateAuthorityRole::Node, CertificateAuthorityRole::Client];
+    pub const ALL: [CertificateAuthorityPurpose; 3] =
+        [CertificateAuthorityPurpose::Peer, CertificateAuthorityPurpose::Node, CertificateAuthorityPurpose::Client];
 
     /// Returns the role's lower-case name, as used in file names and messages.
     pub fn name(self) -> &'static str {
         match self {
-            CertificateAuthorityRole::Peer => "peer",
-            CertificateAuthorityRole::Node => "node",
-            CertificateAuthorityRole::Client => "client",
+            CertificateAuthorityPurpose::Peer => "peer",
+            CertificateAuthorityPurpose::Node => "node",
+            CertificateAuthorityPurpose::Client => "client",
         }
     }
 }
@@ -109,11 +109,11 @@ pub struct CaBundles {
 
 impl CaBundles {
     /// Returns the PEM bundle of one role.
-    pub fn for_role(&self, role: CertificateAuthorityRole) -> &str {
+    pub fn for_role(&self, role: CertificateAuthorityPurpose) -> &str {
         match role {
-            CertificateAuthorityRole::Peer => &self.peer,
-            CertificateAuthorityRole::Node => &self.node,
-            CertificateAuthorityRole::Client => &self.client,
+            CertificateAuthorityPurpose::Peer => &self.peer,
+            CertificateAuthorityPurpose::Node => &self.node,
+            CertificateAuthorityPurpose::Client => &self.client,
         }
     }
 
@@ -124,7 +124,7 @@ impl CaBundles {
     /// When a bundle holds no certificate.
     pub fn pin(&self) -> Result<String, PkiError> {
         let mut context = digest::Context::new(&digest::SHA256);
-        for role in CertificateAuthorityRole::ALL {
+        for role in CertificateAuthorityPurpose::ALL {
             let certificates = inspect::certificates(self.for_role(role), role.name())?;
             context.update(role.name().as_bytes());
             context.update(&(certificates.len() as u64).to_be_bytes());
@@ -143,7 +143,7 @@ impl CaBundles {
     /// # Errors
     /// When a bundle holds no certificate.
     pub fn union(&self, others: &Self) -> Result<Self, PkiError> {
-        let both = |role: CertificateAuthorityRole| -> Result<String, PkiError> {
+        let both = |role: CertificateAuthorityPurpose| -> Result<String, PkiError> {
             let mut all = inspect::certificates(self.for_role(role), role.name())?;
             for other in inspect::certificates(others.for_role(role), role.name())? {
                 if !all.contains(&other) {
@@ -153,9 +153,9 @@ impl CaBundles {
             Ok(all.iter().map(|certificate| certificate_to_pem(certificate)).collect())
         };
         Ok(Self {
-            peer: both(CertificateAuthorityRole::Peer)?,
-            node: both(CertificateAuthorityRole::Node)?,
-            client: both(CertificateAuthorityRole::Client)?,
+            peer: both(CertificateAuthorityPurpose::Peer)?,
+            node: both(CertificateAuthorityPurpose::Node)?,
+            client: both(CertificateAuthorityPurpose::Client)?,
         })
     }
 }

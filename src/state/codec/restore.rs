@@ -10,7 +10,7 @@ use prost::Message;
 
 use crate::codec::{FORMAT, META, OBJECT, OUTCOME, StoredObjectVersion, StoredProposalOutcome, StoredStateMetadata};
 use crate::key::RefCountedObjectKey;
-use crate::{ChangeEvent, Key, MAX_OUTCOMES, RaftEntryId, Record, Revision, State};
+use crate::{Key, MAX_OUTCOMES, ObjectChangeEvent, RaftEntryId, Record, Revision, State};
 
 /// An error that reports that the stored rows do not form a valid state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,17 +23,17 @@ fn corrupt<T>(what: impl Into<String>) -> Result<T, CorruptStateError> {
 
 /// Rebuilds a [`State`] from the rows of [`crate::codec`], which must be added in key order.
 #[derive(Debug, Default)]
-pub struct StateRestorer {
+pub struct StateFromRowsLoader {
     state: State,
     /// State hash recorded in the meta row; `None` until that row has been read.
     hash: Option<Bytes>,
     last_key: Vec<u8>,
     /// The object key being restored, and its newest version read so far.
     pending: Option<(RefCountedObjectKey, Option<Arc<Record>>)>,
-    events: Vec<Arc<ChangeEvent>>,
+    events: Vec<Arc<ObjectChangeEvent>>,
 }
 
-impl StateRestorer {
+impl StateFromRowsLoader {
     /// Creates a restorer that has read no rows yet.
     pub fn new() -> Self {
         Self::default()
@@ -104,7 +104,7 @@ impl StateRestorer {
             if continues != old.is_some() {
                 return corrupt(format!("{} at revision {revision} is inconsistent with its previous version", *key));
             }
-            let event = ChangeEvent { revision, key: Key::clone(&key), old, new: new.clone() };
+            let event = ObjectChangeEvent { revision, key: Key::clone(&key), old, new: new.clone() };
             self.events.push(Arc::new(event));
         } else if old.is_some() || new.is_none() {
             return corrupt(format!("{} has a version at revision {revision} that was compacted away", *key));

@@ -1,14 +1,14 @@
 //! Tests of the storage encoding, and of the corruption that a restore detects.
 
 use super::*;
-use crate::{CorruptStateError, StateRestorer, codec};
+use crate::{CorruptStateError, StateFromRowsLoader, codec};
 
 type StoredRows = Vec<(Vec<u8>, Vec<u8>)>;
 /// A corruption test case: the expected error message and a function that damages the rows.
 type CorruptionCase = (&'static str, fn(&mut StoredRows));
 
 pub(crate) fn restore(rows: &StoredRows) -> Result<State, CorruptStateError> {
-    let mut restore = StateRestorer::new();
+    let mut restore = StateFromRowsLoader::new();
     for (key, value) in rows {
         restore.add_row(key, value)?;
     }

@@ -19,7 +19,7 @@ fn check(name: &str, bytes: &[u8], golden: &[u8]) {
     );
 }
 
-fn fully_populated_put() -> PutOp {
+fn fully_populated_put() -> PutObjectOp {
     let mut put = test_object("a/x").node("n1").allocations(&["ip/1"]).owned_by(&["uid-o"]).terminating().0;
     put.managed_fields = Bytes::from_static(b"[{}]");
     put.header.owners[0].controller = true;
@@ -45,10 +45,10 @@ fn commands() {
             Precondition { key: key("n1"), condition: Some(PreconditionKind::Uid("uid-n1".into())) },
         ],
         ops: vec![
-            CommandOp::put(fully_populated_put()),
+            StoreTransactionOp::put(fully_populated_put()),
             delete("a/y"),
-            CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision: 300 })) },
-            CommandOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version: 2 })) },
+            StoreTransactionOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision: 300 })) },
+            StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version: 2 })) },
         ],
         system: false,
     };
@@ -63,17 +63,17 @@ fn commands() {
 #[test]
 fn outcomes() {
     let refusals = [
-        ApplyError::AlreadyExists(key("a/x")),
-        ApplyError::NotFound(key("a/x")),
-        ApplyError::Conflict(key("a/x")),
-        ApplyError::NamespaceMissing(key("@a")),
-        ApplyError::NamespaceTerminating(key("@a")),
-        ApplyError::AlreadyAllocated("ip/1 held by pods/a/x".into()),
-        ApplyError::InvalidBinding("node \"n1\" does not exist".into()),
-        ApplyError::Deposed(2),
-        ApplyError::Invalid("what".into()),
-        ApplyError::StoreFull("how much".into()),
-        ApplyError::QuotaExceeded(QuotaExceeded {
+        StateMachineRejection::AlreadyExists(key("a/x")),
+        StateMachineRejection::NotFound(key("a/x")),
+        StateMachineRejection::Conflict(key("a/x")),
+        StateMachineRejection::NamespaceMissing(key("@a")),
+        StateMachineRejection::NamespaceTerminating(key("@a")),
+        StateMachineRejection::AlreadyAllocated("ip/1 held by pods/a/x".into()),
+        StateMachineRejection::InvalidBinding("node \"n1\" does not exist".into()),
+        StateMachineRejection::Deposed(2),
+        StateMachineRejection::Invalid("what".into()),
+        StateMachineRejection::StoreFull("how much".into()),
+        StateMachineRejection::QuotaExceeded(QuotaExceeded {
             quota_name: "q".into(),
             limits: vec![ExceededQuotaLimit { name: "pods".into(), requested: 1, used: 2, limit: 2 }],
         }),
@@ -99,7 +99,10 @@ fn stored_rows() {
     let proposal = Bytes::copy_from_slice(&7u128.to_be_bytes());
     let applied = apply(
         &mut state,
-        &Command { proposal, ..command(vec![CommandOp::put(fully_populated_put()), delete("a/y"), compact(2)]) },
+        &Command {
+            proposal,
+            ..command(vec![StoreTransactionOp::put(fully_populated_put()), delete("a/y"), compact(2)])
+        },
     );
     let mut changes = Vec::new();
     rows(&applied, &mut |row| changes.push(row));

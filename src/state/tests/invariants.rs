@@ -13,7 +13,7 @@ fn short() -> impl Strategy<Value = String> {
     prop_oneof!["[ab]/[xyz]", "@[ab]", "n[12]",]
 }
 
-fn an_op() -> impl Strategy<Value = CommandOp> {
+fn an_op() -> impl Strategy<Value = StoreTransactionOp> {
     let put = (short(), 0..4u8, "(n[12])?", 0..3u8, any::<bool>()).prop_map(|(short, body, node, claim, owned)| {
         let terminating = body == 3 && short.starts_with('@');
         let mut thing = test_object(&short).body(&body.to_string());

@@ -13,8 +13,8 @@ mod store_quota;
 use bytes::Bytes;
 
 use crate::{
-    AppliedCommandEffects, ApplyError, Command, CommandOp, Key, Precondition, PutOp, RaftEntryId, RecordHeader, State,
-    StateCommandOutcome, StoredOwnerReference, op,
+    AppliedCommandEffects, Command, Key, Precondition, PutObjectOp, RaftEntryId, State, StateMachineCommandOutcome,
+    StateMachineRejection, StoreTransactionOp, StoredObjectIndexedMetadata, StoredOwnerReference, op,
 };
 
 pub(crate) const TERM: u64 = 3;
@@ -28,17 +28,17 @@ pub(crate) fn key(short: &str) -> Key {
     }
 }
 
-pub(crate) struct TestObjectBuilder(pub(crate) PutOp);
+pub(crate) struct TestObjectBuilder(pub(crate) PutObjectOp);
 
 /// Starts building a test object with a UID derived from its key and a minimal body.
 pub(crate) fn test_object(short: &str) -> TestObjectBuilder {
-    let header = RecordHeader { uid: format!("uid-{short}"), ..RecordHeader::default() };
+    let header = StoredObjectIndexedMetadata { uid: format!("uid-{short}"), ..StoredObjectIndexedMetadata::default() };
     let body = Bytes::from_static(b"{\"metadata\":{\"resourceVersion\":}}");
-    TestObjectBuilder(PutOp { key: key(short), header, body, split: 31, managed_fields: Bytes::new() })
+    TestObjectBuilder(PutObjectOp { key: key(short), header, body, split: 31, managed_fields: Bytes::new() })
 }
 
 impl TestObjectBuilder {
-    pub(crate) fn with(mut self, change: impl FnOnce(&mut RecordHeader)) -> Self {
+    pub(crate) fn with(mut self, change: impl FnOnce(&mut StoredObjectIndexedMetadata)) -> Self {
         change(&mut self.0.header);
         self
     }
@@ -70,32 +70,32 @@ impl TestObjectBuilder {
         self.with(|header| header.deletion_ms = 1)
     }
 
-    pub(crate) fn put(self) -> CommandOp {
-        CommandOp::put(self.0)
+    pub(crate) fn put(self) -> StoreTransactionOp {
+        StoreTransactionOp::put(self.0)
     }
 }
 
-pub(crate) fn delete(short: &str) -> CommandOp {
-    CommandOp::delete(key(short))
+pub(crate) fn delete(short: &str) -> StoreTransactionOp {
+    StoreTransactionOp::delete(key(short))
 }
 
-pub(crate) fn compact(revision: u64) -> CommandOp {
-    CommandOp { kind: Some(op::OpKind::Compact(crate::CompactHistoryOp { revision })) }
+pub(crate) fn compact(revision: u64) -> StoreTransactionOp {
+    StoreTransactionOp { kind: Some(op::OpKind::Compact(crate::CompactHistoryOp { revision })) }
 }
 
-pub(crate) fn raise(version: u32) -> CommandOp {
-    CommandOp { kind: Some(op::OpKind::RaiseVersion(crate::RaiseStateVersionOp { version })) }
+pub(crate) fn raise(version: u32) -> StoreTransactionOp {
+    StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(crate::RaiseStateVersionOp { version })) }
 }
 
-pub(crate) fn quota(bytes: u64) -> CommandOp {
-    CommandOp { kind: Some(op::OpKind::SetQuota(crate::SetStoreSizeQuotaOp { bytes })) }
+pub(crate) fn quota(bytes: u64) -> StoreTransactionOp {
+    StoreTransactionOp { kind: Some(op::OpKind::SetQuota(crate::SetStoreSizeQuotaOp { bytes })) }
 }
 
-pub(crate) fn command(ops: Vec<CommandOp>) -> Command {
+pub(crate) fn command(ops: Vec<StoreTransactionOp>) -> Command {
     Command { ops, ..Command::default() }
 }
 
-pub(crate) fn with_preconditions(expects: Vec<Precondition>, ops: Vec<CommandOp>) -> Command {
+pub(crate) fn with_preconditions(expects: Vec<Precondition>, ops: Vec<StoreTransactionOp>) -> Command {
     Command { preconditions: expects, ops, ..Command::default() }
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn apply(state: &mut State, command: &Command) -> AppliedCommandEffec
 }
 
 /// Builds a state by applying these commands, all of which must be accepted.
-pub(crate) fn state(commands: impl IntoIterator<Item = Vec<CommandOp>>) -> State {
+pub(crate) fn state(commands: impl IntoIterator<Item = Vec<StoreTransactionOp>>) -> State {
     let mut state = State::default();
     for ops in commands {
         let outcome = apply(&mut state, &command(ops)).outcome;
@@ -115,10 +115,10 @@ pub(crate) fn state(commands: impl IntoIterator<Item = Vec<CommandOp>>) -> State
     state
 }
 
-pub(crate) fn accepted(revision: u64, revisions: &[u64]) -> StateCommandOutcome {
-    StateCommandOutcome { revision, revisions: revisions.to_vec(), rejection: None }
+pub(crate) fn accepted(revision: u64, revisions: &[u64]) -> StateMachineCommandOutcome {
+    StateMachineCommandOutcome { revision, revisions: revisions.to_vec(), rejection: None }
 }
 
-pub(crate) fn rejected(revision: u64, refusal: ApplyError) -> StateCommandOutcome {
-    StateCommandOutcome { revision, revisions: Vec::new(), rejection: Some(refusal) }
+pub(crate) fn rejected(revision: u64, refusal: StateMachineRejection) -> StateMachineCommandOutcome {
+    StateMachineCommandOutcome { revision, revisions: Vec::new(), rejection: Some(refusal) }
 }

@@ -9,11 +9,11 @@ fn state_with_quota(fields: &[(&str, &str)]) -> State {
     state([vec![raise(crate::VERSION)], vec![test_object("@a").put(), test_object("@b").put()], vec![q.put()]])
 }
 
-fn put_with_usage(short: &str, uses: &[(&str, &str)]) -> CommandOp {
+fn put_with_usage(short: &str, uses: &[(&str, &str)]) -> StoreTransactionOp {
     uses.iter().fold(test_object(short), |thing, (name, n)| thing.field(&format!("uses/{name}"), n)).put()
 }
 
-fn rejection_of(state: &mut State, ops: Vec<CommandOp>) -> Option<ApplyError> {
+fn rejection_of(state: &mut State, ops: Vec<StoreTransactionOp>) -> Option<StateMachineRejection> {
     let before = (state.revision(), state.hash(), state.quota_usage.clone());
     let refusal = apply(state, &command(ops)).outcome.rejection;
     if refusal.is_some() {
@@ -22,9 +22,9 @@ fn rejection_of(state: &mut State, ops: Vec<CommandOp>) -> Option<ApplyError> {
     refusal
 }
 
-fn quota_error(name: &str, asked: u64, taken: u64, limit: u64) -> Option<ApplyError> {
+fn quota_error(name: &str, asked: u64, taken: u64, limit: u64) -> Option<StateMachineRejection> {
     let parts = vec![ExceededQuotaLimit { name: name.into(), requested: asked, used: taken, limit }];
-    Some(ApplyError::QuotaExceeded(QuotaExceeded { quota_name: "q".into(), limits: parts }))
+    Some(StateMachineRejection::QuotaExceeded(QuotaExceeded { quota_name: "q".into(), limits: parts }))
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn is_accepted(state: &mut State, command: &Command) -> bool {
     let before = (state.revision(), state.bytes(), state.hash());
     match apply(state, command).outcome.rejection {
         None => true,
-        Some(ApplyError::StoreFull(why)) => {
+        Some(StateMachineRejection::StoreFull(why)) => {
             assert!(why.contains("store-quota") && why.contains("delete"), "{why}");
             assert_eq!((state.revision(), state.bytes(), state.hash()), before, "nothing is left behind");
             false
@@ -36,8 +36,8 @@ fn is_accepted(state: &mut State, command: &Command) -> bool {
 #[test]
 fn full_store_accepts_shrinking_writes_and_recovers() {
     let mut state = seeded_state();
-    let user = |op: CommandOp| command(vec![op]);
-    let system = |op: CommandOp| Command { term: TERM, ..command(vec![op]) };
+    let user = |op: StoreTransactionOp| command(vec![op]);
+    let system = |op: StoreTransactionOp| Command { term: TERM, ..command(vec![op]) };
     assert!(is_accepted(&mut state, &user(big("a/y", 10_000).put())));
     assert!(!is_accepted(&mut state, &user(big("a/z", 10_000).put())), "no more objects");
     assert!(
@@ -79,7 +79,7 @@ fn user_writes_leave_headroom_for_system_writes() {
 fn older_versions_know_no_quota() {
     let mut state = state([vec![test_object("@a").put()]]);
     let refused = apply(&mut state, &command(vec![quota(1)])).outcome.rejection;
-    assert_eq!(refused, Some(ApplyError::Invalid("an unknown operation".into())));
+    assert_eq!(refused, Some(StateMachineRejection::Invalid("an unknown operation".into())));
     assert_eq!(state.quota(), 0);
     for ops in [vec![raise(2)], vec![quota(1)], vec![quota(0)], vec![big("a/x", 1000).put()]] {
         assert_eq!(apply(&mut state, &command(ops)).outcome.rejection, None, "0 is unlimited");

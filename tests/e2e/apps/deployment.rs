@@ -5,12 +5,12 @@ use std::path::Path;
 use crate::support::{LocalTestCluster, eventually, kubectls, text};
 
 /// One kubectl binary, run against a local cluster.
-struct VersionedKubectl<'a> {
+struct KubectlBinaryRunner<'a> {
     local: &'a LocalTestCluster,
     program: &'a Path,
 }
 
-impl VersionedKubectl<'_> {
+impl KubectlBinaryRunner<'_> {
     fn ok(&self, line: &str) -> String {
         let arguments: Vec<&str> = line.split_whitespace().collect();
         let output = self.local.try_kubectl(self.program, &arguments);
@@ -46,7 +46,7 @@ impl VersionedKubectl<'_> {
 fn deployment_lifecycle_works_with_every_supported_kubectl() {
     let local = LocalTestCluster::up_with_long_grace(3, 2);
     for program in kubectls() {
-        let kubectl = VersionedKubectl { local: &local, program: &program };
+        let kubectl = KubectlBinaryRunner { local: &local, program: &program };
         check_deployment_lifecycle(&kubectl);
         check_invalid_requests_are_rejected(&kubectl);
     }
@@ -61,7 +61,7 @@ fn check_resource_metrics(local: &LocalTestCluster) {
         if table.matches("busy-").count() == 2 { Ok(()) } else { Err(table) }
     });
     for program in kubectls() {
-        let kubectl = VersionedKubectl { local, program: &program };
+        let kubectl = KubectlBinaryRunner { local, program: &program };
         let nodes = kubectl.ok("top nodes");
         assert!(["node-1 ", "node-2 "].iter().all(|name| nodes.contains(name)), "{nodes}");
         assert!(nodes.contains('%') && !nodes.contains("<unknown>"), "{nodes}");
@@ -76,7 +76,7 @@ fn check_resource_metrics(local: &LocalTestCluster) {
     local.kubectl(&["delete", "deployment", "busy"]);
 }
 
-fn check_deployment_lifecycle(kubectl: &VersionedKubectl<'_>) {
+fn check_deployment_lifecycle(kubectl: &KubectlBinaryRunner<'_>) {
     kubectl.ok("create deployment web --image=hactl.local/sample:1 --replicas=4");
     kubectl.ok("rollout status deployment/web --timeout=180s");
     let nodes = kubectl.pods(".spec.nodeName");
@@ -130,7 +130,7 @@ fn check_deployment_lifecycle(kubectl: &VersionedKubectl<'_>) {
     });
 }
 
-fn check_invalid_requests_are_rejected(kubectl: &VersionedKubectl<'_>) {
+fn check_invalid_requests_are_rejected(kubectl: &KubectlBinaryRunner<'_>) {
     let manifest = |spec: &str| {
         let path = kubectl.local.dir().join("wrong.yaml");
         let text = format!("apiVersion: v1\nkind: Pod\nmetadata:\n  name: wrong\nspec:\n{spec}");
@@ -165,7 +165,7 @@ fn get(address: &str) -> std::io::Result<String> {
 fn a_missing_image_and_an_unschedulable_pod_are_reported() {
     let local = LocalTestCluster::up_with_long_grace(1, 1);
     let program = crate::support::kubectl_default();
-    let kubectl = VersionedKubectl { local: &local, program: &program };
+    let kubectl = KubectlBinaryRunner { local: &local, program: &program };
     kubectl.ok("create deployment missing --image=hactl.local/nothing:1");
     kubectl.ok("run huge --image=hactl.local/sample:1 --restart=Never --overrides={\"spec\":{\"containers\":[{\"name\":\"huge\",\"image\":\"hactl.local/sample:1\",\"resources\":{\"requests\":{\"cpu\":\"1000\"}}}]}}");
     eventually("the reasons show", || {

@@ -2,14 +2,16 @@
 
 use std::time::Instant;
 
-use super::NetworkFixture;
+use super::PodNetworkTestFixture;
 use super::lab::{TestLabNetworkNamespace, http_get};
 use super::services::wait_for_backends;
 use crate::support::{HACTL, eventually, run};
 
 const TRIO: &str = "10.96.0.20:80";
 
-pub fn traffic_survives_firewall_and_docker_reloads(NetworkFixture { lab, a, c, shell, .. }: &NetworkFixture) {
+pub fn traffic_survives_firewall_and_docker_reloads(
+    PodNetworkTestFixture { lab, a, c, shell, .. }: &PodNetworkTestFixture,
+) {
     for damage in [
         "nft flush map ip $(nft list tables | grep -o 'hactl.*') inside",
         "iptables -F",
@@ -34,7 +36,7 @@ fn wait_for_api(from: &TestLabNetworkNamespace, address: &str) {
     });
 }
 
-pub fn floating_addresses_fail_over(NetworkFixture { lab, a, b, c, router, .. }: &NetworkFixture) {
+pub fn floating_addresses_fail_over(PodNetworkTestFixture { lab, a, b, c, router, .. }: &PodNetworkTestFixture) {
     let moves = |address: &str, harm: &dyn Fn(&str)| {
         let (old, since) = (lab.holder(address), Instant::now());
         harm(&old);
@@ -58,7 +60,7 @@ pub fn floating_addresses_fail_over(NetworkFixture { lab, a, b, c, router, .. }:
     lab.kubectl.wait_for_output("get service trio", "10.96.0.20");
 }
 
-pub fn traffic_flows_without_masters(fixture @ NetworkFixture { lab, a, c, shell, .. }: &NetworkFixture) {
+pub fn traffic_flows_without_masters(fixture @ PodNetworkTestFixture { lab, a, c, shell, .. }: &PodNetworkTestFixture) {
     for machine in ["m1", "m2", "m3", "w1"] {
         lab.act("kill", machine);
     }

@@ -3,13 +3,13 @@
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use super::NetworkFixture;
+use super::PodNetworkTestFixture;
 use super::lab::http_get;
 use crate::support::eventually;
 
 const ADDRESS: &str = "{.status.loadBalancer.ingress[0].ip}";
 
-pub fn serves_with_the_newest_certificate(NetworkFixture { lab, router, .. }: &NetworkFixture) {
+pub fn serves_with_the_newest_certificate(PodNetworkTestFixture { lab, router, .. }: &PodNetworkTestFixture) {
     lab.kubectl.wait_for("ingress/sites", ADDRESS, "192.0.2.10");
     lab.kubectl.wait_for_output("describe ingress sites", "Secret \"site\" cannot be used");
     for address in ["192.0.2.10:80", "198.51.100.7:80"] {
@@ -29,7 +29,9 @@ pub fn serves_with_the_newest_certificate(NetworkFixture { lab, router, .. }: &N
     }
 }
 
-pub fn a_rollout_loses_no_request_and_all_are_counted(NetworkFixture { lab, router, .. }: &NetworkFixture) {
+pub fn a_rollout_loses_no_request_and_all_are_counted(
+    PodNetworkTestFixture { lab, router, .. }: &PodNetworkTestFixture,
+) {
     let (kubectl, addresses) = (&lab.kubectl, ["192.0.2.10:80", "192.0.2.11:80"]);
     // The kubelet delays SIGTERM by one second, which a proxy on an overloaded machine can miss.
     let pre_stop = "        lifecycle: {preStop: {sleep: {seconds: 6}}}\n        readinessProbe:";

@@ -22,7 +22,7 @@ const OBJECTS: &str = include_str!("objects.yaml");
 
 /// The network lab with the pods of `objects.yaml`: `a` and `shell` on w1, `b` on the same link, and `c` behind the
 /// router.
-struct NetworkFixture {
+struct PodNetworkTestFixture {
     a: TestLabNetworkNamespace,
     b: TestLabNetworkNamespace,
     c: TestLabNetworkNamespace,
@@ -31,7 +31,7 @@ struct NetworkFixture {
     lab: NetworkTestLab,
 }
 
-impl NetworkFixture {
+impl PodNetworkTestFixture {
     /// Resolves `name` with the C library in a pod, and returns the address or an empty string.
     fn resolve(&self, name: &str) -> String {
         let script =
@@ -56,7 +56,8 @@ fn services_ingress_and_network_policies_work_across_machines() {
     lab.kubectl.wait_for("nodes", "{.items[*].status.conditions[?(@.type=='Ready')].status}", "True True True");
     lab.kubectl.apply(OBJECTS);
     let [a, b, c] = ["a", "b", "c"].map(|name| lab.pod("default", name));
-    let fixture = &NetworkFixture { a, b, c, shell: lab.pod("other", "shell"), router: lab.machine("router"), lab };
+    let fixture =
+        &PodNetworkTestFixture { a, b, c, shell: lab.pod("other", "shell"), router: lab.machine("router"), lab };
 
     pod_traffic_keeps_its_source_address(fixture);
     services::balance_keep_affinity_and_reject(fixture);
@@ -76,7 +77,7 @@ fn services_ingress_and_network_policies_work_across_machines() {
     failures::traffic_flows_without_masters(fixture);
 }
 
-fn pod_traffic_keeps_its_source_address(NetworkFixture { lab, a, b, c, shell, router }: &NetworkFixture) {
+fn pod_traffic_keeps_its_source_address(PodNetworkTestFixture { lab, a, b, c, shell, router }: &PodNetworkTestFixture) {
     assert!(lab.sh("w1", "iptables -S FORWARD").contains("-P FORWARD DROP"));
     assert!(lab.sh("w1", &format!("ip route get {}", b.1)).contains("via 192.0.2.6 dev eth0"));
     assert!(!lab.sh("w1", &format!("ip route get {}", c.1)).contains("dev eth0"), "through the tunnel");

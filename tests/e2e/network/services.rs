@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{TcpListener, UdpSocket};
 
-use super::NetworkFixture;
+use super::PodNetworkTestFixture;
 use super::lab::{DROP_TIMEOUT, TestLabNetworkNamespace, http_get};
 use crate::support::eventually;
 
@@ -20,7 +20,7 @@ pub fn wait_for_backends(from: &TestLabNetworkNamespace, to: &str, pods: &str) {
     });
 }
 
-pub fn balance_keep_affinity_and_reject(NetworkFixture { lab, a, b, c, .. }: &NetworkFixture) {
+pub fn balance_keep_affinity_and_reject(PodNetworkTestFixture { lab, a, b, c, .. }: &PodNetworkTestFixture) {
     for from in [a, c, &lab.machine("w2")] {
         wait_for_backends(from, "10.96.0.20:80", "abc");
         assert_eq!(responding_pods(from, "10.96.0.21:80").len(), 1);
@@ -36,7 +36,9 @@ pub fn balance_keep_affinity_and_reject(NetworkFixture { lab, a, b, c, .. }: &Ne
     wait_for_backends(b, "10.96.0.22:80", "b");
 }
 
-pub fn preserve_the_source_address_where_possible(NetworkFixture { lab, a, c, shell, router, .. }: &NetworkFixture) {
+pub fn preserve_the_source_address_where_possible(
+    PodNetworkTestFixture { lab, a, c, shell, router, .. }: &PodNetworkTestFixture,
+) {
     let (listener, gateway) = (a.listen(90), format!("{}.1", a.1.rsplit_once('.').expect("an address").0));
     for (from, to, source) in [
         (c, "10.96.0.24:90", c.1.as_str()),
@@ -59,7 +61,10 @@ pub fn preserve_the_source_address_where_possible(NetworkFixture { lab, a, c, sh
     assert_eq!(a.observed_source("10.96.0.25:80", &router.listen(90)), "192.0.2.5");
 }
 
-pub fn yield_ports_and_addresses_in_use(NetworkFixture { lab, a, router, .. }: &NetworkFixture, taken: TcpListener) {
+pub fn yield_ports_and_addresses_in_use(
+    PodNetworkTestFixture { lab, a, router, .. }: &PodNetworkTestFixture,
+    taken: TcpListener,
+) {
     lab.kubectl.wait_for_output("describe service one", "port 30091 of node w2 cannot be bound");
     assert_eq!(router.observed_source("192.0.2.6:30091", &taken), "192.0.2.1");
     drop(taken);
@@ -85,7 +90,7 @@ pub fn yield_ports_and_addresses_in_use(NetworkFixture { lab, a, router, .. }: &
     }
 }
 
-pub fn move_udp_flows_to_new_endpoints(NetworkFixture { lab, a, b, c, router, .. }: &NetworkFixture) {
+pub fn move_udp_flows_to_new_endpoints(PodNetworkTestFixture { lab, a, b, c, router, .. }: &PodNetworkTestFixture) {
     let socket =
         |namespace: &TestLabNetworkNamespace| namespace.within(|| UdpSocket::bind("0.0.0.0:90")).expect("bound");
     let clients = [(socket(c), "10.96.0.24:90"), (socket(router), "192.0.2.6:30090")];
@@ -101,7 +106,7 @@ pub fn move_udp_flows_to_new_endpoints(NetworkFixture { lab, a, b, c, router, ..
     }
 }
 
-pub fn resolve_by_dns(fixture: &NetworkFixture) {
+pub fn resolve_by_dns(fixture: &PodNetworkTestFixture) {
     for (name, address) in [
         ("trio.default", "10.96.0.20"),
         ("alias.default.svc", "10.96.0.20"),

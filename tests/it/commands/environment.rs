@@ -87,7 +87,8 @@ fn proxies_and_kubeconfig_lists_work_as_with_kubectl() {
         text(&hactl(&[("KUBECONFIG", &remote), ("HTTPS_PROXY", "me:secret@127.0.0.1:1")], "get namespaces").stderr);
     assert!(error.contains("http://127.0.0.1:1") && error.contains("NO_PROXY") && !error.contains("secret"), "{error}");
 
-    // The first file sets only the cluster, with a proxy-url that wins over the variables. The user comes from the last file.
+    // The first file sets only the cluster, with a proxy-url that wins over the variables. The user comes from the last
+    // file.
     let mut partial: serde_json::Value =
         serde_yaml::from_str(&std::fs::read_to_string(&remote).expect("read")).expect("YAML");
     partial["clusters"][0]["cluster"]["proxy-url"] = format!("http://{url}").into();

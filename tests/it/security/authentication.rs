@@ -122,7 +122,7 @@ async fn a_node_certificate_cannot_use_the_peer_port_or_read_other_secrets() {
         transport: std::sync::Arc::new(rpc::transport::TcpTransport),
         tls: tls.into(),
         address: format!("127.0.0.1:{}", local.plan()["masters"][0]["peer"]),
-        name: rpc::pki::PeerCertSubject::dns(&cluster_id, 1),
+        name: rpc::pki::RaftPeerCertSubject::dns(&cluster_id, 1),
         connect_timeout: std::time::Duration::from_secs(5),
         keep_alive: std::time::Duration::from_secs(5),
         bulk: false,

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, WatchEvent, WatchParams};
 use rpc::pb;
 use rpc::pb::node_session_client::NodeSessionClient;
-use rpc::pki::{NodeCertSubject, PeerCertSubject, PkiDir, kubeconfig, signing_request_for_key, unix_now};
+use rpc::pki::{NodeCertSubject, PkiDir, RaftPeerCertSubject, kubeconfig, signing_request_for_key, unix_now};
 use serde_json::{Value, json};
 
 use crate::support::{HACTL, LocalTestCluster, WAIT_TIMEOUT, eventually, eventually_async, text};
@@ -241,7 +241,7 @@ async fn a_cluster_with_expired_certificates_can_be_restarted() {
     let issuers = dir.authorities().expect("issuers");
     let cluster_id = node_name(&machine.data()).cluster_id;
     let csr = signing_request_for_key(&dir.credential("peer").expect("a pair").key_pem).expect("request");
-    let name = PeerCertSubject { cluster_id, epoch: 1, member: 1 };
+    let name = RaftPeerCertSubject { cluster_id, epoch: 1, member: 1 };
     let ended = issuers.issue_peer(&csr, &name, Duration::from_secs(60), unix_now() - 3600).expect("signed");
     dir.write_certificate("peer", &ended).expect("written");
     expire_kubeconfig(&local);
@@ -344,7 +344,7 @@ async fn open_connection(
     name: &str,
     config: Arc<rustls::ClientConfig>,
 ) -> (hyper::client::conn::http2::SendRequest<http_body_util::Empty<bytes::Bytes>>, tokio::task::JoinHandle<()>) {
-    let transport: Arc<dyn rpc::transport::Transport> = Arc::new(rpc::transport::TcpTransport);
+    let transport: Arc<dyn rpc::transport::ByteStreamTransport> = Arc::new(rpc::transport::TcpTransport);
     let stream = rpc::transport::connect_tls(&transport, address, name, config, CONNECT_TIMEOUT).await.expect("let in");
     let io = hyper_util::rt::TokioIo::new(stream);
     let executor = hyper_util::rt::TokioExecutor::new();
@@ -398,7 +398,7 @@ async fn a_deleted_node_and_a_removed_member_are_disconnected_at_once() {
     let other = local.masters().into_iter().find(|name| *name != victim && *name != leader).expect("a third");
     let place = plan["masters"].as_array().expect("masters").iter().find(|one| one["name"] == *other).expect("it");
     let address = format!("127.0.0.1:{}", place["peer"]);
-    let (mut sender, mut connection) = open_connection(&address, &PeerCertSubject::any_dns(&cluster_id), tls).await;
+    let (mut sender, mut connection) = open_connection(&address, &RaftPeerCertSubject::any_dns(&cluster_id), tls).await;
     assert_eq!(livez_status(&mut sender).await, 404, "only masters' calls are answered there");
     local.ok(&["cluster", "remove", &victim]);
     tokio::time::timeout(WAIT_TIMEOUT, &mut connection).await.expect("its connection is closed").expect("ends");

@@ -3,10 +3,12 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use consensus::storage::{DatabaseWriteOp, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::RocksStorage};
+use consensus::storage::{
+    DatabaseWriteOp, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::RocksDbStorageBackend,
+};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, PostParams};
-use state::{CommandOp, Key, StateRestorer, codec};
+use state::{Key, StateFromRowsLoader, StoreTransactionOp, codec};
 
 use crate::cluster::replication::{config_map, list_all_objects};
 use crate::support::{HACTL, LocalTestCluster, eventually, eventually_async, text};
@@ -98,9 +100,9 @@ async fn a_master_that_waits_for_its_state_renews_its_certificates() {
 
 /// Deletes an object from the state of a stopped master, bypassing its Raft log.
 fn diverge(data_dir: &Path, object: &str) {
-    let storage = RocksStorage::new();
+    let storage = RocksDbStorageBackend::new();
     let db = storage.database(&current_state_db(data_dir), RaftDatabaseKind::State).expect("the database");
-    let mut restore = StateRestorer::new();
+    let mut restore = StateFromRowsLoader::new();
     db.scan(codec::START, codec::END, &mut |key, value| {
         restore.add_row(key, value).expect("a row");
         Ok(true)
@@ -108,7 +110,7 @@ fn diverge(data_dir: &Path, object: &str) {
     .expect("scan");
     let mut state = restore.finish().expect("whole");
     let command = state::Command {
-        ops: vec![CommandOp::delete(Key::new("", "configmaps", "default", object))],
+        ops: vec![StoreTransactionOp::delete(Key::new("", "configmaps", "default", object))],
         ..state::Command::default()
     };
     let applied = state.apply(state.applied(), &command);

@@ -6,7 +6,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::ProcessSignal;
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,7 +19,7 @@ pub struct MemberRemovalNemesis {
 
 #[async_trait]
 impl Nemesis for MemberRemovalNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         context.wait_until_healthy(RECOVERY_TIMEOUT).await?;
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
@@ -27,7 +27,7 @@ impl Nemesis for MemberRemovalNemesis {
         context.target.hactl(&["cluster", "remove", &victim]).await?;
         context.target.signal(&victim, ProcessSignal::Kill).await?;
         let leads = leader.as_ref() == Some(&victim);
-        Ok(Some(InjectedFault::new(format!("{victim} is removed, and rejoins as a new member"), leads)))
+        Ok(Some(InjectedFaultDescription::new(format!("{victim} is removed, and rejoins as a new member"), leads)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
 use crate::run::nemeses::disk::corruption::replace;
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::{ProcessSignal, shell_quote};
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,7 +20,7 @@ pub struct MemberReplacementNemesis {
 
 #[async_trait]
 impl Nemesis for MemberReplacementNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         context.wait_until_healthy(RECOVERY_TIMEOUT).await?;
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
@@ -30,7 +30,7 @@ impl Nemesis for MemberReplacementNemesis {
         let lost = shell_quote(&format!("{dir}/state"));
         context.target.shell(&victim, &format!("rm -rf {lost} {}", shell_quote(&format!("{dir}/log")))).await?;
         let leads = leader.as_ref() == Some(&victim);
-        Ok(Some(InjectedFault::new(
+        Ok(Some(InjectedFaultDescription::new(
             format!("{victim} killed, its databases lost; a new member takes its place"),
             leads,
         )))

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 
 use crate::run::context::NemesisContext;
 use crate::run::history;
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::ProcessSignal;
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ const FILE: &str = "all.snapshot";
 
 #[async_trait]
 impl Nemesis for SnapshotRestoreNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         context.wait_until_healthy(RECOVERY_TIMEOUT).await?;
         let dir = tempfile::tempdir()?;
         let saved = context.history.now();
@@ -47,7 +47,7 @@ impl Nemesis for SnapshotRestoreNemesis {
             restored: history::Micros::MAX,
         });
         let what = format!("all masters and their disks are lost; {} is restored from a snapshot", self.victims[0]);
-        Ok(Some(InjectedFault::new(what, true)))
+        Ok(Some(InjectedFaultDescription::new(what, true)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

@@ -4,14 +4,14 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::NemesisContext;
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 
 /// Nemesis that saves a cluster snapshot under load and verifies it.
 pub struct SnapshotSaveNemesis;
 
 #[async_trait]
 impl Nemesis for SnapshotSaveNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let dir = tempfile::tempdir()?;
         let file = dir.path().join("all.snapshot").display().to_string();
         Ok(Some(match context.target.hactl(&["cluster", "snapshot", "save", &file]).await {
@@ -21,11 +21,11 @@ impl Nemesis for SnapshotSaveNemesis {
                     context.history.record_violation(format!("a saved snapshot failed verification: {error:#}"));
                 }
                 let size = printed.rsplit_once('(').map_or("", |(_, size)| size.trim_end().trim_end_matches(')'));
-                InjectedFault::new(format!("saved and verified: {size}"), false)
+                InjectedFaultDescription::new(format!("saved and verified: {size}"), false)
             }
             Err(error) => {
                 let message = format!("{error:#}");
-                InjectedFault::ineffective(format!(
+                InjectedFaultDescription::ineffective(format!(
                     "could not be saved: {}",
                     message.lines().last().unwrap_or_default()
                 ))

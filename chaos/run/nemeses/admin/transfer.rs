@@ -4,21 +4,23 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::NemesisContext;
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 
 /// Nemesis that transfers Raft leadership to another master.
 pub struct LeaderTransferNemesis;
 
 #[async_trait]
 impl Nemesis for LeaderTransferNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let Some(leader) = context.leader() else { return Ok(None) };
         // During another fault there may be no master to take over. The command then fails and changes nothing.
         Ok(Some(match context.target.hactl(&["cluster", "transfer-leadership"]).await {
-            Ok(printed) => InjectedFault::new(format!("leadership handed over by {leader}: {}", printed.trim()), true),
+            Ok(printed) => {
+                InjectedFaultDescription::new(format!("leadership handed over by {leader}: {}", printed.trim()), true)
+            }
             Err(error) => {
                 let message = format!("{error:#}");
-                InjectedFault::ineffective(format!(
+                InjectedFaultDescription::ineffective(format!(
                     "{leader} could not hand over: {}",
                     message.lines().last().unwrap_or_default()
                 ))

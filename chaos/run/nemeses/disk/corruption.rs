@@ -7,7 +7,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::{ProcessSignal, shell_quote};
 
 /// Timeout for a corrupted master to serve again or to quarantine itself.
@@ -40,7 +40,7 @@ fn script(data_dir: &str, dice: u64) -> (String, &'static str) {
 
 #[async_trait]
 impl Nemesis for FileCorruptionNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         // Replacing the victim needs a quorum of the other masters.
         context.wait_until_healthy(RECOVERY_TIMEOUT).await?;
         let leader = context.leader();
@@ -55,7 +55,11 @@ impl Nemesis for FileCorruptionNemesis {
         let what = if damaged { format!("a file of {part} {how}") } else { format!("{part} holds no file yet") };
         context.damaged.insert(victim.clone());
         context.target.start(&victim).await?;
-        Ok(Some(InjectedFault { description: format!("{victim} killed, {what}"), leader: leads, effective: damaged }))
+        Ok(Some(InjectedFaultDescription {
+            description: format!("{victim} killed, {what}"),
+            leader: leads,
+            effective: damaged,
+        }))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

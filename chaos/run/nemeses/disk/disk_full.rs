@@ -4,7 +4,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::shell_quote;
 
 /// Range of the space left free, in KiB. It is always less than the master's disk reserve.
@@ -22,7 +22,7 @@ fn filler(context: &NemesisContext, machine: &str) -> String {
 
 #[async_trait]
 impl Nemesis for DiskFullNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
@@ -34,7 +34,7 @@ impl Nemesis for DiskFullNemesis {
         );
         context.target.shell(&victim, &script).await?;
         let leads = leader.as_ref() == Some(&victim);
-        Ok(Some(InjectedFault::new(format!("{left} KiB are left on the disk of {victim}"), leads)))
+        Ok(Some(InjectedFaultDescription::new(format!("{left} KiB are left on the disk of {victim}"), leads)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

@@ -4,7 +4,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::{SYNC_FILE, shell_quote};
 
 const SYNC_MS: (u64, u64) = (20, 800);
@@ -17,7 +17,7 @@ pub struct SlowDiskNemesis {
 
 #[async_trait]
 impl Nemesis for SlowDiskNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
@@ -25,7 +25,7 @@ impl Nemesis for SlowDiskNemesis {
         let file = shell_quote(&format!("{}/{SYNC_FILE}", context.target.data_dir(&victim)));
         context.target.shell(&victim, &format!("echo {ms} > {file}")).await?;
         let leads = leader.as_ref() == Some(&victim);
-        Ok(Some(InjectedFault::new(format!("each sync of {victim} takes {ms} ms longer"), leads)))
+        Ok(Some(InjectedFaultDescription::new(format!("each sync of {victim} takes {ms} ms longer"), leads)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

@@ -7,7 +7,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::NemesisContext;
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::relay::MARK;
 use crate::run::targets::{ChaosTargetMachine, shell_quote};
 
@@ -61,7 +61,7 @@ fn scripts(chaos: &str, data_dir: &str, others: &[ChaosTargetMachine], ms: u64) 
 
 #[async_trait]
 impl Nemesis for NetworkDelayNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let ms = context.random.between(DELAY_MS.0, DELAY_MS.1);
         let chaos = std::env::current_exe()?.display().to_string();
         let masters = context.masters();
@@ -74,7 +74,10 @@ impl Nemesis for NetworkDelayNemesis {
                 .shell(&master.name, &scripts(&chaos, &context.target.data_dir(&master.name), &others, ms).0)
                 .await?;
         }
-        Ok(Some(InjectedFault::new(format!("traffic between masters is delayed by {ms} ms each way"), false)))
+        Ok(Some(InjectedFaultDescription::new(
+            format!("traffic between masters is delayed by {ms} ms each way"),
+            false,
+        )))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

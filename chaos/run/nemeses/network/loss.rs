@@ -5,7 +5,7 @@ use async_trait::async_trait;
 
 use super::partition::{UndoScripts, run_undo_scripts};
 use crate::run::context::NemesisContext;
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 
 /// Range of the packet loss, in percent.
 const LOSS_PERCENT: (u64, u64) = (5, 35);
@@ -38,10 +38,10 @@ pub async fn inject_packet_loss(context: &mut NemesisContext, percent: u64, undo
 
 #[async_trait]
 impl Nemesis for PacketLossNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let percent = context.random.between(LOSS_PERCENT.0, LOSS_PERCENT.1);
         inject_packet_loss(context, percent, &mut self.undo).await?;
-        Ok(Some(InjectedFault::new(format!("{percent} % of the packets between machines are lost"), false)))
+        Ok(Some(InjectedFaultDescription::new(format!("{percent} % of the packets between machines are lost"), false)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 
 use super::partition::{UndoScripts, between, block_links, run_undo_scripts};
 use crate::run::context::NemesisContext;
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 
 /// Nemesis that partitions a node from all masters.
 #[derive(Default)]
@@ -16,14 +16,14 @@ pub struct NodePartitionNemesis {
 
 #[async_trait]
 impl Nemesis for NodePartitionNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let Some(victim) = context.reserve_node() else { return Ok(None) };
         self.victim = Some(victim.clone());
         let masters: Vec<String> = context.masters().into_iter().map(|master| master.name).collect();
         let table = format!("hactl_chaos_node_{:x}", context.random.next_u64() & 0xFFFF);
         block_links(&*context.target, &table, &between(std::slice::from_ref(&victim), &masters), &mut self.undo)
             .await?;
-        Ok(Some(InjectedFault::new(format!("{victim} is cut off from all masters"), false)))
+        Ok(Some(InjectedFaultDescription::new(format!("{victim} is cut off from all masters"), false)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

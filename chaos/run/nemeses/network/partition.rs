@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::SeededRng;
 use crate::run::context::NemesisContext;
-use crate::run::nemeses::{InjectedFault, Nemesis};
-use crate::run::targets::{ChaosTarget, ChaosTargetMachine, shell_quote};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
+use crate::run::targets::{ChaosClusterDriver, ChaosTargetMachine, shell_quote};
 
 /// Number of checks after which a machine removes its partition rules by itself.
 const WATCHDOG_CHECKS: u32 = 120;
@@ -96,7 +96,7 @@ pub type UndoScripts = Vec<(String, String)>;
 
 /// Blocks the links. Each undo script is added to `undo` before its rule is installed.
 pub async fn block_links(
-    target: &dyn ChaosTarget,
+    target: &dyn ChaosClusterDriver,
     table: &str,
     links: &BlockedLinks,
     undo: &mut UndoScripts,
@@ -117,7 +117,7 @@ pub async fn block_links(
 }
 
 /// Runs the undo scripts. After an error, the remaining ones stay in the list.
-pub async fn run_undo_scripts(target: &dyn ChaosTarget, undo: &mut UndoScripts) -> Result<()> {
+pub async fn run_undo_scripts(target: &dyn ChaosClusterDriver, undo: &mut UndoScripts) -> Result<()> {
     while let Some((machine, script)) = undo.last() {
         target.shell(machine, script).await?;
         undo.pop();
@@ -126,7 +126,7 @@ pub async fn run_undo_scripts(target: &dyn ChaosTarget, undo: &mut UndoScripts) 
 }
 
 /// Nemesis that partitions the network between masters in a given shape.
-pub struct PartitionNemesis {
+pub struct MasterPartitionNemesis {
     shape: NetworkPartitionShape,
     undo: UndoScripts,
     flapping: Option<(CancellationToken, JoinHandle<Result<()>>)>,
@@ -134,10 +134,10 @@ pub struct PartitionNemesis {
 
 /// Creates a partition nemesis for the given shape.
 pub fn create(shape: NetworkPartitionShape) -> Box<dyn Nemesis> {
-    Box::new(PartitionNemesis { shape, undo: Vec::new(), flapping: None })
+    Box::new(MasterPartitionNemesis { shape, undo: Vec::new(), flapping: None })
 }
 
-impl PartitionNemesis {
+impl MasterPartitionNemesis {
     /// Returns a new nftables table name, so that the watchdog of an earlier partition does not remove this one.
     fn table(&self, context: &mut NemesisContext) -> String {
         let shape = format!("{:?}", self.shape).to_lowercase();
@@ -160,7 +160,7 @@ fn describe_links(links: &BlockedLinks) -> String {
 }
 
 async fn flap(
-    target: std::sync::Arc<dyn ChaosTarget>,
+    target: std::sync::Arc<dyn ChaosClusterDriver>,
     table: String,
     links: BlockedLinks,
     mut random: SeededRng,
@@ -180,8 +180,8 @@ async fn flap(
 }
 
 #[async_trait]
-impl Nemesis for PartitionNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+impl Nemesis for MasterPartitionNemesis {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let leader = context.leader();
         let names = context.masters().into_iter().map(|master| master.name).collect();
         let names = context.shuffled(names);
@@ -198,7 +198,7 @@ impl Nemesis for PartitionNemesis {
         } else {
             block_links(&*context.target, &table, &links, &mut self.undo).await?;
         }
-        Ok(Some(InjectedFault::new(what, hit)))
+        Ok(Some(InjectedFaultDescription::new(what, hit)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

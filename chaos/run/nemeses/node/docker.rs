@@ -4,7 +4,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::NemesisContext;
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 
 /// Nemesis that kills the Docker daemon of one node and later restarts it.
 #[derive(Default)]
@@ -14,11 +14,11 @@ pub struct DockerKillNemesis {
 
 #[async_trait]
 impl Nemesis for DockerKillNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let Some(victim) = context.reserve_node() else { return Ok(None) };
         self.victim = Some(victim.clone());
         context.target.set_docker_running(&victim, false).await?;
-        Ok(Some(InjectedFault::new(format!("the Docker engine of {victim} is killed"), false)))
+        Ok(Some(InjectedFaultDescription::new(format!("the Docker engine of {victim} is killed"), false)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

@@ -4,7 +4,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::NemesisContext;
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 
 /// Nemesis that kills one node together with its containers.
 #[derive(Default)]
@@ -14,11 +14,11 @@ pub struct NodeKillNemesis {
 
 #[async_trait]
 impl Nemesis for NodeKillNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let Some(victim) = context.reserve_node() else { return Ok(None) };
         self.victim = Some(victim.clone());
         context.target.kill_node(&victim).await?;
-        Ok(Some(InjectedFault::new(format!("{victim} dies with its pods"), false)))
+        Ok(Some(InjectedFaultDescription::new(format!("{victim} dies with its pods"), false)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

@@ -4,7 +4,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::NemesisContext;
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::ProcessSignal;
 
 /// Nemesis that kills all masters at once and later restarts them.
@@ -15,13 +15,13 @@ pub struct KillAllMastersNemesis {
 
 #[async_trait]
 impl Nemesis for KillAllMastersNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let Some(victims) = context.reserve_all_masters() else { return Ok(None) };
         self.victims = context.shuffled(victims);
         for victim in &self.victims {
             context.target.signal(victim, ProcessSignal::Kill).await?;
         }
-        Ok(Some(InjectedFault::new(format!("kill -9 {}", self.victims.join(", ")), true)))
+        Ok(Some(InjectedFaultDescription::new(format!("kill -9 {}", self.victims.join(", ")), true)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

@@ -7,7 +7,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::ProcessSignal;
 
 /// Lifetime of certificates in a run with the `certificates` nemesis.
@@ -21,7 +21,7 @@ pub struct CertificateExpiryNemesis {
 
 #[async_trait]
 impl Nemesis for CertificateExpiryNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let Some(life) = context.certificate_ttl else { return Ok(None) };
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Follower) else { return Ok(None) };
@@ -29,7 +29,7 @@ impl Nemesis for CertificateExpiryNemesis {
         let leads = leader.as_ref() == Some(&victim);
         let what = format!("{victim} is down for longer than its certificate's lifetime ({} s)", life.as_secs());
         self.victim = Some((victim, tokio::time::Instant::now() + life));
-        Ok(Some(InjectedFault::new(what, leads)))
+        Ok(Some(InjectedFaultDescription::new(what, leads)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

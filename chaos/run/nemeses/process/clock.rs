@@ -4,7 +4,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::{CLOCK_FILE, shell_quote};
 
 /// Upper limits for the clock jump, in milliseconds. Each is equally likely, in either direction.
@@ -18,7 +18,7 @@ pub struct ClockSkewNemesis {
 
 #[async_trait]
 impl Nemesis for ClockSkewNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
@@ -28,7 +28,7 @@ impl Nemesis for ClockSkewNemesis {
         let file = shell_quote(&format!("{}/{CLOCK_FILE}", context.target.data_dir(&victim)));
         context.target.shell(&victim, &format!("echo {sign}{ms} > {file}")).await?;
         let leads = leader.as_ref() == Some(&victim);
-        Ok(Some(InjectedFault::new(format!("the clock of {victim} jumps by {sign}{ms} ms"), leads)))
+        Ok(Some(InjectedFaultDescription::new(format!("the clock of {victim} jumps by {sign}{ms} ms"), leads)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

@@ -4,7 +4,7 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::ProcessSignal;
 
 /// Nemesis that stops one master gracefully and later starts it again.
@@ -15,13 +15,13 @@ pub struct GracefulRestartNemesis {
 
 #[async_trait]
 impl Nemesis for GracefulRestartNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
         self.victim = Some(victim.clone());
         context.target.signal(&victim, ProcessSignal::Terminate).await?;
         let leads = leader.as_ref() == Some(&victim);
-        Ok(Some(InjectedFault::new(format!("SIGTERM {victim}"), leads)))
+        Ok(Some(InjectedFaultDescription::new(format!("SIGTERM {victim}"), leads)))
     }
 
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()> {

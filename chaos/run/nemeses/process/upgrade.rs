@@ -4,15 +4,15 @@ use anyhow::Result;
 use async_trait::async_trait;
 
 use crate::run::context::{NemesisContext, NemesisVictimPreference};
-use crate::run::nemeses::{InjectedFault, Nemesis};
+use crate::run::nemeses::{InjectedFaultDescription, Nemesis};
 use crate::run::targets::ProcessSignal;
 
 /// Nemesis that restarts one master with another hactl binary.
-pub struct UpgradeNemesis;
+pub struct MasterUpgradeNemesis;
 
 #[async_trait]
-impl Nemesis for UpgradeNemesis {
-    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFault>> {
+impl Nemesis for MasterUpgradeNemesis {
+    async fn inject(&mut self, context: &mut NemesisContext) -> Result<Option<InjectedFaultDescription>> {
         let Some(program) = context.upgrade_to.clone() else { return Ok(None) };
         let leader = context.leader();
         let Some(victim) = context.reserve_master(NemesisVictimPreference::Any) else { return Ok(None) };
@@ -22,7 +22,7 @@ impl Nemesis for UpgradeNemesis {
         context.release(&victim);
         stopped.and(exchanged).and(started)?;
         let leads = leader.as_ref() == Some(&victim);
-        Ok(Some(InjectedFault::new(format!("{victim} runs {} now", program.display()), leads)))
+        Ok(Some(InjectedFaultDescription::new(format!("{victim} runs {} now", program.display()), leads)))
     }
 
     /// Does nothing, because an upgrade is not rolled back.

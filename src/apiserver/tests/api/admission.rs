@@ -16,7 +16,7 @@ impl TestApiServer {
         let api = Self::new().await;
         let raise = state::RaiseStateVersionOp { version: state::VERSION };
         let command = state::Command {
-            ops: vec![state::CommandOp { kind: Some(state::op::OpKind::RaiseVersion(raise)) }],
+            ops: vec![state::StoreTransactionOp { kind: Some(state::op::OpKind::RaiseVersion(raise)) }],
             ..state::Command::default()
         };
         assert_eq!(api.replica.propose(command).await.expect("applied").rejection, None);

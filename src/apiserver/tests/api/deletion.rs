@@ -1,7 +1,7 @@
 //! The propagation policy of DELETE, and the deletion of collections.
 
 use http::StatusCode;
-use objects::Kinds;
+use objects::ServedKindSet;
 use serde_json::{Value, json};
 
 use super::{MAPS, TestApiServer};
@@ -38,7 +38,7 @@ async fn delete_without_a_policy_uses_the_default_of_the_kind() {
 #[tokio::test]
 async fn delete_collection_works_for_every_kind() {
     let api = TestApiServer::new().await;
-    for kind in Kinds::builtin().all() {
+    for kind in ServedKindSet::builtin().all() {
         let prefix = if kind.group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{}", kind.api_version()) };
         let all = match kind.namespaced {
             true => format!("{prefix}/namespaces/default/{}", kind.plural),
@@ -48,7 +48,8 @@ async fn delete_collection_works_for_every_kind() {
         for name in ["x", "y"] {
             let metadata = json!({"name": name, "namespace": namespace, "uid": format!("{}-{name}", kind.plural)});
             let put = control::object::record::put(kind, &json!({ "metadata": metadata })).expect("complete");
-            let command = state::Command { ops: vec![state::CommandOp::put(put)], ..state::Command::default() };
+            let command =
+                state::Command { ops: vec![state::StoreTransactionOp::put(put)], ..state::Command::default() };
             assert_eq!(api.replica.propose(command).await.expect("applied").rejection, None);
         }
         let left = || {

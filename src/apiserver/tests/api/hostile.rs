@@ -165,12 +165,14 @@ async fn slow_large_bodies_of_one_user_do_not_block_others() {
 #[tokio::test]
 async fn reading_parses_nothing() {
     let api = TestApiServer::new().await;
-    let kind = objects::Kinds::builtin().by_resource("", "configmaps").expect("built in");
+    let kind = objects::ServedKindSet::builtin().by_resource("", "configmaps").expect("built in");
     let object = json!({"metadata": {"name": "odd", "namespace": "default", "uid": "u", "labels": {"a": "b"}}});
     let mut put = control::object::record::put(kind, &object).expect("complete");
     put.body = [&put.body[..], b" and no JSON"].concat().into();
-    let outcome =
-        api.replica.propose(state::Command { ops: vec![state::CommandOp::put(put)], ..Default::default() }).await;
+    let outcome = api
+        .replica
+        .propose(state::Command { ops: vec![state::StoreTransactionOp::put(put)], ..Default::default() })
+        .await;
     assert_eq!(outcome.expect("applied").rejection, None);
     for path in ["/odd", "", "?limit=1", "?labelSelector=a%3Db", "?fieldSelector=metadata.name%3Dodd"] {
         let response = api.get(&format!("{MAPS}{path}")).await;

@@ -62,7 +62,7 @@ async fn an_unread_response_does_not_keep_a_compacted_revision() {
     api.config_map("later", json!({})).await;
     let compact =
         state::op::OpKind::Compact(state::CompactHistoryOp { revision: api.replica.local_state().revision() });
-    let ops = vec![state::CommandOp { kind: Some(compact) }];
+    let ops = vec![state::StoreTransactionOp { kind: Some(compact) }];
     api.replica.propose(state::Command { ops, ..Default::default() }).await.expect("compacted");
     for (is_closed, _body) in &unread {
         tokio::time::timeout(TIMEOUT, is_closed.cancelled()).await.expect("closed");

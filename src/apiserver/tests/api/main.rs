@@ -19,8 +19,8 @@ mod warnings;
 use std::sync::Arc;
 
 use apiserver::{
-    Config, HealthCheckResult, HealthChecker, NodeStreamError, NodeStreamOpener, PodLogOptions, PodLogStream,
-    PodStream, PodStreamRequest, StreamTargetPod,
+    Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamError, KubeletStreamOpener,
+    MasterHealthCheckProvider, PodLogOptions, PodLogStream, PodStream, PodStreamRequest,
 };
 use axum::body::Body;
 use bytes::Bytes;
@@ -31,9 +31,9 @@ use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-struct FakeNodeBackend;
+struct FakeApiServerDependencies;
 
-impl HealthChecker for FakeNodeBackend {
+impl MasterHealthCheckProvider for FakeApiServerDependencies {
     fn liveness(&self) -> Vec<HealthCheckResult> {
         Vec::new()
     }
@@ -44,13 +44,13 @@ impl HealthChecker for FakeNodeBackend {
 }
 
 #[async_trait::async_trait]
-impl NodeStreamOpener for FakeNodeBackend {
+impl KubeletStreamOpener for FakeApiServerDependencies {
     async fn logs(
         &self,
         _: &UserIdentity,
-        pod: StreamTargetPod,
+        pod: ExecOrLogsTargetPodRef,
         options: PodLogOptions,
-    ) -> Result<PodLogStream, NodeStreamError> {
+    ) -> Result<PodLogStream, KubeletStreamError> {
         let text = format!("{} {} {} {:?}", pod.name, pod.node, options.container, options.tail_lines);
         let lines = futures::stream::iter([Ok(Bytes::from(text))]);
         // A followed log stays open without further output.
@@ -60,9 +60,9 @@ impl NodeStreamOpener for FakeNodeBackend {
     async fn open(
         &self,
         _: &UserIdentity,
-        pod: StreamTargetPod,
+        pod: ExecOrLogsTargetPodRef,
         session: PodStreamRequest,
-    ) -> Result<PodStream, NodeStreamError> {
+    ) -> Result<PodStream, KubeletStreamError> {
         subresources::streams::open(pod, session)
     }
 }
@@ -70,8 +70,8 @@ impl NodeStreamOpener for FakeNodeBackend {
 /// An API server on an in-memory store with the namespace `default`, and the user that requests are sent as.
 struct TestApiServer {
     router: axum::Router,
-    replica: replica::Replica,
-    settings: Arc<control::ControlSettings>,
+    replica: replica::ReplicatedStoreHandle,
+    settings: Arc<control::ControllerAndAdmissionConfig>,
     shutdown: tokio_util::sync::CancellationToken,
     user: Option<UserIdentity>,
     /// The recorded audit log.
@@ -93,16 +93,16 @@ impl TestApiServer {
         api
     }
 
-    fn with_replica(replica: replica::Replica) -> Self {
+    fn with_replica(replica: replica::ReplicatedStoreHandle) -> Self {
         Self::with_limits(replica, apiserver::ApiServerLimits::default())
     }
 
-    fn with_limits(replica: replica::Replica, limits: apiserver::ApiServerLimits) -> Self {
+    fn with_limits(replica: replica::ReplicatedStoreHandle, limits: apiserver::ApiServerLimits) -> Self {
         Self::with_usage_source(replica, limits, Arc::new(()))
     }
 
     fn with_usage_source(
-        replica: replica::Replica,
+        replica: replica::ReplicatedStoreHandle,
         limits: apiserver::ApiServerLimits,
         usages: Arc<dyn apiserver::ResourceUsageSource>,
     ) -> Self {
@@ -110,21 +110,21 @@ impl TestApiServer {
     }
 
     fn with_settings(
-        replica: replica::Replica,
+        replica: replica::ReplicatedStoreHandle,
         limits: apiserver::ApiServerLimits,
         usages: Arc<dyn apiserver::ResourceUsageSource>,
-        settings: Arc<control::ControlSettings>,
+        settings: Arc<control::ControllerAndAdmissionConfig>,
     ) -> Self {
         let shutdown = tokio_util::sync::CancellationToken::new();
         let lines = Arc::new(auth::audit::RecordingAuditBackend::default());
         let config = Config {
             replica: replica.clone(),
             settings: settings.clone(),
-            streams: Arc::new(FakeNodeBackend),
+            streams: Arc::new(FakeApiServerDependencies),
             usages,
             tokens: Some(Arc::new(auth::tokens::FakeTokenSigner)),
             audit: Some(lines.clone()),
-            health: Arc::new(FakeNodeBackend),
+            health: Arc::new(FakeApiServerDependencies),
             metrics: None,
             limits,
             now: Arc::new(|| "2026-01-01T00:00:00Z".parse().expect("a time")),
@@ -737,7 +737,7 @@ async fn lists_select_and_page() {
 
     // After compaction, the list can continue only inconsistently.
     let compact = state::Command {
-        ops: vec![state::CommandOp {
+        ops: vec![state::StoreTransactionOp {
             kind: Some(state::op::OpKind::Compact(state::CompactHistoryOp {
                 revision: api.replica.local_state().revision(),
             })),

@@ -6,7 +6,7 @@ use apiserver::codec::protobuf::{ProtobufListEncoder, decode, encode};
 use k8s_pb::api::core::v1 as core;
 use objects::kinds::reviews::TOKEN_REQUEST;
 use objects::schemas::{OpenApiType, schemas};
-use objects::{Kinds, meta};
+use objects::{ServedKindSet, meta};
 use prost::Message as _;
 use serde_json::{Map, Value, json};
 
@@ -46,7 +46,7 @@ fn sample(definitions: &Map<String, Value>, schema: &Value) -> Value {
 
 #[test]
 fn every_field_of_every_kind_round_trips() {
-    let kinds = Kinds::builtin();
+    let kinds = ServedKindSet::builtin();
     let stored = kinds.all().map(OpenApiType::Kind).chain(kinds.served_versions().map(OpenApiType::View));
     let all: Vec<OpenApiType> =
         stored.chain(kinds.reviews().chain([&TOKEN_REQUEST]).map(OpenApiType::Review)).collect();

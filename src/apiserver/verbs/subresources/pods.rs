@@ -2,16 +2,16 @@
 
 use axum::body::Body;
 use axum::response::Response;
-use control::admission::{self, WriteIntentAuthor};
+use control::admission::{self, WriteBatchAuthor};
 use http::StatusCode;
 use objects::meta;
 use serde_json::{Value, json};
-use state::ApplyError;
+use state::StateMachineRejection;
 
 use crate::context::RequestContext;
 use crate::request::body;
-use crate::request::query::{self, WriteOptions, WriteVerb};
-use crate::response::object::ObjectResponder;
+use crate::request::query::{self, ApiWriteQueryOptions, WriteVerb};
+use crate::response::object::ObjectResponseBuilder;
 use crate::response::status::{Result, StatusError};
 use crate::reviews;
 use crate::verbs::delete::{self, DeleteOptions};
@@ -23,8 +23,8 @@ use crate::workers::record_bytes;
 /// # Errors
 /// 400 for an invalid Binding, 404 for a missing pod, 409 if the pod cannot be bound.
 pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
-    let responder = ObjectResponder::new(call)?;
-    let options = WriteOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
+    let responder = ObjectResponseBuilder::new(call)?;
+    let options = ApiWriteQueryOptions::parse(&call.query, &call.headers, WriteVerb::Create)?;
     let bytes = body::read(call, body).await?;
     let parsed = body::decode(&call.headers, &bytes)?;
     let kind = call.kinds.review("", "v1", "bindings").ok_or_else(StatusError::no_such_path)?;
@@ -54,14 +54,14 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
         let pod = apply_binding(&state, control::object::record::parse(record), &binding, &cx)
             .map_err(|error| StatusError::conflict_on("pods/binding", name, &error.to_string()))?;
         let Some(bound) = control::object::write::bind(&key, record, &pod, &cx) else { break };
-        let admitted = admission::admit_intent(bound, WriteIntentAuthor::User(&call.user), &state, &cx).await;
+        let admitted = admission::admit_intent(bound, WriteBatchAuthor::User(&call.user), &state, &cx).await;
         let command = admitted.map_err(|rejection| write::write_error(&call.kind, name, rejection.error))?;
         if options.dry_run {
             break;
         }
         match write::propose(call, &cx, command.preconditions, command.ops).await?.rejection {
             None => break,
-            Some(ApplyError::Conflict(_)) if attempt < MAX_ATTEMPTS => {}
+            Some(StateMachineRejection::Conflict(_)) if attempt < MAX_ATTEMPTS => {}
             Some(rejection) => return Err(write::rejection_error(call, name, rejection)),
         }
     }
@@ -130,7 +130,7 @@ fn apply_binding(
 /// # Errors
 /// 429 if a budget blocks the eviction, or any error of a deletion.
 pub async fn evict(call: &RequestContext, body: Body) -> Result<Response> {
-    let responder = ObjectResponder::new(call)?;
+    let responder = ObjectResponseBuilder::new(call)?;
     let bytes = body::read(call, body).await?;
     let eviction = body::decode(&call.headers, &bytes)?.value;
     let name = meta::name(&eviction);
@@ -145,7 +145,7 @@ pub async fn evict(call: &RequestContext, body: Body) -> Result<Response> {
     created(&responder)
 }
 
-fn created(responder: &ObjectResponder<'_>) -> Result<Response> {
+fn created(responder: &ObjectResponseBuilder<'_>) -> Result<Response> {
     let body = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
     responder.status(StatusCode::CREATED, &body)
 }

@@ -14,12 +14,12 @@ use objects::meta;
 use serde_json::Value;
 
 use super::target::ResolvedStreamTargetPod;
-use crate::config::StreamTargetPod;
+use crate::config::ExecOrLogsTargetPodRef;
 use crate::context::RequestContext;
 use crate::filters::authn;
 use crate::request::query;
 use crate::response::status::{Result, StatusError};
-use crate::streams::pod_stream::{NodeStreamError, PodStreamRequest, ProxyRequestAttributes};
+use crate::streams::pod_stream::{KubeletStreamError, PodStreamRequest, ProxyRequestAttributes};
 use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, pod_stream_io, take_on_upgrade};
 use crate::verbs::read;
 use crate::workers::record_bytes;
@@ -120,9 +120,9 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
     Ok(response)
 }
 
-fn backend_error(error: NodeStreamError) -> StatusError {
+fn backend_error(error: KubeletStreamError) -> StatusError {
     match error {
-        NodeStreamError::Forbidden(reason) => StatusError::denied(reason),
+        KubeletStreamError::Forbidden(reason) => StatusError::denied(reason),
         other => StatusError::backend_unavailable(format!("error trying to reach service: {other}")),
     }
 }
@@ -188,7 +188,7 @@ fn strip_bearer_protocol(headers: &mut HeaderMap) {
 }
 
 /// Resolves a node proxy target. Only the kubelet's API can be reached, not other ports of the node.
-async fn resolve_node(call: &RequestContext, name: &ProxySubresourceTargetName<'_>) -> Result<StreamTargetPod> {
+async fn resolve_node(call: &RequestContext, name: &ProxySubresourceTargetName<'_>) -> Result<ExecOrLogsTargetPodRef> {
     if !matches!(name.port, "" | KUBELET_PORT) {
         let reason = format!("only the kubelet of node {} can be reached, not port {}", name.name, name.port);
         return Err(StatusError::bad_request(reason));
@@ -197,10 +197,13 @@ async fn resolve_node(call: &RequestContext, name: &ProxySubresourceTargetName<'
     state
         .get(&control::object::record::key(&call.kind, "", name.name))
         .ok_or_else(|| StatusError::not_found(&call.kind, name.name))?;
-    Ok(StreamTargetPod { node: name.name.to_owned(), ..StreamTargetPod::default() })
+    Ok(ExecOrLogsTargetPodRef { node: name.name.to_owned(), ..ExecOrLogsTargetPodRef::default() })
 }
 
-async fn resolve_pod(call: &RequestContext, name: &ProxySubresourceTargetName<'_>) -> Result<(StreamTargetPod, u16)> {
+async fn resolve_pod(
+    call: &RequestContext,
+    name: &ProxySubresourceTargetName<'_>,
+) -> Result<(ExecOrLogsTargetPodRef, u16)> {
     let target = ResolvedStreamTargetPod::by_name(call, name.name).await?.require_scheduled()?;
     let port = match name.port {
         "" => first_port(&target.object),
@@ -225,7 +228,7 @@ fn port_number(value: &Value) -> Option<u16> {
 async fn resolve_service(
     call: &RequestContext,
     name: &ProxySubresourceTargetName<'_>,
-) -> Result<(StreamTargetPod, u16)> {
+) -> Result<(ExecOrLogsTargetPodRef, u16)> {
     let state = read::state_for(call.replica(), query::ReadConsistency::MostRecent).await?;
     let namespace = &call.resource.namespace;
     let key = control::object::record::key(&call.kind, namespace, name.name);

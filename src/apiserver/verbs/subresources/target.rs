@@ -4,11 +4,11 @@ use control::object::header::PodHeader;
 use objects::meta;
 use serde_json::{Value, json};
 
-use crate::config::StreamTargetPod;
+use crate::config::ExecOrLogsTargetPodRef;
 use crate::context::RequestContext;
 use crate::request::query::ReadConsistency;
 use crate::response::status::{Result, StatusError};
-use crate::streams::pod_stream::NodeStreamError;
+use crate::streams::pod_stream::KubeletStreamError;
 use crate::verbs::read;
 use crate::workers::record_bytes;
 
@@ -18,7 +18,7 @@ const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 /// The pod that a stream request refers to, with the fields needed to select a container or port.
 pub struct ResolvedStreamTargetPod {
     /// The identity and node of the pod.
-    pub pod: StreamTargetPod,
+    pub pod: ExecOrLogsTargetPodRef,
     /// A reduced copy of the pod: its name, phase, default container, and container names and ports.
     pub object: Value,
 }
@@ -41,7 +41,7 @@ impl ResolvedStreamTargetPod {
         let pods = &*objects::kinds::builtin::POD;
         let key = control::object::record::key(pods, &call.resource.namespace, name);
         let record = state.get(&key).ok_or_else(|| StatusError::not_found(pods, name))?;
-        let pod = StreamTargetPod {
+        let pod = ExecOrLogsTargetPodRef {
             namespace: call.resource.namespace.clone(),
             name: name.to_owned(),
             uid: PodHeader::new(record).uid_on_node().to_owned(),
@@ -134,12 +134,14 @@ fn resolve_container(requested: &str, pod: &Value) -> Result<String> {
 }
 
 /// Converts the error of a node stream to an API error.
-pub fn stream_error(call: &RequestContext, error: NodeStreamError) -> StatusError {
+pub fn stream_error(call: &RequestContext, error: KubeletStreamError) -> StatusError {
     match error {
-        NodeStreamError::BadRequest(reason) => StatusError::bad_request(reason),
-        NodeStreamError::NotFound(reason) => StatusError::not_found_on_node(&call.kind, &call.resource.name, &reason),
-        NodeStreamError::Unavailable(reason) => StatusError::unavailable(reason),
-        NodeStreamError::Forbidden(reason) => StatusError::denied(reason),
-        NodeStreamError::Unreachable(reason) | NodeStreamError::Internal(reason) => StatusError::internal(reason),
+        KubeletStreamError::BadRequest(reason) => StatusError::bad_request(reason),
+        KubeletStreamError::NotFound(reason) => {
+            StatusError::not_found_on_node(&call.kind, &call.resource.name, &reason)
+        }
+        KubeletStreamError::Unavailable(reason) => StatusError::unavailable(reason),
+        KubeletStreamError::Forbidden(reason) => StatusError::denied(reason),
+        KubeletStreamError::Unreachable(reason) | KubeletStreamError::Internal(reason) => StatusError::internal(reason),
     }
 }

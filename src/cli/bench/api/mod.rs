@@ -79,14 +79,14 @@ pub struct ApiBenchArgs {
 }
 
 /// A load-generating API client that either creates ConfigMaps or repeatedly reads existing ones.
-struct ApiLoadClient {
+struct ApiLoadGeneratorClient {
     connection: ApiServerConnection,
     path: String,
     /// Payload of the ConfigMaps to create. If `None`, the client reads instead.
     payload: Option<String>,
 }
 
-impl LoadGeneratorClient for ApiLoadClient {
+impl LoadGeneratorClient for ApiLoadGeneratorClient {
     async fn send_request(&mut self, number: u64) -> Result<u64> {
         match &self.payload {
             Some(payload) => {
@@ -288,7 +288,11 @@ impl ApiBenchRun<'_> {
         let mut clients = Vec::new();
         for number in 0..self.options.connections as usize {
             let connection = self.masters.connect(number).await?;
-            clients.push(ApiLoadClient { connection, path: self.path("configmaps"), payload: payload.clone() });
+            clients.push(ApiLoadGeneratorClient {
+                connection,
+                path: self.path("configmaps"),
+                payload: payload.clone(),
+            });
         }
         let measured = load::run(&self.options.load(), clients, &self.stop).await?;
         anyhow::ensure!(measured.errors == 0, "a request failed: {}", measured.first_error.unwrap_or_default());

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use serde::Serialize;
 
-use super::informer::InformerSyncTimes;
+use super::informer::InformerInitialSyncDurations;
 use crate::cli::bench::load::LoadTestResults;
 use crate::cli::bench::report::ms;
 
@@ -60,7 +60,7 @@ pub struct ApiBenchResults {
     pub store: Option<BenchRequestStats>,
     pub watch: Option<WatchBenchStats>,
     /// Informer sync times, with the resource and the number of objects.
-    pub informer: Option<(InformerSyncTimes, String, usize)>,
+    pub informer: Option<(InformerInitialSyncDurations, String, usize)>,
     /// The highest resident memory of any server in bytes, and the number of pods stored.
     pub resident: Option<(u64, u32)>,
 }
@@ -198,7 +198,7 @@ mod tests {
             reads: rate(20_000.0, 1.0),
             store: rate(9_000.0, 10.0),
             watch: watched(1000, 990.0, 50.0),
-            informer: Some((InformerSyncTimes { list_s: 1.0, watch_s: Some(0.5) }, "pods".into(), 10_000)),
+            informer: Some((InformerInitialSyncDurations { list_s: 1.0, watch_s: Some(0.5) }, "pods".into(), 10_000)),
             resident: Some((250 << 20, 10_000)),
         };
         assert!(verdicts(&good).iter().all(|(_, verdict)| *verdict == Some(true)), "{:?}", good.rows());
@@ -208,7 +208,7 @@ mod tests {
             reads: rate(19_999.0, 1.0),
             store: rate(9_000.0, 10.0),
             watch: watched(1000, 900.0, 1.0),
-            informer: Some((InformerSyncTimes { list_s: 1.01, watch_s: Some(1.5) }, "pods".into(), 10_000)),
+            informer: Some((InformerInitialSyncDurations { list_s: 1.01, watch_s: Some(1.5) }, "pods".into(), 10_000)),
             resident: Some(((250 << 20) + 1, 10_000)),
         };
         assert!(verdicts(&missed).iter().all(|(_, verdict)| *verdict == Some(false)), "{:?}", missed.rows());
@@ -218,7 +218,7 @@ mod tests {
             reads: rate(90_000.0, 1.0),
             store: None,
             watch: watched(10, 10.0, 1.0),
-            informer: Some((InformerSyncTimes { list_s: 0.1, watch_s: None }, "pods".into(), 10)),
+            informer: Some((InformerInitialSyncDurations { list_s: 0.1, watch_s: None }, "pods".into(), 10)),
             resident: Some((1, 10)),
         };
         assert!(verdicts(&small).iter().all(|(_, verdict)| verdict.is_none()), "{:?}", small.rows());

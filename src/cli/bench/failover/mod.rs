@@ -18,7 +18,7 @@ use super::options::duration;
 use super::report::summary_json;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::{KubeconfigFlags, client_for_master};
-use crate::cli::local::{self, LocalCluster};
+use crate::cli::local::{self, LocalClusterLayout};
 use crate::cli::local_dir;
 use crate::cli::output::{self, ProgressLine, pluralize};
 
@@ -88,7 +88,7 @@ impl FailoverBenchArgs {
     /// Fails if the cluster does not recover or an acknowledged write is lost.
     pub async fn run(self) -> Result<()> {
         let layout = match &self.dir {
-            Some(dir) => LocalCluster::load(dir)?,
+            Some(dir) => LocalClusterLayout::load(dir)?,
             None => local_cluster(std::env::var_os("KUBECONFIG"))?,
         };
         anyhow::ensure!(
@@ -136,7 +136,7 @@ impl FailoverBenchArgs {
         self.print(&report)
     }
 
-    fn urls(&self, layout: &LocalCluster) -> Vec<String> {
+    fn urls(&self, layout: &LocalClusterLayout) -> Vec<String> {
         if self.endpoints.is_empty() {
             return layout.spec.masters.iter().map(|master| master.url()).collect();
         }
@@ -146,7 +146,7 @@ impl FailoverBenchArgs {
 
     async fn kill_leader_repeatedly(
         &self,
-        layout: &LocalCluster,
+        layout: &LocalClusterLayout,
         ledger: &BenchAcknowledgedWriteLog,
     ) -> Result<Vec<Duration>> {
         let mut gaps = Vec::new();
@@ -210,7 +210,7 @@ impl FailoverBenchArgs {
     }
 }
 
-async fn leader(layout: &LocalCluster) -> Result<String> {
+async fn leader(layout: &LocalClusterLayout) -> Result<String> {
     let since = Instant::now();
     loop {
         if let Some(name) = local::collect(layout).await.leader() {
@@ -225,9 +225,9 @@ async fn leader(layout: &LocalCluster) -> Result<String> {
 
 /// Returns the local cluster that `$KUBECONFIG` belongs to, so that the benchmark targets the same cluster as other
 /// commands.
-fn local_cluster(kubeconfig: Option<OsString>) -> Result<LocalCluster> {
+fn local_cluster(kubeconfig: Option<OsString>) -> Result<LocalClusterLayout> {
     let Some(list) = kubeconfig.filter(|list| !list.is_empty()) else {
-        return LocalCluster::load(&local_dir::default_dir());
+        return LocalClusterLayout::load(&local_dir::default_dir());
     };
     let file = std::env::split_paths(&list).next().unwrap_or_default();
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -238,11 +238,11 @@ fn local_cluster(kubeconfig: Option<OsString>) -> Result<LocalCluster> {
             file.display()
         );
     }
-    LocalCluster::load(dir)
+    LocalClusterLayout::load(dir)
 }
 
 /// Waits until every master is a reachable voter that has caught up with the leader.
-async fn wait_until_healthy(layout: &LocalCluster, when: &str) -> Result<()> {
+async fn wait_until_healthy(layout: &LocalClusterLayout, when: &str) -> Result<()> {
     let since = Instant::now();
     let mut progress = None;
     loop {
@@ -301,7 +301,7 @@ mod tests {
         let file = dir.path().join("admin.kubeconfig");
         let rejected = local_cluster(Some(file.clone().into())).expect_err("no cluster there").to_string();
         assert!(rejected.contains("not a local cluster's"), "{rejected}");
-        let (created, _ports) = LocalCluster::load_or_create(dir.path(), 3, 0).expect("plan");
+        let (created, _ports) = LocalClusterLayout::load_or_create(dir.path(), 3, 0).expect("plan");
         assert_eq!(local_cluster(Some(file.into())).expect("found").spec.port, created.spec.port);
     }
 

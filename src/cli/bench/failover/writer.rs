@@ -25,7 +25,7 @@ const CREATE_EVERY: u64 = 10;
 
 /// The times at which the successful attempt of a write was sent and acknowledged.
 #[derive(Clone, Copy, Debug)]
-pub struct AcknowledgedWrite {
+pub struct AcknowledgedWriteTimes {
     pub sent: Instant,
     pub acknowledged_at: Instant,
 }
@@ -35,7 +35,7 @@ pub struct BenchAcknowledgedWriteLog {
     run: String,
     namespace: String,
     acknowledged: AtomicU64,
-    latest: Mutex<Vec<AcknowledgedWrite>>,
+    latest: Mutex<Vec<AcknowledgedWriteTimes>>,
     /// Latencies from the first attempt of a write to its acknowledgement. Each failed attempt counts as an error.
     measured: Mutex<LoadTestResults>,
     created: Mutex<Vec<String>>,
@@ -66,7 +66,7 @@ impl BenchAcknowledgedWriteLog {
     }
 
     fn record_write(&self, writer: usize, number: u64, created: Option<String>, started: Instant, sent: Instant) {
-        let acknowledged = AcknowledgedWrite { sent, acknowledged_at: Instant::now() };
+        let acknowledged = AcknowledgedWriteTimes { sent, acknowledged_at: Instant::now() };
         self.acknowledged.fetch_add(1, Ordering::Relaxed);
         self.measured().record_latency(acknowledged.acknowledged_at - started);
         let mut latest = self.latest.lock().expect("no writer panics with the lock");

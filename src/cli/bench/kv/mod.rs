@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 use self::session::BenchGrpcStream;
 use super::load::{self, LoadGeneratorClient, LoadTestResults, micros};
 use super::options::{BenchKeySpaceFlags, LoadTestFlags};
-use super::report::{BenchReport, DiskLatency, ms};
+use super::report::{BenchReport, ServerFsyncAndRttLatency, ms};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
 
@@ -32,7 +32,7 @@ const ROUND_TRIPS: usize = 50;
 
 /// Write small values through the whole write path
 #[derive(Debug, clap::Args)]
-pub struct PutBenchArgs {
+pub struct KvPutBenchArgs {
     #[command(flatten)]
     load: LoadTestFlags,
     #[command(flatten)]
@@ -46,7 +46,7 @@ pub struct PutBenchArgs {
 
 /// Read small values with linearizable reads
 #[derive(Debug, clap::Args)]
-pub struct GetBenchArgs {
+pub struct KvGetBenchArgs {
     #[command(flatten)]
     load: LoadTestFlags,
     #[command(flatten)]
@@ -106,7 +106,7 @@ impl KvBenchConnections {
         keys: &BenchKeySpaceFlags,
         unary: bool,
         value: Option<&[u8]>,
-    ) -> Result<Vec<KvLoadClient>> {
+    ) -> Result<Vec<KvLoadGeneratorClient>> {
         let mut transports = Vec::new();
         for channel in &self.channels {
             transports.push(match unary {
@@ -114,7 +114,7 @@ impl KvBenchConnections {
                 false => KvBenchTransport::Session(BenchGrpcStream::open(channel.clone()).await?),
             });
         }
-        let one = |number: usize| KvLoadClient {
+        let one = |number: usize| KvLoadGeneratorClient {
             transport: transports[number % transports.len()].clone(),
             run: self.run.clone(),
             value: value.map(<[u8]>::to_vec),
@@ -160,7 +160,7 @@ impl KvBenchConnections {
     }
 
     /// Measures the fsync latency of each master and the round-trip time to it.
-    async fn disks(&self) -> Result<Vec<DiskLatency>> {
+    async fn disks(&self) -> Result<Vec<ServerFsyncAndRttLatency>> {
         let mut disks = Vec::new();
         for (number, endpoint) in self.endpoints.iter().enumerate().take(self.channels.len()) {
             let mut client = self.client(number);
@@ -180,10 +180,10 @@ impl KvBenchConnections {
 }
 
 /// Summarizes the fsync times (`micros`, in microseconds) of one endpoint.
-pub fn disk_latency(endpoint: &str, micros: &[u64], round_trip_p50_ms: f64) -> DiskLatency {
+pub fn disk_latency(endpoint: &str, micros: &[u64], round_trip_p50_ms: f64) -> ServerFsyncAndRttLatency {
     let mut syncs = load::histogram();
     micros.iter().for_each(|micros| load::record(&mut syncs, *micros));
-    DiskLatency {
+    ServerFsyncAndRttLatency {
         endpoint: endpoint.to_owned(),
         fsync_p50_ms: ms(syncs.value_at_quantile(0.5)),
         fsync_p99_ms: ms(syncs.value_at_quantile(0.99)),
@@ -205,14 +205,14 @@ enum KvBenchTransport {
 }
 
 /// A load-generating key-value client that writes if it has a value, and reads otherwise.
-struct KvLoadClient {
+struct KvLoadGeneratorClient {
     transport: KvBenchTransport,
     run: String,
     value: Option<Vec<u8>>,
     keys: u64,
 }
 
-impl KvLoadClient {
+impl KvLoadGeneratorClient {
     async fn put(&mut self, put: pb::BenchPutRequest) -> Result<()> {
         match &mut self.transport {
             KvBenchTransport::Session(session) => session.request(Ask::Put(put)).await.map(drop),
@@ -230,7 +230,7 @@ impl KvLoadClient {
     }
 }
 
-impl LoadGeneratorClient for KvLoadClient {
+impl LoadGeneratorClient for KvLoadGeneratorClient {
     async fn send_request(&mut self, number: u64) -> Result<u64> {
         let run = self.run.clone();
         if let Some(value) = &self.value {
@@ -259,7 +259,7 @@ pub fn scattered_key(number: u64, keys: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys
 }
 
-impl PutBenchArgs {
+impl KvPutBenchArgs {
     /// Runs the write benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let (store, stop) = (KvBenchConnections::open(&self.load, &self.access).await?, load::interrupt_token()?);
@@ -275,7 +275,7 @@ impl PutBenchArgs {
     }
 }
 
-impl GetBenchArgs {
+impl KvGetBenchArgs {
     /// Runs the read benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let (store, stop) = (KvBenchConnections::open(&self.load, &self.access).await?, load::interrupt_token()?);

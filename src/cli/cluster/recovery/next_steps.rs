@@ -6,21 +6,21 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use daemon::systemd;
 
-use crate::cli::local::{self, LocalCluster, LocalClusterMaster};
+use crate::cli::local::{self, LocalClusterLayout, LocalMasterNameAndPorts};
 use crate::cli::output::note;
 
 /// Returns the directory of the local cluster that a data directory belongs to, and the machine's name in that cluster.
 pub fn find_local_cluster(data_dir: &Path) -> Option<(PathBuf, String)> {
     let (dir, name) = (data_dir.parent()?, data_dir.file_name()?.to_str()?);
-    let layout = LocalCluster::load(dir).ok()?;
+    let layout = LocalClusterLayout::load(dir).ok()?;
     layout.check_name(name).ok()?;
     Some((dir.to_owned(), name.to_owned()))
 }
 
 /// Returns the local cluster's master that uses this data directory, with its ports.
-pub fn local_master(data_dir: &Path) -> Option<LocalClusterMaster> {
+pub fn local_master(data_dir: &Path) -> Option<LocalMasterNameAndPorts> {
     let (dir, name) = find_local_cluster(data_dir)?;
-    LocalCluster::load(&dir).ok()?.spec.masters.into_iter().find(|master| master.name == name)
+    LocalClusterLayout::load(&dir).ok()?.spec.masters.into_iter().find(|master| master.name == name)
 }
 
 /// Starts this master through its local cluster or its systemd unit. Returns `false` if it has neither.
@@ -29,7 +29,7 @@ pub fn local_master(data_dir: &Path) -> Option<LocalClusterMaster> {
 /// Fails if the master cannot be started.
 pub async fn start_now(data_dir: &Path) -> Result<bool> {
     if let Some((dir, name)) = find_local_cluster(data_dir) {
-        local::start_and_wait(&LocalCluster::load(&dir)?, &name).await?;
+        local::start_and_wait(&LocalClusterLayout::load(&dir)?, &name).await?;
         note(format!("{name} started"));
         return Ok(true);
     }

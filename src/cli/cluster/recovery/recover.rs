@@ -5,10 +5,10 @@ use std::io::{BufRead, IsTerminal};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use daemon::installation::{ADMIN_KUBECONFIG, InstalledMasterConfig, MachineInstallation};
+use daemon::installation::{ADMIN_KUBECONFIG, InstalledMachineConfig, InstalledMasterConfig};
 use daemon::{config, lock, roles, systemd};
-use master::membership::epoch::{self, MemberProbeResult, StoppedRaftMemberState};
-use rpc::pki::{CertificateLifetimes, PeerCertSubject};
+use master::membership::epoch::{self, PreRecoveryPeerProbeResult, StoppedRaftMemberState};
+use rpc::pki::{CertificateLifetimes, RaftPeerCertSubject};
 
 use super::{next_steps, replace};
 use crate::cli::client::admin;
@@ -43,7 +43,7 @@ impl ClusterRecoverArgs {
     /// only member.
     pub async fn run(self) -> Result<()> {
         let data_dir = std::path::absolute(&self.data_dir.data_dir)?;
-        let installation = MachineInstallation::load(&data_dir)?;
+        let installation = InstalledMachineConfig::load(&data_dir)?;
         let role =
             installation.master.clone().context("this machine is not a master; run this on one that survived")?;
         let lifetimes = config::lifetimes(&installation.resolve_settings()?)?;
@@ -86,7 +86,7 @@ impl ClusterRecoverArgs {
     async fn inspect_and_confirm(
         &self,
         data_dir: &Path,
-        installation: &MachineInstallation,
+        installation: &InstalledMachineConfig,
         role: &InstalledMasterConfig,
         lifetimes: &CertificateLifetimes,
     ) -> Result<StoppedRaftMemberState> {
@@ -98,7 +98,7 @@ impl ClusterRecoverArgs {
             tokio::task::spawn_blocking(move || epoch::read_offline_state(&dir, &cluster_id, member_id)).await??;
         progress.done("intact");
         let progress = ProgressLine::start("probing the other members");
-        let me = PeerCertSubject {
+        let me = RaftPeerCertSubject {
             cluster_id: installation.cluster_id.clone(),
             epoch: installation.epoch,
             member: role.member_id,
@@ -121,7 +121,7 @@ impl ClusterRecoverArgs {
     async fn stop(
         &self,
         data_dir: &Path,
-        installation: &MachineInstallation,
+        installation: &InstalledMachineConfig,
         role: &InstalledMasterConfig,
     ) -> Result<()> {
         let Ok(status) = admin::status_with_leader(&KubeconfigFlags::from_path(data_dir.join(ADMIN_KUBECONFIG))).await
@@ -169,7 +169,7 @@ impl ClusterRecoverArgs {
 }
 
 /// Fails if a majority of the masters is reachable, or this is the only master: then no recovery is needed.
-fn reject_if_quorum_is_reachable(survey: &StoppedRaftMemberState, others: &[MemberProbeResult]) -> Result<()> {
+fn reject_if_quorum_is_reachable(survey: &StoppedRaftMemberState, others: &[PreRecoveryPeerProbeResult]) -> Result<()> {
     let alive: Vec<&str> =
         others.iter().filter(|other| other.voter && other.alive).map(|other| other.member.name.as_str()).collect();
     // The others may already be a majority; with this member started, they certainly are.
@@ -192,10 +192,10 @@ fn reject_if_quorum_is_reachable(survey: &StoppedRaftMemberState, others: &[Memb
 }
 
 fn describe(
-    installation: &MachineInstallation,
+    installation: &InstalledMachineConfig,
     role: &InstalledMasterConfig,
     survey: &StoppedRaftMemberState,
-    others: &[MemberProbeResult],
+    others: &[PreRecoveryPeerProbeResult],
 ) -> String {
     let mut text = format!(
         "This member: {} (id {}) of cluster {}, epoch {}\n  it holds {} at revision {}, up to log entry {}\n",
@@ -233,7 +233,7 @@ fn describe(
 /// Describes a running member like `describe`, but from its reported status, because it holds the lock on its data
 /// directory.
 fn describe_running(
-    installation: &MachineInstallation,
+    installation: &InstalledMachineConfig,
     role: &InstalledMasterConfig,
     status: &rpc::pb::ClusterStatusResponse,
 ) -> String {
@@ -261,7 +261,7 @@ fn describe_running(
 
 async fn recover(
     data_dir: &Path,
-    mut installation: MachineInstallation,
+    mut installation: InstalledMachineConfig,
     role: &InstalledMasterConfig,
     survey: StoppedRaftMemberState,
     lifetimes: CertificateLifetimes,

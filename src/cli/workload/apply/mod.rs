@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
 use self::merge::LAST_APPLIED;
-use super::client::{NamespaceFlags, is_code, json as request_json, request, try_request, user_error};
+use super::client::{KubeconfigAndNamespaceFlags, is_code, json as request_json, request, try_request, user_error};
 use super::discovery::{DiscoveredApiResources, DiscoveredResource};
 use super::manifests::ManifestFlags;
 use crate::cli::output::{format_error_chain, note};
@@ -17,7 +17,7 @@ pub struct ApplyArgs {
     #[command(flatten)]
     files: ManifestFlags,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 impl ApplyArgs {

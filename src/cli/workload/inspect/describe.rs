@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::events;
 use super::get::{ACCEPT_TABLE, render};
 use crate::cli::workload::client::{
-    NamespaceFlags, json as request_json, label_selector, percent_encode, read, request,
+    KubeconfigAndNamespaceFlags, json as request_json, label_selector, percent_encode, read, request,
 };
 use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
 
@@ -22,7 +22,7 @@ pub struct DescribeArgs {
     #[arg(required = true, value_name = "RESOURCE NAME")]
     what: Vec<String>,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 /// Builds the output of `hactl describe` for objects in one namespace.

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::get::{ACCEPT_TABLE, render};
 use crate::cli::output::note;
-use crate::cli::workload::client::{NamespaceFlags, json, percent_encode, request, user_error};
+use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, json, percent_encode, request, user_error};
 use crate::cli::workload::discovery::DiscoveredApiResources;
 use crate::cli::workload::retry::with_retries;
 
@@ -29,7 +29,7 @@ pub struct EventsArgs {
     #[arg(short, long)]
     watch: bool,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 impl EventsArgs {

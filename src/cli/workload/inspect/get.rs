@@ -4,7 +4,9 @@ use anyhow::{Result, bail};
 use serde_json::Value;
 
 use crate::cli::output::{format_error_chain, note};
-use crate::cli::workload::client::{NamespaceFlags, is_code, percent_encode, request, try_request, user_error};
+use crate::cli::workload::client::{
+    KubeconfigAndNamespaceFlags, is_code, percent_encode, request, try_request, user_error,
+};
 use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
 use crate::cli::workload::retry::with_retries;
 
@@ -30,7 +32,7 @@ pub struct GetArgs {
     #[arg(short, long)]
     watch: bool,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 impl GetArgs {

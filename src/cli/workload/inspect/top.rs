@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::get::render;
 use crate::cli::output::note;
-use crate::cli::workload::client::{NamespaceFlags, percent_encode, read};
+use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, percent_encode, read};
 
 const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 
@@ -59,7 +59,7 @@ struct TopFlags {
     #[arg(long)]
     no_headers: bool,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 /// An amount of CPU in millicores and of memory in bytes.

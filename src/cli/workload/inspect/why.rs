@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use control::scheduler::SchedulingExplanation;
 
-use crate::cli::workload::client::{NamespaceFlags, percent_encode, read};
+use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, percent_encode, read};
 
 /// Maximum number of node names printed for each group of nodes with the same filter failures.
 const MAX_LISTED_NODES: usize = 5;
@@ -15,7 +15,7 @@ const MAX_LISTED_NODES: usize = 5;
 pub struct ExplainPendingPodArgs {
     pod: String,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 impl ExplainPendingPodArgs {

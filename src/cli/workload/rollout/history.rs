@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
 
-use super::target::{RolloutClient, RolloutTarget, is_paused};
+use super::target::{RolloutClient, RolloutWorkloadArgs, is_paused};
 use crate::cli::workload::client::{label_selector, percent_encode, read};
 use crate::cli::workload::discovery::DiscoveredResource;
 
@@ -25,7 +25,7 @@ const DEPLOYMENT_ANNOTATIONS: [&str; 6] = [
 #[derive(Debug, clap::Args)]
 pub struct RolloutHistoryArgs {
     #[command(flatten)]
-    target: RolloutTarget,
+    target: RolloutWorkloadArgs,
     /// Show the pod template of this revision
     #[arg(long, value_name = "N")]
     revision: Option<i64>,
@@ -35,7 +35,7 @@ pub struct RolloutHistoryArgs {
 #[derive(Debug, clap::Args)]
 pub struct RolloutUndoArgs {
     #[command(flatten)]
-    target: RolloutTarget,
+    target: RolloutWorkloadArgs,
     /// Revision to roll back to [default: the previous one]
     #[arg(long, value_name = "N", default_value_t = 0)]
     to_revision: i64,

@@ -10,7 +10,7 @@ mod target;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use self::target::{RolloutTarget, check_supports_rollout, is_paused};
+use self::target::{RolloutWorkloadArgs, check_supports_rollout, is_paused};
 
 const RESTARTED: &str = "kubectl.kubernetes.io/restartedAt";
 
@@ -21,18 +21,18 @@ pub enum RolloutCommand {
     History(history::RolloutHistoryArgs),
     Undo(history::RolloutUndoArgs),
     /// Replace all pods with new ones of the same template
-    Restart(RolloutPatchArgs),
+    Restart(RolloutRestartOrPauseArgs),
     /// Pause the rollout of template changes
-    Pause(RolloutPatchArgs),
+    Pause(RolloutRestartOrPauseArgs),
     /// Resume a paused rollout
-    Resume(RolloutPatchArgs),
+    Resume(RolloutRestartOrPauseArgs),
 }
 
 /// Arguments of `hactl rollout restart`, `pause` and `resume`.
 #[derive(Debug, clap::Args)]
-pub struct RolloutPatchArgs {
+pub struct RolloutRestartOrPauseArgs {
     #[command(flatten)]
-    target: RolloutTarget,
+    target: RolloutWorkloadArgs,
 }
 
 impl RolloutCommand {
@@ -49,7 +49,7 @@ impl RolloutCommand {
     }
 }
 
-impl RolloutPatchArgs {
+impl RolloutRestartOrPauseArgs {
     /// Patches each named workload with the patch that `patch` computes from it.
     async fn patch_each(self, done: &str, patch: impl Fn(&Value) -> Result<Value>) -> Result<()> {
         let api = self.target.connect().await?;

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::history;
-use super::target::{RolloutClient, RolloutTarget};
+use super::target::{RolloutClient, RolloutWorkloadArgs};
 use crate::cli::workload::client::{request, user_error};
 use crate::cli::workload::discovery::DiscoveredResource;
 use crate::cli::workload::retry::with_retries;
@@ -18,7 +18,7 @@ use crate::cli::workload::retry::with_retries;
 #[derive(Debug, clap::Args)]
 pub struct RolloutStatusArgs {
     #[command(flatten)]
-    target: RolloutTarget,
+    target: RolloutWorkloadArgs,
     /// Wait for completion; with --watch=false, only print the current status
     #[arg(long, value_name = "BOOL", default_value_t = true, num_args = 0..=1)]
     #[arg(default_missing_value = "true", action = clap::ArgAction::Set)]

@@ -3,17 +3,17 @@
 use anyhow::{Result, bail};
 use serde_json::Value;
 
-use crate::cli::workload::client::{NamespaceFlags, read, send};
+use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, read, send};
 use crate::cli::workload::discovery::{DiscoveredApiResources, DiscoveredResource};
 
 /// The arguments that name the workload of a `hactl rollout` subcommand.
 #[derive(Debug, clap::Args)]
-pub struct RolloutTarget {
+pub struct RolloutWorkloadArgs {
     /// The workload: `deployment/web`, `deployment web`
     #[arg(required = true, value_name = "RESOURCE NAME")]
     pub what: Vec<String>,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 /// An API client with the namespace and discovery data for the `hactl rollout` subcommands.
@@ -23,7 +23,7 @@ pub struct RolloutClient {
     pub catalog: DiscoveredApiResources,
 }
 
-impl RolloutTarget {
+impl RolloutWorkloadArgs {
     /// Creates a client for the selected cluster and loads its discovery data.
     pub async fn connect(&self) -> Result<RolloutClient> {
         let client = self.scope.client().await?;

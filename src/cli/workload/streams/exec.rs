@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use super::pods;
 use super::terminal::{self, RawModeGuard};
-use crate::cli::workload::client::{NamespaceFlags, user_error};
+use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, user_error};
 use crate::cli::workload::retry::with_retries;
 
 const BUFFER_BYTES: usize = 32 * 1024;
@@ -19,7 +19,7 @@ const BUFFER_BYTES: usize = 32 * 1024;
 #[derive(Debug, clap::Args)]
 pub struct ExecArgs {
     #[command(flatten)]
-    target: ContainerStreamFlags,
+    target: ExecAndAttachFlags,
     /// The command and its arguments, after `--`
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -29,11 +29,11 @@ pub struct ExecArgs {
 #[derive(Debug, clap::Args)]
 pub struct AttachArgs {
     #[command(flatten)]
-    target: ContainerStreamFlags,
+    target: ExecAndAttachFlags,
 }
 
 #[derive(Debug, clap::Args)]
-struct ContainerStreamFlags {
+struct ExecAndAttachFlags {
     /// The pod, or `deploy/NAME` for one pod of a deployment
     #[arg(value_name = "POD")]
     pod: String,
@@ -47,7 +47,7 @@ struct ContainerStreamFlags {
     #[arg(short, long)]
     tty: bool,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 impl ExecArgs {
@@ -65,7 +65,7 @@ impl AttachArgs {
     }
 }
 
-impl ContainerStreamFlags {
+impl ExecAndAttachFlags {
     async fn run(
         &self,
         begin: impl AsyncFn(&Api<Pod>, &str, &AttachParams) -> kube::Result<AttachedProcess>,

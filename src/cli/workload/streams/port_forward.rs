@@ -10,9 +10,9 @@ use kube::api::Api;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 
-use super::pods::{SelectedPod, resolve_pod};
+use super::pods::{CliTargetPod, resolve_pod};
 use crate::cli::output::{format_error_chain, print_all};
-use crate::cli::workload::client::{NamespaceFlags, read, user_error};
+use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, read, user_error};
 
 /// Forward local ports to a pod
 #[derive(Debug, clap::Args)]
@@ -27,7 +27,7 @@ pub struct PortForwardArgs {
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     address: IpAddr,
     #[command(flatten)]
-    scope: NamespaceFlags,
+    scope: KubeconfigAndNamespaceFlags,
 }
 
 impl PortForwardArgs {
@@ -36,7 +36,7 @@ impl PortForwardArgs {
         let wanted = self.ports.iter().map(|text| parse_port_mapping(text)).collect::<Result<Vec<_>>>()?;
         let client = self.scope.client().await?;
         let namespace = self.scope.namespace(&client).to_owned();
-        let SelectedPod { pod, through } = resolve_pod(&client, &namespace, &self.pod).await?;
+        let CliTargetPod { pod, through } = resolve_pod(&client, &namespace, &self.pod).await?;
         let service = through.filter(|(plural, _)| plural == "services").map(|(_, service)| service);
         let object = read(&client, &format!("/api/v1/namespaces/{namespace}/pods/{pod}")).await?;
         let api = Api::<Pod>::namespaced(client, &namespace);

@@ -14,14 +14,15 @@ use crate::admission::{AdmissionError, AdmissionOperation, AdmissionRequest};
 
 /// The point of the write path at which webhooks are called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AdmissionPhase {
+pub enum AdmissionWebhookPhase {
     /// After the mutating plugins, like the webhooks of a MutatingWebhookConfiguration.
     Mutating,
     /// After validation and the validating plugins, like the webhooks of a ValidatingWebhookConfiguration.
     Validating,
 }
 
-/// The admission webhooks of a cluster. They are registered in [`ControlSettings`](crate::ControlSettings).
+/// The admission webhooks of a cluster. They are registered in
+/// [`ControllerAndAdmissionConfig`](crate::ControllerAndAdmissionConfig).
 #[async_trait::async_trait]
 pub trait AdmissionWebhooks: std::fmt::Debug + Send + Sync {
     /// Returns whether any webhook of either phase applies to such writes. It is asked for every write and must be
@@ -34,7 +35,7 @@ pub trait AdmissionWebhooks: std::fmt::Debug + Send + Sync {
     /// Fails if a webhook denies the write, or cannot be reached and its failure policy is `Fail`.
     async fn call(
         &self,
-        phase: AdmissionPhase,
+        phase: AdmissionWebhookPhase,
         request: &AdmissionRequest<'_>,
         state: &State,
     ) -> Result<Option<Value>, AdmissionError>;
@@ -50,13 +51,13 @@ pub async fn admit(write: &mut WriteUnderAdmission<'_>) -> Result<(), WriteAdmis
     let webhooks = settings.webhooks.as_deref().filter(|all| all.matches(kind, subresource, *operation, state));
     write.mutate()?;
     if let Some(webhooks) = webhooks
-        && let Some(mutated) = webhooks.call(AdmissionPhase::Mutating, &write.request, state).await?
+        && let Some(mutated) = webhooks.call(AdmissionWebhookPhase::Mutating, &write.request, state).await?
     {
         write.accept_mutation(mutated)?;
     }
     write.validate()?;
     if let Some(webhooks) = webhooks {
-        webhooks.call(AdmissionPhase::Validating, &write.request, state).await?;
+        webhooks.call(AdmissionWebhookPhase::Validating, &write.request, state).await?;
     }
     Ok(())
 }

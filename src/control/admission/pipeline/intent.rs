@@ -1,4 +1,4 @@
-//! Admits a [`WriteIntent`] and turns it into a command.
+//! Admits a [`PreAdmissionWriteBatch`] and turns it into a command.
 //!
 //! An update arrives encoded, because its author had to find out whether it changes anything. It is parsed again only
 //! for a stage that applies to it or for a webhook, so status writes, bindings, Leases and Events cost nothing here.
@@ -7,19 +7,19 @@ use std::sync::LazyLock;
 
 use objects::Kind;
 use serde_json::{Value, json};
-use state::{Command, CommandOp, Key, PutOp, State};
+use state::{Command, Key, PutObjectOp, State, StoreTransactionOp};
 
 use super::driver::{admit, poll_once};
-use super::stages::{self, WriteAdmissionError, WriteUnderAdmission, Writer};
+use super::stages::{self, WriteAdmissionError, WriteOrigin, WriteUnderAdmission};
 use crate::admission::{AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::UserIdentity;
-use crate::object::write::{self, ObjectWriteAction, ObjectWritePurpose};
+use crate::object::write::{self, ObjectWriteAction, ObjectWriteCategory};
 use crate::object::{event, record};
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
-/// The author of a [`WriteIntent`], as whom it is admitted.
+/// The author of a [`PreAdmissionWriteBatch`], as whom it is admitted.
 #[derive(Clone, Copy, Debug)]
-pub enum WriteIntentAuthor<'a> {
+pub enum WriteBatchAuthor<'a> {
     /// A controller, the scheduler or another part of a master. Its size limits are those of [`crate::budget`].
     ControlPlane,
     /// A node or an API client, to whom the size limit of API requests applies.
@@ -56,7 +56,7 @@ impl WriteAdmissionRejection {
         state: &State,
         (component, subject): (&str, &Key),
         cx: &mut ReconcileContext,
-    ) -> Option<WriteIntent> {
+    ) -> Option<PreAdmissionWriteBatch> {
         let (reason, message) = match (&self.error, self.operation) {
             (WriteAdmissionError::OverBudget(limit), _) => ("LimitExceeded", limit.to_string()),
             (error, AdmissionOperation::Create) => ("FailedCreate", format!("Error creating: {error}")),
@@ -82,26 +82,26 @@ impl WriteAdmissionRejection {
 /// # Errors
 /// Returns the first write that is rejected.
 pub async fn admit_intent(
-    intent: WriteIntent,
-    author: WriteIntentAuthor<'_>,
+    intent: PreAdmissionWriteBatch,
+    author: WriteBatchAuthor<'_>,
     state: &State,
     cx: &ReconcileContext,
 ) -> Result<Command, WriteAdmissionRejection> {
     let user = match author {
-        WriteIntentAuthor::ControlPlane => controller_user(),
-        WriteIntentAuthor::User(user) => user,
+        WriteBatchAuthor::ControlPlane => controller_user(),
+        WriteBatchAuthor::User(user) => user,
     };
     let mut ops = Vec::with_capacity(intent.writes.len());
     for write in intent.writes {
         let (operation, is_event) = (write.operation(), write.is_event());
-        let admission = WriteAdmission { key: &write.key, operation, user, state, cx };
+        let admission = SingleWriteAdmitter { key: &write.key, operation, user, state, cx };
         let admitted = admission.run(write.action).await.and_then(|put| match (put, author) {
-            (Some(put), WriteIntentAuthor::User(_)) => stages::check_size(&put).map(|()| Some(put)),
+            (Some(put), WriteBatchAuthor::User(_)) => stages::check_size(&put).map(|()| Some(put)),
             (put, _) => Ok(put),
         });
         match admitted {
-            Ok(Some(put)) => ops.push(CommandOp::put(put)),
-            Ok(None) => ops.push(CommandOp::delete(write.key)),
+            Ok(Some(put)) => ops.push(StoreTransactionOp::put(put)),
+            Ok(None) => ops.push(StoreTransactionOp::delete(write.key)),
             Err(_) if is_event => {}
             Err(error) => return Err(WriteAdmissionRejection { key: write.key.into(), operation, error }),
         }
@@ -113,13 +113,17 @@ pub async fn admit_intent(
 ///
 /// # Errors
 /// Fails if a write is rejected, or if a webhook does not respond at once.
-pub fn admit_now(intent: WriteIntent, state: &State, cx: &ReconcileContext) -> Result<Command, WriteAdmissionError> {
-    let admitted = poll_once(admit_intent(intent, WriteIntentAuthor::ControlPlane, state, cx));
+pub fn admit_now(
+    intent: PreAdmissionWriteBatch,
+    state: &State,
+    cx: &ReconcileContext,
+) -> Result<Command, WriteAdmissionError> {
+    let admitted = poll_once(admit_intent(intent, WriteBatchAuthor::ControlPlane, state, cx));
     admitted.ok_or(WriteAdmissionError::WebhookPending)?.map_err(|rejection| rejection.error)
 }
 
 /// The admission of one write of an intent.
-struct WriteAdmission<'a> {
+struct SingleWriteAdmitter<'a> {
     key: &'a Key,
     operation: AdmissionOperation,
     user: &'a UserIdentity,
@@ -127,12 +131,12 @@ struct WriteAdmission<'a> {
     cx: &'a ReconcileContext,
 }
 
-impl WriteAdmission<'_> {
+impl SingleWriteAdmitter<'_> {
     /// Returns the object to store, or `None` if the key is removed.
-    async fn run(&self, action: ObjectWriteAction) -> Result<Option<PutOp>, WriteAdmissionError> {
+    async fn run(&self, action: ObjectWriteAction) -> Result<Option<PutObjectOp>, WriteAdmissionError> {
         match action {
             ObjectWriteAction::Create { mut object, seed, .. } => {
-                self.admit(Writer::Controller, "", (&mut object, None), seed).await?;
+                self.admit(WriteOrigin::Controller, "", (&mut object, None), seed).await?;
                 stages::encode(self.kind()?, &object).map(Some)
             }
             ObjectWriteAction::Put(put, purpose) => self.admit_put(put, purpose).await.map(Some),
@@ -140,7 +144,7 @@ impl WriteAdmission<'_> {
                 if self.has_webhooks("", self.operation)
                     && let Some(old) = self.stored()
                 {
-                    self.admit(Writer::Trusted, "", (&mut old.clone(), Some(&old)), 0).await?;
+                    self.admit(WriteOrigin::Trusted, "", (&mut old.clone(), Some(&old)), 0).await?;
                 }
                 Ok(None)
             }
@@ -148,21 +152,25 @@ impl WriteAdmission<'_> {
         }
     }
 
-    async fn admit_put(&self, put: PutOp, purpose: ObjectWritePurpose) -> Result<PutOp, WriteAdmissionError> {
+    async fn admit_put(
+        &self,
+        put: PutObjectOp,
+        purpose: ObjectWriteCategory,
+    ) -> Result<PutObjectOp, WriteAdmissionError> {
         let subresource = purpose.subresource();
         let has_webhooks = self.cx.settings.webhooks.is_some() && {
             let is_stored = self.state.get(self.key).is_some();
             self.has_webhooks(subresource, if is_stored { self.operation } else { AdmissionOperation::Create })
         };
         let (may_change_content, is_report) = match purpose {
-            ObjectWritePurpose::NodeReport { mut excerpt, old, .. } if !has_webhooks => {
-                self.admit(Writer::NodeReport, subresource, (&mut excerpt, old.as_ref()), 0).await?;
+            ObjectWriteCategory::NodeReport { mut excerpt, old, .. } if !has_webhooks => {
+                self.admit(WriteOrigin::NodeReport, subresource, (&mut excerpt, old.as_ref()), 0).await?;
                 return Ok(put);
             }
-            ObjectWritePurpose::NodeReport { .. } => (false, true),
+            ObjectWriteCategory::NodeReport { .. } => (false, true),
             // A node can fill its own Node up to a limit of validation, which must not prevent its failover.
-            ObjectWritePurpose::Update if self.kind()?.resource() == ("", "nodes") => (false, false),
-            ObjectWritePurpose::Update => (stages::is_validated_for_controllers(self.kind()?), false),
+            ObjectWriteCategory::Update if self.kind()?.resource() == ("", "nodes") => (false, false),
+            ObjectWriteCategory::Update => (stages::is_validated_for_controllers(self.kind()?), false),
             _ => (false, false),
         };
         if !may_change_content && !has_webhooks {
@@ -171,10 +179,10 @@ impl WriteAdmission<'_> {
         let revision = self.state.get(self.key).map_or(0, |stored| stored.revision);
         let (old, mut object) = (self.stored(), record::parse(&record::from_put(put.clone(), revision)));
         let writer = match &old {
-            _ if is_report => Writer::NodeReport,
-            Some(old) if may_change_content && !content(old).eq(content(&object)) => Writer::Controller,
+            _ if is_report => WriteOrigin::NodeReport,
+            Some(old) if may_change_content && !content(old).eq(content(&object)) => WriteOrigin::Controller,
             _ if !has_webhooks => return Ok(put),
-            _ => Writer::Trusted,
+            _ => WriteOrigin::Trusted,
         };
         self.admit(writer, subresource, (&mut object, old.as_ref()), self.cx.seed).await?;
         stages::encode(self.kind()?, &object)
@@ -182,7 +190,7 @@ impl WriteAdmission<'_> {
 
     async fn admit(
         &self,
-        writer: Writer<'_>,
+        writer: WriteOrigin<'_>,
         subresource: &str,
         (object, old): (&mut Value, Option<&Value>),
         seed: u64,

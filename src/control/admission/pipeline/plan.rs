@@ -13,20 +13,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use state::{ApplyError, Command, Key, State};
+use state::{Command, Key, State, StateMachineRejection};
 
-use super::intent::{WriteAdmissionRejection, WriteIntentAuthor, admit_intent};
+use super::intent::{WriteAdmissionRejection, WriteBatchAuthor, admit_intent};
 use super::stages::WriteAdmissionError;
 use crate::admission::AdmissionOperation;
 use crate::budget::{self, MAX_PLAN_BYTES};
-use crate::{Plan, ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 /// The delay before a key whose write was rejected is reconciled again.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The result of admitting a [`Plan`].
+/// The result of admitting a [`ReconcilePlan`].
 #[derive(Debug, Default)]
-pub struct AdmittedReconcilePlan {
+pub struct ReconcilePlanAdmissionResult {
     /// The commands to propose. Each has its own outcome.
     pub commands: Vec<Command>,
     /// Delay after which the key is reconciled again even if nothing changes.
@@ -40,11 +40,11 @@ pub struct AdmittedReconcilePlan {
 /// The plan of a namespaced key is also held to the limits of [`budget`]. A cluster-scoped reconcile, such as that of a
 /// failed node, is never held up by a tenant's limits.
 pub async fn admit_plan(
-    mut plan: Plan,
+    mut plan: ReconcilePlan,
     (controller, key): (&str, &Key),
     state: &State,
     cx: &mut ReconcileContext,
-) -> AdmittedReconcilePlan {
+) -> ReconcilePlanAdmissionResult {
     let mut limits = ReconcilePlanQuotaChecker { state, is_tenant: !key.namespace.is_empty(), projected: None };
     let (mut commands, mut bytes, mut first_rejection) = (Vec::new(), 0, None);
     let mut rejected_resources = BTreeSet::new();
@@ -60,7 +60,7 @@ pub async fn admit_plan(
                 continue;
             }
         }
-        let admitted = admit_intent(intent, WriteIntentAuthor::ControlPlane, state, cx).await;
+        let admitted = admit_intent(intent, WriteBatchAuthor::ControlPlane, state, cx).await;
         match admitted.and_then(|command| limits.check(&command, created.as_ref()).map(|()| command)) {
             Ok(command) if command.ops.is_empty() => {}
             Ok(command) => {
@@ -68,7 +68,7 @@ pub async fn admit_plan(
                 commands.push(command);
             }
             Err(rejection) if cx.rejection.is_none() => {
-                return AdmittedReconcilePlan {
+                return ReconcilePlanAdmissionResult {
                     commands,
                     requeue_after: plan.requeue_after,
                     rejection: Some(rejection),
@@ -86,7 +86,7 @@ pub async fn admit_plan(
         plan.requeue_after = plan.requeue_after.filter(|again| !again.is_zero());
         plan.requeue_after(REJECTED_RETRY_DELAY);
     }
-    AdmittedReconcilePlan { commands, requeue_after: plan.requeue_after, rejection: None }
+    ReconcilePlanAdmissionResult { commands, requeue_after: plan.requeue_after, rejection: None }
 }
 
 /// Checks the commands of one plan against the budgets and ResourceQuotas.
@@ -110,7 +110,7 @@ impl ReconcilePlanQuotaChecker<'_> {
         }
         if created.is_some_and(|key| state.namespace_quotas(&key.namespace).next().is_some()) {
             let outcome = self.projected.get_or_insert_with(|| state.clone()).apply(state.applied(), command).outcome;
-            if let Some(ApplyError::QuotaExceeded(exceeded)) = outcome.rejection {
+            if let Some(StateMachineRejection::QuotaExceeded(exceeded)) = outcome.rejection {
                 return Err(reject(WriteAdmissionError::QuotaExceeded(exceeded)));
             }
         }
@@ -120,7 +120,7 @@ impl ReconcilePlanQuotaChecker<'_> {
 
 /// The result of admitting independent intents.
 #[derive(Debug, Default)]
-pub struct AdmittedWrites {
+pub struct AdmittedCommandsAndRejections {
     /// The commands to propose: those of the admitted intents, and the Warning Events about the others.
     pub commands: Vec<Command>,
     /// The intents that were rejected. Their author should try again after a delay.
@@ -130,14 +130,14 @@ pub struct AdmittedWrites {
 /// Admits the intents of a control loop that has no work queue, such as the scheduler. A rejection is recorded as a
 /// Warning Event of `component` about the object that was to be written.
 pub async fn admit_all(
-    intents: Vec<WriteIntent>,
+    intents: Vec<PreAdmissionWriteBatch>,
     component: &str,
     state: &State,
     cx: &mut ReconcileContext,
-) -> AdmittedWrites {
-    let mut admitted = AdmittedWrites::default();
+) -> AdmittedCommandsAndRejections {
+    let mut admitted = AdmittedCommandsAndRejections::default();
     for intent in intents {
-        match admit_intent(intent, WriteIntentAuthor::ControlPlane, state, cx).await {
+        match admit_intent(intent, WriteBatchAuthor::ControlPlane, state, cx).await {
             Ok(command) if command.ops.is_empty() => {}
             Ok(command) => admitted.commands.push(command),
             Err(rejection) => {
@@ -158,5 +158,5 @@ async fn report(
 ) -> Option<Command> {
     let event = rejection.event(state, source, cx)?;
     // An intent that holds only an Event is never rejected: it becomes empty.
-    admit_intent(event, WriteIntentAuthor::ControlPlane, state, cx).await.ok().filter(|command| !command.ops.is_empty())
+    admit_intent(event, WriteBatchAuthor::ControlPlane, state, cx).await.ok().filter(|command| !command.ops.is_empty())
 }

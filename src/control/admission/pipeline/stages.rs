@@ -3,15 +3,15 @@
 //! **Invariant:** an error that the stored object has as well never blocks the control plane or a kubelet, so objects
 //! that an earlier version accepted can still be scaled, reported on and deleted.
 
-use objects::{FieldError, Kind, RequestingUser, UpdatedSubresource, apply, meta};
+use objects::{FieldError, Kind, RequestingUser, UpdateTargetSubresource, apply, meta};
 use serde_json::Value;
-use state::{PutOp, QuotaExceeded, State};
+use state::{PutObjectOp, QuotaExceeded, State};
 
-use crate::admission::{self, AdmissionDiagnostics, AdmissionError, AdmissionOperation, AdmissionRequest};
+use crate::admission::{self, AdmissionError, AdmissionOperation, AdmissionRequest, AdmissionWarningsAndAnnotations};
 use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::auth::rbac::escalation::{self, RbacEscalationError};
 use crate::auth::rbac::{self, signers};
-use crate::budget::{self, WriteBudgetError};
+use crate::budget::{self, WriteLimitExceededError};
 use crate::object::record::{self, MAX_OBJECT_BYTES};
 
 const MANAGED_FIELDS: &[&str] = &["metadata", "managedFields"];
@@ -33,7 +33,7 @@ pub enum WriteAdmissionError {
     TooLarge,
     /// The write exceeds a budget of its namespace.
     #[error(transparent)]
-    OverBudget(#[from] WriteBudgetError),
+    OverBudget(#[from] WriteLimitExceededError),
     /// The write would exceed a ResourceQuota (403).
     #[error("{}", admission::quota_exceeded_message(.0))]
     QuotaExceeded(QuotaExceeded),
@@ -51,9 +51,9 @@ pub enum WriteAdmissionError {
 }
 
 /// The origin of a write, which decides the built-in stages that apply. Webhooks see the writes of every origin.
-pub enum Writer<'a> {
+pub enum WriteOrigin<'a> {
     /// A request to the API server. All stages apply.
-    Client(ClientWriteContext<'a>),
+    Client(ApiWriteAdmissionContext<'a>),
     /// A controller's new object, or its change to more than metadata and status. An update keeps the defaults that it
     /// was stored with, so an upgrade changes no template, and may change fields that are immutable for clients.
     Controller,
@@ -64,7 +64,7 @@ pub enum Writer<'a> {
 }
 
 /// The parts of an API request that the write path needs in addition to its [`AdmissionRequest`].
-pub struct ClientWriteContext<'a> {
+pub struct ApiWriteAdmissionContext<'a> {
     /// The field manager and subresource to record in `managedFields`. `None` for a deletion, and for a server-side
     /// apply, whose result has up-to-date `managedFields`.
     pub field_manager: Option<(&'a str, &'a str)>,
@@ -81,9 +81,9 @@ pub struct WriteUnderAdmission<'a> {
     /// The write as plugins and webhooks see it. The stages change its object in place.
     pub request: AdmissionRequest<'a>,
     /// The warnings and audit annotations for a client.
-    pub diagnostics: AdmissionDiagnostics,
+    pub diagnostics: AdmissionWarningsAndAnnotations,
     pub(super) state: &'a State,
-    writer: Writer<'a>,
+    writer: WriteOrigin<'a>,
     /// A client's `managedFields` from before admission, which cannot change them.
     managed_fields: Option<Value>,
     /// The object as it was before a webhook changed it.
@@ -92,8 +92,8 @@ pub struct WriteUnderAdmission<'a> {
 
 impl<'a> WriteUnderAdmission<'a> {
     /// Starts a write that is admitted against `state`.
-    pub fn new(request: AdmissionRequest<'a>, writer: Writer<'a>, state: &'a State) -> Self {
-        let diagnostics = AdmissionDiagnostics::default();
+    pub fn new(request: AdmissionRequest<'a>, writer: WriteOrigin<'a>, state: &'a State) -> Self {
+        let diagnostics = AdmissionWarningsAndAnnotations::default();
         Self { request, diagnostics, state, writer, managed_fields: None, before_webhooks: None }
     }
 
@@ -104,10 +104,10 @@ impl<'a> WriteUnderAdmission<'a> {
         let object = &mut *self.request.object;
         match &self.writer {
             _ if operation == AdmissionOperation::Delete => return Ok(()),
-            Writer::NodeReport | Writer::Trusted => return Ok(()),
-            Writer::Controller if old.is_some() => {}
-            Writer::Controller => kind.default(object),
-            Writer::Client(client) => {
+            WriteOrigin::NodeReport | WriteOrigin::Trusted => return Ok(()),
+            WriteOrigin::Controller if old.is_some() => {}
+            WriteOrigin::Controller => kind.default(object),
+            WriteOrigin::Client(client) => {
                 kind.default(object);
                 if let Some(old) = old {
                     let sent = meta::remove(object, MANAGED_FIELDS);
@@ -151,7 +151,7 @@ impl<'a> WriteUnderAdmission<'a> {
         let (kind, old, now, target) = (self.request.kind, self.request.old, self.request.now, self.target());
         let (object, user) = (&mut *self.request.object, self.request.user);
         match (&self.writer, old, &self.before_webhooks) {
-            (Writer::Client(client), None, _) => {
+            (WriteOrigin::Client(client), None, _) => {
                 kind.default(object);
                 meta::init_system_fields(object, &client.uid, now);
                 kind.prepare_create(object);
@@ -159,16 +159,16 @@ impl<'a> WriteUnderAdmission<'a> {
                 kind.record_requester(object, &RequestingUser { name, uid, groups, extra });
                 set_managed_fields(object, self.managed_fields.take());
             }
-            (Writer::Client(_), Some(old), before_webhooks) => {
+            (WriteOrigin::Client(_), Some(old), before_webhooks) => {
                 kind.default(object);
                 // Admission may have changed the spec, so compute the generation from the final object.
-                if target == UpdatedSubresource::Main || before_webhooks.is_some() {
+                if target == UpdateTargetSubresource::Main || before_webhooks.is_some() {
                     kind.prepare_update(object, old, target);
                     set_managed_fields(object, self.managed_fields.take());
                 }
                 apply::preserve_timestamps_if_unchanged(Some(old), object);
             }
-            (Writer::Controller, None, _) => {
+            (WriteOrigin::Controller, None, _) => {
                 kind.default(object);
                 kind.prepare_create(object);
             }
@@ -192,19 +192,19 @@ impl<'a> WriteUnderAdmission<'a> {
             errors
         };
         let mut errors = match (&self.writer, self.request.old) {
-            (Writer::Client(_), Some(old)) => kind.validate_update(object, old, target),
-            (Writer::Trusted, _) => Vec::new(),
-            (Writer::Controller, _) if !is_validated_for_controllers(kind) => Vec::new(),
+            (WriteOrigin::Client(_), Some(old)) => kind.validate_update(object, old, target),
+            (WriteOrigin::Trusted, _) => Vec::new(),
+            (WriteOrigin::Controller, _) if !is_validated_for_controllers(kind) => Vec::new(),
             // A controller may move an invalid item to another index of its list.
-            (Writer::Controller, Some(old)) => {
+            (WriteOrigin::Controller, Some(old)) => {
                 without_stored(kind.validate(object, None), old, is_same_but_for_indexes)
             }
-            (Writer::NodeReport, Some(old)) if target == UpdatedSubresource::Status => {
+            (WriteOrigin::NodeReport, Some(old)) if target == UpdateTargetSubresource::Status => {
                 without_stored(kind.validate_update(object, old, target), old, FieldError::eq)
             }
             _ => kind.validate(object, None),
         };
-        if let (Writer::Trusted | Writer::Controller, Some(before)) = (&self.writer, &self.before_webhooks)
+        if let (WriteOrigin::Trusted | WriteOrigin::Controller, Some(before)) = (&self.writer, &self.before_webhooks)
             && self.request.old.is_some()
         {
             errors.extend(without_stored(kind.validate_update(object, before, target), before, FieldError::eq));
@@ -215,7 +215,9 @@ impl<'a> WriteUnderAdmission<'a> {
     /// Checks that a client grants no permissions that it lacks, and that it may approve or sign for the signer of a
     /// CertificateSigningRequest.
     fn authorize_content(&self) -> Result<(), WriteAdmissionError> {
-        let Writer::Client(ClientWriteContext { authorizer, url_name, .. }) = &self.writer else { return Ok(()) };
+        let WriteOrigin::Client(ApiWriteAdmissionContext { authorizer, url_name, .. }) = &self.writer else {
+            return Ok(());
+        };
         let AdmissionRequest { kind, subresource, user, old, .. } = self.request;
         let object = &*self.request.object;
         if kind.group == rbac::GROUP {
@@ -240,12 +242,12 @@ impl<'a> WriteUnderAdmission<'a> {
     /// Runs the validating plugins, and collects their warnings and audit annotations for a client.
     pub(crate) fn run_validating_plugins(&mut self) -> Result<(), WriteAdmissionError> {
         match self.writer {
-            Writer::Trusted => return Ok(()),
-            Writer::Client(_) => self.diagnostics = admission::diagnostics(&self.request, self.state),
-            Writer::Controller | Writer::NodeReport => {}
+            WriteOrigin::Trusted => return Ok(()),
+            WriteOrigin::Client(_) => self.diagnostics = admission::diagnostics(&self.request, self.state),
+            WriteOrigin::Controller | WriteOrigin::NodeReport => {}
         }
         let Err(denied) = admission::validate(&self.request, self.state) else { return Ok(()) };
-        if let (Writer::Controller, Some(old)) = (&self.writer, self.request.old) {
+        if let (WriteOrigin::Controller, Some(old)) = (&self.writer, self.request.old) {
             let unchanged = AdmissionRequest { object: &mut old.clone(), ..self.request };
             if admission::validate(&unchanged, self.state).is_err_and(|stored| stored == denied) {
                 return Ok(());
@@ -255,14 +257,14 @@ impl<'a> WriteUnderAdmission<'a> {
     }
 
     /// Returns the part of the object that a write to the request's subresource may change.
-    fn target(&self) -> UpdatedSubresource {
+    fn target(&self) -> UpdateTargetSubresource {
         match self.request.subresource {
-            "status" => UpdatedSubresource::Status,
-            "scale" => UpdatedSubresource::Scale,
-            "approval" => UpdatedSubresource::Approval,
-            "ephemeralcontainers" => UpdatedSubresource::EphemeralContainers,
-            "resize" => UpdatedSubresource::Resize,
-            _ => UpdatedSubresource::Main,
+            "status" => UpdateTargetSubresource::Status,
+            "scale" => UpdateTargetSubresource::Scale,
+            "approval" => UpdateTargetSubresource::Approval,
+            "ephemeralcontainers" => UpdateTargetSubresource::EphemeralContainers,
+            "resize" => UpdateTargetSubresource::Resize,
+            _ => UpdateTargetSubresource::Main,
         }
     }
 }
@@ -292,15 +294,15 @@ fn set_managed_fields(object: &mut Value, managed: Option<Value>) {
 ///
 /// # Errors
 /// [`WriteAdmissionError::Invalid`] if the object has no name or namespace, or is nested too deeply.
-pub fn encode(kind: &Kind, object: &Value) -> Result<PutOp, WriteAdmissionError> {
+pub fn encode(kind: &Kind, object: &Value) -> Result<PutObjectOp, WriteAdmissionError> {
     record::put(kind, object).map_err(|error| WriteAdmissionError::Invalid(vec![error]))
 }
 
-/// Checks the object of a client or kubelet against the size limit. Controllers get some headroom; see [`budget`].
+/// Rejects a client's or kubelet's object that exceeds the size limit. Controllers have a higher limit in [`budget`].
 ///
 /// # Errors
 /// [`WriteAdmissionError::TooLarge`] if the object exceeds the limit.
-pub fn check_size(put: &PutOp) -> Result<(), WriteAdmissionError> {
+pub fn check_size(put: &PutObjectOp) -> Result<(), WriteAdmissionError> {
     if put.body.len() + put.managed_fields.len() > MAX_OBJECT_BYTES {
         Err(WriteAdmissionError::TooLarge)
     } else {
@@ -313,7 +315,7 @@ pub fn check_size(put: &PutOp) -> Result<(), WriteAdmissionError> {
 ///
 /// # Errors
 /// [`WriteAdmissionError::OverBudget`] or [`WriteAdmissionError::QuotaExceeded`].
-pub fn check_quota(state: &State, put: &PutOp) -> Result<(), WriteAdmissionError> {
+pub fn check_quota(state: &State, put: &PutObjectOp) -> Result<(), WriteAdmissionError> {
     budget::check_share(state, put)?;
     state
         .exceeded_quota(&put.key, &put.header)

@@ -7,13 +7,13 @@ use serde_json::json;
 use state::Key;
 
 use super::*;
-use crate::harness::{ControlHarness, deployment, named, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::object::write;
 use crate::test_webhooks::FakePodAdmissionWebhooks;
-use crate::{Plan, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcilePlan};
 
-fn with_webhooks() -> ControlHarness {
-    let mut world = ControlHarness::new();
+fn with_webhooks() -> ControllerTestHarness {
+    let mut world = ControllerTestHarness::new();
     world.settings.webhooks = FakePodAdmissionWebhooks { waits: false }.settings().webhooks;
     world
 }
@@ -46,10 +46,10 @@ fn a_denied_pod_becomes_a_condition_and_an_event_and_is_retried() {
 
 #[test]
 fn a_rejection_that_its_controller_ignores_is_reported_by_the_write_path() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let key = world.create("", "configmaps", json!({"metadata": {"name": "owner", "namespace": "default"}}));
     let mut admit = |rejection| {
-        let (mut plan, mut cx) = (Plan::default(), crate::ReconcileContext { rejection, ..world.cx() });
+        let (mut plan, mut cx) = (ReconcilePlan::default(), crate::ReconcileContext { rejection, ..world.cx() });
         for name in ["first", "Not A Name", "skipped"] {
             plan.create(("", "serviceaccounts"), json!({"metadata": {"name": name, "namespace": "default"}}), &mut cx);
         }
@@ -67,13 +67,13 @@ fn a_rejection_that_its_controller_ignores_is_reported_by_the_write_path() {
 
 #[test]
 fn a_stored_invalid_object_can_be_scaled_reported_on_and_deleted() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let mut invalid = with(deployment("old", 1), "spec.minReadySeconds", (-1).into());
     invalid["metadata"]["finalizers"] = json!(["example.com/first", "not a finalizer"]);
     let (key, cx) = (world.create("apps", "deployments", invalid), world.cx());
     let (current, stored) = (world.state.get(&key).expect("stored").clone(), world.object(&key));
     let set = |path, value: i32| with(stored.clone(), path, value.into());
-    let admit = |intent: Option<WriteIntent>| world.admit(intent.expect("a change"));
+    let admit = |intent: Option<PreAdmissionWriteBatch>| world.admit(intent.expect("a change"));
     for intent in [
         write::update_spec(&key, &current, &mut set("spec.replicas", 2), &cx),
         write::update_status(&key, &current, &set("status.replicas", 1), &cx),
@@ -88,7 +88,7 @@ fn a_stored_invalid_object_can_be_scaled_reported_on_and_deleted() {
 
 #[test]
 fn a_node_with_full_annotations_is_still_marked_unreachable() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let mut full = crate::harness::node("full");
     full["metadata"]["annotations"] = json!({"a": "x".repeat(256 * 1024 - 1)});
     let key = world.create("", "nodes", full);
@@ -109,7 +109,7 @@ fn a_loop_without_a_queue_gets_an_event_about_the_rejected_object() {
 
 #[test]
 fn nothing_waits_unless_a_webhook_matches() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     world.settings.webhooks = FakePodAdmissionWebhooks { waits: true }.settings().webhooks;
     let mut cx = world.cx();
     let service = write::create(("", "services"), named("web", json!({"ports": [{"port": 80}]})), &mut cx);

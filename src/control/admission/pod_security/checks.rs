@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use objects::{meta, names};
 use serde_json::Value;
 
-use super::policy::{PodSecurityLevel, PodSecurityStandard};
+use super::policy::{PodSecurityLevel, PodSecurityLevelAndVersion};
 
 /// The metadata and spec of a pod or pod template, as the Pod Security checks read them.
 #[derive(Clone, Copy)]
@@ -76,8 +76,8 @@ const WINDOWS_EXEMPT_SINCE: u32 = 25;
 const USER_NAMESPACES_RELAXED_SINCE: u32 = 35;
 
 /// Returns a pod's violations of a Pod Security Standard.
-pub fn violations(standard: PodSecurityStandard, pod: PodSecurityCheckInput<'_>) -> Vec<PodSecurityViolation> {
-    let PodSecurityStandard { level, minor } = standard;
+pub fn violations(standard: PodSecurityLevelAndVersion, pod: PodSecurityCheckInput<'_>) -> Vec<PodSecurityViolation> {
+    let PodSecurityLevelAndVersion { level, minor } = standard;
     let minor = minor.unwrap_or(u32::MAX);
     let applies = |check: &&PodSecurityCheck| {
         let replaced = level == PodSecurityLevel::Restricted && check.replaced_from.is_some_and(|from| from <= minor);

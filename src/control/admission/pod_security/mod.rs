@@ -24,8 +24,8 @@ use serde_json::Value;
 use state::{Key, State};
 
 use self::checks::{PodSecurityCheckInput, PodSecurityViolation, violations};
-use self::policy::{NamespacePodSecurity, PodSecurityLevel, PodSecurityStandard};
-use super::{AdmissionDiagnostics, AdmissionError, AdmissionOperation, AdmissionRequest};
+use self::policy::{NamespacePodSecurityModes, PodSecurityLevel, PodSecurityLevelAndVersion};
+use super::{AdmissionError, AdmissionOperation, AdmissionRequest, AdmissionWarningsAndAnnotations};
 use crate::object::record;
 
 /// Maximum number of existing pods that are checked when a namespace tightens its enforce level.
@@ -70,25 +70,25 @@ pub(super) fn enforce(request: &AdmissionRequest<'_>, state: &State) -> Result<(
 }
 
 /// Returns the Pod Security warnings and audit annotations for a write of a pod, a pod template or a Namespace.
-pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionDiagnostics {
+pub(super) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionWarningsAndAnnotations {
     let (group, resource) = request.kind.resource();
     let object = &*request.object;
     if (group, resource) == ("", "pods") {
         return pod_diagnostics(request, PodSecurityCheckInput::from_object(object), true, state);
     }
     if !request.subresource.is_empty() || request.operation == AdmissionOperation::Delete {
-        return AdmissionDiagnostics::default();
+        return AdmissionWarningsAndAnnotations::default();
     }
     if let (("", "namespaces"), Some(old)) = ((group, resource), request.old) {
-        return AdmissionDiagnostics {
+        return AdmissionWarningsAndAnnotations {
             warnings: existing_pod_warnings(old, object, state),
-            ..AdmissionDiagnostics::default()
+            ..AdmissionWarningsAndAnnotations::default()
         };
     }
     let template = TEMPLATES.iter().find(|(kind, _)| *kind == (group, resource));
     match template.and_then(|(_, path)| meta::at(object, path)) {
         Some(template) => pod_diagnostics(request, PodSecurityCheckInput::from_object(template), false, state),
-        None => AdmissionDiagnostics::default(),
+        None => AdmissionWarningsAndAnnotations::default(),
     }
 }
 
@@ -97,9 +97,9 @@ fn pod_diagnostics(
     pod: PodSecurityCheckInput<'_>,
     enforced: bool,
     state: &State,
-) -> AdmissionDiagnostics {
+) -> AdmissionWarningsAndAnnotations {
     let (policy, errors) = policy_for_namespace(meta::namespace(request.object), state);
-    let mut result = AdmissionDiagnostics::default();
+    let mut result = AdmissionWarningsAndAnnotations::default();
     if (policy.is_fully_privileged() && errors.is_empty()) || (enforced && !is_significant_change(request)) {
         return result;
     }
@@ -119,22 +119,22 @@ fn pod_diagnostics(
 
 /// Describes a pod's violations of a standard, such as `PodSecurity "baseline:latest": host namespaces
 /// (hostNetwork=true)`. Returns `None` if there are none.
-fn describe_violations(standard: PodSecurityStandard, pod: PodSecurityCheckInput<'_>) -> Option<String> {
+fn describe_violations(standard: PodSecurityLevelAndVersion, pod: PodSecurityCheckInput<'_>) -> Option<String> {
     let found = violations(standard, pod);
     let messages: Vec<String> =
         found.iter().map(|PodSecurityViolation { reason, detail }| format!("{reason} ({detail})")).collect();
     (!messages.is_empty()).then(|| format!("PodSecurity \"{standard}\": {}", messages.join(", ")))
 }
 
-fn policy_from_object(namespace: &Value) -> (NamespacePodSecurity, Vec<FieldError>) {
-    NamespacePodSecurity::from_labels(|label| {
+fn policy_from_object(namespace: &Value) -> (NamespacePodSecurityModes, Vec<FieldError>) {
+    NamespacePodSecurityModes::from_labels(|label| {
         meta::at(namespace, &["metadata", "labels", label]).and_then(Value::as_str)
     })
 }
 
-fn policy_for_namespace(namespace: &str, state: &State) -> (NamespacePodSecurity, Vec<FieldError>) {
+fn policy_for_namespace(namespace: &str, state: &State) -> (NamespacePodSecurityModes, Vec<FieldError>) {
     let namespace = state.get(&Key::namespace(namespace));
-    NamespacePodSecurity::from_labels(|label| namespace.and_then(|namespace| namespace.header.labels.get(label)))
+    NamespacePodSecurityModes::from_labels(|label| namespace.and_then(|namespace| namespace.header.labels.get(label)))
 }
 
 /// Returns whether a pod is new, or has an update that requires a new Pod Security check.

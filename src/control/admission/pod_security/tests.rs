@@ -1,12 +1,14 @@
 //! Tests of Pod Security admission. The expected messages are those of Kubernetes 1.34.
 
-use objects::{Kinds, patch};
+use objects::{ServedKindSet, patch};
 use serde_json::{Value, json};
 
-use super::super::{AdmissionDiagnostics, AdmissionError, AdmissionOperation, AdmissionRequest, diagnostics, validate};
+use super::super::{
+    AdmissionError, AdmissionOperation, AdmissionRequest, AdmissionWarningsAndAnnotations, diagnostics, validate,
+};
 use super::*;
 use crate::auth::authorizer::UserIdentity;
-use crate::harness::{ControlHarness, deployment};
+use crate::harness::{ControllerTestHarness, deployment};
 use crate::object::json as read;
 
 const PLAIN: &str = r#"allowPrivilegeEscalation != false (container "app" must set securityContext.allowPrivilegeEscalation=false), unrestricted capabilities (container "app" must set securityContext.capabilities.drop=["ALL"]), runAsNonRoot != true (pod or container "app" must set securityContext.runAsNonRoot=true), seccompProfile (pod or container "app" must set securityContext.seccompProfile.type to "RuntimeDefault" or "Localhost")"#;
@@ -32,7 +34,7 @@ fn restricted_container() -> Value {
 fn each_standard_reports_its_violations() {
     let standard = |text: &'static str| {
         let (level, version) = text.split_once(':').expect("two parts");
-        NamespacePodSecurity::from_labels(|label| Some(if label.ends_with("version") { version } else { level }))
+        NamespacePodSecurityModes::from_labels(|label| Some(if label.ends_with("version") { version } else { level }))
             .0
             .enforce
     };
@@ -152,13 +154,13 @@ fn shop(labels: &[(&str, &str)]) -> Value {
 
 /// Runs validating admission on one write, and returns its result and diagnostics.
 fn admit(
-    world: &ControlHarness,
+    world: &ControllerTestHarness,
     (group, resource, subresource): (&str, &str, &str),
     mut object: Value,
     old: Option<&Value>,
-) -> (Result<(), AdmissionError>, AdmissionDiagnostics) {
+) -> (Result<(), AdmissionError>, AdmissionWarningsAndAnnotations) {
     let request = AdmissionRequest {
-        kind: Kinds::builtin().by_resource(group, resource).expect("a kind"),
+        kind: ServedKindSet::builtin().by_resource(group, resource).expect("a kind"),
         subresource,
         operation: if old.is_some() { AdmissionOperation::Update } else { AdmissionOperation::Create },
         object: &mut object,
@@ -173,7 +175,7 @@ fn admit(
 
 #[test]
 fn pods_are_rejected_and_templates_get_warnings() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     world.create("", "namespaces", shop(&[("enforce", "baseline"), ("audit", "restricted"), ("warn", "restricted")]));
     let pods = ("", "pods", "");
     let message = |level: &str, what: &str| format!("PodSecurity \"{level}:latest\": {what}");
@@ -184,7 +186,7 @@ fn pods_are_rejected_and_templates_get_warnings() {
 
     let plain = pod(json!({}), json!({}));
     let would = format!("would violate {}", message("restricted", PLAIN));
-    let reported = AdmissionDiagnostics {
+    let reported = AdmissionWarningsAndAnnotations {
         warnings: vec![would.clone()],
         audit_annotations: vec![
             ("pod-security.kubernetes.io/enforce-policy", "baseline:latest".into()),
@@ -195,7 +197,7 @@ fn pods_are_rejected_and_templates_get_warnings() {
     // An existing pod is checked again only after a significant change.
     let mut labelled = host.clone();
     labelled["metadata"]["labels"] = json!({"a": "b"});
-    assert_eq!(admit(&world, pods, labelled, Some(&host)), (Ok(()), AdmissionDiagnostics::default()));
+    assert_eq!(admit(&world, pods, labelled, Some(&host)), (Ok(()), AdmissionWarningsAndAnnotations::default()));
     let mut another = host.clone();
     another["spec"]["containers"][0]["image"] = "i:2".into();
     assert!(admit(&world, pods, another, Some(&host)).0.is_err());
@@ -215,14 +217,14 @@ fn pods_are_rejected_and_templates_get_warnings() {
         assert_eq!((allowed, reported.warnings), (Ok(()), vec![would.clone()]), "{resource}");
         assert_eq!(
             admit(&world, (group, resource, "scale"), object.clone(), Some(&object)).1,
-            AdmissionDiagnostics::default()
+            AdmissionWarningsAndAnnotations::default()
         );
     }
 }
 
 #[test]
 fn pods_of_controllers_are_rejected_with_a_condition() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     world.create("", "namespaces", shop(&[("enforce", "baseline")]));
     let mut object = deployment("web", 2);
     object["metadata"]["namespace"] = "shop".into();
@@ -238,7 +240,7 @@ fn pods_of_controllers_are_rejected_with_a_condition() {
 
 #[test]
 fn namespace_labels_are_validated_and_violating_pods_reported() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     let namespaces = ("", "namespaces", "");
     let wrong = shop(&[("enforce", "strict")]);
     assert!(
@@ -284,7 +286,8 @@ fn namespace_labels_are_validated_and_violating_pods_reported() {
 fn a_localhost_profile_named_unconfined_is_forbidden() {
     for level in [PodSecurityLevel::Baseline, PodSecurityLevel::Restricted] {
         let is_allowed = |pod: &Value| {
-            violations(PodSecurityStandard { level, minor: None }, PodSecurityCheckInput::from_object(pod)).is_empty()
+            violations(PodSecurityLevelAndVersion { level, minor: None }, PodSecurityCheckInput::from_object(pod))
+                .is_empty()
         };
         for (name, expected) in [("unconfined", false), (":ns:unconfined", false), ("profiles/web", true)] {
             for field in ["appArmorProfile", "seccompProfile"] {

@@ -2,8 +2,8 @@
 //!
 //! These are the user-facing defaults: discovery, self reviews, `admin`, `edit`, `view`, monitoring and auth
 //! delegation. Kubernetes' roles for controllers, the scheduler, proxies and nodes are omitted, because hactl's
-//! components do not use the API and nodes are authorized in [`crate::auth::authorizer`]. Removed API groups such as `extensions`
-//! are omitted too.
+//! components do not use the API and nodes are authorized in [`crate::auth::authorizer`]. Removed API groups such as
+//! `extensions` are omitted too.
 //!
 //! As in Kubernetes, reconciliation restores missing rules, subjects and labels and keeps additions, unless the
 //! object's `autoupdate` annotation is `false`.

@@ -53,7 +53,7 @@ pub struct RbacIndex {
     defaults_stored: bool,
     roles: OrdMap<Key, Arc<[RbacPolicyRule]>>,
     bindings: OrdMap<Key, Arc<IndexedRoleBinding>>,
-    by_subject: OrdMap<RbacSubjectBindingKey, SubjectRoleBinding>,
+    by_subject: OrdMap<RbacSubjectBindingKey, RoleBindingOfSubject>,
 }
 
 /// The index key of a binding for one subject, ordered by subject, namespace (empty for cluster-wide) and binding name.
@@ -81,7 +81,7 @@ struct IndexedRoleBinding {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct SubjectRoleBinding {
+struct RoleBindingOfSubject {
     binding: Arc<IndexedRoleBinding>,
     /// The subject as the binding names it, for use in messages.
     subject_name: String,
@@ -90,7 +90,7 @@ struct SubjectRoleBinding {
 /// The parsed fields of an RBAC object: `rules` for a role, `roleRef` and `subjects` for a binding.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct RbacObjectFields {
+struct ParsedRoleOrBinding {
     rules: Vec<RbacPolicyRule>,
     role_ref: RoleRef,
     subjects: Vec<RoleBindingSubject>,
@@ -177,7 +177,7 @@ impl RbacIndex {
         }
     }
 
-    fn put(&mut self, key: &Key, body: RbacObjectFields) {
+    fn put(&mut self, key: &Key, body: ParsedRoleOrBinding) {
         self.remove(key);
         if matches!(key.resource.as_str(), ROLES | CLUSTER_ROLES) {
             self.roles.insert(key.clone(), body.rules.into());
@@ -191,7 +191,7 @@ impl RbacIndex {
             // If a binding lists the same subject twice, the first entry is used.
             self.by_subject
                 .entry(subject_key.clone())
-                .or_insert_with(|| SubjectRoleBinding { binding: binding.clone(), subject_name });
+                .or_insert_with(|| RoleBindingOfSubject { binding: binding.clone(), subject_name });
         }
         self.bindings.insert(key.clone(), binding);
     }
@@ -236,12 +236,13 @@ impl RbacIndex {
         (rules, missing)
     }
 
-    /// Returns the user's first binding of each role. Many small bindings of one large role must not multiply its rules.
+    /// Returns the user's first binding of each role. Many small bindings of one large role must not multiply its
+    /// rules.
     fn once_per_role<'a>(
         &'a self,
         user: &'a UserIdentity,
         namespace: &'a str,
-    ) -> impl Iterator<Item = &'a SubjectRoleBinding> {
+    ) -> impl Iterator<Item = &'a RoleBindingOfSubject> {
         let mut seen = BTreeSet::new();
         self.bindings_for_user(user, namespace)
             .filter(move |bound| bound.binding.role_key.as_ref().is_none_or(|role| seen.insert(role)))
@@ -289,7 +290,7 @@ impl RbacIndex {
         &'a self,
         user: &'a UserIdentity,
         namespace: &'a str,
-    ) -> impl Iterator<Item = &'a SubjectRoleBinding> {
+    ) -> impl Iterator<Item = &'a RoleBindingOfSubject> {
         let scopes = ["", namespace].into_iter().take(if namespace.is_empty() { 1 } else { 2 });
         scopes.flat_map(move |scope| {
             let groups = user.groups.iter().cloned().map(RbacSubject::Group);
@@ -298,7 +299,11 @@ impl RbacIndex {
         })
     }
 
-    fn bindings_for_subject(&self, subject: RbacSubject, namespace: &str) -> impl Iterator<Item = &SubjectRoleBinding> {
+    fn bindings_for_subject(
+        &self,
+        subject: RbacSubject,
+        namespace: &str,
+    ) -> impl Iterator<Item = &RoleBindingOfSubject> {
         let from = RbacSubjectBindingKey { subject, namespace: namespace.to_owned(), binding: String::new() };
         self.by_subject
             .range(from.clone()..)
@@ -345,7 +350,7 @@ impl RoleBindingSubject {
     }
 }
 
-impl std::fmt::Display for SubjectRoleBinding {
+impl std::fmt::Display for RoleBindingOfSubject {
     /// Formats the binding as `ClusterRoleBinding "x" of ClusterRole "y" to User "z"`.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let IndexedRoleBinding { key, role, .. } = &*self.binding;
@@ -387,7 +392,7 @@ pub enum RoleLookupError {
 mod tests {
     use proptest::prelude::*;
     use serde_json::json;
-    use state::{CommandOp, CompactHistoryOp, op, visits};
+    use state::{CompactHistoryOp, StoreTransactionOp, op, visits};
 
     use super::*;
     use crate::auth::rbac::testing::{apply, binding, parse_attributes, put, remove, role};
@@ -587,9 +592,9 @@ mod tests {
         let mut follower = index.clone();
         apply(
             &mut state,
-            CommandOp::put(state::PutOp {
+            StoreTransactionOp::put(state::PutObjectOp {
                 key: Key::node("n"),
-                header: state::RecordHeader::default(),
+                header: state::StoredObjectIndexedMetadata::default(),
                 ..Default::default()
             }),
         );
@@ -666,7 +671,7 @@ mod tests {
                     RbacTestStep::Default(false) => remove(&mut state, "clusterroles/edit"),
                     RbacTestStep::Compact => {
                         let revision = state.revision();
-                        apply(&mut state, CommandOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) });
+                        apply(&mut state, StoreTransactionOp { kind: Some(op::OpKind::Compact(CompactHistoryOp { revision })) });
                     }
                     RbacTestStep::Follow => {
                         index.update(&state);

@@ -42,14 +42,14 @@ pub fn sufficient_permissions(verb: &str, signer: &str) -> Vec<AuthorizationAttr
 
 #[cfg(test)]
 mod tests {
-    use objects::Kinds;
+    use objects::ServedKindSet;
     use serde_json::json;
 
     use super::*;
 
     #[test]
     fn approval_and_signing_need_a_signer_verb() {
-        let kind = |group: &str, plural: &str| Kinds::builtin().by_resource(group, plural).expect("a kind");
+        let kind = |group: &str, plural: &str| ServedKindSet::builtin().by_resource(group, plural).expect("a kind");
         let csr = kind(GROUP, "certificatesigningrequests");
         let old = json!({"status": {"conditions": [{"type": "Approved"}]}});
         let signed = json!({"status": {"certificate": "eA==", "conditions": [{"type": "Approved"}]}});

@@ -2,7 +2,7 @@
 
 use objects::selector::FieldSelector;
 use serde_json::{Value, json};
-use state::{Command, CommandOp, Key, PutOp, RaftEntryId, RecordHeader, State};
+use state::{Command, Key, PutObjectOp, RaftEntryId, State, StoreTransactionOp, StoredObjectIndexedMetadata};
 
 use super::{CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, GROUP, ROLE_BINDINGS, ROLES};
 use crate::auth::authorizer::AuthorizationAttributes;
@@ -39,9 +39,12 @@ pub fn key(path: &str) -> Key {
 pub fn put(state: &mut State, path: &str, mut object: Value) {
     let key = key(path);
     if !key.namespace.is_empty() && state.get(&Key::namespace(key.namespace.as_str())).is_none() {
-        let header = RecordHeader { uid: format!("uid of {}", key.namespace), ..RecordHeader::default() };
-        let namespace = PutOp { key: Key::namespace(key.namespace.as_str()), header, ..PutOp::default() };
-        apply(state, CommandOp::put(namespace));
+        let header = StoredObjectIndexedMetadata {
+            uid: format!("uid of {}", key.namespace),
+            ..StoredObjectIndexedMetadata::default()
+        };
+        let namespace = PutObjectOp { key: Key::namespace(key.namespace.as_str()), header, ..PutObjectOp::default() };
+        apply(state, StoreTransactionOp::put(namespace));
     }
     let kind = match key.resource.as_str() {
         ROLES => "Role",
@@ -66,16 +69,20 @@ pub fn put(state: &mut State, path: &str, mut object: Value) {
     let rest: String =
         object.as_object().expect("one").iter().map(|(name, value)| format!(",\"{name}\":{value}")).collect();
     let body = format!("{head},{}{rest}}}", &metadata.to_string()[1..]);
-    let header = RecordHeader { uid: format!("uid of {path}"), labels, ..RecordHeader::default() };
+    let header =
+        StoredObjectIndexedMetadata { uid: format!("uid of {path}"), labels, ..StoredObjectIndexedMetadata::default() };
     let split = u32::try_from(head.len()).expect("short");
-    apply(state, CommandOp::put(PutOp { key, header, body: body.into(), split, ..PutOp::default() }));
+    apply(
+        state,
+        StoreTransactionOp::put(PutObjectOp { key, header, body: body.into(), split, ..PutObjectOp::default() }),
+    );
 }
 
 pub fn remove(state: &mut State, path: &str) {
-    apply(state, CommandOp::delete(key(path)));
+    apply(state, StoreTransactionOp::delete(key(path)));
 }
 
-pub fn apply(state: &mut State, op: CommandOp) {
+pub fn apply(state: &mut State, op: StoreTransactionOp) {
     let entry = RaftEntryId { term: 1, index: state.applied().index + 1 };
     let applied = state.apply(entry, &Command { ops: vec![op], ..Command::default() });
     assert_eq!(applied.outcome.rejection, None);

@@ -8,18 +8,18 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Toleration};
-use objects::typed::{self, DecodeError, Rounding, Typed};
-use state::{ChangeEvent, Key, Record, State};
+use objects::typed::{self, DecodeError, PercentRoundingDirection, TypedApiObject};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use super::history::{REVISION_HASH_LABEL, REVISIONS};
-use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadReconcileState};
+use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{query, record};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
-type DaemonSetSync<'a> = WorkloadReconcileState<'a, DaemonSet>;
+type DaemonSetSync<'a> = WorkloadReconciler<'a, DaemonSet>;
 
 const DAEMON_SETS: (&str, &str) = ("apps", "daemonsets");
 const MAX_RECREATE_DELAY_MS: i64 = 120_000;
@@ -42,7 +42,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, DAEMON_SETS.0, DAEMON_SETS.1),
 };
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     match event.key.resource.as_str() {
         "nodes" if query::changes(event, |node| (&node.header.labels, NodeHeader::new(node).taints_json())) => {
             keys_of(state, DAEMON_SETS.0, DAEMON_SETS.1)
@@ -74,8 +74,8 @@ impl DaemonSetTargetNode<'_> {
 }
 
 /// Returns the DaemonSet's template with the revision label and the tolerations that all its pods get.
-fn template(set: &DaemonSetSync<'_>, hash: &str) -> Result<Typed<PodTemplateSpec>, DecodeError> {
-    let mut template = Typed::<PodTemplateSpec>::decode(set.raw_template().clone())?;
+fn template(set: &DaemonSetSync<'_>, hash: &str) -> Result<TypedApiObject<PodTemplateSpec>, DecodeError> {
+    let mut template = TypedApiObject::<PodTemplateSpec>::decode(set.raw_template().clone())?;
     workload::set_label(template.edit().metadata.get_or_insert_default(), REVISION_HASH_LABEL, hash);
     let spec = template.edit().spec.get_or_insert_default();
     let of_host = (spec.host_network == Some(true)).then_some(("network-unavailable", "NoSchedule"));
@@ -97,9 +97,9 @@ fn node_of(pod: &Record) -> Result<String, DecodeError> {
     Ok(spec.as_ref().and_then(placement::named_node).unwrap_or_default().to_owned())
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let set = DaemonSetSync::read(state, key, "daemonset-controller", cx)?;
-    let Some(mut set) = set.filter(WorkloadReconcileState::is_alive) else { return Ok(Plan::default()) };
+    let Some(mut set) = set.filter(WorkloadReconciler::is_alive) else { return Ok(ReconcilePlan::default()) };
     let Some(history) = set.sync_revisions(|status| &mut status.collision_count)? else { return Ok(set.plan) };
     let hash = history.newest.hash();
     let (template, mut pods) = (template(&set, hash)?, set.claim(PODS, |_| true)?);
@@ -141,7 +141,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 }
 
 /// Creates a pod for each of the nodes, until one is rejected or the plan is full.
-fn create_pods(set: &mut DaemonSetSync<'_>, template: &Typed<PodTemplateSpec>, nodes: &[&str]) {
+fn create_pods(set: &mut DaemonSetSync<'_>, template: &TypedApiObject<PodTemplateSpec>, nodes: &[&str]) {
     let (template, name_prefix) = (template.to_json(), format!("{}-", set.key.name));
     for node in nodes {
         let pin = |pod: &mut Pod| {
@@ -186,8 +186,9 @@ fn rolling_update<'a>(set: &mut DaemonSetSync<'_>, targets: &[DaemonSetTargetNod
     let strategy = set.spec().update_strategy.clone().unwrap_or_default();
     let (is_rolling, limits) =
         (strategy.type_.as_deref() != Some("OnDelete"), strategy.rolling_update.unwrap_or_default());
-    let [surge, unavailable] = [limits.max_surge, limits.max_unavailable]
-        .map(|limit| workload::resolve_int_or_percent(limit.as_ref(), targets.len() as i64, Rounding::Up) as usize);
+    let [surge, unavailable] = [limits.max_surge, limits.max_unavailable].map(|limit| {
+        workload::resolve_int_or_percent(limit.as_ref(), targets.len() as i64, PercentRoundingDirection::Up) as usize
+    });
     let surges = is_rolling && surge > 0 && !set.is_at_most_once();
     let mut spare = match surges {
         true => surge.saturating_sub(

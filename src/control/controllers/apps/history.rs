@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use objects::meta;
-use objects::typed::{self, DecodeError, TypedJson};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType};
 use serde_json::{Value, json};
 use state::Key;
 
 use super::kinds::PodTemplateWorkload;
 use super::template_hash;
-use super::workload::{self, KeyedRecord, WorkloadReconcileState};
+use super::workload::{self, KeyedRecord, WorkloadReconciler};
 use crate::budget;
 use crate::object::{record, write};
 
@@ -25,7 +25,7 @@ pub const REVISION_HASH_LABEL: &str = "controller-revision-hash";
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
 /// A ControllerRevision of a StatefulSet or DaemonSet, with its pod template.
-pub struct PodTemplateRevision<'a> {
+pub struct DecodedControllerRevision<'a> {
     /// The key and record of the ControllerRevision object.
     pub owned: KeyedRecord<'a>,
     number: i64,
@@ -33,7 +33,7 @@ pub struct PodTemplateRevision<'a> {
     pub template: Value,
 }
 
-impl<'a> PodTemplateRevision<'a> {
+impl<'a> DecodedControllerRevision<'a> {
     fn read(owned: KeyedRecord<'a>) -> Result<Self, DecodeError> {
         let ControllerRevision { data, revision, .. } = record::decode::<ControllerRevision>(owned.1)?;
         let mut template = data.map_or(Value::Null, |data| workload::raw_template(&data.0).clone());
@@ -53,14 +53,14 @@ impl<'a> PodTemplateRevision<'a> {
 }
 
 /// The ControllerRevisions of a StatefulSet or DaemonSet.
-pub struct RevisionHistory<'a> {
+pub struct ControllerRevisionHistory<'a> {
     /// The revision of the workload's current template.
-    pub newest: PodTemplateRevision<'a>,
+    pub newest: DecodedControllerRevision<'a>,
     /// The other revisions, oldest first.
-    pub older: Vec<PodTemplateRevision<'a>>,
+    pub older: Vec<DecodedControllerRevision<'a>>,
 }
 
-impl<'a, T: PodTemplateWorkload> WorkloadReconcileState<'a, T> {
+impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     /// Returns the workload's ControllerRevisions, or `None` while that of the current template is being created.
     /// `collision_count` selects the status field that is incremented if the new revision's name is taken.
     ///
@@ -69,13 +69,13 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconcileState<'a, T> {
     pub fn sync_revisions(
         &mut self,
         collision_count: fn(&mut T::Status) -> &mut Option<i32>,
-    ) -> Result<Option<RevisionHistory<'a>>, DecodeError> {
+    ) -> Result<Option<ControllerRevisionHistory<'a>>, DecodeError> {
         let mut owned = self.claim(REVISIONS, |_| true)?;
         // Beyond the read budget, those written longest ago are ignored until others have been deleted.
         owned.sort_by_key(|(_, revision)| std::cmp::Reverse(revision.revision));
         owned.truncate(budget::readable_count(owned.iter().map(|(_, revision)| &***revision)));
         owned.sort_by_key(|(key, _)| *key);
-        let mut all = owned.into_iter().map(PodTemplateRevision::read).collect::<Result<Vec<_>, _>>()?;
+        let mut all = owned.into_iter().map(DecodedControllerRevision::read).collect::<Result<Vec<_>, _>>()?;
         all.sort_by_key(|revision| revision.number);
         let next = all.last().map_or(1, |last| last.number.saturating_add(1));
         let Some(at) = all.iter().rposition(|revision| meta::semantic_eq(&revision.template, self.raw_template()))
@@ -88,7 +88,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconcileState<'a, T> {
         object.edit().revision = if at < all.len() { next } else { newest.number };
         self.copy_change_cause(object.edit());
         self.plan.writes.extend(write::update(newest.owned.0, newest.owned.1, &object.into_json(), self.cx));
-        Ok(Some(RevisionHistory { newest, older: all }))
+        Ok(Some(ControllerRevisionHistory { newest, older: all }))
     }
 
     fn copy_change_cause(&self, revision: &mut ControllerRevision) {
@@ -124,7 +124,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconcileState<'a, T> {
     /// revision is in use if a pod has it or if `current` names it.
     pub fn truncate_history(
         &mut self,
-        history: &RevisionHistory<'_>,
+        history: &ControllerRevisionHistory<'_>,
         pods: &[KeyedRecord<'_>],
         current: Option<&str>,
         limit: Option<i32>,

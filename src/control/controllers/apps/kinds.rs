@@ -6,12 +6,12 @@ use k8s_openapi::api::core::v1::{self as core, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::{Metadata, Resource};
 use objects::selector::LabelSelector;
-use objects::typed::TypedJson;
+use objects::typed::JsonConvertibleApiType;
 
 use crate::object::conditions::Condition;
 
 /// An object with a spec and a status whose controller creates other objects from a template.
-pub trait Workload: TypedJson + Resource + Metadata<Ty = ObjectMeta> {
+pub trait WorkloadApiObject: JsonConvertibleApiType + Resource + Metadata<Ty = ObjectMeta> {
     /// The struct of the workload's `spec`.
     type Spec;
     /// The struct of the workload's `status`.
@@ -26,7 +26,7 @@ pub trait Workload: TypedJson + Resource + Metadata<Ty = ObjectMeta> {
 }
 
 /// A workload with a pod template and a pod selector.
-pub trait PodTemplateWorkload: Workload {
+pub trait PodTemplateWorkload: WorkloadApiObject {
     /// The struct of the workload's status conditions.
     type Condition: Condition;
 
@@ -43,7 +43,7 @@ pub trait PodTemplateWorkload: Workload {
 // `(&field).into()` yields an `Option<&T>` whether or not the struct declares the field as optional.
 macro_rules! workload {
     ($kind:ty, $spec:ty, $status:ty) => {
-        impl Workload for $kind {
+        impl WorkloadApiObject for $kind {
             type Spec = $spec;
             type Status = $status;
 

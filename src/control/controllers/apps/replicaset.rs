@@ -16,13 +16,13 @@ use state::{Key, Precondition, Record, State};
 
 use super::kinds::PodTemplateWorkload;
 use super::template_hash::HASH_LABEL;
-use super::workload::{self, KeyedRecord, PODS, WorkloadChildCreateError, WorkloadReconcileState};
+use super::workload::{self, KeyedRecord, PODS, WorkloadChildCreateError, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::node::fencing_lease;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{PodHeader, PodPhase};
 use crate::object::query;
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// API group and resource name of ReplicaSets.
 pub const REPLICA_SETS: (&str, &str) = ("apps", "replicasets");
@@ -51,7 +51,7 @@ pub const REPLICATION_CONTROLLER: Controller = Controller {
 };
 
 /// The numbers of a ReplicaSet's active pods that its status reports.
-struct ReplicaCounts {
+struct ReplicaSetStatusCounts {
     total: usize,
     fully_labeled: usize,
     ready: usize,
@@ -64,7 +64,7 @@ trait ReplicaSetOrReplicationController: PodTemplateWorkload {
     const COMPONENT: &'static str;
 
     fn replicas(spec: &Self::Spec) -> Option<i32>;
-    fn set_counts(status: &mut Self::Status, counts: &ReplicaCounts, generation: i64);
+    fn set_counts(status: &mut Self::Status, counts: &ReplicaSetStatusCounts, generation: i64);
 }
 
 macro_rules! replicated_workload {
@@ -76,7 +76,7 @@ macro_rules! replicated_workload {
                 spec.replicas
             }
 
-            fn set_counts(status: &mut Self::Status, counts: &ReplicaCounts, generation: i64) {
+            fn set_counts(status: &mut Self::Status, counts: &ReplicaSetStatusCounts, generation: i64) {
                 status.replicas = typed::int32(counts.total);
                 status.fully_labeled_replicas = typed::nonzero(counts.fully_labeled);
                 status.ready_replicas = typed::nonzero(counts.ready);
@@ -98,9 +98,9 @@ fn reconcile<T: ReplicaSetOrReplicationController>(
     state: &State,
     key: &Key,
     cx: &mut ReconcileContext,
-) -> Result<Plan, DecodeError> {
-    let Some(mut set) = WorkloadReconcileState::<T>::read(state, key, T::COMPONENT, cx)? else {
-        return Ok(Plan::default());
+) -> Result<ReconcilePlan, DecodeError> {
+    let Some(mut set) = WorkloadReconciler::<T>::read(state, key, T::COMPONENT, cx)? else {
+        return Ok(ReconcilePlan::default());
     };
     let desired = T::replicas(set.spec()).ok_or_else(|| DecodeError::missing::<T>("spec.replicas"))?;
     let (desired, mut created) = (typed::size(Some(desired)), Ok(()));
@@ -122,7 +122,7 @@ fn reconcile<T: ReplicaSetOrReplicationController>(
     sync_failure_condition(&mut set, created.err());
     let labels = T::template(set.spec()).and_then(|template| template.metadata.as_ref()?.labels.as_ref());
     let labels = LabelSelector::from_map(labels.into_iter().flatten());
-    let counts = ReplicaCounts {
+    let counts = ReplicaSetStatusCounts {
         total: pods.len(),
         fully_labeled: pods.iter().filter(|(_, pod)| query::is_selected(&labels, pod)).count(),
         ready: pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count(),
@@ -133,7 +133,7 @@ fn reconcile<T: ReplicaSetOrReplicationController>(
 }
 
 /// For a ReplicaSet of at-most-once pods, counts the matching pods of deleted owners that may still be running.
-fn count_predecessor_pods(set: &WorkloadReconcileState<'_, impl PodTemplateWorkload>) -> usize {
+fn count_predecessor_pods(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>) -> usize {
     fn is_abandoned(state: &State, object: &Record, levels: u8) -> bool {
         let owner = query::controller_of(object).map(|uid| state.get(state.by_uid(uid)?));
         levels > 0 && owner.is_some_and(|owner| owner.is_none_or(|owner| is_abandoned(state, owner, levels - 1)))
@@ -149,7 +149,7 @@ fn count_predecessor_pods(set: &WorkloadReconcileState<'_, impl PodTemplateWorkl
     others.filter(|(_, pod)| fencing_lease::is_exclusive(pod) && is_abandoned(set.state, pod, 2)).count()
 }
 
-fn create_pod(set: &mut WorkloadReconcileState<'_, impl PodTemplateWorkload>) -> Result<(), WorkloadChildCreateError> {
+fn create_pod(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>) -> Result<(), WorkloadChildCreateError> {
     let pod = set.new_pod(None, &format!("{}-", set.key.name))?;
     // If the ReplicaSet was scaled down concurrently, another one may already have replaced these pods.
     let unchanged = set.is_at_most_once().then(|| Precondition::revision(set.key.clone(), set.current.revision));
@@ -159,7 +159,7 @@ fn create_pod(set: &mut WorkloadReconcileState<'_, impl PodTemplateWorkload>) ->
 /// Sets the `ReplicaFailure` condition and records one warning per reason if pod creation failed. Otherwise removes the
 /// condition.
 fn sync_failure_condition<T: PodTemplateWorkload>(
-    set: &mut WorkloadReconcileState<'_, T>,
+    set: &mut WorkloadReconciler<'_, T>,
     failure: Option<WorkloadChildCreateError>,
 ) {
     let Some(error) = failure else { return conditions::remove(T::conditions(&mut set.status), REPLICA_FAILURE) };
@@ -222,7 +222,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::harness::{ControlHarness, pod};
+    use crate::harness::{ControllerTestHarness, pod};
     use crate::object::json;
 
     fn set(replicas: i64) -> Value {
@@ -241,8 +241,8 @@ mod tests {
         })
     }
 
-    fn running(replicas: i64, nodes: usize) -> (ControlHarness, Key) {
-        let mut world = ControlHarness::with_nodes(nodes);
+    fn running(replicas: i64, nodes: usize) -> (ControllerTestHarness, Key) {
+        let mut world = ControllerTestHarness::with_nodes(nodes);
         let key = world.create("apps", "replicasets", set(replicas));
         world.settle_and_verify();
         (world, key)
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn orphans_are_adopted_and_non_matching_pods_released() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let orphan = world.create("", "pods", {
             let mut orphan = pod("orphan", json!({}));
             orphan["metadata"]["labels"] = json!({ "app": "web" });
@@ -293,7 +293,7 @@ mod tests {
     fn pods_are_deleted_in_ranked_order() {
         let (mut world, key) = running(4, 2);
         let pods: Vec<Key> = world.pods().into_iter().map(|(key, _)| key).collect();
-        let spoil = |world: &mut ControlHarness, key: &Key, change: &dyn Fn(&mut Value)| {
+        let spoil = |world: &mut ControllerTestHarness, key: &Key, change: &dyn Fn(&mut Value)| {
             let mut pod = world.object(key);
             change(&mut pod);
             world.put(&pod, key);

@@ -9,16 +9,16 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use objects::kinds::apps::workload::{OBSERVED_DIGESTS, RESTARTED_FOR};
 use objects::meta;
-use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType, PartialObjectMetadata};
 use serde_json::json;
 use siphasher::sip::SipHasher;
 use state::{Key, Record, State};
 
 use super::kinds::PodTemplateWorkload;
-use super::workload::WorkloadReconcileState;
+use super::workload::WorkloadReconciler;
 use crate::object::header::WorkloadHeader;
 use crate::object::{encryption, record, write};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const WATCHED: [(&str, &str); 5] =
     [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("", "configmaps"), ("", "secrets")];
@@ -58,7 +58,7 @@ fn digest(state: &State, key: &Key, cx: &ReconcileContext) -> Result<Option<Stri
     Ok(Some(format!("{:016x}", SipHasher::new_with_keys(low, high).hash(data.as_bytes()))))
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     match key.resource.as_str() {
         "daemonsets" => restart::<DaemonSet>(
             (state, key, cx),
@@ -83,10 +83,10 @@ fn restart<T: PodTemplateWorkload>(
     (state, key, cx): (&State, &Key, &mut ReconcileContext),
     ready_pods: fn(&T::Status) -> Option<i32>,
     template_mut: fn(&mut T) -> Option<&mut PodTemplateSpec>,
-) -> Result<Plan, DecodeError> {
-    let workload = WorkloadReconcileState::<T>::read(state, key, "restart-controller", cx)?;
+) -> Result<ReconcilePlan, DecodeError> {
+    let workload = WorkloadReconciler::<T>::read(state, key, "restart-controller", cx)?;
     let Some(mut workload) = workload.filter(|workload| workload.is_alive() && has_opted_in(workload.current)) else {
-        return Ok(Plan::default());
+        return Ok(ReconcilePlan::default());
     };
     let mut template = T::template(workload.spec()).cloned().unwrap_or_default();
     template.spec.iter_mut().for_each(|spec| spec.image_pull_secrets = None);

@@ -11,7 +11,7 @@ use objects::typed::{DecodeError, PartialObjectMetadata};
 use state::{Key, Record, State};
 
 use super::kinds::PodTemplateWorkload;
-use super::workload::WorkloadReconcileState;
+use super::workload::WorkloadReconciler;
 use crate::object::conditions::{self, Condition, StatusConditionFields};
 use crate::object::header::{JobHeader, JobOutcome, WorkloadHeader};
 use crate::object::{event, query, record};
@@ -105,7 +105,7 @@ fn has_started_sibling(state: &State, workload: &Record) -> Result<bool, DecodeE
     Ok(false)
 }
 
-impl<T: PodTemplateWorkload> WorkloadReconcileState<'_, T> {
+impl<T: PodTemplateWorkload> WorkloadReconciler<'_, T> {
     /// Returns whether the workload's start order allows it to create pods. A workload that already has pods counts as
     /// started.
     ///

@@ -15,18 +15,18 @@ use k8s_openapi::api::apps::v1::{RollingUpdateStatefulSetStrategy, StatefulSet, 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use objects::meta;
-use objects::typed::{self, DecodeError, PartialObjectMetadata, Rounding, TypedJson};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType, PartialObjectMetadata, PercentRoundingDirection};
 use serde_json::Value;
 use state::{Key, Record, State};
 
-use super::history::{PodTemplateRevision, REVISION_HASH_LABEL, REVISIONS};
-use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadReconcileState};
+use super::history::{DecodedControllerRevision, REVISION_HASH_LABEL, REVISIONS};
+use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::scheduler::MAX_CLAIMS;
 use crate::storage::{self, CLAIMS};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const STATEFUL_SETS: (&str, &str) = ("apps", "statefulsets");
 /// Interval for retrying a pod whose claim is being deleted or whose name is taken by another pod.
@@ -41,8 +41,8 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, STATEFUL_SETS.0, STATEFUL_SETS.1),
 };
 
-struct StatefulSetReconcileState<'a, 'b> {
-    workload: &'b mut WorkloadReconcileState<'a, StatefulSet>,
+struct StatefulSetReconciler<'a, 'b> {
+    workload: &'b mut WorkloadReconciler<'a, StatefulSet>,
     pods: BTreeMap<usize, KeyedRecord<'a>>,
     ordinals: Range<usize>,
     /// Pods with this ordinal or a higher one get the newest template.
@@ -53,8 +53,8 @@ struct StatefulSetReconcileState<'a, 'b> {
     deletes_claims_when_deleted: bool,
     /// Whether the retention policy deletes a pod's claims when the StatefulSet is scaled down.
     deletes_claims_when_scaled: bool,
-    current: &'b PodTemplateRevision<'a>,
-    newest: &'b PodTemplateRevision<'a>,
+    current: &'b DecodedControllerRevision<'a>,
+    newest: &'b DecodedControllerRevision<'a>,
 }
 
 fn ordinal(set: &Key, pod: &Key) -> Option<usize> {
@@ -62,7 +62,7 @@ fn ordinal(set: &Key, pod: &Key) -> Option<usize> {
     digits.parse().ok().filter(|ordinal: &usize| ordinal.to_string() == digits)
 }
 
-fn has_revision(pod: &Record, revision: &PodTemplateRevision<'_>) -> bool {
+fn has_revision(pod: &Record, revision: &DecodedControllerRevision<'_>) -> bool {
     pod.header.labels.get(REVISION_HASH_LABEL) == Some(revision.name())
 }
 
@@ -70,9 +70,9 @@ fn rolling_update_strategy(spec: &StatefulSetSpec) -> Option<&RollingUpdateState
     spec.update_strategy.as_ref()?.rolling_update.as_ref()
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let workload = WorkloadReconcileState::<StatefulSet>::read(state, key, "statefulset-controller", cx)?;
-    let Some(mut workload) = workload.filter(WorkloadReconcileState::is_alive) else { return Ok(Plan::default()) };
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let workload = WorkloadReconciler::<StatefulSet>::read(state, key, "statefulset-controller", cx)?;
+    let Some(mut workload) = workload.filter(WorkloadReconciler::is_alive) else { return Ok(ReconcilePlan::default()) };
     if typed::items(&workload.spec().volume_claim_templates).len() > MAX_CLAIMS {
         workload
             .warn("FailedCreate", &format!("spec.volumeClaimTemplates has more than the limit of {MAX_CLAIMS} items"));
@@ -86,7 +86,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
     let replicas = spec.replicas.ok_or_else(|| DecodeError::missing::<StatefulSet>("spec.replicas"))?;
     let first = typed::size(spec.ordinals.as_ref().and_then(|ordinals| ordinals.start));
     let retention = spec.persistent_volume_claim_retention_policy.clone().unwrap_or_default();
-    let mut set = StatefulSetReconcileState {
+    let mut set = StatefulSetReconciler {
         pods: pods.iter().filter_map(|pod| Some((ordinal(key, pod.0)?, *pod))).collect(),
         ordinals: first..first + typed::size(Some(replicas)),
         partition: first + typed::size(rolling_update_strategy(spec).and_then(|strategy| strategy.partition)),
@@ -122,7 +122,7 @@ struct StatefulSetPodVolumeClaim {
     volume_name: String,
 }
 
-impl StatefulSetReconcileState<'_, '_> {
+impl StatefulSetReconciler<'_, '_> {
     fn claim_templates(&self) -> &[PersistentVolumeClaim] {
         typed::items(&self.workload.spec().volume_claim_templates)
     }
@@ -310,7 +310,8 @@ impl StatefulSetReconcileState<'_, '_> {
     fn rolling_update(&mut self) {
         let strategy = rolling_update_strategy(self.workload.spec());
         let allowed = strategy.and_then(|strategy| strategy.max_unavailable.as_ref()).map_or(1, |limit| {
-            workload::resolve_int_or_percent(Some(limit), self.ordinals.len() as i64, Rounding::Down).max(1) as usize
+            workload::resolve_int_or_percent(Some(limit), self.ordinals.len() as i64, PercentRoundingDirection::Down)
+                .max(1) as usize
         });
         let available =
             self.pods.range(self.ordinals.clone()).filter(|(_, (_, pod))| self.workload.is_available(pod)).count();

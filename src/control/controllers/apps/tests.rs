@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use state::Key;
 
 use super::{replicaset, template_hash, workload};
-use crate::harness::{ControlHarness, deployment, named};
+use crate::harness::{ControllerTestHarness, deployment, named};
 
 #[test]
 fn template_hashes_never_change() {
@@ -18,7 +18,7 @@ fn template_hashes_never_change() {
 }
 
 /// Creates a workload, adds fields of a newer version to it, and returns it after it has rolled out again.
-fn with_unknown_fields(world: &mut ControlHarness, resource: &str) -> Value {
+fn with_unknown_fields(world: &mut ControllerTestHarness, resource: &str) -> Value {
     let mut object = deployment("web", 1);
     if resource == "daemonsets" {
         objects::meta::remove(&mut object, &["spec", "replicas"]);
@@ -36,7 +36,7 @@ fn with_unknown_fields(world: &mut ControlHarness, resource: &str) -> Value {
 #[test]
 fn unknown_fields_survive_status_updates_and_reach_pods() {
     for resource in ["deployments", "statefulsets", "daemonsets"] {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let object = with_unknown_fields(&mut world, resource);
         assert_eq!(object["status"]["future"], 2, "{resource}");
         let [(pod, _)] = &world.pods()[..] else { panic!("{resource} must have one pod") };
@@ -55,7 +55,7 @@ fn unknown_fields_survive_status_updates_and_reach_pods() {
 
 #[test]
 fn a_damaged_workload_is_reported_and_keeps_its_pods() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     world.create("apps", "deployments", deployment("web", 1));
     world.settle();
     let (key, mut set) = world.list("apps", "replicasets", "default").remove(0);

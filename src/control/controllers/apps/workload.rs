@@ -14,16 +14,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::meta;
 use objects::selector::LabelSelector;
-use objects::typed::{self, DecodeError, PartialObjectMetadata, Rounding, Typed, TypedJson};
+use objects::typed::{
+    self, DecodeError, JsonConvertibleApiType, PartialObjectMetadata, PercentRoundingDirection, TypedApiObject,
+};
 use serde_json::Value;
-use state::{ChangeEvent, Key, Precondition, Record, State};
+use state::{Key, ObjectChangeEvent, Precondition, Record, State};
 
-use super::kinds::{PodTemplateWorkload, Workload};
+use super::kinds::{PodTemplateWorkload, WorkloadApiObject};
 use crate::admission::WriteAdmissionError;
 use crate::node::fencing_lease;
 use crate::object::header::PodHeader;
 use crate::object::{event, query, record, write};
-use crate::{Plan, ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 /// API group and resource name of pods.
 pub const PODS: (&str, &str) = ("", "pods");
@@ -42,7 +44,7 @@ pub type KeyedRecord<'a> = (&'a Key, &'a Arc<Record>);
 
 /// Returns the workloads of a resource to enqueue for an event about one of them, or about an object that they own or
 /// could adopt.
-pub fn keys(state: &State, event: &ChangeEvent, (group, resource): (&str, &str)) -> Vec<Key> {
+pub fn keys(state: &State, event: &ObjectChangeEvent, (group, resource): (&str, &str)) -> Vec<Key> {
     if event.key.resource == resource {
         return vec![event.key.clone()];
     }
@@ -67,7 +69,7 @@ pub fn keys(state: &State, event: &ChangeEvent, (group, resource): (&str, &str))
 
 /// Resolves `maxSurge` or `maxUnavailable` to a number of pods from 0 to `i32::MAX`. A missing value means the default
 /// of 25%.
-pub fn resolve_int_or_percent(value: Option<&IntOrString>, replicas: i64, rounding: Rounding) -> i64 {
+pub fn resolve_int_or_percent(value: Option<&IntOrString>, replicas: i64, rounding: PercentRoundingDirection) -> i64 {
     let resolve = |value: &IntOrString| typed::scaled(value, replicas, rounding);
     let count = value.and_then(resolve).or_else(|| resolve(&IntOrString::String("25%".into())));
     count.map_or(0, |count| typed::int32(count).into())
@@ -97,7 +99,7 @@ pub enum WorkloadChildCreateError {
 }
 
 /// The working state of one reconciliation of a workload such as a ReplicaSet, StatefulSet or Job.
-pub struct WorkloadReconcileState<'a, T: Workload> {
+pub struct WorkloadReconciler<'a, T: WorkloadApiObject> {
     /// The cluster state in which the workload is reconciled.
     pub state: &'a State,
     /// The storage key of the workload.
@@ -105,11 +107,11 @@ pub struct WorkloadReconcileState<'a, T: Workload> {
     /// The stored record of the workload at the start of the reconciliation.
     pub current: &'a Record,
     /// The decoded workload. Changes to its status belong in `status`.
-    pub object: Typed<T>,
+    pub object: TypedApiObject<T>,
     /// The status that will be written.
     pub status: T::Status,
     /// The plan built so far for the workload.
-    pub plan: Plan,
+    pub plan: ReconcilePlan,
     /// The time, random seed and settings of this reconciliation.
     pub cx: &'a mut ReconcileContext,
     /// The controller name that appears as the source of the workload's Events.
@@ -120,7 +122,7 @@ pub struct WorkloadReconcileState<'a, T: Workload> {
     pending_bytes: u64,
 }
 
-impl<'a, T: Workload> WorkloadReconcileState<'a, T> {
+impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     /// Starts reconciling the workload at `key`, or returns `None` if it does not exist.
     ///
     /// # Errors
@@ -140,7 +142,7 @@ impl<'a, T: Workload> WorkloadReconcileState<'a, T> {
             current,
             status: object.status().cloned().unwrap_or_default(),
             object,
-            plan: Plan::default(),
+            plan: ReconcilePlan::default(),
             cx,
             component,
             selector: OnceCell::new(),
@@ -183,7 +185,11 @@ impl<'a, T: Workload> WorkloadReconcileState<'a, T> {
     ///
     /// # Errors
     /// Fails if the write path has just rejected an object of this resource.
-    pub fn creation(&mut self, resource: (&str, &str), object: Value) -> Result<WriteIntent, WorkloadChildCreateError> {
+    pub fn creation(
+        &mut self,
+        resource: (&str, &str),
+        object: Value,
+    ) -> Result<PreAdmissionWriteBatch, WorkloadChildCreateError> {
         match self.cx.rejected_create(resource) {
             Some(rejected) => Err(rejected.clone().into()),
             None => Ok(write::create(resource, object, self.cx).require(self.exists())),
@@ -204,13 +210,13 @@ impl<'a, T: Workload> WorkloadReconcileState<'a, T> {
     }
 
     /// Adds a write to the plan, combined with a Normal Event if the plan is still within its Event limit.
-    pub fn push(&mut self, intent: WriteIntent, reason: &str, message: &str) {
+    pub fn push(&mut self, intent: PreAdmissionWriteBatch, reason: &str, message: &str) {
         let event = (self.plan.writes.len() < MAX_EVENTS_PER_SYNC).then(|| self.event("Normal", reason, message));
         self.plan.writes.push(intent.and(event.flatten()));
     }
 
     /// Returns the write that records an Event of the type `Normal` or `Warning` about the workload.
-    pub fn event(&mut self, event_type: &str, reason: &str, message: &str) -> Option<WriteIntent> {
+    pub fn event(&mut self, event_type: &str, reason: &str, message: &str) -> Option<PreAdmissionWriteBatch> {
         let spec = event::EventSpec { component: self.component, event_type, reason, message };
         event::record_event(self.state, self.object.raw(), &spec, self.cx)
     }
@@ -228,7 +234,7 @@ impl<'a, T: Workload> WorkloadReconcileState<'a, T> {
     }
 
     /// Returns the write that stores `status` and any edits of the workload's metadata, or `None` if nothing changed.
-    pub fn status_update(&mut self) -> Option<WriteIntent> {
+    pub fn status_update(&mut self) -> Option<PreAdmissionWriteBatch> {
         if self.object.status() != Some(&self.status) {
             self.object.edit().set_status(self.status.clone());
         }
@@ -236,14 +242,14 @@ impl<'a, T: Workload> WorkloadReconcileState<'a, T> {
     }
 
     /// Adds the status update and returns the plan.
-    pub fn finish(mut self) -> Plan {
+    pub fn finish(mut self) -> ReconcilePlan {
         let update = self.status_update();
         self.plan.writes.push_status(update);
         self.plan
     }
 }
 
-impl<'a, T: PodTemplateWorkload> WorkloadReconcileState<'a, T> {
+impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     /// Returns the workload's pod selector.
     pub fn selector(&self) -> &LabelSelector {
         self.selector.get_or_init(|| T::selector(self.spec()))
@@ -317,7 +323,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconcileState<'a, T> {
         &mut self,
         template: Option<&Value>,
         name_prefix: &str,
-    ) -> Result<Typed<Pod>, WorkloadChildCreateError> {
+    ) -> Result<TypedApiObject<Pod>, WorkloadChildCreateError> {
         let name = loop {
             let name = meta::generated_name(name_prefix, self.cx.next_random());
             let is_taken = self.state.get(&Key::new(PODS.0, PODS.1, &self.key.namespace, &name)).is_some();
@@ -332,7 +338,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconcileState<'a, T> {
             meta::copy(&mut pod, template, &["metadata", part]);
         }
         meta::copy(&mut pod, template, &["spec"]);
-        Ok(Typed::decode(pod)?)
+        Ok(TypedApiObject::decode(pod)?)
     }
 
     /// Checks that the workload would keep a new object with this metadata.
@@ -350,7 +356,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconcileState<'a, T> {
     /// Fails if the selector does not match the pod, too many pods are Pending, or the write path rejects the pod.
     pub fn push_pod(
         &mut self,
-        pod: Typed<Pod>,
+        pod: TypedApiObject<Pod>,
         precondition: Option<Precondition>,
     ) -> Result<(), WorkloadChildCreateError> {
         self.check_selected(&pod.metadata)?;

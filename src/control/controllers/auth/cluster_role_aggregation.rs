@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use objects::selector::LabelSelector;
 use objects::typed::{DecodeError, items};
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::auth::rbac::{CLUSTER_ROLES, GROUP, RbacPolicyRule};
 use crate::object::{query, record};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// Maximum JSON size of an aggregated ClusterRole's rules, in bytes, so that the role can be stored as one object.
 const MAX_RULES_BYTES: usize = record::MAX_OBJECT_BYTES / 2;
@@ -22,7 +22,7 @@ const MAX_RULES_BYTES: usize = record::MAX_OBJECT_BYTES / 2;
 pub const CONTROLLER: Controller = Controller {
     name: "clusterrole-aggregation",
     watches: &[(GROUP, CLUSTER_ROLES)],
-    keys: |state, _: &ChangeEvent| aggregated_roles(state),
+    keys: |state, _: &ObjectChangeEvent| aggregated_roles(state),
     reconcile,
     resync: aggregated_roles,
 };
@@ -37,8 +37,8 @@ fn may_be_aggregated(role: &Record) -> bool {
     std::str::from_utf8(&role.body).is_ok_and(|body| body.contains("\"aggregationRule\""))
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key).filter(|role| role.header.deletion_ms == 0) else { return Ok(plan) };
     let mut role = record::read::<ClusterRole>(current)?;
     if let Some(rules) = changed_rules(state, key, &role)? {
@@ -93,7 +93,7 @@ mod tests {
 
     use super::*;
     use crate::auth::rbac::testing::{key, put};
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
     use crate::object::json;
 
     fn role(labels: &Value, selectors: Option<&Value>, resources: &[&str]) -> Value {
@@ -158,13 +158,13 @@ mod tests {
 
     #[test]
     fn an_aggregated_role_follows_the_selected_roles() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         let made = |name: &str, labels: Value| {
             let mut role = role(&labels, None, &["widgets"]);
             role["metadata"]["name"] = name.into();
             role
         };
-        let has = |world: &ControlHarness, sum: &str| {
+        let has = |world: &ControllerTestHarness, sum: &str| {
             let sum = world.object(&key(&format!("clusterroles/{sum}")));
             json::items(&sum, "rules").iter().any(|rule| rule["resources"] == json!(["widgets"]))
         };

@@ -6,13 +6,13 @@ use std::time::Duration;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestStatus};
 use objects::typed::{self, DecodeError, items};
-use state::{ChangeEvent, Key, State};
+use state::{Key, ObjectChangeEvent, State};
 
 use crate::auth::csr::{self, CSR_RESOURCE, GROUP};
 use crate::controllers::keys_of;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::record;
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// How long an issued, failed or denied request is kept, so that the requester can fetch the result.
 const COMPLETED_TTL: Duration = Duration::from_secs(3600);
@@ -23,13 +23,13 @@ const PENDING_TTL: Duration = Duration::from_secs(24 * 3600);
 pub const CONTROLLER: Controller = Controller {
     name: "certificatesigningrequest",
     watches: &[(GROUP, CSR_RESOURCE)],
-    keys: |_, event: &ChangeEvent| vec![event.key.clone()],
+    keys: |_, event: &ObjectChangeEvent| vec![event.key.clone()],
     reconcile,
     resync: |state| keys_of(state, GROUP, CSR_RESOURCE),
 };
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key).filter(|request| request.header.deletion_ms == 0) else { return Ok(plan) };
     let mut request = record::read::<CertificateSigningRequest>(current)?;
     let mut status = request.status.clone().unwrap_or_default();
@@ -97,10 +97,10 @@ mod tests {
 
     use super::*;
     use crate::auth::csr::testing::{FakeCertificateSigner, signing_request};
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
     use crate::object::json;
 
-    fn decide(world: &mut ControlHarness, key: &Key, kind: &str) {
+    fn decide(world: &mut ControllerTestHarness, key: &Key, kind: &str) {
         let mut request = world.object(key);
         let now = world.cx().time();
         request["status"]["conditions"] = json!([{ "type": kind, "status": "True", "lastUpdateTime": now }]);
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn approved_requests_are_signed_and_old_requests_expire() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         world.settings.certificate_signer = Some(Arc::new(FakeCertificateSigner));
         let mut ask = |request: &str, usages: &[&str]| {
             world.create(GROUP, CSR_RESOURCE, signing_request(&request.replace('/', "-"), request, usages))
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(why, Some("invalid usage for client certificate: server auth"));
         assert!([&odd, &denied, &others].iter().all(|key| world.object(key)["status"]["certificate"].is_null()));
 
-        let there = |world: &ControlHarness| {
+        let there = |world: &ControllerTestHarness| {
             [&good, &odd, &denied, &pending, &others].map(|key| world.state.get(key).is_some())
         };
         world.advance(COMPLETED_TTL - Duration::from_secs(1));

@@ -4,28 +4,28 @@
 //! One intent writes all of them, so no state has only some. Until then, the RBAC index behaves as if they existed.
 
 use objects::typed::DecodeError;
-use state::{ChangeEvent, Key, State};
+use state::{Key, ObjectChangeEvent, State};
 
 use crate::auth::rbac::{CLUSTER_ROLES, GROUP, defaults};
 use crate::object::write;
-use crate::{Controller, Plan, ReconcileContext, WriteIntent};
+use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 /// The controller that restores the default RBAC roles and bindings.
 pub const CONTROLLER: Controller = Controller {
     name: "rbac-defaults",
     watches: &[(GROUP, CLUSTER_ROLES)],
-    keys: |_, _: &ChangeEvent| Vec::new(),
+    keys: |_, _: &ObjectChangeEvent| Vec::new(),
     reconcile,
     resync: |_| vec![Key::new(GROUP, CLUSTER_ROLES, "", "")],
 };
 
-fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let intents = defaults::missing(state).into_iter().map(|(key, object)| match state.get(&key) {
         Some(current) => write::update(&key, current, &object, cx),
         None => Some(write::create((&key.group, &key.resource), object, cx)),
     });
-    let all = intents.fold(WriteIntent::default(), WriteIntent::and);
-    Ok(Plan { writes: (!all.is_empty()).then_some(all).into_iter().collect(), ..Plan::default() })
+    let all = intents.fold(PreAdmissionWriteBatch::default(), PreAdmissionWriteBatch::and);
+    Ok(ReconcilePlan { writes: (!all.is_empty()).then_some(all).into_iter().collect(), ..ReconcilePlan::default() })
 }
 
 #[cfg(test)]
@@ -34,11 +34,11 @@ mod tests {
     use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
     use crate::auth::rbac::CLUSTER_ROLE_BINDINGS;
     use crate::auth::rbac::testing::{binding, parse_attributes, put};
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
 
     #[test]
     fn defaults_are_restored_only_by_a_new_leader() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         assert!(defaults::missing(&world.state).is_empty());
         let public = Key::new(GROUP, CLUSTER_ROLE_BINDINGS, "", "system:public-info-viewer");
         let authorizer = RequestAuthorizer::default();
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn admin_edit_and_view_roles_have_the_expected_permissions() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         for role in ["admin", "edit", "view"] {
             let to = format!("User:{role}");
             put(

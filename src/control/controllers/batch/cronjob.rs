@@ -8,17 +8,17 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use objects::meta;
 use objects::schedule::{self, CronSchedule};
-use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType, PartialObjectMetadata};
 use serde_json::Value;
-use state::{ChangeEvent, Key, State};
+use state::{Key, ObjectChangeEvent, State};
 
 use super::job::JOBS;
-use crate::controllers::apps::workload::{self, KeyedRecord, WorkloadChildCreateError, WorkloadReconcileState};
+use crate::controllers::apps::workload::{self, KeyedRecord, WorkloadChildCreateError, WorkloadReconciler};
 use crate::object::header::{JobHeader, JobOutcome};
 use crate::object::{query, record, write};
-use crate::{Controller, Plan, ReconcileContext, WriteIntent, budget};
+use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan, budget};
 
-type CronJobSync<'a> = WorkloadReconcileState<'a, CronJob>;
+type CronJobSync<'a> = WorkloadReconciler<'a, CronJob>;
 
 const CRON_JOBS: (&str, &str) = ("batch", "cronjobs");
 
@@ -31,15 +31,15 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| crate::controllers::keys_of(state, CRON_JOBS.0, CRON_JOBS.1),
 };
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let quiet = event.key.resource == JOBS.1
         && !query::changes(event, |job| (JobHeader::new(job).is_finished(), &job.header.owners));
     if quiet { Vec::new() } else { workload::keys(state, event, CRON_JOBS) }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let cron_job = CronJobSync::read(state, key, "cronjob-controller", cx)?;
-    let Some(mut cron_job) = cron_job.filter(WorkloadReconcileState::is_alive) else { return Ok(Plan::default()) };
+    let Some(mut cron_job) = cron_job.filter(WorkloadReconciler::is_alive) else { return Ok(ReconcilePlan::default()) };
     let mut jobs = Vec::from_iter(query::controlled_by(state, &cron_job.current.header.uid, JOBS.1));
     jobs.sort_by_key(|(_, job)| std::cmp::Reverse(job.created));
     let with_outcome = |outcome: Option<JobOutcome>| {
@@ -104,7 +104,11 @@ fn due_schedule_time(cron_job: &mut CronJobSync<'_>) -> Option<Timestamp> {
 }
 
 /// Returns the write that creates the Job for a scheduled time, unless it is forbidden or rejected.
-fn start_job(cron_job: &mut CronJobSync<'_>, time: Timestamp, active: &[KeyedRecord<'_>]) -> Option<WriteIntent> {
+fn start_job(
+    cron_job: &mut CronJobSync<'_>,
+    time: Timestamp,
+    active: &[KeyedRecord<'_>],
+) -> Option<PreAdmissionWriteBatch> {
     let policy = cron_job.spec().concurrency_policy.clone().unwrap_or_default();
     if policy == "Forbid" && !active.is_empty() {
         cron_job.warn(
@@ -136,7 +140,7 @@ fn start_job(cron_job: &mut CronJobSync<'_>, time: Timestamp, active: &[KeyedRec
     match creation {
         Ok(creation) => {
             let deletions = replaced.into_iter().map(|(key, job)| write::delete(key, job, cron_job.cx));
-            let start = deletions.fold(creation, WriteIntent::and);
+            let start = deletions.fold(creation, PreAdmissionWriteBatch::and);
             cron_job.status.last_schedule_time = Some(typed::time(time));
             Some(start.and(cron_job.event("Normal", "SuccessfulCreate", &format!("Created job {name}"))))
         }

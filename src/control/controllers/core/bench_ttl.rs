@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use objects::typed::DecodeError;
-use state::{ChangeEvent, Key, State};
+use state::{Key, ObjectChangeEvent, State};
 
 use crate::object::write;
-use crate::{Controller, Plan, ReconcileContext, WriteIntent};
+use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 /// The API group in which `hactl bench` stores its objects.
 pub const GROUP: &str = "bench.hactl.io";
@@ -27,20 +27,20 @@ const MAX_DELETIONS: usize = 1000;
 pub const CONTROLLER: Controller = Controller {
     name: "benchttl",
     watches: &[("", "namespaces")],
-    keys: |_, _: &ChangeEvent| Vec::new(),
+    keys: |_, _: &ObjectChangeEvent| Vec::new(),
     reconcile,
     resync: |_| vec![Key::new(GROUP, RESOURCE, "", "")],
 };
 
-fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let cutoff_ms = cx.now_ms() - TTL_MS;
     let expired = state
         .list(GROUP, RESOURCE, None)
         .take_while(|(_, record)| record.header.creation_ms < cutoff_ms)
         .map(|(key, _)| write::remove_key(key.clone()))
         .take(MAX_DELETIONS)
-        .fold(WriteIntent::default(), WriteIntent::and);
-    let mut plan = Plan::default();
+        .fold(PreAdmissionWriteBatch::default(), PreAdmissionWriteBatch::and);
+    let mut plan = ReconcilePlan::default();
     plan.requeue_after(if expired.len() == MAX_DELETIONS { Duration::from_secs(1) } else { RESYNC_INTERVAL });
     plan.writes.extend(Some(expired).filter(|expired| !expired.is_empty()));
     Ok(plan)
@@ -48,29 +48,29 @@ fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Pla
 
 #[cfg(test)]
 mod tests {
-    use state::{Command, CommandOp, PutOp, RecordHeader};
+    use state::{Command, PutObjectOp, StoreTransactionOp, StoredObjectIndexedMetadata};
 
     use super::*;
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
 
-    fn put(name: &str, creation_ms: i64) -> CommandOp {
-        let header = RecordHeader { creation_ms, ..RecordHeader::default() };
-        CommandOp::put(PutOp {
+    fn put(name: &str, creation_ms: i64) -> StoreTransactionOp {
+        let header = StoredObjectIndexedMetadata { creation_ms, ..StoredObjectIndexedMetadata::default() };
+        StoreTransactionOp::put(PutObjectOp {
             key: Key::new(GROUP, RESOURCE, "", name),
             header,
             body: "{}".into(),
-            ..PutOp::default()
+            ..PutObjectOp::default()
         })
     }
 
     #[test]
     fn only_expired_benchmark_objects_are_deleted() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         world.settle();
         let now = world.cx().now_ms();
         let ops = vec![put("1-old.1", now - 2 * TTL_MS), put("2-new.1", now), put("2-new.2", now)];
         world.apply(&Command { ops, ..Command::default() });
-        let names = |world: &ControlHarness| -> Vec<String> {
+        let names = |world: &ControllerTestHarness| -> Vec<String> {
             world.list(GROUP, RESOURCE, "").into_iter().map(|(key, _)| key.name).collect()
         };
         world.advance(RESYNC_INTERVAL);

@@ -17,15 +17,15 @@ use k8s_openapi::api::scheduling::v1::PriorityClass;
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use objects::kinds::SYSTEM_PRIORITIES;
-use objects::typed::{self, DecodeError, TypedJson as _, named};
-use state::{ChangeEvent, Key, State};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, named};
+use state::{Key, ObjectChangeEvent, State};
 
 use crate::controllers::network::endpoints::endpoint_port;
 use crate::controllers::network::endpointslice::{self, MANAGED_BY, SERVICE_NAME};
 use crate::controllers::network::endpointslice_mirroring::SKIP_MIRROR;
 use crate::network::backends::ServiceBackendPort;
 use crate::object::{record, write};
-use crate::{Controller, Plan, ReconcileContext, network, storage};
+use crate::{Controller, ReconcileContext, ReconcilePlan, network, storage};
 
 const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 const ROOT_CA: &str = "kube-root-ca.crt";
@@ -62,7 +62,7 @@ pub const CONTROLLER: Controller = Controller {
     },
 };
 
-fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(_state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let key = &event.key;
     match key.resource.as_str() {
         "namespaces" if event.new.is_none() && NAMESPACES.contains(&key.name.as_str()) => vec![Key::namespace("")],
@@ -78,8 +78,8 @@ fn keys(_state: &State, event: &ChangeEvent) -> Vec<Key> {
     }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     if key.name.is_empty() {
         for name in NAMESPACES.into_iter().filter(|name| state.get(&Key::namespace(*name)).is_none()) {
             plan.create(
@@ -112,7 +112,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 }
 
 /// Creates the PriorityClasses for system-critical pods if they are missing.
-fn ensure_priority_classes(state: &State, cx: &mut ReconcileContext, plan: &mut Plan) {
+fn ensure_priority_classes(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) {
     for (name, value) in SYSTEM_PRIORITIES {
         if state.get(&Key::new(PRIORITIES.0, PRIORITIES.1, "", *name)).is_some() {
             continue;
@@ -133,7 +133,7 @@ fn ensure_priority_classes(state: &State, cx: &mut ReconcileContext, plan: &mut 
 
 /// Creates a default IngressClass and StorageClass, each only if no class of that kind exists. A user who adds another
 /// class can therefore delete the default.
-fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut Plan) {
+fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) {
     if state.list(network::GROUP, "ingressclasses", None).next().is_none() {
         let spec = IngressClassSpec { controller: Some(network::INGRESS_CONTROLLER.into()), parameters: None };
         let mut class = IngressClass { metadata: named("", "hactl"), spec: Some(spec) };
@@ -162,7 +162,7 @@ fn service_port(name: &str, protocol: &str, port: i32) -> ServicePort {
 }
 
 /// Creates the DNS Service, at the conventional tenth address of the Service CIDR if that is free.
-fn ensure_dns_service(state: &State, cx: &mut ReconcileContext, plan: &mut Plan) {
+fn ensure_dns_service(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) {
     if state.get(&Key::new("", "services", network::SYSTEM_NAMESPACE, network::DNS_SERVICE)).is_some() {
         return;
     }
@@ -181,7 +181,7 @@ fn ensure_root_ca(
     state: &State,
     namespace: &str,
     cx: &mut ReconcileContext,
-    plan: &mut Plan,
+    plan: &mut ReconcilePlan,
 ) -> Result<(), DecodeError> {
     if cx.settings.root_ca_pem.is_empty() {
         return Ok(());
@@ -200,7 +200,7 @@ fn ensure_root_ca(
     Ok(())
 }
 
-fn ensure_api_service(state: &State, cx: &mut ReconcileContext, plan: &mut Plan) {
+fn ensure_api_service(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) {
     if state.get(&Key::new("", "services", "default", SERVICE)).is_some() {
         return;
     }
@@ -223,7 +223,7 @@ fn ensure_api_service(state: &State, cx: &mut ReconcileContext, plan: &mut Plan)
 type MasterAddressesByPort = BTreeMap<u16, BTreeSet<String>>;
 
 /// Publishes the masters' addresses as one Endpoints object and one EndpointSlice per port.
-fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut Plan) -> Result<(), DecodeError> {
+fn sync_api_endpoints(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) -> Result<(), DecodeError> {
     let mut by_port = MasterAddressesByPort::new();
     for master in &cx.settings.masters {
         by_port.entry(master.port()).or_default().insert(master.ip().to_string());
@@ -269,7 +269,7 @@ fn sync_endpoints_object(
     state: &State,
     by_port: &MasterAddressesByPort,
     cx: &mut ReconcileContext,
-    plan: &mut Plan,
+    plan: &mut ReconcilePlan,
 ) -> Result<(), DecodeError> {
     let subset = |(port, ips): (&u16, &BTreeSet<String>)| EndpointSubset {
         addresses: Some(ips.iter().map(|ip| EndpointAddress { ip: ip.clone(), ..Default::default() }).collect()),
@@ -299,12 +299,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
     use crate::object::json;
 
     #[test]
     fn default_objects_are_created_and_restored() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         world.settings.root_ca_pem = "PEM".into();
         world.become_leader();
         world.settle_and_verify();
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn the_endpoints_follow_the_masters() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         world.settings.masters =
             vec![([192, 0, 2, 1], 6443).into(), ([192, 0, 2, 2], 6443).into(), ([192, 0, 2, 2], 7443).into()];
         world.advance(Duration::from_secs(20));

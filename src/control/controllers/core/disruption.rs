@@ -12,17 +12,17 @@ use std::time::Duration;
 
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use objects::Kinds;
+use objects::ServedKindSet;
 use objects::selector::LabelSelector;
-use objects::typed::{self, DecodeError, Rounding, Typed};
-use state::{ChangeEvent, Key, Record, State};
+use objects::typed::{self, DecodeError, PercentRoundingDirection, TypedApiObject};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::controllers::keys_of;
 use crate::eviction::{self, BUDGETS, GROUP, SYNC_FAILED};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const COMPONENT: &str = "controllermanager";
 /// How long a pod in `status.disruptedPods` counts as disrupted although it is not terminating. Upstream:
@@ -45,7 +45,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, GROUP, BUDGETS),
 };
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let namespace = &event.key.namespace;
     let budget_keys =
         |pod: &Arc<Record>| eviction::budgets_of(state, namespace, pod).into_iter().map(|(key, _)| key.clone());
@@ -61,7 +61,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
 }
 
 /// Returns whether a pod update leaves unchanged everything that a PodDisruptionBudget counts.
-fn changes_nothing(event: &ChangeEvent) -> bool {
+fn changes_nothing(event: &ObjectChangeEvent) -> bool {
     let seen = |pod: &Record| (PodHeader::new(pod).is_ready(), pod.header.deletion_ms != 0);
     event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| {
         seen(old) == seen(new) && old.header.labels == new.header.labels && old.header.owners == new.header.owners
@@ -70,7 +70,7 @@ fn changes_nothing(event: &ChangeEvent) -> bool {
 
 /// Returns one pod of each set under a workload whose replica count may have changed. One is enough, because all pods
 /// of a set match the same budgets.
-fn pods_of_resized<'a>(state: &'a State, event: &'a ChangeEvent) -> Vec<&'a Arc<Record>> {
+fn pods_of_resized<'a>(state: &'a State, event: &'a ObjectChangeEvent) -> Vec<&'a Arc<Record>> {
     let Some((old, new)) = event.old.as_ref().zip(event.new.as_ref()) else { return Vec::new() };
     if old.header.generation == new.header.generation {
         return Vec::new();
@@ -82,10 +82,10 @@ fn pods_of_resized<'a>(state: &'a State, event: &'a ChangeEvent) -> Vec<&'a Arc<
     sets.chain([new.header.uid.as_str()]).filter_map(|uid| owned(uid, "pods").next()).collect()
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else { return Ok(plan) };
-    let mut budget: Typed<PodDisruptionBudget> = record::read(current)?;
+    let mut budget: TypedApiObject<PodDisruptionBudget> = record::read(current)?;
     let selector = eviction::selector(&budget);
     let pods = query::selected(state, ("", "pods"), &key.namespace, &selector);
     let expected = PdbExpectedPodCounts::compute(state, &cx.kinds, &budget, &pods);
@@ -155,7 +155,7 @@ struct PdbExpectedPodCounts {
 impl PdbExpectedPodCounts {
     fn compute(
         state: &State,
-        kinds: &Kinds,
+        kinds: &ServedKindSet,
         budget: &PodDisruptionBudget,
         pods: &SelectedPods<'_>,
     ) -> Result<Self, PdbExpectedPodCountError> {
@@ -169,7 +169,8 @@ impl PdbExpectedPodCounts {
             (Some(amount), _) | (None, Some(amount)) => amount,
         };
         let (scale, unmanaged) = expected_scale(state, kinds, pods)?;
-        let amount = typed::scaled(amount, scale, Rounding::Up).ok_or(PdbExpectedPodCountError::InvalidPercentage)?;
+        let amount = typed::scaled(amount, scale, PercentRoundingDirection::Up)
+            .ok_or(PdbExpectedPodCountError::InvalidPercentage)?;
         let healthy = if max_unavailable.is_some() { scale - amount } else { amount };
         Ok(Self { pods: scale, healthy: healthy.max(0), unmanaged })
     }
@@ -194,7 +195,7 @@ impl PdbExpectedPodCounts {
 /// Returns the total desired replicas of the pods' controllers, and whether any pod has no controller.
 fn expected_scale(
     state: &State,
-    kinds: &Kinds,
+    kinds: &ServedKindSet,
     pods: &SelectedPods<'_>,
 ) -> Result<(i64, bool), PdbExpectedPodCountError> {
     let mut sizes: BTreeMap<&str, i64> = BTreeMap::new();
@@ -231,7 +232,7 @@ fn prune_disrupted_pods(
     status: &mut PodDisruptionBudgetStatus,
     pods: &SelectedPods<'_>,
     cx: &ReconcileContext,
-    plan: &mut Plan,
+    plan: &mut ReconcilePlan,
 ) {
     let Some(mut disrupted) = status.disrupted_pods.take() else { return };
     let staying = pods.iter().filter(|(_, pod)| pod.header.deletion_ms == 0);
@@ -259,9 +260,9 @@ mod tests {
     use serde_json::{Map, Value, json};
 
     use super::*;
-    use crate::WriteIntent;
+    use crate::PreAdmissionWriteBatch;
     use crate::eviction::{DISRUPTION_ALLOWED, EvictionError};
-    use crate::harness::{ControlHarness, deployment, pod};
+    use crate::harness::{ControllerTestHarness, deployment, pod};
     use crate::object::json;
 
     fn budget(name: &str, spec: Value) -> Value {
@@ -281,19 +282,19 @@ mod tests {
     }
 
     /// Returns `disruptionsAllowed`, `currentHealthy`, `desiredHealthy` and `expectedPods` of a budget.
-    fn counts(world: &ControlHarness, name: &str) -> [i64; 4] {
+    fn counts(world: &ControllerTestHarness, name: &str) -> [i64; 4] {
         let budget = world.object(&key(name));
         ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"]
             .map(|field| json::count(&budget, &format!("status.{field}")))
     }
 
-    fn condition(world: &ControlHarness, name: &str) -> String {
+    fn condition(world: &ControllerTestHarness, name: &str) -> String {
         let budget = world.object(&key(name));
         let condition = json::condition(&budget, DISRUPTION_ALLOWED).expect("said");
         ["status", "reason", "message"].map(|field| json::text(condition, field)).join(" ")
     }
 
-    fn set_ready(world: &mut ControlHarness, pod: &Key, status: &str) {
+    fn set_ready(world: &mut ControllerTestHarness, pod: &Key, status: &str) {
         let mut object = world.object(pod);
         for condition in json::list(&mut object, "status.conditions") {
             condition["status"] = status.into();
@@ -303,7 +304,7 @@ mod tests {
 
     /// Returns the status counts of a budget over `replicas` pods, one of which is optionally unhealthy.
     fn allowed(replicas: i64, spec: Value, unhealthy: bool) -> [i64; 4] {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         world.create("apps", "deployments", deployment("web", replicas));
         world.create(GROUP, BUDGETS, budget("b", spec));
         world.settle_and_verify();
@@ -335,7 +336,7 @@ mod tests {
 
     #[test]
     fn the_status_follows_the_pods_and_their_owners() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let web = world.create("apps", "deployments", deployment("web", 2));
         world.create(GROUP, BUDGETS, budget("b", json!({ "maxUnavailable": 1 })));
         world.settle_and_verify();
@@ -363,7 +364,7 @@ mod tests {
 
     #[test]
     fn no_disruption_is_allowed_if_the_expected_count_is_unknown() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let spec = crate::harness::job_spec(json!({"template": {"metadata": {"labels": {"app": "web"}}}}));
         world.create("batch", "jobs", crate::harness::named("once", spec));
         world.create(GROUP, BUDGETS, budget("b", json!({ "maxUnavailable": 1 })));
@@ -388,14 +389,14 @@ mod tests {
     }
 
     /// Returns the result of evicting the pod now.
-    fn charge(world: &mut ControlHarness, pod: &Key) -> Result<Option<WriteIntent>, EvictionError> {
+    fn charge(world: &mut ControllerTestHarness, pod: &Key) -> Result<Option<PreAdmissionWriteBatch>, EvictionError> {
         let cx = world.cx();
         eviction::decrement_budget(&world.state, pod, world.state.get(pod).expect("there"), &cx)
     }
 
     #[test]
     fn evictions_take_no_more_than_is_allowed() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         world.create("apps", "deployments", deployment("web", 3));
         world.create(GROUP, BUDGETS, budget("b", json!({ "minAvailable": 2 })));
         world.settle_and_verify();

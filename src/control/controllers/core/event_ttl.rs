@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Event;
 use objects::typed::DecodeError;
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::{record, write};
-use crate::{Controller, Plan, ReconcileContext, WriteIntent};
+use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 /// Maximum interval between checks for expired Events; a tenth of the TTL is used if that is shorter. Events may
 /// outlive their TTL by this much.
@@ -21,7 +21,7 @@ const MAX_DELETIONS: usize = 1000;
 pub const CONTROLLER: Controller = Controller {
     name: "eventttl",
     watches: &[("", "namespaces")],
-    keys: |_, _: &ChangeEvent| Vec::new(),
+    keys: |_, _: &ObjectChangeEvent| Vec::new(),
     reconcile,
     resync: |_| vec![singleton_key()],
 };
@@ -30,18 +30,18 @@ fn singleton_key() -> Key {
     Key::new("", "events", "", "")
 }
 
-fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let now_ms = cx.now_ms();
     let cutoff_ms = now_ms - i64::try_from(cx.settings.event_ttl.as_millis()).unwrap_or(i64::MAX);
     // One intent for each namespace: a tenant who keeps updating an expired Event fails only its own.
-    let mut expired = BTreeMap::<&str, WriteIntent>::new();
+    let mut expired = BTreeMap::<&str, PreAdmissionWriteBatch>::new();
     for (key, event) in state.list("", "events", None).filter(|(_, event)| event.header.creation_ms < cutoff_ms) {
         let intent = expired.entry(&key.namespace).or_default();
         if intent.len() < MAX_DELETIONS && last_occurrence_ms(event, now_ms) < cutoff_ms {
             *intent = std::mem::take(intent).and(write::remove_key(key.clone()).if_unchanged(key, event));
         }
     }
-    let mut plan = Plan::default();
+    let mut plan = ReconcilePlan::default();
     plan.requeue_after(if expired.values().any(|intent| intent.len() == MAX_DELETIONS) {
         MIN_RESYNC_INTERVAL
     } else {
@@ -67,12 +67,12 @@ fn last_occurrence_ms(stored: &Record, now_ms: i64) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::harness::{ControlHarness, deployment};
+    use crate::harness::{ControllerTestHarness, deployment};
     use crate::object::json;
 
     #[test]
     fn events_are_aggregated_and_expire() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let web = world.create("apps", "deployments", deployment("web", 1));
         world.settle();
         world.advance(Duration::from_secs(1800));
@@ -80,7 +80,7 @@ mod tests {
             world.edit(&web, |web| web["spec"]["replicas"] = replicas.into());
             world.settle();
         }
-        let scaled_up = |world: &ControlHarness| {
+        let scaled_up = |world: &ControllerTestHarness| {
             let events = world.list("", "events", "default").into_iter().map(|(_, event)| event);
             events
                 .filter(|event| json::text(event, "message").contains("from 0 to 1"))
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn an_event_with_a_future_timestamp_expires_normally() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         world.settings.event_ttl = Duration::from_secs(600);
         let event = |name: &str, last: &str| {
             serde_json::json!({

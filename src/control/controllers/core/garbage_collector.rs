@@ -13,18 +13,18 @@
 
 use std::collections::BTreeSet;
 
-use objects::Kinds;
+use objects::ServedKindSet;
 use objects::typed::{DecodeError, PartialObjectMetadata};
-use state::{ChangeEvent, ChangeEventKind, Key, Record, State};
+use state::{Key, ObjectChangeEvent, ObjectChangeEventKind, Record, State};
 
 use crate::object::write::{self, FOREGROUND_FINALIZER, ORPHAN_FINALIZER};
 use crate::object::{query, record};
-use crate::{Controller, Plan, ReconcileContext, WriteIntent};
+use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 /// The garbage collector, which deletes objects whose owners no longer exist.
 pub const CONTROLLER: Controller = Controller { name: "gc", watches: &[], keys, reconcile, resync };
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let mut found = Vec::new();
     if let Some(new) = &event.new {
         let owners_changed = event.old.as_ref().is_none_or(|old| old.header.owners != new.header.owners);
@@ -33,7 +33,7 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
         }
     }
     if let Some(old) = &event.old {
-        if event.kind() == ChangeEventKind::Deleted {
+        if event.kind() == ObjectChangeEventKind::Deleted {
             found.extend(state.owned_by(&old.header.uid).cloned());
         }
         // An owner that is being deleted in the foreground or with orphaning may have been waiting for this dependent.
@@ -92,7 +92,7 @@ impl<'a> ClassifiedOwnerReferences<'a> {
         owners
     }
 
-    fn classify(state: &'a State, kinds: &Kinds, key: &Key, record: &'a Record) -> Self {
+    fn classify(state: &'a State, kinds: &ServedKindSet, key: &Key, record: &'a Record) -> Self {
         let mut owners = Self::look_up(state, key, record);
         // The body is parsed only when the result matters.
         if !owners.obsolete().is_empty() && has_unknown_owner(kinds, key, record) {
@@ -110,7 +110,7 @@ impl<'a> ClassifiedOwnerReferences<'a> {
 }
 
 /// Whether an owner is of a kind or version that is not served, or is namespaced while the object is not.
-pub(crate) fn has_unknown_owner(kinds: &Kinds, key: &Key, record: &Record) -> bool {
+pub(crate) fn has_unknown_owner(kinds: &ServedKindSet, key: &Key, record: &Record) -> bool {
     // The owners of a damaged object are unknown, so it is kept.
     let Ok(PartialObjectMetadata { metadata }) = record::decode(record) else { return true };
     metadata.owner_references.iter().flatten().any(|owner| {
@@ -120,8 +120,8 @@ pub(crate) fn has_unknown_owner(kinds: &Kinds, key: &Key, record: &Record) -> bo
     })
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else { return Ok(plan) };
     if is_held_by(current, ORPHAN_FINALIZER) {
         orphan_dependents(state, key, current, cx, &mut plan);
@@ -134,7 +134,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 }
 
 /// Deletes the object if no owner keeps it, and otherwise removes its obsolete owner references.
-fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
+fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
     if record.header.deletion_ms != 0 {
         return None;
     }
@@ -157,7 +157,7 @@ fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> 
 }
 
 /// Removes the owner from its dependents, and then its `orphan` finalizer.
-fn orphan_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileContext, plan: &mut Plan) {
+fn orphan_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileContext, plan: &mut ReconcilePlan) {
     let uid = current.header.uid.as_str();
     if state.owned_by(uid).next().is_none() {
         plan.writes.extend(write::remove_finalizer(key, current, ORPHAN_FINALIZER, cx));
@@ -171,7 +171,7 @@ fn orphan_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileC
 }
 
 /// Deletes an owner's dependents in the foreground, and removes its finalizer once no blocking dependent is left.
-fn delete_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileContext, plan: &mut Plan) {
+fn delete_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileContext, plan: &mut ReconcilePlan) {
     let uid = &current.header.uid;
     let ancestor_uids = ancestors(state, current);
     let mut blocked = false;
@@ -211,7 +211,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
     use crate::object::json;
 
     fn config_map(name: &str, owners: &[(&Value, bool)]) -> Value {
@@ -232,8 +232,8 @@ mod tests {
     }
 
     /// Creates four ConfigMaps and returns their keys: `a` and `b` own `both`, and `a` alone owns `one`.
-    fn family() -> (ControlHarness, [Key; 4]) {
-        let mut world = ControlHarness::new();
+    fn family() -> (ControllerTestHarness, [Key; 4]) {
+        let mut world = ControllerTestHarness::new();
         let a = world.create("", "configmaps", config_map("a", &[]));
         let b = world.create("", "configmaps", config_map("b", &[]));
         let (owner_a, owner_b) = (world.object(&a), world.object(&b));
@@ -243,11 +243,11 @@ mod tests {
         (world, [a, b, both, one])
     }
 
-    fn alive(world: &ControlHarness, keys: &[Key]) -> Vec<String> {
+    fn alive(world: &ControllerTestHarness, keys: &[Key]) -> Vec<String> {
         keys.iter().filter(|key| world.state.get(key).is_some()).map(|key| key.name.clone()).collect()
     }
 
-    fn mark(world: &mut ControlHarness, key: &Key, finalizer: &str) {
+    fn mark(world: &mut ControllerTestHarness, key: &Key, finalizer: &str) {
         let mut object = world.object(key);
         json::set(&mut object, "metadata.finalizers", json!([finalizer]));
         json::set(&mut object, "metadata.deletionTimestamp", "2026-01-02T03:04:05Z".into());
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn foreground_reaches_the_dependents_of_dependents() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let web = world.create("apps", "deployments", crate::harness::deployment("web", 2));
         world.settle_and_verify();
         world.dead_nodes.insert("node-1".into());
@@ -308,14 +308,14 @@ mod tests {
                 config_map("x", &[(&owner, false)])["metadata"]["ownerReferences"].clone();
         });
         let outcome = world.write(plan.writes[0].clone());
-        assert_eq!(outcome.rejection, Some(state::ApplyError::Conflict(one.clone())));
+        assert_eq!(outcome.rejection, Some(state::StateMachineRejection::Conflict(one.clone())));
         world.settle_and_verify();
         assert_eq!(alive(&world, &[one]), ["one"]);
     }
 
     #[test]
     fn unresolvable_owners_count_as_existing() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         let owned = |api_version: &str, kind: &str| json!([{ "apiVersion": api_version, "kind": kind, "name": "o", "uid": "gone" }]);
         let mut map = config_map("of-a-custom-resource", &[]);
         map["metadata"]["ownerReferences"] = owned("example.com/v1", "Widget");
@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn objects_in_an_ownership_cycle_are_deleted() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         let a = world.create("", "configmaps", config_map("a", &[]));
         let owner = world.object(&a);
         let b = world.create("", "configmaps", config_map("b", &[(&owner, true)]));
@@ -358,7 +358,7 @@ mod tests {
     /// existed, `widget` is of an unknown kind and `beta` of a version that is not served. A `+finalizer` suffix adds a
     /// finalizer. Returns what is left in the same notation, with `*` after an object that is being deleted.
     fn survivors(objects: &str, deletions: &[(&str, &str)], settle_between: bool) -> String {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         let key = |name: &str| Key::new("", "configmaps", "default", name);
         let mut keys = Vec::new();
         for word in objects.split(' ') {

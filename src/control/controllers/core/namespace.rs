@@ -10,12 +10,12 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
-use objects::typed::{DecodeError, Typed};
-use state::{ChangeEvent, Key, Record, State};
+use objects::typed::{DecodeError, TypedApiObject};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::{record, write};
-use crate::{Controller, Plan, ReconcileContext, WriteIntent};
+use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 /// Maximum number of distinct finalizers that the `NamespaceFinalizersRemaining` condition lists.
 const MAX_LISTED_FINALIZERS: usize = 100;
@@ -23,7 +23,7 @@ const MAX_LISTED_FINALIZERS: usize = 100;
 /// The controller that deletes the content of terminating Namespaces.
 pub const CONTROLLER: Controller = Controller { name: "namespace", watches: &[], keys, reconcile, resync };
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     if event.key.resource == "namespaces" && event.key.group.is_empty() {
         return vec![event.key.clone()];
     }
@@ -53,8 +53,8 @@ struct RemainingNamespaceContent {
     by_finalizer: BTreeMap<String, usize>,
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key).filter(|_| is_terminating(state, key)) else { return Ok(plan) };
     let mut remains = RemainingNamespaceContent::default();
     let has_pods = state.list("", "pods", Some(&key.name)).next().is_some();
@@ -88,9 +88,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 fn finalize(
     key: &Key,
     current: &Record,
-    mut namespace: Typed<Namespace>,
+    mut namespace: TypedApiObject<Namespace>,
     cx: &ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     let finalizers = namespace.edit().spec.get_or_insert_default().finalizers.get_or_insert_default();
     finalizers.retain(|finalizer| finalizer != "kubernetes");
     if finalizers.is_empty() && current.header.finalizers.is_empty() {
@@ -165,12 +165,12 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::harness::{ControlHarness, deployment, job_spec, with};
+    use crate::harness::{ControllerTestHarness, deployment, job_spec, with};
     use crate::object::{json, query};
 
     #[test]
     fn a_stopped_pod_stays_until_its_kubelet_removes_it() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let namespace = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "x" } });
         let key = world.create("", "namespaces", namespace);
         let mut pod = crate::harness::pod("p", json!({}));
@@ -190,11 +190,11 @@ mod tests {
 
     #[test]
     fn every_kind_is_deleted_and_remaining_content_is_reported() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         let namespace = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": "x" } });
         let key = world.create("", "namespaces", namespace);
         world.settle_and_verify();
-        let kinds = objects::Kinds::builtin().all().filter(|kind| kind.namespaced);
+        let kinds = objects::ServedKindSet::builtin().all().filter(|kind| kind.namespaced);
         for kind in kinds {
             let has_finalizers = matches!(kind.plural.as_str(), "jobs" | "secrets");
             let finalizers = if has_finalizers { json!(["example.com/hold"]) } else { json!([]) };
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_namespace_is_deleted_with_all_its_content() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let key = world.create(
             "",
             "namespaces",
@@ -254,13 +254,13 @@ mod tests {
         assert!(world.state.get(&key).is_none());
     }
 
-    fn create_in_x(world: &mut ControlHarness, group: &str, resource: &str, object: Value) -> Key {
+    fn create_in_x(world: &mut ControllerTestHarness, group: &str, resource: &str, object: Value) -> Key {
         world.create(group, resource, with(object, "metadata.namespace", "x".into()))
     }
 
     #[test]
     fn nothing_else_is_deleted_while_a_pod_is_left() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let key = world.create("", "namespaces", json!({"metadata": {"name": "x"}}));
         let spec = |spec: Value| json!({"metadata": {"name": "a"}, "spec": spec});
         let others = [
@@ -294,7 +294,7 @@ mod tests {
             ("metadata.finalizers", json!([write::FOREGROUND_FINALIZER]), true),
             ("metadata.finalizers", json!([write::ORPHAN_FINALIZER]), true),
         ] {
-            let mut world = ControlHarness::with_nodes(1);
+            let mut world = ControllerTestHarness::with_nodes(1);
             let key = world.create("", "namespaces", json!({"metadata": {"name": "x"}}));
             world.settle();
             create_in_x(&mut world, "", "pods", crate::harness::pod("p", json!({})));
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn an_empty_namespace_that_a_finalizer_holds_reports_no_content() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         let key =
             world.create("", "namespaces", json!({"metadata": {"name": "x", "finalizers": ["example.com/hold"]}}));
         world.settle();

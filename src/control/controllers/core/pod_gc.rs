@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use objects::typed::DecodeError;
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::header::PodHeader;
 use crate::object::write;
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// Maximum number of finished pods kept so that users can read their logs and status, like
 /// `--terminated-pod-gc-threshold`.
@@ -22,7 +22,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 pub const CONTROLLER: Controller = Controller {
     name: "podgc",
     watches: &[("", "namespaces")],
-    keys: |_, _: &ChangeEvent| Vec::new(),
+    keys: |_, _: &ObjectChangeEvent| Vec::new(),
     reconcile,
     resync: |_| vec![singleton_key()],
 };
@@ -31,8 +31,8 @@ fn singleton_key() -> Key {
     Key::new("", "pods", "", "")
 }
 
-fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan { requeue_after: Some(RESYNC_INTERVAL), ..Plan::default() };
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan { requeue_after: Some(RESYNC_INTERVAL), ..ReconcilePlan::default() };
     let mut finished: Vec<(&Key, &Record)> = state
         .list("", "pods", None)
         .filter(|(_, pod)| {
@@ -64,11 +64,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::{ControlHarness, pod};
+    use crate::harness::{ControllerTestHarness, pod};
 
     #[test]
     fn the_oldest_finished_pods_are_deleted() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         for i in 0..MAX_FINISHED_PODS + 3 {
             let key = world.create("", "pods", pod(&format!("p{i:04}"), json!({})));
             let mut pod = world.object(&key);

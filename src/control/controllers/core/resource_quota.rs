@@ -8,12 +8,12 @@ use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use objects::quota;
 use objects::typed::DecodeError;
-use state::{ChangeEvent, Key, Record, State, namespace_quota};
+use state::{Key, ObjectChangeEvent, Record, State, namespace_quota};
 
 use crate::controllers::keys_of;
 use crate::object::header::{ObjectHeader, PodHeader, ServiceHeader};
 use crate::object::{record, write};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const RESOURCE: &str = "resourcequotas";
 
@@ -31,7 +31,7 @@ fn resync(state: &State) -> Vec<Key> {
     [quotas, namespaces].concat()
 }
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let key = &event.key;
     if key.group.is_empty() && key.resource == RESOURCE {
         // A new quota must count the existing objects.
@@ -73,8 +73,8 @@ fn is_uncounted(key: &Key, record: &Record) -> bool {
     }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     if key.name.is_empty() {
         backfill_usage(state, &key.namespace, &mut plan, cx);
         return Ok(plan);
@@ -97,7 +97,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
     Ok(plan)
 }
 
-fn backfill_usage(state: &State, namespace: &str, plan: &mut Plan, cx: &ReconcileContext) {
+fn backfill_usage(state: &State, namespace: &str, plan: &mut ReconcilePlan, cx: &ReconcileContext) {
     let resources = [RESOURCE, "pods", "services", "persistentvolumeclaims"];
     let all = resources.into_iter().flat_map(|resource| state.list("", resource, Some(namespace)));
     let uncounted = all.filter(|(key, record)| is_uncounted(key, record));
@@ -107,10 +107,10 @@ fn backfill_usage(state: &State, namespace: &str, plan: &mut Plan, cx: &Reconcil
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use state::{Command, CommandOp};
+    use state::{Command, StoreTransactionOp};
 
     use super::*;
-    use crate::harness::{ControlHarness, deployment, pod};
+    use crate::harness::{ControllerTestHarness, deployment, pod};
     use crate::object::json;
 
     fn quota(name: &str, spec: Value) -> Value {
@@ -126,12 +126,12 @@ mod tests {
 
     #[test]
     fn the_status_reports_usage() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let hard = json!({ "pods": "2", "cpu": "1", "secrets": "3", "count/events": "9" });
         world.create("", RESOURCE, quota("q", json!({ "hard": hard })));
         world.create("", RESOURCE, quota("best", json!({ "hard": { "pods": "5" }, "scopes": ["BestEffort"] })));
         world.settle_and_verify();
-        let status = |world: &ControlHarness, name: &str| json::at(&world.object(&key(name)), "status").clone();
+        let status = |world: &ControllerTestHarness, name: &str| json::at(&world.object(&key(name)), "status").clone();
         let zero = json!({ "pods": "0", "cpu": "0", "secrets": "0", "count/events": "0" });
         assert_eq!(status(&world, "q"), json!({ "hard": hard, "used": zero }));
         let asks =
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_replica_set_creates_pods_up_to_the_quota_and_reports_the_failure() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         world.create("", RESOURCE, quota("q", json!({ "hard": { "pods": "2" } })));
         world.create("apps", "deployments", deployment("web", 4));
         world.settle();
@@ -171,18 +171,18 @@ mod tests {
 
     #[test]
     fn objects_written_by_older_versions_are_counted() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let keys = [
             world.create("", RESOURCE, quota("q", json!({ "hard": { "pods": "5" } }))),
             world.create("", "pods", pod("old", json!({}))),
         ];
         world.settle_and_verify();
         for key in &keys {
-            let kind = objects::Kinds::builtin().by_resource("", &key.resource).expect("a kind");
+            let kind = objects::ServedKindSet::builtin().by_resource("", &key.resource).expect("a kind");
             let mut put = record::put(kind, &world.object(key)).expect("complete");
             let fields = put.header.fields.iter().filter(|(name, _)| !name.contains('/'));
             put.header.fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-            world.apply(&Command { ops: vec![CommandOp::put(put)], ..Command::default() });
+            world.apply(&Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() });
         }
         assert_eq!(world.state.namespace_quotas("default").count(), 0);
         world.become_leader();

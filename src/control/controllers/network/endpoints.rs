@@ -10,14 +10,14 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use objects::typed::{self, DecodeError, PartialObjectMetadata, TypedJson as _};
-use state::{ChangeEvent, Key, Precondition, State};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, PartialObjectMetadata};
+use state::{Key, ObjectChangeEvent, Precondition, State};
 
 use crate::controllers::core::bootstrap;
 use crate::controllers::keys_of;
-use crate::network::backends::{self, ServiceBackend, ServiceBackendPort};
+use crate::network::backends::{self, ServiceBackendPort, ServiceEndpointPod};
 use crate::object::{record, write};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
@@ -35,7 +35,7 @@ const MIN_LARGE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 pub const CONTROLLER: Controller = Controller {
     name: "endpoints",
     watches: &[("", "services"), ("", "pods"), ("", "endpoints")],
-    keys: |state, event: &ChangeEvent| match event.key.resource.as_str() {
+    keys: |state, event: &ObjectChangeEvent| match event.key.resource.as_str() {
         "pods" => backends::services_of_pod(state, event),
         _ => vec![sibling_key(&event.key, "services")],
     },
@@ -53,8 +53,8 @@ pub(crate) fn sibling_key(key: &Key, resource: &str) -> Key {
     Key::new("", resource, &key.namespace, &key.name)
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     if key.namespace == "default" && key.name == bootstrap::SERVICE {
         return Ok(plan);
     }
@@ -156,8 +156,8 @@ pub(crate) fn endpoint_port(
 
 /// Groups backends into as few subsets as possible: ports served by the same pods share a subset. `portless` means that
 /// the Service has no ports.
-fn subsets(backends: &[ServiceBackend<'_>], portless: bool, publish_all: bool) -> Vec<EndpointsSubsetAddresses> {
-    let mut order: Vec<&ServiceBackend<'_>> = backends.iter().collect();
+fn subsets(backends: &[ServiceEndpointPod<'_>], portless: bool, publish_all: bool) -> Vec<EndpointsSubsetAddresses> {
+    let mut order: Vec<&ServiceEndpointPod<'_>> = backends.iter().collect();
     order.sort_unstable_by_key(|backend| (backend.address, backend.uid));
     // For each port, the indexes of the pods that serve it.
     let mut pods_by_port = BTreeMap::<Option<&ServiceBackendPort>, Vec<usize>>::new();
@@ -215,7 +215,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::harness::{ControlHarness, pod};
+    use crate::harness::{ControllerTestHarness, pod};
     use crate::network::backends::HEADLESS;
     use crate::object::json;
 
@@ -244,7 +244,7 @@ mod tests {
     }
 
     /// Formats each subset as `ready pods / other pods : ports`.
-    fn describe_subsets(world: &ControlHarness) -> Vec<String> {
+    fn describe_subsets(world: &ControllerTestHarness) -> Vec<String> {
         let endpoints = world.object(&web_endpoints_key());
         let subsets = json::items(&endpoints, "subsets").iter().map(|subset| {
             let pods = |list: &str| -> Vec<&str> {
@@ -256,7 +256,7 @@ mod tests {
         subsets.collect()
     }
 
-    fn make_unready(world: &mut ControlHarness, name: &str) {
+    fn make_unready(world: &mut ControllerTestHarness, name: &str) {
         let key = Key::new("", "pods", "default", name);
         let mut pod = world.object(&key);
         pod["status"]["conditions"] = json!([]);
@@ -266,7 +266,7 @@ mod tests {
 
     #[test]
     fn endpoints_follow_the_pods_and_the_service() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let web = world.create("", "services", service(json!({})));
         world.settle_and_verify();
         assert_eq!(world.object(&web_endpoints_key()).get("subsets"), None, "seen, and empty");
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn ports_served_by_the_same_pods_share_a_subset() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let ports = json!([
             { "name": "http", "port": 80, "targetPort": "http" },
             { "name": "metrics", "port": 90, "targetPort": "metrics" },
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn a_headless_service_needs_no_port_and_names_its_hosts() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         world.create("", "services", service(json!({ "clusterIP": "None", "ports": [] })));
         let pod = world.create("", "pods", behind("a", &[]));
         let mut host = world.object(&pod);
@@ -342,7 +342,7 @@ mod tests {
 
     #[test]
     fn endpoints_of_a_service_without_selector_are_not_modified() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         world.create("", "services", service(json!({ "selector": null })));
         let subsets = json!([{ "addresses": [{ "ip": "192.0.2.7" }], "ports": [{ "port": 5432, "protocol": "TCP" }] }]);
         world.create(
@@ -357,15 +357,16 @@ mod tests {
     #[test]
     fn updates_of_large_endpoints_are_rate_limited() {
         const MANY: usize = 300;
-        let mut world = ControlHarness::with_nodes(3);
+        let mut world = ControllerTestHarness::with_nodes(3);
         world.create("", "services", service(json!({})));
         for i in 0..=MANY {
             world.create("", "pods", behind(&format!("p{i:03}"), &[]));
         }
         world.settle();
         world.advance(MIN_LARGE_UPDATE_INTERVAL);
-        let ready =
-            |world: &ControlHarness| json::items(&world.object(&web_endpoints_key())["subsets"][0], "addresses").len();
+        let ready = |world: &ControllerTestHarness| {
+            json::items(&world.object(&web_endpoints_key())["subsets"][0], "addresses").len()
+        };
         assert_eq!(ready(&world), MANY + 1);
         world.advance(MIN_LARGE_UPDATE_INTERVAL);
         make_unready(&mut world, "p000");

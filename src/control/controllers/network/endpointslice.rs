@@ -14,14 +14,14 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use objects::meta;
 use objects::selector::LabelSelector;
-use objects::typed::{self, DecodeError, TypedJson as _, items, text};
-use state::{ChangeEvent, Key, Precondition, Record, State};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, items, text};
+use state::{Key, ObjectChangeEvent, Precondition, Record, State};
 
 use crate::controllers::keys_of;
 use crate::network::backends::{self, ServiceBackendPort};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, query, record, write};
-use crate::{Controller, Plan, ReconcileContext, WriteIntent};
+use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 /// The API group of EndpointSlices.
 pub(crate) const GROUP: &str = "discovery.k8s.io";
@@ -41,7 +41,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, "", "services"),
 };
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     match event.key.resource.as_str() {
         "services" => vec![event.key.clone()],
         "endpointslices" => owner_keys(state, event, "services"),
@@ -49,8 +49,8 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key).filter(|service| service.header.deletion_ms == 0) else { return Ok(plan) };
     let service = record::read::<Service>(current)?;
     let slices = owned_slices(state, &current.header.uid, MANAGER);
@@ -129,7 +129,7 @@ impl EndpointSlicePortGroup<'_> {
     fn sync_existing(
         self,
         labels: &BTreeMap<String, String>,
-        plan: &mut Plan,
+        plan: &mut ReconcilePlan,
         cx: &ReconcileContext,
     ) -> Result<Vec<Vec<Endpoint>>, DecodeError> {
         let is_placeholder = self.unassigned.is_empty() && self.slices.iter().all(|slice| slice.endpoints.is_empty());
@@ -221,7 +221,7 @@ pub(crate) fn owned_slices<'a>(state: &'a State, owner: &'a str, manager: &str) 
 }
 
 /// Returns the keys of a changed slice's old and new controller, if they are of the given resource.
-pub(crate) fn owner_keys(state: &State, event: &ChangeEvent, resource: &str) -> Vec<Key> {
+pub(crate) fn owner_keys(state: &State, event: &ObjectChangeEvent, resource: &str) -> Vec<Key> {
     let owners = event.old.iter().chain(&event.new).filter_map(|slice| state.by_uid(query::controller_of(slice)?));
     owners.filter(|key| key.resource == resource).cloned().collect()
 }
@@ -232,7 +232,7 @@ pub(crate) fn create_slice(
     owner: OwnerReference,
     mut slice: EndpointSlice,
     cx: &mut ReconcileContext,
-) -> WriteIntent {
+) -> PreAdmissionWriteBatch {
     let (base, owner_exists) = (format!("{}-", owner_key.name), Precondition::uid(owner_key.clone(), &owner.uid));
     slice.metadata.name = Some(meta::generated_name(&base, cx.next_random()));
     slice.metadata.generate_name = Some(base);
@@ -246,7 +246,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::harness::{ControlHarness, deployment, pod};
+    use crate::harness::{ControllerTestHarness, deployment, pod};
     use crate::object::json;
 
     fn service(port: Value) -> Value {
@@ -262,7 +262,7 @@ mod tests {
     type EndpointSummary = (String, bool, bool);
 
     /// The ports and endpoints of each slice of `web`.
-    fn slices(world: &ControlHarness) -> Vec<(Value, Vec<EndpointSummary>)> {
+    fn slices(world: &ControllerTestHarness) -> Vec<(Value, Vec<EndpointSummary>)> {
         let read = |endpoint: &Value| {
             let is = |name: &str| endpoint["conditions"][name] == true;
             (json::text(endpoint, "targetRef.name").to_owned(), is("ready"), is("terminating"))
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn endpoints_follow_the_pods() {
-        let mut world = ControlHarness::with_nodes(2);
+        let mut world = ControllerTestHarness::with_nodes(2);
         world.create("", "services", service(json!({ "port": 80, "targetPort": 8080 })));
         world.settle();
         assert_eq!(slices(&world), [(json!([]), vec![])], "seen, and empty");
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn an_address_that_the_api_rejects_is_not_published() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         world.create("", "services", service(json!({ "port": 80 })));
         let key = world.create("", "pods", pod("web", json!({})));
         world.settle();
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_pod_that_is_not_ready_is_published_where_that_is_asked_for() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let web = world.create("", "services", service(json!({ "port": 80 })));
         let key = world.create("", "pods", pod("web", json!({})));
         world.settle();
@@ -334,7 +334,7 @@ mod tests {
     /// A selector can match a label with an empty value, which operators use to mark the primary of a database.
     #[test]
     fn a_label_may_be_empty() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let mut primary = service(json!({ "port": 80 }));
         primary["spec"]["selector"] = json!({ "primary": "" });
         world.create("", "services", primary);
@@ -348,7 +348,7 @@ mod tests {
 
     #[test]
     fn named_ports_and_many_endpoints() {
-        let mut world = ControlHarness::with_nodes(3);
+        let mut world = ControllerTestHarness::with_nodes(3);
         world.create("", "services", service(json!({ "port": 80, "targetPort": "http" })));
         let with_port = |name: &str, number: i64| {
             let mut pod = pod(name, json!({}));

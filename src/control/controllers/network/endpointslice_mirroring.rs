@@ -10,14 +10,14 @@ use std::net::Ipv6Addr;
 use k8s_openapi::api::core::v1::{EndpointPort, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
 use objects::typed::{self, DecodeError, items, text};
-use state::{ChangeEvent, Key, State};
+use state::{Key, ObjectChangeEvent, State};
 
 use super::endpoints::sibling_key;
 use super::endpointslice::{self, GROUP, MANAGED_BY, SERVICE_NAME};
 use crate::controllers::keys_of;
 use crate::network::backends::ServiceBackendPort;
 use crate::object::{event, record, write};
-use crate::{Controller, Plan, ReconcileContext, budget};
+use crate::{Controller, ReconcileContext, ReconcilePlan, budget};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 /// The label that exempts an Endpoints object from mirroring if its value is `true`.
@@ -35,7 +35,7 @@ const MAX_SLICES: usize = 1000;
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslicemirroring",
     watches: &[("", "services"), ("", "endpoints"), (GROUP, "endpointslices")],
-    keys: |state, event: &ChangeEvent| match event.key.resource.as_str() {
+    keys: |state, event: &ObjectChangeEvent| match event.key.resource.as_str() {
         "endpointslices" => endpointslice::owner_keys(state, event, "endpoints"),
         _ => vec![sibling_key(&event.key, "endpoints")],
     },
@@ -43,8 +43,8 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, "", "endpoints"),
 };
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key).filter(|endpoints| endpoints.header.deletion_ms == 0) else { return Ok(plan) };
     let slices = endpointslice::owned_slices(state, &current.header.uid, MANAGER);
     let Some(service) = state.get(&sibling_key(key, "services")) else {
@@ -148,11 +148,11 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
     use crate::object::json;
 
     /// Addresses and ports of each mirrored slice.
-    fn slices(world: &ControlHarness) -> Vec<String> {
+    fn slices(world: &ControllerTestHarness) -> Vec<String> {
         let slices = world.list(GROUP, "endpointslices", "default").into_iter().map(|(_, slice)| slice);
         let slices = slices.filter(|slice| json::entry(slice, "metadata.labels", MANAGED_BY) == Some(MANAGER));
         let mut all: Vec<String> = slices
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn user_managed_endpoints_are_mirrored_to_slices() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         let subset = |ready: &[&str], not: &[&str], port: u16| {
             let list = |ips: &[&str]| ips.iter().map(|ip| json!({ "ip": ip })).collect::<Vec<_>>();
             json!({ "addresses": list(ready), "notReadyAddresses": list(not), "ports": [{ "port": port }] })

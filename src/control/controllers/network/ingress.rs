@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{Ingress, IngressLoadBalancerIngress};
-use objects::typed::{self, DecodeError, TypedJson as _, items, text};
-use state::{ChangeEvent, Key, Record, State};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, items, text};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::controllers::keys_of;
 use crate::network::{self, GROUP, INGRESS_SERVICE, SYSTEM_NAMESPACE};
 use crate::object::header::NodeHeader;
 use crate::object::{conditions, query, record};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// Maximum number of node addresses in an Ingress's status, which are used if the Ingress Service has no load balancer
 /// address.
@@ -27,25 +27,25 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, GROUP, "ingresses"),
 };
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     match event.key.resource.as_str() {
         "ingresses" => vec![event.key.clone()],
         "services" if event.key.name != INGRESS_SERVICE => Vec::new(),
         "nodes" if state.list(GROUP, "ingresses", None).next().is_none() => Vec::new(),
-        "nodes" if !query::changes(event, IngressNode::read) => Vec::new(),
+        "nodes" if !query::changes(event, IngressServingNode::read) => Vec::new(),
         _ => keys_of(state, GROUP, "ingresses"),
     }
 }
 
 /// A Ready node whose proxy listens on the HTTP port.
 #[derive(PartialEq)]
-struct IngressNode {
+struct IngressServingNode {
     address: String,
     /// Whether the proxy has the HTTPS port too. A pod or a program on the node may have taken it.
     serves_tls: bool,
 }
 
-impl IngressNode {
+impl IngressServingNode {
     /// Returns `None` for a node that serves no Ingress, which includes one whose record is damaged.
     fn read(node: &Record) -> Option<Self> {
         let decoded = NodeHeader::new(node).is_ready().then(|| record::decode::<Node>(node));
@@ -57,8 +57,8 @@ impl IngressNode {
     }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else { return Ok(plan) };
     let mut ingress = record::read::<Ingress>(current)?;
     if !network::is_builtin_ingress(state, &ingress) {
@@ -73,7 +73,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
     let points: Vec<_> = match network::load_balancer_ingress(&service) {
         [] => {
             let has_tls = ingress.spec.as_ref().is_some_and(|spec| !items(&spec.tls).is_empty());
-            let nodes = state.list("", "nodes", None).filter_map(|(_, node)| IngressNode::read(node));
+            let nodes = state.list("", "nodes", None).filter_map(|(_, node)| IngressServingNode::read(node));
             let addresses = nodes.filter(|node| node.serves_tls || !has_tls).map(|node| node.address);
             let addresses = BTreeSet::from_iter(addresses.take(MAX_NODE_ADDRESSES));
             addresses.into_iter().map(|ip| point(Some(ip), None)).collect()
@@ -109,12 +109,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
     use crate::object::json;
 
     #[test]
     fn the_status_omits_nodes_that_have_lost_a_needed_port() {
-        let (mut world, node_key) = (ControlHarness::with_nodes(1), Key::node("node-1"));
+        let (mut world, node_key) = (ControllerTestHarness::with_nodes(1), Key::node("node-1"));
         let ingresses = [("plain", json!([])), ("secure", json!([{"secretName": "site"}]))].map(|(name, tls)| {
             let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
             let spec = json!({"ingressClassName": "hactl", "defaultBackend": backend, "tls": tls});

@@ -14,7 +14,7 @@ use crate::network::{self, Ipv4Ranges};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::ServiceHeader;
 use crate::object::{event, record, write};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const COMPONENT: &str = "service-controller";
 /// Condition type that marks a Service's address as allocated from the pool, so that it is removed when the pool no
@@ -53,8 +53,8 @@ fn address(service: &Service) -> &str {
     network::load_balancer_ingress(service).first().map_or("", |first| text(&first.ip))
 }
 
-fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     if cx.settings.cloud.is_some() {
         return Ok(plan);
     }
@@ -131,19 +131,19 @@ fn choose_address<'a>(
 
 #[cfg(test)]
 mod tests {
-    use objects::typed::TypedJson as _;
+    use objects::typed::JsonConvertibleApiType as _;
     use serde_json::json;
 
     use super::*;
-    use crate::harness::ControlHarness;
+    use crate::harness::ControllerTestHarness;
 
-    fn address_of(world: &ControlHarness, key: &Key) -> String {
+    fn address_of(world: &ControllerTestHarness, key: &Key) -> String {
         address(&Service::from_json(&world.object(key)).expect("a Service")).to_owned()
     }
 
     #[test]
     fn each_address_goes_to_one_service_and_then_to_the_next() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         world.settings.network.load_balancer_pool = "192.0.2.10-11".parse().expect("a pool");
         let services = [("a", ""), ("b", "192.0.2.10"), ("c", ""), ("d", "192.0.2.99")].map(|(name, requested)| {
             let spec = json!({"type": "LoadBalancer", "loadBalancerIP": requested, "ports": [{"port": 80}]});

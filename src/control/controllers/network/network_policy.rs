@@ -10,7 +10,7 @@ use state::{Key, State};
 
 use crate::network::GROUP;
 use crate::object::{event, query, record};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// Delay after a NetworkPolicy's creation before it is checked, in milliseconds, so that the pods of the same manifest
 /// exist.
@@ -25,8 +25,8 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| crate::controllers::keys_of(state, GROUP, "networkpolicies"),
 };
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else { return Ok(plan) };
     if !plan.is_due(current.header.creation_ms + CHECK_DELAY_MS, cx) {
         return Ok(plan);

@@ -16,12 +16,12 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use objects::kinds::EVICTABLE_SINCE;
 use objects::typed::{self, DecodeError};
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::node::placement;
 use crate::object::header::NodeHeader;
 use crate::object::{event, query, record};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const RATE_WINDOW_MS: i64 = 10_000;
 /// Time in milliseconds after which a node that was released for eviction no longer counts as a failure in its zone. A
@@ -44,7 +44,7 @@ fn zone(node: &Record) -> &str {
     node.header.labels.get(placement::ZONE).unwrap_or("")
 }
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let concerns = match (event.key.resource.as_str(), &event.new) {
         ("nodes", _) => query::changes(event, |node| {
             let header = NodeHeader::new(node);
@@ -60,8 +60,8 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     Vec::from_iter(concerns.then(Key::default))
 }
 
-fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let (mut plan, mut zones) = (Plan::default(), BTreeMap::<&str, (usize, Vec<KeyedNode<'_>>)>::new());
+fn reconcile(state: &State, _: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let (mut plan, mut zones) = (ReconcilePlan::default(), BTreeMap::<&str, (usize, Vec<KeyedNode<'_>>)>::new());
     let has_pods = |(key, _): &&KeyedNode<'_>| state.on_node(&key.name).next().is_some();
     for (key, node) in state.list("", "nodes", None) {
         let (ready, failed) = zones.entry(zone(node)).or_default();

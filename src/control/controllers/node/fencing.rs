@@ -10,13 +10,13 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use objects::kinds::annotations::{AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_OPT_IN};
 use objects::meta;
-use objects::typed::{self, DecodeError, Typed};
+use objects::typed::{self, DecodeError, TypedApiObject};
 use serde_json::Value;
 use state::{Key, Record, State};
 
 use crate::node::fencing_lease;
 use crate::object::{query, record};
-use crate::{Controller, Plan, ReconcileContext, storage};
+use crate::{Controller, ReconcileContext, ReconcilePlan, storage};
 
 /// Raising the state version causes no event, so it is polled during an upgrade.
 const VERSION_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,15 +33,15 @@ pub const CONTROLLER: Controller = Controller {
     },
 };
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key).filter(|pod| fencing_lease::duration(pod).is_some()) else { return Ok(plan) };
     // An older master would stop renewing the lease while an older kubelet still enforces it.
     if state.version() < fencing_lease::OPT_IN_VERSION {
         plan.requeue_after(VERSION_POLL_INTERVAL);
         return Ok(plan);
     }
-    let mut pod: Typed<Pod> = record::read(current)?;
+    let mut pod: TypedApiObject<Pod> = record::read(current)?;
     let has_opted_in = has_opted_in(state, current, &pod);
     let metadata = &mut pod.edit().metadata;
     if has_opted_in {
@@ -60,7 +60,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 
 /// Whether the user set the annotation. Earlier builds left no marker, so for their pods the template or the field
 /// manager decides.
-fn has_opted_in(state: &State, current: &Record, pod: &Typed<Pod>) -> bool {
+fn has_opted_in(state: &State, current: &Record, pod: &TypedApiObject<Pod>) -> bool {
     // The owner can be of any kind, so its template is read from JSON.
     let owner = query::controller_of(current).and_then(|uid| state.get(state.by_uid(uid)?));
     let template = owner.map(|owner| record::parse(owner)["spec"]["template"].take()).unwrap_or_default();
@@ -82,12 +82,12 @@ mod tests {
 
     use super::*;
     use crate::controllers::node::node_lifecycle::OUT_OF_SERVICE;
-    use crate::harness::{ControlHarness, deployment, named, pod};
+    use crate::harness::{ControllerTestHarness, deployment, named, pod};
     use crate::object::header::PodHeader;
     use crate::object::json;
 
     /// Creates the StatefulSet `db` with one pod, and returns that pod.
-    fn stateful_pod(world: &mut ControlHarness, annotations: Value, has_local_claim: bool) -> Key {
+    fn stateful_pod(world: &mut ControllerTestHarness, annotations: Value, has_local_claim: bool) -> Key {
         let mut spec = deployment("db", 1)["spec"].take();
         spec["template"]["metadata"]["annotations"] = annotations;
         if has_local_claim {
@@ -99,16 +99,16 @@ mod tests {
         Key::new("", "pods", "default", "db-0")
     }
 
-    fn record(world: &ControlHarness, key: &Key) -> std::sync::Arc<Record> {
+    fn record(world: &ControllerTestHarness, key: &Key) -> std::sync::Arc<Record> {
         world.state.get(key).expect("the pod exists").clone()
     }
 
-    fn is_fenced(world: &ControlHarness, key: &Key) -> bool {
+    fn is_fenced(world: &ControllerTestHarness, key: &Key) -> bool {
         fencing_lease::duration(&record(world, key)).is_some()
     }
 
     /// Powers off the pod's machine, lets an hour pass, and returns the node's key.
-    fn power_off(world: &mut ControlHarness, key: &Key) -> Key {
+    fn power_off(world: &mut ControllerTestHarness, key: &Key) -> Key {
         let node = record(world, key).header.node.clone();
         world.dead_nodes.insert(node.clone());
         world.observe(&node, 6_000, Some(false));
@@ -125,7 +125,7 @@ mod tests {
             (json!({FENCING_LEASE_SECONDS: "60"}), false, true, true),
             (json!({AT_MOST_ONCE: "true"}), true, false, true),
         ] {
-            let mut world = ControlHarness::with_nodes(2);
+            let mut world = ControllerTestHarness::with_nodes(2);
             let key = stateful_pod(&mut world, annotations.clone(), has_local_claim);
             let actual = (is_fenced(&world, &key), fencing_lease::is_exclusive(&record(&world, &key)));
             assert_eq!(actual, (fenced, exclusive), "{annotations}, local claim: {has_local_claim}");
@@ -141,7 +141,7 @@ mod tests {
             json!({"nodeName": "node-1", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]});
         for (case, stays_fenced) in [("default", false), ("template", true), ("bare", false), ("bare, explicit", true)]
         {
-            let mut world = ControlHarness::with_version(fencing_lease::OPT_IN_VERSION - 1);
+            let mut world = ControllerTestHarness::with_version(fencing_lease::OPT_IN_VERSION - 1);
             world.create("", "nodes", crate::harness::node("node-1"));
             let key = match case {
                 "default" => stateful_pod(&mut world, json!({}), false),
@@ -158,7 +158,10 @@ mod tests {
             assert!(is_fenced(&world, &key), "{case}: an older master remains");
             let raise =
                 state::op::OpKind::RaiseVersion(state::RaiseStateVersionOp { version: fencing_lease::OPT_IN_VERSION });
-            world.apply(&state::Command { ops: vec![state::CommandOp { kind: Some(raise) }], ..Default::default() });
+            world.apply(&state::Command {
+                ops: vec![state::StoreTransactionOp { kind: Some(raise) }],
+                ..Default::default()
+            });
             world.advance(Duration::from_secs(2));
             assert_eq!(is_fenced(&world, &key), stays_fenced, "{case}");
             assert_eq!(record(&world, &key).header.uid, meta::uid(&old), "{case}: the pod is not replaced");
@@ -167,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_default_stateful_pod_waits_for_its_dead_node_until_the_out_of_service_taint() {
-        let mut world = ControlHarness::with_nodes(2);
+        let mut world = ControllerTestHarness::with_nodes(2);
         let key = stateful_pod(&mut world, json!({}), false);
         let node = power_off(&mut world, &key);
         let waiting = record(&world, &key);
@@ -181,7 +184,7 @@ mod tests {
 
     #[test]
     fn the_out_of_service_taint_does_not_force_delete_pods_of_a_ready_node() {
-        let mut world = ControlHarness::with_nodes(2);
+        let mut world = ControllerTestHarness::with_nodes(2);
         let key = stateful_pod(&mut world, json!({}), false);
         let before = record(&world, &key);
         world.dead_nodes.insert(before.header.node.clone());
@@ -193,7 +196,7 @@ mod tests {
 
     #[test]
     fn pods_that_nothing_could_replace_are_never_evicted_from_a_dead_node() {
-        let mut world = ControlHarness::with_nodes(2);
+        let mut world = ControllerTestHarness::with_nodes(2);
         let key = stateful_pod(&mut world, json!({}), true);
         let node = record(&world, &key).header.node.clone();
         let mut spec = deployment("agent", 0)["spec"].take();

@@ -7,12 +7,12 @@
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Node;
 use objects::typed::DecodeError;
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{EventHeader, NodeHeader};
 use crate::object::{record, write};
-use crate::{Controller, Plan, ReconcileContext};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const NODE_PREFIX_LEN: u8 = 24;
 
@@ -20,7 +20,7 @@ const NODE_PREFIX_LEN: u8 = 24;
 pub const CONTROLLER: Controller = Controller {
     name: "nodecidr",
     watches: &[("", "nodes")],
-    keys: |state, event: &ChangeEvent| {
+    keys: |state, event: &ObjectChangeEvent| {
         // A deleted node frees its CIDR for a node that is waiting for one.
         let waits = |node: &Record| !has_cidr(node);
         let concerned = match &event.new {
@@ -37,8 +37,8 @@ fn singleton_key() -> Key {
     Key::node("")
 }
 
-fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, _key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let cluster = cx.settings.cluster_cidr;
     let subnets = cluster.subnets(NODE_PREFIX_LEN.max(cluster.prefix_len()));
     let mut free =
@@ -85,18 +85,18 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::harness::{ControlHarness, node};
+    use crate::harness::{ControllerTestHarness, node};
     use crate::object::json;
 
     #[test]
     fn each_node_gets_a_distinct_cidr_until_the_range_is_exhausted() {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         world.settings.cluster_cidr = "10.9.0.0/22".parse().expect("a CIDR");
         for i in 1..=5 {
             world.create("", "nodes", node(&format!("n{i}")));
         }
         world.settle();
-        let cidr = |world: &ControlHarness, i: u8| {
+        let cidr = |world: &ControllerTestHarness, i: u8| {
             json::text(&world.object(&Key::node(format!("n{i}"))), "spec.podCIDR").to_owned()
         };
         let all: BTreeSet<String> = (1..=4).map(|i| cidr(&world, i)).collect();

@@ -16,9 +16,9 @@
 
 use k8s_openapi::api::core::v1::{Node, PodSpec, Taint};
 use objects::kinds::{EVICTABLE_SINCE, RESTARTING};
-use objects::typed::{self, DecodeError, Typed, items};
+use objects::typed::{self, DecodeError, TypedApiObject, items};
 use serde_json::Value;
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::controllers::batch::job;
 use crate::controllers::keys_of;
@@ -28,7 +28,7 @@ use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
 use crate::object::{pod_edit, record, write};
-use crate::{Controller, Plan, ReconcileContext, WriteIntent, eviction, storage};
+use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan, eviction, storage};
 
 /// Pods smaller than this many bytes are handled before all others.
 const LARGE_POD_BYTES: u64 = 32 << 10;
@@ -84,7 +84,7 @@ const CONDITION_TAINTS: &[NodeConditionTaint] = &[
 pub const CONTROLLER: Controller =
     Controller { name: "node", watches: &[("", "nodes"), ("", "pods")], keys, reconcile, resync };
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     if event.key.resource == "nodes" {
         return vec![event.key.clone()];
     }
@@ -131,7 +131,7 @@ pub fn is_out_of_service(node: &Record) -> bool {
 
 /// Completes the deletion of a terminating pod without its kubelet. A pod with finalizers fails and waits for those
 /// alone.
-pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
+pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
     if pod.header.finalizers.is_empty() {
         return Some(write::remove(key, pod));
     }
@@ -145,7 +145,7 @@ pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Op
 
 /// Returns the intent that removes a pod whose Node was deleted. A pod that its Job has not counted yet is marked
 /// Failed instead.
-pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
+pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
     if !job::is_tracked(pod) {
         return Some(write::remove(key, pod));
     }
@@ -167,8 +167,8 @@ fn small_pods_first<'a>(state: &'a State, node: &'a str) -> Vec<(&'a Key, &'a Re
     pods
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else {
         let pods = small_pods_first(state, &key.name).into_iter();
         // Pods with a fencing lease may still be running. The fencing tracker removes them.
@@ -176,7 +176,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
         plan.writes.extend(pods.filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
         return Ok(plan);
     };
-    let mut node: Typed<Node> = record::read(current)?;
+    let mut node: TypedApiObject<Node> = record::read(current)?;
     let header = NodeHeader::new(current);
     sync_taints(node.edit(), cx);
     if node_health::condition_status(&node, "Ready") != "Unknown" {
@@ -247,7 +247,7 @@ fn is_fenced_off(node: &Record, pod: &Record) -> bool {
 
 /// Marks a pod as not ready while its node's pods are unreachable, and afterwards restores readiness from
 /// `ContainersReady`.
-fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileContext) -> Option<WriteIntent> {
+fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
     let (node_header, pod_header) = (NodeHeader::new(node), PodHeader::new(pod));
     let is_unreachable = !node_header.is_ready() && node_header.pods_unreachable_since_ms().is_some();
     let is_down = is_unreachable || is_fenced_off(node, pod);
@@ -270,7 +270,13 @@ fn sync_pod_readiness(key: &Key, pod: &Record, node: &Record, cx: &ReconcileCont
 }
 
 /// Evicts the pods whose toleration of a `NoExecute` taint has expired.
-fn evict(state: &State, (key, current): (&Key, &Record), node: &Node, cx: &mut ReconcileContext, plan: &mut Plan) {
+fn evict(
+    state: &State,
+    (key, current): (&Key, &Record),
+    node: &Node,
+    cx: &mut ReconcileContext,
+    plan: &mut ReconcilePlan,
+) {
     let taints =
         Vec::from_iter(taints_of(node).iter().filter_map(|taint| Some((taint, eviction_start_ms(current, taint)?))));
     if taints.is_empty() {
@@ -348,14 +354,14 @@ mod tests {
     use std::time::Duration;
 
     use k8s_openapi::api::core::v1::Toleration;
-    use objects::typed::TypedJson;
+    use objects::typed::JsonConvertibleApiType;
     use serde_json::json;
 
     use super::*;
-    use crate::harness::{ControlHarness, deployment};
+    use crate::harness::{ControllerTestHarness, deployment};
     use crate::object::json;
 
-    fn taints(world: &ControlHarness, name: &str) -> Vec<String> {
+    fn taints(world: &ControllerTestHarness, name: &str) -> Vec<String> {
         let node = world.object(&Key::node(name));
         json::items(&node, "spec.taints")
             .iter()
@@ -363,13 +369,13 @@ mod tests {
             .collect()
     }
 
-    fn on<'a>(world: &'a ControlHarness, node: &'a str) -> Vec<(&'a Key, &'a Record)> {
+    fn on<'a>(world: &'a ControllerTestHarness, node: &'a str) -> Vec<(&'a Key, &'a Record)> {
         world.state.on_node(node).filter_map(|key| Some((key, &**world.state.get(key)?))).collect()
     }
 
     #[test]
     fn large_pods_are_handled_after_the_others() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         for (name, bytes) in [("a", 100_000), ("b", 0), ("c", 100_000), ("d", 0)] {
             let containers = json!([{ "name": "c", "image": "i", "args": ["x".repeat(bytes)] }]);
             world.create(
@@ -383,8 +389,8 @@ mod tests {
     }
 
     /// Returns three nodes with two pods each, after `node-1` has stopped sending heartbeats.
-    fn with_silent_node() -> ControlHarness {
-        let mut world = ControlHarness::with_nodes(3);
+    fn with_silent_node() -> ControllerTestHarness {
+        let mut world = ControllerTestHarness::with_nodes(3);
         world.create("apps", "deployments", deployment("web", 6));
         world.settle_and_verify();
         world.dead_nodes.insert("node-1".into());
@@ -417,8 +423,8 @@ mod tests {
     }
 
     /// Two nodes. `node-1` has one pod of a Deployment, and its kubelet has just stopped.
-    fn with_stopped_kubelet() -> (ControlHarness, Key) {
-        let mut world = ControlHarness::with_nodes(2);
+    fn with_stopped_kubelet() -> (ControllerTestHarness, Key) {
+        let mut world = ControllerTestHarness::with_nodes(2);
         world.create("apps", "deployments", deployment("web", 2));
         world.settle_and_verify();
         world.dead_nodes.insert("node-1".into());
@@ -427,7 +433,7 @@ mod tests {
     }
 
     /// The readiness of `node-1`, and what has become of the pod.
-    fn summary(world: &ControlHarness, pod: &Key) -> (String, &'static str) {
+    fn summary(world: &ControllerTestHarness, pod: &Key) -> (String, &'static str) {
         let pod = match world.state.get(pod) {
             None => "gone",
             Some(pod) if pod.header.deletion_ms != 0 => "terminating",
@@ -523,13 +529,13 @@ mod tests {
 
     #[test]
     fn a_silent_nodes_conditions_are_unknown_until_it_is_back() {
-        let conditions = |world: &ControlHarness| -> Vec<String> {
+        let conditions = |world: &ControllerTestHarness| -> Vec<String> {
             let node = world.object(&Key::node("node-1"));
             let join =
                 |one: &Value| ["type", "status", "reason", "message"].map(|field| json::text(one, field)).join("|");
             json::items(&node, "status.conditions").iter().map(join).collect()
         };
-        let mut world = ControlHarness::with_nodes(2);
+        let mut world = ControllerTestHarness::with_nodes(2);
         fn describe(kind: &str, status: &str, reason: &str, message: &str) -> Value {
             json!({ "type": kind, "status": status, "reason": reason, "message": message })
         }
@@ -568,7 +574,7 @@ mod tests {
 
     #[test]
     fn nothing_is_evicted_while_no_node_is_ready() {
-        let mut world = ControlHarness::with_nodes(2);
+        let mut world = ControllerTestHarness::with_nodes(2);
         world.create("apps", "deployments", deployment("web", 4));
         world.settle_and_verify();
         world.report_silence(&[("node-1", 9_000), ("node-2", 9_000)]);
@@ -592,7 +598,7 @@ mod tests {
 
     #[test]
     fn a_pod_bound_after_the_taint_is_evicted_when_its_toleration_expires() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         world.edit(&Key::node("node-1"), |node| {
             json::set(node, "spec.taints", json!([{ "key": "k", "value": "v", "effect": "NoExecute" }]));
         });
@@ -622,7 +628,7 @@ mod tests {
 
     #[test]
     fn a_cordon_is_a_taint() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let key = Key::node("node-1");
         world.edit(&key, |node| json::set(node, "spec.unschedulable", true.into()));
         world.settle();

@@ -14,16 +14,16 @@ use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeStatus,
 };
 use objects::kinds::CLOUD_DRIVER;
-use objects::typed::{self, DecodeError, Typed, text};
-use state::{ChangeEvent, Key, Record, State};
+use objects::typed::{self, DecodeError, TypedApiObject, text};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use super::provision;
 use crate::controllers::keys_of;
 use crate::object::event::{self, EventSpec};
 use crate::object::header::ClaimHeader;
 use crate::object::{record, write};
-use crate::storage::{self, CLAIMS, CLASSES, CandidateVolume, SELECTED_NODE, VOLUMES};
-use crate::{Controller, Plan, ReconcileContext, WriteIntent};
+use crate::storage::{self, CLAIMS, CLASSES, CandidatePersistentVolume, SELECTED_NODE, VOLUMES};
+use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 const COMPONENT: &str = "persistentvolume-controller";
 const REQUEUE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(15);
@@ -37,7 +37,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| [keys_of(state, "", VOLUMES), keys_of(state, "", CLAIMS)].concat(),
 };
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let records = || [&event.old, &event.new].into_iter().flatten();
     let changed = std::iter::once(event.key.clone());
     let pending = state.list("", CLAIMS, None).filter(|(_, claim)| !ClaimHeader::new(claim).is_bound());
@@ -62,8 +62,8 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
     }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
-    let mut plan = Plan::default();
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else { return Ok(plan) };
     let sync = if key.resource == CLAIMS { sync_claim } else { sync_volume };
     plan.writes.extend(sync(state, key, current, cx)?);
@@ -79,7 +79,7 @@ fn sync_claim(
     key: &Key,
     current: &Record,
     cx: &mut ReconcileContext,
-) -> Result<Option<WriteIntent>, DecodeError> {
+) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
     if current.header.deletion_ms != 0 && storage::pods_using(state, key).next().is_none() {
         return Ok(write::remove_finalizer(key, current, storage::CLAIM_PROTECTION, cx));
     }
@@ -99,9 +99,9 @@ fn sync_claim(
 fn sync_unbound_claim(
     state: &State,
     (key, current): (&Key, &Record),
-    mut claim: Typed<PersistentVolumeClaim>,
+    mut claim: TypedApiObject<PersistentVolumeClaim>,
     cx: &mut ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     let waits = storage::waits_for_consumer(state, &claim);
     let candidates = storage::candidate_volumes(state, key, &claim);
     if let Some(candidate) = candidates.first().filter(|candidate| !waits || candidate.is_reserved()) {
@@ -161,10 +161,10 @@ fn sync_unbound_claim(
 fn bind(
     key: &Key,
     current: &Record,
-    mut claim: Typed<PersistentVolumeClaim>,
-    candidate: &CandidateVolume<'_>,
+    mut claim: TypedApiObject<PersistentVolumeClaim>,
+    candidate: &CandidatePersistentVolume<'_>,
     cx: &ReconcileContext,
-) -> WriteIntent {
+) -> PreAdmissionWriteBatch {
     let edited = claim.edit();
     if storage::named_volume(edited).is_empty() {
         typed::set_annotation(&mut edited.metadata, storage::BOUND_BY_CONTROLLER, "yes");
@@ -178,7 +178,7 @@ fn bind(
         capacity: offered.and_then(|spec| spec.capacity.clone()),
         ..PersistentVolumeClaimStatus::default()
     });
-    let still_reserved = || WriteIntent::default().if_unchanged(candidate.key, candidate.record);
+    let still_reserved = || PreAdmissionWriteBatch::default().if_unchanged(candidate.key, candidate.record);
     candidate.bind_to(&claim, cx).unwrap_or_else(still_reserved).and(write::update(key, current, &claim.to_json(), cx))
 }
 
@@ -187,7 +187,7 @@ fn sync_volume(
     key: &Key,
     current: &Record,
     cx: &mut ReconcileContext,
-) -> Result<Option<WriteIntent>, DecodeError> {
+) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
     let mut volume = record::read::<PersistentVolume>(current)?;
     let (uid, provisioner) = (storage::bound_uid(&volume), provision::provisioner_of(&volume));
     let claim = storage::claim_of(current).and_then(|claim| state.get(&claim)).filter(|claim| claim.header.uid == uid);
@@ -223,10 +223,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::harness::{ControlHarness, pod};
+    use crate::harness::{ControllerTestHarness, pod};
     use crate::object::json;
 
-    fn volume(world: &mut ControlHarness, name: &str, size: &str, node: Option<&str>) -> Key {
+    fn volume(world: &mut ControllerTestHarness, name: &str, size: &str, node: Option<&str>) -> Key {
         let mut spec = json!({"capacity": {"storage": size}, "accessModes": ["ReadWriteOnce"], "storageClassName": "disks",
             "hostPath": {"path": "/a"}});
         if let Some(node) = node {
@@ -237,12 +237,12 @@ mod tests {
         world.create("", VOLUMES, json!({"metadata": {"name": name}, "spec": spec}))
     }
 
-    fn claim(world: &mut ControlHarness, name: &str) -> Key {
+    fn claim(world: &mut ControllerTestHarness, name: &str) -> Key {
         let spec = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "disks", "resources": {"requests": {"storage": "2Gi"}}});
         world.create("", CLAIMS, json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec}))
     }
 
-    fn pod_with_claim(world: &mut ControlHarness, name: &str, claim: &str, node: &str) -> Key {
+    fn pod_with_claim(world: &mut ControllerTestHarness, name: &str, claim: &str, node: &str) -> Key {
         let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]);
         world.create(
             "",
@@ -251,14 +251,14 @@ mod tests {
         )
     }
 
-    fn at(world: &mut ControlHarness, key: &Key, path: &str) -> String {
+    fn at(world: &mut ControllerTestHarness, key: &Key, path: &str) -> String {
         world.settle_and_verify();
         json::text(&world.object(key), path).to_owned()
     }
 
     #[test]
     fn the_smallest_volume_that_fits_is_bound_kept_while_used_and_given_to_nobody_else() {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let [_, _, fitting] =
             [("a", "1Gi"), ("b", "9Gi"), ("c", "2Gi")].map(|(name, size)| volume(&mut world, name, size, None));
         let data = claim(&mut world, "data");
@@ -276,8 +276,8 @@ mod tests {
 
     #[test]
     fn a_pod_waits_for_its_claim_and_for_the_node_that_holds_it() {
-        let mut world = ControlHarness::with_nodes(2);
-        let says = |world: &ControlHarness, pod, words| {
+        let mut world = ControllerTestHarness::with_nodes(2);
+        let says = |world: &ControllerTestHarness, pod, words| {
             world.events_about(pod).iter().any(|(_, message)| message.contains(words))
         };
         let first = pod_with_claim(&mut world, "first", "data", "node-1");
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn a_claim_that_waits_for_its_consumer_gets_a_volume_on_its_node() {
-        let mut world = ControlHarness::with_nodes(2);
+        let mut world = ControllerTestHarness::with_nodes(2);
         let class = json!({"metadata": {"name": "disks"}, "provisioner": "kubernetes.io/no-provisioner",
             "volumeBindingMode": "WaitForFirstConsumer"});
         world.create(CLASSES.0, CLASSES.1, class);

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use objects::kinds::{LOCAL_DRIVER, RECLAIM, builtin};
-use objects::typed::{self, DecodeError, Typed, TypedJson as _, text};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, TypedApiObject, text};
 use state::{Key, Precondition, Record, State};
 
 use crate::admission::WriteAdmissionError;
@@ -22,7 +22,7 @@ use crate::node::placement;
 use crate::object::header::NodeHeader;
 use crate::object::{json, record, write};
 use crate::storage::{self, SELECTED_NODE, STORAGE, VOLUMES};
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// StorageClass parameter that says that the driver exposes the same volume on every node.
@@ -57,7 +57,7 @@ pub fn provision_volume(
     (key, claim): (&Key, &PersistentVolumeClaim),
     class: &StorageClass,
     cx: &mut ReconcileContext,
-) -> Result<WriteIntent, VolumeProvisioningError> {
+) -> Result<PreAdmissionWriteBatch, VolumeProvisioningError> {
     if let Some(rejected) = cx.rejected_create(("", VOLUMES)) {
         return Err(VolumeProvisioningError::Rejected(rejected.clone()));
     }
@@ -117,7 +117,7 @@ pub fn create_volume(
     (key, claim): (&Key, &PersistentVolumeClaim),
     volume: &PersistentVolume,
     cx: &mut ReconcileContext,
-) -> WriteIntent {
+) -> PreAdmissionWriteBatch {
     write::create(("", VOLUMES), volume.to_json(), cx)
         .require(Precondition::uid(key.clone(), text(&claim.metadata.uid)))
 }
@@ -130,10 +130,10 @@ pub fn provisioner_of(volume: &PersistentVolume) -> &str {
 /// Expands a volume to the size that its claim requests. Only the objects change: sizes count against quotas, but are
 /// not enforced on disk.
 pub fn expand(
-    (claim_key, claim_record, mut claim): (&Key, &Record, Typed<PersistentVolumeClaim>),
-    (volume_key, volume_record, mut volume): (&Key, &Record, Typed<PersistentVolume>),
+    (claim_key, claim_record, mut claim): (&Key, &Record, TypedApiObject<PersistentVolumeClaim>),
+    (volume_key, volume_record, mut volume): (&Key, &Record, TypedApiObject<PersistentVolume>),
     cx: &ReconcileContext,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     if storage::is_builtin_provisioner(provisioner_of(&volume))
         && storage::requested_bytes(&claim) > storage::capacity_bytes(&volume)
     {
@@ -152,9 +152,9 @@ pub fn expand(
 pub fn reclaim(
     state: &State,
     (key, current): (&Key, &Record),
-    mut volume: Typed<PersistentVolume>,
+    mut volume: TypedApiObject<PersistentVolume>,
     cx: &ReconcileContext,
-) -> Result<Option<WriteIntent>, DecodeError> {
+) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
     let selected_node = Key::node(typed::annotation(&volume.metadata, SELECTED_NODE).unwrap_or_default());
     let is_shared = volume.spec.as_ref().is_none_or(|spec| spec.node_affinity.is_none());
     let found = match state.get(&selected_node) {

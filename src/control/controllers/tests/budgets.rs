@@ -2,16 +2,16 @@
 //! and report the limit.
 
 use serde_json::{Value, json};
-use state::{Command, CommandOp, Key, SetStoreSizeQuotaOp, op};
+use state::{Command, Key, SetStoreSizeQuotaOp, StoreTransactionOp, op};
 
-use crate::admission::AdmittedReconcilePlan;
+use crate::admission::ReconcilePlanAdmissionResult;
 use crate::budget::{self, MAX_PLAN_BYTES, MAX_PLAN_COMMANDS};
 use crate::controllers::ALL;
-use crate::harness::{ControlHarness, deployment, job_spec, named, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, job_spec, named, pod, with};
 use crate::object::{event, json, record};
 
 /// Returns the admitted plan for a key. If a write is rejected, applies the writes before it and reconciles again.
-fn reconcile(world: &mut ControlHarness, controller: &str, key: &Key) -> AdmittedReconcilePlan {
+fn reconcile(world: &mut ControllerTestHarness, controller: &str, key: &Key) -> ReconcilePlanAdmissionResult {
     let item = (ALL.iter().position(|found| found.name == controller).expect("a controller"), key.clone());
     let plan = world.plan(&item, None);
     if plan.rejection.is_none() {
@@ -21,7 +21,7 @@ fn reconcile(world: &mut ControlHarness, controller: &str, key: &Key) -> Admitte
     world.plan(&item, plan.rejection)
 }
 
-fn written(plan: &AdmittedReconcilePlan, resource: &str) -> usize {
+fn written(plan: &ReconcilePlanAdmissionResult, resource: &str) -> usize {
     plan.commands.iter().flat_map(budget::puts).filter(|put| put.key.resource == resource).count()
 }
 
@@ -33,17 +33,17 @@ fn huge_workload(bytes: usize) -> Value {
 }
 
 /// Stores an object padded to about `bytes` bytes, without serializing the padding.
-fn store_padded(world: &mut ControlHarness, resource: &str, object: &Value, bytes: usize) {
-    let mut put =
-        record::put(objects::Kinds::builtin().by_resource("", resource).expect("a kind"), object).expect("complete");
+fn store_padded(world: &mut ControllerTestHarness, resource: &str, object: &Value, bytes: usize) {
+    let mut put = record::put(objects::ServedKindSet::builtin().by_resource("", resource).expect("a kind"), object)
+        .expect("complete");
     put.body = [&put.body[..], &vec![b' '; bytes]].concat().into();
-    let command = Command { ops: vec![CommandOp::put(put)], ..Command::default() };
+    let command = Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() };
     assert_eq!(world.state.apply(world.state.applied(), &command).outcome.rejection, None);
 }
 
 #[test]
 fn a_reconcile_builds_only_what_the_quota_leaves() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     world.create("", "resourcequotas", named("few", json!({ "hard": { "pods": "2" } })));
     let key = world.create("apps", "replicasets", huge_workload(1000));
     let plan = reconcile(&mut world, "replicaset", &key);
@@ -55,7 +55,7 @@ fn a_reconcile_builds_only_what_the_quota_leaves() {
 #[test]
 fn a_reconcile_stops_at_its_budget_writes_its_status_and_continues_at_once() {
     for (bytes, pods) in [(0, MAX_PLAN_COMMANDS), (1_100_000, 4)] {
-        let mut world = ControlHarness::new();
+        let mut world = ControllerTestHarness::new();
         let key = world.create("apps", "replicasets", huge_workload(bytes));
         let plan = reconcile(&mut world, "replicaset", &key);
         assert_eq!((written(&plan, "pods"), written(&plan, "replicasets")), (pods, 1));
@@ -66,7 +66,7 @@ fn a_reconcile_stops_at_its_budget_writes_its_status_and_continues_at_once() {
 
 #[test]
 fn a_workload_without_a_quota_waits_for_its_pending_pods() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let key = world.create("apps", "replicasets", huge_workload(0));
     let first = reconcile(&mut world, "replicaset", &key).commands[0].clone();
     world.apply(&first);
@@ -82,8 +82,8 @@ fn a_workload_without_a_quota_waits_for_its_pending_pods() {
 
 #[test]
 fn a_namespace_leaves_as_much_of_the_store_free_as_it_takes() {
-    let mut world = ControlHarness::new();
-    let quota = CommandOp { kind: Some(op::OpKind::SetQuota(SetStoreSizeQuotaOp { bytes: 20 << 20 })) };
+    let mut world = ControllerTestHarness::new();
+    let quota = StoreTransactionOp { kind: Some(op::OpKind::SetQuota(SetStoreSizeQuotaOp { bytes: 20 << 20 })) };
     world.apply(&Command { ops: vec![quota], ..Command::default() });
     world.create("", "namespaces", json!({ "metadata": { "name": "other" } }));
     let key = world.create("apps", "replicasets", deployment("web", 1));
@@ -92,7 +92,7 @@ fn a_namespace_leaves_as_much_of_the_store_free_as_it_takes() {
 
     let check = |namespace| {
         let put = record::put(
-            objects::Kinds::builtin().by_resource("", "configmaps").expect("a kind"),
+            objects::ServedKindSet::builtin().by_resource("", "configmaps").expect("a kind"),
             &map(namespace, "new"),
         )
         .expect("complete");
@@ -106,7 +106,7 @@ fn a_namespace_leaves_as_much_of_the_store_free_as_it_takes() {
 
 #[test]
 fn a_controller_writes_no_object_beyond_the_size_limit() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let key = world.create("apps", "deployments", huge_workload(record::MAX_OBJECT_BYTES));
     let plan = reconcile(&mut world, "deployment", &key);
     assert_eq!(written(&plan, "replicasets"), 0);
@@ -116,7 +116,7 @@ fn a_controller_writes_no_object_beyond_the_size_limit() {
 
 #[test]
 fn a_job_skips_runs_of_indexes_at_once() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let spec = json!({ "completionMode": "Indexed", "completions": i32::MAX, "parallelism": 1 });
     let key = world.create("batch", "jobs", named("job", job_spec(spec)));
     let status = json!({ "completedIndexes": "0-9,5-20", "failedIndexes": "21-2147483645" });
@@ -128,7 +128,7 @@ fn a_job_skips_runs_of_indexes_at_once() {
 
 #[test]
 fn hand_written_revisions_and_counts_do_not_overflow() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     let key = world.create("apps", "deployments", deployment("web", 1));
     world.settle();
     let (old_key, mut old) = world.list("apps", "replicasets", "default").remove(0);
@@ -148,7 +148,7 @@ fn hand_written_revisions_and_counts_do_not_overflow() {
 
 #[test]
 fn a_deployment_ignores_a_replica_set_of_another_namespace_that_names_it_as_owner() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     world.create("", "namespaces", json!({ "metadata": { "name": "other" } }));
     let key = world.create("apps", "deployments", deployment("web", 1));
     let foreign = with(deployment("web", 1), "metadata.namespace", "other".into());
@@ -167,7 +167,7 @@ fn the_ports_of_a_service_limit_its_endpoints() {
 
 #[test]
 fn a_long_message_is_truncated() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let key = world.create("", "pods", pod("it", json!({})));
     let mut cx = world.cx();
     let event = event::warn_once(&world.state, &world.object(&key), ("test", "Long"), &"€".repeat(10_000), &mut cx);

@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 use state::Key;
 
 use crate::autoscaler::{AUTOSCALERS, HpaController, HpaMetricSamples};
-use crate::harness::{ControlHarness, named};
+use crate::harness::{ControllerTestHarness, named};
 
 const GROUP: &str = "example.com";
 
 /// Returns a cluster that serves Widgets, which are scaled by `spec.size`.
-fn cluster() -> ControlHarness {
-    let world = ControlHarness::new();
+fn cluster() -> ControllerTestHarness {
+    let world = ControllerTestHarness::new();
     let mut kind = Kind::custom(GROUP, "v1", "Widget", "widgets");
     kind.scale = Some(ScaleSubresourceFieldPaths {
         spec_replicas: vec!["spec".into(), "size".into()],
@@ -26,7 +26,7 @@ fn object(namespace: &str, name: &str) -> Value {
     json!({"metadata": {"namespace": namespace, "name": name}})
 }
 
-fn owned_by(world: &ControlHarness, name: &str, (api_version, kind): (&str, &str), owner: &Key) -> Value {
+fn owned_by(world: &ControllerTestHarness, name: &str, (api_version, kind): (&str, &str), owner: &Key) -> Value {
     let uid = &world.state.get(owner).expect("an owner").header.uid;
     let mut dependent = object("default", name);
     dependent["metadata"]["ownerReferences"] =

@@ -11,13 +11,13 @@ mod workloads;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use objects::Kinds;
+use objects::ServedKindSet;
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use state::{Command, CommandOp, Key, RaftEntryId, visits};
+use state::{Command, Key, RaftEntryId, StoreTransactionOp, visits};
 
 use super::ALL;
-use crate::harness::{ControlHarness, deployment, pod};
+use crate::harness::{ControllerTestHarness, deployment, pod};
 use crate::object::record;
 
 /// One randomly generated action or fault in the convergence test.
@@ -60,19 +60,19 @@ fn key(deployment: usize) -> Key {
     Key::new("apps", "deployments", "default", name(deployment))
 }
 
-fn alive(world: &ControlHarness, deployment: usize) -> bool {
+fn alive(world: &ControllerTestHarness, deployment: usize) -> bool {
     world.state.get(&key(deployment)).is_some_and(|d| d.header.deletion_ms == 0)
 }
 
 /// Reports heartbeats: dead nodes have been silent for a minute, and the others have just sent one.
-fn report_heartbeats(world: &mut ControlHarness) {
+fn report_heartbeats(world: &mut ControllerTestHarness) {
     let names: Vec<String> = (1..=NODES).map(|i| format!("node-{i}")).collect();
     let silence: Vec<(&str, u64)> =
         names.iter().map(|name| (name.as_str(), if world.dead_nodes.contains(name) { 60_000 } else { 0 })).collect();
     world.report_silence(&silence);
 }
 
-fn apply_step(world: &mut ControlHarness, step: &ConvergenceTestStep) {
+fn apply_step(world: &mut ControllerTestHarness, step: &ConvergenceTestStep) {
     match step {
         ConvergenceTestStep::Scale(d, n) if alive(world, *d) => {
             world.edit(&key(*d), |d| d["spec"]["replicas"] = (*n).into())
@@ -105,7 +105,7 @@ fn apply_step(world: &mut ControlHarness, step: &ConvergenceTestStep) {
     }
 }
 
-fn run_one(world: &mut ControlHarness, queued: usize) {
+fn run_one(world: &mut ControllerTestHarness, queued: usize) {
     let (waiting, work) = (world.queued(), world.kubelet_work());
     match queued % (waiting.len() + work.len() + 1) {
         n if n < waiting.len() => {
@@ -123,7 +123,7 @@ proptest! {
 
     #[test]
     fn the_cluster_converges(steps in proptest::collection::vec(step(), 1..40)) {
-        let mut world = ControlHarness::with_nodes(NODES);
+        let mut world = ControllerTestHarness::with_nodes(NODES);
         world.create("apps", "deployments", deployment(&name(0), 3));
         world.create("", "services", json!({
             "apiVersion": "v1",
@@ -146,8 +146,8 @@ proptest! {
 
 /// Counts the records and index entries that each controller visits to handle one pod change, in a namespace with
 /// `others` sets of unrelated objects.
-fn cost_of_a_change(others: usize, change: impl Fn(&ControlHarness) -> Value) -> BTreeMap<&'static str, u64> {
-    let mut world = ControlHarness::with_nodes(3);
+fn cost_of_a_change(others: usize, change: impl Fn(&ControllerTestHarness) -> Value) -> BTreeMap<&'static str, u64> {
+    let mut world = ControllerTestHarness::with_nodes(3);
     let service = |name: &str| {
         json!({
             "apiVersion": "v1",
@@ -167,10 +167,11 @@ fn cost_of_a_change(others: usize, change: impl Fn(&ControlHarness) -> Value) ->
         world.create("", "configmaps", json!({ "metadata": { "name": name, "namespace": "default" } }));
     }
     let object = change(&world);
-    let put = record::put(Kinds::builtin().by_resource("", "pods").expect("a kind"), &object).expect("complete");
+    let put =
+        record::put(ServedKindSet::builtin().by_resource("", "pods").expect("a kind"), &object).expect("complete");
     let mut state = world.state.clone();
     let entry = RaftEntryId { term: 1, index: state.applied().index + 1 };
-    let applied = state.apply(entry, &Command { ops: vec![CommandOp::put(put)], ..Command::default() });
+    let applied = state.apply(entry, &Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() });
     assert_eq!(applied.outcome.rejection, None);
     let mut costs = BTreeMap::new();
     for controller in ALL.iter().filter(|controller| controller.watches("", "pods")) {
@@ -185,19 +186,19 @@ fn cost_of_a_change(others: usize, change: impl Fn(&ControlHarness) -> Value) ->
 
 #[test]
 fn a_change_of_one_pod_costs_the_same_however_many_objects_there_are() {
-    let becomes_unready = |world: &ControlHarness| {
+    let becomes_unready = |world: &ControllerTestHarness| {
         let (key, _) = world.pods().into_iter().find(|(key, _)| key.name.starts_with("web")).expect("a pod of web");
         let mut pod = world.object(&key);
         pod["status"]["conditions"] = json!([]);
         pod
     };
-    let orphan_appears = |_: &ControlHarness| {
+    let orphan_appears = |_: &ControllerTestHarness| {
         let mut orphan = pod("alone", json!({}));
         orphan["metadata"]["uid"] = "alone".into();
         orphan["metadata"]["labels"] = json!({ "app": "web" });
         orphan
     };
-    let changes: [&dyn Fn(&ControlHarness) -> Value; 2] = [&becomes_unready, &orphan_appears];
+    let changes: [&dyn Fn(&ControllerTestHarness) -> Value; 2] = [&becomes_unready, &orphan_appears];
     for change in changes {
         let (few, many) = (cost_of_a_change(5, change), cost_of_a_change(200, change));
         assert_eq!(few, many);

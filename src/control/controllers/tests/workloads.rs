@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use state::Key;
 
-use crate::harness::{ControlHarness, deployment, job_spec, named, node, pick, pod, with};
+use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pick, pod, with};
 use crate::node::placement;
 use crate::object::header::PodHeader;
 use crate::object::json;
@@ -14,18 +14,18 @@ use crate::storage;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn create_workload(world: &mut ControlHarness, resource: &str, name: &str, mut spec: Value) -> Key {
+fn create_workload(world: &mut ControllerTestHarness, resource: &str, name: &str, mut spec: Value) -> Key {
     let mut web = deployment(name, 0);
     (spec["selector"], spec["template"]) = (web["spec"]["selector"].take(), web["spec"]["template"].take());
     world.create("apps", resource, named(name, spec))
 }
 
-fn set_image(world: &mut ControlHarness, key: &Key, tag: usize) {
+fn set_image(world: &mut ControllerTestHarness, key: &Key, tag: usize) {
     world.edit(key, |set| set["spec"]["template"]["spec"]["containers"][0]["image"] = format!("image:{tag}").into());
 }
 
 /// Settles the cluster and returns the image tags of the pods, ordered by pod name.
-fn tags(world: &mut ControlHarness) -> String {
+fn tags(world: &mut ControllerTestHarness) -> String {
     world.settle();
     world
         .pods()
@@ -34,7 +34,7 @@ fn tags(world: &mut ControlHarness) -> String {
         .collect()
 }
 
-fn names(world: &ControlHarness, group: &str, resource: &str) -> String {
+fn names(world: &ControllerTestHarness, group: &str, resource: &str) -> String {
     Vec::from_iter(world.list(group, resource, "default").into_iter().map(|(key, _)| key.name)).join(" ")
 }
 
@@ -44,7 +44,7 @@ fn annotated(name: &str, annotation: &str, value: &str) -> Value {
 
 #[test]
 fn a_stateful_set_updates_in_order_up_to_its_partition_and_rolls_back() {
-    let mut world = ControlHarness::with_nodes(2);
+    let mut world = ControllerTestHarness::with_nodes(2);
     world.broken_images.extend(["image:1".into(), "image:3".into()]);
     let db = create_workload(&mut world, "statefulsets", "db", json!({"replicas": 3, "revisionHistoryLimit": 1}));
     assert_eq!(tags(&mut world), "1", "the second waits for the first");
@@ -75,7 +75,7 @@ fn claims_are_provisioned_expanded_and_retained_by_policy() {
         (json!({"whenScaled": "Delete"}), "data-db-0", "data-db-0"),
         (json!({"whenDeleted": "Delete"}), both, ""),
     ] {
-        let mut world = ControlHarness::with_nodes(2);
+        let mut world = ControllerTestHarness::with_nodes(2);
         let spec = json!({"replicas": 2, "volumeClaimTemplates": [named("data", claim.clone())], "persistentVolumeClaimRetentionPolicy": policy});
         let (db, first) = (
             create_workload(&mut world, "statefulsets", "db", spec),
@@ -103,21 +103,21 @@ fn claims_are_provisioned_expanded_and_retained_by_policy() {
     }
 }
 
-fn set_ready(world: &mut ControlHarness, name: &str, ready: bool) {
+fn set_ready(world: &mut ControllerTestHarness, name: &str, ready: bool) {
     let key = Key::new("", "pods", "default", name);
     let conditions = json!([{"type": "Ready", "status": if ready { "True" } else { "False" }}]);
     world.put(&with(world.object(&key), "status.conditions", conditions), &key);
 }
 
 /// Reconciles only this key, and returns the commands without applying them.
-fn late_commands(world: &mut ControlHarness, controller: &str, key: &Key) -> Vec<state::Command> {
+fn late_commands(world: &mut ControllerTestHarness, controller: &str, key: &Key) -> Vec<state::Command> {
     let found = crate::controllers::ALL.iter().find(|found| found.name == controller).expect("a controller");
     let mut cx = world.cx();
     let plan = found.reconcile_within_budget(&world.state, key, &mut cx);
     plan.writes.into_iter().map(|intent| world.admit(intent).expect("admitted")).collect()
 }
 
-fn stateful_set_with_claims(world: &mut ControlHarness, policy: Value) -> Key {
+fn stateful_set_with_claims(world: &mut ControllerTestHarness, policy: Value) -> Key {
     let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let spec = json!({"replicas": 2, "volumeClaimTemplates": [named("data", claim)]});
     let db = create_workload(world, "statefulsets", "db", with(spec, "persistentVolumeClaimRetentionPolicy", policy));
@@ -137,7 +137,7 @@ fn an_ordered_stateful_set_does_not_scale_down_or_roll_while_unhealthy() {
         ("OrderedReady", &["s-1"], 1, "2"),
         ("Parallel", &["s-1", "s-2"], 1, "2"),
     ] {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let key =
             create_workload(&mut world, "statefulsets", "s", json!({"replicas": 3, "podManagementPolicy": policy}));
         world.settle();
@@ -152,7 +152,7 @@ fn an_ordered_stateful_set_does_not_scale_down_or_roll_while_unhealthy() {
 
 #[test]
 fn a_pod_that_is_evicted_while_scaling_down_is_blocked_leaves_its_claim() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     let db = stateful_set_with_claims(&mut world, json!({"whenScaled": "Delete"}));
     set_ready(&mut world, "db-0", false);
     world.change(&db, "spec.replicas", 1.into());
@@ -163,9 +163,9 @@ fn a_pod_that_is_evicted_while_scaling_down_is_blocked_leaves_its_claim() {
 
 #[test]
 fn a_reverted_retention_policy_does_not_delete_claims() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     let db = stateful_set_with_claims(&mut world, json!({}));
-    let when_deleted = |world: &mut ControlHarness, policy: &str| {
+    let when_deleted = |world: &mut ControllerTestHarness, policy: &str| {
         world.edit(&db, |set| set["spec"]["persistentVolumeClaimRetentionPolicy"]["whenDeleted"] = policy.into());
     };
     when_deleted(&mut world, "Delete");
@@ -181,7 +181,7 @@ fn a_reverted_retention_policy_does_not_delete_claims() {
 #[test]
 fn an_owner_that_was_deleted_in_the_meantime_adopts_nothing() {
     for (controller, resource) in [("replicaset", "replicasets"), ("deployment", "deployments")] {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let kept = match resource {
             "replicasets" => world.create("", "pods", pod("web", json!({}))),
             _ => {
@@ -201,7 +201,7 @@ fn an_owner_that_was_deleted_in_the_meantime_adopts_nothing() {
 
 #[test]
 fn a_daemon_set_keeps_its_pods_on_restarting_and_silent_nodes() {
-    let mut world = ControlHarness::with_nodes(3);
+    let mut world = ControllerTestHarness::with_nodes(3);
     let agent = create_workload(&mut world, "daemonsets", "agent", json!({}));
     world.settle();
     let before = names(&world, "", "pods");
@@ -221,7 +221,7 @@ fn a_daemon_set_keeps_its_pods_on_restarting_and_silent_nodes() {
 #[test]
 fn a_daemon_set_follows_nodes_and_rolls_within_its_limits() {
     for (surge, unavailable, stuck) in [(0, 2, [2, 2]), (1, 0, [4, 1])] {
-        let mut world = ControlHarness::with_nodes(3);
+        let mut world = ControllerTestHarness::with_nodes(3);
         let agent = create_workload(
             &mut world,
             "daemonsets",
@@ -253,7 +253,7 @@ proptest::proptest! {
     #![proptest_config(proptest::test_runner::Config::with_cases(64))]
     #[test]
     fn no_pod_is_too_many_or_too_few_whenever_leaders_die(kind in 0..5_usize, steps in proptest::collection::vec(0..usize::MAX, 60)) {
-        let (mut world, mut desired, mut tag) = (ControlHarness::with_nodes(3), 3, 1);
+        let (mut world, mut desired, mut tag) = (ControllerTestHarness::with_nodes(3), 3, 1);
         let (resource, spec) = [
             ("daemonsets", json!({})),
             ("daemonsets", json!({"updateStrategy": {"rollingUpdate": {"maxSurge": 2, "maxUnavailable": 0}}})),
@@ -293,7 +293,7 @@ proptest::proptest! {
 
 #[test]
 fn a_replication_controller_adopts_and_counts() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     world.create("", "pods", pod("web", json!({})));
     let web = world.create(
         "",
@@ -303,7 +303,7 @@ fn a_replication_controller_adopts_and_counts() {
     assert_eq!((tags(&mut world).len(), json::count(&world.object(&web), "status.readyReplicas")), (3, 3));
 }
 
-fn cron(world: &mut ControlHarness, name: &str, spec: Value) -> Key {
+fn cron(world: &mut ControllerTestHarness, name: &str, spec: Value) -> Key {
     world.create("batch", "cronjobs", named(name, with(spec, "jobTemplate.spec", job_spec(json!({})))))
 }
 
@@ -320,7 +320,7 @@ fn cron_jobs_follow_their_schedule_and_concurrency_policy() {
         (json!({"schedule": "36 8 * * fri", "timeZone": "Asia/Kolkata"}), false, "6"),
         (json!({"schedule": "0 0 30 2 *"}), false, ""),
     ] {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         cron(&mut world, "c", spec.clone());
         world.settle();
         world.now += MINUTE * if away { 3 } else { 0 };
@@ -333,7 +333,7 @@ fn cron_jobs_follow_their_schedule_and_concurrency_policy() {
 #[test]
 fn a_manual_job_is_not_replaced_and_blocks_no_scheduled_run() {
     for policy in ["Forbid", "Replace"] {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         let cron = cron(&mut world, "c", json!({"schedule": "* * * * *", "concurrencyPolicy": policy}));
         let mut job = named("now", job_spec(json!({})));
         job["metadata"]["ownerReferences"] = json!([objects::meta::owner_reference(&world.object(&cron))]);
@@ -348,7 +348,7 @@ fn a_manual_job_is_not_replaced_and_blocks_no_scheduled_run() {
 #[test]
 fn auto_rollback_reverts_a_rollout_that_misses_its_deadline() {
     for opted_in in [true, false] {
-        let mut world = ControlHarness::with_nodes(1);
+        let mut world = ControllerTestHarness::with_nodes(1);
         world.broken_images.insert("image:2".into());
         let web = world.create("apps", "deployments", annotated("web", "auto-rollback", &opted_in.to_string()));
         world.settle();
@@ -362,7 +362,7 @@ fn auto_rollback_reverts_a_rollout_that_misses_its_deadline() {
 
 #[test]
 fn a_bad_template_is_rolled_back_each_time_it_is_applied() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     world.broken_images.insert("image:2".into());
     let web = with(annotated("web", "auto-rollback", "true"), "spec.strategy.type", "Recreate".into());
     let web = world.create("apps", "deployments", web);
@@ -377,7 +377,7 @@ fn a_bad_template_is_rolled_back_each_time_it_is_applied() {
 
 #[test]
 fn pausing_does_not_expose_a_finished_rollout_to_auto_rollback() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     let web = world.create("apps", "deployments", annotated("web", "auto-rollback", "true"));
     world.settle();
     set_image(&mut world, &web, 2);
@@ -391,7 +391,7 @@ fn pausing_does_not_expose_a_finished_rollout_to_auto_rollback() {
     assert_eq!(tags(&mut world), "22");
 }
 
-fn crash(world: &mut ControlHarness) {
+fn crash(world: &mut ControllerTestHarness) {
     let key = &world.pods()[0].0;
     let crashed = with(world.object(key), "status.containerStatuses", json!([{"name": "c", "restartCount": 3}]));
     world.put(&with(crashed, "status.conditions", json!([{"type": "Ready", "status": "False"}])), key);
@@ -399,7 +399,7 @@ fn crash(world: &mut ControlHarness) {
 
 #[test]
 fn a_stateful_set_whose_only_pod_crashes_accepts_a_fixed_template() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     let db = create_workload(&mut world, "statefulsets", "db", json!({"replicas": 1}));
     world.settle();
     crash(&mut world);
@@ -409,7 +409,7 @@ fn a_stateful_set_whose_only_pod_crashes_accepts_a_fixed_template() {
 
 #[test]
 fn a_finished_rollout_is_undone_when_its_pods_crash() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     let web = world.create("apps", "deployments", annotated("web", "auto-rollback", "true"));
     world.settle();
     set_image(&mut world, &web, 2);
@@ -422,7 +422,7 @@ fn a_finished_rollout_is_undone_when_its_pods_crash() {
 
 #[test]
 fn only_a_data_change_triggers_restart_on_change() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     let map =
         world.create("", "configmaps", json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"a": "1"}}));
     let volumes = json!([{"name": "v", "configMap": {"name": "m"}}]);
@@ -447,7 +447,7 @@ fn only_a_data_change_triggers_restart_on_change() {
 
 #[test]
 fn workloads_start_in_order_and_a_cycle_is_reported() {
-    let mut world = ControlHarness::with_nodes(1);
+    let mut world = ControllerTestHarness::with_nodes(1);
     for (name, after) in [("web", "job/migrate"), ("hen", "deployment/egg"), ("egg", "deployment/hen")] {
         world.create("apps", "deployments", annotated(name, "start-after", after));
     }
@@ -465,7 +465,7 @@ fn workloads_start_in_order_and_a_cycle_is_reported() {
 
 #[test]
 fn evictions_stop_while_most_of_a_zone_is_silent_and_then_go_node_by_node() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     world.settings.eviction_nodes = 1;
     for name in ["a1", "a2", "a3", "a4", "b1"] {
         world.create("", "nodes", with(node(name), "metadata.labels", json!({placement::ZONE: name[..1]})));
@@ -489,7 +489,7 @@ fn evictions_stop_while_most_of_a_zone_is_silent_and_then_go_node_by_node() {
 #[test]
 fn the_work_for_one_pod_deletion_does_not_grow_with_the_cluster() {
     let [small, large] = [1, 30].map(|size| {
-        let mut world = ControlHarness::with_nodes(size);
+        let mut world = ControllerTestHarness::with_nodes(size);
         for (at, resource) in ["deployments", "statefulsets"].repeat(size).into_iter().enumerate() {
             create_workload(&mut world, resource, &format!("app-{at}"), json!({"replicas": 2}));
         }

@@ -4,11 +4,11 @@ use serde_json::json;
 use state::{Key, Record};
 
 use super::*;
-use crate::harness::{ControlHarness, node, pod, with};
+use crate::harness::{ControllerTestHarness, node, pod, with};
 
 #[test]
 fn a_pod_header_has_the_fields_that_the_scheduler_needs() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     let resources = json!({"requests": {"cpu": "250m", "memory": "1Ki", "ephemeral-storage": "2Ki"}});
     let ports = json!([{"containerPort": 80, "hostPort": 8080}]);
     let spec = json!({
@@ -28,7 +28,7 @@ fn a_pod_header_has_the_fields_that_the_scheduler_needs() {
 
 #[test]
 fn taints_come_from_the_body_if_the_header_lacks_them() {
-    let mut world = ControlHarness::new();
+    let mut world = ControllerTestHarness::new();
     world.create("", "nodes", with(node("n"), "spec.taints", json!([{"key": "k", "effect": "NoSchedule"}])));
     let current = world.state.get(&Key::node("n")).expect("the node exists");
     let mut older = Record::clone(current);

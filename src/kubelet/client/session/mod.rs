@@ -21,14 +21,14 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::client::outbox::{OutboxEntry, StatusOutbox, StatusOutboxKey};
-use crate::client::restart_announcement::KubeletRestartAnnouncement;
+use crate::client::outbox::{KubeletStatusUpdateQueue, OutboxEntry, StatusUpdateDedupKey};
+use crate::client::restart_announcement::KubeletPlannedRestartNotifier;
 use crate::client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
 use crate::fencing::lease::FencingLeaseManager;
-use crate::node::host::HostMachine;
-use crate::node::ownership::NodeOwnershipClaim;
-use crate::store::KubeletStore;
-use crate::streams::{self, StreamServer};
+use crate::node::host::KubeletHostInterface;
+use crate::node::ownership::MachineClaimOnNodeName;
+use crate::store::KubeletStateStore;
+use crate::streams::{self, KubeletStreamingServer};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The heartbeat interval while a restart waits for its acknowledgement.
@@ -59,17 +59,17 @@ const WRITE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The task that keeps a kubelet connected to one of the masters.
 pub struct KubeletSession {
     /// Holds the node's position in the cluster's history, and the masters' addresses.
-    pub store: Arc<KubeletStore>,
+    pub store: Arc<KubeletStateStore>,
     /// The writes to send.
-    pub outbox: Arc<StatusOutbox>,
+    pub outbox: Arc<KubeletStatusUpdateQueue>,
     /// The fencing leases that the heartbeats renew.
     pub leases: Arc<FencingLeaseManager>,
     /// This machine's claim to own the Node, used to detect cloned machines.
-    pub claim: Arc<NodeOwnershipClaim>,
+    pub claim: Arc<MachineClaimOnNodeName>,
     /// Pings the pods of other nodes on request.
-    pub host: Arc<dyn HostMachine>,
+    pub host: Arc<dyn KubeletHostInterface>,
     /// Serves the streams that the master requests.
-    pub stream_server: Arc<StreamServer>,
+    pub stream_server: Arc<KubeletStreamingServer>,
     /// Opens sessions with the masters.
     pub uplink: Arc<dyn MasterConnector>,
     /// ID of the node's cluster. Masters of other clusters are rejected.
@@ -89,7 +89,7 @@ pub struct KubeletSession {
     /// Identifies this kubelet process to the masters.
     pub instance: String,
     /// Signals that a planned restart should be announced to the masters.
-    pub restart: KubeletRestartAnnouncement,
+    pub restart: KubeletPlannedRestartNotifier,
     /// API addresses that are kept regardless of what the masters advertise.
     pub pinned_masters: watch::Receiver<Vec<String>>,
 }
@@ -547,10 +547,10 @@ struct KubeletInflightRequests {
     last_write_id: u64,
     writes: BTreeMap<u64, OutboxEntry>,
     /// Keys of the writes that are in flight or waiting for a retry.
-    blocked_keys: BTreeSet<StatusOutboxKey>,
+    blocked_keys: BTreeSet<StatusUpdateDedupKey>,
     /// Keys of writes that failed temporarily, with their retry times. The writes themselves are back in the outbox,
     /// where a newer one can replace them.
-    retry_queue: VecDeque<(tokio::time::Instant, StatusOutboxKey)>,
+    retry_queue: VecDeque<(tokio::time::Instant, StatusUpdateDedupKey)>,
     /// Start of the current wait for a response: the time of the last response, or of the first write after none were
     /// in flight.
     waiting_since: Option<tokio::time::Instant>,
@@ -570,7 +570,7 @@ impl KubeletInflightRequests {
         sent
     }
 
-    fn complete(&mut self, outbox: &StatusOutbox, result: &pb::WriteResult) {
+    fn complete(&mut self, outbox: &KubeletStatusUpdateQueue, result: &pb::WriteResult) {
         let Some(write) = self.writes.remove(&result.id) else { return };
         self.waiting_since = (!self.writes.is_empty()).then(tokio::time::Instant::now);
         if matches!(result.code, 429 | 500..) {
@@ -596,7 +596,7 @@ impl KubeletInflightRequests {
         }
     }
 
-    fn requeue_all(&mut self, outbox: &StatusOutbox) {
+    fn requeue_all(&mut self, outbox: &KubeletStatusUpdateQueue) {
         for (_, write) in std::mem::take(&mut self.writes) {
             outbox.requeue(write);
         }
@@ -608,9 +608,9 @@ impl KubeletInflightRequests {
 
 /// Logs a write that the master rejected permanently, such as the removal of a pod that it considers alive. The next
 /// assignment resolves this.
-fn log_rejected_write(key: &StatusOutboxKey, result: &pb::WriteResult) {
+fn log_rejected_write(key: &StatusUpdateDedupKey, result: &pb::WriteResult) {
     let (code, message) = (result.code, &result.message);
-    if matches!(key, StatusOutboxKey::Event(_)) {
+    if matches!(key, StatusUpdateDedupKey::Event(_)) {
         tracing::debug!(code, message, ?key, "the master rejected a write");
     } else {
         tracing::warn!(code, message, ?key, "the master rejected a write");

@@ -9,8 +9,8 @@ use rpc::pb::node_message::Message as Up;
 use rpc::pb::node_session_server::{NodeSession, NodeSessionServer};
 use rpc::pb::{self, write::Write as W};
 use rpc::pki::{
-    ApiCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeCertSubject, PkiDir, files,
-    signing_request, unix_now,
+    ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem, NodeCertSubject, PkiDir,
+    files, signing_request, unix_now,
 };
 use rpc::tls;
 use serde_json::json;
@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::KubeletInflightRequests;
 use crate::Config;
-use crate::client::outbox::StatusOutbox;
+use crate::client::outbox::KubeletStatusUpdateQueue;
 use crate::runtime::RuntimeService;
 use crate::runtime::hollow::HollowRuntime;
 
@@ -32,16 +32,16 @@ type MasterMessageSender = mpsc::Sender<Result<pb::MasterMessage, Status>>;
 
 /// A session, message or stream that a fake master received from a kubelet.
 #[allow(clippy::large_enum_variant, reason = "a test passes few of them")]
-enum FakeMasterEvent {
+enum MessageReceivedByFakeMaster {
     Session(MasterMessageSender),
     Up(Up),
     Stream(String, Vec<pb::StreamFrame>),
 }
 
-struct FakeSessionService(mpsc::Sender<FakeMasterEvent>);
+struct FakeNodeSessionGrpcService(mpsc::Sender<MessageReceivedByFakeMaster>);
 
 #[tonic::async_trait]
-impl NodeSession for FakeSessionService {
+impl NodeSession for FakeNodeSessionGrpcService {
     type SessionStream = ReceiverStream<Result<pb::MasterMessage, Status>>;
 
     async fn session(
@@ -52,10 +52,10 @@ impl NodeSession for FakeSessionService {
         let event = self.0.clone();
         let mut up = request.into_inner();
         tokio::spawn(async move {
-            let _ = event.send(FakeMasterEvent::Session(down)).await;
+            let _ = event.send(MessageReceivedByFakeMaster::Session(down)).await;
             while let Ok(Some(message)) = up.message().await {
                 if let Some(message) = message.message
-                    && event.send(FakeMasterEvent::Up(message)).await.is_err()
+                    && event.send(MessageReceivedByFakeMaster::Up(message)).await.is_err()
                 {
                     return;
                 }
@@ -80,7 +80,7 @@ impl NodeSession for FakeSessionService {
                 break;
             }
         }
-        let _ = self.0.send(FakeMasterEvent::Stream(id, frames)).await;
+        let _ = self.0.send(MessageReceivedByFakeMaster::Stream(id, frames)).await;
         Ok(Response::new(ReceiverStream::new(mpsc::channel(1).1)))
     }
 
@@ -90,9 +90,9 @@ impl NodeSession for FakeSessionService {
 }
 
 /// A fake master: its address, the events it receives, and its server task.
-struct FakeSessionMaster {
+struct FakeKubeletSessionServer {
     address: String,
-    events: mpsc::Receiver<FakeMasterEvent>,
+    events: mpsc::Receiver<MessageReceivedByFakeMaster>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -101,8 +101,8 @@ fn signed(sign: impl FnOnce(&str) -> Result<String, rpc::pki::PkiError>) -> Cert
     CertifiedKeyPem { certificate_pem: sign(&csr_pem).expect("a certificate"), key_pem }
 }
 
-async fn master(issuers: &CertificateAuthorities) -> FakeSessionMaster {
-    let name = ApiCertSubject { member: 1, hosts: vec!["127.0.0.1".into()], shared_ips: Vec::new() };
+async fn master(issuers: &CertificateAuthorities) -> FakeKubeletSessionServer {
+    let name = ApiServerCertSubject { member: 1, hosts: vec!["127.0.0.1".into()], shared_ips: Vec::new() };
     let credential = signed(|csr| issuers.issue_api(csr, &name, CERTIFICATE_TTL, unix_now()));
     let certificate = tls::ReloadableCertificate::new(&credential, "api").expect("a pair");
     let acceptor =
@@ -114,13 +114,14 @@ async fn master(issuers: &CertificateAuthorities) -> FakeSessionMaster {
         Some((acceptor.accept(stream).await, (listener, acceptor)))
     });
     let (sender, event) = mpsc::channel(64);
-    let server = tonic::transport::Server::builder().add_service(NodeSessionServer::new(FakeSessionService(sender)));
+    let server =
+        tonic::transport::Server::builder().add_service(NodeSessionServer::new(FakeNodeSessionGrpcService(sender)));
     let task = tokio::spawn(async move { drop(server.serve_with_incoming(incoming).await) });
-    FakeSessionMaster { address, events: event, task }
+    FakeKubeletSessionServer { address, events: event, task }
 }
 
-impl FakeSessionMaster {
-    async fn until<T>(&mut self, what: &str, mut predicate: impl FnMut(FakeMasterEvent) -> Option<T>) -> T {
+impl FakeKubeletSessionServer {
+    async fn until<T>(&mut self, what: &str, mut predicate: impl FnMut(MessageReceivedByFakeMaster) -> Option<T>) -> T {
         let search = async {
             loop {
                 let event = self.events.recv().await.expect("the fake master is running");
@@ -140,13 +141,13 @@ impl FakeSessionMaster {
     async fn welcome_as(&mut self, wire_version: u32) -> (MasterMessageSender, pb::Hello) {
         let down = self
             .until("a session", |event| match event {
-                FakeMasterEvent::Session(down) => Some(down),
+                MessageReceivedByFakeMaster::Session(down) => Some(down),
                 _ => None,
             })
             .await;
         let hello = self
             .until("a Hello", |event| match event {
-                FakeMasterEvent::Up(Up::Hello(hello)) => Some(hello),
+                MessageReceivedByFakeMaster::Up(Up::Hello(hello)) => Some(hello),
                 _ => None,
             })
             .await;
@@ -160,7 +161,9 @@ impl FakeSessionMaster {
         loop {
             let (id, write) = self
                 .until(what, |event| match event {
-                    FakeMasterEvent::Up(Up::Write(pb::Write { id, write: Some(write) })) => Some((id, write)),
+                    MessageReceivedByFakeMaster::Up(Up::Write(pb::Write { id, write: Some(write) })) => {
+                        Some((id, write))
+                    }
                     _ => None,
                 })
                 .await;
@@ -221,12 +224,12 @@ fn config(dir: &Path, issuers: &CertificateAuthorities, masters: Vec<String>) ->
 async fn run_on(config: Config, runtime: Arc<HollowRuntime>, stop: CancellationToken) -> Result<(), crate::Error> {
     let (host, guard) = (
         Arc::new(crate::node::host::LinuxHost),
-        Arc::new(crate::fencing::guard::HollowNodeFencingGuard::start(runtime.clone())),
+        Arc::new(crate::fencing::guard::HollowNodeFencingWatchdog::start(runtime.clone())),
     );
     crate::run::run_with_certificates(
         config,
         |uplink| crate::KubeletDependencies {
-            services: crate::runtime::RuntimeServices::new(runtime),
+            services: crate::runtime::ContainerRuntimeServices::new(runtime),
             uplink,
             host,
             guard,
@@ -244,7 +247,7 @@ fn ready(write: &W) -> bool {
 }
 
 /// Sends the next queued Node status, and returns its write ID and contents.
-fn next(outbox: &StatusOutbox, in_flight: &mut KubeletInflightRequests) -> Option<(u64, bytes::Bytes)> {
+fn next(outbox: &KubeletStatusUpdateQueue, in_flight: &mut KubeletInflightRequests) -> Option<(u64, bytes::Bytes)> {
     let sent = in_flight.begin(outbox.take(&in_flight.blocked_keys)?);
     match sent.write {
         Some(W::NodeStatus(text)) => Some((sent.id, text)),
@@ -254,7 +257,7 @@ fn next(outbox: &StatusOutbox, in_flight: &mut KubeletInflightRequests) -> Optio
 
 #[tokio::test]
 async fn retried_write_is_never_sent_after_a_newer_one() {
-    let (outbox, mut in_flight) = (StatusOutbox::default(), KubeletInflightRequests::default());
+    let (outbox, mut in_flight) = (KubeletStatusUpdateQueue::default(), KubeletInflightRequests::default());
     let response = |id, code| pb::WriteResult { id, code, message: String::new() };
     outbox.push_node_status("old".into());
     let (id, _) = next(&outbox, &mut in_flight).expect("the old one");
@@ -300,7 +303,7 @@ async fn node_registers_runs_pods_reports_status_and_fails_over() {
     send(&down, Down::Stream(pb::StreamRequest { id: "s9".into(), open: Some(open) })).await;
     let (id, frames) = first
         .until("the log", |event| match event {
-            FakeMasterEvent::Stream(id, frames) => Some((id, frames)),
+            MessageReceivedByFakeMaster::Stream(id, frames) => Some((id, frames)),
             _ => None,
         })
         .await;
@@ -323,7 +326,7 @@ async fn node_registers_runs_pods_reports_status_and_fails_over() {
 
     stop.cancel();
     node.await.expect("ends").expect("ends well");
-    let checkpoint = crate::pod::checkpoint::CheckpointStore::open(dir.path()).expect("a store").load();
+    let checkpoint = crate::pod::checkpoint::KubeletCheckpointStore::open(dir.path()).expect("a store").load();
     assert_eq!((checkpoint.revision, checkpoint.objects.len(), checkpoint.masters.len()), (7, 1, 2));
     assert_eq!(runtime.list_containers(None).await.expect("a list").len(), 2, "containers run on");
     second.task.abort();
@@ -346,8 +349,8 @@ async fn usage_is_reported_only_to_masters_that_support_it() {
         // Send a message, because the node leaves a silent master.
         send(&down, Down::Masters(pb::Masters { api_addresses: vec![new.address.clone()] })).await;
         old.until("a heartbeat", |event| match event {
-            FakeMasterEvent::Up(Up::Usage(usage)) => panic!("{usage:?}"),
-            FakeMasterEvent::Up(Up::Heartbeat(_)) => Some(()),
+            MessageReceivedByFakeMaster::Up(Up::Usage(usage)) => panic!("{usage:?}"),
+            MessageReceivedByFakeMaster::Up(Up::Heartbeat(_)) => Some(()),
             _ => None,
         })
         .await;
@@ -357,7 +360,7 @@ async fn usage_is_reported_only_to_masters_that_support_it() {
     let (down, _) = new.welcome_as(rpc::version::WIRE).await;
     let usage = new
         .until("a usage report", |event| match event {
-            FakeMasterEvent::Up(Up::Usage(usage)) if !usage.pods.is_empty() => Some(usage),
+            MessageReceivedByFakeMaster::Up(Up::Usage(usage)) if !usage.pods.is_empty() => Some(usage),
             _ => None,
         })
         .await;

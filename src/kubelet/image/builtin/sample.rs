@@ -16,16 +16,16 @@ const VERSION: &str = env!("HACTL_SAMPLE_VERSION");
 /// Timeout for each read of a client's request, in milliseconds.
 const READ_TIMEOUT_MS: i64 = 2000;
 
-struct TextBuffer {
+struct FixedSizeTextBuffer {
     bytes: [u8; 1024],
     length: usize,
 }
 
-impl TextBuffer {
-    fn new() -> TextBuffer {
-        TextBuffer { bytes: [0; 1024], length: 0 }
+impl FixedSizeTextBuffer {
+    fn new() -> FixedSizeTextBuffer {
+        FixedSizeTextBuffer { bytes: [0; 1024], length: 0 }
     }
-    fn add(&mut self, text: &[u8]) -> &mut TextBuffer {
+    fn add(&mut self, text: &[u8]) -> &mut FixedSizeTextBuffer {
         for byte in text {
             if let Some(place) = self.bytes.get_mut(self.length) {
                 *place = *byte;
@@ -34,7 +34,7 @@ impl TextBuffer {
         }
         self
     }
-    fn number(&mut self, mut number: usize) -> &mut TextBuffer {
+    fn number(&mut self, mut number: usize) -> &mut FixedSizeTextBuffer {
         let mut digits = [0_u8; 20];
         let mut at = digits.len();
         loop {
@@ -62,7 +62,7 @@ impl TextBuffer {
 }
 
 fn fail(what: &str) -> ! {
-    TextBuffer::new().add(b"sample: ").add(what.as_bytes()).add(b" failed\n").send(2);
+    FixedSizeTextBuffer::new().add(b"sample: ").add(what.as_bytes()).add(b" failed\n").send(2);
     sys::exit(1)
 }
 
@@ -109,7 +109,7 @@ fn wait(files: [usize; 2], milliseconds: i64) -> Option<usize> {
     polls.iter().find(|poll| poll.happened != 0).map(|poll| poll.file as usize)
 }
 
-fn hostname(text: &mut TextBuffer) {
+fn hostname(text: &mut FixedSizeTextBuffer) {
     let mut uts = [0_u8; 65 * 6];
     call(nr::UNAME, uts.as_mut_ptr() as usize, 0, 0, 0, 0);
     for byte in uts.iter().skip(65).take(65).take_while(|byte| **byte != 0) {
@@ -140,7 +140,7 @@ fn respond(client: usize, signals: usize, from: &[u8]) {
     let mut words = read.split(|byte| *byte == b' ' || *byte == b'\r');
     let method = words.next().unwrap_or(b"-");
     let path = words.next().unwrap_or(b"-");
-    let mut page = TextBuffer::new();
+    let mut page = FixedSizeTextBuffer::new();
     if path == b"/healthz" {
         page.add(b"ok\n");
     } else {
@@ -148,7 +148,7 @@ fn respond(client: usize, signals: usize, from: &[u8]) {
         hostname(&mut page);
         page.add(b"\n");
     }
-    let mut response = TextBuffer::new();
+    let mut response = FixedSizeTextBuffer::new();
     response
         .add(b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nConnection: close\r\nContent-Length: ")
         .number(page.length)
@@ -157,7 +157,7 @@ fn respond(client: usize, signals: usize, from: &[u8]) {
         response.add(page.bytes.get(..page.length).unwrap_or(&[]));
     }
     response.send(client);
-    let mut log = TextBuffer::new();
+    let mut log = FixedSizeTextBuffer::new();
     for (at, byte) in from.iter().enumerate() {
         if at > 0 {
             log.add(b".");
@@ -188,7 +188,7 @@ fn run(environment: *const *const u8) -> ! {
     if call(nr::BIND, listener, address.as_ptr() as usize, 16, 0, 0) < 0 || call(nr::LISTEN, listener, 128, 0, 0, 0) < 0 {
         fail("listening");
     }
-    let mut hello = TextBuffer::new();
+    let mut hello = FixedSizeTextBuffer::new();
     hello.add(b"sample version ").add(VERSION.as_bytes()).add(b" listening on port ").number(usize::from(port)).add(b"\n").send(1);
     let patience = number(environment, b"EXIT_AFTER=").map_or(-1, |seconds| seconds as i64 * 1000);
     loop {

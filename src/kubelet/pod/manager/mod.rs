@@ -17,14 +17,14 @@ use rpc::pb;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::node::ownership::NodeOwnershipClaim;
+use crate::node::ownership::MachineClaimOnNodeName;
 use crate::pod::checkpoint::{KubeletCachedApiObject, STATIC_PODS};
-use crate::pod::plan::DesiredPodState;
+use crate::pod::plan::PodRunOrTerminateGoal;
 use crate::pod::static_pods;
-use crate::pod::worker::{DesiredPod, PodWorkerContext, supervise};
+use crate::pod::worker::{PodWorkerContext, PodWorkerDesiredState, supervise};
 use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
-use crate::store::{KubeletStore, key};
+use crate::store::{KubeletStateStore, key};
 
 /// Interval at which all pods are synced even without an event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -37,7 +37,7 @@ const RUNTIME_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const ORPHAN_GRACE_SECONDS: i64 = 30;
 
 struct PodWorkerHandle {
-    desired: watch::Sender<DesiredPod>,
+    desired: watch::Sender<PodWorkerDesiredState>,
     wake: Arc<Notify>,
     task: tokio::task::JoinHandle<()>,
     namespace: String,
@@ -52,7 +52,7 @@ type PodConfigFingerprint = (Option<core::PodSpec>, Option<BTreeMap<String, Stri
 /// Applies the masters' assignments and runs one worker task for each pod on the node.
 pub struct PodManager {
     context: Arc<PodWorkerContext>,
-    claim: Arc<NodeOwnershipClaim>,
+    claim: Arc<MachineClaimOnNodeName>,
     workers: BTreeMap<String, PodWorkerHandle>,
     cidr: watch::Sender<String>,
     /// The container runtime's current error, or empty while it is healthy.
@@ -71,7 +71,7 @@ struct PendingContainerRuntimeCalls {
     ping: Option<BoxFuture<'static, runtime::Result<()>>>,
 }
 
-type RuntimeEventStream = futures::stream::BoxStream<'static, runtime::ContainerEvent>;
+type RuntimeEventStream = futures::stream::BoxStream<'static, runtime::ContainerRuntimeEvent>;
 
 /// Waits for the result of a pending call and clears it. Never completes if no call is pending.
 async fn await_pending<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
@@ -89,7 +89,7 @@ impl PodManager {
     /// Creates a manager that publishes the assigned pod CIDR and the container runtime's health on the given channels.
     pub fn new(
         context: Arc<PodWorkerContext>,
-        claim: Arc<NodeOwnershipClaim>,
+        claim: Arc<MachineClaimOnNodeName>,
         cidr: watch::Sender<String>,
         runtime_error: watch::Sender<String>,
     ) -> PodManager {
@@ -354,11 +354,11 @@ impl PodManager {
             let since = *handle.stopping.get_or_insert_with(Timestamp::now);
             handle.desired.send_modify(|desired| {
                 let grace = match (desired.desired_state, &desired.pod) {
-                    (DesiredPodState::Stop { grace_seconds, .. }, _) => grace_seconds,
-                    (DesiredPodState::Run, Some(pod)) => roles::grace_seconds(pod),
-                    (DesiredPodState::Run, None) => ORPHAN_GRACE_SECONDS,
+                    (PodRunOrTerminateGoal::Stop { grace_seconds, .. }, _) => grace_seconds,
+                    (PodRunOrTerminateGoal::Run, Some(pod)) => roles::grace_seconds(pod),
+                    (PodRunOrTerminateGoal::Run, None) => ORPHAN_GRACE_SECONDS,
                 };
-                desired.desired_state = DesiredPodState::Stop { grace_seconds: grace, since };
+                desired.desired_state = PodRunOrTerminateGoal::Stop { grace_seconds: grace, since };
                 desired.assigned = false;
             });
         }
@@ -390,10 +390,12 @@ impl PodManager {
         if changed {
             self.generation += 1;
         }
-        let mut desired = DesiredPod {
+        let mut desired = PodWorkerDesiredState {
             pod: Some(Arc::new(pod)),
-            desired_state: stopping
-                .map_or(DesiredPodState::Run, |since| DesiredPodState::Stop { grace_seconds: grace, since }),
+            desired_state: stopping.map_or(PodRunOrTerminateGoal::Run, |since| PodRunOrTerminateGoal::Stop {
+                grace_seconds: grace,
+                since,
+            }),
             assigned: true,
             node_fit: object.node_fit.clone().unwrap_or_default(),
             generation: self.generation,
@@ -417,7 +419,7 @@ impl PodManager {
         namespace: &str,
         fingerprint: PodConfigFingerprint,
         stopping: Option<Timestamp>,
-        desired: DesiredPod,
+        desired: PodWorkerDesiredState,
     ) {
         let (sender, receiver) = watch::channel(desired);
         let wake = Arc::new(Notify::new());
@@ -464,8 +466,8 @@ impl PodManager {
 
     fn stop_orphan(&mut self, uid: &str, grace_seconds: i64) {
         let since = Timestamp::now();
-        let order = DesiredPodState::Stop { grace_seconds, since };
-        let desired = DesiredPod {
+        let order = PodRunOrTerminateGoal::Stop { grace_seconds, since };
+        let desired = PodWorkerDesiredState {
             pod: None,
             desired_state: order,
             assigned: false,
@@ -527,7 +529,7 @@ fn merge_assignment(
 }
 
 /// Reserves the IP addresses of running sandboxes before any new address is allocated. Returns the UIDs of their pods.
-pub fn adopt(store: &KubeletStore, containers: &[RuntimeContainer]) -> BTreeSet<String> {
+pub fn adopt(store: &KubeletStateStore, containers: &[RuntimeContainer]) -> BTreeSet<String> {
     let mut alive = BTreeSet::new();
     for sandbox in containers.iter().filter(|container| container.is_sandbox()) {
         let uid = sandbox.label(label::POD_UID);

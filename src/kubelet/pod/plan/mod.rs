@@ -31,14 +31,14 @@ use crate::spec::{podspec, roles};
 pub use back_off::{MAX_BACK_OFF_STEP, add_seconds, back_off, pull_retry_at, retry_at};
 pub use init::has_initialized;
 pub use restart::{restarts, restarts_after};
-pub use termination::{ContainerKillReason, ContainerTermination, LifecycleHookState};
+pub use termination::{ContainerGracefulStopProgress, ContainerKillReason, LifecycleHookState};
 
 /// Seconds for which a failed pull is reported as `ErrImagePull` before the reason becomes `ImagePullBackOff`.
 pub const PULL_ERROR_SHOWN_SECONDS: i64 = 2;
 
 /// Whether a pod should run or terminate on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DesiredPodState {
+pub enum PodRunOrTerminateGoal {
     /// The pod should run.
     Run,
     /// The pod should terminate, because it is deleted or absent from a confirmed full assignment.
@@ -88,7 +88,7 @@ pub struct PodWorkerState {
     /// Progress of the postStart hooks, by container ID. Checkpointed.
     pub post_start: BTreeMap<String, LifecycleHookState>,
     /// Progress of container terminations, by container ID. Checkpointed.
-    pub terminations: BTreeMap<String, ContainerTermination>,
+    pub terminations: BTreeMap<String, ContainerGracefulStopProgress>,
     /// Whether the pod has reached a terminal phase. Checkpointed.
     pub finished: bool,
     /// The time and grace period in seconds, if the node has failed the pod, for example by eviction. Checkpointed.
@@ -136,7 +136,7 @@ pub struct PodSyncPlanInputs<'a> {
     /// The pod object, or `None` if only its containers are known.
     pub pod: Option<&'a core::Pod>,
     /// Whether the pod should run or terminate.
-    pub desired_state: DesiredPodState,
+    pub desired_state: PodRunOrTerminateGoal,
     /// The pod's observed containers, including sandboxes.
     pub containers: &'a [RuntimeContainer],
     /// The state that the pod worker tracks in addition to the containers.
@@ -161,7 +161,7 @@ pub enum PodSyncAction {
     /// Run the container's postStart hook in the background.
     PostStart { id: String },
     /// Record that the container's termination has begun, and emit an Event with `message`.
-    BeginTermination { id: String, termination: ContainerTermination, message: String },
+    BeginTermination { id: String, termination: ContainerGracefulStopProgress, message: String },
     /// Run the container's preStop hook in the background, with a timeout of `seconds`.
     PreStop { id: String, seconds: i64 },
     /// Send the container its stop signal.
@@ -218,7 +218,7 @@ pub fn compute_pod_actions(inputs: &PodSyncPlanInputs<'_>) -> PodSyncPlan {
         _ if inputs.worker_state.lacks_lease && running().next().is_some() => {
             running().for_each(|container| plan.push(PodSyncAction::Kill { id: container.id.clone() }));
         }
-        (DesiredPodState::Stop { grace_seconds, since }, _) => {
+        (PodRunOrTerminateGoal::Stop { grace_seconds, since }, _) => {
             if termination::terminate_all(inputs, since, grace_seconds, &mut plan) {
                 let (sandboxes, others): (Vec<_>, Vec<_>) = inputs.containers.iter().partition(|c| c.is_sandbox());
                 for container in others.iter().chain(&sandboxes) {
@@ -227,9 +227,9 @@ pub fn compute_pod_actions(inputs: &PodSyncPlanInputs<'_>) -> PodSyncPlan {
                 plan.push(PodSyncAction::Release);
             }
         }
-        (DesiredPodState::Run, Some(pod)) => plan_running_pod(inputs, pod, &mut plan),
+        (PodRunOrTerminateGoal::Run, Some(pod)) => plan_running_pod(inputs, pod, &mut plan),
         // Leave containers without a pod object alone: a later assignment may still include their pod.
-        (DesiredPodState::Run, None) => {}
+        (PodRunOrTerminateGoal::Run, None) => {}
     }
     plan
 }
@@ -430,8 +430,9 @@ fn reconcile_running_container(
     let reason =
         inputs.worker_state.unhealthy.get(&current.id).copied().or(changed.then_some(ContainerKillReason::SpecChanged));
     let begun = inputs.worker_state.terminations.get(&current.id).cloned();
-    let ending = begun
-        .or_else(|| reason.map(|reason| ContainerTermination::new(inputs.now, reason.grace_seconds(pod, desired))));
+    let ending = begun.or_else(|| {
+        reason.map(|reason| ContainerGracefulStopProgress::new(inputs.now, reason.grace_seconds(pod, desired)))
+    });
     if let Some(ending) = ending {
         let message = || reason.map_or_else(String::new, |reason| reason.message(pod, desired, current.role()));
         termination::terminate_container(inputs, current, ending, message, false, plan);

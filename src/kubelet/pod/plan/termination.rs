@@ -32,7 +32,7 @@ pub enum LifecycleHookState {
 
 /// The progress of a running container's graceful termination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ContainerTermination {
+pub struct ContainerGracefulStopProgress {
     /// Time at which the termination was decided. The grace period counts from it.
     pub since: Timestamp,
     /// Length of the grace period, in seconds.
@@ -43,10 +43,10 @@ pub struct ContainerTermination {
     pub signalled: Option<Timestamp>,
 }
 
-impl ContainerTermination {
+impl ContainerGracefulStopProgress {
     /// Creates a termination whose hook has not run and whose signal has not been sent.
-    pub fn new(since: Timestamp, grace_seconds: i64) -> ContainerTermination {
-        ContainerTermination { since, grace_seconds, hook: LifecycleHookState::Due, signalled: None }
+    pub fn new(since: Timestamp, grace_seconds: i64) -> ContainerGracefulStopProgress {
+        ContainerGracefulStopProgress { since, grace_seconds, hook: LifecycleHookState::Due, signalled: None }
     }
     fn deadline(&self) -> Timestamp {
         add_seconds(self.since, self.grace_seconds)
@@ -116,7 +116,14 @@ pub(super) fn terminate_all(
     for container in &running {
         let waits = drains || running.iter().any(|other| stops_before(other.role(), container.role()));
         let message = || format!("Stopping container {}", container.label(label::CONTAINER));
-        terminate_container(inputs, container, ContainerTermination::new(since, grace_seconds), message, waits, plan);
+        terminate_container(
+            inputs,
+            container,
+            ContainerGracefulStopProgress::new(since, grace_seconds),
+            message,
+            waits,
+            plan,
+        );
     }
     running.is_empty()
 }
@@ -136,7 +143,7 @@ fn stops_before(other: ContainerRole, role: ContainerRole) -> bool {
 pub(super) fn terminate_container(
     inputs: &PodSyncPlanInputs<'_>,
     container: &RuntimeContainer,
-    requested: ContainerTermination,
+    requested: ContainerGracefulStopProgress,
     message: impl FnOnce() -> String,
     waits: bool,
     plan: &mut PodSyncPlan,

@@ -144,7 +144,7 @@ async fn request_once(
         return exchange(dial(&url.host, url.port).await?, url, headers, agent).await;
     }
     let config = rpc::tls::pod_client()?;
-    let tcp: Arc<dyn rpc::transport::Transport> = Arc::new(rpc::transport::TcpTransport);
+    let tcp: Arc<dyn rpc::transport::ByteStreamTransport> = Arc::new(rpc::transport::TcpTransport);
     let address = format!("{}:{}", url.host, url.port);
     let stream = rpc::transport::connect_tls(&tcp, &address, &url.host, config, TLS_TIMEOUT).await;
     exchange(stream.map_err(|cause| ProbeError::DialTls { address, cause })?, url, headers, agent).await

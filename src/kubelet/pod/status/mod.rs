@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::pod::plan::{self, DesiredPodState, PodWorkerState};
+use crate::pod::plan::{self, PodRunOrTerminateGoal, PodWorkerState};
 use crate::runtime::{ContainerRuntimeConventions, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::{podspec, roles};
 
@@ -27,7 +27,7 @@ pub struct PodStatusInputs<'a> {
     /// The pod object as assigned to this node.
     pub pod: &'a core::Pod,
     /// Whether the pod should run or terminate.
-    pub desired_state: DesiredPodState,
+    pub desired_state: PodRunOrTerminateGoal,
     /// The pod's observed containers, including sandboxes.
     pub containers: &'a [RuntimeContainer],
     /// The state that the pod worker tracks in addition to the containers.
@@ -98,7 +98,7 @@ fn whole_seconds(at: Timestamp) -> Timestamp {
 
 /// The progress of a container across its restarts, from which the pod's phase is derived.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ContainerLifecycleProgress {
+enum ContainerStateForPodPhase {
     /// The container has never run.
     NotStarted,
     Running,
@@ -112,7 +112,7 @@ fn container_progress(
     inputs: &PodStatusInputs<'_>,
     desired: &core::Container,
     status: &core::ContainerStatus,
-) -> ContainerLifecycleProgress {
+) -> ContainerStateForPodPhase {
     let state = status.state.clone().unwrap_or_default();
     let last = status.last_state.clone().unwrap_or_default();
     let own = inputs.containers.iter().filter(|container| container.label(label::CONTAINER) == desired.name);
@@ -122,14 +122,14 @@ fn container_progress(
         exited.is_some_and(|current| plan::should_restart(inputs.worker_state, inputs.pod, desired, current));
     let vanished = current.is_none() && inputs.worker_state.attempts.contains_key(&desired.name);
     let code = match (state.running, state.terminated, last.terminated) {
-        (Some(_), ..) => return ContainerLifecycleProgress::Running,
+        (Some(_), ..) => return ContainerStateForPodPhase::Running,
         (_, Some(end), _) | (_, None, Some(end)) => Some(end.exit_code),
         _ => vanished.then_some(VANISHED_EXIT_CODE),
     };
-    let Some(code) = code else { return ContainerLifecycleProgress::NotStarted };
-    let will_restart =
-        inputs.desired_state == DesiredPodState::Run && (restarts || plan::restarts_after(inputs.pod, desired, code));
-    ContainerLifecycleProgress::Terminated { succeeded: code == 0, will_restart }
+    let Some(code) = code else { return ContainerStateForPodPhase::NotStarted };
+    let will_restart = inputs.desired_state == PodRunOrTerminateGoal::Run
+        && (restarts || plan::restarts_after(inputs.pod, desired, code));
+    ContainerStateForPodPhase::Terminated { succeeded: code == 0, will_restart }
 }
 
 /// Returns the pod's phase, and its status reason and message if it has them.
@@ -158,46 +158,50 @@ fn phase(
         let sidecar = roles::is_sidecar(init);
         (sidecar, container_progress(inputs, init, status), status.started == Some(true))
     });
-    let inits: Vec<(bool, ContainerLifecycleProgress, bool)> = inits.collect();
-    let mains: Vec<ContainerLifecycleProgress> = roles::main_containers(inputs.pod)
+    let inits: Vec<(bool, ContainerStateForPodPhase, bool)> = inits.collect();
+    let mains: Vec<ContainerStateForPodPhase> = roles::main_containers(inputs.pod)
         .iter()
         .zip(mains)
         .map(|(main, status)| container_progress(inputs, main, status))
         .collect();
-    (phase_from_progress(inputs.desired_state != DesiredPodState::Run, &inits, &mains, is_initialized).to_owned(), None)
+    (
+        phase_from_progress(inputs.desired_state != PodRunOrTerminateGoal::Run, &inits, &mains, is_initialized)
+            .to_owned(),
+        None,
+    )
 }
 
 /// Derives the pod's phase. Each init container is given as: whether it is a sidecar, its progress, whether it has
 /// started.
 fn phase_from_progress(
     stopping: bool,
-    inits: &[(bool, ContainerLifecycleProgress, bool)],
-    mains: &[ContainerLifecycleProgress],
+    inits: &[(bool, ContainerStateForPodPhase, bool)],
+    mains: &[ContainerStateForPodPhase],
     is_initialized: bool,
 ) -> &'static str {
-    let failed = |(sidecar, progress, _): &(bool, ContainerLifecycleProgress, bool)| {
-        !sidecar && matches!(progress, ContainerLifecycleProgress::Terminated { succeeded: false, will_restart: false })
+    let failed = |(sidecar, progress, _): &(bool, ContainerStateForPodPhase, bool)| {
+        !sidecar && matches!(progress, ContainerStateForPodPhase::Terminated { succeeded: false, will_restart: false })
     };
-    let unprepared = |(sidecar, progress, started): &(bool, ContainerLifecycleProgress, bool)| match progress {
-        ContainerLifecycleProgress::NotStarted => true,
-        ContainerLifecycleProgress::Running if *sidecar => !is_initialized && !started,
-        ContainerLifecycleProgress::Running => true,
-        ContainerLifecycleProgress::Terminated { .. } => false,
+    let unprepared = |(sidecar, progress, started): &(bool, ContainerStateForPodPhase, bool)| match progress {
+        ContainerStateForPodPhase::NotStarted => true,
+        ContainerStateForPodPhase::Running if *sidecar => !is_initialized && !started,
+        ContainerStateForPodPhase::Running => true,
+        ContainerStateForPodPhase::Terminated { .. } => false,
     };
-    let runs = mains.contains(&ContainerLifecycleProgress::Running)
-        || inits.iter().any(|(_, progress, _)| *progress == ContainerLifecycleProgress::Running);
+    let runs = mains.contains(&ContainerStateForPodPhase::Running)
+        || inits.iter().any(|(_, progress, _)| *progress == ContainerStateForPodPhase::Running);
     let succeeded =
-        mains.iter().all(|main| matches!(main, ContainerLifecycleProgress::Terminated { succeeded: true, .. }));
+        mains.iter().all(|main| matches!(main, ContainerStateForPodPhase::Terminated { succeeded: true, .. }));
     let over = if succeeded { "Succeeded" } else { "Failed" };
     match () {
         // In a terminating pod, containers that have not run yet never will.
         () if stopping && !runs => over,
         () if !runs && inits.iter().any(failed) => "Failed",
-        () if inits.iter().any(unprepared) || mains.contains(&ContainerLifecycleProgress::NotStarted) => "Pending",
+        () if inits.iter().any(unprepared) || mains.contains(&ContainerStateForPodPhase::NotStarted) => "Pending",
         () if runs
             || mains
                 .iter()
-                .any(|main| matches!(main, ContainerLifecycleProgress::Terminated { will_restart: true, .. })) =>
+                .any(|main| matches!(main, ContainerStateForPodPhase::Terminated { will_restart: true, .. })) =>
         {
             "Running"
         }

@@ -17,13 +17,13 @@ use crate::spec::security::{self, SecurityContextInputs};
 use crate::spec::{dns, env, podspec};
 use crate::util::blocking;
 use crate::volumes;
-use crate::volumes::nested_mounts::{self, DockerfileVolumePaths};
+use crate::volumes::nested_mounts::{self, ImageDeclaredVolumes};
 
 /// The status reason for a container whose configuration cannot be built.
 pub const CONFIG_ERROR: &str = "CreateContainerConfigError";
 
 /// The inputs for a container's configuration that are prepared or read on the node's disk.
-struct ContainerConfigDiskInputs {
+struct ContainerConfigHostFiles {
     mounts: Vec<ContainerMount>,
     seccomp: Option<String>,
     /// Warning about DNS settings that were omitted from `resolv.conf`.
@@ -37,9 +37,9 @@ impl PodWorker {
         pod: &core::Pod,
         desired: &core::Container,
         image: &RuntimeImage,
-    ) -> Result<DockerfileVolumePaths, ContainerStartFailure> {
+    ) -> Result<ImageDeclaredVolumes, ContainerStartFailure> {
         if !nested_mounts::has_nested_image_volume(desired, &image.volumes) {
-            return Ok(DockerfileVolumePaths::default());
+            return Ok(ImageDeclaredVolumes::default());
         }
         let user = security::user(pod, desired, &image.user);
         let owner = match user.parse::<u32>() {
@@ -52,7 +52,7 @@ impl PodWorker {
                 entry.and_then(|line| line.split(':').nth(2)?.parse().ok()).unwrap_or(0)
             }
         };
-        Ok(DockerfileVolumePaths { paths: image.volumes.clone(), owner })
+        Ok(ImageDeclaredVolumes { paths: image.volumes.clone(), owner })
     }
 
     /// Builds the container's environment off the async threads. The slot bounds the memory of concurrent builds.
@@ -61,7 +61,7 @@ impl PodWorker {
         pod: &Arc<core::Pod>,
         desired: &core::Container,
         downward_api: &env::DownwardApiValues,
-    ) -> Result<env::ContainerEnvironment, ContainerStartFailure> {
+    ) -> Result<env::ExpandedEnvAndCommand, ContainerStartFailure> {
         let _slot = self.context.operations.acquire(podspec::namespace(pod)).await;
         let (context, pod, mut desired, downward_api) =
             (self.context.clone(), pod.clone(), desired.clone(), downward_api.clone());
@@ -137,13 +137,13 @@ impl PodWorker {
                 std::fs::read_to_string(&path)
                     .map_err(|error| ContainerStartFailure::new("CreateContainerError", failed(error)))
             });
-            Ok::<_, ContainerStartFailure>(ContainerConfigDiskInputs {
+            Ok::<_, ContainerStartFailure>(ContainerConfigHostFiles {
                 mounts,
                 seccomp: seccomp.transpose()?,
                 dns_warning,
             })
         });
-        let ContainerConfigDiskInputs { mounts, seccomp, dns_warning } =
+        let ContainerConfigHostFiles { mounts, seccomp, dns_warning } =
             read.await.map_err(reported_as(CONFIG_ERROR))??;
         if let Some(dns_warning) = dns_warning {
             self.context.recorder.record_pod_event(pod, None, "Warning", "DNSConfigForming", &dns_warning);

@@ -6,17 +6,17 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
 use crate::client::events::KubeletEventRecorder;
-use crate::client::outbox::StatusOutbox;
+use crate::client::outbox::KubeletStatusUpdateQueue;
 use crate::fencing::lease::FencingLeaseManager;
 use crate::image::pull::ImageManager;
 use crate::image::unpack::ImageUnpacker;
 use crate::network::bridge_manager::PodBridge;
-use crate::network::proxy::NodeProxyClient;
-use crate::node::host::HostMachine;
+use crate::network::proxy::KubeletToKubeProxyClient;
+use crate::node::host::KubeletHostInterface;
 use crate::node::pressure::NodePressure;
 use crate::pod::admission::PodRejectionBackOff;
 use crate::runtime::{ImageService, PodNetwork, RuntimeService};
-use crate::store::KubeletStore;
+use crate::store::KubeletStateStore;
 use crate::util::limiter::PerNamespaceSemaphore;
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::tokens::ServiceAccountTokenClient;
@@ -30,9 +30,9 @@ pub struct PodWorkerContext {
     /// Frees pod addresses that are stuck.
     pub network: Arc<dyn PodNetwork>,
     /// Holds the assigned objects and the pods' checkpoints.
-    pub store: Arc<KubeletStore>,
+    pub store: Arc<KubeletStateStore>,
     /// Queues pod statuses and removals for the masters.
-    pub outbox: Arc<StatusOutbox>,
+    pub outbox: Arc<KubeletStatusUpdateQueue>,
     /// Records the pods' Events.
     pub recorder: Arc<KubeletEventRecorder>,
     /// Sets up and removes the pods' volumes.
@@ -48,11 +48,11 @@ pub struct PodWorkerContext {
     /// Requests ServiceAccount tokens from the masters.
     pub tokens: ServiceAccountTokenClient,
     /// The connection to the node proxy.
-    pub proxy: NodeProxyClient,
+    pub proxy: KubeletToKubeProxyClient,
     /// The pod bridge.
     pub bridge: PodBridge,
     /// Tells whether the machine has AppArmor.
-    pub host: Arc<dyn HostMachine>,
+    pub host: Arc<dyn KubeletHostInterface>,
     /// The address that the node announces.
     pub host_ip: watch::Receiver<String>,
     /// The node's current pressure conditions.

@@ -26,10 +26,10 @@ use rpc::pb;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::pod::checkpoint::{KubeletPodCheckpoint, NodeFit, PodNetworkPolicyIdentity};
+use crate::pod::checkpoint::{KubeletPodCheckpoint, PodNetworkPolicyIdentity, PodNodeFitCheckResult};
 use crate::pod::hook;
 use crate::pod::plan::{
-    self, DesiredPodState, ImagePullState, PodSyncAction, PodSyncFailure, PodSyncPlan, PodSyncPlanInputs,
+    self, ImagePullState, PodRunOrTerminateGoal, PodSyncAction, PodSyncFailure, PodSyncPlan, PodSyncPlanInputs,
     PodWorkerState,
 };
 use crate::pod::probe::{self, ProbeKind, ProbeUpdate};
@@ -45,15 +45,15 @@ pub use supervise::supervise;
 
 /// The desired state of one pod, which the pod manager sends to the pod's worker.
 #[derive(Debug, Clone)]
-pub struct DesiredPod {
+pub struct PodWorkerDesiredState {
     /// The pod object, or `None` for an orphaned pod of which only containers or files are left.
     pub pod: Option<Arc<core::Pod>>,
     /// Whether the pod should run or terminate.
-    pub desired_state: DesiredPodState,
+    pub desired_state: PodRunOrTerminateGoal,
     /// Whether the pod is still assigned to this node, so that its removal must be reported to the masters.
     pub assigned: bool,
     /// The result of the master's admission checks.
-    pub node_fit: NodeFit,
+    pub node_fit: PodNodeFitCheckResult,
     /// Incremented when an object that the pod uses may have changed.
     pub generation: u64,
 }
@@ -70,7 +70,7 @@ const MAX_CONCURRENT_EXEC_PROBES: usize = 8;
 pub struct PodWorker {
     context: Arc<PodWorkerContext>,
     uid: String,
-    desired: watch::Receiver<DesiredPod>,
+    desired: watch::Receiver<PodWorkerDesiredState>,
     wake: Arc<Notify>,
     state: PodWorkerState,
     hooks: JoinSet<hooks::LifecycleHookResult>,
@@ -83,7 +83,7 @@ pub struct PodWorker {
     messages: BTreeMap<String, String>,
     digests: BTreeMap<String, String>,
     checkpoint: KubeletPodCheckpoint,
-    renewal: token_renewal::ServiceAccountTokenRenewal,
+    renewal: token_renewal::PodTokenRenewalState,
     last_sent_status: Option<(core::PodStatus, Timestamp)>,
     released: bool,
     /// Whether the pod needs a fencing lease and may still have running containers.
@@ -104,7 +104,7 @@ impl PodWorker {
     pub fn new(
         context: Arc<PodWorkerContext>,
         uid: &str,
-        desired: watch::Receiver<DesiredPod>,
+        desired: watch::Receiver<PodWorkerDesiredState>,
         wake: Arc<Notify>,
     ) -> PodWorker {
         let record = context.store.pod_checkpoint(uid);
@@ -122,7 +122,7 @@ impl PodWorker {
             messages: BTreeMap::new(),
             digests: BTreeMap::new(),
             checkpoint: record,
-            renewal: token_renewal::ServiceAccountTokenRenewal::default(),
+            renewal: token_renewal::PodTokenRenewalState::default(),
             last_sent_status: None,
             released: false,
             guarded: false,
@@ -139,7 +139,7 @@ impl PodWorker {
     pub async fn run(mut self) {
         loop {
             let desired = self.desired.borrow_and_update().clone();
-            if self.released && desired.desired_state == DesiredPodState::Run {
+            if self.released && desired.desired_state == PodRunOrTerminateGoal::Run {
                 // The masters were restored from a snapshot that predates the pod's deletion.
                 self.context.outbox.forget(&self.uid);
                 self = PodWorker::new(self.context, &self.uid, self.desired, self.wake);
@@ -191,7 +191,7 @@ impl PodWorker {
 
     /// Syncs the pod once: lists its containers, plans, reports the status and executes the plan. Returns the delay
     /// until the next sync.
-    async fn sync_pod(&mut self, desired: &DesiredPod) -> Option<Duration> {
+    async fn sync_pod(&mut self, desired: &PodWorkerDesiredState) -> Option<Duration> {
         if let Some(pod) = &desired.pod {
             // Before the container runtime is asked, which may take longer than the lease lasts.
             self.release_unneeded_lease(pod).await;
@@ -199,7 +199,7 @@ impl PodWorker {
             let labels = pod.metadata.labels.clone().unwrap_or_default();
             self.checkpoint.policy_identity =
                 Some(PodNetworkPolicyIdentity { namespace: podspec::namespace(pod).into(), labels });
-            if desired.desired_state != DesiredPodState::Run && self.state.draining.is_none() {
+            if desired.desired_state != PodRunOrTerminateGoal::Run && self.state.draining.is_none() {
                 self.state.draining = Some(self.context.proxy.is_behind_service(&self.context.store, pod));
             }
         }
@@ -221,14 +221,15 @@ impl PodWorker {
         self.clamp_timestamps(&mut containers, now);
         if let Some(pod) = &desired.pod {
             self.sync_probes(pod, &containers, desired.desired_state, now);
-            if desired.desired_state == DesiredPodState::Run
+            if desired.desired_state == PodRunOrTerminateGoal::Run
                 && let Some(requeue_after) = self.check_admission(pod, &desired.node_fit, &containers)
             {
                 return Some(requeue_after);
             }
             self.sync_fencing_lease(pod, &containers).await;
         }
-        let desired = &DesiredPod { pod: desired.pod.as_ref().map(|pod| self.allocated(pod)), ..desired.clone() };
+        let desired =
+            &PodWorkerDesiredState { pod: desired.pod.as_ref().map(|pod| self.allocated(pod)), ..desired.clone() };
         let plan = plan::compute_pod_actions(&PodSyncPlanInputs {
             pod: desired.pod.as_deref(),
             desired_state: desired.desired_state,
@@ -246,7 +247,7 @@ impl PodWorker {
             self.context.recorder.record_pod_event(pod, None, "Normal", DEADLINE_EXCEEDED.0, DEADLINE_EXCEEDED.1);
         }
         // After the containers of a terminating pod are removed, keep the last status, which shows how they exited.
-        let is_status_final = desired.desired_state != DesiredPodState::Run
+        let is_status_final = desired.desired_state != PodRunOrTerminateGoal::Run
             && containers.is_empty()
             && self.checkpoint.has_terminal_status();
         // Report `Failed` only after the containers have stopped, because a controller then creates a replacement.
@@ -270,7 +271,7 @@ impl PodWorker {
     /// Executes the plan's actions. Returns the delay until the next sync, if one is needed.
     async fn execute(
         &mut self,
-        desired: &DesiredPod,
+        desired: &PodWorkerDesiredState,
         containers: &[RuntimeContainer],
         plan: PodSyncPlan,
     ) -> Option<Duration> {
@@ -379,7 +380,7 @@ impl PodWorker {
         self.state.failures.insert(subject.to_owned(), PodSyncFailure { reason, message, at, attempts: tries });
     }
 
-    async fn sync_sandbox(&mut self, desired: &DesiredPod, attempt: u32) {
+    async fn sync_sandbox(&mut self, desired: &PodWorkerDesiredState, attempt: u32) {
         let Some(pod) = desired.pod.clone() else { return };
         if attempt > 0 {
             let text = "Pod sandbox changed, it will be killed and re-created.";
@@ -419,7 +420,7 @@ impl PodWorker {
 
     async fn start_container(
         &mut self,
-        desired: &DesiredPod,
+        desired: &PodWorkerDesiredState,
         containers: &[RuntimeContainer],
         name: &str,
         attempt: u32,
@@ -474,7 +475,7 @@ impl PodWorker {
 
     /// Removes the pod's files, lease, address and checkpoint, and reports its removal. Does nothing unless the last
     /// listing showed no containers.
-    async fn release(&mut self, desired: &DesiredPod, empty: bool) -> Result<(), PodSyncActionError> {
+    async fn release(&mut self, desired: &PodWorkerDesiredState, empty: bool) -> Result<(), PodSyncActionError> {
         if !empty {
             // Wait until the next sync confirms that the containers are gone.
             return Ok(());
@@ -483,7 +484,7 @@ impl PodWorker {
         self.context.leases.unregister_pod(&self.uid).await?;
         (self.released, self.guarded) = (true, false);
         // Cancel a token renewal, whose response would recreate the removed files.
-        self.renewal = token_renewal::ServiceAccountTokenRenewal::default();
+        self.renewal = token_renewal::PodTokenRenewalState::default();
         self.probes.clear();
         self.context.proxy.withdraw(&self.uid);
         self.context.store.release(&self.uid);

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1 as core;
 use rpc::pb;
 
 use super::PodWorker;
-use crate::pod::plan::{self, ContainerKillReason, DesiredPodState};
+use crate::pod::plan::{self, ContainerKillReason, PodRunOrTerminateGoal};
 use crate::pod::probe::{self, ProbeKind, ProbeTarget, ProbeUpdate};
 use crate::pod::status::{self, PodStatusInputs};
 use crate::runtime::{ContainerLogQuery, RuntimeContainer, RuntimeContainerState, label};
@@ -29,11 +29,11 @@ impl PodWorker {
         &mut self,
         pod: &core::Pod,
         containers: &[RuntimeContainer],
-        desired_state: DesiredPodState,
+        desired_state: PodRunOrTerminateGoal,
         now: Timestamp,
     ) {
         let running = |id: &str| containers.iter().any(|c| c.id == id && c.state == RuntimeContainerState::Running);
-        let alive = desired_state == DesiredPodState::Run;
+        let alive = desired_state == PodRunOrTerminateGoal::Run;
         self.probes.retain(|(id, kind), _| running(id) && (alive || *kind == ProbeKind::Readiness));
         let newest = plan::latest(containers);
         for desired in roles::long_running_containers(pod) {
@@ -112,7 +112,7 @@ impl PodWorker {
     pub(super) async fn report_status(
         &mut self,
         pod: &Arc<core::Pod>,
-        desired_state: DesiredPodState,
+        desired_state: PodRunOrTerminateGoal,
         containers: &[RuntimeContainer],
         now: Timestamp,
     ) {

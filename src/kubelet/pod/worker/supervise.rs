@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::{DesiredPod, PodWorker, PodWorkerContext};
+use super::{PodWorker, PodWorkerContext, PodWorkerDesiredState};
 use crate::util::containment::catch_panic;
 
 /// Initial delay before restarting a worker. It doubles up to the maximum, and is reset after a run longer than the
@@ -18,7 +18,7 @@ const MAX_BACK_OFF: Duration = Duration::from_secs(300);
 pub async fn supervise(
     context: Arc<PodWorkerContext>,
     uid: String,
-    mut desired: watch::Receiver<DesiredPod>,
+    mut desired: watch::Receiver<PodWorkerDesiredState>,
     wake: Arc<Notify>,
 ) {
     let mut back_off = MIN_BACK_OFF;

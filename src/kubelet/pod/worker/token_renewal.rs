@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1 as core;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::error::PodSyncActionError;
-use super::{DesiredPod, PodWorker};
-use crate::pod::plan::DesiredPodState;
+use super::{PodWorker, PodWorkerDesiredState};
+use crate::pod::plan::PodRunOrTerminateGoal;
 use crate::spec::podspec;
 use crate::volumes::tokens::{self, CachedServiceAccountToken};
 
@@ -27,13 +27,13 @@ type TokenRenewalResult = Result<BTreeMap<String, CachedServiceAccountToken>, Po
 
 /// The in-flight renewal of a pod's ServiceAccount tokens, and the back-off before the next one.
 #[derive(Default)]
-pub struct ServiceAccountTokenRenewal {
+pub struct PodTokenRenewalState {
     request: Option<AbortOnDropHandle<TokenRenewalResult>>,
     not_before: Option<Timestamp>,
     failures: u32,
 }
 
-impl ServiceAccountTokenRenewal {
+impl PodTokenRenewalState {
     /// Waits for the result of the in-flight renewal. Never completes if there is none.
     pub async fn result(&mut self) -> TokenRenewalResult {
         let Some(request) = &mut self.request else { return std::future::pending().await };
@@ -60,9 +60,11 @@ impl PodWorker {
     }
 
     /// Starts renewing the tokens that are due. Returns the delay until the next renewal.
-    pub(super) fn renew_tokens(&mut self, desired: &DesiredPod) -> Option<Duration> {
-        let pod =
-            desired.pod.as_ref().filter(|_| desired.desired_state == DesiredPodState::Run && !self.state.finished)?;
+    pub(super) fn renew_tokens(&mut self, desired: &PodWorkerDesiredState) -> Option<Duration> {
+        let pod = desired
+            .pod
+            .as_ref()
+            .filter(|_| desired.desired_state == PodRunOrTerminateGoal::Run && !self.state.finished)?;
         if self.renewal.request.is_some() {
             return None;
         }

@@ -11,7 +11,7 @@ use bollard::models::{
 
 use crate::runtime::{
     CgroupResources, ContainerConfig, ContainerHostPort, ContainerMount, PidNamespaceMode, PodSandboxConfig,
-    RuntimeVolume, SandboxNetwork, SecurityProfile,
+    RuntimeNamedVolume, SandboxNetwork, SeccompOrAppArmorProfile,
 };
 
 /// Docker rotates a container's log at this size and keeps this many files.
@@ -33,7 +33,7 @@ const CAPABILITIES: &str = "AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND B
 
 /// The properties of the node that a container's options depend on.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct DockerHostProperties {
+pub struct HostLimitsAndCgroupMode {
     /// The soft and hard limit of open files. `None` keeps Docker's default.
     pub open_files: Option<i64>,
     /// Whether the node uses cgroup v2 exclusively.
@@ -61,7 +61,7 @@ fn mount(mount: &ContainerMount) -> DockerMount {
     }
 }
 
-fn volume((number, volume): (usize, &RuntimeVolume)) -> DockerMount {
+fn volume((number, volume): (usize, &RuntimeNamedVolume)) -> DockerMount {
     let driver = MountVolumeOptionsDriverConfig {
         name: volume.driver.clone(),
         options: Some(volume.options.clone().into_iter().collect()),
@@ -113,9 +113,9 @@ fn security_options(spec: &ContainerConfig) -> Vec<String> {
     options.push(format!("no-new-privileges={}", spec.no_new_privileges));
     for (name, profile) in [("seccomp", &spec.seccomp), ("apparmor", &spec.apparmor)] {
         match profile {
-            SecurityProfile::RuntimeDefault => {}
-            SecurityProfile::Unconfined => options.push(format!("{name}=unconfined")),
-            SecurityProfile::Localhost(own) => options.push(format!("{name}={own}")),
+            SeccompOrAppArmorProfile::RuntimeDefault => {}
+            SeccompOrAppArmorProfile::Unconfined => options.push(format!("{name}=unconfined")),
+            SeccompOrAppArmorProfile::Localhost(own) => options.push(format!("{name}={own}")),
         }
     }
     options
@@ -125,7 +125,11 @@ fn security_options(spec: &ContainerConfig) -> Vec<String> {
 /// otherwise supply a value that a Kubernetes node does not have.
 ///
 /// `sandbox` is the default value unless the container is a pod's pause container.
-pub fn create(spec: &ContainerConfig, sandbox: &PodSandboxConfig, node: DockerHostProperties) -> ContainerCreateBody {
+pub fn create(
+    spec: &ContainerConfig,
+    sandbox: &PodSandboxConfig,
+    node: HostLimitsAndCgroupMode,
+) -> ContainerCreateBody {
     let memory = spec.resources.memory.map(|bytes| bytes.max(MIN_MEMORY_BYTES));
     let open_files =
         |limit| vec![ResourcesUlimits { name: Some("nofile".to_owned()), soft: Some(limit), hard: Some(limit) }];
@@ -258,7 +262,7 @@ mod tests {
         let body = json!(create(
             &spec,
             &PodSandboxConfig::default(),
-            DockerHostProperties { open_files: Some(4096), cgroup_v2: true }
+            HostLimitsAndCgroupMode { open_files: Some(4096), cgroup_v2: true }
         ));
         for (option, expected) in [
             ("/Init", json!(false)),

@@ -15,7 +15,7 @@ use bollard::query_parameters::LogsOptions;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
 
-use crate::runtime::{ContainerLogQuery, ContainerLogStream};
+use crate::runtime::{ContainerLogQuery, StdoutOrStderr};
 
 /// The size at which Docker splits a line.
 const RECORD_BYTES: usize = 16 * 1024;
@@ -69,8 +69,8 @@ pub async fn read(
     };
     let options = LogsOptions {
         follow: query.follow,
-        stdout: query.only != Some(ContainerLogStream::Stderr),
-        stderr: query.only != Some(ContainerLogStream::Stdout),
+        stdout: query.only != Some(StdoutOrStderr::Stderr),
+        stderr: query.only != Some(StdoutOrStderr::Stdout),
         since: i32::try_from(query.since).unwrap_or(i32::MAX),
         timestamps: true,
         tail: tail.map_or_else(|| "all".to_owned(), |tail| tail.records.to_string()),
@@ -139,7 +139,7 @@ async fn locate_tail(
 
 /// The records that a line consists of, by their position in the response.
 #[derive(Clone, Copy)]
-struct LogLineSpan {
+struct LogLineRecordRange {
     first: u64,
     last: u64,
     /// The line did not start after the first record of the response, so its start may be missing.
@@ -149,7 +149,7 @@ struct LogLineSpan {
 /// A log line whose last record has not arrived yet.
 struct PartialLogLine {
     timestamp: LogTimestamp,
-    span: LogLineSpan,
+    span: LogLineRecordRange,
     pending: Vec<u8>,
 }
 
@@ -165,7 +165,7 @@ struct LogLineAssembler {
     records: u64,
     first_timestamp: Option<LogTimestamp>,
     /// The finished lines, if they are recorded. The size of the log limits their number.
-    spans: Option<Vec<LogLineSpan>>,
+    spans: Option<Vec<LogLineRecordRange>>,
     output: Vec<u8>,
 }
 
@@ -191,7 +191,7 @@ impl LogLineAssembler {
         let is_continuation = self.open[stream].is_some();
         let mut line = self.open[stream].take().unwrap_or_else(|| PartialLogLine {
             timestamp,
-            span: LogLineSpan { first: position, last: position, may_be_cut },
+            span: LogLineRecordRange { first: position, last: position, may_be_cut },
             pending: if self.timestamps { timestamp.to_vec() } else { Vec::new() },
         });
         line.span.last = position;

@@ -42,10 +42,11 @@ use self::inspect_cache::ContainerInspectCache;
 use super::netns;
 use super::processes::{is_in_container, kill_tree};
 use super::{
-    AttachedStreams, CgroupResources, ContainerConfig, ContainerEvent, ContainerLogQuery, ContainerRuntimeConventions,
-    ContainerRuntimeInfo, ContainerStats, ContainerStdio, Error, ExecResult, MAX_EXEC_OUTPUT_BYTES, PodPortConnection,
-    PodSandboxConfig, ProcessOutputChunk, Result, RunSandboxError, RuntimeContainer, RuntimeContainerState,
-    RuntimeService, RuntimeVolumeService, SandboxStartHook, TerminalResizeTarget, label,
+    AttachedStreams, CgroupResources, ContainerConfig, ContainerLogQuery, ContainerRuntimeConventions,
+    ContainerRuntimeEvent, ContainerRuntimeInfo, ContainerStats, Error, ExecResult, ExecStdioSelection,
+    MAX_EXEC_OUTPUT_BYTES, PodPortConnection, PodSandboxConfig, ProcessOutputChunk, Result, RunSandboxError,
+    RuntimeContainer, RuntimeContainerState, RuntimeNamedVolumeService, RuntimeService, SandboxStartHook,
+    TerminalResizeTarget, label,
 };
 
 pub use baseline::PlainDockerBenchBaseline;
@@ -204,7 +205,7 @@ impl DockerRuntime {
             Some(id) => self.open_files_limit(client, id).await?,
             None => None,
         };
-        let node = bodies::DockerHostProperties { open_files, cgroup_v2: cgroup::is_unified() };
+        let node = bodies::HostLimitsAndCgroupMode { open_files, cgroup_v2: cgroup::is_unified() };
         let body = bodies::create(&spec, sandbox, node);
         let options = query::CreateContainerOptions { name: Some(spec.name.clone()), ..Default::default() };
         match client.create_container(Some(options), body).await.map_err(|e| self.error(e)) {
@@ -522,7 +523,7 @@ impl RuntimeService for DockerRuntime {
         }
     }
 
-    async fn exec(&self, id: &str, command: &[String], stdio: ContainerStdio) -> Result<String> {
+    async fn exec(&self, id: &str, command: &[String], stdio: ExecStdioSelection) -> Result<String> {
         let client = self.client_for(id).await?;
         let options = CreateExecOptions {
             attach_stdin: Some(stdio.stdin),
@@ -535,7 +536,7 @@ impl RuntimeService for DockerRuntime {
         client.create_exec(id, options).await.map(|created| created.id).map_err(|e| self.error(e))
     }
 
-    async fn start_exec(&self, exec: &str, stdio: ContainerStdio) -> Result<AttachedStreams> {
+    async fn start_exec(&self, exec: &str, stdio: ExecStdioSelection) -> Result<AttachedStreams> {
         let client = self.client_for(exec).await?;
         let options =
             StartExecOptions { tty: stdio.tty, output_capacity: Some(OUTPUT_BUFFER_BYTES), ..Default::default() };
@@ -594,7 +595,7 @@ impl RuntimeService for DockerRuntime {
         Ok(())
     }
 
-    async fn attach(&self, id: &str, stdio: ContainerStdio) -> Result<AttachedStreams> {
+    async fn attach(&self, id: &str, stdio: ExecStdioSelection) -> Result<AttachedStreams> {
         let client = self.client_for(id).await?;
         let options = query::AttachContainerOptions {
             stream: true,
@@ -658,7 +659,7 @@ impl RuntimeService for DockerRuntime {
         Ok(chunks.map(move |chunk| chunk.map_err(|error| convert_error(&host, error))).boxed())
     }
 
-    async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerEvent>> {
+    async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerRuntimeEvent>> {
         let client = self.client().await?;
         // The stream connects on its first read and stays silent until something happens. Ping Docker to check that it
         // is up, and request a replay of the events in between.
@@ -677,7 +678,7 @@ impl RuntimeService for DockerRuntime {
             let mut actor = event.actor?;
             cache.invalidate(actor.id.as_deref().unwrap_or_default());
             let pod_uid = actor.attributes.as_mut()?.remove(label::POD_UID)?;
-            Some(ContainerEvent { pod_uid, action: event.action.unwrap_or_default() })
+            Some(ContainerRuntimeEvent { pod_uid, action: event.action.unwrap_or_default() })
         };
         let stream = client
             .events(Some(options))
@@ -692,7 +693,7 @@ impl RuntimeService for DockerRuntime {
 }
 
 #[async_trait]
-impl RuntimeVolumeService for DockerRuntime {
+impl RuntimeNamedVolumeService for DockerRuntime {
     async fn volume_path(&self, name: &str) -> Result<PathBuf> {
         let volume = self.client_for(name).await?.inspect_volume(name).await.map_err(|e| self.error(e))?;
         let path = Some(PathBuf::from(volume.mountpoint)).filter(|path| path.is_absolute());

@@ -4,7 +4,9 @@ use serde_json::json;
 
 use super::*;
 use crate::runtime::contract::{contract, labels, subnet};
-use crate::runtime::{ContainerHostPort, PodBridgeConfig, PodNetwork, RuntimeServices, RuntimeVolume, SandboxNetwork};
+use crate::runtime::{
+    ContainerHostPort, ContainerRuntimeServices, PodBridgeConfig, PodNetwork, RuntimeNamedVolume, SandboxNetwork,
+};
 
 #[test]
 fn the_pause_container_carries_the_settings_of_its_sandbox() {
@@ -15,14 +17,14 @@ fn the_pause_container_carries_the_settings_of_its_sandbox() {
         ports: vec![ContainerHostPort { container: 80, host: 8080, protocol: "tcp".into(), host_ip: String::new() }],
         host_pid: true,
         sysctls: [("net.ipv4.tcp_syncookies".into(), "1".into())].into(),
-        volumes: vec![RuntimeVolume { name: "data".into(), driver: None, options: BTreeMap::new() }],
+        volumes: vec![RuntimeNamedVolume { name: "data".into(), driver: None, options: BTreeMap::new() }],
         runtime_handler: "runsc".into(),
         ..PodSandboxConfig::default()
     };
     let image = pause::image();
     assert!(image.bytes.len() < 16 * 1024 && crate::image::reference::is_sandbox(&image.name));
     let spec = pause::container_config(&sandbox, image.name);
-    let body = json!(bodies::create(&spec, &sandbox, bodies::DockerHostProperties::default()));
+    let body = json!(bodies::create(&spec, &sandbox, bodies::HostLimitsAndCgroupMode::default()));
     for (option, expected) in [
         ("/Hostname", json!("web")),
         ("/Labels/hactl.io~1container", json!("-sandbox-")),
@@ -44,7 +46,8 @@ fn the_pause_container_carries_the_settings_of_its_sandbox() {
 async fn docker_runtime_meets_the_contract() {
     let cluster = uuid::Uuid::new_v4().to_string();
     let docker = Arc::new(DockerRuntime::new("", &cluster, "contract"));
-    contract(RuntimeServices::new(docker.clone()), &crate::spec::podspec::short_hash(&cluster, "contract")).await;
+    contract(ContainerRuntimeServices::new(docker.clone()), &crate::spec::podspec::short_hash(&cluster, "contract"))
+        .await;
     let logs = docker.container_logs("hactl-no-such-container", &ContainerLogQuery::default()).await;
     let first = logs.expect("a stream").next().await;
     assert!(matches!(first, Some(Err(Error::NotFound(_)))), "{first:?}");
@@ -112,7 +115,7 @@ async fn exec_keeps_running_without_its_streams_until_killed() {
     let name = format!("{}_spoken_to", crate::spec::podspec::short_hash(&cluster, "n"));
     let sandbox = PodSandboxConfig { name, labels: labels("p", label::SANDBOX), ..PodSandboxConfig::default() };
     let id = docker.run_pod_sandbox(&sandbox, None).await.expect("started");
-    let stdio = ContainerStdio { stdin: true, stdout: true, ..ContainerStdio::default() };
+    let stdio = ExecStdioSelection { stdin: true, stdout: true, ..ExecStdioSelection::default() };
     let exec = docker.exec(&id, &["/pause".to_owned()], stdio).await.expect("prepared");
     drop(docker.start_exec(&exec, stdio).await.expect("started"));
     let until = |count: usize| {

@@ -21,11 +21,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use crate::image::pull::MAX_PARALLEL_PULLS;
-use crate::network::proxy::NodeProxyClient;
-use crate::node::host::HostMachine;
+use crate::network::proxy::KubeletToKubeProxyClient;
+use crate::node::host::KubeletHostInterface;
 use crate::runtime::{RuntimeContainerState, RuntimeService};
-use crate::store::KubeletStore;
-use crate::streams::limiter::NodeStreamLimiter;
+use crate::store::KubeletStateStore;
+use crate::streams::limiter::PerUserKubeletStreamLimiter;
 use render::NodeStatsSnapshot;
 
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -36,13 +36,13 @@ pub struct KubeletStatsSources {
     /// Lists and measures the running containers.
     pub runtime: Arc<dyn RuntimeService>,
     /// Provides the assigned pods.
-    pub store: Arc<KubeletStore>,
+    pub store: Arc<KubeletStateStore>,
     /// Provides the proxy's metrics.
-    pub proxy: NodeProxyClient,
+    pub proxy: KubeletToKubeProxyClient,
     /// Counts the open streams.
-    pub streams: Arc<NodeStreamLimiter>,
+    pub streams: Arc<PerUserKubeletStreamLimiter>,
     /// Provides the machine's CPU, memory and disk statistics.
-    pub host: Arc<dyn HostMachine>,
+    pub host: Arc<dyn KubeletHostInterface>,
     /// Data directory, whose file system is reported as the node's file system.
     pub data_dir: PathBuf,
 

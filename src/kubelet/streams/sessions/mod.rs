@@ -19,9 +19,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{MAX_FRAME_BYTES, StreamServer, internal_error, stream_error};
+use super::{KubeletStreamingServer, MAX_FRAME_BYTES, internal_error, stream_error};
 use crate::runtime::{
-    AttachedStreams, ContainerStdio, Error, ProcessOutputChunk, RuntimeContainer, RuntimeContainerState,
+    AttachedStreams, Error, ExecStdioSelection, ProcessOutputChunk, RuntimeContainer, RuntimeContainerState,
     RuntimeService, TerminalResizeTarget, label,
 };
 use crate::stats::endpoint;
@@ -30,7 +30,7 @@ use crate::stats::endpoint;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The channels for both directions of one stream between the kubelet and a master.
-pub struct StreamFrameChannels {
+pub struct KubeletStreamFrameChannels {
     /// Sends frames to the master.
     pub up: mpsc::Sender<pb::StreamFrame>,
     /// Receives frames from the master.
@@ -42,7 +42,7 @@ struct MasterDisconnected;
 
 type StreamSessionError = pb::StreamError;
 
-impl StreamFrameChannels {
+impl KubeletStreamFrameChannels {
     async fn started(&self) -> Result<(), MasterDisconnected> {
         self.send(pb::StreamFrame { started: true, ..Default::default() }).await
     }
@@ -69,13 +69,13 @@ fn final_frame(exit_code: Option<i32>) -> pb::StreamFrame {
     pb::StreamFrame { channel: STATUS, eof: true, exit_code, ..Default::default() }
 }
 
-fn stdio(options: Option<pb::Stdio>) -> ContainerStdio {
+fn stdio(options: Option<pb::Stdio>) -> ExecStdioSelection {
     let pb::Stdio { stdin, stdout, stderr, tty } = options.unwrap_or_default();
-    ContainerStdio { stdin, stdout, stderr, tty }
+    ExecStdioSelection { stdin, stdout, stderr, tty }
 }
 
 async fn running_containers(
-    server: &StreamServer,
+    server: &KubeletStreamingServer,
     open: &pb::StreamOpen,
 ) -> Result<Vec<RuntimeContainer>, StreamSessionError> {
     let containers = server.runtime.list_containers(Some(&open.uid)).await.map_err(|error| internal_error(&error))?;
@@ -83,7 +83,10 @@ async fn running_containers(
     Ok(running.collect())
 }
 
-async fn container(server: &StreamServer, open: &pb::StreamOpen) -> Result<RuntimeContainer, StreamSessionError> {
+async fn container(
+    server: &KubeletStreamingServer,
+    open: &pb::StreamOpen,
+) -> Result<RuntimeContainer, StreamSessionError> {
     let named =
         |container: &RuntimeContainer| !container.is_sandbox() && container.label(label::CONTAINER) == open.container;
     let found = running_containers(server, open).await?.into_iter().filter(named).max_by_key(RuntimeContainer::attempt);
@@ -103,10 +106,10 @@ fn start_error(open: &pb::StreamOpen, error: &Error) -> StreamSessionError {
 
 /// Runs a command in a container and relays its streams. Returns the final frame with the exit code.
 pub async fn exec(
-    server: &Arc<StreamServer>,
+    server: &Arc<KubeletStreamingServer>,
     open: &pb::StreamOpen,
     options: &pb::ExecOptions,
-    frames: StreamFrameChannels,
+    frames: KubeletStreamFrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let container = container(server, open).await?;
     let stdio = stdio(options.stdio);
@@ -142,10 +145,10 @@ fn stream_closed_error() -> StreamSessionError {
 
 /// Attaches to a container's main process and relays its streams. Returns the final frame.
 pub async fn attach(
-    server: &StreamServer,
+    server: &KubeletStreamingServer,
     open: &pb::StreamOpen,
     options: &pb::AttachOptions,
-    frames: StreamFrameChannels,
+    frames: KubeletStreamFrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let container = container(server, open).await?;
     let runtime = &*server.runtime;
@@ -160,7 +163,7 @@ async fn relay_streams(
     runtime: &dyn RuntimeService,
     terminal: TerminalResizeTarget<'_>,
     attached: AttachedStreams,
-    mut frames: StreamFrameChannels,
+    mut frames: KubeletStreamFrameChannels,
 ) -> Result<(), Option<StreamSessionError>> {
     frames.started().await.map_err(|MasterDisconnected| None)?;
     let AttachedStreams { input, mut output } = attached;
@@ -225,10 +228,10 @@ async fn write(to: &mut (impl AsyncWrite + Unpin), data: &[u8]) -> std::io::Resu
 
 /// Connects to a port of the pod and relays the data. Returns the final frame.
 pub async fn connect(
-    server: &StreamServer,
+    server: &KubeletStreamingServer,
     open: &pb::StreamOpen,
     options: &pb::ConnectOptions,
-    frames: StreamFrameChannels,
+    frames: KubeletStreamFrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let port = u16::try_from(options.port)
         .map_err(|_| stream_error(400, "BadRequest", format!("no port: {}", options.port)))?;
@@ -258,8 +261,8 @@ pub async fn connect(
 
 /// Serves the kubelet's HTTP API over the stream. Returns the final frame.
 pub async fn serve_kubelet_api(
-    server: &Arc<StreamServer>,
-    frames: StreamFrameChannels,
+    server: &Arc<KubeletStreamingServer>,
+    frames: KubeletStreamFrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     let (near, far) = tokio::io::duplex(MAX_FRAME_BYTES);
     let _serving = AbortOnDropHandle::new(tokio::spawn(endpoint::serve(server.stats.clone(), far)));
@@ -269,7 +272,7 @@ pub async fn serve_kubelet_api(
 /// Relays data between a connection and the master until both directions have ended or the master disconnects.
 async fn relay_connection(
     connection: impl AsyncRead + AsyncWrite,
-    mut frames: StreamFrameChannels,
+    mut frames: KubeletStreamFrameChannels,
 ) -> Result<pb::StreamFrame, StreamSessionError> {
     frames.started().await.map_err(|MasterDisconnected| stream_closed_error())?;
     let (mut from, mut to) = tokio::io::split(connection);

@@ -20,9 +20,9 @@ use objects::kinds::CLOUD_DRIVER;
 use tokio::sync::watch;
 
 use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver};
-use crate::runtime::{RuntimeVolume, RuntimeVolumeService};
+use crate::runtime::{RuntimeNamedVolume, RuntimeNamedVolumeService};
 use crate::util::blocking;
-use crate::volumes::error::{UnusableVolume, VolumeError, io_context};
+use crate::volumes::error::{VolumeError, VolumeUnmountableReason, io_context};
 
 /// Exit code of `blkid` when it recognises nothing on the device.
 const BLKID_NOTHING_FOUND: i32 = 2;
@@ -33,13 +33,14 @@ static FORMATTING: Mutex<()> = Mutex::new(());
 /// Provides the cloud disks that the cloud controller has attached to this node.
 pub struct CloudDiskPlugin {
     /// Locates the runtime volumes that mount the disks.
-    pub volumes: Arc<dyn RuntimeVolumeService>,
+    pub volumes: Arc<dyn RuntimeNamedVolumeService>,
     /// The disks that are mounted on this node.
     pub disks: MountedCloudDisks,
 }
 
-fn attached(volume: &BoundVolume) -> Result<AttachedDisk, VolumeError> {
-    AttachedDisk::find(&volume.metadata, &volume.node_name).ok_or_else(|| volume.unusable(UnusableVolume::NotAttached))
+fn attached(volume: &BoundVolume) -> Result<CloudDiskBlockDevice, VolumeError> {
+    CloudDiskBlockDevice::find(&volume.metadata, &volume.node_name)
+        .ok_or_else(|| volume.unusable(VolumeUnmountableReason::NotAttached))
 }
 
 #[async_trait]
@@ -48,7 +49,7 @@ impl VolumePlugin for CloudDiskPlugin {
         has_driver(spec, CLOUD_DRIVER)
     }
 
-    async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeVolume>, VolumeError> {
+    async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeNamedVolume>, VolumeError> {
         let disk = attached(volume)?;
         blocking::call(move || disk.prepare().map(|()| Some(disk.volume()))).await?
     }
@@ -69,12 +70,12 @@ impl VolumePlugin for CloudDiskPlugin {
 }
 
 /// A cloud disk that is attached to this node as a block device.
-struct AttachedDisk {
+struct CloudDiskBlockDevice {
     uid: String,
     device: String,
 }
 
-impl AttachedDisk {
+impl CloudDiskBlockDevice {
     /// Returns the disk of a PersistentVolume, or `None` until it is attached to this node and its device exists.
     fn find(volume: &ObjectMeta, node: &str) -> Option<Self> {
         let mut words = volume.annotations.as_ref()?.get(objects::kinds::ATTACHED)?.split(' ');
@@ -85,9 +86,9 @@ impl AttachedDisk {
 
     /// Returns the runtime volume that mounts this disk. Its name includes a hash of the device, because a volume's
     /// options are immutable.
-    fn volume(&self) -> RuntimeVolume {
+    fn volume(&self) -> RuntimeNamedVolume {
         let name = format!("hactl-{}-{}", self.uid, &rpc::pki::fingerprint(self.device.as_bytes())[..8]);
-        RuntimeVolume {
+        RuntimeNamedVolume {
             name,
             driver: None,
             options: [("type".into(), "ext4".into()), ("device".into(), self.device.clone())].into(),
@@ -207,7 +208,7 @@ mod tests {
 
     #[test]
     fn mounted_disks_are_identified_by_their_mount_path() {
-        let name = AttachedDisk { uid: "a-b".into(), device: "/dev/x".into() }.volume().name;
+        let name = CloudDiskBlockDevice { uid: "a-b".into(), device: "/dev/x".into() }.volume().name;
         let table = format!("/dev/vda / ext4 rw 0 0\n/dev/sdc /var/lib/docker/volumes/{name}/_data ext4 rw 0 0\n");
         assert_eq!(mounted(&table), [("a-b".into(), "/dev/sdc".into())].into());
     }
@@ -216,7 +217,7 @@ mod tests {
     fn blank_disk_is_formatted_once_and_foreign_disk_never() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(4 << 20).unwrap();
-        let disk = |last| AttachedDisk {
+        let disk = |last| CloudDiskBlockDevice {
             uid: format!("00000000-0000-4000-8000-00000000000{last}"),
             device: file.path().display().to_string(),
         };

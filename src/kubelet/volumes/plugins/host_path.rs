@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 
 use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget};
-use crate::runtime::RuntimeVolume;
+use crate::runtime::RuntimeNamedVolume;
 use crate::util::blocking;
 use crate::volumes::error::VolumeError;
 use crate::volumes::host_files::prepare_host_path;
@@ -26,7 +26,7 @@ impl VolumePlugin for HostPathPlugin {
         spec.host_path.is_some() || spec.local.is_some()
     }
 
-    async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeVolume>, VolumeError> {
+    async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeNamedVolume>, VolumeError> {
         let path = host_path(&volume.spec);
         blocking::call(move || prepare_host_path(&path)).await?.map(|()| None)
     }

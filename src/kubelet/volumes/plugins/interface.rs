@@ -14,10 +14,10 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::runtime::RuntimeVolume;
+use crate::runtime::RuntimeNamedVolume;
 use crate::spec::security;
 use crate::util::{blocking, tree};
-use crate::volumes::error::{UnusableVolume, VolumeError};
+use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
 use crate::volumes::host_files::{READ_WRITE_MASK, set_ownership};
 
 /// Provides one kind of PersistentVolume to the pods of this node. Every method may be called again at any time.
@@ -28,7 +28,7 @@ pub trait VolumePlugin: Send + Sync {
 
     /// Prepares the volume on the node before the pod's sandbox is created, like CSI's `NodeStageVolume`. Returns the
     /// runtime volume that the sandbox must keep mounted, if there is one.
-    async fn stage(&self, _volume: &BoundVolume) -> Result<Option<RuntimeVolume>, VolumeError> {
+    async fn stage(&self, _volume: &BoundVolume) -> Result<Option<RuntimeNamedVolume>, VolumeError> {
         Ok(None)
     }
 
@@ -63,7 +63,7 @@ pub struct BoundVolume {
 
 impl BoundVolume {
     /// Returns the error that reports why this volume cannot be mounted.
-    pub fn unusable(&self, reason: UnusableVolume) -> VolumeError {
+    pub fn unusable(&self, reason: VolumeUnmountableReason) -> VolumeError {
         VolumeError::Unusable { claim: self.claim.clone(), reason }
     }
 }

@@ -12,15 +12,19 @@ use cloud_disk::{CloudDiskPlugin, MountedCloudDisks};
 pub use interface::{BoundVolume, VolumePlugin, VolumePublishTarget};
 pub use local::provisioned;
 
-use crate::runtime::RuntimeServices;
+use crate::runtime::ContainerRuntimeServices;
 
 /// Returns the volume plugins of a node. The first one that supports a PersistentVolume handles it.
-pub fn all(data_dir: &Path, services: &RuntimeServices, disks: MountedCloudDisks) -> Vec<Box<dyn VolumePlugin>> {
+pub fn all(
+    data_dir: &Path,
+    services: &ContainerRuntimeServices,
+    disks: MountedCloudDisks,
+) -> Vec<Box<dyn VolumePlugin>> {
     let (volumes, driver) = (&services.volumes, services.runtime.profile().volume_driver);
     vec![
         Box::new(host_path::HostPathPlugin),
         Box::new(local::LocalProvisionerPlugin { root: provisioned(data_dir) }),
-        Box::new(runtime_volume::RuntimeVolumePlugin { volumes: volumes.clone(), driver }),
+        Box::new(runtime_volume::RuntimeNamedVolumePlugin { volumes: volumes.clone(), driver }),
         Box::new(CloudDiskPlugin { volumes: volumes.clone(), disks }),
     ]
 }

@@ -6,27 +6,27 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1 as core;
 
 use super::interface::{BoundVolume, VolumePlugin, VolumePublishTarget, has_driver, volume_handle};
-use crate::runtime::{RuntimeVolume, RuntimeVolumeService};
+use crate::runtime::{RuntimeNamedVolume, RuntimeNamedVolumeService};
 use crate::volumes::error::VolumeError;
 
 /// Provides the named volumes of the container runtime. The attribute `driver` selects one of its volume drivers.
-pub struct RuntimeVolumePlugin {
+pub struct RuntimeNamedVolumePlugin {
     /// Locates and removes the volumes.
-    pub volumes: Arc<dyn RuntimeVolumeService>,
+    pub volumes: Arc<dyn RuntimeNamedVolumeService>,
     /// The CSI driver name under which PersistentVolumes refer to them.
     pub driver: &'static str,
 }
 
 #[async_trait]
-impl VolumePlugin for RuntimeVolumePlugin {
+impl VolumePlugin for RuntimeNamedVolumePlugin {
     fn supports(&self, spec: &core::PersistentVolumeSpec) -> bool {
         has_driver(spec, self.driver)
     }
 
-    async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeVolume>, VolumeError> {
+    async fn stage(&self, volume: &BoundVolume) -> Result<Option<RuntimeNamedVolume>, VolumeError> {
         let mut options = volume.spec.csi.as_ref().and_then(|csi| csi.volume_attributes.clone()).unwrap_or_default();
         let name = volume_handle(&volume.spec).to_owned();
-        Ok(Some(RuntimeVolume { name, driver: options.remove("driver"), options }))
+        Ok(Some(RuntimeNamedVolume { name, driver: options.remove("driver"), options }))
     }
 
     async fn publish(&self, volume: &BoundVolume, target: VolumePublishTarget) -> Result<(), VolumeError> {

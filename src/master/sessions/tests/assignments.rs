@@ -173,7 +173,7 @@ async fn pods_beyond_the_budget_of_their_namespace_are_withheld_with_an_event() 
     }
     let (sessions, _senders) = sessions(state);
     let (down, mut parts) = mpsc::channel(100);
-    let assigned = NodeAssignmentTracker::default();
+    let assigned = NodeObjectSyncTracker::default();
     let feed = NodePodAssignmentFeed {
         sessions: sessions.clone(),
         node: "n1".into(),

@@ -6,7 +6,7 @@ mod node_writes;
 
 use control::object::encryption::EncryptionError;
 use serde_json::{Value, json};
-use state::{Command, CommandOp, RaftEntryId};
+use state::{Command, RaftEntryId, StoreTransactionOp};
 
 use super::*;
 
@@ -27,12 +27,12 @@ impl SecretEncryptor for PlaintextTestEncryptor {
 pub(super) type SessionWatchSenders = (watch::Sender<Vec<String>>, watch::Sender<pb::Trust>);
 
 pub(super) fn sessions(state: State) -> (NodeSessionManager, SessionWatchSenders) {
-    sessions_with_settings(state, control::ControlSettings::default())
+    sessions_with_settings(state, control::ControllerAndAdmissionConfig::default())
 }
 
 fn sessions_with_settings(
     state: State,
-    settings: control::ControlSettings,
+    settings: control::ControllerAndAdmissionConfig,
 ) -> (NodeSessionManager, SessionWatchSenders) {
     let senders = SessionWatchSenders::default();
     let parts = NodeSessionDependencies {
@@ -54,10 +54,12 @@ fn sessions_with_settings(
 }
 
 fn put(resource: &str, object: &Value) -> Command {
-    let put =
-        control::object::record::put(objects::Kinds::builtin().by_resource("", resource).expect("a kind"), object)
-            .expect("an object");
-    Command { ops: vec![CommandOp::put(put)], ..Command::default() }
+    let put = control::object::record::put(
+        objects::ServedKindSet::builtin().by_resource("", resource).expect("a kind"),
+        object,
+    )
+    .expect("an object");
+    Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }
 }
 
 fn store(state: &mut State, resource: &str, object: &Value) {

@@ -117,7 +117,7 @@ async fn only_nodes_of_one_machine_share_a_wireguard_key() {
     let (sessions, key) = (start(|_| {}), "k".repeat(44));
     let announce = async |node: &str| {
         let Some(intent) = sessions.record_wireguard_key(node, &key) else { return false };
-        sessions.write_for_node(intent, crate::sessions::StoreQuotaAllowance::Normal).await.is_ok()
+        sessions.write_for_node(intent, crate::sessions::StoreSizeQuotaTier::Normal).await.is_ok()
     };
     assert_eq!((announce("n2").await, announce("n1").await), (true, false));
     assert_eq!(write(&sessions, node(&json!({"status": node_status("192.0.2.2", "n2")}))).await, 200);

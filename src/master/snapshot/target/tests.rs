@@ -8,10 +8,10 @@ use axum::extract::{Path as Parameter, Query, State as Shared};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use object_store::aws::AmazonS3Builder;
-use state::{Command, CommandOp, Key, PutOp, RaftEntryId, RecordHeader, State};
+use state::{Command, Key, PutObjectOp, RaftEntryId, State, StoreTransactionOp, StoredObjectIndexedMetadata};
 
 use super::*;
-use crate::snapshot::{RecoveryKey, open};
+use crate::snapshot::{SnapshotRecoveryKey, open};
 
 #[test]
 fn only_absolute_paths_and_s3_urls_are_destinations() {
@@ -104,23 +104,26 @@ async fn bucket() -> (FakeS3Bucket, SnapshotDestination) {
     (bucket, SnapshotDestination::ObjectStore { store, folder, url: "s3://vault/backups/one".into() })
 }
 
-fn snapshot_source(key: &RecoveryKey) -> SnapshotFileInputs {
+fn snapshot_source(key: &SnapshotRecoveryKey) -> SnapshotFileInputs {
     let mut state = State::default();
-    let put = PutOp {
+    let put = PutObjectOp {
         key: Key::namespace("a"),
-        header: RecordHeader { uid: "u".into(), ..RecordHeader::default() },
+        header: StoredObjectIndexedMetadata { uid: "u".into(), ..StoredObjectIndexedMetadata::default() },
         // Large enough for more than one upload part.
         body: (0..10 << 20).map(|at: u32| (at.wrapping_mul(2_654_435_761) >> 11) as u8).collect::<Vec<u8>>().into(),
-        ..PutOp::default()
+        ..PutObjectOp::default()
     };
-    state.apply(RaftEntryId { term: 1, index: 1 }, &Command { ops: vec![CommandOp::put(put)], ..Command::default() });
+    state.apply(
+        RaftEntryId { term: 1, index: 1 },
+        &Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() },
+    );
     let header = content::header(&state, "c-1", 1, 1_700_000_000, &key.recipient());
     SnapshotFileInputs::from_state(state, header)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshots_can_be_written_listed_and_deleted() {
-    let key = RecoveryKey::generate();
+    let key = SnapshotRecoveryKey::generate();
     let dir = tempfile::tempdir().expect("dir");
     let (bucket, store) = bucket().await;
     for target in [SnapshotDestination::Directory(dir.path().join("backups")), store] {

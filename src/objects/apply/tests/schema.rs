@@ -16,8 +16,8 @@ fn form(of: ApplySchemaType<'_>) -> String {
         Some(keys) if keys.is_empty() => "set".to_owned(),
         Some(keys) => keys.join("+"),
         None => {
-            assert!(matches!(of.shape([Some(&list)]), super::super::schema::ApplyValueShape::Leaf));
-            if matches!(of.shape([Some(&map)]), super::super::schema::ApplyValueShape::Map) {
+            assert!(matches!(of.shape([Some(&list)]), super::super::schema::ServerSideApplyValueKind::Leaf));
+            if matches!(of.shape([Some(&map)]), super::super::schema::ServerSideApplyValueKind::Map) {
                 "map or atomic list"
             } else {
                 "atomic"
@@ -120,7 +120,7 @@ fn lists_and_maps_are_as_documented() {
 /// A kind that is missing from the schema would have all its lists treated as atomic.
 #[test]
 fn every_served_kind_has_its_types() {
-    for kind in crate::Kinds::builtin().all() {
+    for kind in crate::ServedKindSet::builtin().all() {
         let of = ApplySchemaType::for_kind(kind);
         assert_eq!(of.field_type("metadata").field_type("finalizers").list_keys(), Some(vec![]), "{kind:?}");
         if kind.status && kind.kind != "Namespace" {

@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use serde_json::Value;
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -20,11 +20,16 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     plural: "controllerrevisions",
     singular: "controllerrevision",
     columns: COLUMNS,
-    strategy: KindStrategy { typed: TypedCodec::of::<ControllerRevision>(), validate, row, ..KindStrategy::DEFAULT },
+    strategy: KindStrategy {
+        typed: TypeErasedKindCodec::of::<ControllerRevision>(),
+        validate,
+        row,
+        ..KindStrategy::DEFAULT
+    },
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let data = new.field("data");
     match data.value {
         Value::Null => errors.push(data.required("data is mandatory")),

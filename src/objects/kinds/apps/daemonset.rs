@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
-use crate::{FieldErrors, FieldRef, meta};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -58,7 +58,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<DaemonSet>(),
+        typed: TypeErasedKindCodec::of::<DaemonSet>(),
         default,
         validate,
         create: |object| {
@@ -84,7 +84,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     template::validate(new, old, KIND.kind, errors);
     let spec = new.field("spec");
     spec.field("revisionHistoryLimit").non_negative(errors);
@@ -97,7 +97,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
 }
 
 /// Validates a DaemonSet's rolling update: exactly one of `maxUnavailable` and `maxSurge` must be non-zero.
-fn validate_rolling_update(rolling: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_rolling_update(rolling: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (unavailable, surge) = (rolling.field("maxUnavailable"), rolling.field("maxSurge"));
     for at in [&unavailable, &surge] {
         amount::validate_int_or_percent(at, errors);

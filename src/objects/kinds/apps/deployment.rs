@@ -6,8 +6,10 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, UpdatedSubresource, spec_changed, table};
-use crate::{FieldErrors, FieldRef, meta};
+use crate::kinds::{
+    BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table,
+};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -41,12 +43,12 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     scale: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<Deployment>(),
+        typed: TypeErasedKindCodec::of::<Deployment>(),
         default,
         validate,
         create: |object| meta::set(object, &["status"], json!({})),
         update: |new, old, part| {
-            if part == UpdatedSubresource::Status {
+            if part == UpdateTargetSubresource::Status {
                 meta::copy(new, old, &["metadata", "labels"]);
             }
         },
@@ -72,7 +74,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     template::validate(new, old, "Deployment", errors);
     let spec = new.field("spec");
     validate_strategy(&spec.field("strategy"), errors);
@@ -85,7 +87,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-fn validate_strategy(strategy: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_strategy(strategy: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let rolling = strategy.field("rollingUpdate");
     match strategy.field("type").text() {
         "Recreate" if rolling.is_set() => {

@@ -5,7 +5,7 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use serde_json::{Value, json};
 
 use super::template;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
 use crate::meta;
 
 static COLUMNS: &[TableColumn] = &[
@@ -36,7 +36,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &[template::workload_fields::REPLICAS],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<ReplicaSet>(),
+        typed: TypeErasedKindCodec::of::<ReplicaSet>(),
         default: template::default,
         validate: |new, old, errors| template::validate(new, old, "ReplicaSet", errors),
         create: |object| meta::set(object, &["status"], json!({"replicas": 0})),

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::kinds::core::pod;
 use crate::kinds::{HeaderFields, table};
 use crate::selector::{self, LabelSelector};
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 pub(crate) fn default(object: &mut Value) {
     meta::set_if_absent(object, &["spec", "replicas"], json!(1));
@@ -22,7 +22,12 @@ pub(crate) fn default_template(object: &mut Value, path: &[&str]) {
 }
 
 /// Validates the replicas, selector and pod template of a replicated workload. `kind` is used in error messages.
-pub(crate) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, kind: &str, errors: &mut FieldErrors) {
+pub(crate) fn validate(
+    new: &JsonFieldPathAndValue<'_>,
+    old: Option<&JsonFieldPathAndValue<'_>>,
+    kind: &str,
+    errors: &mut FieldErrors,
+) {
     let spec = new.field("spec");
     spec.field("replicas").non_negative(errors);
     spec.field("minReadySeconds").non_negative(errors);
@@ -34,7 +39,7 @@ pub(crate) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, kind: &st
 }
 
 /// Validates that a workload's selector is not empty and matches its pod template.
-pub(crate) fn validate_selector(spec: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
+pub(crate) fn validate_selector(spec: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
     let at = spec.field("selector");
     if !at.is_set() {
         errors.push(at.required(""));
@@ -49,7 +54,11 @@ pub(crate) fn validate_selector(spec: &FieldRef<'_>, kind: &str, errors: &mut Fi
 }
 
 /// Validates that the selector matches the labels of the pod template.
-pub(crate) fn validate_selector_matches(selector: &LabelSelector, template: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_selector_matches(
+    selector: &LabelSelector,
+    template: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     let labels = template.fields(&["metadata", "labels"]);
     if !selector.matches(&meta::strings(labels.value, &[])) {
         errors.push(labels.invalid("`selector` does not match template `labels`"));
@@ -57,7 +66,7 @@ pub(crate) fn validate_selector_matches(selector: &LabelSelector, template: &Fie
 }
 
 /// Validates the template of long-running pods: `restartPolicy` must be `Always`, and there must be no deadline.
-pub(crate) fn validate_long_running(template: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
+pub(crate) fn validate_long_running(template: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
     validate_template(template, errors);
     let restart = template.fields(&["spec", "restartPolicy"]);
     if !restart.is_empty() && restart.text() != "Always" {
@@ -70,7 +79,7 @@ pub(crate) fn validate_long_running(template: &FieldRef<'_>, kind: &str, errors:
 }
 
 /// Validates the labels, annotations and pod spec of a pod template.
-pub(crate) fn validate_template(template: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_template(template: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if template.is_empty() {
         errors.push(template.required(""));
         return;

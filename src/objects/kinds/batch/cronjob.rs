@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use super::job;
 use crate::kinds::apps::template;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
 use crate::schedule::CronSchedule;
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 /// Maximum length of a CronJob's name. The names of its Jobs are eleven characters longer.
 const MAX_NAME_BYTES: usize = 52;
@@ -41,7 +41,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<CronJob>(),
+        typed: TypeErasedKindCodec::of::<CronJob>(),
         default,
         validate,
         create: |object| meta::set(object, &["status"], json!({})),
@@ -63,7 +63,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let name = new.fields(&["metadata", "name"]);
     if old.is_none() && name.text().len() > MAX_NAME_BYTES {
         errors.push(name.invalid(format!("must be no more than {MAX_NAME_BYTES} characters")));
@@ -92,7 +92,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     job::validate_spec(&job, errors);
 }
 
-fn validate_schedule(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_schedule(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if at.is_empty() {
         errors.push(at.required(""));
     } else if at.text().contains("TZ") {
@@ -104,7 +104,7 @@ fn validate_schedule(at: &FieldRef<'_>, errors: &mut FieldErrors) {
 
 /// Validates a time zone name, case-sensitively, against the bundled database, so that all masters agree regardless of
 /// their host's data.
-fn validate_time_zone(zone: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_time_zone(zone: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let text = zone.text();
     if text.is_empty() {
         errors.push(zone.invalid("timeZone must be nil or non-empty string"));

@@ -12,9 +12,10 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::{Value, json};
 
 use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, Subresource, TableColumn, TypedCodec, UpdatedSubresource, table,
+    BuiltinKind, HeaderFields, KindStrategy, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec,
+    UpdateTargetSubresource, table,
 };
-use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MIN_EXPIRATION_SECONDS: i64 = 600;
 const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE REQUEST-----";
@@ -75,7 +76,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     short_names: &["csr"],
     namespaced: false,
     status: true,
-    subresources: &[Subresource {
+    subresources: &[SubresourceDiscoveryInfo {
         name: "approval",
         verbs: &["get", "patch", "update"],
         group: "certificates.k8s.io",
@@ -85,7 +86,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &["spec.signerName"],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<CertificateSigningRequest>(),
+        typed: TypeErasedKindCodec::of::<CertificateSigningRequest>(),
         validate,
         create,
         records_requester: true,
@@ -105,10 +106,10 @@ fn create(object: &mut Value) {
 }
 
 /// Keeps the spec unchanged, and prevents a `/status` update from changing the approval conditions.
-fn update(new: &mut Value, old: &Value, part: UpdatedSubresource) {
+fn update(new: &mut Value, old: &Value, part: UpdateTargetSubresource) {
     let decides = |condition: &Value| APPROVAL_CONDITIONS.contains(&meta::text(condition, &["type"]));
     match part {
-        UpdatedSubresource::Status => {
+        UpdateTargetSubresource::Status => {
             let mut conditions: Vec<Value> =
                 meta::list(old, &["status", "conditions"]).iter().filter(|one| decides(one)).cloned().collect();
             let given = meta::list(new, &["status", "conditions"]);
@@ -121,7 +122,7 @@ fn update(new: &mut Value, old: &Value, part: UpdatedSubresource) {
     }
 }
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     if old.is_none() {
         validate_spec(&new.field("spec"), errors);
     }
@@ -148,7 +149,11 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
 }
 
 /// Validates that an update removes no Approved, Denied or Failed condition and does not change an issued certificate.
-fn validate_status_transition(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_status_transition(
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     let conditions = new.fields(&["status", "conditions"]);
     let current: BTreeSet<&str> = conditions.items().map(|one| one.field("type").text()).collect();
     for before in old.fields(&["status", "conditions"]).items() {
@@ -164,7 +169,7 @@ fn validate_status_transition(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &m
     }
 }
 
-fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let request = spec.field("request");
     validate_pem(&request, errors);
     let usages = spec.field("usages");
@@ -186,7 +191,7 @@ fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates that the request is a PEM block with DER content. The signer validates the content itself.
-fn validate_pem(request: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_pem(request: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let pem = STANDARD.decode(request.text()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let block =
         pem.as_deref().and_then(|text| text.split_once(PEM_BEGIN)).and_then(|(_, rest)| rest.split_once(PEM_END));
@@ -202,7 +207,7 @@ fn validate_pem(request: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates a signer name of the form `example.com/signer`.
-fn validate_signer_name(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_signer_name(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if at.is_empty() {
         errors.push(at.required(""));
         return;

@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::coordination::v1::Lease;
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -26,7 +26,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<Lease>(),
+        typed: TypeErasedKindCodec::of::<Lease>(),
         validate,
         fields: |lease, fields| {
             if let Some(renewed) = meta::time(lease, &["spec", "renewTime"]) {
@@ -42,7 +42,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let duration = spec.field("leaseDurationSeconds");
     if duration.int().is_some_and(|n| n <= 0) {

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
-use crate::{FieldErrors, FieldRef, meta, selector};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, selector};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -27,7 +27,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<PodDisruptionBudget>(),
+        typed: TypeErasedKindCodec::of::<PodDisruptionBudget>(),
         validate,
         create: |object| {
             let none = json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0});
@@ -41,10 +41,10 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let amounts = [spec.field("minAvailable"), spec.field("maxUnavailable")];
-    if amounts.iter().all(FieldRef::is_set) {
+    if amounts.iter().all(JsonFieldPathAndValue::is_set) {
         errors.push(spec.invalid("minAvailable and maxUnavailable cannot be both set"));
     }
     for at in amounts {

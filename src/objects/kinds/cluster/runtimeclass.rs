@@ -3,8 +3,8 @@
 use k8s_openapi::api::node::v1::RuntimeClass;
 
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -26,7 +26,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     requires_resource_version: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<RuntimeClass>(),
+        typed: TypeErasedKindCodec::of::<RuntimeClass>(),
         default: |object| amount::canonicalize(object, &["overhead", "podFixed"]),
         validate,
         row: |object, now| vec![table::name(object), meta::text(object, &["handler"]).into(), table::age(object, now)],
@@ -35,7 +35,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let handler = new.field("handler");
     if handler.is_empty() {
         errors.push(handler.required(""));

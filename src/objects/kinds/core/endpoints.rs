@@ -5,8 +5,8 @@ use k8s_openapi::api::core::v1::Endpoints;
 use serde_json::{Value, json};
 
 use crate::kinds::validation::address;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -22,7 +22,13 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     create_on_update: true,
     deprecated: "v1.33+; use discovery.k8s.io/v1 EndpointSlice",
     columns: COLUMNS,
-    strategy: KindStrategy { typed: TypedCodec::of::<Endpoints>(), default, validate, row, ..KindStrategy::DEFAULT },
+    strategy: KindStrategy {
+        typed: TypeErasedKindCodec::of::<Endpoints>(),
+        default,
+        validate,
+        row,
+        ..KindStrategy::DEFAULT
+    },
     ..BuiltinKind::BASE
 };
 
@@ -34,13 +40,13 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     for subset in new.field("subsets").items() {
         let lists = [subset.field("addresses"), subset.field("notReadyAddresses")];
-        if lists.iter().all(FieldRef::is_empty) {
+        if lists.iter().all(JsonFieldPathAndValue::is_empty) {
             errors.push(subset.required("must specify `addresses` or `notReadyAddresses`"));
         }
-        for at in lists.iter().flat_map(FieldRef::items) {
+        for at in lists.iter().flat_map(JsonFieldPathAndValue::items) {
             validate_address(&at, errors);
         }
         let ports = subset.field("ports");
@@ -50,7 +56,7 @@ fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldE
     }
 }
 
-fn validate_address(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_address(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     address::validate_endpoint_ip(&at.field("ip"), errors);
     for (field, check) in [("hostname", names::label as fn(&str) -> Vec<String>), ("nodeName", names::subdomain)] {
         let at = at.field(field);
@@ -60,7 +66,7 @@ fn validate_address(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_port(port: &FieldRef<'_>, must_be_named: bool, errors: &mut FieldErrors) {
+fn validate_port(port: &JsonFieldPathAndValue<'_>, must_be_named: bool, errors: &mut FieldErrors) {
     let (name, number) = (port.field("name"), port.field("port"));
     if name.is_empty() && must_be_named {
         errors.push(name.required(""));

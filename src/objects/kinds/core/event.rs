@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Event;
 use serde_json::Value;
 
-use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta};
+use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::column("Last Seen", "string", 0, "The time at which the most recent occurrence of this event was recorded."),
@@ -50,7 +50,13 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         "type",
     ],
     columns: COLUMNS,
-    strategy: KindStrategy { typed: TypedCodec::of::<Event>(), validate, fields, row, ..KindStrategy::DEFAULT },
+    strategy: KindStrategy {
+        typed: TypeErasedKindCodec::of::<Event>(),
+        validate,
+        fields,
+        row,
+        ..KindStrategy::DEFAULT
+    },
     ..BuiltinKind::BASE
 };
 
@@ -82,7 +88,7 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
     fields.insert(event_fields::LAST_SEEN.into(), seen.to_string());
 }
 
-fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let involved = new.fields(&["involvedObject", "namespace"]);
     let namespace = new.fields(&["metadata", "namespace"]).text();
     // An Event about a cluster-scoped object belongs in the `default` namespace.

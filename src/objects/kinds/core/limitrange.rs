@@ -6,9 +6,9 @@ use k8s_openapi::api::core::v1::LimitRange;
 use serde_json::Value;
 
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TypedCodec};
+use crate::kinds::{BuiltinKind, KindStrategy, TypeErasedKindCodec};
 use crate::quantity::Quantity;
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const TYPES: &[&str] = &["Container", "PersistentVolumeClaim", "Pod"];
 const QUANTITY_FIELDS: &[&str] = &["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
@@ -29,7 +29,12 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     singular: "limitrange",
     short_names: &["limits"],
     create_on_update: true,
-    strategy: KindStrategy { typed: TypedCodec::of::<LimitRange>(), default, validate, ..KindStrategy::DEFAULT },
+    strategy: KindStrategy {
+        typed: TypeErasedKindCodec::of::<LimitRange>(),
+        default,
+        validate,
+        ..KindStrategy::DEFAULT
+    },
     ..BuiltinKind::BASE
 };
 
@@ -53,7 +58,7 @@ fn default_from(limit: &mut Value, field: &str, other: &str) {
     }
 }
 
-fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for limit in new.fields(&["spec", "limits"]).items() {
         let kind = limit.field("type");
@@ -68,7 +73,7 @@ fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldE
     }
 }
 
-fn validate_limit(limit: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
+fn validate_limit(limit: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
     for at in ["default", "defaultRequest"].map(|field| limit.field(field)) {
         if kind == "Pod" && !at.is_empty() {
             errors.push(at.forbidden("may not be specified when `type` is 'Pod'"));
@@ -89,7 +94,7 @@ fn validate_limit(limit: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_order(limit: &FieldRef<'_>, resource: &str, errors: &mut FieldErrors) {
+fn validate_order(limit: &JsonFieldPathAndValue<'_>, resource: &str, errors: &mut FieldErrors) {
     let amount = |field: &str| Quantity::parse(limit.fields(&[field, resource]).text()).ok();
     for (less, more, error_field, named) in ORDERING_RULES {
         let (Some(less_amount), Some(more_amount)) = (amount(less), amount(more)) else { continue };

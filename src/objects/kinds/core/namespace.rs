@@ -3,7 +3,10 @@
 use k8s_openapi::api::core::v1::Namespace;
 use serde_json::json;
 
-use crate::kinds::{BuiltinKind, KindStrategy, Subresource, TableColumn, TypedCodec, UpdatedSubresource, table};
+use crate::kinds::{
+    BuiltinKind, KindStrategy, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource,
+    table,
+};
 use crate::{meta, names};
 
 static COLUMNS: &[TableColumn] =
@@ -16,16 +19,22 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     short_names: &["ns"],
     namespaced: false,
     status: true,
-    subresources: &[Subresource { name: "finalize", verbs: &["update"], group: "", version: "v1", kind: "Namespace" }],
+    subresources: &[SubresourceDiscoveryInfo {
+        name: "finalize",
+        verbs: &["update"],
+        group: "",
+        version: "v1",
+        kind: "Namespace",
+    }],
     selectable_fields: &["status.phase"],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<Namespace>(),
+        typed: TypeErasedKindCodec::of::<Namespace>(),
         validate_name: names::label,
         create: |object| meta::set(object, &["status"], json!({"phase": "Active"})),
         update: |new, old, part| {
             // Only `/finalize` changes the finalizers of the spec.
-            if part == UpdatedSubresource::Main {
+            if part == UpdateTargetSubresource::Main {
                 meta::copy(new, old, &["spec"]);
             }
         },

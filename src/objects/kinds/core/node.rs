@@ -6,8 +6,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
-use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, Subresource, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta, names, quantity};
+use crate::kinds::{
+    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec,
+    table,
+};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, quantity};
 
 /// Node annotation: the time (RFC 3339) since which the pods of this failed node may be evicted.
 pub const EVICTABLE_SINCE: &str = "hactl.io/given-up";
@@ -44,7 +47,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     short_names: &["no"],
     namespaced: false,
     status: true,
-    subresources: &[Subresource {
+    subresources: &[SubresourceDiscoveryInfo {
         name: "proxy",
         verbs: PROXY_VERBS,
         group: "",
@@ -54,7 +57,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &[node_fields::UNSCHEDULABLE],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<Node>(),
+        typed: TypeErasedKindCodec::of::<Node>(),
         default,
         validate,
         fields,
@@ -80,7 +83,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let mut seen = BTreeSet::new();
     for taint in spec.field("taints").items() {

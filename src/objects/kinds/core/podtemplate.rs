@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::PodTemplate;
 use serde_json::Value;
 
 use crate::kinds::apps::template;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
 use crate::meta;
 
 static COLUMNS: &[TableColumn] = &[
@@ -21,7 +21,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     singular: "podtemplate",
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<PodTemplate>(),
+        typed: TypeErasedKindCodec::of::<PodTemplate>(),
         default: |object| template::default_template(object, &["template"]),
         validate: |new, _, errors| template::validate_template(&new.field("template"), errors),
         generation: Some(|new, old| {

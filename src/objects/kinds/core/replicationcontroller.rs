@@ -5,9 +5,9 @@ use k8s_openapi::api::core::v1::ReplicationController;
 use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
 use crate::selector::LabelSelector;
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -32,7 +32,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     orphans_by_default: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<ReplicationController>(),
+        typed: TypeErasedKindCodec::of::<ReplicationController>(),
         default,
         validate,
         create: |object| meta::set(object, &["status"], json!({"replicas": 0})),
@@ -60,7 +60,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     spec.field("replicas").non_negative(errors);
     spec.field("minReadySeconds").non_negative(errors);

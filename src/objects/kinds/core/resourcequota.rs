@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::ResourceQuota;
 use serde_json::{Value, json};
 
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta, names, quantity};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, quantity};
 
 /// Quota resources that count objects and must therefore be integers.
 const COUNTS: &[&str] = &[
@@ -62,7 +62,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<ResourceQuota>(),
+        typed: TypeErasedKindCodec::of::<ResourceQuota>(),
         default: |object| amount::canonicalize(object, &["spec", "hard"]),
         validate,
         create: |object| meta::set(object, &["status"], json!({})),
@@ -77,7 +77,7 @@ fn is_standard(resource: &str) -> bool {
     [COUNTS, COMPUTE, STORAGE].iter().any(|names| names.contains(&resource)) || plain.starts_with("hugepages-")
 }
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let hard = spec.field("hard");
     for (name, at) in hard.entries() {
@@ -107,7 +107,12 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-fn validate_scopes(at: &FieldRef<'_>, scopes: &BTreeSet<&str>, hard: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_scopes(
+    at: &JsonFieldPathAndValue<'_>,
+    scopes: &BTreeSet<&str>,
+    hard: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     for scope in scopes {
         if !SCOPES.contains(scope) {
             errors.push(at.invalid("unsupported scope"));
@@ -131,7 +136,7 @@ fn scope_supports_resource(scope: &str, resource: &str) -> bool {
     }
 }
 
-fn validate_scope_requirement(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_scope_requirement(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (operator, values) = (at.field("operator"), at.field("values"));
     let valued = matches!(at.field("scopeName").text(), "PriorityClass" | "VolumeAttributesClass");
     if !valued && operator.text() != "Exists" {

@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
 
 use super::configmap::{MAX_DATA_BYTES, decoded_length, validate_immutable_data};
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -29,7 +29,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &[secret_fields::TYPE],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<Secret>(),
+        typed: TypeErasedKindCodec::of::<Secret>(),
         default,
         validate,
         update: |new, old, _| {
@@ -69,7 +69,7 @@ const REQUIRED_KEYS: &[(&str, &[&str])] = &[
     ("kubernetes.io/tls", &["tls.crt", "tls.key"]),
 ];
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let data = new.field("data");
     let mut bytes = 0;
     for (key, value) in data.entries() {
@@ -105,7 +105,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-fn validate_docker_config(data: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_docker_config(data: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for (key, value) in data.entries().filter(|(key, _)| key.starts_with(".dockerc")) {
         let decoded = STANDARD.decode(value.text()).ok();
         let json = decoded.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());

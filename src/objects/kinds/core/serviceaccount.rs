@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::ServiceAccount;
 
-use crate::kinds::{BuiltinKind, KindStrategy, Subresource, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec, table};
 
 static COLUMNS: &[TableColumn] = &[table::NAME, table::AGE];
 
@@ -11,7 +11,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     plural: "serviceaccounts",
     singular: "serviceaccount",
     short_names: &["sa"],
-    subresources: &[Subresource {
+    subresources: &[SubresourceDiscoveryInfo {
         name: "token",
         verbs: &["create"],
         group: "authentication.k8s.io",
@@ -20,7 +20,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     }],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<ServiceAccount>(),
+        typed: TypeErasedKindCodec::of::<ServiceAccount>(),
         row: |object, now| vec![table::name(object), table::age(object, now)],
         ..KindStrategy::DEFAULT
     },

@@ -18,16 +18,17 @@ const MAX_DECODED_LIST_OBJECTS: usize = 40_000;
 
 /// The type-erased operations of a kind's `k8s-openapi` struct: decoding and schema generation.
 #[derive(Clone, Copy)]
-pub(super) struct TypedCodec {
+pub(super) struct TypeErasedKindCodec {
     /// Deserializes an object into the typed struct and serializes it again.
     pub round_trip: fn(&Value) -> Result<Value, FieldError>,
     /// Adds the struct's OpenAPI schema to the generator and returns the schema's name.
     pub schema: fn(&mut SchemaGenerator) -> Option<String>,
 }
 
-impl TypedCodec {
+impl TypeErasedKindCodec {
     /// The codec of a kind without a typed struct. It checks only `metadata` and has no schema.
-    pub const SCHEMALESS: TypedCodec = TypedCodec { round_trip: round_trip_metadata, schema: |_| None };
+    pub const SCHEMALESS: TypeErasedKindCodec =
+        TypeErasedKindCodec { round_trip: round_trip_metadata, schema: |_| None };
 
     /// Creates the codec for the `k8s-openapi` struct `T`.
     pub const fn of<T: DeserializeOwned + Serialize + JsonSchema>() -> Self {
@@ -64,7 +65,7 @@ pub(super) fn decode(
     object: &mut Value,
     api_version: &str,
     kind: &str,
-    typed: TypedCodec,
+    typed: TypeErasedKindCodec,
 ) -> Result<Vec<String>, FieldError> {
     if !object.is_object() {
         return Err(FieldError::new("", FieldErrorType::TypeInvalid, "must be an object"));

@@ -1,7 +1,7 @@
 //! Validation of a HorizontalPodAutoscaler's metric sources and their targets.
 
 use crate::kinds::validation::amount;
-use crate::{FieldErrors, FieldRef};
+use crate::{FieldErrors, JsonFieldPathAndValue};
 
 /// Metric source types, each with the field that configures it.
 pub(super) const SOURCES: &[(&str, &str)] = &[
@@ -12,7 +12,7 @@ pub(super) const SOURCES: &[(&str, &str)] = &[
     ("Resource", "resource"),
 ];
 
-pub(super) fn validate(metric: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(metric: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let kind = metric.field("type");
     if kind.is_empty() {
         errors.push(kind.required("must specify a metric source type"));
@@ -40,7 +40,7 @@ pub(super) fn validate(metric: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_source(kind: &str, source: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_source(kind: &str, source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let target = source.field("target");
     validate_target(&target, errors);
     let has = |field| target.field(field).is_set();
@@ -86,13 +86,13 @@ fn validate_source(kind: &str, source: &FieldRef<'_>, errors: &mut FieldErrors) 
     require_name(&source.fields(&["metric", "name"]), "must specify a metric name", errors);
 }
 
-fn require_name(at: &FieldRef<'_>, message: &str, errors: &mut FieldErrors) {
+fn require_name(at: &JsonFieldPathAndValue<'_>, message: &str, errors: &mut FieldErrors) {
     if at.is_empty() {
         errors.push(at.required(message));
     }
 }
 
-fn validate_target(target: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_target(target: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let kind = target.field("type");
     match kind.text() {
         "" => errors.push(kind.required("must specify a metric target type")),

@@ -8,8 +8,8 @@ pub(super) mod v1;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use serde_json::{Value, json};
 
-use super::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta, names};
+use super::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const DEFAULT_CPU_UTILIZATION_PERCENT: i64 = 80;
 
@@ -49,7 +49,7 @@ pub(super) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<HorizontalPodAutoscaler>(),
+        typed: TypeErasedKindCodec::of::<HorizontalPodAutoscaler>(),
         default,
         validate,
         create: |object| meta::set(object, &["status"], json!({"desiredReplicas": 0})),
@@ -87,7 +87,7 @@ fn default(object: &mut Value) {
     behavior::default(object);
 }
 
-fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let (min, max) = (spec.field("minReplicas"), spec.field("maxReplicas"));
     let without_pods =
@@ -110,7 +110,7 @@ fn validate(new: &FieldRef<'_>, _old: Option<&FieldRef<'_>>, errors: &mut FieldE
 }
 
 /// Validates a `CrossVersionObjectReference`.
-fn validate_object_reference(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_object_reference(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for field in ["kind", "name"] {
         let at = at.field(field);
         if at.is_empty() {

@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::Value;
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_ADDRESSES: usize = 100;
@@ -38,7 +38,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     singular: "endpointslice",
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<EndpointSlice>(),
+        typed: TypeErasedKindCodec::of::<EndpointSlice>(),
         default,
         validate,
         generation: Some(|new, old| {
@@ -62,7 +62,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let kind = new.field("addressType");
     kind.one_of(&["FQDN", "IPv4", "IPv6"], true, errors);
     let endpoints = new.field("endpoints");
@@ -103,7 +103,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-fn check_address(kind: &str, address: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn check_address(kind: &str, address: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let text = address.text();
     let good = match kind {
         "IPv4" => text

@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::Ingress;
 use serde_json::{Value, json};
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 /// Legacy annotation that names the IngressClass, superseded by `spec.ingressClassName`.
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
@@ -36,7 +36,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<Ingress>(),
+        typed: TypeErasedKindCodec::of::<Ingress>(),
         validate,
         create: |object| meta::set(object, &["status"], json!({"loadBalancer": {}})),
         generation: Some(spec_changed),
@@ -46,7 +46,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let (rules, backend, class) = (spec.field("rules"), spec.field("defaultBackend"), spec.field("ingressClassName"));
     if rules.is_empty() && !backend.is_set() {
@@ -72,12 +72,12 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
     let annotation = new.fields(&["metadata", "annotations", CLASS_ANNOTATION]);
     if old.is_none() && annotation.is_set() && class.is_set() && annotation.value != class.value {
-        let at = FieldRef::new(format!("annotations.{CLASS_ANNOTATION}"), annotation.value);
+        let at = JsonFieldPathAndValue::new(format!("annotations.{CLASS_ANNOTATION}"), annotation.value);
         errors.push(at.invalid("must match `ingressClassName` when both are specified"));
     }
 }
 
-fn validate_rule(rule: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let name = rule.field("host");
     if !name.is_empty() {
         if name.text().parse::<IpAddr>().is_ok() {
@@ -100,12 +100,12 @@ fn validate_rule(rule: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_host(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_host(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let check = if at.text().contains('*') { names::wildcard_subdomain } else { names::subdomain };
     errors.extend(check(at.text()).into_iter().map(|message| at.invalid(message)));
 }
 
-fn validate_path(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_path(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (kind, path) = (at.field("pathType"), at.field("path"));
     let text = path.text();
     match kind.text() {
@@ -131,7 +131,7 @@ fn validate_path(at: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates an Ingress backend, which is either a Service port or a reference to another resource.
-fn validate_backend(backend: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_backend(backend: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (service, resource) = (backend.field("service"), backend.field("resource"));
     match (service.is_set(), resource.is_set()) {
         (true, true) => errors.push(backend.invalid_value("", "cannot set both resource and service backends")),
@@ -156,7 +156,11 @@ fn validate_backend(backend: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_backend_port(backend: &FieldRef<'_>, port: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_backend_port(
+    backend: &JsonFieldPathAndValue<'_>,
+    port: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     let (name, number) = (port.field("name"), port.field("number"));
     match (name.is_empty(), number.is_empty()) {
         (false, false) => errors.push(backend.invalid_value("", "cannot set both port name & port number")),

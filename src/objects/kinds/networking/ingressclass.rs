@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::IngressClass;
 use serde_json::{Value, json};
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MAX_CONTROLLER_BYTES: usize = 250;
 
@@ -24,7 +24,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     namespaced: false,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<IngressClass>(),
+        typed: TypeErasedKindCodec::of::<IngressClass>(),
         default: |object| {
             if meta::at(object, &["spec", "parameters"]).is_some() {
                 meta::set_if_absent(object, &["spec", "parameters", "scope"], json!("Cluster"));
@@ -38,7 +38,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let controller = new.fields(&["spec", "controller"]);
     if controller.is_empty() {
         errors.push(controller.required(""));
@@ -57,7 +57,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-fn validate_parameters(parameters: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_parameters(parameters: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let group = parameters.field("apiGroup");
     if !group.is_empty() {
         errors.extend(names::subdomain(group.text()).into_iter().map(|message| group.invalid(message)));

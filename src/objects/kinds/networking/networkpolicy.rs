@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
 use crate::kinds::validation::address;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
-use crate::{FieldErrors, FieldRef, meta, names, selector};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -30,7 +30,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     short_names: &["netpol"],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<NetworkPolicy>(),
+        typed: TypeErasedKindCodec::of::<NetworkPolicy>(),
         default,
         validate,
         generation: Some(spec_changed),
@@ -60,7 +60,7 @@ fn default(object: &mut Value) {
 /// The rule list of each traffic direction, and the field of a rule that lists its peers.
 const DIRECTIONS: [(&str, &str); 2] = [("ingress", "from"), ("egress", "to")];
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     selector::validate(&spec.field("podSelector"), errors);
     let known = old.map(cidrs).unwrap_or_default();
@@ -83,10 +83,10 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-fn validate_port(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_port(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     at.field("protocol").one_of(&["SCTP", "TCP", "UDP"], false, errors);
     let (port, end) = (at.field("port"), at.field("endPort"));
-    let number = |at: &FieldRef<'_>| at.int().unwrap_or(0);
+    let number = |at: &JsonFieldPathAndValue<'_>| at.int().unwrap_or(0);
     match port.value {
         Value::Null if end.is_set() => errors.push(end.invalid("may not be specified when `port` is not specified")),
         Value::Null => {}
@@ -109,7 +109,7 @@ fn validate_port(at: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Returns every CIDR in the policy's `ipBlock` peers.
-fn cidrs<'a>(policy: &FieldRef<'a>) -> BTreeSet<&'a str> {
+fn cidrs<'a>(policy: &JsonFieldPathAndValue<'a>) -> BTreeSet<&'a str> {
     let rules = |(direction, peers)| {
         let rules = policy.fields(&["spec", direction]).items();
         rules.flat_map(move |rule| rule.field(peers).items()).map(|peer| peer.field("ipBlock"))
@@ -119,10 +119,13 @@ fn cidrs<'a>(policy: &FieldRef<'a>) -> BTreeSet<&'a str> {
 }
 
 /// Validates a NetworkPolicy peer, which has either pod and namespace selectors or an `ipBlock`.
-fn validate_peer(at: &FieldRef<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
+fn validate_peer(at: &JsonFieldPathAndValue<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
     let block = at.field("ipBlock");
-    let selectors: Vec<FieldRef<'_>> =
-        ["podSelector", "namespaceSelector"].iter().map(|field| at.field(field)).filter(FieldRef::is_set).collect();
+    let selectors: Vec<JsonFieldPathAndValue<'_>> = ["podSelector", "namespaceSelector"]
+        .iter()
+        .map(|field| at.field(field))
+        .filter(JsonFieldPathAndValue::is_set)
+        .collect();
     match (selectors.is_empty(), block.is_set()) {
         (true, false) => errors.push(at.required("must specify a peer")),
         (false, true) => errors.push(at.forbidden("may not specify both ipBlock and another peer")),
@@ -136,7 +139,7 @@ fn validate_peer(at: &FieldRef<'_>, known: &BTreeSet<&str>, errors: &mut FieldEr
     }
 }
 
-fn validate_ip_block(block: &FieldRef<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
+fn validate_ip_block(block: &JsonFieldPathAndValue<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) {
     let cidr = block.field("cidr");
     if cidr.is_empty() {
         errors.push(cidr.required(""));

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::volume;
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrorType, FieldErrors, FieldRef, meta};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -88,7 +88,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<PersistentVolume>(),
+        typed: TypeErasedKindCodec::of::<PersistentVolume>(),
         default,
         validate,
         create: |object| meta::set(object, &["status"], json!({"phase": "Pending"})),
@@ -108,13 +108,14 @@ fn default(object: &mut Value) {
     amount::canonicalize(object, &["spec", "capacity"]);
 }
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     volume::validate(&spec, "", errors);
     validate_capacity(&spec.field("capacity"), errors);
     let policy = spec.field("persistentVolumeReclaimPolicy");
     policy.one_of(&["Delete", "Recycle", "Retain"], true, errors);
-    let sources: Vec<FieldRef<'_>> = SOURCES.iter().map(|field| spec.field(field)).filter(FieldRef::is_set).collect();
+    let sources: Vec<JsonFieldPathAndValue<'_>> =
+        SOURCES.iter().map(|field| spec.field(field)).filter(JsonFieldPathAndValue::is_set).collect();
     if sources.is_empty() {
         errors.push(spec.required("must specify a volume type"));
     }
@@ -143,7 +144,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-fn validate_capacity(capacity: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_capacity(capacity: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if capacity.is_empty() {
         errors.push(capacity.required(""));
     } else if capacity.len() > 1 || !capacity.field("storage").is_set() {
@@ -154,7 +155,7 @@ fn validate_capacity(capacity: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_host_path(source: &FieldRef<'_>, policy: &str, errors: &mut FieldErrors) {
+fn validate_host_path(source: &JsonFieldPathAndValue<'_>, policy: &str, errors: &mut FieldErrors) {
     let path = source.field("path");
     if !source.is_set() {
     } else if path.is_empty() {
@@ -162,13 +163,13 @@ fn validate_host_path(source: &FieldRef<'_>, policy: &str, errors: &mut FieldErr
     } else if path.text().split('/').any(|part| part == "..") {
         errors.push(path.invalid("must not contain '..'"));
     } else if policy == "Recycle" && path.text().trim_end_matches('/').is_empty() {
-        let at = FieldRef::new("spec.persistentVolumeReclaimPolicy", source.value);
+        let at = JsonFieldPathAndValue::new("spec.persistentVolumeReclaimPolicy", source.value);
         errors.push(at.forbidden("may not be 'recycle' for a hostPath mount of '/'"));
     }
 }
 
 /// Validates that an update does not change the volume source, the volume mode or an existing node affinity.
-fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if SOURCES.iter().any(|field| !meta::semantic_eq(new.field(field).value, old.field(field).value)) {
         let at = new.field("persistentvolumesource");
         errors.push(at.error(FieldErrorType::Forbidden, "spec.persistentvolumesource is immutable after creation"));

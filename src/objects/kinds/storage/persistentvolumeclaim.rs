@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 
 use super::volume;
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
 use crate::quantity::Quantity;
 use crate::quota::{self, ObjectQuotaUsage};
-use crate::{FieldErrors, FieldRef, meta, names, selector};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
 
 const IMMUTABLE_SPEC_MESSAGE: &str =
     "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
@@ -48,7 +48,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     status: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<PersistentVolumeClaim>(),
+        typed: TypeErasedKindCodec::of::<PersistentVolumeClaim>(),
         default,
         validate,
         create: |object| meta::set(object, &["status"], json!({"phase": "Pending"})),
@@ -92,7 +92,7 @@ fn source_kind(source: &Value) -> (&str, &str) {
     (meta::text(source, &["apiGroup"]), meta::text(source, &["kind"]))
 }
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     validate_spec(&spec, errors);
     if let Some(old) = old {
@@ -101,12 +101,12 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
 }
 
 /// Validates the spec of a PersistentVolumeClaim or of a volume claim template.
-pub(crate) fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     volume::validate(spec, "at least 1 access mode is required", errors);
     selector::validate(&spec.field("selector"), errors);
     let resources = spec.field("resources");
     let wanted = resources.fields(&["requests", "storage"]);
-    let at = FieldRef::new(resources.key("storage").path, wanted.value);
+    let at = JsonFieldPathAndValue::new(resources.key("storage").path, wanted.value);
     if wanted.is_set() {
         amount::validate_positive_quantity(&at, errors);
     } else {
@@ -120,7 +120,7 @@ pub(crate) fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates `dataSource` and `dataSourceRef`, which name the source of the volume's initial content.
-fn validate_data_sources(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_data_sources(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (source, reference) = (spec.field("dataSource"), spec.field("dataSourceRef"));
     for at in [&source, &reference].into_iter().filter(|at| at.is_set()) {
         let [name, kind, group] = ["name", "kind", "apiGroup"].map(|field| at.field(field));
@@ -166,7 +166,7 @@ fn add_quota_usage(claim: &Value, uses: &mut ObjectQuotaUsage) {
 }
 
 /// Validates a claim update: `volumeName` can be set once, and a bound claim may be resized.
-fn validate_update(spec: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_update(spec: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let before = old.field("spec");
     let size = ["resources", "requests", "storage"];
     let mut same = spec.value.clone();
@@ -186,7 +186,7 @@ fn validate_update(spec: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldEr
     if class || !meta::semantic_eq(&same, before.value) {
         errors.push(spec.forbidden(IMMUTABLE_SPEC_MESSAGE));
     }
-    let amount = |at: &FieldRef<'_>| Quantity::parse(at.text()).unwrap_or(Quantity::ZERO);
+    let amount = |at: &JsonFieldPathAndValue<'_>| Quantity::parse(at.text()).unwrap_or(Quantity::ZERO);
     let (wanted, capacity) = (spec.fields(&size), old.fields(&["status", "capacity", "storage"]));
     // A failed expansion may be reduced again, but the request must stay above the current capacity.
     if amount(&wanted) < amount(&before.fields(&size)) && amount(&wanted) <= amount(&capacity) {

@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, table};
-use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MAX_PARAMETERS: usize = 512;
 /// Maximum total size of a StorageClass's parameters, in bytes.
@@ -44,7 +44,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     namespaced: false,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<StorageClass>(),
+        typed: TypeErasedKindCodec::of::<StorageClass>(),
         default: |object| {
             meta::set_if_absent(object, &["reclaimPolicy"], json!("Delete"));
             meta::set_if_absent(object, &["volumeBindingMode"], json!("Immediate"));
@@ -56,7 +56,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let provisioner = new.field("provisioner");
     if provisioner.is_empty() {
         errors.push(provisioner.required(""));
@@ -78,7 +78,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     binding.immutable(&old.field("volumeBindingMode"), errors);
 }
 
-fn validate_parameters(parameters: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_parameters(parameters: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if parameters.len() > MAX_PARAMETERS {
         errors
             .push(parameters.error(FieldErrorType::TooLong, format!("may not be more than {MAX_PARAMETERS} entries")));

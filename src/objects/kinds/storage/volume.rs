@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{FieldErrors, FieldRef, meta, names, quantity};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, quantity};
 
 /// Provisioner and `csi.driver` name of volumes that are directories in a node's data directory. `volumeHandle` is the
 /// directory name.
@@ -32,14 +32,14 @@ pub(crate) fn default_mode(object: &mut Value) {
 }
 
 /// Validates access modes, storage class and volume mode. `none` is the error detail for missing access modes.
-pub(crate) fn validate(spec: &FieldRef<'_>, none: &str, errors: &mut FieldErrors) {
+pub(crate) fn validate(spec: &JsonFieldPathAndValue<'_>, none: &str, errors: &mut FieldErrors) {
     let modes = spec.field("accessModes");
     if modes.is_empty() {
         errors.push(modes.required(none));
     }
     for mode in modes.items() {
         if !ACCESS_MODES.iter().any(|(name, _)| *name == mode.text()) {
-            let at = FieldRef::new(modes.path.clone(), mode.value);
+            let at = JsonFieldPathAndValue::new(modes.path.clone(), mode.value);
             errors.push(at.unsupported(&["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"]));
         }
     }

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Kinds, created, minimal};
+use super::{ServedKindSet, created, minimal};
 
 #[test]
 fn names_are_distinct() {
-    let kinds = || Kinds::builtin().all();
+    let kinds = || ServedKindSet::builtin().all();
     assert_eq!(kinds().map(crate::Kind::resource).collect::<BTreeSet<_>>().len(), kinds().count());
     assert_eq!(kinds().map(|kind| (&kind.group, &kind.kind)).collect::<BTreeSet<_>>().len(), kinds().count());
     let mut words = BTreeSet::new();
@@ -23,7 +23,7 @@ fn names_are_distinct() {
 
 #[test]
 fn rows_match_their_columns() {
-    for kind in Kinds::builtin().all() {
+    for kind in ServedKindSet::builtin().all() {
         let columns = kind.columns();
         let names: Vec<usize> = (0..columns.len()).filter(|i| columns[*i].format == "name").collect();
         // An Event's name is not informative, so it is the last column and shown only with `-o wide`.
@@ -44,7 +44,7 @@ fn rows_match_their_columns() {
 
 #[test]
 fn unknown_and_mistyped_fields_are_reported() {
-    for kind in Kinds::builtin().all() {
+    for kind in ServedKindSet::builtin().all() {
         let mut wrong = json!({"metadata": {"name": 7}});
         let error = kind.decode(&mut wrong).expect_err("a number is no name");
         assert_eq!(error.field, "metadata.name", "{kind:?}");
@@ -58,7 +58,7 @@ fn unknown_and_mistyped_fields_are_reported() {
 /// The typed structs must know every field that defaulting and the initial status set.
 #[test]
 fn minimal_object_survives_create_and_update() {
-    for kind in Kinds::builtin().all() {
+    for kind in ServedKindSet::builtin().all() {
         let (object, errors) = created(kind, minimal::object_of_kind(kind));
         assert_eq!(errors, Vec::<String>::new(), "{kind:?}");
         let mut again = object.clone();
@@ -66,7 +66,7 @@ fn minimal_object_survives_create_and_update() {
         assert_eq!(again, object, "{kind:?} passes through its struct");
         kind.default(&mut again);
         assert_eq!(again, object, "{kind:?} is defaulted twice");
-        for part in [super::UpdatedSubresource::Main, super::UpdatedSubresource::Status] {
+        for part in [super::UpdateTargetSubresource::Main, super::UpdateTargetSubresource::Status] {
             let mut same = object.clone();
             kind.prepare_update(&mut same, &object, part);
             assert_eq!(same, object, "{kind:?}: a write of nothing changes nothing");
@@ -92,15 +92,15 @@ fn spec_change_increments_the_generation() {
         ("podtemplates", "/template/spec/terminationGracePeriodSeconds"),
         ("networkpolicies", "/spec/podSelector"),
     ] {
-        let kind = Kinds::builtin().all().find(|kind| kind.plural == plural).expect("a kind");
+        let kind = ServedKindSet::builtin().all().find(|kind| kind.plural == plural).expect("a kind");
         let (old, _) = created(kind, minimal::object_of_kind(kind));
         let mut new = old.clone();
         let place: Vec<&str> = path.split('/').skip(1).collect();
         let value = if path.ends_with("Selector") { json!({"matchLabels": {"a": "b"}}) } else { json!(7) };
         crate::meta::set(&mut new, &place, value);
-        kind.prepare_update(&mut new, &old, super::UpdatedSubresource::Main);
+        kind.prepare_update(&mut new, &old, super::UpdateTargetSubresource::Main);
         assert_eq!(new["metadata"]["generation"], json!(2), "{plural}");
-        kind.prepare_update(&mut new, &old, super::UpdatedSubresource::Status);
+        kind.prepare_update(&mut new, &old, super::UpdateTargetSubresource::Status);
         assert_eq!(new.pointer(path), old.pointer(path), "{plural}: a status update changed {path}");
         assert_eq!(new["metadata"]["generation"], Value::from(1), "{plural}");
     }

@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::{UpdatedSubresource, check_defaults, check_rejected, check_rows, check_updates, created, merge, object};
+use super::{
+    UpdateTargetSubresource, check_defaults, check_rejected, check_rows, check_updates, created, merge, object,
+};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
@@ -188,17 +190,17 @@ fn approver_and_signer_write_only_their_own_fields() {
         assert_eq!(kind.validate(&new, Some(&old)), Vec::new(), "{part:?}");
         new
     };
-    assert_eq!(written(UpdatedSubresource::Main), old);
-    assert_eq!(written(UpdatedSubresource::Approval)["status"], json!({ "conditions": conditions }));
+    assert_eq!(written(UpdateTargetSubresource::Main), old);
+    assert_eq!(written(UpdateTargetSubresource::Approval)["status"], json!({ "conditions": conditions }));
     assert_eq!(
-        written(UpdatedSubresource::Status)["status"],
+        written(UpdateTargetSubresource::Status)["status"],
         json!({"certificate": "eA==", "conditions": [conditions[1]]})
     );
 
-    let approved = written(UpdatedSubresource::Approval);
+    let approved = written(UpdateTargetSubresource::Approval);
     let mut denied = approved.clone();
     denied["status"]["conditions"] = json!([{"type": "Denied", "status": "True"}]);
-    kind.prepare_update(&mut denied, &approved, UpdatedSubresource::Approval);
+    kind.prepare_update(&mut denied, &approved, UpdateTargetSubresource::Approval);
     let errors: Vec<String> = kind.validate(&denied, Some(&approved)).iter().map(ToString::to_string).collect();
     assert_eq!(
         errors,

@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::{UpdatedSubresource, check_rejected, created, merge, object};
+use super::{UpdateTargetSubresource, check_rejected, created, merge, object};
 use crate::{aggregate, apply, meta, patch};
 
 /// Returns the errors of writing `change` to the given update target of the minimal object merged with `extra`.
-fn update_errors(plural: &str, extra: Value, part: UpdatedSubresource, change: Value) -> Vec<String> {
+fn update_errors(plural: &str, extra: Value, part: UpdateTargetSubresource, change: Value) -> Vec<String> {
     let (kind, old) = object(plural, extra.clone());
     let (mut old, _) = created(kind, old);
     merge(&mut old, extra);
@@ -34,7 +34,7 @@ fn list_items_are_counted_before_they_are_decoded() {
     let (kind, account) = object("serviceaccounts", json!({"secrets": vec![json!({}); 25_001]}));
     assert_eq!(kind.validate(&account, None).len(), 1);
     assert_eq!(
-        kind.validate_update(&account, &account, UpdatedSubresource::Main),
+        kind.validate_update(&account, &account, UpdateTargetSubresource::Main),
         [],
         "a stored object stays writable"
     );
@@ -45,7 +45,12 @@ fn deep_values_are_compared_once_per_level() {
     let data = (0..100).fold(json!(0), |inner, _| json!({"a": inner}));
     assert!(meta::semantic_eq(&data, &data));
     assert_eq!(
-        update_errors("controllerrevisions", json!({"data": data}), UpdatedSubresource::Main, json!({"revision": 2})),
+        update_errors(
+            "controllerrevisions",
+            json!({"data": data}),
+            UpdateTargetSubresource::Main,
+            json!({"revision": 2})
+        ),
         [""; 0]
     );
 }
@@ -107,8 +112,12 @@ fn nothing_is_stored_that_a_typed_client_cannot_decode() {
         let (kind, mut event) = object("events", json!({"firstTimestamp": time}));
         assert_eq!(kind.decode(&mut event).map_err(|error| error.field), Err("firstTimestamp".to_owned()), "{time}");
     }
-    let errors =
-        update_errors("deployments", json!({}), UpdatedSubresource::Scale, json!({"spec": {"replicas": 1_i64 << 31}}));
+    let errors = update_errors(
+        "deployments",
+        json!({}),
+        UpdateTargetSubresource::Scale,
+        json!({"spec": {"replicas": 1_i64 << 31}}),
+    );
     assert_eq!(errors, ["spec.replicas: Invalid value: 2147483648: must be less than or equal to 2147483647"]);
 }
 
@@ -141,7 +150,7 @@ fn statuses_are_validated() {
             "containerStatuses[0].allocatedResources[cpu]",
         ),
     ] {
-        let errors = update_errors(plural, json!({}), UpdatedSubresource::Status, json!({"status": status}));
+        let errors = update_errors(plural, json!({}), UpdateTargetSubresource::Status, json!({"status": status}));
         assert!(errors.len() == 1 && errors[0].starts_with(&format!("status.{field}: ")), "{plural}: {errors:?}");
     }
 }
@@ -150,19 +159,19 @@ fn statuses_are_validated() {
 fn an_invalid_stored_object_stays_writable() {
     let invalid = || json!({"spec": {"minReadySeconds": -1}, "status": {"readyReplicas": -1}});
     for (part, change) in [
-        (UpdatedSubresource::Main, json!({"metadata": {"labels": {"a": "b"}}})),
-        (UpdatedSubresource::Scale, json!({"spec": {"replicas": 0}})),
-        (UpdatedSubresource::Status, json!({"status": {"observedGeneration": 1, "availableReplicas": null}})),
+        (UpdateTargetSubresource::Main, json!({"metadata": {"labels": {"a": "b"}}})),
+        (UpdateTargetSubresource::Scale, json!({"spec": {"replicas": 0}})),
+        (UpdateTargetSubresource::Status, json!({"status": {"observedGeneration": 1, "availableReplicas": null}})),
     ] {
         assert_eq!(update_errors("deployments", invalid(), part, change), [""; 0], "{part:?}");
     }
     assert_eq!(
-        update_errors("deployments", invalid(), UpdatedSubresource::Main, json!({"spec": {"paused": true}})).len(),
+        update_errors("deployments", invalid(), UpdateTargetSubresource::Main, json!({"spec": {"paused": true}})).len(),
         1
     );
     // Ignored errors of the spec do not crowd out those of the status.
     let pod = json!({"spec": {"readinessGates": vec![json!({"conditionType": "?"}); 200]}});
-    assert_eq!(update_errors("pods", pod, UpdatedSubresource::Status, json!({"status": {"podIP": "x"}})).len(), 1);
+    assert_eq!(update_errors("pods", pod, UpdateTargetSubresource::Status, json!({"status": {"podIP": "x"}})).len(), 1);
 }
 
 #[test]

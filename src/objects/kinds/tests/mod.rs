@@ -17,12 +17,12 @@ mod storage;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Kind, UpdatedSubresource};
-use crate::Kinds;
+use super::{Kind, UpdateTargetSubresource};
+use crate::ServedKindSet;
 use crate::meta;
 
 fn kind(group: &str, plural: &str) -> &'static Kind {
-    Kinds::builtin().by_resource(group, plural).expect("a built-in kind")
+    ServedKindSet::builtin().by_resource(group, plural).expect("a built-in kind")
 }
 
 fn pods() -> &'static Kind {
@@ -75,7 +75,7 @@ fn created(kind: &Kind, mut object: Value) -> (Value, Vec<String>) {
 
 /// Returns a kind and its minimal valid object, merged with `extra`.
 fn object(plural: &str, extra: Value) -> (&'static Kind, Value) {
-    let kind = Kinds::builtin().all().find(|kind| kind.plural == plural).expect("a built-in kind");
+    let kind = ServedKindSet::builtin().all().find(|kind| kind.plural == plural).expect("a built-in kind");
     let mut object = minimal::object_of_kind(kind);
     merge(&mut object, extra);
     (kind, object)
@@ -111,7 +111,7 @@ fn check_updates(cases: &[(&str, Value, Value, &str)]) {
         let mut new = old.clone();
         merge(&mut new, change.clone());
         kind.default(&mut new);
-        kind.prepare_update(&mut new, &old, UpdatedSubresource::Main);
+        kind.prepare_update(&mut new, &old, UpdateTargetSubresource::Main);
         let errors: Vec<String> = kind.validate(&new, Some(&old)).iter().map(ToString::to_string).collect();
         if expected.is_empty() {
             assert_eq!(errors, Vec::<String>::new(), "{plural} {change}");
@@ -567,24 +567,24 @@ fn updates_preserve_protected_fields() {
         &mut new,
         json!({"spec": {"replicas": 5}, "status": {"replicas": 9}, "metadata": {"uid": null, "creationTimestamp": null}}),
     );
-    deployments.prepare_update(&mut new, &old, UpdatedSubresource::Main);
+    deployments.prepare_update(&mut new, &old, UpdateTargetSubresource::Main);
     assert_eq!(new["status"]["replicas"], json!(3));
     assert_eq!(new["metadata"]["uid"], json!("u1"));
     assert_eq!(meta::generation(&new), 2);
 
     let mut new = old.clone();
     merge(&mut new, json!({"spec": {"replicas": 5}, "status": {"replicas": 9}}));
-    deployments.prepare_update(&mut new, &old, UpdatedSubresource::Status);
+    deployments.prepare_update(&mut new, &old, UpdateTargetSubresource::Status);
     assert_eq!((&new["status"]["replicas"], &new["spec"]["replicas"]), (&json!(9), &json!(1)));
     assert_eq!(meta::generation(&new), 1);
 
     let mut new = json!({"spec": {"replicas": 7}});
-    deployments.prepare_update(&mut new, &old, UpdatedSubresource::Scale);
+    deployments.prepare_update(&mut new, &old, UpdateTargetSubresource::Scale);
     assert_eq!((&new["spec"]["replicas"], meta::generation(&new)), (&json!(7), 2));
     assert_eq!(new["spec"]["template"], old["spec"]["template"]);
 
     let mut same = old.clone();
-    deployments.prepare_update(&mut same, &old, UpdatedSubresource::Main);
+    deployments.prepare_update(&mut same, &old, UpdateTargetSubresource::Main);
     assert_eq!(same, old, "an update that changes nothing");
     assert_eq!(deployments.validate(&same, Some(&old)), Vec::new());
 
@@ -607,7 +607,7 @@ fn a_service_changes_its_type() {
     ] {
         let mut new = old.clone();
         merge(&mut new, json!({"spec": {"type": to, "externalName": "a.example"}}));
-        services.prepare_update(&mut new, &old, UpdatedSubresource::Main);
+        services.prepare_update(&mut new, &old, UpdateTargetSubresource::Main);
         let policies = ["externalTrafficPolicy", "internalTrafficPolicy", "allocateLoadBalancerNodePorts"];
         let found: Vec<&str> =
             policies.into_iter().filter(|field| meta::at(&new, &["spec", field]).is_some()).collect();
@@ -636,8 +636,8 @@ fn pod_updates_may_change_only_mutable_fields() {
     ] {
         let mut new = old.clone();
         merge(&mut new, change.clone());
-        pods().prepare_update(&mut new, &old, UpdatedSubresource::Main);
-        let errors = pods().validate_update(&new, &old, UpdatedSubresource::Main);
+        pods().prepare_update(&mut new, &old, UpdateTargetSubresource::Main);
+        let errors = pods().validate_update(&new, &old, UpdateTargetSubresource::Main);
         assert_eq!(errors.is_empty(), good, "{change}: {errors:?}");
     }
     let mut deleted = old.clone();
@@ -668,11 +668,11 @@ fn pods_are_resized() {
         merge(&mut new, json!({"metadata": {"labels": {"a": "b"}}, "spec": {"hostname": "h"}}));
         new["spec"]["containers"][0]["image"] = "i:2".into();
         new["spec"]["containers"][0]["resources"] = resources.clone();
-        pods().prepare_update(&mut new, &old, UpdatedSubresource::Resize);
+        pods().prepare_update(&mut new, &old, UpdateTargetSubresource::Resize);
         let container = &new["spec"]["containers"][0];
         assert_eq!((&container["resources"], &container["image"]), (&resources, &json!("i:1")));
         assert_eq!((&new["spec"]["hostname"], meta::generation(&new)), (&Value::Null, 2));
-        let errors = pods().validate_update(&new, &old, UpdatedSubresource::Resize);
+        let errors = pods().validate_update(&new, &old, UpdateTargetSubresource::Resize);
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(errors.is_empty(), expected.is_empty(), "{errors:?}");
         assert!(expected.is_empty() || errors.iter().any(|error| error.contains(expected)), "{errors:?}");
@@ -691,8 +691,8 @@ fn pods_are_resized() {
     ] {
         let mut new = old.clone();
         new["spec"]["containers"] = change;
-        pods().prepare_update(&mut new, &old, UpdatedSubresource::Resize);
-        let errors = pods().validate_update(&new, &old, UpdatedSubresource::Resize);
+        pods().prepare_update(&mut new, &old, UpdateTargetSubresource::Resize);
+        let errors = pods().validate_update(&new, &old, UpdateTargetSubresource::Resize);
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert!(errors.iter().any(|error| error == expected), "{errors:#?}");
     }

@@ -3,12 +3,12 @@
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::{Kinds, created, merge, object};
-use crate::kinds::ServedVersion;
+use super::{ServedKindSet, created, merge, object};
+use crate::kinds::NonStorageApiVersion;
 use crate::meta;
 
-fn view(group: &str, plural: &str) -> &'static ServedVersion {
-    match Kinds::builtin().by_version(group, "v1", plural) {
+fn view(group: &str, plural: &str) -> &'static NonStorageApiVersion {
+    match ServedKindSet::builtin().by_version(group, "v1", plural) {
         Some((_, Some(view))) => view,
         _ => panic!("{plural} are not served in {group}/v1"),
     }
@@ -24,7 +24,7 @@ fn versions_are_found() {
         ("events.k8s.io", "v1", "events", Some(true)),
         ("events.k8s.io", "v1", "pods", None),
     ] {
-        let found = Kinds::builtin().by_version(group, version, plural);
+        let found = ServedKindSet::builtin().by_version(group, version, plural);
         assert_eq!(found.map(|(_, view)| view.is_some()), expected, "{group}/{version}");
         assert!(found.is_none_or(|(kind, _)| kind.plural == plural));
     }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{UpdatedSubresource, check_defaults, check_rejected, check_updates, created, object};
+use super::{UpdateTargetSubresource, check_defaults, check_rejected, check_updates, created, object};
 
 fn spec(spec: Value) -> Value {
     json!({ "spec": spec })
@@ -145,7 +145,7 @@ fn status_update_does_not_validate_the_spec() {
     let (old, errors) = created(kind, service);
     assert_eq!(errors.len(), 1);
     let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
-    for (part, errors) in [(UpdatedSubresource::Status, 0), (UpdatedSubresource::Main, 1)] {
+    for (part, errors) in [(UpdateTargetSubresource::Status, 0), (UpdateTargetSubresource::Main, 1)] {
         let mut new = old.clone();
         super::merge(&mut new, json!({"spec": {"publishNotReadyAddresses": true}, "status": status}));
         kind.prepare_update(&mut new, &old, part);

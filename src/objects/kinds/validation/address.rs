@@ -5,19 +5,19 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use crate::{FieldErrors, FieldRef};
+use crate::{FieldErrors, JsonFieldPathAndValue};
 
 const INVALID_IP_MESSAGE: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
 
 /// Validates that the field is an IP address.
-pub(crate) fn validate_ip(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_ip(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if at.text().parse::<IpAddr>().is_err() {
         errors.push(at.invalid(INVALID_IP_MESSAGE));
     }
 }
 
 /// Validates an endpoint IP address, which must not be unspecified, loopback, link-local or IPv4-mapped.
-pub(crate) fn validate_endpoint_ip(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_endpoint_ip(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let Ok(ip) = at.text().parse::<IpAddr>() else {
         errors.push(at.invalid(INVALID_IP_MESSAGE));
         return;
@@ -46,7 +46,7 @@ pub(crate) fn validate_endpoint_ip(at: &FieldRef<'_>, errors: &mut FieldErrors) 
 /// Returns whether the API accepts `text` as the IP address of an endpoint.
 pub fn is_endpoint_address(text: &str) -> bool {
     let mut errors = FieldErrors::default();
-    validate_endpoint_ip(&FieldRef::root(&text.into()), &mut errors);
+    validate_endpoint_ip(&JsonFieldPathAndValue::root(&text.into()), &mut errors);
     errors.is_empty()
 }
 
@@ -64,7 +64,11 @@ fn is_ipv4_mapped(ip: IpAddr) -> bool {
 
 /// Parses a CIDR field. Reports an error if it is malformed or has host bits set, unless it is in `known`, the values
 /// of the old object.
-pub(crate) fn validate_cidr(at: &FieldRef<'_>, known: &BTreeSet<&str>, errors: &mut FieldErrors) -> Option<IpNet> {
+pub(crate) fn validate_cidr(
+    at: &JsonFieldPathAndValue<'_>,
+    known: &BTreeSet<&str>,
+    errors: &mut FieldErrors,
+) -> Option<IpNet> {
     let parsed = at.text().parse::<IpNet>().ok();
     let wrong = match parsed {
         None => Some("must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)"),

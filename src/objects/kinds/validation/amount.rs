@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::quantity::{self, Quantity};
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 /// Rewrites the quantities in the map at `path` in canonical form.
 pub(crate) fn canonicalize(object: &mut Value, path: &[&str]) {
@@ -17,7 +17,7 @@ pub(crate) fn canonicalize(object: &mut Value, path: &[&str]) {
 }
 
 /// Parses a quantity field, reporting an error if it is malformed.
-pub(crate) fn validate_quantity(at: &FieldRef<'_>, errors: &mut FieldErrors) -> Option<Quantity> {
+pub(crate) fn validate_quantity(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) -> Option<Quantity> {
     match Quantity::parse(at.text()) {
         Ok(quantity) => Some(quantity),
         Err(error) => {
@@ -28,14 +28,14 @@ pub(crate) fn validate_quantity(at: &FieldRef<'_>, errors: &mut FieldErrors) -> 
 }
 
 /// Validates that the field is a quantity greater than zero, such as a volume size.
-pub(crate) fn validate_positive_quantity(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_positive_quantity(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if validate_quantity(at, errors).is_some_and(|amount| amount.is_zero() || amount.is_negative()) {
         errors.push(at.invalid("must be greater than zero"));
     }
 }
 
 /// Validates that the field is a non-negative integer or a percentage.
-pub(crate) fn validate_int_or_percent(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_int_or_percent(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     match at.value {
         Value::String(text) => errors.extend(names::percent(text).into_iter().map(|message| at.invalid(message))),
         _ => at.non_negative(errors),
@@ -43,16 +43,16 @@ pub(crate) fn validate_int_or_percent(at: &FieldRef<'_>, errors: &mut FieldError
 }
 
 /// Validates that a percentage field is at most 100%.
-pub(crate) fn validate_at_most_100_percent(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_at_most_100_percent(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if percentage(at).is_some_and(|n| n > 100) {
         errors.push(at.invalid("must not be greater than 100%"));
     }
 }
 
-pub(crate) fn is_zero(at: &FieldRef<'_>) -> bool {
+pub(crate) fn is_zero(at: &JsonFieldPathAndValue<'_>) -> bool {
     at.int() == Some(0) || percentage(at) == Some(0)
 }
 
-fn percentage(at: &FieldRef<'_>) -> Option<u64> {
+fn percentage(at: &JsonFieldPathAndValue<'_>) -> Option<u64> {
     at.text().strip_suffix('%')?.parse().ok()
 }

@@ -3,14 +3,19 @@
 use std::collections::BTreeSet;
 
 use crate::kinds::Kind;
-use crate::{FieldErrors, FieldRef, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, names};
 
 /// Finalizer names that need no domain prefix.
 const STANDARD_FINALIZERS: &[&str] = &["kubernetes", "orphan", "foregroundDeletion"];
 /// Maximum number of labels on an object. Every selector that is matched against the object scans its labels.
 const MAX_LABELS: usize = 1000;
 
-pub(crate) fn validate(kind: &Kind, new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+pub(crate) fn validate(
+    kind: &Kind,
+    new: &JsonFieldPathAndValue<'_>,
+    old: Option<&JsonFieldPathAndValue<'_>>,
+    errors: &mut FieldErrors,
+) {
     let metadata = new.field("metadata");
     validate_name(kind, &metadata, errors);
     validate_namespace(kind, &metadata, errors);
@@ -18,8 +23,9 @@ pub(crate) fn validate(kind: &Kind, new: &FieldRef<'_>, old: Option<&FieldRef<'_
         errors.push(metadata.field("generation").invalid("must be greater than or equal to 0"));
     }
     names::check_labels(&metadata.field("labels"), errors);
-    let count =
-        |object: &FieldRef<'_>| object.fields(&["metadata", "labels"]).value.as_object().map_or(0, |all| all.len());
+    let count = |object: &JsonFieldPathAndValue<'_>| {
+        object.fields(&["metadata", "labels"]).value.as_object().map_or(0, |all| all.len())
+    };
     if count(new) > MAX_LABELS.max(old.map_or(0, count)) {
         errors
             .push(metadata.field("labels").invalid_value(count(new), format!("must have at most {MAX_LABELS} items")));
@@ -32,7 +38,7 @@ pub(crate) fn validate(kind: &Kind, new: &FieldRef<'_>, old: Option<&FieldRef<'_
     }
 }
 
-fn validate_name(kind: &Kind, metadata: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_name(kind: &Kind, metadata: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let base = metadata.field("generateName");
     if !base.is_empty() {
         // A trailing dash is valid in `generateName`, because a suffix will follow it.
@@ -48,7 +54,7 @@ fn validate_name(kind: &Kind, metadata: &FieldRef<'_>, errors: &mut FieldErrors)
     errors.extend(kind.check_name(name.text()).into_iter().map(|message| name.invalid(message)));
 }
 
-fn validate_namespace(kind: &Kind, metadata: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_namespace(kind: &Kind, metadata: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let namespace = metadata.field("namespace");
     match (kind.namespaced, namespace.is_empty()) {
         (true, true) => errors.push(namespace.required("")),
@@ -60,7 +66,7 @@ fn validate_namespace(kind: &Kind, metadata: &FieldRef<'_>, errors: &mut FieldEr
     }
 }
 
-fn validate_owner_references(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_owner_references(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut controller: Option<String> = None;
     for owner in at.items() {
         for (field, message) in [
@@ -85,7 +91,7 @@ fn validate_owner_references(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_finalizers(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_finalizers(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for finalizer in at.items() {
         let text = finalizer.text();
         errors.extend(names::qualified_name(text).into_iter().map(|message| at.invalid_value(text, message)));
@@ -99,7 +105,7 @@ fn validate_finalizers(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if old.field("deletionTimestamp").is_set() {
         let before: BTreeSet<&str> = old.field("finalizers").items().map(|f| f.value.as_str().unwrap_or("")).collect();
         let finalizers = new.field("finalizers");

@@ -86,7 +86,7 @@ fn check(text: &str, path: impl Fn() -> String) -> Option<FieldError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Kinds;
+    use crate::ServedKindSet;
     use crate::schemas::{OpenApiType, schemas};
 
     fn target(schema: &Value) -> &str {
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn the_tables_name_exactly_the_quantities_of_the_schemas() {
-        let schemas = schemas(Kinds::builtin().all().map(OpenApiType::Kind));
+        let schemas = schemas(ServedKindSet::builtin().all().map(OpenApiType::Kind));
         let properties =
             |name: &str| schemas.get(name).and_then(|one| one["properties"].as_object()).into_iter().flatten();
         let is_quantity = |schema: &Value| target(schema).ends_with(".Quantity");

@@ -10,10 +10,15 @@ use super::address;
 use crate::kinds::Kind;
 use crate::kinds::batch::job;
 use crate::quantity::Quantity;
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 /// Reports the errors that a status update introduces. Errors that the stored status already has are tolerated.
-pub(crate) fn validate(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate(
+    kind: &Kind,
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     let found = status_errors(kind, new);
     if !found.is_empty() {
         let existing = status_errors(kind, old);
@@ -26,7 +31,7 @@ pub(crate) fn validate(kind: &Kind, new: &FieldRef<'_>, old: &FieldRef<'_>, erro
     }
 }
 
-fn status_errors(kind: &Kind, object: &FieldRef<'_>) -> FieldErrors {
+fn status_errors(kind: &Kind, object: &JsonFieldPathAndValue<'_>) -> FieldErrors {
     let (status, mut errors) = (object.field("status"), FieldErrors::default());
     // Every number directly in a status is a count or a generation.
     for name in status.value.as_object().into_iter().flat_map(serde_json::Map::keys) {
@@ -59,24 +64,24 @@ fn status_errors(kind: &Kind, object: &FieldRef<'_>) -> FieldErrors {
     errors
 }
 
-fn check(at: &FieldRef<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
+fn check(at: &JsonFieldPathAndValue<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
     errors.extend(rule(at.text()).into_iter().map(|message| at.invalid(message)));
 }
 
-fn validate_at_most(status: &FieldRef<'_>, part: &str, whole: &str, errors: &mut FieldErrors) {
+fn validate_at_most(status: &JsonFieldPathAndValue<'_>, part: &str, whole: &str, errors: &mut FieldErrors) {
     if status.field(part).int().unwrap_or(0) > status.field(whole).int().unwrap_or(0) {
         errors.push(status.field(part).invalid(format!("cannot be greater than status.{whole}")));
     }
 }
 
-fn validate_replica_counts(status: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_replica_counts(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for part in ["availableReplicas", "currentReplicas", "fullyLabeledReplicas", "readyReplicas", "updatedReplicas"] {
         validate_at_most(status, part, "replicas", errors);
     }
     validate_at_most(status, "availableReplicas", "readyReplicas", errors);
 }
 
-fn validate_load_balancer(status: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_load_balancer(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for ingress in status.fields(&["loadBalancer", "ingress"]).items() {
         let [ip, hostname, mode] = ["ip", "hostname", "ipMode"].map(|name| ingress.field(name));
         if !ip.is_empty() {
@@ -93,7 +98,7 @@ fn validate_load_balancer(status: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_job_status(object: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_job_status(object: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (spec, status) = (object.field("spec"), object.field("status"));
     for indexes in ["completedIndexes", "failedIndexes"].map(|name| status.field(name)) {
         if indexes.is_empty() {
@@ -127,7 +132,7 @@ fn validate_job_status(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_namespace_status(object: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_namespace_status(object: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let phase = object.fields(&["status", "phase"]);
     let (expected, state) =
         if meta::is_deleting(object.value) { ("Terminating", "not empty") } else { ("Active", "empty") };
@@ -137,7 +142,7 @@ fn validate_namespace_status(object: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_pod_status(status: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_pod_status(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for condition in status.field("conditions").items() {
         check(&condition.field("type"), names::qualified_name, errors);
         condition.field("observedGeneration").non_negative(errors);

@@ -162,9 +162,9 @@ int main(int count, char **names) {
     }
 }"#;
 
-struct MuslTestDir(PathBuf);
+struct MuslResolverTestDir(PathBuf);
 
-impl Drop for MuslTestDir {
+impl Drop for MuslResolverTestDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
             eprintln!("failed to remove {}: {error}", self.0.display());
@@ -174,7 +174,7 @@ impl Drop for MuslTestDir {
 
 #[test]
 fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
-    let temp = MuslTestDir(std::env::temp_dir().join(format!("musl-{}", rand::random::<u64>())));
+    let temp = MuslResolverTestDir(std::env::temp_dir().join(format!("musl-{}", rand::random::<u64>())));
     let dir = temp.0.display().to_string();
     std::fs::create_dir(&dir).expect("created");
     let pod = "search a.svc.cluster.local svc.cluster.local cluster.local corp.example\nnameserver 127.0.0.10\noptions ndots:5\n";
@@ -199,7 +199,7 @@ fn musl_resolves_the_names_of_the_cluster_and_of_the_node() {
             view.set(&format!("service/{name}"), Some(Item::Service(service)));
         }
         view.set("slice/a/many/1", Some(Item::Slice(slice((1..=200).map(|last| format!("10.244.1.{last}"))))));
-        let shared = NodeProxyContext::new(Arc::default(), view, ProxyProblemReporter::new().0, Default::default());
+        let shared = KubeProxySharedState::new(Arc::default(), view, ProxyProblemReporter::new().0, Default::default());
         tokio::spawn(run(shared, UdpSocket::bind("127.0.0.10:53").await?, TcpListener::bind("127.0.0.10:53").await?));
         let names = "web.b web.b.svc.cluster.local many outer host my_host.corp.example alias big none";
         let client = format!("unshare -m sh -ec 'mount --bind {dir}/pod /etc/resolv.conf; {dir}/client {names}'");

@@ -119,7 +119,7 @@ async fn external_names_are_cached_loops_are_reported_and_large_responses_use_tc
         servers: vec![at.local_addr().expect("bound").to_string()],
     };
     let (problems, mut reported) = ProxyProblemReporter::new();
-    let shared = NodeProxyContext::new(
+    let shared = KubeProxySharedState::new(
         Arc::default(),
         view(vec![to(".", &server), to("corp.", &stub)]),
         problems,

@@ -25,18 +25,18 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use objects::typed::{self, DecodeError, Rounding, Typed};
-use state::{ChangeEvent, ChangeEventKind, Key, Record, State};
+use objects::typed::{self, DecodeError, PercentRoundingDirection, TypedApiObject};
+use state::{Key, ObjectChangeEvent, ObjectChangeEventKind, Record, State};
 
 use super::replicaset::REPLICA_SETS;
 use super::template_hash;
-use super::workload::{WorkloadReconcileState, resolve_int_or_percent};
+use super::workload::{WorkloadReconciler, resolve_int_or_percent};
 use crate::controllers::keys_of;
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
-use crate::{Controller, Plan, ReconcileContext, budget};
+use crate::{Controller, ReconcileContext, ReconcilePlan, budget};
 
-type DeploymentSync<'a> = WorkloadReconcileState<'a, Deployment>;
+type DeploymentSync<'a> = WorkloadReconciler<'a, Deployment>;
 
 /// The controller that rolls out Deployments through ReplicaSets.
 pub const CONTROLLER: Controller = Controller {
@@ -47,7 +47,7 @@ pub const CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, "apps", "deployments"),
 };
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let records = || [&event.old, &event.new].into_iter().flatten();
     let mut found: Vec<Key> = match event.key.resource.as_str() {
         "deployments" => vec![event.key.clone()],
@@ -62,7 +62,9 @@ fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
             })
             .collect(),
         // Recreate waits for the last old pod to be gone; the sets do not count pods that are being deleted.
-        _ if event.kind() == ChangeEventKind::Deleted || records().any(|pod| PodHeader::new(pod).is_finished()) => {
+        _ if event.kind() == ObjectChangeEventKind::Deleted
+            || records().any(|pod| PodHeader::new(pod).is_finished()) =>
+        {
             records()
                 .filter_map(|pod| state.get(state.by_uid(query::controller_of(pod)?)?))
                 .filter_map(|set| state.by_uid(query::controller_of(set)?).cloned())
@@ -82,7 +84,7 @@ pub(crate) struct OwnedReplicaSet {
     key: Key,
     /// The stored ReplicaSet; `None` if this plan creates it.
     record: Option<Arc<Record>>,
-    object: Typed<ReplicaSet>,
+    object: TypedApiObject<ReplicaSet>,
     /// The desired `spec.replicas` of the ReplicaSet.
     replicas: i64,
     /// The stored `spec.replicas` of the ReplicaSet.
@@ -94,7 +96,7 @@ pub(crate) struct OwnedReplicaSet {
 }
 
 impl OwnedReplicaSet {
-    fn new(key: Key, record: Option<Arc<Record>>, object: Typed<ReplicaSet>) -> Self {
+    fn new(key: Key, record: Option<Arc<Record>>, object: TypedApiObject<ReplicaSet>) -> Self {
         let replicas = i64::from(object.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1));
         let status = object.status.as_ref();
         Self {
@@ -173,9 +175,10 @@ impl DeploymentRolloutParams {
         let limits = strategy.rolling_update.unwrap_or_default();
         let surge = match deployment.is_at_most_once() {
             true => 0,
-            false => resolve_int_or_percent(limits.max_surge.as_ref(), replicas, Rounding::Up),
+            false => resolve_int_or_percent(limits.max_surge.as_ref(), replicas, PercentRoundingDirection::Up),
         };
-        let mut unavailable = resolve_int_or_percent(limits.max_unavailable.as_ref(), replicas, Rounding::Down);
+        let mut unavailable =
+            resolve_int_or_percent(limits.max_unavailable.as_ref(), replicas, PercentRoundingDirection::Down);
         if surge == 0 && unavailable == 0 {
             // Both values may round to zero. Then one pod at a time is deleted first.
             unavailable = 1;
@@ -184,9 +187,9 @@ impl DeploymentRolloutParams {
     }
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let Some(mut deployment) = DeploymentSync::read(state, key, "deployment-controller", cx)? else {
-        return Ok(Plan::default());
+        return Ok(ReconcilePlan::default());
     };
     let params = DeploymentRolloutParams::read(&deployment);
     let mut sets = claim_replica_sets(&mut deployment)?;

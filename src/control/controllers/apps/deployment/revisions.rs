@@ -6,7 +6,7 @@
 
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetSpec};
 use objects::meta;
-use objects::typed::{self, DecodeError, Typed, TypedJson};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType, TypedApiObject};
 
 use super::{DeploymentReplicaSets, DeploymentSync, OwnedReplicaSet};
 use crate::controllers::apps::template_hash::{self, HASH_LABEL, without_hash_label};
@@ -57,14 +57,18 @@ pub fn find_new(deployment: &DeploymentSync<'_>, sets: &[OwnedReplicaSet]) -> Op
 ///
 /// # Errors
 /// Fails if the template does not describe a pod.
-pub fn new_set(deployment: &DeploymentSync<'_>, name: &str, hash: &str) -> Result<Typed<ReplicaSet>, DecodeError> {
+pub fn new_set(
+    deployment: &DeploymentSync<'_>,
+    name: &str,
+    hash: &str,
+) -> Result<TypedApiObject<ReplicaSet>, DecodeError> {
     let mut selector = deployment.spec().selector.clone();
     selector.match_labels.get_or_insert_default().insert(HASH_LABEL.to_owned(), hash.to_owned());
     let min_ready_seconds = deployment.spec().min_ready_seconds.filter(|seconds| *seconds != 0);
     let spec = ReplicaSetSpec { replicas: Some(0), min_ready_seconds, selector, template: None };
     let mut json = ReplicaSet { metadata: deployment.child_metadata(name), spec: Some(spec), status: None }.to_json();
     meta::copy(&mut json, deployment.object.raw(), &["spec", "template"]);
-    let mut set = Typed::<ReplicaSet>::decode(json)?;
+    let mut set = TypedApiObject::<ReplicaSet>::decode(json)?;
     let ReplicaSet { metadata, spec, .. } = set.edit();
     let of_pods = spec.get_or_insert_default().template.get_or_insert_default().metadata.get_or_insert_default();
     workload::set_label(of_pods, HASH_LABEL, hash);

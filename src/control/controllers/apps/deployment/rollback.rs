@@ -17,7 +17,7 @@ use crate::controllers::apps::{template_hash, workload};
 use crate::object::conditions::{self, Condition};
 use crate::object::header::{NodeHeader, PodHeader, WorkloadHeader};
 use crate::object::{query, record, write};
-use crate::{ReconcileContext, WriteIntent};
+use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 /// ReplicaSet annotation with the revision under which it was rolled back automatically.
 pub const UNDONE: &str = "hactl.io/undone";
@@ -88,7 +88,7 @@ pub fn exempt_if_paused(deployment: &DeploymentSync<'_>, sets: &mut DeploymentRe
 pub fn roll_back(
     deployment: &mut DeploymentSync<'_>,
     sets: &DeploymentReplicaSets,
-) -> Result<Option<WriteIntent>, DecodeError> {
+) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
     let is_marked = |set: &OwnedReplicaSet, mark| set.annotation(mark) == set.annotation(REVISION);
     let opted_in = WorkloadHeader::new(deployment.current).has_auto_rollback()
         && deployment.status.observed_generation.unwrap_or(0) == deployment.current.header.generation
@@ -105,7 +105,7 @@ fn restore(
     failed: &OwnedReplicaSet,
     good: &OwnedReplicaSet,
     why: &str,
-) -> Option<WriteIntent> {
+) -> Option<PreAdmissionWriteBatch> {
     let (from, to) = (failed.annotation(REVISION)?, good.annotation(REVISION)?);
     let mut restored = deployment.object.to_json();
     let template = template_hash::without_hash_label(workload::raw_template(good.object.raw()));
@@ -117,5 +117,5 @@ fn restore(
     });
     let event = deployment.event("Warning", "RolledBack", &format!("Rolled back from revision {from} to {to}: {why}"));
     let update = write::update_spec(deployment.key, deployment.current, &mut restored, deployment.cx)?;
-    Some(marks.into_iter().chain([event]).fold(update, WriteIntent::and))
+    Some(marks.into_iter().chain([event]).fold(update, PreAdmissionWriteBatch::and))
 }

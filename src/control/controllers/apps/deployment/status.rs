@@ -125,7 +125,7 @@ pub fn sync(
     params: &DeploymentRolloutParams,
     rolling_out: bool,
 ) -> Option<Duration> {
-    let before = RolloutProgress::read(&deployment.status);
+    let before = DeploymentProgressCounts::read(&deployment.status);
     set_counts(deployment, sets, params);
     copy_condition(deployment, REPLICA_FAILURE, sets.new.iter().chain(&sets.old));
     copy_condition(deployment, STARTED, sets.new.iter());
@@ -136,7 +136,7 @@ pub fn sync(
         conditions::remove(&mut deployment.status.conditions, PROGRESSING);
         return None;
     };
-    let after = RolloutProgress::read(&deployment.status);
+    let after = DeploymentProgressCounts::read(&deployment.status);
     if after.total == after.updated && progress_reason(deployment) == NEW_SET_AVAILABLE {
         return None;
     }
@@ -185,14 +185,14 @@ fn left_ms(deployment: &DeploymentSync<'_>, deadline_s: i64) -> Option<i64> {
 }
 
 /// The status counts of a Deployment that show whether its rollout has progressed.
-struct RolloutProgress {
+struct DeploymentProgressCounts {
     total: i64,
     updated: i64,
     ready: i64,
     available: i64,
 }
 
-impl RolloutProgress {
+impl DeploymentProgressCounts {
     fn read(status: &DeploymentStatus) -> Self {
         let counts = [status.replicas, status.updated_replicas, status.ready_replicas, status.available_replicas];
         let [total, updated, ready, available] = counts.map(|count| i64::from(count.unwrap_or(0)));

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use state::Key;
 
 use super::*;
-use crate::harness::{ControlHarness, deployment};
+use crate::harness::{ControllerTestHarness, deployment};
 use crate::object::json;
 
 fn web() -> Key {
@@ -15,8 +15,8 @@ fn web() -> Key {
 }
 
 /// Returns a settled cluster with three nodes and the Deployment `web`.
-fn running(replicas: i64, spec: Value) -> ControlHarness {
-    let mut world = ControlHarness::with_nodes(3);
+fn running(replicas: i64, spec: Value) -> ControllerTestHarness {
+    let mut world = ControllerTestHarness::with_nodes(3);
     let mut object = deployment("web", replicas);
     for (key, value) in spec.as_object().expect("a map") {
         object["spec"][key] = value.clone();
@@ -26,25 +26,25 @@ fn running(replicas: i64, spec: Value) -> ControlHarness {
     world
 }
 
-fn set_image(world: &mut ControlHarness, image: &str) {
+fn set_image(world: &mut ControllerTestHarness, image: &str) {
     world.edit(&web(), |d| d["spec"]["template"]["spec"]["containers"][0]["image"] = image.into());
 }
 
-fn counts(world: &ControlHarness) -> Vec<i64> {
+fn counts(world: &ControllerTestHarness) -> Vec<i64> {
     let web = world.object(&web());
     ["replicas", "updatedReplicas", "readyReplicas", "availableReplicas", "unavailableReplicas"]
         .map(|name| json::count(&web, &format!("status.{name}")))
         .to_vec()
 }
 
-fn progressing(world: &ControlHarness) -> (String, String) {
+fn progressing(world: &ControllerTestHarness) -> (String, String) {
     let web = world.object(&web());
     let condition = json::condition(&web, "Progressing").expect("there");
     (json::text(condition, "status").to_owned(), json::text(condition, "reason").to_owned())
 }
 
 /// Returns the image, size and revision of every ReplicaSet, ordered by revision.
-fn sets(world: &ControlHarness) -> Vec<(String, i64, i64)> {
+fn sets(world: &ControllerTestHarness) -> Vec<(String, i64, i64)> {
     let mut sets: Vec<_> = world
         .list("apps", "replicasets", "default")
         .iter()
@@ -126,7 +126,7 @@ fn an_equivalent_template_starts_no_rollout() {
 #[test]
 fn a_rollout_that_is_stuck_is_scaled_in_proportion() {
     let mut world = running(10, json!({"strategy": {"rollingUpdate": {"maxSurge": 3, "maxUnavailable": 2}}}));
-    let sizes = |world: &ControlHarness| Vec::from_iter(sets(world).into_iter().map(|(_, size, _)| size));
+    let sizes = |world: &ControllerTestHarness| Vec::from_iter(sets(world).into_iter().map(|(_, size, _)| size));
     world.broken_images.insert("image:2".into());
     set_image(&mut world, "image:2");
     world.settle();
@@ -244,13 +244,14 @@ fn percentages_are_rounded_up_or_down() {
         (Some(IntOrString::Int(2)), 5, 2, 2),
         (None, 4, 1, 1),
     ] {
-        let resolved = [Rounding::Up, Rounding::Down].map(|way| resolve_int_or_percent(value.as_ref(), replicas, way));
+        let resolved = [PercentRoundingDirection::Up, PercentRoundingDirection::Down]
+            .map(|way| resolve_int_or_percent(value.as_ref(), replicas, way));
         assert_eq!(resolved, [up, down], "{value:?} of {replicas}");
     }
 }
 
 /// Returns the number of ready pods and the sum of the ReplicaSet sizes.
-fn available_and_total(world: &ControlHarness) -> (i64, i64) {
+fn available_and_total(world: &ControllerTestHarness) -> (i64, i64) {
     let ready = world.pods().iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count();
     let total =
         world.list("apps", "replicasets", "default").iter().map(|(_, set)| json::count(set, "spec.replicas")).sum();

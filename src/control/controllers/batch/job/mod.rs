@@ -18,19 +18,19 @@ use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod}
 use objects::meta;
 use objects::typed::{self, DecodeError, PartialObjectMetadata};
 use serde_json::Value;
-use state::{ChangeEvent, Key, Record, State};
+use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::apps::start_order;
-use crate::controllers::apps::workload::{self, KeyedRecord, PODS, WorkloadReconcileState};
+use crate::controllers::apps::workload::{self, KeyedRecord, PODS, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::node::fencing_lease;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::{JobHeader, JobOutcome, NodeHeader, PodHeader, PodPhase};
 use crate::object::{query, record, write};
-use crate::{Controller, Plan, ReconcileContext, WriteIntent};
+use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 use indexes::CompletionIndexSet;
-use policy::{JobTermination, PodFailureAction};
+use policy::{JobTerminationDecision, PodFailureAction};
 
 /// API group and resource name of Jobs.
 pub const JOBS: (&str, &str) = ("batch", "jobs");
@@ -64,7 +64,7 @@ fn is_abandoned(state: &State, key: &Key, pod: &Record) -> bool {
     is_tracked(pod) && job().is_none_or(|job| job.header.deletion_ms != 0 || JobHeader::new(job).is_finished())
 }
 
-fn keys(state: &State, event: &ChangeEvent) -> Vec<Key> {
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let mut keys = workload::keys(state, event, JOBS);
     match (event.key.resource.as_str(), &event.old, &event.new) {
         ("pods", _, Some(pod)) if is_abandoned(state, &event.key, pod) => keys.push(event.key.clone()),
@@ -87,8 +87,8 @@ fn resync(state: &State) -> Vec<Key> {
     abandoned.map(|(key, _)| key.clone()).chain(keys_of(state, JOBS.0, JOBS.1)).collect()
 }
 
-struct JobReconcileState<'a> {
-    workload: WorkloadReconcileState<'a, Job>,
+struct JobReconciler<'a> {
+    workload: WorkloadReconciler<'a, Job>,
     pods: Vec<KeyedRecord<'a>>,
     active: Vec<KeyedRecord<'a>>,
     /// The Job's `spec.completions` if it is an Indexed Job.
@@ -97,29 +97,29 @@ struct JobReconcileState<'a> {
     failed: usize,
     completed_indexes: CompletionIndexSet,
     failed_indexes: CompletionIndexSet,
-    /// The message for a pod failure that matched a `FailJob` rule.
+    /// The Job's failure message, which is set if a failed pod matched a `FailJob` rule.
     fail_job_message: Option<String>,
     /// The failed indexes that may be retried, each with its failure count and its last pod.
     retries: BTreeMap<usize, (usize, &'a Record)>,
     /// The writes that are applied atomically with the Job's status update.
-    status_writes: WriteIntent,
+    status_writes: PreAdmissionWriteBatch,
 }
 
-fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan, DecodeError> {
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     if key.resource == PODS.1 {
         let pod = state.get(key).filter(|pod| is_abandoned(state, key, pod));
         let release = pod.and_then(|pod| write::remove_finalizer(key, pod, TRACKING_FINALIZER, cx));
-        return Ok(Plan { writes: release.into_iter().collect(), ..Plan::default() });
+        return Ok(ReconcilePlan { writes: release.into_iter().collect(), ..ReconcilePlan::default() });
     }
-    let workload = WorkloadReconcileState::<Job>::read(state, key, "job-controller", cx)?;
-    let Some(workload) = workload.filter(WorkloadReconcileState::is_alive) else { return Ok(Plan::default()) };
+    let workload = WorkloadReconciler::<Job>::read(state, key, "job-controller", cx)?;
+    let Some(workload) = workload.filter(WorkloadReconciler::is_alive) else { return Ok(ReconcilePlan::default()) };
     if let Some(outcome) = JobHeader::new(workload.current).outcome() {
         return expire(workload, outcome);
     }
     if !matches!(workload.spec().managed_by.as_deref(), None | Some("" | "kubernetes.io/job-controller")) {
-        return Ok(Plan::default());
+        return Ok(ReconcilePlan::default());
     }
-    let mut job = JobReconcileState::read(workload)?;
+    let mut job = JobReconciler::read(workload)?;
     let may_run = job.sync_start()?;
     let all_counted = job.count_finished_pods()?;
     match job.termination() {
@@ -132,7 +132,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Plan
 
 /// Deletes a finished Job after `ttlSecondsAfterFinished`, but not before the workloads that start after it have
 /// started.
-fn expire(mut job: WorkloadReconcileState<'_, Job>, outcome: JobOutcome) -> Result<Plan, DecodeError> {
+fn expire(mut job: WorkloadReconciler<'_, Job>, outcome: JobOutcome) -> Result<ReconcilePlan, DecodeError> {
     let ended_ms = conditions::find(&job.status.conditions, outcome.condition_type())
         .and_then(|condition| typed::time_ms(&condition.last_transition_time));
     if let Some((ended_ms, seconds)) = ended_ms.zip(job.spec().ttl_seconds_after_finished)
@@ -155,8 +155,8 @@ fn is_terminating(pod: &Record) -> bool {
     pod.header.deletion_ms != 0 && PodHeader::new(pod).may_run()
 }
 
-impl<'a> JobReconcileState<'a> {
-    fn read(mut workload: WorkloadReconcileState<'a, Job>) -> Result<Self, DecodeError> {
+impl<'a> JobReconciler<'a> {
+    fn read(mut workload: WorkloadReconciler<'a, Job>) -> Result<Self, DecodeError> {
         let pods = workload.claim(PODS, |_| true)?;
         let (status, completions) = (&workload.status, typed::size(workload.spec().completions));
         let indexes = |text: Option<&str>| CompletionIndexSet::parse(text.unwrap_or(""), completions);
@@ -170,7 +170,7 @@ impl<'a> JobReconcileState<'a> {
             failed_indexes: indexes(status.failed_indexes.as_deref()),
             fail_job_message: None,
             retries: BTreeMap::new(),
-            status_writes: WriteIntent::default(),
+            status_writes: PreAdmissionWriteBatch::default(),
             workload,
         })
     }
@@ -188,7 +188,7 @@ impl<'a> JobReconcileState<'a> {
         is_terminating(pod) && (waits_for_failure || fencing_lease::is_exclusive(pod))
     }
 
-    fn with_status(&mut self, intent: Option<WriteIntent>) {
+    fn with_status(&mut self, intent: Option<PreAdmissionWriteBatch>) {
         self.status_writes = std::mem::take(&mut self.status_writes).and(intent);
     }
 
@@ -241,7 +241,7 @@ impl<'a> JobReconcileState<'a> {
                 .filter_map(|(_, pod)| Some((self.pending_index(pod)?, pod.created))),
         );
         let [has_failed, has_met_criteria] =
-            [false, true].map(|succeeds| self.has_condition(JobTermination::conditions(succeeds)[0]));
+            [false, true].map(|succeeds| self.has_condition(JobTerminationDecision::conditions(succeeds)[0]));
         let mut bytes = 0;
         for (key, pod) in ended {
             if has_succeeded(pod) {
@@ -287,8 +287,8 @@ impl<'a> JobReconcileState<'a> {
 
     /// Deletes the Job's remaining pods, and then sets its terminal condition. It does not wait for pods on nodes that
     /// are not Ready.
-    fn terminate(&mut self, JobTermination { succeeds, reason, message }: &JobTermination) {
-        let [known, over] = JobTermination::conditions(*succeeds).map(|kind| StatusConditionFields {
+    fn terminate(&mut self, JobTerminationDecision { succeeds, reason, message }: &JobTerminationDecision) {
+        let [known, over] = JobTerminationDecision::conditions(*succeeds).map(|kind| StatusConditionFields {
             kind,
             status: "True",
             reason,
@@ -416,7 +416,7 @@ impl<'a> JobReconcileState<'a> {
         })
     }
 
-    fn finish(mut self) -> Plan {
+    fn finish(mut self) -> ReconcilePlan {
         let ready = self.active.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count();
         let terminating = self.pods.iter().filter(|(_, pod)| is_terminating(pod)).count();
         let counts_per_index = self.workload.spec().backoff_limit_per_index.is_some();

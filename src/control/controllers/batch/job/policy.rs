@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod};
 use objects::typed::{self, DecodeError};
 use state::Record;
 
-use super::JobReconcileState;
+use super::JobReconciler;
 use super::indexes::CompletionIndexSet;
 use crate::object::conditions::{self, Condition};
 use crate::object::header::PodHeader;
@@ -29,7 +29,7 @@ pub enum PodFailureAction {
 }
 
 /// The decision that a Job ends, with the reason and message for its conditions.
-pub struct JobTermination {
+pub struct JobTerminationDecision {
     /// Whether the Job succeeded.
     pub succeeds: bool,
     /// The reason for the Job's terminal conditions, such as `BackoffLimitExceeded`.
@@ -38,7 +38,7 @@ pub struct JobTermination {
     pub message: String,
 }
 
-impl JobTermination {
+impl JobTerminationDecision {
     /// Returns two condition types: the one that is set as soon as the outcome is known, and the terminal one that
     /// follows when no pod is running.
     pub fn conditions(succeeds: bool) -> [&'static str; 2] {
@@ -96,16 +96,17 @@ pub fn retry_at_ms(pod: &Record, failures: usize) -> Result<i64, DecodeError> {
     Ok(ended_ms.unwrap_or(pod.header.creation_ms) + backoff_ms)
 }
 
-impl JobReconcileState<'_> {
+impl JobReconciler<'_> {
     /// Returns how the Job ends, or `None` while it is still running. A recorded decision never changes.
-    pub fn termination(&mut self) -> Option<JobTermination> {
+    pub fn termination(&mut self) -> Option<JobTerminationDecision> {
         let start_ms = typed::time_ms(&self.workload.status.start_time);
         let is_late = start_ms.zip(self.workload.spec().active_deadline_seconds).is_some_and(|(start_ms, seconds)| {
             self.workload.plan.is_due(start_ms.saturating_add(seconds.saturating_mul(1000)), self.workload.cx)
         });
         let (spec, status) = (self.workload.spec(), &self.workload.status);
         let decided = [false, true].into_iter().find_map(|succeeds| {
-            let condition = conditions::find(&status.conditions, JobTermination::conditions(succeeds)[0])?.spec();
+            let condition =
+                conditions::find(&status.conditions, JobTerminationDecision::conditions(succeeds)[0])?.spec();
             (condition.status == "True").then_some((succeeds, condition.reason, condition.message))
         });
         let restarts: i64 = self.active.iter().map(|(_, pod)| PodHeader::new(pod).restarts()).sum();
@@ -144,6 +145,6 @@ impl JobReconcileState<'_> {
             (is_done, (true, "CompletionsReached", "Reached expected number of succeeded pods")),
         ];
         let (succeeds, reason, message) = decided.or(ends.into_iter().find(|(holds, _)| *holds).map(|(_, end)| end))?;
-        Some(JobTermination { succeeds, reason: reason.into(), message: message.into() })
+        Some(JobTerminationDecision { succeeds, reason: reason.into(), message: message.into() })
     }
 }

@@ -1,13 +1,13 @@
 use serde_json::json;
 
 use super::*;
-use crate::harness::{ControlHarness, job_spec, named, pick};
+use crate::harness::{ControllerTestHarness, job_spec, named, pick};
 use crate::object::json;
 
 const LONG: Duration = Duration::from_secs(700);
 
-fn started(spec: Value) -> (ControlHarness, Key) {
-    let mut world = ControlHarness::with_nodes(2);
+fn started(spec: Value) -> (ControllerTestHarness, Key) {
+    let mut world = ControllerTestHarness::with_nodes(2);
     let key = world.create("batch", "jobs", named("j", job_spec(spec)));
     world.settle();
     (world, key)
@@ -18,7 +18,7 @@ fn index(pod: &Record) -> &str {
 }
 
 /// Repeatedly terminates pods with the exit code for their index, and returns how many were terminated.
-fn run_pods(world: &mut ControlHarness, code: impl Fn(&str) -> Option<i32>) -> usize {
+fn run_pods(world: &mut ControllerTestHarness, code: impl Fn(&str) -> Option<i32>) -> usize {
     let mut round = |_| {
         let ending = Vec::from_iter(world.pods().into_iter().filter_map(|(key, pod)| Some((key, code(index(&pod))?))));
         ending.iter().for_each(|(key, code)| world.exit(key, *code));

@@ -13,8 +13,8 @@ use crate::run::KubeletSharedComponents;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::hollow::HollowRuntime;
 use crate::runtime::{
-    ImageService, PodBridgeConfig, PodNetwork, RuntimeContainerState, RuntimeService, RuntimeServices,
-    RuntimeVolumeService,
+    ContainerRuntimeServices, ImageService, PodBridgeConfig, PodNetwork, RuntimeContainerState,
+    RuntimeNamedVolumeService, RuntimeService,
 };
 
 mod admission;
@@ -35,7 +35,7 @@ struct PodManagerFixture {
 }
 
 async fn start(
-    runtime: Arc<impl RuntimeService + ImageService + PodNetwork + RuntimeVolumeService>,
+    runtime: Arc<impl RuntimeService + ImageService + PodNetwork + RuntimeNamedVolumeService>,
     cluster_id: &str,
     bridge: PodBridgeConfig,
     dir: &std::path::Path,
@@ -46,10 +46,10 @@ async fn start(
         Config { data_dir: dir.to_owned(), cluster_id: cluster_id.into(), node_uid: "n".into(), ..Config::default() };
     let allocatable =
         crate::spec::env::NodeResourceAmounts { cpu_millis: 2000, memory_bytes: 1 << 30, disk_bytes: 1 << 30 };
-    let store = Arc::new(KubeletStore::new(checkpoint, "node-1", allocatable, 110));
+    let store = Arc::new(KubeletStateStore::new(checkpoint, "node-1", allocatable, 110));
     // The guard watches a different runtime, which simulates a guard that was killed.
-    let guard = Arc::new(crate::fencing::guard::HollowNodeFencingGuard::start(hollow().0));
-    let (services, host) = (RuntimeServices::new(runtime), Arc::new(LinuxHost));
+    let guard = Arc::new(crate::fencing::guard::HollowNodeFencingWatchdog::start(hollow().0));
+    let (services, host) = (ContainerRuntimeServices::new(runtime), Arc::new(LinuxHost));
     let parts = KubeletSharedComponents::new(
         &config,
         &services,

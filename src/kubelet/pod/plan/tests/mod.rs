@@ -66,7 +66,7 @@ fn exited(name: &str, attempt: u32, code: i32) -> RuntimeContainer {
 
 struct PodSyncPlanTestCase {
     pod: core::Pod,
-    desired_state: DesiredPodState,
+    desired_state: PodRunOrTerminateGoal,
     containers: Vec<RuntimeContainer>,
     worker_state: PodWorkerState,
 }
@@ -75,7 +75,7 @@ impl PodSyncPlanTestCase {
     fn new(containers: Vec<RuntimeContainer>) -> PodSyncPlanTestCase {
         PodSyncPlanTestCase {
             pod: pod(json!({})),
-            desired_state: DesiredPodState::Run,
+            desired_state: PodRunOrTerminateGoal::Run,
             containers,
             worker_state: PodWorkerState::default(),
         }
@@ -93,7 +93,7 @@ impl PodSyncPlanTestCase {
     }
     fn stopping(mut self, grace_seconds: i64, since: i64) -> PodSyncPlanTestCase {
         let since = at(since);
-        self.desired_state = DesiredPodState::Stop { grace_seconds, since };
+        self.desired_state = PodRunOrTerminateGoal::Stop { grace_seconds, since };
         self
     }
     fn image(mut self, state: ImagePullState) -> PodSyncPlanTestCase {
@@ -243,7 +243,7 @@ fn containers_without_a_pod_object_are_left_alone() {
     let memory = &PodWorkerState::default();
     let given = PodSyncPlanInputs {
         pod: None,
-        desired_state: DesiredPodState::Run,
+        desired_state: PodRunOrTerminateGoal::Run,
         containers: &containers,
         worker_state: memory,
         start_time: at(NOW),
@@ -293,7 +293,7 @@ fn a_replaced_container_that_was_started_from_outside_is_killed() {
 #[test]
 fn a_container_that_the_kubelet_stopped_for_a_restart_has_not_completed() {
     let stopped = |memory: &mut PodWorkerState| {
-        memory.terminations.insert("web0".to_owned(), ContainerTermination::new(at(NOW - 6), 30));
+        memory.terminations.insert("web0".to_owned(), ContainerGracefulStopProgress::new(at(NOW - 6), 30));
     };
     let old_image = labelled(exited("web", 0, 0), label::SPEC_HASH, "old");
     PodSyncPlanTestCase::with_sandbox(vec![old_image])

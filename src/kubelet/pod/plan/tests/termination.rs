@@ -14,9 +14,9 @@ fn web_with_pre_stop() -> Vec<RuntimeContainer> {
 fn since(
     ago: i64,
     grace_seconds: i64,
-    change: impl FnOnce(&mut ContainerTermination),
+    change: impl FnOnce(&mut ContainerGracefulStopProgress),
 ) -> impl FnOnce(&mut PodWorkerState) {
-    let mut ending = ContainerTermination::new(at(NOW - ago), grace_seconds);
+    let mut ending = ContainerGracefulStopProgress::new(at(NOW - ago), grace_seconds);
     change(&mut ending);
     move |memory| {
         memory.terminations.insert("web0".to_owned(), ending);
@@ -62,7 +62,7 @@ fn evicted_pod_stops_with_the_eviction_grace_period() {
 
 #[test]
 fn pre_stop_hook_counts_against_the_grace_period() {
-    let stopping = |change: fn(&mut ContainerTermination)| {
+    let stopping = |change: fn(&mut ContainerGracefulStopProgress)| {
         PodSyncPlanTestCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 10).with_state(since(10, 30, change))
     };
     PodSyncPlanTestCase::with_sandbox(web_with_pre_stop())
@@ -72,7 +72,7 @@ fn pre_stop_hook_counts_against_the_grace_period() {
     stopping(|_| {}).check("pre-stop web0 20s, +20s");
     stopping(|ending| ending.hook = LifecycleHookState::Running).check("+20s");
     stopping(|ending| ending.hook = LifecycleHookState::Ended).check("signal web0, +20s");
-    let late = |change: fn(&mut ContainerTermination)| {
+    let late = |change: fn(&mut ContainerGracefulStopProgress)| {
         PodSyncPlanTestCase::with_sandbox(web_with_pre_stop()).stopping(30, NOW - 30).with_state(since(30, 30, change))
     };
     late(|ending| ending.hook = LifecycleHookState::Running).check("signal web0, +2s");
@@ -91,7 +91,7 @@ fn sidecars_end_last_and_in_reverse() {
     };
     let known = |memory: &mut PodWorkerState| {
         for id in ["web0", "side00", "side10"] {
-            memory.terminations.insert(id.to_owned(), ContainerTermination::new(at(NOW), 30));
+            memory.terminations.insert(id.to_owned(), ContainerGracefulStopProgress::new(at(NOW), 30));
         }
     };
     let stopping = |containers| PodSyncPlanTestCase::with_sandbox(containers).stopping(30, NOW);

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::storage::persistentvolumeclaim;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
 use crate::{meta, names};
 
 static COLUMNS: &[TableColumn] = &[
@@ -30,7 +30,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     scale: true,
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<StatefulSet>(),
+        typed: TypeErasedKindCodec::of::<StatefulSet>(),
         // The name is the prefix of its pods' hostnames, so it must be a DNS label.
         validate_name: names::label,
         default,

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::kinds::apps::template;
 use crate::kinds::storage::persistentvolumeclaim;
 use crate::kinds::validation::amount;
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MUTABLE_FIELDS: &[&str] = &[
     "replicas",
@@ -20,7 +20,11 @@ const MUTABLE_FIELDS: &[&str] = &[
 ];
 const IMMUTABLE_SPEC_MESSAGE: &str = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
 
-pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+pub(super) fn validate(
+    new: &JsonFieldPathAndValue<'_>,
+    old: Option<&JsonFieldPathAndValue<'_>>,
+    errors: &mut FieldErrors,
+) {
     let spec = new.field("spec");
     let management = spec.field("podManagementPolicy");
     match management.text() {
@@ -43,7 +47,11 @@ pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &
     }
     template::validate_selector(&spec, "StatefulSet", errors);
     let claimed = with_claims(&spec);
-    template::validate_long_running(&FieldRef::new(spec.field("template").path, &claimed), "StatefulSet", errors);
+    template::validate_long_running(
+        &JsonFieldPathAndValue::new(spec.field("template").path, &claimed),
+        "StatefulSet",
+        errors,
+    );
     if old.is_none() {
         validate_service_and_claims(&spec, errors);
     }
@@ -60,7 +68,7 @@ pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &
 }
 
 /// Validates `serviceName` and `volumeClaimTemplates`. Both are immutable, so this runs only on create.
-fn validate_service_and_claims(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_service_and_claims(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let service = spec.field("serviceName");
     if !service.is_empty() {
         errors.extend(names::label(service.text()).into_iter().map(|message| service.invalid(message)));
@@ -70,7 +78,7 @@ fn validate_service_and_claims(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_update_strategy(strategy: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_update_strategy(strategy: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let rolling = strategy.field("rollingUpdate");
     match strategy.field("type").text() {
         "OnDelete" if rolling.is_set() => {
@@ -91,7 +99,7 @@ fn validate_update_strategy(strategy: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Returns the pod template with a placeholder volume for each claim template, replacing any volume of the same name.
-fn with_claims(spec: &FieldRef<'_>) -> Value {
+fn with_claims(spec: &JsonFieldPathAndValue<'_>) -> Value {
     let mut template = spec.field("template").value.clone();
     if template.get("spec").is_none() {
         return template;

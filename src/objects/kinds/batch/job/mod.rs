@@ -9,9 +9,9 @@ use k8s_openapi::api::batch::v1::Job;
 use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
-use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypedCodec, spec_changed, table};
+use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
 use crate::selector::{self, LabelSelector};
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 pub(crate) use policy::{default as default_policy, number_of_indexes};
 pub(crate) use spec::validate as validate_spec;
@@ -41,7 +41,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     columns: COLUMNS,
     orphans_by_default: true,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<Job>(),
+        typed: TypeErasedKindCodec::of::<Job>(),
         default,
         validate,
         create: |object| {
@@ -113,7 +113,7 @@ fn generate_selector(job: &mut Value) {
     meta::set_if_absent(job, &["spec", "selector", "matchLabels", CONTROLLER_UID], uid.into());
 }
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     validate_spec(&spec, errors);
     validate_selector(new, errors);
@@ -130,7 +130,7 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-fn validate_selector(job: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_selector(job: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let spec = job.field("spec");
     let at = spec.field("selector");
     if !at.is_set() {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::{FieldErrorType, FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MAX_RULES: usize = 20;
 const MAX_EXIT_CODES: usize = 255;
@@ -20,7 +20,7 @@ pub(crate) fn default(object: &mut Value, rules: &[&str]) {
     }
 }
 
-pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let failure = spec.field("podFailurePolicy");
     let rules = failure.field("rules");
     rules.max_items(MAX_RULES, errors);
@@ -44,7 +44,7 @@ pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_failure_rule(spec: &FieldRef<'_>, rule: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_failure_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let action = rule.field("action");
     action.one_of(&["Count", "FailIndex", "FailJob", "Ignore"], true, errors);
     if action.text() == "FailIndex" && !spec.field("backoffLimitPerIndex").is_set() {
@@ -66,7 +66,7 @@ fn validate_failure_rule(spec: &FieldRef<'_>, rule: &FieldRef<'_>, errors: &mut 
     }
 }
 
-fn validate_exit_codes(spec: &FieldRef<'_>, codes: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_exit_codes(spec: &JsonFieldPathAndValue<'_>, codes: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let operator = codes.field("operator");
     operator.one_of(&["In", "NotIn"], true, errors);
     let container = codes.field("containerName");
@@ -97,7 +97,7 @@ fn validate_exit_codes(spec: &FieldRef<'_>, codes: &FieldRef<'_>, errors: &mut F
     }
 }
 
-fn validate_pod_conditions(conditions: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_pod_conditions(conditions: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     conditions.max_items(MAX_PATTERNS, errors);
     for pattern in conditions.items() {
         let kind = pattern.field("type");
@@ -106,7 +106,7 @@ fn validate_pod_conditions(conditions: &FieldRef<'_>, errors: &mut FieldErrors) 
     }
 }
 
-fn validate_success_rule(spec: &FieldRef<'_>, rule: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_success_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (indexes, count) = (rule.field("succeededIndexes"), rule.field("succeededCount"));
     let completions = spec.field("completions").int().unwrap_or(0);
     if !indexes.is_set() && !count.is_set() {

@@ -1,7 +1,7 @@
 //! Validation of Job updates. Parallelism and suspension may change at any time. Scheduling fields and container
 //! resources may change only while the Job is suspended and has no active pods.
 
-use crate::{FieldErrors, FieldRef, meta};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 const IMMUTABLE: &[&str] =
     &["selector", "completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy"];
@@ -16,7 +16,7 @@ const MUTABLE_SCHEDULING_FIELDS: &[&[&str]] = &[
     &["spec", "schedulingGates"],
 ];
 
-pub(super) fn validate(spec: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let before = old.field("spec");
     validate_completions(spec, &before, errors);
     for field in IMMUTABLE {
@@ -25,7 +25,7 @@ pub(super) fn validate(spec: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut Fie
     let template = spec.field("template");
     let mut same = before.field("template").value.clone();
     if !is_suspended_and_inactive(old) {
-        template.immutable(&FieldRef::new("", &same), errors);
+        template.immutable(&JsonFieldPathAndValue::new("", &same), errors);
         return;
     }
     for path in MUTABLE_SCHEDULING_FIELDS {
@@ -39,13 +39,13 @@ pub(super) fn validate(spec: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut Fie
             }
         }
     }
-    template.field("spec").immutable(&FieldRef::root(&same).field("spec"), errors);
+    template.field("spec").immutable(&JsonFieldPathAndValue::root(&same).field("spec"), errors);
 }
 
 /// Returns whether the Job is suspended and has no active pods.
-fn is_suspended_and_inactive(job: &FieldRef<'_>) -> bool {
+fn is_suspended_and_inactive(job: &JsonFieldPathAndValue<'_>) -> bool {
     let status = job.field("status");
-    let is_suspended = |condition: FieldRef<'_>| {
+    let is_suspended = |condition: JsonFieldPathAndValue<'_>| {
         condition.field("type").text() == "Suspended" && condition.field("status").text() == "True"
     };
     job.fields(&["spec", "suspend"]).bool()
@@ -54,7 +54,11 @@ fn is_suspended_and_inactive(job: &FieldRef<'_>) -> bool {
 }
 
 /// Validates a change of `completions`, which is allowed only for an Indexed Job and together with `parallelism`.
-fn validate_completions(spec: &FieldRef<'_>, before: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_completions(
+    spec: &JsonFieldPathAndValue<'_>,
+    before: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     let (new, old) = (spec.field("completions"), before.field("completions"));
     if new.value == old.value {
         return;

@@ -2,7 +2,7 @@
 
 use super::validate::report_invalid;
 use crate::kinds::validation::address;
-use crate::{FieldErrors, FieldRef, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, names};
 
 /// Maximum length of a hostname in the Linux kernel, in bytes.
 const MAX_HOSTNAME_BYTES: usize = 64;
@@ -11,7 +11,7 @@ const MAX_SEARCH_PATHS: usize = 32;
 /// Maximum length of the DNS search list in bytes, including the spaces between entries.
 const MAX_SEARCH_LIST_BYTES: usize = 2048;
 
-pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let subdomain = spec.field("subdomain");
     if !subdomain.is_empty() {
         report_invalid(&subdomain, names::label(subdomain.text()), errors);
@@ -26,7 +26,7 @@ pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     validate_dns_config(spec, errors);
 }
 
-fn validate_hostname_override(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_hostname_override(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let name = spec.field("hostnameOverride");
     if !name.is_set() {
         return;
@@ -42,7 +42,7 @@ fn validate_hostname_override(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_dns_config(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_dns_config(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let config = spec.field("dnsConfig");
     let (servers, searches) = (config.field("nameservers"), config.field("searches"));
     if spec.field("dnsPolicy").text() == "None" && servers.is_empty() {
@@ -135,7 +135,7 @@ mod tests {
             ),
         ] {
             let mut errors = FieldErrors::default();
-            validate(&FieldRef::new("spec", &spec), &mut errors);
+            validate(&JsonFieldPathAndValue::new("spec", &spec), &mut errors);
             let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
             let fits = if expected.is_empty() {
                 messages.is_empty()

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::update::IMMUTABLE_SPEC_MESSAGE;
 use super::validate::{names_of, validate_container, validate_unique_name};
-use crate::{FieldErrorType, FieldErrors, FieldRef, UpdatedSubresource, meta};
+use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, UpdateTargetSubresource, meta};
 
 const LIST: &str = "ephemeralContainers";
 const FORBIDDEN_MESSAGE: &str = "cannot be set for an Ephemeral Container";
@@ -22,7 +22,7 @@ const FORBIDDEN_FIELDS: &[&str] = &[
 ];
 
 /// Validates each ephemeral container, including that its name is unique in the pod and its target exists.
-pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let others = &names_of(spec, "containers") | &names_of(spec, "initContainers");
     let mut used_names = others.clone();
     let volumes = names_of(spec, "volumes");
@@ -41,7 +41,7 @@ pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Reports an error with the message `why` if the spec has any ephemeral container.
-pub(crate) fn forbid(spec: &FieldRef<'_>, why: &str, errors: &mut FieldErrors) {
+pub(crate) fn forbid(spec: &JsonFieldPathAndValue<'_>, why: &str, errors: &mut FieldErrors) {
     let list = spec.field(LIST);
     if !list.is_empty() {
         errors.push(list.forbidden(why));
@@ -50,20 +50,21 @@ pub(crate) fn forbid(spec: &FieldRef<'_>, why: &str, errors: &mut FieldErrors) {
 
 /// Validates that ephemeral containers are only added, and only through the `/ephemeralcontainers` subresource.
 pub(super) fn validate_change(
-    new: &FieldRef<'_>,
-    old: &FieldRef<'_>,
-    part: UpdatedSubresource,
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    part: UpdateTargetSubresource,
     errors: &mut FieldErrors,
 ) {
     let (now, before) = (new.field(LIST), old.field(LIST));
-    if part != UpdatedSubresource::EphemeralContainers {
+    if part != UpdateTargetSubresource::EphemeralContainers {
         if now.len() != before.len() || !meta::semantic_eq(now.value, before.value) {
             errors.push(new.forbidden(format!("{IMMUTABLE_SPEC_MESSAGE}; spec.{LIST} differs")));
         }
         return;
     }
     // A patch may reorder the list, so containers are compared by name.
-    let by_name: BTreeMap<&str, FieldRef<'_>> = now.items().map(|one| (one.field("name").text(), one)).collect();
+    let by_name: BTreeMap<&str, JsonFieldPathAndValue<'_>> =
+        now.items().map(|one| (one.field("name").text(), one)).collect();
     for before in before.items() {
         let name = before.field("name");
         match by_name.get(name.text()) {
@@ -117,7 +118,7 @@ mod tests {
             ),
         ] {
             let mut errors = FieldErrors::default();
-            validate(&FieldRef::root(&spec(full(container))), &mut errors);
+            validate(&JsonFieldPathAndValue::root(&spec(full(container))), &mut errors);
             assert_eq!(summarize_errors(errors), want);
         }
     }
@@ -130,20 +131,20 @@ mod tests {
         };
         let (one, two) = (spec(&[("a", "i")]), spec(&[("b", "i"), ("a", "i")]));
         let (none, other) = (json!({}), spec(&[("a", "j")]));
-        let ours = UpdatedSubresource::EphemeralContainers;
+        let ours = UpdateTargetSubresource::EphemeralContainers;
         let list = "ephemeralContainers Forbidden";
         for (old, new, part, want) in [
             (&none, &one, ours, None),
             (&one, &two, ours, None),
-            (&one, &one, UpdatedSubresource::Main, None),
-            (&none, &json!({"ephemeralContainers": []}), UpdatedSubresource::Main, None),
+            (&one, &one, UpdateTargetSubresource::Main, None),
+            (&none, &json!({"ephemeralContainers": []}), UpdateTargetSubresource::Main, None),
             (&two, &one, ours, Some(list)),
             (&one, &other, ours, Some(list)),
-            (&one, &two, UpdatedSubresource::Main, Some(" Forbidden")),
-            (&one, &none, UpdatedSubresource::Main, Some(" Forbidden")),
+            (&one, &two, UpdateTargetSubresource::Main, Some(" Forbidden")),
+            (&one, &none, UpdateTargetSubresource::Main, Some(" Forbidden")),
         ] {
             let mut errors = FieldErrors::default();
-            validate_change(&FieldRef::root(new), &FieldRef::root(old), part, &mut errors);
+            validate_change(&JsonFieldPathAndValue::root(new), &JsonFieldPathAndValue::root(old), part, &mut errors);
             assert_eq!(
                 summarize_errors(errors),
                 want.map(str::to_owned).into_iter().collect::<Vec<_>>(),

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::validate::{names_of, report_invalid, validate_container, validate_unique_host_ports, validate_unique_name};
-use crate::{FieldErrors, FieldRef, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const ONLY_SIDECARS: &str = "may not be set for init containers without restartPolicy=Always";
 /// Maximum value of a pod's `activeDeadlineSeconds`.
@@ -28,7 +28,7 @@ pub(super) fn is_sidecar(container: &Value) -> bool {
     meta::text(container, &["restartPolicy"]) == "Always"
 }
 
-pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for container in spec.field("containers").items() {
         validate_hooks_and_probes(&container, spec, errors);
         validate_restart_policy(&container, errors);
@@ -45,7 +45,11 @@ pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates that an update only sets or lowers a pod's `activeDeadlineSeconds`.
-pub(super) fn validate_deadline_change(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_deadline_change(
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     match (new.int(), old.int()) {
         (Some(new_seconds), Some(old_seconds)) if new_seconds > old_seconds => {
             errors.push(new.invalid("must be less than or equal to previous value"));
@@ -55,7 +59,7 @@ pub(super) fn validate_deadline_change(new: &FieldRef<'_>, old: &FieldRef<'_>, e
     }
 }
 
-fn validate_init_containers(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_init_containers(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let volumes = names_of(spec, "volumes");
     let mut used_names = names_of(spec, "containers");
     for container in spec.field("initContainers").items() {
@@ -68,13 +72,17 @@ fn validate_init_containers(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
             validate_hooks_and_probes(&container, spec, errors);
         } else {
             let forbidden = ["lifecycle"].into_iter().chain(PROBES).map(|field| container.field(field));
-            errors.extend(forbidden.filter(FieldRef::is_set).map(|at| at.forbidden(ONLY_SIDECARS)));
+            errors.extend(forbidden.filter(JsonFieldPathAndValue::is_set).map(|at| at.forbidden(ONLY_SIDECARS)));
         }
     }
 }
 
 /// Validates the lifecycle hooks, stop signal and probes of an app container or sidecar.
-fn validate_hooks_and_probes(container: &FieldRef<'_>, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_hooks_and_probes(
+    container: &JsonFieldPathAndValue<'_>,
+    spec: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     let hooks = container.field("lifecycle");
     for hook in ["postStart", "preStop"].map(|hook| hooks.field(hook)) {
         if hook.is_set() {
@@ -95,7 +103,12 @@ fn validate_hooks_and_probes(container: &FieldRef<'_>, spec: &FieldRef<'_>, erro
     }
 }
 
-fn validate_probe(probe: &FieldRef<'_>, field: &str, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_probe(
+    probe: &JsonFieldPathAndValue<'_>,
+    field: &str,
+    spec: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     validate_handler(probe, &["exec", "httpGet", "tcpSocket", "grpc"], spec, errors);
     for field in ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"] {
         probe.field(field).non_negative(errors);
@@ -115,7 +128,12 @@ fn validate_probe(probe: &FieldRef<'_>, field: &str, spec: &FieldRef<'_>, errors
 }
 
 /// Validates that a probe or hook has exactly one valid handler.
-fn validate_handler(at: &FieldRef<'_>, kinds: &[&str], spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_handler(
+    at: &JsonFieldPathAndValue<'_>,
+    kinds: &[&str],
+    spec: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     let mut given = kinds.iter().map(|kind| (*kind, at.field(kind))).filter(|(_, action)| action.is_set());
     match given.next() {
         Some((kind, first)) => validate_action(kind, &first, spec, errors),
@@ -124,7 +142,12 @@ fn validate_handler(at: &FieldRef<'_>, kinds: &[&str], spec: &FieldRef<'_>, erro
     errors.extend(given.map(|(_, extra)| extra.forbidden("may not specify more than 1 handler type")));
 }
 
-fn validate_action(kind: &str, action: &FieldRef<'_>, spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_action(
+    kind: &str,
+    action: &JsonFieldPathAndValue<'_>,
+    spec: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     match kind {
         "exec" if action.field("command").is_empty() => errors.push(action.field("command").required("")),
         "httpGet" => validate_http_get(action, errors),
@@ -141,7 +164,7 @@ fn validate_action(kind: &str, action: &FieldRef<'_>, spec: &FieldRef<'_>, error
     }
 }
 
-fn validate_http_get(get: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_http_get(get: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if get.field("path").is_empty() {
         errors.push(get.field("path").required(""));
     }
@@ -159,7 +182,7 @@ fn validate_http_get(get: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates a port that is given by number or by name.
-fn validate_port(port: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_port(port: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     match port.value {
         Value::String(name) => report_invalid(port, names::port_name(name), errors),
         Value::Number(_) => report_invalid(port, names::port(port.int().unwrap_or(0)), errors),
@@ -168,7 +191,7 @@ fn validate_port(port: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates a container's `restartPolicy` and `restartPolicyRules`.
-fn validate_restart_policy(container: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_restart_policy(container: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (policy, rules) = (container.field("restartPolicy"), container.field("restartPolicyRules"));
     policy.one_of(&["Always", "Never", "OnFailure"], false, errors);
     if !rules.is_empty() && !policy.is_set() {
@@ -207,7 +230,7 @@ mod tests {
             }
         }
         let mut errors = FieldErrors::default();
-        validate(&FieldRef::root(&spec), &mut errors);
+        validate(&JsonFieldPathAndValue::root(&spec), &mut errors);
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(errors.len(), expected.len(), "{members}: {errors:#?}");
         for (error, expected) in errors.iter().zip(expected) {
@@ -314,7 +337,11 @@ mod tests {
             (json!(5), json!(null), Some("must not update from a positive integer to nil value")),
         ] {
             let mut errors = FieldErrors::default();
-            validate_deadline_change(&FieldRef::root(&new), &FieldRef::root(&old), &mut errors);
+            validate_deadline_change(
+                &JsonFieldPathAndValue::root(&new),
+                &JsonFieldPathAndValue::root(&old),
+                &mut errors,
+            );
             let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
             assert_eq!(messages, expected.into_iter().collect::<Vec<_>>(), "{old} {new}");
         }

@@ -21,16 +21,16 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
 use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, Subresource, TypedCodec, UPDATE_SUBRESOURCE_VERBS,
-    UpdatedSubresource, spec_changed,
+    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TypeErasedKindCodec,
+    UPDATE_SUBRESOURCE_VERBS, UpdateTargetSubresource, spec_changed,
 };
 use crate::quantity::Quantity;
 use crate::quota::{self, ObjectQuotaUsage};
-use crate::{FieldErrors, FieldRef, meta};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 pub(crate) use defaults::default_spec;
 pub(crate) use ephemeral::forbid as forbid_ephemeral;
-pub use references::{PodReferences, pod_references};
+pub use references::{PodReferencedObjectNames, pod_references};
 pub use requests::{ResourceQuantities, amounts, pod_amounts};
 pub(crate) use resize::reset_all_except_resources as keep_all_but_resources;
 pub(crate) use validate::validate_spec;
@@ -46,28 +46,58 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     categories: &["all"],
     status: true,
     subresources: &[
-        Subresource { name: "attach", verbs: STREAM_VERBS, group: "", version: "v1", kind: "PodAttachOptions" },
-        Subresource { name: "binding", verbs: &["create"], group: "", version: "v1", kind: "Binding" },
-        Subresource {
+        SubresourceDiscoveryInfo {
+            name: "attach",
+            verbs: STREAM_VERBS,
+            group: "",
+            version: "v1",
+            kind: "PodAttachOptions",
+        },
+        SubresourceDiscoveryInfo { name: "binding", verbs: &["create"], group: "", version: "v1", kind: "Binding" },
+        SubresourceDiscoveryInfo {
             name: "ephemeralcontainers",
             verbs: UPDATE_SUBRESOURCE_VERBS,
             group: "",
             version: "v1",
             kind: "Pod",
         },
-        Subresource { name: "eviction", verbs: &["create"], group: "policy", version: "v1", kind: "Eviction" },
-        Subresource { name: "exec", verbs: STREAM_VERBS, group: "", version: "v1", kind: "PodExecOptions" },
-        Subresource { name: "log", verbs: &["get"], group: "", version: "v1", kind: "Pod" },
-        Subresource {
+        SubresourceDiscoveryInfo {
+            name: "eviction",
+            verbs: &["create"],
+            group: "policy",
+            version: "v1",
+            kind: "Eviction",
+        },
+        SubresourceDiscoveryInfo {
+            name: "exec",
+            verbs: STREAM_VERBS,
+            group: "",
+            version: "v1",
+            kind: "PodExecOptions",
+        },
+        SubresourceDiscoveryInfo { name: "log", verbs: &["get"], group: "", version: "v1", kind: "Pod" },
+        SubresourceDiscoveryInfo {
             name: "portforward",
             verbs: STREAM_VERBS,
             group: "",
             version: "v1",
             kind: "PodPortForwardOptions",
         },
-        Subresource { name: "proxy", verbs: PROXY_VERBS, group: "", version: "v1", kind: "PodProxyOptions" },
-        Subresource { name: "resize", verbs: UPDATE_SUBRESOURCE_VERBS, group: "", version: "v1", kind: "Pod" },
-        Subresource { name: "why", verbs: &["get"], group: "", version: "v1", kind: "Pod" },
+        SubresourceDiscoveryInfo {
+            name: "proxy",
+            verbs: PROXY_VERBS,
+            group: "",
+            version: "v1",
+            kind: "PodProxyOptions",
+        },
+        SubresourceDiscoveryInfo {
+            name: "resize",
+            verbs: UPDATE_SUBRESOURCE_VERBS,
+            group: "",
+            version: "v1",
+            kind: "Pod",
+        },
+        SubresourceDiscoveryInfo { name: "why", verbs: &["get"], group: "", version: "v1", kind: "Pod" },
     ],
     selectable_fields: &[
         pod_fields::NODE_NAME,
@@ -83,7 +113,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     graceful_deletion: true,
     columns: cells::COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<Pod>(),
+        typed: TypeErasedKindCodec::of::<Pod>(),
         default: defaults::default_pod,
         validate,
         validate_update,
@@ -93,7 +123,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
             scheduling::prepare(object);
         },
         update: |new, old, part| {
-            if part == UpdatedSubresource::Status && meta::text(new, &["status", "qosClass"]).is_empty() {
+            if part == UpdateTargetSubresource::Status && meta::text(new, &["status", "qosClass"]).is_empty() {
                 meta::copy(new, old, &["status", "qosClass"]);
             }
         },
@@ -106,7 +136,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     validate_spec(&spec, errors);
     annotations::validate(new, old, errors);
@@ -115,10 +145,15 @@ fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldEr
     }
 }
 
-fn validate_update(new: &FieldRef<'_>, old: &FieldRef<'_>, target: UpdatedSubresource, errors: &mut FieldErrors) {
+fn validate_update(
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    target: UpdateTargetSubresource,
+    errors: &mut FieldErrors,
+) {
     let (spec, before) = (new.field("spec"), old.field("spec"));
     match target {
-        UpdatedSubresource::Resize => resize::validate(new, old, errors),
+        UpdateTargetSubresource::Resize => resize::validate(new, old, errors),
         _ => update::validate(&spec, &before, errors),
     }
     ephemeral::validate_change(&spec, &before, target, errors);

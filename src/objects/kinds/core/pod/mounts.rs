@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use super::volumes::validate_descending_path;
-use crate::{FieldErrorType, FieldErrors, FieldRef};
+use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue};
 
 const PROPAGATIONS: &[&str] = &["Bidirectional", "HostToContainer", "None"];
 const RECURSIVE: &[&str] = &["Disabled", "Enabled", "IfPossible"];
 
 /// Validates a container's `volumeMounts`. `volumes` holds the names of the pod's volumes.
-pub(super) fn validate(container: &FieldRef<'_>, volumes: &BTreeSet<&str>, errors: &mut FieldErrors) {
+pub(super) fn validate(container: &JsonFieldPathAndValue<'_>, volumes: &BTreeSet<&str>, errors: &mut FieldErrors) {
     let mounts = container.field("volumeMounts");
     let privileged = container.fields(&["securityContext", "privileged"]).bool();
     let mut seen = BTreeSet::new();
@@ -28,7 +28,8 @@ pub(super) fn validate(container: &FieldRef<'_>, volumes: &BTreeSet<&str>, error
             errors.push(path.invalid("must be unique"));
         }
         // Kubernetes reports these errors without the list index.
-        let of_list = |field: &str| FieldRef::new(format!("{}.{field}", mounts.path), mount.field(field).value);
+        let of_list =
+            |field: &str| JsonFieldPathAndValue::new(format!("{}.{field}", mounts.path), mount.field(field).value);
         validate_descending_path(&of_list("subPath"), errors);
         validate_descending_path(&of_list("subPathExpr"), errors);
         let expression = mount.field("subPathExpr");
@@ -46,7 +47,7 @@ pub(super) fn validate(container: &FieldRef<'_>, volumes: &BTreeSet<&str>, error
     }
 }
 
-fn validate_recursive_read_only(mount: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_recursive_read_only(mount: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mode = mount.field("recursiveReadOnly");
     mode.one_of(RECURSIVE, false, errors);
     if !matches!(mode.text(), "Enabled" | "IfPossible") {
@@ -102,7 +103,7 @@ mod tests {
             crate::patch::merge(&mut mount, &json!({"name": "v", "mountPath": "/m"})).expect("an object");
             let container: Value = json!({"volumeMounts": [mount], "securityContext": {"privileged": privileged}});
             let mut errors = FieldErrors::default();
-            validate(&FieldRef::new("c", &container), &["v"].into(), &mut errors);
+            validate(&JsonFieldPathAndValue::new("c", &container), &["v"].into(), &mut errors);
             let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
             let fits = if expected.is_empty() {
                 messages.is_empty()

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::qos_class;
-use crate::{FieldErrors, FieldRef, meta};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 const LISTS: &[&str] = &["containers", "initContainers"];
 /// Container fields that the `/resize` subresource writes.
@@ -36,7 +36,7 @@ fn name_of(container: &Value) -> &str {
 }
 
 /// Validates the resize of the pod `old` to `new`.
-pub(super) fn validate(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (spec, before) = (new.field("spec"), old.field("spec"));
     if qos_class(spec.value) != qos_class(before.value) {
         let class = new.fields(&["status", "qosClass"]).value.clone();
@@ -62,7 +62,12 @@ pub(super) fn validate(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut Fiel
     }
 }
 
-fn validate_same_containers(new: &FieldRef<'_>, old: &FieldRef<'_>, list: &str, errors: &mut FieldErrors) {
+fn validate_same_containers(
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    list: &str,
+    errors: &mut FieldErrors,
+) {
     if new.len() != old.len() {
         errors.push(new.forbidden(format!("{list} may not be added or removed on resize")));
         return;
@@ -75,7 +80,11 @@ fn validate_same_containers(new: &FieldRef<'_>, old: &FieldRef<'_>, list: &str, 
 }
 
 /// Validates that a resize removes none of a container's requests or limits.
-fn validate_no_removed_resources(new: &FieldRef<'_>, old: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_no_removed_resources(
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
     for (list, what) in [("requests", "resource requests"), ("limits", "resource limits")] {
         let (now, before) = (new.fields(&["resources", list]), old.fields(&["resources", list]));
         if before.entries().any(|(resource, _)| now.value.get(resource).is_none()) {

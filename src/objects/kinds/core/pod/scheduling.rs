@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::HeaderFields;
 use super::pod_fields;
 use super::validate::report_invalid;
-use crate::{FieldErrors, FieldRef, meta, names, selector};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
@@ -19,7 +19,7 @@ const MAX_TERMS: usize = 32;
 /// selector.
 const MAX_LABEL_KEYS: usize = 64;
 
-pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (nodes, terms) = (spec.fields(&["affinity", "nodeAffinity"]), spec.fields(&NODE_TERMS));
     if nodes.field(REQUIRED).is_set() && terms.is_empty() {
         errors.push(terms.required("must have at least one node selector term"));
@@ -52,7 +52,10 @@ pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn limited_items<'a>(list: &FieldRef<'a>, errors: &mut FieldErrors) -> impl Iterator<Item = FieldRef<'a>> + use<'a> {
+fn limited_items<'a>(
+    list: &JsonFieldPathAndValue<'a>,
+    errors: &mut FieldErrors,
+) -> impl Iterator<Item = JsonFieldPathAndValue<'a>> + use<'a> {
     errors.extend(
         (list.len() > MAX_TERMS)
             .then(|| list.invalid_value(list.len(), format!("must have at most {MAX_TERMS} items"))),
@@ -60,14 +63,14 @@ fn limited_items<'a>(list: &FieldRef<'a>, errors: &mut FieldErrors) -> impl Iter
     list.items()
 }
 
-fn validate_weight(preferred: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_weight(preferred: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let weight = preferred.field("weight");
     if !weight.int().is_some_and(|weight| (1..=100).contains(&weight)) {
         errors.push(weight.invalid("must be in the range 1-100"));
     }
 }
 
-fn validate_node_selector_term(term: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_node_selector_term(term: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for requirement in term.field("matchExpressions").items() {
         let [key, operator, values] = ["key", "operator", "values"].map(|field| requirement.field(field));
         report_invalid(&key, names::qualified_name(key.text()), errors);
@@ -95,7 +98,7 @@ fn validate_node_selector_term(term: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates a pod affinity term. Also used for topology spread constraints, which have a subset of its fields.
-fn validate_pod_affinity_term(term: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_pod_affinity_term(term: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for field in ["labelSelector", "namespaceSelector"] {
         selector::validate(&term.field(field), errors);
     }
@@ -115,7 +118,7 @@ fn validate_pod_affinity_term(term: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_spread_constraint(constraint: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_spread_constraint(constraint: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     validate_pod_affinity_term(constraint, errors);
     let [skew, domains, when] = ["maxSkew", "minDomains", "whenUnsatisfiable"].map(|field| constraint.field(field));
     when.one_of(&["DoNotSchedule", "ScheduleAnyway"], true, errors);
@@ -132,7 +135,12 @@ fn validate_spread_constraint(constraint: &FieldRef<'_>, errors: &mut FieldError
 
 /// Validates scheduling changes in a pod update: gates may be removed, and a gated pod may narrow its node selection.
 /// Allowed changes are reverted in `rest`, which the caller compares with the old spec.
-pub(super) fn validate_change(new: &FieldRef<'_>, old: &FieldRef<'_>, rest: &mut Value, errors: &mut FieldErrors) {
+pub(super) fn validate_change(
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    rest: &mut Value,
+    errors: &mut FieldErrors,
+) {
     let gates: BTreeSet<&str> = old.field("schedulingGates").items().map(|gate| gate.field("name").text()).collect();
     for gate in new.field("schedulingGates").items().filter(|gate| !gates.contains(gate.field("name").text())) {
         errors.push(gate.field("name").forbidden("only deletion is allowed"));

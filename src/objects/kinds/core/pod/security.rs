@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::volumes;
-use crate::{FieldErrors, FieldRef};
+use crate::{FieldErrors, JsonFieldPathAndValue};
 
 /// Maximum user ID and group ID.
 const MAX_ID: i64 = i32::MAX as i64;
@@ -16,14 +16,14 @@ const MAX_PROFILE_BYTES: usize = 4095;
 const PROFILES: &[&str] = &["Localhost", "RuntimeDefault", "Unconfined"];
 
 /// Validates the pod-level `securityContext` of a pod spec.
-pub(super) fn validate_pod_context(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_pod_context(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let context = spec.field("securityContext");
     for field in ["fsGroup", "runAsUser", "runAsGroup"] {
         validate_id(&context.field(field), errors);
     }
     let groups = context.field("supplementalGroups");
     for group in groups.items() {
-        validate_id(&FieldRef::new(groups.path.clone(), group.value), errors);
+        validate_id(&JsonFieldPathAndValue::new(groups.path.clone(), group.value), errors);
     }
     context.field("supplementalGroupsPolicy").one_of(&["Merge", "Strict"], false, errors);
     context.field("fsGroupChangePolicy").one_of(&["Always", "OnRootMismatch"], false, errors);
@@ -33,7 +33,7 @@ pub(super) fn validate_pod_context(spec: &FieldRef<'_>, errors: &mut FieldErrors
 }
 
 /// Validates a container's `securityContext`.
-pub(super) fn validate_container_context(context: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_container_context(context: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for field in ["runAsUser", "runAsGroup"] {
         validate_id(&context.field(field), errors);
     }
@@ -57,14 +57,14 @@ pub(super) fn validate_container_context(context: &FieldRef<'_>, errors: &mut Fi
     }
 }
 
-fn validate_id(id: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_id(id: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if id.int().is_some_and(|id| !(0..=MAX_ID).contains(&id)) {
         errors.push(id.invalid(format!("must be between 0 and {MAX_ID}, inclusive")));
     }
 }
 
 /// Validates the seccomp and AppArmor profiles of a security context.
-fn validate_profiles(context: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_profiles(context: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for (field, kind) in [("seccompProfile", "seccomp"), ("appArmorProfile", "AppArmor")] {
         let profile = context.field(field);
         if !profile.is_set() {
@@ -92,7 +92,7 @@ fn validate_profiles(context: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_sysctls(spec: &FieldRef<'_>, sysctls: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_sysctls(spec: &JsonFieldPathAndValue<'_>, sysctls: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for sysctl in sysctls.items() {
         let name = sysctl.field("name");
@@ -223,8 +223,11 @@ mod tests {
         ] {
             let spec = json!({"securityContext": pod, "hostNetwork": expected.contains("hostNetwork")});
             let mut errors = FieldErrors::default();
-            validate_pod_context(&FieldRef::new("spec", &spec), &mut errors);
-            validate_container_context(&FieldRef::new("container.securityContext", &container), &mut errors);
+            validate_pod_context(&JsonFieldPathAndValue::new("spec", &spec), &mut errors);
+            validate_container_context(
+                &JsonFieldPathAndValue::new("container.securityContext", &container),
+                &mut errors,
+            );
             let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
             let fits = if expected.is_empty() {
                 messages.is_empty()

@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 
-use crate::{FieldErrors, FieldRef, meta};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 /// The condition under which an unsupported pod field is rejected.
 enum UnsupportedPodFieldCondition {
@@ -80,7 +80,7 @@ static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
 ];
 
 /// Rejects the unsupported fields of a pod spec. Container entries also apply to init and ephemeral containers.
-pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for (path, when, reason) in UNSUPPORTED_FIELDS {
         let mut segments: Vec<&str> = path.split('.').collect();
         let mut reject = |segments: &[&str]| {
@@ -101,7 +101,7 @@ pub(super) fn validate(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Calls `f` for each field that the path matches.
-fn visit(at: &FieldRef<'_>, path: &[&str], f: &mut dyn FnMut(&FieldRef<'_>)) {
+fn visit(at: &JsonFieldPathAndValue<'_>, path: &[&str], f: &mut dyn FnMut(&JsonFieldPathAndValue<'_>)) {
     let Some((first, rest)) = path.split_first() else { return };
     if let Some(list) = first.strip_suffix("[]") {
         for item in at.field(list).items() {
@@ -117,7 +117,7 @@ fn visit(at: &FieldRef<'_>, path: &[&str], f: &mut dyn FnMut(&FieldRef<'_>)) {
     }
 }
 
-fn applies(when: &UnsupportedPodFieldCondition, at: &FieldRef<'_>) -> bool {
+fn applies(when: &UnsupportedPodFieldCondition, at: &JsonFieldPathAndValue<'_>) -> bool {
     match when {
         Set => !is_unset(at.value),
         Present => at.is_set(),
@@ -405,7 +405,7 @@ mod tests {
             (container(json!({"volumeDevices": [{"name": "a"}]})), Some("spec.containers[0].volumeDevices")),
         ] {
             let mut errors = FieldErrors::default();
-            validate(&FieldRef::new("spec", &spec), &mut errors);
+            validate(&JsonFieldPathAndValue::new("spec", &spec), &mut errors);
             let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
             assert_eq!(fields, expected.into_iter().collect::<Vec<_>>(), "{spec}");
         }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{dns, ephemeral, lifecycle, mounts, security, unsupported, volumes};
 use crate::quantity::Quantity;
-use crate::{FieldErrors, FieldRef, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, names};
 
 /// Maximum number of app, init and ephemeral containers in one pod. Some of the kubelet's work is quadratic in this
 /// number.
@@ -38,12 +38,12 @@ const DOWNWARD_API_FIELDS: &[&str] = &[
     "status.podIPs",
 ];
 
-pub(super) fn report_invalid(at: &FieldRef<'_>, messages: Vec<String>, errors: &mut FieldErrors) {
+pub(super) fn report_invalid(at: &JsonFieldPathAndValue<'_>, messages: Vec<String>, errors: &mut FieldErrors) {
     errors.extend(messages.into_iter().map(|message| at.invalid(message)));
 }
 
 /// Validates the spec of a pod or pod template, and rejects fields that the kubelet does not support.
-pub(crate) fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(crate) fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     volumes::validate(&spec.field("volumes"), errors);
     validate_containers(spec, errors);
     lifecycle::validate(spec, errors);
@@ -74,7 +74,7 @@ pub(crate) fn validate_spec(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     unsupported::validate(spec, errors);
 }
 
-fn validate_toleration(toleration: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_toleration(toleration: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (key, operator, effect) = (toleration.field("key"), toleration.field("operator"), toleration.field("effect"));
     if !key.is_empty() {
         report_invalid(&key, names::qualified_name(key.text()), errors);
@@ -100,7 +100,11 @@ fn validate_toleration(toleration: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates that a list item's name is a DNS label and is not in `seen`, then adds it to `seen`.
-pub(super) fn validate_unique_name<'a>(item: &FieldRef<'a>, seen: &mut BTreeSet<&'a str>, errors: &mut FieldErrors) {
+pub(super) fn validate_unique_name<'a>(
+    item: &JsonFieldPathAndValue<'a>,
+    seen: &mut BTreeSet<&'a str>,
+    errors: &mut FieldErrors,
+) {
     let name = item.field("name");
     if name.is_empty() {
         errors.push(name.required(""));
@@ -112,7 +116,10 @@ pub(super) fn validate_unique_name<'a>(item: &FieldRef<'a>, seen: &mut BTreeSet<
     }
 }
 
-pub(super) fn validate_non_negative_quantity(at: &FieldRef<'_>, errors: &mut FieldErrors) -> Option<Quantity> {
+pub(super) fn validate_non_negative_quantity(
+    at: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) -> Option<Quantity> {
     match Quantity::parse(at.text()) {
         Ok(quantity) if quantity.is_negative() => {
             errors.push(at.invalid("must be greater than or equal to 0"));
@@ -127,12 +134,12 @@ pub(super) fn validate_non_negative_quantity(at: &FieldRef<'_>, errors: &mut Fie
 }
 
 /// Returns the names of the items in a list of the pod spec, such as `volumes`.
-pub(super) fn names_of<'a>(spec: &FieldRef<'a>, list: &str) -> BTreeSet<&'a str> {
+pub(super) fn names_of<'a>(spec: &JsonFieldPathAndValue<'a>, list: &str) -> BTreeSet<&'a str> {
     spec.field(list).items().map(|item| item.value.get("name").and_then(Value::as_str).unwrap_or("")).collect()
 }
 
 /// Validates the fields that interact with `hostPID` and `hostNetwork`.
-fn validate_host_namespaces(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_host_namespaces(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let shared = spec.field("shareProcessNamespace");
     if shared.bool() && spec.field("hostPID").bool() {
         errors.push(shared.invalid("ShareProcessNamespace and HostPID cannot both be enabled"));
@@ -148,7 +155,7 @@ fn validate_host_namespaces(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_containers(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_containers(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let list = spec.field("containers");
     if list.is_empty() {
         errors.push(list.required(""));
@@ -169,7 +176,11 @@ fn validate_containers(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates the fields that app, init and ephemeral containers have in common.
-pub(super) fn validate_container(container: &FieldRef<'_>, volumes: &BTreeSet<&str>, errors: &mut FieldErrors) {
+pub(super) fn validate_container(
+    container: &JsonFieldPathAndValue<'_>,
+    volumes: &BTreeSet<&str>,
+    errors: &mut FieldErrors,
+) {
     let image = container.field("image");
     if image.is_empty() {
         errors.push(image.required(""));
@@ -185,7 +196,7 @@ pub(super) fn validate_container(container: &FieldRef<'_>, volumes: &BTreeSet<&s
     security::validate_container_context(&container.field("securityContext"), errors);
 }
 
-fn validate_ports(ports: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_ports(ports: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for port in ports.items() {
         let name = port.field("name");
@@ -208,7 +219,11 @@ fn validate_ports(ports: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-pub(super) fn validate_unique_host_ports(ports: &FieldRef<'_>, seen: &mut BTreeSet<String>, errors: &mut FieldErrors) {
+pub(super) fn validate_unique_host_ports(
+    ports: &JsonFieldPathAndValue<'_>,
+    seen: &mut BTreeSet<String>,
+    errors: &mut FieldErrors,
+) {
     for port in ports.items() {
         let host = port.field("hostPort");
         let Some(number) = host.int().filter(|n| *n != 0) else { continue };
@@ -219,7 +234,7 @@ pub(super) fn validate_unique_host_ports(ports: &FieldRef<'_>, seen: &mut BTreeS
     }
 }
 
-fn validate_env(container: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_env(container: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for variable in container.field("env").items() {
         let name = variable.field("name");
         if name.is_empty() {
@@ -252,8 +267,11 @@ fn validate_env(container: &FieldRef<'_>, errors: &mut FieldErrors) {
         }
     }
     for source in container.field("envFrom").items() {
-        let given: Vec<FieldRef<'_>> =
-            ["configMapRef", "secretRef"].into_iter().map(|f| source.field(f)).filter(FieldRef::is_set).collect();
+        let given: Vec<JsonFieldPathAndValue<'_>> = ["configMapRef", "secretRef"]
+            .into_iter()
+            .map(|f| source.field(f))
+            .filter(JsonFieldPathAndValue::is_set)
+            .collect();
         match given.as_slice() {
             [] => errors.push(source.invalid_value("", "must specify one of: `configMapRef` or `secretRef`")),
             [one] => {
@@ -271,7 +289,7 @@ fn validate_env(container: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates a downward API `fieldRef`. It may name a path in `known`, or a single label or annotation.
-pub(super) fn validate_field_ref(reference: &FieldRef<'_>, known: &[&str], errors: &mut FieldErrors) {
+pub(super) fn validate_field_ref(reference: &JsonFieldPathAndValue<'_>, known: &[&str], errors: &mut FieldErrors) {
     if !reference.is_set() {
         return;
     }
@@ -304,7 +322,11 @@ const RESOURCES: &[&str] = &[
 const DIVISORS: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 
 /// Validates a downward API `resourceFieldRef`. In a volume (`in_volume`), it must name its container.
-pub(super) fn validate_resource_field_ref(reference: &FieldRef<'_>, in_volume: bool, errors: &mut FieldErrors) {
+pub(super) fn validate_resource_field_ref(
+    reference: &JsonFieldPathAndValue<'_>,
+    in_volume: bool,
+    errors: &mut FieldErrors,
+) {
     if !reference.is_set() {
         return;
     }
@@ -331,7 +353,7 @@ pub(super) fn validate_resource_field_ref(reference: &FieldRef<'_>, in_volume: b
     }
 }
 
-fn validate_key_ref(reference: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_key_ref(reference: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (name, key) = (reference.field("name"), reference.field("key"));
     if name.is_empty() {
         errors.push(name.required(""));
@@ -343,7 +365,7 @@ fn validate_key_ref(reference: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_resources(resources: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_resources(resources: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let limits = resources.field("limits");
     for (name, limit) in limits.entries() {
         validate_resource_name(&limits, name, errors);
@@ -358,7 +380,7 @@ fn validate_resources(resources: &FieldRef<'_>, errors: &mut FieldErrors) {
         validate_resource_name(&requests, name, errors);
         let amount = validate_non_negative_quantity(&request, errors);
         let limit = limits.value.get(name).and_then(Value::as_str).unwrap_or("");
-        let at = FieldRef::new(requests.path.clone(), request.value);
+        let at = JsonFieldPathAndValue::new(requests.path.clone(), request.value);
         match (amount, Quantity::parse(limit), names::is_extended_resource(name)) {
             (Some(_), Err(_), true) => {
                 errors.push(limits.required("Limit must be set for non overcommitable resources"))
@@ -374,7 +396,7 @@ fn validate_resources(resources: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_resource_name(at: &FieldRef<'_>, name: &str, errors: &mut FieldErrors) {
+fn validate_resource_name(at: &JsonFieldPathAndValue<'_>, name: &str, errors: &mut FieldErrors) {
     let key = at.key(name);
     for message in names::qualified_name(name) {
         errors.push(key.invalid_value(name, message));

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::validate::{
     validate_field_ref, validate_non_negative_quantity, validate_resource_field_ref, validate_unique_name,
 };
-use crate::{FieldErrors, FieldRef};
+use crate::{FieldErrors, JsonFieldPathAndValue};
 
 const HOST_PATH_TYPES: &[&str] =
     &["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
@@ -18,11 +18,12 @@ const MIN_TOKEN_SECONDS: i64 = 600;
 const MAX_TOKEN_SECONDS: i64 = 1 << 32;
 const ONE_TYPE: &str = "may not specify more than 1 volume type";
 
-pub(super) fn validate(volumes: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(volumes: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for volume in volumes.items() {
         validate_unique_name(&volume, &mut seen, errors);
-        let sources: Vec<FieldRef<'_>> = sources(&volume).filter(|(key, _)| *key != "name").map(|(_, at)| at).collect();
+        let sources: Vec<JsonFieldPathAndValue<'_>> =
+            sources(&volume).filter(|(key, _)| *key != "name").map(|(_, at)| at).collect();
         for extra in sources.iter().skip(1) {
             errors.push(extra.forbidden(ONE_TYPE));
         }
@@ -33,12 +34,12 @@ pub(super) fn validate(volumes: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Iterates over the fields of a volume or projection with their names.
-fn sources<'a>(at: &FieldRef<'a>) -> impl Iterator<Item = (&'a str, FieldRef<'a>)> {
+fn sources<'a>(at: &JsonFieldPathAndValue<'a>) -> impl Iterator<Item = (&'a str, JsonFieldPathAndValue<'a>)> {
     let members = at.value.as_object().into_iter().flatten();
     members.map(|(key, _)| (key.as_str(), at.field(key)))
 }
 
-fn validate_source(source: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_source(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let kind = source.path.rsplit('.').next().unwrap_or("").to_owned();
     match kind.as_str() {
         "hostPath" => {
@@ -81,21 +82,21 @@ fn validate_source(source: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn require_name(name: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn require_name(name: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if name.is_empty() {
         errors.push(name.required(""));
     }
 }
 
 /// Validates the sources of a projected volume. No two of them may write the same file.
-fn validate_projections(projected: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_projections(projected: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut paths = BTreeSet::new();
     for entry in projected.field("sources").items() {
         for (number, (kind, source)) in sources(&entry).enumerate() {
             if number > 0 {
                 errors.push(entry.forbidden(ONE_TYPE));
             }
-            let files: Vec<FieldRef<'_>> = match kind {
+            let files: Vec<JsonFieldPathAndValue<'_>> = match kind {
                 "configMap" | "secret" => {
                     require_name(&source.field("name"), errors);
                     validate_key_items(&source, errors);
@@ -120,7 +121,7 @@ fn validate_projections(projected: &FieldRef<'_>, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_token_projection(source: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_token_projection(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let seconds = source.field("expirationSeconds");
     match seconds.int().unwrap_or(0) {
         ..MIN_TOKEN_SECONDS => errors.push(seconds.invalid("may not specify a duration less than 10 minutes")),
@@ -131,7 +132,7 @@ fn validate_token_projection(source: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates the key-to-path items of a ConfigMap or Secret volume.
-fn validate_key_items(source: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_key_items(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for item in source.field("items").items() {
         require_name(&item.field("key"), errors);
         validate_file_path(&item.field("path"), errors);
@@ -140,7 +141,7 @@ fn validate_key_items(source: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates the items of a downward API volume.
-fn validate_downward_api_items(source: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_downward_api_items(source: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for item in source.field("items").items() {
         validate_file_path(&item.field("path"), errors);
         validate_file_mode(&item.field("mode"), errors);
@@ -158,7 +159,7 @@ fn validate_downward_api_items(source: &FieldRef<'_>, errors: &mut FieldErrors) 
     }
 }
 
-fn validate_file_path(path: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_file_path(path: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if path.is_empty() {
         errors.push(path.required(""));
     }
@@ -166,20 +167,20 @@ fn validate_file_path(path: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates that a path is relative and contains no `..`. Upstream: `validateLocalDescendingPath`.
-pub(super) fn validate_descending_path(path: &FieldRef<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_descending_path(path: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if path.text().starts_with('/') {
         errors.push(path.invalid("must be a relative path"));
     }
     validate_no_backsteps(path, errors);
 }
 
-fn validate_no_backsteps(path: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_no_backsteps(path: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if path.text().split('/').any(|part| part == "..") {
         errors.push(path.invalid("must not contain '..'"));
     }
 }
 
-fn validate_file_mode(mode: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_file_mode(mode: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if mode.int().is_some_and(|mode| !(0..=MAX_FILE_MODE).contains(&mode)) {
         errors.push(mode.invalid("must be a number between 0 and 0777 (octal), both inclusive"));
     }

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
 use crate::kinds::{
-    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, Subresource, TableColumn, TypedCodec, UpdatedSubresource,
-    table,
+    BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec,
+    UpdateTargetSubresource, table,
 };
 use crate::quota::ObjectQuotaUsage;
 use crate::{meta, names};
@@ -44,7 +44,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     short_names: &["svc"],
     categories: &["all"],
     status: true,
-    subresources: &[Subresource {
+    subresources: &[SubresourceDiscoveryInfo {
         name: "proxy",
         verbs: PROXY_VERBS,
         group: "",
@@ -55,7 +55,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     selectable_fields: &[service_fields::CLUSTER_IP, service_fields::TYPE],
     columns: COLUMNS,
     strategy: KindStrategy {
-        typed: TypedCodec::of::<Service>(),
+        typed: TypeErasedKindCodec::of::<Service>(),
         validate_name: names::label,
         default,
         validate: validate::validate,
@@ -144,8 +144,8 @@ fn add_quota_usage(service: &Value, uses: &mut ObjectQuotaUsage) {
 }
 
 /// When a Service's type changes, drops the fields that only the old type used, unless the client changed them too.
-fn update(new: &mut Value, old: &Value, part: UpdatedSubresource) {
-    if part != UpdatedSubresource::Main {
+fn update(new: &mut Value, old: &Value, part: UpdateTargetSubresource) {
+    if part != UpdateTargetSubresource::Main {
         return;
     }
     let is_load_balancer = |service: &Value| service_type(service) == "LoadBalancer";

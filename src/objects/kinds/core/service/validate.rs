@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{is_externally_accessible, needs_health_check};
 use crate::kinds::validation::address;
-use crate::{FieldErrors, FieldRef, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, names};
 
 const TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
 const DISTRIBUTIONS: &[&str] = &["PreferClose", "PreferSameZone", "PreferSameNode"];
@@ -14,7 +14,11 @@ const DISTRIBUTIONS: &[&str] = &["PreferClose", "PreferSameZone", "PreferSameNod
 const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 const MAX_AFFINITY_TIMEOUT_SECONDS: i64 = 86_400;
 
-pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+pub(super) fn validate(
+    new: &JsonFieldPathAndValue<'_>,
+    old: Option<&JsonFieldPathAndValue<'_>>,
+    errors: &mut FieldErrors,
+) {
     let spec = new.field("spec");
     let kind = spec.field("type");
     let cluster_ip = spec.field("clusterIP");
@@ -54,7 +58,7 @@ pub(super) fn validate(new: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &
     }
 }
 
-fn validate_external_name(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_external_name(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let name = spec.field("externalName");
     if name.is_empty() {
         errors.push(name.required(""));
@@ -71,13 +75,13 @@ fn validate_external_name(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
     );
 }
 
-fn validate_ipv4(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_ipv4(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if at.text().parse::<std::net::Ipv4Addr>().is_err() {
         errors.push(at.invalid("must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"));
     }
 }
 
-fn validate_ports(ports: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
+fn validate_ports(ports: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
     let mut seen_names = BTreeSet::new();
     let mut seen = BTreeSet::new();
     let mut node_ports = BTreeSet::new();
@@ -125,7 +129,7 @@ fn validate_ports(ports: &FieldRef<'_>, kind: &str, errors: &mut FieldErrors) {
     }
 }
 
-fn validate_target_port(at: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_target_port(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let messages = match at.value {
         Value::String(name) => names::port_name(name),
         value => names::port(value.as_i64().unwrap_or(0)),
@@ -133,7 +137,7 @@ fn validate_target_port(at: &FieldRef<'_>, errors: &mut FieldErrors) {
     errors.extend(messages.into_iter().map(|message| at.invalid(message)));
 }
 
-fn validate_policies(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
+fn validate_policies(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     spec.field("sessionAffinity").one_of(&["ClientIP", "None"], true, errors);
     spec.field("internalTrafficPolicy").one_of(&["Cluster", "Local"], false, errors);
     spec.field("trafficDistribution").one_of(DISTRIBUTIONS, false, errors);
@@ -149,7 +153,11 @@ fn validate_policies(spec: &FieldRef<'_>, errors: &mut FieldErrors) {
 }
 
 /// Validates `externalIPs`, `externalTrafficPolicy` and `healthCheckNodePort`.
-fn validate_external_traffic(service: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate_external_traffic(
+    service: &JsonFieldPathAndValue<'_>,
+    old: Option<&JsonFieldPathAndValue<'_>>,
+    errors: &mut FieldErrors,
+) {
     let spec = service.field("spec");
     let known = old.into_iter().flat_map(|old| old.fields(&["spec", "externalIPs"]).items());
     let known: BTreeSet<&str> = known.map(|ip| ip.text()).collect();
@@ -181,10 +189,15 @@ fn validate_external_traffic(service: &FieldRef<'_>, old: Option<&FieldRef<'_>>,
 }
 
 /// Validates the fields that only a Service of type LoadBalancer may set.
-fn validate_load_balancer(service: &FieldRef<'_>, old: Option<&FieldRef<'_>>, errors: &mut FieldErrors) {
+fn validate_load_balancer(
+    service: &JsonFieldPathAndValue<'_>,
+    old: Option<&JsonFieldPathAndValue<'_>>,
+    errors: &mut FieldErrors,
+) {
     const LOAD_BALANCER_ONLY_MESSAGE: &str = "may only be used when `type` is 'LoadBalancer'";
     let spec = service.field("spec");
-    let is_load_balancer = |service: &FieldRef<'_>| service.fields(&["spec", "type"]).text() == "LoadBalancer";
+    let is_load_balancer =
+        |service: &JsonFieldPathAndValue<'_>| service.fields(&["spec", "type"]).text() == "LoadBalancer";
     let (class, ranges) = (spec.field("loadBalancerClass"), source_ranges(service));
     if is_load_balancer(service) {
         if class.is_set() {
@@ -199,26 +212,26 @@ fn validate_load_balancer(service: &FieldRef<'_>, old: Option<&FieldRef<'_>>, er
         let all = [&ranges, &spec.field("allocateLoadBalancerNodePorts"), &class];
         errors.extend(all.into_iter().filter(|at| at.is_set()).map(|at| at.forbidden(LOAD_BALANCER_ONLY_MESSAGE)));
     }
-    let known: Vec<FieldRef<'_>> = old.map(source_ranges).into_iter().collect();
+    let known: Vec<JsonFieldPathAndValue<'_>> = old.map(source_ranges).into_iter().collect();
     let known: BTreeSet<&str> = known.iter().flat_map(cidrs).map(|(_, network)| network).collect();
     for (path, network) in cidrs(&ranges) {
-        address::validate_cidr(&FieldRef::new(path, &network.into()), &known, errors);
+        address::validate_cidr(&JsonFieldPathAndValue::new(path, &network.into()), &known, errors);
     }
 }
 
 /// Returns the field or annotation that holds the load balancer's source ranges. The path is capitalized as in
 /// Kubernetes' errors.
-fn source_ranges<'a>(service: &FieldRef<'a>) -> FieldRef<'a> {
+fn source_ranges<'a>(service: &JsonFieldPathAndValue<'a>) -> JsonFieldPathAndValue<'a> {
     let ranges = service.fields(&["spec", "loadBalancerSourceRanges"]);
     if ranges.is_empty() {
         service.fields(&["metadata", "annotations"]).key(SOURCE_RANGES_ANNOTATION)
     } else {
-        FieldRef::new("spec.LoadBalancerSourceRanges", ranges.value)
+        JsonFieldPathAndValue::new("spec.LoadBalancerSourceRanges", ranges.value)
     }
 }
 
 /// Returns the trimmed CIDRs in a list or comma-separated annotation, each with its field path.
-fn cidrs<'a>(ranges: &FieldRef<'a>) -> Vec<(String, &'a str)> {
+fn cidrs<'a>(ranges: &JsonFieldPathAndValue<'a>) -> Vec<(String, &'a str)> {
     let listed = ranges.items().map(|network| (network.path.clone(), network.text().trim()));
     let written = ranges.text().split(',').map(|network| (ranges.path.clone(), network.trim()));
     listed.chain(written.filter(|_| !ranges.text().trim().is_empty())).collect()
