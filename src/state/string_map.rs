@@ -31,7 +31,8 @@ impl CompactStringMap {
 
     /// Returns the value of `key`, if the map has it.
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.iter().find(|(known, _)| *known == key).map(|(_, value)| value)
+        let (_, value) = self.byte_entries().find(|(known, _)| *known == key.as_bytes())?;
+        std::str::from_utf8(value).ok()
     }
 
     /// Returns whether the map has an entry for `key`.
@@ -46,12 +47,18 @@ impl CompactStringMap {
 
     /// Returns the number of entries. Takes linear time.
     pub fn len(&self) -> usize {
-        self.iter().count()
+        self.byte_entries().count()
     }
 
     /// Iterates over the map's entries in key order.
     pub fn iter(&self) -> CompactStringMapIter<'_> {
         CompactStringMapIter(&self.0)
+    }
+
+    /// Iterates over the entries as bytes. This skips the UTF-8 check, which would be most of the cost of a lookup.
+    fn byte_entries(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let mut rest = self.iter();
+        std::iter::from_fn(move || rest.next_bytes())
     }
 
     /// Inserts an entry, replacing any existing value of the key.
@@ -84,14 +91,14 @@ impl CompactStringMap {
 
     /// Encodes the map as a protobuf `map<string, string>` field with the given tag.
     pub(crate) fn encode(&self, tag: u32, out: &mut impl BufMut) {
-        for (key, value) in self {
+        for (key, value) in self.byte_entries() {
             encode_key(tag, WireType::LengthDelimited, out);
             encode_varint(entry_len(key, value) as u64, out);
             for (tag, text) in [(1, key), (2, value)] {
                 if !text.is_empty() {
                     encode_key(tag, WireType::LengthDelimited, out);
                     encode_varint(text.len() as u64, out);
-                    out.put_slice(text.as_bytes());
+                    out.put_slice(text);
                 }
             }
         }
@@ -102,7 +109,7 @@ impl CompactStringMap {
             let length = entry_len(key, value);
             key_len(tag) + encoded_len_varint(length as u64) + length
         };
-        self.iter().map(entry).sum()
+        self.byte_entries().map(entry).sum()
     }
 
     /// Decodes one entry of a protobuf `map<string, string>` field and inserts it.
@@ -128,8 +135,8 @@ struct ProtoMapEntry {
     value: String,
 }
 
-fn entry_len(key: &str, value: &str) -> usize {
-    let field = |text: &str| match text.len() {
+fn entry_len(key: &[u8], value: &[u8]) -> usize {
+    let field = |text: &[u8]| match text.len() {
         0 => 0,
         length => 1 + encoded_len_varint(length as u64) + length,
     };
@@ -141,11 +148,15 @@ fn entry_len(key: &str, value: &str) -> usize {
 pub struct CompactStringMapIter<'a>(&'a [u8]);
 
 impl<'a> CompactStringMapIter<'a> {
-    fn text(&mut self) -> Option<&'a str> {
+    fn next_bytes(&mut self) -> Option<(&'a [u8], &'a [u8])> {
+        Some((self.length_prefixed()?, self.length_prefixed()?))
+    }
+
+    fn length_prefixed(&mut self) -> Option<&'a [u8]> {
         let length = usize::try_from(decode_varint(&mut self.0).ok()?).ok()?;
         let (text, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
-        std::str::from_utf8(text).ok()
+        Some(text)
     }
 }
 
@@ -153,7 +164,8 @@ impl<'a> Iterator for CompactStringMapIter<'a> {
     type Item = (&'a str, &'a str);
 
     fn next(&mut self) -> Option<Self::Item> {
-        Some((self.text()?, self.text()?))
+        let (key, value) = self.next_bytes()?;
+        Some((std::str::from_utf8(key).ok()?, std::str::from_utf8(value).ok()?))
     }
 }
 
