@@ -31,18 +31,18 @@ impl ScaleArgs {
         for (resource, name) in catalog.resolve_objects(&self.what)? {
             let path = format!("{}/scale", resource.object_path(&namespace, name));
             let label = resource.display_name(name);
-            let mut patch = json!({"spec": {"replicas": self.replicas}});
+            let mut patch = vec![json!({"op": "add", "path": "/spec", "value": {"replicas": self.replicas}})];
             if let Some(expected) = self.current_replicas {
                 let scale = read(&client, &path).await.with_context(|| format!("cannot scale {label}"))?;
                 let current = scale["spec"]["replicas"].as_u64().unwrap_or(0);
                 if current != u64::from(expected) {
                     bail!("{label} is not scaled: it has {current} replicas, not {expected}");
                 }
-                // Precondition: the object has not changed since it was read.
-                patch["metadata"] = json!({"resourceVersion": scale["metadata"]["resourceVersion"]});
+                // The precondition is on the replicas alone, so that a controller's status write does not conflict.
+                patch.insert(0, json!({"op": "test", "path": "/spec", "value": scale["spec"]}));
             }
             let path = format!("{path}?fieldManager=hactl-scale");
-            let scaled = send(&client, "PATCH", &path, "application/merge-patch+json", &patch).await;
+            let scaled = send(&client, "PATCH", &path, "application/json-patch+json", &patch.into()).await;
             scaled.with_context(|| format!("cannot scale {label}"))?;
             println!("{label} scaled");
         }
