@@ -5,7 +5,8 @@
 //!
 //! The kubectl versions run in parallel. Each runs the transcripts in turn, each in its own namespace. Commands can use
 //! `NS`, that namespace, also as a prefix for cluster-scoped names; `NODE`, a node that no other version uses; and
-//! `eventually COMMAND`, which repeats a command until it succeeds.
+//! `eventually COMMAND`, which repeats a command until it succeeds. With `>/dev/null` it only waits: neither its
+//! requests nor its output are recorded.
 
 mod normalize;
 #[path = "../support/mod.rs"]

@@ -26,7 +26,7 @@ const REPLACEMENTS: &[(&str, &str)] = &[
     (r"timeoutSeconds=\d+", "timeoutSeconds=N"),
     (r"hash=[0-9A-F]{16}", "hash=HASH"),
     (r"v1\.36\.\d+\+hactl[-.0-9a-z]*", "SERVER"),
-    (r"-[bcdfghjklmnpqrstvwxz2456789]{8,10}-[bcdfghjklmnpqrstvwxz2456789]{5}\b", "-HASH-RANDOM"),
+    (r"-[bcdfghjklmnpqrstvwxz2456789]{6,10}-[bcdfghjklmnpqrstvwxz2456789]{5}\b", "-HASH-RANDOM"),
     (r"-[bcdfghjklmnpqrstvwxz2456789]{8,10}\b", "-HASH"),
     (r"-[bcdfghjklmnpqrstvwxz2456789]{5}\b", "-RANDOM"),
     (r"\b[0-9a-f]{64}\b", "SHA256"),
@@ -81,12 +81,27 @@ pub fn requests(printed: &str) -> (String, Vec<String>) {
             continue;
         }
         let request = format!("{} /{path} {}", part("v", "verb"), part("s", "status"));
+        drop_retried_update(&mut requests, &request);
+        // Whether a poll still finds an object that is being deleted depends on timing.
+        if requests.last() == Some(&format!("GET /{path} 200")) && request == format!("GET /{path} 404") {
+            requests.pop();
+        }
         // Collapse repeated requests, because the number of polls depends on timing.
         if requests.last() != Some(&request) {
             requests.push(request);
         }
     }
     (LOG.replace_all(printed, "").into_owned(), requests)
+}
+
+/// Removes an update that ended in a conflict, and the read after it, if `next` retries that update. Whether a
+/// controller writes between kubectl's read and its update depends on timing.
+fn drop_retried_update(requests: &mut Vec<String>, next: &str) {
+    let Some((update, _)) = next.rsplit_once(' ').filter(|_| next.starts_with("PUT ")) else { return };
+    let conflict = format!("{update} 409");
+    if let Some(first_attempt) = requests.iter().position(|request| *request == conflict) {
+        requests.truncate(first_attempt);
+    }
 }
 
 /// Returns a request path without percent escapes and without the discovery timeout.
@@ -196,6 +211,17 @@ fn requests_are_found_in_the_log_of_every_release() {
     let (text, requests) = requests(printed);
     assert_eq!(text, "one\ntwo\n");
     assert_eq!(requests, ["GET /api/v1/pods?limit=500 200", "POST /api/v1/pods 201"]);
+}
+
+#[test]
+fn a_conflict_is_recorded_only_if_kubectl_gives_up() {
+    let recorded = |attempts: &[u16]| {
+        let line =
+            |verb, status| format!("I1218 03:45:03.1 1 a.go:1] {verb} https://h/scale {status} in 3 milliseconds\n");
+        requests(&attempts.iter().map(|status| line("GET", 200) + &line("PUT", *status)).collect::<String>()).1
+    };
+    assert_eq!(recorded(&[409, 409, 200]), ["GET /scale 200", "PUT /scale 200"]);
+    assert_eq!(recorded(&[409]), ["GET /scale 200", "PUT /scale 409"]);
 }
 
 #[test]
