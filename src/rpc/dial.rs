@@ -94,11 +94,11 @@ mod tests {
         let start = Instant::now();
         let attempt = move |index: usize| async move {
             if index == 1 {
-                sleep(Duration::from_secs(5)).await;
+                sleep(Duration::from_secs(60)).await;
             }
             if index == 0 && start.elapsed() > Duration::from_millis(200) { Ok(()) } else { Err(index) }
         };
         assert_eq!(first_success_with_retries(2, attempt, |_| ATTEMPT_DELAY).await, Ok((0, ())));
-        assert!(start.elapsed() < Duration::from_secs(5));
+        assert!(start.elapsed() < Duration::from_secs(60));
     }
 }

@@ -37,9 +37,16 @@ impl KubeRsTestController {
         Api::namespaced(self.client.clone(), NAMESPACE)
     }
 
-    /// Waits for the Lease, then runs the controller for as long as the Lease can be renewed.
+    /// Runs the controller whenever this instance holds the Lease, which it can lose on a loaded machine.
     async fn run(self) {
         let instance = Arc::new(self);
+        loop {
+            Self::lead(instance.clone()).await;
+        }
+    }
+
+    /// Waits for the Lease, then runs the controller for as long as the Lease can be renewed.
+    async fn lead(instance: Arc<Self>) {
         while !instance.try_acquire_lease().await {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -96,7 +103,11 @@ async fn reconcile(
             Event::Cleanup(map) => {
                 let name = Some(format!("{}-gone", map.name_any()));
                 let seen = ConfigMap { metadata: ObjectMeta { name, ..ObjectMeta::default() }, ..ConfigMap::default() };
-                maps.create(&PostParams::default(), &seen).await.map(|_| Action::await_change())
+                match maps.create(&PostParams::default(), &seen).await {
+                    // An earlier cleanup was interrupted before it removed the finalizer.
+                    Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(Action::await_change()),
+                    created => created.map(|_| Action::await_change()),
+                }
             }
         }
     })

@@ -16,6 +16,8 @@ use crate::ListenerConnectionLimits;
 
 const NAMESPACES: &str = "/api/v1/namespaces?resourceVersion=0";
 const OWN_NODE: &str = "/api/v1/nodes/node-1";
+/// A time limit that a test can wait for, and that a well-behaved client meets even on a loaded machine.
+const SHORT_LIMIT: Duration = Duration::from_secs(5);
 
 impl RunningTestMaster {
     /// Issues an administrator certificate for the given user name.
@@ -163,8 +165,7 @@ async fn a_flood_of_one_user_leaves_others_and_nodes_served() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unread_response_closes_its_connection() {
-    let limits =
-        ListenerConnectionLimits { stall_timeout: Duration::from_millis(300), ..ListenerConnectionLimits::default() };
+    let limits = ListenerConnectionLimits { stall_timeout: SHORT_LIMIT, ..ListenerConnectionLimits::default() };
     let one = start_first_master_with(|config| config.port_limits = limits).await;
     one.wait_for_leader().await;
     let admin = one.administrator("admin");
@@ -201,7 +202,7 @@ async fn connections_and_watches_end_when_their_certificate_expires() {
     one.wait_for_leader().await;
     let mut lasting = one.client(&one.administrator("lasting")).await;
     let mut watches = Vec::new();
-    let brief = one.administrator_for("brief", Duration::from_secs(5));
+    let brief = one.administrator_for("brief", Duration::from_secs(15));
     let mut short = one.client(&brief).await;
     for client in [&mut short, &mut lasting] {
         let watch = client.until("/api/v1/namespaces?watch=1", StatusCode::OK).await;
@@ -222,9 +223,9 @@ async fn connections_and_watches_end_when_their_certificate_expires() {
 async fn connections_that_do_nothing_are_closed() {
     let limits = ListenerConnectionLimits {
         connections_per_address: 3,
-        handshake_timeout: Duration::from_millis(300),
-        header_timeout: Duration::from_millis(300),
-        idle_timeout: Duration::from_millis(300),
+        handshake_timeout: SHORT_LIMIT,
+        header_timeout: SHORT_LIMIT,
+        idle_timeout: SHORT_LIMIT,
         ..ListenerConnectionLimits::default()
     };
     let one = start_first_master_with(|config| config.port_limits = limits).await;

@@ -23,6 +23,7 @@ fn typical_manifests_run() {
     assert_eq!(kubectl.get("pod/counter", READY), "False", "its gate is closed");
     let open = r#"{"status":{"conditions":[{"type":"example.com/open","status":"True"}]}}"#;
     kubectl.run("patch pod counter --subresource=status -p", &[open]);
+    kubectl.wait_for_output("exec counter -- cat /optional/greeting", "welcome");
     assert_eq!(kubectl.sh("counter", "cat /optional/greeting"), "welcome");
     kubectl.run("delete configmap guestbook", &[]);
     eventually("the optional volume is emptied", || {

@@ -65,7 +65,10 @@ fn containers_start_and_stop_in_the_order_that_the_pod_spec_requires() {
     let local = LocalTestCluster::up_with_long_grace(1, 1);
     let pods = LifecycleTestPods(&local);
 
-    let side = json!({"restartPolicy": "Always", "startupProbe": {"exec": {"command": ["test", "-e", "/log/up"]}, "periodSeconds": 1}});
+    // The probe fails until the test creates the file, and must not restart the sidecar meanwhile.
+    let startup_probe = json!({"exec": {"command": ["test", "-e", "/log/up"]},
+        "periodSeconds": 1, "timeoutSeconds": 30, "failureThreshold": 1000});
+    let side = json!({"restartPolicy": "Always", "startupProbe": startup_probe});
     let hooks =
         json!({"postStart": exec("echo hook begins >> /log/order"), "preStop": exec("echo hook ends >> /log/order")});
     pods.create(
@@ -90,7 +93,10 @@ fn containers_start_and_stop_in_the_order_that_the_pod_spec_requires() {
     pods.wait_for_columns("whole", "0/3 Init:1/3");
     std::fs::write(local.dir().join("whole/up"), "").expect("written");
     pods.wait_for_columns("whole", "3/3 Running");
-    let mut order = pods.order("whole");
+    let mut order = eventually("every container has logged its start", || {
+        let order = pods.order("whole");
+        if order.len() >= 6 { Ok(order) } else { Err(order.join(", ")) }
+    });
     // The hook runs concurrently with its container's main process.
     order[3..5].sort();
     assert_eq!(order, ["first", "side begins", "second", "hook begins", "web begins", "last begins"]);
@@ -129,6 +135,9 @@ fn containers_start_and_stop_in_the_order_that_the_pod_spec_requires() {
         let status = pods.field("late", ".status.phase") + &pods.field("late", ".status.reason");
         if status == "FailedDeadlineExceeded" { Ok(()) } else { Err(status) }
     });
-    let described = local.kubectl(&["describe", "pod", "crashing"]);
-    assert!(described.contains("Back-off restarting failed container first in pod crashing_default("), "{described}");
+    eventually("an Event reports the back-off", || {
+        let described = local.kubectl(&["describe", "pod", "crashing"]);
+        let expected = "Back-off restarting failed container first in pod crashing_default(";
+        if described.contains(expected) { Ok(()) } else { Err(described) }
+    });
 }

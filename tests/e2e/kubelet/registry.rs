@@ -117,12 +117,12 @@ fn private_images_require_credentials_even_when_cached() {
     wait_for_pull_error(&local, "anonymous", "no basic auth credentials");
     wait_for_pull_error(&local, "mistaken", "unauthorized");
     wait_for_pull_error(&local, "early", "no basic auth credentials");
-    let events = eventually("the missing Secret is named", || {
+    eventually("the missing Secret and the failed pull are reported", || {
         let events = local.kubectl(&["events", "--for", "pod/early"]);
         let named = "Unable to retrieve some image pull secrets (later); attempting to pull the image may not succeed.";
-        if events.contains(named) { Ok(events) } else { Err(events) }
+        let expected = [named, "Failed to pull image", "Error: ErrImagePull"];
+        if expected.iter().all(|part| events.contains(part)) { Ok(()) } else { Err(events) }
     });
-    assert!(events.contains("Failed to pull image") && events.contains("Error: ErrImagePull"), "{events}");
 
     // Once the Secret exists, the pull succeeds without further action.
     secret(&local, "later", &host, "swordfish");

@@ -67,6 +67,7 @@ pub fn the_ingress_yields_its_ports_and_returns(PodNetworkTestFixture { lab, rou
     {
         start_pod(lab, name, spec, container);
         is_served_by("version 2");
+        lab.kubectl.wait_for(&format!("pod/{name}"), "{.status.phase}", "Running");
         assert_eq!(lab.kubectl.get(&format!("pod/{name}"), "{.status.containerStatuses[*].restartCount}"), "0");
         assert!(http_get(router.connect("192.0.2.10:80"), "trio.example").expect("served").contains("version 1"));
         lab.kubectl.run(&format!("delete pod {name}"), &[]);

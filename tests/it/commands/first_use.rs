@@ -2,7 +2,7 @@
 
 use http::{Request, StatusCode};
 
-use crate::support::{LocalTestCluster, text};
+use crate::support::{LocalTestCluster, eventually, text};
 
 #[test]
 fn basic_commands_print_accurate_messages() {
@@ -76,10 +76,12 @@ async fn without_a_quorum_every_error_names_the_cause_and_the_next_step() {
     for master in ["master-1", "master-2"] {
         local.ok(&["local", "kill", master]);
     }
-    let shown = local.hactl(&["cluster", "status"]);
+    let shown = eventually("the last master notices that there is no leader", || {
+        let shown = local.hactl(&["cluster", "status"]);
+        if text(&shown.stdout).contains("There is no leader.") { Ok(shown) } else { Err(format!("{shown:?}")) }
+    });
     assert_eq!(shown.status.code(), Some(1), "{shown:?}");
     let reported = text(&shown.stdout);
-    assert!(reported.contains("There is no leader."), "{reported}");
     assert!(reported.contains("1 of 3 masters responds: without a majority"), "{reported}");
     assert!(reported.contains("docs/disasters.md"), "{reported}");
     let peer = format!("127.0.0.1:{}", local.plan()["masters"][0]["peer"]);

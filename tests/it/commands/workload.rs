@@ -221,9 +221,14 @@ fn a_deployment_is_created_updated_and_rolled_back_without_kubectl() {
     ] {
         assert!(page.contains(part), "{part}: {page}");
     }
-    let pod = ok("get pods -l app=web -o name").lines().next().expect("a pod").to_owned();
-    let page = ok(&format!("describe {pod}"));
-    assert!(page.contains("\nWaits:\n") && page.contains("of deployment.apps/web"), "{page}");
+    // The restart may still be replacing pods.
+    eventually("a pod's description says why it waits", || {
+        let pods = ok("get pods -l app=web -o name");
+        let output = local.hactl(&["describe", pods.lines().next().ok_or("there is no pod")?]);
+        let page = text(&output.stdout);
+        let is_explained = page.contains("\nWaits:\n") && page.contains("of deployment.apps/web");
+        if output.status.success() && is_explained { Ok(()) } else { Err(page + &text(&output.stderr)) }
+    });
     assert_eq!(ok("top pods"), "", "nothing runs");
     assert!(ok("completion bash").contains("_hactl"));
 }

@@ -38,7 +38,9 @@ fn the_leader_saves_and_keeps_the_newest() {
         names => Err(format!("{names:?}")),
     });
     assert!(names(&directory).contains(&"photos.snapshot".to_owned()));
-    let newest = directory.join(own().last().expect("one"));
+    // Each snapshot is pruned after two seconds, so verify a copy.
+    let newest = local.dir().join("newest.snapshot");
+    eventually("the newest is copied", || std::fs::copy(directory.join(own().pop().unwrap_or_default()), &newest));
     let key = local.dir().join("recovery.key");
     local.ok(&[
         "cluster",

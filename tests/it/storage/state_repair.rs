@@ -38,12 +38,12 @@ async fn a_lost_state_is_fetched_from_the_other_masters() {
     let local = LocalTestCluster::up_with(3, 0, &["--raft-log-entries", "100"]);
     let victim = local.masters().into_iter().find(|name| *name != local.leader()).expect("a follower");
     write(&local, &victim, 0..150).await;
-    local.ok(&["local", "kill", &victim]);
     let data_dir = local.dir().join(&victim);
     eventually("its log is cut", || match std::fs::read_dir(data_dir.join("snapshots")).map(Iterator::count) {
         Ok(count) if count > 0 => Ok(()),
         other => Err(format!("{other:?}")),
     });
+    local.ok(&["local", "kill", &victim]);
     std::fs::write(current_state_db(&data_dir).join("CURRENT"), "no such file").expect("damage");
     std::fs::remove_dir_all(data_dir.join("snapshots")).expect("remove");
     write(&local, "local", 150..160).await;

@@ -273,8 +273,10 @@ async fn a_restarted_kubelet_adopts_and_a_rebooted_one_starts_from_disk() {
     let dir = tempfile::tempdir().expect("a directory");
     let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
     let never = json!({ "restartPolicy": "Never", "containers": [{ "name": "web", "image": "hactl.local/sample:1" }] });
-    node.assign(true, &[("pods", &pod("a", sample())), ("pods", &pod("b", never))]).await;
+    // Start the pods in turn, because waiting for one pod discards the statuses of the other.
+    node.assign(true, &[("pods", &pod("a", sample()))]).await;
     node.ready("a").await;
+    node.assign(false, &[("pods", &pod("b", never))]).await;
     let running = node.status("b", "b running", |s| s["phase"] == "Running").await;
     let id = running["containerStatuses"][0]["containerID"]
         .as_str()
@@ -360,7 +362,7 @@ async fn pod_lifecycle_works_on_docker() {
             "containers": [
                 { "name": "web", "image": "hactl.local/sample:1",
                   "readinessProbe": { "httpGet": { "path": "/healthz", "port": 8080 }, "periodSeconds": 1 },
-                  "livenessProbe": { "tcpSocket": { "port": 8080 }, "periodSeconds": 1 },
+                  "livenessProbe": { "tcpSocket": { "port": 8080 }, "periodSeconds": 1, "failureThreshold": 30 },
                   "volumeMounts": [{ "name": "conf", "mountPath": "/conf" }, { "name": "keys", "mountPath": "/keys" },
                                    { "name": "data", "mountPath": "/data" }] },
                 { "name": "side", "image": "hactl.local/sample:2", "env": [{ "name": "PORT", "value": "9090" }],
