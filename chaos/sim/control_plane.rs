@@ -167,6 +167,7 @@ impl SimControlPlane {
             settings: settings.clone(),
             streams: Arc::new(SimApiServerDependencyStub),
             usages: Arc::new(()),
+            aggregation: Arc::new(()),
             tokens: None,
             audit: None,
             health: Arc::new(SimApiServerDependencyStub),
@@ -181,6 +182,7 @@ impl SimControlPlane {
         let settings = watch::Sender::new(settings);
         let leader = LeaderContext {
             usages: Arc::new(()),
+            aggregation: Arc::new(()),
             replica: replica.clone(),
             settings: settings.subscribe(),
             heartbeats: heartbeats.clone(),

@@ -20,6 +20,7 @@ const RUNS: &[&str] = &[
     "--seed 819 --duration 20s --pace 1",
     "--seed 15 --duration 20s --pace 1",
     "--seed 1 --duration 10s --pace 1 --nodes 0 --faults full-disk",
+    "--seed 2 --duration 6s --pace 1 --nodes 0 --faults upgrade",
     "--seed 2 --duration 40s --pace 2 --faults restart-kubelet,kubelet,cut-node,isolate-node,kill-leader",
     "--seed 1 --duration 20s --pace 1 --nodes 0",
     "--seed 1 --duration 10s --pace 1 --nodes 1 --masters 5",

@@ -11,6 +11,7 @@ use serde_json::Value;
 use state::State;
 use tokio_util::sync::CancellationToken;
 
+use crate::aggregation::transport::AggregatedApiTransport;
 use crate::filters::limits::ApiServerLimits;
 use crate::metrics_api::usage::ResourceUsageSource;
 use crate::streams::pod_stream::{KubeletStreamError, PodStream, PodStreamRequest};
@@ -29,6 +30,8 @@ pub struct Config {
     pub settings: Arc<control::ControllerAndAdmissionConfig>,
     /// Opens streams to kubelets for logs, exec, attach and port forwarding.
     pub streams: Arc<dyn KubeletStreamOpener>,
+    /// Sends requests to aggregated API servers.
+    pub aggregation: Arc<dyn AggregatedApiTransport>,
     /// Provides the current resource usage of nodes and pods for `metrics.k8s.io`.
     pub usages: Arc<dyn ResourceUsageSource>,
     /// Signs and verifies ServiceAccount tokens. `None` disables token authentication.

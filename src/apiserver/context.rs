@@ -17,9 +17,12 @@ use serde_json::Value;
 use state::Record;
 use tokio::time::Instant;
 
+use crate::aggregation::documents::RemoteDocumentCache;
 use crate::config::Config;
 use crate::connection::ClientConnectionHandle;
 use crate::discovery::catalog::{ApiDiscoveryCatalog, ApiDiscoveryCatalogCache};
+use crate::discovery::groups::remote_version_cache;
+use crate::discovery::openapi::OpenApiDocuments;
 use crate::filters::audit::AuditAnnotations;
 use crate::filters::limits::InflightLimiter;
 use crate::filters::rate_limit::{KeyedRateLimiter, NODE_EVENT_RATE, NODE_WRITE_RATE};
@@ -38,6 +41,12 @@ pub struct ApiServer {
     /// The dependencies and settings that the API server was started with.
     pub config: Config,
     catalogs: ApiDiscoveryCatalogCache,
+    /// The parts of the OpenAPI documents that have been requested.
+    pub openapi: OpenApiDocuments,
+    /// The resources of each aggregated API server, serialized for aggregated discovery.
+    pub remote_discovery: RemoteDocumentCache<String>,
+    /// Limits the requests of each user to each aggregated API server.
+    pub proxied_requests: crate::filters::limits::ConcurrencyPermitPool,
     /// Recently encoded watch events of large objects, shared by all watches.
     pub watch_event_cache: EncodedWatchEventCache,
     /// Enforces the limits on concurrent requests.
@@ -61,9 +70,9 @@ pub struct RequestContext {
     pub server: Arc<ApiServer>,
     /// The kinds that were served when the request arrived.
     pub kinds: Arc<ServedKindSet>,
-    /// The requested kind, in its storage version.
+    /// The requested kind: a built-in kind in its storage version, or a custom kind in the requested version.
     pub kind: Arc<Kind>,
-    /// The requested API version, or `None` if it is the storage version.
+    /// The requested API version of a built-in kind, or `None` if it is the version of `kind`.
     pub served_version: Option<&'static NonStorageApiVersion>,
     /// The verb, namespace, name and subresource of the request.
     pub resource: ResourceRequestInfo,
@@ -90,7 +99,10 @@ impl ApiServer {
     /// Creates an API server from its dependencies and settings.
     pub fn new(config: Config) -> Self {
         Self {
-            catalogs: ApiDiscoveryCatalogCache::new(format!("{} {}", config.version, config.commit)),
+            catalogs: ApiDiscoveryCatalogCache::default(),
+            openapi: OpenApiDocuments::new(format!("{} {}", config.version, config.commit), config.aggregation.clone()),
+            remote_discovery: remote_version_cache(),
+            proxied_requests: crate::aggregation::proxy::permit_pool(),
             watch_event_cache: EncodedWatchEventCache::default(),
             limiter: InflightLimiter::new(&config.limits),
             workers: Arc::default(),
@@ -112,6 +124,17 @@ impl ApiServer {
     /// Returns the kinds, routes and discovery documents that are served in the current local state.
     pub fn catalog(&self) -> Arc<ApiDiscoveryCatalog> {
         self.catalogs.get(self.config.settings.kind_registry.kinds(&self.config.replica.local_state()))
+    }
+
+    /// Like [`Self::catalog`], but first catches up with the leader, so that the result includes every
+    /// CustomResourceDefinition that was written before the call.
+    ///
+    /// # Errors
+    /// 503 if this master has no leader, or the error of the linearizable read.
+    pub async fn caught_up_catalog(&self) -> Result<Arc<ApiDiscoveryCatalog>> {
+        self.check_serving()?;
+        self.config.replica.read().await?;
+        Ok(self.catalog())
     }
 
     /// Checks that a user has a permission.
@@ -175,6 +198,11 @@ impl RequestContext {
                 None => shutdown.cancelled().await,
             }
         })
+    }
+
+    /// Returns the requested custom resource, or `None` if the kind is built in.
+    pub fn custom_resource(&self) -> Option<&Arc<objects::CustomResource>> {
+        self.kinds.custom_resource(&self.kind.group, &self.kind.plural)
     }
 
     /// Returns the replicated store.

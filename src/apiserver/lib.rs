@@ -9,6 +9,7 @@
 //!
 //! ```text
 //! request ─ route ─ authn ─ authorize ─┬─ path: health, discovery, OpenAPI
+//!                                      ├─ aggregation: proxy to the server of an APIService
 //!                                      ├─ reviews: access reviews and token reviews
 //!                                      └─ verbs ─┬─ get, list, watch: copy the stored bytes
 //!                                                ├─ exec, attach, portforward: upgrade the connection (streams)
@@ -17,6 +18,7 @@
 //!
 //! **Invariant:** verbs are generic over the kind registry; there is no handler per kind.
 
+mod aggregation;
 pub mod codec;
 mod config;
 mod connection;
@@ -37,6 +39,7 @@ mod workers;
 
 use std::sync::Arc;
 
+pub use aggregation::transport::{AggregatedApiTransport, ProxiedClientRequest, get_aggregated, read_response};
 pub use config::{
     AuditBackend, Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamOpener, MasterHealthCheckProvider,
     PodLogOptions, PodLogStream, ServiceAccountJwtSignerVerifier,
@@ -54,6 +57,7 @@ pub use streams::pod_stream::{
     KubeletStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, PodStreamRequest,
     ProxyRequestAttributes, RemoteCommandStdio,
 };
+pub use streams::pod_stream_io;
 
 /// Builds the router that serves the whole API. A request with neither the `UserIdentity` extension nor a bearer token
 /// is anonymous.

@@ -7,15 +7,17 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
+use control::aggregation::RemoteApiService;
 use control::auth::authorizer::{self, AuthorizationAttributes, UserIdentity};
 use futures::FutureExt;
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use objects::ServedKindSet;
 use tokio::time::Instant;
 
+use crate::aggregation::proxy;
 use crate::connection::ClientConnectionHandle;
 use crate::context::{ApiServer, RequestContext, authorization_attributes};
-use crate::discovery::catalog::{ApiDiscoveryCatalog, ApiGroupVersionBackend};
+use crate::discovery::catalog::ApiDiscoveryCatalog;
 use crate::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent};
 use crate::filters::limits::{hold_until_sent, user_limit_key};
 use crate::filters::request_metrics::{RequestMetricLabels, record_panic};
@@ -27,7 +29,7 @@ use crate::request::route::{RequestInfo, ResourceRequestInfo};
 use crate::response::status::{Result, StatusError};
 use crate::response::warnings::ApiWarningRecorder;
 use crate::workers::LargeRequestWorkerHandle;
-use crate::{health, reviews, verbs};
+use crate::{discovery, health, reviews, verbs};
 
 /// An authorized request for a resource, before its API group and version are resolved.
 struct AuthorizedRequest<'a> {
@@ -121,12 +123,16 @@ impl ApiServer {
         let user = self.impersonate(user, request.headers())?;
         audit_context.impersonated_user = Some(user.clone()).filter(|user| *user != audit_context.user);
         self.authorize(route, query, &user, audit_context)?;
+        let work = LargeRequestWorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
         let response = match route {
             RequestInfo::NonResource { path, .. } => {
-                self.handle_non_resource(catalog, request.method(), path, query, request.headers())?
+                let own = self.handle_non_resource(request.method(), path, query);
+                match own {
+                    Some(response) => response?,
+                    None => Box::pin(discovery::handler::serve(self, &user, query, &work, request)).await?,
+                }
             }
             RequestInfo::Resource(resource) => {
-                let work = LargeRequestWorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
                 let authorized = AuthorizedRequest {
                     resource,
                     query,
@@ -173,32 +179,19 @@ impl ApiServer {
         Ok(requested.user())
     }
 
-    fn handle_non_resource(
-        &self,
-        catalog: &ApiDiscoveryCatalog,
-        method: &Method,
-        path: &str,
-        query: &QueryParams,
-        headers: &HeaderMap,
-    ) -> Result<Response> {
+    /// Serves health and OpenID paths and rejects unknown ones. Returns `None` for a request for discovery or OpenAPI.
+    fn handle_non_resource(&self, method: &Method, path: &str, query: &QueryParams) -> Option<Result<Response>> {
         if let Some(response) = health::serve(self, path, query) {
-            return Ok(response);
+            return Some(Ok(response));
         }
         let served = match path.trim_end_matches('/') {
             "/api" | "/apis" | authn::OPENID_CONFIGURATION_PATH | authn::JWKS_PATH => true,
             path => path.starts_with("/apis/") || path.starts_with("/api/") || path.starts_with("/openapi/"),
         };
         if served && method != Method::GET && method != Method::HEAD {
-            return Err(StatusError::method_not_allowed());
+            return Some(Err(StatusError::method_not_allowed()));
         }
-        if let Some(response) = authn::serve_openid_discovery(self, path) {
-            return response;
-        }
-        catalog
-            .discovery
-            .serve(path, headers)
-            .or_else(|| catalog.openapi.serve(path, query, headers))
-            .unwrap_or_else(|| Err(StatusError::no_such_path()))
+        authn::serve_openid_discovery(self, path).or_else(|| (!served).then(|| Err(StatusError::no_such_path())))
     }
 
     async fn handle_resource(
@@ -208,12 +201,31 @@ impl ApiServer {
         request: Request<Body>,
     ) -> Result<Response> {
         let (resource, query) = (authorized.resource, authorized.query);
-        match catalog.backend(&resource.group, &resource.version).ok_or_else(StatusError::no_such_path)? {
-            ApiGroupVersionBackend::Stored => self.handle_stored(&catalog.kinds, authorized, request).await,
-            ApiGroupVersionBackend::Local(VirtualMetricsApiGroup::ResourceMetrics) => {
+        let (group, version) = (resource.group.as_str(), resource.version.as_str());
+        if !objects::kinds::is_builtin_group(group) {
+            let api = RemoteApiService::find(&self.config.replica.local_state(), group, version);
+            if let Some(api) = api {
+                return Box::pin(proxy::forward(self, &api, &authorized.user, authorized.token_expiry, request)).await;
+            }
+            if !resource.proxy_path.is_empty() {
+                return Err(StatusError::no_such_path());
+            }
+        }
+        let is_replaced = || RemoteApiService::for_metrics_group(&self.config.replica.local_state(), group).is_some();
+        match VirtualMetricsApiGroup::find(group, version) {
+            None if !verbs::custom_resources::needs_catch_up(&catalog.kinds, resource, query) => {
+                self.handle_stored(&catalog.kinds, authorized, request).await
+            }
+            // Another master may have just acknowledged a change of the resource's definition.
+            None => {
+                let catalog = self.caught_up_catalog().await?;
+                self.handle_stored(&catalog.kinds, authorized, request).await
+            }
+            Some(_) if is_replaced() => Err(StatusError::no_such_path()),
+            Some(VirtualMetricsApiGroup::ResourceMetrics) => {
                 resource_metrics::serve(self, resource, query, request.headers()).await
             }
-            ApiGroupVersionBackend::Local(VirtualMetricsApiGroup::Traffic(group)) => {
+            Some(VirtualMetricsApiGroup::Traffic(group)) => {
                 traffic_metrics::serve(self, group, resource, query, request.headers()).await
             }
         }

@@ -27,9 +27,13 @@ use crate::response::status::{Result, StatusError};
 
 /// Maximum input size that is processed on the async thread, in bytes. Larger work runs on the worker pool.
 pub const MAX_INLINE_BYTES: usize = 32 << 10;
+/// The cost of compiling the schemas of a CustomResourceDefinition, as bytes of input.
+pub const SCHEMA_COMPILE_BYTES: usize = 4 * MAX_INLINE_BYTES;
 /// Maximum total input of one user's large requests in progress, in bytes. Parsed JSON takes up to 50 times the size of
 /// its text.
 pub const MAX_USER_BYTES: usize = 4 << 20;
+/// The least that a call of a conversion webhook is charged, in bytes. A user thus has at most 16 per resource.
+const MIN_CONVERSION_BYTES: usize = MAX_USER_BYTES / 16;
 /// Maximum total input of all large requests in progress, in bytes.
 const MAX_TOTAL_BYTES: usize = 4 * MAX_USER_BYTES;
 /// The pool has one worker per CPU core, but at least `MIN_WORKERS` and at most `MAX_WORKERS`.
@@ -53,16 +57,18 @@ pub struct LargeRequestWorkerPool {
 struct LargeRequestWorkerCapacity {
     workers: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
+    conversion_bytes: Arc<Semaphore>,
 }
 
 impl LargeRequestWorkerCapacity {
     fn new(workers: usize, bytes: usize) -> Self {
-        Self { workers: Arc::new(Semaphore::new(workers)), bytes: Arc::new(Semaphore::new(bytes)) }
+        let semaphore = |permits| Arc::new(Semaphore::new(permits));
+        Self { workers: semaphore(workers), bytes: semaphore(bytes), conversion_bytes: semaphore(bytes) }
     }
 }
 
 /// A permit for part of one user's worker capacity and of the total capacity, released on drop.
-struct LargeRequestWorkerPermit {
+pub struct LargeRequestWorkerPermit {
     _permits: [Option<OwnedSemaphorePermit>; 2],
     _user: Arc<LargeRequestWorkerCapacity>,
 }
@@ -176,6 +182,44 @@ impl LargeRequestWorkerHandle {
         }
         let _worker = self.worker().await;
         off_thread(step)
+    }
+
+    /// Like [`Self::run`], for a step that waits in between, such as for a webhook. It holds no worker while it waits.
+    pub async fn run_future<T>(&self, bytes: usize, step: impl Future<Output = T>) -> T {
+        if bytes <= MAX_INLINE_BYTES { step.await } else { self.run_on_pool(step).await }
+    }
+
+    /// Reserves memory for `bytes` of objects of one custom resource that wait for its conversion webhook, until the
+    /// result is dropped. The budget is apart from that of large requests, so that a slow webhook does not delay them.
+    ///
+    /// # Errors
+    /// 429 when earlier conversions do not free enough capacity within [`QUEUE_TIMEOUT`].
+    pub async fn reserve_conversion(&self, resource: &str, bytes: usize) -> Result<LargeRequestWorkerPermit> {
+        let (share, bytes) = (format!("{resource} {}", self.0.user), bytes.clamp(MIN_CONVERSION_BYTES, MAX_USER_BYTES));
+        let permit = self.0.pool.acquire(&share, |capacity| &capacity.conversion_bytes, bytes as u32);
+        tokio::time::timeout(QUEUE_TIMEOUT, permit)
+            .await
+            .map_err(|_| StatusError::too_many_requests("too many conversions are in progress, please try again later"))
+    }
+
+    /// Runs a part of the request whose cost does not follow from its size, such as the expressions of admission
+    /// policies, on the pool. It occupies a worker only while it computes.
+    pub async fn run_on_pool<T>(&self, part: impl Future<Output = T>) -> T {
+        let mut part = std::pin::pin!(part);
+        loop {
+            // A large request is on a worker already, and would wait for itself.
+            if self.is_large() {
+                return part.await;
+            }
+            let worker = self.worker().await;
+            let polled = std::future::poll_fn(|cx| Poll::Ready(off_thread(|| part.as_mut().poll(cx)))).await;
+            drop(worker);
+            if let Poll::Ready(output) = polled {
+                return output;
+            }
+            // The part has registered this task's waker.
+            suspend(false).await;
+        }
     }
 
     fn is_large(&self) -> bool {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::ReconcileContext;
+use control::admission::AdmittedCommandsAndRejections;
 use control::cloud::boot::{self, JoinTokenAllowedMachines};
 use control::cloud::journal::{self, CloudResourcePhase, CloudResourceStateEntry};
 use control::cloud::masters::{self, ObservedMasterHealth};
@@ -32,6 +33,8 @@ const RESYNC_INTERVAL_MS: i64 = 5_000;
 const MEMBERS_POLL_INTERVAL_MS: i64 = 2_000;
 const MAX_CONCURRENT_EFFECTS: usize = 16;
 const MAX_CONCURRENT_PROPOSALS: usize = 64;
+/// Maximum number of writes that wait for admission webhooks. Further ones are planned again later.
+const MAX_DEFERRED_WRITES: usize = 256;
 /// Maximum number of possibly deleted instances that one list request looks up by ID.
 const MAX_INSTANCE_LOOKUPS: usize = 20;
 /// Delay before the next drift check, in milliseconds per API request that the last check made. Completed effects are
@@ -74,6 +77,30 @@ enum CloudControllerTaskResult {
     Effect(String, Box<CloudResourceStateEntry>, Result<CloudAssignedAttributes>),
 }
 
+async fn admit(
+    intents: Vec<PreAdmissionWriteBatch>,
+    state: Arc<State>,
+    mut cx: ReconcileContext,
+) -> AdmittedCommandsAndRejections {
+    admission::admit_all(intents, "cloud-controller", &state, &mut cx).await
+}
+
+/// Proposes admitted writes with a term and a time in Unix milliseconds, and returns whether all intents were applied.
+async fn propose_admitted(
+    replica: &ReplicatedStoreHandle,
+    (term, time_ms): (Term, i64),
+    admitted: AdmittedCommandsAndRejections,
+) -> bool {
+    for rejection in &admitted.rejections {
+        tracing::info!(%rejection, "admission rejected a write of the cloud controller; will retry");
+    }
+    let proposals = futures::stream::iter(admitted.commands)
+        .map(|command| replica.propose_as_leader(term, Command { time_ms, system: true, ..command }));
+    let outcomes: Vec<_> = proposals.buffered(MAX_CONCURRENT_PROPOSALS).collect().await;
+    admitted.rejections.is_empty()
+        && outcomes.iter().all(|outcome| outcome.as_ref().is_ok_and(|outcome| outcome.rejection.is_none()))
+}
+
 #[derive(Clone, Copy, Default)]
 struct CloudApiRetryBackoff {
     failures: u32,
@@ -101,6 +128,10 @@ pub struct CloudController {
     calls: Arc<CloudApiClient>,
     observed: ObservedCloudState,
     tasks: JoinSet<(CloudControllerTaskKey, CloudControllerTaskResult)>,
+    /// The writes that wait for an admission webhook. Each returns whether it was applied.
+    deferred_writes: JoinSet<bool>,
+    /// The first object of each deferred write.
+    deferred_keys: BTreeMap<state::Key, tokio::task::AbortHandle>,
     running: BTreeSet<CloudControllerTaskKey>,
     backoffs: BTreeMap<CloudControllerTaskKey, CloudApiRetryBackoff>,
     /// Backoff for all cloud requests, after throttling or an authentication failure.
@@ -153,6 +184,8 @@ impl CloudController {
             calls,
             observed,
             tasks: JoinSet::new(),
+            deferred_writes: JoinSet::new(),
+            deferred_keys: BTreeMap::new(),
             running: BTreeSet::new(),
             backoffs: BTreeMap::new(),
             global_backoff: CloudApiRetryBackoff::default(),
@@ -210,7 +243,8 @@ impl CloudController {
         }
         self.observed.ca_pin = self.host.join_token("").pin;
         for reconcile in RECONCILERS {
-            self.propose(reconcile(&self.replica.local_state(), &self.observed, &mut self.host.context())).await;
+            let intents = reconcile(&self.replica.local_state(), &self.observed, &mut self.host.context());
+            self.propose_or_defer(intents).await;
             tokio::task::yield_now().await;
         }
         let state = self.replica.local_state();
@@ -229,18 +263,40 @@ impl CloudController {
     /// Admits and proposes the intents, and returns whether all were applied. A rejected or lost write is planned again
     /// later.
     async fn propose(&self, intents: Vec<PreAdmissionWriteBatch>) -> bool {
-        let (state, mut cx) = (self.replica.local_state(), self.host.context());
-        let admitted = admission::admit_all(intents, "cloud-controller", &state, &mut cx).await;
-        drop(state);
-        for rejection in &admitted.rejections {
-            tracing::info!(%rejection, "admission rejected a write of the cloud controller; will retry");
+        let admitted = admit(intents, self.replica.local_state(), self.host.context()).await;
+        propose_admitted(&self.replica, (self.term, self.host.context().now_ms()), admitted).await
+    }
+
+    /// Like [`Self::propose`], but leaves an intent that waits for an admission webhook to a task of its own. Until
+    /// that ends, further intents for the same object are dropped.
+    async fn propose_or_defer(&mut self, intents: Vec<PreAdmissionWriteBatch>) {
+        while let Some(ended) = self.deferred_writes.try_join_next() {
+            if let Err(error) = ended {
+                tracing::error!(%error, "a write of the cloud controller panicked; will retry");
+            }
         }
-        let (term, time_ms) = (self.term, cx.now_ms());
-        let proposals = futures::stream::iter(admitted.commands)
-            .map(|command| self.replica.propose_as_leader(term, Command { time_ms, system: true, ..command }));
-        let outcomes: Vec<_> = proposals.buffered(MAX_CONCURRENT_PROPOSALS).collect().await;
-        admitted.rejections.is_empty()
-            && outcomes.iter().all(|outcome| outcome.as_ref().is_ok_and(|outcome| outcome.rejection.is_none()))
+        self.deferred_keys.retain(|_, task| !task.is_finished());
+        let (state, mut cx, mut ready) =
+            (self.replica.local_state(), self.host.context(), AdmittedCommandsAndRejections::default());
+        let stamp = (self.term, cx.now_ms());
+        for intent in intents {
+            let key = intent.keys().next().cloned().unwrap_or_default();
+            if self.deferred_keys.contains_key(&key) {
+                continue;
+            }
+            let context = ReconcileContext { seed: cx.next_random(), ..cx.clone() };
+            let mut admitting = Box::pin(admit(vec![intent], state.clone(), context));
+            if let Some(admitted) = admission::poll_once(&mut admitting) {
+                ready.commands.extend(admitted.commands);
+                ready.rejections.extend(admitted.rejections);
+            } else if self.deferred_keys.len() < MAX_DEFERRED_WRITES {
+                let replica = self.replica.clone();
+                let write = async move { propose_admitted(&replica, stamp, admitting.await).await };
+                self.deferred_keys.insert(key, self.deferred_writes.spawn(write));
+            }
+        }
+        drop(state);
+        propose_admitted(&self.replica, stamp, ready).await;
     }
 
     fn can_start(&self, task: &CloudControllerTaskKey, now_ms: i64) -> bool {

@@ -9,13 +9,14 @@ use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use objects::quota;
 use objects::typed::JsonConvertibleApiType;
+use objects::{ServedKindSet, crd};
 use state::{Key, ObjectChangeEvent, QuotaLimits, Record, Revision, State, namespace_quota};
 
 use crate::controllers::core::garbage_collector;
 use crate::eviction;
 use crate::object::header::PodHeader;
 use crate::object::{query, record};
-use crate::registry::KindRegistry;
+use crate::registry::{self, KindRegistry};
 
 /// A violation of one cluster invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,12 +41,14 @@ const ALWAYS: &[InvariantCheck<State>] = &[
     ("an allocation has one holder", one_holder_per_allocation),
     ("a record's revisions are in range", revisions_in_bounds),
     ("an object's namespace exists", namespaces_exist),
+    ("a custom object's definition exists and lists its version as stored", custom_objects_are_defined),
 ];
 
 /// Invariants that hold once all controllers have converged.
 const QUIESCENT: &[InvariantCheck<State>] = &[
     ("a bound pod's node exists", nodes_exist),
     ("a dependent has a living owner", owners_exist),
+    ("a CustomResourceDefinition is established unless another holds one of its names", definitions_are_established),
     ("a ReplicaSet has its pods", replicas_reached),
     ("a Deployment runs its template", deployments_complete),
     ("a ResourceQuota reports its usage", quota_status_is_current),
@@ -77,9 +80,9 @@ pub fn check_event(event: &ObjectChangeEvent) -> Vec<InvariantViolation> {
     run_checks(CHANGES, event)
 }
 
-/// Checks that no change after revision `since` exceeded a ResourceQuota of its namespace. The range must not contain
-/// changes made before the state version that enforces quotas. Reports nothing if the history has been compacted past
-/// `since`.
+/// Checks that no change after revision `since` exceeded a ResourceQuota of its namespace, or created an object of a
+/// terminating CustomResourceDefinition. The range must not contain changes made before the state version that enforces
+/// quotas. Reports nothing if the history has been compacted past `since`.
 pub fn check_history(state: &State, since: Revision) -> Vec<InvariantViolation> {
     let events: Vec<&Arc<ObjectChangeEvent>> = state.events_after(since).into_iter().flatten().collect();
     let bounds = |record: &Arc<Record>| QuotaLimits::from_header(&record.header).is_some();
@@ -90,7 +93,28 @@ pub fn check_history(state: &State, since: Revision) -> Vec<InvariantViolation> 
     let namespaces: BTreeSet<&str> =
         events.iter().filter(|event| concerned(event)).map(|event| event.key.namespace.as_str()).collect();
     let broken = namespaces.into_iter().flat_map(|namespace| quota_violations(state, namespace, &events));
-    broken.map(|details| InvariantViolation { invariant: "no quota is ever exceeded", details }).collect()
+    let broken = broken.map(|details| InvariantViolation { invariant: "no quota is ever exceeded", details });
+    broken.chain(events.iter().filter_map(|event| created_without_definition(state, event))).collect()
+}
+
+fn is_custom(key: &Key) -> bool {
+    let Key { group, resource, .. } = key;
+    group.contains('.') && !objects::is_internal_group(group) && !ServedKindSet::builtin().is_builtin(group, resource)
+}
+
+fn definition_of(key: &Key) -> Key {
+    registry::definition_key(&format!("{}.{}", key.resource, key.group))
+}
+
+fn created_without_definition(state: &State, event: &ObjectChangeEvent) -> Option<InvariantViolation> {
+    if event.old.is_some() || !is_custom(&event.key) {
+        return None;
+    }
+    let definition = state.get_at(&definition_of(&event.key), event.revision).ok()?;
+    definition.is_none_or(|definition| definition.header.deletion_ms != 0).then(|| InvariantViolation {
+        invariant: "a custom object is created only while its definition is active",
+        details: format!("{} at revision {}", event.key, event.revision),
+    })
 }
 
 /// Rewinds the namespace to before the events and replays them, recomputing quota usage object by object.
@@ -239,6 +263,34 @@ fn namespaces_exist(state: &State) -> Vec<String> {
         .collect()
 }
 
+fn custom_objects_are_defined(state: &State) -> Vec<String> {
+    let mut stored_versions = BTreeMap::new();
+    let mut found = Vec::new();
+    for (key, object) in state.iter().filter(|(key, _)| is_custom(key)) {
+        let versions = stored_versions.entry((&key.group, &key.resource)).or_insert_with(|| {
+            let definition =
+                state.get(&definition_of(key)).and_then(|record| registry::parse_definition(record, None).ok());
+            definition.map(|definition| definition.stored_versions).unwrap_or_default()
+        });
+        let api_version = record::parse(object)["apiVersion"].take();
+        if !versions.iter().any(|version| api_version == format!("{}/{version}", key.group)) {
+            found.push(format!("{key} is stored as {api_version}, not in one of {versions:?}"));
+        }
+    }
+    found
+}
+
+fn definitions_are_established(state: &State) -> Vec<String> {
+    let is_outdated = |record: &Record| {
+        let old = record::parse(record);
+        let mut new = old.clone();
+        registry::definition_status::update(&mut new, Some(&old), state, jiff::Timestamp::UNIX_EPOCH);
+        !objects::meta::semantic_eq(&new["status"], &old["status"])
+    };
+    let definitions = state.list(crd::RESOURCE.0, crd::RESOURCE.1, None);
+    definitions.filter(|(_, record)| is_outdated(record)).map(|(key, _)| key.to_string()).collect()
+}
+
 fn nodes_exist(state: &State) -> Vec<String> {
     state
         .list("", "pods", None)
@@ -252,7 +304,7 @@ fn owners_exist(state: &State) -> Vec<String> {
     query::all_objects(state)
         .filter(|(_, object)| object.header.deletion_ms == 0 && !object.header.owners.is_empty())
         .filter(|(_, object)| object.header.owners.iter().all(|owner| state.by_uid(&owner.uid).is_none()))
-        .filter(|(key, object)| !garbage_collector::has_unknown_owner(&kinds, key, object))
+        .filter(|(key, object)| !garbage_collector::has_unknown_owner(state, &kinds, key, object))
         .map(|(key, _)| key.to_string())
         .collect()
 }

@@ -29,8 +29,10 @@ use crate::object::write;
 pub use crate::object::write::PreAdmissionWriteBatch;
 
 pub mod admission;
+pub mod aggregation;
 pub mod auth;
 pub mod autoscaler;
+pub mod backend;
 pub mod budget;
 pub mod cloud;
 pub mod controllers;
@@ -88,8 +90,12 @@ pub struct ControllerAndAdmissionConfig {
     pub encryptor: Option<Arc<dyn object::encryption::SecretEncryptor>>,
     /// Signs the client certificates of users; `None` in tests and simulations without users.
     pub certificate_signer: Option<Arc<dyn auth::csr::ClientCertificateSigner>>,
-    /// The admission webhooks that every write passes; `None` if there are none.
-    pub webhooks: Option<Arc<dyn admission::AdmissionWebhooks>>,
+    /// The compiled admission webhooks and policies, shared by all copies of these settings.
+    pub dynamic_admission: Arc<admission::dynamic::DynamicAdmission>,
+    /// Limits and observes the calls of admission webhooks; `None` in tests and simulations.
+    pub webhook_monitor: Option<Arc<dyn admission::dynamic::AdmissionWebhookMonitor>>,
+    /// Calls admission and conversion webhooks; `None` in tests and simulations that have none.
+    pub webhook_client: Option<Arc<dyn backend::WebhookClient>>,
     /// The source of the served kinds, shared by all copies of these settings.
     pub kind_registry: Arc<registry::KindRegistry>,
 }
@@ -110,9 +116,20 @@ impl Default for ControllerAndAdmissionConfig {
             mount_tokens: false,
             encryptor: None,
             certificate_signer: None,
-            webhooks: None,
+            dynamic_admission: Arc::default(),
+            webhook_monitor: None,
+            webhook_client: None,
             kind_registry: Arc::default(),
         }
+    }
+}
+
+impl ControllerAndAdmissionConfig {
+    /// Returns a copy with which writes skip admission webhooks and policies. It is for the writes on which a node's
+    /// session or the recovery of a cluster depends.
+    #[must_use]
+    pub fn without_dynamic_admission(&self) -> Self {
+        Self { dynamic_admission: Arc::new(admission::dynamic::DynamicAdmission::disabled()), ..self.clone() }
     }
 }
 

@@ -53,6 +53,8 @@ pub struct MasterContext {
     pub incarnation: u64,
     /// The last failure of automatic snapshots, shown by `cluster status`.
     pub snapshot_failure: MasterBackgroundTaskProblem,
+    /// The call limits and the health of admission webhooks.
+    pub webhooks: Arc<crate::server::webhook_monitor::AdmissionWebhookTracker>,
     /// The main runtime, for long-running work. Calls on the peer port arrive on the Raft runtime, whose single thread
     /// must never block.
     pub runtime: tokio::runtime::Handle,

@@ -17,6 +17,7 @@
 //! **Invariant:** the caller's identity comes from a verified certificate before any handler sees the request. A name
 //! inside a request never overrides it.
 
+mod aggregation;
 mod config;
 mod context;
 mod error;

@@ -21,6 +21,7 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
 use crate::Error;
+use crate::aggregation::client::{BackendHttpsClient, MasterWebhookClient};
 use crate::config::{Config, MasterBootstrapFile};
 use crate::context::MasterContext;
 use crate::grpc::bench::BenchGrpcService;
@@ -92,7 +93,11 @@ pub(crate) async fn run_with(
     let trust = MasterCertificateManager::load(dir, config.clone(), now().as_second())?;
     config.settings.root_ca_pem = trust.bundles().client;
     config.settings.mount_tokens = true;
+    let webhooks = Arc::new(crate::server::webhook_monitor::AdmissionWebhookTracker::default());
+    config.settings.webhook_monitor = Some(webhooks.clone());
     config.settings.certificate_signer = Some(trust.clone());
+    let webhook_client = Arc::new(MasterWebhookClient::new(tokio::runtime::Handle::current()));
+    config.settings.webhook_client = Some(webhook_client.clone());
     let audit = config.audit.clone().map(audit::FileAuditLog::start).transpose()?;
 
     let prometheus = metrics::install();
@@ -152,6 +157,11 @@ pub(crate) async fn run_with(
 
     let replica = consensus.replica();
     keys.attach_replica(replica.clone());
+    // The first use of the kind registry parses all CustomResourceDefinitions, which must not stall an async thread.
+    let (kind_registry, restored) = (config.settings.kind_registry.clone(), replica.local_state());
+    if let Err(error) = tokio::task::spawn_blocking(move || drop(kind_registry.kinds(&restored))).await {
+        tracing::error!(%error, "failed to load the CustomResourceDefinitions");
+    }
     let heartbeats = NodeHeartbeats::default();
     let seeds = Arc::new(control::ReconcileRandomSeedGenerator::new(rand::random()));
     member_addresses.set(raft_members(&consensus));
@@ -206,6 +216,7 @@ pub(crate) async fn run_with(
         hash_mismatch: Default::default(),
         incarnation: rand::random(),
         snapshot_failure: Default::default(),
+        webhooks,
         runtime: tokio::runtime::Handle::current(),
     });
 
@@ -218,13 +229,17 @@ pub(crate) async fn run_with(
     });
     let relay =
         Arc::new(GrpcCrossMasterStreamRelay { member_id: config.member_id, peers, addresses: member_addresses });
+    let streams = Arc::new(LocalOrRelayedStreamDialer { sessions, relay });
+    let backends = Arc::new(BackendHttpsClient::new(replica.clone(), streams.clone(), shared.keys.clone()));
+    webhook_client.attach(&backends);
     let health: Arc<dyn MasterHealthCheckProvider> = Arc::new(MasterLivezReadyzChecks { shared: shared.clone() });
     let signer =
         Arc::new(MasterServiceAccountSigner { replica: replica.clone(), keys: shared.keys.clone(), now: now.clone() });
     let http = apiserver::service(apiserver::Config {
         replica: replica.clone(),
         settings: Arc::new(ControllerAndAdmissionConfig::clone(&config.settings)),
-        streams: Arc::new(LocalOrRelayedStreamDialer { sessions, relay }),
+        streams,
+        aggregation: backends.clone(),
         usages: usages.clone(),
         tokens: Some(signer.clone()),
         audit: audit.clone().map(|log| log as Arc<dyn apiserver::AuditBackend>),
@@ -273,7 +288,9 @@ pub(crate) async fn run_with(
         seeds,
         store_limits: config.store_limits,
         usages,
+        aggregation: backends,
     };
+    let leader_tasks = crate::leader::all_tasks(&shared, signer, leader.clone());
     tasks.spawn(essential(&panicked, leader.run(stop.clone())));
     config.store_limits.export_metrics();
     config.port_limits.export_metrics();
@@ -290,7 +307,7 @@ pub(crate) async fn run_with(
         );
     }
     tasks.spawn(essential(&panicked, trust.run(now, stop.clone())));
-    for task in crate::leader::all_tasks(&shared, signer) {
+    for task in leader_tasks {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task.run(shared.replica.clone())));
     }
     if let Some(handle) = prometheus {

@@ -12,6 +12,8 @@
 //! **Invariant:** every function is a pure function of its arguments; no clock, no randomness, no hash order.
 
 pub mod apply;
+pub mod cel;
+pub mod crd;
 mod error;
 pub mod extreme;
 mod field_ref;
@@ -35,4 +37,7 @@ pub use kinds::{
     Kind, NonPersistedApiKind, NonStorageApiVersion, RequestingUser, SubresourceDiscoveryInfo, TableColumn,
     UpdateTargetSubresource,
 };
-pub use registry::{KindNameConflict, ServedKindSet};
+pub use registry::{
+    CustomResource, ServedKindSet, example_definition, is_internal_group, kind_name_allocation,
+    resource_name_allocation,
+};

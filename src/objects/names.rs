@@ -12,6 +12,9 @@ const MAX_ANNOTATIONS_BYTES: usize = 256 * 1024;
 const SUBDOMAIN_MESSAGE: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
 const WILDCARD_MESSAGE: &str = "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of lower case alphanumeric characters, '-' or '.' and end with an alphanumeric character (e.g. '*.example.com', regex used for validation is '\\*\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
 const LABEL_MESSAGE: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
+const DNS_1035_MESSAGE: &str = "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with \
+     an alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for \
+     validation is '[a-z]([-a-z0-9]*[a-z0-9])?')";
 const QUALIFIED_NAME_MESSAGE: &str = "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyName',  or 'my.name',  or '123-abc', regex used for validation is '([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]')";
 const LABEL_VALUE_MESSAGE: &str = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
 const CONFIG_KEY_MESSAGE: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')";
@@ -73,6 +76,24 @@ pub fn label(text: &str) -> Vec<String> {
         messages.push(if dotted { "must not contain dots" } else { LABEL_MESSAGE }.to_owned());
     }
     messages
+}
+
+/// Validates a DNS-1035 label, which starts with a letter. It is the format of resource names and API versions.
+pub fn dns1035_label(text: &str) -> Vec<String> {
+    let mut messages = Vec::new();
+    if text.len() > MAX_LABEL_BYTES {
+        messages.push(too_long(MAX_LABEL_BYTES));
+    }
+    if !is_label(text) || !text.starts_with(|c: char| c.is_ascii_lowercase()) {
+        messages.push(DNS_1035_MESSAGE.to_owned());
+    }
+    messages
+}
+
+/// Validates the name of a kind, a DNS-1035 label in mixed case. Returns one message for all problems.
+pub fn kind(text: &str) -> Option<String> {
+    let messages = dns1035_label(&text.to_lowercase());
+    (!messages.is_empty()).then(|| format!("may have mixed case, but should otherwise match: {}", messages.join(",")))
 }
 
 /// Validates a label or annotation key of the form `[prefix/]name`.

@@ -51,6 +51,26 @@ fn malformed(message: impl Into<String>) -> PatchError {
 /// Returns a [`PatchError`] and leaves the document unchanged if the patch is malformed, exceeds a limit or does not
 /// apply.
 pub fn json_patch(doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
+    match conditional_json_patch(doc, patch)? {
+        JsonPatchOutcome::Applied => Ok(()),
+        JsonPatchOutcome::TestFailed(reason) => Err(PatchError::Failed(reason)),
+    }
+}
+
+/// The result of a JSON Patch whose `test` operations are conditions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JsonPatchOutcome {
+    /// All operations were applied.
+    Applied,
+    /// A `test` operation failed for this reason, and the document is unchanged.
+    TestFailed(String),
+}
+
+/// Applies a JSON Patch like [`json_patch()`], but a failed `test` operation is not an error.
+///
+/// # Errors
+/// Fails if the patch is malformed, exceeds a limit or does not apply for another reason.
+pub fn conditional_json_patch(doc: &mut Value, patch: &Value) -> Result<JsonPatchOutcome, PatchError> {
     let Value::Array(operations) = patch else { return Err(malformed("a JSON patch must be an array of operations")) };
     if operations.len() > MAX_OPERATIONS {
         return Err(PatchError::TooMany(operations.len()));
@@ -98,11 +118,16 @@ pub fn json_patch(doc: &mut Value, patch: &Value) -> Result<(), PatchError> {
         {
             continue;
         }
-        json_patch::patch_unsafe(&mut changed, std::slice::from_ref(operation))
-            .map_err(|e| PatchError::Failed(e.to_string()))?;
+        if let Err(error) = json_patch::patch_unsafe(&mut changed, std::slice::from_ref(operation)) {
+            let has_parent = operation.path().parent().is_none_or(|parent| changed.pointer(parent.as_str()).is_some());
+            return match operation {
+                PatchOperation::Test(_) if has_parent => Ok(JsonPatchOutcome::TestFailed(error.to_string())),
+                _ => Err(PatchError::Failed(error.to_string())),
+            };
+        }
     }
     *doc = changed;
-    Ok(())
+    Ok(JsonPatchOutcome::Applied)
 }
 
 /// Applies a merge patch (RFC 7386).

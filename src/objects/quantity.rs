@@ -78,6 +78,11 @@ impl Quantity {
         div_up(self.nano, NANO)
     }
 
+    /// Returns the floating-point number that is nearest to the quantity.
+    pub fn to_f64(&self) -> f64 {
+        self.nano as f64 / NANO as f64
+    }
+
     /// Creates a decimal quantity from thousandths of a unit.
     pub fn from_milli(milli: i128) -> Self {
         Self { nano: milli.saturating_mul(MILLI).clamp(-MAX_NANOS, MAX_NANOS), format: QuantityFormat::Decimal }

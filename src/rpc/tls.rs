@@ -378,6 +378,105 @@ pub fn pod_client() -> Result<Arc<ClientConfig>, PkiError> {
     any_server(&[&rustls::version::TLS13, &rustls::version::TLS12], HTTP1)
 }
 
+/// The certificates that verify a webhook or an aggregated API server.
+#[derive(Debug)]
+pub enum BackendTrust {
+    /// Every certificate is accepted, as with `insecureSkipTLSVerify`.
+    Any,
+    /// The server's certificate must be one of these, or be signed by one of them.
+    Certificates(Vec<CertificateDer<'static>>),
+}
+
+impl BackendTrust {
+    /// Reads a `caBundle`, skipping what is malformed. Returns `None` if it holds no certificate.
+    pub fn from_pem(bundle: &[u8]) -> Option<Self> {
+        let certificates: Vec<_> = CertificateDer::pem_slice_iter(bundle).filter_map(Result::ok).collect();
+        (!certificates.is_empty()).then_some(Self::Certificates(certificates))
+    }
+
+    /// Reads the root certificates of this machine. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the machine has none.
+    pub fn system() -> Result<Self, PkiError> {
+        match rustls_native_certs::load_native_certs().certs {
+            none if none.is_empty() => Err(PkiError::malformed("the root certificates of this machine", "none found")),
+            certificates => Ok(Self::Certificates(certificates)),
+        }
+    }
+}
+
+/// Returns a TLS client configuration for HTTP/1.1 to a webhook or an aggregated API server, which presents
+/// `credential` if there is one.
+///
+/// # Errors
+/// Fails if no trusted certificate can be parsed, or the credential is malformed.
+pub fn backend_client(
+    trust: BackendTrust,
+    credential: Option<&CertifiedKeyPem>,
+) -> Result<Arc<ClientConfig>, PkiError> {
+    let mut config = Arc::unwrap_or_clone(pod_client()?);
+    if let BackendTrust::Certificates(trusted) = trust {
+        let mut store = RootCertStore::empty();
+        store.add_parsable_certificates(trusted.iter().cloned());
+        let chains = rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider()).build();
+        let chains = chains.map_err(|cause| PkiError::malformed("the caBundle", cause))?;
+        config.dangerous().set_certificate_verifier(Arc::new(CaBundleVerifier { trusted, chains }));
+    }
+    if let Some(credential) = credential {
+        config.client_auth_cert_resolver = Arc::new(ReloadableCertificate::new(credential, "front-proxy")?);
+    }
+    Ok(Arc::new(config))
+}
+
+/// Verifies a server like Go does: a certificate that is itself in the bundle needs no chain, and may be a CA.
+#[derive(Debug)]
+struct CaBundleVerifier {
+    trusted: Vec<CertificateDer<'static>>,
+    chains: Arc<rustls::client::WebPkiServerVerifier>,
+}
+
+impl ServerCertVerifier for CaBundleVerifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        let is_trusted = self.trusted.iter().any(|trusted| trusted[..] == leaf[..]);
+        if is_trusted && inspect::validity(leaf).is_some_and(|validity| validity.is_valid_at(seconds)) {
+            rustls::client::verify_server_name(&rustls::server::ParsedCertificate::try_from(leaf)?, name)?;
+            return Ok(ServerCertVerified::assertion());
+        }
+        self.chains.verify_server_cert(leaf, intermediates, name, ocsp, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chains.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.chains.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chains.supported_verify_schemes()
+    }
+}
+
 fn any_server(
     versions: &[&'static rustls::SupportedProtocolVersion],
     protocol: &[u8],

@@ -7,7 +7,9 @@ use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
 use crate::key::{BorrowedObjectKey, RefCountedObjectKey};
-use crate::{Key, ObjectChangeEvent, PutObjectOp, Record, State, StoredObjectIndexedMetadata, hash, visits};
+use crate::{
+    Key, ObjectChangeEvent, PutObjectOp, Record, State, StoredObjectIndexedMetadata, WatchTopic, hash, visits,
+};
 
 /// Bytes charged per object or event in addition to its content, for keys, pointers and index entries.
 const OVERHEAD_BYTES: u64 = 256;
@@ -29,12 +31,8 @@ impl State {
         if !key.namespace.is_empty() && old_bytes != new_bytes {
             self.resize_namespace(&key.namespace, old_bytes, new_bytes);
         }
-        if let Some(record) = old {
-            self.hash = self.hash.wrapping_sub(hash::record_hash(key, record));
-        }
-        if let Some(record) = new {
-            self.hash = self.hash.wrapping_add(hash::record_hash(key, record));
-        }
+        let hash_of = |record: Option<&Record>| record.map_or(0, |record| hash::record_hash(key, record));
+        self.add_to_hashes(key, hash_of(new).wrapping_sub(hash_of(old)));
         let (old, new) = (old.map(|record| &record.header), new.map(|record| &record.header));
         if !key.namespace.is_empty() {
             if old.is_some() != new.is_some() {
@@ -44,6 +42,17 @@ impl State {
         }
         update_unique_index(&mut self.allocations, key, allocations(old), allocations(new));
         self.update_index(key, old, new);
+    }
+
+    fn add_to_hashes(&mut self, key: &Key, difference: u128) {
+        self.hash = self.hash.wrapping_add(difference);
+        let resource = WatchTopic::resource(&key.group, &key.resource);
+        match self.resource_hashes.get_mut(&resource) {
+            Some(sum) if sum.wrapping_add(difference) == 0 => drop(self.resource_hashes.remove(&resource)),
+            Some(sum) => *sum = sum.wrapping_add(difference),
+            None if difference == 0 => {}
+            None => drop(self.resource_hashes.insert(resource, difference)),
+        }
     }
 
     /// Updates only the secondary index entries that differ. Most changes affect only status and touch no entry.

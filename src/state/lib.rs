@@ -56,4 +56,5 @@ pub type Revision = u64;
 /// - 4: namespace quota limits.
 /// - 5: no change in this crate; pods get ServiceAccount tokens.
 /// - 6: no change in this crate; fencing leases are opt-in and kubelets announce restarts.
-pub const VERSION: u32 = 6;
+/// - 7: no change in this crate; CustomResourceDefinitions, admission webhooks and policies, and APIServices.
+pub const VERSION: u32 = 7;

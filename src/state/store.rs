@@ -62,6 +62,8 @@ pub struct State {
     pub(crate) namespace_object_counts: OrdMap<Arc<str>, u64>,
     /// Total object size in each non-empty namespace, in bytes. Derived from the objects and never stored.
     pub(crate) namespace_bytes: OrdMap<Arc<str>, u64>,
+    /// The hash of each resource's objects, for the resources that have any. Derived and never stored.
+    pub(crate) resource_hashes: OrdMap<WatchTopic, u128>,
     pub(crate) quota_usage: QuotaUsageTotals,
     pub(crate) quotas: QuotasByNamespace,
     pub(crate) outcomes: OutcomeTable,
@@ -88,6 +90,7 @@ impl Default for State {
             allocations: OrdMap::new(),
             namespace_object_counts: OrdMap::new(),
             namespace_bytes: OrdMap::new(),
+            resource_hashes: OrdMap::new(),
             quota_usage: QuotaUsageTotals::new(),
             quotas: QuotasByNamespace::new(),
             outcomes: OrdMap::new(),
@@ -139,6 +142,13 @@ impl State {
     /// Returns the hash of all current objects, which is equal on all members at the same revision.
     pub fn hash(&self) -> u128 {
         self.hash
+    }
+
+    /// Returns the hash of one resource's current objects without visiting them; 0 if there are none. Two states have
+    /// the same objects of the resource if the hashes are equal, so it is the key for caching what is derived from
+    /// them.
+    pub fn resource_hash(&self, group: &str, resource: &str) -> u128 {
+        self.resource_hashes.get(&WatchTopic::resource(group, resource)).copied().unwrap_or(0)
     }
 
     /// Returns the total size of all current objects, in bytes.

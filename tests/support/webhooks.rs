@@ -3,16 +3,40 @@
 use std::sync::Arc;
 use std::task::Poll;
 
+use base64::Engine;
+use bytes::Bytes;
 use control::ControllerAndAdmissionConfig;
-use control::admission::{
-    AdmissionError, AdmissionOperation, AdmissionRequest, AdmissionWebhookPhase, AdmissionWebhooks,
-};
-use objects::{Kind, meta};
-use serde_json::Value;
-use state::State;
+use control::backend::{BackendError, WebhookAddress, WebhookClient, WebhookRequest};
+use control::object::record;
+use objects::kinds::builtin::{MUTATING_WEBHOOK_CONFIGURATION, VALIDATING_WEBHOOK_CONFIGURATION};
+use objects::meta;
+use serde_json::{Value, json};
+use state::{Command, StoreTransactionOp};
 
-/// Webhooks for pods. The mutating one writes the user's name into the annotation `seen` of a new pod, and into the
-/// `status.message` of an updated one. The validating one denies a pod that contains the text `forbidden`.
+const MUTATING_URL: &str = "https://example.com/mutate";
+
+/// Returns the command that stores the two configurations `pods` for [`FakePodAdmissionWebhooks`].
+pub fn configurations() -> Command {
+    let kinds = [
+        (&*MUTATING_WEBHOOK_CONFIGURATION, MUTATING_URL),
+        (&*VALIDATING_WEBHOOK_CONFIGURATION, "https://example.com/validate"),
+    ];
+    let puts = kinds.map(|(kind, url)| {
+        let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["*"], "resources": ["pods/*"]});
+        let webhook = json!({
+            "name": "pods.example.com", "clientConfig": {"url": url}, "rules": [rule],
+            "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        });
+        let mut configuration = json!({"metadata": {"name": "pods", "uid": url}, "webhooks": [webhook]});
+        kind.default(&mut configuration);
+        StoreTransactionOp::put(record::put(kind, &configuration).expect("a record"))
+    });
+    Command { ops: puts.into(), ..Command::default() }
+}
+
+/// Webhooks for pods. The mutating one writes the user's name into the annotation `seen` of a new pod or Binding, and
+/// into the `status.message` of an updated pod. The validating one denies a request that contains the text `forbidden`.
+/// Neither responds to a request that contains the text `hanging`.
 #[derive(Debug)]
 pub struct FakePodAdmissionWebhooks {
     /// Whether each call waits once, like a call over the network.
@@ -20,38 +44,41 @@ pub struct FakePodAdmissionWebhooks {
 }
 
 impl FakePodAdmissionWebhooks {
-    /// Returns default settings with these webhooks.
+    /// Returns default settings that call these webhooks.
     pub fn settings(self) -> ControllerAndAdmissionConfig {
-        ControllerAndAdmissionConfig { webhooks: Some(Arc::new(self)), ..ControllerAndAdmissionConfig::default() }
+        ControllerAndAdmissionConfig { webhook_client: Some(Arc::new(self)), ..ControllerAndAdmissionConfig::default() }
     }
 }
 
 #[async_trait::async_trait]
-impl AdmissionWebhooks for FakePodAdmissionWebhooks {
-    fn matches(&self, kind: &Kind, _: &str, _: AdmissionOperation, _: &State) -> bool {
-        kind.plural == "pods"
-    }
-
-    async fn call(
-        &self,
-        phase: AdmissionWebhookPhase,
-        request: &AdmissionRequest<'_>,
-        _: &State,
-    ) -> Result<Option<Value>, AdmissionError> {
+impl WebhookClient for FakePodAdmissionWebhooks {
+    async fn post(&self, call: WebhookRequest<'_>) -> Result<Bytes, BackendError> {
         let mut waits = self.waits;
         std::future::poll_fn(|context| {
             context.waker().wake_by_ref();
             if std::mem::take(&mut waits) { Poll::Pending } else { Poll::Ready(()) }
         })
         .await;
-        let mut pod = request.object.clone();
-        if phase == AdmissionWebhookPhase::Validating {
-            let is_denied = pod.to_string().contains("forbidden");
-            return if is_denied { Err(AdmissionError::Forbidden("denied by the webhook".into())) } else { Ok(None) };
+        let text = String::from_utf8_lossy(&call.body).into_owned();
+        if text.contains("hanging") {
+            return std::future::pending().await;
         }
-        let path: &[&str] =
-            if request.old.is_some() { &["status", "message"] } else { &["metadata", "annotations", "seen"] };
-        meta::set(&mut pod, path, request.user.name.as_str().into());
-        Ok(Some(pod))
+        let mut review: Value = serde_json::from_str(&text).expect("an AdmissionReview");
+        let mut request = review["request"].take();
+        let mut response = json!({"uid": request["uid"], "allowed": true});
+        if call.config.address != WebhookAddress::Url(MUTATING_URL.into()) {
+            response["allowed"] = (!text.contains("forbidden")).into();
+            response["status"] = json!({"code": 403, "reason": "Forbidden", "message": "not this pod"});
+        } else if request["object"]["metadata"].is_object() {
+            let is_update = request["operation"] == "UPDATE";
+            let path: &[&str] = if is_update { &["status", "message"] } else { &["metadata", "annotations", "seen"] };
+            let mut object = request["object"].take();
+            meta::set(&mut object, path, request["userInfo"]["username"].take());
+            let patch = json!([{"op": "add", "path": format!("/{}", path[0]), "value": object[path[0]]}]);
+            response["patch"] = base64::engine::general_purpose::STANDARD.encode(patch.to_string()).into();
+            response["patchType"] = "JSONPatch".into();
+        }
+        review["response"] = response;
+        Ok(review.to_string().into())
     }
 }

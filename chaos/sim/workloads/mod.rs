@@ -2,6 +2,7 @@
 //! and add an entry to `ALL`.
 
 pub mod configs;
+mod custom_resources;
 mod deployments;
 mod hoard;
 mod quotas;
@@ -66,6 +67,11 @@ pub const ALL: &[SimClientWorkload] = &[
         name: "quotas",
         about: "clients request more than a ResourceQuota allows, through any master's API server, while it is changed",
         run: |world, random| Box::pin(quotas::run(world, random)),
+    },
+    SimClientWorkload {
+        name: "custom-resources",
+        about: "CustomResourceDefinitions with clashing names are created, changed and deleted while their objects are",
+        run: |world, random| Box::pin(custom_resources::run(world, random)),
     },
 ];
 

@@ -1,52 +1,48 @@
 //! API discovery, in the aggregated format (v2, v2beta1) and the legacy format, generated from the list of served
 //! resources.
 //!
-//! The `Accept` header selects the format, and clients recognize it by the Content-Type of the response. All documents
-//! are serialized once per kind registry and served with an `ETag`.
+//! The `Accept` header selects the format, and clients recognize it by the Content-Type of the response. The resources
+//! of a version are serialized once per kind registry, and the lists of groups are joined from them for each request.
+//!
+//! **Invariant:** an aggregated API server that is unavailable only marks its own version as `Stale`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, OnceLock};
 
 use axum::body::Body;
 use axum::response::Response;
-use bytes::Bytes;
+use control::aggregation::{RemoteApiService, local_priorities};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use objects::ServedKindSet;
+use objects::crd::compare_versions;
+use objects::{ServedKindSet, meta};
 use serde_json::{Value, json};
 
+use crate::aggregation::documents::RemoteDocumentCache;
 use crate::discovery::served::{self, DiscoveryApiResource};
 use crate::metrics_api::local_api::VirtualMetricsApiGroup;
 use crate::response::status::{Result, StatusError};
 
+const JSON: &str = "application/json";
+/// The group and version priority of the built-in metrics APIs, as metrics-server registers them.
+const COMPUTED_PRIORITIES: (i64, i64) = (100, 100);
 const AGGREGATED_V2_MEDIA_TYPE: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const AGGREGATED_V2BETA1_MEDIA_TYPE: &str = "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList";
 
-/// A serialized discovery document with its `ETag` and media type.
-struct DiscoveryDocument {
-    body: Bytes,
-    etag: HeaderValue,
-    media_type: &'static str,
-}
-
-impl DiscoveryDocument {
-    fn new(value: &Value, media: &'static str) -> Self {
-        let body = Bytes::from(value.to_string());
-        Self { etag: etag(&body), body, media_type: media }
+fn respond(body: String, media_type: &'static str, headers: &HeaderMap) -> Response {
+    let tag = etag(body.as_bytes());
+    let is_cached = headers.get(header::IF_NONE_MATCH).is_some_and(|given| *given == tag);
+    let mut response = Response::new(if is_cached { Body::empty() } else { Body::from(body) });
+    if is_cached {
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
     }
-
-    fn respond(&self, headers: &HeaderMap) -> Response {
-        let same = headers.get(header::IF_NONE_MATCH).is_some_and(|tag| *tag == self.etag);
-        let mut response = Response::new(if same { Body::empty() } else { Body::from(self.body.clone()) });
-        if same {
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
-        }
-        let out = response.headers_mut();
-        out.insert(header::ETAG, self.etag.clone());
-        out.insert(header::VARY, HeaderValue::from_static("Accept"));
-        out.insert(header::CACHE_CONTROL, HeaderValue::from_static("public"));
-        out.insert(header::CONTENT_TYPE, HeaderValue::from_static(self.media_type));
-        response
-    }
+    let out = response.headers_mut();
+    out.insert(header::ETAG, tag);
+    out.insert(header::VARY, HeaderValue::from_static("Accept"));
+    out.insert(header::CACHE_CONTROL, HeaderValue::from_static("public"));
+    out.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+    response
 }
 
 /// Computes a strong `ETag` for a body. All masters of the same version compute the same value.
@@ -61,104 +57,167 @@ pub fn hash(body: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// All discovery documents by path: the legacy documents, and the aggregated documents of `/api` and `/apis`.
-pub struct DiscoveryDocuments {
-    legacy: BTreeMap<String, DiscoveryDocument>,
-    aggregated: BTreeMap<(&'static str, &'static str), DiscoveryDocument>,
+/// The discovery documents of the API versions that this server serves itself. They are built on first use.
+pub struct LocalDiscovery {
+    kinds: Arc<ServedKindSet>,
+    /// The documents by API group and version.
+    versions: OnceLock<BTreeMap<(String, String), LocalVersionDiscovery>>,
 }
 
-/// An API group and its versions, with the preferred version first.
-struct DiscoveryGroup<'a> {
+/// The serialized discovery documents of one API version.
+struct LocalVersionDiscovery {
+    /// The `APIResourceList`.
+    legacy: String,
+    /// The `APIVersionDiscovery`.
+    aggregated: String,
+    /// Whether this is a built-in metrics API, which an installed server replaces in all versions.
+    is_computed: bool,
+}
+
+/// One version in the list of API groups.
+struct DiscoveredVersion<'a> {
     name: &'a str,
-    versions: Vec<&'a str>,
+    /// The priority of the group, and that of the version within it.
+    priorities: (i64, i64),
+    /// The serialized `APIVersionDiscovery`, or `None` if the version's resources are unknown.
+    aggregated: Option<&'a str>,
 }
 
-fn collect_groups<'a>(served: &[DiscoveryApiResource<'a>]) -> Vec<DiscoveryGroup<'a>> {
-    let mut groups: Vec<DiscoveryGroup<'a>> = Vec::new();
-    for &DiscoveryApiResource { group, version, .. } in served {
-        match groups.iter_mut().find(|known| known.name == group) {
-            None => groups.push(DiscoveryGroup { name: group, versions: vec![version] }),
-            Some(known) if !known.versions.contains(&version) => known.versions.push(version),
-            Some(_) => {}
-        }
+/// An API group with its versions, of which the first is preferred.
+type DiscoveredGroup<'a> = (&'a str, Vec<DiscoveredVersion<'a>>);
+
+/// Returns a cache of the serialized `APIVersionDiscovery` of each aggregated API server.
+pub fn remote_version_cache() -> RemoteDocumentCache<String> {
+    RemoteDocumentCache::new(RemoteApiService::path, |api, list| {
+        Some(from_resource_list(api, &serde_json::from_slice(list).ok()?)?.to_string())
+    })
+}
+
+/// Returns whether the client prefers aggregated discovery, which lists the resources of aggregated API servers.
+pub fn wants_aggregated(headers: &HeaderMap) -> bool {
+    accepted_formats(headers).first().is_some_and(Option::is_some)
+}
+
+impl LocalDiscovery {
+    /// Creates the discovery of the given kinds and of the metrics APIs.
+    pub fn new(kinds: Arc<ServedKindSet>) -> Self {
+        Self { kinds, versions: OnceLock::new() }
     }
-    groups
-}
 
-impl DiscoveryDocuments {
-    /// Builds the discovery documents for the given kinds and for the metrics APIs.
-    pub fn new(kinds: &ServedKindSet) -> Self {
-        let served = served::all(kinds);
-        let all = collect_groups(&served);
-        let (core, groups): (Vec<_>, Vec<_>) = all.iter().partition(|group| group.name.is_empty());
-        let mut legacy = BTreeMap::new();
-        let mut put =
-            |path: String, value: &Value| legacy.insert(path, DiscoveryDocument::new(value, "application/json"));
-        put(
-            "/api".into(),
-            &json!({
+    /// Returns whether the documents have been built, so that serving one is cheap.
+    pub fn is_built(&self) -> bool {
+        self.versions.get().is_some()
+    }
+
+    fn versions(&self) -> &BTreeMap<(String, String), LocalVersionDiscovery> {
+        self.versions.get_or_init(|| {
+            let mut resources: BTreeMap<(&str, &str), Vec<DiscoveryApiResource<'_>>> = BTreeMap::new();
+            for resource in served::all(&self.kinds) {
+                resources.entry((resource.group, resource.version)).or_default().push(resource);
+            }
+            let mut versions = BTreeMap::new();
+            let mut add = |(group, version): (&str, &str), legacy: &Value, aggregated: &Value, is_computed| {
+                let (legacy, aggregated) = (legacy.to_string(), aggregated.to_string());
+                let documents = LocalVersionDiscovery { legacy, aggregated, is_computed };
+                versions.insert((group.to_owned(), version.to_owned()), documents);
+            };
+            for (&(group, version), served) in &resources {
+                let entries: Vec<Value> = served.iter().map(aggregated_resource).collect();
+                let aggregated = json!({"version": version, "resources": entries, "freshness": "Current"});
+                add((group, version), &resource_list(served, group, version), &aggregated, false);
+            }
+            for api in VirtualMetricsApiGroup::ALL {
+                add(api.group_version(), &api.resource_list(), &api.aggregated_group()["versions"][0], true);
+            }
+            versions
+        })
+    }
+
+    /// Returns the local and the aggregated API groups that `is_wanted` selects, in the order of their priority.
+    fn groups<'a>(
+        &'a self,
+        remotes: &'a [RemoteApiService],
+        remote_versions: &'a [Option<Arc<String>>],
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Vec<DiscoveredGroup<'a>> {
+        let mut groups: BTreeMap<&str, Vec<DiscoveredVersion<'a>>> = BTreeMap::new();
+        for ((group, name), local) in self.versions().iter().filter(|((group, _), _)| is_wanted(group.as_str())) {
+            if !local.is_replaced(group, name, remotes) {
+                let priorities = if local.is_computed { COMPUTED_PRIORITIES } else { local_priorities(group, name) };
+                let version = DiscoveredVersion { name, priorities, aggregated: Some(local.aggregated.as_str()) };
+                groups.entry(group.as_str()).or_default().push(version);
+            }
+        }
+        for (index, api) in remotes.iter().enumerate().filter(|(_, api)| is_wanted(api.group.as_str())) {
+            let aggregated = remote_versions.get(index).and_then(Option::as_ref).map(|text| text.as_str());
+            let priorities = (api.group_priority, api.version_priority);
+            let version = DiscoveredVersion { name: &api.version, priorities, aggregated };
+            groups.entry(api.group.as_str()).or_default().push(version);
+        }
+        let mut groups: Vec<DiscoveredGroup<'a>> = groups.into_iter().collect();
+        for (_, versions) in &mut groups {
+            versions.sort_by(|a, b| b.priorities.1.cmp(&a.priorities.1).then_with(|| compare_versions(b.name, a.name)));
+        }
+        groups.sort_by_key(|(_, versions)| Reverse(versions.iter().map(|version| version.priorities.0).max()));
+        groups
+    }
+
+    /// Serves the discovery document at `path`, which has no trailing slash. `remote_versions` are the cached documents
+    /// of the aggregated API servers `remotes`; only the aggregated format of `/apis` needs them.
+    ///
+    /// # Errors
+    /// 404 if there is no such document, 406 if the client accepts none of its formats.
+    pub fn serve(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        remotes: &[RemoteApiService],
+        remote_versions: &[Option<Arc<String>>],
+    ) -> Result<Response> {
+        let (formats, is_root) = (accepted_formats(headers), matches!(path, "/api" | "/apis"));
+        if let Some(Some(version)) = formats.first().filter(|_| is_root) {
+            let groups = self.groups(remotes, remote_versions, |group| group.is_empty() == (path == "/api"));
+            let items = groups.iter().map(aggregated_group).collect::<Vec<_>>().join(",");
+            let head = format!(r#""kind":"APIGroupDiscoveryList","apiVersion":"apidiscovery.k8s.io/{version}""#);
+            let media_type = if *version == "v2" { AGGREGATED_V2_MEDIA_TYPE } else { AGGREGATED_V2BETA1_MEDIA_TYPE };
+            return Ok(respond(format!(r#"{{{head},"metadata":{{}},"items":[{items}]}}"#), media_type, headers));
+        }
+        let body = self.legacy_document(path, remotes).ok_or_else(StatusError::no_such_path)?;
+        if formats.contains(&None) { Ok(respond(body, JSON, headers)) } else { Err(StatusError::not_acceptable(JSON)) }
+    }
+
+    fn legacy_document(&self, path: &str, remotes: &[RemoteApiService]) -> Option<String> {
+        let resources = |group: &str, version: &str| {
+            let local = self.versions().get(&(group.to_owned(), version.to_owned()))?;
+            (!local.is_replaced(group, version, remotes)).then(|| local.legacy.clone())
+        };
+        let document = match path.split('/').collect::<Vec<_>>()[..] {
+            ["", "api"] => json!({
                 "kind": "APIVersions", "versions": ["v1"],
                 "serverAddressByClientCIDRs": [{"clientCIDR": "0.0.0.0/0", "serverAddress": ""}],
             }),
-        );
-        let local_groups = VirtualMetricsApiGroup::ALL.map(VirtualMetricsApiGroup::group_version);
-        let local_groups = local_groups.map(|(name, version)| DiscoveryGroup { name, versions: vec![version] });
-        let every = || groups.iter().copied().chain(&local_groups);
-        let entries: Vec<Value> = every().map(group_entry).collect();
-        put("/apis".into(), &json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": entries}));
-        for (group, entry) in every().zip(&entries) {
-            let mut entry = entry.clone();
-            entry["kind"] = "APIGroup".into();
-            entry["apiVersion"] = "v1".into();
-            put(format!("/apis/{}", group.name), &entry);
-        }
-        for group in &all {
-            for version in &group.versions {
-                put(
-                    format!("/{}", served::path_prefix(group.name, version)),
-                    &resource_list(&served, group.name, version),
-                );
+            ["", "api", version] => return resources("", version),
+            ["", "apis"] => {
+                let groups = self.groups(remotes, &[], |group| !group.is_empty());
+                let groups: Vec<Value> = groups.iter().map(group_entry).collect();
+                json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
             }
-        }
-        for api in VirtualMetricsApiGroup::ALL {
-            let (group, version) = api.group_version();
-            put(format!("/apis/{group}/{version}"), &api.resource_list());
-        }
-        let mut aggregated = BTreeMap::new();
-        for (version, media) in [("v2", AGGREGATED_V2_MEDIA_TYPE), ("v2beta1", AGGREGATED_V2BETA1_MEDIA_TYPE)] {
-            for (path, groups) in [("/api", &core), ("/apis", &groups)] {
-                let mut items: Vec<Value> = groups.iter().map(|group| aggregated_group(&served, group)).collect();
-                if path == "/apis" {
-                    items.extend(VirtualMetricsApiGroup::ALL.map(VirtualMetricsApiGroup::aggregated_group));
-                }
-                let list = json!({
-                    "kind": "APIGroupDiscoveryList",
-                    "apiVersion": format!("apidiscovery.k8s.io/{version}"),
-                    "metadata": {},
-                    "items": items,
-                });
-                aggregated.insert((version, path), DiscoveryDocument::new(&list, media));
+            ["", "apis", name] => {
+                let mut entry = group_entry(self.groups(remotes, &[], |group| group == name).first()?);
+                entry["kind"] = "APIGroup".into();
+                entry["apiVersion"] = "v1".into();
+                entry
             }
-        }
-        Self { legacy, aggregated }
+            ["", "apis", group, version] if !group.is_empty() => return resources(group, version),
+            _ => return None,
+        };
+        Some(document.to_string())
     }
+}
 
-    /// Serves a discovery document, or returns `None` if `path` is not a discovery path.
-    pub fn serve(&self, path: &str, headers: &HeaderMap) -> Option<Result<Response>> {
-        let path = path.trim_end_matches('/');
-        let legacy = self.legacy.get(path)?;
-        for form in accepted_formats(headers) {
-            match form {
-                Some(version) => {
-                    let found = self.aggregated.iter().find(|((v, p), _)| *v == version && *p == path);
-                    if let Some((_, document)) = found {
-                        return Some(Ok(document.respond(headers)));
-                    }
-                }
-                None => return Some(Ok(legacy.respond(headers))),
-            }
-        }
-        Some(Err(StatusError::not_acceptable("application/json")))
+impl LocalVersionDiscovery {
+    fn is_replaced(&self, group: &str, version: &str, remotes: &[RemoteApiService]) -> bool {
+        remotes.iter().any(|api| api.group == group && (api.version == version || self.is_computed))
     }
 }
 
@@ -194,23 +253,15 @@ fn accepted_formats(headers: &HeaderMap) -> Vec<Option<&'static str>> {
         .collect()
 }
 
-fn resources_in<'a>(
-    served: &'a [DiscoveryApiResource<'a>],
-    group: &'a str,
-    version: &'a str,
-) -> impl Iterator<Item = &'a DiscoveryApiResource<'a>> {
-    served.iter().filter(move |resource| resource.group == group && resource.version == version)
-}
-
-fn group_entry(group: &DiscoveryGroup<'_>) -> Value {
-    let entry = |version: &str| json!({"groupVersion": format!("{}/{version}", group.name), "version": version});
-    let versions: Vec<Value> = group.versions.iter().map(|version| entry(version)).collect();
-    json!({"name": group.name, "preferredVersion": versions[0], "versions": versions})
+fn group_entry((group, versions): &DiscoveredGroup<'_>) -> Value {
+    let entry = |version: &str| json!({"groupVersion": format!("{group}/{version}"), "version": version});
+    let versions: Vec<Value> = versions.iter().map(|version| entry(version.name)).collect();
+    json!({"name": group, "preferredVersion": versions.first(), "versions": versions})
 }
 
 fn resource_list(served: &[DiscoveryApiResource<'_>], group: &str, version: &str) -> Value {
     let mut resources = Vec::new();
-    for resource in resources_in(served, group, version) {
+    for resource in served {
         let mut out = json!({
             "name": resource.plural, "singularName": resource.singular, "namespaced": resource.namespaced,
             "kind": resource.kind, "verbs": resource.verbs,
@@ -227,8 +278,8 @@ fn resource_list(served: &[DiscoveryApiResource<'_>], group: &str, version: &str
         resources.push(out);
         for sub in &resource.subresources {
             let mut out = json!({
-                "name": format!("{}/{}", resource.plural, sub.name), "singularName": "", "namespaced": resource.namespaced,
-                "kind": sub.kind, "verbs": sub.verbs,
+                "name": format!("{}/{}", resource.plural, sub.name), "singularName": "",
+                "namespaced": resource.namespaced, "kind": sub.kind, "verbs": sub.verbs,
             });
             if (sub.group, sub.version) != (resource.group, resource.version) {
                 out["group"] = sub.group.into();
@@ -246,17 +297,51 @@ fn storage_hash(storage: &str) -> String {
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, hash(storage.as_bytes()).to_be_bytes())
 }
 
-fn aggregated_group(served: &[DiscoveryApiResource<'_>], group: &DiscoveryGroup<'_>) -> Value {
-    let metadata = if group.name.is_empty() { json!({}) } else { json!({"name": group.name}) };
-    let versions: Vec<Value> = group
-        .versions
-        .iter()
-        .map(|version| {
-            let resources: Vec<Value> = resources_in(served, group.name, version).map(aggregated_resource).collect();
-            json!({"version": version, "resources": resources, "freshness": "Current"})
-        })
-        .collect();
-    json!({"metadata": metadata, "versions": versions})
+/// Serializes the `APIGroupDiscovery` of a group.
+fn aggregated_group((group, versions): &DiscoveredGroup<'_>) -> String {
+    let metadata = if group.is_empty() { json!({}) } else { json!({"name": group}) };
+    let versions = versions.iter().map(|version| match version.aggregated {
+        Some(document) => document.to_owned(),
+        None => json!({"version": version.name, "freshness": "Stale"}).to_string(),
+    });
+    format!(r#"{{"metadata":{metadata},"versions":[{}]}}"#, versions.collect::<Vec<_>>().join(","))
+}
+
+/// Converts the `APIResourceList` of an aggregated API server to an `APIVersionDiscovery`. Only values of the right
+/// type are copied, because one malformed entry would make clients reject the discovery of all groups.
+fn from_resource_list(api: &RemoteApiService, list: &Value) -> Option<Value> {
+    list.as_object()?;
+    let mut resources: BTreeMap<&str, Value> = BTreeMap::new();
+    for entry in meta::list(list, &["resources"]) {
+        let text = |field: &str, default: &str| -> String {
+            Some(meta::text(entry, &[field])).filter(|text| !text.is_empty()).unwrap_or(default).to_owned()
+        };
+        let texts = |field: &str| -> Value {
+            meta::list(entry, &[field]).iter().filter(|item| item.is_string()).cloned().collect()
+        };
+        let (group, version) = (text("group", &api.group), text("version", &api.version));
+        let kind = json!({"group": group, "version": version, "kind": text("kind", "")});
+        let name = entry["name"].as_str()?;
+        let (plural, subresource) = name.split_once('/').unwrap_or((name, ""));
+        let resource = resources.entry(plural).or_insert_with(|| {
+            json!({
+                "resource": plural, "responseKind": {"group": "", "version": "", "kind": ""},
+                "scope": if entry["namespaced"] == true { "Namespaced" } else { "Cluster" },
+                "singularResource": "", "verbs": [], "subresources": [],
+            })
+        });
+        if subresource.is_empty() {
+            resource["responseKind"] = kind;
+            resource["singularResource"] = text("singularName", "").into();
+            for field in ["verbs", "shortNames", "categories"] {
+                resource[field] = texts(field);
+            }
+        } else if let Some(subresources) = resource["subresources"].as_array_mut() {
+            subresources.push(json!({"subresource": subresource, "responseKind": kind, "verbs": texts("verbs")}));
+        }
+    }
+    let resources: Vec<Value> = resources.into_values().collect();
+    Some(json!({"version": api.version, "resources": resources, "freshness": "Current"}))
 }
 
 fn aggregated_resource(resource: &DiscoveryApiResource<'_>) -> Value {
@@ -296,7 +381,7 @@ mod tests {
 
     #[test]
     fn accept_header_selects_the_discovery_format() {
-        let discovery = DiscoveryDocuments::new(ServedKindSet::builtin());
+        let discovery = LocalDiscovery::new(ServedKindSet::builtin().clone());
         let both = format!("{AGGREGATED_V2_MEDIA_TYPE},{AGGREGATED_V2BETA1_MEDIA_TYPE},application/json");
         let peer =
             "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList;profile=nopeer,application/json";
@@ -313,15 +398,15 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers
                 .insert(header::ACCEPT, HeaderValue::from_str(accept).unwrap_or_else(|_| HeaderValue::from_static("")));
-            let got = discovery.serve(path, &headers).and_then(Result::ok);
+            let got = discovery.serve(path, &headers, &[], &[]).ok();
             let media = got.as_ref().and_then(|r| r.headers().get(header::CONTENT_TYPE)).and_then(|v| v.to_str().ok());
             assert_eq!(media, want, "{path} {accept}");
             if let Some(tag) = got.and_then(|r| r.headers().get(header::ETAG).cloned()) {
                 headers.insert(header::IF_NONE_MATCH, tag);
-                let again = discovery.serve(path, &headers).and_then(Result::ok).map(|r| r.status());
+                let again = discovery.serve(path, &headers, &[], &[]).ok().map(|r| r.status());
                 assert_eq!(again, Some(StatusCode::NOT_MODIFIED), "{path} {accept}");
             }
         }
-        assert!(discovery.serve("/apis/nothing", &HeaderMap::new()).is_none());
+        assert!(discovery.serve("/apis/nothing", &HeaderMap::new(), &[], &[]).is_err());
     }
 }

@@ -1,261 +1,323 @@
-//! Serves OpenAPI v3, and v2 converted from it. Each kind has a schema, which `kubectl explain` shows, and operations.
-//! kubectl needs a `patch` operation that names the kind and the `fieldValidation` parameter.
+//! Serves OpenAPI v3 and v2 for the built-in kinds, the CustomResourceDefinitions and the aggregated API servers.
 //!
-//! A document is generated on its first request, because documents are large and most are never requested.
+//! A document is joined from fragments for each request. A fragment is generated on first use and kept compressed until
+//! its source changes, so a changed definition costs only its own fragment.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 
 use axum::body::Body;
 use axum::response::Response;
-use bytes::Bytes;
+use control::aggregation::RemoteApiService;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use objects::ServedKindSet;
-use objects::schemas::OpenApiType;
+use objects::kinds::builtin_group_versions;
+use objects::{CustomResource, ServedKindSet};
 use serde_json::{Map, Value, json};
 
-use crate::config::{KUBERNETES_MAJOR, KUBERNETES_MINOR};
-use crate::discovery::groups::{etag, hash};
-use crate::discovery::served::{self, DiscoveryApiResource};
-use crate::discovery::swagger;
+use super::fragment::{OpenApiDocument, OpenApiFormat, OpenApiFragment};
+use super::groups::{etag, hash};
+use super::{custom_schema, served, swagger, v3};
+use crate::aggregation::documents::RemoteDocumentCache;
+use crate::aggregation::transport::AggregatedApiTransport;
 use crate::request::negotiate;
 use crate::request::query::QueryParams;
-use crate::response::encode::compress;
 use crate::response::status::{Result, StatusError};
+use crate::workers::LargeRequestWorkerHandle;
 
 const JSON: &str = "application/json";
-const STRATEGIC_MERGE_PATCH: &str = "application/strategic-merge-patch+json";
-const PATCH_MEDIA_TYPES: &[&str] = &[
-    "application/apply-patch+yaml",
-    "application/json-patch+json",
-    "application/merge-patch+json",
-    STRATEGIC_MERGE_PATCH,
-];
 
-/// The OpenAPI v3 index, one v3 document per group and version, and the v2 document.
+/// The OpenAPI fragments that one API server has generated or fetched.
 pub struct OpenApiDocuments {
-    kinds: Arc<ServedKindSet>,
-    index: CachedOpenApiBody,
-    /// The v3 documents, keyed by path such as `api/v1` or `apis/apps/v1`.
-    documents: BTreeMap<String, OnceLock<CachedOpenApiBody>>,
-    v2: OnceLock<OpenApiV2Document>,
+    /// Identifies the binary in the URLs of documents.
+    build: String,
+    transport: Arc<dyn AggregatedApiTransport>,
+    fragments: Mutex<BTreeMap<(OpenApiFragmentSource, OpenApiFormat), Arc<CachedOpenApiFragment>>>,
+    /// The URL at which each aggregated API server publishes its v3 document.
+    remote_v3_urls: RemoteDocumentCache<String>,
+    remote_v2: RemoteDocumentCache<RemoteOpenApiV2>,
 }
 
-/// The single OpenAPI v2 document of the whole API, in both encodings.
-struct OpenApiV2Document {
-    json: CachedOpenApiBody,
-    protobuf: CachedOpenApiBody,
+/// A fragment once it has been generated. Requests that need it at the same time wait for one of them.
+type CachedOpenApiFragment = OnceLock<io::Result<OpenApiFragment>>;
+
+/// What an OpenAPI fragment describes.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum OpenApiFragmentSource {
+    /// The built-in resources below a URL prefix such as `apis/apps/v1`, or all of them if it is empty.
+    Builtin(String),
+    /// `ObjectMeta`, for a v3 document without built-in resources.
+    Metadata,
+    /// One version of the custom resource with this fingerprint, or all its versions if the version is empty.
+    Custom { group: String, plural: String, fingerprint: u64, version: String },
 }
 
-/// A serialized OpenAPI document. It is the same for all clients, so its `ETag` and gzip form are computed only once.
-struct CachedOpenApiBody {
-    bytes: Bytes,
-    etag: HeaderValue,
-    gzip: OnceLock<Option<Bytes>>,
+/// The part of an aggregated API server's v2 document that belongs to one APIService.
+struct RemoteOpenApiV2 {
+    /// The paths, in JSON and in protobuf.
+    paths: [OpenApiFragment; 2],
+    /// Each definition that is not built in, by name, in JSON and in protobuf.
+    definitions: Vec<(String, [OpenApiFragment; 2])>,
 }
 
-impl CachedOpenApiBody {
-    fn new(bytes: impl Into<Bytes>) -> Self {
-        let bytes = bytes.into();
-        Self { etag: etag(&bytes), bytes, gzip: OnceLock::new() }
-    }
+/// One request for an OpenAPI document, with what is served at its time.
+pub struct OpenApiRequest<'a> {
+    /// The served kinds.
+    pub kinds: &'a ServedKindSet,
+    /// All aggregated API servers.
+    pub remotes: &'a [RemoteApiService],
+    /// The query parameters of the request.
+    pub query: &'a QueryParams,
+    /// The HTTP headers of the request.
+    pub headers: &'a HeaderMap,
+    /// The request's handle on the worker pool, where fragments are generated.
+    pub work: &'a LargeRequestWorkerHandle,
+}
 
-    fn gzip(&self) -> Option<&Bytes> {
-        self.gzip.get_or_init(|| compress(&self.bytes).ok().map(Bytes::from)).as_ref()
+impl OpenApiRequest<'_> {
+    /// Returns whether an aggregated API server hides the custom resources of a group and version.
+    fn is_remote(&self, group: &str, version: &str) -> bool {
+        self.remotes.iter().any(|api| api.group == group && api.version == version)
     }
 }
 
 impl OpenApiDocuments {
-    /// Builds the OpenAPI index. `build` identifies the binary. It is hashed into the document URLs together with the
-    /// kinds that were defined at run time, so that clients do not reuse outdated documents.
-    pub fn new(kinds: &Arc<ServedKindSet>, build: &str) -> Self {
-        let (mut paths, mut documents) = (Map::new(), BTreeMap::new());
-        for (prefix, resources) in resources_by_prefix(kinds) {
-            let mut content = format!("{build} {prefix}");
-            for one in resources.iter().filter(|resource| resource.is_custom()) {
-                content += &format!(" {} {} {} {}", one.plural, one.kind, one.namespaced, one.has_status());
-            }
-            let url = format!("/openapi/v3/{prefix}?hash={:016X}", hash(content.as_bytes()));
-            paths.insert(prefix.clone(), json!({"serverRelativeURL": url}));
-            documents.insert(prefix, OnceLock::new());
+    /// Creates an empty cache. `build` identifies the binary, so that clients do not reuse documents of another.
+    pub fn new(build: String, transport: Arc<dyn AggregatedApiTransport>) -> Self {
+        Self {
+            build,
+            transport,
+            fragments: Mutex::default(),
+            remote_v3_urls: RemoteDocumentCache::new(|_| "/openapi/v3".to_owned(), remote_v3_url),
+            remote_v2: RemoteDocumentCache::new(|_| "/openapi/v2".to_owned(), remote_v2),
         }
-        let index = CachedOpenApiBody::new(json!({"paths": paths}).to_string());
-        Self { kinds: kinds.clone(), index, documents, v2: OnceLock::new() }
     }
 
-    /// Returns the v3 document at a path such as `apis/apps/v1`.
-    fn v3(&self, prefix: &str) -> Option<&CachedOpenApiBody> {
-        Some(self.documents.get(prefix)?.get_or_init(|| {
-            CachedOpenApiBody::new(build_v3_document(&resources_by_prefix(&self.kinds)[prefix]).to_string())
-        }))
-    }
-
-    fn v2(&self) -> &OpenApiV2Document {
-        self.v2.get_or_init(|| {
-            let parts: Vec<Value> =
-                resources_by_prefix(&self.kinds).values().map(|part| build_v3_document(part)).collect();
-            let all = swagger::document(parts.iter());
-            OpenApiV2Document {
-                json: CachedOpenApiBody::new(all.to_string()),
-                protobuf: CachedOpenApiBody::new(swagger::encode(&all)),
-            }
-        })
-    }
-
-    /// Serves an OpenAPI document, or returns `None` if `path` is not an OpenAPI path.
-    pub fn serve(&self, path: &str, query: &QueryParams, headers: &HeaderMap) -> Option<Result<Response>> {
-        let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("*/*");
-        let json = accept.contains("application/json") || accept.contains("*/*");
-        if path.trim_end_matches('/') == "/openapi/v2" {
-            return Some(match swagger::wants_protobuf(accept) {
-                true => Ok(send(&self.v2().protobuf, swagger::PROTOBUF_MEDIA_TYPE, false, headers)),
-                false if json => Ok(send(&self.v2().json, JSON, false, headers)),
-                false => Err(StatusError::not_acceptable(&format!("{JSON}, {}", swagger::PROTOBUF_MEDIA_TYPE))),
-            });
+    /// Serves the OpenAPI document at `path`, which has no trailing slash.
+    ///
+    /// # Errors
+    /// 404 if there is no such document, 406 if the client accepts none of its encodings.
+    pub async fn serve(&self, path: &str, request: &OpenApiRequest<'_>) -> Result<Response> {
+        let accept = request.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or("*/*");
+        let accepts_json = accept.contains(JSON) || accept.contains("*/*");
+        match path {
+            "/openapi/v2" if swagger::wants_protobuf(accept) => self.v2(OpenApiFormat::V2Protobuf, request).await,
+            "/openapi/v2" if accepts_json => self.v2(OpenApiFormat::V2Json, request).await,
+            "/openapi/v2" => Err(StatusError::not_acceptable(&format!("{JSON}, {}", swagger::PROTOBUF_MEDIA_TYPE))),
+            _ if !accepts_json => Err(StatusError::not_acceptable(JSON)),
+            "/openapi/v3" => Ok(self.v3_index(request).await),
+            _ => match path.split('/').collect::<Vec<_>>()[..] {
+                ["", "openapi", "v3", "api", version] => self.v3("", version, request).await,
+                ["", "openapi", "v3", "apis", group, version] if !group.is_empty() => {
+                    self.v3(group, version, request).await
+                }
+                _ => Err(StatusError::no_such_path()),
+            },
         }
-        let rest = path.strip_prefix("/openapi/v3")?;
-        let page = match rest.trim_matches('/') {
-            "" => &self.index,
-            prefix => self.v3(prefix)?,
+    }
+
+    /// Returns the `hash` parameter in the URL of a v3 document. It changes whenever the document does.
+    pub fn url_hash(&self, kinds: &ServedKindSet, group: &str, version: &str) -> String {
+        let mut content = format!("{} {group} {version}", self.build).into_bytes();
+        kinds.custom_resources_in(group).for_each(|resource| content.extend(resource.fingerprint.to_le_bytes()));
+        format!("{:016X}", hash(&content))
+    }
+
+    async fn v3_index(&self, request: &OpenApiRequest<'_>) -> Response {
+        let remote_urls = self.remote_v3_urls.get_all(&self.transport, request.remotes).await;
+        let mut local: BTreeSet<(&str, &str)> = builtin_group_versions();
+        for resource in request.kinds.custom_resources() {
+            local.extend(resource.served().map(|kind| (kind.group.as_str(), kind.version.as_str())));
+        }
+        let mut paths = Map::new();
+        for (group, version) in local.into_iter().filter(|(group, version)| !request.is_remote(group, version)) {
+            let prefix = served::path_prefix(group, version);
+            let url = format!("/openapi/v3/{prefix}?hash={}", self.url_hash(request.kinds, group, version));
+            paths.insert(prefix, json!({"serverRelativeURL": url}));
+        }
+        for (api, url) in request.remotes.iter().zip(remote_urls) {
+            let prefix = served::path_prefix(&api.group, &api.version);
+            paths.extend(url.map(|url| (prefix, json!({"serverRelativeURL": *url}))));
+        }
+        let body = json!({"paths": paths}).to_string();
+        respond(etag(body.as_bytes()), JSON, false, request.headers, || Body::from(body))
+    }
+
+    async fn v3(&self, group: &str, version: &str, request: &OpenApiRequest<'_>) -> Result<Response> {
+        let mut sources = Vec::new();
+        for resource in request.kinds.custom_resources_in(group) {
+            if resource.served().any(|kind| kind.version == version) {
+                sources.push(OpenApiFragmentSource::custom(resource, version));
+            }
+        }
+        if builtin_group_versions().iter().any(|builtin| *builtin == (group, version)) {
+            sources.push(OpenApiFragmentSource::Builtin(served::path_prefix(group, version)));
+        } else if sources.is_empty() {
+            return Err(StatusError::no_such_path());
+        } else {
+            sources.push(OpenApiFragmentSource::Metadata);
+        }
+        let fragments = self.local_fragments(OpenApiFormat::V3, sources, request).await?;
+        let is_immutable = request.query.get("hash") == self.url_hash(request.kinds, group, version);
+        send(OpenApiFormat::V3, &fragments, is_immutable, request.headers)
+    }
+
+    async fn v2(&self, format: OpenApiFormat, request: &OpenApiRequest<'_>) -> Result<Response> {
+        let mut sources = vec![OpenApiFragmentSource::Builtin(String::new())];
+        for resource in request.kinds.custom_resources() {
+            if !resource.served().any(|kind| request.is_remote(&kind.group, &kind.version)) {
+                sources.push(OpenApiFragmentSource::custom(resource, ""));
+            }
+        }
+        let mut fragments = self.local_fragments(format, sources, request).await?;
+        let remotes = self.remote_v2.get_all(&self.transport, request.remotes).await;
+        let (encoding, mut defined) = (usize::from(format == OpenApiFormat::V2Protobuf), BTreeSet::new());
+        for remote in remotes.iter().flatten() {
+            fragments.push(remote.paths[encoding].clone());
+            // Servers share definitions such as `Status`. The first one counts.
+            let new = remote.definitions.iter().filter(|(name, _)| defined.insert(name.clone()));
+            fragments.extend(new.map(|(_, definition)| definition[encoding].clone()));
+        }
+        send(format, &fragments, false, request.headers)
+    }
+
+    /// Returns the fragments of some sources, generates those that are missing, and drops those that are outdated.
+    async fn local_fragments(
+        &self,
+        format: OpenApiFormat,
+        sources: Vec<OpenApiFragmentSource>,
+        request: &OpenApiRequest<'_>,
+    ) -> Result<Vec<OpenApiFragment>> {
+        let slots: Vec<Arc<CachedOpenApiFragment>> = {
+            let mut cache = self.fragments.lock().unwrap_or_else(PoisonError::into_inner);
+            let before = cache.len();
+            let slots = sources.iter().map(|one| cache.entry((one.clone(), format)).or_default().clone()).collect();
+            if cache.len() > before {
+                cache.retain(|(source, _), _| source.is_current(request.kinds));
+            }
+            slots
         };
-        if !json {
-            return Some(Err(StatusError::not_acceptable(JSON)));
+        let mut fragments = Vec::new();
+        for (source, slot) in sources.iter().zip(&slots) {
+            let bytes = if slot.get().is_some() { 0 } else { usize::MAX };
+            let fragment =
+                request.work.run(bytes, || slot.get_or_init(|| source.generate(format, request.kinds))).await;
+            fragments.push(fragment.as_ref().map_err(StatusError::internal)?.clone());
         }
-        Some(Ok(send(page, JSON, query.has("hash"), headers)))
+        Ok(fragments)
     }
 }
 
-/// Groups the served resources by the URL prefix of their group and version.
-fn resources_by_prefix(kinds: &ServedKindSet) -> BTreeMap<String, Vec<DiscoveryApiResource<'_>>> {
-    let mut groups: BTreeMap<String, Vec<DiscoveryApiResource<'_>>> = BTreeMap::new();
-    for resource in served::all(kinds) {
-        groups.entry(resource.path_prefix()).or_default().push(resource);
+impl OpenApiFragmentSource {
+    fn custom(resource: &CustomResource, version: &str) -> Self {
+        let (group, plural) = (resource.storage().group.clone(), resource.storage().plural.clone());
+        Self::Custom { group, plural, fingerprint: resource.fingerprint, version: version.to_owned() }
     }
-    groups
-}
 
-fn send(page: &CachedOpenApiBody, media: &'static str, hashed: bool, headers: &HeaderMap) -> Response {
-    let same = headers.get(header::IF_NONE_MATCH).is_some_and(|given| *given == page.etag);
-    let gzip = if negotiate::accepts_gzip(headers) && !same { page.gzip() } else { None };
-    let body = gzip.unwrap_or(&page.bytes).clone();
-    let mut response = Response::new(if same { Body::empty() } else { Body::from(body) });
-    if same {
-        *response.status_mut() = StatusCode::NOT_MODIFIED;
+    fn is_current(&self, kinds: &ServedKindSet) -> bool {
+        let Self::Custom { group, plural, fingerprint, .. } = self else { return true };
+        kinds.custom_resource(group, plural).is_some_and(|resource| resource.fingerprint == *fingerprint)
     }
-    let out = response.headers_mut();
-    if gzip.is_some() {
-        out.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    }
-    out.insert(header::ETAG, page.etag.clone());
-    out.insert(header::VARY, HeaderValue::from_static("Accept, Accept-Encoding"));
-    out.insert(header::CONTENT_TYPE, HeaderValue::from_static(media));
-    // The content behind a URL with a hash never changes.
-    let cache = if hashed { "public, immutable" } else { "no-cache, private" };
-    out.insert(header::CACHE_CONTROL, HeaderValue::from_static(cache));
-    response
-}
 
-fn build_v3_document(resources: &[DiscoveryApiResource<'_>]) -> Value {
-    let mut paths = Map::new();
-    for resource in resources {
-        let scope = if resource.namespaced { "namespaces/{namespace}/" } else { "" };
-        let collection = format!("/{}/{scope}{}", resource.path_prefix(), resource.plural);
-        let object = format!("{collection}/{{name}}");
-        let operations = |actions: &[(&str, &str)]| -> Map<String, Value> {
-            let there = actions.iter().filter(|(verb, _)| resource.supports(verb));
-            there.map(|(_, action)| (method(action).to_owned(), operation(resource, action))).collect()
-        };
-        for (path, actions) in [
-            (collection, &[("list", "list"), ("create", "post")][..]),
-            (object.clone(), &[("get", "get"), ("update", "put"), ("patch", "patch"), ("delete", "delete")]),
-        ] {
-            let operations = operations(actions);
-            if !operations.is_empty() {
-                paths.insert(path, operations.into());
+    fn generate(&self, format: OpenApiFormat, kinds: &ServedKindSet) -> io::Result<OpenApiFragment> {
+        let is_v2 = format != OpenApiFormat::V3;
+        let (paths, schemas) = match self {
+            Self::Metadata => (json!({}), v3::metadata_schemas()),
+            Self::Builtin(prefix) => {
+                let mut resources = served::builtin();
+                resources.retain(|resource| prefix.is_empty() || resource.path_prefix() == *prefix);
+                let schemas = v3::builtin_schemas(&resources);
+                (v3::paths(&resources), if is_v2 { swagger::convert_schemas(&schemas) } else { schemas })
             }
-        }
-        if resource.has_status() {
-            paths.insert(format!("{object}/status"), json!({"patch": operation(resource, "patch")}));
-        }
+            Self::Custom { group, plural, version, .. } => {
+                let resource = kinds.custom_resource(group, plural).ok_or(io::ErrorKind::NotFound)?;
+                let (definition, mut resources, mut schemas) = (&resource.definition, Vec::new(), Map::new());
+                for (declared, schema) in definition.versions.iter().zip(definition.openapi_schemas()?) {
+                    let is_wanted = declared.served && (version.is_empty() || declared.name == *version);
+                    let Some(kind) = resource.version(&declared.name).filter(|_| is_wanted) else { continue };
+                    resources.push(served::from_kind(kind));
+                    if let Value::Object(published) = custom_schema::schemas(kind, schema, is_v2) {
+                        schemas.extend(published);
+                    }
+                }
+                (v3::paths(&resources), schemas.into())
+            }
+        };
+        OpenApiFragment::new(format, &if is_v2 { swagger::convert_paths(&paths) } else { paths }, &schemas)
     }
-    let here = |of: &OpenApiType<'_>| {
-        resources.first().is_some_and(|resource| (resource.group, resource.version) == (of.gvk().0, of.gvk().1))
-    };
-    let schemas = resources
-        .iter()
-        .map(|resource| resource.schema)
-        .chain(served::subresource_body_schemas().into_iter().filter(here));
-    json!({
-        "openapi": "3.0.0",
-        "info": {"title": "Kubernetes", "version": format!("v{KUBERNETES_MAJOR}.{KUBERNETES_MINOR}.0")},
-        "paths": paths,
-        "components": {"schemas": objects::schemas::schemas(schemas)},
+}
+
+/// Finds the URL of an APIService's document in the v3 index of its server.
+fn remote_v3_url(api: &RemoteApiService, index: &[u8]) -> Option<String> {
+    let (index, prefix) = (serde_json::from_slice::<Value>(index).ok()?, served::path_prefix(&api.group, &api.version));
+    let url = index["paths"][&prefix]["serverRelativeURL"].as_str()?;
+    Some(match url.split_once("?hash=").filter(|(_, hash)| hash.bytes().all(|byte| byte.is_ascii_alphanumeric())) {
+        Some((_, hash)) => format!("/openapi/v3/{prefix}?hash={hash}"),
+        None => format!("/openapi/v3/{prefix}"),
     })
 }
 
-fn method(action: &str) -> &str {
-    if action == "list" { "get" } else { action }
-}
-
-fn operation(resource: &DiscoveryApiResource<'_>, action: &str) -> Value {
-    let (group, version, kind) = resource.schema.gvk();
-    let mut out = json!({
-        "x-kubernetes-action": action,
-        "x-kubernetes-group-version-kind": {"group": group, "version": version, "kind": kind},
-        "responses": {"200": {"description": "OK"}},
+/// Extracts an APIService's paths and the definitions that they need from the v2 document of its server. Returns `None`
+/// if a reference leads nowhere, because clients would then reject the whole merged document.
+fn remote_v2(api: &RemoteApiService, document: &[u8]) -> Option<RemoteOpenApiV2> {
+    static BUILTIN_NAMES: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+        v3::builtin_schemas(&served::builtin()).as_object().into_iter().flat_map(Map::keys).cloned().collect()
     });
-    if matches!(action, "post" | "put" | "patch") {
-        let parameter =
-            |name: &str| json!({"name": name, "in": "query", "schema": {"type": "string", "uniqueItems": true}});
-        out["parameters"] = ["dryRun", "fieldManager", "fieldValidation"].into_iter().map(parameter).collect();
+    let (document, prefix) = (serde_json::from_slice::<Value>(document).ok()?, format!("{}/", api.path()));
+    let own = document["paths"].as_object()?.iter().filter(|(path, _)| path.starts_with(&prefix));
+    let mut paths: Value = own.map(|(path, item)| (path.clone(), item.clone())).collect();
+    swagger::inline_parameters(&mut paths, &document["parameters"]);
+    let encode = |paths: &Value, definitions: &Value| {
+        let [json, protobuf] =
+            [OpenApiFormat::V2Json, OpenApiFormat::V2Protobuf].map(|to| OpenApiFragment::new(to, paths, definitions));
+        Some([json.ok()?, protobuf.ok()?])
+    };
+    let (mut definitions, mut seen, mut needed) = (Vec::new(), BTreeSet::new(), Vec::new());
+    swagger::collect_references(&paths, &mut needed);
+    while let Some(name) = needed.pop() {
+        if !BUILTIN_NAMES.contains(name) && seen.insert(name) {
+            let definition = document["definitions"].get(name)?;
+            swagger::collect_references(definition, &mut needed);
+            definitions.push((name.to_owned(), encode(&json!({}), &json!({name: definition}))?));
+        }
     }
-    if action == "patch" {
-        let content: Map<String, Value> = PATCH_MEDIA_TYPES
-            .iter()
-            .filter(|media| **media != STRATEGIC_MERGE_PATCH || !resource.is_custom())
-            .map(|media| ((*media).to_owned(), json!({"schema": {"type": "object"}})))
-            .collect();
-        out["requestBody"] = json!({"content": content, "required": true});
-    }
-    out
+    Some(RemoteOpenApiV2 { paths: encode(&paths, &json!({}))?, definitions })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_kind_can_be_patched_with_field_validation() {
-        let openapi = OpenApiDocuments::new(ServedKindSet::builtin(), "1");
-        for resource in served::all(ServedKindSet::builtin()).iter().filter(|resource| resource.supports("create")) {
-            let document: Value =
-                serde_json::from_slice(&openapi.v3(&resource.path_prefix()).expect("served").bytes).unwrap_or_default();
-            let wanted = if resource.supports("patch") { "patch" } else { "post" };
-            let found = document["paths"].as_object().into_iter().flatten().any(|(_, path)| {
-                let operation = &path[wanted];
-                operation["x-kubernetes-group-version-kind"]["kind"] == resource.kind
-                    && operation["parameters"]
-                        .as_array()
-                        .is_some_and(|all| all.iter().any(|p| p["name"] == "fieldValidation"))
-            });
-            assert!(found, "{:?}", resource.schema);
-        }
+fn send(
+    format: OpenApiFormat,
+    fragments: &[OpenApiFragment],
+    is_immutable: bool,
+    headers: &HeaderMap,
+) -> Result<Response> {
+    let document = OpenApiDocument::new(format, fragments).map_err(StatusError::internal)?;
+    let media_type = if format == OpenApiFormat::V2Protobuf { swagger::PROTOBUF_MEDIA_TYPE } else { JSON };
+    let (tag, is_gzip) = (etag(&document.content_hash().to_le_bytes()), negotiate::accepts_gzip(headers));
+    let body = || if is_gzip { document.into_gzip() } else { document.into_plain() };
+    let mut response = respond(tag, media_type, is_immutable, headers, body);
+    if is_gzip && response.status() == StatusCode::OK {
+        response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
+    Ok(response)
+}
 
-    #[test]
-    fn documents_are_compressed_if_the_client_accepts_gzip() {
-        let openapi = OpenApiDocuments::new(ServedKindSet::builtin(), "1");
-        let ask = |path: &str, encoding: &'static str| {
-            let headers = HeaderMap::from_iter([(header::ACCEPT_ENCODING, HeaderValue::from_static(encoding))]);
-            let response = openapi.serve(path, &QueryParams::default(), &headers).and_then(Result::ok).expect("served");
-            let encoding = response.headers().get(header::CONTENT_ENCODING).cloned();
-            let length = http_body::Body::size_hint(response.body()).exact().expect("whole");
-            (encoding, length)
-        };
-        for path in ["/openapi/v3/apis/apps/v1", "/openapi/v2"] {
-            let ((plain, long), (gzip, short)) = (ask(path, "identity"), ask(path, "gzip"));
-            assert_eq!((plain, gzip), (None, Some(HeaderValue::from_static("gzip"))), "{path}");
-            assert!(short > 0 && short < long / 2, "{path}: {short} of {long}");
-        }
+fn respond(
+    tag: HeaderValue,
+    media_type: &'static str,
+    is_immutable: bool,
+    headers: &HeaderMap,
+    body: impl FnOnce() -> Body,
+) -> Response {
+    let is_cached = headers.get(header::IF_NONE_MATCH).is_some_and(|given| *given == tag);
+    let mut response = Response::new(if is_cached { Body::empty() } else { body() });
+    if is_cached {
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
     }
+    let out = response.headers_mut();
+    out.insert(header::ETAG, tag);
+    out.insert(header::VARY, HeaderValue::from_static("Accept, Accept-Encoding"));
+    out.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+    let cache = if is_immutable { "public, immutable" } else { "no-cache, private" };
+    out.insert(header::CACHE_CONTROL, HeaderValue::from_static(cache));
+    response
 }

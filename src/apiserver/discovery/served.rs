@@ -8,6 +8,10 @@ use objects::schemas::OpenApiType;
 use objects::{Kind, NonPersistedApiKind, NonStorageApiVersion, ServedKindSet, SubresourceDiscoveryInfo};
 
 const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
+/// The verbs of a custom resource, in the order in which Kubernetes lists them.
+const CUSTOM_VERBS: &[&str] = &["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"];
+/// The verbs of a custom resource whose definition is being deleted.
+const TERMINATING_VERBS: &[&str] = &["delete", "deletecollection", "get", "list", "watch"];
 const DELETE_COLLECTION: &str = "deletecollection";
 
 /// One resource of one API group and version, as described in discovery and OpenAPI.
@@ -30,7 +34,7 @@ pub struct DiscoveryApiResource<'a> {
     pub namespaced: bool,
     /// The verbs that the resource supports.
     pub verbs: Vec<&'static str>,
-    /// The subresources of the resource, sorted by name.
+    /// The subresources of the resource, in the order of discovery.
     pub subresources: Vec<SubresourceDiscoveryInfo<'a>>,
     /// The stored group, version and kind, from which `storageVersionHash` is computed. Empty for a resource that is
     /// not stored.
@@ -39,14 +43,27 @@ pub struct DiscoveryApiResource<'a> {
     pub schema: OpenApiType<'a>,
 }
 
-/// Returns all served resources. The first version listed for a group is its preferred version.
-pub fn all(kinds: &ServedKindSet) -> Vec<DiscoveryApiResource<'_>> {
+/// Returns the built-in resources.
+pub fn builtin() -> Vec<DiscoveryApiResource<'static>> {
+    let kinds = ServedKindSet::builtin();
     let views = kinds
         .served_versions()
         .filter_map(|view| Some(from_served_version(view, kinds.by_resource(view.storage_group, view.plural)?)));
     let shown =
         DiscoveryApiResource { verbs: vec!["get", "list"], storage: String::new(), ..from_kind(&COMPONENT_STATUS) };
     kinds.all().map(from_kind).chain(views).chain(kinds.reviews().map(from_review)).chain([shown]).collect()
+}
+
+/// Returns all served resources: the built-in ones, and each served version of the custom ones.
+pub fn all(kinds: &ServedKindSet) -> Vec<DiscoveryApiResource<'_>> {
+    let mut all: Vec<DiscoveryApiResource<'_>> = builtin();
+    for kind in kinds.custom_resources().flat_map(|resource| resource.served()) {
+        let verbs = if kinds.is_terminating(&kind.group, &kind.plural) { TERMINATING_VERBS } else { CUSTOM_VERBS };
+        let stored = kinds.by_resource(&kind.group, &kind.plural).map_or(&kind.version, |stored| &stored.version);
+        let storage = format!("{}/{stored}/{}", kind.group, kind.kind);
+        all.push(DiscoveryApiResource { verbs: verbs.to_vec(), storage, ..from_kind(kind) });
+    }
+    all
 }
 
 /// Returns the schemas of request bodies that have no resource of their own, such as `TokenRequest`.
@@ -81,7 +98,8 @@ pub fn path_prefix(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-fn from_kind(kind: &Kind) -> DiscoveryApiResource<'_> {
+/// Returns the resource of a kind in the version of that kind.
+pub fn from_kind(kind: &Kind) -> DiscoveryApiResource<'_> {
     DiscoveryApiResource {
         group: &kind.group,
         version: &kind.version,
@@ -150,5 +168,9 @@ fn subresources(kind: &Kind) -> Vec<SubresourceDiscoveryInfo<'_>> {
         out.push(SubresourceDiscoveryInfo { name: "status", group, version, kind, verbs: UPDATE_SUBRESOURCE_VERBS });
     }
     out.sort_by_key(|sub| sub.name);
+    if kind.is_custom() {
+        // Kubernetes lists `status` before `scale` for a custom resource.
+        out.reverse();
+    }
     out
 }

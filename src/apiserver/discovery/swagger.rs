@@ -1,4 +1,4 @@
-//! Converts the OpenAPI v3 documents to OpenAPI v2. kubectl before 1.29 requests only v2, and later versions fall back
+//! Converts OpenAPI v3 paths and schemas to v2. kubectl before 1.29 requests only v2, and later versions fall back
 //! to it before they report that a kind is not served.
 //!
 //! Go clients request the protobuf encoding, which uses gnostic's `openapi.v2` messages. Only the fields that this
@@ -6,33 +6,65 @@
 
 use prost::encoding::WireType;
 use prost::encoding::{encode_key, encode_varint, string};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// The media type of OpenAPI v2 in protobuf. Clients also request it by an older name with `@`, which is not a valid
 /// media type.
 pub const PROTOBUF_MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 const LEGACY_PROTOBUF_MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
+/// Maximum size of a shared parameter of an aggregated API server that is copied into its operations, in bytes.
+const MAX_SHARED_PARAMETER_BYTES: usize = 256;
+/// Maximum number of parameters of one operation of an aggregated API server.
+const MAX_PARAMETERS: usize = 32;
 
 /// Returns whether an `Accept` header requests OpenAPI v2 in protobuf.
 pub fn wants_protobuf(accept: &str) -> bool {
     accept.contains(PROTOBUF_MEDIA_TYPE) || accept.contains(LEGACY_PROTOBUF_MEDIA_TYPE)
 }
 
-/// Merges the OpenAPI v3 documents of all groups and versions into one v2 document.
-pub fn document<'a>(parts: impl Iterator<Item = &'a Value>) -> Value {
-    let (mut paths, mut definitions) = (Map::new(), Map::new());
-    let mut info = Value::Null;
-    for part in parts {
-        info = part["info"].clone();
-        for (path, item) in part["paths"].as_object().into_iter().flatten() {
-            let operations = item.as_object().into_iter().flatten();
-            paths.insert(path.clone(), operations.map(|(verb, it)| (verb.clone(), convert_operation(it))).collect());
-        }
-        for (name, it) in part["components"]["schemas"].as_object().into_iter().flatten() {
-            definitions.entry(name.clone()).or_insert_with(|| convert_schema(it));
-        }
+/// Converts OpenAPI v3 operations, by path and method, to v2.
+pub fn convert_paths(paths: &Value) -> Value {
+    let convert = |item: &Value| -> Value {
+        item.as_object().into_iter().flatten().map(|(verb, it)| (verb.clone(), convert_operation(it))).collect()
+    };
+    paths.as_object().into_iter().flatten().map(|(path, item)| (path.clone(), convert(item))).collect()
+}
+
+/// Converts the OpenAPI v3 schemas of built-in types, by name, to v2 definitions.
+pub fn convert_schemas(schemas: &Value) -> Value {
+    schemas.as_object().into_iter().flatten().map(|(name, schema)| (name.clone(), convert_schema(schema))).collect()
+}
+
+/// Replaces the references in the parameters of v2 paths by the `shared` parameters that they name, without their
+/// descriptions. A reference that is unknown, or whose target is large, is dropped.
+pub fn inline_parameters(paths: &mut Value, shared: &Value) {
+    let mut shared = shared.as_object().cloned().unwrap_or_default();
+    shared.retain(|_, parameter| {
+        objects::meta::remove(parameter, &["description"]);
+        parameter.to_string().len() <= MAX_SHARED_PARAMETER_BYTES
+    });
+    let inline = |owner: &mut Value| {
+        let Some(Value::Array(parameters)) = owner.get_mut("parameters") else { return };
+        let resolve = |parameter: &Value| match parameter["$ref"].as_str() {
+            Some(reference) => shared.get(reference.trim_start_matches("#/parameters/")).cloned(),
+            None => Some(parameter.clone()),
+        };
+        *parameters = parameters.iter().take(MAX_PARAMETERS).filter_map(resolve).collect();
+    };
+    for (_, item) in paths.as_object_mut().into_iter().flatten() {
+        inline(item);
+        item.as_object_mut().into_iter().flatten().for_each(|(_, operation)| inline(operation));
     }
-    json!({"swagger": "2.0", "info": info, "paths": paths, "definitions": definitions})
+}
+
+/// Adds the names of the definitions that any part of a v2 document refers to.
+pub fn collect_references<'a>(part: &'a Value, names: &mut Vec<&'a str>) {
+    names.extend(part["$ref"].as_str().map(|reference| reference.trim_start_matches("#/definitions/")));
+    match part {
+        Value::Object(members) => members.values().for_each(|member| collect_references(member, names)),
+        Value::Array(items) => items.iter().for_each(|item| collect_references(item, names)),
+        _ => {}
+    }
 }
 
 /// Converts an operation to v2, where a parameter has its type inline and the request body is a parameter.
@@ -74,18 +106,21 @@ fn convert_schema(source: &Value) -> Value {
     out
 }
 
-/// Encodes an OpenAPI v2 document as protobuf.
-pub fn encode(document: &Value) -> Vec<u8> {
-    let info =
-        ProtobufMessageBuilder::default().text(1, &document["info"]["title"]).text(2, &document["info"]["version"]);
-    let paths = ProtobufMessageBuilder::default().named(2, &document["paths"], encode_path);
-    let definitions = ProtobufMessageBuilder::default().named(1, &document["definitions"], encode_schema);
-    ProtobufMessageBuilder::default()
-        .text(1, &document["swagger"])
-        .message(2, info)
-        .message(8, paths)
-        .message(9, definitions)
-        .0
+/// Encodes the fields `swagger` and `info` of a v2 document as protobuf.
+pub fn encode_head(info: &Value) -> Vec<u8> {
+    let info = ProtobufMessageBuilder::default().text(1, &info["title"]).text(2, &info["version"]);
+    ProtobufMessageBuilder::default().text(1, &"2.0".into()).message(2, info).0
+}
+
+/// Encodes the field `paths` of a v2 document as protobuf.
+pub fn encode_paths(paths: &Value) -> Vec<u8> {
+    ProtobufMessageBuilder::default().message(8, ProtobufMessageBuilder::default().named(2, paths, encode_path)).0
+}
+
+/// Encodes the field `definitions` of a v2 document as protobuf.
+pub fn encode_definitions(definitions: &Value) -> Vec<u8> {
+    let definitions = ProtobufMessageBuilder::default().named(1, definitions, encode_schema);
+    ProtobufMessageBuilder::default().message(9, definitions).0
 }
 
 fn encode_path(item: &Value) -> ProtobufMessageBuilder {
@@ -197,7 +232,8 @@ mod tests {
                 "b": {"description": "a B", "allOf": [{"$ref": "#/components/schemas/B"}]},
             }}}},
         });
-        let v2 = document([&v3].into_iter());
+        let (paths, definitions) = (convert_paths(&v3["paths"]), convert_schemas(&v3["components"]["schemas"]));
+        let v2 = json!({"paths": paths, "definitions": definitions});
         let b = json!({"description": "a B", "$ref": "#/definitions/B"});
         assert_eq!(v2["definitions"]["A"]["properties"]["b"], b);
         let patch = &v2["paths"]["/a"]["patch"];
@@ -206,7 +242,7 @@ mod tests {
             (&patch["parameters"][1]["in"], &patch["consumes"][0]),
             (&json!("body"), &json!("application/json"))
         );
-        let bytes = encode(&v2);
+        let bytes = [encode_head(&v3["info"]), encode_paths(&paths), encode_definitions(&definitions)].concat();
         assert_eq!(&bytes[..5], b"\x0a\x032.0");
         let text = String::from_utf8_lossy(&bytes);
         assert!(

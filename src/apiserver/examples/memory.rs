@@ -68,6 +68,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         settings: Arc::default(),
         streams: Arc::new(ApiServerDependencyStub),
         usages: Arc::new(()),
+        aggregation: Arc::new(()),
         tokens: None,
         audit: None,
         health: Arc::new(ApiServerDependencyStub),

@@ -47,11 +47,11 @@ pub struct AuditContext {
 
 /// The annotations of an audit event, added while the request is handled. Clones share the same map.
 #[derive(Clone, Default)]
-pub struct AuditAnnotations(Arc<Mutex<BTreeMap<&'static str, String>>>);
+pub struct AuditAnnotations(Arc<Mutex<BTreeMap<String, String>>>);
 
 impl AuditAnnotations {
     /// Adds audit annotations. A later value replaces an earlier one, because a write may pass admission several times.
-    pub fn add(&self, notes: impl IntoIterator<Item = (&'static str, String)>) {
+    pub fn add(&self, notes: impl IntoIterator<Item = (String, String)>) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).extend(notes);
     }
 }
@@ -133,7 +133,7 @@ pub fn build_event(
             json!({"authorization.k8s.io/decision": decision, "authorization.k8s.io/reason": reason});
     }
     for (name, note) in audit_context.annotations.0.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-        event["annotations"][*name] = note.as_str().into();
+        event["annotations"][name.as_str()] = note.as_str().into();
     }
     event
 }

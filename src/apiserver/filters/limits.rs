@@ -329,7 +329,7 @@ impl InflightLimiter {
                 Some(&self.logs)
             }
             RequestInfo::Resource(resource) if resource.opens_stream() => Some(&self.logs),
-            RequestInfo::Resource(resource) if resource.subresource == "proxy" && is_upgrade => Some(&self.logs),
+            RequestInfo::Resource(_) if is_upgrade => Some(&self.logs),
             _ => None,
         };
         let long = long.map(|pool| self.acquire_from(pool, user).map_err(limit_error)).transpose()?;

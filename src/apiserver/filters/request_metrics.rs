@@ -153,8 +153,8 @@ pub struct RequestMetrics(RwLock<HashMap<(RequestMetricLabels<'static>, u16), Re
 struct RequestMetricHandles {
     total: Counter,
     seconds: Histogram,
-    /// Request latency without the time spent in admission webhooks, which SLO rules read. It equals `seconds`, because
-    /// there are no webhooks.
+    /// Request latency under the name that SLO rules read. It equals `seconds`: unlike in Kubernetes, it includes the
+    /// time spent in admission webhooks.
     sli_seconds: Histogram,
 }
 

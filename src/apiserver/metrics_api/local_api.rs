@@ -20,6 +20,11 @@ impl VirtualMetricsApiGroup {
     pub const ALL: [Self; 3] =
         [Self::ResourceMetrics, Self::Traffic(traffic::CUSTOM), Self::Traffic(traffic::EXTERNAL)];
 
+    /// Returns the API with this group and version, or `None` if there is none.
+    pub fn find(group: &str, version: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|api| api.group_version() == (group, version))
+    }
+
     /// Returns the API group and version.
     pub fn group_version(self) -> (&'static str, &'static str) {
         match self {

@@ -18,7 +18,7 @@ use crate::filters::limits::InflightPermit;
 use crate::request::negotiate::{self, RequestEncoding};
 use crate::request::query::FieldValidation;
 use crate::response::status::{Result, StatusError};
-use crate::workers::record_bytes;
+use crate::workers::{SCHEMA_COMPILE_BYTES, record_bytes};
 
 /// Time limit for receiving a complete request body.
 const BODY_READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,8 +52,21 @@ pub async fn read(call: &RequestContext, body: Body) -> Result<BufferedRequestBo
     let buffered = read_for_user(&call.server, &call.user, body).await?;
     let is_named = !call.resource.name.is_empty();
     let stored = is_named.then(|| call.replica().local_state().get(&call.key()).map(|record| record_bytes(record)));
-    call.work.reserve(decoding_cost(&call.headers, &buffered) + stored.flatten().unwrap_or(0)).await?;
+    let bytes = decoding_cost(&call.headers, &buffered) + stored.flatten().unwrap_or(0);
+    call.work.reserve(bytes.max(validation_cost(&call.kind, bytes))).await?;
     Ok(buffered)
+}
+
+/// Returns the cost of validating a custom object or a definition of this size, as bytes of input for the worker pool.
+fn validation_cost(kind: &objects::Kind, bytes: usize) -> usize {
+    /// Validation rules are assumed to take this many times as long as decoding.
+    const RULE_COST_FACTOR: usize = 4;
+    match kind.is_custom() {
+        true if kind.is_compiled() => bytes * RULE_COST_FACTOR,
+        // Every definition is compiled to be validated.
+        false if kind.resource() != objects::crd::RESOURCE => 0,
+        _ => SCHEMA_COMPILE_BYTES,
+    }
 }
 
 /// Returns the cost of decoding a body, as bytes of input for the worker pool.

@@ -73,6 +73,9 @@ pub struct ListSelectors {
     pub labels: LabelSelector,
     /// The parsed `fieldSelector` parameter, with the field names of the storage version.
     pub fields: FieldSelector,
+    /// The terms of the `fieldSelector` parameter on the `selectableFields` of a custom resource. They depend on the
+    /// version, so [`Self::matches`] ignores them, and they are matched after conversion.
+    pub selectable_fields: FieldSelector,
     /// The cost of matching the selectors against a collection, as bytes of input for the worker pool.
     pub cost: usize,
 }
@@ -85,18 +88,23 @@ impl ListSelectors {
     pub fn from_query(kind: &Kind, view: Option<&NonStorageApiVersion>, query: &QueryParams) -> Result<Self> {
         let labels = LabelSelector::parse(query.get("labelSelector")).map_err(StatusError::bad_request)?;
         let fields = FieldSelector::parse(query.get("fieldSelector")).map_err(StatusError::bad_request)?;
-        let fields = match view {
+        let mut fields = match view {
             Some(view) => fields.map_field_names(|field| view.stored_field(field)),
             None => fields,
         };
         kind.check_field_selector(&fields).map_err(StatusError::bad_request)?;
         let cost = (query.get("labelSelector").len() + query.get("fieldSelector").len()) * SELECTOR_COST_FACTOR;
-        Ok(Self { labels, fields, cost })
+        let mut selectable_fields = FieldSelector::default();
+        if kind.is_custom() {
+            let terms = std::mem::take(&mut fields.terms).into_iter();
+            (fields.terms, selectable_fields.terms) = terms.partition(|term| term.field.starts_with("metadata."));
+        }
+        Ok(Self { labels, fields, selectable_fields, cost })
     }
 
     /// Returns whether both selectors are empty and so match every object.
     pub fn is_empty(&self) -> bool {
-        self.labels.is_empty() && self.fields.is_empty()
+        self.labels.is_empty() && self.fields.is_empty() && self.selectable_fields.is_empty()
     }
 
     /// Returns whether a record matches both the label selector and the field selector.

@@ -33,7 +33,8 @@ pub struct ResourceRequestInfo {
     pub name: String,
     /// The subresource, such as `status`, or empty.
     pub subresource: String,
-    /// The undecoded path after the `proxy` subresource. It is empty or starts with a slash.
+    /// The undecoded path after the `proxy` subresource, or the path after any subresource of an aggregated API. It is
+    /// empty or starts with a slash.
     pub proxy_path: String,
 }
 
@@ -49,6 +50,7 @@ impl RequestInfo {
             .collect();
         let resource = segments.and_then(|segments| ResourceRequestInfo::parse(method, segments, watch));
         match resource {
+            Some(resource) if rest.is_empty() => RequestInfo::Resource(resource),
             Some(resource) => RequestInfo::Resource(ResourceRequestInfo { proxy_path: rest.to_owned(), ..resource }),
             None => {
                 let verb = if method == Method::HEAD { "get".into() } else { method.as_str().to_lowercase() };
@@ -80,7 +82,10 @@ impl ResourceRequestInfo {
             rest.remove(0);
         }
         if rest.len() > 3 {
-            return None;
+            if objects::kinds::is_builtin_group(&out.group) {
+                return None;
+            }
+            out.proxy_path = format!("/{}", rest.split_off(3).join("/"));
         }
         let mut rest = rest.into_iter();
         out.resource = rest.next()?;

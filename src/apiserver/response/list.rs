@@ -9,12 +9,14 @@ use control::object::encryption::{self, SecretEncryptor};
 use flate2::{Compression, write::GzEncoder};
 use futures::{StreamExt, stream};
 use http::StatusCode;
+use objects::selector::FieldSelector;
 use state::Record;
 
 use crate::codec::{protobuf, yaml};
 use crate::context::RequestContext;
 use crate::filters::limits::hold_until_sent;
 use crate::request::negotiate::{self, ResponseEncoding};
+use crate::response::custom_objects::CustomObjectReader;
 use crate::response::encode::{JSON, MIN_GZIP_BYTES, ResponseEncoder, YAML, pretty_print};
 use crate::response::list_cursor::{ListResponseObjectBatch, ObjectListCursor};
 use crate::response::render::{ListResponseMeta, ObjectJsonRenderer};
@@ -76,7 +78,8 @@ pub enum ListResponseItemSource {
 }
 
 impl ListResponseItemSource {
-    async fn next_batch(&mut self, work: &LargeRequestWorkerHandle) -> ListResponseObjectBatch {
+    /// Returns the next objects. The batch is empty only at the end.
+    pub async fn next_batch(&mut self, work: &LargeRequestWorkerHandle) -> ListResponseObjectBatch {
         match self {
             Self::Page(records) => {
                 let mut batch = ListResponseObjectBatch::default();
@@ -87,7 +90,8 @@ impl ListResponseItemSource {
         }
     }
 
-    fn is_exhausted(&self) -> bool {
+    /// Returns whether all objects have been returned.
+    pub fn is_exhausted(&self) -> bool {
         match self {
             Self::Page(records) => records.len() == 0,
             Self::All(rows) => rows.is_exhausted(),
@@ -112,6 +116,8 @@ struct ListChunkEncoder {
     /// The bytes before the first item, until they are written.
     head: Vec<u8>,
     items: ListResponseItemSource,
+    /// For a custom resource, its reader and the selector on its selectable fields.
+    custom: Option<(CustomObjectReader, FieldSelector)>,
     has_items: bool,
     gzip: Option<GzEncoder<Vec<u8>>>,
 }
@@ -148,7 +154,11 @@ impl ListChunkEncoder {
             ),
         };
         let (work, encryptor) = (call.work.clone(), call.server.config.settings.encryptor.clone());
-        let mut chunks = Self { work, encryptor, renderer, format, head, items, has_items: false, gzip: None };
+        let custom = match CustomObjectReader::new(call) {
+            Some(reader) => Some((reader, call.list_options(false)?.selectors.selectable_fields)),
+            None => None,
+        };
+        let mut chunks = Self { work, encryptor, renderer, format, head, items, custom, has_items: false, gzip: None };
         if encoding == ResponseEncoding::Protobuf {
             chunks.write_protobuf_head().await?;
         }
@@ -170,7 +180,10 @@ impl ListChunkEncoder {
     /// Returns the next encoded chunk. It is the last one if `items` is exhausted afterwards.
     async fn next(&mut self) -> Result<Vec<u8>> {
         let work = self.work.clone();
-        let batch = self.items.next_batch(&work).await;
+        let mut batch = self.items.next_batch(&work).await;
+        if let Some((reader, fields)) = &self.custom {
+            batch.records = reader.select(std::mem::take(&mut batch.records), fields).await?;
+        }
         let is_plain = matches!(self.format, ListResponseEncoding::Json) && self.gzip.is_none();
         let cost = if is_plain { self.renderer.cost(batch.bytes) } else { batch.bytes };
         work.run(cost, || self.encode(&batch).and_then(|chunk| self.compress(chunk))).await

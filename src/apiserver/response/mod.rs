@@ -1,5 +1,6 @@
 //! Builds HTTP responses: objects, lists, Tables, `Status` errors and warnings.
 
+pub(crate) mod custom_objects;
 pub(crate) mod encode;
 pub(crate) mod list;
 pub(crate) mod list_cursor;

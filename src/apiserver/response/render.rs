@@ -165,7 +165,10 @@ impl ObjectJsonRenderer {
     /// Writes the JSON that precedes the first item of a list.
     pub fn write_head(&self, meta: &ListResponseMeta, out: &mut Vec<u8>) {
         let (kind, api_version) = match self.representation {
-            ResponseRepresentation::Object => (format!("{}List", self.kind_name()), self.api_version()),
+            ResponseRepresentation::Object => (
+                self.served_version.map_or_else(|| self.kind.list_kind(), NonStorageApiVersion::list_kind),
+                self.api_version(),
+            ),
             ResponseRepresentation::Metadata(version) => {
                 ("PartialObjectMetadataList".into(), format!("meta.k8s.io/{version}"))
             }
@@ -207,7 +210,7 @@ impl ObjectJsonRenderer {
     }
 
     fn columns(&self) -> Value {
-        let columns = if self.scale { scale::COLUMNS } else { self.kind.columns() };
+        let columns = if self.scale { scale::COLUMNS.to_vec() } else { self.kind.columns() };
         columns
             .iter()
             .map(|column| {

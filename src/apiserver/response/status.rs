@@ -1,6 +1,9 @@
 //! API errors in Kubernetes' `Status` format: HTTP code, reason, message and details. Clients branch on the reason.
 
+use std::borrow::Cow;
+
 use axum::response::{IntoResponse, Response};
+use control::admission::AdmissionStatus;
 use http::{HeaderValue, StatusCode, header};
 use objects::{FieldError, Kind, NonPersistedApiKind};
 use serde_json::{Map, Value, json};
@@ -11,7 +14,7 @@ pub struct StatusError {
     /// The HTTP status code of the error.
     pub code: u16,
     /// The machine-readable `StatusReason`, such as `NotFound`.
-    pub reason: &'static str,
+    pub reason: Cow<'static, str>,
     /// The human-readable description of the error.
     pub message: String,
     details: Box<Map<String, Value>>,
@@ -21,6 +24,8 @@ pub struct StatusError {
     retry_after_seconds: u32,
     /// Whether the error may be caused by a missing leader. If so, the server appends its diagnosis to the message.
     pub leaderless: bool,
+    /// Whether an admission webhook or policy chose this status, so that its code says nothing about a stale state.
+    pub is_admission_denial: bool,
 }
 
 /// The result of an API request handler.
@@ -30,12 +35,13 @@ impl StatusError {
     fn new(code: u16, reason: &'static str, message: impl Into<String>) -> Self {
         Self {
             code,
-            reason,
+            reason: reason.into(),
             message: message.into(),
             details: Box::default(),
             continue_token: None,
             retry_after_seconds: 0,
             leaderless: false,
+            is_admission_denial: false,
         }
     }
 
@@ -58,6 +64,16 @@ impl StatusError {
     pub fn forbidden(kind: &Kind, name: &str, reason: impl std::fmt::Display) -> Self {
         let message = format!("{} {name:?} is forbidden: {reason}", kind.qualified_plural());
         Self::new(403, "Forbidden", message).with_object(kind, name)
+    }
+
+    /// Creates the error with the status that an admission webhook or policy chose.
+    pub fn admission_denial(status: AdmissionStatus) -> Self {
+        let AdmissionStatus { code, reason, message, details } = status;
+        let details = into_map(details.unwrap_or_default());
+        let retry_after = details.get("retryAfterSeconds").and_then(Value::as_u64);
+        let retry_after_seconds = retry_after.and_then(|seconds| u32::try_from(seconds).ok()).unwrap_or(0);
+        let reason = reason.into();
+        Self { reason, details, retry_after_seconds, is_admission_denial: true, ..Self::new(code, "", message) }
     }
 
     /// Creates a 404 NotFound error for an unknown URL path.
@@ -126,6 +142,11 @@ impl StatusError {
     /// Creates a 405 MethodNotAllowed error.
     pub fn method_not_allowed() -> Self {
         Self::new(405, "MethodNotAllowed", "the server does not allow this method on the requested resource")
+    }
+
+    /// Creates a 500 error without a reason, as Kubernetes returns for a failed conversion of a custom object.
+    pub fn unclassified(message: impl ToString) -> Self {
+        Self::new(500, "", message.to_string())
     }
 
     /// Creates a 406 NotAcceptable error that lists the supported media types.
@@ -242,6 +263,15 @@ impl StatusError {
         Self::new(500, "InternalError", format!("Internal error occurred: {message}"))
     }
 
+    /// Creates the 500 error that Kubernetes returns for an applied custom object with a field outside its schema.
+    pub fn undeclared_field(kind: &Kind, object: &Value, field: &str) -> Self {
+        let (namespace, name) = (objects::meta::namespace(object), objects::meta::name(object));
+        let subject = format!("{namespace}/{name}; {}, Kind={}", kind.api_version(), kind.kind);
+        let message =
+            format!("failed to create typed patch object ({subject}): .{field}: field not declared in schema");
+        Self::new(500, "", message)
+    }
+
     /// Creates a 503 ServiceUnavailable error with `Retry-After`. Use it only if the request certainly had no effect.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self { retry_after_seconds: 1, ..Self::new(503, "ServiceUnavailable", message) }
@@ -324,8 +354,10 @@ impl StatusError {
             "metadata": {},
             "status": "Failure",
             "message": self.message,
-            "reason": self.reason,
         });
+        if !self.reason.is_empty() {
+            body["reason"] = self.reason.as_ref().into();
+        }
         if let Some(token) = &self.continue_token {
             body["metadata"]["continue"] = token.as_str().into();
         }

@@ -80,12 +80,13 @@ impl PendingProtocolUpgrade {
     }
 
     /// Creates the upgrade that relays a proxied backend's 101 response to the client.
-    pub fn from_backend(call: &RequestContext, on_upgrade: OnUpgrade, response: Response) -> Self {
-        Self {
-            transport: WebSocketOrRawUpgrade::Raw { on_upgrade, response },
-            connection: call.connection.clone(),
-            cancelled: call.cancelled(),
-        }
+    pub fn raw(
+        on_upgrade: OnUpgrade,
+        response: Response,
+        connection: ClientConnectionHandle,
+        cancelled: BoxFuture<'static, ()>,
+    ) -> Self {
+        Self { transport: WebSocketOrRawUpgrade::Raw { on_upgrade, response }, connection, cancelled }
     }
 
     /// Negotiates a WebSocket on which only the server sends, and returns it with the selected subprotocol. Returns

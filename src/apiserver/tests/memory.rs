@@ -70,6 +70,7 @@ impl MemoryUsageTestApiServer {
             settings: Arc::default(),
             streams: Arc::new(NodelessApiDependencyStub),
             usages: Arc::new(()),
+            aggregation: Arc::new(()),
             tokens: None,
             audit: None,
             health: Arc::new(NodelessApiDependencyStub),

@@ -3,7 +3,6 @@
 use axum::body::Body;
 use axum::response::Response;
 use control::admission::AdmissionOperation;
-use control::object::record;
 use http::StatusCode;
 use objects::meta;
 use serde_json::Value;
@@ -14,6 +13,7 @@ use crate::request::body;
 use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
 use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
+use crate::verbs::custom_resources::{self, EncodedObject};
 use crate::verbs::write::{self, FieldManagerAndSubresource, MAX_ATTEMPTS};
 
 /// Maximum number of attempts to find a free name for an object with `generateName`.
@@ -62,32 +62,36 @@ pub async fn create_object(
         }
         let name = meta::name(&object).to_owned();
         let state = write::read_state(call, fresh).await?;
+        custom_resources::check_creatable(call, &name, &state)?;
         let written = (&mut object, None);
         match write::admit(call, AdmissionOperation::Create, written, Some(field_manager), &mut cx, &state).await {
-            Err(error) if !fresh && matches!(error.code, 403 | 404) => {
+            Err(error) if !fresh && matches!(error.code, 403 | 404) && !error.is_admission_denial => {
                 fresh = true;
                 continue;
             }
             admitted => admitted?,
         }
-        let put = write::encode_put(&call.kind, &object)?;
+        if !options.dry_run {
+            custom_resources::update_definition_status(call, &mut object, None, &state);
+        }
+        let EncodedObject { put, definition } = custom_resources::encode(call, &object, None, &state).await?;
         if options.dry_run {
             check_dry_run(call, &put, &state)?;
+            // The defaults of a custom object's status are added when it is encoded.
+            if call.kind.is_custom() {
+                call.kind.coerce(&mut object, true);
+            }
             return Ok(ApiWriteResponse { status: StatusCode::CREATED, json: object.to_string().into_bytes() });
         }
-        let key = put.key.clone();
-        let outcome =
-            write::propose(call, &cx, vec![Precondition::absent(key)], vec![StoreTransactionOp::put(put.clone())])
-                .await?;
+        let preconditions = definition.into_iter().chain([Precondition::absent(put.key.clone())]).collect();
+        let outcome = write::propose(call, &cx, preconditions, vec![StoreTransactionOp::put(put.clone())]).await?;
         match outcome.rejection {
             None => {
                 let revision = outcome.revisions.first().copied().unwrap_or(outcome.revision);
-                return Ok(ApiWriteResponse {
-                    status: StatusCode::CREATED,
-                    json: record::from_put(put, revision).json(),
-                });
+                return write::result(call, StatusCode::CREATED, put, revision).await;
             }
-            // Retry if the generated name, or the address that admission allocated, was taken concurrently.
+            Some(rejection) if custom_resources::is_definition_conflict(call, &rejection) && attempt < attempts => {}
+            // Retry if the generated name, or an address or name that was allocated, was taken concurrently.
             Some(StateMachineRejection::AlreadyExists(_)) if generated && attempt < attempts => {}
             Some(StateMachineRejection::AlreadyAllocated(_)) if attempt < attempts => {}
             Some(rejection) => return Err(write::rejection_error(call, &name, rejection)),

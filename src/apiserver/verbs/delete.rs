@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
+use control::admission::dynamic::AdmissionRequestOptions;
 use control::admission::{self, AdmissionOperation, WriteBatchAuthor};
 use control::eviction;
 use http::StatusCode;
@@ -15,8 +16,10 @@ use state::{Key, Precondition, Record, StateMachineRejection, StoreTransactionOp
 use crate::context::RequestContext;
 use crate::request::body;
 use crate::request::query::{self, QueryParams};
+use crate::response::custom_objects;
 use crate::response::object::ObjectResponseBuilder;
 use crate::response::status::{self, Result, StatusError};
+use crate::verbs::custom_resources::{self, EncodedObject};
 use crate::verbs::write::{self, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
 
@@ -80,6 +83,21 @@ impl DeleteOptions {
             resource_version: meta::text(body, &["preconditions", "resourceVersion"]).to_owned(),
             is_eviction: false,
         })
+    }
+
+    /// Returns the options as admission webhooks and policies see them.
+    fn for_admission(&self, call: &RequestContext) -> AdmissionRequestOptions {
+        let preconditions = [("uid", &self.uid), ("resourceVersion", &self.resource_version)];
+        let preconditions = preconditions.into_iter().filter(|(_, value)| !value.is_empty());
+        let preconditions: serde_json::Map<_, _> =
+            preconditions.map(|(name, value)| (name.to_owned(), json!(value))).collect();
+        let fields = [
+            ("gracePeriodSeconds", self.grace_seconds.map(Value::from)),
+            ("propagationPolicy", self.policy.map(|policy| json!(format!("{policy:?}")))),
+            ("preconditions", (!preconditions.is_empty()).then_some(Value::Object(preconditions))),
+        ];
+        let fields = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
+        AdmissionRequestOptions { dry_run: self.dry_run, fields, ..write::request_options(call) }
     }
 
     fn from_query(query: &QueryParams) -> Result<Self> {
@@ -193,11 +211,17 @@ async fn try_delete(
 ) -> Result<Option<ApiDeleteResult>> {
     check_preconditions(&call.kind, key, record, options)?;
     call.work.reserve(record_bytes(record)).await?;
-    let old = control::object::record::parse(&*call.decrypt(record)?);
+    let served = custom_objects::read_record(call, record.clone()).await?;
+    let old = control::object::record::parse(&*call.decrypt(&served)?);
     let mut cx = call.server.context();
-    write::admit(call, AdmissionOperation::Delete, (&mut old.clone(), Some(&old)), None, &mut cx, state).await?;
+    let operation = (AdmissionOperation::Delete, || options.for_admission(call));
+    write::admit_with_options(call, operation, (&mut old.clone(), Some(&old)), None, &mut cx, state).await?;
     let next = plan_deletion(&call.kind, &old, options, cx.now);
+    let mut preconditions = vec![Precondition::revision(key.clone(), record.revision)];
     let (op, removal) = match next {
+        RemoveOrMarkTerminating::Remove if custom_resources::has_custom_objects(key, state) => {
+            return Ok(Some(ApiDeleteResult::Terminating { object: old }));
+        }
         RemoveOrMarkTerminating::Nothing => return Ok(Some(ApiDeleteResult::Terminating { object: old })),
         RemoveOrMarkTerminating::Remove => {
             (StoreTransactionOp::delete(key.clone()), ApiDeleteResult::Removed { uid: record.header.uid.clone() })
@@ -206,7 +230,10 @@ async fn try_delete(
             if options.is_eviction {
                 eviction::set_disruption_target(&mut object, &cx);
             }
-            (StoreTransactionOp::put(write::encode_put(&call.kind, &object)?), ApiDeleteResult::Terminating { object })
+            let EncodedObject { put, definition } =
+                custom_resources::encode(call, &object, Some(record), state).await?;
+            preconditions.extend(definition);
+            (StoreTransactionOp::put(put), ApiDeleteResult::Terminating { object })
         }
     };
     let charged = if options.is_eviction {
@@ -217,7 +244,7 @@ async fn try_delete(
     if options.dry_run {
         return Ok(Some(removal));
     }
-    let (mut preconditions, mut ops) = (vec![Precondition::revision(key.clone(), record.revision)], vec![op]);
+    let mut ops = vec![op];
     // The pod's deletion and the update of its PodDisruptionBudget are one atomic command.
     if let Some(charged) = charged {
         let admitted = admission::admit_intent(charged, WriteBatchAuthor::ControlPlane, state, &cx).await;

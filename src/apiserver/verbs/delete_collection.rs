@@ -10,6 +10,7 @@ use super::delete::{self, DeleteOptions};
 use super::list;
 use crate::context::RequestContext;
 use crate::request::body;
+use crate::response::custom_objects::CustomObjectReader;
 use crate::response::list::ListResponseItemSource;
 use crate::response::render::ObjectJsonRenderer;
 use crate::response::status::Result;
@@ -27,7 +28,16 @@ pub async fn delete(call: RequestContext, body: Body) -> Result<Response> {
     let renderer = ObjectJsonRenderer::new(&call, accepted.representation)?;
     let bytes = body::read(&call, body).await?;
     let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
-    let page = list::read_page(&call, &call.list_options(false)?).await?;
+    let list_options = call.list_options(false)?;
+    let mut page = list::read_page(&call, &list_options).await?;
+    let fields = &list_options.selectors.selectable_fields;
+    if let Some(reader) = CustomObjectReader::new(&call).filter(|_| !fields.is_empty()) {
+        let mut items = ListResponseItemSource::Page(std::mem::take(&mut page.records).into_iter());
+        while !items.is_exhausted() {
+            let batch = items.next_batch(&call.work).await;
+            page.records.extend(reader.select(batch.records, fields).await?);
+        }
+    }
     let largest = page.records.iter().map(|record| record_bytes(record)).max().unwrap_or(0);
     let parallel = (MAX_USER_BYTES / largest.max(1)).clamp(1, MAX_CONCURRENT_DELETES);
     call.work.reserve(largest * parallel.min(page.records.len())).await?;

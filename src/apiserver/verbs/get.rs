@@ -3,6 +3,7 @@
 use axum::response::Response;
 
 use crate::context::RequestContext;
+use crate::response::custom_objects;
 use crate::response::object::ObjectResponseBuilder;
 use crate::response::status::{Result, StatusError};
 use crate::verbs::read;
@@ -15,7 +16,12 @@ use crate::workers::record_bytes;
 pub async fn get(call: &RequestContext) -> Result<Response> {
     let responder = ObjectResponseBuilder::new(call)?;
     let version = read::get_consistency(&call.query)?;
-    let state = read::state_for(call.replica(), version).await?;
+    let state = read::state_for_request(call, version).await?;
     let record = state.get(&call.key()).ok_or_else(|| StatusError::not_found(&call.kind, &call.resource.name))?;
-    call.work.run(record_bytes(record), || responder.object(call.decrypt(record)?.json())).await
+    let record = custom_objects::read_record(call, record.clone()).await?;
+    let respond = || {
+        custom_objects::check_scalable(call, &record)?;
+        responder.object(call.decrypt(&record)?.json())
+    };
+    call.work.run(record_bytes(&record), respond).await
 }

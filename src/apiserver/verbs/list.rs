@@ -32,7 +32,7 @@ pub async fn list(call: &RequestContext) -> Result<Response> {
         && options.continue_token.is_none()
         && !matches!(options.consistency, ReadConsistency::Exact(_));
     let (meta, items) = if is_unpaginated && !by_label {
-        let state = read::state_for(call.replica(), options.consistency).await?;
+        let state = read::state_for_request(call, options.consistency).await?;
         let meta = ListResponseMeta { revision: state.revision(), ..ListResponseMeta::default() };
         (
             meta,
@@ -70,7 +70,7 @@ pub async fn read_page(call: &RequestContext, options: &ListOptions) -> Result<L
         Some(token) => ReadConsistency::Exact(token.revision),
         None => options.consistency,
     };
-    let state = read::state_for(call.replica(), version).await?;
+    let state = read::state_for_request(call, version).await?;
     call.work.reserve(options.selectors.cost).await?;
     let exact = match version {
         ReadConsistency::Exact(revision) if revision != state.revision() => Some(revision),

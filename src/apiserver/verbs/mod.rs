@@ -2,6 +2,7 @@
 
 pub(crate) mod component_status;
 pub(crate) mod create;
+pub(crate) mod custom_resources;
 pub(crate) mod delete;
 pub(crate) mod delete_collection;
 pub(crate) mod get;
@@ -37,6 +38,7 @@ pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<
     if *call.kind == *COMPONENT_STATUS {
         return component_status::serve(&call).await;
     }
+    custom_resources::prepare_schemas(&call).await;
     let verb = resource.verb;
     match resource.subresource.as_str() {
         "" => match (verb, named) {
@@ -70,6 +72,7 @@ pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<
                 _ => Err(StatusError::method_not_allowed()),
             }
         }
+        _ if call.kind.is_custom() => Err(StatusError::not_found(&call.kind, &resource.name)),
         _ => Err(StatusError::no_such_path()),
     }
 }

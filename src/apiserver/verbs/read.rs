@@ -7,6 +7,7 @@ use std::time::Duration;
 use replica::ReplicatedStoreHandle;
 use state::{Revision, State};
 
+use crate::context::RequestContext;
 use crate::request::query::{QueryParams, ReadConsistency, parse_revision};
 use crate::response::status::{Result, StatusError};
 
@@ -23,6 +24,22 @@ pub fn get_consistency(query: &QueryParams) -> Result<ReadConsistency> {
         "0" => ReadConsistency::Any,
         text => ReadConsistency::NotOlderThan(parse_revision(text)?),
     })
+}
+
+/// Like [`state_for`], for a request for a stored kind.
+///
+/// # Errors
+/// Fails if the linearizable read fails or the revision is not reached in time, or if the definition of a custom
+/// resource has changed since the request was routed.
+pub async fn state_for_request(call: &RequestContext, version: ReadConsistency) -> Result<Arc<State>> {
+    // This master has caught up before it routed such a request.
+    let has_caught_up = call.kind.is_custom() && call.query.get("resourceVersion").is_empty();
+    let state = match version {
+        ReadConsistency::MostRecent if has_caught_up => call.replica().local_state(),
+        _ => state_for(call.replica(), version).await?,
+    };
+    super::custom_resources::check_definition(call, &state)?;
+    Ok(state)
 }
 
 /// Returns a state that satisfies the requested consistency. For an exact revision, the state is at that revision or

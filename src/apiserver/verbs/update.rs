@@ -9,7 +9,6 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::response::Response;
 use control::admission::AdmissionOperation;
-use control::object::record::from_put;
 use http::StatusCode;
 use objects::kinds::decode_error_message;
 use objects::patch::{self, PatchError};
@@ -18,10 +17,12 @@ use serde_json::Value;
 use state::{Precondition, Record, StateMachineRejection, StoreTransactionOp};
 
 use super::create;
+use super::custom_resources::{self, EncodedObject};
 use crate::codec::json::ParsedRequestBody;
 use crate::context::RequestContext;
 use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
 use crate::request::{body, negotiate};
+use crate::response::custom_objects;
 use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
 use crate::verbs::write::{self, FieldManagerAndSubresource, MAX_ATTEMPTS};
@@ -45,8 +46,15 @@ enum PatchFormat {
 /// The size to which `copy` operations are assumed to grow an object, as bytes of input for the worker pool.
 const COPY_BYTES: usize = 1 << 20;
 
+/// Maximum number of undeclared fields that the error for an applied configuration lists.
+const MAX_UNDECLARED_FIELDS: usize = 20;
+
 const PATCH_TYPES: &str = "application/json-patch+json, application/merge-patch+json, \
      application/strategic-merge-patch+json, application/apply-patch+yaml";
+
+/// The error for a strategic merge patch of a custom object, which has no patch strategies.
+const CUSTOM_PATCH_TYPES: &str = "the body of the request was in an unknown format - accepted media types include: \
+     application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml";
 
 /// Serves a PUT or PATCH request, including server-side apply.
 ///
@@ -56,6 +64,9 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
     let responder = ObjectResponseBuilder::new(call)?;
     let is_patch = call.resource.verb == "patch";
     let patch = if is_patch { patch_type(negotiate::content_type(&call.headers))? } else { None };
+    if matches!(patch, Some(PatchFormat::Strategic)) && call.kind.is_custom() && call.resource.subresource != "scale" {
+        return Err(StatusError::unsupported_media_type(CUSTOM_PATCH_TYPES));
+    }
     let verb = match patch {
         Some(_) => WriteVerb::Patch,
         None if is_patch => WriteVerb::Apply,
@@ -141,7 +152,8 @@ async fn try_update(
 ) -> Result<ApiWriteResponse, UpdateAttemptError> {
     // The object may have grown since the body was read.
     call.work.reserve(record_bytes(record)).await?;
-    let old = control::object::record::parse(&*call.decrypt(record)?);
+    let served = custom_objects::read_record(call, record.clone()).await?;
+    let old = control::object::record::parse(&*call.decrypt(&served)?);
     let mut cx = call.server.context();
     let mut object = updated_object(call, change, &old, field_manager, options, &cx)?;
     let has_resource_version = check_preconditions(call, &object, record)?;
@@ -151,20 +163,33 @@ async fn try_update(
     if let Some(finalizers) = finalizers {
         meta::set(&mut object, &["spec", "finalizers"], finalizers);
     }
-    let put = write::encode_put(&call.kind, &object)?;
-    let written = |record: Record| ApiWriteResponse { status: StatusCode::OK, json: record.json() };
+    if !options.dry_run {
+        custom_resources::update_definition_status(call, &mut object, Some(&old), state);
+    }
+    let EncodedObject { put, definition } = custom_resources::encode(call, &object, Some(record), state).await?;
     if options.dry_run {
         write::check_quota(call, &put, state)?;
-        return Ok(written(from_put(put, record.revision)));
+        return Ok(write::result(call, StatusCode::OK, put, record.revision).await?);
     }
     let key = call.key();
-    let is_removed = super::delete::is_ready_for_removal(&call.kind, &object);
+    let is_removed =
+        super::delete::is_ready_for_removal(&call.kind, &object) && !custom_resources::has_custom_objects(&key, state);
     let op = if is_removed { StoreTransactionOp::delete(key.clone()) } else { StoreTransactionOp::put(put.clone()) };
-    let outcome = write::propose(call, &cx, vec![Precondition::revision(key, record.revision)], vec![op]).await?;
+    let preconditions = [Precondition::revision(key, record.revision)].into_iter().chain(definition).collect();
+    let outcome = write::propose(call, &cx, preconditions, vec![op]).await?;
     match outcome.rejection {
         None => {
             let revision = outcome.revisions.first().copied().filter(|revision| *revision != 0);
-            Ok(written(from_put(put, revision.unwrap_or(outcome.revision))))
+            Ok(write::result(call, StatusCode::OK, put, revision.unwrap_or(outcome.revision)).await?)
+        }
+        Some(rejection) if custom_resources::is_definition_conflict(call, &rejection) => {
+            Err(UpdateAttemptError::Retryable(write::rejection_error(call, &call.resource.name, rejection)))
+        }
+        // Another definition has taken a name meanwhile, which the next attempt reports in a condition.
+        Some(rejection @ StateMachineRejection::AlreadyAllocated(_))
+            if call.kind.resource() == objects::crd::RESOURCE =>
+        {
+            Err(UpdateAttemptError::Retryable(write::rejection_error(call, &call.resource.name, rejection)))
         }
         Some(rejection @ (StateMachineRejection::Conflict(_) | StateMachineRejection::AlreadyAllocated(_)))
             if !has_resource_version =>
@@ -190,7 +215,15 @@ fn updated_object(
         RequestedObjectUpdate::Put(parsed) => (parsed.value.clone(), parsed.duplicates.clone()),
         RequestedObjectUpdate::Patch(kind, parsed) => {
             let mut object = served;
+            // A patch that does not mention the replicas must not turn a missing count into zero.
+            let missing = custom_objects::missing_replicas_path(&call.kind, old).filter(|_| scale);
+            if missing.is_some() {
+                meta::set(&mut object, &["spec"], serde_json::json!({}));
+            }
             apply_patch(call, *kind, &mut object, &parsed.value)?;
+            if let Some(path) = missing.filter(|_| meta::at(&object, &["spec", "replicas"]).is_none()) {
+                return Err(StatusError::bad_request(format!("the spec replicas field {path:?} cannot be empty")));
+            }
             (object, parsed.duplicates.clone())
         }
         RequestedObjectUpdate::Apply(applied) => {
@@ -215,10 +248,6 @@ fn apply_patch(call: &RequestContext, kind: PatchFormat, object: &mut Value, pat
         PatchFormat::Merge => patch::merge(object, patch),
         // A Scale has no lists, so a strategic merge patch equals a merge patch.
         PatchFormat::Strategic if call.resource.subresource == "scale" => patch::merge(object, patch),
-        PatchFormat::Strategic if call.kind.is_custom() => {
-            let message = format!("strategic merge patch is not supported for {}", call.kind.qualified_plural());
-            return Err(StatusError::unsupported_media_type(message));
-        }
         PatchFormat::Strategic => patch::strategic(&call.kind, object, patch),
     };
     result.map_err(|error| match error {
@@ -249,7 +278,8 @@ fn decode_scale(call: &RequestContext, scale: Value) -> Result<Value> {
             StatusError::bad_request(decode_error_message("autoscaling/v1", "Scale", "spec.replicas is not an integer"))
         })?,
     };
-    if replicas < 0 {
+    // The validation of a custom object reports the path of its own field.
+    if replicas < 0 && !call.kind.is_custom() {
         let error = FieldError::new("spec.replicas", FieldErrorType::Invalid, "must be greater than or equal to 0");
         return Err(StatusError::invalid(&call.kind, &call.resource.name, &[error.with_value(replicas.into())]));
     }
@@ -280,7 +310,9 @@ fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -
     let version = Some(meta::resource_version(object)).filter(|version| *version != "0").unwrap_or_default();
     let put = call.resource.verb == "update";
     if version.is_empty() {
-        if put && call.kind.requires_resource_version && call.resource.subresource.is_empty() {
+        let subresource = call.resource.subresource.as_str();
+        let is_whole_object = subresource.is_empty() || (subresource == "status" && call.kind.is_custom());
+        if put && call.kind.requires_resource_version && is_whole_object {
             let error =
                 FieldError::new("metadata.resourceVersion", FieldErrorType::Invalid, "must be specified for an update");
             return Err(StatusError::invalid(&call.kind, &call.resource.name, &[error.with_value(0.into())]));
@@ -347,7 +379,26 @@ fn decode_apply_configuration(
             return Err(StatusError::bad_request(format!("{field} must be set in an applied configuration")));
         }
     }
+    if call.kind.is_custom() {
+        check_declared_fields(call, &value)?;
+    }
     write::decode(call, value, &duplicates, options).map(RequestedObjectUpdate::Apply)
+}
+
+/// Rejects the applied configuration of a custom object if it has a field that the schema lacks. Kubernetes does so
+/// with 500, whatever the `fieldValidation`.
+fn check_declared_fields(call: &RequestContext, applied: &Value) -> Result<()> {
+    let unknown = call.kind.decode(&mut applied.clone()).map_err(|error| write::decode_error(&call.kind, &error))?;
+    let listed = unknown.iter().take(MAX_UNDECLARED_FIELDS);
+    let errors: Vec<String> = listed.map(|path| format!(".{path}: field not declared in schema")).collect();
+    let errors = match errors.as_slice() {
+        [] => return Ok(()),
+        [error] => error.clone(),
+        _ => format!("errors:\n  {}", errors.join("\n  ")),
+    };
+    let (namespace, name, kind) = (meta::namespace(applied), meta::name(applied), &call.kind);
+    let object = format!("{namespace}/{name}; {}, Kind={}", kind.api_version(), kind.kind);
+    Err(StatusError::unclassified(format!("failed to create typed patch object ({object}): {errors}")))
 }
 
 /// Returns the patch format for a Content-Type, or `None` for server-side apply.

@@ -10,6 +10,9 @@
 //! A watch holds a position instead of a queue, so a slow client uses no extra memory. At worst it gets an ERROR event
 //! with code 410.
 //!
+//! A watch of a custom resource ends when the spec of its definition changes, and the client resumes it with the new
+//! schema. It also ends when the definition is removed, after the events of its objects.
+//!
 //! **Invariant:** a bookmark's revision is sent only after every matching change up to it.
 
 use std::collections::VecDeque;
@@ -33,13 +36,14 @@ use crate::context::RequestContext;
 use crate::filters::request_metrics::OpenWatchMetricGuard;
 use crate::request::negotiate;
 use crate::request::query::{ListSelectors, ReadConsistency};
+use crate::response::custom_objects::CustomObjectReader;
 use crate::response::list_cursor::ObjectListCursor;
 use crate::response::render::ObjectJsonRenderer;
 use crate::response::stale_reads::close_when_compacted;
 use crate::response::status::{Result, StatusError};
 use crate::response::watch_cache::EncodedWatchEventCache;
 use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, messages};
-use crate::verbs::read;
+use crate::verbs::{custom_resources, read};
 use crate::workers::{LargeRequestWorkerHandle, record_bytes};
 
 /// A watch without `timeoutSeconds` ends after a random time between this and twice this, so that clients do not all
@@ -62,7 +66,7 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
     let representation = negotiate::negotiate_watch(&call.headers)?;
     let options = call.list_options(true)?;
     let renderer = ObjectJsonRenderer::new(&call, representation)?;
-    let state = read::state_for(call.replica(), options.consistency).await?;
+    let state = read::state_for_request(&call, options.consistency).await?;
     let start = match options.consistency {
         ReadConsistency::NotOlderThan(revision) | ReadConsistency::Exact(revision)
             if options.initial_events != Some(true) =>
@@ -104,6 +108,9 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         } else {
             ObjectListCursor::empty(call.kind.clone(), options.selectors.clone())
         },
+        custom: CustomObjectReader::new(&call),
+        definition_changed: custom_resources::definition_changed(&call),
+        end_revision: None,
         work: call.work.clone(),
         ready: VecDeque::new(),
         cache: call.server.watch_event_cache.clone(),
@@ -178,6 +185,12 @@ struct WatchEventStream {
     /// Completes when this master stops serving. The watch must then end, because silence would suggest that nothing
     /// changes.
     stopped_serving: futures::future::BoxFuture<'static, ()>,
+    /// The reader of a custom resource; `None` for a built-in kind.
+    custom: Option<CustomObjectReader>,
+    /// Completes when the definition of a custom resource has changed. Its output becomes `end_revision`.
+    definition_changed: futures::future::BoxFuture<'static, Revision>,
+    /// The watch ends once it has sent all events up to this revision.
+    end_revision: Option<Revision>,
     encryptor: Option<Arc<dyn SecretEncryptor>>,
     selectors: ListSelectors,
     renderer: ObjectJsonRenderer,
@@ -206,14 +219,19 @@ impl WatchEventStream {
             return Some(chunk);
         }
         let mut out = self.next_initial().await;
+        // Selectable fields can leave a batch empty.
+        while out.is_empty() && !self.initial.is_exhausted() {
+            out = self.next_initial().await;
+        }
         while out.is_empty() && self.ready.is_empty() {
-            if self.done {
+            if self.done || self.end_revision.is_some_and(|end| self.watcher.advance_if_idle() >= end) {
                 return None;
             }
             tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return None,
                 () = &mut self.stopped_serving => self.done = true,
+                end = &mut self.definition_changed, if self.end_revision.is_none() => self.end_revision = Some(end),
                 () = tokio::time::sleep_until(self.deadline) => return None,
                 () = tokio::time::sleep_until(self.next_bookmark), if self.bookmarks => {
                     self.next_bookmark = bookmark_time(Instant::now(), self.deadline);
@@ -239,7 +257,16 @@ impl WatchEventStream {
 
     async fn next_initial(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
-        let batch = self.initial.next_batch(&self.work).await;
+        let mut batch = self.initial.next_batch(&self.work).await;
+        if let Some(reader) = &self.custom {
+            match reader.select(std::mem::take(&mut batch.records), &self.selectors.selectable_fields).await {
+                Ok(records) => batch.records = records,
+                Err(error) => {
+                    self.fail(&error, &mut out);
+                    return out;
+                }
+            }
+        }
         self.initial_guard.take_if(|_| self.initial.is_exhausted());
         let (renderer, columns, encryptor) = (&self.renderer, &mut self.needs_columns, self.encryptor.as_deref());
         let write = || -> Result<()> {
@@ -264,6 +291,20 @@ impl WatchEventStream {
     }
 
     async fn write_changes(&mut self, events: &[Arc<ObjectChangeEvent>], out: &mut Vec<u8>) {
+        // The definition may have changed just before these events.
+        let reader = self.custom.as_ref();
+        self.end_revision = self.end_revision.or_else(|| reader.and_then(CustomObjectReader::last_readable_revision));
+        let end = self.end_revision.unwrap_or(Revision::MAX);
+        let (events, later) = events.split_at(events.partition_point(|event| event.revision <= end));
+        self.done |= !later.is_empty();
+        let selected = match &self.custom {
+            Some(reader) => reader.select_events(events, &self.selectors).await.map(Some),
+            None => Ok(None),
+        };
+        let events = match &selected {
+            Ok(selected) => selected.as_deref().unwrap_or(events),
+            Err(error) => return self.fail(error, out),
+        };
         let records = events.iter().filter_map(|event| event.new.as_ref().or(event.old.as_ref()));
         let bytes: usize = records.map(|record| record_bytes(record)).sum();
         let (work, cost) = (self.work.clone(), self.renderer.cost(bytes).max(self.selectors.cost));
@@ -283,10 +324,12 @@ impl WatchEventStream {
         }
     }
 
-    /// Ends the watch with an ERROR event after a decryption failure. The client then reconnects, probably to a master
-    /// that has the key.
+    /// Ends the watch with an ERROR event after a failure to decrypt or convert. The client then reconnects, perhaps to
+    /// a master that has the key.
     fn fail(&mut self, error: &StatusError, out: &mut Vec<u8>) {
         self.done = true;
+        self.initial = ObjectListCursor::empty(self.renderer.kind.clone(), self.selectors.clone());
+        self.initial_end = None;
         write_error_event(error, out);
     }
 
@@ -300,7 +343,9 @@ impl WatchEventStream {
         let renderer = &self.renderer;
         let write =
             |out: &mut Vec<u8>| write_event(kind, out, |out| renderer.write_object(&record, revision, columns, out));
-        if !renderer.is_verbatim() || record.body.len() < MIN_CACHED_EVENT_BYTES {
+        // The cache holds one encoding of each change.
+        let is_converted = self.custom.as_ref().is_some_and(|reader| !reader.reads_storage_version());
+        if !renderer.is_verbatim() || is_converted || record.body.len() < MIN_CACHED_EVENT_BYTES {
             return write(out);
         }
         let frame = self.cache.get_or_encode(revision, kind, write);

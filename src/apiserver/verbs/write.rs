@@ -3,12 +3,14 @@
 
 use std::sync::Arc;
 
+use control::admission::dynamic::{AdmissionRequestOptions, GroupVersion};
 use control::admission::{
     self, AdmissionError, AdmissionOperation, ApiWriteAdmissionContext, WriteAdmissionError, WriteOrigin,
     WriteUnderAdmission,
 };
 use control::budget;
 use control::object::encryption;
+use http::StatusCode;
 use objects::apply::{self, ServerSideApplyError};
 use objects::kinds::decode_error_message;
 use objects::{FieldError, FieldErrorType, Kind, meta};
@@ -20,6 +22,8 @@ use state::{
 use crate::context::RequestContext;
 use crate::request::body;
 use crate::request::query::ApiWriteQueryOptions;
+use crate::response::custom_objects;
+use crate::response::object::ApiWriteResponse;
 use crate::response::status::{Result, StatusError};
 
 /// Maximum number of attempts for a write whose precondition fails because of a concurrent change.
@@ -39,9 +43,16 @@ pub fn decode(
         Some(view) => (view.api_version(), view.kind),
         None => (call.kind.api_version(), call.kind.kind.as_str()),
     };
+    if call.kind.is_custom() {
+        check_custom_kind(&call.kind, &object)?;
+    }
     check_kind(&api_version, kind, &object)?;
     check_name_and_namespace(call, &mut object)?;
     let unknown = decode_to_storage_version(call, &mut object).map_err(|error| decode_error(&call.kind, &error))?;
+    let is_apply = || crate::request::negotiate::content_type(&call.headers) == "application/apply-patch+yaml";
+    if let Some(field) = unknown.first().filter(|_| call.kind.is_custom() && is_apply()) {
+        return Err(StatusError::undeclared_field(&call.kind, &object, field));
+    }
     call.warnings.add(body::check_field_validation(
         options.field_validation,
         (&api_version, kind),
@@ -91,6 +102,25 @@ pub fn check_kind(api_version: &str, kind: &str, object: &Value) -> Result<()> {
     Ok(())
 }
 
+/// Checks that a custom object states its `apiVersion` and `kind`, which only a built-in kind takes from the URL.
+fn check_custom_kind(kind: &Kind, object: &Value) -> Result<()> {
+    let (expected, given) = (&kind.kind, meta::text(object, &["kind"]));
+    if given.is_empty() {
+        let message = format!("the object provided is unrecognized (must be of type {expected})");
+        return Err(StatusError::bad_request(format!("{message}: Object 'Kind' is missing")));
+    }
+    if meta::text(object, &["apiVersion"]).is_empty() {
+        let expected = kind.api_version();
+        let message = format!("the API version in the data () does not match the expected API version ({expected})");
+        return Err(StatusError::bad_request(message));
+    }
+    if given != expected {
+        let error = FieldError::new("kind", FieldErrorType::Invalid, format!("must be {expected}"));
+        return Err(StatusError::invalid(kind, meta::name(object), &[error.with_value(given.into())]));
+    }
+    Ok(())
+}
+
 /// Sets the object's name and namespace from the URL, and rejects a body that has different ones.
 fn check_name_and_namespace(call: &RequestContext, object: &mut Value) -> Result<()> {
     let resource = &call.resource;
@@ -118,14 +148,40 @@ fn check_name_and_namespace(call: &RequestContext, object: &mut Value) -> Result
     Ok(())
 }
 
-/// Passes a client's write through the admission stages and webhooks, which change `object` in place, and records their
-/// warnings and audit annotations. A deletion has no field manager.
+/// Returns the version and the options in the query of a write, as admission webhooks and policies see them.
+pub fn request_options(call: &RequestContext) -> AdmissionRequestOptions {
+    let given = ["fieldManager", "fieldValidation"].into_iter().filter(|name| !call.query.get(name).is_empty());
+    AdmissionRequestOptions {
+        version: Some(GroupVersion::new(&call.resource.group, &call.resource.version)),
+        // The handler has rejected an invalid value.
+        dry_run: crate::request::query::parse_dry_run(call.query.all("dryRun")).is_ok_and(|dry_run| dry_run),
+        fields: given.map(|name| (name.to_owned(), Value::from(call.query.get(name)))).collect(),
+    }
+}
+
+/// Passes a client's create or update through the admission stages, policies and webhooks, which change `object` in
+/// place, and records their warnings and audit annotations.
 ///
 /// # Errors
 /// Fails if admission or validation rejects the write.
 pub async fn admit(
     call: &RequestContext,
     operation: AdmissionOperation,
+    (object, old): (&mut Value, Option<&Value>),
+    field_manager: Option<&FieldManagerAndSubresource<'_>>,
+    cx: &mut control::ReconcileContext,
+    state: &State,
+) -> Result<()> {
+    admit_with_options(call, (operation, || request_options(call)), (object, old), field_manager, cx, state).await
+}
+
+/// Like [`admit`], for a request whose options are not only in its query. A deletion has no field manager.
+///
+/// # Errors
+/// Fails if admission or validation rejects the write.
+pub async fn admit_with_options(
+    call: &RequestContext,
+    (operation, options): (AdmissionOperation, impl FnOnce() -> AdmissionRequestOptions),
     (object, old): (&mut Value, Option<&Value>),
     field_manager: Option<&FieldManagerAndSubresource<'_>>,
     cx: &mut control::ReconcileContext,
@@ -150,15 +206,19 @@ pub async fn admit(
         settings: &cx.settings,
     };
     let mut write = WriteUnderAdmission::new(request, WriteOrigin::Client(client), state);
-    let admitted = admission::admit(&mut write).await;
+    let admitted = if write.needs_dynamic_admission() || call.kind.has_slow_rules() {
+        write.options = options();
+        call.work.run_on_pool(Box::pin(admission::admit(&mut write))).await
+    } else {
+        admission::admit(&mut write).await
+    };
     let diagnostics = write.diagnostics;
     call.audit_annotations.add(diagnostics.audit_annotations);
     if operation != AdmissionOperation::Delete && !matches!(admitted, Err(WriteAdmissionError::Invalid(_))) {
         call.warnings.add(crate::response::warnings::unknown_annotations(&call.kind.plural, object, old));
     }
-    admitted.map_err(|error| write_error(&call.kind, meta::name(object), error))?;
     call.warnings.add(diagnostics.warnings);
-    Ok(())
+    admitted.map_err(|error| write_error(&call.kind, meta::name(object), error))
 }
 
 /// The field manager and subresource of a write, which are recorded in `managedFields` as the owner of the written
@@ -213,6 +273,8 @@ pub fn write_error(kind: &Kind, name: &str, error: WriteAdmissionError) -> Statu
         WriteAdmissionError::Denied(AdmissionError::NamespaceTerminating(namespace)) => {
             StatusError::namespace_terminating(kind, name, &namespace)
         }
+        WriteAdmissionError::Denied(AdmissionError::Internal(reason)) => StatusError::internal(reason),
+        WriteAdmissionError::Denied(AdmissionError::Status(status)) => StatusError::admission_denial(*status),
         WriteAdmissionError::RoleNotFound(reason) => StatusError::role_not_found(reason),
         WriteAdmissionError::TooLarge => StatusError::too_large(error.to_string()),
         WriteAdmissionError::OverBudget(_) => StatusError::insufficient_storage(error.to_string()),
@@ -229,6 +291,20 @@ pub fn write_error(kind: &Kind, name: &str, error: WriteAdmissionError) -> Statu
 pub fn encode_put(kind: &Kind, object: &Value) -> Result<PutObjectOp> {
     let put = admission::encode(kind, object).and_then(|put| admission::check_size(&put).map(|()| put));
     put.map_err(|error| write_error(kind, meta::name(object), error))
+}
+
+/// Returns the response for an object that `put` has stored at `revision`.
+///
+/// # Errors
+/// 500 if a custom object cannot be converted back to the requested version.
+pub async fn result(
+    call: &RequestContext,
+    status: StatusCode,
+    put: PutObjectOp,
+    revision: u64,
+) -> Result<ApiWriteResponse> {
+    let stored = Arc::new(control::object::record::from_put(put, revision));
+    Ok(ApiWriteResponse { status, json: custom_objects::read_record(call, stored).await?.json() })
 }
 
 /// Runs the quota checks of a real write, for a dry run.
@@ -294,6 +370,10 @@ pub fn rejection_error(call: &RequestContext, name: &str, rejection: StateMachin
         StateMachineRejection::Conflict(_) => StatusError::modified(kind, name),
         StateMachineRejection::NamespaceMissing(key) => StatusError::namespace_not_found(&key.name),
         StateMachineRejection::NamespaceTerminating(key) => StatusError::namespace_terminating(kind, name, &key.name),
+        // Every attempt lost a race for a name against another definition.
+        StateMachineRejection::AlreadyAllocated(_) if kind.resource() == objects::crd::RESOURCE => {
+            StatusError::modified(kind, name)
+        }
         StateMachineRejection::AlreadyAllocated(claim) => {
             let field = if claim.starts_with("nodeport/") { "spec.ports" } else { "spec.clusterIPs" };
             let error = FieldError::new(

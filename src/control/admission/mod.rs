@@ -9,6 +9,7 @@
 
 mod certificates;
 mod default_classes;
+pub mod dynamic;
 mod ingresses;
 mod limit_ranger;
 mod namespace_lifecycle;
@@ -33,11 +34,11 @@ use crate::ControllerAndAdmissionConfig;
 use crate::auth::authorizer::UserIdentity;
 
 pub(crate) use default_classes::default_storage_class;
+pub use dynamic::AdmissionStatus;
 pub use pipeline::{
-    AdmissionWebhookPhase, AdmissionWebhooks, AdmittedCommandsAndRejections, ApiWriteAdmissionContext,
-    ReconcilePlanAdmissionResult, WriteAdmissionError, WriteAdmissionRejection, WriteBatchAuthor, WriteOrigin,
-    WriteUnderAdmission, admit, admit_all, admit_intent, admit_now, admit_plan, check_quota, check_size,
-    controller_user, encode, poll_once,
+    AdmittedCommandsAndRejections, ApiWriteAdmissionContext, ReconcilePlanAdmissionResult, WriteAdmissionError,
+    WriteAdmissionRejection, WriteBatchAuthor, WriteOrigin, WriteUnderAdmission, admit, admit_all, admit_intent,
+    admit_now, admit_plan, check_quota, check_size, controller_user, encode, poll_once,
 };
 pub use resource_quota::quota_exceeded_message;
 
@@ -50,6 +51,20 @@ pub enum AdmissionOperation {
     Update,
     /// An object is deleted.
     Delete,
+    /// A stream is opened through `exec`, `attach`, `portforward` or `proxy`. Only webhooks and policies see it.
+    Connect,
+}
+
+impl AdmissionOperation {
+    /// Returns the operation's name in rules and AdmissionReviews, such as `CREATE`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Create => "CREATE",
+            Self::Update => "UPDATE",
+            Self::Delete => "DELETE",
+            Self::Connect => "CONNECT",
+        }
+    }
 }
 
 /// One write as the admission plugins see it, like Kubernetes' `admission.Attributes`.
@@ -74,7 +89,7 @@ pub struct AdmissionRequest<'a> {
     pub settings: &'a ControllerAndAdmissionConfig,
 }
 
-/// The reason why an admission plugin rejects a write.
+/// The reason why an admission plugin, policy or webhook rejects a write.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum AdmissionError {
     /// The write is forbidden (403). The text follows `<resource> "<name>" is forbidden: ` in the response.
@@ -89,6 +104,12 @@ pub enum AdmissionError {
     /// The object's namespace is being deleted (403 with the cause `NamespaceTerminating`).
     #[error("unable to create new content in namespace {0} because it is being terminated")]
     NamespaceTerminating(String),
+    /// A webhook could not be called, or its response could not be used (500).
+    #[error("Internal error occurred: {0}")]
+    Internal(String),
+    /// A webhook or policy has denied the write with a status of its own.
+    #[error("{0}")]
+    Status(Box<AdmissionStatus>),
 }
 
 impl From<objects::typed::DecodeError> for AdmissionError {
@@ -100,10 +121,10 @@ impl From<objects::typed::DecodeError> for AdmissionError {
 /// The warnings and audit annotations that admission produces for a write, whether or not it is rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AdmissionWarningsAndAnnotations {
-    /// Warnings for the client, sent only if the write is admitted.
+    /// Warnings for the client. Those of the built-in plugins are dropped if the write is rejected.
     pub warnings: Vec<String>,
     /// Annotations for the request's audit event.
-    pub audit_annotations: Vec<(&'static str, String)>,
+    pub audit_annotations: Vec<(String, String)>,
 }
 
 type MutatingAdmissionFn = fn(&mut AdmissionRequest<'_>, &State) -> Result<(), AdmissionError>;
@@ -120,6 +141,8 @@ struct AdmissionPlugin {
 
 enum MutateOrValidateFn {
     Mutate(MutatingAdmissionFn),
+    /// Derives values from the finished object, such as a Service's addresses, so it runs after the mutating webhooks.
+    Finish(MutatingAdmissionFn),
     Validate(ValidatingAdmissionFn),
 }
 
@@ -198,13 +221,13 @@ static PLUGINS: &[AdmissionPlugin] = &[
         name: "ingress claims",
         resources: &[("networking.k8s.io", "ingresses")],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Mutate(ingresses::record_claims),
+        handler: MutateOrValidateFn::Finish(ingresses::record_claims),
     },
     AdmissionPlugin {
         name: "service addresses",
         resources: &[("", "services")],
         operations: &[Create, Update],
-        handler: MutateOrValidateFn::Mutate(services::allocate),
+        handler: MutateOrValidateFn::Finish(services::allocate),
     },
     AdmissionPlugin {
         name: "certificate conditions",
@@ -302,6 +325,24 @@ impl AdmissionPlugin {
 /// # Errors
 /// Returns the first plugin's rejection, for example if no cluster IP is free.
 pub fn mutate(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    begin_mutation(request, state)?;
+    finish_mutation(request, state)
+}
+
+/// Runs the mutating plugins that follow the mutating policies and webhooks.
+fn finish_mutation(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    for plugin in PLUGINS {
+        if let MutateOrValidateFn::Finish(handler) = &plugin.handler
+            && plugin.handles(request)
+        {
+            handler(request, state)?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs the mutating plugins that precede the mutating policies and webhooks.
+fn begin_mutation(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     for plugin in PLUGINS {
         if let (true, MutateOrValidateFn::Mutate(handler)) = (plugin.handles(request), &plugin.handler) {
             handler(request, state)?;
@@ -325,7 +366,11 @@ pub(crate) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<
 
 /// Returns the warnings and audit annotations for the mutated object.
 pub(crate) fn diagnostics(request: &AdmissionRequest<'_>, state: &State) -> AdmissionWarningsAndAnnotations {
-    pod_security::diagnostics(request, state)
+    let mut diagnostics = pod_security::diagnostics(request, state);
+    if request.subresource.is_empty() && request.operation != AdmissionOperation::Delete {
+        diagnostics.warnings.extend(request.kind.warnings(request.object, request.old));
+    }
+    diagnostics
 }
 
 /// Returns the names of the admission plugins in order, for documentation and metrics.

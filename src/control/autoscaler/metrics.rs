@@ -19,6 +19,7 @@ use objects::typed::{DecodeError, items};
 use state::{Key, Record, State};
 
 use super::behavior::HpaScalingBehavior;
+use super::remote::{RemoteMetricError, RemoteMetricResult, RemoteMetricSamples};
 use super::{ContainerResourceUsage, HpaMetricSamples};
 use crate::network;
 use crate::network::traffic::{self, NodeToPodTrafficRate};
@@ -80,6 +81,9 @@ pub enum HpaMetricError {
         /// The name of the described object.
         name: String,
     },
+    /// The installed server of the metric provides no samples.
+    #[error("unable to fetch metrics from the metrics API: {0}")]
+    Remote(RemoteMetricError),
     /// The record of a pod or Ingress is damaged.
     #[error("an object {0}")]
     Damaged(#[from] DecodeError),
@@ -146,38 +150,43 @@ fn positive_milli(amount: Option<&ApiQuantity>) -> Option<f64> {
 }
 
 impl HpaScaleTargetWithMetrics<'_> {
-    /// Evaluates one entry of `spec.metrics`.
+    /// Evaluates one entry of `spec.metrics`, with the `remote` samples if an installed server provides it.
     ///
     /// # Errors
     /// Returns the reason why the metric is unavailable.
-    pub fn evaluate(&self, spec: &MetricSpec) -> Result<HpaReplicaRecommendation, HpaMetricError> {
+    pub fn evaluate(
+        &self,
+        spec: &MetricSpec,
+        remote: Option<&RemoteMetricResult>,
+    ) -> Result<HpaReplicaRecommendation, HpaMetricError> {
+        let remote = remote.map(Result::as_ref).transpose().map_err(|error| HpaMetricError::Remote(error.clone()))?;
         let mut status = MetricStatus { type_: spec.type_.clone(), ..MetricStatus::default() };
         let (replicas, name) = match (spec.type_.as_str(), spec) {
             ("Resource", MetricSpec { resource: Some(ResourceMetricSource { name, target }), .. }) => {
-                let (replicas, current) = self.evaluate_resource(name, None, target)?;
+                let (replicas, current) = self.evaluate_resource(name, None, target, remote)?;
                 status.resource = Some(ResourceMetricStatus { current, name: name.clone() });
                 (replicas, name)
             }
             ("ContainerResource", MetricSpec { container_resource: Some(source), .. }) => {
                 let ContainerResourceMetricSource { container, name, target } = source;
-                let (replicas, current) = self.evaluate_resource(name, Some(container.as_str()), target)?;
+                let (replicas, current) = self.evaluate_resource(name, Some(container.as_str()), target, remote)?;
                 status.container_resource =
                     Some(ContainerResourceMetricStatus { container: container.clone(), current, name: name.clone() });
                 (replicas, name)
             }
             ("Pods", MetricSpec { pods: Some(PodsMetricSource { metric, target }), .. }) => {
-                let (replicas, current) = self.evaluate_pods(metric, target)?;
+                let (replicas, current) = self.evaluate_pods(metric, target, remote)?;
                 status.pods = Some(PodsMetricStatus { current, metric: metric.clone() });
                 (replicas, &metric.name)
             }
             ("Object", MetricSpec { object: Some(ObjectMetricSource { described_object, metric, target }), .. }) => {
-                let (replicas, current) = self.evaluate_aggregate(metric, Some(described_object), target)?;
+                let (replicas, current) = self.evaluate_aggregate(metric, Some(described_object), target, remote)?;
                 let described_object = described_object.clone();
                 status.object = Some(ObjectMetricStatus { current, described_object, metric: metric.clone() });
                 (replicas, &metric.name)
             }
             ("External", MetricSpec { external: Some(ExternalMetricSource { metric, target }), .. }) => {
-                let (replicas, current) = self.evaluate_aggregate(metric, None, target)?;
+                let (replicas, current) = self.evaluate_aggregate(metric, None, target, remote)?;
                 status.external = Some(ExternalMetricStatus { current, metric: metric.clone() });
                 (replicas, &metric.name)
             }
@@ -196,6 +205,7 @@ impl HpaScaleTargetWithMetrics<'_> {
         resource: &str,
         container: Option<&str>,
         target: &MetricTarget,
+        remote: Option<&RemoteMetricSamples>,
     ) -> Result<MetricReading, HpaMetricError> {
         let milli_used: fn(&ContainerResourceUsage) -> f64 = match resource {
             "cpu" => |usage| usage.cpu_millis,
@@ -214,7 +224,8 @@ impl HpaScaleTargetWithMetrics<'_> {
             let header = PodHeader::new(pod);
             let is_cold = pod.header.creation_ms + CPU_INITIALIZATION_MS > self.now_ms
                 && (!header.is_ready() || header.ready_since_ms().unwrap_or(0) + WARM_UP_MS > self.now_ms);
-            let containers = self.samples.usage.get(&pod.header.uid).into_iter().flatten();
+            let usage = remote.map_or(self.samples.usage.get(&pod.header.uid), |remote| remote.usage.get(&key.name));
+            let containers = usage.into_iter().flatten();
             samples.push(HpaPodMetricSample {
                 used: containers.filter(|usage| is_included(&usage.name)).map(milli_used).reduce(|a, b| a + b),
                 target: target_value,
@@ -298,14 +309,25 @@ impl HpaScaleTargetWithMetrics<'_> {
         Ok(false)
     }
 
-    fn evaluate_pods(&self, metric: &MetricIdentifier, target: &MetricTarget) -> Result<MetricReading, HpaMetricError> {
+    fn evaluate_pods(
+        &self,
+        metric: &MetricIdentifier,
+        target: &MetricTarget,
+        remote: Option<&RemoteMetricSamples>,
+    ) -> Result<MetricReading, HpaMetricError> {
+        let values = remote.map(|remote| BTreeMap::from_iter(remote.values.iter().cloned()));
         let mut by_pod = BTreeMap::<&str, Vec<&NodeToPodTrafficRate>>::new();
-        self.flows(metric, None)?.into_iter().for_each(|flow| by_pod.entry(&flow.pod).or_default().push(flow));
+        if remote.is_none() {
+            self.flows(metric, None)?.into_iter().for_each(|flow| by_pod.entry(&flow.pod).or_default().push(flow));
+        }
         let target_value = positive_milli(target.average_value.as_ref()).ok_or(HpaMetricError::InvalidTarget)?;
         let samples = self.pods.iter().map(|(key, pod)| {
-            let used = traffic::measure(&metric.name, by_pod.remove(key.name.as_str()).unwrap_or_default());
+            let flows = by_pod.remove(key.name.as_str()).unwrap_or_default();
             HpaPodMetricSample {
-                used: used.map(|used| used as f64),
+                used: match &values {
+                    Some(values) => values.get(&key.name).copied(),
+                    None => traffic::measure(&metric.name, flows).map(|used| used as f64),
+                },
                 target: target_value,
                 assumed: target_value,
                 is_starting: !PodHeader::new(pod).is_ready(),
@@ -315,13 +337,12 @@ impl HpaScaleTargetWithMetrics<'_> {
         Ok((replicas, MetricValueStatus { average_value: from_milli(average), ..MetricValueStatus::default() }))
     }
 
-    /// Evaluates an Object or External metric: the traffic of one Service, or of all that match the selector.
-    fn evaluate_aggregate(
+    /// Measures the traffic of one Service, or of all that match the selector, in thousandths of the metric's unit.
+    fn service_traffic(
         &self,
         metric: &MetricIdentifier,
         described: Option<&CrossVersionObjectReference>,
-        target: &MetricTarget,
-    ) -> Result<MetricReading, HpaMetricError> {
+    ) -> Result<f64, HpaMetricError> {
         let mut flows = self.flows(metric, described.map(|object| object.name.as_str()))?;
         if let Some(CrossVersionObjectReference { kind, name, .. }) = described {
             if kind != "Service" || self.state.get(&Key::new("", "services", self.namespace, name.as_str())).is_none() {
@@ -329,7 +350,22 @@ impl HpaScaleTargetWithMetrics<'_> {
             }
             flows.retain(|flow| flow.service == *name);
         }
-        let (value, replicas) = (traffic::measure(&metric.name, flows).unwrap_or(0) as f64, self.replicas as f64);
+        Ok(traffic::measure(&metric.name, flows).unwrap_or(0) as f64)
+    }
+
+    /// Evaluates an Object or External metric.
+    fn evaluate_aggregate(
+        &self,
+        metric: &MetricIdentifier,
+        described: Option<&CrossVersionObjectReference>,
+        target: &MetricTarget,
+        remote: Option<&RemoteMetricSamples>,
+    ) -> Result<MetricReading, HpaMetricError> {
+        let value: f64 = match remote {
+            Some(remote) => remote.values.iter().map(|(_, value)| value).sum(),
+            None => self.service_traffic(metric, described)?,
+        };
+        let replicas = self.replicas as f64;
         let mut current = MetricValueStatus::default();
         let (ratio, desired) = if let Some(target_value) = positive_milli(target.average_value.as_ref()) {
             current.average_value = from_milli(value / replicas.max(1.0));

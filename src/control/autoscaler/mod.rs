@@ -8,6 +8,7 @@
 
 mod behavior;
 mod metrics;
+pub mod remote;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +29,7 @@ use crate::object::{event, query, record, write};
 use crate::{PreAdmissionWriteBatch, ReconcileContext};
 use behavior::{HpaScaleHistory, HpaScalingBehavior};
 use metrics::{HpaReplicaRecommendation, HpaScaleTargetWithMetrics};
+use remote::RemoteMetricResult;
 
 /// API group and resource name of HorizontalPodAutoscalers.
 pub const AUTOSCALERS: (&str, &str) = ("autoscaling", "horizontalpodautoscalers");
@@ -96,6 +98,8 @@ struct SingleHpaReconciler<'a> {
     state: &'a State,
     namespace: &'a str,
     autoscaler: &'a TypedApiObject<HorizontalPodAutoscaler>,
+    /// The samples of installed metrics servers, in the order of `spec.metrics`.
+    remote: &'a [Option<RemoteMetricResult>],
     /// The autoscaler's new status.
     status: HorizontalPodAutoscalerStatus,
     cx: &'a mut ReconcileContext,
@@ -121,6 +125,22 @@ impl HpaController {
         samples: &HpaMetricSamples,
         cx: &mut ReconcileContext,
     ) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+        self.reconcile_with_remote(state, key, samples, &[], cx)
+    }
+
+    /// Like [`Self::reconcile`], with the samples of installed metrics servers in the order of `spec.metrics`. A metric
+    /// without an entry in `remote` uses the built-in samples.
+    ///
+    /// # Errors
+    /// Fails if the autoscaler's record is damaged.
+    pub fn reconcile_with_remote(
+        &mut self,
+        state: &State,
+        key: &Key,
+        samples: &HpaMetricSamples,
+        remote: &[Option<RemoteMetricResult>],
+        cx: &mut ReconcileContext,
+    ) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
         let Some(current) = state.get(key).filter(|current| current.header.deletion_ms == 0) else { return Ok(None) };
         let memory = self.0.entry(current.header.uid.clone()).or_default();
         let mut autoscaler: TypedApiObject<HorizontalPodAutoscaler> = record::read(current)?;
@@ -129,6 +149,7 @@ impl HpaController {
             state,
             namespace: &key.namespace,
             autoscaler: &autoscaler,
+            remote,
             status: before.clone(),
             cx,
             writes: PreAdmissionWriteBatch::default(),
@@ -182,7 +203,20 @@ impl<'a> SingleHpaReconciler<'a> {
         if names.len() > 1 {
             return Err(HpaScaleTargetError::Ambiguous(names));
         }
-        Ok(HpaTargetObject { key, current, kind: kind.clone() })
+        let kind = self.stored_version(kind, current);
+        let kind = kind.ok_or_else(|| HpaScaleTargetError::NotScalable(reference.kind.clone()))?;
+        Ok(HpaTargetObject { key, current, kind })
+    }
+
+    /// Returns the version of a kind whose scale paths apply to a stored object. The object is scaled without being
+    /// converted, so if versions differ in more than their name, it must be the one in which the object is stored.
+    fn stored_version(&self, kind: &Arc<Kind>, stored: &Record) -> Option<Arc<Kind>> {
+        match self.cx.kinds.custom_resource(&kind.group, &kind.plural) {
+            Some(resource) if resource.definition.conversion_webhook.is_some() => {
+                resource.version_of(&record::parse(stored)).filter(|kind| kind.scale.is_some()).cloned()
+            }
+            _ => Some(kind.clone()),
+        }
     }
 
     fn scale(&mut self, history: &mut Option<HpaScaleHistory>, samples: &HpaMetricSamples) {
@@ -236,8 +270,8 @@ impl<'a> SingleHpaReconciler<'a> {
             return (target.replicas, LIMITS.to_owned());
         }
         let (mut statuses, mut recommendations, mut first_failure) = (Vec::new(), Vec::new(), None);
-        for metric in metrics {
-            match target.evaluate(metric) {
+        for (index, metric) in metrics.iter().enumerate() {
+            match target.evaluate(metric, self.remote.get(index).and_then(Option::as_ref)) {
                 Ok(HpaReplicaRecommendation { replicas, status, name }) => {
                     statuses.push(status);
                     recommendations.push((replicas, name));

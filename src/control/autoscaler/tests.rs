@@ -123,3 +123,33 @@ fn a_new_leader_waits_for_the_stabilization_window() {
     web.autoscaler = HpaController::default();
     assert_eq!([3, 200, 200].map(|seconds| web.after(seconds, 0.0)), [8, 8, 1]);
 }
+
+#[test]
+fn an_autoscaler_follows_an_installed_metrics_server() {
+    let mut metric = external("queue length");
+    metric["external"]["metric"]["selector"] = json!({"matchLabels": {"a": "b"}});
+    let HpaFixture { mut world, mut autoscaler, key } = HpaFixture::new(json!({"metrics": [metric]}));
+    assert!(!remote::InstalledMetricsServers::new(&world.state).serve(&world.state, &key));
+    let spec = json!({
+        "group": "external.metrics.k8s.io", "version": "v1beta1", "groupPriorityMinimum": 1, "versionPriority": 1,
+        "service": {"namespace": "default", "name": "web", "port": 80},
+    });
+    let (group, resource) = crate::aggregation::API_SERVICES;
+    let api =
+        world.create(group, resource, json!({"metadata": {"name": "v1beta1.external.metrics.k8s.io"}, "spec": spec}));
+    let mut available = world.object(&api);
+    available["status"] = json!({"conditions": [{"type": "Available", "status": "True"}]});
+    world.put(&available, &api);
+
+    let (servers, mut cx) = (remote::InstalledMetricsServers::new(&world.state), world.cx());
+    let request = servers.requests(&world.state, &key, &cx.kinds).pop().flatten().expect("a request");
+    assert_eq!(
+        request.path.expect("a path"),
+        "/apis/external.metrics.k8s.io/v1beta1/namespaces/default/queue%20length?labelSelector=a%3Db"
+    );
+    let remote = [Some(remote::RemoteMetricSamples::decode(br#"{"items": [{"value": "200"}, {"value": "100"}]}"#))];
+    let intent = autoscaler.reconcile_with_remote(&world.state, &key, &HpaMetricSamples::default(), &remote, &mut cx);
+    assert_eq!(world.write(intent.expect("it decodes").expect("a change")).rejection, None);
+    world.settle();
+    assert_eq!(world.pods().len(), 6);
+}

@@ -209,6 +209,8 @@ pub const RECONCILERS: &[CloudReconciler] = &[
 pub fn depends_on(event: &ObjectChangeEvent) -> bool {
     let any = |holds: fn(&Record) -> bool| event.old.iter().chain(&event.new).any(|one| holds(one));
     match event.key.resource.as_str() {
+        // A custom resource can have any of these names.
+        _ if !event.key.group.is_empty() && !objects::is_internal_group(&event.key.group) => false,
         "nodes" | journal::EFFECTS | storage::CLAIMS | storage::VOLUMES => true,
         "configmaps" => event.key == spec::key(),
         "services" => any(load_balancers::is_managed),

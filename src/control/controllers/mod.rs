@@ -47,6 +47,10 @@ pub const ALL: &[Controller] = &[
     batch::cronjob::CONTROLLER,
     apps::restart_on_change::CONTROLLER,
     node::fencing::CONTROLLER,
+    auth::extension_authentication::CONTROLLER,
+    core::api_service_registration::CONTROLLER,
+    core::custom_resource_definition::CONTROLLER,
+    core::admission_policy_status::CONTROLLER,
 ];
 
 /// Returns the keys of all objects of a resource.

@@ -163,13 +163,14 @@ impl FencingLeaseExpiryTracker {
     }
 
     fn handle_event(&mut self, state: &State, event: &ObjectChangeEvent, now: Duration) {
-        if let (Some(node), None, "nodes") = (&event.old, &event.new, event.key.resource.as_str()) {
+        let resource = (event.key.group.as_str(), event.key.resource.as_str());
+        if let (Some(node), None, ("", "nodes")) = (&event.old, &event.new, resource) {
             match NodeHeader::new(node).restarting_instance() {
                 Some(_) => self.deleted_without_restart.remove(&event.key.name),
                 None => self.deleted_without_restart.insert(event.key.name.clone()),
             };
         }
-        match (event.key.group.as_str(), event.key.resource.as_str()) {
+        match resource {
             ("", "pods") => {
                 if event.old.is_none() {
                     self.withheld.remove(&event.key);

@@ -3,15 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use objects::ServedKindSet;
 use objects::selector::LabelSelector;
 use state::{CompactStringMap, Key, Record, State};
 
-/// The groups of stored records that are not API objects, such as members, join tokens and benchmark data.
-const INTERNAL_GROUPS: [&str; 2] = ["hactl.io", "bench.hactl.io"];
-
 /// Iterates over all API objects of all kinds, in key order.
 pub fn all_objects(state: &State) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
-    state.iter().filter(|(key, _)| !INTERNAL_GROUPS.iter().any(|group| key.group == *group))
+    state.iter().filter(|(key, _)| !objects::is_internal_group(&key.group))
+}
+
+/// Returns whether a key is of the built-in resource with this plural name. A custom resource can have the same name.
+pub fn is_builtin(key: &Key, resource: &str) -> bool {
+    key.resource == resource && (!key.group.contains('.') || ServedKindSet::builtin().is_builtin(&key.group, resource))
 }
 
 /// Returns the objects of a resource whose controller reference has this UID. References across namespaces are ignored.
@@ -31,7 +34,7 @@ pub fn dependents<'a>(
 ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
     let owner_namespace = state.by_uid(uid).map(|owner| &owner.namespace).filter(|namespace| !namespace.is_empty());
     state.dependents(uid).filter(move |(key, _)| {
-        key.resource == resource && owner_namespace.is_none_or(|owner_namespace| *owner_namespace == key.namespace)
+        is_builtin(key, resource) && owner_namespace.is_none_or(|owner_namespace| *owner_namespace == key.namespace)
     })
 }
 

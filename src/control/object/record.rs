@@ -170,25 +170,31 @@ fn header(kind: &Kind, object: &Value) -> StoredObjectIndexedMetadata {
 
 /// Serializes an object and returns the body with the offset at which the revision is inserted. Members are sorted by
 /// name and nulls are omitted, so that equal objects have equal bytes and rewriting an object changes nothing.
+///
+/// A custom object keeps its own `apiVersion`, and the nulls outside its metadata, which its schema has allowed.
 fn body(kind: &Kind, object: &Value) -> Result<(Vec<u8>, u32), serde_json::Error> {
     let mut out = Vec::with_capacity(512);
     out.extend_from_slice(b"{\"apiVersion\":");
-    serde_json::to_writer(&mut out, &kind.api_version())?;
+    match object.get("apiVersion").filter(|own| kind.is_custom() && own.is_string()) {
+        Some(own) => serde_json::to_writer(&mut out, own)?,
+        None => serde_json::to_writer(&mut out, &kind.api_version())?,
+    }
     out.extend_from_slice(b",\"kind\":");
     serde_json::to_writer(&mut out, &kind.kind)?;
     out.extend_from_slice(b",\"metadata\":{\"resourceVersion\":");
     let split = u32::try_from(out.len()).unwrap_or(u32::MAX);
     if let Some(metadata) = object.get("metadata").and_then(Value::as_object) {
-        for (name, value) in members(metadata, &["resourceVersion", "managedFields"]) {
+        for (name, value) in members(metadata, &["resourceVersion", "managedFields"], NullMembers::Omit) {
             out.push(b',');
-            member(&mut out, name, value)?;
+            member(&mut out, name, value, NullMembers::Omit)?;
         }
     }
     out.push(b'}');
     if let Some(object) = object.as_object() {
-        for (name, value) in members(object, &["apiVersion", "kind", "metadata"]) {
+        let nulls = if kind.has_free_form_content() { NullMembers::Keep } else { NullMembers::Omit };
+        for (name, value) in members(object, &["apiVersion", "kind", "metadata"], nulls) {
             out.push(b',');
-            member(&mut out, name, value)?;
+            member(&mut out, name, value, nulls)?;
         }
     }
     out.push(b'}');
@@ -198,33 +204,41 @@ fn body(kind: &Kind, object: &Value) -> Result<(Vec<u8>, u32), serde_json::Error
 /// Serializes a value in the canonical form of record bodies, in which equal values have equal bytes.
 pub(crate) fn canonical(value: &Value) -> Result<Vec<u8>, serde_json::Error> {
     let mut out = Vec::new();
-    write(&mut out, value)?;
+    write(&mut out, value, NullMembers::Omit)?;
     Ok(out)
 }
 
-/// Returns an object's members sorted by name, excluding nulls and the names in `without`.
-fn members<'a>(map: &'a Map<String, Value>, without: &[&str]) -> Vec<(&'a String, &'a Value)> {
+/// Whether the members of a JSON object whose value is null are serialized.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NullMembers {
+    Keep,
+    Omit,
+}
+
+/// Returns an object's members sorted by name, excluding the names in `without`.
+fn members<'a>(map: &'a Map<String, Value>, without: &[&str], nulls: NullMembers) -> Vec<(&'a String, &'a Value)> {
+    let is_kept = |value: &Value| nulls == NullMembers::Keep || !value.is_null();
     let mut all: Vec<_> =
-        map.iter().filter(|(name, value)| !value.is_null() && !without.contains(&name.as_str())).collect();
+        map.iter().filter(|(name, value)| is_kept(value) && !without.contains(&name.as_str())).collect();
     all.sort_unstable_by_key(|(name, _)| *name);
     all
 }
 
-fn member(out: &mut Vec<u8>, name: &str, value: &Value) -> Result<(), serde_json::Error> {
+fn member(out: &mut Vec<u8>, name: &str, value: &Value, nulls: NullMembers) -> Result<(), serde_json::Error> {
     serde_json::to_writer(&mut *out, name)?;
     out.push(b':');
-    write(out, value)
+    write(out, value, nulls)
 }
 
-fn write(out: &mut Vec<u8>, value: &Value) -> Result<(), serde_json::Error> {
+fn write(out: &mut Vec<u8>, value: &Value, nulls: NullMembers) -> Result<(), serde_json::Error> {
     match value {
         Value::Object(map) => {
             out.push(b'{');
-            for (i, (name, value)) in members(map, &[]).into_iter().enumerate() {
+            for (i, (name, value)) in members(map, &[], nulls).into_iter().enumerate() {
                 if i > 0 {
                     out.push(b',');
                 }
-                member(out, name, value)?;
+                member(out, name, value, nulls)?;
             }
             out.push(b'}');
             Ok(())
@@ -235,7 +249,7 @@ fn write(out: &mut Vec<u8>, value: &Value) -> Result<(), serde_json::Error> {
                 if i > 0 {
                     out.push(b',');
                 }
-                write(out, value)?;
+                write(out, value, nulls)?;
             }
             out.push(b']');
             Ok(())

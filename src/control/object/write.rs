@@ -16,6 +16,7 @@ use crate::admission::{self, AdmissionOperation, WriteAdmissionError};
 use crate::budget::KEY_BYTES;
 use crate::object::header::PodHeader;
 use crate::object::{json, record};
+use crate::registry::SCHEMA_HASH_FIELD;
 
 /// The finalizer for foreground deletion, which keeps an owner until its dependents are deleted.
 pub const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
@@ -183,7 +184,7 @@ pub fn create(resource: (&str, &str), mut object: Value, cx: &mut ReconcileConte
 }
 
 /// Estimates the length of a value's JSON without serializing it.
-fn json_bytes(value: &Value) -> u64 {
+pub(crate) fn json_bytes(value: &Value) -> u64 {
     match value {
         Value::Object(map) => 2 + map.iter().map(|(name, one)| name.len() as u64 + 4 + json_bytes(one)).sum::<u64>(),
         Value::Array(list) => 2 + list.iter().map(|one| 1 + json_bytes(one)).sum::<u64>(),
@@ -252,7 +253,7 @@ pub(super) fn put_if_changed(
     encoded: Result<PutObjectOp, WriteAdmissionError>,
     purpose: ObjectWriteCategory,
 ) -> Option<PreAdmissionWriteBatch> {
-    let action = match encoded {
+    let action = match encoded.map(|put| with_schema_hash_of(current, put)) {
         Ok(put) if current.is_some_and(|current| put.body == current.body && put.header == current.header) => {
             return None;
         }
@@ -264,6 +265,15 @@ pub(super) fn put_if_changed(
         Some(current) => intent.if_unchanged(key, current),
         None => intent.require(Precondition::absent(key.clone())),
     })
+}
+
+/// Keeps the schema hash of a custom object. The control plane changes only its metadata and replica count, so it still
+/// conforms to the schema under which it was stored.
+fn with_schema_hash_of(current: Option<&Record>, mut put: PutObjectOp) -> PutObjectOp {
+    if let Some(hash) = current.and_then(|current| current.header.fields.get(SCHEMA_HASH_FIELD)) {
+        put.header.fields.insert(SCHEMA_HASH_FIELD, hash);
+    }
+    put
 }
 
 /// Returns the intent to create or replace an object that only the control plane writes, without a precondition.
@@ -338,7 +348,9 @@ pub fn delete_with(
         return None;
     }
     let graceful = on_node && !PodHeader::new(current).is_finished();
-    if !graceful && header.finalizers.is_empty() && !has_spec_finalizers(key, current) {
+    // A CustomResourceDefinition gets its finalizer when it is marked.
+    let is_definition = kind.resource() == objects::crd::RESOURCE;
+    if !graceful && !is_definition && header.finalizers.is_empty() && !has_spec_finalizers(key, current) {
         // The object may get a finalizer or an owner in the meantime, and a pod may be bound.
         return Some(remove_key(key.clone()).if_unchanged(key, current));
     }
@@ -391,7 +403,7 @@ pub fn remove_finalizer(
         return None;
     }
     let last = header.finalizers.iter().all(|f| f == finalizer);
-    let running = key.resource == "pods" && PodHeader::new(current).may_run();
+    let running = key.group.is_empty() && key.resource == "pods" && PodHeader::new(current).may_run();
     if last && header.deletion_ms != 0 && !running && !has_spec_finalizers(key, current) {
         return Some(remove_key(key.clone()).if_unchanged(key, current));
     }

@@ -170,7 +170,24 @@ impl Scheduler {
     /// Runs one scheduling pass over the pending pods. The state must include the outcomes of all writes of the
     /// previous pass. Unschedulable pods are skipped unless something relevant has changed.
     pub fn schedule(&mut self, state: &State, cx: &mut ReconcileContext) -> Vec<PodSchedulingOutcome> {
+        self.schedule_except(state, &BTreeMap::new(), cx)
+    }
+
+    /// Like [`Self::schedule`], but leaves the `held` pods in the queue, because admission has delayed or rejected
+    /// their last write. A pod whose binding may still be applied maps to its node, on which it keeps its capacity.
+    pub fn schedule_except(
+        &mut self,
+        state: &State,
+        held: &BTreeMap<Key, Option<String>>,
+        cx: &mut ReconcileContext,
+    ) -> Vec<PodSchedulingOutcome> {
         self.sync_cache(state);
+        for (key, node) in held {
+            let node = node.as_deref().and_then(|node| self.cache.by_name.get(node)).copied();
+            if let Some((node, pod)) = node.zip(state.get(key).filter(|pod| pod.header.node.is_empty())) {
+                self.cache.assume(state, node, Arc::new(PodInfo::from_record(key, pod)));
+            }
+        }
         let (mut pass, mut placements, mut to_retry) = (SchedulerBatchState::default(), Vec::new(), Vec::new());
         let mut bytes = 0;
         self.cache.cost = 0;
@@ -182,6 +199,10 @@ impl Scheduler {
             let Some(current) = state.get(&queued.key).filter(|_| self.progress.may_schedule(&queued.key)) else {
                 continue;
             };
+            if held.contains_key(&queued.key) {
+                to_retry.push(queued);
+                continue;
+            }
             self.progress.enter(&queued.key);
             let (placement, is_parked) = self.schedule_one(state, &queued, current, &mut pass, cx);
             // A pod that waits for its victims is not charged for itself, because every pass must reserve its capacity

@@ -1,12 +1,19 @@
 //! Limits the streams that are open on this node, in total and per user, across all masters. As in the API server, the
 //! ServiceAccounts of one namespace count as one user.
+//!
+//! The connections of masters to webhooks and aggregated API servers have a total of their own, so that users cannot
+//! cut those servers off.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Maximum number of log, exec, attach and port-forward streams that are open on this node.
+/// Maximum number of log, exec, attach and port-forward streams that are open on this node, and separately of
+/// the connections to webhooks and aggregated API servers.
 const MAX_STREAMS: usize = 256;
 const MAX_STREAMS_PER_USER: usize = MAX_STREAMS / 2;
+/// The prefix of the names under which masters connect to webhooks and aggregated API servers. Only an administrator
+/// can issue a credential with such a name.
+const BACKEND_USER_PREFIX: &str = "system:apiserver:";
 
 /// The limit that rejects a new stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +45,9 @@ impl PerUserKubeletStreamLimiter {
         let account = user.strip_prefix("system:serviceaccount:").and_then(|_| user.rsplit_once(':'));
         let user = account.map_or(user, |(namespace, _)| namespace);
         let mut open = self.open();
-        if open.values().sum::<usize>() >= MAX_STREAMS {
+        let is_backend = user.starts_with(BACKEND_USER_PREFIX);
+        let same_class = open.iter().filter(|(other, _)| other.starts_with(BACKEND_USER_PREFIX) == is_backend);
+        if same_class.map(|(_, count)| count).sum::<usize>() >= MAX_STREAMS {
             return Err(KubeletStreamLimitError::Node);
         }
         let own = open.entry(user.to_owned()).or_default();
@@ -88,6 +97,7 @@ mod tests {
                 .try_acquire("third")
                 .is_err_and(|reason| reason.to_string().starts_with("node has 256 streams open"))
         );
+        assert!(limiter.try_acquire("system:apiserver:hook.shop.svc").is_ok());
         drop((one, other));
         assert!(limiter.open().is_empty(), "nothing is kept of those who left");
     }

@@ -31,7 +31,7 @@ const MAX_DETAILS_BYTES: usize = 256;
 pub fn add_audit_details<T>(request: &tonic::Request<T>, mut details: String) {
     if let Some(notes) = request.extensions().get::<AuditAnnotations>() {
         details.truncate(details.floor_char_boundary(MAX_DETAILS_BYTES));
-        notes.add([(DETAILS_ANNOTATION, details)]);
+        notes.add([(DETAILS_ANNOTATION.to_owned(), details)]);
     }
 }
 

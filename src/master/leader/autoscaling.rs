@@ -1,10 +1,14 @@
 //! The HorizontalPodAutoscaler loop: collects metrics from all nodes and evaluates every autoscaler periodically.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use apiserver::ResourceUsageQuery;
 use control::PreAdmissionWriteBatch;
+use control::autoscaler::remote::{
+    InstalledMetricsServers, RemoteMetricRequest, RemoteMetricResult, RemoteMetricSamples,
+};
 use control::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaMetricSamples};
 use control::object::header::AutoscalerHeader;
 use futures::StreamExt as _;
@@ -13,12 +17,18 @@ use state::Key;
 use tokio::time::Instant;
 
 use super::LeaderContext;
+use super::deferred_writes::DeferringWriter;
 use super::panic_isolation::{PerObjectPanicBackoff, block_in_place, catch_panic, panic_event};
 
 /// The source of the Events that this loop records.
 const COMPONENT: &str = "horizontal-pod-autoscaler";
 /// Interval between autoscaler evaluations. It matches the interval at which proxies report traffic.
 const SYNC_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval between the evaluations of autoscalers that ask an installed metrics server, like
+/// `--horizontal-pod-autoscaler-sync-period`.
+const REMOTE_SYNC_INTERVAL: Duration = Duration::from_secs(15);
+/// Timeout for all requests of one autoscaler to installed metrics servers.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONCURRENT_SYNCS: usize = 16;
 /// Maximum number of attempts to scale a target per round. A target whose pods are changing is written often, which
 /// causes conflicts.
@@ -41,6 +51,7 @@ impl HpaControllerRunner {
         leader: &LeaderContext,
         key: &Key,
         samples: &HpaMetricSamples,
+        remote: &[Option<RemoteMetricResult>],
     ) -> Option<PreAdmissionWriteBatch> {
         let (started, spent) = (Instant::now(), self.spent.entry(key.namespace.clone()).or_default());
         if *spent >= MAX_TIME_PER_NAMESPACE || self.backoff.is_waiting(key, started) {
@@ -48,7 +59,8 @@ impl HpaControllerRunner {
         }
         let (state, mut context) = (leader.replica.local_state(), leader.context());
         let intent = block_in_place(|| {
-            catch_panic("autoscaler", key, || self.autoscaler.reconcile(&state, key, samples, &mut context))
+            let reconcile = || self.autoscaler.reconcile_with_remote(&state, key, samples, remote, &mut context);
+            catch_panic("autoscaler", key, reconcile)
         });
         *spent += started.elapsed();
         match intent {
@@ -68,14 +80,24 @@ impl HpaControllerRunner {
 
 /// Evaluates all HorizontalPodAutoscalers periodically, until the future is dropped.
 pub async fn run(leader: LeaderContext, term: Term) {
-    let evaluator = std::sync::Mutex::new(HpaControllerRunner::default());
-    let evaluator = || evaluator.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let evaluator = Mutex::new(HpaControllerRunner::default());
+    // Autoscalers that ask installed servers have their own rounds, so that a slow server delays no others.
+    let [builtin, remote] = [false, true].map(|is_remote| run_rounds(&leader, term, &evaluator, is_remote));
+    futures::future::join(builtin, remote).await;
+}
+
+/// Evaluates either the autoscalers that ask an installed metrics server, or all others.
+async fn run_rounds(leader: &LeaderContext, term: Term, evaluator: &Mutex<HpaControllerRunner>, is_remote: bool) {
+    let evaluator = || evaluator.lock().unwrap_or_else(PoisonError::into_inner);
+    let writer = &DeferringWriter::new(leader, term, COMPONENT);
     for round in 0u64.. {
-        tokio::time::sleep(SYNC_INTERVAL).await;
+        tokio::time::sleep(if is_remote { REMOTE_SYNC_INTERVAL } else { SYNC_INTERVAL }).await;
         let state = leader.replica.local_state();
         evaluator().autoscaler.prune(&state);
         evaluator().spent.clear();
         let mut keys = Vec::from_iter(state.list(AUTOSCALERS.0, AUTOSCALERS.1, None).map(|(key, _)| key.clone()));
+        let servers = &InstalledMetricsServers::new(&state);
+        block_in_place(|| keys.retain(|key| servers.serve(&state, key) == is_remote));
         // Use a different order in each round, so that a namespace that runs out of time does not always skip the same
         // autoscalers.
         keys.sort_by_cached_key(|key| control::object::json::fnv32(format!("{round} {key}").as_bytes()));
@@ -86,13 +108,16 @@ pub async fn run(leader: LeaderContext, term: Term) {
         if keys.is_empty() {
             continue;
         }
-        let (leader, samples) = (&leader, &collect_samples(&leader, namespaces).await);
+        drop(state);
+        let samples = &collect_samples(leader, namespaces).await;
         let scale = |key: Key| async move {
+            let remote = if is_remote { fetch_remote_samples(leader, servers, &key).await } else { Some(Vec::new()) };
+            let Some(remote) = remote else { return };
             for _ in 0..MAX_ATTEMPTS {
                 tokio::task::yield_now().await;
-                let Some(intent) = evaluator().evaluate(leader, &key, samples) else { return };
+                let Some(intent) = evaluator().evaluate(leader, &key, samples, &remote) else { return };
                 // Only rejections are retried at once; other failures wait for the next round.
-                let outcomes = leader.write_all(term, COMPONENT, vec![intent]).await;
+                let outcomes = writer.write_all(vec![intent]).await;
                 if !outcomes.iter().flatten().any(|outcome| outcome.rejection.is_some()) {
                     return;
                 }
@@ -100,6 +125,36 @@ pub async fn run(leader: LeaderContext, term: Term) {
         };
         futures::stream::iter(keys).for_each_concurrent(MAX_CONCURRENT_SYNCS, scale).await;
     }
+}
+
+/// Asks the installed metrics servers for the metrics of one autoscaler. Returns `None` if the autoscaler has changed
+/// meanwhile, because the samples may then belong to other metrics.
+async fn fetch_remote_samples(
+    leader: &LeaderContext,
+    servers: &InstalledMetricsServers,
+    key: &Key,
+) -> Option<Vec<Option<RemoteMetricResult>>> {
+    let revision = || leader.replica.local_state().get(key).map(|autoscaler| autoscaler.revision);
+    let (before, deadline) = (revision(), Instant::now() + REMOTE_TIMEOUT);
+    let requests = block_in_place(|| servers.requests(&leader.replica.local_state(), key, &leader.context().kinds));
+    let mut samples = Vec::new();
+    for request in requests {
+        samples.push(match request {
+            Some(request) => Some(fetch_remote_metric(leader, request, deadline).await),
+            None => None,
+        });
+    }
+    (revision() == before).then_some(samples)
+}
+
+async fn fetch_remote_metric(
+    leader: &LeaderContext,
+    request: RemoteMetricRequest<'_>,
+    deadline: Instant,
+) -> RemoteMetricResult {
+    let (path, timeout) = (request.path?, deadline.saturating_duration_since(Instant::now()));
+    let response = apiserver::get_aggregated(&*leader.aggregation, request.server, &path, timeout).await?;
+    block_in_place(|| RemoteMetricSamples::decode(&response))
 }
 
 /// Collects the traffic of all namespaces, and the resource usage of the pods in `namespaces`.

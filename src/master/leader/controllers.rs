@@ -5,6 +5,7 @@
 //! `worker`), so a slow reconcile delays neither other namespaces nor the tasks that serve heartbeats.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::Controller;
@@ -13,6 +14,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use replica::{Error, Term};
 use state::Revision;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +25,13 @@ use super::{LeaderContext, count_rejection};
 
 /// Maximum number of reconcile batches that run at the same time.
 const MAX_WORKERS: usize = 4;
+/// Maximum total size of the plans that wait for admission webhooks, in KiB. They do not count towards the work queue's
+/// limits, which would hold up other keys.
+const MAX_WAITING_KIB: usize = 128 << 10;
+/// The least that a waiting plan counts towards [`MAX_WAITING_KIB`].
+const MIN_WAITING_PLAN_KIB: u32 = 32;
+/// Delay before a key is reconciled again if there was no room for its plan to wait.
+const NO_ROOM_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The result of proposing the commands of one reconcile.
 struct ReconcilePlanExecutionResult {
@@ -44,6 +53,7 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
     let mut position = None;
     // The rejected writes that have yet to be handed to their keys.
     let mut rejections: BTreeMap<WorkItem, WriteAdmissionRejection> = BTreeMap::new();
+    let waiting_room = Arc::new(Semaphore::new(MAX_WAITING_KIB));
 
     loop {
         position = position.and_then(|position| queue_events(&leader, position, &mut queue));
@@ -66,10 +76,10 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
         tokio::select! {
             () = term_ended.cancelled() => return,
             Some(result) = batches.next() => {
-                for reconciled in result.reconciled {
+                for mut reconciled in result.reconciled {
                     rejections.remove(&reconciled.item);
-                    queue.charge(&reconciled.item, reconciled.commands, reconciled.bytes);
-                    proposals.push(execute_plan(&leader, term, controllers[reconciled.item.0].name, reconciled));
+                    let room = reserve_capacity(&mut reconciled, &mut queue, &waiting_room);
+                    proposals.push(execute_plan(&leader, term, controllers[reconciled.item.0].name, reconciled, room));
                 }
                 if !result.warnings.is_empty() {
                     warnings.push(leader.write_all(term, "controller-manager", result.warnings));
@@ -115,6 +125,27 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
     }
 }
 
+/// Charges a plan to the work queue, or to `waiting_room` if it waits for a webhook. A plan for which there is no room
+/// is replaced with a requeue.
+fn reserve_capacity(
+    reconciled: &mut ReconcileResult,
+    queue: &mut ControllerWorkQueue,
+    waiting_room: &Arc<Semaphore>,
+) -> Option<OwnedSemaphorePermit> {
+    if !reconciled.is_waiting {
+        queue.charge(&reconciled.item, reconciled.commands, reconciled.bytes);
+        return None;
+    }
+    let kib = u32::try_from(reconciled.bytes >> 10).unwrap_or(u32::MAX).max(MIN_WAITING_PLAN_KIB);
+    let room = waiting_room.clone().try_acquire_many_owned(kib).ok();
+    if room.is_none() {
+        let requeue = ReconcilePlanAdmissionResult { requeue_after: Some(NO_ROOM_RETRY_DELAY), ..Default::default() };
+        reconciled.plan = Box::pin(std::future::ready(Some(requeue)));
+        reconciled.not_before = Some(Instant::now() + NO_ROOM_RETRY_DELAY);
+    }
+    room
+}
+
 /// Sleeps until `time`, or forever if it is `None`.
 async fn sleep_until(time: Option<Instant>) {
     match time {
@@ -137,6 +168,7 @@ async fn execute_plan(
     term: Term,
     name: &'static str,
     reconciled: ReconcileResult,
+    _room: Option<OwnedSemaphorePermit>,
 ) -> ReconcilePlanExecutionResult {
     let ReconcileResult { item, plan, not_before, .. } = reconciled;
     let Some(ReconcilePlanAdmissionResult { commands, requeue_after, rejection }) = plan.await else {
@@ -177,7 +209,7 @@ async fn execute_plan(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Mutex;
 
     use control::ReconcilePlan;
     use control::object::record;
@@ -284,13 +316,15 @@ mod tests {
     async fn the_loop_awaits_webhooks_and_hands_a_rejection_to_the_next_reconcile() {
         let replica = memory::start();
         write(&replica, &[("a", "any")]).await;
-        for name in ["web", "forbidden"] {
+        replica.propose(crate::test_webhooks::configurations()).await.expect("applied");
+        // The plan that hangs is large enough to fill the queue's share for its controller and namespace.
+        for (name, replicas) in [("a-hanging", 400), ("web", 1), ("forbidden", 1)] {
             let labels = json!({ "app": name });
             let containers = json!([{ "name": "c", "image": "i" }]);
             let template = json!({ "metadata": { "labels": labels }, "spec": { "containers": containers } });
             let set = json!({
                 "metadata": { "name": name, "namespace": "a", "uid": name },
-                "spec": { "replicas": 1, "selector": { "matchLabels": labels }, "template": template },
+                "spec": { "replicas": replicas, "selector": { "matchLabels": labels }, "template": template },
             });
             let put = record::put(&objects::kinds::builtin::REPLICA_SET, &set).expect("a record");
             let command = Command { ops: vec![state::StoreTransactionOp::put(put)], ..Command::default() };
@@ -308,7 +342,7 @@ mod tests {
         wait_for(&replica, |state| {
             any(state, "", "pods", "system:kube-controller-manager")
                 && any(state, "apps", "replicasets", "ReplicaFailure")
-                && any(state, "", "events", "Error creating: denied by the webhook")
+                && any(state, "", "events", "denied the request: not this pod")
         })
         .await;
         assert!(!any(&replica.local_state(), "", "pods", "forbidden"));

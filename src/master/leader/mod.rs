@@ -23,6 +23,7 @@ mod autoscaling;
 mod cloud_controller;
 mod compaction;
 mod controllers;
+mod deferred_writes;
 mod heartbeats;
 mod node_lifecycle;
 mod panic_isolation;
@@ -44,7 +45,7 @@ use state::{Command, StateMachineCommandOutcome};
 use tokio::sync::watch;
 
 pub use heartbeats::NodeHeartbeats;
-pub(crate) use panic_isolation::count_panic;
+pub(crate) use panic_isolation::{count_panic, poll_in_place};
 pub use reachability::PodReachabilityTracker;
 pub use tasks::LeaderOnlyBackgroundTask;
 pub(crate) use tasks::all_tasks;
@@ -68,11 +69,13 @@ pub struct LeaderContext {
     pub store_limits: ClusterStoreSizeLimits,
     /// The source of resource usage and traffic metrics for the autoscaler.
     pub usages: Arc<dyn apiserver::ResourceUsageSource>,
+    /// The connections to aggregated API servers, for their probes and their metrics.
+    pub aggregation: Arc<dyn apiserver::AggregatedApiTransport>,
 }
 
 impl LeaderContext {
     /// Creates the context for one reconcile, with the current time, a new seed and the current settings.
-    fn context(&self) -> ReconcileContext {
+    pub(crate) fn context(&self) -> ReconcileContext {
         let state = self.replica.local_state();
         ReconcileContext::new(&state, (self.now)(), self.seeds.next_seed(), self.settings.borrow().clone())
     }
@@ -87,14 +90,14 @@ impl LeaderContext {
             return AdmittedCommandsAndRejections::default();
         }
         let (state, mut context) = (self.replica.local_state(), self.context());
-        let admitted = panic_isolation::poll_in_place(admission::admit_all(intents, component, &state, &mut context));
+        let admitted = poll_in_place(admission::admit_all(intents, component, &state, &mut context));
         let admitted = admitted.await;
         admitted.rejections.iter().for_each(|rejection| count_rejection(component, rejection));
         admitted
     }
 
     /// Admits and proposes the intents of a loop that tries again in its next round, whatever their outcomes are.
-    async fn write_all(
+    pub(crate) async fn write_all(
         &self,
         term: Term,
         component: &'static str,
@@ -162,6 +165,7 @@ mod tests {
     pub fn leader(replica: ReplicatedStoreHandle) -> LeaderContext {
         LeaderContext {
             usages: Arc::new(()),
+            aggregation: Arc::new(()),
             replica,
             settings: watch::channel(Arc::new(ControllerAndAdmissionConfig::default())).1,
             heartbeats: NodeHeartbeats::default(),

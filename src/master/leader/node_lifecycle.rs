@@ -10,6 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use super::LeaderContext;
+use super::deferred_writes::DeferringWriter;
 use super::panic_isolation::catch_panic;
 
 /// Maximum interval between node health checks, like kube-controller-manager's `--node-monitor-period`.
@@ -61,6 +62,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     // Results from before a lapse of the leader's lease are too old to act on.
     reachability.clear();
     let mut absent = UnknownOrRestartingNodes::default();
+    let writer = DeferringWriter::new(&leader, term, "node-controller");
     loop {
         tokio::select! {
             () = term_ended.cancelled() => return,
@@ -88,7 +90,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             None => fence = control::node::fencing_lease::FencingLeaseExpiryTracker::default(),
         }
         drop(state);
-        for outcome in leader.write_all(term, "node-controller", writes).await {
+        for outcome in writer.write_all(writes).await {
             match outcome {
                 // A rejected command conflicted with another writer; the next check retries it.
                 Ok(_) => {}

@@ -13,12 +13,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::LeaderContext;
+use super::deferred_writes::DeferringWriter;
 use super::panic_isolation::{PerObjectPanicBackoff, block_in_place, count_panic, panic_event};
 
 /// The source of the Events that this loop records.
 const COMPONENT: &str = "default-scheduler";
-/// Delay before scheduling runs again after admission has rejected a binding, if nothing changes.
-const ADMISSION_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before scheduling runs again after a conflicting or failed binding, even if nothing changed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay after a scheduler panic that cannot be attributed to an object.
@@ -87,6 +86,9 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     let mut applied = leader.replica.applied();
     let mut contained = PanicIsolatedScheduler::default();
     let (mut position, mut deschedule_at) = (None, Instant::now() + DESCHEDULE_INTERVAL);
+    let writer = DeferringWriter::new(&leader, term, COMPONENT);
+    // The pods whose last write admission has delayed or rejected, with the node of a binding that is still to come.
+    let mut held: BTreeMap<Key, Option<String>> = BTreeMap::new();
     loop {
         if contained.retry_at.is_some_and(|at| at <= Instant::now()) {
             contained.rebuild();
@@ -99,25 +101,43 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             drop(state);
             position = position.filter(|_| evictions.is_some());
             // A rejected eviction is reconsidered in the next round.
-            leader.write_all(term, COMPONENT, evictions.unwrap_or_default()).await;
+            writer.write_all(evictions.unwrap_or_default()).await;
         }
+        let (unwritable, held_before) = (writer.held(), held.len());
+        held.retain(|pod, node| {
+            node.take_if(|_| unwritable.get(pod) != Some(&None));
+            unwritable.contains_key(pod)
+        });
+        position = position.filter(|_| held.len() == held_before);
         let state = leader.replica.local_state();
-        let (mut retry, mut retry_delay) = (false, RETRY_DELAY);
+        let mut retry = false;
         if contained.scheduler.has_backlog() || position.is_none_or(|position| has_relevant_events(&state, position)) {
             let started = Instant::now();
-            let placements = contained.run((&leader, term), &state, Scheduler::schedule).await;
+            let schedule = |scheduler: &mut Scheduler, state: &State, cx: &mut ReconcileContext| {
+                scheduler.schedule_except(state, &held, cx)
+            };
+            let placements = contained.run((&leader, term), &state, schedule).await;
             retry = placements.is_none();
-            let placements = placements.unwrap_or_default();
+            let mut placements = placements.unwrap_or_default();
             metrics::histogram!("hactl_scheduler_pass_seconds").record(started.elapsed().as_secs_f64());
             let bound = placements.iter().filter(|p| matches!(p.decision, SchedulingDecision::Bind(_))).count();
             metrics::counter!("hactl_scheduler_bindings_total").increment(bound as u64);
             metrics::gauge!("hactl_scheduler_unschedulable_pods").set(contained.scheduler.unschedulable() as f64);
-            let writes = placements.into_iter().flat_map(|placement| placement.writes);
-            let admitted = leader.admit(COMPONENT, writes.collect()).await;
-            if !admitted.rejections.is_empty() {
-                (retry, retry_delay) = (true, ADMISSION_RETRY_DELAY);
+            let writes = placements.iter_mut().flat_map(|placement| std::mem::take(&mut placement.writes));
+            let commands = writer.admit(writes.collect());
+            let unwritable = writer.held();
+            for placement in placements.into_iter().filter(|placement| unwritable.contains_key(&placement.pod)) {
+                let node = match placement.decision {
+                    SchedulingDecision::Bind(node) => Some(node),
+                    SchedulingDecision::Unschedulable(_) => None,
+                };
+                held.insert(placement.pod, node);
             }
-            for outcome in leader.propose_all(term, admitted.commands).await {
+            // The write of a preemptor can also be held under the key of a victim.
+            for pod in unwritable.into_keys() {
+                held.entry(pod).or_default();
+            }
+            for outcome in leader.propose_all(term, commands).await {
                 match outcome {
                     Ok(outcome) => retry |= outcome.rejection.is_some(),
                     Err(Error::Deposed(_)) => return,
@@ -131,7 +151,11 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         position = (!retry).then(|| state.revision());
         drop(state);
 
-        let timer = contained.retry_at.map_or(deschedule_at, |at| at.min(deschedule_at));
+        // A pod that is no longer unwritable is due at once.
+        let unwritable = writer.held();
+        let released_at =
+            held.keys().filter_map(|pod| unwritable.get(pod).map_or(Some(Instant::now()), |until| *until));
+        let timer = released_at.chain(contained.retry_at).fold(deschedule_at, Instant::min);
         tokio::select! {
             () = term_ended.cancelled() => return,
             changed = applied.changed() => {
@@ -139,8 +163,9 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
                     return;
                 }
             }
-            () = tokio::time::sleep(retry_delay), if retry => {}
+            () = tokio::time::sleep(RETRY_DELAY), if retry => {}
             () = tokio::task::yield_now(), if contained.scheduler.has_backlog() && !retry => {}
+            () = writer.write_ended() => {}
             () = tokio::time::sleep_until(timer) => {}
         }
     }

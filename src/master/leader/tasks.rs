@@ -12,8 +12,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use replica::{ReplicatedStoreHandle, Term};
 
-use super::cloud_controller;
 use super::panic_isolation::{RESTART_DELAY, count_panic};
+use super::{LeaderContext, cloud_controller};
+use crate::aggregation::{availability, front_proxy};
 use crate::context::MasterContext;
 use crate::membership::versions::StateVersionUpgrader;
 use crate::pki::token_signing::MasterServiceAccountSigner;
@@ -24,6 +25,7 @@ use crate::snapshot;
 pub(crate) fn all_tasks(
     shared: &Arc<MasterContext>,
     signer: Arc<MasterServiceAccountSigner>,
+    leader: LeaderContext,
 ) -> Vec<LeaderOnlyBackgroundTask> {
     let mut tasks = vec![
         LeaderOnlyBackgroundTask::state_version(StateVersionUpgrader::new(shared.clone())),
@@ -33,6 +35,8 @@ pub(crate) fn all_tasks(
             token_secrets::run(shared, signer.clone(), term)
         }),
         LeaderOnlyBackgroundTask::new("certificate-authorities", shared, |shared, _| ca_rotation::run(shared)),
+        LeaderOnlyBackgroundTask::new("front-proxy-certificates", shared, |shared, _| front_proxy::run(shared)),
+        LeaderOnlyBackgroundTask::new("apiservice-availability", &Arc::new(leader), availability::run),
     ];
     if let Some(cloud) = shared.config.settings.cloud.clone() {
         let task = LeaderOnlyBackgroundTask::new("cloud", shared, move |shared, term| {

@@ -33,6 +33,8 @@ pub struct ReconcileResult {
     pub item: WorkItem,
     /// The admitted plan, or `None` after a panic. It is ready unless admission waits for a webhook.
     pub plan: BoxFuture<'static, Option<ReconcilePlanAdmissionResult>>,
+    /// Whether admission waits for a webhook.
+    pub is_waiting: bool,
     /// The number of commands of the plan; an estimate while a webhook is awaited.
     pub commands: usize,
     /// The size of those commands, in bytes.
@@ -142,7 +144,8 @@ fn reconcile(
         controller.reconcile_within_budget(&state, &key, &mut context)
     });
     let Some(plan) = plan else {
-        return ReconcileResult { item, plan: async { None }.boxed(), commands: 0, bytes: 0, not_before: None };
+        let plan = async { None }.boxed();
+        return ReconcileResult { item, plan, is_waiting: false, commands: 0, bytes: 0, not_before: None };
     };
     let (mut commands, mut bytes) = (plan.writes.len(), plan.writes.bytes());
     let mut admitting = Box::pin(async move {
@@ -151,7 +154,9 @@ fn reconcile(
         admitted.map_err(|_| count_panic("controller", format_args!("{name} {key}"))).ok()
     });
     // Unless a webhook matches, admission finishes here, on the worker's thread.
-    let plan = match admission::poll_once(&mut admitting) {
+    let admitted = admission::poll_once(&mut admitting);
+    let is_waiting = admitted.is_none();
+    let plan = match admitted {
         Some(admitted) => {
             let all = admitted.as_ref().map_or(&[][..], |admitted| &admitted.commands);
             (commands, bytes) = (all.len(), all.iter().map(budget::command_bytes).sum());
@@ -164,7 +169,7 @@ fn reconcile(
     let scan_time = started.elapsed() / (1 + commands as u32 / 50);
     let not_before =
         (scan_time > SLOW_RECONCILE_THRESHOLD).then(|| Instant::now() + MAX_COOLDOWN.min(scan_time * COOLDOWN_FACTOR));
-    ReconcileResult { item, plan, commands, bytes, not_before }
+    ReconcileResult { item, plan, is_waiting, commands, bytes, not_before }
 }
 
 /// Returns all keys of all controllers, for a full resync.

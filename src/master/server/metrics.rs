@@ -70,6 +70,36 @@ const ALL: &[MetricDescription] = &[
         "verb, group, version, resource, subresource, scope, component",
         "Watches that are open",
     ),
+    describe(
+        "apiserver_admission_webhook_request_total",
+        Counter,
+        "name, type, operation, code, rejected",
+        "Completed calls of admission webhooks",
+    ),
+    describe(
+        "apiserver_admission_webhook_admission_duration_seconds",
+        Seconds,
+        "name, type, operation, rejected",
+        "Duration of the calls of admission webhooks",
+    ),
+    describe(
+        "apiserver_admission_webhook_rejection_count",
+        Counter,
+        "name, type, operation, error_type, rejection_code",
+        "Requests that an admission webhook denied, or that failed because it could not be called",
+    ),
+    describe(
+        "apiserver_admission_webhook_fail_open_count",
+        Counter,
+        "name, type",
+        "Requests that were admitted although an admission webhook could not be called",
+    ),
+    describe(
+        "hactl_admission_webhook_skipped_calls_total",
+        Counter,
+        "name, type",
+        "Calls that were not made because an admission webhook was overloaded or unresponsive",
+    ),
     describe("hactl_bound", Gauge, "setting", "Configured value of a limit, by setting name"),
     describe("hactl_bound_used", Gauge, "setting", "Current usage of a limit, by setting name"),
     describe(

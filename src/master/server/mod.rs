@@ -9,3 +9,4 @@ pub(crate) mod metrics;
 pub(crate) mod no_leader;
 pub(crate) mod response_budget;
 pub(crate) mod slow_clients;
+pub(crate) mod webhook_monitor;

@@ -136,6 +136,8 @@ struct NodeSessionManagerState {
     disconnect: Mutex<CancellationToken>,
     next_serial: AtomicU64,
     write_permits: tokio::sync::Semaphore,
+    /// The writes that wait for admission webhooks, by node.
+    webhook_waits: apiserver::ConcurrencyPermitPool,
     rates: rate_limits::NodeWriteRateLimiters,
 }
 
@@ -168,6 +170,10 @@ impl NodeSessionManager {
             usages: usage::NodeUsageReportCache::default(),
             next_serial: AtomicU64::new(1),
             write_permits: tokio::sync::Semaphore::new(writes::MAX_CONCURRENT_WRITES),
+            webhook_waits: apiserver::ConcurrencyPermitPool::new(
+                ("", writes::MAX_WEBHOOK_WAITS),
+                ("", writes::MAX_WEBHOOK_WAITS_PER_NODE),
+            ),
             rates: rate_limits::NodeWriteRateLimiters::default(),
         }))
     }
@@ -557,7 +563,7 @@ impl NodeSessionLoop<'_> {
     async fn write(&self, order: &tokio::sync::Mutex<()>, write: pb::Write) -> (pb::WriteResult, bool) {
         let is_node_status = matches!(write.write, Some(pb::write::Write::NodeStatus(_)));
         let _turn = if is_node_status { Some(order.lock().await) } else { None };
-        (self.sessions.write(self.name, self.uid, write).await, is_node_status)
+        (self.sessions.write_off_session(self.name, self.uid, write).await, is_node_status)
     }
 
     /// Returns the intent to record the restart which this heartbeat announces, or to remove the record of an earlier

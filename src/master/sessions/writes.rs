@@ -8,8 +8,11 @@
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use control::admission::dynamic::AdmissionTarget;
 use control::admission::node_restriction::{self, CERTIFICATE_ANNOTATION};
-use control::admission::{self, WriteAdmissionError, WriteAdmissionRejection, WriteBatchAuthor};
+use control::admission::{
+    self, AdmissionError, AdmissionOperation, WriteAdmissionError, WriteAdmissionRejection, WriteBatchAuthor,
+};
 use control::auth::authorizer::UserIdentity;
 use control::object::header::PodHeader;
 use control::object::{record, write};
@@ -22,6 +25,8 @@ use rpc::pb;
 use rpc::pb::write::Write as NodeWrite;
 use serde_json::{Value, json};
 use state::{Command, Key, Record, State, StateMachineCommandOutcome, StateMachineRejection};
+use tokio::sync::SemaphorePermit;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{NodeSessionManager, NodeWriteRateLimitClass};
 
@@ -29,6 +34,15 @@ use super::{NodeSessionManager, NodeWriteRateLimitClass};
 const MAX_ATTEMPTS: usize = 8;
 /// Maximum number of in-flight writes of all nodes on one master. Further writes wait in their sessions.
 pub const MAX_CONCURRENT_WRITES: usize = 256;
+/// Maximum number of writes of all nodes that wait for admission webhooks on one master.
+pub const MAX_WEBHOOK_WAITS: usize = 2048;
+/// Maximum number of one node's writes that wait for admission webhooks. A kubelet has up to 32 writes in flight, so it
+/// can always send others.
+pub const MAX_WEBHOOK_WAITS_PER_NODE: usize = 24;
+/// Maximum time that a write waits for admission webhooks. A kubelet closes its session after 30 s without a response.
+const WEBHOOK_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Delay of the response to a write that a webhook or policy has rejected, because the kubelet soon repeats it.
+const REJECTED_WRITE_DELAY: Duration = Duration::from_secs(2);
 /// Number of times that the status of a `hostNetwork` pod waits for its Node to report the same new address, because it
 /// can arrive first.
 const NODE_ADDRESS_CHECKS: usize = 20;
@@ -68,6 +82,10 @@ impl From<WriteAdmissionError> for KubeletWriteRejection {
                 errors.first().cloned().map_or(Self(422, error.to_string()), invalid)
             }
             WriteAdmissionError::TooLarge => Self(413, error.to_string()),
+            // The kubelet repeats the write, so that its report is stored once the webhook or policy lets it pass.
+            WriteAdmissionError::Denied(AdmissionError::Internal(_) | AdmissionError::Status(_)) => {
+                Self(503, error.to_string())
+            }
             _ => Self(403, error.to_string()),
         }
     }
@@ -97,6 +115,35 @@ pub(crate) enum WriteOnBehalfOfNodeError {
 }
 
 impl NodeSessionManager {
+    /// Like [`Self::write`], for the task of a session. A write that a policy or webhook may match can compute for a
+    /// long time, so it gets a task and a thread of its own, and the session goes on reading heartbeats.
+    pub(super) async fn write_off_session(&self, node: &str, uid: &str, write: pb::Write) -> pb::WriteResult {
+        if !write.write.as_ref().is_some_and(|request| self.needs_dynamic_admission(request)) {
+            return self.write(node, uid, write).await;
+        }
+        let (id, sessions, name, uid) = (write.id, self.clone(), node.to_owned(), uid.to_owned());
+        let task = tokio::spawn(async move { crate::leader::poll_in_place(sessions.write(&name, &uid, write)).await });
+        AbortOnDropHandle::new(task).await.unwrap_or_else(|error| match error.is_panic() {
+            // A kubelet would repeat the write for ever after a code of 500 or above.
+            true => pb::WriteResult { id, code: 422, message: super::count_panic(&node) },
+            false => pb::WriteResult { id, code: 503, message: "shutting down".into() },
+        })
+    }
+
+    /// Returns whether a policy or webhook may match a write that results from a node's request.
+    fn needs_dynamic_admission(&self, request: &NodeWrite) -> bool {
+        use AdmissionOperation::{Create, Delete, Update};
+        let (kind, subresource, operations): (&Kind, &str, &[AdmissionOperation]) = match request {
+            NodeWrite::NodeStatus(_) => (&*builtin::NODE, "status", &[Update]),
+            NodeWrite::PodStatus(_) => (&*builtin::POD, "status", &[Update]),
+            NodeWrite::PodGone(_) | NodeWrite::Mirror(_) => (&*builtin::POD, "", &[Create, Update, Delete]),
+            NodeWrite::VolumeGone(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update, Delete]),
+            NodeWrite::Event(_) => (&*builtin::EVENT, "", &[Create, Update]),
+        };
+        let (state, dynamic) = (self.state(), &self.0.deps.settings.dynamic_admission);
+        operations.iter().any(|&operation| dynamic.may_match(&AdmissionTarget { kind, subresource, operation }, &state))
+    }
+
     /// Performs a node's write, retrying on conflicts, and returns the result for the node.
     pub(super) async fn write(&self, node: &str, uid: &str, write: pb::Write) -> pb::WriteResult {
         let id = write.id;
@@ -127,22 +174,28 @@ impl NodeSessionManager {
                 tokio::time::sleep(NODE_ADDRESS_CHECK_INTERVAL).await;
             }
         }
-        let _place =
-            if class == NodeWriteRateLimitClass::Node { None } else { self.0.write_permits.acquire().await.ok() };
         for _ in 0..MAX_ATTEMPTS {
+            let mut permit = self.write_permit(class).await;
             let mut rejected_address = None;
             let (state, mut cx) = (self.state(), self.context());
             let decided = admit_request(&state, (node, uid), &request, &mut cx, &mut rejected_address);
-            let decision = AssertUnwindSafe(decided).catch_unwind().await.unwrap_or_else(|_| {
-                super::count_panic(&node);
-                // A kubelet would repeat the write for ever after a code of 500 or above.
-                Err(KubeletWriteRejection(422, "internal error; see the master's log".into()))
+            let decided = AssertUnwindSafe(decided).catch_unwind().map(|decision| {
+                decision.unwrap_or_else(|_| {
+                    super::count_panic(&node);
+                    // A kubelet would repeat the write for ever after a code of 500 or above.
+                    Err(KubeletWriteRejection(422, "internal error; see the master's log".into()))
+                })
             });
+            let decision = self.await_admission((node, class), &mut permit, decided).await;
             drop(state);
             let done = || rejected_address.clone().map_or(respond(200, String::new()), |reason| respond(409, reason));
             let mut command = match decision {
                 Ok(Some(command)) => command,
                 Ok(None) => return done(),
+                // An Event is not worth repeating.
+                Err(KubeletWriteRejection(429 | 503, message)) if class == NodeWriteRateLimitClass::Event => {
+                    return respond(403, message);
+                }
                 Err(KubeletWriteRejection(code, message)) => return respond(code, message),
             };
             // A short status can rewrite a large pod.
@@ -174,13 +227,52 @@ impl NodeSessionManager {
         respond(409, "the object keeps changing".into())
     }
 
-    /// Admits and proposes a write that this master makes about a node or its pods, as the control plane.
+    /// Waits for one of the permits that the writes of all nodes share. A Node's status needs none.
+    async fn write_permit(&self, class: NodeWriteRateLimitClass<'_>) -> Option<SemaphorePermit<'_>> {
+        if class == NodeWriteRateLimitClass::Node { None } else { self.0.write_permits.acquire().await.ok() }
+    }
+
+    /// Returns the result of admitting a node's write. While that waits for a webhook, the write gives up its `permit`
+    /// and counts towards separate limits, so that it delays no write that the webhook does not match.
+    async fn await_admission<'a>(
+        &'a self,
+        (node, class): (&str, NodeWriteRateLimitClass<'_>),
+        permit: &mut Option<SemaphorePermit<'a>>,
+        admitting: impl Future<Output = Result<Option<Command>, KubeletWriteRejection>>,
+    ) -> Result<Option<Command>, KubeletWriteRejection> {
+        let mut admitting = std::pin::pin!(admitting);
+        let decision = match admission::poll_once(&mut admitting) {
+            Some(decision) if !matches!(decision, Err(KubeletWriteRejection(503, _))) => return decision,
+            rejected_or_waiting => rejected_or_waiting,
+        };
+        *permit = None;
+        let wait = self.0.webhook_waits.try_acquire(node);
+        if wait.is_err() && class != NodeWriteRateLimitClass::Node {
+            return Err(KubeletWriteRejection(429, "too many writes are waiting for admission webhooks".into()));
+        }
+        let decision = match decision {
+            Some(rejected) => rejected,
+            None => tokio::time::timeout(WEBHOOK_WAIT_TIMEOUT, admitting)
+                .await
+                .unwrap_or_else(|_| Err(KubeletWriteRejection(503, "timed out waiting for admission webhooks".into()))),
+        };
+        match &decision {
+            Ok(_) => *permit = self.write_permit(class).await,
+            Err(_) if class == NodeWriteRateLimitClass::Event => {}
+            Err(_) => tokio::time::sleep(REJECTED_WRITE_DELAY).await,
+        }
+        decision
+    }
+
+    /// Admits and proposes a write that this master makes about a node or its pods, as the control plane. No webhook or
+    /// policy sees it, because a node must be able to connect and to announce a restart whatever they do.
     pub(crate) async fn write_for_node(
         &self,
         intent: PreAdmissionWriteBatch,
         quota: StoreSizeQuotaTier,
     ) -> Result<StateMachineCommandOutcome, WriteOnBehalfOfNodeError> {
-        let (state, cx) = (self.state(), self.context());
+        let (state, mut cx) = (self.state(), self.context());
+        cx.settings = cx.settings.without_dynamic_admission().into();
         let command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, &state, &cx).await?;
         drop(state);
         let system = quota == StoreSizeQuotaTier::Reserve;

@@ -66,6 +66,7 @@ pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
     problems.extend(shared.snapshot_failure.get());
     problems.extend(shared.config.address.borrow().problem.clone());
     problems.extend(shared.sessions.duplicate_problems());
+    problems.extend(shared.webhooks.problems(&shared.replica.local_state()));
     let data_dir = shared.config.data_dir.clone();
     let disk_free_bytes = tokio::task::spawn_blocking(move || free_disk_bytes(&data_dir)).await.ok().flatten();
     let warn = LOW_DISK_BYTES.max(shared.config.store_limits.disk_reserve * 2);

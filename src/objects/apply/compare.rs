@@ -18,7 +18,7 @@ pub(super) fn fields(schema_type: ApplySchemaType<'_>, value: &Value) -> FieldSe
         (ServerSideApplyValueKind::Map, Value::Object(map)) => {
             for (name, value) in map {
                 let member = schema_type.field_type(name);
-                let is_in = !schema_type.is_struct() || is_leaf(member, value);
+                let is_in = !schema_type.is_struct_field(name) || is_leaf(member, value);
                 set.attach(FieldPathElement::field(name), is_in, fields(member, value));
             }
         }

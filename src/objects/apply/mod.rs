@@ -5,7 +5,8 @@
 //! update:   live, new ─▶ compare ─▶ the writer becomes the only owner of the changed fields
 //! ```
 //!
-//! The types come from the [schema](crate::schema), and the behaviour follows Kubernetes' field manager.
+//! The types come from the [schema](crate::schema) or from a CustomResourceDefinition, and the behaviour follows
+//! Kubernetes' field manager.
 //!
 //! Validation and defaulting of the result are not done here. Objects are not converted: `managedFields` entries of
 //! other API versions are read as if they had the storage version.
@@ -17,6 +18,7 @@ mod conflict;
 mod error;
 mod managers;
 mod merge;
+mod mutation;
 mod path;
 mod prune;
 mod schema;
@@ -35,8 +37,10 @@ use compare::{FieldDiff, fields};
 pub use conflict::{FieldConflict, ServerSideApplyError};
 pub use error::{ListItemKeyError, MalformedApplyConfiguration, ManagedFieldsError};
 use managers::{ManagedFields, ManagedFieldsEntry, ManagedFieldsOperation};
+pub use mutation::{ApplyMutationError, merge_mutation};
 pub use path::{FieldPathElement, JsonScalar};
 pub use schema::ApplySchemaType;
+use schema::ServerSideApplyValueKind;
 pub use set::FieldSet;
 pub use timestamps::preserve_timestamps_if_unchanged;
 
@@ -118,6 +122,7 @@ impl<'a> FieldManagerContext<'a> {
     fn writable(&self, fields: FieldSet) -> FieldSet {
         match self.subresource {
             "" if self.has_status => fields.outside(&STATUS_FIELDS),
+            "status" if self.schema.is_custom() => fields.inside(&STATUS_FIELDS),
             "status" => fields.inside(&STATUS_WRITABLE_FIELDS),
             "scale" => {
                 let replicas: Vec<&str> = self.replicas_path.iter().map(String::as_str).collect();
@@ -229,7 +234,7 @@ fn merge_and_update_managers(
     managers.put(own_entry);
     // Pruning can remove an applied empty list or map that used to have content, so merge the configuration in again.
     let mut new = merge::merge(write.schema, &new, applied);
-    drop_nulls(&mut new);
+    drop_nulls(write.schema, &mut new);
     set_managed_fields(&mut new, &managers);
     Ok(new)
 }
@@ -291,16 +296,21 @@ fn set_managed_fields(object: &mut Value, managers: &ManagedFields) {
     }
 }
 
-fn drop_nulls(value: &mut Value) {
-    match value {
-        Value::Object(map) => {
-            map.retain(|_, value| !value.is_null());
-            map.values_mut().for_each(drop_nulls);
-        }
-        Value::Array(list) => {
-            list.retain(|item| !item.is_null());
-            list.iter_mut().for_each(drop_nulls);
-        }
+/// Removes the nulls that stand for empty fields. Those inside an atomic value are data, and a custom object's schema
+/// decides about those outside its `metadata`.
+fn drop_nulls(schema_type: ApplySchemaType<'_>, value: &mut Value) {
+    match (schema_type.shape([Some(&*value)]), value) {
+        (ServerSideApplyValueKind::Map, Value::Object(map)) => map.retain(|name, member| {
+            if schema_type.is_custom() && name != "metadata" {
+                return true;
+            }
+            drop_nulls(schema_type.field_type(name), member);
+            !member.is_null()
+        }),
+        (ServerSideApplyValueKind::List(items), Value::Array(list)) => list.retain_mut(|item| {
+            drop_nulls(items.item_type, item);
+            !item.is_null()
+        }),
         _ => {}
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn prune(schema_type: ApplySchemaType<'_>, merged: Value, last: &Fiel
 fn with_structs(schema_type: ApplySchemaType<'_>, set: &FieldSet) -> FieldSet {
     set.map_elements(|element, is_in, below| match element {
         FieldPathElement::Field(name) => {
-            let is_in = is_in || (schema_type.is_struct() && !below.is_empty());
+            let is_in = is_in || (schema_type.is_struct_field(name) && !below.is_empty());
             (is_in, with_structs(schema_type.field_type(name), below))
         }
         _ => (is_in, schema_type.items().map_or_else(|| below.clone(), |items| with_structs(items.item_type, below))),

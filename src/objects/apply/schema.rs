@@ -1,4 +1,5 @@
-//! Server-side apply's view of the [`crate::schema`]: which lists are sets or maps, and which values are atomic.
+//! Server-side apply's view of the [`crate::schema`] or of a CustomResourceDefinition's schema: which lists are
+//! sets or maps, and which values are atomic.
 //!
 //! A value that does not match its type is treated as atomic. Rejecting it is left to validation.
 
@@ -7,6 +8,7 @@ use serde_json::Value;
 use super::error::ListItemKeyError;
 use super::path::{FieldPathElement, JsonScalar};
 use crate::Kind;
+use crate::crd::{ListType, SchemaType, StructuralSchema};
 use crate::schema::{
     self, ApplyOwnershipGranularity, ListMapKey, ProtobufFieldCardinality, ProtobufFieldDescriptor,
     ProtobufMessageDescriptor,
@@ -26,6 +28,8 @@ enum ApplySchemaNode<'a> {
     Struct(&'a ProtobufMessageDescriptor),
     /// A set or a list with map keys.
     List(&'a ProtobufFieldDescriptor),
+    /// A part of a custom object that is not atomic. The type of a field without a schema is deduced.
+    Custom(&'a StructuralSchema),
 }
 
 /// The way server-side apply traverses a value: as a leaf, a map or an associative list.
@@ -39,10 +43,20 @@ pub(super) enum ServerSideApplyValueKind<'a> {
 /// The schema of a list whose items are owned separately: a set, or a list with map keys.
 #[derive(Clone, Copy)]
 pub(super) struct AssociativeListSchema<'a> {
-    /// Key fields that identify an item; `None` if the list is a set.
-    keys: Option<&'a [ListMapKey]>,
+    keys: ListItemKeys<'a>,
     /// Schema type of the list's items.
     pub item_type: ApplySchemaType<'a>,
+}
+
+/// The way in which the items of an associative list are identified.
+#[derive(Clone, Copy)]
+enum ListItemKeys<'a> {
+    /// The list is a set, so each item is its own key.
+    Value,
+    /// The key fields of a list in a built-in kind.
+    Builtin(&'a [ListMapKey]),
+    /// The `x-kubernetes-list-map-keys` of this list schema.
+    Custom(&'a StructuralSchema),
 }
 
 impl<'a> ApplySchemaType<'a> {
@@ -51,9 +65,26 @@ impl<'a> ApplySchemaType<'a> {
         ApplySchemaType(ApplySchemaNode::Struct(schema::kind_or_metadata(api_version, kind)))
     }
 
-    /// Returns the type of a kind's objects in its storage version.
-    pub fn for_kind(kind: &Kind) -> ApplySchemaType<'static> {
-        ApplySchemaType::of(&kind.api_version(), &kind.kind)
+    /// Returns the type of a kind's objects in the kind's version.
+    pub fn for_kind(kind: &'a Kind) -> Self {
+        match kind.structural_schema() {
+            Some(schema) => Self(ApplySchemaNode::Custom(schema)),
+            None => ApplySchemaType::of(&kind.api_version(), &kind.kind),
+        }
+    }
+
+    /// Returns the type of a value inside a custom object.
+    fn of_custom(schema: Option<&'a StructuralSchema>) -> Self {
+        Self(match schema {
+            Some(schema) if schema.atomic_map => ApplySchemaNode::Atomic,
+            Some(schema) => ApplySchemaNode::Custom(schema),
+            None => ApplySchemaNode::Deduced,
+        })
+    }
+
+    /// Returns whether this is the type of a custom object or of a part of one that has a schema.
+    pub(super) fn is_custom(self) -> bool {
+        matches!(self.0, ApplySchemaNode::Custom(_))
     }
 
     /// Returns the type of a single value of `field`, such as one item of a list.
@@ -70,6 +101,14 @@ impl<'a> ApplySchemaType<'a> {
 
     /// Returns the type of the struct field or map entry `name`.
     pub(super) fn field_type(self, name: &str) -> ApplySchemaType<'a> {
+        if let ApplySchemaNode::Custom(schema) = self.0 {
+            return match name {
+                "metadata" if schema.is_implicit_field(name) => {
+                    ApplySchemaType::of("meta.k8s.io/v1", "PartialObjectMetadata").field_type(name)
+                }
+                _ => Self::of_custom(schema.field(name)),
+            };
+        }
         let Some(field) = self.field(name) else { return Self(ApplySchemaNode::Deduced) };
         match (&field.ownership, field.mode) {
             (ApplyOwnershipGranularity::Atomic, _) => Self(ApplySchemaNode::Atomic),
@@ -91,17 +130,36 @@ impl<'a> ApplySchemaType<'a> {
 
     /// Returns whether this type is a struct with fixed fields rather than a map with arbitrary keys.
     pub(super) fn is_struct(self) -> bool {
-        matches!(self.0, ApplySchemaNode::Struct(_))
+        match self.0 {
+            ApplySchemaNode::Custom(schema) => schema.is_implicit_field("kind") || schema.properties().next().is_some(),
+            node => matches!(node, ApplySchemaNode::Struct(_)),
+        }
+    }
+
+    /// Returns whether `name` is a field of a struct rather than an entry of a map. A custom object can have both.
+    pub(super) fn is_struct_field(self, name: &str) -> bool {
+        match self.0 {
+            ApplySchemaNode::Custom(schema) => schema.is_implicit_field(name) || schema.property(name).is_some(),
+            _ => self.is_struct(),
+        }
     }
 
     /// Returns the keys and item type if this type is an associative list or a set.
     pub(super) fn items(self) -> Option<AssociativeListSchema<'a>> {
-        let ApplySchemaNode::List(field) = self.0 else { return None };
-        let keys = match &field.ownership {
-            ApplyOwnershipGranularity::ListMap(keys) => Some(keys.as_slice()),
-            _ => None,
+        let (keys, item_type) = match self.0 {
+            ApplySchemaNode::List(field) => match &field.ownership {
+                ApplyOwnershipGranularity::ListMap(keys) => (ListItemKeys::Builtin(keys), Self::value_of(field)),
+                _ => (ListItemKeys::Value, Self::value_of(field)),
+            },
+            ApplySchemaNode::Custom(list) => match (list.list_type, list.items()?.schema_type) {
+                // A field path cannot name an item of a set of objects or lists.
+                (ListType::Atomic, _) | (ListType::Set, SchemaType::Object | SchemaType::Array) => return None,
+                (ListType::Set, _) => (ListItemKeys::Value, Self::of_custom(list.items())),
+                (ListType::Map, _) => (ListItemKeys::Custom(list), Self::of_custom(list.items())),
+            },
+            _ => return None,
         };
-        Some(AssociativeListSchema { keys, item_type: Self::value_of(field) })
+        Some(AssociativeListSchema { keys, item_type })
     }
 
     /// Returns how to traverse the given values of this type side by side. Null and absent values fit any shape.
@@ -116,7 +174,7 @@ impl<'a> ApplySchemaType<'a> {
             }
         }
         match (maps, lists, others, self.items()) {
-            (1.., 0, 0, _) if matches!(self.0, ApplySchemaNode::Deduced | ApplySchemaNode::Struct(_)) => {
+            (1.., 0, 0, _) if !matches!(self.0, ApplySchemaNode::Atomic | ApplySchemaNode::List(_)) => {
                 ServerSideApplyValueKind::Map
             }
             (0, 1.., 0, Some(items)) => ServerSideApplyValueKind::List(items),
@@ -127,7 +185,10 @@ impl<'a> ApplySchemaType<'a> {
     /// Returns the key fields of an associative list (empty for a set).
     #[cfg(test)]
     pub(super) fn list_keys(self) -> Option<Vec<&'static str>> {
-        self.items().map(|items| items.keys.unwrap_or_default().iter().map(|key| key.name).collect())
+        self.items().map(|items| match items.keys {
+            ListItemKeys::Builtin(keys) => keys.iter().map(|key| key.name).collect(),
+            _ => Vec::new(),
+        })
     }
 }
 
@@ -137,24 +198,25 @@ impl AssociativeListSchema<'_> {
     /// # Errors
     /// Fails if the item has the wrong type or lacks a key field.
     pub fn element(&self, item: &Value) -> Result<FieldPathElement, ListItemKeyError> {
-        let Some(keys) = self.keys else {
-            return match (item, JsonScalar::from_value(item)) {
-                (Value::Null, _) => Err(ListItemKeyError::NullInSet),
-                (_, Some(value)) => Ok(FieldPathElement::Value(value)),
-                _ => Err(ListItemKeyError::NotAScalar),
-            };
+        let key = |name: &str, default: Option<&Value>| {
+            let item = item.as_object().ok_or(ListItemKeyError::NotAnObject)?;
+            match item.get(name).or(default).and_then(JsonScalar::from_value) {
+                Some(value) => Ok((name.to_owned(), value)),
+                None => Err(ListItemKeyError::MissingKeyField(name.to_owned())),
+            }
         };
-        let Value::Object(item) = item else {
-            return Err(ListItemKeyError::NotAnObject);
+        let found: Result<Vec<_>, ListItemKeyError> = match self.keys {
+            ListItemKeys::Value if item.is_null() => return Err(ListItemKeyError::NullInSet),
+            ListItemKeys::Value => {
+                return JsonScalar::from_value(item).map(FieldPathElement::Value).ok_or(ListItemKeyError::NotAScalar);
+            }
+            ListItemKeys::Builtin(keys) => keys.iter().map(|one| key(one.name, one.default.as_ref())).collect(),
+            ListItemKeys::Custom(list) => {
+                let default = |name: &str| list.items()?.property(name)?.default_value();
+                list.list_map_keys().iter().map(|name| key(name, default(name))).collect()
+            }
         };
-        let mut found = Vec::with_capacity(keys.len());
-        for key in keys {
-            let value = item.get(key.name).or(key.default.as_ref()).and_then(JsonScalar::from_value);
-            let Some(value) = value else {
-                return Err(ListItemKeyError::MissingKeyField(key.name.to_owned()));
-            };
-            found.push((key.name.to_owned(), value));
-        }
+        let mut found = found?;
         found.sort();
         Ok(FieldPathElement::Key(found))
     }

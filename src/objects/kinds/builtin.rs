@@ -4,8 +4,8 @@
 use std::sync::LazyLock;
 
 use super::{
-    Kind, KindStrategy, KindStrategySource, ScaleSubresourceFieldPaths, SubresourceDiscoveryInfo, TableColumn, apps,
-    batch, cluster, core, horizontalpodautoscaler, networking, rbac, storage, table,
+    Kind, KindStrategy, KindStrategySource, ScaleSubresourceFieldPaths, SubresourceDiscoveryInfo, TableColumn,
+    admission, apps, batch, cluster, core, extensions, horizontalpodautoscaler, networking, rbac, storage, table,
 };
 
 /// Declares a constant for each stored kind, and the list of all of them.
@@ -36,6 +36,14 @@ stored_kinds! {
     SECRET = core::secret::KIND,
     SERVICE_ACCOUNT = core::serviceaccount::KIND,
     SERVICE = core::service::KIND,
+    MUTATING_ADMISSION_POLICY = admission::policies::MUTATING,
+    MUTATING_ADMISSION_POLICY_BINDING = admission::policy_bindings::MUTATING,
+    MUTATING_WEBHOOK_CONFIGURATION = admission::webhooks::MUTATING,
+    VALIDATING_ADMISSION_POLICY = admission::policies::VALIDATING,
+    VALIDATING_ADMISSION_POLICY_BINDING = admission::policy_bindings::VALIDATING,
+    VALIDATING_WEBHOOK_CONFIGURATION = admission::webhooks::VALIDATING,
+    CUSTOM_RESOURCE_DEFINITION = extensions::customresourcedefinition::KIND,
+    API_SERVICE = cluster::apiservice::KIND,
     CONTROLLER_REVISION = apps::controllerrevision::KIND,
     DAEMON_SET = apps::daemonset::KIND,
     DEPLOYMENT = apps::deployment::KIND,
@@ -102,7 +110,7 @@ pub(crate) struct BuiltinKind {
     /// deprecated.
     pub(super) deprecated: &'static str,
     /// Columns of the kind's Table output.
-    pub(super) columns: &'static [TableColumn],
+    pub(super) columns: &'static [TableColumn<'static>],
     /// The kind's defaulting, validation and printing functions.
     pub(super) strategy: KindStrategy,
 }

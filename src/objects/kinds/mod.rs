@@ -5,12 +5,14 @@
 //! [`Kind`] implements the behaviour that all kinds share (metadata, status, generation). Each kind's `KindStrategy`
 //! adds its own.
 
+pub(crate) mod admission;
 pub mod apps;
 pub(crate) mod batch;
 pub mod builtin;
 pub(crate) mod cluster;
 pub(crate) mod core;
 pub(crate) mod decode;
+mod extensions;
 mod horizontalpodautoscaler;
 pub(crate) mod networking;
 mod rbac;
@@ -33,9 +35,11 @@ use crate::selector::{FieldSelector, LabelSelector};
 use crate::{FieldError, FieldErrors, JsonFieldPathAndValue, meta, names};
 use builtin::BuiltinKind;
 use decode::{TypeErasedKindCodec, decode};
+use extensions::customresource::{self, CustomKindDefinition};
 
 pub use apps::template::workload_fields;
 pub use batch::job::job_fields;
+pub use cluster::apiservice::{api_service_fields, builtin_group_versions, is_builtin_group};
 pub use cluster::lease::lease_fields;
 pub use cluster::priorityclass::{SYSTEM as SYSTEM_PRIORITIES, priority_class_fields};
 pub use core::event::event_fields;
@@ -74,7 +78,8 @@ pub type HeaderFields = BTreeMap<String, String>;
 pub enum UpdateTargetSubresource {
     /// The main resource. The update cannot change `status`.
     Main,
-    /// The `/status` subresource. The update changes only status, labels, annotations and finalizers.
+    /// The `/status` subresource. The update changes only status and, for a built-in kind, labels, annotations and
+    /// finalizers.
     Status,
     /// The `/scale` subresource. The update changes only the desired number of replicas.
     Scale,
@@ -135,17 +140,17 @@ pub struct RequestingUser<'a> {
 
 /// One column of the Table that `kubectl get` prints. Upstream: `metav1.TableColumnDefinition`.
 #[derive(Clone, Copy, Debug)]
-pub struct TableColumn {
+pub struct TableColumn<'a> {
     /// Column heading, such as `Age`.
-    pub name: &'static str,
-    /// OpenAPI type of the column's cells: `string`, `integer`, `boolean` or `date`.
-    pub kind: &'static str,
-    /// OpenAPI format of the column: `name` for the object's name, otherwise empty.
-    pub format: &'static str,
+    pub name: &'a str,
+    /// OpenAPI type of the column's cells: `string`, `integer`, `number`, `boolean` or `date`.
+    pub kind: &'a str,
+    /// OpenAPI format of the column: `name` for the object's name, otherwise usually empty.
+    pub format: &'a str,
     /// Display priority of the column: 0 is always shown, 1 only with `-o wide`.
     pub priority: i32,
     /// Human-readable description of the column.
-    pub description: &'static str,
+    pub description: &'a str,
 }
 
 /// A resource that the API serves. Its fields drive discovery and routing; its methods default, validate and print its
@@ -192,8 +197,8 @@ pub struct Kind {
 enum KindStrategySource {
     /// The kind is compiled in.
     Builtin(&'static BuiltinKind),
-    /// The kind was defined at run time and has no schema. Only its `metadata` is validated.
-    Custom,
+    /// The kind is a version of a CustomResourceDefinition.
+    Custom(CustomKindDefinition),
 }
 
 /// The error for a field selector that uses a field by which the kind cannot be selected.
@@ -218,6 +223,8 @@ struct KindStrategy {
     /// Validates the change from the old to the new object with rules that depend on the update target.
     validate_update:
         fn(&JsonFieldPathAndValue<'_>, &JsonFieldPathAndValue<'_>, UpdateTargetSubresource, &mut FieldErrors),
+    /// Returns the warnings for the client that writes the new object. The second argument is the old one.
+    warnings: fn(&Value, Option<&Value>) -> Vec<String>,
     /// Sets a new object's initial status and other fields that a client may not choose.
     create: fn(&mut Value),
     /// Whether the object's spec records the requesting user, as in a CertificateSigningRequest.
@@ -245,6 +252,7 @@ impl KindStrategy {
         default: |_| {},
         validate: |_, _, _| {},
         validate_update: |_, _, _, _| {},
+        warnings: |_, _| Vec::new(),
         create: |_| {},
         records_requester: false,
         update: |_, _, _| {},
@@ -258,7 +266,8 @@ impl KindStrategy {
 }
 
 /// The strategy of the kinds that are defined at run time. Upstream: `customResourceStrategy`.
-static CUSTOM_STRATEGY: KindStrategy = KindStrategy { generation: Some(content_changed), ..KindStrategy::DEFAULT };
+static CUSTOM_STRATEGY: KindStrategy =
+    KindStrategy { warnings: customresource::warnings, generation: Some(content_changed), ..KindStrategy::DEFAULT };
 
 /// Returns whether an update changes anything other than `metadata`.
 fn content_changed(new: &Value, old: &Value) -> bool {
@@ -280,21 +289,6 @@ fn reset_all_except(path: &[&str], new: &mut Value, old: &Value) {
 }
 
 impl Kind {
-    /// Defines a namespaced kind without a schema or subresources; the public fields can be changed afterwards. Its
-    /// objects keep every field, like those of a CustomResourceDefinition with `x-kubernetes-preserve-unknown-fields`.
-    pub fn custom(group: &str, version: &str, kind: &str, plural: &str) -> Self {
-        Self {
-            group: group.to_owned(),
-            version: version.to_owned(),
-            kind: kind.to_owned(),
-            plural: plural.to_owned(),
-            singular: kind.to_lowercase(),
-            requires_resource_version: true,
-            definition: KindStrategySource::Custom,
-            ..Self::from_builtin(&BuiltinKind::BASE)
-        }
-    }
-
     /// Returns whether the kind was defined at run time. Such a kind supports neither strategic merge patches nor
     /// protobuf.
     pub fn is_custom(&self) -> bool {
@@ -304,8 +298,20 @@ impl Kind {
     fn builtin(&self) -> Option<&'static BuiltinKind> {
         match self.definition {
             KindStrategySource::Builtin(builtin) => Some(builtin),
-            KindStrategySource::Custom => None,
+            KindStrategySource::Custom(_) => None,
         }
+    }
+
+    fn custom(&self) -> Option<&CustomKindDefinition> {
+        match &self.definition {
+            KindStrategySource::Builtin(_) => None,
+            KindStrategySource::Custom(custom) => Some(custom),
+        }
+    }
+
+    /// Returns whether the kind holds arbitrary JSON outside `metadata`, in which a null differs from an absent field.
+    pub fn has_free_form_content(&self) -> bool {
+        self.is_custom() || self.resource() == crate::crd::RESOURCE
     }
 
     fn strategy(&self) -> &'static KindStrategy {
@@ -324,7 +330,7 @@ impl Kind {
 
     /// Returns the kind name of a list of these objects, such as `PodList`.
     pub fn list_kind(&self) -> String {
-        format!("{}List", self.kind)
+        self.custom().map_or_else(|| format!("{}List", self.kind), |custom| custom.list_kind.clone())
     }
 
     /// Returns the group-qualified resource name used in messages, such as `pods` or `deployments.apps`.
@@ -339,6 +345,9 @@ impl Kind {
 
     /// Returns the deprecation warning for clients of this kind, or `None` if it is not deprecated.
     pub fn deprecation(&self) -> Option<String> {
+        if let Some(custom) = self.custom() {
+            return custom.deprecation();
+        }
         let since = Some(self.builtin()?.deprecated).filter(|since| !since.is_empty())?;
         Some(format!("{} {} is deprecated in {since}", self.api_version(), self.kind))
     }
@@ -353,21 +362,36 @@ impl Kind {
     }
 
     /// Checks an object against its typed struct: drops nulls and unknown fields, normalizes scalar values, and keeps
-    /// the rest as the client sent it. Returns the paths of the unknown fields.
+    /// the rest as the client sent it. Returns the paths of the unknown fields. A custom object is pruned by its
+    /// schema instead.
     ///
     /// # Errors
     /// Returns the path of a value that has the wrong type (HTTP 400).
     pub fn decode(&self, object: &mut Value) -> Result<Vec<String>, FieldError> {
-        decode(object, &self.api_version(), &self.kind, self.strategy().typed)
+        let api_version = self.api_version();
+        match self.custom() {
+            Some(custom) => decode::decode_with(object, &api_version, &self.kind, &|object| custom.decode(object)),
+            None => decode(object, &api_version, &self.kind, self.strategy().typed),
+        }
     }
 
-    /// Fills in the same default values as Kubernetes. Idempotent.
+    /// Fills in the same default values as Kubernetes. Idempotent. A custom object is also pruned, because admission
+    /// may have added unknown fields.
     pub fn default(&self, object: &mut Value) {
         (self.strategy().default)(object);
+        self.coerce(object, true);
+    }
+
+    /// Returns the warnings for a client that writes `new`. Upstream: `WarningsOnCreate` and `WarningsOnUpdate`.
+    pub fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
+        (self.strategy().warnings)(new, old)
     }
 
     /// Validates `new` and, for an update, the change from `old`. Returns at most 100 errors.
     pub fn validate(&self, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
+        if let Some(custom) = self.custom() {
+            return custom.validate(self, new, old, UpdateTargetSubresource::Main).into_vec();
+        }
         let mut errors = FieldErrors::default();
         self.validate_object(new, old, &mut errors);
         errors.extend(decode::check_list_objects(new, old));
@@ -377,6 +401,9 @@ impl Kind {
     /// Validates an update of the main resource or a subresource. A spec that is unchanged or only scaled is not
     /// validated again, so that a new rule cannot make a stored object unwritable.
     pub fn validate_update(&self, new: &Value, old: &Value, target: UpdateTargetSubresource) -> Vec<FieldError> {
+        if let Some(custom) = self.custom() {
+            return custom.validate(self, new, Some(old), target).into_vec();
+        }
         let mut errors = FieldErrors::default();
         errors.ignore_spec(
             matches!(target, UpdateTargetSubresource::Status | UpdateTargetSubresource::Scale)
@@ -386,7 +413,6 @@ impl Kind {
         errors.ignore_spec(false);
         let (new, old) = (JsonFieldPathAndValue::root(new), JsonFieldPathAndValue::root(old));
         match target {
-            UpdateTargetSubresource::Status if self.is_custom() => {}
             UpdateTargetSubresource::Status => validation::status::validate(self, &new, &old, &mut errors),
             UpdateTargetSubresource::Scale => self.validate_replicas(&new, &mut errors),
             _ => errors.extend(decode::check_list_objects(new.value, Some(old.value))),
@@ -402,7 +428,7 @@ impl Kind {
             apps::workload::validate(&new, errors);
         }
         (self.strategy().validate)(&new, old.as_ref(), errors);
-        if errors.is_empty() && !self.is_custom() {
+        if errors.is_empty() && !self.has_free_form_content() {
             validation::quantities::validate(new.value, old.map(|old| old.value), errors);
         }
     }
@@ -489,8 +515,11 @@ impl Kind {
     fn reset_all_except_status(&self, new: &mut Value, old: &Value) {
         let mut kept = old.clone();
         meta::copy(&mut kept, new, &["status"]);
-        for field in ["labels", "annotations", "finalizers", "resourceVersion"] {
-            meta::copy(&mut kept, new, &["metadata", field]);
+        meta::copy(&mut kept, new, &["metadata", "resourceVersion"]);
+        if !self.is_custom() {
+            for field in ["labels", "annotations", "finalizers"] {
+                meta::copy(&mut kept, new, &["metadata", field]);
+            }
         }
         let uid = meta::uid(new);
         if !uid.is_empty() {
@@ -501,6 +530,9 @@ impl Kind {
 
     /// Sets the deletion timestamp and grace period. The first call increments the generation, like a spec change.
     pub fn mark_deleted(&self, object: &mut Value, now: Timestamp, grace_seconds: Option<i64>) {
+        if self.resource() == crate::crd::RESOURCE {
+            return crate::registry::mark_definition_deleted(object, now);
+        }
         if !meta::is_deleting(object) && self.has_generation() {
             let generation = meta::generation(object) + 1;
             meta::set(object, &["metadata", "generation"], generation.into());
@@ -560,13 +592,19 @@ impl Kind {
     }
 
     /// Returns the column definitions of the kind's Table output.
-    pub fn columns(&self) -> &[TableColumn] {
-        self.builtin().map_or(table::NAME_AND_CREATED, |builtin| builtin.columns)
+    pub fn columns(&self) -> Vec<TableColumn<'_>> {
+        match self.custom().and_then(CustomKindDefinition::columns) {
+            Some(columns) => std::iter::once(table::NAME).chain(columns.definitions()).collect(),
+            None => self.builtin().map_or(table::NAME_AND_CREATED, |builtin| builtin.columns).to_vec(),
+        }
     }
 
     /// Returns the Table cells of one object, in the order of [`columns`](Self::columns).
     pub fn row(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        (self.strategy().row)(object, now)
+        match self.custom().and_then(CustomKindDefinition::columns) {
+            Some(columns) => columns.row(object, now),
+            None => (self.strategy().row)(object, now),
+        }
     }
 
     pub(crate) fn check_name(&self, name: &str) -> Vec<String> {

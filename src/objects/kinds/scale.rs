@@ -37,7 +37,7 @@ pub struct ScaleSubresourceFieldPaths {
     pub spec_replicas: Vec<String>,
     /// Path of the observed number of replicas; `status.replicas` by default.
     pub status_replicas: Vec<String>,
-    /// Path of a string with the label selector of the pods. If `None`, the selector is `spec.selector`.
+    /// Path of a string with the label selector of the pods. If `None`, a built-in kind uses `spec.selector`.
     pub label_selector: Option<Vec<String>>,
 }
 
@@ -71,6 +71,7 @@ impl Kind {
         let observed = paths.and_then(|paths| meta::int(object, &segments(&paths.status_replicas)));
         let selector = match paths.and_then(|paths| paths.label_selector.as_ref()) {
             Some(path) => meta::text(object, &segments(path)).to_owned(),
+            None if self.is_custom() => String::new(),
             None => (self.strategy().selector)(object).to_string(),
         };
         let mut metadata = Map::new();

@@ -11,7 +11,7 @@ pub(super) const fn column(
     kind: &'static str,
     priority: i32,
     description: &'static str,
-) -> TableColumn {
+) -> TableColumn<'static> {
     TableColumn { name, kind, format: "", priority, description }
 }
 

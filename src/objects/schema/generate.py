@@ -35,9 +35,32 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 
-# Fields that k8s-openapi has and k8s-pb does not have yet, from the .proto files of Kubernetes 1.36. None of them
-# has a marker that matters: the only set is inside an atomic list.
+ADMISSION = "admissionregistration/v1."
+KEYED_BY_NAME = {"listType": ["map"], "listMapKey": ["name"], "patchStrategy": ["merge"], "patchMergeKey": ["name"]}
+# Fields that k8s-openapi has and k8s-pb does not have yet, from the .proto files of Kubernetes 1.36: tag, name, type,
+# mode and, where they matter, markers.
 NEWER_FIELDS = {
+    ADMISSION + "ApplyConfiguration": [(1, "expression", "s", "")],
+    ADMISSION + "JsonPatch": [(1, "expression", "s", "")],
+    ADMISSION + "MutatingAdmissionPolicy": [
+        (1, "metadata", "meta/v1.ObjectMeta", ""), (2, "spec", ADMISSION + "MutatingAdmissionPolicySpec", "")],
+    ADMISSION + "MutatingAdmissionPolicyBinding": [
+        (1, "metadata", "meta/v1.ObjectMeta", ""), (2, "spec", ADMISSION + "MutatingAdmissionPolicyBindingSpec", "")],
+    ADMISSION + "MutatingAdmissionPolicyBindingList": [
+        (1, "metadata", "meta/v1.ListMeta", ""), (2, "items", ADMISSION + "MutatingAdmissionPolicyBinding", "*")],
+    ADMISSION + "MutatingAdmissionPolicyBindingSpec": [
+        (1, "policyName", "s", ""), (2, "paramRef", ADMISSION + "ParamRef", ""),
+        (3, "matchResources", ADMISSION + "MatchResources", "")],
+    ADMISSION + "MutatingAdmissionPolicyList": [
+        (1, "metadata", "meta/v1.ListMeta", ""), (2, "items", ADMISSION + "MutatingAdmissionPolicy", "*")],
+    ADMISSION + "MutatingAdmissionPolicySpec": [
+        (1, "paramKind", ADMISSION + "ParamKind", ""), (2, "matchConstraints", ADMISSION + "MatchResources", ""),
+        (3, "variables", ADMISSION + "Variable", "*"), (4, "mutations", ADMISSION + "Mutation", "*"),
+        (5, "failurePolicy", "s", ""), (6, "matchConditions", ADMISSION + "MatchCondition", "*", KEYED_BY_NAME),
+        (7, "reinvocationPolicy", "s", "")],
+    ADMISSION + "Mutation": [
+        (2, "patchType", "s", ""), (3, "applyConfiguration", ADMISSION + "ApplyConfiguration", ""),
+        (4, "jsonPatch", ADMISSION + "JsonPatch", "")],
     "core/v1.ImageVolumeStatus": [(1, "imageRef", "s", "")],
     "core/v1.NodeAllocatableResourceClaimStatus": [
         (1, "resourceClaimName", "s", ""), (2, "containers", "s", "*"), (3, "resources", "resource.Quantity", "%")],

@@ -24,6 +24,7 @@ const NODE_INCLUSION_POLICY: &[&str] = &["Honor", "Ignore"];
 type EnumField = (&'static str, &'static str, &'static [&'static str]);
 
 const ENUM_FIELDS: &[EnumField] = &[
+    ("admissionregistration.v1.Mutation", "patchType", &["ApplyConfiguration", "JSONPatch"]),
     ("apps.v1.DaemonSetUpdateStrategy", "type", UPDATE_STRATEGY),
     ("apps.v1.DeploymentStrategy", "type", &["Recreate", "RollingUpdate"]),
     ("apps.v1.StatefulSetSpec", "podManagementPolicy", &["OrderedReady", "Parallel"]),

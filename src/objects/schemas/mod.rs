@@ -5,6 +5,7 @@
 //! server implements.
 
 pub(crate) mod enums;
+mod inline;
 
 use std::collections::BTreeSet;
 
@@ -14,6 +15,7 @@ use serde_json::{Map, Value, json};
 
 use crate::schema::{ApplyOwnershipGranularity, ProtobufFieldCardinality, ProtobufMessageDescriptor, kind_or_metadata};
 use crate::{Kind, NonPersistedApiKind, NonStorageApiVersion, meta};
+pub use inline::inline_schema;
 
 /// An API type for which an OpenAPI schema is published.
 #[derive(Clone, Copy, Debug)]

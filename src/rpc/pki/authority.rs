@@ -11,7 +11,7 @@ use rcgen::{
 use ring::rand::{SecureRandom, SystemRandom};
 
 use super::request::{self, CertificateKeyUsages, CertificateSigningParams};
-use super::{CaBundles, CertificateAuthorityPurpose, PkiError, inspect};
+use super::{CaBundles, CertificateAuthorityPurpose, CertifiedKeyPem, PkiError, inspect};
 
 /// The lifetimes of the cluster's certificates. Each is renewed after two thirds of its lifetime.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
@@ -165,6 +165,20 @@ pub fn signing_request_for_key(key_pem: &str) -> Result<String, PkiError> {
     let key = KeyPair::from_pem(key_pem).map_err(|cause| PkiError::malformed("the key", cause))?;
     let request = CertificateParams::default().serialize_request(&key).map_err(issue_error)?;
     request.pem().map_err(issue_error)
+}
+
+/// Creates a front-proxy CA and a client certificate for `client_name` at the Unix time `now`. Returns the CA's
+/// certificate in PEM and the client's credential. The CA's key is discarded, so it never signs anything else.
+///
+/// # Errors
+/// Fails if the system's random number generator fails.
+pub fn front_proxy(client_name: &str, life: Duration, now: i64) -> Result<(String, CertifiedKeyPem), PkiError> {
+    let ca = CertificateAuthority::create(CertificateAuthorityPurpose::Client, "front-proxy", life, now)?;
+    let (key_pem, csr_pem) = signing_request()?;
+    let mut params = params(client_name, None, life, now)?;
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    let certificate_pem = ca.sign(&csr_pem, &params)?;
+    Ok((ca.certificate_pem, CertifiedKeyPem { certificate_pem, key_pem }))
 }
 
 impl CertificateAuthorities {

@@ -250,3 +250,15 @@ fn indexes_track_changes() {
     assert_eq!(state.by_uid("uid-a/c2"), None);
     assert_eq!((state.namespace_object_count("a"), state.namespace_object_count("z")), (2, 0));
 }
+
+#[test]
+fn a_resource_hash_changes_only_with_the_objects_of_its_resource() {
+    let mut state = seeded_state();
+    let hashes = |state: &State| ["pods", "nodes", "secrets"].map(|resource| state.resource_hash("", resource));
+    let before = hashes(&state);
+    apply(&mut state, &command(vec![test_object("a/c1").put()]));
+    let after = hashes(&state);
+    assert!(after[0] != before[0] && after[1] == before[1] && after[2] == 0);
+    apply(&mut state, &command(vec![delete("a/c1")]));
+    assert_eq!(hashes(&state), before);
+}

@@ -126,6 +126,9 @@ struct JsonTypeMeta<'a> {
     api_version: Cow<'a, str>,
 }
 
+/// The message of a schema's `additionalProperties`. Its first field is the boolean, which is true for a schema.
+const SCHEMA_OR_BOOL: &str = "apiextensions/v1.JsonSchemaPropsOrBool";
+
 fn find_message(api_version: &str, kind: &str) -> Result<&'static ProtobufMessageDescriptor> {
     let found = schema::find_kind(api_version, kind);
     found.ok_or_else(|| Error::custom(format!("{kind} of {api_version} has no protobuf form")))
@@ -264,6 +267,9 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
         match self.kind {
             ProtobufFieldType::Bool => write_varint(self.tag, value.into(), self.out),
+            ProtobufFieldType::Message(id) if id.descriptor().name == SCHEMA_OR_BOOL => {
+                write_nested(self.tag, self.out, |out| write_varint(1, value.into(), out));
+            }
             _ => return Err(self.type_error("a boolean")),
         }
         Ok(())
@@ -355,6 +361,14 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
             return Ok(());
         }
         let Some(message) = self.message() else { return Err(self.type_error("an object")) };
-        write_nested(self.tag, self.out, |out| ProtobufMessageVisitor { message, out }.visit_map(map))
+        // The union types of JSON Schema hold an object in their field `schema`.
+        let union_field = message.json_field("schema").filter(|_| message.is_opaque);
+        write_nested(self.tag, self.out, |out| {
+            let Some(field) = union_field else { return ProtobufMessageVisitor { message, out }.visit_map(map) };
+            if message.name == SCHEMA_OR_BOOL {
+                write_varint(1, 1, out);
+            }
+            ProtobufFieldVisitor { tag: field.tag, kind: field.kind, shape: field.mode, out }.visit_map(map)
+        })
     }
 }

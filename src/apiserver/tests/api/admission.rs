@@ -199,13 +199,22 @@ async fn quota_applies_to_updates_and_requires_resource_requests() {
 }
 
 #[tokio::test]
-async fn webhooks_mutate_and_deny_a_create() {
+async fn webhooks_mutate_and_deny_creates_and_subresources() {
     let (settings, usages) =
         (webhooks::FakePodAdmissionWebhooks { waits: true }.settings().into(), std::sync::Arc::new(()));
     let api = TestApiServer::with_settings(replica::memory::start(), Default::default(), usages, settings);
     api.post("/api/v1/namespaces", json!({"metadata": {"name": "default"}})).await;
+    api.replica.propose(webhooks::configurations()).await.expect("applied");
     let created = api.post(PODS, pod("p", json!({}))).await;
     assert!(created.body["metadata"]["annotations"]["seen"].is_string(), "{}", created.text);
     let denied = api.post(PODS, pod("forbidden", json!({}))).await;
-    assert_rejected(&denied, 403, "Forbidden", "pods \"forbidden\" is forbidden: denied by the webhook");
+    let message = r#"admission webhook "pods.example.com" denied the request: not this pod"#;
+    assert_rejected(&denied, 403, "Forbidden", message);
+    for (subresource, body) in [
+        ("exec?stdout=true&command=forbidden", json!({})),
+        ("binding", json!({"metadata": {"name": "p"}, "target": {"name": "forbidden"}})),
+        ("eviction", json!({"metadata": {"name": "p", "labels": {"is": "forbidden"}}})),
+    ] {
+        assert_rejected(&api.post(&format!("{PODS}/p/{subresource}"), body).await, 403, "Forbidden", message);
+    }
 }

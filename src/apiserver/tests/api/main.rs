@@ -1,14 +1,18 @@
 //! Tests of the HTTP API against an in-memory store: verbs, errors, lists, watches and content negotiation.
 
 mod admission;
+mod admission_policies;
+mod aggregation;
 mod apply;
 mod auth;
 mod custom_kinds;
+mod definitions;
 mod deletion;
 mod discovery;
 mod hostile;
 mod large_requests;
 mod protobuf;
+mod recorded;
 mod resource_metrics;
 mod response_formats;
 mod served_versions;
@@ -71,7 +75,6 @@ impl KubeletStreamOpener for FakeApiServerDependencies {
 struct TestApiServer {
     router: axum::Router,
     replica: replica::ReplicatedStoreHandle,
-    settings: Arc<control::ControllerAndAdmissionConfig>,
     shutdown: tokio_util::sync::CancellationToken,
     user: Option<UserIdentity>,
     /// The recorded audit log.
@@ -119,9 +122,10 @@ impl TestApiServer {
         let lines = Arc::new(auth::audit::RecordingAuditBackend::default());
         let config = Config {
             replica: replica.clone(),
-            settings: settings.clone(),
+            settings,
             streams: Arc::new(FakeApiServerDependencies),
             usages,
+            aggregation: Arc::new(aggregation::FakeAggregatedServer),
             tokens: Some(Arc::new(auth::tokens::FakeTokenSigner)),
             audit: Some(lines.clone()),
             health: Arc::new(FakeApiServerDependencies),
@@ -134,7 +138,7 @@ impl TestApiServer {
             shutdown: shutdown.clone(),
         };
         let user = Some(UserIdentity::authenticated("admin", vec![MASTERS_GROUP.into()]));
-        Self { router: apiserver::service(config), replica, settings, shutdown, user, audit_log: lines }
+        Self { router: apiserver::service(config), replica, shutdown, user, audit_log: lines }
     }
 
     async fn raw(&self, method: &str, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> Response<Body> {

@@ -24,6 +24,12 @@ fn sample(definitions: &Map<String, Value>, schema: &Value) -> Value {
         "Time" => json!("2026-01-01T00:00:00Z"),
         "MicroTime" => json!("2026-01-01T00:00:00.000001Z"),
         "FieldsV1" | "RawExtension" => json!({"f:a": {}}),
+        // A schema is recursive, and some of its fields have several JSON forms.
+        "JSONSchemaProps" => json!({
+            "type": "object", "minimum": 1.5, "default": {"a": 1}, "enum": ["a", 1], "additionalProperties": false,
+            "properties": {"a": {"items": {"type": "string"}}, "b": {"additionalProperties": {"maxLength": 0}}},
+            "x-kubernetes-validations": [{"rule": "true", "optionalOldSelf": false}],
+        }),
         "" => match text("type") {
             "object" => match (&schema["properties"], &schema["additionalProperties"]) {
                 (Value::Object(fields), _) => {

@@ -8,9 +8,10 @@ use objects::meta;
 use serde_json::{Value, json};
 use state::StateMachineRejection;
 
+use super::admission::admit_create;
 use crate::context::RequestContext;
 use crate::request::body;
-use crate::request::query::{self, ApiWriteQueryOptions, WriteVerb};
+use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
 use crate::response::object::ObjectResponseBuilder;
 use crate::response::status::{Result, StatusError};
 use crate::reviews;
@@ -28,7 +29,7 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
     let bytes = body::read(call, body).await?;
     let parsed = body::decode(&call.headers, &bytes)?;
     let kind = call.kinds.review("", "v1", "bindings").ok_or_else(StatusError::no_such_path)?;
-    let (binding, unknown) = reviews::decode(kind, parsed.value)?;
+    let (mut binding, unknown) = reviews::decode(kind, parsed.value)?;
     let of = (kind.api_version(), kind.kind);
     call.warnings.add(body::check_field_validation(
         options.field_validation,
@@ -41,6 +42,9 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
         (url_name, name) if url_name == name => name,
         _ => return Err(StatusError::bad_request("name in URL does not match name in Binding object")),
     };
+    let name = &name.to_owned();
+    meta::set(&mut binding, &["metadata", "namespace"], call.resource.namespace.as_str().into());
+    admit_create(call, name, &mut binding, options.dry_run).await?;
     let target = meta::text(&binding, &["target", "kind"]);
     if meta::text(&binding, &["target", "name"]).is_empty() || !matches!(target, "" | "Node") {
         return Err(StatusError::bad_request("a Binding must have a target of kind Node with a name"));
@@ -132,14 +136,20 @@ fn apply_binding(
 pub async fn evict(call: &RequestContext, body: Body) -> Result<Response> {
     let responder = ObjectResponseBuilder::new(call)?;
     let bytes = body::read(call, body).await?;
-    let eviction = body::decode(&call.headers, &bytes)?.value;
+    let mut eviction = body::decode(&call.headers, &bytes)?.value;
     let name = meta::name(&eviction);
     if !name.is_empty() && name != call.resource.name {
         return Err(StatusError::bad_request("name in URL does not match name in Eviction object"));
     }
-    let inner = meta::at(&eviction, &["deleteOptions"]).cloned().unwrap_or_else(|| json!({}));
-    let mut options = DeleteOptions::parse(&call.query, Some(&inner))?;
-    options.dry_run |= query::parse_dry_run(call.query.all("dryRun"))?;
+    let delete_options = |eviction: &Value| {
+        let inner = meta::at(eviction, &["deleteOptions"]).cloned().unwrap_or_else(|| json!({}));
+        DeleteOptions::parse(&call.query, Some(&inner))
+    };
+    let dry_run = delete_options(&eviction)?.dry_run;
+    meta::set(&mut eviction, &["metadata", "namespace"], call.resource.namespace.as_str().into());
+    admit_create(call, &call.resource.name, &mut eviction, dry_run).await?;
+    let mut options = delete_options(&eviction)?;
+    options.dry_run |= dry_run;
     options.is_eviction = true;
     delete::delete_object(call, &call.key(), &options).await?;
     created(&responder)

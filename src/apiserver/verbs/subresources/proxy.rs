@@ -75,6 +75,7 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
     if resource.proxy_path.is_empty() && matches!(parts.method, Method::GET | Method::HEAD) {
         return redirect_with_slash(&parts.uri);
     }
+    super::admission::admit_connect(call).await?;
     let on_upgrade = if call.headers.contains_key(header::UPGRADE) { Some(take_on_upgrade(&mut parts)?) } else { None };
     let invalid = || StatusError::bad_request(format!("invalid {} request {:?}", resource.resource, resource.name));
     let name = ProxySubresourceTargetName::parse(&resource.name).ok_or_else(invalid)?;
@@ -108,7 +109,8 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
             || StatusError::backend_unavailable("error trying to reach service: unexpected protocol upgrade");
         let on_upgrade = on_upgrade.ok_or_else(unexpected_upgrade)?;
         let backend = hyper::upgrade::on(&mut response);
-        let pending = PendingProtocolUpgrade::from_backend(call, on_upgrade, response.map(|_| Body::empty()));
+        let response = response.map(|_| Body::empty());
+        let pending = PendingProtocolUpgrade::raw(on_upgrade, response, call.connection.clone(), call.cancelled());
         return Ok(pending.accept(|upgraded| async move {
             let (UpgradedConnection::Raw(mut client), Ok(backend)) = (upgraded, backend.await) else { return };
             // When either side closes, the other is closed too; the error is of no interest.
@@ -155,7 +157,7 @@ fn build_backend_request(call: &RequestContext, parts: &Parts, host: &str, body:
 }
 
 /// Removes credentials, impersonation headers, hop-by-hop headers and the headers that `Connection` lists.
-fn strip_headers(headers: &mut HeaderMap) {
+pub fn strip_headers(headers: &mut HeaderMap) {
     let named: Vec<HeaderName> = headers
         .get_all(header::CONNECTION)
         .iter()
@@ -173,7 +175,7 @@ fn strip_headers(headers: &mut HeaderMap) {
 }
 
 /// Removes the bearer token that browsers send as a WebSocket subprotocol.
-fn strip_bearer_protocol(headers: &mut HeaderMap) {
+pub fn strip_bearer_protocol(headers: &mut HeaderMap) {
     let header::Entry::Occupied(current) = headers.entry(header::SEC_WEBSOCKET_PROTOCOL) else { return };
     let (_, values) = current.remove_entry_mult();
     let values: Vec<HeaderValue> = values.collect();

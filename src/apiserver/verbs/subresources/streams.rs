@@ -5,6 +5,7 @@ use axum::response::Response;
 use http::request::Parts;
 use tokio::io::split;
 
+use super::admission::admit_connect;
 use super::target::{ResolvedStreamTargetPod, stream_error};
 use crate::context::RequestContext;
 use crate::request::query::QueryParams;
@@ -23,6 +24,7 @@ const MAX_PORTS: usize = 64;
 /// # Errors
 /// 400 for invalid parameters or a pod that is not running, 404 for a missing pod, or an error from the node.
 pub async fn remote_command(call: &RequestContext, parts: Parts) -> Result<Response> {
+    admit_connect(call).await?;
     let stdio = parse_stdio(&call.query)?;
     let command: Vec<String> = call.query.all("command").map(str::to_owned).collect();
     let exec = call.resource.subresource == "exec";
@@ -73,6 +75,7 @@ fn parse_stdio(query: &QueryParams) -> Result<RemoteCommandStdio> {
 /// # Errors
 /// 400 for invalid ports or a pod that is not running, 404 for a missing pod.
 pub async fn port_forward(call: &RequestContext, parts: Parts) -> Result<Response> {
+    admit_connect(call).await?;
     let pending = PendingProtocolUpgrade::negotiate(call, parts, &PORT_FORWARD).await?;
     let ports = parse_ports(&call.query)?;
     let target = ResolvedStreamTargetPod::from_request(call).await?.require_active()?;

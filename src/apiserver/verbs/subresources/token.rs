@@ -31,6 +31,7 @@ pub async fn issue(call: &RequestContext, body: Body) -> Result<Response> {
         &parsed.duplicates,
         &unknown,
     )?);
+    super::admission::admit_create(call, &call.resource.name, &mut request, options.dry_run).await?;
     check_name_and_namespace(call, &request)?;
     let keys = call.server.config.tokens.as_ref();
     let keys = keys.ok_or_else(|| StatusError::unavailable("ServiceAccount tokens are not enabled on this server"))?;

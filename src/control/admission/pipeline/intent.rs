@@ -2,19 +2,25 @@
 //!
 //! An update arrives encoded, because its author had to find out whether it changes anything. It is parsed again only
 //! for a stage that applies to it or for a webhook, so status writes, bindings, Leases and Events cost nothing here.
+//!
+//! **Invariant:** no webhook or policy sees the control plane's Events or the Leases of nodes. An Event is part of the
+//! command that it reports, and the Leases of all nodes are renewed in one command, so they would delay other writes.
 
 use std::sync::LazyLock;
 
-use objects::Kind;
+use objects::{Kind, meta};
 use serde_json::{Value, json};
-use state::{Command, Key, PutObjectOp, State, StoreTransactionOp};
+use state::{Command, Key, PutObjectOp, Record, State, StoreTransactionOp};
 
 use super::driver::{admit, poll_once};
 use super::stages::{self, WriteAdmissionError, WriteOrigin, WriteUnderAdmission};
-use crate::admission::{AdmissionOperation, AdmissionRequest};
+use crate::admission::dynamic::{
+    AdmissionRequestOptions, AdmissionTarget, DynamicAdmissionRequest, DynamicAdmissionSubject,
+};
+use crate::admission::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::auth::authorizer::UserIdentity;
 use crate::object::write::{self, ObjectWriteAction, ObjectWriteCategory};
-use crate::object::{event, record};
+use crate::object::{encryption, event, record};
 use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
 /// The author of a [`PreAdmissionWriteBatch`], as whom it is admitted.
@@ -33,6 +39,13 @@ pub fn controller_user() -> &'static UserIdentity {
         groups: vec!["system:masters".into(), "system:authenticated".into()],
         ..UserIdentity::default()
     });
+    &USER
+}
+
+/// Returns the user as which webhooks and policies see the scheduler's bindings.
+fn scheduler_user() -> &'static UserIdentity {
+    static USER: LazyLock<UserIdentity> =
+        LazyLock::new(|| UserIdentity::authenticated("system:kube-scheduler", Vec::new()));
     &USER
 }
 
@@ -60,8 +73,8 @@ impl WriteAdmissionRejection {
         let (reason, message) = match (&self.error, self.operation) {
             (WriteAdmissionError::OverBudget(limit), _) => ("LimitExceeded", limit.to_string()),
             (error, AdmissionOperation::Create) => ("FailedCreate", format!("Error creating: {error}")),
-            (error, AdmissionOperation::Update) => ("FailedUpdate", format!("Error updating: {error}")),
             (error, AdmissionOperation::Delete) => ("FailedDelete", format!("Error deleting: {error}")),
+            (error, _) => ("FailedUpdate", format!("Error updating: {error}")),
         };
         let Key { group, resource, namespace, name } = &*self.key;
         let object = state.get(subject).map(|stored| record::parse(stored)).unwrap_or_else(|| {
@@ -77,7 +90,7 @@ impl WriteAdmissionRejection {
 }
 
 /// Admits every write of an intent against `state`, and returns the command that makes them atomically. The proposer
-/// adds the time and term. An Event that a webhook denies is left out, and does not block the change that it reports.
+/// adds the time and term. An Event that cannot be stored is left out, and does not block the change that it reports.
 ///
 /// # Errors
 /// Returns the first write that is rejected.
@@ -94,7 +107,11 @@ pub async fn admit_intent(
     let mut ops = Vec::with_capacity(intent.writes.len());
     for write in intent.writes {
         let (operation, is_event) = (write.operation(), write.is_event());
-        let admission = SingleWriteAdmitter { key: &write.key, operation, user, state, cx };
+        let name_prefix = match &write.action {
+            ObjectWriteAction::Create { object, .. } => meta::text(object, &["metadata", "generateName"]).to_owned(),
+            _ => String::new(),
+        };
+        let admission = SingleWriteAdmitter { key: &write.key, operation, author, user, state, cx };
         let admitted = admission.run(write.action).await.and_then(|put| match (put, author) {
             (Some(put), WriteBatchAuthor::User(_)) => stages::check_size(&put).map(|()| Some(put)),
             (put, _) => Ok(put),
@@ -103,7 +120,15 @@ pub async fn admit_intent(
             Ok(Some(put)) => ops.push(StoreTransactionOp::put(put)),
             Ok(None) => ops.push(StoreTransactionOp::delete(write.key)),
             Err(_) if is_event => {}
-            Err(error) => return Err(WriteAdmissionRejection { key: write.key.into(), operation, error }),
+            Err(mut error) => {
+                // Each attempt has another generated name. Without it, the same denial is recorded as one Event.
+                if let WriteAdmissionError::Denied(AdmissionError::Status(status)) = &mut error
+                    && !name_prefix.is_empty()
+                {
+                    status.message = status.message.replace(&write.key.name, &name_prefix);
+                }
+                return Err(WriteAdmissionRejection { key: write.key.into(), operation, error });
+            }
         }
     }
     Ok(Command { preconditions: intent.preconditions, ops, ..Command::default() })
@@ -126,6 +151,7 @@ pub fn admit_now(
 struct SingleWriteAdmitter<'a> {
     key: &'a Key,
     operation: AdmissionOperation,
+    author: WriteBatchAuthor<'a>,
     user: &'a UserIdentity,
     state: &'a State,
     cx: &'a ReconcileContext,
@@ -139,17 +165,72 @@ impl SingleWriteAdmitter<'_> {
                 self.admit(WriteOrigin::Controller, "", (&mut object, None), seed).await?;
                 stages::encode(self.kind()?, &object).map(Some)
             }
+            ObjectWriteAction::Put(put, ObjectWriteCategory::Event) => Ok(Some(put)),
+            ObjectWriteAction::Put(put, ObjectWriteCategory::Bookkeeping) if is_node_lease(self.key) => Ok(Some(put)),
+            ObjectWriteAction::Put(put, ObjectWriteCategory::Binding) => self.admit_binding(put).await.map(Some),
             ObjectWriteAction::Put(put, purpose) => self.admit_put(put, purpose).await.map(Some),
-            ObjectWriteAction::Remove => {
-                if self.has_webhooks("", self.operation)
-                    && let Some(old) = self.stored()
-                {
-                    self.admit(WriteOrigin::Trusted, "", (&mut old.clone(), Some(&old)), 0).await?;
-                }
-                Ok(None)
-            }
+            ObjectWriteAction::Remove => self.admit_removal().await.map(|()| None),
             ObjectWriteAction::Failed(error) => Err(error),
         }
+    }
+
+    /// Admits the removal of a key. That of a terminating object with finalizers is the update that removes them,
+    /// because its deletion was admitted when it was requested.
+    async fn admit_removal(&self) -> Result<(), WriteAdmissionError> {
+        let Some(stored) = self.state.get(self.key) else { return Ok(()) };
+        let is_finalized = stored.header.deletion_ms != 0 && !stored.header.finalizers.is_empty();
+        let operation = if is_finalized { AdmissionOperation::Update } else { AdmissionOperation::Delete };
+        if !self.has_webhooks("", operation) {
+            return Ok(());
+        }
+        let old = self.parse(stored)?;
+        let mut object = old.clone();
+        if is_finalized {
+            meta::remove(&mut object, &["metadata", "finalizers"]);
+        }
+        SingleWriteAdmitter { operation, ..*self }
+            .admit(WriteOrigin::Trusted, "", (&mut object, Some(&old)), self.cx.seed)
+            .await
+    }
+
+    /// Shows the scheduler's binding to webhooks and policies as a Binding, whose annotations they may change. The API
+    /// server has done that for the Binding of a client.
+    async fn admit_binding(&self, put: PutObjectOp) -> Result<PutObjectOp, WriteAdmissionError> {
+        let (subresource, operation) = ("binding", AdmissionOperation::Create);
+        if matches!(self.author, WriteBatchAuthor::User(_)) || !self.has_webhooks(subresource, operation) {
+            return Ok(put);
+        }
+        let (kind, settings, Key { name, namespace, .. }) = (self.kind()?, &*self.cx.settings, self.key);
+        let binding = json!({
+            "metadata": {"name": name, "namespace": namespace, "uid": put.header.uid},
+            "target": {"kind": "Node", "name": put.header.node},
+        });
+        let (name, namespace) = (name.clone(), namespace.clone());
+        let mut request = Box::new(DynamicAdmissionRequest::new(
+            AdmissionTarget { kind, subresource, operation },
+            DynamicAdmissionSubject { name, namespace, object: Some(binding), old_object: None },
+            AdmissionRequestOptions::default(),
+            scheduler_user(),
+            (self.state, settings, self.cx.seed),
+        ));
+        Box::pin(settings.dynamic_admission.admit(&mut request)).await?;
+        let Some(binding) = request.object() else { return Ok(put) };
+        if meta::text(binding, &["target", "name"]) != put.header.node {
+            return Err(
+                AdmissionError::Forbidden("admission may not change the scheduler's choice of node".into()).into()
+            );
+        }
+        let annotations = meta::annotations(binding);
+        if annotations.is_empty() {
+            return Ok(put);
+        }
+        let old = record::parse(&record::from_put(put, 0));
+        let mut pod = old.clone();
+        for (key, value) in annotations {
+            meta::set(&mut pod, &["metadata", "annotations", &key], value.into());
+        }
+        let errors = kind.validate_update(&pod, &old, objects::UpdateTargetSubresource::Main);
+        if errors.is_empty() { stages::encode(kind, &pod) } else { Err(WriteAdmissionError::Invalid(errors)) }
     }
 
     async fn admit_put(
@@ -158,10 +239,9 @@ impl SingleWriteAdmitter<'_> {
         purpose: ObjectWriteCategory,
     ) -> Result<PutObjectOp, WriteAdmissionError> {
         let subresource = purpose.subresource();
-        let has_webhooks = self.cx.settings.webhooks.is_some() && {
-            let is_stored = self.state.get(self.key).is_some();
-            self.has_webhooks(subresource, if is_stored { self.operation } else { AdmissionOperation::Create })
-        };
+        let stored = self.state.get(self.key);
+        let has_webhooks =
+            self.has_webhooks(subresource, if stored.is_some() { self.operation } else { AdmissionOperation::Create });
         let (may_change_content, is_report) = match purpose {
             ObjectWriteCategory::NodeReport { mut excerpt, old, .. } if !has_webhooks => {
                 self.admit(WriteOrigin::NodeReport, subresource, (&mut excerpt, old.as_ref()), 0).await?;
@@ -176,8 +256,8 @@ impl SingleWriteAdmitter<'_> {
         if !may_change_content && !has_webhooks {
             return Ok(put);
         }
-        let revision = self.state.get(self.key).map_or(0, |stored| stored.revision);
-        let (old, mut object) = (self.stored(), record::parse(&record::from_put(put.clone(), revision)));
+        let old = stored.map(|stored| self.parse(stored)).transpose()?;
+        let mut object = self.parse(&record::from_put(put.clone(), stored.map_or(0, |stored| stored.revision)))?;
         let writer = match &old {
             _ if is_report => WriteOrigin::NodeReport,
             Some(old) if may_change_content && !content(old).eq(content(&object)) => WriteOrigin::Controller,
@@ -185,7 +265,13 @@ impl SingleWriteAdmitter<'_> {
             _ => WriteOrigin::Trusted,
         };
         self.admit(writer, subresource, (&mut object, old.as_ref()), self.cx.seed).await?;
-        stages::encode(self.kind()?, &object)
+        let admitted = stages::encode(self.kind()?, &object)?;
+        match self.cx.settings.encryptor.as_deref() {
+            Some(encryptor) if put.header.fields.contains_key(encryption::KEY_ID_FIELD) => {
+                encryption::encrypt_put(admitted, encryptor).map_err(encryption_error)
+            }
+            _ => Ok(admitted),
+        }
     }
 
     async fn admit(
@@ -196,7 +282,8 @@ impl SingleWriteAdmitter<'_> {
         seed: u64,
     ) -> Result<(), WriteAdmissionError> {
         let operation = if old.is_some() { self.operation } else { AdmissionOperation::Create };
-        let (kind, user, now, settings) = (self.kind()?, self.user, self.cx.now, &*self.cx.settings);
+        let kind = self.cx.kinds.version_of(self.kind()?, object);
+        let (user, now, settings) = (self.user, self.cx.now, &*self.cx.settings);
         let request = AdmissionRequest { kind, subresource, operation, object, old, user, now, seed, settings };
         admit(&mut WriteUnderAdmission::new(request, writer, self.state)).await
     }
@@ -205,16 +292,25 @@ impl SingleWriteAdmitter<'_> {
         write::kind((&self.key.group, &self.key.resource), self.cx)
     }
 
-    fn stored(&self) -> Option<Value> {
-        self.state.get(self.key).map(|stored| record::parse(stored))
+    /// Parses a record, and decrypts it if it is a Secret, because webhooks and policies must see the plaintext.
+    fn parse(&self, stored: &Record) -> Result<Value, WriteAdmissionError> {
+        let plaintext = encryption::decrypt_record(stored, self.cx.settings.encryptor.as_deref());
+        Ok(record::parse(&*plaintext.map_err(encryption_error)?))
     }
 
-    /// Returns whether a webhook applies. None applies to hactl's internal records, which are of no served kind.
+    /// Returns whether a webhook or policy may match. None sees hactl's internal records, which are of no served kind.
     fn has_webhooks(&self, subresource: &str, operation: AdmissionOperation) -> bool {
-        self.cx.settings.webhooks.as_ref().is_some_and(|webhooks| {
-            self.kind().is_ok_and(|kind| webhooks.matches(kind, subresource, operation, self.state))
-        })
+        let Some(kind) = self.cx.kinds.by_resource(&self.key.group, &self.key.resource) else { return false };
+        self.cx.settings.dynamic_admission.may_match(&AdmissionTarget { kind, subresource, operation }, self.state)
     }
+}
+
+fn is_node_lease(key: &Key) -> bool {
+    key.resource == "leases" && key.namespace == "kube-node-lease"
+}
+
+fn encryption_error(error: encryption::EncryptionError) -> WriteAdmissionError {
+    AdmissionError::Internal(error.to_string()).into()
 }
 
 /// Returns the top-level members of a stored object other than its metadata and status, sorted by name.

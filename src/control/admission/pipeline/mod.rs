@@ -6,9 +6,9 @@
 //! PreAdmissionWriteBatch ──┘
 //! ```
 //!
-//! `stages` has the stages as pure functions, `driver` runs them and awaits the webhooks, `intent` turns a
-//! [`PreAdmissionWriteBatch`](crate::PreAdmissionWriteBatch) into a command, and `plan` does that for everything that a
-//! reconcile returns. The caller proposes the command, and starts again if a precondition fails.
+//! `stages` has the stages as pure functions, `driver` runs them and awaits policies and webhooks, `intent` turns a
+//! [`crate::PreAdmissionWriteBatch`] into a command, and `plan` does that for everything that a reconcile
+//! returns. The caller proposes the command, and starts again if a precondition fails.
 
 mod driver;
 mod intent;
@@ -17,7 +17,7 @@ mod stages;
 #[cfg(test)]
 mod tests;
 
-pub use driver::{AdmissionWebhookPhase, AdmissionWebhooks, admit, poll_once};
+pub use driver::{admit, poll_once};
 pub use intent::{WriteAdmissionRejection, WriteBatchAuthor, admit_intent, admit_now, controller_user};
 pub use plan::{AdmittedCommandsAndRejections, ReconcilePlanAdmissionResult, admit_all, admit_plan};
 pub use stages::{

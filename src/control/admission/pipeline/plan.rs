@@ -13,8 +13,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::future::join_all;
 use state::{Command, Key, State, StateMachineRejection};
 
+use super::driver::poll_once;
 use super::intent::{WriteAdmissionRejection, WriteBatchAuthor, admit_intent};
 use super::stages::WriteAdmissionError;
 use crate::admission::AdmissionOperation;
@@ -23,6 +25,8 @@ use crate::{PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 /// The delay before a key whose write was rejected is reconciled again.
 const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Maximum number of intents of one plan that wait for webhooks at the same time.
+const MAX_CONCURRENT_INTENTS: usize = 16;
 
 /// The result of admitting a [`ReconcilePlan`].
 #[derive(Debug, Default)]
@@ -48,35 +52,42 @@ pub async fn admit_plan(
     let mut limits = ReconcilePlanQuotaChecker { state, is_tenant: !key.namespace.is_empty(), projected: None };
     let (mut commands, mut bytes, mut first_rejection) = (Vec::new(), 0, None);
     let mut rejected_resources = BTreeSet::new();
-    for intent in std::mem::take(&mut plan.writes) {
-        let created = intent.created_key().cloned();
-        if let Some(created) = &created {
-            if rejected_resources.contains(&created.resource) {
-                continue;
-            }
-            // Admission can make a new object much larger than the controller had estimated.
-            if bytes >= MAX_PLAN_BYTES {
-                plan.requeue_after(Duration::ZERO);
-                continue;
+    let (mut intents, mut batch_size) = (std::mem::take(&mut plan.writes).into_iter(), 1);
+    loop {
+        let (mut batch, mut created_keys) = (Vec::new(), Vec::new());
+        while batch.len() < batch_size
+            && let Some(intent) = intents.next()
+        {
+            let created = intent.created_key().cloned();
+            match &created {
+                Some(created) if rejected_resources.contains(&created.resource) => {}
+                // Admission can make a new object much larger than the controller had estimated.
+                Some(_) if bytes >= MAX_PLAN_BYTES => plan.requeue_after(Duration::ZERO),
+                _ => {
+                    batch.push(intent);
+                    created_keys.push(created);
+                }
             }
         }
-        let admitted = admit_intent(intent, WriteBatchAuthor::ControlPlane, state, cx).await;
-        match admitted.and_then(|command| limits.check(&command, created.as_ref()).map(|()| command)) {
-            Ok(command) if command.ops.is_empty() => {}
-            Ok(command) => {
-                bytes += budget::command_bytes(&command);
-                commands.push(command);
-            }
-            Err(rejection) if cx.rejection.is_none() => {
-                return ReconcilePlanAdmissionResult {
-                    commands,
-                    requeue_after: plan.requeue_after,
-                    rejection: Some(rejection),
-                };
-            }
-            Err(rejection) => {
-                rejected_resources.extend(created.filter(|_| limits.is_tenant).map(|created| created.resource));
-                first_rejection.get_or_insert(rejection);
+        if batch.is_empty() {
+            break;
+        }
+        let results = admit_batch(batch, &mut batch_size, state, cx).await;
+        for (admitted, created) in results.into_iter().zip(created_keys) {
+            match admitted.and_then(|command| limits.check(&command, created.as_ref()).map(|()| command)) {
+                Ok(command) if command.ops.is_empty() => {}
+                Ok(command) => {
+                    bytes += budget::command_bytes(&command);
+                    commands.push(command);
+                }
+                Err(rejection) if cx.rejection.is_none() => {
+                    let (requeue_after, rejection) = (plan.requeue_after, Some(rejection));
+                    return ReconcilePlanAdmissionResult { commands, requeue_after, rejection };
+                }
+                Err(rejection) => {
+                    rejected_resources.extend(created.filter(|_| limits.is_tenant).map(|created| created.resource));
+                    first_rejection.get_or_insert(rejection);
+                }
             }
         }
     }
@@ -87,6 +98,27 @@ pub async fn admit_plan(
         plan.requeue_after(REJECTED_RETRY_DELAY);
     }
     ReconcilePlanAdmissionResult { commands, requeue_after: plan.requeue_after, rejection: None }
+}
+
+/// Admits intents concurrently. If they had to wait for a webhook, `batch_size` doubles, as in the slow start of
+/// Kubernetes' controllers: a webhook that denies every pod is called once, and a large plan does not wait for each
+/// call in turn.
+async fn admit_batch(
+    batch: Vec<PreAdmissionWriteBatch>,
+    batch_size: &mut usize,
+    state: &State,
+    cx: &ReconcileContext,
+) -> Vec<Result<Command, WriteAdmissionRejection>> {
+    let mut admitting = Vec::with_capacity(batch.len());
+    for intent in batch {
+        admitting.push(admit_intent(intent, WriteBatchAuthor::ControlPlane, state, cx));
+    }
+    let mut admitting = std::pin::pin!(join_all(admitting));
+    if let Some(results) = poll_once(&mut admitting) {
+        return results;
+    }
+    *batch_size = MAX_CONCURRENT_INTENTS.min(*batch_size * 2);
+    admitting.await
 }
 
 /// Checks the commands of one plan against the budgets and ResourceQuotas.
@@ -136,13 +168,18 @@ pub async fn admit_all(
     cx: &mut ReconcileContext,
 ) -> AdmittedCommandsAndRejections {
     let mut admitted = AdmittedCommandsAndRejections::default();
-    for intent in intents {
-        match admit_intent(intent, WriteBatchAuthor::ControlPlane, state, cx).await {
-            Ok(command) if command.ops.is_empty() => {}
-            Ok(command) => admitted.commands.push(command),
-            Err(rejection) => {
-                admitted.commands.extend(report(&rejection, (component, &*rejection.key), state, cx).await);
-                admitted.rejections.push(rejection);
+    let (mut intents, mut batch_size) = (intents.into_iter(), 1);
+    while !intents.as_slice().is_empty() {
+        let batch = Vec::from_iter(intents.by_ref().take(batch_size));
+        let results = admit_batch(batch, &mut batch_size, state, cx).await;
+        for result in results {
+            match result {
+                Ok(command) if command.ops.is_empty() => {}
+                Ok(command) => admitted.commands.push(command),
+                Err(rejection) => {
+                    admitted.commands.extend(report(&rejection, (component, &*rejection.key), state, cx).await);
+                    admitted.rejections.push(rejection);
+                }
             }
         }
     }

@@ -7,6 +7,9 @@ use objects::{FieldError, Kind, RequestingUser, UpdateTargetSubresource, apply, 
 use serde_json::Value;
 use state::{PutObjectOp, QuotaExceeded, State};
 
+use crate::admission::dynamic::{
+    AdmissionRequestOptions, AdmissionTarget, DynamicAdmissionRequest, DynamicAdmissionSubject,
+};
 use crate::admission::{self, AdmissionError, AdmissionOperation, AdmissionRequest, AdmissionWarningsAndAnnotations};
 use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
 use crate::auth::rbac::escalation::{self, RbacEscalationError};
@@ -82,23 +85,31 @@ pub struct WriteUnderAdmission<'a> {
     pub request: AdmissionRequest<'a>,
     /// The warnings and audit annotations for a client.
     pub diagnostics: AdmissionWarningsAndAnnotations,
-    pub(super) state: &'a State,
+    /// The parts of a client's request that only webhooks and policies see.
+    pub options: AdmissionRequestOptions,
+    state: &'a State,
     writer: WriteOrigin<'a>,
     /// A client's `managedFields` from before admission, which cannot change them.
     managed_fields: Option<Value>,
-    /// The object as it was before a webhook changed it.
+    /// The object as it was before a policy or webhook first changed it.
     before_webhooks: Option<Value>,
 }
 
 impl<'a> WriteUnderAdmission<'a> {
     /// Starts a write that is admitted against `state`.
     pub fn new(request: AdmissionRequest<'a>, writer: WriteOrigin<'a>, state: &'a State) -> Self {
-        let diagnostics = AdmissionWarningsAndAnnotations::default();
-        Self { request, diagnostics, state, writer, managed_fields: None, before_webhooks: None }
+        let (diagnostics, options) = (AdmissionWarningsAndAnnotations::default(), AdmissionRequestOptions::default());
+        Self { request, diagnostics, options, state, writer, managed_fields: None, before_webhooks: None }
     }
 
     /// The first stage: applies defaults, records the field manager and runs the mutating plugins.
     pub(crate) fn mutate(&mut self) -> Result<(), WriteAdmissionError> {
+        self.begin_mutation()?;
+        self.finish_mutation()
+    }
+
+    /// The part of the first stage that precedes the mutating policies and webhooks.
+    pub(super) fn begin_mutation(&mut self) -> Result<(), WriteAdmissionError> {
         let (target, AdmissionRequest { kind, old, now, operation, .. }) = (self.target(), &self.request);
         let (kind, old, now, operation) = (*kind, *old, *now, *operation);
         let object = &mut *self.request.object;
@@ -120,19 +131,73 @@ impl<'a> WriteUnderAdmission<'a> {
                 self.managed_fields = meta::at(object, MANAGED_FIELDS).cloned();
             }
         }
-        Ok(admission::mutate(&mut self.request, self.state)?)
+        Ok(admission::begin_mutation(&mut self.request, self.state)?)
     }
 
-    /// Takes over the object that the mutating webhooks returned. A deletion has no object that could change.
-    pub(super) fn accept_mutation(&mut self, mutated: Value) -> Result<(), WriteAdmissionError> {
-        if self.request.operation == AdmissionOperation::Delete {
-            return Ok(());
+    /// The part of the first stage that follows the mutating policies and webhooks.
+    pub(super) fn finish_mutation(&mut self) -> Result<(), WriteAdmissionError> {
+        if self.runs_mutating_plugins() {
+            admission::finish_mutation(&mut self.request, self.state)?;
         }
-        let is_changed = |field: &&str| mutated["metadata"][field] != self.request.object["metadata"][field];
-        if let Some(field) = ["name", "namespace", "uid"].into_iter().find(is_changed) {
-            return Err(AdmissionError::Forbidden(format!("an admission webhook changed metadata.{field}")).into());
+        Ok(())
+    }
+
+    fn runs_mutating_plugins(&self) -> bool {
+        self.request.operation != AdmissionOperation::Delete
+            && matches!(self.writer, WriteOrigin::Client(_) | WriteOrigin::Controller)
+    }
+
+    /// Returns whether a policy or webhook may match the write. None sees the deletion that an Eviction causes, because
+    /// they have seen the Eviction.
+    pub fn needs_dynamic_admission(&self) -> bool {
+        let AdmissionRequest { kind, subresource, operation, settings, .. } = self.request;
+        (operation != AdmissionOperation::Delete || subresource.is_empty())
+            && settings.dynamic_admission.may_match(&AdmissionTarget { kind, subresource, operation }, self.state)
+    }
+
+    /// Copies the write into the form that policies and webhooks see.
+    pub(super) fn dynamic_request(&self) -> DynamicAdmissionRequest<'a> {
+        let AdmissionRequest { kind, subresource, operation, old, user, now, seed, settings, .. } = self.request;
+        let object = &*self.request.object;
+        let subject = DynamicAdmissionSubject {
+            name: meta::name(object).to_owned(),
+            namespace: if kind.namespaced { meta::namespace(object).to_owned() } else { String::new() },
+            object: (operation != AdmissionOperation::Delete).then(|| self.as_requested(object)),
+            old_object: old.map(|old| self.as_requested(old)),
+        };
+        let environment = (self.state, settings, seed ^ now.as_microsecond().unsigned_abs());
+        let target = AdmissionTarget { kind, subresource, operation };
+        DynamicAdmissionRequest::new(target, subject, self.options.clone(), user, environment)
+    }
+
+    /// Returns an object as the addressed subresource represents it.
+    fn as_requested(&self, object: &Value) -> Value {
+        if self.target() == UpdateTargetSubresource::Scale { self.request.kind.scale(object) } else { object.clone() }
+    }
+
+    /// Shows policies and webhooks what the built-in stages have changed.
+    pub(super) fn refresh(&self, request: &mut DynamicAdmissionRequest<'_>) {
+        if self.request.operation != AdmissionOperation::Delete {
+            request.replace_object(self.as_requested(self.request.object));
         }
-        self.before_webhooks = Some(std::mem::replace(self.request.object, mutated));
+    }
+
+    /// Takes over the object that policies or webhooks have mutated, and runs the mutating plugins on it again, so that
+    /// for example an injected container gets the ServiceAccount token.
+    pub(super) fn accept_mutation(&mut self, request: &DynamicAdmissionRequest<'_>) -> Result<(), WriteAdmissionError> {
+        let Some(mutated) = request.object() else { return Ok(()) };
+        if self.before_webhooks.is_none() {
+            self.before_webhooks = Some(self.request.object.clone());
+        }
+        if self.target() == UpdateTargetSubresource::Scale {
+            let replicas = meta::int(mutated, &["spec", "replicas"]).unwrap_or(0);
+            self.request.kind.set_replicas(self.request.object, replicas);
+        } else {
+            self.request.object.clone_from(mutated);
+        }
+        if self.runs_mutating_plugins() {
+            admission::begin_mutation(&mut self.request, self.state)?;
+        }
         Ok(())
     }
 
@@ -212,8 +277,8 @@ impl<'a> WriteUnderAdmission<'a> {
         if errors.is_empty() { Ok(()) } else { Err(WriteAdmissionError::Invalid(errors)) }
     }
 
-    /// Checks that a client grants no permissions that it lacks, and that it may approve or sign for the signer of a
-    /// CertificateSigningRequest.
+    /// Checks that a client grants no permissions that it lacks, that it may read the parameters of an admission
+    /// policy, and that it may approve or sign for the signer of a CertificateSigningRequest.
     fn authorize_content(&self) -> Result<(), WriteAdmissionError> {
         let WriteOrigin::Client(ApiWriteAdmissionContext { authorizer, url_name, .. }) = &self.writer else {
             return Ok(());
@@ -227,6 +292,8 @@ impl<'a> WriteUnderAdmission<'a> {
                 RbacEscalationError::NotFound(reason) => WriteAdmissionError::RoleNotFound(reason),
             })?;
         }
+        admission::dynamic::policy::authorize_parameters(&self.request, authorizer, self.state)
+            .map_err(|error| WriteAdmissionError::Invalid(vec![error]))?;
         let Some(verb) = old.and_then(|old| signers::required_verb(kind, subresource, object, old)) else {
             return Ok(());
         };

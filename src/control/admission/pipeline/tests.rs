@@ -9,12 +9,14 @@ use state::Key;
 use super::*;
 use crate::harness::{ControllerTestHarness, deployment, named, pod, with};
 use crate::object::write;
-use crate::test_webhooks::FakePodAdmissionWebhooks;
+use crate::scheduler::{Scheduler, SchedulingDecision};
+use crate::test_webhooks::{self, FakePodAdmissionWebhooks};
 use crate::{PreAdmissionWriteBatch, ReconcilePlan};
 
 fn with_webhooks() -> ControllerTestHarness {
     let mut world = ControllerTestHarness::new();
-    world.settings.webhooks = FakePodAdmissionWebhooks { waits: false }.settings().webhooks;
+    world.settings.webhook_client = FakePodAdmissionWebhooks { waits: false }.settings().webhook_client;
+    world.apply(&test_webhooks::configurations());
     world
 }
 
@@ -28,18 +30,27 @@ fn a_mutating_webhook_sees_the_pod_of_a_replica_set() {
 }
 
 #[test]
+fn webhooks_see_the_binding_of_the_scheduler() {
+    let mut world = with_webhooks();
+    world.create("", "nodes", crate::harness::node("node-1"));
+    let key = world.create("", "pods", pod("web", json!({})));
+    world.schedule();
+    let pod = world.object(&key);
+    assert_eq!(meta::text(&pod, &["spec", "nodeName"]), "node-1");
+    assert_eq!(meta::annotation(&pod, "seen"), "system:kube-scheduler");
+}
+
+#[test]
 fn a_denied_pod_becomes_a_condition_and_an_event_and_is_retried() {
     let mut world = with_webhooks();
     let key = world.create("apps", "replicasets", deployment("forbidden", 3));
     world.settle();
     world.assert_converged();
     assert_eq!(world.condition(&key, "ReplicaFailure"), "True: FailedCreate");
-    assert_eq!(
-        world.events_about("forbidden"),
-        [("FailedCreate".to_owned(), "Error creating: denied by the webhook".to_owned())]
-    );
+    let message = r#"Error creating: admission webhook "pods.example.com" denied the request: not this pod"#;
+    assert_eq!(world.events_about("forbidden"), [("FailedCreate".to_owned(), message.to_owned())]);
 
-    world.settings.webhooks = None;
+    world.delete(&Key::new("admissionregistration.k8s.io", "validatingwebhookconfigurations", "", "pods"));
     world.advance(Duration::from_secs(10));
     assert_eq!((world.pods().len(), world.condition(&key, "ReplicaFailure")), (3, String::new()));
 }
@@ -109,12 +120,29 @@ fn a_loop_without_a_queue_gets_an_event_about_the_rejected_object() {
 
 #[test]
 fn nothing_waits_unless_a_webhook_matches() {
-    let mut world = ControllerTestHarness::new();
-    world.settings.webhooks = FakePodAdmissionWebhooks { waits: true }.settings().webhooks;
+    let mut world = with_webhooks();
+    world.settings.webhook_client = FakePodAdmissionWebhooks { waits: true }.settings().webhook_client;
     let mut cx = world.cx();
     let service = write::create(("", "services"), named("web", json!({"ports": [{"port": 80}]})), &mut cx);
     assert_eq!(world.write(service).rejection, None);
     assert!(world.state.get(&Key::new("", "services", "default", "web")).is_some());
     let pod = write::create(("", "pods"), pod("web", json!({})), &mut cx);
     assert_eq!(world.admit(pod), Err(WriteAdmissionError::WebhookPending));
+}
+
+#[test]
+fn a_pod_whose_binding_waits_keeps_its_capacity_until_it_is_released() {
+    let mut world = ControllerTestHarness::new();
+    world.create("", "nodes", crate::harness::node("node-1"));
+    let container = json!({"name": "c", "image": "i", "resources": {"requests": {"cpu": "3"}}});
+    let [waiting, other] =
+        ["a", "b"].map(|name| world.create("", "pods", named(name, json!({"containers": [container]}))));
+    let (mut scheduler, mut cx) = (Scheduler::default(), world.cx());
+    let mut bound = |held: &[(Key, Option<String>)]| {
+        let outcomes = scheduler.schedule_except(&world.state, &held.iter().cloned().collect(), &mut cx).into_iter();
+        Vec::from_iter(outcomes.filter(|one| matches!(one.decision, SchedulingDecision::Bind(_))).map(|one| one.pod))
+    };
+    assert!(bound(&[(waiting.clone(), Some("node-1".into()))]).is_empty());
+    assert_eq!(bound(&[(waiting.clone(), None)]), std::slice::from_ref(&other));
+    assert_eq!(bound(&[(other, None)]), [waiting]);
 }

@@ -106,13 +106,13 @@ fn pod_diagnostics(
     if !errors.is_empty() {
         result
             .audit_annotations
-            .push((ERROR_ANNOTATION, format!("Failed to parse policy: {}", objects::aggregate(&errors))));
+            .push((ERROR_ANNOTATION.into(), format!("Failed to parse policy: {}", objects::aggregate(&errors))));
     }
     if enforced {
-        result.audit_annotations.push((ENFORCE_POLICY_ANNOTATION, policy.enforce.to_string()));
+        result.audit_annotations.push((ENFORCE_POLICY_ANNOTATION.into(), policy.enforce.to_string()));
     }
     let violates = |standard| describe_violations(standard, pod).map(|reason| format!("would violate {reason}"));
-    result.audit_annotations.extend(violates(policy.audit).map(|reason| (AUDIT_VIOLATIONS_ANNOTATION, reason)));
+    result.audit_annotations.extend(violates(policy.audit).map(|reason| (AUDIT_VIOLATIONS_ANNOTATION.into(), reason)));
     result.warnings.extend(violates(policy.warn));
     result
 }

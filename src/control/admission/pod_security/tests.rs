@@ -189,8 +189,8 @@ fn pods_are_rejected_and_templates_get_warnings() {
     let reported = AdmissionWarningsAndAnnotations {
         warnings: vec![would.clone()],
         audit_annotations: vec![
-            ("pod-security.kubernetes.io/enforce-policy", "baseline:latest".into()),
-            ("pod-security.kubernetes.io/audit-violations", would.clone()),
+            ("pod-security.kubernetes.io/enforce-policy".into(), "baseline:latest".into()),
+            ("pod-security.kubernetes.io/audit-violations".into(), would.clone()),
         ],
     };
     assert_eq!(admit(&world, pods, plain.clone(), None), (Ok(()), reported));

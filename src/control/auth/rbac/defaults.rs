@@ -1,9 +1,9 @@
 //! The default ClusterRoles and ClusterRoleBindings (Kubernetes' bootstrap policy), and their auto-reconciliation.
 //!
 //! These are the user-facing defaults: discovery, self reviews, `admin`, `edit`, `view`, monitoring and auth
-//! delegation. Kubernetes' roles for controllers, the scheduler, proxies and nodes are omitted, because hactl's
-//! components do not use the API and nodes are authorized in [`crate::auth::authorizer`]. Removed API groups such as
-//! `extensions` are omitted too.
+//! delegation. Of the roles of Kubernetes' own components, only those that charts bind exist, and nobody is bound to
+//! them: hactl's components do not use the API, and nodes are authorized in [`crate::auth::authorizer`]. Removed API
+//! groups such as `extensions` are omitted.
 //!
 //! As in Kubernetes, reconciliation restores missing rules, subjects and labels and keeps additions, unless the
 //! object's `autoupdate` annotation is `false`.
@@ -28,6 +28,8 @@ const AGGREGATE_TO: &str = "rbac.authorization.k8s.io/aggregate-to-";
 
 const READ: &[&str] = &["get", "list", "watch"];
 const WRITE: &[&str] = &["create", "delete", "deletecollection", "patch", "update"];
+const READ_UPDATE: &[&str] = &["get", "list", "patch", "update", "watch"];
+const RECORD_EVENTS: &[&str] = &["create", "patch", "update"];
 const READ_WRITE: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 
 /// The definition of a default ClusterRole. If it lists groups, a ClusterRoleBinding of the same name binds them.
@@ -43,6 +45,7 @@ struct DefaultClusterRole {
 
 enum DefaultRbacPolicyRule {
     Resources { group: &'static str, resources: &'static [&'static str], verbs: &'static [&'static str] },
+    Object { group: &'static str, resource: &'static str, name: &'static str, verbs: &'static [&'static str] },
     Paths { paths: &'static [&'static str], verbs: &'static [&'static str] },
 }
 
@@ -252,6 +255,88 @@ static ROLES: &[DefaultClusterRole] = &[
         ],
         ..DefaultClusterRole::BASE
     },
+    DefaultClusterRole {
+        name: "system:kube-scheduler",
+        rules: &[
+            on("", &["events"], RECORD_EVENTS),
+            on("events.k8s.io", &["events"], RECORD_EVENTS),
+            on("coordination.k8s.io", &["leases"], &["create"]),
+            DefaultRbacPolicyRule::Object {
+                group: "coordination.k8s.io",
+                resource: "leases",
+                name: "kube-scheduler",
+                verbs: &["get", "list", "update", "watch"],
+            },
+            on("coordination.k8s.io", &["leasecandidates"], READ_WRITE),
+            on("", &["namespaces", "nodes", "persistentvolumeclaims", "persistentvolumes"], READ),
+            on("", &["pods"], &["delete", "get", "list", "watch"]),
+            on("", &["bindings", "pods/binding"], &["create"]),
+            on("", &["pods/status"], &["patch", "update"]),
+            on("", &["pods/finalizers"], &["update"]),
+            on("", &["replicationcontrollers", "services"], READ),
+            on("apps", &["replicasets", "statefulsets"], READ),
+            on("policy", &["poddisruptionbudgets"], READ),
+            on("authentication.k8s.io", &["tokenreviews"], &["create"]),
+            on("authorization.k8s.io", &["subjectaccessreviews"], &["create"]),
+            on("storage.k8s.io", &["csidrivers", "csinodes", "csistoragecapacities", "volumeattachments"], READ),
+            on("resource.k8s.io", &["deviceclasses", "resourceslices"], READ),
+            on("resource.k8s.io", &["resourceclaims", "resourceclaims/status"], READ_UPDATE),
+        ],
+        ..DefaultClusterRole::BASE
+    },
+    DefaultClusterRole {
+        name: "system:volume-scheduler",
+        rules: &[
+            on("", &["persistentvolumeclaims", "persistentvolumes"], READ_UPDATE),
+            on("storage.k8s.io", &["storageclasses"], READ),
+        ],
+        ..DefaultClusterRole::BASE
+    },
+    DefaultClusterRole {
+        name: "system:persistent-volume-provisioner",
+        rules: &[
+            on("", &["persistentvolumes"], &["create", "delete", "get", "list", "watch"]),
+            on("", &["persistentvolumeclaims"], &["get", "list", "update", "watch"]),
+            on("storage.k8s.io", &["storageclasses"], READ),
+            on("", &["events"], &["create", "patch", "update", "watch"]),
+            on("events.k8s.io", &["events"], RECORD_EVENTS),
+        ],
+        ..DefaultClusterRole::BASE
+    },
+    DefaultClusterRole {
+        name: "system:kubelet-api-admin",
+        rules: &[
+            on("", &["nodes"], &["get", "list", "proxy", "watch"]),
+            on("", &["nodes/log", "nodes/metrics", "nodes/proxy", "nodes/stats"], &["*"]),
+            on("", &["nodes/configz", "nodes/healthz", "nodes/pods"], &["*"]),
+        ],
+        ..DefaultClusterRole::BASE
+    },
+    DefaultClusterRole {
+        name: "system:node",
+        rules: &[
+            on("authentication.k8s.io", &["tokenreviews"], &["create"]),
+            on("authorization.k8s.io", &["localsubjectaccessreviews", "subjectaccessreviews"], &["create"]),
+            on("", &["configmaps", "secrets", "services"], READ),
+            on("", &["nodes"], &["create", "get", "list", "patch", "update", "watch"]),
+            on("", &["nodes/status", "pods/status"], &["patch", "update"]),
+            on("", &["events"], RECORD_EVENTS),
+            on("events.k8s.io", &["events"], RECORD_EVENTS),
+            on("", &["pods"], &["create", "delete", "get", "list", "watch"]),
+            on("", &["pods/eviction", "serviceaccounts/token"], &["create"]),
+            on("", &["endpoints", "persistentvolumeclaims", "persistentvolumes", "serviceaccounts"], &["get"]),
+            on("", &["persistentvolumeclaims/status"], &["get", "patch", "update"]),
+            on("certificates.k8s.io", &["certificatesigningrequests"], &["create", "get", "list", "watch"]),
+            on("coordination.k8s.io", &["leases"], &["create", "delete", "get", "patch", "update"]),
+            on("storage.k8s.io", &["volumeattachments"], &["get"]),
+            on("storage.k8s.io", &["csidrivers"], READ),
+            on("storage.k8s.io", &["csinodes"], &["create", "delete", "get", "patch", "update"]),
+            on("node.k8s.io", &["runtimeclasses"], READ),
+            on("resource.k8s.io", &["resourceclaims"], &["get"]),
+            on("resource.k8s.io", &["resourceslices"], &["deletecollection"]),
+        ],
+        ..DefaultClusterRole::BASE
+    },
     // In Kubernetes, metrics-server installs this role.
     DefaultClusterRole {
         name: "system:aggregated-metrics-reader",
@@ -272,6 +357,13 @@ impl DefaultRbacPolicyRule {
             Self::Resources { group, resources, verbs } => RbacPolicyRule {
                 api_groups: list(&[*group]),
                 resources: list(resources),
+                verbs: list(verbs),
+                ..RbacPolicyRule::default()
+            },
+            Self::Object { group, resource, name, verbs } => RbacPolicyRule {
+                api_groups: list(&[*group]),
+                resources: list(&[*resource]),
+                resource_names: list(&[*name]),
                 verbs: list(verbs),
                 ..RbacPolicyRule::default()
             },

@@ -17,6 +17,7 @@ use state::{Key, Precondition, Record, State};
 use super::kinds::PodTemplateWorkload;
 use super::template_hash::HASH_LABEL;
 use super::workload::{self, KeyedRecord, PODS, WorkloadChildCreateError, WorkloadReconciler};
+use crate::admission::{AdmissionError, WriteAdmissionError};
 use crate::controllers::keys_of;
 use crate::node::fencing_lease;
 use crate::object::conditions::{self, StatusConditionFields};
@@ -165,7 +166,16 @@ fn sync_failure_condition<T: PodTemplateWorkload>(
     let Some(error) = failure else { return conditions::remove(T::conditions(&mut set.status), REPLICA_FAILURE) };
     let message = &error.to_string();
     let condition = StatusConditionFields { kind: REPLICA_FAILURE, status: "True", reason: "FailedCreate", message };
-    conditions::set(T::conditions(&mut set.status), &condition, set.cx.now);
+    // A webhook or policy may word every denial differently, and each write of the status triggers another attempt.
+    let may_vary = matches!(
+        error,
+        WorkloadChildCreateError::Rejected(WriteAdmissionError::Denied(
+            AdmissionError::Status(_) | AdmissionError::Internal(_)
+        ))
+    );
+    if !may_vary || conditions::find(T::conditions(&mut set.status), REPLICA_FAILURE).is_none() {
+        conditions::set(T::conditions(&mut set.status), &condition, set.cx.now);
+    }
     set.report_failed_create(&error);
 }
 
@@ -207,7 +217,7 @@ fn pods_to_delete<'a>(state: &State, set: &Record, pods: &[KeyedRecord<'a>], cou
 fn siblings_per_node<'a>(state: &'a State, set: &Record) -> BTreeMap<&'a str, usize> {
     let mut counts = BTreeMap::new();
     let Some(owner) = query::controller_of(set) else { return counts };
-    let siblings = state.owned_by(owner).filter(|key| key.resource == REPLICA_SETS.1);
+    let siblings = state.owned_by(owner).filter(|key| query::is_builtin(key, REPLICA_SETS.1));
     for sibling in siblings.filter_map(|key| state.get(key)).filter(|sibling| sibling.header.uid != set.header.uid) {
         for (_, pod) in query::controlled_by(state, &sibling.header.uid, PODS.1).filter(|(_, pod)| is_active(pod)) {
             *counts.entry(pod.header.node.as_str()).or_insert(0) += 1;

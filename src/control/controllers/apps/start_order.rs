@@ -114,7 +114,7 @@ impl<T: PodTemplateWorkload> WorkloadReconciler<'_, T> {
     pub fn may_start(&mut self, has_pods: bool) -> Result<bool, DecodeError> {
         let (state, conditions) = (self.state, T::conditions(&mut self.status));
         let owner_key = query::controller_of(self.current).and_then(|uid| state.by_uid(uid));
-        let key = owner_key.filter(|key| key.resource == "deployments").unwrap_or(self.key);
+        let key = owner_key.filter(|key| key.group == "apps" && key.resource == "deployments").unwrap_or(self.key);
         if predecessors(state, key).is_empty() {
             conditions::remove(conditions, STARTED);
             return Ok(true);

@@ -52,7 +52,7 @@ pub fn keys(state: &State, event: &ObjectChangeEvent, (group, resource): (&str, 
     let matters = event.key.resource != "pods" || query::changes(event, |pod| &pod.header);
     for one in event.old.iter().chain(&event.new).filter(|_| matters) {
         match query::controller_of(one) {
-            Some(uid) => found.extend(state.by_uid(uid).filter(|key| key.resource == resource)),
+            Some(uid) => found.extend(state.by_uid(uid).filter(|key| query::is_builtin(key, resource))),
             None if query::changes(event, |one| (&one.header.labels, &one.header.owners)) => {
                 found.extend(
                     state

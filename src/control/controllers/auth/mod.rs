@@ -2,4 +2,5 @@
 
 pub(crate) mod cluster_role_aggregation;
 pub(crate) mod csr_signing;
+pub(crate) mod extension_authentication;
 pub(crate) mod rbac_defaults;

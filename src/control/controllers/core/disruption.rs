@@ -76,7 +76,7 @@ fn pods_of_resized<'a>(state: &'a State, event: &'a ObjectChangeEvent) -> Vec<&'
         return Vec::new();
     }
     let owned = |uid: &'a str, resource: &'static str| {
-        state.owned_by(uid).filter(move |key| key.resource == resource).filter_map(|key| state.get(key))
+        state.owned_by(uid).filter(move |key| query::is_builtin(key, resource)).filter_map(|key| state.get(key))
     };
     let sets = owned(&new.header.uid, "replicasets").map(|set| set.header.uid.as_str());
     sets.chain([new.header.uid.as_str()]).filter_map(|uid| owned(uid, "pods").next()).collect()
@@ -210,7 +210,7 @@ fn expected_scale(
         let parent = state
             .get(owner_key)
             .and_then(|set| query::controller_of(set))
-            .filter(|_| owner_key.resource == "replicasets");
+            .filter(|_| query::is_builtin(owner_key, "replicasets"));
         // A Deployment gives the total for all its ReplicaSets.
         if let Some((parent, uid)) = parent.and_then(|uid| Some((state.by_uid(uid)?, uid))) {
             (owner_key, owner) = (parent, uid);
@@ -219,10 +219,12 @@ fn expected_scale(
             continue;
         }
         let kind = kinds.by_resource(&owner_key.group, &owner_key.resource).ok_or_else(none)?;
+        let scaled = record::parse(state.get(owner_key).ok_or_else(none)?);
+        let kind = kinds.version_of(kind, &scaled);
         if kind.scale.is_none() {
             return Err(PdbExpectedPodCountError::NotScalable(kind.qualified_plural()));
         }
-        sizes.insert(owner, kind.replicas(&record::parse(state.get(owner_key).ok_or_else(none)?)));
+        sizes.insert(owner, kind.replicas(&scaled));
     }
     Ok((sizes.values().sum(), unmanaged))
 }

@@ -1,8 +1,9 @@
 //! The garbage collector: deletes objects whose owners are all gone, removes references to such owners from objects
 //! that have another one, and serves the finalizers `foregroundDeletion` and `orphan`. Upstream: `attemptToDeleteItem`.
 //!
-//! It differs from upstream only where it keeps an object that upstream deletes, or ends a wait that upstream never
-//! ends:
+//! It differs from upstream only where it keeps an object that upstream deletes, ends a wait that upstream never ends,
+//! or does not depend on a race:
+//! - The dependents of a custom object are collected even if its CustomResourceDefinition is removed first.
 //! - An owner is identified by its uid alone; a wrong name in the reference does not make the reference dangling.
 //! - An `orphan` finalizer on a dependent is honored even when its owner is deleted in the foreground.
 //! - Orphaning removes dangling references in the same write, so the result does not depend on which key is reconciled
@@ -13,10 +14,11 @@
 
 use std::collections::BTreeSet;
 
-use objects::ServedKindSet;
 use objects::typed::{DecodeError, PartialObjectMetadata};
-use state::{Key, ObjectChangeEvent, ObjectChangeEventKind, Record, State};
+use objects::{ServedKindSet, crd, kind_name_allocation};
+use state::{Key, ObjectChangeEvent, ObjectChangeEventKind, Record, State, WatchTopic};
 
+use crate::aggregation::RemoteApiService;
 use crate::object::write::{self, FOREGROUND_FINALIZER, ORPHAN_FINALIZER};
 use crate::object::{query, record};
 use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
@@ -95,7 +97,7 @@ impl<'a> ClassifiedOwnerReferences<'a> {
     fn classify(state: &'a State, kinds: &ServedKindSet, key: &Key, record: &'a Record) -> Self {
         let mut owners = Self::look_up(state, key, record);
         // The body is parsed only when the result matters.
-        if !owners.obsolete().is_empty() && has_unknown_owner(kinds, key, record) {
+        if !owners.obsolete().is_empty() && has_unknown_owner(state, kinds, key, record) {
             owners.has_unresolvable = true;
             owners.dangling.clear();
         }
@@ -110,14 +112,30 @@ impl<'a> ClassifiedOwnerReferences<'a> {
 }
 
 /// Whether an owner is of a kind or version that is not served, or is namespaced while the object is not.
-pub(crate) fn has_unknown_owner(kinds: &ServedKindSet, key: &Key, record: &Record) -> bool {
+pub(crate) fn has_unknown_owner(state: &State, kinds: &ServedKindSet, key: &Key, record: &Record) -> bool {
     // The owners of a damaged object are unknown, so it is kept.
     let Ok(PartialObjectMetadata { metadata }) = record::decode(record) else { return true };
     metadata.owner_references.iter().flatten().any(|owner| {
         let (group, version) = owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
+        // An aggregated API server takes precedence over a definition, and keeps its objects outside the store.
+        if RemoteApiService::find(state, group, version).is_some() {
+            return true;
+        }
         let served = kinds.by_kind(group, &owner.kind).and_then(|kind| kinds.by_version(group, version, &kind.plural));
-        served.is_none_or(|(kind, _)| key.namespace.is_empty() && kind.namespaced)
+        match served {
+            Some((kind, _)) => key.namespace.is_empty() && kind.namespaced,
+            None => !was_definition_deleted(state, group, &owner.kind, record),
+        }
     })
+}
+
+/// Returns whether the history shows that a custom kind was removed, with all its objects, after `dependent` was
+/// created. The definition is often gone before the dependents of its last objects are collected.
+fn was_definition_deleted(state: &State, group: &str, kind: &str, dependent: &Record) -> bool {
+    let (topic, name) = (WatchTopic::resource(crd::RESOURCE.0, crd::RESOURCE.1), kind_name_allocation(group, kind));
+    let mut events = state.events_on(topic, dependent.created.max(state.compacted())).into_iter().flatten();
+    state.allocation_holder(&name).is_none()
+        && events.any(|event| event.new.is_none() && event.old.iter().any(|old| old.header.allocations.contains(&name)))
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -144,7 +162,7 @@ fn collect(state: &State, key: &Key, record: &Record, cx: &ReconcileContext) -> 
         return None;
     }
     // A pod does not wait for its dependents: a claim that it owns is protected until the pod is gone.
-    let has_dependents = key.resource != "pods" && state.owned_by(&record.header.uid).next().is_some();
+    let has_dependents = !query::is_builtin(key, "pods") && state.owned_by(&record.header.uid).next().is_some();
     let intent = if owners.has_solid || owners.has_unresolvable {
         write::remove_owners(key, record, &obsolete, cx)
     } else if has_dependents && !owners.waiting.is_empty() {

@@ -223,7 +223,7 @@ pub(crate) fn owned_slices<'a>(state: &'a State, owner: &'a str, manager: &str) 
 /// Returns the keys of a changed slice's old and new controller, if they are of the given resource.
 pub(crate) fn owner_keys(state: &State, event: &ObjectChangeEvent, resource: &str) -> Vec<Key> {
     let owners = event.old.iter().chain(&event.new).filter_map(|slice| state.by_uid(query::controller_of(slice)?));
-    owners.filter(|key| key.resource == resource).cloned().collect()
+    owners.filter(|key| query::is_builtin(key, resource)).cloned().collect()
 }
 
 /// Returns the intent that creates an EndpointSlice with a generated name, provided that its owner still exists.

@@ -1,24 +1,23 @@
-//! The controllers treat a kind that is registered at run time like a built-in one.
+//! The controllers treat a custom resource like a built-in one, and delete it with its definition.
 
-use objects::Kind;
-use objects::kinds::ScaleSubresourceFieldPaths;
+use objects::{crd, example_definition};
 use serde_json::{Value, json};
 use state::Key;
 
 use crate::autoscaler::{AUTOSCALERS, HpaController, HpaMetricSamples};
 use crate::harness::{ControllerTestHarness, named};
+use crate::registry::definition_key;
 
 const GROUP: &str = "example.com";
 
 /// Returns a cluster that serves Widgets, which are scaled by `spec.size`.
 fn cluster() -> ControllerTestHarness {
-    let world = ControllerTestHarness::new();
-    let mut kind = Kind::custom(GROUP, "v1", "Widget", "widgets");
-    kind.scale = Some(ScaleSubresourceFieldPaths {
-        spec_replicas: vec!["spec".into(), "size".into()],
-        ..ScaleSubresourceFieldPaths::default()
-    });
-    world.settings.kind_registry.register(kind).expect("new names");
+    let mut world = ControllerTestHarness::new();
+    let mut definition = example_definition(GROUP, "Widget", "widgets");
+    let scale = json!({"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size"});
+    definition["spec"]["versions"][0]["subresources"] = json!({"scale": scale});
+    world.create(crd::RESOURCE.0, crd::RESOURCE.1, definition);
+    world.settle();
     world
 }
 
@@ -81,4 +80,68 @@ fn an_autoscaler_scales_a_custom_object_by_its_own_path() {
     let intent = HpaController::default().reconcile(&world.state, &key, &HpaMetricSamples::default(), &mut cx);
     world.write(intent.expect("decoded").expect("a change"));
     assert_eq!(world.object(&widget)["spec"], json!({"size": 3}));
+}
+
+#[test]
+fn the_dependents_of_a_custom_object_are_collected_after_its_definition_is_gone() {
+    let (mut world, definition) = (cluster(), definition_key("widgets.example.com"));
+    let widget = world.create(GROUP, "widgets", object("default", "widget"));
+    let leaf = world.create("", "configmaps", owned_by(&world, "leaf", ("example.com/v1", "Widget"), &widget));
+    world.settle();
+    // Both are gone before the garbage collector runs.
+    world.remove(&widget);
+    world.remove(&definition);
+    world.settle_and_verify();
+    assert!(world.state.get(&leaf).is_none());
+}
+
+#[test]
+fn a_finalizer_of_a_custom_object_keeps_its_definition_until_either_is_released() {
+    for releases_definition in [false, true] {
+        let (mut world, definition) = (cluster(), definition_key("widgets.example.com"));
+        let mut held = object("default", "held");
+        held["metadata"]["finalizers"] = json!(["example.com/hold"]);
+        let held = world.create(GROUP, "widgets", held);
+        let plain = world.create(GROUP, "widgets", object("default", "plain"));
+        world.delete(&definition);
+        world.settle_and_verify();
+        assert!(world.state.get(&plain).is_none() && objects::meta::is_deleting(&world.object(&held)));
+        assert_eq!(world.object(&definition)["status"]["conditions"][2]["reason"], "InstanceDeletionInProgress");
+        if releases_definition {
+            world.edit(&definition, |definition| definition["metadata"]["finalizers"] = json!([]));
+        } else {
+            world.remove(&held);
+        }
+        world.settle_and_verify();
+        assert!(world.state.get(&held).is_none() && world.state.get(&definition).is_none());
+    }
+}
+
+#[test]
+fn a_custom_resource_with_a_built_in_name_is_not_reconciled() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    world.create(crd::RESOURCE.0, crd::RESOURCE.1, example_definition(GROUP, "StatefulSet", "statefulsets"));
+    world.settle();
+    let set = world.create(GROUP, "statefulsets", named("set", json!({"replicas": 0})));
+    let mut pod = owned_by(&world, "set-0", ("example.com/v1", "StatefulSet"), &set);
+    pod["metadata"]["ownerReferences"][0]["controller"] = true.into();
+    pod["spec"] = json!({"containers": [{"name": "c", "image": "i"}]});
+    let (pod, before) = (world.create("", "pods", pod), world.object(&set));
+    world.settle_and_verify();
+    assert!(world.state.get(&pod).is_some() && world.object(&set) == before);
+}
+
+#[test]
+fn an_owner_of_an_aggregated_api_that_hides_a_definition_keeps_its_dependents() {
+    let mut world = cluster();
+    let widget = world.create(GROUP, "widgets", object("default", "widget"));
+    let leaf = world.create("", "configmaps", owned_by(&world, "leaf", ("example.com/v1", "Widget"), &widget));
+    let (group, resource, name) = ("apiregistration.k8s.io", "apiservices", "v1.example.com");
+    let service = json!({"namespace": "default", "name": "widgets", "port": 443});
+    let spec = json!({"group": GROUP, "version": "v1", "service": service});
+    world.remove(&Key::new(group, resource, "", name));
+    world.create(group, resource, json!({"metadata": {"name": name}, "spec": spec}));
+    world.remove(&widget);
+    world.settle();
+    assert!(world.state.get(&leaf).is_some());
 }

@@ -19,7 +19,7 @@ fn start(change: impl FnOnce(&mut State)) -> NodeSessionManager {
 }
 
 async fn write(sessions: &NodeSessionManager, write: Write) -> u32 {
-    sessions.write("n1", "n1", pb::Write { id: 1, write: Some(write) }).await.code
+    sessions.write_off_session("n1", "n1", pb::Write { id: 1, write: Some(write) }).await.code
 }
 
 fn pod_status(namespace: &str, name: &str, status: &Value) -> Write {
@@ -224,10 +224,18 @@ async fn only_plausible_usage_and_traffic_reach_autoscalers() {
 async fn webhooks_mutate_and_deny_a_pod_status() {
     let mut state = cluster();
     store(&mut state, "pods", &pod("tenant", "web", "Pending"));
+    store(&mut state, "pods", &pod("tenant", "hanging", "Pending"));
+    state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &crate::test_webhooks::configurations());
     let sessions =
         sessions_with_settings(state, crate::test_webhooks::FakePodAdmissionWebhooks { waits: true }.settings()).0;
     assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"phase": "Running"}))).await, 200);
-    assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"reason": "forbidden"}))).await, 403);
+    assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"reason": "forbidden"}))).await, 503);
+    let hanging = (0..32).map(|_| write(&sessions, pod_status("tenant", "hanging", &json!({"phase": "Running"}))));
+    let mut hanging = std::pin::pin!(futures::future::join_all(hanging));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut hanging).await.is_err());
+    assert_eq!(sessions.0.write_permits.available_permits(), crate::sessions::writes::MAX_CONCURRENT_WRITES);
+    let timed_out = hanging.await.into_iter().filter(|code| *code == 503).count();
+    assert_eq!(timed_out, crate::sessions::writes::MAX_WEBHOOK_WAITS_PER_NODE, "the others got 429 at once");
     let status = &stored(&sessions, "pods", "tenant", "web")["status"];
     assert_eq!((status["phase"].as_str(), status["message"].as_str()), (Some("Running"), Some("system:node:n1")));
 }

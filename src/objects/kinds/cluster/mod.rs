@@ -1,5 +1,6 @@
 //! Cluster administration kinds that are alone in their API group, such as Lease and PriorityClass.
 
+pub(crate) mod apiservice;
 pub(crate) mod certificatesigningrequest;
 pub(crate) mod lease;
 pub(crate) mod poddisruptionbudget;

@@ -2,7 +2,7 @@
 
 pub(crate) mod lenient;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -16,23 +16,25 @@ const MAX_LIST_OBJECTS: usize = 25_000;
 /// writable after the server has added to it.
 const MAX_DECODED_LIST_OBJECTS: usize = 40_000;
 
+/// The paths of the unknown fields that decoding removed, or the error for a value of the wrong type.
+type UnknownFieldsResult = Result<Vec<String>, FieldError>;
+
 /// The type-erased operations of a kind's `k8s-openapi` struct: decoding and schema generation.
 #[derive(Clone, Copy)]
 pub(super) struct TypeErasedKindCodec {
-    /// Deserializes an object into the typed struct and serializes it again.
-    pub round_trip: fn(&Value) -> Result<Value, FieldError>,
+    /// Checks the types of an object's fields and removes those that are unknown or null.
+    pub prune: fn(&mut Value) -> UnknownFieldsResult,
     /// Adds the struct's OpenAPI schema to the generator and returns the schema's name.
     pub schema: fn(&mut SchemaGenerator) -> Option<String>,
 }
 
 impl TypeErasedKindCodec {
     /// The codec of a kind without a typed struct. It checks only `metadata` and has no schema.
-    pub const SCHEMALESS: TypeErasedKindCodec =
-        TypeErasedKindCodec { round_trip: round_trip_metadata, schema: |_| None };
+    pub const SCHEMALESS: TypeErasedKindCodec = TypeErasedKindCodec { prune: prune_metadata, schema: |_| None };
 
     /// Creates the codec for the `k8s-openapi` struct `T`.
     pub const fn of<T: DeserializeOwned + Serialize + JsonSchema>() -> Self {
-        Self { round_trip: round_trip_through::<T>, schema: register_schema::<T> }
+        Self { prune: prune_through::<T>, schema: register_schema::<T> }
     }
 }
 
@@ -48,25 +50,54 @@ fn round_trip_through<T: DeserializeOwned + Serialize>(value: &Value) -> Result<
     serde_json::to_value(&object).map_err(|error| FieldError::new("", FieldErrorType::TypeInvalid, error.to_string()))
 }
 
-/// Returns a copy of an object in which only `metadata` has passed through its typed struct.
-fn round_trip_metadata(object: &Value) -> Result<Value, FieldError> {
-    let mut known = object.clone();
-    if let Some(metadata) = known.get_mut("metadata").filter(|metadata| !metadata.is_null()) {
-        *metadata = round_trip_through::<ObjectMeta>(metadata).map_err(|mut error| {
-            error.field = if error.field.is_empty() { "metadata".into() } else { format!("metadata.{}", error.field) };
-            error
-        })?;
-    }
-    Ok(known)
+/// Removes from a value what does not survive a round trip through `T`.
+fn prune_through<T: DeserializeOwned + Serialize>(value: &mut Value) -> UnknownFieldsResult {
+    let (known, mut unknown) = (round_trip_through::<T>(value)?, Vec::new());
+    prune(value, &known, &mut String::new(), &mut unknown);
+    Ok(unknown)
 }
 
-/// Implements [`Kind::decode`](crate::Kind::decode) for one version of a kind.
+/// Decodes an `ObjectMeta` value. The paths in the result are relative to it.
+pub(crate) fn prune_object_meta(metadata: &mut Value) -> UnknownFieldsResult {
+    prune_through::<ObjectMeta>(metadata)
+}
+
+/// Decodes the `metadata` of an object and leaves the rest as it is.
+pub(super) fn prune_metadata(object: &mut Value) -> UnknownFieldsResult {
+    let Some(metadata) = object.get_mut("metadata").filter(|metadata| !metadata.is_null()) else {
+        meta::remove(object, &["metadata"]);
+        return Ok(Vec::new());
+    };
+    let in_metadata = |path: &str| format!("metadata{}{path}", if path.is_empty() { "" } else { "." });
+    match prune_object_meta(metadata) {
+        Ok(unknown) => Ok(unknown.iter().map(|path| in_metadata(path)).collect()),
+        Err(error) => Err(FieldError { field: in_metadata(&error.field), ..error }),
+    }
+}
+
+/// Rewrites a `metav1.Time` value in its canonical form.
+pub(super) fn normalize_time(time: &mut Value) -> Result<(), FieldError> {
+    *time = round_trip_through::<Time>(time)?;
+    Ok(())
+}
+
+/// Implements [`Kind::decode`](crate::Kind::decode) for one version of a built-in kind.
 pub(super) fn decode(
     object: &mut Value,
     api_version: &str,
     kind: &str,
     typed: TypeErasedKindCodec,
-) -> Result<Vec<String>, FieldError> {
+) -> UnknownFieldsResult {
+    decode_with(object, api_version, kind, &typed.prune)
+}
+
+/// Decodes an object with `prune`, after checking its size and setting its `apiVersion` and `kind`.
+pub(super) fn decode_with(
+    object: &mut Value,
+    api_version: &str,
+    kind: &str,
+    prune: &dyn Fn(&mut Value) -> UnknownFieldsResult,
+) -> UnknownFieldsResult {
     if !object.is_object() {
         return Err(FieldError::new("", FieldErrorType::TypeInvalid, "must be an object"));
     }
@@ -75,14 +106,11 @@ pub(super) fn decode(
     }
     meta::set(object, &["apiVersion"], api_version.into());
     meta::set(object, &["kind"], kind.into());
-    let known = (typed.round_trip)(object).map_err(|mut error| {
+    prune(object).map_err(|mut error| {
         let place = if error.field.is_empty() { String::new() } else { format!("{}: ", error.field) };
         error.message = decode_error_message(api_version, kind, &format!("{place}{}", error.message));
         error
-    })?;
-    let mut unknown = Vec::new();
-    prune(object, &known, &mut String::new(), &mut unknown);
-    Ok(unknown)
+    })
 }
 
 /// Rejects an object with too many list items, unless `old` had at least as many.

@@ -9,7 +9,7 @@ use super::{BASE, BASE_STRATEGY, GROUP};
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
-const fn wide(name: &'static str, description: &'static str) -> TableColumn {
+const fn wide(name: &'static str, description: &'static str) -> TableColumn<'static> {
     table::column(name, "string", 1, description)
 }
 

@@ -30,7 +30,7 @@ fn rows_match_their_columns() {
         let place = if kind.plural == "events" { columns.len() - 1 } else { 0 };
         assert_eq!(names, [place], "{kind:?}");
         assert_eq!(columns[place].name, "Name");
-        for column in columns {
+        for column in &columns {
             assert!(matches!(column.kind, "string" | "integer" | "boolean" | "date"), "{kind:?} {}", column.name);
             assert!(!column.description.is_empty(), "{kind:?} {}", column.name);
         }

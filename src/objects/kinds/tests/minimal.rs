@@ -26,7 +26,18 @@ fn pod(restart: &str) -> Value {
 
 fn required_fields(plural: &str) -> Value {
     let workload = json!({"spec": {"selector": {"matchLabels": {"app": "x"}}, "template": pod("Always")}});
+    let pods = json!({"resourceRules": [
+        {"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}]});
     match plural {
+        "mutatingadmissionpolicies" => json!({"spec": {
+            "matchConstraints": pods, "reinvocationPolicy": "Never",
+            "mutations": [{"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": "Object{}"}}]}}),
+        "mutatingadmissionpolicybindings" => json!({"spec": {"policyName": "p"}}),
+        "validatingadmissionpolicies" => json!({"spec": {
+            "matchConstraints": pods, "validations": [{"expression": "true"}]}}),
+        "validatingadmissionpolicybindings" => json!({"spec": {"policyName": "p", "validationActions": ["Deny"]}}),
+        "apiservices" => json!({"metadata": {"name": "v1.x"}, "spec": {
+            "group": "x", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1}}),
         "certificatesigningrequests" => json!({"spec": {
             "request": REQUEST_PEM, "signerName": "example.com/signer", "usages": ["client auth"]}}),
         "clusterrolebindings" => json!({"roleRef": {"kind": "ClusterRole", "name": "r"}}),
@@ -34,6 +45,10 @@ fn required_fields(plural: &str) -> Value {
         "controllerrevisions" => json!({"revision": 1, "data": {"a": 1}}),
         "cronjobs" => json!({"spec": {
             "schedule": "*/5 * * * *", "jobTemplate": {"spec": {"template": pod("Never")}}}}),
+        "customresourcedefinitions" => json!({"metadata": {"name": "widgets.example.com"}, "spec": {
+            "group": "example.com", "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"},
+            "versions": [{"name": "v1", "served": true, "storage": true,
+                "schema": {"openAPIV3Schema": {"type": "object"}}}]}}),
         "daemonsets" | "deployments" | "replicasets" | "statefulsets" => workload,
         "endpointslices" => json!({"addressType": "IPv4", "endpoints": []}),
         "events" => json!({"involvedObject": {"namespace": "n"}}),

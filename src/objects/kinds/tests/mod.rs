@@ -1,11 +1,13 @@
 //! Table tests of all kinds: decoding, defaulting, validation, updates and Table rows. Each group of kinds has its own
 //! file.
 
+mod admission_policies;
 mod all_kinds;
 mod apps;
 mod authorization;
 mod autoscaling;
 mod batch;
+mod definitions;
 mod hostile;
 mod limits;
 mod minimal;
@@ -13,6 +15,7 @@ mod networking;
 mod served_versions;
 mod services;
 mod storage;
+mod webhooks;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};

@@ -6,7 +6,7 @@ use crate::kinds::Kind;
 use crate::{FieldErrors, JsonFieldPathAndValue, names};
 
 /// Finalizer names that need no domain prefix.
-const STANDARD_FINALIZERS: &[&str] = &["kubernetes", "orphan", "foregroundDeletion"];
+pub(crate) const STANDARD_FINALIZERS: &[&str] = &["kubernetes", "orphan", "foregroundDeletion"];
 /// Maximum number of labels on an object. Every selector that is matched against the object scans its labels.
 const MAX_LABELS: usize = 1000;
 
@@ -32,10 +32,24 @@ pub(crate) fn validate(
     }
     names::check_annotations(&metadata.field("annotations"), errors);
     validate_owner_references(&metadata.field("ownerReferences"), errors);
-    validate_finalizers(&metadata.field("finalizers"), errors);
+    validate_finalizers(&metadata.field("finalizers"), !kind.has_free_form_content(), errors);
     if let Some(old) = old {
         validate_update(&metadata, &old.field("metadata"), errors);
     }
+}
+
+/// Validates the `metadata` of a resource that is embedded in a custom object. It needs no name.
+pub(crate) fn validate_embedded(metadata: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let (name, namespace) = (metadata.field("name"), metadata.field("namespace"));
+    errors.extend(names::path_segment(name.text()).into_iter().map(|message| name.invalid(message)));
+    if !namespace.is_empty() {
+        errors.extend(names::label(namespace.text()).into_iter().map(|message| namespace.invalid(message)));
+    }
+    metadata.field("generation").non_negative(errors);
+    names::check_labels(&metadata.field("labels"), errors);
+    names::check_annotations(&metadata.field("annotations"), errors);
+    validate_owner_references(&metadata.field("ownerReferences"), errors);
+    validate_finalizers(&metadata.field("finalizers"), false, errors);
 }
 
 fn validate_name(kind: &Kind, metadata: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
@@ -91,11 +105,11 @@ fn validate_owner_references(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
     }
 }
 
-fn validate_finalizers(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_finalizers(at: &JsonFieldPathAndValue<'_>, requires_domain: bool, errors: &mut FieldErrors) {
     for finalizer in at.items() {
         let text = finalizer.text();
         errors.extend(names::qualified_name(text).into_iter().map(|message| at.invalid_value(text, message)));
-        if !text.contains('/') && !STANDARD_FINALIZERS.contains(&text) {
+        if requires_domain && !text.contains('/') && !STANDARD_FINALIZERS.contains(&text) {
             errors.push(at.invalid_value(text, "name is neither a standard finalizer name nor is it fully qualified"));
         }
     }

@@ -19,7 +19,7 @@ impl apiserver::AuditBackend for RecordingAuditBackend {
 }
 
 impl RecordingAuditBackend {
-    fn take(&self) -> Vec<Value> {
+    pub fn take(&self) -> Vec<Value> {
         let lines = std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
         lines.iter().map(|line| serde_json::from_str(line).expect("JSON")).collect()
     }

@@ -72,7 +72,7 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
         }
         _ => Vec::new(),
     };
-    found.retain(|key| key.resource == "deployments");
+    found.retain(|key| key.group == "apps" && key.resource == "deployments");
     found.sort_unstable();
     found.dedup();
     found

@@ -58,7 +58,7 @@ fn is_abandoned(state: &State, key: &Key, pod: &Record) -> bool {
         state.get(
             state
                 .by_uid(query::controller_of(pod)?)
-                .filter(|job| job.resource == JOBS.1 && job.namespace == key.namespace)?,
+                .filter(|job| query::is_builtin(job, JOBS.1) && job.namespace == key.namespace)?,
         )
     };
     is_tracked(pod) && job().is_none_or(|job| job.header.deletion_ms != 0 || JobHeader::new(job).is_finished())

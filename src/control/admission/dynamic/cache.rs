@@ -1,0 +1,59 @@
+//! Caches the compiled form of the objects that configure dynamic admission.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use serde_json::Value;
+use state::{Record, State};
+
+use super::GROUP;
+use crate::object::record;
+
+/// The compiled objects of one resource of `admissionregistration.k8s.io`. An object is compiled again only when it
+/// changes.
+pub struct CompiledObjectCache<T>(Mutex<Arc<CompiledObjectSet<T>>>);
+
+struct CompiledObjectSet<T> {
+    /// The [`State::resource_hash`] of the objects.
+    hash: u128,
+    by_name: BTreeMap<String, (Arc<Record>, Arc<T>)>,
+}
+
+impl<T> Default for CompiledObjectCache<T> {
+    fn default() -> Self {
+        Self(Mutex::new(Arc::new(CompiledObjectSet { hash: 0, by_name: BTreeMap::new() })))
+    }
+}
+
+impl<T> fmt::Debug for CompiledObjectCache<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CompiledObjectCache")
+    }
+}
+
+impl<T> CompiledObjectCache<T> {
+    /// Returns the objects of `resource` in a state, compiled and in name order. It takes no lock if there are none.
+    pub fn list(&self, state: &State, resource: &str, compile: impl Fn(&Value) -> T) -> Vec<Arc<T>> {
+        let hash = state.resource_hash(GROUP, resource);
+        if hash == 0 {
+            return Vec::new();
+        }
+        // The lock only guards the replacement of a pointer, so no write waits while another one compiles.
+        let current = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut set = current().clone();
+        if set.hash != hash {
+            let compiled = state.list(GROUP, resource, None).map(|(key, stored)| {
+                let is_same = |known: &Record| known.revision == stored.revision && known.body == stored.body;
+                let compiled = match set.by_name.get(&key.name) {
+                    Some((known, compiled)) if is_same(known) => compiled.clone(),
+                    _ => Arc::new(compile(&record::parse(stored))),
+                };
+                (key.name.clone(), (stored.clone(), compiled))
+            });
+            set = Arc::new(CompiledObjectSet { hash, by_name: compiled.collect() });
+            *current() = set.clone();
+        }
+        set.by_name.values().map(|(_, compiled)| compiled.clone()).collect()
+    }
+}

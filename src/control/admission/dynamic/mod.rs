@@ -1,0 +1,113 @@
+//! Dynamic admission control: the admission webhooks and admission policies that are configured by stored objects.
+//!
+//! ```text
+//! mutate:    policies ─▶ webhooks, one after another ─▶ (once more, for those that ask for reinvocation)
+//! validate:  policies ─▶ webhooks, concurrently
+//! ```
+//!
+//! The configuration is read from the state that a write is admitted against, so it applies as soon as it is stored.
+//!
+//! **Invariant:** no webhook sees the objects that configure dynamic admission, and no policy sees policies or their
+//! bindings, so a broken webhook or policy can always be changed or deleted.
+
+mod cache;
+mod conditions;
+mod matching;
+pub(crate) mod policy;
+mod request;
+#[cfg(test)]
+mod tests;
+mod versions;
+mod webhook;
+
+use serde_json::Value;
+use state::State;
+
+use super::AdmissionError;
+use crate::auth::authorizer::RequestAuthorizer;
+pub use cache::CompiledObjectCache;
+pub use conditions::{MatchConditionError, MatchConditions};
+pub use matching::AdmissionMatcher;
+pub use request::{
+    AdmissionRequestOptions, AdmissionTarget, DynamicAdmissionRequest, DynamicAdmissionSubject,
+    VersionedAdmissionAttributes,
+};
+pub use versions::GroupVersion;
+pub use webhook::{
+    AdmissionResponseError, AdmissionWebhookCall, AdmissionWebhookId, AdmissionWebhookMonitor, AdmissionWebhookPhase,
+    WebhookCallError, WebhookCallOutcome, WebhookCallPermit, WebhookPermitError,
+};
+
+/// The API group of webhook configurations, admission policies and their bindings.
+pub const GROUP: &str = "admissionregistration.k8s.io";
+
+/// A rejection by a webhook or policy that is sent to the client as it is. Upstream: `metav1.Status`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct AdmissionStatus {
+    /// The HTTP status code, at least 400.
+    pub code: u16,
+    /// The machine-readable `StatusReason`, which may be empty.
+    pub reason: String,
+    /// The complete message for the client.
+    pub message: String,
+    /// The `StatusDetails` object, if there is one.
+    pub details: Option<Value>,
+}
+
+impl AdmissionStatus {
+    /// Returns the rejection with this code, reason and message, and without details.
+    pub fn error(code: u16, reason: &str, message: impl Into<String>) -> AdmissionError {
+        AdmissionError::Status(Box::new(Self { code, reason: reason.into(), message: message.into(), details: None }))
+    }
+}
+
+/// The compiled webhook configurations and policies of a cluster. All copies of its settings share one.
+#[derive(Debug, Default)]
+pub struct DynamicAdmission {
+    policies: policy::AdmissionPolicies,
+    webhooks: webhook::AdmissionWebhooks,
+    /// Serves the `authorizer` of CEL expressions.
+    authorizer: RequestAuthorizer,
+    is_disabled: bool,
+}
+
+impl DynamicAdmission {
+    /// Returns a value with which no webhook or policy matches any write.
+    pub(crate) fn disabled() -> Self {
+        Self { is_disabled: true, ..Self::default() }
+    }
+
+    /// Returns whether the rules of any webhook or policy may select such a request. It is asked for every write, whose
+    /// object is parsed and copied only if it returns true.
+    pub fn may_match(&self, target: &AdmissionTarget<'_>, state: &State) -> bool {
+        !self.is_disabled && (self.webhooks.may_match(target, state) || self.policies.may_match(target, state))
+    }
+
+    /// Runs one pass of the mutating policies and webhooks, and returns whether it changed the object.
+    pub(super) async fn mutate(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<bool, AdmissionError> {
+        let before = request.changes();
+        self.policies.mutate(request).await?;
+        self.webhooks.mutate(request).await?;
+        request.begin_reinvocation();
+        Ok(request.changes() != before)
+    }
+
+    /// Runs the validating policies and webhooks.
+    pub(super) async fn validate(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<(), AdmissionError> {
+        self.policies.validate(request).await?;
+        self.webhooks.validate(request).await
+    }
+
+    /// Runs both phases for a request to which no built-in stage applies, such as a Binding, an Eviction or an `exec`.
+    /// The caller asks [`Self::may_match`] first.
+    ///
+    /// # Errors
+    /// Returns the first rejection by a policy or webhook.
+    pub async fn admit(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<(), AdmissionError> {
+        if self.mutate(request).await? {
+            self.mutate(request).await?;
+        }
+        self.validate(request).await
+    }
+}

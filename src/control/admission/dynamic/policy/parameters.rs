@@ -1,0 +1,314 @@
+//! The parameters of admission policies: finds the objects that a binding refers to, and checks that the author of a
+//! policy or binding may read them.
+//!
+//! **Invariant:** a policy can quote its parameters in messages, so nobody can refer to objects that they cannot read.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use objects::cel::CelValue;
+use objects::selector::LabelSelector;
+use objects::{FieldError, FieldErrorType, Kind, NonStorageApiVersion, ServedKindSet, meta};
+use serde_json::Value;
+use state::{Key, Record, State};
+
+use super::compiled::CompiledPolicyBinding;
+use super::{GROUP, MAX_INVOCATIONS, MUTATING_BINDINGS, MUTATING_POLICIES, VALIDATING_BINDINGS, VALIDATING_POLICIES};
+use crate::admission::dynamic::DynamicAdmissionRequest;
+use crate::admission::{AdmissionError, AdmissionRequest};
+use crate::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer, UserIdentity};
+use crate::object::encryption::{self, EncryptionError};
+use crate::object::{query, record};
+use crate::registry::conversion::{self, ConversionError};
+
+/// Maximum total size of the distinct parameter objects that one phase of a write reads, in bytes.
+const MAX_PARAMETER_BYTES: usize = 8 << 20;
+
+/// The `paramKind` of a policy.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct PolicyParameterKind {
+    group: String,
+    version: String,
+    kind: String,
+}
+
+/// The resource that a `paramKind` names.
+pub(crate) struct PolicyParameterResource<'a> {
+    /// The kind of the parameters. For a custom resource, it has the named version.
+    pub kind: &'a Arc<Kind>,
+    /// The conversion to the named version of a built-in kind, unless that is the storage version.
+    pub served_version: Option<&'static NonStorageApiVersion>,
+}
+
+/// The reason why the parameters of a binding cannot be provided.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PolicyParameterError {
+    /// The `paramKind`, given as API version and kind, is not served.
+    #[error("failed to find resource referenced by paramKind: '{0}, Kind={1}'")]
+    UnknownKind(String, String),
+    /// The binding's `matchResources` cannot be evaluated.
+    #[error(transparent)]
+    Matching(#[from] AdmissionError),
+    /// Neither the binding nor the request has the namespace in which to look.
+    #[error("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources")]
+    MissingNamespace,
+    /// The binding names a namespace for a cluster-scoped kind.
+    #[error("paramRef.namespace must not be provided for a cluster-scoped `paramKind`")]
+    UnexpectedNamespace,
+    /// No object matches, and the binding does not allow that.
+    #[error("no params found for policy binding with `Deny` parameterNotFoundAction")]
+    NotFound,
+    /// The request would be evaluated with too many or too large parameters.
+    #[error("a request is limited to {MAX_INVOCATIONS} evaluations and {MAX_PARAMETER_BYTES} bytes of params")]
+    TooMany,
+    /// A Secret cannot be decrypted.
+    #[error(transparent)]
+    Encrypted(#[from] EncryptionError),
+    /// A custom object cannot be converted to the named version.
+    #[error(transparent)]
+    Conversion(#[from] ConversionError),
+}
+
+impl PolicyParameterKind {
+    /// Returns the `paramKind` of a policy, or `None` if it has no parameters.
+    pub(crate) fn of_policy(policy: &Value) -> Option<Self> {
+        let param_kind = meta::at(policy, &["spec", "paramKind"])?;
+        let api_version = meta::text(param_kind, &["apiVersion"]);
+        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+        Some(Self { group: group.into(), version: version.into(), kind: meta::text(param_kind, &["kind"]).into() })
+    }
+
+    /// Looks up the resource of the parameters.
+    ///
+    /// # Errors
+    /// Fails if the kind is not served in this version.
+    pub(crate) fn resolve<'a>(
+        &self,
+        kinds: &'a ServedKindSet,
+    ) -> Result<PolicyParameterResource<'a>, PolicyParameterError> {
+        let is_named = |served: &&NonStorageApiVersion| served.group == self.group && served.kind == self.kind;
+        let plural = match kinds.by_kind(&self.group, &self.kind) {
+            Some(kind) => Some(kind.plural.as_str()),
+            None => kinds.served_versions().find(is_named).map(|served| served.plural),
+        };
+        plural
+            .and_then(|plural| kinds.by_version(&self.group, &self.version, plural))
+            .map(|(kind, served_version)| PolicyParameterResource { kind, served_version })
+            .ok_or_else(|| {
+                PolicyParameterError::UnknownKind(format!("{}/{}", self.group, self.version), self.kind.clone())
+            })
+    }
+}
+
+/// The `paramRef` of a binding.
+#[derive(Debug)]
+pub(super) struct PolicyParameterReference {
+    name: String,
+    /// The namespace of the parameters. If it is empty, it is that of the request.
+    namespace: String,
+    selector: Option<LabelSelector>,
+    /// Whether `parameterNotFoundAction` is `Deny`.
+    is_required: bool,
+}
+
+impl PolicyParameterReference {
+    pub fn of_binding(binding: &Value) -> Option<Self> {
+        let param_ref = meta::at(binding, &["spec", "paramRef"])?;
+        Some(Self {
+            name: meta::text(param_ref, &["name"]).to_owned(),
+            namespace: meta::text(param_ref, &["namespace"]).to_owned(),
+            selector: meta::at(param_ref, &["selector"]).map(LabelSelector::from_stored),
+            is_required: param_ref["parameterNotFoundAction"] == "Deny",
+        })
+    }
+
+    /// Returns the stored parameters for a request in `request_namespace`, in the order of their names.
+    fn find(
+        &self,
+        kind: &Kind,
+        request_namespace: &str,
+        state: &State,
+    ) -> Result<Vec<(Key, Arc<Record>)>, PolicyParameterError> {
+        let namespace = match (kind.namespaced, self.namespace.as_str(), request_namespace) {
+            (false, "", _) => "",
+            (false, _, _) => return Err(PolicyParameterError::UnexpectedNamespace),
+            (true, "", "") => return Err(PolicyParameterError::MissingNamespace),
+            (true, "", namespace) | (true, namespace, _) => namespace,
+        };
+        let mut found: Vec<(Key, Arc<Record>)> = match &self.selector {
+            Some(selector) => {
+                let selected = query::selected(state, kind.resource(), namespace, selector).into_iter();
+                selected.take(MAX_INVOCATIONS + 1).map(|(key, record)| (key.clone(), record.clone())).collect()
+            }
+            None => {
+                let key = record::key(kind, namespace, &self.name);
+                state.get(&key).map(|record| (key.clone(), record.clone())).into_iter().collect()
+            }
+        };
+        found.sort_by(|(a, _), (b, _)| a.cmp(b));
+        if found.is_empty() && self.is_required { Err(PolicyParameterError::NotFound) } else { Ok(found) }
+    }
+}
+
+/// The value of `params` in one invocation.
+pub(super) struct PolicyParameter {
+    /// The name of the parameter object; empty if there is none.
+    pub name: String,
+    pub value: CelValue,
+}
+
+/// Reads the parameters for one phase of a write. Bindings that share a parameter parse it only once.
+#[derive(Default)]
+pub(super) struct PolicyParameterLoader {
+    /// The parameters by storage key and API version.
+    loaded: BTreeMap<(Key, String), CelValue>,
+    bytes: usize,
+}
+
+impl PolicyParameterLoader {
+    /// Returns one parameter for each invocation of a binding, but at most `limit`. The result is empty if the binding
+    /// does not match the request, and a single null if the policy or the binding names no parameters.
+    pub async fn parameters(
+        &mut self,
+        resource: Option<&PolicyParameterResource<'_>>,
+        binding: &CompiledPolicyBinding,
+        request: &DynamicAdmissionRequest<'_>,
+        limit: usize,
+    ) -> Result<Vec<PolicyParameter>, PolicyParameterError> {
+        if binding.matcher.matches(request)?.is_none() {
+            return Ok(Vec::new());
+        }
+        let Some((resource, reference)) = resource.zip(binding.param_ref.as_ref()) else {
+            let none = PolicyParameter { name: String::new(), value: CelValue::null() };
+            return if limit == 0 { Err(PolicyParameterError::TooMany) } else { Ok(vec![none]) };
+        };
+        let found = reference.find(resource.kind, &request.namespace, request.state)?;
+        if found.len() > limit {
+            return Err(PolicyParameterError::TooMany);
+        }
+        let version =
+            resource.served_version.map_or_else(|| resource.kind.api_version(), NonStorageApiVersion::api_version);
+        let missing: Vec<&(Key, Arc<Record>)> =
+            found.iter().filter(|(key, _)| !self.loaded.contains_key(&(key.clone(), version.clone()))).collect();
+        let bytes: usize = missing.iter().map(|(_, record)| record.body.len() + record.managed_fields.len()).sum();
+        if self.bytes + bytes > MAX_PARAMETER_BYTES {
+            return Err(PolicyParameterError::TooMany);
+        }
+        self.bytes += bytes;
+        let objects = read(&missing, resource, request).await?;
+        for ((key, _), object) in missing.into_iter().zip(&objects) {
+            self.loaded.insert((key.clone(), version.clone()), CelValue::from_json(object));
+        }
+        let parameter = |(key, _): (Key, Arc<Record>)| {
+            let name = key.name.clone();
+            Some(PolicyParameter { name, value: self.loaded.get(&(key, version.clone()))?.clone() })
+        };
+        Ok(found.into_iter().filter_map(parameter).collect())
+    }
+}
+
+/// Returns stored objects as a client would read them in the version of the `paramKind`.
+async fn read(
+    records: &[&(Key, Arc<Record>)],
+    resource: &PolicyParameterResource<'_>,
+    request: &DynamicAdmissionRequest<'_>,
+) -> Result<Vec<Value>, PolicyParameterError> {
+    let mut objects = Vec::with_capacity(records.len());
+    for (_, stored) in records {
+        let mut object = record::parse(&*encryption::decrypt_record(stored, request.settings.encryptor.as_deref())?);
+        if let Some(served) = resource.served_version {
+            served.convert_from_storage(&mut object);
+        }
+        objects.push(object);
+    }
+    let kind = resource.kind;
+    if let Some(custom) = request.kinds.custom_resource(&kind.group, &kind.plural) {
+        conversion::convert(request.settings, custom, &mut objects, &kind.version).await?;
+        objects.iter_mut().for_each(|object| kind.coerce(object, true));
+    }
+    Ok(objects)
+}
+
+/// Checks that the user who sets the `paramKind` of a policy or the `paramRef` of a binding may read the objects that
+/// it refers to. Writes of other kinds pass.
+///
+/// # Errors
+/// Returns a `Forbidden` error for that field.
+pub(crate) fn authorize_parameters(
+    request: &AdmissionRequest<'_>,
+    authorizer: &RequestAuthorizer,
+    state: &State,
+) -> Result<(), FieldError> {
+    let (field, policies) = match request.kind.resource() {
+        (GROUP, VALIDATING_POLICIES | MUTATING_POLICIES) => ("paramKind", None),
+        (GROUP, VALIDATING_BINDINGS) => ("paramRef", Some(VALIDATING_POLICIES)),
+        (GROUP, MUTATING_BINDINGS) => ("paramRef", Some(MUTATING_POLICIES)),
+        _ => return Ok(()),
+    };
+    let object = &*request.object;
+    let is_same = |old: &Value| [field, "policyName"].iter().all(|field| old["spec"][field] == object["spec"][field]);
+    if object["spec"][field].is_null() || request.old.is_some_and(is_same) {
+        return Ok(());
+    }
+    let kinds = request.settings.kind_registry.kinds(state);
+    let (attributes, refusal) = match policies {
+        None => policy_permission(object, request.user, &kinds),
+        Some(policies) => {
+            let key = Key::new(GROUP, policies, "", meta::text(object, &["spec", "policyName"]));
+            let policy = state.get(&key).map(|policy| record::parse(policy));
+            binding_permission(object, policy.as_ref(), request.user, &kinds)
+        }
+    };
+    if authorizer.decide(request.user, &attributes, state).allowed {
+        return Ok(());
+    }
+    Err(FieldError::new(format!("spec.{field}"), FieldErrorType::Forbidden, refusal))
+}
+
+/// Returns the API group and resource of a `paramKind` as attributes. What is not known must be allowed for `*`.
+fn resource_attributes(kind: Option<&PolicyParameterKind>, kinds: &ServedKindSet) -> AuthorizationAttributes {
+    let resource = kind.and_then(|kind| kind.resolve(kinds).ok());
+    AuthorizationAttributes {
+        group: kind.map_or("*", |kind| kind.group.as_str()).to_owned(),
+        resource: resource.map_or("*", |resource| resource.kind.plural.as_str()).to_owned(),
+        ..AuthorizationAttributes::default()
+    }
+}
+
+/// Returns the permission that the author of a policy needs, and the message for one who lacks it.
+fn policy_permission(policy: &Value, user: &UserIdentity, kinds: &ServedKindSet) -> (AuthorizationAttributes, String) {
+    let all = resource_attributes(PolicyParameterKind::of_policy(policy).as_ref(), kinds);
+    let [kind, api_version] = ["kind", "apiVersion"].map(|field| meta::text(policy, &["spec", "paramKind", field]));
+    let refusal = format!(
+        "user {} must have \"get\" permission on all objects of the referenced paramKind (kind={kind}, \
+         apiVersion={api_version})",
+        user.name
+    );
+    (AuthorizationAttributes { verb: "get".into(), name: "*".into(), namespace: "*".into(), ..all }, refusal)
+}
+
+/// Returns the permission that the author of a binding needs, and the message for one who lacks it.
+fn binding_permission(
+    binding: &Value,
+    policy: Option<&Value>,
+    user: &UserIdentity,
+    kinds: &ServedKindSet,
+) -> (AuthorizationAttributes, String) {
+    let [name, namespace] = ["name", "namespace"].map(|field| meta::text(binding, &["spec", "paramRef", field]));
+    let verb = if name.is_empty() { "list" } else { "get" };
+    let kind = policy.and_then(PolicyParameterKind::of_policy);
+    let all = resource_attributes(kind.as_ref(), kinds);
+    let lack = format!("user {} does not have \"{verb}\" permission", user.name);
+    let undetermined = |failed: String| {
+        format!(
+            "unable to {failed} to determine minimum required permissions and {lack} for all groups, versions and \
+             resources"
+        )
+    };
+    let refusal = match (policy, kind) {
+        (None, _) => undetermined(format!("get policy {}", meta::text(binding, &["spec", "policyName"]))),
+        (_, Some(kind)) if all.resource == "*" => undetermined(format!("resolve paramKind {}", kind.kind)),
+        _ => format!("{lack} on the object referenced by paramRef"),
+    };
+    (AuthorizationAttributes { verb: verb.into(), name: name.into(), namespace: namespace.into(), ..all }, refusal)
+}

@@ -1,0 +1,62 @@
+//! Tests of policies on the writes of controllers. The API server's tests cover the responses to clients.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use state::Key;
+
+use super::{GROUP, MUTATING_BINDINGS, MUTATING_POLICIES, VALIDATING_BINDINGS, VALIDATING_POLICIES};
+use crate::harness::{ControllerTestHarness, deployment};
+
+/// Creates a policy or binding with the name `p`.
+fn create(world: &mut ControllerTestHarness, resource: &str, spec: Value) -> Key {
+    world.create(GROUP, resource, json!({"metadata": {"name": "p"}, "spec": spec}))
+}
+
+fn new_pods() -> Value {
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]});
+    json!({"resourceRules": [rule]})
+}
+
+#[test]
+fn the_pods_of_a_replica_set_are_denied_until_the_policy_changes() {
+    let mut world = ControllerTestHarness::new();
+    let spec = json!({"matchConstraints": new_pods(), "validations": [{"expression": "false"}]});
+    let policy = create(&mut world, VALIDATING_POLICIES, spec);
+    create(&mut world, VALIDATING_BINDINGS, json!({"policyName": "p", "validationActions": ["Deny"]}));
+    let replica_set = world.create("apps", "replicasets", deployment("web", 2));
+    world.settle();
+    assert_eq!(world.condition(&replica_set, "ReplicaFailure"), "True: FailedCreate");
+    world.advance(Duration::from_secs(30));
+    let denial = "Error creating: pods \"web-\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'p' denied \
+                  request: failed expression: false";
+    assert_eq!(world.events_about("web"), [("FailedCreate".to_owned(), denial.to_owned())]);
+
+    world.edit(&policy, |policy| policy["spec"]["validations"][0]["expression"] = "true".into());
+    world.advance(Duration::from_secs(10));
+    assert_eq!(world.pods().len(), 2);
+}
+
+#[test]
+fn a_denial_that_differs_for_every_pod_does_not_keep_the_replica_set_busy() {
+    let mut world = ControllerTestHarness::new();
+    let validation = json!({"expression": "false", "messageExpression": "'not ' + object.metadata.uid"});
+    create(&mut world, VALIDATING_POLICIES, json!({"matchConstraints": new_pods(), "validations": [validation]}));
+    create(&mut world, VALIDATING_BINDINGS, json!({"policyName": "p", "validationActions": ["Deny"]}));
+    world.create("apps", "replicasets", deployment("web", 1));
+    world.settle();
+    assert!(world.events_about("web").len() <= 3, "{:?}", world.events_about("web"));
+}
+
+#[test]
+fn the_pods_of_a_replica_set_are_mutated() {
+    let mut world = ControllerTestHarness::new();
+    let expression = "Object{metadata: Object.metadata{annotations: {'seen': 'yes'}}}";
+    let mutations = json!([{"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": expression}}]);
+    let spec = json!({"matchConstraints": new_pods(), "mutations": mutations, "reinvocationPolicy": "Never"});
+    create(&mut world, MUTATING_POLICIES, spec);
+    create(&mut world, MUTATING_BINDINGS, json!({"policyName": "p"}));
+    world.create("apps", "replicasets", deployment("web", 1));
+    world.settle();
+    assert_eq!(world.object(&world.pods()[0].0)["metadata"]["annotations"]["seen"], "yes");
+}

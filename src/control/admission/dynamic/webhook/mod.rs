@@ -1,0 +1,361 @@
+//! Calls the admission webhooks of the stored MutatingWebhookConfigurations and ValidatingWebhookConfigurations.
+//!
+//! Mutating webhooks are called one after another, in the order of their configurations' names. Validating webhooks are
+//! called concurrently, and the first rejection in that order is returned. Only webhooks without side effects on a dry
+//! run can be configured, so a dry run calls them all.
+
+mod monitor;
+mod review;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use objects::{meta, names, patch};
+use serde_json::{Value, json};
+use state::{Key, State};
+
+use super::{
+    AdmissionMatcher, AdmissionStatus, AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GROUP,
+    GroupVersion, MatchConditions, VersionedAdmissionAttributes,
+};
+use crate::admission::{AdmissionError, AdmissionWarningsAndAnnotations};
+use crate::backend::{BackendError, WebhookClientConfig, WebhookRequest};
+pub use monitor::{
+    AdmissionWebhookCall, AdmissionWebhookId, AdmissionWebhookMonitor, WebhookCallOutcome, WebhookCallPermit,
+    WebhookPermitError,
+};
+pub use review::AdmissionResponseError;
+use review::{AdmissionResponse, AdmissionReviewVersion};
+
+/// Maximum size of a webhook's response, in bytes. It has room for a base64 patch that replaces the largest object.
+const MAX_RESPONSE_BYTES: usize = 3 << 20;
+/// Maximum number of warnings, and of audit annotations, that are taken from one response.
+const MAX_DIAGNOSTICS_PER_RESPONSE: usize = 64;
+/// Length at which a warning, an audit annotation or the description of a failed call is truncated, in bytes.
+const MAX_TEXT_BYTES: usize = 4096;
+const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
+
+/// The point of the write path at which a webhook is called.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AdmissionWebhookPhase {
+    /// After the mutating plugins and policies.
+    Mutating,
+    /// After validation and the validating plugins and policies.
+    Validating,
+}
+
+impl AdmissionWebhookPhase {
+    /// Returns the resource of the configurations whose webhooks are called in this phase.
+    pub fn resource(self) -> &'static str {
+        match self {
+            Self::Mutating => "mutatingwebhookconfigurations",
+            Self::Validating => "validatingwebhookconfigurations",
+        }
+    }
+}
+
+impl AdmissionWebhookId {
+    /// Returns the storage key of the webhook's configuration.
+    pub fn configuration_key(&self) -> Key {
+        Key::new(GROUP, self.phase.resource(), "", &self.configuration)
+    }
+}
+
+/// The reason why a call of an admission webhook gave no valid response. The webhook's failure policy applies.
+/// Upstream: `ErrCallingWebhook`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WebhookCallError {
+    /// The webhook was not called.
+    #[error("failed to call webhook: {0}")]
+    NotCalled(#[from] WebhookPermitError),
+    /// The HTTP request failed.
+    #[error("failed to call webhook: Post {url:?}: {error}")]
+    Request {
+        /// The URL that was requested.
+        url: String,
+        /// The failure of the request.
+        error: BackendError,
+    },
+    /// The webhook responded with this HTTP status code. Its body is left out, because it can repeat the object.
+    #[error("failed to call webhook: {}", describe_status(*.0))]
+    Status(u16),
+    /// The body is not an AdmissionReview in JSON.
+    #[error("failed to call webhook: the response cannot be decoded: {0}")]
+    Undecodable(String),
+    /// The AdmissionReview is not a valid response to the request.
+    #[error("received invalid webhook response: {0}")]
+    InvalidResponse(#[from] AdmissionResponseError),
+    /// The patch is not a JSON list.
+    #[error("received undecodable patch in webhook response: {0}")]
+    UndecodablePatch(String),
+    /// The patch is not a JSON Patch.
+    #[error("unsupported patch type {0:?}")]
+    UnsupportedPatchType(String),
+}
+
+/// Describes an HTTP status code as Kubernetes' `NewGenericServerResponse` does.
+fn describe_status(code: u16) -> String {
+    match code {
+        400 => "the server rejected our request for an unknown reason".into(),
+        404 => "the server could not find the requested resource".into(),
+        503 => "the server is currently unable to handle the request".into(),
+        500.. => "an error on the server (\"unknown\") has prevented the request from succeeding".into(),
+        _ => format!("the server responded with the status code {code} but did not return more information"),
+    }
+}
+
+/// One compiled webhook of a configuration.
+struct AdmissionWebhook {
+    id: AdmissionWebhookId,
+    /// The revision of the configuration.
+    revision: u64,
+    client_config: WebhookClientConfig,
+    matcher: AdmissionMatcher,
+    conditions: MatchConditions,
+    review_version: AdmissionReviewVersion,
+    timeout: Duration,
+    /// Whether the `failurePolicy` is `Ignore`.
+    fails_open: bool,
+    /// Whether the `reinvocationPolicy` is `IfNeeded`.
+    is_reinvocable: bool,
+}
+
+/// A webhook's view of a request that it matches.
+struct AdmissionWebhookMatch {
+    version: GroupVersion,
+    attributes: Arc<VersionedAdmissionAttributes>,
+}
+
+/// The admission webhooks of a cluster.
+#[derive(Debug, Default)]
+pub(super) struct AdmissionWebhooks {
+    mutating: CompiledObjectCache<Vec<AdmissionWebhook>>,
+    validating: CompiledObjectCache<Vec<AdmissionWebhook>>,
+    /// The number of calls so far, which makes the UID of each AdmissionReview unique.
+    calls: AtomicU64,
+}
+
+impl AdmissionWebhooks {
+    /// Returns the webhooks of each configuration of a phase, or none if the target is exempt from webhooks.
+    fn configurations(
+        &self,
+        phase: AdmissionWebhookPhase,
+        target: &AdmissionTarget<'_>,
+        state: &State,
+    ) -> Vec<Arc<Vec<AdmissionWebhook>>> {
+        if target.kind.group == GROUP {
+            return Vec::new();
+        }
+        let cache = if phase == AdmissionWebhookPhase::Mutating { &self.mutating } else { &self.validating };
+        cache.list(state, phase.resource(), |configuration| {
+            let webhooks = meta::list(configuration, &["webhooks"]).iter();
+            webhooks.map(|webhook| AdmissionWebhook::compile(phase, configuration, webhook)).collect()
+        })
+    }
+
+    /// Returns whether the rules of any webhook may select such a request.
+    pub fn may_match(&self, target: &AdmissionTarget<'_>, state: &State) -> bool {
+        [AdmissionWebhookPhase::Mutating, AdmissionWebhookPhase::Validating].into_iter().any(|phase| {
+            flatten(&self.configurations(phase, target, state)).iter().any(|webhook| webhook.matcher.may_match(target))
+        })
+    }
+
+    /// Calls the mutating webhooks that are due in this pass, and applies their patches.
+    pub async fn mutate(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<(), AdmissionError> {
+        let configurations = self.configurations(AdmissionWebhookPhase::Mutating, &request.target, request.state);
+        for (index, webhook) in flatten(&configurations).into_iter().enumerate() {
+            let AdmissionWebhookId { configuration, name, .. } = &webhook.id;
+            if !webhook.matcher.may_match(&request.target) {
+                continue;
+            }
+            let id = format!("webhook/{configuration}/{name}");
+            if !request.should_invoke(&id) {
+                continue;
+            }
+            let Some(matched) = webhook.matches(request).await? else { continue };
+            let result = webhook.call(request, &matched.attributes, &self.next_uid(request)).await;
+            let suffix = format!("mutation.webhook.admission.k8s.io/round_{}_index_{index}", request.round());
+            let is_mutated = match webhook.accept(result, &suffix, &mut request.diagnostics)? {
+                Some(patch) => webhook.apply_patch(request, &matched, &patch).await?,
+                None => false,
+            };
+            let annotation = json!({"configuration": configuration, "webhook": name, "mutated": is_mutated});
+            request.diagnostics.audit_annotations.push((suffix, annotation.to_string()));
+            if webhook.is_reinvocable {
+                request.record_invocation(&id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Calls the matching validating webhooks concurrently.
+    pub async fn validate(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<(), AdmissionError> {
+        let configurations = self.configurations(AdmissionWebhookPhase::Validating, &request.target, request.state);
+        let mut matching = Vec::new();
+        for webhook in flatten(&configurations) {
+            if let Some(matched) = webhook.matches(request).await? {
+                matching.push((webhook, matched.attributes, self.next_uid(request)));
+            }
+        }
+        let mut calls = Vec::new();
+        for (webhook, attributes, uid) in &matching {
+            calls.push(webhook.call(request, attributes, uid));
+        }
+        let results = futures::future::join_all(calls).await;
+        let mut first_rejection = None;
+        for (index, ((webhook, ..), result)) in matching.iter().zip(results).enumerate() {
+            let suffix = format!("validating.webhook.admission.k8s.io/round_0_index_{index}");
+            first_rejection = first_rejection.or(webhook.accept(result, &suffix, &mut request.diagnostics).err());
+        }
+        first_rejection.map_or(Ok(()), Err)
+    }
+
+    fn next_uid(&self, request: &DynamicAdmissionRequest<'_>) -> String {
+        let calls = self.calls.fetch_add(1, Ordering::Relaxed);
+        meta::uuid(request.seed ^ calls, request.seed.wrapping_add(calls))
+    }
+}
+
+fn flatten(configurations: &[Arc<Vec<AdmissionWebhook>>]) -> Vec<&AdmissionWebhook> {
+    configurations.iter().flat_map(|webhooks| webhooks.iter()).collect()
+}
+
+fn truncated(mut text: String) -> String {
+    text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
+    text
+}
+
+impl AdmissionWebhook {
+    fn compile(phase: AdmissionWebhookPhase, configuration: &Value, webhook: &Value) -> Self {
+        let name = meta::text(webhook, &["name"]).to_owned();
+        Self {
+            id: AdmissionWebhookId { phase, configuration: meta::name(configuration).to_owned(), name },
+            // A stored object always has a numeric resourceVersion.
+            revision: meta::resource_version(configuration).parse().unwrap_or_default(),
+            client_config: WebhookClientConfig::from_json(&webhook["clientConfig"]),
+            matcher: AdmissionMatcher::from_webhook(webhook),
+            conditions: MatchConditions::compile(&webhook["matchConditions"]),
+            review_version: AdmissionReviewVersion::negotiate(meta::list(webhook, &["admissionReviewVersions"])),
+            timeout: Duration::from_secs(webhook["timeoutSeconds"].as_u64().unwrap_or(DEFAULT_TIMEOUT_SECONDS)),
+            fails_open: webhook["failurePolicy"] == "Ignore",
+            is_reinvocable: webhook["reinvocationPolicy"] == "IfNeeded",
+        }
+    }
+
+    /// Checks the rules, selectors and match conditions. Upstream: `ShouldCallHook`.
+    async fn matches(
+        &self,
+        request: &mut DynamicAdmissionRequest<'_>,
+    ) -> Result<Option<AdmissionWebhookMatch>, AdmissionError> {
+        let Some(version) = self.matcher.matches(request)? else { return Ok(None) };
+        let attributes = request.versioned(&version).await?;
+        match self.conditions.evaluate(request, &attributes) {
+            Ok(true) => Ok(Some(AdmissionWebhookMatch { version, attributes })),
+            Err(error) if !self.fails_open => Err(AdmissionError::Forbidden(error.to_string())),
+            Ok(false) | Err(_) => Ok(None),
+        }
+    }
+
+    /// Makes one call within the limits of the monitor, and reports its result there.
+    async fn call(
+        &self,
+        request: &DynamicAdmissionRequest<'_>,
+        attributes: &VersionedAdmissionAttributes,
+        uid: &str,
+    ) -> Result<AdmissionResponse, WebhookCallError> {
+        let call = AdmissionWebhookCall {
+            webhook: &self.id,
+            revision: self.revision,
+            timeout: self.timeout,
+            fails_open: self.fails_open,
+            operation: request.target.operation,
+            is_api_request: request.is_api_request(),
+        };
+        let permit = match &request.settings.webhook_monitor {
+            Some(monitor) => Some(monitor.acquire(call).await?),
+            None => None,
+        };
+        let post = WebhookRequest {
+            config: &self.client_config,
+            body: self.review_version.encode_request(uid, attributes),
+            timeout: self.timeout,
+            max_response_bytes: MAX_RESPONSE_BYTES,
+        };
+        let body = match &request.settings.webhook_client {
+            Some(client) => client.post(post).await,
+            None => Err(BackendError::Connection("this process cannot call webhooks".into())),
+        };
+        let result = body
+            .map_err(|error| match error {
+                BackendError::Status { code, .. } => WebhookCallError::Status(code),
+                error => WebhookCallError::Request { url: self.client_config.url(self.timeout), error },
+            })
+            .and_then(|body| self.review_version.decode_response(&body, uid, (&self.id.name, self.id.phase)));
+        if let Some(permit) = permit {
+            permit.finish(match &result {
+                Ok(AdmissionResponse { denial: Some(denial), .. }) => WebhookCallOutcome::Denied(denial.code),
+                Ok(_) => WebhookCallOutcome::Allowed,
+                Err(error) => WebhookCallOutcome::Failed(error),
+            });
+        }
+        result
+    }
+
+    /// Applies the failure policy to the result of a call, and records its warnings and audit annotations. Returns the
+    /// patch, if there is one. `suffix` is the end of the key of the audit annotation for a call that fails open.
+    fn accept(
+        &self,
+        result: Result<AdmissionResponse, WebhookCallError>,
+        suffix: &str,
+        diagnostics: &mut AdmissionWarningsAndAnnotations,
+    ) -> Result<Option<Value>, AdmissionError> {
+        let name = &self.id.name;
+        let response = match result {
+            Ok(response) => response,
+            Err(WebhookCallError::NotCalled(error @ WebhookPermitError::Overloaded)) => {
+                let message = format!("failed calling webhook {name:?}: {error}");
+                let (reason, details) = ("TooManyRequests".to_owned(), Some(json!({"retryAfterSeconds": 1})));
+                return Err(AdmissionError::Status(Box::new(AdmissionStatus { code: 429, reason, message, details })));
+            }
+            Err(_) if self.fails_open => {
+                diagnostics.audit_annotations.push((format!("failed-open.{suffix}"), name.clone()));
+                return Ok(None);
+            }
+            Err(error) => {
+                return Err(AdmissionError::Internal(truncated(format!("failed calling webhook {name:?}: {error}"))));
+            }
+        };
+        diagnostics.warnings.extend(response.warnings.into_iter().take(MAX_DIAGNOSTICS_PER_RESPONSE).map(truncated));
+        let annotations = response.audit_annotations.into_iter().take(MAX_DIAGNOSTICS_PER_RESPONSE);
+        let annotations = annotations.map(|(key, value)| (format!("{name}/{key}"), truncated(value)));
+        // As in Kubernetes, an annotation with an invalid key is left out and does not fail the request.
+        diagnostics.audit_annotations.extend(annotations.filter(|(key, _)| names::qualified_name(key).is_empty()));
+        response.denial.map_or(Ok(response.patch), |denial| Err(AdmissionError::Status(Box::new(denial))))
+    }
+
+    /// Applies a webhook's patch, and returns whether it changed the object. As in Kubernetes, a patch that does not
+    /// apply fails the request whatever the failure policy is.
+    async fn apply_patch(
+        &self,
+        request: &mut DynamicAdmissionRequest<'_>,
+        matched: &AdmissionWebhookMatch,
+        operations: &Value,
+    ) -> Result<bool, AdmissionError> {
+        let name = &self.id.name;
+        if request.object().is_none() {
+            return Err(AdmissionError::Internal(format!(
+                "admission webhook {name:?} attempted to modify the object, which is not supported for this operation"
+            )));
+        }
+        let mut object = matched.attributes.object.clone();
+        patch::json_patch(&mut object, operations).map_err(|error| {
+            let reason = match error {
+                patch::PatchError::Failed(reason) => reason,
+                other => other.to_string(),
+            };
+            AdmissionError::Internal(truncated(format!("the patch of admission webhook {name:?} failed: {reason}")))
+        })?;
+        request.set_object(&matched.version, object).await
+    }
+}

@@ -1,0 +1,100 @@
+//! Publishes what aggregated API servers need to authenticate their clients: the ConfigMap
+//! `extension-apiserver-authentication` in `kube-system`, and the Role that allows reading it. Counterpart of
+//! `clusterauthenticationtrust`.
+
+use objects::meta;
+use objects::typed::DecodeError;
+use serde_json::json;
+use state::{Key, ObjectChangeEvent, State};
+
+use crate::aggregation::{self, EXTRA_HEADER_PREFIX, FRONT_PROXY, GROUP_HEADER, UID_HEADER, USER_HEADER};
+use crate::auth::rbac::GROUP;
+use crate::network::SYSTEM_NAMESPACE;
+use crate::object::record;
+use crate::{Controller, ReconcileContext, ReconcilePlan};
+
+const CONFIG_MAP: &str = "extension-apiserver-authentication";
+const ROLE: &str = "extension-apiserver-authentication-reader";
+
+/// The controller that maintains the ConfigMap `extension-apiserver-authentication` and its Role.
+pub const CONTROLLER: Controller = Controller {
+    name: "extension-apiserver-authentication",
+    watches: &[("", "namespaces"), ("", "configmaps"), (GROUP, "roles"), FRONT_PROXY],
+    keys,
+    reconcile,
+    resync: |_| vec![config_map_key()],
+};
+
+fn config_map_key() -> Key {
+    Key::new("", "configmaps", SYSTEM_NAMESPACE, CONFIG_MAP)
+}
+
+fn keys(_state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+    let is_relevant = [CONFIG_MAP, ROLE, SYSTEM_NAMESPACE].contains(&event.key.name.as_str());
+    if is_relevant || event.key.resource == FRONT_PROXY.1 { vec![config_map_key()] } else { Vec::new() }
+}
+
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
+    let has_namespace = state.get(&Key::namespace(SYSTEM_NAMESPACE)).is_some_and(|one| one.header.deletion_ms == 0);
+    // Servers exit if they start with an incomplete ConfigMap, so it appears only together with the CA.
+    let Some(front_proxy_ca) = aggregation::front_proxy_ca(state).filter(|_| has_namespace) else { return Ok(plan) };
+    let list = |entry: &str| json!([entry]).to_string();
+    let data = json!({
+        "client-ca-file": cx.settings.root_ca_pem,
+        "requestheader-allowed-names": list(aggregation::FRONT_PROXY_CLIENT_NAME),
+        "requestheader-client-ca-file": front_proxy_ca,
+        "requestheader-extra-headers-prefix": list(EXTRA_HEADER_PREFIX),
+        "requestheader-group-headers": list(GROUP_HEADER),
+        "requestheader-uid-headers": list(UID_HEADER),
+        "requestheader-username-headers": list(USER_HEADER),
+    });
+    if let Some(current) = state.get(key) {
+        let mut map = record::parse(current);
+        if map["data"] != data {
+            meta::set(&mut map, &["data"], data);
+            plan.update(key, current, &map, cx);
+        }
+    } else {
+        let metadata = json!({"namespace": SYSTEM_NAMESPACE, "name": CONFIG_MAP});
+        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
+        plan.create(("", "configmaps"), map, cx);
+    }
+    if state.get(&Key::new(GROUP, "roles", SYSTEM_NAMESPACE, ROLE)).is_none() {
+        let role = json!({
+            "apiVersion": format!("{GROUP}/v1"),
+            "kind": "Role",
+            "metadata": {
+                "namespace": SYSTEM_NAMESPACE, "name": ROLE, "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
+            },
+            "rules": [{
+                "apiGroups": [""], "resources": ["configmaps"], "resourceNames": [CONFIG_MAP],
+                "verbs": ["get", "list", "watch"],
+            }],
+        });
+        plan.create((GROUP, "roles"), role, cx);
+    }
+    Ok(plan)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::harness::ControllerTestHarness;
+
+    #[test]
+    fn the_config_map_follows_the_front_proxy_ca() {
+        let mut world = ControllerTestHarness::new();
+        assert!(world.state.get(&config_map_key()).is_none());
+        for ca in ["first", "second"] {
+            let object = json!({"metadata": {"name": "certificates", "uid": "a"}, "spec": {"ca_certificate": ca}});
+            let put = record::put(&objects::kinds::builtin::CLUSTER_ROLE, &object).expect("an object");
+            let put = state::PutObjectOp { key: aggregation::front_proxy_key(), ..put };
+            let ops = vec![state::StoreTransactionOp::put(put)];
+            assert_eq!(world.apply(&state::Command { ops, ..Default::default() }).rejection, None);
+            world.settle();
+            assert_eq!(world.object(&config_map_key())["data"]["requestheader-client-ca-file"], ca);
+        }
+        assert!(world.state.get(&Key::new(GROUP, "roles", SYSTEM_NAMESPACE, ROLE)).is_some());
+    }
+}

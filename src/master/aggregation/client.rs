@@ -1,0 +1,252 @@
+//! The HTTPS client through which a master calls webhooks and aggregated API servers.
+//!
+//! ```text
+//! request ─ ready endpoints ─ take turns ─ pool of that endpoint ─ HTTP/1.1 ─ TLS ─ node stream or TCP
+//! ```
+//!
+//! The endpoint is chosen for each request, so a pooled connection to a pod is unused as soon as the pod is not ready.
+//!
+//! **Invariant:** only aggregated API servers are shown the front-proxy certificate, and no redirect is followed.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use apiserver::{AggregatedApiTransport, KubeletStreamOpener, ProxiedClientRequest};
+use axum::body::Body;
+use bytes::Bytes;
+use control::aggregation::endpoints::{self, BackendEndpoint};
+use control::aggregation::{RemoteApiService, front_proxy_key};
+use control::backend::{BackendError, WebhookAddress, WebhookClient, WebhookClientConfig, WebhookRequest};
+use control::object::encryption::SecretEncryptor;
+use http::{Request, Response, Uri, header};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use replica::ReplicatedStoreHandle;
+use rpc::tls::BackendTrust;
+use rustls::pki_types::ServerName;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::connector::BackendConnector;
+use super::front_proxy;
+
+/// Maximum number of endpoints that have a connection pool. The least recently used pool is closed first.
+const MAX_POOLS: usize = 256;
+/// Maximum number of concurrent webhook calls to one endpoint. More calls wait.
+const MAX_CALLS_PER_ENDPOINT: usize = 32;
+/// Maximum number of idle connections to one endpoint. Each takes one of the limited streams of a node.
+const MAX_IDLE_CONNECTIONS: usize = 16;
+/// Time after which an idle connection is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Identifies the connections that are interchangeable.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ConnectionPoolKey {
+    endpoint: BackendEndpoint,
+    server_name: String,
+    /// The PEM certificates that verify the backend; `None` if it is not verified.
+    ca_bundle: Option<Bytes>,
+    /// The revision of the front-proxy certificate that is presented; `None` for a webhook.
+    front_proxy_revision: Option<u64>,
+    /// Whether the connections carry the requests of API clients, and not the master's own.
+    is_proxied: bool,
+}
+
+/// The connections to one endpoint.
+#[derive(Clone)]
+struct ConnectionPool {
+    client: Client<BackendConnector, Body>,
+    calls: Arc<Semaphore>,
+    last_used: Instant,
+}
+
+/// The connections of a master to webhooks and aggregated API servers.
+pub struct BackendHttpsClient {
+    replica: ReplicatedStoreHandle,
+    streams: Arc<dyn KubeletStreamOpener>,
+    encryptor: Arc<dyn SecretEncryptor>,
+    pools: Mutex<BTreeMap<ConnectionPoolKey, ConnectionPool>>,
+    /// Counts the requests, so that they take turns among the endpoints of a Service.
+    turn: AtomicUsize,
+}
+
+impl BackendHttpsClient {
+    /// Creates a client that reaches pods through `streams`. `encryptor` decrypts the front-proxy key.
+    pub fn new(
+        replica: ReplicatedStoreHandle,
+        streams: Arc<dyn KubeletStreamOpener>,
+        encryptor: Arc<dyn SecretEncryptor>,
+    ) -> Self {
+        Self { replica, streams, encryptor, pools: Mutex::default(), turn: AtomicUsize::new(0) }
+    }
+
+    async fn pool(&self, key: ConnectionPoolKey) -> Result<ConnectionPool, BackendError> {
+        let pools = || self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let existing = pools().get_mut(&key).map(|pool| {
+            pool.last_used = Instant::now();
+            pool.clone()
+        });
+        if let Some(pool) = existing {
+            return Ok(pool);
+        }
+        let pool = self.new_pool(&key).await?;
+        let mut pools = pools();
+        if pools.len() >= MAX_POOLS
+            && let Some(oldest) = pools.iter().min_by_key(|(_, pool)| pool.last_used).map(|(key, _)| key.clone())
+        {
+            pools.remove(&oldest);
+        }
+        Ok(pools.entry(key).or_insert(pool).clone())
+    }
+
+    async fn new_pool(&self, key: &ConnectionPoolKey) -> Result<ConnectionPool, BackendError> {
+        let server_name = ServerName::try_from(key.server_name.clone());
+        let server_name = server_name.map_err(|error| BackendError::InvalidUrl(error.to_string()))?;
+        let credential = match key.front_proxy_revision {
+            Some(_) => Some(front_proxy::credential(&self.replica.local_state(), &*self.encryptor).map_err(failed)?),
+            None => None,
+        };
+        let ca_bundle = key.ca_bundle.clone();
+        // The machine's roots are read from files.
+        let tls = tokio::task::spawn_blocking(move || {
+            let trust = match &ca_bundle {
+                None => BackendTrust::Any,
+                Some(bundle) if bundle.is_empty() => BackendTrust::system().map_err(failed)?,
+                Some(bundle) => BackendTrust::from_pem(bundle).ok_or(BackendError::InvalidCaBundle)?,
+            };
+            rpc::tls::backend_client(trust, credential.as_ref()).map_err(failed)
+        });
+        let tls = tls.await.map_err(failed)??.into();
+        let (endpoint, is_proxied) = (key.endpoint.clone(), key.is_proxied);
+        let connector = BackendConnector { endpoint, server_name, is_proxied, tls, streams: self.streams.clone() };
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
+            .build(connector);
+        let calls = Arc::new(Semaphore::new(MAX_CALLS_PER_ENDPOINT));
+        Ok(ConnectionPool { client, calls, last_used: Instant::now() })
+    }
+
+    /// Posts to a webhook. If the connection fails before a response begins, tries once more on the next endpoint,
+    /// because the webhook may have closed an idle connection or its pod may have just stopped.
+    async fn post(
+        &self,
+        config: &WebhookClientConfig,
+        url: &str,
+        body: Bytes,
+        max_response_bytes: usize,
+    ) -> Result<Bytes, BackendError> {
+        let url: Uri = url.parse().map_err(invalid_url)?;
+        let server_name = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+        let endpoints = match &config.address {
+            WebhookAddress::Service { service, .. } => endpoints::resolve(&self.replica.local_state(), service)?,
+            WebhookAddress::Url(_) => {
+                vec![BackendEndpoint::Host { host: server_name.clone(), port: url.port_u16().unwrap_or(443) }]
+            }
+        };
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed) % endpoints.len().max(1);
+        let mut failure = BackendError::NoEndpoints(server_name.clone());
+        for attempt in turn..turn + 2 {
+            let Some(endpoint) = endpoints.get(attempt).or(endpoints.first()).cloned() else { break };
+            let (server_name, ca_bundle) = (server_name.clone(), Some(config.ca_bundle.clone()));
+            let key =
+                ConnectionPoolKey { endpoint, server_name, ca_bundle, front_proxy_revision: None, is_proxied: false };
+            let pool = self.pool(key).await?;
+            let _permit = pool.calls.acquire().await.map_err(failed)?;
+            let request = Request::post(url.clone())
+                .header(header::CONTENT_TYPE, "application/json")
+                .header(header::ACCEPT, "application/json, */*")
+                .header(header::USER_AGENT, "kube-apiserver-admission")
+                .body(Body::from(body.clone()))
+                .map_err(invalid_url)?;
+            match pool.client.request(request).await {
+                Ok(response) => return apiserver::read_response(response.map(Body::new), max_response_bytes).await,
+                Err(error) => failure = failed(error),
+            }
+        }
+        Err(failure)
+    }
+}
+
+#[async_trait::async_trait]
+impl AggregatedApiTransport for BackendHttpsClient {
+    async fn send(&self, api: &RemoteApiService, mut request: Request<Body>) -> Result<Response<Body>, BackendError> {
+        let server_name = api.service.server_name();
+        let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
+        *request.uri_mut() =
+            format!("https://{server_name}:{}{path}", api.service.port).parse().map_err(invalid_url)?;
+        let key = {
+            let state = self.replica.local_state();
+            let mut endpoints = endpoints::resolve(&state, &api.service)?;
+            ConnectionPoolKey {
+                endpoint: endpoints.swap_remove(self.turn.fetch_add(1, Ordering::Relaxed) % endpoints.len()),
+                server_name,
+                ca_bundle: (!api.insecure_skip_tls_verify).then(|| api.ca_bundle.clone()),
+                front_proxy_revision: Some(state.get(&front_proxy_key()).map_or(0, |record| record.revision)),
+                is_proxied: request.extensions().get::<ProxiedClientRequest>().is_some(),
+            }
+        };
+        let pool = self.pool(key).await?;
+        Ok(pool.client.request(request).await.map_err(failed)?.map(Body::new))
+    }
+}
+
+/// Calls webhooks on the master's main runtime, whichever thread asks.
+///
+/// It is part of the settings, from which the node sessions are built, and needs those sessions itself. So it is
+/// created first and attached later, and it holds the client weakly.
+pub struct MasterWebhookClient {
+    runtime: tokio::runtime::Handle,
+    client: OnceLock<Weak<BackendHttpsClient>>,
+}
+
+impl MasterWebhookClient {
+    /// Creates a webhook client whose calls fail until [`Self::attach`] is called.
+    pub fn new(runtime: tokio::runtime::Handle) -> Self {
+        Self { runtime, client: OnceLock::new() }
+    }
+
+    /// Sets the connections to use. Only the first call has an effect.
+    pub fn attach(&self, client: &Arc<BackendHttpsClient>) {
+        self.client.get_or_init(|| Arc::downgrade(client));
+    }
+}
+
+impl std::fmt::Debug for MasterWebhookClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("MasterWebhookClient")
+    }
+}
+
+#[async_trait::async_trait]
+impl WebhookClient for MasterWebhookClient {
+    async fn post(&self, request: WebhookRequest<'_>) -> Result<Bytes, BackendError> {
+        let client = self.client.get().and_then(Weak::upgrade);
+        let client = client.ok_or_else(|| BackendError::Connection("the master is not running".to_owned()))?;
+        let (config, body) = (request.config.clone(), request.body);
+        let (timeout, max_response_bytes) = (request.timeout, request.max_response_bytes);
+        let call = self.runtime.spawn(async move {
+            let url = config.url(timeout);
+            let response = tokio::time::timeout(timeout, client.post(&config, &url, body, max_response_bytes)).await;
+            response.unwrap_or(Err(BackendError::Timeout))
+        });
+        AbortOnDropHandle::new(call).await.map_err(failed)?
+    }
+}
+
+fn invalid_url(error: impl std::fmt::Display) -> BackendError {
+    BackendError::InvalidUrl(error.to_string())
+}
+
+/// Converts an error to its innermost cause, because the outer layers of the HTTP client only say that it failed.
+fn failed(error: impl std::error::Error + 'static) -> BackendError {
+    let mut cause: &(dyn std::error::Error + 'static) = &error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    BackendError::Connection(cause.to_string())
+}

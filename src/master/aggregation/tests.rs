@@ -1,0 +1,281 @@
+//! Tests of the HTTPS client against a TLS server behind fake node streams, and of the availability of APIServices.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use apiserver::{
+    ExecOrLogsTargetPodRef, KubeletStreamError, KubeletStreamOpener, PodLogOptions, PodLogStream, PodStream,
+    PodStreamInput, PodStreamOutput, PodStreamRequest,
+};
+use axum::body::Body;
+use bytes::Bytes;
+use control::aggregation::availability::ApiServiceAvailability;
+use control::aggregation::{RemoteApiService, front_proxy_ca};
+use control::auth::authorizer::UserIdentity;
+use control::backend::{
+    BackendError, ServiceReference, WebhookAddress, WebhookClient, WebhookClientConfig, WebhookRequest,
+};
+use control::object::encryption::{EncryptionError, SecretEncryptor};
+use futures::StreamExt;
+use hyper_util::rt::TokioIo;
+use replica::ReplicatedStoreHandle;
+use rpc::pki::{ApiServerCertSubject, CertificateAuthorities, CertificateLifetimes, CertifiedKeyPem};
+use serde_json::{Value, json};
+use state::{Command, StoreTransactionOp};
+use tokio::io::AsyncWriteExt;
+
+use super::client::{BackendHttpsClient, MasterWebhookClient};
+use super::front_proxy;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// An encryptor whose active key has this ID, and which changes nothing.
+#[derive(Debug)]
+struct FakeEncryptor(&'static str);
+
+impl SecretEncryptor for FakeEncryptor {
+    fn encrypt(&self, _: &str, plain: &[u8]) -> Result<Option<(String, Vec<u8>)>, EncryptionError> {
+        Ok(Some((self.0.to_owned(), plain.to_vec())))
+    }
+
+    fn decrypt(&self, _: &str, _: &str, blob: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+        Ok(blob.to_vec())
+    }
+}
+
+/// A node whose pods run an HTTPS server. The last segment of the path selects the response.
+struct FakeNode {
+    tls: tokio_rustls::TlsAcceptor,
+    connections: AtomicUsize,
+}
+
+async fn respond(request: http::Request<hyper::body::Incoming>) -> Result<http::Response<Body>, http::Error> {
+    match request.uri().path() {
+        "/hang" => std::future::pending().await,
+        "/redirect" => http::Response::builder().status(307).header("location", "/").body(Body::empty()),
+        "/large" => http::Response::builder().body(vec![b'a'; 200].into()),
+        _ => http::Response::builder().body(Body::new(request.into_body())),
+    }
+}
+
+#[async_trait::async_trait]
+impl KubeletStreamOpener for FakeNode {
+    async fn logs(
+        &self,
+        _: &UserIdentity,
+        _: ExecOrLogsTargetPodRef,
+        _: PodLogOptions,
+    ) -> Result<PodLogStream, KubeletStreamError> {
+        Err(KubeletStreamError::NotFound("no logs".into()))
+    }
+
+    async fn open(
+        &self,
+        _: &UserIdentity,
+        pod: ExecOrLogsTargetPodRef,
+        request: PodStreamRequest,
+    ) -> Result<PodStream, KubeletStreamError> {
+        assert_eq!((pod.name.as_str(), pod.node.as_str()), ("ready", "n1"));
+        assert_eq!(request, PodStreamRequest::Connect { port: 8443, tls: false, proxy_request: None });
+        self.connections.fetch_add(1, Ordering::Relaxed);
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let accepted = self.tls.accept(far);
+        tokio::spawn(async move {
+            let Ok(stream) = accepted.await else { return };
+            let server = hyper::server::conn::http1::Builder::new();
+            let _ = server.serve_connection(TokioIo::new(stream), hyper::service::service_fn(respond)).await;
+        });
+        let broken = |error: std::io::Error| KubeletStreamError::Internal(error.to_string());
+        let (read, write) = tokio::io::split(near);
+        let input = futures::sink::unfold(write, move |mut write, input: PodStreamInput| async move {
+            if let PodStreamInput::Data(data) = input {
+                write.write_all(&data).await.map_err(broken)?;
+            }
+            Ok::<_, KubeletStreamError>(write)
+        });
+        let output =
+            tokio_util::io::ReaderStream::new(read).map(move |data| data.map(PodStreamOutput::Data).map_err(broken));
+        Ok(PodStream { input: Box::pin(input), output: output.boxed() })
+    }
+}
+
+async fn put(replica: &ReplicatedStoreHandle, (group, resource): (&str, &str), object: Value) {
+    let kind = objects::ServedKindSet::builtin().by_resource(group, resource).expect("a kind");
+    let put = control::object::record::put(kind, &object).expect("an object");
+    let outcome = replica.propose(Command { ops: vec![StoreTransactionOp::put(put)], ..Command::default() }).await;
+    assert_eq!(outcome.expect("proposed").rejection, None, "{object}");
+}
+
+/// Returns a store with the Services `hook` and `other`, each with a ready and an unready pod, and `idle` with no
+/// ready pod.
+async fn store() -> ReplicatedStoreHandle {
+    let replica = replica::memory::start();
+    let metadata = |name: &str, uid: &str| json!({"namespace": "n", "name": name, "uid": format!("{uid}-{name}")});
+    put(&replica, ("", "namespaces"), json!({"metadata": {"name": "n", "uid": "n"}})).await;
+    put(&replica, ("", "nodes"), json!({"metadata": {"name": "n1", "uid": "n1"}})).await;
+    for name in ["ready", "unready"] {
+        put(&replica, ("", "pods"), json!({"metadata": metadata(name, "pod"), "spec": {"nodeName": "n1"}})).await;
+    }
+    let endpoint =
+        |pod: &str| json!({"conditions": {"ready": pod == "ready"}, "targetRef": {"kind": "Pod", "name": pod}});
+    for (name, pods) in [("hook", ["unready", "ready"]), ("other", ["ready", "unready"]), ("idle", ["unready"; 2])] {
+        let spec = json!({"ports": [{"name": "https", "port": 443}]});
+        put(&replica, ("", "services"), json!({"metadata": metadata(name, "service"), "spec": spec})).await;
+        let ports = json!([{"name": "https", "port": 8443}]);
+        let mut slice = json!({"metadata": metadata(name, "slice"), "ports": ports, "endpoints": pods.map(endpoint)});
+        slice["metadata"]["labels"] = json!({"kubernetes.io/service-name": name});
+        put(&replica, ("discovery.k8s.io", "endpointslices"), slice).await;
+    }
+    replica
+}
+
+fn service(name: &str, port: u16) -> ServiceReference {
+    ServiceReference { namespace: "n".into(), name: name.into(), port }
+}
+
+/// Returns a client of a node whose certificate is valid for the Service `hook`, the node, and its CA in PEM.
+async fn client_and_node() -> (Arc<BackendHttpsClient>, Arc<FakeNode>, Bytes) {
+    let now = rpc::pki::unix_now();
+    let cas = CertificateAuthorities::create("c", &CertificateLifetimes::default(), now).expect("CAs");
+    let (key_pem, request) = rpc::pki::signing_request().expect("a key");
+    let subject = ApiServerCertSubject { member: 1, hosts: vec!["hook.n.svc".into()], shared_ips: Vec::new() };
+    let certificate_pem = cas.issue_api(&request, &subject, HOUR, now).expect("a certificate");
+    let tls = rpc::tls::web_server(&CertifiedKeyPem { certificate_pem, key_pem }).expect("a configuration");
+    let (node, replica) = (Arc::new(FakeNode { tls: tls.into(), connections: AtomicUsize::new(0) }), store().await);
+    let created = front_proxy::plan(&replica.local_state(), &FakeEncryptor("a"), "a", "", jiff::Timestamp::now());
+    replica.propose(created.expect("planned").expect("a command")).await.expect("proposed");
+    let client = BackendHttpsClient::new(replica, node.clone(), Arc::new(FakeEncryptor("a")));
+    (Arc::new(client), node, cas.bundles().client.into())
+}
+
+#[tokio::test]
+async fn a_webhook_is_called_on_a_ready_pod_over_a_verified_and_reused_connection() {
+    let (client, node, ca) = client_and_node().await;
+    let webhooks = MasterWebhookClient::new(tokio::runtime::Handle::current());
+    webhooks.attach(&client);
+    let call = async |name: &str, path: &str, ca_bundle: &Bytes, timeout| {
+        let address = WebhookAddress::Service { service: service(name, 443), path: path.into() };
+        let config = &WebhookClientConfig { address, ca_bundle: ca_bundle.clone() };
+        webhooks.post(WebhookRequest { config, body: "{}".into(), timeout, max_response_bytes: 100 }).await
+    };
+    const CALLS: usize = 10;
+    for _ in 0..CALLS {
+        assert_eq!(call("hook", "", &ca, HOUR).await, Ok("{}".into()));
+    }
+    assert!(node.connections.load(Ordering::Relaxed) < CALLS);
+    let foreign = CertificateAuthorities::create("d", &CertificateLifetimes::default(), rpc::pki::unix_now());
+    let (foreign, garbage) = (Bytes::from(foreign.expect("CAs").bundles().client), Bytes::from("garbage"));
+    for (name, path, ca, error) in [
+        ("hook", "/redirect", &ca, "status code 307"),
+        ("hook", "/large", &ca, "larger than the limit of 100 bytes"),
+        ("hook", "", &foreign, "invalid peer certificate"),
+        ("hook", "", &garbage, "unable to load root certificates"),
+        ("other", "", &ca, "invalid peer certificate"),
+        ("idle", "", &ca, "no endpoints available for service \"idle\""),
+        ("none", "", &ca, "service \"none\" not found"),
+    ] {
+        let reported = call(name, path, ca, HOUR).await.expect_err(error).to_string();
+        assert!(reported.contains(error), "{name}{path}: {reported}");
+    }
+    assert_eq!(call("hook", "/hang", &ca, Duration::from_millis(10)).await, Err(BackendError::Timeout));
+}
+
+#[tokio::test]
+async fn an_aggregated_server_is_verified_unless_its_api_service_says_otherwise() {
+    let (client, _, ca_bundle) = client_and_node().await;
+    for (name, insecure_skip_tls_verify, reason) in
+        [("hook", false, "Passed"), ("other", false, "FailedDiscoveryCheck"), ("other", true, "Passed")]
+    {
+        let api = RemoteApiService {
+            group: "example.com".into(),
+            version: "v1".into(),
+            service: service(name, 443),
+            ca_bundle: ca_bundle.clone(),
+            insecure_skip_tls_verify,
+            group_priority: 1,
+            version_priority: 1,
+            is_available: false,
+            revision: 1,
+        };
+        let response = apiserver::get_aggregated(&*client, &api, &api.path(), HOUR).await;
+        let availability = ApiServiceAvailability::from_probe(&api, response.map(drop));
+        assert_eq!(availability.reason, reason, "{}", availability.message);
+    }
+}
+
+#[tokio::test]
+async fn a_service_that_leads_nowhere_makes_its_api_service_unavailable() {
+    let state = store().await.local_state();
+    for (name, port, reason) in [
+        ("hook", 443, None),
+        ("hook", 80, Some("ServicePortError")),
+        ("idle", 443, Some("MissingEndpoints")),
+        ("none", 443, Some("ServiceNotFound")),
+    ] {
+        let availability = ApiServiceAvailability::from_service(&state, &service(name, port));
+        assert_eq!(availability.map(|availability| availability.reason), reason, "{name}:{port}");
+    }
+}
+
+/// An aggregated API server that responds with 200 to everything.
+struct HealthyAggregatedServer;
+
+#[async_trait::async_trait]
+impl apiserver::AggregatedApiTransport for HealthyAggregatedServer {
+    async fn send(&self, _: &RemoteApiService, _: http::Request<Body>) -> Result<http::Response<Body>, BackendError> {
+        Ok(http::Response::default())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_leader_keeps_the_available_condition_up_to_date() {
+    let replica = store().await;
+    let leader = crate::leader::LeaderContext {
+        replica: replica.clone(),
+        settings: tokio::sync::watch::channel(Arc::default()).1,
+        heartbeats: Default::default(),
+        now: Arc::new(|| jiff::Timestamp::UNIX_EPOCH),
+        seeds: Arc::new(control::ReconcileRandomSeedGenerator::new(1)),
+        store_limits: Default::default(),
+        usages: Arc::new(()),
+        aggregation: Arc::new(HealthyAggregatedServer),
+    };
+    tokio::spawn(super::availability::run(Arc::new(leader), 1));
+    for (name, is_available) in [("hook", true), ("idle", false)] {
+        let spec = json!({"group": "example.com", "version": "v1", "service": {"namespace": "n", "name": name}});
+        let status =
+            json!({"conditions": [{"type": "Available", "status": if is_available { "False" } else { "True" }}]});
+        let object = json!({"metadata": {"name": "v1.example.com", "uid": "a"}, "spec": spec, "status": status});
+        put(&replica, control::aggregation::API_SERVICES, object).await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let api = RemoteApiService::find(&replica.local_state(), "example.com", "v1");
+        assert_eq!(api.map(|api| api.is_available), Some(is_available), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn the_front_proxy_certificates_are_created_reencrypted_and_replaced() {
+    let (replica, start) = (replica::memory::start(), jiff::Timestamp::from_second(1_800_000_000).expect("a time"));
+    let mut previous_ca = None;
+    for (active_key, cluster_ca, days, is_written, is_replaced) in [
+        ("a", "first", 0, true, true),
+        ("a", "first", 1, false, false),
+        ("b", "first", 1, true, false),
+        ("b", "second", 1, true, true),
+        ("b", "second", 3000, true, true),
+    ] {
+        let now = start + jiff::SignedDuration::from_hours(24 * days);
+        let command =
+            front_proxy::plan(&replica.local_state(), &FakeEncryptor(active_key), active_key, cluster_ca, now);
+        let command = command.expect("planned");
+        assert_eq!(command.is_some(), is_written, "{active_key} {cluster_ca} {days}");
+        if let Some(command) = command {
+            assert_eq!(replica.propose(command).await.expect("proposed").rejection, None);
+        }
+        let ca = front_proxy_ca(&replica.local_state());
+        assert_eq!(ca != previous_ca, is_replaced, "{active_key} {cluster_ca} {days}");
+        assert!(!front_proxy::uses_old_encryption_key(&replica.local_state(), active_key));
+        previous_ca = ca;
+    }
+}

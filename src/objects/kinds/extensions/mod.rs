@@ -1,0 +1,4 @@
+//! CustomResourceDefinitions and the kinds that they define.
+
+pub(crate) mod customresource;
+pub(crate) mod customresourcedefinition;
