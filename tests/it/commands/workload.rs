@@ -102,18 +102,18 @@ fn benchmarks_report_figures_and_clean_up() {
     assert!(report["events_arrived"].as_u64() > Some(0), "{report}");
     let file = local.dir().join("api.json");
     let small = ["--connections", "4", "--objects", "600", "--rate", "50", "--duration", "1s"];
-    let extra = ["--json", file.to_str().expect("a path")];
+    let extra = ["--crds", "2", "--json", file.to_str().expect("a path")];
     let printed = local.ok(&[&["bench", "api"], &small[..], &extra].concat());
     for name in ["creates ", "create p99 ", "GETs ", "informer, list ", "informer, watch ", "watch p99 ", "resident "] {
         assert!(printed.contains(&format!("\n{name}")), "{name}: {printed}");
     }
     let report: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(&file).expect("written")).expect("JSON");
-    for name in ["creates", "reads", "watch", "store_writes"] {
+    for name in ["creates", "reads", "watch", "store_writes", "custom_creates"] {
         assert_common_figures(&report[name]);
     }
     assert!(report["informer"]["list_s"].as_f64() > Some(0.0) && report["informer"]["watch_s"].is_f64(), "{report}");
-    assert_eq!(report["aims"].as_array().map(Vec::len), Some(7), "{report}");
+    assert_eq!(report["aims"].as_array().map(Vec::len), Some(11), "{report}");
     let printed = local.ok(&["bench", "schedule", "--nodes", "12", "--pods", "100"]);
     assert_eq!(printed.matches("(aim: ").count(), 4, "{printed}");
     assert!(!local.ok(&["get", "nodes", "-o", "name"]).contains("bench"));

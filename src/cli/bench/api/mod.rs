@@ -2,17 +2,19 @@
 //! it with targets.
 //!
 //! ```text
-//! unschedulable pods ─▶ informer sync ─▶ memory ─▶ watch ─▶ creates ─▶ GETs ─▶ direct store writes ─▶ targets
+//! unschedulable pods ─▶ informer sync ─▶ memory ─▶ watch ─▶ creates ─▶ GETs ─▶ direct store writes ─▶ CRDs ─▶ targets
 //! ```
 //!
 //! Pods come first, so that memory is measured while the server holds them and no other benchmark data.
 //!
-//! **Invariant:** all objects are in one dedicated namespace, which is deleted at the end even if a measurement fails.
+//! **Invariant:** all objects but the CRDs are in one dedicated namespace. The namespace and the CRDs are deleted at
+//! the end even if a measurement fails.
 
+mod custom_resources;
 mod informer;
 mod targets;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -42,7 +44,7 @@ const READ_OBJECTS: usize = 1000;
 const STORE_KEYS: u64 = 10_000;
 const WARM_UP: Duration = Duration::from_secs(1);
 
-/// Measure any Kubernetes API: creates, reads, informers, watches, memory
+/// Measure any Kubernetes API: creates, reads, informers, watches, memory, custom resources
 #[derive(Debug, clap::Args)]
 pub struct ApiBenchArgs {
     /// HTTPS URLs of the API servers, used round-robin [default: the kubeconfig's server]
@@ -71,6 +73,12 @@ pub struct ApiBenchArgs {
     /// The server's etcd (host:port, without TLS), to compare creates with direct writes; not needed for hactl
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',')]
     etcd: Vec<String>,
+    /// Number of CustomResourceDefinitions to install for the last measurements; 0 skips these
+    #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(0..=10_000))]
+    crds: u32,
+    /// The `--json` file of a run against kube-apiserver, to compare creates of custom objects with
+    #[arg(long, value_name = "FILE")]
+    reference: Option<PathBuf>,
     /// Also write all results to this JSON file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -82,6 +90,8 @@ pub struct ApiBenchArgs {
 struct ApiLoadGeneratorClient {
     connection: ApiServerConnection,
     path: String,
+    /// Prefix of the names of the ConfigMaps to create.
+    prefix: &'static str,
     /// Payload of the ConfigMaps to create. If `None`, the client reads instead.
     payload: Option<String>,
 }
@@ -92,7 +102,7 @@ impl LoadGeneratorClient for ApiLoadGeneratorClient {
             Some(payload) => {
                 let mut object = list::object("configmaps", number as usize, payload);
                 // Use distinct names, because other measurements create objects in the same namespace.
-                object["metadata"]["name"] = json!(format!("made-{number:07}"));
+                object["metadata"]["name"] = json!(format!("{}-{number:07}", self.prefix));
                 self.connection.json(Method::POST, &self.path, Some(&object)).await?;
             }
             None => {
@@ -125,6 +135,7 @@ struct ApiBenchRun<'a> {
 impl ApiBenchArgs {
     /// Runs all API measurements in a temporary namespace and prints the results next to their targets.
     pub async fn run(self) -> Result<()> {
+        let reference_custom_creates_per_s = self.reference.as_deref().map(read_custom_creates_per_s).transpose()?;
         let (masters, stop) =
             (ApiServerEndpoints::from_kubeconfig(&self.access, &self.servers).await?, load::interrupt_token()?);
         let first = masters.connect(0).await?;
@@ -136,7 +147,7 @@ impl ApiBenchArgs {
             namespace: format!("bench-{}", run_name()),
             hactl: version.contains("hactl"),
             stop: stop.clone(),
-            results: ApiBenchResults::default(),
+            results: ApiBenchResults { reference_custom_creates_per_s, ..ApiBenchResults::default() },
             json_results: Map::new(),
             masters,
         };
@@ -148,7 +159,7 @@ impl ApiBenchArgs {
             measured = bench.measure() => measured,
             () = stop.cancelled() => Err(anyhow::anyhow!("interrupted")),
         };
-        let cleared = bench.first.delete_namespace(&bench.namespace).await;
+        let cleared = bench.delete_definitions().await.and(bench.first.delete_namespace(&bench.namespace).await);
         measured?;
         let rows = bench.results.rows();
         println!("{head}, {} connections over TLS, values of {} bytes", self.connections, self.value_size);
@@ -185,7 +196,8 @@ impl ApiBenchRun<'_> {
         self.watch().await?;
         self.creates().await?;
         self.reads().await?;
-        self.store().await
+        self.store().await?;
+        self.custom_resources().await
     }
 
     async fn informers(&mut self) -> Result<()> {
@@ -215,7 +227,8 @@ impl ApiBenchRun<'_> {
         Ok(())
     }
 
-    async fn memory(&mut self) -> Result<()> {
+    /// Returns the resident memory of each server.
+    async fn resident_bytes(&self) -> Result<Vec<u64>> {
         let mut resident = Vec::new();
         for number in 0..self.masters.endpoints.len() {
             let response = self.masters.connect(number).await?.request(Method::GET, "/metrics", None).await?;
@@ -225,6 +238,11 @@ impl ApiBenchRun<'_> {
                 format!("{} does not report {RESIDENT_MEMORY_METRIC}", self.masters.endpoints[number])
             })?);
         }
+        Ok(resident)
+    }
+
+    async fn memory(&mut self) -> Result<()> {
+        let resident = self.resident_bytes().await?;
         self.json_results.insert("resident_bytes".into(), json!(resident));
         let pods = if self.options.resource == "pods" { self.options.objects } else { 0 };
         self.results.resident = resident.into_iter().max().map(|bytes| (bytes, pods));
@@ -261,7 +279,7 @@ impl ApiBenchRun<'_> {
 
     async fn creates(&mut self) -> Result<()> {
         let payload = Some("x".repeat(self.options.value_size as usize));
-        let measured = self.run_load("creating", payload).await?;
+        let measured = self.run_load("creating", "made", payload).await?;
         self.results.creates = Some(targets::BenchRequestStats::from_results(&measured));
         self.results.connections = self.options.connections;
         self.json_results.insert("creates".into(), summary_json(&measured).into());
@@ -276,23 +294,30 @@ impl ApiBenchRun<'_> {
             object
         };
         self.first.create_all(&self.path("configmaps"), READ_OBJECTS, object).await?;
-        let measured = self.run_load("reading", None).await?;
+        let measured = self.run_load("reading", "", None).await?;
         self.results.reads = Some(targets::BenchRequestStats::from_results(&measured));
         self.json_results.insert("reads".into(), summary_json(&measured).into());
         Ok(())
     }
 
-    /// Runs creates (with a payload) or reads (without), with one request in flight per connection.
-    async fn run_load(&self, what: &str, payload: Option<String>) -> Result<LoadTestResults> {
+    /// Runs creates (with a payload) or reads (without) of ConfigMaps.
+    async fn run_load(&self, what: &str, prefix: &'static str, payload: Option<String>) -> Result<LoadTestResults> {
+        let path = self.path("configmaps");
+        let client =
+            |connection| ApiLoadGeneratorClient { connection, path: path.clone(), prefix, payload: payload.clone() };
+        self.run_clients(what, client).await
+    }
+
+    /// Runs one client on each connection, with one request in flight.
+    async fn run_clients<C: LoadGeneratorClient>(
+        &self,
+        what: &str,
+        client: impl Fn(ApiServerConnection) -> C,
+    ) -> Result<LoadTestResults> {
         let progress = ProgressLine::start(format!("{what} on {} connections", self.options.connections));
         let mut clients = Vec::new();
         for number in 0..self.options.connections as usize {
-            let connection = self.masters.connect(number).await?;
-            clients.push(ApiLoadGeneratorClient {
-                connection,
-                path: self.path("configmaps"),
-                payload: payload.clone(),
-            });
+            clients.push(client(self.masters.connect(number).await?));
         }
         let measured = load::run(&self.options.load(), clients, &self.stop).await?;
         anyhow::ensure!(measured.errors == 0, "a request failed: {}", measured.first_error.unwrap_or_default());
@@ -320,6 +345,14 @@ impl ApiBenchRun<'_> {
         self.json_results.insert("store_writes".into(), summary_json(&measured).into());
         Ok(())
     }
+}
+
+/// Reads the rate at which an earlier run created custom objects from its `--json` file.
+fn read_custom_creates_per_s(path: &Path) -> Result<f64> {
+    let text = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let results: Value = serde_json::from_slice(&text).with_context(|| format!("{} is not JSON", path.display()))?;
+    let rate = results["custom_creates"]["ops_per_s"].as_f64();
+    rate.with_context(|| format!("{} has no result for custom objects", path.display()))
 }
 
 /// Extracts a server's resident memory in bytes from its metrics. Go prints large numbers as `2.5e+08`.

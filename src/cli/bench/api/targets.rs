@@ -1,4 +1,4 @@
-//! The performance targets of `hactl bench api`. Each result is marked `good` or `MISSED_HEARTBEAT_THRESHOLD`, or left
+//! The performance targets of `hactl bench api`. Each result is marked `good` or `MISSED`, or left
 //! unmarked if the load was smaller than the target assumes.
 
 use std::fmt::Write;
@@ -20,6 +20,13 @@ const EVENTS_PER_S: u32 = 1000;
 /// Minimum fraction of the requested event rate that the load generator must reach for the watch target to be met.
 const MIN_LOAD_FRACTION: f64 = 0.95;
 const MAX_RESIDENT_BYTES: u64 = 250 << 20;
+const DEFINITIONS: u32 = 500;
+const MAX_DEFINITIONS_MIB: f64 = 150.0;
+const MAX_SERVED_MS: f64 = 200.0;
+/// Minimum fraction of the create rate that must remain with the CRDs installed. The rest allows for noise.
+const MIN_REMAINING_FRACTION: f64 = 0.9;
+/// How many times as fast as on kube-apiserver custom objects must be created.
+const REFERENCE_FACTOR: f64 = 3.0;
 
 /// Throughput and latency quantiles of one type of request.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +58,21 @@ pub struct WatchBenchStats {
     pub from_send_p99_ms: f64,
 }
 
+/// The results of the measurements with CustomResourceDefinitions installed.
+#[derive(Clone, Copy, Debug)]
+pub struct CustomResourceBenchStats {
+    pub definitions: u32,
+    /// Median time from sending a definition until every server lists its objects.
+    pub served_p50_ms: f64,
+    pub served_p99_ms: f64,
+    /// The most that the definitions added to the resident memory of any server.
+    pub resident_growth_bytes: u64,
+    /// Creates of ConfigMaps.
+    pub builtin_creates: BenchRequestStats,
+    /// Creates of custom objects with a schema and five CEL rules.
+    pub custom_creates: BenchRequestStats,
+}
+
 /// All results of one `hactl bench api` run.
 #[derive(Debug, Default)]
 pub struct ApiBenchResults {
@@ -63,6 +85,9 @@ pub struct ApiBenchResults {
     pub informer: Option<(InformerInitialSyncDurations, String, usize)>,
     /// The highest resident memory of any server in bytes, and the number of pods stored.
     pub resident: Option<(u64, u32)>,
+    pub custom_resources: Option<CustomResourceBenchStats>,
+    /// The rate at which kube-apiserver created custom objects under the same load.
+    pub reference_custom_creates_per_s: Option<f64>,
 }
 
 /// One row of the benchmark's result table: a measured value and its target.
@@ -154,7 +179,33 @@ impl ApiBenchResults {
             let aim = MAX_RESIDENT_BYTES as f64 / f64::from(1 << 20);
             rows.push(row.at_most(aim, " MiB", pods >= PODS).note(format!("with {pods} pods")));
         }
+        rows.extend(self.custom_resources.iter().flat_map(|stats| self.custom_resource_rows(stats)));
         rows
+    }
+
+    fn custom_resource_rows(&self, stats: &CustomResourceBenchStats) -> [BenchResultRow; 4] {
+        let (full, count) = (stats.definitions >= DEFINITIONS, format!("with {} CRDs", stats.definitions));
+        let rate = |name, creates: BenchRequestStats, aim: Option<f64>| {
+            let row = BenchResultRow::new(name, creates.per_s, format!("{:.0}/s", creates.per_s))
+                .note(format!("{count}; p50 {:.1} ms, p99 {:.1} ms", creates.p50_ms, creates.p99_ms));
+            match aim {
+                Some(aim) => row.at_least(aim, "/s", full),
+                None => row,
+            }
+        };
+        let megabytes = stats.resident_growth_bytes as f64 / f64::from(1 << 20);
+        let remaining = self.creates.map(|creates| MIN_REMAINING_FRACTION * creates.per_s);
+        let faster = self.reference_custom_creates_per_s.map(|per_s| REFERENCE_FACTOR * per_s);
+        [
+            BenchResultRow::new("CRD served p99", stats.served_p99_ms, format!("{:.1} ms", stats.served_p99_ms))
+                .at_most(MAX_SERVED_MS, " ms", full)
+                .note(format!("from sending its create; p50 {:.1} ms", stats.served_p50_ms)),
+            BenchResultRow::new("CRD memory", megabytes, format!("{megabytes:.0} MiB"))
+                .at_most(MAX_DEFINITIONS_MIB, " MiB", full)
+                .note(count.clone()),
+            rate("built-in creates", stats.builtin_creates, remaining),
+            rate("custom creates", stats.custom_creates, faster),
+        ]
     }
 }
 
@@ -186,6 +237,17 @@ mod tests {
         Some(WatchBenchStats { requested_per_s: asked_per_s, per_s, p50_ms: 1.0, p99_ms, from_send_p99_ms: 60.0 })
     }
 
+    fn installed(definitions: u32, served_ms: f64, mib: u64, per_s: f64) -> Option<CustomResourceBenchStats> {
+        Some(CustomResourceBenchStats {
+            definitions,
+            served_p50_ms: 1.0,
+            served_p99_ms: served_ms,
+            resident_growth_bytes: mib << 20,
+            builtin_creates: rate(per_s, 1.0)?,
+            custom_creates: rate(per_s, 1.0)?,
+        })
+    }
+
     fn verdicts(found: &ApiBenchResults) -> Vec<(String, Option<bool>)> {
         found.rows().into_iter().map(|row| (row.name, row.good)).collect()
     }
@@ -200,6 +262,8 @@ mod tests {
             watch: watched(1000, 990.0, 50.0),
             informer: Some((InformerInitialSyncDurations { list_s: 1.0, watch_s: Some(0.5) }, "pods".into(), 10_000)),
             resident: Some((250 << 20, 10_000)),
+            custom_resources: installed(500, 200.0, 150, 4_500.0),
+            reference_custom_creates_per_s: Some(1_500.0),
         };
         assert!(verdicts(&good).iter().all(|(_, verdict)| *verdict == Some(true)), "{:?}", good.rows());
         let missed = ApiBenchResults {
@@ -210,6 +274,8 @@ mod tests {
             watch: watched(1000, 900.0, 1.0),
             informer: Some((InformerInitialSyncDurations { list_s: 1.01, watch_s: Some(1.5) }, "pods".into(), 10_000)),
             resident: Some(((250 << 20) + 1, 10_000)),
+            custom_resources: installed(500, 200.1, 151, 4_499.0),
+            reference_custom_creates_per_s: Some(1_500.0),
         };
         assert!(verdicts(&missed).iter().all(|(_, verdict)| *verdict == Some(false)), "{:?}", missed.rows());
         let small = ApiBenchResults {
@@ -220,6 +286,8 @@ mod tests {
             watch: watched(10, 10.0, 1.0),
             informer: Some((InformerInitialSyncDurations { list_s: 0.1, watch_s: None }, "pods".into(), 10)),
             resident: Some((1, 10)),
+            custom_resources: installed(3, 1.0, 1, 9_000.0),
+            reference_custom_creates_per_s: None,
         };
         assert!(verdicts(&small).iter().all(|(_, verdict)| verdict.is_none()), "{:?}", small.rows());
         let text = format_table(&missed.rows());
