@@ -285,9 +285,12 @@ pub fn print_objects(format: &str, mut documents: Vec<Value>, several: bool) -> 
             let items = document["items"].as_array().map_or(one, Vec::as_slice);
             for item in items {
                 let kind = item["kind"].as_str().or_else(|| document["kind"].as_str()?.strip_suffix("List"));
+                let api_version = item["apiVersion"].as_str().or(document["apiVersion"].as_str());
+                let group = api_version.and_then(|version| version.split_once('/'));
                 println!(
-                    "{}/{}",
+                    "{}{}/{}",
                     kind.unwrap_or("object").to_lowercase(),
+                    group.map(|(group, _)| format!(".{group}")).unwrap_or_default(),
                     item["metadata"]["name"].as_str().unwrap_or("?")
                 );
             }
