@@ -1,11 +1,13 @@
 //! Resolves what a user types (`po`, `deploy/web`, a manifest's kind) to an API path, with the server's discovery
 //! documents.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result, bail};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{APIResource, APIResourceList};
 use serde_json::Value;
 
-use super::client::user_error;
+use super::client::{is_code, user_error};
 use super::retry::with_retries;
 
 /// An API resource, as reported by the server's discovery.
@@ -46,7 +48,8 @@ impl DiscoveredResource {
 pub struct DiscoveredApiResources(Vec<DiscoveredResource>);
 
 impl DiscoveredApiResources {
-    /// Fetches the resources of the preferred version of every API group.
+    /// Fetches the resources of every API group, with its preferred version first. An unavailable aggregated API is
+    /// skipped with a warning.
     ///
     /// # Errors
     /// Fails if a discovery request fails.
@@ -56,10 +59,18 @@ impl DiscoveredApiResources {
         all.extend(resources("", "v1", core));
         let groups = with_retries(async || client.list_api_groups().await).await?.map_err(user_error)?;
         for group in groups.groups {
-            let Some(version) = group.preferred_version.or_else(|| group.versions.first().cloned()) else { continue };
-            let list = with_retries(async || client.list_api_group_resources(&version.group_version).await).await?;
-            let list = list.map_err(user_error)?;
-            all.extend(resources(&group.name, &version.version, list));
+            let others = group.versions.iter().filter(|version| Some(*version) != group.preferred_version.as_ref());
+            for version in group.preferred_version.iter().chain(others) {
+                // The masters serve discovery without a leader, so a 503 comes from an unavailable APIService.
+                let list = with_retries(async || match client.list_api_group_resources(&version.group_version).await {
+                    Err(error) if is_code(&error, 503) => Ok(None),
+                    response => response.map(Some),
+                });
+                match list.await?.map_err(user_error)? {
+                    Some(list) => all.extend(resources(&group.name, &version.version, list)),
+                    None => eprintln!("warning: {} is unavailable; see `hactl get apiservices`", version.group_version),
+                }
+            }
         }
         Ok(Self(all))
     }
@@ -82,8 +93,9 @@ impl DiscoveredApiResources {
 
     /// Returns the resources in a category such as `all`, or else the one resource with that name.
     pub fn find_with_categories(&self, name: &str) -> Result<Vec<&DiscoveredResource>> {
-        let group: Vec<&DiscoveredResource> =
-            self.0.iter().filter(|resource| resource.categories.iter().any(|known| known == name)).collect();
+        let mut seen = BTreeSet::new();
+        let members = self.0.iter().filter(|resource| resource.categories.iter().any(|known| known == name));
+        let group: Vec<_> = members.filter(|resource| seen.insert((&resource.group, &resource.plural))).collect();
         if group.is_empty() { self.find(name).map(|one| vec![one]) } else { Ok(group) }
     }
 

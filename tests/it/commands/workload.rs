@@ -231,4 +231,18 @@ fn a_deployment_is_created_updated_and_rolled_back_without_kubectl() {
     });
     assert_eq!(ok("top pods"), "", "nothing runs");
     assert!(ok("completion bash").contains("_hactl"));
+
+    // An unavailable APIService does not break the commands, and a kind is found in every version of its group.
+    let manifest = local.dir().join("api-service.yaml");
+    let api_service = "{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.example.com}, \
+        spec: {group: example.com, version: v1, groupPriorityMinimum: 1, versionPriority: 1, \
+        insecureSkipTLSVerify: true, service: {namespace: default, name: absent}}}";
+    let autoscaler = "{apiVersion: autoscaling/v1, kind: HorizontalPodAutoscaler, metadata: {name: old}, \
+        spec: {maxReplicas: 2, scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: absent}}}";
+    for text in [api_service, autoscaler] {
+        std::fs::write(&manifest, format!("---\n{text}\n")).expect("written");
+        ok(&format!("apply -f {}", manifest.display()));
+    }
+    assert_eq!(ok("get all -o name").matches("horizontalpodautoscaler.autoscaling/old").count(), 1);
+    ok("delete apiservice v1.example.com");
 }
