@@ -6,6 +6,7 @@
 # make deny      check the dependencies' licenses, sources and advisories with cargo-deny (needs the internet)
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/network.md)
+# make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (CONTRIBUTING.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/fuzzing.md)
 # make setup     only install what the two need (Debian, Ubuntu; as root or with sudo)
 # make image     the image `hactl` for docker-compose.yml, of the program built here
@@ -29,7 +30,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-.PHONY: setup rocksdb cluster test container-suites other-suites test-pure lint doc deny test-stability test-hosts fuzz image clean
+.PHONY: setup rocksdb cluster test container-suites other-suites test-pure lint doc deny test-stability test-hosts test-operators fuzz image clean
 
 setup:
 	@sh deploy/setup
@@ -83,6 +84,9 @@ test-stability: rocksdb
 
 test-hosts: rocksdb
 	cargo test --workspace --locked $(AS_ROOT) --test e2e -- --ignored --test-threads 1 hosts::
+
+test-operators: rocksdb
+	cargo test --workspace --locked $(AS_ROOT) --test e2e -- --ignored operators::operators_
 
 TARGET ?= json
 MINUTES ?= 10

@@ -5,6 +5,7 @@ mod cluster;
 mod fixtures;
 mod kubelet;
 mod network;
+mod operators;
 #[path = "../support/mod.rs"]
 mod support;
 mod tenants;
