@@ -41,7 +41,7 @@ pub struct OpenApiDocuments {
 /// A fragment once it has been generated. Requests that need it at the same time wait for one of them.
 type CachedOpenApiFragment = OnceLock<io::Result<OpenApiFragment>>;
 
-/// What an OpenAPI fragment describes.
+/// The resources that one fragment of an OpenAPI document describes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum OpenApiFragmentSource {
     /// The built-in resources below a URL prefix such as `apis/apps/v1`, or all of them if it is empty.

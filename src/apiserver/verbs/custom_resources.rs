@@ -1,4 +1,4 @@
-//! What the verbs do differently for custom resources and their definitions.
+//! The steps of the API verbs that are specific to custom resources and their definitions.
 //!
 //! **Invariant:** every write of a custom object has the revision of its CustomResourceDefinition as a precondition. So
 //! no object is created once the definition is being deleted, and none is stored in a version that `storedVersions`

@@ -38,7 +38,7 @@ pub enum ConversionError {
         api_version: String,
         /// The kind name of the objects.
         kind: String,
-        /// What went wrong.
+        /// The reason why the call of the conversion webhook failed.
         failure: Box<ConversionWebhookFailure>,
     },
 }

@@ -22,7 +22,7 @@ const MAX_TOTAL_DEPTH: usize = 300;
 /// The regular expressions whose compilation a budget has paid for, by their source.
 pub(super) type PaidPatterns = BTreeMap<String, Arc<CompiledPattern>>;
 
-/// What the running evaluation has left. A negative number of ticks means that the limit is exceeded.
+/// The remaining cost budget of the running evaluation. A negative number of ticks means that the limit is exceeded.
 #[derive(Clone, Copy)]
 struct CostMeter {
     expression_ticks: i64,

@@ -62,7 +62,7 @@ pub enum CompileError {
     },
 }
 
-/// What the checker knows about a variable of a policy.
+/// A variable of an admission policy, as the CEL type checker sees it.
 #[derive(Clone, Debug)]
 pub(super) struct PolicyVariable {
     pub ty: CelType,

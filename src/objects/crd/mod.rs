@@ -1,4 +1,4 @@
-//! What a CustomResourceDefinition (CRD) means for its custom objects: names and versions, pruning, defaulting,
+//! Applies a CustomResourceDefinition (CRD) to its custom objects: names and versions, pruning, defaulting,
 //! validation and printer columns. [`Kind::from_definition`](crate::Kind::from_definition) is the entry point.
 //!
 //! ```text

@@ -18,7 +18,7 @@ const MAX_DEFAULTED_BYTES: usize = 8 << 20;
 /// The schema of a value that has none. It has no properties, so all fields of an object are pruned.
 static EMPTY_SCHEMA: LazyLock<StructuralSchema> = LazyLock::new(StructuralSchema::default);
 
-/// What pruning found in an object.
+/// The result of pruning one custom object.
 #[derive(Default)]
 pub(crate) struct PruningResult {
     /// The paths of the removed fields that the schema does not know.

@@ -141,7 +141,7 @@ fn contains(container: &Value, item: &Value) -> Result<bool, ExecutionError> {
     Ok(operand::<MapValue>(container)?.find(item).is_some())
 }
 
-/// What a selection or an index yields.
+/// The kind of result that a CEL field selection or index operation returns.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ElementAccess {
     /// The element, which must be present.

@@ -101,7 +101,7 @@ fn failure_message(
     message.to_owned()
 }
 
-/// What the validating policies have found for one request.
+/// The combined result of all validating policies for one request.
 #[derive(Default)]
 struct PolicyValidationReport {
     first_denial: Option<PolicyDenial>,
