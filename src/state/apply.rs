@@ -234,7 +234,7 @@ impl State {
         }
     }
 
-    /// Checks that a pod is bound only once, to a node that exists, and is never moved.
+    /// Checks that a pod is bound only once and is never moved. In older state versions, its node must also exist.
     fn check_binding(&self, key: &Key, old: &str, new: &str) -> Result<(), StateMachineRejection> {
         if old == new {
             return Ok(());
@@ -242,7 +242,7 @@ impl State {
         if !old.is_empty() {
             return Err(StateMachineRejection::InvalidBinding(format!("{key} is already assigned to node {old:?}")));
         }
-        if self.get(&Key::node(new)).is_none() {
+        if self.version < VERSION_MISSING_NODES && self.get(&Key::node(new)).is_none() {
             return Err(StateMachineRejection::InvalidBinding(format!("node {new:?} does not exist")));
         }
         Ok(())
@@ -262,6 +262,8 @@ const VERSION_QUOTA: u32 = 2;
 /// First state version that reserves half of the quota headroom for system writes, so that nodes can keep reporting
 /// status.
 const VERSION_SYSTEM_HEADROOM: u32 = 3;
+/// First state version in which a pod may be bound to a node that has not joined yet.
+const VERSION_MISSING_NODES: u32 = 8;
 /// The store accepts writes up to `quota / HEADROOM_DIVISOR` bytes beyond its quota, so that a full cluster can keep
 /// running and shrink.
 const HEADROOM_DIVISOR: u64 = 16;

@@ -57,4 +57,5 @@ pub type Revision = u64;
 /// - 5: no change in this crate; pods get ServiceAccount tokens.
 /// - 6: no change in this crate; fencing leases are opt-in and kubelets announce restarts.
 /// - 7: no change in this crate; CustomResourceDefinitions, admission webhooks and policies, and APIServices.
-pub const VERSION: u32 = 7;
+/// - 8: a pod may be bound to a node that does not exist.
+pub const VERSION: u32 = 8;

@@ -301,6 +301,12 @@ impl State {
         self.allocations.get(claim).map(|key| &**key)
     }
 
+    /// Returns the objects that hold an allocation which starts with `prefix`, in the order of the allocations.
+    pub fn allocation_holders(&self, prefix: &str) -> Vec<(&Key, &Arc<Record>)> {
+        let held = self.allocations.range(Arc::<str>::from(prefix)..).take_while(|(name, _)| name.starts_with(prefix));
+        held.filter_map(|(_, key)| Some((&**key, self.get(key)?))).collect()
+    }
+
     /// Returns the total size of a namespace's objects in bytes, as [`Self::bytes`] counts it.
     pub fn namespace_bytes(&self, namespace: &str) -> u64 {
         self.namespace_bytes.get(namespace).copied().unwrap_or(0)
