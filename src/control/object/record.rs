@@ -10,8 +10,10 @@
 //! No other code builds headers or bodies. The `encryption` module encrypts Secrets between [`put`] and the store, and
 //! decrypts them between the store and [`parse`].
 //!
-//! **Invariant:** `parse(put(object))` equals the object, except for `resourceVersion`, which is the record's revision.
+//! **Invariant:** `parse(put(object))` equals the object, except for `resourceVersion`, which is the record's revision,
+//! and for zero values, which are stored as Go encodes them.
 
+use objects::schema::QuantityNormalization;
 use objects::typed::{DecodeError, JsonConvertibleApiType, TypedApiObject};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
 use serde::de::DeserializeOwned;
@@ -37,7 +39,9 @@ pub fn put(kind: &Kind, object: &Value) -> Result<PutObjectOp, FieldError> {
         let why = format!("is nested more than {MAX_DEPTH} levels deep");
         return Err(FieldError::new("", FieldErrorType::Invalid, why));
     }
-    let (body, split) = body(kind, object)
+    let normalized = normalized(kind, object);
+    let stored = normalized.as_ref().unwrap_or(object);
+    let (body, split) = body(kind, stored)
         .map_err(|error| FieldError::new("", FieldErrorType::Invalid, format!("cannot be written as JSON: {error}")))?;
     let managed_fields = match meta::at(object, &["metadata", "managedFields"]) {
         Some(fields) if !meta::is_empty(fields) => fields.to_string().into_bytes(),
@@ -45,11 +49,25 @@ pub fn put(kind: &Kind, object: &Value) -> Result<PutObjectOp, FieldError> {
     };
     Ok(PutObjectOp {
         key: key(kind, namespace, name),
-        header: header(kind, object),
+        header: header(kind, stored),
         body: body.into(),
         split,
         managed_fields: managed_fields.into(),
     })
+}
+
+/// Returns a copy of an object with the zero values that Go encodes and without `managedFields`, or `None` if its kind
+/// has free-form content. Quantities keep their text, so that writing a status changes no template.
+fn normalized(kind: &Kind, object: &Value) -> Option<Value> {
+    let schema = kind.fixed_schema()?;
+    let without = |value: &Value, left_out: &str| -> Value {
+        let members = value.as_object().into_iter().flatten().filter(|(name, _)| *name != left_out);
+        members.map(|(name, value)| (name.clone(), value.clone())).collect()
+    };
+    let mut copy = without(object, "metadata");
+    meta::set(&mut copy, &["metadata"], without(&object["metadata"], "managedFields"));
+    schema.normalize(&mut copy, QuantityNormalization::Unchanged);
+    Some(copy)
 }
 
 /// Maximum nesting depth of an object. JSON parsers, including hactl's, stop at 128 levels, and a list or watch event
@@ -169,9 +187,9 @@ fn header(kind: &Kind, object: &Value) -> StoredObjectIndexedMetadata {
 }
 
 /// Serializes an object and returns the body with the offset at which the revision is inserted. Members are sorted by
-/// name and nulls are omitted, so that equal objects have equal bytes and rewriting an object changes nothing.
+/// name, so that equal objects have equal bytes and rewriting an object changes nothing.
 ///
-/// A custom object keeps its own `apiVersion`, and the nulls outside its metadata, which its schema has allowed.
+/// A custom object keeps its own `apiVersion`. Nulls are omitted only in `metadata`.
 fn body(kind: &Kind, object: &Value) -> Result<(Vec<u8>, u32), serde_json::Error> {
     let mut out = Vec::with_capacity(512);
     out.extend_from_slice(b"{\"apiVersion\":");
@@ -191,10 +209,9 @@ fn body(kind: &Kind, object: &Value) -> Result<(Vec<u8>, u32), serde_json::Error
     }
     out.push(b'}');
     if let Some(object) = object.as_object() {
-        let nulls = if kind.has_free_form_content() { NullMembers::Keep } else { NullMembers::Omit };
-        for (name, value) in members(object, &["apiVersion", "kind", "metadata"], nulls) {
+        for (name, value) in members(object, &["apiVersion", "kind", "metadata"], NullMembers::Keep) {
             out.push(b',');
-            member(&mut out, name, value, nulls)?;
+            member(&mut out, name, value, NullMembers::Keep)?;
         }
     }
     out.push(b'}');
@@ -302,6 +319,8 @@ mod tests {
         assert_eq!(record.header.creation_ms, 1_767_323_045_000);
         assert!(!String::from_utf8_lossy(&record.body).contains("managedFields"));
         object["metadata"]["resourceVersion"] = "42".into();
+        object["spec"]["containers"][0]["resources"] = json!({});
+        object["status"] = json!({});
         assert_eq!(parse(&record), object);
     }
 

@@ -16,6 +16,7 @@ mod extensions;
 mod horizontalpodautoscaler;
 pub(crate) mod networking;
 mod rbac;
+mod resource;
 pub mod reviews;
 pub mod scale;
 pub(crate) mod served_versions;
@@ -34,7 +35,7 @@ use crate::quota::ObjectQuotaUsage;
 use crate::selector::{FieldSelector, LabelSelector};
 use crate::{FieldError, FieldErrors, JsonFieldPathAndValue, meta, names};
 use builtin::BuiltinKind;
-use decode::{TypeErasedKindCodec, decode};
+use decode::TypeErasedKindCodec;
 use extensions::customresource::{self, CustomKindDefinition};
 
 pub use apps::template::workload_fields;
@@ -43,21 +44,23 @@ pub use cluster::apiservice::{api_service_fields, builtin_group_versions, is_bui
 pub use cluster::lease::lease_fields;
 pub use cluster::priorityclass::{SYSTEM as SYSTEM_PRIORITIES, priority_class_fields};
 pub use core::event::event_fields;
+pub use core::namespace::validate_finalize as validate_namespace_finalize;
 pub use core::node::node_fields;
 pub use core::node::{EVICTABLE_SINCE, PODS_UNREACHABLE, RESTARTING};
 pub use core::pod::pod_fields;
 pub use core::pod::{PodReferencedObjectNames, ResourceQuantities, amounts, annotations, pod_amounts, pod_references};
 pub use core::secret::secret_fields;
-pub use core::service::service_fields;
-pub use decode::decode_error_message;
+pub use core::service::{service_fields, validate_cluster_ips};
+pub use decode::{decode_builtin_type, decode_error_message};
 pub use horizontalpodautoscaler::autoscaler_fields;
 pub use reviews::NonPersistedApiKind;
 pub use scale::ScaleSubresourceFieldPaths;
 pub use served_versions::NonStorageApiVersion;
-pub use storage::volume::volume_fields;
 pub use storage::volume::{
     ATTACHED, CLOUD_DRIVER, DOCKER_DRIVER, LOCAL_DRIVER, RECLAIM, class as storage_class, disk_in_use,
 };
+pub use storage::volume::{csi_fields, volume_fields};
+pub use storage::volumeattachment::{node_attachments_prefix, volume_attachments_prefix};
 pub use table::{human_duration, is_default_class};
 pub use validation::address::is_endpoint_address;
 
@@ -83,7 +86,8 @@ pub enum UpdateTargetSubresource {
     Status,
     /// The `/scale` subresource. The update changes only the desired number of replicas.
     Scale,
-    /// The `/approval` subresource of a CertificateSigningRequest. The update changes only `status.conditions`.
+    /// The `/approval` subresource of a CertificateSigningRequest. The update changes only `status.conditions`,
+    /// labels, annotations and finalizers.
     Approval,
     /// The `/ephemeralcontainers` subresource of a Pod. The update changes only `spec.ephemeralContainers`.
     EphemeralContainers,
@@ -212,7 +216,7 @@ pub struct UnsupportedFieldSelector {
 /// The kind-specific defaulting, validation and printing functions, like a REST strategy in Kubernetes. They receive
 /// objects that have passed [`Kind::decode`].
 struct KindStrategy {
-    /// The kind's `k8s-openapi` struct, which checks the types of fields and provides the OpenAPI schema.
+    /// The kind's decoder, and the `k8s-openapi` struct that provides its OpenAPI schema.
     typed: TypeErasedKindCodec,
     /// Returns the reasons why a `metadata.name` is invalid. By default, a name must be a DNS subdomain.
     validate_name: fn(&str) -> Vec<String>,
@@ -361,24 +365,49 @@ impl Kind {
         self.strategy().generation.is_some()
     }
 
-    /// Checks an object against its typed struct: drops nulls and unknown fields, normalizes scalar values, and keeps
-    /// the rest as the client sent it. Returns the paths of the unknown fields. A custom object is pruned by its
-    /// schema instead.
+    /// Decodes an object as Go would: checks the types of its fields, drops unknown ones, and
+    /// [normalizes](Self::normalize) the rest. Returns the paths of the unknown fields. A custom object is pruned by
+    /// its schema instead.
     ///
     /// # Errors
     /// Returns the path of a value that has the wrong type (HTTP 400).
     pub fn decode(&self, object: &mut Value) -> Result<Vec<String>, FieldError> {
+        let unknown = self.decode_configuration(object)?;
+        self.normalize(object);
+        Ok(unknown)
+    }
+
+    /// Decodes the configuration of a server-side apply like [`Self::decode`], but adds and removes no zero values,
+    /// because its field manager owns exactly the fields that it has.
+    ///
+    /// # Errors
+    /// Returns the path of a value that has the wrong type.
+    pub fn decode_configuration(&self, object: &mut Value) -> Result<Vec<String>, FieldError> {
         let api_version = self.api_version();
         match self.custom() {
             Some(custom) => decode::decode_with(object, &api_version, &self.kind, &|object| custom.decode(object)),
-            None => decode(object, &api_version, &self.kind, self.strategy().typed),
+            None => decode::decode_with(object, &api_version, &self.kind, &self.strategy().typed.prune),
+        }
+    }
+
+    /// Returns the schema by which objects of this kind are normalized, or `None` if they have free-form content.
+    pub fn fixed_schema(&self) -> Option<&'static crate::schema::ProtobufMessageDescriptor> {
+        if self.has_free_form_content() { None } else { crate::schema::find_kind(&self.api_version(), &self.kind) }
+    }
+
+    /// Gives an object the zero values and quantities with which Go encodes it. Unknown fields are kept.
+    pub fn normalize(&self, object: &mut Value) {
+        if let Some(message) = self.fixed_schema() {
+            message.normalize(object, crate::schema::QuantityNormalization::Canonical);
         }
     }
 
     /// Fills in the same default values as Kubernetes. Idempotent. A custom object is also pruned, because admission
     /// may have added unknown fields.
     pub fn default(&self, object: &mut Value) {
+        self.normalize(object);
         (self.strategy().default)(object);
+        self.normalize(object);
         self.coerce(object, true);
     }
 
@@ -407,18 +436,28 @@ impl Kind {
         let mut errors = FieldErrors::default();
         errors.ignore_spec(
             matches!(target, UpdateTargetSubresource::Status | UpdateTargetSubresource::Scale)
-                || new.get("spec") == old.get("spec"),
+                || self.keeps_spec(new, old),
         );
         self.validate_object(new, Some(old), &mut errors);
         errors.ignore_spec(false);
         let (new, old) = (JsonFieldPathAndValue::root(new), JsonFieldPathAndValue::root(old));
         match target {
-            UpdateTargetSubresource::Status => validation::status::validate(self, &new, &old, &mut errors),
+            UpdateTargetSubresource::Status => {}
             UpdateTargetSubresource::Scale => self.validate_replicas(&new, &mut errors),
             _ => errors.extend(decode::check_list_objects(new.value, Some(old.value))),
         }
         (self.strategy().validate_update)(&new, &old, target, &mut errors);
         errors.into_vec()
+    }
+
+    /// Returns whether an update leaves the spec as it is, apart from zero values that an earlier version has stored.
+    fn keeps_spec(&self, new: &Value, old: &Value) -> bool {
+        let is_same_when_normalized = || {
+            let mut old = old.clone();
+            self.normalize(&mut old);
+            new.get("spec") == old.get("spec")
+        };
+        new.get("spec") == old.get("spec") || (!spec_changed(new, old) && is_same_when_normalized())
     }
 
     fn validate_object(&self, new: &Value, old: Option<&Value>, errors: &mut FieldErrors) {
@@ -428,15 +467,11 @@ impl Kind {
             apps::workload::validate(&new, errors);
         }
         (self.strategy().validate)(&new, old.as_ref(), errors);
-        if errors.is_empty() && !self.has_free_form_content() {
-            validation::quantities::validate(new.value, old.map(|old| old.value), errors);
-        }
     }
 
     /// Prepares an object for creation: sets the generation to 1 and the initial status. The name, UID and creation
     /// time must already be set, because a Job selects its pods by its UID.
     pub fn prepare_create(&self, object: &mut Value) {
-        meta::remove(object, &["metadata", "generation"]);
         if self.has_generation() {
             meta::set(object, &["metadata", "generation"], 1.into());
         }
@@ -444,6 +479,7 @@ impl Kind {
             meta::remove(object, &["status"]);
         }
         (self.strategy().create)(object);
+        self.normalize(object);
     }
 
     /// Writes the requesting user into a new object's spec if the kind records it. Call it after
@@ -465,7 +501,9 @@ impl Kind {
     pub fn prepare_update(&self, new: &mut Value, old: &Value, target: UpdateTargetSubresource) {
         match target {
             UpdateTargetSubresource::Main => self.restore_server_fields(new, old),
-            UpdateTargetSubresource::Status => self.reset_all_except_status(new, old),
+            UpdateTargetSubresource::Status | UpdateTargetSubresource::Approval => {
+                self.reset_all_except_status(new, old)
+            }
             UpdateTargetSubresource::Scale => {
                 let replicas = self.replicas(new);
                 let version = meta::resource_version(new).to_owned();
@@ -473,39 +511,36 @@ impl Kind {
                 self.set_replicas(new, replicas);
                 meta::set(new, &["metadata", "resourceVersion"], version.into());
             }
-            UpdateTargetSubresource::Approval => reset_all_except(&["status", "conditions"], new, old),
             UpdateTargetSubresource::EphemeralContainers => {
                 reset_all_except(&["spec", "ephemeralContainers"], new, old)
             }
             UpdateTargetSubresource::Resize => core::pod::keep_all_but_resources(new, old),
         }
         (self.strategy().update)(new, old, target);
+        self.normalize(new);
         if let Some(changed) = self.strategy().generation {
             let generation = meta::generation(old) + i64::from(target.writes_spec() && changed(new, old));
             meta::set(new, &["metadata", "generation"], generation.into());
-        } else {
+        }
+        if !self.has_generation() || meta::generation(new) == 0 {
             meta::copy(new, old, &["metadata", "generation"]);
         }
     }
 
     /// Restores server-owned metadata and the status from `old`.
     fn restore_server_fields(&self, new: &mut Value, old: &Value) {
-        for field in [
-            "name",
-            "namespace",
-            "creationTimestamp",
-            "deletionTimestamp",
-            "deletionGracePeriodSeconds",
-            "managedFields",
-        ] {
+        for field in ["name", "namespace", "creationTimestamp", "managedFields"] {
             meta::copy(new, old, &["metadata", field]);
+        }
+        // Validation rejects an update that introduces these.
+        for field in ["deletionTimestamp", "deletionGracePeriodSeconds"] {
+            if meta::at(old, &["metadata", field]).is_some() {
+                meta::copy(new, old, &["metadata", field]);
+            }
         }
         meta::remove(new, &["metadata", "selfLink"]);
         if meta::uid(new).is_empty() {
             meta::copy(new, old, &["metadata", "uid"]);
-        }
-        if meta::text(new, &["metadata", "generateName"]).is_empty() {
-            meta::copy(new, old, &["metadata", "generateName"]);
         }
         if self.status {
             meta::copy(new, old, &["status"]);
@@ -540,7 +575,9 @@ impl Kind {
         let grace = grace_seconds.unwrap_or(0).max(0);
         let end = now.checked_add(jiff::SignedDuration::from_secs(grace)).unwrap_or(now);
         meta::set(object, &["metadata", "deletionTimestamp"], meta::format_time(end).into());
-        meta::set(object, &["metadata", "deletionGracePeriodSeconds"], grace.into());
+        if self.resource() != ("", "namespaces") {
+            meta::set(object, &["metadata", "deletionGracePeriodSeconds"], grace.into());
+        }
     }
 
     /// Returns whether the kind supports the `deletecollection` verb. Namespaces do not.
@@ -582,13 +619,30 @@ impl Kind {
     pub fn check_field_selector(&self, selector: &FieldSelector) -> Result<(), UnsupportedFieldSelector> {
         for term in &selector.terms {
             let known = term.field == "metadata.name"
-                || (term.field == "metadata.namespace")
+                || (term.field == "metadata.namespace" && self.is_selectable_by_namespace())
                 || self.selectable_fields.contains(&term.field);
             if !known {
                 return Err(UnsupportedFieldSelector { field: term.field.clone() });
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a field selector may name `metadata.namespace`. Most cluster-scoped kinds allow it too.
+    fn is_selectable_by_namespace(&self) -> bool {
+        self.is_custom()
+            || !matches!(self.plural.as_str(), "nodes" | "namespaces" | "certificatesigningrequests" | "resourceslices")
+    }
+
+    /// Returns whether a DELETE that removes an object responds with the object instead of a Status. Upstream:
+    /// `ReturnDeletedObject`.
+    pub fn returns_deleted_object(&self) -> bool {
+        match self.resource() {
+            ("", "namespaces" | "persistentvolumeclaims" | "persistentvolumes" | "pods" | "podtemplates") => true,
+            ("", "resourcequotas" | "serviceaccounts" | "services") | ("resource.k8s.io", _) => true,
+            ("storage.k8s.io", plural) => plural != "csistoragecapacities",
+            _ => false,
+        }
     }
 
     /// Returns the column definitions of the kind's Table output.

@@ -5,21 +5,25 @@
 
 It reads the sources of two crates, in the versions that Cargo.lock names. k8s-pb has the tags and types of
 Kubernetes' .proto files, and their markers (+listType, +patchStrategy and so on) in its comments, but only snake-case
-names. k8s-openapi has the JSON names. The tables below add what neither crate records.
+names. k8s-openapi has the JSON names. go_fields.txt has the pointers and `omitempty` options of the Go types. The tables
+below add the rest.
 
 A line `group <apiVersion> <package>` names the package of an API version. Every other line is a message:
 
-    <package>.<Message>[;opaque] <tag>:<JSON name>:<type>[<mode>][;<marker>]... ...
+    <package>.<Message>[;opaque|;atomic] <tag>:<JSON name>:<type>[<mode>][;<marker>]... ...
 
 opaque   the message is not a JSON object with these fields, for example a Quantity
-type     s string, i integer, b boolean, d double, y bytes (base64 in JSON), or the name of a message
-mode     * list, % map with string keys, ~ JSON inlines the fields of the message into the parent,
-         ? zero means unset (a Go value with omitempty), ! an empty string is meaningful (a Go pointer)
-marker   for server-side apply:
+atomic   server-side apply gives the struct one owner where it is an item of a list
+type     s string, i int32, l int64, b boolean, d double, y bytes (base64 in JSON), or the name of a message
+mode     * list, % map with string keys, ~ JSON inlines the fields of the message into the parent
+marker   for the zero value; without one of these, Go omits it:
+           ptr              a zero value is kept, and differs from an absent one
+           always           an absent value is serialized as the zero value
+           null             an absent value, and an empty list or map, is serialized as null
+         for server-side apply:
            atomic           the struct or map has one owner; lists are atomic unless marked otherwise
            set              the list is a set of scalars
            keys=a,b="x"     the list's items are identified by these fields, with the default of a missing one
-           always           Go serializes the field even when it is empty
          for strategic merge patches:
            patch=<strategy> merge, replace, retainKeys or merge,retainKeys
            mergeKey=<field> the field that identifies the items of a merged list
@@ -73,6 +77,12 @@ NEWER_FIELDS = {
     "core/v1.VolumeStatus": [(1, "image", "core/v1.ImageVolumeStatus", "")],
     "meta/v1.ListMeta": [(5, "shardInfo", "meta/v1.ShardInfo", "")],
     "meta/v1.ShardInfo": [(1, "selector", "s", "")],
+    "resource/v1.Device": [
+        (13, "nodeAllocatableResourceMappings", "resource/v1.NodeAllocatableResourceMapping", "%")],
+    "resource/v1.DeviceAttribute": [
+        (6, "ints", "l", "*"), (7, "bools", "b", "*"), (8, "strings", "s", "*"), (9, "versions", "s", "*")],
+    "resource/v1.NodeAllocatableResourceMapping": [
+        (1, "capacityKey", "s", ""), (2, "allocationMultiplier", "resource.Quantity", "")],
     "storage/v1.CSIDriverSpec": [(11, "preventPodSchedulingIfMissing", "b", "")],
 }
 # Messages whose JSON form is a scalar, a list or any value.
@@ -91,50 +101,20 @@ INLINE = {
     ("SecretKeySelector", "localobjectreference"), ("ConfigMapProjection", "localobjectreference"),
     ("SecretProjection", "localobjectreference"), ("ConfigMapVolumeSource", "localobjectreference"),
     ("IngressRule", "ingressrulevalue"), ("NamedRuleWithOperations", "rulewithoperations"),
-    ("RuleWithOperations", "rule"),
+    ("RuleWithOperations", "rule"), ("DeviceClassConfiguration", "deviceconfiguration"),
+    ("DeviceClaimConfiguration", "deviceconfiguration"), ("DeviceAllocationConfiguration", "deviceconfiguration"),
 }
-# In the following tables, `name` stands for that field of any message, and `Message.name` for one field.
-# Go pointers to strings whose empty value is meaningful.
-KEEP_EMPTY = {
-    "storageClassName", "volumeAttributesClassName", "ingressClassName", "apiGroup", "HostPathVolumeSource.type",
-    "PersistentVolumeSpec.volumeMode",
-}
-# Optional numbers and booleans that Go holds by value with omitempty, so that zero on the wire means unset.
-ZERO_IS_UNSET = set("""
-    readOnly hostPort initialDelaySeconds periodSeconds successThreshold failureThreshold nodePort healthCheckNodePort
-    publishNotReadyAddresses hostNetwork hostPID hostIPC stdin stdinOnce tty unschedulable generation
-    observedGeneration minReadySeconds paused globalDefault retryAfterSeconds code
-    Probe.timeoutSeconds Event.count EventSeries.count
-    DeploymentStatus.replicas DeploymentStatus.updatedReplicas DeploymentStatus.readyReplicas
-    DeploymentStatus.availableReplicas DeploymentStatus.unavailableReplicas
-    ReplicaSetStatus.fullyLabeledReplicas ReplicaSetStatus.readyReplicas ReplicaSetStatus.availableReplicas
-    ReplicationControllerStatus.fullyLabeledReplicas ReplicationControllerStatus.readyReplicas
-    ReplicationControllerStatus.availableReplicas
-    StatefulSetStatus.readyReplicas StatefulSetStatus.currentReplicas StatefulSetStatus.updatedReplicas
-    StatefulSetOrdinals.start
-    DaemonSetStatus.updatedNumberScheduled DaemonSetStatus.numberAvailable DaemonSetStatus.numberUnavailable
-    JobStatus.active JobStatus.succeeded JobStatus.failed HorizontalPodAutoscalerStatus.currentReplicas
-    ContainerStateTerminated.signal ContainerImage.sizeBytes
-    AwsElasticBlockStoreVolumeSource.partition GcePersistentDiskVolumeSource.partition
-    IscsiVolumeSource.chapAuthDiscovery IscsiVolumeSource.chapAuthSession
-    IscsiPersistentVolumeSource.chapAuthDiscovery IscsiPersistentVolumeSource.chapAuthSession
-    ScaleIoVolumeSource.sslEnabled ScaleIoPersistentVolumeSource.sslEnabled
-    SubjectAccessReviewStatus.denied TokenReviewStatus.authenticated ServiceBackendPort.number
-""".split())
-# Structs that Go holds by value, and lists that it serializes even when they are empty.
-ALWAYS = {
-    "metadata", "spec", "status", "strategy", "updateStrategy", "template", "jobTemplate", "clientConfig", "names",
-    "HorizontalPodAutoscalerSpec.scaleTargetRef", "Container.resources", "EphemeralContainerCommon.resources",
-    "PersistentVolumeClaimSpec.resources", "PodSpec.containers", "CSINodeSpec.drivers",
-}
-NOT_ALWAYS = {"ReplicationControllerSpec.template", "WebhookConversion.clientConfig"}
+# Fields that k8s-pb still has and Kubernetes has removed.
+REMOVED_FIELDS = {("PodSpec", "workloadRef")}
+# Messages whose zero value is null in JSON.
+NULL_IF_ZERO = {"meta/v1.Time", "meta/v1.MicroTime", "runtime.RawExtension"}
 # API versions that no struct of k8s-pb names.
 GROUPS = {"meta.k8s.io/v1": "meta/v1", "meta.k8s.io/v1beta1": "meta/v1", "metrics.k8s.io/v1beta1": "metrics/v1beta1"}
 PACKAGES = re.compile(
-    r"(?!testapigroup|imagepolicy|resource/)(\w+/v1|autoscaling/v2|metrics/v1beta1|resource|intstr|runtime)")
+    r"(?!testapigroup|imagepolicy)(\w+/v1|autoscaling/v2|metrics/v1beta1|resource|intstr|runtime)")
 # Module names of k8s-pb that are not part of a package name.
 PATH_NOISE = {"super", "pkg", "apis", "api", "util", "apimachinery", "apiextensions_apiserver", "kube_aggregator"}
-SCALARS = {"string": "s", "int32": "i", "int64": "i", "bool": "b", "double": "d", "bytes": "y"}
+SCALARS = {"string": "s", "int32": "i", "int64": "l", "bool": "b", "double": "d", "bytes": "y"}
 
 
 @dataclass
@@ -167,8 +147,10 @@ def normalize(name):
     return re.sub(r"[_$-]", "", name).lower()
 
 
-def listed(table, message, name):
-    return name in table or f"{message}.{name}" in table
+def read_go_fields():
+    """Returns the marks of go_fields.txt by normalized message name and JSON name."""
+    lines = Path(__file__).with_name("go_fields.txt").read_text().splitlines()[1:]
+    return {(normalize(struct), word.rstrip("*=")): word for struct, *words in map(str.split, lines) for word in words}
 
 
 class JsonNames:
@@ -176,18 +158,15 @@ class JsonNames:
 
     def __init__(self):
         feature = re.search(r'^k8s-openapi = .*"(v1_\d+)"', (ROOT / "Cargo.toml").read_text(), re.M)[1]
-        self.by_struct, self.optional, self.counts = {}, set(), defaultdict(Counter)
+        self.by_struct, self.counts = {}, defaultdict(Counter)
         for path in sorted((crate_source("k8s-openapi") / feature).rglob("*.rs")):
             text = path.read_text(encoding="utf-8")
             struct = re.search(r"\npub struct (\w+)", text)
             if not struct:
                 continue
-            optional = {normalize(name) for name in re.findall(r"\n    pub (?:r#)?(\w+): Option<", text)}
             for name in re.findall(r'\n {28}"([^"\n]+)" => Field::Key_', text):
                 key = normalize(struct[1]), normalize(name)
                 self.by_struct[key] = name
-                if key[1] in optional:
-                    self.optional.add(key)
                 self.counts[key[1]][name] += 1
 
     def name(self, message, rust_name, doc):
@@ -202,10 +181,6 @@ class JsonNames:
             return first_word
         head, *tail = rust_name.split("_")
         return head + "".join(word.capitalize() for word in tail)
-
-    def is_optional(self, message, name):
-        """Returns whether the field is optional in any struct of this name."""
-        return (normalize(message), normalize(name)) in self.optional
 
 
 def package_name(modules):
@@ -230,10 +205,6 @@ def parse_field(package, message, names, doc, attribute, rust_name, rust_type):
         type = f"{package_name(modules) or package}.{struct}"
     if (message, normalize(rust_name)) in INLINE:
         mode = "~"
-    elif not mode and type == "s" and listed(KEEP_EMPTY, message, name):
-        mode = "!"
-    elif not mode and type in ("i", "b", "d") and listed(ZERO_IS_UNSET, message, name):
-        mode = "?" if names.is_optional(message, name) else ""
     return Field(int(re.search(r'tag = "(\d+)"', attribute)[1]), name, type, mode, parse_markers(doc))
 
 
@@ -254,6 +225,7 @@ def read_messages():
             fields = [parse_field(package, struct, names, *parts) for parts in found]
             if len(fields) != body.count("#[prost("):
                 sys.exit(f"cannot parse the fields of {package}.{struct}")
+            fields = [field for field in fields if (struct, field.name) not in REMOVED_FIELDS]
             messages[f"{package}.{struct}"] = Message(fields, parse_markers(doc).get("structType") == ["atomic"])
     for name, fields in NEWER_FIELDS.items():
         message = messages.setdefault(name, Message([]))
@@ -287,34 +259,49 @@ def list_marker(messages, field):
     return "keys=" + ",".join(key if defaults[key] == '""' else f"{key}={defaults[key]}" for key in keys)
 
 
-def format_field(messages, message, field):
+def zero_marker(field, marks):
+    """Returns the marker that says how Go serializes the zero value of a field with these marks of go_fields.txt."""
+    if field.mode == "~":
+        return None
+    # Admission tells an empty `overhead` of a pod from an absent one, and defaulting the `policies` of an autoscaler.
+    # Validation does so for the `binaryData` of an immutable ConfigMap.
+    if "*" in marks or (field.name, field.mode) in [("overhead", "%"), ("policies", "*"), ("binaryData", "%")]:
+        return "null" if "=" in marks else "ptr"
+    if field.mode or field.type == "y":
+        return "null" if "=" in marks else None
+    # `omitempty` has no effect on a struct.
+    if field.type in NULL_IF_ZERO:
+        return "null"
+    return "always" if "=" in marks or "." in field.type else None
+
+
+def format_field(messages, field, marks):
     markers = field.markers
     is_struct = field.type in messages and field.type not in OPAQUE and not field.mode
     is_atomic = ["atomic"] in (markers.get("mapType"), markers.get("structType"))
+    inherits_atomic = is_struct and messages[field.type].atomic and markers.get("structType") != ["granular"]
     if field.mode == "*":
         ownership = list_marker(messages, field)
-    elif (field.mode == "%" and is_atomic) or (is_struct and (is_atomic or messages[field.type].atomic)):
+    elif (field.mode == "%" and is_atomic) or (is_struct and (is_atomic or inherits_atomic)):
         ownership = "atomic"
     else:
         ownership = None
-    words = [f"{field.tag}:{field.name}:{field.type}{field.mode}", ownership]
-    has_owned_parts = ownership != "atomic" and (is_struct or ownership)
-    if has_owned_parts and listed(ALWAYS, message, field.name) and not listed(NOT_ALWAYS, message, field.name):
-        words.append("always")
+    words = [f"{field.tag}:{field.name}:{field.type}{field.mode}", ownership, zero_marker(field, marks)]
     words += [f"patch={strategy}" for strategy in markers.get("patchStrategy", [])]
     words += [f"mergeKey={key}" for key in markers.get("patchMergeKey", [])]
     return ";".join(filter(None, words))
 
 
 def main():
-    groups, messages = read_messages()
+    (groups, messages), go_fields = read_messages(), read_go_fields()
     print("# Generated by generate.py, which documents the format. Do not edit.")
     for api_version, package in sorted(groups.items()):
         print("group", api_version, package)
     for name, message in sorted(messages.items()):
         fields = sorted(message.fields, key=lambda field: field.tag)
-        head = f"{name};opaque" if name in OPAQUE else name
-        print(head, *(format_field(messages, name.split(".")[1], field) for field in fields))
+        head = f"{name};opaque" if name in OPAQUE else f"{name};atomic" if message.atomic else name
+        marks = [go_fields.get((normalize(name), field.name), "") for field in fields]
+        print(head, *(format_field(messages, *pair) for pair in zip(fields, marks)))
 
 
 main()

@@ -1,9 +1,11 @@
-//! The schema of the Kubernetes API types: every field with its protobuf tag, its JSON name and the way it is merged.
-//! Strategic merge patches, server-side apply, the protobuf codec and the OpenAPI extensions all read it.
+//! The schema of the Kubernetes API types: every field with its protobuf tag, its JSON name, its zero value and the way
+//! it is merged. Decoding, strategic merge patches, server-side apply, the protobuf codec and the OpenAPI extensions
+//! all read it.
 //!
 //! It is parsed once from `schema.txt`. `generate.py` generates that file and documents its format; a test fails if
-//! the file is out of date. Descriptions and JSON types are not here: they come from the `k8s-openapi` structs.
+//! the file is out of date. Descriptions are not here: they come from the `k8s-openapi` structs.
 
+mod normalize;
 #[cfg(test)]
 mod tests;
 
@@ -11,6 +13,18 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use serde_json::Value;
+
+pub use normalize::QuantityNormalization;
+pub(crate) use normalize::ZERO_TIME;
+
+/// The name of the message of `resource.Quantity`.
+pub(crate) const QUANTITY: &str = "resource.Quantity";
+/// The name of the message of `intstr.IntOrString`.
+pub(crate) const INT_OR_STRING: &str = "intstr.IntOrString";
+/// The name of the message of `metav1.Time`.
+pub(crate) const TIME: &str = "meta/v1.Time";
+/// The name of the message of `metav1.MicroTime`.
+pub(crate) const MICRO_TIME: &str = "meta/v1.MicroTime";
 
 static SCHEMA: LazyLock<BuiltinApiProtobufSchema> = LazyLock::new(|| {
     BuiltinApiProtobufSchema::parse(include_str!("schema.txt"))
@@ -40,6 +54,8 @@ pub struct ProtobufMessageDescriptor {
     pub fields: Vec<ProtobufFieldDescriptor>,
     /// Whether the JSON form is something other than an object with these fields, as for Quantity and RawExtension.
     pub is_opaque: bool,
+    /// Whether server-side apply gives a list item of this type a single owner.
+    pub(crate) is_atomic: bool,
 }
 
 impl ProtobufMessageDescriptor {
@@ -70,8 +86,10 @@ pub struct ProtobufFieldDescriptor {
     pub mode: ProtobufFieldCardinality,
     /// The parts of the field that server-side apply tracks separately.
     pub(crate) ownership: ApplyOwnershipGranularity,
-    /// Whether Go serializes the field even when it is empty.
-    pub(crate) always_present: bool,
+    /// The way in which Go encodes the field's zero value.
+    pub zero: ZeroValueEncoding,
+    /// Whether an integer has 64 bits instead of 32.
+    pub(crate) is_int64: bool,
     /// The comma-separated `x-kubernetes-patch-strategy`: `merge`, `replace` or `retainKeys`.
     pub(crate) patch_strategy: Option<&'static str>,
     /// The `x-kubernetes-patch-merge-key`. A merged list without one is a set of scalars.
@@ -124,7 +142,7 @@ impl ProtobufMessageId {
 /// The cardinality of a field, and how it maps between protobuf and JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProtobufFieldCardinality {
-    /// A single value. An empty string means unset.
+    /// A single value.
     Singular,
     /// A repeated field, which is a list in JSON.
     Repeated,
@@ -132,10 +150,19 @@ pub enum ProtobufFieldCardinality {
     Map,
     /// A message whose fields JSON inlines into the parent object.
     Inline,
-    /// A single value for which zero or false on the wire means unset.
-    ZeroIsUnset,
-    /// A string whose empty value is meaningful and must be kept.
-    KeepEmpty,
+}
+
+/// The way in which Go encodes the zero value of a field as JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ZeroValueEncoding {
+    /// A scalar, list or map with `omitempty`: an empty value is omitted.
+    Omitted,
+    /// A pointer with `omitempty`: an empty value is kept, and differs from an absent one.
+    Pointer,
+    /// A struct, or a scalar without `omitempty`: an absent value is encoded as the zero value.
+    Present,
+    /// A time, or a pointer, list or map without `omitempty`: an absent value and an empty list or map are null.
+    Null,
 }
 
 /// The parts of a field that have their own owners in server-side apply (`x-kubernetes-list-type` and
@@ -185,9 +212,10 @@ impl BuiltinApiProtobufSchema {
                 let (api_version, package) = rest.split_once(' ').ok_or(line)?;
                 packages.insert(api_version, package);
             } else {
-                let name = head.trim_end_matches(";opaque");
+                let (name, marker) = head.split_once(';').unwrap_or((head, ""));
+                let (is_opaque, is_atomic) = (marker == "opaque", marker == "atomic");
                 ids.insert(name, ProtobufMessageId(lines.len()));
-                lines.push((ProtobufMessageDescriptor { name, fields: Vec::new(), is_opaque: name != head }, rest));
+                lines.push((ProtobufMessageDescriptor { name, fields: Vec::new(), is_opaque, is_atomic }, rest));
             }
         }
         let partial_object = *ids.get("meta/v1.PartialObjectMetadata").ok_or("PartialObjectMetadata")?;
@@ -214,19 +242,17 @@ fn parse_field(word: &'static str, ids: &BTreeMap<&str, ProtobufMessageId>) -> O
     let mut markers = word.split(';');
     let mut parts = markers.next()?.split(':');
     let (tag, name, kind) = (parts.next()?.parse().ok()?, parts.next()?, parts.next()?);
-    let bare = kind.trim_end_matches(['*', '%', '~', '?', '!']);
+    let bare = kind.trim_end_matches(['*', '%', '~']);
     let mode = match &kind[bare.len()..] {
         "" => ProtobufFieldCardinality::Singular,
         "*" => ProtobufFieldCardinality::Repeated,
         "%" => ProtobufFieldCardinality::Map,
         "~" => ProtobufFieldCardinality::Inline,
-        "?" => ProtobufFieldCardinality::ZeroIsUnset,
-        "!" => ProtobufFieldCardinality::KeepEmpty,
         _ => return None,
     };
     let kind = match bare {
         "s" => ProtobufFieldType::String,
-        "i" => ProtobufFieldType::Integer,
+        "i" | "l" => ProtobufFieldType::Integer,
         "b" => ProtobufFieldType::Bool,
         "d" => ProtobufFieldType::Double,
         "y" => ProtobufFieldType::Bytes,
@@ -238,7 +264,8 @@ fn parse_field(word: &'static str, ids: &BTreeMap<&str, ProtobufMessageId>) -> O
         kind,
         mode,
         ownership: ApplyOwnershipGranularity::Default,
-        always_present: false,
+        zero: ZeroValueEncoding::Omitted,
+        is_int64: bare == "l",
         patch_strategy: None,
         patch_merge_key: None,
     };
@@ -250,7 +277,9 @@ fn parse_field(word: &'static str, ids: &BTreeMap<&str, ProtobufMessageId>) -> O
                 field.ownership =
                     ApplyOwnershipGranularity::ListMap(keys.split(',').map(parse_key).collect::<Option<_>>()?);
             }
-            ("always", "") => field.always_present = true,
+            ("ptr", "") => field.zero = ZeroValueEncoding::Pointer,
+            ("always", "") => field.zero = ZeroValueEncoding::Present,
+            ("null", "") => field.zero = ZeroValueEncoding::Null,
             ("patch", strategy) => field.patch_strategy = Some(strategy),
             ("mergeKey", key) => field.patch_merge_key = Some(key),
             _ => return None,

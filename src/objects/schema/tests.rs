@@ -3,13 +3,10 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use serde_json::Map;
+use serde_json::{Map, json};
 
 use super::*;
 use crate::schemas::{all_builtin_types, reference, schemas};
-
-/// Fields that `k8s-pb` still has but Kubernetes has removed. They are decoded, and then reported as unknown.
-const REMOVED_FIELDS: &[&str] = &["core/v1.PodSpec.workloadRef"];
 
 #[test]
 fn the_committed_schema_is_up_to_date() {
@@ -32,6 +29,37 @@ fn kinds_are_found_by_api_version() {
     assert_eq!(name("policy/v1", "DeleteOptions"), Some("meta/v1.DeleteOptions"));
     assert_eq!(name("v1", "Deployment"), None);
     assert_eq!(kind_or_metadata("example.com/v1", "Deployment").name, "meta/v1.PartialObjectMetadata");
+}
+
+#[test]
+fn objects_get_the_form_in_which_go_encodes_them() {
+    let reference = json!({"apiGroup": "", "kind": "", "name": ""});
+    for (kind, given, expected) in [
+        (
+            "Container",
+            json!({"tty": false, "args": [], "env": [{"name": "A", "value": ""}], "securityContext": {"runAsUser": 0}}),
+            json!({"name": "", "env": [{"name": "A"}], "resources": {}, "securityContext": {"runAsUser": 0}}),
+        ),
+        ("Volume", json!({"emptyDir": {"medium": ""}, "nfs": null}), json!({"name": "", "emptyDir": {}})),
+        ("ConfigMap", json!({"data": {"a": ""}, "newer": 0}), json!({"metadata": {}, "data": {"a": ""}, "newer": 0})),
+        ("LimitRange", json!({"spec": {"limits": []}}), json!({"metadata": {}, "spec": {"limits": null}})),
+        ("TypedLocalObjectReference", json!({}), json!({"apiGroup": null, "kind": "", "name": ""})),
+        ("TypedLocalObjectReference", reference.clone(), reference),
+        ("ContainerStateRunning", json!({"startedAt": ZERO_TIME}), json!({"startedAt": null})),
+        ("ResourceFieldSelector", json!({}), json!({"resource": "", "divisor": "0"})),
+        ("EmptyDirVolumeSource", json!({"sizeLimit": "0.0001"}), json!({"sizeLimit": "100u"})),
+        (
+            "ResourceRequirements",
+            json!({"limits": {"a": "0.0001", "b": "1024Mi", "c": "100E"}, "requests": {}}),
+            json!({"limits": {"a": "1m", "b": "1Gi", "c": "100E"}}),
+        ),
+    ] {
+        let mut object = given.clone();
+        for _ in 0..2 {
+            find_kind("v1", kind).expect(kind).normalize(&mut object, QuantityNormalization::Canonical);
+            assert_eq!(object, expected, "{kind} {given}");
+        }
+    }
 }
 
 #[test]
@@ -60,7 +88,7 @@ fn compare(
     let properties = definition["properties"].as_object().cloned().unwrap_or_default();
     for name in json_names(message) {
         let path = format!("{}.{name}", message.name);
-        assert_eq!(properties.contains_key(name), !REMOVED_FIELDS.contains(&path.as_str()), "{path}");
+        assert!(properties.contains_key(name), "{path}");
     }
     for (name, property) in &properties {
         let path = format!("{}.{name}", message.name);
@@ -88,6 +116,7 @@ fn compare(
             }
         };
         assert_eq!(item["type"], json_type, "{path}");
+        assert_eq!(item["format"] == "int64", field.is_int64, "{path}");
     }
 }
 

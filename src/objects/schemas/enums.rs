@@ -34,6 +34,8 @@ const ENUM_FIELDS: &[EnumField] = &[
     ("batch.v1.JobSpec", "podReplacementPolicy", &["Failed", "TerminatingOrFailed"]),
     ("batch.v1.PodFailurePolicyOnExitCodesRequirement", "operator", &["In", "NotIn"]),
     ("batch.v1.PodFailurePolicyRule", "action", &["Count", "FailIndex", "FailJob", "Ignore"]),
+    ("core.v1.AzureDiskVolumeSource", "cachingMode", &["None", "ReadOnly", "ReadWrite"]),
+    ("core.v1.AzureDiskVolumeSource", "kind", &["Dedicated", "Managed", "Shared"]),
     ("core.v1.Container", "imagePullPolicy", PULL_POLICY),
     ("core.v1.Container", "terminationMessagePolicy", TERMINATION_MESSAGE_POLICY),
     ("core.v1.ContainerPort", "protocol", PROTOCOL),

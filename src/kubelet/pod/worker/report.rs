@@ -7,6 +7,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
+use objects::schema::{self, QuantityNormalization};
+use objects::typed::JsonConvertibleApiType;
 use rpc::pb;
 
 use super::PodWorker;
@@ -22,6 +24,19 @@ const RESEND_SECONDS: i64 = 10;
 /// Maximum number of log lines that are used as the termination message with `FallbackToLogsOnError`.
 const MAX_FALLBACK_LOG_LINES: u64 = 80;
 const MAX_FALLBACK_LOG_BYTES: usize = 2048;
+
+/// Returns whether the masters' copy of a pod has this status. They store it with Go's zero values, such as
+/// `lastState: {}`.
+fn has_status(pod: &core::Pod, status: &core::PodStatus) -> bool {
+    let encode = |status: &core::PodStatus| {
+        let mut json = status.to_json();
+        if let Some(schema) = schema::find_kind("v1", "PodStatus") {
+            schema.normalize(&mut json, QuantityNormalization::Canonical);
+        }
+        json
+    };
+    pod.status.as_ref().is_some_and(|stored| encode(stored) == encode(status))
+}
 
 impl PodWorker {
     /// Starts the probes of running containers and stops all other probes.
@@ -70,8 +85,9 @@ impl PodWorker {
                     .and_then(|at| Duration::try_from(now.duration_since(at)).ok())
                     .unwrap_or_default();
                 let ip = self.pod_ip(pod).unwrap_or_default();
-                let target =
-                    ProbeTarget { spec: desired, id, pod_ip: &ip, since_start: since, execs: &self.exec_probes };
+                let results = self.context.store.probe_metrics.recorder(pod, &desired.name, kind);
+                let execs = &self.exec_probes;
+                let target = ProbeTarget { spec: desired, id, pod_ip: &ip, since_start: since, execs, results };
                 let started =
                     probe::start(self.context.runtime.clone(), kind, probe, &target, self.probe_updates.0.clone());
                 self.probes.insert(key, started);
@@ -158,15 +174,18 @@ impl PodWorker {
             Some(end) => end.apply_to_status(status),
             None => status,
         };
+        let was_pending =
+            previous.as_ref().and_then(|status| status.phase.as_deref()).is_none_or(|phase| phase == "Pending");
+        if was_pending && status.phase.as_deref() == Some("Running") {
+            metrics::histogram!("kubelet_pod_start_duration_seconds").record(self.created.elapsed());
+        }
         self.checkpoint.status = Some(status.clone());
         self.save_checkpoint();
         let due = match &self.last_sent_status {
             Some((sent, _)) if *sent != status => true,
             // The masters have a different status, because a write was lost or an older state was restored.
-            Some((_, at)) => {
-                pod.status.as_ref() != Some(&status) && now.duration_since(*at).as_secs() >= RESEND_SECONDS
-            }
-            None => pod.status.as_ref() != Some(&status),
+            Some((_, at)) => now.duration_since(*at).as_secs() >= RESEND_SECONDS && !has_status(pod, &status),
+            None => !has_status(pod, &status),
         };
         if !due {
             return;

@@ -1,12 +1,14 @@
 //! A JSON deserializer with the leniency of Go's decoder, which clients rely on. Null decodes as the zero value, so
 //! that `data: {empty.conf: }` is an empty file, and base64 may contain line breaks.
 //!
-//! Null struct fields need no handling here, because the `k8s-openapi` structs already treat them as absent.
+//! The `k8s-openapi` structs treat null fields as absent. Only a `metav1.Condition` then fails, for lack of a time, so
+//! it gets Go's zero time.
 //!
 //! The path of a value that does not fit is recorded while its error is returned through the enclosing lists and maps.
 //! That costs nothing on success, and each struct's `Deserialize` code is compiled only once.
 
 use std::cell::RefCell;
+use std::sync::LazyLock;
 
 use jiff::Timestamp;
 use serde::de::value::StrDeserializer;
@@ -16,10 +18,14 @@ use serde::de::{
 use serde::forward_to_deserialize_any;
 use serde_json::{Error, Value};
 
+const TRANSITION_TIME: &str = "lastTransitionTime";
+static ZERO_TRANSITION_TIME: LazyLock<(String, Value)> =
+    LazyLock::new(|| (TRANSITION_TIME.to_owned(), crate::schema::ZERO_TIME.into()));
+
 const LINE_BREAKS: [char; 2] = ['\r', '\n'];
 /// Earliest accepted timestamp, the start of year 0. RFC 3339 has no earlier time, and a Go client cannot decode a list
 /// that holds one.
-const MIN_TIME: Timestamp = Timestamp::constant(-62_167_219_200, 0);
+pub(super) const MIN_TIME: Timestamp = Timestamp::constant(-62_167_219_200, 0);
 
 /// A value in a JSON document that does not fit the type it is decoded into.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +94,8 @@ impl<'de> SeqAccess<'de> for LenientJsonSeqAccess<'de> {
 /// Gives a visitor the entries of a JSON object.
 struct LenientJsonMapAccess<'de> {
     entries: serde_json::map::Iter<'de>,
+    /// An entry that follows those of the object, and so replaces one of the same name.
+    last: Option<(&'de String, &'de Value)>,
     /// The entry whose key the visitor read last.
     current: (&'de str, &'de Value),
     error_path: &'de JsonDecodeErrorPath,
@@ -97,7 +105,7 @@ impl<'de> MapAccess<'de> for LenientJsonMapAccess<'de> {
     type Error = Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Error> {
-        let Some((key, value)) = self.entries.next() else { return Ok(None) };
+        let Some((key, value)) = self.entries.next().or_else(|| self.last.take()) else { return Ok(None) };
         self.current = (key.as_str(), value);
         seed.deserialize(StrDeserializer::<Error>::new(key)).map(Some)
     }
@@ -132,7 +140,8 @@ impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
                 visitor.visit_seq(LenientJsonSeqAccess { items: list.iter().enumerate(), error_path })
             }
             Value::Object(map) => {
-                visitor.visit_map(LenientJsonMapAccess { entries: map.iter(), current: ("", self.value), error_path })
+                let (entries, current) = (map.iter(), ("", self.value));
+                visitor.visit_map(LenientJsonMapAccess { entries, last: None, current, error_path })
             }
             // Delegating to `Value::deserialize_any` would compile the visitor's code for lists and maps a second time.
             Value::Null => visitor.visit_unit(),
@@ -170,9 +179,30 @@ impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
         visitor.visit_newtype_struct(self)
     }
 
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        match self.value {
+            Value::Object(map) if name == "Condition" && map.get(TRANSITION_TIME).is_none_or(Value::is_null) => {
+                let (key, value) = &*ZERO_TRANSITION_TIME;
+                let (entries, last) = (map.iter(), Some((key, value)));
+                visitor.visit_map(LenientJsonMapAccess {
+                    entries,
+                    last,
+                    current: ("", value),
+                    error_path: self.error_path,
+                })
+            }
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
     forward_to_deserialize_any! {
         bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char bytes byte_buf unit unit_struct seq tuple tuple_struct
-        map struct enum identifier ignored_any
+        map enum identifier ignored_any
     }
 }
 

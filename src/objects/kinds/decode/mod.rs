@@ -1,12 +1,13 @@
-//! Decodes a client's object through its `k8s-openapi` struct to find unknown fields and values of the wrong type.
+//! Decodes a client's object as Go would: finds unknown fields and mistyped values, and normalizes zero values.
 
+mod checked;
 pub(crate) mod lenient;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::{JsonSchema, SchemaGenerator};
-use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
+use crate::schema::{self, QuantityNormalization};
 use crate::{FieldError, FieldErrorType, meta, size};
 
 /// Maximum number of list items that are objects, summed over all lists of an object. The two bytes of `{}` become
@@ -19,10 +20,10 @@ const MAX_DECODED_LIST_OBJECTS: usize = 40_000;
 /// The paths of the unknown fields that decoding removed, or the error for a value of the wrong type.
 type UnknownFieldsResult = Result<Vec<String>, FieldError>;
 
-/// The type-erased operations of a kind's `k8s-openapi` struct: decoding and schema generation.
+/// The decoding and the OpenAPI schema of a built-in kind.
 #[derive(Clone, Copy)]
 pub(super) struct TypeErasedKindCodec {
-    /// Checks the types of an object's fields and removes those that are unknown or null.
+    /// Checks the types of an object's fields and removes those that are unknown.
     pub prune: fn(&mut Value) -> UnknownFieldsResult,
     /// Adds the struct's OpenAPI schema to the generator and returns the schema's name.
     pub schema: fn(&mut SchemaGenerator) -> Option<String>,
@@ -32,9 +33,9 @@ impl TypeErasedKindCodec {
     /// The codec of a kind without a typed struct. It checks only `metadata` and has no schema.
     pub const SCHEMALESS: TypeErasedKindCodec = TypeErasedKindCodec { prune: prune_metadata, schema: |_| None };
 
-    /// Creates the codec for the `k8s-openapi` struct `T`.
-    pub const fn of<T: DeserializeOwned + Serialize + JsonSchema>() -> Self {
-        Self { prune: prune_through::<T>, schema: register_schema::<T> }
+    /// Creates the codec of the kind whose `k8s-openapi` struct is `T`.
+    pub const fn of<T: JsonSchema>() -> Self {
+        Self { prune: prune_builtin, schema: register_schema::<T> }
     }
 }
 
@@ -43,23 +44,18 @@ fn register_schema<T: JsonSchema>(generator: &mut SchemaGenerator) -> Option<Str
     Some(T::schema_name().into_owned())
 }
 
-/// Deserializes a value into `T` and serializes it again. The error has the path of the value that does not fit.
-fn round_trip_through<T: DeserializeOwned + Serialize>(value: &Value) -> Result<Value, FieldError> {
-    let object: T = lenient::from_value(value)
-        .map_err(|error| FieldError::new(error.path, FieldErrorType::TypeInvalid, error.reason.to_string()))?;
-    serde_json::to_value(&object).map_err(|error| FieldError::new("", FieldErrorType::TypeInvalid, error.to_string()))
-}
-
-/// Removes from a value what does not survive a round trip through `T`.
-fn prune_through<T: DeserializeOwned + Serialize>(value: &mut Value) -> UnknownFieldsResult {
-    let (known, mut unknown) = (round_trip_through::<T>(value)?, Vec::new());
-    prune(value, &known, &mut String::new(), &mut unknown);
-    Ok(unknown)
+/// Checks an object against the schema of its `apiVersion` and `kind`.
+fn prune_builtin(object: &mut Value) -> UnknownFieldsResult {
+    let message = schema::kind_or_metadata(meta::text(object, &["apiVersion"]), meta::text(object, &["kind"]));
+    checked::check(message, object)
 }
 
 /// Decodes an `ObjectMeta` value. The paths in the result are relative to it.
 pub(crate) fn prune_object_meta(metadata: &mut Value) -> UnknownFieldsResult {
-    prune_through::<ObjectMeta>(metadata)
+    let message = schema::kind_or_metadata("meta.k8s.io/v1", "ObjectMeta");
+    let unknown = checked::check(message, metadata)?;
+    message.normalize(metadata, QuantityNormalization::Unchanged);
+    Ok(unknown)
 }
 
 /// Decodes the `metadata` of an object and leaves the rest as it is.
@@ -77,18 +73,46 @@ pub(super) fn prune_metadata(object: &mut Value) -> UnknownFieldsResult {
 
 /// Rewrites a `metav1.Time` value in its canonical form.
 pub(super) fn normalize_time(time: &mut Value) -> Result<(), FieldError> {
-    *time = round_trip_through::<Time>(time)?;
+    let parsed: Time = lenient::from_value(time)
+        .map_err(|error| FieldError::new("", FieldErrorType::TypeInvalid, error.reason.to_string()))?;
+    *time = meta::format_time(parsed.0).into();
     Ok(())
 }
 
-/// Implements [`Kind::decode`](crate::Kind::decode) for one version of a built-in kind.
+/// Puts the path of a decoding error in front of its message.
+pub(super) fn with_path_in_message(mut error: FieldError) -> FieldError {
+    if !error.field.is_empty() {
+        error.message = format!("{}: {}", error.field, error.message);
+    }
+    error
+}
+
+/// Gives an object of a built-in kind the form in which Go encodes it.
+pub(super) fn normalize(object: &mut Value, api_version: &str, kind: &str) {
+    if let Some(message) = schema::find_kind(api_version, kind) {
+        message.normalize(object, QuantityNormalization::Canonical);
+    }
+}
+
+/// Decodes a request body of a built-in type that is not a resource, such as a Scale, like
+/// [`Kind::decode`](crate::Kind::decode).
+///
+/// # Errors
+/// Returns the path of a value that has the wrong type.
+pub fn decode_builtin_type(object: &mut Value, api_version: &str, kind: &str) -> Result<Vec<String>, FieldError> {
+    decode(object, api_version, kind, TypeErasedKindCodec { prune: prune_builtin, schema: |_| None })
+}
+
+/// Checks and normalizes an object of one version of a built-in kind.
 pub(super) fn decode(
     object: &mut Value,
     api_version: &str,
     kind: &str,
     typed: TypeErasedKindCodec,
 ) -> UnknownFieldsResult {
-    decode_with(object, api_version, kind, &typed.prune)
+    let unknown = decode_with(object, api_version, kind, &typed.prune)?;
+    normalize(object, api_version, kind);
+    Ok(unknown)
 }
 
 /// Decodes an object with `prune`, after checking its size and setting its `apiVersion` and `kind`.
@@ -107,8 +131,7 @@ pub(super) fn decode_with(
     meta::set(object, &["apiVersion"], api_version.into());
     meta::set(object, &["kind"], kind.into());
     prune(object).map_err(|mut error| {
-        let place = if error.field.is_empty() { String::new() } else { format!("{}: ", error.field) };
-        error.message = decode_error_message(api_version, kind, &format!("{place}{}", error.message));
+        error.message = decode_error_message(api_version, kind, &error.message);
         error
     })
 }
@@ -129,46 +152,4 @@ fn too_many_list_objects() -> FieldError {
 pub fn decode_error_message(api_version: &str, kind: &str, why: &str) -> String {
     let version = api_version.rsplit('/').next().unwrap_or("");
     format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}")
-}
-
-/// Removes from `input` the fields that `known` lacks and adds their paths to `unknown`. Scalars are taken from
-/// `known`. Null fields are removed, except in maps of strings or quantities, where null becomes the zero value.
-fn prune(input: &mut Value, known: &Value, path: &mut String, unknown: &mut Vec<String>) {
-    // One buffer serves all paths: a copy for each value would cost a long key once per value below it.
-    let length = path.len();
-    match (input, known) {
-        (Value::Object(input), Value::Object(known)) => input.retain(|key, value| match known.get(key) {
-            Some(known) if value.is_null() => {
-                let is_zero_value = matches!(known.as_str(), Some("" | "0"));
-                if is_zero_value {
-                    *value = known.clone();
-                }
-                is_zero_value
-            }
-            Some(known) => {
-                path.extend([if length == 0 { "" } else { "." }, key.as_str()]);
-                prune(value, known, path, unknown);
-                path.truncate(length);
-                true
-            }
-            None => {
-                if !value.is_null() {
-                    unknown.push(child_path(path, key));
-                }
-                false
-            }
-        }),
-        (Value::Array(input), Value::Array(known)) if input.len() == known.len() => {
-            for (i, (value, known)) in input.iter_mut().zip(known).enumerate() {
-                path.push_str(&format!("[{i}]"));
-                prune(value, known, path, unknown);
-                path.truncate(length);
-            }
-        }
-        (input, known) => *input = known.clone(),
-    }
-}
-
-fn child_path(path: &str, key: &str) -> String {
-    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
 }
