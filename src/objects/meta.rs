@@ -154,6 +154,7 @@ const NON_POINTER_FIELDS: &[&str] = &[
     "paused",
     "publishNotReadyAddresses",
     "readOnly",
+    "seconds",
     "sslEnabled",
     "stdin",
     "stdinOnce",
@@ -168,21 +169,111 @@ const FREE_FORM_MAPS: &[&str] = &["annotations", "labels", "matchLabels", "nodeS
 const PRESENCE_SENSITIVE_FIELDS: &[&str] =
     &["downwardAPI", "emptyDir", "labelSelector", "namespaceSelector", "projected"];
 
-/// Returns whether two values are equal after decoding into Go types, where an empty field equals an absent one.
-/// Numbers and booleans may be pointers in Go, so zero equals absent only for a fixed list of fields.
+/// Fields that are pointers to structs in Go, so that `{}` differs from absent.
+const STRUCT_POINTER_FIELDS: &[&str] = &[
+    "affinity",
+    "appArmorProfile",
+    "capabilities",
+    "configMapKeyRef",
+    "dataSource",
+    "dataSourceRef",
+    "dnsConfig",
+    "exec",
+    "fieldRef",
+    "fileKeyRef",
+    "grpc",
+    "httpGet",
+    "lifecycle",
+    "livenessProbe",
+    "nodeAffinity",
+    "onExitCodes",
+    "ordinals",
+    "os",
+    "podAffinity",
+    "podAntiAffinity",
+    "podFailurePolicy",
+    "postStart",
+    "preStop",
+    "readinessProbe",
+    "requiredDuringSchedulingIgnoredDuringExecution",
+    "resourceFieldRef",
+    "rollingUpdate",
+    "seLinuxOptions",
+    "seccompProfile",
+    "secretKeyRef",
+    "securityContext",
+    "selector",
+    "sleep",
+    "startupProbe",
+    "successPolicy",
+    "tcpSocket",
+    "valueFrom",
+    "windowsOptions",
+];
+
+/// Fields that are pointers to strings in Go, so that `""` differs from absent.
+const STRING_POINTER_FIELDS: &[&str] = &[
+    "fsGroupChangePolicy",
+    "hostnameOverride",
+    "localhostProfile",
+    "managedBy",
+    "mountPropagation",
+    "nodeAffinityPolicy",
+    "nodeTaintsPolicy",
+    "preemptionPolicy",
+    "procMount",
+    "recursiveReadOnly",
+    "restartPolicy",
+    "runtimeClassName",
+    "seLinuxChangePolicy",
+    "storageClassName",
+    "succeededIndexes",
+    "supplementalGroupsPolicy",
+    "volumeAttributesClassName",
+];
+
+/// Fields that hold a quantity or a map of quantities, which are compared by value.
+const QUANTITY_FIELDS: &[&str] =
+    &["capacity", "divisor", "hard", "limits", "overhead", "podFixed", "requests", "sizeLimit"];
+
+/// Returns whether two values are equal after decoding into Go types, where an empty field equals an absent one unless
+/// it is a pointer, and quantities are equal if their values are. Upstream: `apiequality.Semantic.DeepEqual`.
 pub fn semantic_eq(one: &Value, other: &Value) -> bool {
+    are_equal(one, other, true)
+}
+
+/// Returns whether two values of the field named `key` are semantically equal; see `semantic_eq`.
+pub fn field_semantic_eq(key: &str, one: &Value, other: &Value) -> bool {
+    are_fields_equal(key, one, other, true)
+}
+
+/// Returns whether two pod templates describe the same pods. Unlike in [`semantic_eq`], a pointer to an empty value
+/// equals an absent one, so that such a difference between stored templates starts no rollout.
+pub fn templates_eq(one: &Value, other: &Value) -> bool {
+    are_equal(one, other, false)
+}
+
+fn are_equal(one: &Value, other: &Value, has_pointers: bool) -> bool {
     match (one, other) {
         (Value::Object(one), Value::Object(other)) => {
+            // The `resources` of a pod spec are a pointer, unlike those of a container.
+            if has_pointers
+                && one.contains_key("containers")
+                && one.contains_key("resources") != other.contains_key("resources")
+            {
+                return false;
+            }
             // Visit a key that both maps have only once; otherwise the work doubles at every level.
             one.keys().chain(other.keys().filter(|key| !one.contains_key(*key))).all(|key| {
-                field_semantic_eq(key, one.get(key).unwrap_or(&Value::Null), other.get(key).unwrap_or(&Value::Null))
+                let [one, other] = [one, other].map(|map| map.get(key).unwrap_or(&Value::Null));
+                are_fields_equal(key, one, other, has_pointers)
             })
         }
         (Value::Array(one), Value::Array(other)) => {
-            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| semantic_eq(one, other))
+            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| are_equal(one, other, has_pointers))
         }
         (Value::Object(map), Value::Null) | (Value::Null, Value::Object(map)) => {
-            map.iter().all(|(key, value)| field_semantic_eq(key, value, &Value::Null))
+            map.iter().all(|(key, value)| are_fields_equal(key, value, &Value::Null, has_pointers))
         }
         (Value::Array(list), Value::Null) | (Value::Null, Value::Array(list)) => list.is_empty(),
         (Value::String(text), Value::Null) | (Value::Null, Value::String(text)) => text.is_empty(),
@@ -190,18 +281,39 @@ pub fn semantic_eq(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// Returns whether two values of the field named `key` are semantically equal; see `semantic_eq`.
-pub fn field_semantic_eq(key: &str, one: &Value, other: &Value) -> bool {
+fn are_fields_equal(key: &str, one: &Value, other: &Value, has_pointers: bool) -> bool {
     let none = |value: &Value| value.as_object().map_or(value.is_null(), Map::is_empty);
     if FREE_FORM_MAPS.contains(&key) {
         return one == other || (none(one) && none(other));
     }
-    if PRESENCE_SENSITIVE_FIELDS.contains(&key) && one.is_null() != other.is_null() {
-        return false;
+    if one.is_null() != other.is_null() {
+        let is_pointer = match if one.is_null() { other } else { one } {
+            Value::Object(_) => STRUCT_POINTER_FIELDS.contains(&key),
+            Value::String(_) => STRING_POINTER_FIELDS.contains(&key),
+            _ => false,
+        };
+        if PRESENCE_SENSITIVE_FIELDS.contains(&key) || (has_pointers && is_pointer) {
+            return false;
+        }
     }
     // A non-pointer Quantity serializes its zero value as "0".
     let zero = |value: &Value| is_empty(value) || value == "0";
-    semantic_eq(one, other) || (NON_POINTER_FIELDS.contains(&key) && zero(one) && zero(other))
+    are_equal(one, other, has_pointers)
+        || (NON_POINTER_FIELDS.contains(&key) && zero(one) && zero(other))
+        || (QUANTITY_FIELDS.contains(&key) && are_quantities_equal(one, other))
+}
+
+/// Compares two quantities or maps of quantities, in the thousandths to which defaulting rounds them.
+fn are_quantities_equal(one: &Value, other: &Value) -> bool {
+    let milli = |value: &Value| Some(crate::quantity::Quantity::parse(value.as_str()?).ok()?.milli());
+    let is_same = |one: &Value, other: &Value| milli(one).is_some_and(|one| milli(other) == Some(one));
+    match (one, other) {
+        (Value::Object(one), Value::Object(other)) => {
+            one.len() == other.len()
+                && one.iter().all(|(key, one)| other.get(key).is_some_and(|other| is_same(one, other)))
+        }
+        _ => is_same(one, other),
+    }
 }
 
 /// Returns the object's `metadata.name`, or `""` if unset.
@@ -262,6 +374,27 @@ pub fn owners(object: &Value) -> Vec<OwnerReference> {
             block_owner_deletion: flag(owner, &["blockOwnerDeletion"]),
         })
         .collect()
+}
+
+/// Removes the owner references that equal an earlier one, and returns the warning for the client if there were any.
+/// Upstream: `dedupOwnerReferencesAndAddWarning`.
+pub fn remove_duplicate_owners(object: &mut Value) -> Option<String> {
+    let owners = object.get_mut("metadata")?.get_mut("ownerReferences")?.as_array_mut().filter(|all| all.len() > 1)?;
+    let (mut seen, mut duplicates) = (std::collections::BTreeSet::new(), Vec::new());
+    owners.retain(|owner| {
+        let is_first = seen.insert(canonical(owner.clone()));
+        if !is_first {
+            duplicates.push(text(owner, &["uid"]).to_owned());
+        }
+        is_first
+    });
+    (!duplicates.is_empty()).then(|| {
+        format!(
+            ".metadata.ownerReferences contains duplicate entries; API server dedups owner references in 1.20+, and \
+             may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
+            duplicates.join(", ")
+        )
+    })
 }
 
 /// Returns the object's owner reference that has `controller: true`, if any.
@@ -406,7 +539,9 @@ mod tests {
     fn semantic_equality_treats_zero_values_as_absent() {
         for (one, other, expected) in [
             (json!({"resources": {}, "args": [], "tty": false, "value": ""}), json!({}), true),
-            (json!({"securityContext": {"capabilities": {}}}), json!({}), true),
+            (json!({"securityContext": {"capabilities": {}}}), json!({"securityContext": {}}), false),
+            (json!({"storageClassName": ""}), json!({}), false),
+            (json!({"limits": {"memory": "1Gi"}}), json!({"limits": {"memory": "1073741824"}}), true),
             (json!({"securityContext": {"runAsUser": 0}}), json!({}), false),
             (json!({"automountServiceAccountToken": false}), json!({}), false),
             (json!({"labels": {"a": ""}}), json!({"labels": {}}), false),
@@ -424,6 +559,7 @@ mod tests {
             assert_eq!(semantic_eq(&one, &other), expected, "{one} {other}");
             assert_eq!(semantic_eq(&other, &one), expected, "{other} {one}");
         }
+        assert!(templates_eq(&json!({"securityContext": {"capabilities": {}}}), &json!({})));
     }
 
     #[test]

@@ -32,9 +32,10 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let data = new.field("data");
     match data.value {
+        _ if old.is_some() => {}
         Value::Null => errors.push(data.required("data is mandatory")),
         Value::Object(_) => {}
-        _ => errors.push(data.invalid("data must be a valid JSON object")),
+        _ => errors.push(data.required("data must be a valid JSON object")),
     }
     new.field("revision").non_negative(errors);
     if let Some(old) = old

@@ -6,8 +6,15 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
+use crate::kinds::validation::status::ratchet;
+use crate::kinds::{
+    BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table,
+};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+
+/// The path of the annotation that counts the changes of the pod template. It stands for the field
+/// `spec.templateGeneration` of an earlier API version.
+const TEMPLATE_GENERATION: &[&str] = &["metadata", "annotations", "deprecated.daemonset.template.generation"];
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -61,10 +68,15 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<DaemonSet>(),
         default,
         validate,
+        validate_update: |new, old, target, errors| template::validate_status_update(new, old, target, &[], errors),
+        warnings: |new, old| template::template_warnings(new, old, &["spec", "template"]),
         create: |object| {
             let none = json!({"currentNumberScheduled": 0, "numberMisscheduled": 0, "desiredNumberScheduled": 0, "numberReady": 0});
             meta::set(object, &["status"], none);
+            let first = template_generation(object);
+            meta::set(object, TEMPLATE_GENERATION, first.to_string().into());
         },
+        update: update_template_generation,
         generation: Some(spec_changed),
         fields: |object, fields| template::add_selector_field(object, &["spec", "selector", "matchLabels"], fields),
         row,
@@ -73,7 +85,19 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
+fn template_generation(object: &Value) -> i64 {
+    meta::text(object, TEMPLATE_GENERATION).parse::<i64>().unwrap_or(0).max(1)
+}
+
+fn update_template_generation(new: &mut Value, old: &Value, target: UpdateTargetSubresource) {
+    let [template, before] = [&*new, old].map(|object| object.pointer("/spec/template").unwrap_or(&Value::Null));
+    let has_changed = target == UpdateTargetSubresource::Main && !meta::semantic_eq(template, before);
+    let generation = template_generation(old).saturating_add(i64::from(has_changed));
+    meta::set(new, TEMPLATE_GENERATION, generation.to_string().into());
+}
+
 fn default(object: &mut Value) {
+    meta::set_if_absent(object, TEMPLATE_GENERATION, json!("0"));
     template::default_template(object, &["spec", "template"]);
     meta::set_if_absent(object, &["spec", "revisionHistoryLimit"], json!(10));
     meta::set_if_empty(object, &["spec", "updateStrategy", "type"], json!("RollingUpdate"));
@@ -85,14 +109,20 @@ fn default(object: &mut Value) {
 }
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    template::validate(new, old, KIND.kind, errors);
-    let spec = new.field("spec");
+    ratchet(new, old, errors, |object, errors| validate_spec(&object.field("spec"), errors));
+    template::validate_selector_unchanged(new, old, errors);
+}
+
+fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    template::validate_selector(spec, KIND.kind, errors);
+    template::validate_long_running(&spec.field("template"), KIND.kind, errors);
+    spec.field("minReadySeconds").non_negative(errors);
     spec.field("revisionHistoryLimit").non_negative(errors);
     let strategy = spec.field("updateStrategy");
     match strategy.field("type").text() {
         "RollingUpdate" => validate_rolling_update(&strategy.field("rollingUpdate"), errors),
         "OnDelete" => {}
-        _ => strategy.field("type").one_of(&["OnDelete", "RollingUpdate"], true, errors),
+        _ => errors.push(strategy.unsupported(&["RollingUpdate", "OnDelete"])),
     }
 }
 

@@ -6,10 +6,14 @@ use serde_json::{Value, json};
 
 use super::template;
 use crate::kinds::validation::amount;
+use crate::kinds::validation::status::ratchet;
 use crate::kinds::{
     BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table,
 };
 use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+
+/// The counts in the status that may not exceed `status.replicas`.
+const COUNTS: &[&str] = &["updatedReplicas", "readyReplicas", "availableReplicas"];
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -46,6 +50,8 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<Deployment>(),
         default,
         validate,
+        validate_update: |new, old, target, errors| template::validate_status_update(new, old, target, COUNTS, errors),
+        warnings: template::warnings,
         create: |object| meta::set(object, &["status"], json!({})),
         update: |new, old, part| {
             if part == UpdateTargetSubresource::Status {
@@ -75,8 +81,12 @@ fn default(object: &mut Value) {
 }
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    template::validate(new, old, "Deployment", errors);
-    let spec = new.field("spec");
+    ratchet(new, old, errors, |object, errors| validate_spec(&object.field("spec"), errors));
+    template::validate_selector_unchanged(new, old, errors);
+}
+
+fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    template::validate(spec, KIND.kind, errors);
     validate_strategy(&spec.field("strategy"), errors);
     spec.field("revisionHistoryLimit").non_negative(errors);
     let deadline = spec.field("progressDeadlineSeconds");
@@ -103,7 +113,7 @@ fn validate_strategy(strategy: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
             }
             amount::validate_at_most_100_percent(&unavailable, errors);
         }
-        _ => strategy.field("type").one_of(&["Recreate", "RollingUpdate"], true, errors),
+        _ => errors.push(strategy.unsupported(&["Recreate", "RollingUpdate"])),
     }
 }
 

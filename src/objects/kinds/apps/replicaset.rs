@@ -5,8 +5,12 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use serde_json::{Value, json};
 
 use super::template;
+use crate::kinds::validation::status::ratchet;
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
-use crate::meta;
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+
+/// The counts in the status that may not exceed `status.replicas`. A ReplicationController has the same.
+pub(crate) const COUNTS: &[&str] = &["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -38,7 +42,9 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<ReplicaSet>(),
         default: template::default,
-        validate: |new, old, errors| template::validate(new, old, "ReplicaSet", errors),
+        validate,
+        validate_update: |new, old, target, errors| template::validate_status_update(new, old, target, COUNTS, errors),
+        warnings: template::warnings,
         create: |object| meta::set(object, &["status"], json!({"replicas": 0})),
         generation: Some(spec_changed),
         fields: template::fields,
@@ -47,6 +53,11 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     },
     ..BuiltinKind::BASE
 };
+
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+    ratchet(new, old, errors, |object, errors| template::validate(&object.field("spec"), KIND.kind, errors));
+    template::validate_selector_unchanged(new, old, errors);
+}
 
 fn row(object: &Value, now: Timestamp) -> Vec<Value> {
     template::replica_row(object, now, template::wide_cells(object))

@@ -4,9 +4,10 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::kinds::core::pod;
-use crate::kinds::{HeaderFields, table};
+use crate::kinds::validation::status::report_new;
+use crate::kinds::{HeaderFields, UpdateTargetSubresource, table};
 use crate::selector::{self, LabelSelector};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 pub(crate) fn default(object: &mut Value) {
     meta::set_if_absent(object, &["spec", "replicas"], json!(1));
@@ -15,41 +16,45 @@ pub(crate) fn default(object: &mut Value) {
 
 /// Applies defaults to the pod spec of the template at `path`.
 pub(crate) fn default_template(object: &mut Value, path: &[&str]) {
-    let template = path.iter().try_fold(object, |value, name| value.get_mut(*name));
-    if let Some(spec) = template.and_then(|template| template.get_mut("spec")) {
-        pod::default_spec(spec);
+    meta::set_if_absent(object, path, json!({}));
+    if let Some(template) = path.iter().try_fold(object, |value, name| value.get_mut(*name)) {
+        pod::default_template(template);
     }
 }
 
-/// Validates the replicas, selector and pod template of a replicated workload. `kind` is used in error messages.
-pub(crate) fn validate(
-    new: &JsonFieldPathAndValue<'_>,
-    old: Option<&JsonFieldPathAndValue<'_>>,
-    kind: &str,
-    errors: &mut FieldErrors,
-) {
-    let spec = new.field("spec");
+/// Validates the replicas, selector and pod template of a Deployment or ReplicaSet. `kind` is used in error messages.
+pub(crate) fn validate(spec: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
     spec.field("replicas").non_negative(errors);
     spec.field("minReadySeconds").non_negative(errors);
-    validate_selector(&spec, kind, errors);
-    validate_long_running(&spec.field("template"), kind, errors);
-    if let Some(old) = old {
-        spec.field("selector").immutable(&old.fields(&["spec", "selector"]), errors);
+    let at = spec.field("selector");
+    errors.extend((!at.is_set()).then(|| at.required("")));
+    if validate_selector(spec, kind, errors) {
+        validate_long_running(&spec.field("template"), "ReplicaSet", errors);
+    } else {
+        errors.push(at.invalid("invalid label selector"));
     }
 }
 
-/// Validates that a workload's selector is not empty and matches its pod template.
-pub(crate) fn validate_selector(spec: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
+/// Validates that a workload's selector is not empty and matches its pod template. Returns whether it is well formed.
+pub(crate) fn validate_selector(spec: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) -> bool {
     let at = spec.field("selector");
-    if !at.is_set() {
-        errors.push(at.required(""));
-        return;
-    }
     selector::validate(&at, errors);
-    if at.field("matchLabels").len() + at.field("matchExpressions").len() == 0 {
+    if at.is_set() && at.field("matchLabels").len() + at.field("matchExpressions").len() == 0 {
         errors.push(at.invalid(format!("empty selector is invalid for {}", kind.to_lowercase())));
-    } else if let Ok(selector) = LabelSelector::from_object(&at) {
-        validate_selector_matches(&selector, &spec.field("template"), errors);
+    }
+    let Ok(selector) = LabelSelector::from_object(&at) else { return false };
+    validate_selector_matches(&selector, &spec.field("template"), errors);
+    true
+}
+
+/// Validates that an update keeps a workload's selector.
+pub(crate) fn validate_selector_unchanged(
+    new: &JsonFieldPathAndValue<'_>,
+    old: Option<&JsonFieldPathAndValue<'_>>,
+    errors: &mut FieldErrors,
+) {
+    if let Some(old) = old {
+        new.fields(&["spec", "selector"]).immutable(&old.fields(&["spec", "selector"]), errors);
     }
 }
 
@@ -67,27 +72,63 @@ pub(crate) fn validate_selector_matches(
 
 /// Validates the template of long-running pods: `restartPolicy` must be `Always`, and there must be no deadline.
 pub(crate) fn validate_long_running(template: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
-    validate_template(template, errors);
-    let restart = template.fields(&["spec", "restartPolicy"]);
-    if !restart.is_empty() && restart.text() != "Always" {
-        errors.push(restart.unsupported(&["Always"]));
-    }
+    pod::validate_template(template, errors);
+    template.fields(&["spec", "restartPolicy"]).supported(&["Always"], errors);
     let deadline = template.fields(&["spec", "activeDeadlineSeconds"]);
     if deadline.is_set() {
         errors.push(deadline.forbidden(format!("activeDeadlineSeconds in {kind} is not Supported")));
     }
 }
 
-/// Validates the labels, annotations and pod spec of a pod template.
-pub(crate) fn validate_template(template: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    if template.is_empty() {
-        errors.push(template.required(""));
+/// Validates a write to the `/status` of a workload with replicas or of a DaemonSet. `parts` are the counts that may
+/// not exceed `status.replicas`. Upstream: `ValidateDeploymentStatusUpdate` and its siblings.
+pub(crate) fn validate_status_update(
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    target: UpdateTargetSubresource,
+    parts: &[&str],
+    errors: &mut FieldErrors,
+) {
+    if target != UpdateTargetSubresource::Status {
         return;
     }
-    names::check_labels(&template.fields(&["metadata", "labels"]), errors);
-    names::check_annotations(&template.fields(&["metadata", "annotations"]), errors);
-    pod::validate_spec(&template.field("spec"), errors);
-    pod::forbid_ephemeral(&template.field("spec"), "ephemeral containers not allowed in pod template", errors);
+    report_new(&new.field("status"), &old.field("status"), errors, |status, errors| {
+        validate_counts(status, parts, errors)
+    });
+    let [collisions, before] = [new, old].map(|object| object.fields(&["status", "collisionCount"]));
+    if collisions.int() < before.int() {
+        errors.push(collisions.invalid_value(collisions.int().unwrap_or(0), "cannot be decremented"));
+    }
+}
+
+fn validate_counts(status: &JsonFieldPathAndValue<'_>, parts: &[&str], errors: &mut FieldErrors) {
+    // Every number directly in a status is a count or a generation.
+    status.entries().for_each(|(name, _)| status.field(name).non_negative(errors));
+    let bounds = parts.iter().map(|part| (*part, "replicas", "status.replicas"));
+    for (part, whole, shown) in bounds.chain([("availableReplicas", "readyReplicas", "readyReplicas")]) {
+        let [count, limit] = [part, whole].map(|name| status.field(name).int().unwrap_or(0));
+        if count > limit {
+            errors.push(status.field(part).invalid_value(count, format!("cannot be greater than {shown}")));
+        }
+    }
+}
+
+/// Returns the warnings about the pod template at `path`, if the object is new or its generation has changed.
+pub(crate) fn template_warnings(new: &Value, old: Option<&Value>, path: &[&str]) -> Vec<String> {
+    if old.is_some_and(|old| meta::generation(old) == meta::generation(new)) {
+        return Vec::new();
+    }
+    pod::template_warnings(&JsonFieldPathAndValue::root(new).fields(path))
+}
+
+/// Returns the warning about a new workload whose name is no DNS label.
+pub(crate) fn name_warning(new: &Value, old: Option<&Value>) -> Option<String> {
+    pod::name_warning(new, "Pod names and hostnames").filter(|_| old.is_none())
+}
+
+/// Returns the warnings about a workload's name and `spec.template`.
+pub(crate) fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
+    name_warning(new, old).into_iter().chain(template_warnings(new, old, &["spec", "template"])).collect()
 }
 
 /// Keys of the header fields of an object that selects pods. They are stored, so they never change.

@@ -6,9 +6,10 @@ use serde_json::{Value, json};
 
 use super::job;
 use crate::kinds::apps::template;
+use crate::kinds::validation::status::ratchet;
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
 use crate::schedule::CronSchedule;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 /// Maximum length of a CronJob's name. The names of its Jobs are eleven characters longer.
 const MAX_NAME_BYTES: usize = 52;
@@ -44,6 +45,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<CronJob>(),
         default,
         validate,
+        warnings: |new, old| job::warnings(new, old, &["spec", "jobTemplate", "spec"]),
         create: |object| meta::set(object, &["status"], json!({})),
         generation: Some(spec_changed),
         row,
@@ -68,21 +70,21 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     if old.is_none() && name.text().len() > MAX_NAME_BYTES {
         errors.push(name.invalid(format!("must be no more than {MAX_NAME_BYTES} characters")));
     }
-    let spec = new.field("spec");
+    // An unchanged time zone stays valid, although it may since have been removed from the database.
+    ratchet(new, old, errors, |object, errors| validate_spec(&object.field("spec"), errors));
+}
+
+fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     validate_schedule(&spec.field("schedule"), errors);
     let zone = spec.field("timeZone");
-    // An unchanged zone is not validated again, because it may since have been removed from the database.
-    if zone.is_set() && old.is_none_or(|old| old.fields(&["spec", "timeZone"]).value != zone.value) {
+    if zone.is_set() {
         validate_time_zone(&zone, errors);
     }
     spec.field("concurrencyPolicy").one_of(&["Allow", "Forbid", "Replace"], true, errors);
     for field in ["startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"] {
         spec.field(field).non_negative(errors);
     }
-    let template = spec.field("jobTemplate");
-    names::check_labels(&template.fields(&["metadata", "labels"]), errors);
-    names::check_annotations(&template.fields(&["metadata", "annotations"]), errors);
-    let job = template.field("spec");
+    let job = spec.fields(&["jobTemplate", "spec"]);
     if job.field("selector").is_set() {
         errors.push(job.field("selector").invalid("`selector` will be auto-generated"));
     }

@@ -5,6 +5,8 @@ use k8s_openapi::api::core::v1::PodTemplate;
 use serde_json::Value;
 
 use crate::kinds::apps::template;
+use crate::kinds::core::pod;
+use crate::kinds::validation::status::ratchet;
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
 use crate::meta;
 
@@ -23,7 +25,10 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<PodTemplate>(),
         default: |object| template::default_template(object, &["template"]),
-        validate: |new, _, errors| template::validate_template(&new.field("template"), errors),
+        validate: |new, old, errors| {
+            ratchet(new, old, errors, |object, errors| pod::validate_template(&object.field("template"), errors));
+        },
+        warnings: |new, old| template::template_warnings(new, old, &["template"]),
         generation: Some(|new, old| {
             !meta::semantic_eq(new.get("template").unwrap_or(&Value::Null), old.get("template").unwrap_or(&Value::Null))
         }),

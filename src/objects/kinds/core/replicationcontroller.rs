@@ -4,10 +4,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ReplicationController;
 use serde_json::{Value, json};
 
-use crate::kinds::apps::template;
+use crate::kinds::apps::{replicaset, template};
+use crate::kinds::validation::status::ratchet;
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
 use crate::selector::LabelSelector;
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -34,7 +35,11 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<ReplicationController>(),
         default,
-        validate,
+        validate: |new, old, errors| ratchet(new, old, errors, validate),
+        validate_update: |new, old, target, errors| {
+            template::validate_status_update(new, old, target, replicaset::COUNTS, errors)
+        },
+        warnings: template::warnings,
         create: |object| meta::set(object, &["status"], json!({"replicas": 0})),
         generation: Some(spec_changed),
         selector: |object| LabelSelector::from_map(&meta::strings(object, &["spec", "selector"])),
@@ -49,7 +54,10 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 };
 
 fn default(object: &mut Value) {
-    template::default(object);
+    meta::set_if_absent(object, &["spec", "replicas"], json!(1));
+    if meta::at(object, &["spec", "template"]).is_some() {
+        template::default_template(object, &["spec", "template"]);
+    }
     // The selector and the object's labels default to the template's labels.
     if let Some(labels) = meta::at(object, &["spec", "template", "metadata", "labels"]).cloned() {
         for path in [["spec", "selector"], ["metadata", "labels"]] {
@@ -60,18 +68,17 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     spec.field("replicas").non_negative(errors);
     spec.field("minReadySeconds").non_negative(errors);
     let (at, template) = (spec.field("selector"), spec.field("template"));
     let selector = meta::strings(at.value, &[]);
-    if selector.is_empty() {
-        errors.push(at.required(""));
-    } else if !template.is_empty() {
-        template::validate_selector_matches(&LabelSelector::from_map(&selector), &template, errors);
+    errors.extend(selector.is_empty().then(|| at.required("")));
+    if !template.is_set() {
+        return errors.push(template.required(""));
     }
-    names::check_labels(&at, errors);
+    template::validate_selector_matches(&LabelSelector::from_map(&selector), &template, errors);
     template::validate_long_running(&template, KIND.kind, errors);
 }
 

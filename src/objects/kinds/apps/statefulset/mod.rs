@@ -9,7 +9,12 @@ use serde_json::{Value, json};
 use super::template;
 use crate::kinds::storage::persistentvolumeclaim;
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
-use crate::{meta, names};
+use crate::{JsonFieldPathAndValue, meta, names};
+
+/// Maximum number of claim templates about which a client is warned.
+const MAX_CLAIM_WARNINGS: usize = 50;
+/// The counts in the status that may not exceed `status.replicas`.
+const COUNTS: &[&str] = &["readyReplicas", "currentReplicas", "updatedReplicas", "availableReplicas"];
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -35,6 +40,8 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         validate_name: names::label,
         default,
         validate: validate::validate,
+        validate_update: |new, old, target, errors| template::validate_status_update(new, old, target, COUNTS, errors),
+        warnings,
         create: |object| meta::set(object, &["status"], json!({"replicas": 0, "availableReplicas": 0})),
         generation: Some(spec_changed),
         fields: template::fields,
@@ -48,18 +55,36 @@ fn default(object: &mut Value) {
     template::default(object);
     meta::set_if_absent(object, &["spec", "revisionHistoryLimit"], json!(10));
     meta::set_if_empty(object, &["spec", "podManagementPolicy"], json!("OrderedReady"));
-    meta::set_if_empty(object, &["spec", "updateStrategy", "type"], json!("RollingUpdate"));
-    if meta::text(object, &["spec", "updateStrategy", "type"]) == "RollingUpdate" {
+    let (strategy, rolling) = (["spec", "updateStrategy", "type"], ["spec", "updateStrategy", "rollingUpdate"]);
+    if meta::text(object, &strategy).is_empty() {
+        meta::set(object, &strategy, json!("RollingUpdate"));
+        meta::set_if_absent(object, &rolling, json!({}));
+    }
+    if meta::text(object, &strategy) == "RollingUpdate" && meta::at(object, &rolling).is_some() {
         meta::set_if_absent(object, &["spec", "updateStrategy", "rollingUpdate", "partition"], json!(0));
     }
     for field in ["whenDeleted", "whenScaled"] {
         meta::set_if_empty(object, &["spec", "persistentVolumeClaimRetentionPolicy", field], json!("Retain"));
     }
     for claim in meta::list_mut(object, &["spec", "volumeClaimTemplates"]) {
-        meta::set_if_empty(claim, &["apiVersion"], json!("v1"));
-        meta::set_if_empty(claim, &["kind"], json!("PersistentVolumeClaim"));
+        meta::set(claim, &["apiVersion"], json!("v1"));
+        meta::set(claim, &["kind"], json!("PersistentVolumeClaim"));
         persistentvolumeclaim::default_template(claim);
     }
+}
+
+fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
+    let mut all = template::template_warnings(new, old, &["spec", "template"]);
+    let spec = JsonFieldPathAndValue::root(new).field("spec");
+    let claims = spec.field("volumeClaimTemplates").items().take(MAX_CLAIM_WARNINGS);
+    all.extend(claims.flat_map(|claim| {
+        persistentvolumeclaim::spec_warnings(&JsonFieldPathAndValue::new(claim.path.clone(), claim.field("spec").value))
+    }));
+    if spec.field("revisionHistoryLimit").int().is_some_and(|limit| limit < 0) {
+        let advice = "a negative value retains all historical revisions; a value >= 0 is recommended";
+        all.push(format!("spec.revisionHistoryLimit: {advice}"));
+    }
+    all
 }
 
 fn row(object: &Value, now: Timestamp) -> Vec<Value> {

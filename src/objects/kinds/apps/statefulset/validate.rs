@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::kinds::apps::template;
 use crate::kinds::storage::persistentvolumeclaim;
 use crate::kinds::validation::amount;
+use crate::kinds::validation::status::ratchet;
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MUTABLE_FIELDS: &[&str] = &[
@@ -25,7 +26,19 @@ pub(super) fn validate(
     old: Option<&JsonFieldPathAndValue<'_>>,
     errors: &mut FieldErrors,
 ) {
+    ratchet(new, old, errors, |object, errors| validate_spec(&object.field("spec"), errors));
     let spec = new.field("spec");
+    let Some(old) = old else { return validate_service_and_claims(&spec, errors) };
+    let (mut same, before) = (spec.value.clone(), old.field("spec").value);
+    for field in MUTABLE_FIELDS {
+        meta::copy(&mut same, before, &[field]);
+    }
+    if !meta::semantic_eq(&same, before) {
+        errors.push(spec.forbidden(IMMUTABLE_SPEC_MESSAGE));
+    }
+}
+
+fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let management = spec.field("podManagementPolicy");
     match management.text() {
         "" => errors.push(management.required("")),
@@ -35,35 +48,22 @@ pub(super) fn validate(
     validate_update_strategy(&spec.field("updateStrategy"), errors);
     let retention = spec.field("persistentVolumeClaimRetentionPolicy");
     for field in ["whenDeleted", "whenScaled"] {
-        retention.field(field).one_of(&["Delete", "Retain"], true, errors);
+        retention.field(field).supported(&["Retain", "Delete"], errors);
     }
-    for at in [
-        spec.field("replicas"),
-        spec.field("minReadySeconds"),
-        spec.field("revisionHistoryLimit"),
-        spec.fields(&["ordinals", "start"]),
-    ] {
+    for at in [spec.field("replicas"), spec.field("minReadySeconds"), spec.fields(&["ordinals", "start"])] {
         at.non_negative(errors);
     }
-    template::validate_selector(&spec, "StatefulSet", errors);
-    let claimed = with_claims(&spec);
-    template::validate_long_running(
-        &JsonFieldPathAndValue::new(spec.field("template").path, &claimed),
-        "StatefulSet",
-        errors,
-    );
-    if old.is_none() {
-        validate_service_and_claims(&spec, errors);
-    }
-    if let Some(old) = old {
-        let mut same = spec.value.clone();
-        let old = old.field("spec");
-        for field in MUTABLE_FIELDS {
-            meta::copy(&mut same, old.value, &[field]);
-        }
-        if !meta::semantic_eq(&same, old.value) {
-            errors.push(spec.forbidden(IMMUTABLE_SPEC_MESSAGE));
-        }
+    let selector = spec.field("selector");
+    errors.extend((!selector.is_set()).then(|| selector.required("")));
+    if template::validate_selector(spec, "StatefulSet", errors) {
+        let effective = effective_template(spec);
+        template::validate_long_running(
+            &JsonFieldPathAndValue::new(spec.field("template").path, &effective),
+            "StatefulSet",
+            errors,
+        );
+    } else {
+        errors.push(selector.invalid(""));
     }
 }
 
@@ -98,20 +98,20 @@ fn validate_update_strategy(strategy: &JsonFieldPathAndValue<'_>, errors: &mut F
     }
 }
 
-/// Returns the pod template with a placeholder volume for each claim template, replacing any volume of the same name.
-fn with_claims(spec: &JsonFieldPathAndValue<'_>) -> Value {
+/// Returns the pod template as the controller uses it: each claim template adds a volume or replaces that of the same
+/// name, and the hostname and subdomain are the controller's.
+fn effective_template(spec: &JsonFieldPathAndValue<'_>) -> Value {
     let mut template = spec.field("template").value.clone();
-    if template.get("spec").is_none() {
-        return template;
+    for field in ["hostname", "subdomain"] {
+        meta::remove(&mut template, &["spec", field]);
     }
-    let claims = spec.field("volumeClaimTemplates");
-    let claims: Vec<&str> = claims.items().map(|claim| claim.fields(&["metadata", "name"]).text()).collect();
-    let mut volumes = meta::list(&template, &["spec", "volumes"]).to_vec();
-    let replaced = BTreeSet::from_iter(claims.iter().copied());
-    volumes.retain(|volume| !replaced.contains(meta::text(volume, &["name"])));
-    volumes.extend(claims.iter().map(|claim| json!({"name": claim, "emptyDir": {}})));
-    if !volumes.is_empty() {
-        meta::set(&mut template, &["spec", "volumes"], volumes.into());
-    }
+    let claims = spec.field("volumeClaimTemplates").items().map(|claim| claim.fields(&["metadata", "name"]).text());
+    let mut seen = BTreeSet::new();
+    let claims: Vec<&str> = claims.filter(|claim| seen.insert(*claim)).collect();
+    let own = meta::list(&template, &["spec", "volumes"]).iter();
+    let own = own.filter(|volume| !seen.contains(meta::text(volume, &["name"]))).cloned();
+    let claimed = claims.iter().map(|claim| json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}}));
+    let volumes: Vec<Value> = claimed.chain(own).collect();
+    meta::set(&mut template, &["spec", "volumes"], volumes.into());
     template
 }

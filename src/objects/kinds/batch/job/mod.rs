@@ -2,6 +2,7 @@
 
 mod policy;
 mod spec;
+mod status;
 mod update;
 
 use jiff::Timestamp;
@@ -9,14 +10,19 @@ use k8s_openapi::api::batch::v1::Job;
 use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
-use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
+use crate::kinds::validation::status::ratchet;
+use crate::kinds::{
+    BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed,
+    table,
+};
 use crate::selector::{self, LabelSelector};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
-pub(crate) use policy::{default as default_policy, number_of_indexes};
+pub(crate) use policy::default as default_policy;
 pub(crate) use spec::validate as validate_spec;
 
 const DEFAULT_BACKOFF_LIMIT: i64 = 6;
+const JOB_NAME: &str = "batch.kubernetes.io/job-name";
 const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
 
 static COLUMNS: &[TableColumn] = &[
@@ -44,10 +50,20 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<Job>(),
         default,
         validate,
+        validate_update: |new, old, target, errors| {
+            if target == UpdateTargetSubresource::Status {
+                status::validate(new, old, errors);
+            }
+        },
+        warnings: |new, old| warnings(new, old, &["spec"]),
         create: |object| {
             meta::set(object, &["status"], json!({}));
+            let has_own_labels = !meta::strings(object, &["spec", "template", "metadata", "labels"]).is_empty();
             generate_selector(object);
-            default_labels(object);
+            // If there are only generated labels, Kubernetes copies them after validation.
+            if has_own_labels || names::label_value(meta::name(object)).is_empty() {
+                default_labels(object);
+            }
         },
         generation: Some(spec_changed),
         fields,
@@ -76,7 +92,10 @@ fn default(object: &mut Value) {
         meta::set_if_absent(object, &["spec", field], value);
     }
     policy::default(object, &["spec", "podFailurePolicy", "rules"]);
-    default_labels(object);
+    // A new Job without a selector gets its labels together with the generated ones.
+    if has(object, "selector") {
+        default_labels(object);
+    }
 }
 
 /// Defaults the labels of a Job to those of its pod template.
@@ -92,7 +111,7 @@ fn default_labels(object: &mut Value) {
 fn generated_labels(job: &Value) -> [(&'static str, &str); 4] {
     let (name, uid) = (meta::name(job), meta::uid(job));
     [
-        ("batch.kubernetes.io/job-name", name),
+        (JOB_NAME, name),
         (CONTROLLER_UID, uid),
         // Legacy label names, which tools still select by.
         ("job-name", name),
@@ -113,34 +132,62 @@ fn generate_selector(job: &mut Value) {
     meta::set_if_absent(job, &["spec", "selector", "matchLabels", CONTROLLER_UID], uid.into());
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let spec = new.field("spec");
-    validate_spec(&spec, errors);
-    validate_selector(new, errors);
-    let last = spec.field("completions").int().unwrap_or(0) - 1;
-    if spec.field("completionMode").text() == "Indexed" && last >= 0 {
-        let name = new.fields(&["metadata", "name"]);
-        let longest = format!("{}-{last}", name.text());
-        if let Some(message) = names::label(&longest).into_iter().next() {
-            errors.push(name.invalid(format!("will not able to create pod with invalid DNS name: {message}")));
-        }
+/// Returns the warnings about a Job or CronJob whose Job spec is at `path`. Upstream: `WarningsForJobSpec`.
+pub(crate) fn warnings(new: &Value, old: Option<&Value>, path: &[&str]) -> Vec<String> {
+    let mut all = Vec::from_iter(template::name_warning(new, old));
+    let job = JsonFieldPathAndValue::root(new).fields(path);
+    let exceeds = |field: &str, limit: i64| job.field(field).int().is_some_and(|number| number > limit);
+    if old.is_none_or(|old| meta::generation(old) != meta::generation(new))
+        && job.field("completionMode").text() == "Indexed"
+        && exceeds("completions", spec::MAX_INDEXED)
+        && exceeds("parallelism", spec::MAX_INDEXED_FOR_HIGH_COMPLETIONS)
+    {
+        all.push(format!(
+            "{}: In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, \
+             Kubernetes might not be able to track completedIndexes when a big number of indexes fail",
+            job.path
+        ));
     }
+    all.extend(template::template_warnings(new, old, &[path, &["template"]].concat()));
+    all
+}
+
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+    // A Job that has lacked the prefixed labels need not have them.
+    let had = |old: &JsonFieldPathAndValue<'_>, label: &str| {
+        old.fields(&["spec", "template", "metadata", "labels"]).key(label).is_set()
+    };
+    let needs_prefixed_labels = old.is_none_or(|old| had(old, CONTROLLER_UID) && had(old, JOB_NAME));
+    ratchet(new, old, errors, |job, errors| validate_content(job, needs_prefixed_labels, errors));
     if let Some(old) = old {
-        update::validate(&spec, old, errors);
+        update::validate(&new.field("spec"), old, errors);
     }
 }
 
-fn validate_selector(job: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+fn validate_content(job: &JsonFieldPathAndValue<'_>, needs_prefixed_labels: bool, errors: &mut FieldErrors) {
+    let spec = job.field("spec");
+    validate_spec(&spec, errors);
+    validate_selector(job, needs_prefixed_labels, errors);
+    let last = spec.field("completions").int().unwrap_or(0) - 1;
+    if spec.field("completionMode").text() == "Indexed" && last >= 0 {
+        let name = job.fields(&["metadata", "name"]);
+        let longest = format!("{}-{last}", name.text());
+        if !names::label(&longest).is_empty() {
+            errors.push(name.invalid(format!("will not able to create pod with invalid DNS label: {longest}")));
+        }
+    }
+}
+
+fn validate_selector(job: &JsonFieldPathAndValue<'_>, needs_prefixed_labels: bool, errors: &mut FieldErrors) {
     let spec = job.field("spec");
     let at = spec.field("selector");
-    if !at.is_set() {
-        errors.push(at.required(""));
-        return;
-    }
+    errors.extend((!at.is_set()).then(|| at.required("")));
     selector::validate(&at, errors);
-    let Ok(selector) = LabelSelector::from_object(&at) else { return };
-    template::validate_selector_matches(&selector, &spec.field("template"), errors);
-    if spec.field("manualSelector").bool() {
+    let selector = LabelSelector::from_object(&at).ok();
+    if let Some(selector) = &selector {
+        template::validate_selector_matches(selector, &spec.field("template"), errors);
+    }
+    if spec.field("manualSelector").bool() || !at.is_set() {
         return;
     }
     let uid = job.fields(&["metadata", "uid"]);
@@ -149,7 +196,7 @@ fn validate_selector(job: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
     }
     let labels = spec.fields(&["template", "metadata", "labels"]);
     let generated = generated_labels(job.value);
-    for (label, expected) in generated {
+    for (label, expected) in generated.into_iter().filter(|(label, _)| needs_prefixed_labels || !label.contains('/')) {
         let at = labels.key(label);
         if !at.is_set() {
             errors.push(at.required(format!("must be '{expected}'")));
@@ -157,7 +204,8 @@ fn validate_selector(job: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
             errors.push(at.invalid(format!("must be '{expected}'")));
         }
     }
-    if !selector.matches_with(|key| generated.iter().find(|(label, _)| *label == key).map(|(_, value)| *value)) {
+    let value_of = |key: &str| generated.iter().find(|(label, _)| *label == key).map(|(_, value)| *value);
+    if selector.is_some_and(|selector| !selector.matches_with(value_of)) {
         errors.push(at.invalid("`selector` not auto-generated"));
     }
 }
@@ -183,7 +231,7 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
 }
 
 /// Returns the Status cell of a Job. Terminal conditions take precedence.
-fn status(object: &Value) -> &'static str {
+fn status_cell(object: &Value) -> &'static str {
     let is = |kind| {
         meta::list(object, &["status", "conditions"])
             .iter()
@@ -215,7 +263,7 @@ fn row(object: &Value, now: Timestamp) -> Vec<Value> {
     let [names, images, selector] = template::wide_cells(object);
     vec![
         table::name(object),
-        status(object).into(),
+        status_cell(object).into(),
         completions.into(),
         duration.into(),
         table::age(object, now),

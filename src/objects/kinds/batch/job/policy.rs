@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use crate::kinds::core::pod;
 use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MAX_RULES: usize = 20;
@@ -30,9 +31,9 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
     }
     let replacement = spec.field("podReplacementPolicy");
     let supported: &[&str] = if failure.is_set() { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
-    replacement.one_of(supported, false, errors);
+    pod::validate_optional_enum(&replacement, supported, errors);
     let success = spec.field("successPolicy");
-    if success.is_set() {
+    if success.is_set() && spec.field("completionMode").text() == "Indexed" {
         let rules = success.field("rules");
         if rules.is_empty() {
             errors.push(rules.required("at least one rules must be specified when the successPolicy is specified"));
@@ -51,6 +52,10 @@ fn validate_failure_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathA
         errors.push(action.invalid("requires the backoffLimitPerIndex to be set"));
     }
     let (codes, conditions) = (rule.field("onExitCodes"), rule.field("onPodConditions"));
+    if codes.is_set() {
+        validate_exit_codes(spec, &codes, errors);
+    }
+    validate_pod_conditions(&conditions, errors);
     match (codes.is_set(), !conditions.is_empty()) {
         (true, true) => {
             let why = "specifying both OnExitCodes and OnPodConditions is not supported";
@@ -61,8 +66,7 @@ fn validate_failure_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathA
                 rule.error(FieldErrorType::Invalid, "specifying one of OnExitCodes and OnPodConditions is required"),
             );
         }
-        (true, false) => validate_exit_codes(spec, &codes, errors),
-        (false, true) => validate_pod_conditions(&conditions, errors),
+        _ => {}
     }
 }
 
@@ -125,7 +129,7 @@ fn validate_success_rule(spec: &JsonFieldPathAndValue<'_>, rule: &JsonFieldPathA
             count.invalid(format!("must be less than or equal to {completions} (the number of specified completions)")),
         );
     }
-    if let Some(Ok(total)) = named
+    if let Some(total) = named.map(Result::unwrap_or_default)
         && count.int().is_some_and(|n| n > total)
     {
         errors.push(count.invalid(format!(
@@ -153,26 +157,35 @@ pub(crate) enum JobCompletionIndexListError {
     NotIncreasing { previous: i64, current: i64 },
 }
 
-/// Counts the indexes in an interval list such as `0,2-4`. Fails unless they are ascending and below `completions`.
-pub(crate) fn number_of_indexes(text: &str, completions: i64) -> Result<i64, JobCompletionIndexListError> {
-    let index = |text: &str| match text.parse::<u32>().map(i64::from) {
+/// Counts the indexes in an interval list such as `0,2-4`.
+fn number_of_indexes(text: &str, completions: i64) -> Result<i64, JobCompletionIndexListError> {
+    Ok(parse_indexes(text, completions)?.iter().map(|(first, last)| last - first + 1).sum())
+}
+
+/// Parses an interval list such as `0,2-4` into the first and last index of each interval.
+///
+/// # Errors
+/// Fails unless the indexes are ascending and below `completions`.
+pub(super) fn parse_indexes(text: &str, completions: i64) -> Result<Vec<(i64, i64)>, JobCompletionIndexListError> {
+    let index = |text: &str| match text.parse::<i64>() {
         Ok(index) if index >= completions => Err(JobCompletionIndexListError::TooLarge(text.to_owned())),
         Ok(index) => Ok(index),
         Err(_) => Err(JobCompletionIndexListError::NotANumber(text.to_owned())),
     };
-    let (mut total, mut last) = (0, -1);
+    let (mut intervals, mut previous) = (Vec::new(), -1);
     for interval in text.split(',').filter(|_| !text.is_empty()) {
-        let ends: Vec<i64> = interval.split('-').map(index).collect::<Result<_, _>>()?;
-        if ends.len() > 2 {
+        if interval.matches('-').count() > 1 {
             return Err(JobCompletionIndexListError::MalformedInterval(interval.to_owned()));
         }
-        for end in &ends {
-            if *end <= last {
-                return Err(JobCompletionIndexListError::NotIncreasing { previous: last, current: *end });
+        let mut first = None;
+        for current in interval.split('-').map(index) {
+            let current = current?;
+            if current <= previous {
+                return Err(JobCompletionIndexListError::NotIncreasing { previous, current });
             }
-            last = *end;
+            (first, previous) = (first.or(Some(current)), current);
         }
-        total += last - ends[0] + 1;
+        intervals.extend(first.map(|first| (first, previous)));
     }
-    Ok(total)
+    Ok(intervals)
 }

@@ -1,14 +1,14 @@
 //! Validation of a Job spec, also used for the Job template of a CronJob.
 
 use super::policy;
-use crate::kinds::apps::template;
+use crate::kinds::core::pod;
 use crate::{FieldErrors, JsonFieldPathAndValue, names};
 
 /// Maximum `parallelism` and `maxFailedIndexes` of an Indexed Job.
-const MAX_INDEXED: i64 = 100_000;
+pub(super) const MAX_INDEXED: i64 = 100_000;
 /// Maximum `parallelism` and `maxFailedIndexes` of a Job with `backoffLimitPerIndex` and more than `MAX_INDEXED`
 /// completions.
-const MAX_INDEXED_FOR_HIGH_COMPLETIONS: i64 = 10_000;
+pub(super) const MAX_INDEXED_FOR_HIGH_COMPLETIONS: i64 = 10_000;
 const MAX_MANAGED_BY_BYTES: usize = 63;
 const INDEXED_ONLY: &str = "requires indexed completion mode";
 
@@ -27,21 +27,22 @@ pub(crate) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
     validate_indexed(spec, errors);
     validate_managed_by(&spec.field("managedBy"), errors);
     policy::validate(spec, errors);
-    template::validate_template(&spec.field("template"), errors);
+    pod::validate_template(&spec.field("template"), errors);
     validate_restart_policy(spec, errors);
 }
 
 fn validate_indexed(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mode = spec.field("completionMode");
-    mode.one_of(&["Indexed", "NonIndexed"], false, errors);
+    pod::validate_optional_enum(&mode, &["NonIndexed", "Indexed"], errors);
     let per_index = spec.field("backoffLimitPerIndex");
     let failed = spec.field("maxFailedIndexes");
     if failed.is_set() && !per_index.is_set() {
         errors.push(per_index.required("when maxFailedIndexes is specified"));
     }
     if mode.text() != "Indexed" {
-        let indexed = [per_index, failed, spec.field("successPolicy")];
-        errors.extend(indexed.iter().filter(|at| at.is_set()).map(|at| at.invalid(INDEXED_ONLY)));
+        let is_known = !mode.is_set() || mode.text() == "NonIndexed";
+        let indexed = [per_index, failed].into_iter().filter(|_| is_known).chain([spec.field("successPolicy")]);
+        errors.extend(indexed.filter(JsonFieldPathAndValue::is_set).map(|at| at.invalid(INDEXED_ONLY)));
         return;
     }
     let (completions, parallelism) = (spec.field("completions"), spec.field("parallelism"));
@@ -76,6 +77,9 @@ fn validate_indexed(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
 fn validate_managed_by(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if !at.is_set() {
         return;
+    }
+    if at.is_empty() {
+        return errors.push(at.required(""));
     }
     errors.extend(names::domain_path(at.text()).into_iter().map(|message| at.invalid(message)));
     if at.text().len() > MAX_MANAGED_BY_BYTES {

@@ -1,6 +1,7 @@
 //! Validation of Job updates. Parallelism and suspension may change at any time. Scheduling fields and container
 //! resources may change only while the Job is suspended and has no active pods.
 
+use crate::kinds::core::pod;
 use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 const IMMUTABLE: &[&str] =
@@ -10,7 +11,6 @@ const IMMUTABLE: &[&str] =
 const MUTABLE_SCHEDULING_FIELDS: &[&[&str]] = &[
     &["metadata", "labels"],
     &["metadata", "annotations"],
-    &["spec", "affinity", "nodeAffinity"],
     &["spec", "nodeSelector"],
     &["spec", "tolerations"],
     &["spec", "schedulingGates"],
@@ -20,7 +20,10 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndV
     let before = old.field("spec");
     validate_completions(spec, &before, errors);
     for field in IMMUTABLE {
-        spec.field(field).immutable(&before.field(field), errors);
+        let at = spec.field(field);
+        if !meta::field_semantic_eq(field, at.value, before.field(field).value) {
+            errors.push(at.invalid("field is immutable"));
+        }
     }
     let template = spec.field("template");
     let mut same = before.field("template").value.clone();
@@ -31,6 +34,9 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndV
     for path in MUTABLE_SCHEDULING_FIELDS {
         meta::copy(&mut same, template.value, path);
     }
+    if let Some(pod_spec) = same.get_mut("spec") {
+        pod::copy_node_affinity(pod_spec, template.field("spec").value);
+    }
     for list in ["containers", "initContainers"] {
         let path = ["spec", list];
         for (container, now) in meta::list_mut(&mut same, &path).iter_mut().zip(meta::list(template.value, &path)) {
@@ -39,7 +45,7 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndV
             }
         }
     }
-    template.field("spec").immutable(&JsonFieldPathAndValue::root(&same).field("spec"), errors);
+    template.immutable(&JsonFieldPathAndValue::root(&same), errors);
 }
 
 /// Returns whether the Job is suspended and has no active pods.
@@ -63,9 +69,9 @@ fn validate_completions(
     if new.value == old.value {
         return;
     }
-    if spec.field("completionMode").text() != "Indexed" || !new.is_set() || !old.is_set() {
+    if spec.field("completionMode").text() != "Indexed" {
         errors.push(new.invalid("field is immutable"));
-    } else if spec.field("parallelism").value != new.value {
+    } else if new.is_set() && spec.field("parallelism").value != new.value {
         errors.push(new.invalid("can only be modified in tandem with spec.parallelism"));
     }
 }

@@ -30,7 +30,7 @@ pub const IMMUTABLE: [&str; 3] = [AT_MOST_ONCE, FENCING_LEASE_SECONDS, MIRROR];
 
 /// Pod annotation. If `"true"`, the pod is evicted when another node fits it better. It may be changed at any time.
 pub const DESCHEDULE: &str = "hactl.io/deschedule";
-const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
+pub(super) const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// Copies the pod annotations that controllers read into header fields.
 pub(super) fn add_header_fields(pod: &Value, fields: &mut HeaderFields) {
@@ -56,8 +56,13 @@ pub(super) fn validate(
     let all = new.fields(&["metadata", "annotations"]);
     let [once, seconds, mirror] = IMMUTABLE.map(|name| all.key(name));
     if let Some(old) = old {
-        for name in IMMUTABLE {
-            all.key(name).immutable(&old.fields(&["metadata", "annotations"]).key(name), errors);
+        let before = old.fields(&["metadata", "annotations"]);
+        for name in [AT_MOST_ONCE, FENCING_LEASE_SECONDS] {
+            all.key(name).immutable(&before.key(name), errors);
+        }
+        if mirror.value != before.key(MIRROR).value {
+            let change = if before.key(MIRROR).is_set() { "remove or update" } else { "add" };
+            errors.push(mirror.forbidden(format!("may not {change} mirror pod annotation")));
         }
         if mirror.is_set() && !meta::semantic_eq(new.field("spec").value, old.field("spec").value) {
             errors.push(new.field("spec").forbidden("a static pod can only be changed in its manifest on the node"));
@@ -88,9 +93,6 @@ fn validate_mirror_pod(pod: &JsonFieldPathAndValue<'_>, mirror: &JsonFieldPathAn
     let spec = pod.field("spec");
     if mirror.is_empty() {
         errors.push(mirror.required(""));
-    }
-    if spec.field("nodeName").is_empty() {
-        errors.push(mirror.invalid("must set spec.nodeName if mirror pod annotation is set"));
     }
     let references = pod_references(pod.value);
     let mut sources = spec.field("volumes").items().flat_map(|volume| volume.fields(&["projected", "sources"]).items());
@@ -136,8 +138,7 @@ mod tests {
         check(json!({FENCING_LEASE_SECONDS: "60"}), json!({}), None, "only for a pod with");
         check(json!({}), json!({}), Some(json!({FENCING_LEASE_SECONDS: "5"})), "immutable");
         check(json!({MIRROR: "a"}), json!({"nodeName": "n"}), None, "");
-        check(json!({MIRROR: "a"}), json!({"nodeName": "n"}), Some(json!({})), "immutable");
-        check(json!({MIRROR: "a"}), json!({}), None, "must set spec.nodeName");
+        check(json!({MIRROR: "a"}), json!({"nodeName": "n"}), Some(json!({})), "may not add");
         let secret = json!({"nodeName": "n", "volumes": [{"secret": {"secretName": "s"}}]});
         check(json!({MIRROR: "a"}), secret, None, "may not reference secrets");
         check(json!({MIRROR: "a"}), json!({"nodeName": "n", "serviceAccountName": "a"}), None, "serviceaccounts");

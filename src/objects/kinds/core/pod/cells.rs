@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::{condition, lifecycle};
+use super::condition;
+use super::spec::lifecycle;
 use crate::kinds::{TableColumn, table};
 use crate::meta;
 

@@ -2,11 +2,13 @@
 
 use serde_json::{Value, json};
 
-use crate::{meta, quantity};
+use crate::kinds::storage::persistentvolumeclaim;
+use crate::{meta, names};
 
 const DEFAULT_FILE_MODE: i64 = 0o644;
 /// Default lifetime of a projected ServiceAccount token, in seconds.
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
+const MAX_IMAGE_NAME_BYTES: usize = 255;
 
 /// Sets a field if it is absent.
 fn set_if_absent(object: &mut Value, field: &str, value: Value) {
@@ -39,8 +41,15 @@ fn items_at<'a>(object: &'a mut Value, pointer: &str) -> &'a mut [Value] {
 
 /// Applies the pod spec defaults, plus those that apply to Pods but not to pod templates.
 pub(super) fn default_pod(pod: &mut Value) {
+    if let Some(status) = pod.get_mut("status") {
+        default_status(status);
+    }
+    set_if_absent(pod, "spec", json!({}));
     let Some(spec) = pod.get_mut("spec") else { return };
     default_spec(spec);
+    if meta::int(spec, &["terminationGracePeriodSeconds"]).is_some_and(|seconds| seconds < 0) {
+        meta::set(spec, &["terminationGracePeriodSeconds"], json!(1));
+    }
     set_if_absent(spec, "enableServiceLinks", json!(true));
     let host_network = meta::flag(spec, &["hostNetwork"]);
     for list in ["initContainers", "containers"] {
@@ -53,11 +62,22 @@ pub(super) fn default_pod(pod: &mut Value) {
     }
 }
 
+/// Keeps `podIP` and `podIPs` in step. If the addresses disagree, `podIP` wins.
+fn default_status(status: &mut Value) {
+    let first = meta::list(status, &["podIPs"]).first().map_or("", |entry| meta::text(entry, &["ip"])).to_owned();
+    match meta::text(status, &["podIP"]).to_owned() {
+        primary if primary == first => {}
+        primary if primary.is_empty() => meta::set(status, &["podIP"], first.into()),
+        primary => meta::set(status, &["podIPs"], json!([{"ip": primary}])),
+    }
+}
+
 /// Defaults each `hostPort` to its `containerPort`, for pods on the host network.
 fn default_host_ports(container: &mut Value) {
     for port in items(container, "ports") {
-        let number = port.get("containerPort").cloned().unwrap_or_default();
-        set_if_empty(port, "hostPort", number);
+        if let Some(number) = port.get("containerPort").filter(|number| !meta::is_empty(number)).cloned() {
+            set_if_empty(port, "hostPort", number);
+        }
     }
 }
 
@@ -71,8 +91,24 @@ fn requests_from_limits(container: &mut Value) {
     }
 }
 
+/// Applies the defaults of a pod template.
+pub(crate) fn default_template(template: &mut Value) {
+    set_if_absent(template, "spec", json!({}));
+    remove_empty_overhead(template);
+    if let Some(spec) = template.get_mut("spec") {
+        default_spec(spec);
+    }
+}
+
+/// Removes `spec.overhead: {}`, which decoding keeps only because admission tells it from an absent one.
+pub(super) fn remove_empty_overhead(pod: &mut Value) {
+    if meta::at(pod, &["spec", "overhead"]).is_some_and(meta::is_empty) {
+        meta::remove(pod, &["spec", "overhead"]);
+    }
+}
+
 /// Applies the defaults that the specs of Pods and pod templates share.
-pub(crate) fn default_spec(spec: &mut Value) {
+fn default_spec(spec: &mut Value) {
     set_if_empty(spec, "restartPolicy", json!("Always"));
     set_if_empty(spec, "dnsPolicy", json!("ClusterFirst"));
     set_if_empty(spec, "schedulerName", json!("default-scheduler"));
@@ -84,9 +120,6 @@ pub(crate) fn default_spec(spec: &mut Value) {
         (true, false) => meta::set(spec, &["serviceAccountName"], alias.to_owned().into()),
         (false, _) => meta::set(spec, &["serviceAccount"], account.to_owned().into()),
         (true, true) => {}
-    }
-    for resource in meta::strings(spec, &["overhead"]).keys() {
-        canonicalize_quantity(spec, &["overhead", resource]);
     }
     for volume in items(spec, "volumes") {
         default_volume(volume);
@@ -125,7 +158,12 @@ fn default_volume(volume: &mut Value) {
         let policy = pull_policy(meta::text(source, &["reference"]));
         set_if_empty(source, "pullPolicy", json!(policy));
     }
-    canonicalize_quantity(volume, &["emptyDir", "sizeLimit"]);
+    if let Some(template) = volume.pointer_mut("/ephemeral/volumeClaimTemplate") {
+        set_if_absent(template, "spec", json!({}));
+        if let Some(spec) = template.get_mut("spec") {
+            persistentvolumeclaim::default_spec(spec);
+        }
+    }
 }
 
 fn default_field(item: &mut Value) {
@@ -137,25 +175,12 @@ fn default_field(item: &mut Value) {
     }
 }
 
-fn canonicalize_quantity(object: &mut Value, path: &[&str]) {
-    let text = meta::text(object, path);
-    let better = quantity::canonical(text);
-    if better != text {
-        meta::set(object, path, better.into());
-    }
-}
-
 fn default_container(container: &mut Value) {
     let policy = pull_policy(meta::text(container, &["image"]));
     set_if_empty(container, "imagePullPolicy", json!(policy));
     set_if_empty(container, "terminationMessagePath", json!("/dev/termination-log"));
     set_if_empty(container, "terminationMessagePolicy", json!("File"));
     set_if_absent(container, "resources", json!({}));
-    for list in ["limits", "requests"] {
-        for resource in meta::strings(container, &["resources", list]).keys() {
-            canonicalize_quantity(container, &["resources", list, resource]);
-        }
-    }
     for port in items(container, "ports") {
         set_if_empty(port, "protocol", json!("TCP"));
     }
@@ -195,17 +220,34 @@ fn default_http_get(handler: &mut Value) {
     }
 }
 
-/// Returns the default pull policy: `Always` for the tag `latest` or for an image without tag or digest, otherwise
-/// `IfNotPresent`.
+/// Returns the default pull policy: `Always` for a valid reference with the tag `latest` or without tag and digest,
+/// otherwise `IfNotPresent`.
 fn pull_policy(image: &str) -> &'static str {
-    let (name, digest) = image.split_once('@').map_or((image, false), |(name, _)| (name, true));
-    let last = name.rsplit('/').next().unwrap_or(name);
-    match last.split_once(':') {
-        Some((_, "latest")) => "Always",
-        Some(_) => "IfNotPresent",
-        None if digest => "IfNotPresent",
-        None => "Always",
-    }
+    let (tagged, has_digest) = image.split_once('@').map_or((image, false), |(name, _)| (name, true));
+    let (name, is_latest) = match tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')) {
+        Some((name, tag)) => (name, tag == "latest"),
+        None => (tagged, !has_digest),
+    };
+    if is_latest && is_image_name(name) { "Always" } else { "IfNotPresent" }
+}
+
+/// Returns whether `name` is a repository, optionally with a registry, in the grammar of image references.
+fn is_image_name(name: &str) -> bool {
+    let is_registry = |registry: &str| {
+        let port = registry.rsplit_once(':').filter(|(_, port)| port.parse::<u32>().is_ok());
+        let host = port.map_or(registry, |(host, _)| host);
+        host.starts_with('[') || names::subdomain(&host.to_lowercase()).is_empty()
+    };
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_separator = |text: &str| matches!(text, "." | "_" | "__") || text.bytes().all(|c| c == b'-');
+    let is_component = |part: &str| {
+        part.starts_with(is_alphanumeric)
+            && part.ends_with(is_alphanumeric)
+            && part.split(is_alphanumeric).all(is_separator)
+    };
+    let path = name.split_once('/').filter(|(first, _)| is_registry(first)).map_or(name, |(_, path)| path);
+    let is_image_id = name.len() == 64 && name.bytes().all(|c| c.is_ascii_hexdigit());
+    name.len() <= MAX_IMAGE_NAME_BYTES && !is_image_id && path.split('/').all(is_component)
 }
 
 #[cfg(test)]
@@ -217,6 +259,10 @@ mod tests {
         for (image, expected) in [
             ("nginx", "Always"),
             ("nginx:latest", "Always"),
+            ("", "IfNotPresent"),
+            ("Nginx", "IfNotPresent"),
+            ("../up", "IfNotPresent"),
+            ("a__b/c-d.e", "Always"),
             ("nginx:1", "IfNotPresent"),
             ("host:5000/nginx", "Always"),
             ("host:5000/nginx:1", "IfNotPresent"),

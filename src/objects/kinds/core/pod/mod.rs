@@ -3,37 +3,40 @@
 pub mod annotations;
 mod cells;
 mod defaults;
-mod dns;
-mod ephemeral;
-mod lifecycle;
-mod mounts;
+mod profiles;
 mod references;
 mod requests;
 mod resize;
 mod scheduling;
-mod security;
+mod spec;
+mod status;
+#[cfg(test)]
+mod tests;
 mod unsupported;
 mod update;
-mod validate;
-mod volumes;
+mod warnings;
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
+use crate::kinds::validation::status::report_new;
 use crate::kinds::{
     BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TypeErasedKindCodec,
     UPDATE_SUBRESOURCE_VERBS, UpdateTargetSubresource, spec_changed,
 };
 use crate::quantity::Quantity;
 use crate::quota::{self, ObjectQuotaUsage};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
-pub(crate) use defaults::default_spec;
-pub(crate) use ephemeral::forbid as forbid_ephemeral;
+pub(crate) use defaults::default_template;
 pub use references::{PodReferencedObjectNames, pod_references};
 pub use requests::{ResourceQuantities, amounts, pod_amounts};
 pub(crate) use resize::reset_all_except_resources as keep_all_but_resources;
-pub(crate) use validate::validate_spec;
+pub(crate) use scheduling::{copy_node_affinity, validate_node_selector};
+pub(crate) use spec::resources::{validate_container_resource_name, validate_overhead};
+pub(crate) use spec::volumes::{validate_csi_driver_name, validate_no_backsteps, validate_shared_volume_source};
+pub(crate) use spec::{validate_optional_enum, validate_tolerations};
+pub(crate) use warnings::{deprecated_node_label, name_warning, warnings as template_warnings};
 
 /// API verbs of streaming subresources. WebSocket clients use GET and SPDY clients use POST.
 const STREAM_VERBS: &[&str] = &["create", "get"];
@@ -121,10 +124,24 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
             let qos = qos_class(object.pointer("/spec").unwrap_or(&Value::Null));
             meta::set(object, &["status"], json!({"phase": "Pending", "qosClass": qos}));
             scheduling::prepare(object);
+            profiles::prepare(object);
+            // Admission rejects an empty overhead, but a stored template may have one.
+            if meta::controller(object).is_some() {
+                defaults::remove_empty_overhead(object);
+            }
         },
         update: |new, old, part| {
-            if part == UpdateTargetSubresource::Status && meta::text(new, &["status", "qosClass"]).is_empty() {
-                meta::copy(new, old, &["status", "qosClass"]);
+            if part == UpdateTargetSubresource::Status {
+                status::prepare(new, old);
+            } else {
+                defaults::remove_empty_overhead(new);
+            }
+        },
+        warnings: |new, old| match old {
+            Some(_) => Vec::new(),
+            None => {
+                let of_name = name_warning(new, "the Pod's hostname");
+                of_name.into_iter().chain(warnings::warnings(&JsonFieldPathAndValue::root(new))).collect()
             }
         },
         generation: Some(spec_changed),
@@ -137,12 +154,45 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 };
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let spec = new.field("spec");
-    validate_spec(&spec, errors);
-    annotations::validate(new, old, errors);
-    if old.is_none() {
-        ephemeral::forbid(&spec, "cannot be set on create", errors);
+    let (pod_spec, all) = (new.field("spec"), new.fields(&["metadata", "annotations"]));
+    match old {
+        Some(old) => {
+            let has_new_spec = pod_spec.value != old.field("spec").value;
+            report_new(new, old, errors, |pod, errors| validate_content(pod, has_new_spec, errors));
+            profiles::validate_change(&all, &old.fields(&["metadata", "annotations"]), errors);
+        }
+        None => {
+            validate_content(new, true, errors);
+            spec::ephemeral::forbid(&pod_spec, "cannot be set on create", errors);
+            let node = pod_spec.field("nodeName");
+            if !node.is_empty() && !pod_spec.field("schedulingGates").is_empty() {
+                errors.push(node.forbidden("cannot be set until all schedulingGates have been cleared"));
+            }
+            profiles::validate_agreement(&all, &pod_spec, errors);
+        }
     }
+    annotations::validate(new, old, errors);
+}
+
+fn validate_content(pod: &JsonFieldPathAndValue<'_>, includes_spec: bool, errors: &mut FieldErrors) {
+    profiles::validate(&pod.fields(&["metadata", "annotations"]), &pod.field("spec"), errors);
+    if includes_spec {
+        spec::validate(&pod.field("spec"), Some(meta::name(pod.value)), errors);
+    }
+}
+
+/// Validates a pod template. Upstream: `ValidatePodTemplateSpec`, whose paths leave out `metadata`.
+pub(crate) fn validate_template(template: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let [labels, all] = ["labels", "annotations"].map(|field| {
+        JsonFieldPathAndValue::new(template.field(field).path, template.fields(&["metadata", field]).value)
+    });
+    let pod_spec = template.field("spec");
+    names::check_labels(&labels, errors);
+    names::check_annotations(&all, errors);
+    profiles::validate(&all, &pod_spec, errors);
+    spec::validate(&pod_spec, None, errors);
+    profiles::validate_agreement(&all, &pod_spec, errors);
+    spec::ephemeral::forbid(&pod_spec, "ephemeral containers not allowed in pod template", errors);
 }
 
 fn validate_update(
@@ -151,12 +201,16 @@ fn validate_update(
     target: UpdateTargetSubresource,
     errors: &mut FieldErrors,
 ) {
-    let (spec, before) = (new.field("spec"), old.field("spec"));
+    let (pod_spec, before) = (new.field("spec"), old.field("spec"));
     match target {
+        UpdateTargetSubresource::Status => {
+            report_new(new, old, errors, status::validate);
+            status::validate_change(new, old, errors);
+        }
         UpdateTargetSubresource::Resize => resize::validate(new, old, errors),
-        _ => update::validate(&spec, &before, errors),
+        UpdateTargetSubresource::EphemeralContainers => spec::ephemeral::validate_change(&pod_spec, &before, errors),
+        _ => update::validate(&pod_spec, &before, errors),
     }
-    ephemeral::validate_change(&spec, &before, target, errors);
 }
 
 /// Returns the pod's status condition of type `kind`.

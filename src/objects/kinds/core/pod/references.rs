@@ -13,8 +13,10 @@ pub struct PodReferencedObjectNames {
     pub secrets: BTreeSet<String>,
     /// Names of the ConfigMaps used by volumes and environment variables.
     pub config_maps: BTreeSet<String>,
-    /// Names of the PersistentVolumeClaims used by volumes.
+    /// Names of the PersistentVolumeClaims used by volumes, including those of generic ephemeral volumes.
     pub claims: BTreeSet<String>,
+    /// Names of the CSI drivers of inline volumes.
+    pub csi_drivers: BTreeSet<String>,
     /// Name of the pod's RuntimeClass, if it has one.
     pub runtime_class: Option<String>,
 }
@@ -26,6 +28,8 @@ pub fn pod_references(pod: &Value) -> PodReferencedObjectNames {
     for volume in spec.field("volumes").items() {
         found.add_secret(&volume.fields(&["secret", "secretName"]));
         found.add_config_map(&volume.fields(&["configMap", "name"]));
+        found.add_secret(&volume.fields(&["csi", "nodePublishSecretRef", "name"]));
+        found.csi_drivers.extend(volume.value["csi"]["driver"].as_str().map(str::to_owned));
         for source in volume.fields(&["projected", "sources"]).items() {
             found.add_secret(&source.fields(&["secret", "name"]));
             found.add_config_map(&source.fields(&["configMap", "name"]));
@@ -53,8 +57,11 @@ pub fn pod_references(pod: &Value) -> PodReferencedObjectNames {
 
 pub(super) fn claims(pod: &Value) -> BTreeSet<String> {
     let volumes = meta::list(pod, &["spec", "volumes"]).iter();
-    let names = volumes.map(|volume| meta::text(volume, &["persistentVolumeClaim", "claimName"]));
-    names.filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    let names = volumes.map(|volume| match meta::at(volume, &["ephemeral"]) {
+        Some(_) => format!("{}-{}", meta::name(pod), meta::text(volume, &["name"])),
+        None => meta::text(volume, &["persistentVolumeClaim", "claimName"]).to_owned(),
+    });
+    names.filter(|name| !name.is_empty()).collect()
 }
 
 impl PodReferencedObjectNames {

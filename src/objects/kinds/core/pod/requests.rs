@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use super::HeaderFields;
-use super::lifecycle::is_sidecar;
 use super::pod_fields;
+use super::spec::lifecycle::is_sidecar;
 use crate::meta;
 use crate::quantity::Quantity;
 

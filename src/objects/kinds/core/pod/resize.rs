@@ -55,7 +55,7 @@ pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndVa
             if !meta::semantic_eq(&without_resizable(now.value), &without_resizable(before.value)) {
                 errors.push(match *list {
                     "containers" => spec.forbidden("only cpu and memory resources are mutable"),
-                    _ => now.forbidden("only cpu and memory resources for init or sidecar containers are mutable"),
+                    _ => spec.forbidden("only cpu and memory resources for init or sidecar containers are mutable"),
                 });
             }
         }

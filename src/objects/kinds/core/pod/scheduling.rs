@@ -1,18 +1,18 @@
 //! Validation and preparation of a pod's scheduling fields: affinity, topology spread constraints and scheduling gates.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
 use super::HeaderFields;
 use super::pod_fields;
-use super::validate::report_invalid;
+use super::spec::validate_optional_enum;
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
 
-const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
-const POD_AFFINITY_FIELDS: [&str; 2] = ["podAffinity", "podAntiAffinity"];
-const NODE_TERMS: [&str; 4] = ["affinity", "nodeAffinity", REQUIRED, "nodeSelectorTerms"];
+pub(super) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+pub(super) const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+pub(super) const POD_AFFINITY_FIELDS: [&str; 2] = ["podAffinity", "podAntiAffinity"];
+pub(super) const NODE_TERMS: [&str; 4] = ["affinity", "nodeAffinity", REQUIRED, "nodeSelectorTerms"];
 /// Maximum length of each list of pod affinity terms or spread constraints. The scheduler counts pods for every item.
 const MAX_TERMS: usize = 32;
 /// Maximum length of `matchLabelKeys` and of `mismatchLabelKeys`. Each key becomes a requirement of the term's
@@ -20,14 +20,13 @@ const MAX_TERMS: usize = 32;
 const MAX_LABEL_KEYS: usize = 64;
 
 pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (nodes, terms) = (spec.fields(&["affinity", "nodeAffinity"]), spec.fields(&NODE_TERMS));
-    if nodes.field(REQUIRED).is_set() && terms.is_empty() {
-        errors.push(terms.required("must have at least one node selector term"));
+    let nodes = spec.fields(&["affinity", "nodeAffinity"]);
+    if nodes.field(REQUIRED).is_set() {
+        validate_node_selector(&nodes.field(REQUIRED), errors);
     }
-    terms.items().for_each(|term| validate_node_selector_term(&term, errors));
     for preferred in nodes.field(PREFERRED).items() {
         validate_weight(&preferred, errors);
-        validate_node_selector_term(&preferred.field("preference"), errors);
+        validate_node_selector_term(&preferred.field("preference"), false, errors);
     }
     for pods in POD_AFFINITY_FIELDS.map(|kind| spec.fields(&["affinity", kind])) {
         for term in limited_items(&pods.field(REQUIRED), errors) {
@@ -38,17 +37,19 @@ pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
             validate_pod_affinity_term(&preferred.field("podAffinityTerm"), errors);
         }
     }
-    for constraint in limited_items(&spec.field("topologySpreadConstraints"), errors) {
+    let (constraints, mut seen) = (spec.field("topologySpreadConstraints"), BTreeMap::new());
+    for constraint in limited_items(&constraints, errors) {
         validate_spread_constraint(&constraint, errors);
+        let [key, when] = ["topologyKey", "whenUnsatisfiable"].map(|field| constraint.field(field).text());
+        if let Some(earlier) = seen.insert((key, when), constraint) {
+            errors.push(earlier.field("{topologyKey, whenUnsatisfiable}").duplicate(format!("{{{key}, {when}}}")));
+        }
     }
     let mut seen = BTreeSet::new();
     for gate in spec.field("schedulingGates").items() {
-        let name = gate.field("name");
-        report_invalid(&name, names::qualified_name(name.text()), errors);
+        let name = JsonFieldPathAndValue::new(gate.path.clone(), gate.field("name").value);
+        name.check(names::qualified_name, errors);
         errors.extend((!seen.insert(name.text())).then(|| gate.duplicate(name.text())));
-    }
-    if !seen.is_empty() && !spec.field("nodeName").is_empty() {
-        errors.push(spec.field("nodeName").forbidden("cannot be set until all schedulingGates have been cleared"));
     }
 }
 
@@ -66,75 +67,118 @@ fn limited_items<'a>(
 fn validate_weight(preferred: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let weight = preferred.field("weight");
     if !weight.int().is_some_and(|weight| (1..=100).contains(&weight)) {
-        errors.push(weight.invalid("must be in the range 1-100"));
+        errors.push(weight.invalid_value(weight.int().unwrap_or(0), "must be in the range 1-100"));
     }
 }
 
-fn validate_node_selector_term(term: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+/// Validates a required node selector. Upstream: `ValidateNodeSelector`.
+pub(crate) fn validate_node_selector(selector: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let terms = selector.field("nodeSelectorTerms");
+    if terms.is_empty() {
+        errors.push(terms.required("must have at least one node selector term"));
+    }
+    terms.items().for_each(|term| validate_node_selector_term(&term, true, errors));
+}
+
+/// Validates a node selector term. Only a required one must have valid label values.
+fn validate_node_selector_term(term: &JsonFieldPathAndValue<'_>, is_required: bool, errors: &mut FieldErrors) {
+    let unknown =
+        |operator: &JsonFieldPathAndValue<'_>| operator.invalid_value(operator.text(), "not a valid selector operator");
     for requirement in term.field("matchExpressions").items() {
         let [key, operator, values] = ["key", "operator", "values"].map(|field| requirement.field(field));
-        report_invalid(&key, names::qualified_name(key.text()), errors);
-        operator.one_of(&["DoesNotExist", "Exists", "Gt", "In", "Lt", "NotIn"], true, errors);
         errors.extend(match operator.text() {
-            "In" | "NotIn" if values.is_empty() => {
-                Some(values.required("must be specified when `operator` is 'In' or 'NotIn'"))
+            "In" | "NotIn" => {
+                values.is_empty().then(|| values.required("must be specified when `operator` is 'In' or 'NotIn'"))
             }
-            "Exists" | "DoesNotExist" if !values.is_empty() => {
-                Some(values.forbidden("may not be specified when `operator` is 'Exists' or 'DoesNotExist'"))
-            }
-            "Gt" | "Lt" if values.len() != 1 || values.items().any(|one| one.text().parse::<i64>().is_err()) => {
-                Some(values.required("must be a single integer when `operator` is 'Lt' or 'Gt'"))
-            }
-            _ => None,
+            "Exists" | "DoesNotExist" => (!values.is_empty())
+                .then(|| values.forbidden("may not be specified when `operator` is 'Exists' or 'DoesNotExist'")),
+            "Gt" | "Lt" => (values.len() != 1)
+                .then(|| values.required("must be specified single value when `operator` is 'Lt' or 'Gt'")),
+            _ => Some(unknown(&operator)),
         });
+        key.check(names::qualified_name, errors);
+        if is_required {
+            values.items().for_each(|value| value.check(names::label_value, errors));
+        }
     }
     for requirement in term.field("matchFields").items() {
-        requirement.field("key").one_of(&["metadata.name"], true, errors);
-        requirement.field("operator").one_of(&["In", "NotIn"], true, errors);
-        if requirement.field("values").len() != 1 {
-            errors.push(requirement.field("values").required("must be only one value for node field selector"));
+        let [key, operator, values] = ["key", "operator", "values"].map(|field| requirement.field(field));
+        if !matches!(operator.text(), "In" | "NotIn") {
+            errors.push(unknown(&operator));
+        } else if values.len() != 1 {
+            let why = "must be only one value when `operator` is 'In' or 'NotIn' for node field selector";
+            errors.push(values.required(why));
+        }
+        if key.text() == "metadata.name" {
+            values.items().for_each(|value| value.check(names::subdomain, errors));
+        } else {
+            errors.push(key.invalid_value(key.text(), "not a valid field selector key"));
         }
     }
 }
 
-/// Validates a pod affinity term. Also used for topology spread constraints, which have a subset of its fields.
 fn validate_pod_affinity_term(term: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for field in ["labelSelector", "namespaceSelector"] {
         selector::validate(&term.field(field), errors);
     }
-    term.field("namespaces").items().for_each(|name| report_invalid(&name, names::label(name.text()), errors));
-    match term.field("topologyKey") {
-        key if key.is_empty() => errors.push(key.required("can not be empty")),
-        key => report_invalid(&key, names::qualified_name(key.text()), errors),
+    for name in term.field("namespaces").items() {
+        JsonFieldPathAndValue::new(term.field("namespace").path, name.value).check(names::label, errors);
     }
-    for keys in ["matchLabelKeys", "mismatchLabelKeys"].map(|field| term.field(field)) {
-        keys.items().for_each(|key| report_invalid(&key, names::qualified_name(key.text()), errors));
-        if keys.len() > MAX_LABEL_KEYS {
-            errors.push(keys.invalid_value(keys.len(), format!("must have at most {MAX_LABEL_KEYS} items")));
-        }
-        if !keys.is_empty() && !term.field("labelSelector").is_set() {
+    validate_label_keys(term, errors);
+    let key = term.field("topologyKey");
+    errors.extend(key.is_empty().then(|| key.required("can not be empty")));
+    key.check(names::qualified_name, errors);
+}
+
+/// Validates `matchLabelKeys` and `mismatchLabelKeys`, which [`prepare`] has already merged into a pod's selector.
+fn validate_label_keys(term: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let [matched, mismatched, selector] =
+        ["matchLabelKeys", "mismatchLabelKeys", "labelSelector"].map(|field| term.field(field));
+    for keys in [&matched, &mismatched].into_iter().filter(|keys| !keys.is_empty()) {
+        if !selector.is_set() {
             errors.push(keys.forbidden("must not be specified when labelSelector is not set"));
+        } else if keys.len() > MAX_LABEL_KEYS {
+            errors.push(keys.invalid_value(keys.len(), format!("must have at most {MAX_LABEL_KEYS} items")));
+        } else {
+            keys.items().for_each(|key| key.check(names::qualified_name, errors));
         }
     }
+    let indexes: BTreeMap<&str, usize> = matched.items().enumerate().map(|(index, key)| (key.text(), index)).collect();
+    let mut selected: BTreeSet<&str> = selector.field("matchLabels").entries().map(|(key, _)| key).collect();
+    for key in selector.field("matchExpressions").items().map(|requirement| requirement.field("key").text()) {
+        if let (false, Some(index)) = (selected.insert(key), indexes.get(key)) {
+            errors.push(
+                term.key(&index.to_string()).invalid_value(key, "exists in both matchLabelKeys and labelSelector"),
+            );
+        }
+    }
+    let mismatched: BTreeSet<&str> = mismatched.items().map(|key| key.text()).collect();
+    let both = matched.items().filter(|key| mismatched.contains(key.text()));
+    errors.extend(both.map(|key| key.invalid("exists in both matchLabelKeys and mismatchLabelKeys")));
 }
 
 fn validate_spread_constraint(constraint: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    validate_pod_affinity_term(constraint, errors);
-    let [skew, domains, when] = ["maxSkew", "minDomains", "whenUnsatisfiable"].map(|field| constraint.field(field));
-    when.one_of(&["DoNotSchedule", "ScheduleAnyway"], true, errors);
-    for (number, absent) in [(&skew, 0), (&domains, 1)] {
-        errors.extend((number.int().unwrap_or(absent) < 1).then(|| number.invalid("must be greater than zero")));
+    let [skew, key, when, domains] =
+        ["maxSkew", "topologyKey", "whenUnsatisfiable", "minDomains"].map(|field| constraint.field(field));
+    for (at, absent) in [(&skew, 0), (&domains, 1)] {
+        let number = at.int().unwrap_or(absent);
+        errors.extend((number < 1).then(|| at.invalid_value(number, "must be greater than zero")));
     }
+    errors.extend(key.is_empty().then(|| key.required("can not be empty")));
+    when.supported(&["DoNotSchedule", "ScheduleAnyway"], errors);
     if domains.is_set() && when.text() != "DoNotSchedule" {
-        errors.push(domains.invalid("can only use minDomains if whenUnsatisfiable=DoNotSchedule"));
+        let why = format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {}", when.text());
+        errors.push(domains.invalid(why));
     }
     for policy in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
-        constraint.field(policy).one_of(&["Honor", "Ignore"], false, errors);
+        validate_optional_enum(&constraint.field(policy), &["Honor", "Ignore"], errors);
     }
+    validate_label_keys(constraint, errors);
+    selector::validate(&constraint.field("labelSelector"), errors);
 }
 
 /// Validates scheduling changes in a pod update: gates may be removed, and a gated pod may narrow its node selection.
-/// Allowed changes are reverted in `rest`, which the caller compares with the old spec.
+/// The fields that are validated here are reverted in `rest`, which the caller compares with the old spec.
 pub(super) fn validate_change(
     new: &JsonFieldPathAndValue<'_>,
     old: &JsonFieldPathAndValue<'_>,
@@ -142,58 +186,92 @@ pub(super) fn validate_change(
     errors: &mut FieldErrors,
 ) {
     let gates: BTreeSet<&str> = old.field("schedulingGates").items().map(|gate| gate.field("name").text()).collect();
-    for gate in new.field("schedulingGates").items().filter(|gate| !gates.contains(gate.field("name").text())) {
-        errors.push(gate.field("name").forbidden("only deletion is allowed"));
+    for name in new.field("schedulingGates").items().map(|gate| gate.field("name")) {
+        if !gates.contains(name.text()) {
+            let why = format!("only deletion is allowed, but found new scheduling gate '{}'", name.text());
+            errors.push(name.forbidden(why));
+        }
     }
     meta::copy(rest, old.value, &["schedulingGates"]);
     if gates.is_empty() {
         return;
     }
-    if old.field("nodeSelector").entries().all(|(key, value)| new.value["nodeSelector"][key] == *value.value) {
-        meta::copy(rest, old.value, &["nodeSelector"]);
+    let selector = new.field("nodeSelector");
+    if old.field("nodeSelector").entries().any(|(key, value)| selector.value.get(key) != Some(value.value)) {
+        errors.push(selector.invalid("only additions to spec.nodeSelector are allowed (no mutations or deletions)"));
     }
-    let [now, before] = [new, old].map(|spec| meta::list(spec.value, &NODE_TERMS));
-    let grown = |(now, before)| {
-        ["matchExpressions", "matchFields"]
-            .iter()
-            .all(|list| meta::list(now, &[list]).starts_with(meta::list(before, &[list])))
-    };
-    let narrowed = before.is_empty() || (now.len() == before.len() && now.iter().zip(before).all(grown));
-    if narrowed
-        && POD_AFFINITY_FIELDS
-            .iter()
-            .all(|kind| meta::semantic_eq(&new.value["affinity"][kind], &old.value["affinity"][kind]))
-    {
-        meta::copy(rest, old.value, &["affinity"]);
+    meta::copy(rest, old.value, &["nodeSelector"]);
+    let (terms, before) = (new.fields(&NODE_TERMS), meta::list(old.value, &NODE_TERMS));
+    if !before.is_empty() && terms.len() != before.len() {
+        errors.push(terms.invalid("no additions/deletions to non-empty NodeSelectorTerms list are allowed"));
+    } else {
+        let changed = terms.items().zip(before).filter(|(term, before)| !only_adds_requirements(term.value, before));
+        errors.extend(changed.map(|(term, _)| term.invalid("only additions are allowed (no mutations or deletions)")));
+    }
+    copy_node_affinity(rest, old.value);
+}
+
+fn only_adds_requirements(term: &Value, before: &Value) -> bool {
+    let lists =
+        ["matchExpressions", "matchFields"].map(|list| (meta::list(term, &[list]), meta::list(before, &[list])));
+    // An empty term matches no node, so a requirement would widen it.
+    if lists.iter().all(|(_, before)| before.is_empty()) {
+        return lists.iter().all(|(now, _)| now.is_empty());
+    }
+    lists.iter().all(|(now, before)| {
+        now.len() >= before.len() && now.iter().zip(*before).all(|(now, before)| meta::semantic_eq(now, before))
+    })
+}
+
+/// Gives the pod spec `to` the node affinity of `from`, so that the two compare equal if nothing else differs.
+pub(crate) fn copy_node_affinity(to: &mut Value, from: &Value) {
+    let path = ["affinity", "nodeAffinity"];
+    if meta::at(to, &path) == meta::at(from, &path) {
+        return;
+    }
+    meta::copy(to, from, &path);
+    if meta::at(from, &["affinity"]).is_some() {
+        meta::set_if_absent(to, &["affinity"], json!({}));
+    } else if meta::at(to, &["affinity"]).is_some_and(meta::is_empty) {
+        meta::remove(to, &["affinity"]);
     }
 }
 
 /// Prepares a new pod: sets the `SchedulingGated` condition if it has gates, and merges `matchLabelKeys` and
-/// `mismatchLabelKeys` into its affinity selectors.
+/// `mismatchLabelKeys` into the selectors of its affinity terms and spread constraints.
 pub(super) fn prepare(pod: &mut Value) {
     if !meta::list(pod, &["spec", "schedulingGates"]).is_empty() {
-        let message = "Scheduling is blocked due to non-empty scheduling gates";
-        let gated = json!({"type": "PodScheduled", "status": "False", "reason": "SchedulingGated", "message": message});
+        let gated = json!({
+            "type": "PodScheduled", "status": "False", "lastProbeTime": null,
+            "lastTransitionTime": meta::at(pod, &["metadata", "creationTimestamp"]),
+            "reason": "SchedulingGated", "message": "Scheduling is blocked due to non-empty scheduling gates",
+        });
         meta::set(pod, &["status", "conditions"], json!([gated]));
     }
     // The pod is validated later. Whatever validation will reject is not expanded.
-    let (mut labels, path) = (meta::labels(pod), ["labelSelector", "matchExpressions"]);
+    let mut labels = meta::labels(pod);
     labels.retain(|_, value| names::label_value(value).is_empty());
     for (kind, when) in POD_AFFINITY_FIELDS.into_iter().flat_map(|kind| [(kind, REQUIRED), (kind, PREFERRED)]) {
         let terms = meta::list_mut(pod, &["spec", "affinity", kind, when]).iter_mut().take(MAX_TERMS);
         let terms =
             terms.filter_map(|term| if when == PREFERRED { term.get_mut("podAffinityTerm") } else { Some(term) });
-        for term in terms.filter(|term| term["labelSelector"].is_object()) {
-            let mut all = meta::list(term, &path).to_vec();
-            for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
-                let keys = meta::list(term, &[list]).iter().take(MAX_LABEL_KEYS);
-                let pod_labels = keys.filter_map(|key| labels.get_key_value(key.as_str()?));
-                all.extend(pod_labels.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})));
-            }
-            if !all.is_empty() {
-                meta::set(term, &path, all.into());
-            }
-        }
+        terms.for_each(|term| merge_label_keys(term, &labels));
+    }
+    for constraint in meta::list_mut(pod, &["spec", "topologySpreadConstraints"]).iter_mut().take(MAX_TERMS) {
+        merge_label_keys(constraint, &labels);
+    }
+}
+
+fn merge_label_keys(term: &mut Value, labels: &BTreeMap<String, String>) {
+    let path = ["labelSelector", "matchExpressions"];
+    let mut all = meta::list(term, &path).to_vec();
+    for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
+        let keys = meta::list(term, &[list]).iter().take(MAX_LABEL_KEYS);
+        let pod_labels = keys.filter_map(|key| labels.get_key_value(key.as_str()?));
+        all.extend(pod_labels.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})));
+    }
+    if !all.is_empty() && meta::at(term, &["labelSelector"]).is_some() {
+        meta::set(term, &path, all.into());
     }
 }
 

@@ -24,13 +24,12 @@ use UnsupportedPodFieldCondition::{Keys, Not, Present, Set};
 /// message.
 type UnsupportedPodField = (&'static str, UnsupportedPodFieldCondition, &'static str);
 
-const OTHER_VOLUME: &str =
-    "no node has a driver for it; use a persistentVolumeClaim on a local directory or a Docker volume driver";
+const OTHER_VOLUME: &str = "no node has a driver for it; use a persistentVolumeClaim or a CSI driver";
 const NO_HUGE_PAGES: &str = "Docker cannot limit huge pages";
 const NO_CLAIMS: &str = "dynamic resource allocation is not supported";
 
 static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
-    ("hostUsers", Not(&["true"]), "Docker supports user namespaces only per daemon (userns-remap)"),
+    ("hostUsers", Not(&["true"]), "Docker has user namespaces only per daemon (userns-remap)"),
     ("os.name", Not(&["linux"]), "nodes run Linux"),
     ("resourceClaims", Set, NO_CLAIMS),
     ("resources", Set, "Docker limits single containers only; set them on its containers"),
@@ -54,11 +53,10 @@ static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
     ("volumes[].azureFile", Present, OTHER_VOLUME),
     ("volumes[].cephfs", Present, OTHER_VOLUME),
     ("volumes[].cinder", Present, OTHER_VOLUME),
-    ("volumes[].csi", Present, OTHER_VOLUME),
     (
-        "volumes[].ephemeral",
-        Present,
-        "ephemeral volumes are not supported yet; use an emptyDir or a persistentVolumeClaim",
+        "volumes[].emptyDir.medium",
+        Not(&["Memory"]),
+        "media other than the node's disk and Memory are not supported yet",
     ),
     ("volumes[].fc", Present, OTHER_VOLUME),
     ("volumes[].flexVolume", Present, OTHER_VOLUME),
@@ -67,7 +65,6 @@ static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
     ("volumes[].gitRepo", Present, OTHER_VOLUME),
     ("volumes[].glusterfs", Present, OTHER_VOLUME),
     ("volumes[].iscsi", Present, OTHER_VOLUME),
-    ("volumes[].nfs", Present, OTHER_VOLUME),
     ("volumes[].photonPersistentDisk", Present, OTHER_VOLUME),
     ("volumes[].portworxVolume", Present, OTHER_VOLUME),
     ("volumes[].projected.sources[].clusterTrustBundle", Present, "trust bundles are not supported yet"),
@@ -318,8 +315,11 @@ mod tests {
             "volumes[].",
             &[
                 "configMap",
+                "csi",
                 "downwardAPI",
                 "emptyDir",
+                "ephemeral",
+                "nfs",
                 "hostPath",
                 "image",
                 "name",

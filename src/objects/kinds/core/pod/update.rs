@@ -5,20 +5,28 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::lifecycle;
 use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
-pub(super) const IMMUTABLE_SPEC_MESSAGE: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
+const IMMUTABLE_SPEC_MESSAGE: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let containers = new.field("containers");
-    if containers.len() != old.field("containers").len() {
-        errors.push(containers.forbidden("pod updates may not add or remove containers"));
-        return;
+    for list in ["containers", "initContainers"] {
+        if new.field(list).len() != old.field(list).len() {
+            return errors.push(new.field(list).forbidden("pod updates may not add or remove containers"));
+        }
+    }
+    let deadline = "activeDeadlineSeconds";
+    let at = new.field(deadline);
+    match (at.int(), old.field(deadline).int()) {
+        // The validation of the spec has reported this.
+        (Some(seconds), _) if !(0..=i64::from(i32::MAX)).contains(&seconds) => return,
+        (Some(seconds), Some(before)) if seconds > before => {
+            return errors.push(at.invalid("must be less than or equal to previous value"));
+        }
+        (None, Some(_)) => errors.push(at.invalid("must not update from a positive integer to nil value")),
+        _ => {}
     }
     validate_tolerations(&new.field("tolerations"), &old.field("tolerations"), errors);
-    let deadline = "activeDeadlineSeconds";
-    lifecycle::validate_deadline_change(&new.field(deadline), &old.field(deadline), errors);
     let mut same = new.value.clone();
     super::scheduling::validate_change(new, old, &mut same, errors);
     meta::copy(&mut same, old.value, &["tolerations"]);
@@ -26,8 +34,6 @@ pub(super) fn validate(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndVa
     for list in ["containers", "initContainers"] {
         restore_images(&mut same, old.value, list);
     }
-    // Ephemeral containers are validated separately, depending on the update target.
-    meta::copy(&mut same, old.value, &["ephemeralContainers"]);
     if let Some(field) = first_difference(&same, old.value) {
         errors.push(new.forbidden(format!("{IMMUTABLE_SPEC_MESSAGE}; {field} differs")));
     }
@@ -55,7 +61,8 @@ fn first_difference(new: &Value, old: &Value) -> Option<String> {
     let (new, old) = (new.as_object()?, old.as_object()?);
     let differs = |key: &&String| {
         let (new, old) = (new.get(*key).unwrap_or(&Value::Null), old.get(*key).unwrap_or(&Value::Null));
-        !meta::field_semantic_eq(key, new, old)
+        // Unlike those of a container, the `resources` of a pod are a pointer in Go.
+        !meta::field_semantic_eq(key, new, old) || (*key == "resources" && new.is_null() != old.is_null())
     };
     new.keys().chain(old.keys()).find(differs).map(|key| format!("spec.{key}"))
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::validate::{names_of, report_invalid, validate_container, validate_unique_host_ports, validate_unique_name};
+use super::{PodSpecScope, names_of, validate_container, validate_optional_enum, validate_unique_host_ports};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const ONLY_SIDECARS: &str = "may not be set for init containers without restartPolicy=Always";
@@ -24,48 +24,35 @@ const SIGNALS: &str = "\
     SIGSYS SIGTERM SIGTRAP SIGTSTP SIGTTIN SIGTTOU SIGURG SIGUSR1 SIGUSR2 SIGVTALRM SIGWINCH SIGXCPU SIGXFSZ";
 
 /// Returns whether an init container is a sidecar, which keeps running alongside the app containers.
-pub(super) fn is_sidecar(container: &Value) -> bool {
+pub(crate) fn is_sidecar(container: &Value) -> bool {
     meta::text(container, &["restartPolicy"]) == "Always"
 }
 
-pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(scope: &PodSpecScope<'_>, errors: &mut FieldErrors) {
+    let spec = &scope.spec;
     for container in spec.field("containers").items() {
         validate_hooks_and_probes(&container, spec, errors);
         validate_restart_policy(&container, errors);
     }
-    validate_init_containers(spec, errors);
+    validate_init_containers(scope, errors);
     let deadline = spec.field("activeDeadlineSeconds");
     if deadline.int().is_some_and(|seconds| !(1..=MAX_DEADLINE_SECONDS).contains(&seconds)) {
         errors.push(deadline.invalid(format!("must be between 1 and {MAX_DEADLINE_SECONDS}, inclusive")));
     }
     for gate in spec.field("readinessGates").items() {
-        let condition = gate.field("conditionType");
-        report_invalid(&condition, names::qualified_name(condition.text()), errors);
+        gate.field("conditionType").check(names::qualified_name, errors);
     }
 }
 
-/// Validates that an update only sets or lowers a pod's `activeDeadlineSeconds`.
-pub(super) fn validate_deadline_change(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
-    match (new.int(), old.int()) {
-        (Some(new_seconds), Some(old_seconds)) if new_seconds > old_seconds => {
-            errors.push(new.invalid("must be less than or equal to previous value"));
-        }
-        (None, Some(_)) => errors.push(new.invalid("must not update from a positive integer to nil value")),
-        _ => {}
-    }
-}
-
-fn validate_init_containers(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let volumes = names_of(spec, "volumes");
+fn validate_init_containers(scope: &PodSpecScope<'_>, errors: &mut FieldErrors) {
+    let spec = &scope.spec;
     let mut used_names = names_of(spec, "containers");
     for container in spec.field("initContainers").items() {
-        validate_unique_name(&container, &mut used_names, errors);
-        validate_container(&container, &volumes, errors);
-        validate_restart_policy(&container, errors);
+        validate_container(&container, scope, &mut used_names, errors);
+        // Without a policy of its own, Kubernetes neither validates nor applies the rules of an init container.
+        if container.field("restartPolicy").is_set() {
+            validate_restart_policy(&container, errors);
+        }
         // Init containers run one at a time, so they may use the same host port.
         validate_unique_host_ports(&container.field("ports"), &mut BTreeSet::new(), errors);
         if is_sidecar(container.value) {
@@ -169,12 +156,12 @@ fn validate_http_get(get: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
         errors.push(get.field("path").required(""));
     }
     validate_port(&get.field("port"), errors);
-    get.field("scheme").one_of(&["HTTP", "HTTPS"], true, errors);
+    get.field("scheme").supported(&["HTTP", "HTTPS"], errors);
     for header in get.field("httpHeaders").items() {
-        let name = header.field("name");
-        let text = name.text();
-        if text.is_empty() || !text.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c)) {
-            errors.push(name.invalid(
+        let text = header.field("name").text();
+        if text.is_empty() || !text.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'-') {
+            errors.push(get.field("httpHeaders").invalid_value(
+                text,
                 "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. 'X-Header-Name', regex used for validation is '[-A-Za-z0-9]+')",
             ));
         }
@@ -184,8 +171,10 @@ fn validate_http_get(get: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) 
 /// Validates a port that is given by number or by name.
 fn validate_port(port: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     match port.value {
-        Value::String(name) => report_invalid(port, names::port_name(name), errors),
-        Value::Number(_) => report_invalid(port, names::port(port.int().unwrap_or(0)), errors),
+        Value::String(_) => port.check(names::port_name, errors),
+        Value::Number(_) => {
+            errors.extend(names::port(port.int().unwrap_or(0)).into_iter().map(|why| port.invalid(why)))
+        }
         _ => errors.push(port.invalid_value(0, "must be between 1 and 65535, inclusive")),
     }
 }
@@ -193,16 +182,16 @@ fn validate_port(port: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 /// Validates a container's `restartPolicy` and `restartPolicyRules`.
 fn validate_restart_policy(container: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (policy, rules) = (container.field("restartPolicy"), container.field("restartPolicyRules"));
-    policy.one_of(&["Always", "Never", "OnFailure"], false, errors);
+    validate_optional_enum(&policy, &["Always", "Never", "OnFailure"], errors);
     if !rules.is_empty() && !policy.is_set() {
         errors.push(policy.required("must specify restartPolicy when restart rules are used"));
     }
     rules.max_items(MAX_RESTART_RULES, errors);
     for rule in rules.items() {
-        rule.field("action").one_of(&["Restart", "RestartAllContainers"], true, errors);
+        rule.field("action").supported(&["Restart", "RestartAllContainers"], errors);
         let codes = rule.field("exitCodes");
         if codes.is_set() {
-            codes.field("operator").one_of(&["In", "NotIn"], true, errors);
+            codes.field("operator").supported(&["In", "NotIn"], errors);
             codes.field("values").max_items(MAX_EXIT_CODES, errors);
         } else {
             errors.push(codes.required("must be specified"));
@@ -230,7 +219,7 @@ mod tests {
             }
         }
         let mut errors = FieldErrors::default();
-        validate(&JsonFieldPathAndValue::root(&spec), &mut errors);
+        validate(&PodSpecScope::validate(&JsonFieldPathAndValue::root(&spec), None, &mut errors), &mut errors);
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(errors.len(), expected.len(), "{members}: {errors:#?}");
         for (error, expected) in errors.iter().zip(expected) {
@@ -330,20 +319,5 @@ mod tests {
                 "readinessGates[0].conditionType: Invalid value: \"a b\"",
             ],
         );
-        for (old, new, expected) in [
-            (json!(null), json!(5), None),
-            (json!(5), json!(4), None),
-            (json!(5), json!(6), Some("must be less than or equal to previous value")),
-            (json!(5), json!(null), Some("must not update from a positive integer to nil value")),
-        ] {
-            let mut errors = FieldErrors::default();
-            validate_deadline_change(
-                &JsonFieldPathAndValue::root(&new),
-                &JsonFieldPathAndValue::root(&old),
-                &mut errors,
-            );
-            let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
-            assert_eq!(messages, expected.into_iter().collect::<Vec<_>>(), "{old} {new}");
-        }
     }
 }

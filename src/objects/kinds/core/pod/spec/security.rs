@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::volumes;
+use super::{containers, validate_optional_enum, volumes};
 use crate::{FieldErrors, JsonFieldPathAndValue};
 
 /// Maximum user ID and group ID.
@@ -21,27 +21,28 @@ pub(super) fn validate_pod_context(spec: &JsonFieldPathAndValue<'_>, errors: &mu
     for field in ["fsGroup", "runAsUser", "runAsGroup"] {
         validate_id(&context.field(field), errors);
     }
-    let groups = context.field("supplementalGroups");
-    for group in groups.items() {
-        validate_id(&JsonFieldPathAndValue::new(groups.path.clone(), group.value), errors);
-    }
-    context.field("supplementalGroupsPolicy").one_of(&["Merge", "Strict"], false, errors);
-    context.field("fsGroupChangePolicy").one_of(&["Always", "OnRootMismatch"], false, errors);
-    context.field("seLinuxChangePolicy").one_of(&["MountOption", "Recursive"], false, errors);
+    context.field("supplementalGroups").items().for_each(|group| validate_id(&group, errors));
+    validate_optional_enum(&context.field("supplementalGroupsPolicy"), &["Merge", "Strict"], errors);
+    validate_optional_enum(&context.field("fsGroupChangePolicy"), &["Always", "OnRootMismatch"], errors);
+    // Kubernetes accepts `MountOption` only behind a feature gate.
+    validate_optional_enum(&context.field("seLinuxChangePolicy"), &["Recursive"], errors);
     validate_profiles(&context, errors);
     validate_sysctls(spec, &context.field("sysctls"), errors);
 }
 
 /// Validates a container's `securityContext`.
-pub(super) fn validate_container_context(context: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate_container_context(
+    context: &JsonFieldPathAndValue<'_>,
+    uses_host_users: bool,
+    errors: &mut FieldErrors,
+) {
     for field in ["runAsUser", "runAsGroup"] {
         validate_id(&context.field(field), errors);
     }
     validate_profiles(context, errors);
     let proc = context.field("procMount");
-    proc.one_of(&["Default", "Unmasked"], false, errors);
-    if proc.text() == "Unmasked" {
-        // `hostUsers: false` is unsupported, so `Unmasked` is never valid.
+    validate_optional_enum(&proc, &["Default", "Unmasked"], errors);
+    if proc.text() == "Unmasked" && uses_host_users {
         errors.push(proc.invalid("`hostUsers` must be false to use `Unmasked`"));
     }
     if context.field("allowPrivilegeEscalation").value != &Value::Bool(false) {
@@ -57,7 +58,8 @@ pub(super) fn validate_container_context(context: &JsonFieldPathAndValue<'_>, er
     }
 }
 
-fn validate_id(id: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+/// Validates a user ID or group ID.
+pub(crate) fn validate_id(id: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if id.int().is_some_and(|id| !(0..=MAX_ID).contains(&id)) {
         errors.push(id.invalid(format!("must be between 0 and {MAX_ID}, inclusive")));
     }
@@ -73,22 +75,41 @@ fn validate_profiles(context: &JsonFieldPathAndValue<'_>, errors: &mut FieldErro
         let (which, local) = (profile.field("type"), profile.field("localhostProfile"));
         match which.text() {
             "" => errors.push(which.required(format!("type is required when {field} is set"))),
-            "Localhost" if local.is_empty() => {
+            _ => which.supported(PROFILES, errors),
+        }
+        match (which.text(), kind) {
+            ("Localhost", "seccomp") if local.is_set() => volumes::validate_descending_path(&local, errors),
+            ("Localhost", _) if local.is_empty() => {
                 errors.push(local.required(format!("must be set when {kind} type is Localhost")));
             }
-            "Localhost" if kind == "seccomp" => volumes::validate_descending_path(&local, errors),
-            "Localhost" if local.text().trim() != local.text() => {
+            ("Localhost", _) if local.text().trim() != local.text() => {
                 errors.push(local.invalid("must not be padded with whitespace"));
             }
-            "Localhost" if local.text().len() > MAX_PROFILE_BYTES => errors.push(local.too_long(MAX_PROFILE_BYTES)),
-            "Localhost" => {}
-            known if PROFILES.contains(&known) => {
-                if local.is_set() {
-                    errors.push(local.invalid(format!("can only be set when {kind} type is Localhost")));
-                }
+            ("Localhost", _) if local.text().len() > MAX_PROFILE_BYTES => {
+                errors.push(local.too_long(MAX_PROFILE_BYTES))
             }
-            _ => errors.push(which.unsupported(PROFILES)),
+            ("Localhost", _) => {}
+            ("RuntimeDefault" | "Unconfined", _) | (_, "seccomp") if local.is_set() => {
+                errors.push(local.invalid(format!("can only be set when {kind} type is Localhost")));
+            }
+            _ => {}
         }
+    }
+}
+
+/// Validates `spec.os`, and that a Linux pod has no Windows options.
+pub(super) fn validate_os(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let os = spec.field("os");
+    match os.field("name").text() {
+        "" if os.is_set() => errors.push(os.field("name").required("")),
+        "" | "windows" => {}
+        "linux" => {
+            let owners = std::iter::once(spec.clone()).chain(containers(spec));
+            let options = owners.map(|owner| owner.fields(&["securityContext", "windowsOptions"]));
+            let why = "windows options cannot be set for a linux pod";
+            errors.extend(options.filter(JsonFieldPathAndValue::is_set).map(|at| at.forbidden(why)));
+        }
+        other => errors.push(os.unsupported(&["linux", "windows"]).with_value(other.into())),
     }
 }
 
@@ -107,14 +128,14 @@ fn validate_sysctls(spec: &JsonFieldPathAndValue<'_>, sysctls: &JsonFieldPathAnd
         }
         let plain = name.text().replace('/', ".");
         if spec.field("hostNetwork").bool() && plain.starts_with("net.") {
-            errors.push(name.invalid("may not be set with 'hostNetwork' enabled"));
+            errors.push(name.invalid("may not be specified when 'hostNetwork' is true"));
         }
         let ipc = plain.starts_with("kernel.shm")
             || plain.starts_with("kernel.msg")
             || plain == "kernel.sem"
             || plain.starts_with("fs.mqueue.");
         if spec.field("hostIPC").bool() && ipc {
-            errors.push(name.invalid("may not be set with 'hostIPC' enabled"));
+            errors.push(name.invalid("may not be specified when 'hostIPC' is true"));
         }
     }
 }
@@ -162,7 +183,7 @@ mod tests {
             (
                 json!({"supplementalGroups": [1, -2]}),
                 json!({}),
-                "securityContext.supplementalGroups: Invalid value: -2: must be",
+                "securityContext.supplementalGroups[1]: Invalid value: -2: must be",
             ),
             (
                 json!({"fsGroupChangePolicy": "Never"}),
@@ -182,10 +203,10 @@ mod tests {
             (
                 json!({"sysctls": [{"name": "net.ipv4.tcp_syncookies"}]}),
                 json!({}),
-                "may not be set with 'hostNetwork' enabled",
+                "may not be specified when 'hostNetwork' is true",
             ),
             (
-                json!({"seccompProfile": {"localhostProfile": "a"}}),
+                json!({"seccompProfile": {}}),
                 json!({}),
                 "seccompProfile.type: Required value: type is required when seccompProfile is set",
             ),
@@ -226,6 +247,7 @@ mod tests {
             validate_pod_context(&JsonFieldPathAndValue::new("spec", &spec), &mut errors);
             validate_container_context(
                 &JsonFieldPathAndValue::new("container.securityContext", &container),
+                true,
                 &mut errors,
             );
             let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();

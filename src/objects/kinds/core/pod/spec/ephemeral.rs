@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use super::update::IMMUTABLE_SPEC_MESSAGE;
-use super::validate::{names_of, validate_container, validate_unique_name};
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, UpdateTargetSubresource, meta};
+use serde_json::Value;
+
+use super::{PodSpecScope, names_of, not_found, validate_container};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 const LIST: &str = "ephemeralContainers";
 const FORBIDDEN_MESSAGE: &str = "cannot be set for an Ephemeral Container";
@@ -13,6 +14,7 @@ const FORBIDDEN_MESSAGE: &str = "cannot be set for an Ephemeral Container";
 const FORBIDDEN_FIELDS: &[&str] = &[
     "ports",
     "resources",
+    "resizePolicy",
     "livenessProbe",
     "readinessProbe",
     "startupProbe",
@@ -22,21 +24,21 @@ const FORBIDDEN_FIELDS: &[&str] = &[
 ];
 
 /// Validates each ephemeral container, including that its name is unique in the pod and its target exists.
-pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+pub(super) fn validate(scope: &PodSpecScope<'_>, errors: &mut FieldErrors) {
+    let spec = &scope.spec;
     let others = &names_of(spec, "containers") | &names_of(spec, "initContainers");
     let mut used_names = others.clone();
-    let volumes = names_of(spec, "volumes");
     for container in spec.field(LIST).items() {
-        validate_unique_name(&container, &mut used_names, errors);
-        validate_container(&container, &volumes, errors);
+        validate_container(&container, scope, &mut used_names, errors);
         let target = container.field("targetContainerName");
         if !target.is_empty() && !others.contains(target.text()) {
-            errors.push(target.error(FieldErrorType::NotFound, "").with_value(target.text().into()));
+            errors.push(not_found(&target));
         }
-        let forbidden = FORBIDDEN_FIELDS.iter().map(|field| container.field(field));
+        let is_set = |field: &&&str| !meta::field_semantic_eq(field, container.field(field).value, &Value::Null);
+        let forbidden = FORBIDDEN_FIELDS.iter().filter(is_set).map(|field| container.field(field));
         let paths = container.field("volumeMounts").items();
         let paths = paths.flat_map(|mount| [mount.field("subPath"), mount.field("subPathExpr")]);
-        errors.extend(forbidden.chain(paths).filter(|at| !at.is_empty()).map(|at| at.forbidden(FORBIDDEN_MESSAGE)));
+        errors.extend(forbidden.chain(paths.filter(|at| !at.is_empty())).map(|at| at.forbidden(FORBIDDEN_MESSAGE)));
     }
 }
 
@@ -48,42 +50,29 @@ pub(crate) fn forbid(spec: &JsonFieldPathAndValue<'_>, why: &str, errors: &mut F
     }
 }
 
-/// Validates that ephemeral containers are only added, and only through the `/ephemeralcontainers` subresource.
-pub(super) fn validate_change(
+/// Validates that a write to `/ephemeralcontainers` only adds containers.
+pub(crate) fn validate_change(
     new: &JsonFieldPathAndValue<'_>,
     old: &JsonFieldPathAndValue<'_>,
-    part: UpdateTargetSubresource,
     errors: &mut FieldErrors,
 ) {
-    let (now, before) = (new.field(LIST), old.field(LIST));
-    if part != UpdateTargetSubresource::EphemeralContainers {
-        if now.len() != before.len() || !meta::semantic_eq(now.value, before.value) {
-            errors.push(new.forbidden(format!("{IMMUTABLE_SPEC_MESSAGE}; spec.{LIST} differs")));
-        }
-        return;
-    }
+    let list = new.field(LIST);
     // A patch may reorder the list, so containers are compared by name.
-    let by_name: BTreeMap<&str, JsonFieldPathAndValue<'_>> =
-        now.items().map(|one| (one.field("name").text(), one)).collect();
-    for before in before.items() {
-        let name = before.field("name");
-        match by_name.get(name.text()) {
-            Some(now) if meta::semantic_eq(now.value, before.value) => {}
-            Some(_) => {
-                let why = format!("existing ephemeral containers {:?} may not be changed", name.text());
-                errors.push(now.forbidden(why));
-            }
-            None => {
-                let why = format!("existing ephemeral containers {:?} may not be removed", name.text());
-                errors.push(now.forbidden(why));
-            }
-        }
+    let by_name: BTreeMap<&str, &Value> = list.items().map(|one| (one.field("name").text(), one.value)).collect();
+    for before in old.field(LIST).items() {
+        let name = before.field("name").text();
+        let change = match by_name.get(name) {
+            Some(now) if meta::semantic_eq(now, before.value) => continue,
+            Some(_) => "changed",
+            None => "removed",
+        };
+        errors.push(list.forbidden(format!("existing ephemeral containers {name:?} may not be {change}")));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
@@ -118,33 +107,26 @@ mod tests {
             ),
         ] {
             let mut errors = FieldErrors::default();
-            validate(&JsonFieldPathAndValue::root(&spec(full(container))), &mut errors);
+            let spec = spec(full(container));
+            validate(&PodSpecScope::validate(&JsonFieldPathAndValue::root(&spec), None, &mut errors), &mut errors);
             assert_eq!(summarize_errors(errors), want);
         }
     }
 
     #[test]
-    fn ephemeral_containers_can_only_be_added_through_the_subresource() {
+    fn ephemeral_containers_can_only_be_added() {
         let spec = |names: &[(&str, &str)]| {
             let containers = names.iter().map(|(name, image)| json!({"name": name, "image": image}));
             json!({"ephemeralContainers": containers.collect::<Vec<_>>()})
         };
         let (one, two) = (spec(&[("a", "i")]), spec(&[("b", "i"), ("a", "i")]));
         let (none, other) = (json!({}), spec(&[("a", "j")]));
-        let ours = UpdateTargetSubresource::EphemeralContainers;
         let list = "ephemeralContainers Forbidden";
-        for (old, new, part, want) in [
-            (&none, &one, ours, None),
-            (&one, &two, ours, None),
-            (&one, &one, UpdateTargetSubresource::Main, None),
-            (&none, &json!({"ephemeralContainers": []}), UpdateTargetSubresource::Main, None),
-            (&two, &one, ours, Some(list)),
-            (&one, &other, ours, Some(list)),
-            (&one, &two, UpdateTargetSubresource::Main, Some(" Forbidden")),
-            (&one, &none, UpdateTargetSubresource::Main, Some(" Forbidden")),
-        ] {
+        for (old, new, want) in
+            [(&none, &one, None), (&one, &two, None), (&two, &one, Some(list)), (&one, &other, Some(list))]
+        {
             let mut errors = FieldErrors::default();
-            validate_change(&JsonFieldPathAndValue::root(new), &JsonFieldPathAndValue::root(old), part, &mut errors);
+            validate_change(&JsonFieldPathAndValue::root(new), &JsonFieldPathAndValue::root(old), &mut errors);
             assert_eq!(
                 summarize_errors(errors),
                 want.map(str::to_owned).into_iter().collect::<Vec<_>>(),

@@ -1,6 +1,5 @@
 //! Validation of a pod's hostname, subdomain, host aliases and DNS configuration.
 
-use super::validate::report_invalid;
 use crate::kinds::validation::address;
 use crate::{FieldErrors, JsonFieldPathAndValue, names};
 
@@ -12,15 +11,12 @@ const MAX_SEARCH_PATHS: usize = 32;
 const MAX_SEARCH_LIST_BYTES: usize = 2048;
 
 pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let subdomain = spec.field("subdomain");
-    if !subdomain.is_empty() {
-        report_invalid(&subdomain, names::label(subdomain.text()), errors);
-    }
+    super::validate_optional(&spec.field("subdomain"), names::label, errors);
     validate_hostname_override(spec, errors);
     for alias in spec.field("hostAliases").items() {
         address::validate_ip(&alias.field("ip"), errors);
         for name in alias.field("hostnames").items() {
-            report_invalid(&name, names::subdomain(name.text()), errors);
+            name.check(names::subdomain, errors);
         }
     }
     validate_dns_config(spec, errors);
@@ -36,7 +32,7 @@ fn validate_hostname_override(spec: &JsonFieldPathAndValue<'_>, errors: &mut Fie
             errors.push(name.forbidden(format!("may not be specified when {field} is true")));
         }
     }
-    report_invalid(&name, names::subdomain(name.text()), errors);
+    name.check(names::subdomain, errors);
     if name.text().len() > MAX_HOSTNAME_BYTES {
         errors.push(name.too_long(MAX_HOSTNAME_BYTES));
     }
@@ -51,6 +47,7 @@ fn validate_dns_config(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
         } else {
             config.required("must provide `dnsConfig` when `dnsPolicy` is None")
         });
+        return;
     }
     if servers.len() > MAX_NAMESERVERS {
         errors.push(servers.invalid(format!("must not have more than {MAX_NAMESERVERS} nameservers")));
@@ -71,7 +68,7 @@ fn validate_dns_config(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
         let name = search.text();
         let name = name.strip_suffix('.').unwrap_or(name);
         if !is_search_domain(name) {
-            report_invalid(&search, names::subdomain(name), errors);
+            errors.extend(names::subdomain(name).into_iter().map(|message| search.invalid_value(name, message)));
         }
     }
     for option in config.field("options").items() {
