@@ -4,10 +4,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use serde_json::{Value, json};
 
-use super::volume;
+use super::{sources, volume};
+use crate::kinds::core::pod::{deprecated_node_label, validate_node_selector};
 use crate::kinds::validation::amount;
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -53,30 +54,15 @@ static COLUMNS: &[TableColumn] = &[
     ),
 ];
 
-/// The volume source fields of a PersistentVolume's spec.
-const SOURCES: &[&str] = &[
-    "awsElasticBlockStore",
-    "azureDisk",
-    "azureFile",
-    "cephfs",
-    "cinder",
-    "csi",
-    "fc",
-    "flexVolume",
-    "flocker",
-    "gcePersistentDisk",
-    "glusterfs",
-    "hostPath",
-    "iscsi",
-    "local",
-    "nfs",
-    "photonPersistentDisk",
-    "portworxVolume",
-    "quobyte",
-    "rbd",
-    "scaleIO",
-    "storageos",
-    "vsphereVolume",
+/// The legacy annotation with a volume's mount options.
+const MOUNT_OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
+/// The beta node labels that an update may replace in a volume's node affinity, each with its successor.
+const BETA_LABELS: &[(&str, &str)] = &[
+    ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
+    ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
+    ("beta.kubernetes.io/os", "kubernetes.io/os"),
+    ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
+    ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
 ];
 
 pub(crate) const KIND: BuiltinKind = BuiltinKind {
@@ -91,7 +77,8 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<PersistentVolume>(),
         default,
         validate,
-        create: |object| meta::set(object, &["status"], json!({"phase": "Pending"})),
+        warnings,
+        create,
         fields: volume::fields,
         row,
         ..KindStrategy::DEFAULT
@@ -101,83 +88,174 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 
 fn default(object: &mut Value) {
     meta::set_if_empty(object, &["spec", "persistentVolumeReclaimPolicy"], json!("Retain"));
-    volume::default_mode(object);
-    if let Some(path) = object.pointer_mut("/spec/hostPath") {
-        meta::set_if_absent(path, &["type"], json!(""));
-    }
+    meta::set_if_absent(object, &["spec", "volumeMode"], json!("Filesystem"));
+    meta::set_if_empty(object, &["status", "phase"], json!("Pending"));
+    sources::default(&mut object["spec"]);
     amount::canonicalize(object, &["spec", "capacity"]);
 }
 
+fn create(object: &mut Value) {
+    meta::set(object, &["status"], json!({"phase": "Pending"}));
+    if let Some(created) = meta::at(object, &["metadata", "creationTimestamp"]).cloned() {
+        meta::set(object, &["status", "lastPhaseTransitionTime"], created);
+    }
+}
+
+/// Validates a volume. Parts that an update cannot change are not validated again, because an earlier version may have
+/// stored what is invalid now.
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let spec = new.field("spec");
-    volume::validate(&spec, "", errors);
+    let (spec, before) = (new.field("spec"), old.map(|old| old.field("spec")));
+    volume::validate_access_modes(&spec, "", errors);
     validate_capacity(&spec.field("capacity"), errors);
     let policy = spec.field("persistentVolumeReclaimPolicy");
-    policy.one_of(&["Delete", "Recycle", "Retain"], true, errors);
-    let sources: Vec<JsonFieldPathAndValue<'_>> =
-        SOURCES.iter().map(|field| spec.field(field)).filter(JsonFieldPathAndValue::is_set).collect();
-    if sources.is_empty() {
-        errors.push(spec.required("must specify a volume type"));
-    }
-    for extra in sources.iter().skip(1) {
-        errors.push(extra.forbidden("may not specify more than 1 volume type"));
-    }
-    validate_host_path(&spec.field("hostPath"), policy.text(), errors);
-    let local = spec.field("local");
-    if local.is_set() && !spec.fields(&["nodeAffinity", "required"]).is_set() {
-        errors.push(spec.field("nodeAffinity").required("Local volume requires node affinity"));
-    }
-    for (source, fields) in
-        [("local", &["path"][..]), ("nfs", &["server", "path"]), ("csi", &["driver", "volumeHandle"])]
-    {
-        let source = spec.field(source);
-        for at in fields.iter().map(|field| source.field(field)).filter(|at| source.is_set() && at.is_empty()) {
-            errors.push(at.required(""));
+    policy.one_of(&["Delete", "Recycle", "Retain"], false, errors);
+    let affinity = spec.field("nodeAffinity");
+    let keeps_affinity = before.as_ref().is_some_and(|before| is_same_affinity(&spec, before));
+    if affinity.is_set() && !keeps_affinity {
+        let required = affinity.field("required");
+        if required.is_set() {
+            validate_node_selector(&required, errors);
+        } else {
+            errors.push(required.required("must specify required node constraints"));
         }
     }
-    let path = spec.fields(&["nfs", "path"]);
-    if !path.is_empty() && !path.text().starts_with('/') {
-        errors.push(path.invalid("must be an absolute path"));
+    let keeps_source = before.as_ref().is_some_and(|before| sources::is_unchanged(spec.value, before.value));
+    let expand_secret = ["csi", "controllerExpandSecretRef"];
+    let keeps_secret =
+        |before: &JsonFieldPathAndValue<'_>| before.fields(&expand_secret).value == spec.fields(&expand_secret).value;
+    if !keeps_source || !keeps_affinity || !before.as_ref().is_some_and(keeps_secret) {
+        sources::validate(&spec, meta::name(new.value), errors);
     }
-    if let Some(old) = old {
-        validate_update(&spec, &old.field("spec"), errors);
+    if policy.text() == "Recycle" && is_root(spec.fields(&["hostPath", "path"]).text()) {
+        errors.push(policy.forbidden("may not be 'recycle' for a hostPath mount of '/'"));
+    }
+    volume::validate_class_and_mode(&spec, errors);
+    validate_attributes_class(&spec, errors);
+    let options = new.fields(&["metadata", "annotations", MOUNT_OPTIONS]);
+    let had_options = old.is_some_and(|old| old.fields(&["metadata", "annotations", MOUNT_OPTIONS]).is_set());
+    if options.is_set() && !had_options && !sources::takes_mount_options(spec.value) {
+        errors.push(options.forbidden("may not specify mount options for this volume type"));
+    }
+    if let Some(before) = &before {
+        if !keeps_source {
+            let at = spec.field("persistentvolumesource");
+            errors.push(at.forbidden("spec.persistentvolumesource is immutable after creation"));
+        }
+        validate_update(&spec, before, errors);
+    }
+}
+
+/// Validates the spec of an inline volume in a VolumeAttachment.
+pub(super) fn validate_inline_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    const CONTEXT: &str = "in the context of inline volumes";
+    for at in ["claimRef", "capacity", "nodeAffinity", "storageClassName"].map(|field| spec.field(field)) {
+        errors.extend(at.is_set().then(|| at.forbidden(format!("may not be specified {CONTEXT}"))));
+    }
+    if !spec.field("csi").is_set() {
+        errors.push(spec.field("csi").required(format!("has to be specified {CONTEXT}")));
+    }
+    volume::validate_access_modes(spec, "", errors);
+    let (policy, mode) = (spec.field("persistentVolumeReclaimPolicy"), spec.field("volumeMode"));
+    if !matches!(policy.text(), "" | "Retain") {
+        errors.push(policy.forbidden(format!("may only be Retain {CONTEXT}")));
+    }
+    sources::validate(spec, "", errors);
+    if mode.is_set() && mode.text() != "Filesystem" {
+        errors.push(mode.forbidden(format!("may not specify volumeMode other than Filesystem {CONTEXT}")));
     }
 }
 
 fn validate_capacity(capacity: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if capacity.is_empty() {
         errors.push(capacity.required(""));
-    } else if capacity.len() > 1 || !capacity.field("storage").is_set() {
+    }
+    if capacity.len() > 1 || !capacity.field("storage").is_set() {
         errors.push(capacity.unsupported(&["storage"]));
     }
     for (_, at) in capacity.entries() {
+        volume::validate_size(&at, errors);
         amount::validate_positive_quantity(&at, errors);
     }
 }
 
-fn validate_host_path(source: &JsonFieldPathAndValue<'_>, policy: &str, errors: &mut FieldErrors) {
-    let path = source.field("path");
-    if !source.is_set() {
-    } else if path.is_empty() {
-        errors.push(path.required(""));
-    } else if path.text().split('/').any(|part| part == "..") {
-        errors.push(path.invalid("must not contain '..'"));
-    } else if policy == "Recycle" && path.text().trim_end_matches('/').is_empty() {
-        let at = JsonFieldPathAndValue::new("spec.persistentVolumeReclaimPolicy", source.value);
-        errors.push(at.forbidden("may not be 'recycle' for a hostPath mount of '/'"));
+fn validate_attributes_class(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let (class, csi) = (spec.field("volumeAttributesClassName"), spec.field("csi"));
+    if !class.is_set() {
+        return;
+    }
+    if class.is_empty() {
+        errors.push(class.required("an empty string is disallowed"));
+    } else {
+        class.check(names::subdomain, errors);
+    }
+    if !csi.is_set() {
+        errors.push(csi.required("has to be specified when using volumeAttributesClassName"));
     }
 }
 
-/// Validates that an update does not change the volume source, the volume mode or an existing node affinity.
+/// Returns whether a path is `/` after its dots are resolved.
+fn is_root(path: &str) -> bool {
+    let depth = path.split('/').fold(0_usize, |depth, part| match part {
+        "" | "." => depth,
+        ".." => depth.saturating_sub(1),
+        _ => depth + 1,
+    });
+    path.starts_with('/') && depth == 0
+}
+
+fn is_same_affinity(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>) -> bool {
+    let (new, old) = (new.field("nodeAffinity"), old.field("nodeAffinity"));
+    new.is_set() == old.is_set() && meta::semantic_eq(new.value, old.value)
+}
+
+/// Validates that an update keeps the volume mode, an existing node affinity and some VolumeAttributesClass.
 fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    if SOURCES.iter().any(|field| !meta::semantic_eq(new.field(field).value, old.field(field).value)) {
-        let at = new.field("persistentvolumesource");
-        errors.push(at.error(FieldErrorType::Forbidden, "spec.persistentvolumesource is immutable after creation"));
+    const TERMS: &[&str] = &["nodeAffinity", "required", "nodeSelectorTerms"];
+    volume::validate_mode_unchanged(new, old, errors);
+    if old.field("nodeAffinity").is_set() && !is_same_affinity(new, old) {
+        let mut upgraded = old.value.clone();
+        for (term, wanted) in meta::list_mut(&mut upgraded, TERMS).iter_mut().zip(meta::list(new.value, TERMS)) {
+            let expressions = meta::list_mut(term, &["matchExpressions"]).iter_mut();
+            for (expression, wanted) in expressions.zip(meta::list(wanted, &["matchExpressions"])) {
+                // As in Kubernetes, an empty key is reported only as invalid.
+                let successor = BETA_LABELS.iter().find(|(beta, _)| expression["key"] == *beta);
+                if meta::text(wanted, &["key"]) == successor.map_or("", |(_, stable)| stable) {
+                    meta::copy(expression, wanted, &["key"]);
+                }
+            }
+        }
+        if !is_same_affinity(new, &JsonFieldPathAndValue::root(&upgraded)) {
+            let at = JsonFieldPathAndValue::new("nodeAffinity", &new.value["nodeAffinity"]);
+            errors.push(at.invalid("field is immutable, except for updating from beta label to GA"));
+        }
     }
-    new.field("volumeMode").immutable(&old.field("volumeMode"), errors);
-    if old.field("nodeAffinity").is_set() {
-        new.field("nodeAffinity").immutable(&old.field("nodeAffinity"), errors);
+    let class = new.field("volumeAttributesClassName");
+    if !class.is_set() && old.field("volumeAttributesClassName").is_set() {
+        errors.push(class.forbidden("update from non-nil value to nil is forbidden"));
     }
+}
+
+fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
+    let (spec, mut found) =
+        (JsonFieldPathAndValue::root(new).field("spec"), Vec::from_iter(volume::class_warning(new)));
+    if meta::at(new, &["metadata", "annotations", MOUNT_OPTIONS]).is_some() {
+        found.push(format!(
+            "metadata.annotations[{MOUNT_OPTIONS}]: deprecated since v1.31; use \"mountOptions\" attribute instead"
+        ));
+    }
+    if spec.field("persistentVolumeReclaimPolicy").text() == "Recycle" {
+        let advice = "The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic \
+                      provisioning.";
+        found.push(format!("spec.persistentVolumeReclaimPolicy: {advice}"));
+    }
+    let terms = spec.fields(&["nodeAffinity", "required", "nodeSelectorTerms"]).items();
+    for key in terms.flat_map(|term| term.field("matchExpressions").items()).map(|expression| expression.field("key")) {
+        found.extend(
+            deprecated_node_label(key.text()).map(|advice| format!("{}: {} is {advice}", key.path, key.text())),
+        );
+    }
+    found.extend(sources::warnings(spec.value));
+    found
 }
 
 fn row(object: &Value, now: Timestamp) -> Vec<Value> {

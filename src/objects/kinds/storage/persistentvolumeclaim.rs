@@ -5,8 +5,8 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use serde_json::{Value, json};
 
 use super::volume;
-use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use crate::kinds::validation::{amount, status};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, table};
 use crate::quantity::Quantity;
 use crate::quota::{self, ObjectQuotaUsage};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
@@ -17,6 +17,15 @@ const IMMUTABLE_SPEC_MESSAGE: &str =
 /// The API groups and kinds that a claim's `dataSource` may refer to.
 const DATA_SOURCE_KINDS: &[(&str, &str)] =
     &[("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")];
+
+/// The values of a claim's `status.allocatedResourceStatuses`.
+const RESIZE_STATUSES: &[&str] = &[
+    "ControllerResizeInProgress",
+    "ControllerResizeInfeasible",
+    "NodeResizeInProgress",
+    "NodeResizeInfeasible",
+    "NodeResizePending",
+];
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -49,9 +58,22 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<PersistentVolumeClaim>(),
-        default,
+        default: default_template,
         validate,
-        create: |object| meta::set(object, &["status"], json!({"phase": "Pending"})),
+        validate_update: |new, old, target, errors| {
+            if target == UpdateTargetSubresource::Status {
+                status::report_new(new, old, errors, |claim, errors| validate_status(&claim.field("status"), errors));
+            }
+        },
+        warnings: |new, _| {
+            let in_spec = spec_warnings(&JsonFieldPathAndValue::root(new).field("spec"));
+            volume::class_warning(new).into_iter().chain(in_spec).collect()
+        },
+        create: |object| {
+            meta::set(object, &["status"], json!({"phase": "Pending"}));
+            normalize_data_sources(object, &Value::Null);
+        },
+        update: |new, old, _| normalize_data_sources(new, old),
         fields: volume::fields,
         quota_usage: add_quota_usage,
         row,
@@ -60,29 +82,41 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
-/// Applies the defaults that a PersistentVolumeClaim shares with a volume claim template.
+/// Applies the defaults of a PersistentVolumeClaim or of a StatefulSet's volume claim template.
 pub(crate) fn default_template(object: &mut Value) {
-    volume::default_mode(object);
     meta::set_if_empty(object, &["status", "phase"], json!("Pending"));
-    for list in ["requests", "limits"] {
-        amount::canonicalize(object, &["spec", "resources", list]);
+    default_spec(&mut object["spec"]);
+    for list in ["capacity", "allocatedResources"] {
+        amount::canonicalize(object, &["status", list]);
     }
 }
 
-fn default(object: &mut Value) {
-    default_template(object);
-    // `dataSource` and the more general `dataSourceRef` are kept in sync.
-    let source = meta::at(object, &["spec", "dataSource"]).cloned();
-    let reference = meta::at(object, &["spec", "dataSourceRef"]).cloned();
-    match (source, reference) {
-        // As in Kubernetes, a `dataSource` of an unsupported kind is dropped for backward compatibility.
-        (Some(source), None) if !DATA_SOURCE_KINDS.contains(&source_kind(&source)) => {
-            meta::remove(object, &["spec", "dataSource"]);
+/// Applies the defaults of a claim's spec.
+pub(crate) fn default_spec(spec: &mut Value) {
+    meta::set_if_absent(spec, &["volumeMode"], json!("Filesystem"));
+    for list in ["requests", "limits"] {
+        amount::canonicalize(spec, &["resources", list]);
+    }
+}
+
+/// Keeps `dataSource` and the more general `dataSourceRef` in sync. As in Kubernetes, a new `dataSource` of an
+/// unsupported kind and a new reference to another namespace are dropped. `old` is null for a new claim.
+fn normalize_data_sources(object: &mut Value, old: &Value) {
+    const SOURCE: &[&str] = &["spec", "dataSource"];
+    const REFERENCE: &[&str] = &["spec", "dataSourceRef"];
+    let has_namespace = |claim: &Value| !meta::text(claim, &["spec", "dataSourceRef", "namespace"]).is_empty();
+    if has_namespace(object) && meta::at(old, REFERENCE).is_none() {
+        meta::remove(object, REFERENCE);
+    }
+    let had_source = meta::at(old, SOURCE).or(meta::at(old, REFERENCE)).is_some();
+    match (meta::at(object, SOURCE).cloned(), meta::at(object, REFERENCE).cloned()) {
+        (Some(source), None) if !had_source && !DATA_SOURCE_KINDS.contains(&source_kind(&source)) => {
+            meta::remove(object, SOURCE);
         }
-        (Some(source), None) => meta::set(object, &["spec", "dataSourceRef"], source),
-        (None, Some(mut reference)) if meta::text(&reference, &["namespace"]).is_empty() => {
+        (Some(source), None) => meta::set(object, REFERENCE, source),
+        (None, Some(mut reference)) if !has_namespace(object) => {
             meta::remove(&mut reference, &["namespace"]);
-            meta::set(object, &["spec", "dataSource"], reference);
+            meta::set(object, SOURCE, reference);
         }
         _ => {}
     }
@@ -92,17 +126,26 @@ fn source_kind(source: &Value) -> (&str, &str) {
     (meta::text(source, &["apiGroup"]), meta::text(source, &["kind"]))
 }
 
+/// Returns the warnings about a claim's spec. Upstream: `GetWarningsForPersistentVolumeClaimSpec`.
+pub(crate) fn spec_warnings(spec: &JsonFieldPathAndValue<'_>) -> Vec<String> {
+    let sizes = ["requests", "limits"].map(|list| spec.fields(&["resources", list]).key("storage"));
+    sizes
+        .iter()
+        .filter(|size| crate::kinds::validation::resources::is_fractional(size))
+        .map(|size| format!("{}: fractional byte value {:?} is invalid, must be an integer", size.path, size.text()))
+        .collect()
+}
+
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let spec = new.field("spec");
-    validate_spec(&spec, errors);
+    validate_spec(&new.field("spec"), errors);
     if let Some(old) = old {
-        validate_update(&spec, old, errors);
+        validate_update(new, old, errors);
     }
 }
 
 /// Validates the spec of a PersistentVolumeClaim or of a volume claim template.
 pub(crate) fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    volume::validate(spec, "at least 1 access mode is required", errors);
+    volume::validate_access_modes(spec, "at least 1 access mode is required", errors);
     selector::validate(&spec.field("selector"), errors);
     let resources = spec.field("resources");
     let wanted = resources.fields(&["requests", "storage"]);
@@ -112,11 +155,12 @@ pub(crate) fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut Field
     } else {
         errors.push(at.required(""));
     }
+    volume::validate_class_and_mode(spec, errors);
+    validate_data_sources(spec, errors);
     let attributes = spec.field("volumeAttributesClassName");
     if !attributes.is_empty() {
-        errors.extend(names::subdomain(attributes.text()).into_iter().map(|message| attributes.invalid(message)));
+        attributes.check(names::subdomain, errors);
     }
-    validate_data_sources(spec, errors);
 }
 
 /// Validates `dataSource` and `dataSourceRef`, which name the source of the volume's initial content.
@@ -141,10 +185,10 @@ fn validate_data_sources(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErr
     }
     if !namespace.is_empty() {
         let why = "may not be specified when dataSourceRef.namespace is specified";
-        errors.push(spec.invalid_value(source.path, why));
+        errors.push(spec.invalid_value(json!({}), why));
     } else if ["apiGroup", "kind", "name"].iter().any(|field| source.field(field).value != reference.field(field).value)
     {
-        errors.push(spec.invalid_value(source.path, "must match dataSourceRef"));
+        errors.push(spec.invalid_value(json!({}), "must match dataSourceRef"));
     }
 }
 
@@ -165,25 +209,38 @@ fn add_quota_usage(claim: &Value, uses: &mut ObjectQuotaUsage) {
     }
 }
 
-/// Validates a claim update: `volumeName` can be set once, and a bound claim may be resized.
-fn validate_update(spec: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let before = old.field("spec");
+/// Validates a claim update: `volumeName` and the class can be set once, and a bound claim may be resized and modified.
+fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let (spec, before) = (new.field("spec"), old.field("spec"));
     let size = ["resources", "requests", "storage"];
     let mut same = spec.value.clone();
     if before.field("volumeName").is_empty() {
         meta::copy(&mut same, before.value, &["volumeName"]);
     }
-    // A claim without a class may be assigned the default class retroactively.
-    if !before.field("storageClassName").is_set() {
-        meta::copy(&mut same, before.value, &["storageClassName"]);
+    // A claim without a class may get the default class, or the one that its legacy annotation names.
+    let [annotation, old_annotation] =
+        [new, old].map(|claim| claim.fields(&["metadata", "annotations", volume::CLASS_ANNOTATION]));
+    let class = spec.field("storageClassName");
+    let gains_class = class.is_set()
+        && !before.field("storageClassName").is_set()
+        && (!old_annotation.is_set() || old_annotation.value == class.value);
+    if gains_class {
+        meta::remove(&mut same, &["storageClassName"]);
+    }
+    if annotation.text() != old_annotation.text() && (annotation.is_set() || !gains_class) {
+        errors.push(annotation.invalid_value(annotation.text(), "field is immutable"));
     }
     if old.fields(&["status", "phase"]).text() == "Bound" {
-        meta::copy(&mut same, before.value, &size);
+        if !spec.fields(&["resources", "requests"]).is_empty() {
+            meta::copy(&mut same, before.value, &size);
+        }
         meta::copy(&mut same, before.value, &["volumeAttributesClassName"]);
     }
-    // `""` means "no class", which differs from an unset class.
-    let class = meta::at(&same, &["storageClassName"]) != meta::at(before.value, &["storageClassName"]);
-    if class || !meta::semantic_eq(&same, before.value) {
+    // These fields are pointers in Go, so an empty value differs from an absent one.
+    let is_toggled = |field: &&str| same[*field].is_null() != before.value[*field].is_null();
+    if ["selector", "storageClassName", "volumeAttributesClassName"].iter().any(is_toggled)
+        || !meta::semantic_eq(&same, before.value)
+    {
         errors.push(spec.forbidden(IMMUTABLE_SPEC_MESSAGE));
     }
     let amount = |at: &JsonFieldPathAndValue<'_>| Quantity::parse(at.text()).unwrap_or(Quantity::ZERO);
@@ -192,7 +249,47 @@ fn validate_update(spec: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue
     if amount(&wanted) < amount(&before.fields(&size)) && amount(&wanted) <= amount(&capacity) {
         errors.push(wanted.forbidden("field can not be less than status.capacity"));
     }
-    spec.field("volumeMode").immutable(&before.field("volumeMode"), errors);
+    volume::validate_mode_unchanged(&spec, &before, errors);
+    let attributes = spec.field("volumeAttributesClassName");
+    if attributes.is_empty()
+        && attributes.value != before.field("volumeAttributesClassName").value
+        && old.fields(&["status", "currentVolumeAttributesClassName"]).is_set()
+    {
+        let value = if attributes.is_set() { "empty string" } else { "nil" };
+        errors.push(attributes.forbidden(format!(
+            "update to {value} is forbidden when status.currentVolumeAttributesClassName is not nil"
+        )));
+    }
+}
+
+/// Validates a claim's status. Upstream: `ValidatePersistentVolumeClaimStatusUpdate`.
+fn validate_status(status: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    status.field("capacity").entries().for_each(|(_, size)| volume::validate_size(&size, errors));
+    let (statuses, allocated) = (status.field("allocatedResourceStatuses"), status.field("allocatedResources"));
+    for (name, value) in statuses.entries() {
+        validate_resource_name(&statuses, name, errors);
+        if !RESIZE_STATUSES.contains(&value.text()) {
+            errors.push(statuses.unsupported(RESIZE_STATUSES).with_value(name.into()));
+        }
+    }
+    for (name, size) in allocated.entries() {
+        if validate_resource_name(&allocated, name, errors) {
+            volume::validate_size(&size, errors);
+        }
+    }
+}
+
+/// Validates a key of a map of resources in a claim's status, and returns whether it is valid.
+fn validate_resource_name(map: &JsonFieldPathAndValue<'_>, name: &str, errors: &mut FieldErrors) -> bool {
+    let mut found =
+        Vec::from_iter(names::qualified_name(name).into_iter().map(|message| map.invalid_value(name, message)));
+    let is_native = !name.contains('/') || name.contains("kubernetes.io/");
+    if found.is_empty() && is_native && name != "storage" {
+        found.push(map.unsupported(&["storage"]).with_value(name.into()));
+    }
+    let is_valid = found.is_empty();
+    errors.extend(found);
+    is_valid
 }
 
 fn row(object: &Value, now: Timestamp) -> Vec<Value> {

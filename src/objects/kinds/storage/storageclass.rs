@@ -1,11 +1,14 @@
 //! StorageClass: the provisioner and parameters for dynamically provisioned volumes.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use jiff::Timestamp;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
+use crate::kinds::core::pod::deprecated_node_label;
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MAX_PARAMETERS: usize = 512;
 /// Maximum total size of a StorageClass's parameters, in bytes.
@@ -36,7 +39,7 @@ static COLUMNS: &[TableColumn] = &[
 ];
 
 pub(crate) const KIND: BuiltinKind = BuiltinKind {
-    group: "storage.k8s.io",
+    group: super::GROUP,
     kind: "StorageClass",
     plural: "storageclasses",
     singular: "storageclass",
@@ -50,6 +53,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
             meta::set_if_absent(object, &["volumeBindingMode"], json!("Immediate"));
         },
         validate,
+        warnings,
         row,
         ..KindStrategy::DEFAULT
     },
@@ -57,31 +61,73 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 };
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let provisioner = new.field("provisioner");
-    if provisioner.is_empty() {
-        errors.push(provisioner.required(""));
-    } else {
-        let lower = provisioner.text().to_ascii_lowercase();
-        errors.extend(names::qualified_name(&lower).into_iter().map(|message| provisioner.invalid(message)));
-    }
+    validate_provisioner(&new.field("provisioner"), errors);
     validate_parameters(&new.field("parameters"), errors);
-    let (reclaim, binding) = (new.field("reclaimPolicy"), new.field("volumeBindingMode"));
-    reclaim.one_of(&["Delete", "Retain"], true, errors);
-    binding.one_of(&["Immediate", "WaitForFirstConsumer"], true, errors);
-    let Some(old) = old else { return };
-    for field in ["parameters", "provisioner", "reclaimPolicy"] {
+    new.field("reclaimPolicy").one_of(&["Delete", "Retain"], false, errors);
+    let (binding, topologies) = (new.field("volumeBindingMode"), new.field("allowedTopologies"));
+    binding.supported(&["Immediate", "WaitForFirstConsumer"], errors);
+    // Earlier versions stored any topologies.
+    if old.is_none_or(|old| !meta::semantic_eq(topologies.value, &old.value["allowedTopologies"])) {
+        validate_topologies(&topologies, errors);
+    }
+    if let Some(old) = old {
+        forbid_updates(new, old, &["parameters", "provisioner", "reclaimPolicy"], errors);
+        binding.immutable(&old.field("volumeBindingMode"), errors);
+    }
+}
+
+/// Validates that an update keeps these top-level fields of a class.
+pub(super) fn forbid_updates(
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    fields: &[&str],
+    errors: &mut FieldErrors,
+) {
+    for field in fields {
         let (new, old) = (new.field(field), old.field(field));
         if new.value != old.value && !(new.is_empty() && old.is_empty()) {
             errors.push(new.forbidden(format!("updates to {field} are forbidden.")));
         }
     }
-    binding.immutable(&old.field("volumeBindingMode"), errors);
 }
 
-fn validate_parameters(parameters: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+/// Validates the name of a class's provisioner or driver.
+pub(super) fn validate_provisioner(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    if at.is_empty() {
+        errors.push(at.required(""));
+    } else {
+        errors.extend(names::qualified_name(&at.text().to_lowercase()).into_iter().map(|message| at.invalid(message)));
+    }
+}
+
+fn validate_topologies(topologies: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let mut terms = BTreeSet::new();
+    for term in topologies.items() {
+        let (expressions, mut requirements) = (term.field("matchLabelExpressions"), BTreeMap::new());
+        for expression in expressions.items() {
+            let (key, values, mut seen) = (expression.field("key"), expression.field("values"), BTreeSet::new());
+            errors.extend(values.is_empty().then(|| values.required("")));
+            errors.extend(values.items().filter(|one| !seen.insert(one.text())).map(|one| one.duplicate(one.text())));
+            key.check(names::qualified_name, errors);
+            errors.extend(requirements.insert(key.text(), seen).map(|_| key.duplicate(key.text())));
+        }
+        // Kubernetes also reports an empty term as a duplicate.
+        if requirements.is_empty() || !terms.insert(requirements) {
+            errors.push(expressions.duplicate(""));
+        }
+    }
+}
+
+fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
+    let terms = JsonFieldPathAndValue::root(new).field("allowedTopologies").items();
+    let keys = terms.flat_map(|term| term.field("matchLabelExpressions").items()).map(|one| one.field("key"));
+    keys.filter_map(|key| Some(format!("{}: {}", key.path, deprecated_node_label(key.text())?))).collect()
+}
+
+/// Validates the parameters of a class.
+pub(super) fn validate_parameters(parameters: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if parameters.len() > MAX_PARAMETERS {
-        errors
-            .push(parameters.error(FieldErrorType::TooLong, format!("may not be more than {MAX_PARAMETERS} entries")));
+        return errors.push(parameters.too_long(MAX_PARAMETERS));
     }
     let mut bytes = 0;
     for (key, value) in parameters.entries() {

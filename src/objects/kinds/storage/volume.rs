@@ -1,6 +1,6 @@
 //! Logic shared by PersistentVolumes and PersistentVolumeClaims: drivers, access modes, storage classes and sizes.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, quantity};
 
@@ -25,33 +25,74 @@ pub fn disk_in_use(uid: &str) -> String {
 /// Access modes and their abbreviations, in the order in which they are printed.
 const ACCESS_MODES: &[(&str, &str)] =
     &[("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
-const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+/// The legacy annotation that names the StorageClass of a volume or claim.
+pub(super) const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
-pub(crate) fn default_mode(object: &mut Value) {
-    meta::set_if_empty(object, &["spec", "volumeMode"], json!("Filesystem"));
-}
-
-/// Validates access modes, storage class and volume mode. `none` is the error detail for missing access modes.
-pub(crate) fn validate(spec: &JsonFieldPathAndValue<'_>, none: &str, errors: &mut FieldErrors) {
+/// Validates a spec's access modes. `none` is the error detail for missing access modes.
+pub(super) fn validate_access_modes(spec: &JsonFieldPathAndValue<'_>, none: &str, errors: &mut FieldErrors) {
+    const SUPPORTED: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
     let modes = spec.field("accessModes");
     if modes.is_empty() {
         errors.push(modes.required(none));
     }
     for mode in modes.items() {
-        if !ACCESS_MODES.iter().any(|(name, _)| *name == mode.text()) {
-            let at = JsonFieldPathAndValue::new(modes.path.clone(), mode.value);
-            errors.push(at.unsupported(&["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"]));
-        }
+        JsonFieldPathAndValue::new(modes.path.clone(), mode.value).supported(SUPPORTED, errors);
     }
-    let alone = modes.items().filter(|mode| mode.text() == "ReadWriteOncePod").count();
-    if alone > 0 && alone < modes.len() {
+    let has = |mode: &str| meta::list(modes.value, &[]).iter().any(|one| one == mode);
+    if has("ReadWriteOncePod") && SUPPORTED.iter().filter(|mode| has(mode)).count() > 1 {
         errors.push(modes.forbidden("may not use ReadWriteOncePod with other access modes"));
     }
-    let class = spec.field("storageClassName");
+}
+
+/// Validates a spec's `storageClassName` and `volumeMode`.
+pub(super) fn validate_class_and_mode(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let (class, mode) = (spec.field("storageClassName"), spec.field("volumeMode"));
     if !class.is_empty() {
-        errors.extend(names::subdomain(class.text()).into_iter().map(|message| class.invalid(message)));
+        class.check(names::subdomain, errors);
     }
-    spec.field("volumeMode").one_of(&["Block", "Filesystem"], false, errors);
+    if mode.is_set() {
+        mode.supported(&["Block", "Filesystem"], errors);
+    }
+}
+
+/// Validates that an update keeps a spec's `volumeMode`, which Kubernetes reports without its parent field.
+pub(super) fn validate_mode_unchanged(
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    errors: &mut FieldErrors,
+) {
+    JsonFieldPathAndValue::new("volumeMode", &new.value["volumeMode"]).immutable(&old.field("volumeMode"), errors);
+}
+
+/// Validates that a size is not negative. Upstream: `validateBasicResource`.
+pub(super) fn validate_size(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let bytes = quantity::value(at.text());
+    if bytes < 0 {
+        errors.push(at.invalid_value(bytes, "must be a valid resource quantity"));
+    }
+}
+
+/// Returns the warning for a volume or claim that names its class in the legacy annotation.
+pub(super) fn class_warning(object: &Value) -> Option<String> {
+    let advice = "deprecated since v1.8; use \"storageClassName\" attribute instead";
+    meta::at(object, &["metadata", "annotations", CLASS_ANNOTATION])
+        .map(|_| format!("metadata.annotations[{CLASS_ANNOTATION}]: {advice}"))
+}
+
+/// Keys of the header fields of the CSI kinds. They are stored, so they never change. A flag is absent if it is false.
+pub mod csi_fields {
+    /// The flag of a CSIDriver whose volumes need no VolumeAttachment.
+    pub const SKIPS_ATTACH: &str = "skips-attach";
+    /// The flag of a CSIDriver that publishes CSIStorageCapacity objects.
+    pub const REPORTS_CAPACITY: &str = "reports-capacity";
+    /// The prefix of a CSINode's fields, one per driver, that hold the maximum number of the driver's volumes.
+    pub const LIMIT_PREFIX: &str = "max-volumes/";
+    /// The size of the largest volume that a CSIStorageCapacity allows, in bytes.
+    pub const MAX_VOLUME_BYTES: &str = "max-volume-bytes";
+    /// A VolumeAttachment's `spec.nodeName`.
+    pub const NODE: &str = "node";
+    /// The flag of a VolumeAttachment that is attached.
+    pub const ATTACHED: &str = "attached";
 }
 
 /// Keys of the header fields of a PersistentVolume or PersistentVolumeClaim. They are stored, so they never change.
@@ -64,11 +105,25 @@ pub mod volume_fields {
     pub const VOLUME: &str = "volume";
     /// A volume's `spec.claimRef` as `namespace/name`.
     pub const CLAIM: &str = "claim";
+    /// A volume's `spec.csi.driver`, or a VolumeAttachment's `spec.attacher`.
+    pub const DRIVER: &str = "driver";
+    /// The VolumeAttributesClasses that a volume or claim uses, separated by commas.
+    pub const ATTRIBUTES_CLASSES: &str = "attributes-classes";
 }
 
-/// Adds the header fields that volume binding reads: `phase`, `class`, a claim's `volume`, and a volume's `claim`
-/// (`namespace/name`).
+/// Adds the [`volume_fields`] of a volume or claim.
 pub(crate) fn fields(object: &Value, fields: &mut crate::kinds::HeaderFields) {
+    if let Some(driver) = object["spec"]["csi"]["driver"].as_str() {
+        fields.insert(volume_fields::DRIVER.into(), driver.into());
+    }
+    let classes = [
+        meta::text(object, &["spec", "volumeAttributesClassName"]),
+        meta::text(object, &["status", "currentVolumeAttributesClassName"]),
+        meta::text(object, &["status", "modifyVolumeStatus", "targetVolumeAttributesClassName"]),
+    ];
+    if classes.iter().any(|class| !class.is_empty()) {
+        fields.insert(volume_fields::ATTRIBUTES_CLASSES.into(), classes.join(","));
+    }
     fields.insert(volume_fields::PHASE.into(), meta::text(object, &["status", "phase"]).into());
     fields.insert(volume_fields::CLASS.into(), class(object).into());
     if let Some(Value::String(volume)) = meta::at(object, &["spec", "volumeName"]) {

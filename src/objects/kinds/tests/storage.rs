@@ -1,4 +1,4 @@
-//! Tests of PersistentVolume, PersistentVolumeClaim and StorageClass.
+//! Tests of the storage kinds.
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,9 @@ fn defaults() {
     check_defaults(&[
         ("persistentvolumes", json!({}), "/spec/persistentVolumeReclaimPolicy", json!("Retain")),
         ("persistentvolumes", json!({}), "/spec/volumeMode", json!("Filesystem")),
-        ("persistentvolumes", json!({}), "/status", json!({"phase": "Pending"})),
+        ("persistentvolumes", json!({}), "/status/phase", json!("Pending")),
+        ("csidrivers", json!({}), "/spec/volumeLifecycleModes", json!(["Persistent"])),
+        ("volumeattachments", json!({"status": {"attached": true}}), "/status", json!({"attached": false})),
         (
             "persistentvolumes",
             json!({"spec": {"capacity": {"storage": "1024Mi"}}}),
@@ -22,7 +24,7 @@ fn defaults() {
             "persistentvolumeclaims",
             json!({"spec": {"dataSource": {"kind": "PersistentVolumeClaim", "name": "old"}}}),
             "/spec/dataSourceRef",
-            json!({"kind": "PersistentVolumeClaim", "name": "old"}),
+            json!({"apiGroup": null, "kind": "PersistentVolumeClaim", "name": "old"}),
         ),
         (
             "persistentvolumeclaims",
@@ -124,15 +126,31 @@ fn invalid_objects_are_rejected() {
                 "dataSource": {"kind": "PersistentVolumeClaim", "name": "a"},
                 "dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "b"},
             })),
-            "spec: Invalid value: \"spec.dataSource\": must match dataSourceRef",
+            "spec: Invalid value: {}: must match dataSourceRef",
         ),
         (
-            "persistentvolumeclaims",
-            spec(json!({
-                "dataSource": {"kind": "PersistentVolumeClaim", "name": "a"},
-                "dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "a", "namespace": "other"},
-            })),
-            "spec: Invalid value: \"spec.dataSource\": may not be specified when dataSourceRef.namespace is specified",
+            "persistentvolumes",
+            spec(json!({"nodeAffinity": {}})),
+            "spec.nodeAffinity.required: Required value: must specify required node constraints",
+        ),
+        (
+            "persistentvolumes",
+            spec(json!({"hostPath": null, "iscsi": {"targetPortal": "a", "iqn": "eui.1"}})),
+            "spec.iscsi.iqn: Invalid value: \"eui.1\": must be valid format",
+        ),
+        (
+            "csidrivers",
+            spec(json!({"tokenRequests": [{"audience": "a"}, {"audience": "a"}]})),
+            "spec.tokenRequests[1].audience: Duplicate value: \"a\"",
+        ),
+        ("csinodes", spec(json!({"drivers": [{"name": "a", "nodeID": ""}]})), "spec.drivers[0].nodeID: Required value"),
+        ("csistoragecapacities", json!({"capacity": "-1"}), "capacity: Invalid value: \"-1\": must be greater than"),
+        ("volumeattachments", spec(json!({"source": {"persistentVolumeName": null}})), "spec.source: Required value"),
+        ("volumeattributesclasses", json!({"parameters": null}), "parameters: Required value"),
+        (
+            "storageclasses",
+            json!({"allowedTopologies": [{"matchLabelExpressions": [{"key": "zone", "values": []}]}]}),
+            "allowedTopologies[0].matchLabelExpressions[0].values: Required value",
         ),
         ("storageclasses", json!({"provisioner": null}), "provisioner: Required value"),
         (
@@ -152,6 +170,10 @@ fn invalid_objects_are_rejected() {
 #[test]
 fn updates_are_validated() {
     let size = |size: &str| json!({"spec": {"resources": {"requests": {"storage": size}}}});
+    let affinity = |key: &str| {
+        let terms = json!([{"matchExpressions": [{"key": key, "operator": "Exists"}]}]);
+        json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}})
+    };
     let bound = json!({"spec": {"volumeName": "v", "resources": {"requests": {"storage": "3Gi"}}},
         "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}});
     let immutable = "spec: Forbidden: spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
@@ -168,8 +190,17 @@ fn updates_are_validated() {
             "persistentvolumes",
             json!({}),
             json!({"spec": {"volumeMode": "Block"}}),
-            "spec.volumeMode: Invalid value: \"Block\": field is immutable",
+            "volumeMode: Invalid value: \"Block\": field is immutable",
         ),
+        ("persistentvolumes", affinity("beta.kubernetes.io/os"), affinity("kubernetes.io/os"), ""),
+        ("csidrivers", json!({}), json!({"spec": {"podInfoOnMount": true}}), ""),
+        (
+            "csidrivers",
+            json!({}),
+            json!({"spec": {"attachRequired": false}}),
+            "spec.attachedRequired: Invalid value: false: field is immutable",
+        ),
+        ("persistentvolumeclaims", json!({}), size("1073741824"), ""),
         ("persistentvolumeclaims", json!({}), size("2Gi"), immutable),
         ("persistentvolumeclaims", json!({}), json!({"spec": {"volumeName": "v"}}), ""),
         (
