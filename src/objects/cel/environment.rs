@@ -96,6 +96,11 @@ impl Environment {
         ADMISSION.clone()
     }
 
+    /// Returns the environment of the selectors of dynamic resource allocation, whose only variable is `device`.
+    pub fn device_selector() -> Self {
+        Self::default().declare("device", CelType::Dyn)
+    }
+
     /// Adds the variable `params` to the environment.
     pub fn with_params(self) -> Self {
         self.declare("params", CelType::Dyn)

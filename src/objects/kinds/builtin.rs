@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 
 use super::{
     Kind, KindStrategy, KindStrategySource, ScaleSubresourceFieldPaths, SubresourceDiscoveryInfo, TableColumn,
-    admission, apps, batch, cluster, core, extensions, horizontalpodautoscaler, networking, rbac, storage, table,
+    admission, apps, batch, cluster, core, extensions, horizontalpodautoscaler, networking, rbac, resource, storage,
+    table,
 };
 
 /// Declares a constant for each stored kind, and the list of all of them.
@@ -55,17 +56,30 @@ stored_kinds! {
     CERTIFICATE_SIGNING_REQUEST = cluster::certificatesigningrequest::KIND,
     LEASE = cluster::lease::KIND,
     ENDPOINT_SLICE = networking::endpointslice::KIND,
+    FLOW_SCHEMA = cluster::flowcontrol::FLOW_SCHEMA,
+    PRIORITY_LEVEL_CONFIGURATION = cluster::flowcontrol::PRIORITY_LEVEL,
     INGRESS_CLASS = networking::ingressclass::KIND,
     INGRESS = networking::ingress::KIND,
+    IP_ADDRESS = networking::addresses::IP_ADDRESS,
     NETWORK_POLICY = networking::networkpolicy::KIND,
+    SERVICE_CIDR = networking::addresses::SERVICE_CIDR,
     RUNTIME_CLASS = cluster::runtimeclass::KIND,
     POD_DISRUPTION_BUDGET = cluster::poddisruptionbudget::KIND,
     CLUSTER_ROLE_BINDING = rbac::CLUSTER_ROLE_BINDING,
     CLUSTER_ROLE = rbac::CLUSTER_ROLE,
     ROLE_BINDING = rbac::ROLE_BINDING,
     ROLE = rbac::ROLE,
+    DEVICE_CLASS = resource::DEVICE_CLASS,
+    RESOURCE_CLAIM = resource::CLAIM,
+    RESOURCE_CLAIM_TEMPLATE = resource::CLAIM_TEMPLATE,
+    RESOURCE_SLICE = resource::SLICE,
     PRIORITY_CLASS = cluster::priorityclass::KIND,
+    CSI_DRIVER = storage::csidriver::KIND,
+    CSI_NODE = storage::csinode::KIND,
+    CSI_STORAGE_CAPACITY = storage::csistoragecapacity::KIND,
     STORAGE_CLASS = storage::storageclass::KIND,
+    VOLUME_ATTACHMENT = storage::volumeattachment::KIND,
+    VOLUME_ATTRIBUTES_CLASS = storage::volumeattributesclass::KIND,
 }
 
 /// The ComponentStatus kind. It is served but never stored, so [`ServedKindSet::all`](crate::ServedKindSet::all) does
