@@ -32,6 +32,8 @@ pub enum FieldErrorType {
     TooMany,
     /// The field's value has the wrong JSON type.
     TypeInvalid,
+    /// A rule could not be evaluated.
+    Internal,
 }
 
 impl FieldErrorType {
@@ -47,6 +49,7 @@ impl FieldErrorType {
             FieldErrorType::TooLong => "FieldValueTooLong",
             FieldErrorType::TooMany => "FieldValueTooMany",
             FieldErrorType::TypeInvalid => "FieldValueTypeInvalid",
+            FieldErrorType::Internal => "InternalError",
         }
     }
 
@@ -60,6 +63,7 @@ impl FieldErrorType {
             FieldErrorType::Duplicate => "Duplicate value",
             FieldErrorType::TooLong => "Too long",
             FieldErrorType::TooMany => "Too many",
+            FieldErrorType::Internal => "Internal error",
         }
     }
 }

@@ -138,6 +138,24 @@ impl<'a> JsonFieldPathAndValue<'a> {
         self.error(FieldErrorType::TooLong, format!("may not be more than {max_bytes} bytes"))
     }
 
+    /// Validates the field's text with a rule of [`names`](crate::names), such as `names::subdomain`.
+    pub fn check(&self, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
+        errors.extend(rule(self.text()).into_iter().map(|message| self.invalid_value(self.text(), message)));
+    }
+
+    /// Validates that the field is one of `supported`. An absent or empty field is unsupported too.
+    pub fn supported(&self, supported: &[&str], errors: &mut FieldErrors) {
+        if !supported.contains(&self.text()) {
+            errors.push(self.unsupported(supported).with_value(self.text().into()));
+        }
+    }
+
+    /// Validates that the field is a port number. An absent field counts as 0.
+    pub fn port(&self, errors: &mut FieldErrors) {
+        let number = self.int().unwrap_or(0);
+        errors.extend(crate::names::port(number).into_iter().map(|message| self.invalid_value(number, message)));
+    }
+
     /// Validates that a list or map has at most `max` items.
     pub fn max_items(&self, max: usize, errors: &mut FieldErrors) {
         if self.len() > max {

@@ -196,13 +196,23 @@ pub fn domain_path(text: &str) -> Vec<String> {
         return vec!["must be a domain-prefixed path (such as \"acme.io/foo\")".to_owned()];
     }
     let mut messages = subdomain(domain);
-    if !path.bytes().all(|c| c.is_ascii_alphanumeric() || b"/%:-._~!$&'()*+,;=@".contains(&c)) {
-        messages.push(
-            "invalid path (e.g. 'acme.io/foo', regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')"
-                .to_owned(),
-        );
+    if !path.bytes().all(|c| c.is_ascii_alphanumeric() || b"/%:-._~!$&'()*+,;=".contains(&c)) {
+        messages.push("Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')".to_owned());
     }
     messages
+}
+
+/// Validates a domain name of at least two labels, which may end with a dot. Upstream: `IsFullyQualifiedDomainName`.
+pub fn fully_qualified_domain(text: &str) -> Vec<String> {
+    let name = text.strip_suffix('.').unwrap_or(text);
+    let messages = subdomain(name);
+    if !messages.is_empty() {
+        return vec![messages.join(",")];
+    }
+    if !name.contains('.') {
+        return vec!["should be a domain with at least two segments separated by dots".to_owned()];
+    }
+    name.split('.').flat_map(label).collect()
 }
 
 /// Validates a port name (`IANA_SVC_NAME`).

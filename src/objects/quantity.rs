@@ -112,11 +112,31 @@ impl Quantity {
     pub fn is_whole(&self) -> bool {
         self.nano % NANO == 0
     }
+
+    /// Returns whether the quantity has the largest magnitude, 2^63-1, which also stands for all larger ones.
+    pub fn is_capped(&self) -> bool {
+        self.nano.abs() == MAX_NANOS
+    }
 }
 
-/// Returns the canonical form of a quantity string. A malformed string is returned unchanged.
+/// Returns the canonical form of a quantity string. A malformed string is returned unchanged, and so is a decimal one
+/// beyond 2^63-1, which Kubernetes does not cap.
 pub fn canonical(text: &str) -> String {
-    Quantity::parse(text).map_or_else(|_| text.to_owned(), |q| q.to_string())
+    rounded(text, 1)
+}
+
+/// Like [`canonical`], but rounds up to thousandths, as Kubernetes does in a `ResourceList`.
+pub fn canonical_milli(text: &str) -> String {
+    rounded(text, MILLI)
+}
+
+fn rounded(text: &str, step_nanos: i128) -> String {
+    match Quantity::parse(text) {
+        Ok(amount) if !amount.is_capped() || amount.format == QuantityFormat::Binary => {
+            Quantity { nano: div_up(amount.nano, step_nanos) * step_nanos, ..amount }.to_string()
+        }
+        _ => text.to_owned(),
+    }
 }
 
 /// Parses a quantity string into thousandths of a unit; 0 if it is malformed.

@@ -119,7 +119,7 @@ impl NonPersistedApiKind {
     /// # Errors
     /// Returns the path of a value that has the wrong type.
     pub fn decode(&self, object: &mut Value) -> Result<Vec<String>, FieldError> {
-        decode(object, &self.api_version(), self.kind, self.typed)
+        decode::decode(object, &self.api_version(), self.kind, self.typed)
     }
 
     /// Adds the kind's OpenAPI schema to `generator` and returns the schema's name.

@@ -80,13 +80,15 @@ impl Kind {
                 metadata.insert(field.to_owned(), value.clone());
             }
         }
-        json!({
+        let mut scale = json!({
             "kind": "Scale",
             "apiVersion": "autoscaling/v1",
             "metadata": metadata,
             "spec": {"replicas": self.replicas(object)},
             "status": {"replicas": observed.unwrap_or(0), "selector": selector},
-        })
+        });
+        super::decode::normalize(&mut scale, "autoscaling/v1", "Scale");
+        scale
     }
 
     /// Validates the replica count that a Scale has set. It bypasses the typed struct of the scaled object, so the

@@ -1,5 +1,4 @@
-//! Additional served versions of resources. Only one version is stored; the others are converted on read and on write
-//! without losing any field.
+//! Additional served versions of resources. Only one version is stored; the others are converted on read and on write.
 //!
 //! Defaulting, validation, selectors and Table rows use the storage version, so objects are converted first.
 
@@ -27,6 +26,7 @@ pub struct NonStorageApiVersion {
     renamed: &'static [(&'static str, &'static str)],
     from_storage: fn(&mut Value),
     to_storage: fn(&mut Value),
+    validate: fn(&Value, Option<&Value>, &mut Vec<FieldError>),
 }
 
 pub(crate) static ALL: &[NonStorageApiVersion] = &[
@@ -40,6 +40,7 @@ pub(crate) static ALL: &[NonStorageApiVersion] = &[
         renamed: &[],
         from_storage: horizontalpodautoscaler::v1::from_storage,
         to_storage: horizontalpodautoscaler::v1::to_storage,
+        validate: |_, _, _| {},
     },
     NonStorageApiVersion {
         group: "events.k8s.io",
@@ -59,6 +60,7 @@ pub(crate) static ALL: &[NonStorageApiVersion] = &[
         ],
         from_storage: |_| {},
         to_storage: |_| {},
+        validate: super::core::event::validate_strictly,
     },
 ];
 
@@ -74,7 +76,21 @@ impl NonStorageApiVersion {
     /// # Errors
     /// Returns the path of a value that has the wrong type.
     pub fn decode(&self, object: &mut Value) -> Result<Vec<String>, FieldError> {
-        decode(object, &self.api_version(), self.kind, self.typed)
+        decode::decode(object, &self.api_version(), self.kind, self.typed)
+    }
+
+    /// Decodes an applied configuration of this version like
+    /// [`Kind::decode_configuration`](crate::Kind::decode_configuration).
+    ///
+    /// # Errors
+    /// Returns the path of a value that has the wrong type.
+    pub fn decode_configuration(&self, object: &mut Value) -> Result<Vec<String>, FieldError> {
+        decode::decode_with(object, &self.api_version(), self.kind, &self.typed.prune)
+    }
+
+    /// Returns the fields that differ from the storage version only in name, as pairs of served and stored name.
+    pub(crate) fn renamed_fields(&self) -> &'static [(&'static str, &'static str)] {
+        self.renamed
     }
 
     /// Converts an object from the storage version to this version, in place.
@@ -84,6 +100,7 @@ impl NonStorageApiVersion {
         }
         (self.from_storage)(object);
         meta::set(object, &["apiVersion"], self.api_version().into());
+        decode::normalize(object, &self.api_version(), self.kind);
     }
 
     /// Converts an object from this version to the storage version, in place.
@@ -92,6 +109,12 @@ impl NonStorageApiVersion {
         for (served, stored) in self.renamed {
             rename(object, served, stored);
         }
+    }
+
+    /// Adds to `errors`, which the storage version has found, those of the rules that only this version has. `new` and
+    /// `old` are in the storage version.
+    pub fn validate(&self, new: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
+        (self.validate)(new, old, errors);
     }
 
     /// Returns the kind name of a list of these objects, such as `EventList`.

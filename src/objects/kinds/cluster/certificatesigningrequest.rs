@@ -5,21 +5,21 @@
 
 use std::collections::BTreeSet;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::{Value, json};
 
+use crate::kinds::validation::{pem, status};
 use crate::kinds::{
     BuiltinKind, HeaderFields, KindStrategy, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec,
     UpdateTargetSubresource, table,
 };
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MIN_EXPIRATION_SECONDS: i64 = 600;
-const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE REQUEST-----";
-const PEM_END: &str = "-----END CERTIFICATE REQUEST-----";
+const MAX_SIGNER_DOMAIN_BYTES: usize = 253;
+/// Maximum size of a signer name: a domain, a slash, and a namespace and a name with a dot between them.
+const MAX_SIGNER_NAME_BYTES: usize = 571;
 /// Condition types that only the `/approval` subresource may change.
 const APPROVAL_CONDITIONS: &[&str] = &["Approved", "Denied"];
 
@@ -87,7 +87,9 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<CertificateSigningRequest>(),
+        validate_name: names::path_segment,
         validate,
+        validate_update,
         create,
         records_requester: true,
         update,
@@ -105,82 +107,102 @@ fn create(object: &mut Value) {
     }
 }
 
-/// Keeps the spec unchanged, and prevents a `/status` update from changing the approval conditions.
+/// Keeps the spec unchanged. `/approval` changes only the conditions of the status, and `/status` does not change the
+/// approval conditions.
 fn update(new: &mut Value, old: &Value, part: UpdateTargetSubresource) {
-    let decides = |condition: &Value| APPROVAL_CONDITIONS.contains(&meta::text(condition, &["type"]));
+    meta::copy(new, old, &["spec"]);
     match part {
+        UpdateTargetSubresource::Approval => meta::copy(new, old, &["status", "certificate"]),
         UpdateTargetSubresource::Status => {
-            let mut conditions: Vec<Value> =
-                meta::list(old, &["status", "conditions"]).iter().filter(|one| decides(one)).cloned().collect();
-            let given = meta::list(new, &["status", "conditions"]);
-            conditions.extend(given.iter().filter(|one| !decides(one)).cloned());
-            if !conditions.is_empty() {
-                meta::set(new, &["status", "conditions"], conditions.into());
+            // Validation rejects an added or a removed condition.
+            for kind in APPROVAL_CONDITIONS {
+                let given = meta::list_mut(new, &["status", "conditions"]).iter_mut();
+                let given = given.filter(|condition| meta::text(condition, &["type"]) == *kind);
+                for (condition, stored) in given.zip(conditions_of(old, kind)) {
+                    condition.clone_from(stored);
+                }
             }
         }
-        _ => meta::copy(new, old, &["spec"]),
+        _ => {}
     }
 }
 
+fn conditions_of<'a>(request: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+    meta::list(request, &["status", "conditions"]).iter().filter(move |one| meta::text(one, &["type"]) == kind)
+}
+
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    if old.is_none() {
-        validate_spec(&new.field("spec"), errors);
+    let Some(old) = old else { return validate_spec(&new.field("spec"), errors) };
+    status::report_new(new, old, errors, validate_conditions);
+    let [certificate, issued] = [new, old].map(|request| request.fields(&["status", "certificate"]));
+    let is_changed = certificate.text() != issued.text();
+    if is_changed
+        && !certificate.is_empty()
+        && let Err(error) = pem::check_certificates(certificate.text())
+    {
+        errors.push(certificate.invalid_value("<certificate data>", error.to_string()));
     }
-    let conditions = new.fields(&["status", "conditions"]);
+    for kind in ["Approved", "Denied", "Failed"] {
+        if conditions_of(new.value, kind).count() < conditions_of(old.value, kind).count() {
+            let message = format!("updates may not remove a condition of type {kind:?}");
+            errors.push(new.fields(&["status", "conditions"]).forbidden(message));
+        }
+    }
+    if is_changed && !issued.is_empty() {
+        errors.push(certificate.forbidden("updates may not modify existing certificate content"));
+    }
+}
+
+/// Validates that only `/approval` approves or denies a request.
+fn validate_update(
+    new: &JsonFieldPathAndValue<'_>,
+    old: &JsonFieldPathAndValue<'_>,
+    target: UpdateTargetSubresource,
+    errors: &mut FieldErrors,
+) {
+    for kind in APPROVAL_CONDITIONS.iter().filter(|_| target != UpdateTargetSubresource::Approval) {
+        if conditions_of(new.value, kind).count() > conditions_of(old.value, kind).count() {
+            let message = format!("updates may not add a condition of type {kind:?}");
+            errors.push(new.fields(&["status", "conditions"]).forbidden(message));
+        }
+    }
+}
+
+fn validate_conditions(request: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
-    for condition in conditions.items() {
+    for condition in request.fields(&["status", "conditions"]).items() {
         let (kind, status) = (condition.field("type"), condition.field("status"));
         if kind.is_empty() {
             errors.push(kind.required(""));
-        } else if !seen.insert(kind.text()) {
-            errors.push(kind.duplicate(kind.text()));
         }
         match kind.text() {
             "Approved" | "Denied" | "Failed" => status.one_of(&["True"], true, errors),
             _ => status.one_of(&["False", "True", "Unknown"], true, errors),
         }
-    }
-    if APPROVAL_CONDITIONS.iter().all(|kind| seen.contains(kind)) {
-        errors.push(conditions.invalid("Approved and Denied conditions are mutually exclusive"));
-    }
-    if let Some(old) = old {
-        validate_status_transition(new, old, errors);
-    }
-}
-
-/// Validates that an update removes no Approved, Denied or Failed condition and does not change an issued certificate.
-fn validate_status_transition(
-    new: &JsonFieldPathAndValue<'_>,
-    old: &JsonFieldPathAndValue<'_>,
-    errors: &mut FieldErrors,
-) {
-    let conditions = new.fields(&["status", "conditions"]);
-    let current: BTreeSet<&str> = conditions.items().map(|one| one.field("type").text()).collect();
-    for before in old.fields(&["status", "conditions"]).items() {
-        let kind = before.field("type").text();
-        if matches!(kind, "Approved" | "Denied" | "Failed") && !current.contains(kind) {
-            errors.push(conditions.forbidden(format!("updates may not remove a condition of type {kind:?}")));
+        let is_first = seen.insert(kind.text());
+        if APPROVAL_CONDITIONS.contains(&kind.text()) && APPROVAL_CONDITIONS.iter().all(|kind| seen.contains(kind)) {
+            errors.push(kind.invalid("Approved and Denied conditions are mutually exclusive"));
         }
-    }
-    let certificate = new.fields(&["status", "certificate"]);
-    let issued = old.fields(&["status", "certificate"]);
-    if !issued.is_empty() && issued.value != certificate.value {
-        errors.push(certificate.forbidden("updates may not change an issued certificate"));
+        if !is_first {
+            errors.push(kind.duplicate(kind.text()));
+        }
     }
 }
 
 fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let request = spec.field("request");
-    validate_pem(&request, errors);
+    if let Err(error) = pem::check_signing_request(request.text()) {
+        errors.push(request.invalid(error.to_string()));
+    }
     let usages = spec.field("usages");
     if usages.is_empty() {
         errors.push(usages.required(""));
     }
     let mut seen = BTreeSet::new();
     for usage in usages.items() {
-        usage.one_of(USAGES, true, errors);
+        usage.supported(USAGES, errors);
         if !seen.insert(usage.text()) {
-            errors.push(usage.error(FieldErrorType::Duplicate, "").with_value(usage.text().into()));
+            errors.push(usage.duplicate(usage.text()));
         }
     }
     validate_signer_name(&spec.field("signerName"), errors);
@@ -190,39 +212,34 @@ fn validate_spec(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     }
 }
 
-/// Validates that the request is a PEM block with DER content. The signer validates the content itself.
-fn validate_pem(request: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let pem = STANDARD.decode(request.text()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-    let block =
-        pem.as_deref().and_then(|text| text.split_once(PEM_BEGIN)).and_then(|(_, rest)| rest.split_once(PEM_END));
-    let Some((body, _)) = block else {
-        return errors.push(request.invalid("PEM block type must be CERTIFICATE REQUEST"));
-    };
-    let der: String = body.split_whitespace().collect();
-    match STANDARD.decode(der) {
-        // 0x30 is the DER tag of a SEQUENCE.
-        Ok(bytes) if bytes.first() == Some(&0x30) => {}
-        _ => errors.push(request.invalid("the PEM block holds no certificate request")),
-    }
-}
-
-/// Validates a signer name of the form `example.com/signer`.
+/// Validates a signer name of the form `example.com/signer`. Upstream: `ValidateSignerName`.
 fn validate_signer_name(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if at.is_empty() {
-        errors.push(at.required(""));
-        return;
+        return errors.push(at.required(""));
     }
     if at.text() == "kubernetes.io/legacy-unknown" {
-        errors.push(at.invalid("the legacy signerName is not allowed via this API version"));
+        return errors.push(at.invalid("the legacy signerName is not allowed via this API version"));
     }
-    let [domain, path] = at.text().split('/').collect::<Vec<_>>()[..] else {
-        errors.push(at.invalid("must be a fully qualified domain and path of the form 'example.com/signer-name'"));
-        return;
+    let Some((domain, path)) = at.text().split_once('/').filter(|(_, path)| !path.contains('/')) else {
+        return errors
+            .push(at.invalid("must be a fully qualified domain and path of the form 'example.com/signer-name'"));
     };
-    let messages = names::subdomain(domain).into_iter().chain(names::subdomain(path));
-    errors.extend(messages.map(|message| at.invalid(message)));
+    if domain.len() > MAX_SIGNER_DOMAIN_BYTES {
+        errors.push(at.too_long(MAX_SIGNER_DOMAIN_BYTES));
+    }
+    for (part, rule) in [(domain, names::label as fn(&str) -> Vec<String>), (path, names::subdomain)] {
+        let first = part.split('.').map(|label| (label, rule(label))).find(|(_, messages)| !messages.is_empty());
+        if let Some((label, messages)) = first {
+            errors.extend(
+                messages.iter().map(|why| at.invalid_value(part, format!("validating label {label:?}: {why}"))),
+            );
+        }
+    }
     if !domain.contains('.') {
-        errors.push(at.invalid("should be a domain with at least two segments separated by dots"));
+        errors.push(at.invalid_value(domain, "should be a domain with at least two segments separated by dots"));
+    }
+    if at.text().len() > MAX_SIGNER_NAME_BYTES {
+        errors.push(at.too_long(MAX_SIGNER_NAME_BYTES));
     }
 }
 

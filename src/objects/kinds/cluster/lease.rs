@@ -1,6 +1,7 @@
 //! Lease: used for leader election and heartbeats. Its holder renews it with a `resourceVersion` precondition.
 
 use k8s_openapi::api::coordination::v1::Lease;
+use serde_json::Value;
 
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta};
@@ -28,6 +29,8 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<Lease>(),
         validate,
+        create: |object| drop_coordinated_election(object, &Value::Null),
+        update: |new, old, _| drop_coordinated_election(new, old),
         fields: |lease, fields| {
             if let Some(renewed) = meta::time(lease, &["spec", "renewTime"]) {
                 fields.insert(lease_fields::RENEWED.into(), renewed.as_millisecond().to_string());
@@ -49,4 +52,14 @@ fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue
         errors.push(duration.invalid("must be greater than 0"));
     }
     spec.field("leaseTransitions").non_negative(errors);
+}
+
+/// Drops the fields of coordinated leader election that the stored Lease does not have. That feature is off by default
+/// in Kubernetes.
+fn drop_coordinated_election(new: &mut Value, old: &Value) {
+    for path in [["spec", "strategy"], ["spec", "preferredHolder"]] {
+        if meta::at(old, &path).is_none() {
+            meta::remove(new, &path);
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod apiservice;
 pub(crate) mod certificatesigningrequest;
+pub(crate) mod flowcontrol;
 pub(crate) mod lease;
 pub(crate) mod poddisruptionbudget;
 pub(crate) mod priorityclass;

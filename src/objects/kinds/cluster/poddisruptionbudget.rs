@@ -5,9 +5,11 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
-use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, selector};
+use crate::kinds::validation::{amount, conditions, status};
+use crate::kinds::{
+    BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table,
+};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, selector};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -28,7 +30,13 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<PodDisruptionBudget>(),
+        validate_name: names::path_segment,
         validate,
+        validate_update: |new, old, target, errors| {
+            if target == UpdateTargetSubresource::Status {
+                status::report_new(new, old, errors, validate_status);
+            }
+        },
         create: |object| {
             let none = json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0});
             meta::set(object, &["status"], none);
@@ -52,7 +60,18 @@ fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue
         amount::validate_at_most_100_percent(&at, errors);
     }
     selector::validate(&spec.field("selector"), errors);
-    spec.field("unhealthyPodEvictionPolicy").one_of(&["AlwaysAllow", "IfHealthyBudget"], false, errors);
+    let policy = spec.field("unhealthyPodEvictionPolicy");
+    if policy.is_set() {
+        policy.supported(&["AlwaysAllow", "IfHealthyBudget"], errors);
+    }
+}
+
+fn validate_status(budget: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let status = budget.field("status");
+    conditions::validate(&status.field("conditions"), errors);
+    for count in ["disruptionsAllowed", "currentHealthy", "desiredHealthy", "expectedPods"] {
+        status.field(count).non_negative(errors);
+    }
 }
 
 fn row(object: &Value, now: Timestamp) -> Vec<Value> {

@@ -68,6 +68,12 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let (name, value, policy) = (new.fields(&["metadata", "name"]), new.field("value"), new.field("preemptionPolicy"));
+    if let Some(old) = old {
+        if value.int().unwrap_or(0) != old.field("value").int().unwrap_or(0) {
+            errors.push(value.forbidden("may not be changed in an update."));
+        }
+        policy.immutable(&old.field("preemptionPolicy"), errors);
+    }
     if name.text().starts_with(SYSTEM_PREFIX) {
         if let Some(message) =
             system_class_violation(name.text(), value.int().unwrap_or(0), new.field("globalDefault").bool())
@@ -76,16 +82,12 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
                 "priority class names with '{SYSTEM_PREFIX}' prefix are reserved for system use only. error: {message}"
             )));
         }
-    } else if value.int().is_some_and(|n| n > MAX_USER_PRIORITY) {
+    } else if old.is_none() && value.int().is_some_and(|n| n > MAX_USER_PRIORITY) {
         errors
             .push(value.forbidden(format!("maximum allowed value of a user defined priority is {MAX_USER_PRIORITY}")));
     }
-    policy.one_of(&["Never", "PreemptLowerPriority"], true, errors);
-    if let Some(old) = old {
-        if value.value != old.field("value").value {
-            errors.push(value.forbidden("may not be changed in an update."));
-        }
-        policy.immutable(&old.field("preemptionPolicy"), errors);
+    if old.is_none() {
+        policy.one_of(&["PreemptLowerPriority", "Never"], true, errors);
     }
 }
 

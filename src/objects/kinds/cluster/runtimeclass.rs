@@ -1,8 +1,12 @@
 //! RuntimeClass: selects a container runtime configuration by its handler name.
 
-use k8s_openapi::api::node::v1::RuntimeClass;
+use std::collections::BTreeSet;
 
-use crate::kinds::validation::amount;
+use k8s_openapi::api::node::v1::RuntimeClass;
+use serde_json::Value;
+
+use crate::kinds::core::pod;
+use crate::kinds::validation::status;
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
@@ -27,8 +31,8 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<RuntimeClass>(),
-        default: |object| amount::canonicalize(object, &["overhead", "podFixed"]),
         validate,
+        warnings,
         row: |object, now| vec![table::name(object), meta::text(object, &["handler"]).into(), table::age(object, now)],
         ..KindStrategy::DEFAULT
     },
@@ -36,19 +40,35 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 };
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let handler = new.field("handler");
-    if handler.is_empty() {
-        errors.push(handler.required(""));
-    } else {
-        errors.extend(names::label(handler.text()).into_iter().map(|message| handler.invalid(message)));
+    status::ratchet(new, old, errors, validate_class);
+    if let Some(old) = old {
+        new.field("handler").immutable(&old.field("handler"), errors);
     }
-    for (_, at) in new.fields(&["overhead", "podFixed"]).entries() {
-        if amount::validate_quantity(&at, errors).is_some_and(|amount| amount.is_negative()) {
-            errors.push(at.invalid("must be greater than or equal to 0"));
+}
+
+/// Upstream: `ValidateRuntimeClass`, whose errors have these paths.
+fn validate_class(class: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    class.field("handler").check(names::label, errors);
+    pod::validate_overhead(
+        &JsonFieldPathAndValue::new("overhead", class.fields(&["overhead", "podFixed"]).value),
+        errors,
+    );
+    names::check_labels(&class.fields(&["scheduling", "nodeSelector"]), errors);
+    let tolerations = class.fields(&["scheduling", "tolerations"]);
+    pod::validate_tolerations(
+        &JsonFieldPathAndValue::new("scheduling.tolerations.tolerations", tolerations.value),
+        errors,
+    );
+    let mut seen = BTreeSet::new();
+    for toleration in tolerations.items() {
+        if !seen.insert(["key", "operator", "value", "effect"].map(|field| toleration.field(field).text())) {
+            errors.push(toleration.duplicate(toleration.value.clone()));
         }
     }
-    names::check_labels(&new.fields(&["scheduling", "nodeSelector"]), errors);
-    if let Some(old) = old {
-        handler.immutable(&old.field("handler"), errors);
-    }
+}
+
+fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
+    let selector = JsonFieldPathAndValue::root(new).fields(&["scheduling", "nodeSelector"]);
+    let messages = selector.entries().filter_map(|(key, _)| pod::deprecated_node_label(key));
+    messages.map(|message| format!("scheduling.nodeSelector: {message}")).collect()
 }

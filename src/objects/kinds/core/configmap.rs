@@ -20,6 +20,13 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<ConfigMap>(),
+        create: drop_empty_binary_data,
+        update: |new, old, _| {
+            // Kubernetes takes an empty `binaryData` for a change, so validation must see it.
+            if old["immutable"] != true || old.get("binaryData").is_some() {
+                drop_empty_binary_data(new);
+            }
+        },
         validate,
         row: |object, now| {
             let keys = |field| meta::at(object, &[field]).and_then(Value::as_object).map_or(0, serde_json::Map::len);
@@ -29,6 +36,12 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     },
     ..BuiltinKind::BASE
 };
+
+fn drop_empty_binary_data(object: &mut Value) {
+    if meta::is_empty(&object["binaryData"]) {
+        meta::remove(object, &["binaryData"]);
+    }
+}
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let (data, binary) = (new.field("data"), new.field("binaryData"));
@@ -45,10 +58,14 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
         bytes += decoded_length(value.text());
     }
     if bytes > MAX_DATA_BYTES {
-        errors.push(JsonFieldPathAndValue::new("", new.value).too_long(MAX_DATA_BYTES));
+        errors.push(JsonFieldPathAndValue::new("[]", new.value).too_long(MAX_DATA_BYTES));
     }
     if let Some(old) = old {
         validate_immutable_data(new, old, &["data", "binaryData"], errors);
+        let is_added_empty = binary.value.is_object() && binary.is_empty() && old.field("binaryData").value.is_null();
+        if old.field("immutable").bool() && is_added_empty {
+            errors.push(binary.forbidden("field is immutable when `immutable` is set"));
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Endpoints;
 use serde_json::{Value, json};
 
-use crate::kinds::validation::address;
+use crate::kinds::validation::{address, status};
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
@@ -25,7 +25,8 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<Endpoints>(),
         default,
-        validate,
+        validate: |new, old, errors| status::ratchet(new, old, errors, validate),
+        warnings,
         row,
         ..KindStrategy::DEFAULT
     },
@@ -40,7 +41,7 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for subset in new.field("subsets").items() {
         let lists = [subset.field("addresses"), subset.field("notReadyAddresses")];
         if lists.iter().all(JsonFieldPathAndValue::is_empty) {
@@ -58,24 +59,33 @@ fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue
 
 fn validate_address(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     address::validate_endpoint_ip(&at.field("ip"), errors);
-    for (field, check) in [("hostname", names::label as fn(&str) -> Vec<String>), ("nodeName", names::subdomain)] {
-        let at = at.field(field);
-        if !at.is_empty() {
-            errors.extend(check(at.text()).into_iter().map(|message| at.invalid(message)));
-        }
+    let (hostname, node) = (at.field("hostname"), at.field("nodeName"));
+    if !hostname.is_empty() {
+        hostname.check(names::label, errors);
+    }
+    if node.is_set() {
+        node.check(names::subdomain, errors);
     }
 }
 
 fn validate_port(port: &JsonFieldPathAndValue<'_>, must_be_named: bool, errors: &mut FieldErrors) {
-    let (name, number) = (port.field("name"), port.field("port"));
-    if name.is_empty() && must_be_named {
+    let (name, application) = (port.field("name"), port.field("appProtocol"));
+    if !name.is_empty() {
+        name.check(names::label, errors);
+    } else if must_be_named {
         errors.push(name.required(""));
-    } else if !name.is_empty() {
-        errors.extend(names::label(name.text()).into_iter().map(|message| name.invalid(message)));
     }
-    let given = number.int().unwrap_or(0);
-    errors.extend(names::port(given).into_iter().map(|message| number.invalid_value(given, message)));
+    port.field("port").port(errors);
     port.field("protocol").one_of(&["SCTP", "TCP", "UDP"], true, errors);
+    if application.is_set() {
+        application.check(names::qualified_name, errors);
+    }
+}
+
+fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
+    let subsets = JsonFieldPathAndValue::root(new).field("subsets").items();
+    let lists = subsets.flat_map(|subset| [subset.field("addresses"), subset.field("notReadyAddresses")]);
+    lists.flat_map(|list| list.items()).filter_map(|at| address::ip_warning(&at.field("ip"))).collect()
 }
 
 /// Returns `ip:port` for every ready address, with IPv6 addresses in brackets.

@@ -4,8 +4,30 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Event;
 use serde_json::Value;
 
+use crate::kinds::validation::{metadata, status};
 use crate::kinds::{BuiltinKind, HeaderFields, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta};
+use crate::{FieldError, FieldErrors, JsonFieldPathAndValue, meta, names};
+
+/// Maximum size of `reportingInstance`, `action` and `reason` of an Event that has an `eventTime`, in bytes each.
+const MAX_WORD_BYTES: usize = 128;
+/// Maximum size of the message of an Event that has an `eventTime`, in bytes.
+const MAX_MESSAGE_BYTES: usize = 1024;
+/// Fields that an update through `events.k8s.io` cannot change, by their stored names.
+const IMMUTABLE_FIELDS: &[&str] = &[
+    "involvedObject",
+    "reason",
+    "message",
+    "source",
+    "firstTimestamp",
+    "lastTimestamp",
+    "count",
+    "type",
+    "eventTime",
+    "action",
+    "related",
+    "reportingComponent",
+    "reportingInstance",
+];
 
 static COLUMNS: &[TableColumn] = &[
     table::column("Last Seen", "string", 0, "The time at which the most recent occurrence of this event was recorded."),
@@ -52,7 +74,8 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<Event>(),
-        validate,
+        validate_name: names::path_segment,
+        validate: |new, old, errors| status::ratchet(new, old, errors, validate),
         fields,
         row,
         ..KindStrategy::DEFAULT
@@ -88,13 +111,92 @@ fn fields(object: &Value, fields: &mut HeaderFields) {
     fields.insert(event_fields::LAST_SEEN.into(), seen.to_string());
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let involved = new.fields(&["involvedObject", "namespace"]);
-    let namespace = new.fields(&["metadata", "namespace"]).text();
+/// Validates the rules of both API groups. Upstream: `legacyValidateEvent`.
+fn validate(event: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let (involved, namespace) = (event.fields(&["involvedObject", "namespace"]), meta::namespace(event.value));
+    let has_event_time = !event.field("eventTime").is_empty();
     // An Event about a cluster-scoped object belongs in the `default` namespace.
-    let expected_namespace = if involved.is_empty() { "default" } else { involved.text() };
-    if expected_namespace != namespace && !(involved.is_empty() && namespace == "kube-system") {
-        errors.push(involved.invalid("does not match event.namespace"));
+    let is_in_namespace = match involved.text() {
+        "" => namespace == "default" || (has_event_time && namespace == "kube-system"),
+        other => has_event_time || other == namespace,
+    };
+    if !is_in_namespace {
+        errors.push(involved.invalid_value(involved.text(), "does not match event.namespace"));
+    }
+    if !has_event_time {
+        return;
+    }
+    let controller = event.field("reportingComponent");
+    if controller.is_empty() {
+        errors.push(controller.required(""));
+    }
+    controller.check(names::qualified_name, errors);
+    for name in ["reportingInstance", "action", "reason", "message"] {
+        let (at, max) = (event.field(name), if name == "message" { MAX_MESSAGE_BYTES } else { MAX_WORD_BYTES });
+        if at.is_empty() && name != "message" {
+            errors.push(at.required(""));
+        } else if at.text().len() > max {
+            errors.push(at.invalid_value("", format!("can have at most {max} characters")));
+        }
+    }
+}
+
+/// Adds the stricter rules of `events.k8s.io/v1` to the errors of an Event in its stored form. Upstream:
+/// `ValidateEventCreate` and `ValidateEventUpdate`.
+pub(crate) fn validate_strictly(new: &Value, old: Option<&Value>, found: &mut Vec<FieldError>) {
+    let (new, old) = (JsonFieldPathAndValue::root(new), old.map(JsonFieldPathAndValue::root));
+    let mut errors = FieldErrors::default();
+    errors.extend(found.drain(..));
+    status::ratchet(&new, old.as_ref(), &mut errors, |event, errors| {
+        for finalizer in event.fields(&["metadata", "finalizers"]).items() {
+            metadata::validate_finalizer_domain(finalizer.text(), &finalizer, errors);
+        }
+    });
+    let series = new.field("series");
+    if series.is_set() && old.as_ref().is_none_or(|old| old.field("series").value != series.value) {
+        if series.field("count").int().unwrap_or(0) < 2 {
+            errors.push(series.field("count").invalid_value("", "should be at least 2"));
+        }
+        if series.field("lastObservedTime").is_empty() {
+            errors.push(series.field("lastObservedTime").required(""));
+        }
+    }
+    match old {
+        None => validate_strict_create(&new, &mut errors),
+        Some(old) => {
+            for field in IMMUTABLE_FIELDS {
+                let (now, before) = (new.field(field), old.field(field));
+                if !meta::semantic_eq(now.value, before.value)
+                    || (*field == "related" && now.is_set() != before.is_set())
+                {
+                    errors.push(now.invalid("field is immutable"));
+                }
+            }
+        }
+    }
+    *found = errors.into_vec();
+    for error in found.iter_mut().filter(|error| error.field == "reportingComponent") {
+        error.field = "reportingController".to_owned();
+    }
+}
+
+fn validate_strict_create(event: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    metadata::validate_generate_name(&event.fields(&["metadata", "generateName"]), names::subdomain, errors);
+    let name = event.fields(&["metadata", "name"]);
+    if !name.is_empty() {
+        name.check(names::subdomain, errors);
+    }
+    if event.field("eventTime").is_empty() {
+        errors.push(event.field("eventTime").required(""));
+    }
+    let kind = event.field("type");
+    if !matches!(kind.text(), "Normal" | "Warning") {
+        errors.push(kind.invalid_value("", format!("has invalid value: {}", kind.text())));
+    }
+    for at in ["firstTimestamp", "lastTimestamp", "count", "source"].map(|field| event.field(field)) {
+        if !at.is_empty() {
+            errors.push(at.invalid_value("", "needs to be unset"));
+        }
     }
 }
 

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::LimitRange;
 use serde_json::Value;
 
-use crate::kinds::validation::amount;
+use super::pod::validate_container_resource_name;
+use crate::kinds::validation::{amount, resources};
 use crate::kinds::{BuiltinKind, KindStrategy, TypeErasedKindCodec};
 use crate::quantity::Quantity;
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const TYPES: &[&str] = &["Container", "PersistentVolumeClaim", "Pod"];
-const QUANTITY_FIELDS: &[&str] = &["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
+const RATIO: &str = "maxLimitRequestRatio";
+const QUANTITY_FIELDS: &[&str] = &["max", "min", "default", "defaultRequest", RATIO];
 /// Ordering rules between LimitRange fields: the smaller field, the larger field, the field that an error is reported
 /// on, and the larger field's name in the message.
 const ORDERING_RULES: &[(&str, &str, &str, &str)] = &[
@@ -33,6 +35,12 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<LimitRange>(),
         default,
         validate,
+        create: |object| {
+            if meta::name(object).is_empty() {
+                let name = meta::uid(object).to_owned();
+                meta::set(object, &["metadata", "name"], name.into());
+            }
+        },
         ..KindStrategy::DEFAULT
     },
     ..BuiltinKind::BASE
@@ -40,9 +48,6 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 
 fn default(object: &mut Value) {
     for limit in meta::list_mut(object, &["spec", "limits"]) {
-        for field in QUANTITY_FIELDS {
-            amount::canonicalize(limit, &[field]);
-        }
         if meta::text(limit, &["type"]) == "Container" {
             default_from(limit, "default", "max");
             default_from(limit, "defaultRequest", "default");
@@ -62,8 +67,9 @@ fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue
     let mut seen = BTreeSet::new();
     for limit in new.fields(&["spec", "limits"]).items() {
         let kind = limit.field("type");
-        errors.extend(names::qualified_name(kind.text()).into_iter().map(|message| kind.invalid(message)));
-        if !kind.text().contains('/') && !TYPES.contains(&kind.text()) {
+        kind.check(names::qualified_name, errors);
+        if names::qualified_name(kind.text()).is_empty() && !kind.text().contains('/') && !TYPES.contains(&kind.text())
+        {
             errors.push(kind.invalid("must be a standard limit type or fully qualified"));
         }
         if !seen.insert(kind.text()) {
@@ -74,28 +80,43 @@ fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue
 }
 
 fn validate_limit(limit: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
-    for at in ["default", "defaultRequest"].map(|field| limit.field(field)) {
-        if kind == "Pod" && !at.is_empty() {
-            errors.push(at.forbidden("may not be specified when `type` is 'Pod'"));
+    let is_forbidden = |field: &str| kind == "Pod" && field.starts_with("default");
+    let mut resources = BTreeSet::new();
+    for field in QUANTITY_FIELDS {
+        let amounts = limit.field(field);
+        if is_forbidden(field) && !amounts.is_empty() {
+            errors.push(amounts.forbidden("may not be specified when `type` is 'Pod'"));
+            continue;
+        }
+        for (resource, at) in amounts.entries() {
+            match kind {
+                "Container" | "Pod" => validate_container_resource_name(&at, resource, errors),
+                _ => resources::validate_name(resource, &at, errors),
+            }
+            amount::validate_quantity(&at, errors);
+            resources.insert(resource);
         }
     }
     let bounded = ["min", "max"].iter().any(|field| limit.fields(&[field, "storage"]).is_set());
     if kind == "PersistentVolumeClaim" && !bounded {
-        errors.push(limit.required("either minimum or maximum storage value is required, but neither was provided"));
-    }
-    let mut resources = BTreeSet::new();
-    for (resource, at) in QUANTITY_FIELDS.iter().flat_map(|field| limit.field(field).entries()) {
-        errors.extend(names::qualified_name(resource).into_iter().map(|m| at.invalid_value(resource, m)));
-        amount::validate_quantity(&at, errors);
-        resources.insert(resource);
+        let message = "either minimum or maximum storage value is required, but neither was provided";
+        errors.push(limit.field("limits").required(message));
     }
     for resource in resources {
-        validate_order(limit, resource, errors);
+        let text = |field: &str| if is_forbidden(field) { "" } else { meta::text(limit.value, &[field, resource]) };
+        validate_order(limit, resource, text, errors);
     }
 }
 
-fn validate_order(limit: &JsonFieldPathAndValue<'_>, resource: &str, errors: &mut FieldErrors) {
-    let amount = |field: &str| Quantity::parse(limit.fields(&[field, resource]).text()).ok();
+/// Validates how the amounts of one resource relate to each other. `text` returns its amount in a field of the limit.
+fn validate_order<'a>(
+    limit: &JsonFieldPathAndValue<'_>,
+    resource: &str,
+    text: impl Fn(&str) -> &'a str,
+    errors: &mut FieldErrors,
+) {
+    let amount = |field: &str| Quantity::parse(text(field)).ok();
+    let mut report = |field: &str, message: String| errors.push(limit.field(field).key(resource).invalid(message));
     for (less, more, error_field, named) in ORDERING_RULES {
         let (Some(less_amount), Some(more_amount)) = (amount(less), amount(more)) else { continue };
         if less_amount > more_amount {
@@ -104,24 +125,24 @@ fn validate_order(limit: &JsonFieldPathAndValue<'_>, resource: &str, errors: &mu
                 "default" => "default value",
                 _ => "default request value",
             };
-            let message = format!("{first} {less_amount} is greater than {named} {more_amount}");
-            errors.push(limit.field(error_field).key(resource).invalid(message));
+            report(error_field, format!("{first} {} is greater than {named} {}", text(less), text(more)));
         }
     }
-    let at = limit.field("maxLimitRequestRatio").key(resource);
-    if let Some(ratio) = amount("maxLimitRequestRatio") {
-        if ratio < Quantity::from_value(1) {
-            errors.push(at.invalid(format!("ratio {ratio} is less than 1")));
-        }
-        if let (Some(min), Some(max)) = (amount("min"), amount("max"))
-            && exceeds(ratio, max, min)
-        {
-            errors.push(at.invalid(format!("ratio {ratio} is greater than max/min = {max}/{min}")));
-        }
+    let ratio = text(RATIO);
+    if amount(RATIO).is_some_and(|amount| amount < Quantity::from_value(1)) {
+        report(RATIO, format!("ratio {ratio} is less than 1"));
     }
-}
-
-/// Returns whether `ratio` is greater than `max / min`, computed in thousandths.
-fn exceeds(ratio: Quantity, max: Quantity, min: Quantity) -> bool {
-    !min.is_zero() && ratio.milli().saturating_mul(min.milli()) > max.milli().saturating_mul(1000)
+    let milli = |field: &str| Some(resources::as_computed(amount(field)?, text(field)).milli() as f64);
+    if let (Some(observed), Some(min), Some(max)) = (milli(RATIO), milli("min"), milli("max"))
+        && observed / 1000.0 > max / min
+    {
+        report(RATIO, format!("ratio {ratio} is greater than max/min = {:.6}", max / min));
+    }
+    if let (Some(default), Some(request)) = (amount("default"), amount("defaultRequest"))
+        && default != request
+        && (names::is_extended_resource(resource) || resource.starts_with("hugepages-"))
+    {
+        let message = format!("default value {default} must equal to defaultRequest value {request} in {resource}");
+        report("defaultRequest", message);
+    }
 }

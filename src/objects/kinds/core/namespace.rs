@@ -1,13 +1,16 @@
 //! Namespace: a scope for object names, which is either Active or Terminating.
 
-use k8s_openapi::api::core::v1::Namespace;
-use serde_json::json;
+use std::collections::BTreeSet;
 
+use k8s_openapi::api::core::v1::Namespace;
+use serde_json::{Value, json};
+
+use crate::kinds::validation::{metadata, status};
 use crate::kinds::{
     BuiltinKind, KindStrategy, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource,
     table,
 };
-use crate::{meta, names};
+use crate::{FieldError, FieldErrors, JsonFieldPathAndValue, meta, names};
 
 static COLUMNS: &[TableColumn] =
     &[table::NAME, table::column("Status", "string", 0, "The status of the namespace"), table::AGE];
@@ -31,6 +34,13 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<Namespace>(),
         validate_name: names::label,
+        default,
+        validate,
+        validate_update: |new, old, target, errors| {
+            if target == UpdateTargetSubresource::Status {
+                status::report_new(new, old, errors, validate_phase);
+            }
+        },
         create: |object| meta::set(object, &["status"], json!({"phase": "Active"})),
         update: |new, old, part| {
             // Only `/finalize` changes the finalizers of the spec.
@@ -49,3 +59,46 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     },
     ..BuiltinKind::BASE
 };
+
+fn default(object: &mut Value) {
+    let name = meta::name(object).to_owned();
+    if !name.is_empty() {
+        meta::set(object, &["metadata", "labels", "kubernetes.io/metadata.name"], name.into());
+    }
+    meta::set_if_empty(object, &["status", "phase"], "Active".into());
+}
+
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+    let finalizers = new.fields(&["spec", "finalizers"]);
+    for finalizer in finalizers.items().filter(|_| old.is_none()) {
+        validate_finalizer(&JsonFieldPathAndValue::new(finalizers.path.as_str(), finalizer.value), errors);
+    }
+}
+
+/// Validates the finalizers that a write to a Namespace's `/finalize` adds to its spec. Upstream:
+/// `ValidateNamespaceFinalizeUpdate`.
+pub fn validate_finalize(new: &Value, old: &Value) -> Vec<FieldError> {
+    let known: BTreeSet<&str> = meta::list(old, &["spec", "finalizers"]).iter().filter_map(Value::as_str).collect();
+    let mut errors = FieldErrors::default();
+    for finalizer in JsonFieldPathAndValue::root(new).fields(&["spec", "finalizers"]).items() {
+        if !known.contains(finalizer.text()) {
+            validate_finalizer(&finalizer, &mut errors);
+        }
+    }
+    errors.into_vec()
+}
+
+fn validate_finalizer(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    at.check(names::qualified_name, errors);
+    metadata::validate_finalizer_domain(at.text(), at, errors);
+}
+
+fn validate_phase(object: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    // The path is capitalized as in Kubernetes' errors.
+    let phase = JsonFieldPathAndValue::new("status.Phase", object.fields(&["status", "phase"]).value);
+    let (expected, state) =
+        if meta::is_deleting(object.value) { ("Terminating", "not empty") } else { ("Active", "empty") };
+    if phase.text() != expected {
+        errors.push(phase.invalid(format!("may only be '{expected}' if `deletionTimestamp` is {state}")));
+    }
+}

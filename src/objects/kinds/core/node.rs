@@ -6,11 +6,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
+use crate::kinds::validation::{address, resources, status};
 use crate::kinds::{
     BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec,
     table,
 };
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, quantity};
+use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
 
 /// Node annotation: the time (RFC 3339) since which the pods of this failed node may be evicted.
 pub const EVICTABLE_SINCE: &str = "hactl.io/given-up";
@@ -19,6 +20,10 @@ pub const PODS_UNREACHABLE: &str = "hactl.io/pods-unreachable";
 /// Node annotation and `NoSchedule` taint: the kubelet announced a restart. The annotation's value identifies that
 /// kubelet process.
 pub const RESTARTING: &str = "hactl.io/restarting";
+const TAINTS_ANNOTATION: &str = "scheduler.alpha.kubernetes.io/taints";
+const AVOID_PODS_ANNOTATION: &str = "scheduler.alpha.kubernetes.io/preferAvoidPods";
+/// Fields of dynamic kubelet configuration, a feature that Kubernetes has removed.
+const CONFIG_FIELDS: [[&str; 2]; 2] = [["spec", "configSource"], ["status", "config"]];
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
 const ROLE_LABEL: &str = "kubernetes.io/role";
 
@@ -60,6 +65,9 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<Node>(),
         default,
         validate,
+        warnings,
+        create: |object| drop_config(object, &Value::Null),
+        update: |new, old, _| drop_config(new, old),
         fields,
         allocations: pod_cidr_allocations,
         row,
@@ -69,27 +77,90 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
 };
 
 fn default(object: &mut Value) {
-    let cidr = meta::text(object, &["spec", "podCIDR"]).to_owned();
-    if !cidr.is_empty() && meta::list(object, &["spec", "podCIDRs"]).is_empty() {
-        meta::set(object, &["spec", "podCIDRs"], json!([cidr]));
+    let cidrs: Vec<String> = pod_cidrs(object).into_iter().map(str::to_owned).collect();
+    if let Some(first) = cidrs.first() {
+        meta::set(object, &["spec", "podCIDR"], first.as_str().into());
+        meta::set(object, &["spec", "podCIDRs"], json!(cidrs));
     }
-    for field in ["capacity", "allocatable"] {
-        if let Some(Value::Object(amounts)) = object.pointer_mut(&format!("/status/{field}")) {
-            for amount in amounts.values_mut() {
-                let text = quantity::canonical(amount.as_str().unwrap_or(""));
-                *amount = text.into();
-            }
-        }
+    if let Some(capacity) = meta::at(object, &["status", "capacity"]).cloned() {
+        meta::set_if_empty(object, &["status", "allocatable"], capacity);
+    }
+}
+
+/// Returns the Node's pod CIDRs. If `podCIDR` and `podCIDRs` disagree, the older field `podCIDR` wins.
+fn pod_cidrs(node: &Value) -> Vec<&str> {
+    let listed: Vec<&str> = meta::list(node, &["spec", "podCIDRs"]).iter().filter_map(Value::as_str).collect();
+    match meta::text(node, &["spec", "podCIDR"]) {
+        cidr if cidr.is_empty() || listed.first() == Some(&cidr) => listed,
+        cidr => vec![cidr],
+    }
+}
+
+/// Drops the fields of dynamic kubelet configuration that the stored Node does not have.
+fn drop_config(new: &mut Value, old: &Value) {
+    for path in CONFIG_FIELDS.iter().filter(|path| meta::at(old, *path).is_none()) {
+        meta::remove(new, path);
     }
 }
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let spec = new.field("spec");
+    status::ratchet(new, old, errors, validate_node);
+    let Some(old) = old else { return };
+    status::report_new(new, old, errors, |node, errors| {
+        let mut seen = BTreeSet::new();
+        for at in node.fields(&["status", "addresses"]).items() {
+            if !seen.insert((at.field("type").text(), at.field("address").text())) {
+                errors.push(at.duplicate(at.value.clone()));
+            }
+        }
+    });
+    let (spec, before) = (new.field("spec"), old.field("spec"));
+    let cidrs = pod_cidrs(old.value);
+    if !cidrs.is_empty() && cidrs != pod_cidrs(new.value) {
+        errors.push(spec.field("podCIDRs").forbidden("node updates may not change podCIDR except from \"\" to valid"));
+    }
+    let is_changed = |field: &str| spec.field(field).text() != before.field(field).text();
+    if !before.field("providerID").is_empty() && is_changed("providerID") {
+        let message = "node updates may not change providerID except from \"\" to valid";
+        errors.push(spec.field("providerID").forbidden(message));
+    }
+    if is_changed("externalID") {
+        errors.push(spec.field("externalID").forbidden("may not be updated"));
+    }
+}
+
+/// Upstream: `ValidateNode`, whose errors name taints and swap as if they were part of `metadata`.
+fn validate_node(node: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    validate_annotations(&node.fields(&["metadata", "annotations"]), errors);
+    validate_taints(&JsonFieldPathAndValue::new("metadata.taints", node.fields(&["spec", "taints"]).value), errors);
+    for list in ["capacity", "allocatable"].map(|list| node.fields(&["status", list])) {
+        for (name, _) in list.entries() {
+            resources::validate_amount(name, &list.field(name), errors);
+        }
+    }
+    let swap = node.fields(&["status", "nodeInfo", "swap", "capacity"]);
+    if swap.int().is_some_and(|bytes| bytes <= 0) {
+        let swap = JsonFieldPathAndValue::new("metadata.nodeSwapStatus.capacity", swap.value);
+        errors.push(swap.invalid("must be greater than zero"));
+    }
+    let cidrs = node.fields(&["spec", "podCIDRs"]);
+    let parsed: Vec<_> = cidrs.items().map(|cidr| address::validate_cidr(&cidr, &BTreeSet::new(), errors)).collect();
+    if parsed.len() > 1 {
+        if parsed.contains(&None) {
+            errors.push(cidrs.error(FieldErrorType::Internal, "invalid PodCIDRs. failed to check with dual stack"));
+        }
+        if !matches!(parsed[..], [Some(one), Some(other)] if one.addr().is_ipv4() != other.addr().is_ipv4()) {
+            errors.push(cidrs.invalid("may specify no more than one CIDR for each IP family"));
+        }
+    }
+}
+
+fn validate_taints(taints: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
-    for taint in spec.field("taints").items() {
-        let (key, value, effect) = (taint.field("key"), taint.field("value"), taint.field("effect"));
-        errors.extend(names::qualified_name(key.text()).into_iter().map(|message| key.invalid(message)));
-        errors.extend(names::label_value(value.text()).into_iter().map(|message| value.invalid(message)));
+    for taint in taints.items() {
+        let (key, effect) = (taint.field("key"), taint.field("effect"));
+        key.check(names::qualified_name, errors);
+        taint.field("value").check(names::label_value, errors);
         effect.one_of(&["NoSchedule", "PreferNoSchedule", "NoExecute"], true, errors);
         if !seen.insert((key.text(), effect.text())) {
             let mut error = taint.duplicate(taint.value.clone());
@@ -97,28 +168,49 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
             errors.push(error);
         }
     }
-    for cidr in spec.field("podCIDRs").items() {
-        if cidr.text().parse::<ipnet::IpNet>().is_err() {
-            errors.push(cidr.invalid("must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)"));
+}
+
+/// Validates the JSON in two obsolete annotations. Upstream: `ValidateNodeSpecificAnnotations`.
+fn validate_annotations(annotations: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    for key in [TAINTS_ANNOTATION, AVOID_PODS_ANNOTATION] {
+        let annotation = annotations.field(key);
+        if annotation.is_empty() {
+            continue;
         }
-    }
-    for list in ["capacity", "allocatable"] {
-        for (_, amount) in new.fields(&["status", list]).entries() {
-            if let Err(error) = quantity::Quantity::parse(amount.text()) {
-                errors.push(amount.invalid(error.to_string()));
+        match serde_json::from_str::<Value>(annotation.text()) {
+            Err(error) if key == TAINTS_ANNOTATION => errors.push(annotations.invalid_value(key, error.to_string())),
+            Err(error) => errors.push(annotations.field("AvoidPods").invalid_value(key, error.to_string())),
+            Ok(taints) if key == TAINTS_ANNOTATION => {
+                validate_taints(&JsonFieldPathAndValue::new(annotation.path, &taints), errors);
+            }
+            Ok(avoided) => {
+                for entry in JsonFieldPathAndValue::new(annotation.path, &avoided["preferAvoidPods"]).items() {
+                    let signature = entry.field("PodSignature");
+                    match meta::at(entry.value, &["podSignature", "podController"]) {
+                        None => errors.push(signature.required("")),
+                        Some(owner) if !meta::flag(owner, &["controller"]) => {
+                            let at = signature.fields(&["PodController", "Controller"]);
+                            errors.push(at.invalid_value(false, "must point to a controller"));
+                        }
+                        Some(_) => {}
+                    }
+                }
             }
         }
     }
-    let Some(old) = old.map(|old| old.field("spec")) else { return };
-    for (field, message) in [
-        ("podCIDR", "node updates may not change podCIDR except from \"\" to valid"),
-        ("providerID", "node updates may not change providerID except from \"\" to valid"),
-    ] {
-        let (now, before) = (spec.field(field), old.field(field));
-        if !before.is_empty() && before.value != now.value {
-            errors.push(now.forbidden(message));
-        }
+}
+
+fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
+    let spec = JsonFieldPathAndValue::root(new).field("spec");
+    let mut warnings = Vec::new();
+    if spec.field("configSource").is_set() {
+        warnings.push("spec.configSource: the feature is removed".to_owned());
     }
+    if !spec.field("externalID").is_empty() {
+        warnings.push("spec.externalID: this field is deprecated, and is unused by Kubernetes".to_owned());
+    }
+    warnings.extend(spec.field("podCIDRs").items().filter_map(|cidr| address::cidr_warning(&cidr)));
+    warnings
 }
 
 /// Returns the status of the node condition of type `kind`, or `""` if the node lacks it.

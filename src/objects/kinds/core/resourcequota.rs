@@ -6,25 +6,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use serde_json::{Value, json};
 
-use crate::kinds::validation::amount;
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names, quantity};
+use crate::kinds::validation::{resources, status};
+use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, table};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, quantity};
 
-/// Quota resources that count objects and must therefore be integers.
-const COUNTS: &[&str] = &[
-    "configmaps",
-    "persistentvolumeclaims",
-    "pods",
-    "replicationcontrollers",
-    "resourcequotas",
-    "secrets",
-    "services",
-    "services.loadbalancers",
-    "services.nodeports",
-];
-const COMPUTE: &[&str] = &["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
-const STORAGE: &[&str] =
-    &["ephemeral-storage", "limits.ephemeral-storage", "requests.ephemeral-storage", "requests.storage"];
 const SCOPES: &[&str] = &[
     "BestEffort",
     "CrossNamespacePodAffinity",
@@ -63,8 +48,15 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     columns: COLUMNS,
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<ResourceQuota>(),
-        default: |object| amount::canonicalize(object, &["spec", "hard"]),
         validate,
+        validate_update: |new, old, target, errors| {
+            if target == UpdateTargetSubresource::Status {
+                status::report_new(new, old, errors, |quota, errors| {
+                    validate_amounts(&quota.fields(&["status", "hard"]), errors);
+                    validate_amounts(&quota.fields(&["status", "used"]), errors);
+                });
+            }
+        },
         create: |object| meta::set(object, &["status"], json!({})),
         row,
         ..KindStrategy::DEFAULT
@@ -72,52 +64,53 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     ..BuiltinKind::BASE
 };
 
+/// Upstream: `IsStandardQuotaResourceName`.
 fn is_standard(resource: &str) -> bool {
-    let plain = resource.strip_prefix("requests.").unwrap_or(resource);
-    [COUNTS, COMPUTE, STORAGE].iter().any(|names| names.contains(&resource)) || plain.starts_with("hugepages-")
+    resource != "storage" && resources::is_standard(resource)
 }
 
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let hard = spec.field("hard");
-    for (name, at) in hard.entries() {
-        errors.extend(names::qualified_name(name).into_iter().map(|message| at.invalid_value(name, message)));
-        if !name.contains('/') && !is_standard(name) {
-            errors.push(at.invalid_value(name, "must be a standard resource for quota"));
-        }
-        let Some(amount) = amount::validate_quantity(&at, errors) else { continue };
-        if amount.is_negative() {
-            errors.push(at.invalid("must be greater than or equal to 0"));
-        }
-        if COUNTS.contains(&name) && !amount.is_whole() {
-            errors.push(at.invalid("must be an integer"));
-        }
-    }
+    validate_amounts(&hard, errors);
     let scopes = spec.field("scopes");
     let named: BTreeSet<&str> = scopes.items().map(|scope| scope.text()).collect();
+    if named.iter().any(|scope| !SCOPES.contains(scope)) {
+        errors.push(scopes.invalid("unsupported scope"));
+    }
     validate_scopes(&scopes, &named, &hard, errors);
     let expressions = spec.fields(&["scopeSelector", "matchExpressions"]);
-    let named: BTreeSet<&str> = expressions.items().map(|one| one.field("scopeName").text()).collect();
-    validate_scopes(&expressions, &named, &hard, errors);
-    for at in expressions.items() {
-        validate_scope_requirement(&at, errors);
+    for requirement in expressions.items() {
+        // The paths of these errors have no index.
+        validate_scope_requirement(&JsonFieldPathAndValue::new(expressions.path.as_str(), requirement.value), errors);
     }
-    if let Some(old) = old {
-        scopes.immutable(&old.fields(&["spec", "scopes"]), errors);
+    let selected: BTreeSet<&str> = expressions.items().map(|one| one.field("scopeName").text()).collect();
+    validate_scopes(&expressions, &selected, &hard, errors);
+    let before = old.map(|old| old.fields(&["spec", "scopes"]).items().map(|one| one.text()).collect::<BTreeSet<_>>());
+    if before.is_some_and(|before| before != named) {
+        errors.push(scopes.invalid("field is immutable"));
     }
 }
 
+fn validate_amounts(amounts: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    for (name, at) in amounts.entries() {
+        resources::validate_name(name, &at, errors);
+        if !name.contains('/') && !is_standard(name) {
+            errors.push(at.invalid_value(name, "must be a standard resource for quota"));
+        }
+        resources::validate_amount(name, &at, errors);
+    }
+}
+
+/// Validates that the scopes fit the limited resources and each other.
 fn validate_scopes(
     at: &JsonFieldPathAndValue<'_>,
     scopes: &BTreeSet<&str>,
     hard: &JsonFieldPathAndValue<'_>,
     errors: &mut FieldErrors,
 ) {
-    for scope in scopes {
-        if !SCOPES.contains(scope) {
-            errors.push(at.invalid("unsupported scope"));
-        } else if hard.entries().any(|(resource, _)| is_standard(resource) && !scope_supports_resource(scope, resource))
-        {
+    for scope in SCOPES.iter().filter(|scope| scopes.contains(*scope)) {
+        if hard.entries().any(|(resource, _)| is_standard(resource) && !scope_supports_resource(scope, resource)) {
             errors.push(at.invalid("unsupported scope applied to resource"));
         }
     }
@@ -131,17 +124,17 @@ fn scope_supports_resource(scope: &str, resource: &str) -> bool {
     match scope {
         "BestEffort" => resource == "pods",
         "VolumeAttributesClass" => matches!(resource, "persistentvolumeclaims" | "requests.storage"),
-        _ if SCOPES.contains(&scope) => resource == "pods" || COMPUTE.contains(&resource),
-        _ => true,
+        _ => resource == "pods" || resources::COMPUTE.contains(&resource),
     }
 }
 
 fn validate_scope_requirement(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let (operator, values) = (at.field("operator"), at.field("values"));
-    let valued = matches!(at.field("scopeName").text(), "PriorityClass" | "VolumeAttributesClass");
-    if !valued && operator.text() != "Exists" {
+    let [scope, operator, values] = ["scopeName", "operator", "values"].map(|name| at.field(name));
+    if !SCOPES.contains(&scope.text()) {
+        errors.push(scope.invalid("unsupported scope"));
+    } else if !matches!(scope.text(), "PriorityClass" | "VolumeAttributesClass") && operator.text() != "Exists" {
         errors.push(operator.invalid(
-            "must be 'Exist' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity",
+            "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity",
         ));
     }
     match operator.text() {
@@ -149,7 +142,7 @@ fn validate_scope_requirement(at: &JsonFieldPathAndValue<'_>, errors: &mut Field
             .push(values.required("must be at least one value when `operator` is 'In' or 'NotIn' for scope selector")),
         "In" | "NotIn" => {}
         "Exists" | "DoesNotExist" if !values.is_empty() => errors
-            .push(values.invalid("must be no value when `operator` is 'Exists' or 'DoesNotExist' for scope selector")),
+            .push(values.invalid("must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector")),
         "Exists" | "DoesNotExist" => {}
         _ => errors.push(operator.invalid("not a valid selector operator")),
     }

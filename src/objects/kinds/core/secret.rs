@@ -6,8 +6,9 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
 
 use super::configmap::{MAX_DATA_BYTES, decoded_length, validate_immutable_data};
+use crate::kinds::validation::pem;
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
-use crate::{FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -32,6 +33,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<Secret>(),
         default,
         validate,
+        warnings,
         update: |new, old, _| {
             if meta::text(new, &["type"]).is_empty() {
                 meta::copy(new, old, &["type"]);
@@ -65,7 +67,6 @@ fn default(object: &mut Value) {
 const REQUIRED_KEYS: &[(&str, &[&str])] = &[
     ("kubernetes.io/dockercfg", &[".dockercfg"]),
     ("kubernetes.io/dockerconfigjson", &[".dockerconfigjson"]),
-    ("kubernetes.io/ssh-auth", &["ssh-privatekey"]),
     ("kubernetes.io/tls", &["tls.crt", "tls.key"]),
 ];
 
@@ -96,7 +97,14 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
                 errors.push(annotation.required(""));
             }
         }
-        "kubernetes.io/dockercfg" | "kubernetes.io/dockerconfigjson" => validate_docker_config(&data, errors),
+        "kubernetes.io/ssh-auth" => {
+            let key = data.key("ssh-privatekey");
+            if key.is_empty() && old.is_none_or(|old| !key.is_set() || old.field("data").value != data.value) {
+                errors.push(key.required(""));
+            }
+        }
+        "kubernetes.io/dockercfg" => validate_docker_config(&data.key(".dockercfg"), errors),
+        "kubernetes.io/dockerconfigjson" => validate_docker_config(&data.key(".dockerconfigjson"), errors),
         _ => {}
     }
     if let Some(old) = old {
@@ -105,16 +113,18 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
 }
 
-fn validate_docker_config(data: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    for (key, value) in data.entries().filter(|(key, _)| key.starts_with(".dockerc")) {
-        let decoded = STANDARD.decode(value.text()).ok();
-        let json = decoded.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
-        if !json.is_some_and(|json| json.is_object()) {
-            let at = data.key(key);
-            errors.push(
-                at.error(FieldErrorType::Invalid, "must be a JSON object")
-                    .with_value("<secret contents redacted>".into()),
-            );
-        }
+fn validate_docker_config(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let json = STANDARD.decode(at.text()).ok().and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
+    if at.is_set() && !json.is_some_and(|json| json.is_object() || json.is_null()) {
+        // The parser's message could quote the contents.
+        errors.push(at.invalid_value("<secret contents redacted>", "must be a JSON object"));
     }
+}
+
+fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
+    if meta::text(new, &["type"]) != "kubernetes.io/tls" {
+        return Vec::new();
+    }
+    let [certificate, key] = ["tls.crt", "tls.key"].map(|key| meta::text(new, &["data", key]));
+    pem::check_key_pair(certificate, key).err().map(|error| format!("tls: {error}")).into_iter().collect()
 }

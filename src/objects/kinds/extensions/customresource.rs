@@ -134,7 +134,7 @@ impl CustomKindDefinition {
         let pruned = prune::prune(&self.compiled()?.schema, object, &ROOT);
         if let Some(mut error) = pruned.malformed {
             error.message = error.body();
-            return Err(error);
+            return Err(decode::with_path_in_message(error));
         }
         unknown.extend(pruned.unknown_fields);
         Ok(unknown)

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::quantity::Quantity;
 use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 
 const MAX_WINDOW_SECONDS: i64 = 3600;
@@ -14,7 +15,7 @@ pub(super) fn default(object: &mut Value) {
     let pods = json!({"type": "Pods", "value": 4, "periodSeconds": 15});
     meta::set_if_absent(behavior, &["scaleUp", "stabilizationWindowSeconds"], json!(0));
     for (direction, policies) in [("scaleUp", json!([pods, percent])), ("scaleDown", json!([percent]))] {
-        meta::set_if_empty(behavior, &[direction, "selectPolicy"], json!("Max"));
+        meta::set_if_absent(behavior, &[direction, "selectPolicy"], json!("Max"));
         meta::set_if_absent(behavior, &[direction, "policies"], policies);
     }
 }
@@ -36,13 +37,19 @@ fn validate_rules(rules: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     if window.int().is_some_and(|n| n > MAX_WINDOW_SECONDS) {
         errors.push(window.invalid(format!("must be less than or equal to {MAX_WINDOW_SECONDS}")));
     }
-    rules.field("selectPolicy").one_of(&["Disabled", "Max", "Min"], false, errors);
+    if rules.field("selectPolicy").is_set() {
+        rules.field("selectPolicy").supported(&["Disabled", "Max", "Min"], errors);
+    }
+    let tolerance = rules.field("tolerance");
+    if Quantity::parse(tolerance.text()).is_ok_and(|amount| amount.is_negative()) {
+        errors.push(tolerance.invalid("must be greater than or equal to 0"));
+    }
     let policies = rules.field("policies");
     if policies.is_empty() {
         errors.push(policies.required("must specify at least one Policy"));
     }
     for policy in policies.items() {
-        policy.field("type").one_of(&["Percent", "Pods"], true, errors);
+        policy.field("type").supported(&["Percent", "Pods"], errors);
         for field in ["value", "periodSeconds"] {
             let at = policy.field(field);
             if at.int().unwrap_or(0) <= 0 {

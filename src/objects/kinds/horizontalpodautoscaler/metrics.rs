@@ -1,7 +1,8 @@
 //! Validation of a HorizontalPodAutoscaler's metric sources and their targets.
 
+use crate::kinds::core::pod::validate_container_resource_name;
 use crate::kinds::validation::amount;
-use crate::{FieldErrors, JsonFieldPathAndValue};
+use crate::{FieldErrors, JsonFieldPathAndValue, names};
 
 /// Metric source types, each with the field that configures it.
 pub(super) const SOURCES: &[(&str, &str)] = &[
@@ -12,31 +13,25 @@ pub(super) const SOURCES: &[(&str, &str)] = &[
     ("Resource", "resource"),
 ];
 
+/// The fields of the metric sources. Only the first one that a metric has is validated.
+const VALIDATION_ORDER: [&str; 5] = ["object", "external", "pods", "resource", "containerResource"];
+
 pub(super) fn validate(metric: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let kind = metric.field("type");
     if kind.is_empty() {
         errors.push(kind.required("must specify a metric source type"));
     }
-    let expected = SOURCES.iter().find(|(name, _)| *name == kind.text()).map(|(_, field)| *field);
-    match expected {
-        Some(field) if !metric.field(field).is_set() => {
-            errors.push(metric.field(field).required("must populate information for the given metric source"));
-        }
-        None if !kind.is_empty() => {
-            let types: Vec<&str> = SOURCES.iter().map(|(name, _)| *name).collect();
-            errors.push(kind.unsupported(&types));
-        }
-        _ => {}
+    kind.supported(&SOURCES.iter().map(|(name, _)| *name).collect::<Vec<_>>(), errors);
+    let given: Vec<&str> = VALIDATION_ORDER.into_iter().filter(|field| metric.field(field).is_set()).collect();
+    if let Some((name, field)) = SOURCES.iter().find(|(_, field)| given.first() == Some(field)) {
+        validate_source(name, &metric.field(field), errors);
     }
-    for (name, field) in SOURCES {
-        let source = metric.field(field);
-        if !source.is_set() {
-            continue;
-        }
-        if Some(*field) != expected {
-            errors.push(source.forbidden("must populate the given metric source only"));
-        }
-        validate_source(name, &source, errors);
+    let expected = SOURCES.iter().find(|(name, _)| *name == kind.text()).map(|(_, field)| *field);
+    if let Some(field) = expected.filter(|field| !given.contains(field)) {
+        errors.push(metric.field(field).required("must populate information for the given metric source"));
+    }
+    for field in given.iter().filter(|field| given.len() > 1 && Some(**field) != expected) {
+        errors.push(metric.field(field).forbidden("must populate the given metric source only"));
     }
 }
 
@@ -48,7 +43,14 @@ fn validate_source(kind: &str, source: &JsonFieldPathAndValue<'_>, errors: &mut 
         "Resource" | "ContainerResource" => {
             require_name(&source.field("name"), "must specify a resource name", errors);
             if kind == "ContainerResource" {
-                require_name(&source.field("container"), "must specify a container", errors);
+                let (name, container) = (source.field("name"), source.field("container"));
+                if !name.is_empty() {
+                    validate_container_resource_name(&name, name.text(), errors);
+                }
+                require_name(&container, "must specify a container", errors);
+                if !container.is_empty() {
+                    container.check(names::label, errors);
+                }
             }
             match (has("averageUtilization"), has("averageValue")) {
                 (false, false) => errors.push(
@@ -71,6 +73,9 @@ fn validate_source(kind: &str, source: &JsonFieldPathAndValue<'_>, errors: &mut 
             }
         }
         _ => match (has("value"), has("averageValue")) {
+            (false, false) if kind == "Object" => {
+                errors.push(target.field("averageValue").required("must set either a target value or averageValue"));
+            }
             (false, false) => errors.push(
                 target.field("averageValue").required("must set either a target value for metric or a per-pod target"),
             ),
@@ -83,7 +88,9 @@ fn validate_source(kind: &str, source: &JsonFieldPathAndValue<'_>, errors: &mut 
     if kind == "Object" {
         super::validate_object_reference(&source.field("describedObject"), errors);
     }
-    require_name(&source.fields(&["metric", "name"]), "must specify a metric name", errors);
+    let name = source.fields(&["metric", "name"]);
+    require_name(&name, "must specify a metric name", errors);
+    name.check(names::path_segment, errors);
 }
 
 fn require_name(at: &JsonFieldPathAndValue<'_>, message: &str, errors: &mut FieldErrors) {
@@ -94,10 +101,9 @@ fn require_name(at: &JsonFieldPathAndValue<'_>, message: &str, errors: &mut Fiel
 
 fn validate_target(target: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let kind = target.field("type");
-    match kind.text() {
-        "" => errors.push(kind.required("must specify a metric target type")),
-        "Utilization" | "Value" | "AverageValue" => {}
-        _ => errors.push(kind.invalid("must be either Utilization, Value, or AverageValue")),
+    require_name(&kind, "must specify a metric target type", errors);
+    if !matches!(kind.text(), "Utilization" | "Value" | "AverageValue") {
+        errors.push(kind.invalid_value(kind.text(), "must be either Utilization, Value, or AverageValue"));
     }
     for field in ["value", "averageValue"] {
         let at = target.field(field);

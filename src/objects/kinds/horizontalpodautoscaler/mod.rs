@@ -8,7 +8,8 @@ pub(super) mod v1;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use serde_json::{Value, json};
 
-use super::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
+use super::validation::status;
+use super::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, table};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const DEFAULT_CPU_UTILIZATION_PERCENT: i64 = 80;
@@ -52,6 +53,14 @@ pub(super) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<HorizontalPodAutoscaler>(),
         default,
         validate,
+        validate_update: |new, old, target, errors| {
+            if target == UpdateTargetSubresource::Status {
+                status::report_new(new, old, errors, |autoscaler, errors| {
+                    autoscaler.fields(&["status", "currentReplicas"]).non_negative(errors);
+                    autoscaler.fields(&["status", "desiredReplicas"]).non_negative(errors);
+                });
+            }
+        },
         create: |object| meta::set(object, &["status"], json!({"desiredReplicas": 0})),
         fields,
         row: cells::row,
@@ -87,13 +96,13 @@ fn default(object: &mut Value) {
     behavior::default(object);
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     let (min, max) = (spec.field("minReplicas"), spec.field("maxReplicas"));
     let without_pods =
         spec.field("metrics").items().any(|metric| matches!(metric.field("type").text(), "Object" | "External"));
     if min.int().is_some_and(|n| n < i64::from(!without_pods)) {
-        errors.push(min.invalid("must be greater than or equal to 1, or 0 with an Object or External metric"));
+        errors.push(min.invalid(format!("must be greater than or equal to {}", i64::from(!without_pods))));
     }
     let most = max.int().unwrap_or(0);
     if most < 1 {
@@ -102,9 +111,22 @@ fn validate(new: &JsonFieldPathAndValue<'_>, _old: Option<&JsonFieldPathAndValue
     if min.int().is_some_and(|n| most < n) {
         errors.push(max.invalid_value(most, "must be greater than or equal to `minReplicas`"));
     }
-    validate_object_reference(&spec.field("scaleTargetRef"), errors);
+    let target = spec.field("scaleTargetRef");
+    validate_object_reference(&target, errors);
+    let [version, kind] = ["apiVersion", "kind"].map(|field| target.field(field));
+    let is_stored = old
+        .map(|old| old.fields(&["spec", "scaleTargetRef"]))
+        .is_some_and(|old| old.field("apiVersion").text() == version.text() && old.field("kind").text() == kind.text());
+    let has_group = version.text().find('/').is_some_and(|at| at > 0) || version.text().matches('/').count() > 1;
+    if !has_group && !is_stored && kind.text() != "ReplicationController" {
+        errors.push(version.invalid_value(version.text(), "apiVersion must specify API group"));
+    }
     for metric in spec.field("metrics").items() {
         metrics::validate(&metric, errors);
+    }
+    if min.int() == Some(0) && !without_pods {
+        let message = "must specify at least one Object or External metric to support scaling to zero replicas";
+        errors.push(spec.field("metrics").forbidden(message));
     }
     behavior::validate(&spec.field("behavior"), errors);
 }

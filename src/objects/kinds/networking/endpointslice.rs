@@ -6,12 +6,15 @@ use jiff::Timestamp;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::Value;
 
+use crate::kinds::validation::{address, status};
 use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, table};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_ADDRESSES: usize = 100;
-const MAX_PORTS: usize = 100;
+const MAX_PORTS: usize = 20_000;
+/// Maximum number of zones, and of nodes, in the hints of one endpoint.
+const MAX_HINTS: usize = 8;
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -41,6 +44,12 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<EndpointSlice>(),
         default,
         validate,
+        warnings: |new, old| match meta::text(new, &["addressType"]) {
+            "FQDN" if old.is_none() => vec!["spec.addressType: FQDN endpoints are deprecated".to_owned()],
+            _ => Vec::new(),
+        },
+        create: drop_topology,
+        update: |new, _, _| drop_topology(new),
         generation: Some(|new, old| {
             ["addressType", "endpoints", "ports"].iter().any(|field| new.get(*field) != old.get(*field))
                 || meta::labels(new) != meta::labels(old)
@@ -62,40 +71,21 @@ fn default(object: &mut Value) {
     }
 }
 
-fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
-    let kind = new.field("addressType");
-    kind.one_of(&["FQDN", "IPv4", "IPv6"], true, errors);
-    let endpoints = new.field("endpoints");
-    endpoints.max_items(MAX_ENDPOINTS, errors);
-    for endpoint in endpoints.items() {
-        let addresses = endpoint.field("addresses");
-        if addresses.is_empty() {
-            errors.push(addresses.required("must contain at least 1 address"));
-        }
-        addresses.max_items(MAX_ADDRESSES, errors);
-        for address in addresses.items() {
-            check_address(kind.text(), &address, errors);
-        }
-        let hostname = endpoint.field("hostname");
-        if !hostname.is_empty() {
-            errors.extend(names::label(hostname.text()).into_iter().map(|message| hostname.invalid(message)));
-        }
+/// Drops `deprecatedTopology`, which cannot be written in this API version.
+fn drop_topology(object: &mut Value) {
+    for endpoint in meta::list_mut(object, &["endpoints"]) {
+        meta::remove(endpoint, &["deprecatedTopology"]);
     }
-    let ports = new.field("ports");
-    ports.max_items(MAX_PORTS, errors);
-    let mut seen = BTreeSet::new();
-    for port in ports.items() {
-        let name = port.field("name");
-        if !name.is_empty() {
-            errors.extend(names::label(name.text()).into_iter().map(|message| name.invalid(message)));
-        }
-        if !seen.insert(name.text()) {
-            errors.push(name.duplicate(name.text()));
-        }
-        port.field("protocol").one_of(&["SCTP", "TCP", "UDP"], true, errors);
-        let number = port.field("port");
-        if let Some(n) = number.int() {
-            errors.extend(names::port(n).into_iter().map(|message| number.invalid(message)));
+}
+
+fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
+    let (kind, endpoints) = (new.field("addressType"), new.field("endpoints"));
+    kind.one_of(&["FQDN", "IPv4", "IPv6"], true, errors);
+    status::ratchet(new, old, errors, |slice, errors| validate_ports(&slice.field("ports"), errors));
+    if old.is_none_or(|old| old.field("endpoints").value != endpoints.value) {
+        endpoints.max_items(MAX_ENDPOINTS, errors);
+        for endpoint in endpoints.items().filter(|_| endpoints.len() <= MAX_ENDPOINTS) {
+            validate_endpoint(&endpoint, kind.text(), errors);
         }
     }
     if let Some(old) = old {
@@ -103,17 +93,75 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
 }
 
-fn check_address(kind: &str, address: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let text = address.text();
-    let good = match kind {
-        "IPv4" => text
-            .parse::<std::net::Ipv4Addr>()
-            .is_ok_and(|ip| !ip.is_unspecified() && !ip.is_loopback() && !ip.is_link_local() && !ip.is_multicast()),
-        "IPv6" => text.parse::<std::net::Ipv6Addr>().is_ok(),
-        _ => names::subdomain(text).is_empty(),
-    };
-    if !good {
-        errors.push(address.invalid(format!("must be a valid {kind} address")));
+/// Validates the ports of a slice. As in Kubernetes, their numbers may be out of range.
+fn validate_ports(ports: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    ports.max_items(MAX_PORTS, errors);
+    let mut seen = BTreeSet::new();
+    for port in ports.items().filter(|_| ports.len() <= MAX_PORTS) {
+        let (name, application) = (port.field("name"), port.field("appProtocol"));
+        if !name.is_empty() {
+            name.check(names::label, errors);
+        }
+        if !seen.insert(name.text()) {
+            errors.push(name.duplicate(name.text()));
+        }
+        port.field("protocol").supported(&["SCTP", "TCP", "UDP"], errors);
+        if application.is_set() {
+            application.check(names::qualified_name, errors);
+        }
+    }
+}
+
+fn validate_endpoint(endpoint: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut FieldErrors) {
+    let [addresses, node, hostname] = ["addresses", "nodeName", "hostname"].map(|field| endpoint.field(field));
+    if addresses.is_empty() {
+        errors.push(addresses.required("must contain at least 1 address"));
+    }
+    addresses.max_items(MAX_ADDRESSES, errors);
+    for at in addresses.items() {
+        match kind {
+            "FQDN" if at.is_empty() => errors.push(at.required("")),
+            "FQDN" => at.check(names::fully_qualified_domain, errors),
+            "IPv4" | "IPv6" => validate_address(&at, &addresses, kind, errors),
+            _ => {}
+        }
+    }
+    if node.is_set() {
+        node.check(names::subdomain, errors);
+    }
+    if hostname.is_set() {
+        hostname.check(names::label, errors);
+    }
+    validate_hints(&endpoint.fields(&["hints", "forZones"]), names::label_value, errors);
+    validate_hints(&endpoint.fields(&["hints", "forNodes"]), names::subdomain, errors);
+}
+
+/// Validates the item `at` of the list `addresses` in a slice of the IP family `kind`.
+fn validate_address(
+    at: &JsonFieldPathAndValue<'_>,
+    addresses: &JsonFieldPathAndValue<'_>,
+    kind: &str,
+    errors: &mut FieldErrors,
+) {
+    if let (None, Some(ip)) = (address::ip_problem(at.text()), address::parse_ip(at.text())) {
+        if kind == "IPv6" && ip.to_string() != at.text() {
+            return errors.push(at.invalid(format!("must be in canonical form (\"{ip}\")")));
+        }
+        if ip.is_ipv6() != (kind == "IPv6") {
+            errors.push(addresses.invalid_value(at.text(), format!("must be an {kind} address")));
+        }
+    }
+    address::validate_endpoint_ip(at, errors);
+}
+
+fn validate_hints(hints: &JsonFieldPathAndValue<'_>, rule: fn(&str) -> Vec<String>, errors: &mut FieldErrors) {
+    hints.max_items(MAX_HINTS, errors);
+    let mut seen = BTreeSet::new();
+    for name in hints.items().filter(|_| hints.len() <= MAX_HINTS).map(|hint| hint.field("name")) {
+        if !seen.insert(name.text()) {
+            errors.push(name.duplicate(name.text()));
+        }
+        name.check(rule, errors);
     }
 }
 

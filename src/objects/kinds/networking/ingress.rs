@@ -1,12 +1,13 @@
 //! Ingress: routes HTTP hosts and paths to Services. An ingress controller of the user's choice implements it.
 
-use std::net::IpAddr;
-
 use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::Ingress;
 use serde_json::{Value, json};
 
-use crate::kinds::{BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, spec_changed, table};
+use crate::kinds::validation::{address, status};
+use crate::kinds::{
+    BuiltinKind, KindStrategy, TableColumn, TypeErasedKindCodec, UpdateTargetSubresource, spec_changed, table,
+};
 use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 /// Legacy annotation that names the IngressClass, superseded by `spec.ingressClassName`.
@@ -38,6 +39,16 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<Ingress>(),
         validate,
+        validate_update: |new, old, target, errors| {
+            if target == UpdateTargetSubresource::Status {
+                status::report_new(new, old, errors, |ingress, errors| {
+                    for at in ingress.fields(&["status", "loadBalancer", "ingress"]).items() {
+                        status::validate_load_balancer_address(&at, errors);
+                    }
+                });
+            }
+        },
+        warnings,
         create: |object| meta::set(object, &["status"], json!({"loadBalancer": {}})),
         generation: Some(spec_changed),
         row,
@@ -64,7 +75,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
         }
         let secret = tls.field("secretName");
         if !secret.is_empty() {
-            errors.extend(names::subdomain(secret.text()).into_iter().map(|message| secret.invalid(message)));
+            secret.check(names::subdomain, errors);
         }
     }
     if class.is_set() {
@@ -80,11 +91,10 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let name = rule.field("host");
     if !name.is_empty() {
-        if name.text().parse::<IpAddr>().is_ok() {
+        if address::parse_ip(name.text()).is_some() {
             errors.push(name.invalid("must be a DNS name, not an IP address"));
-        } else {
-            validate_host(&name, errors);
         }
+        validate_host(&name, errors);
     }
     let http = rule.field("http");
     if !http.is_set() {
@@ -95,8 +105,12 @@ fn validate_rule(rule: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
         errors.push(paths.required(""));
     }
     for at in paths.items() {
-        validate_path(&at, errors);
-        validate_backend(&at.field("backend"), errors);
+        if at.field("pathType").is_set() {
+            validate_path(&at, errors);
+            validate_backend(&at.field("backend"), errors);
+        } else {
+            errors.push(at.field("pathType").required("pathType must be specified"));
+        }
     }
 }
 
@@ -109,7 +123,6 @@ fn validate_path(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let (kind, path) = (at.field("pathType"), at.field("path"));
     let text = path.text();
     match kind.text() {
-        "" => errors.push(kind.required("pathType must be specified")),
         "ImplementationSpecific" => {
             if !text.is_empty() && !text.starts_with('/') {
                 errors.push(path.invalid("must be an absolute path"));
@@ -136,14 +149,7 @@ fn validate_backend(backend: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
     match (service.is_set(), resource.is_set()) {
         (true, true) => errors.push(backend.invalid_value("", "cannot set both resource and service backends")),
         (false, false) => errors.push(backend.invalid_value("", "resource or service backend is required")),
-        (false, true) => {
-            for at in ["kind", "name"].map(|field| resource.field(field)) {
-                if at.is_empty() {
-                    errors.push(at.required(""));
-                }
-                errors.extend(names::path_segment(at.text()).into_iter().map(|message| at.invalid(message)));
-            }
-        }
+        (false, true) => validate_typed_reference(&resource, errors),
         (true, false) => {
             let name = service.field("name");
             if name.is_empty() {
@@ -153,6 +159,20 @@ fn validate_backend(backend: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
             }
             validate_backend_port(backend, &service.field("port"), errors);
         }
+    }
+}
+
+/// Validates a `TypedLocalObjectReference`. Upstream: `validateIngressTypedLocalObjectReference`.
+pub(super) fn validate_typed_reference(reference: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let group = reference.field("apiGroup");
+    if group.is_set() {
+        group.check(names::subdomain, errors);
+    }
+    for at in ["kind", "name"].map(|field| reference.field(field)) {
+        if at.is_empty() {
+            errors.push(at.required(""));
+        }
+        at.check(names::path_segment, errors);
     }
 }
 
@@ -173,6 +193,14 @@ fn validate_backend_port(
             errors.extend(names::port(given).into_iter().map(|message| number.invalid(message)));
         }
     }
+}
+
+fn warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
+    let has = |path: &[&str]| meta::at(new, path).is_some();
+    if old.is_some() || !has(&["metadata", "annotations", CLASS_ANNOTATION]) || has(&["spec", "ingressClassName"]) {
+        return Vec::new();
+    }
+    vec![format!("annotation {CLASS_ANNOTATION:?} is deprecated, please use 'spec.ingressClassName' instead")]
 }
 
 fn hosts_cell(object: &Value) -> String {

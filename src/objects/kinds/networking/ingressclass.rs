@@ -58,24 +58,14 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
 }
 
 fn validate_parameters(parameters: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    let group = parameters.field("apiGroup");
-    if !group.is_empty() {
-        errors.extend(names::subdomain(group.text()).into_iter().map(|message| group.invalid(message)));
-    }
-    for at in ["kind", "name"].map(|field| parameters.field(field)) {
-        if at.is_empty() {
-            errors.push(at.required(""));
-        } else {
-            errors.extend(names::path_segment(at.text()).into_iter().map(|message| at.invalid(message)));
-        }
-    }
+    super::ingress::validate_typed_reference(parameters, errors);
     let (scope, namespace) = (parameters.field("scope"), parameters.field("namespace"));
-    scope.one_of(&["Cluster", "Namespace"], true, errors);
+    scope.supported(&["Cluster", "Namespace"], errors);
     match scope.text() {
-        "Namespace" if namespace.is_empty() => {
+        "Namespace" if !namespace.is_set() => {
             errors.push(namespace.required("`parameters.scope` is set to 'Namespace'"));
         }
-        "Namespace" => errors.extend(names::label(namespace.text()).into_iter().map(|m| namespace.invalid(m))),
+        "Namespace" => namespace.check(names::label, errors),
         "Cluster" if namespace.is_set() => {
             errors.push(namespace.forbidden("`parameters.scope` is set to 'Cluster'"));
         }

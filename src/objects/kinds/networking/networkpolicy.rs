@@ -33,6 +33,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         typed: TypeErasedKindCodec::of::<NetworkPolicy>(),
         default,
         validate,
+        warnings: |new, _| cidrs(&JsonFieldPathAndValue::root(new)).iter().filter_map(address::cidr_warning).collect(),
         generation: Some(spec_changed),
         fields: |object, fields| template::add_selector_field(object, &["spec", "podSelector", "matchLabels"], fields),
         row: |object, now| {
@@ -48,7 +49,7 @@ fn default(object: &mut Value) {
     for direction in ["ingress", "egress"] {
         for rule in meta::list_mut(object, &["spec", direction]) {
             for port in meta::list_mut(rule, &["ports"]) {
-                meta::set_if_empty(port, &["protocol"], json!("TCP"));
+                meta::set_if_absent(port, &["protocol"], json!("TCP"));
             }
         }
     }
@@ -63,7 +64,7 @@ const DIRECTIONS: [(&str, &str); 2] = [("ingress", "from"), ("egress", "to")];
 fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<'_>>, errors: &mut FieldErrors) {
     let spec = new.field("spec");
     selector::validate(&spec.field("podSelector"), errors);
-    let known = old.map(cidrs).unwrap_or_default();
+    let known: BTreeSet<&str> = old.into_iter().flat_map(cidrs).map(|at| at.text()).collect();
     for (direction, peers) in DIRECTIONS {
         for rule in spec.field(direction).items() {
             for at in rule.field("ports").items() {
@@ -76,15 +77,17 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     }
     let types = spec.field("policyTypes");
     if types.len() > 2 {
-        errors.push(types.invalid("may not specify more than two policyTypes"));
+        return errors.push(types.invalid("may not specify more than two policyTypes"));
     }
     for kind in types.items() {
-        kind.one_of(&["Egress", "Ingress"], true, errors);
+        kind.supported(&["Ingress", "Egress"], errors);
     }
 }
 
 fn validate_port(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    at.field("protocol").one_of(&["SCTP", "TCP", "UDP"], false, errors);
+    if at.field("protocol").is_set() {
+        at.field("protocol").supported(&["TCP", "UDP", "SCTP"], errors);
+    }
     let (port, end) = (at.field("port"), at.field("endPort"));
     let number = |at: &JsonFieldPathAndValue<'_>| at.int().unwrap_or(0);
     match port.value {
@@ -109,13 +112,13 @@ fn validate_port(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
 }
 
 /// Returns every CIDR in the policy's `ipBlock` peers.
-fn cidrs<'a>(policy: &JsonFieldPathAndValue<'a>) -> BTreeSet<&'a str> {
+fn cidrs<'a>(policy: &JsonFieldPathAndValue<'a>) -> Vec<JsonFieldPathAndValue<'a>> {
     let rules = |(direction, peers)| {
         let rules = policy.fields(&["spec", direction]).items();
         rules.flat_map(move |rule| rule.field(peers).items()).map(|peer| peer.field("ipBlock"))
     };
-    let blocks = DIRECTIONS.into_iter().flat_map(rules);
-    blocks.flat_map(|block| block.field("except").items().chain([block.field("cidr")])).map(|at| at.text()).collect()
+    let blocks = DIRECTIONS.into_iter().flat_map(rules).filter(JsonFieldPathAndValue::is_set);
+    blocks.flat_map(|block| std::iter::once(block.field("cidr")).chain(block.field("except").items())).collect()
 }
 
 /// Validates a NetworkPolicy peer, which has either pod and namespace selectors or an `ipBlock`.
@@ -148,7 +151,7 @@ fn validate_ip_block(block: &JsonFieldPathAndValue<'_>, known: &BTreeSet<&str>, 
     let Some(whole) = address::validate_cidr(&cidr, known, errors) else { return };
     for at in block.field("except").items() {
         let Some(part) = address::validate_cidr(&at, known, errors) else { continue };
-        if !whole.contains(&part) || part.prefix_len() <= whole.prefix_len() {
+        if !whole.contains(&part.network()) || part.prefix_len() <= whole.prefix_len() {
             errors.push(at.invalid("must be a strict subset of `cidr`"));
         }
     }

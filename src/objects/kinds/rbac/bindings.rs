@@ -39,7 +39,7 @@ pub(crate) const ROLE_BINDING: BuiltinKind = BuiltinKind {
     strategy: KindStrategy {
         typed: TypeErasedKindCodec::of::<api::RoleBinding>(),
         default,
-        validate: |new, old, errors| validate(new, old, &["ClusterRole", "Role"], errors),
+        validate: |new, old, errors| validate(new, old, &["Role", "ClusterRole"], errors),
         row,
         ..BASE_STRATEGY
     },
@@ -119,7 +119,7 @@ fn validate_subject(at: &JsonFieldPathAndValue<'_>, namespaced: bool, errors: &m
             }
         }
         "User" | "Group" => group.one_of(&[GROUP], true, errors),
-        _ => errors.push(kind.unsupported(&["Group", "ServiceAccount", "User"])),
+        _ => errors.push(kind.unsupported(&["ServiceAccount", "User", "Group"])),
     }
 }
 

@@ -73,6 +73,10 @@ fn validate_aggregation_rule(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
         errors.push(selectors.required("at least one clusterRoleSelector required if aggregationRule is non-nil"));
     }
     for at in selectors.items() {
+        let before = errors.len();
         selector::validate(&at, errors);
+        if errors.len() > before {
+            errors.push(at.invalid_value(serde_json::Value::Null, "invalid label selector."));
+        }
     }
 }

@@ -78,7 +78,9 @@ fn minimal_object_survives_create_and_update() {
             assert!(fields.contains_key(field), "{kind:?} offers {field}");
         }
         let generation = object["metadata"].get("generation").cloned();
-        assert_eq!(generation, kind.has_generation().then(|| json!(1)), "{kind:?}");
+        // A CSIDriver gets its first generation when its spec changes.
+        let has_generation = kind.has_generation() && kind.plural != "csidrivers";
+        assert_eq!(generation, has_generation.then(|| json!(1)), "{kind:?}");
     }
 }
 

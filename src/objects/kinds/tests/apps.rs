@@ -91,7 +91,7 @@ fn invalid_objects_are_rejected() {
         (
             "daemonsets",
             json!({"spec": {"updateStrategy": {"type": "Recreate"}}}),
-            "spec.updateStrategy.type: Unsupported value: \"Recreate\"",
+            "spec.updateStrategy: Unsupported value: ",
         ),
         (
             "daemonsets",
@@ -155,7 +155,7 @@ fn invalid_objects_are_rejected() {
             "spec.selector: Required value",
         ),
         ("replicationcontrollers", json!({"spec": {"template": null}}), "spec.template: Required value"),
-        ("podtemplates", json!({"template": null}), "template: Required value"),
+        ("podtemplates", json!({"template": null}), "template.spec.containers: Required value"),
         (
             "podtemplates",
             json!({"template": {"spec": {"containers": [{"name": "C"}]}}}),

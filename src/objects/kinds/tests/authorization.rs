@@ -83,7 +83,7 @@ fn invalid_objects_are_rejected() {
         (
             "rolebindings",
             json!({"roleRef": {"kind": "User"}}),
-            "roleRef.kind: Unsupported value: \"User\": supported values: \"ClusterRole\", \"Role\"",
+            "roleRef.kind: Unsupported value: \"User\": supported values: \"Role\", \"ClusterRole\"",
         ),
         (
             "clusterrolebindings",
@@ -183,18 +183,26 @@ fn approver_and_signer_write_only_their_own_fields() {
     let mut wish = old.clone();
     let conditions = json!([{"type": "Approved", "status": "True"}, {"type": "Failed", "status": "True"}]);
     merge(&mut wish, json!({"spec": {"usages": ["any"]}, "status": {"certificate": "eA==", "conditions": conditions}}));
+    merge(&mut wish, json!({"metadata": {"annotations": {"a": "b"}}}));
     let written = |part| {
         let mut new = wish.clone();
         kind.prepare_update(&mut new, &old, part);
         assert_eq!(new["spec"], old["spec"], "{part:?}");
-        assert_eq!(kind.validate(&new, Some(&old)), Vec::new(), "{part:?}");
+        assert_eq!(new["metadata"]["annotations"]["a"], "b", "{part:?}");
         new
     };
-    assert_eq!(written(UpdateTargetSubresource::Main), old);
-    assert_eq!(written(UpdateTargetSubresource::Approval)["status"], json!({ "conditions": conditions }));
+    let errors_of = |part| -> Vec<String> {
+        kind.validate_update(&written(part), &old, part).iter().map(ToString::to_string).collect()
+    };
+    assert_eq!(written(UpdateTargetSubresource::Main)["status"], old["status"]);
+    assert_eq!(written(UpdateTargetSubresource::Approval)["status"]["certificate"], Value::Null);
+    assert_eq!(errors_of(UpdateTargetSubresource::Approval), Vec::<String>::new());
     assert_eq!(
-        written(UpdateTargetSubresource::Status)["status"],
-        json!({"certificate": "eA==", "conditions": [conditions[1]]})
+        errors_of(UpdateTargetSubresource::Status),
+        [
+            "status.certificate: Invalid value: \"<certificate data>\": must contain at least one CERTIFICATE PEM block",
+            "status.conditions: Forbidden: updates may not add a condition of type \"Approved\"",
+        ]
     );
 
     let approved = written(UpdateTargetSubresource::Approval);

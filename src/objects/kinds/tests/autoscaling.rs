@@ -86,9 +86,7 @@ fn invalid_objects_are_rejected() {
         ),
         (
             "horizontalpodautoscalers",
-            spec(
-                json!({"metrics": [{"type": "Pods", "external": {"metric": {"name": "q"}, "target": {"type": "Value", "value": "1"}}}]}),
-            ),
+            spec(json!({"metrics": [{"type": "Pods", "pods": {}, "external": {}}]})),
             "spec.metrics[0].external: Forbidden: must populate the given metric source only",
         ),
         (

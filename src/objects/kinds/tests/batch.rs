@@ -21,7 +21,9 @@ fn defaults() {
         ("jobs", json!({}), "/spec/completionMode", json!("NonIndexed")),
         ("jobs", json!({}), "/spec/suspend", json!(false)),
         ("jobs", json!({}), "/spec/podReplacementPolicy", json!("TerminatingOrFailed")),
-        ("jobs", json!({}), "/metadata/labels", json!({"app": "x"})),
+        ("jobs", json!({}), "/metadata/labels/app", json!("x")),
+        ("jobs", json!({}), "/metadata/labels/job-name", json!("x")),
+        ("jobs", json!({"metadata": {"labels": {"app": "x"}}}), "/metadata/labels", json!({"app": "x"})),
         ("jobs", json!({}), "/spec/selector", json!({"matchLabels": {"batch.kubernetes.io/controller-uid": "u1"}})),
         (
             "jobs",
@@ -207,7 +209,7 @@ fn a_job_needs_its_uid() {
     kind.prepare_create(&mut job);
     assert_eq!(job["spec"].get("selector"), None);
     let fields: Vec<String> = kind.validate(&job, None).into_iter().map(|error| error.field).collect();
-    assert_eq!(fields, ["spec.selector"]);
+    assert_eq!(fields, ["spec.selector", "spec.template.metadata.labels"]);
 }
 
 #[test]
@@ -247,7 +249,7 @@ fn updates_are_validated() {
             "spec.template: Invalid",
         ),
         ("jobs", json!({}), resources, "spec.template: Invalid"),
-        ("jobs", json!({"spec": {"suspend": true}}), image.clone(), "spec.template.spec: Invalid value: "),
+        ("jobs", json!({"spec": {"suspend": true}}), image.clone(), "spec.template: Invalid value: "),
         (
             "jobs",
             json!({}),

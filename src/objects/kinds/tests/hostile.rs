@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{UpdateTargetSubresource, check_rejected, created, merge, object};
+use super::{UpdateTargetSubresource, created, merge, object};
 use crate::{aggregate, apply, meta, patch};
 
 /// Returns the errors of writing `change` to the given update target of the minimal object merged with `extra`.
@@ -107,7 +107,15 @@ fn label_keys_are_limited() {
 
 #[test]
 fn nothing_is_stored_that_a_typed_client_cannot_decode() {
-    check_rejected(&[("pods", json!({"spec": {"overhead": {"cpu": "much"}}}), "spec.overhead[cpu]: Invalid value")]);
+    for (plural, extra) in [
+        ("pods", json!({"spec": {"overhead": {"cpu": "much"}}})),
+        ("pods", json!({"status": {"containerStatuses": [{"allocatedResources": {"cpu": "x"}}]}})),
+        ("persistentvolumeclaims", json!({"status": {"capacity": {"storage": "much"}}})),
+        ("resourcequotas", json!({"status": {"used": {"cpu": "1e-2147483647"}}})),
+    ] {
+        let (kind, mut malformed) = object(plural, extra.clone());
+        assert!(kind.decode(&mut malformed).is_err(), "{extra}");
+    }
     for time in ["-000001-01-01T00:00:00Z", "0000-01-01T00:00:00+01:00", "-000001-01-01\nT00:00:00Z"] {
         let (kind, mut event) = object("events", json!({"firstTimestamp": time}));
         assert_eq!(kind.decode(&mut event).map_err(|error| error.field), Err("firstTimestamp".to_owned()), "{time}");
@@ -123,7 +131,7 @@ fn nothing_is_stored_that_a_typed_client_cannot_decode() {
 
 #[test]
 fn statuses_are_validated() {
-    let both = json!([{"type": "Complete", "status": "True"}, {"type": "Failed", "status": "True"}]);
+    let both = json!([{"type": "SuccessCriteriaMet", "status": "True"}, {"type": "FailureTarget", "status": "True"}]);
     let balancer = |ingress: Value| json!({"loadBalancer": {"ingress": [ingress]}});
     for (plural, status, field) in [
         ("daemonsets", json!({"numberReady": -1}), "numberReady"),
@@ -136,19 +144,12 @@ fn statuses_are_validated() {
         ("ingresses", balancer(json!({"ip": "1.2.3.4; drop"})), "loadBalancer.ingress[0].ip"),
         ("ingresses", balancer(json!({"hostname": "1.2.3.4"})), "loadBalancer.ingress[0].hostname"),
         ("services", balancer(json!({"ip": "1.2.3.4"})), "loadBalancer.ingress"),
-        ("namespaces", json!({"phase": "Terminating"}), "phase"),
-        ("nodes", json!({"allocatable": {"cpu": "-1"}}), "allocatable[cpu]"),
-        ("persistentvolumeclaims", json!({"capacity": {"storage": "much"}}), "capacity[storage]"),
-        ("resourcequotas", json!({"used": {"cpu": "1e-2147483647"}}), "used[cpu]"),
+        ("namespaces", json!({"phase": "Terminating"}), "Phase"),
+        ("nodes", json!({"allocatable": {"cpu": "-1"}}), "allocatable.cpu"),
         ("resourcequotas", json!({"used": {"pods": "-1"}}), "used[pods]"),
-        ("pods", json!({"podIP": "localhost"}), "podIP"),
+        ("pods", json!({"podIP": "localhost"}), "podIPs[0]"),
         ("pods", json!({"podIPs": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}]}), "podIPs"),
-        ("pods", json!({"conditions": [{"type": "a b", "status": "True"}]}), "conditions[0].type"),
-        (
-            "pods",
-            json!({"containerStatuses": [{"allocatedResources": {"cpu": "x"}}]}),
-            "containerStatuses[0].allocatedResources[cpu]",
-        ),
+        ("pods", json!({"conditions": [{"type": "a b", "status": "True"}]}), "conditions[0].Type"),
     ] {
         let errors = update_errors(plural, json!({}), UpdateTargetSubresource::Status, json!({"status": status}));
         assert!(errors.len() == 1 && errors[0].starts_with(&format!("status.{field}: ")), "{plural}: {errors:?}");
@@ -165,10 +166,11 @@ fn an_invalid_stored_object_stays_writable() {
     ] {
         assert_eq!(update_errors("deployments", invalid(), part, change), [""; 0], "{part:?}");
     }
-    assert_eq!(
-        update_errors("deployments", invalid(), UpdateTargetSubresource::Main, json!({"spec": {"paused": true}})).len(),
-        1
-    );
+    // Only the errors that an update introduces count.
+    for (spec, count) in [(json!({"paused": true}), 0), (json!({"minReadySeconds": -2}), 1)] {
+        let errors = update_errors("deployments", invalid(), UpdateTargetSubresource::Main, json!({"spec": spec}));
+        assert_eq!(errors.len(), count, "{errors:?}");
+    }
     // Ignored errors of the spec do not crowd out those of the status.
     let pod = json!({"spec": {"readinessGates": vec![json!({"conditionType": "?"}); 200]}});
     assert_eq!(update_errors("pods", pod, UpdateTargetSubresource::Status, json!({"status": {"podIP": "x"}})).len(), 1);

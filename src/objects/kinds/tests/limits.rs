@@ -13,6 +13,9 @@ fn defaults() {
     let container = limit(json!({"type": "Container", "max": {"cpu": "2"}, "min": {"memory": "1024Ki"}}));
     check_defaults(&[
         ("resourcequotas", json!({"spec": {"hard": {"cpu": "1000m"}}}), "/spec/hard/cpu", json!("1")),
+        ("resourcequotas", json!({"spec": {"hard": {"cpu": "0.0001"}}}), "/spec/hard/cpu", json!("1m")),
+        ("resourcequotas", json!({"spec": {"hard": {"pods": "100E"}}}), "/spec/hard/pods", json!("100E")),
+        ("limitranges", json!({"metadata": {"name": null}}), "/metadata/name", json!("u1")),
         ("resourcequotas", json!({"status": {"hard": {"cpu": "9"}}}), "/status", json!({})),
         ("limitranges", container.clone(), "/spec/limits/0/default", json!({"cpu": "2"})),
         ("limitranges", container, "/spec/limits/0/defaultRequest", json!({"cpu": "2", "memory": "1Mi"})),
@@ -39,6 +42,22 @@ fn invalid_objects_are_rejected() {
         limit(whole)
     };
     check_rejected(&[
+        (
+            "limitranges",
+            container(json!({"default": {"memroy": "1Gi"}})),
+            "spec.limits[0].default[memroy]: Invalid value: \"memroy\": must be a standard resource type",
+        ),
+        (
+            "limitranges",
+            container(json!({"default": {"example.com/gpu": "2"}, "defaultRequest": {"example.com/gpu": "1"}})),
+            "spec.limits[0].defaultRequest[example.com/gpu]: Invalid value: \"1\": default value 2 must equal",
+        ),
+        ("resourcequotas", quota(json!({"hard": {"count/jobs": "0.5"}})), "spec.hard[count/jobs]: Invalid value"),
+        (
+            "runtimeclasses",
+            json!({"scheduling": {"tolerations": [{"operator": "Exists"}, {"operator": "Exists"}]}}),
+            "scheduling.tolerations[1]: Duplicate value",
+        ),
         (
             "resourcequotas",
             quota(json!({"hard": {"cpus": "1"}})),
@@ -72,12 +91,12 @@ fn invalid_objects_are_rejected() {
         (
             "resourcequotas",
             scope(json!({"scopeName": "PriorityClass", "operator": "In"})),
-            "spec.scopeSelector.matchExpressions[0].values: Required value: must be at least one value",
+            "spec.scopeSelector.matchExpressions.values: Required value: must be at least one value",
         ),
         (
             "resourcequotas",
             scope(json!({"scopeName": "Terminating", "operator": "In", "values": ["a"]})),
-            "spec.scopeSelector.matchExpressions[0].operator: Invalid value: \"In\": must be 'Exist' when scope is any of",
+            "spec.scopeSelector.matchExpressions.operator: Invalid value: \"In\": must be 'Exists' when scope is any of",
         ),
         (
             "limitranges",
@@ -112,7 +131,7 @@ fn invalid_objects_are_rejected() {
         (
             "limitranges",
             limit(json!({"type": "PersistentVolumeClaim"})),
-            "spec.limits[0]: Required value: either minimum or maximum storage value is required, but neither was provided",
+            "spec.limits[0].limits: Required value: either minimum or maximum storage value is required, but neither was provided",
         ),
         (
             "limitranges",
@@ -135,7 +154,7 @@ fn invalid_objects_are_rejected() {
             "value: Forbidden: maximum allowed value of a user defined priority is 1000000000",
         ),
         ("priorityclasses", json!({"preemptionPolicy": "Maybe"}), "preemptionPolicy: Unsupported value: \"Maybe\""),
-        ("runtimeclasses", json!({"handler": null}), "handler: Required value"),
+        ("runtimeclasses", json!({"handler": null}), "handler: Invalid value: \"\""),
         (
             "runtimeclasses",
             json!({"handler": "Run C"}),

@@ -5,8 +5,12 @@ use serde_json::{Value, json};
 use super::Kind;
 use crate::patch;
 
-const REQUEST_PEM: &str =
-    "LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUFBPQotLS0tLUVORCBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K";
+const REQUEST_PEM: &str = "\
+    LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUlITU1IUUNBUUF3RWpFUU1BNEdBMVVFQXd3SGMyOXRaVzl1WlRCWk1CTUdC\
+    eXFHU000OUFnRUdDQ3FHU000OQpBd0VIQTBJQUJNZklTdUc0TjNTVGZLREM5RDFoTHh6VFVmdXcrZVo5aW1Va3JRcmhiWmQvdU42MUpVMnNw\
+    L3dWClBSNjZ1dnAvMkxxRFRxazZPS0VJTXlWd0IzQVBOSk9nQURBS0JnZ3Foa2pPUFFRREFnTklBREJGQWlBZnRvU1QKS0VtTS9pb0lsWkpq\
+    c0g2aUlMMmtaekcrKzBZNjNvLzdCajB3dXdJaEFNNmlOaFljVXpKRjZENEpMSUlBL2ZCUQpRVzBVeEl3dG9BUTdjSFkreXVsVwotLS0tLUVO\
+    RCBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K";
 
 pub(super) fn object_of_kind(kind: &Kind) -> Value {
     let mut object = json!({"metadata": {"name": "x"}});
@@ -49,9 +53,22 @@ fn required_fields(plural: &str) -> Value {
             "group": "example.com", "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"},
             "versions": [{"name": "v1", "served": true, "storage": true,
                 "schema": {"openAPIV3Schema": {"type": "object"}}}]}}),
+        "csinodes" => json!({"spec": {"drivers": [{"name": "example.com", "nodeID": "n"}]}}),
+        "csistoragecapacities" => json!({"storageClassName": "c"}),
+        "volumeattachments" => json!({"spec": {
+            "attacher": "example.com", "nodeName": "n", "source": {"persistentVolumeName": "v"}}}),
+        "volumeattributesclasses" => json!({"driverName": "example.com", "parameters": {"a": "b"}}),
         "daemonsets" | "deployments" | "replicasets" | "statefulsets" => workload,
         "endpointslices" => json!({"addressType": "IPv4", "endpoints": []}),
         "events" => json!({"involvedObject": {"namespace": "n"}}),
+        "flowschemas" => json!({"spec": {"priorityLevelConfiguration": {"name": "p"}}}),
+        "prioritylevelconfigurations" => json!({"spec": {
+            "type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}}}),
+        "ipaddresses" => json!({"metadata": {"name": "10.0.0.1"}, "spec": {
+            "parentRef": {"resource": "services", "namespace": "n", "name": "web"}}}),
+        "servicecidrs" => json!({"spec": {"cidrs": ["10.0.0.0/24"]}}),
+        "resourceslices" => json!({"spec": {
+            "driver": "example.com", "allNodes": true, "pool": {"name": "p", "resourceSliceCount": 1}}}),
         "horizontalpodautoscalers" => json!({"spec": {
             "maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}}}),
         "ingressclasses" => json!({"spec": {"controller": "example.com/controller"}}),

@@ -34,7 +34,7 @@ fn versions_are_found() {
 fn autoscaler_v1_converts_the_cpu_target() {
     let view = view("autoscaling", "horizontalpodautoscalers");
     let mut typed = json!({"metadata": {"name": "x", "namespace": "n"},
-        "spec": {"maxReplicas": 3, "targetCPUUtilizationPercentage": 50, "scaleTargetRef": {"kind": "Deployment", "name": "web"}}});
+        "spec": {"maxReplicas": 3, "targetCPUUtilizationPercentage": 50, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}}});
     assert_eq!(view.decode(&mut typed), Ok(Vec::new()));
     assert_eq!(typed["apiVersion"], "autoscaling/v1");
     let mut stored = typed.clone();
@@ -61,6 +61,19 @@ fn autoscaler_v1_converts_the_cpu_target() {
     view.convert_to_storage(&mut shown);
     assert_eq!(shown["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 70);
     assert_eq!(shown["status"]["currentMetrics"][0]["resource"]["current"]["averageValue"], "120m");
+}
+
+#[test]
+fn autoscaler_v1_annotations_have_the_format_of_kubernetes() {
+    let pods = json!({"metric": {"name": "m"}, "target": {"type": "AverageValue", "averageValue": "1"}});
+    let behavior = json!({"scaleUp": {"selectPolicy": "Max", "policies": []}});
+    let mut object = json!({"spec": {"metrics": [{"type": "Pods", "pods": pods}], "behavior": behavior}});
+    view("autoscaling", "horizontalpodautoscalers").convert_from_storage(&mut object);
+    let annotation = |name: &str| meta::annotation(&object, &format!("autoscaling.alpha.kubernetes.io/{name}"));
+    assert_eq!(annotation("metrics"), r#"[{"type":"Pods","pods":{"metricName":"m","targetAverageValue":"1"}}]"#);
+    assert!(
+        annotation("behavior").starts_with(r#"{"ScaleUp":{"StabilizationWindowSeconds":null,"SelectPolicy":"Max""#)
+    );
 }
 
 #[test]
@@ -91,7 +104,7 @@ fn metric() -> impl Strategy<Value = Value> {
 }
 
 proptest! {
-    /// Converting to v1 and back is lossless for any metrics in any order.
+    /// Converting to v1 and back keeps every metric. Only the CPU utilization target moves to the end.
     #[test]
     fn views_lose_nothing(metrics in proptest::collection::vec(metric(), 1..5), behaved in any::<bool>(), annotated in any::<bool>()) {
         let (kind, mut object) = object("horizontalpodautoscalers", json!({"spec": {"metrics": metrics}}));
@@ -109,6 +122,10 @@ proptest! {
         prop_assert_eq!(view.decode(&mut there.clone()), Ok(Vec::new()));
         view.convert_to_storage(&mut there);
         meta::set(&mut there, &["apiVersion"], kind.api_version().into());
+        kind.default(&mut there);
+        for one in [&mut there, &mut object] {
+            meta::list_mut(one, &["spec", "metrics"]).sort_by_key(|metric| meta::canonical(metric.clone()));
+        }
         prop_assert_eq!(there, object);
     }
 }

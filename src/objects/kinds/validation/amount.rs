@@ -3,15 +3,15 @@
 use serde_json::Value;
 
 use crate::quantity::{self, Quantity};
-use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, names};
 
-/// Rewrites the quantities in the map at `path` in canonical form.
+/// Rounds the quantities of the `ResourceList` at `path` up to thousandths and writes them in canonical form. Upstream:
+/// `SetDefaults_ResourceList`.
 pub(crate) fn canonicalize(object: &mut Value, path: &[&str]) {
-    for (name, amount) in meta::strings(object, path) {
-        let better = quantity::canonical(&amount);
-        if better != amount {
-            let field_path: Vec<&str> = path.iter().copied().chain([name.as_str()]).collect();
-            meta::set(object, &field_path, better.into());
+    let amounts = path.iter().try_fold(object, |value, name| value.get_mut(*name)).and_then(Value::as_object_mut);
+    for amount in amounts.into_iter().flat_map(|amounts| amounts.values_mut()) {
+        if let Value::String(text) = amount {
+            *text = quantity::canonical_milli(text);
         }
     }
 }
@@ -49,8 +49,12 @@ pub(crate) fn validate_at_most_100_percent(at: &JsonFieldPathAndValue<'_>, error
     }
 }
 
+/// Returns whether an integer or percentage is zero. As in Kubernetes, so is a text that is neither.
 pub(crate) fn is_zero(at: &JsonFieldPathAndValue<'_>) -> bool {
-    at.int() == Some(0) || percentage(at) == Some(0)
+    match at.value {
+        Value::String(text) => percentage(at).or_else(|| text.parse().ok()).unwrap_or(0) == 0,
+        _ => at.int() == Some(0),
+    }
 }
 
 fn percentage(at: &JsonFieldPathAndValue<'_>) -> Option<u64> {

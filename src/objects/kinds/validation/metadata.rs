@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use super::status;
 use crate::kinds::Kind;
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 /// Finalizer names that need no domain prefix.
 pub(crate) const STANDARD_FINALIZERS: &[&str] = &["kubernetes", "orphan", "foregroundDeletion"];
@@ -17,7 +18,7 @@ pub(crate) fn validate(
     errors: &mut FieldErrors,
 ) {
     let metadata = new.field("metadata");
-    validate_name(kind, &metadata, errors);
+    validate_name(kind, &metadata, old, errors);
     validate_namespace(kind, &metadata, errors);
     if metadata.field("generation").int().is_some_and(|n| n < 0) {
         errors.push(metadata.field("generation").invalid("must be greater than or equal to 0"));
@@ -31,8 +32,10 @@ pub(crate) fn validate(
             .push(metadata.field("labels").invalid_value(count(new), format!("must have at most {MAX_LABELS} items")));
     }
     names::check_annotations(&metadata.field("annotations"), errors);
-    validate_owner_references(&metadata.field("ownerReferences"), errors);
-    validate_finalizers(&metadata.field("finalizers"), !kind.has_free_form_content(), errors);
+    status::ratchet(new, old, errors, |object, errors| {
+        validate_owner_references(&object.fields(&["metadata", "ownerReferences"]), errors);
+    });
+    validate_finalizers(&metadata.field("finalizers"), requires_finalizer_domain(kind), errors);
     if let Some(old) = old {
         validate_update(&metadata, &old.field("metadata"), errors);
     }
@@ -52,13 +55,48 @@ pub(crate) fn validate_embedded(metadata: &JsonFieldPathAndValue<'_>, errors: &m
     validate_finalizers(&metadata.field("finalizers"), false, errors);
 }
 
-fn validate_name(kind: &Kind, metadata: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+/// Returns whether the kind's finalizers need a domain prefix. Upstream checks that only in the `ValidateObjectMeta` of
+/// the core group, which some kinds do not use.
+fn requires_finalizer_domain(kind: &Kind) -> bool {
+    !kind.has_free_form_content()
+        && kind.resource() != ("", "events")
+        && !matches!(
+            kind.group.as_str(),
+            "admissionregistration.k8s.io"
+                | "apiregistration.k8s.io"
+                | "coordination.k8s.io"
+                | "node.k8s.io"
+                | "policy"
+        )
+}
+
+/// Validates `generateName` with the rule for names. Upstream: `maskTrailingDash`.
+pub(crate) fn validate_generate_name(
+    base: &JsonFieldPathAndValue<'_>,
+    rule: impl Fn(&str) -> Vec<String>,
+    errors: &mut FieldErrors,
+) {
+    let mut masked = base.text().to_owned();
+    // A trailing dash is valid, because a suffix will follow it. Kubernetes also ignores the character before it.
+    if masked.len() > 1 && masked.ends_with('-') {
+        masked.pop();
+        masked.pop();
+        masked.push('a');
+    }
+    if !masked.is_empty() {
+        errors.extend(rule(&masked).into_iter().map(|message| base.invalid(message)));
+    }
+}
+
+fn validate_name(
+    kind: &Kind,
+    metadata: &JsonFieldPathAndValue<'_>,
+    old: Option<&JsonFieldPathAndValue<'_>>,
+    errors: &mut FieldErrors,
+) {
     let base = metadata.field("generateName");
-    if !base.is_empty() {
-        // A trailing dash is valid in `generateName`, because a suffix will follow it.
-        let text = base.text();
-        let masked = text.strip_suffix('-').map_or_else(|| text.to_owned(), |stem| format!("{stem}a"));
-        errors.extend(kind.check_name(&masked).into_iter().map(|message| base.invalid(message)));
+    if old.is_none_or(|old| meta::text(old.value, &["metadata", "generateName"]) != base.text()) {
+        validate_generate_name(&base, |name| kind.check_name(name), errors);
     }
     let name = metadata.field("name");
     if name.is_empty() {
@@ -83,15 +121,20 @@ fn validate_namespace(kind: &Kind, metadata: &JsonFieldPathAndValue<'_>, errors:
 fn validate_owner_references(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     let mut controller: Option<String> = None;
     for owner in at.items() {
-        for (field, message) in [
-            ("apiVersion", "version must not be empty"),
-            ("kind", "must not be empty"),
-            ("name", "must not be empty"),
-            ("uid", "must not be empty"),
-        ] {
-            if owner.field(field).is_empty() {
-                errors.push(owner.field(field).invalid_value("", message));
+        // The paths of these errors have no index.
+        let fields = JsonFieldPathAndValue::new(at.path.as_str(), owner.value);
+        let api_version = fields.field("apiVersion");
+        let version = api_version.text().split_once('/').map_or(api_version.text(), |(_, version)| version);
+        if version.is_empty() || version.contains('/') {
+            errors.push(api_version.invalid_value(api_version.text(), "version must not be empty"));
+        }
+        for field in ["kind", "name", "uid"].map(|name| fields.field(name)) {
+            if field.is_empty() {
+                errors.push(field.invalid_value("", "must not be empty"));
             }
+        }
+        if matches!(api_version.text(), "v1" | "/v1") && fields.field("kind").text() == "Event" {
+            errors.push(fields.invalid("/v1, Kind=Event is disallowed from being an owner"));
         }
         if owner.field("controller").bool() {
             let this = format!("{}/{}", owner.field("kind").text(), owner.field("name").text());
@@ -100,8 +143,15 @@ fn validate_owner_references(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldE
                     "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
                 )));
             }
-            controller = Some(this);
+            controller.get_or_insert(this);
         }
+    }
+}
+
+/// Validates that a finalizer is a standard one or has a domain prefix, and reports an error at `at`.
+pub(crate) fn validate_finalizer_domain(name: &str, at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    if !name.contains('/') && !STANDARD_FINALIZERS.contains(&name) {
+        errors.push(at.invalid_value(name, "name is neither a standard finalizer name nor is it fully qualified"));
     }
 }
 
@@ -109,8 +159,8 @@ fn validate_finalizers(at: &JsonFieldPathAndValue<'_>, requires_domain: bool, er
     for finalizer in at.items() {
         let text = finalizer.text();
         errors.extend(names::qualified_name(text).into_iter().map(|message| at.invalid_value(text, message)));
-        if requires_domain && !text.contains('/') && !STANDARD_FINALIZERS.contains(&text) {
-            errors.push(at.invalid_value(text, "name is neither a standard finalizer name nor is it fully qualified"));
+        if requires_domain {
+            validate_finalizer_domain(text, &finalizer, errors);
         }
     }
     let has = |name: &str| at.items().any(|finalizer| finalizer.text() == name);
@@ -123,14 +173,21 @@ fn validate_update(new: &JsonFieldPathAndValue<'_>, old: &JsonFieldPathAndValue<
     if old.field("deletionTimestamp").is_set() {
         let before: BTreeSet<&str> = old.field("finalizers").items().map(|f| f.value.as_str().unwrap_or("")).collect();
         let finalizers = new.field("finalizers");
-        let added: Vec<&str> = finalizers.items().map(|f| f.text()).filter(|f| !before.contains(f)).collect();
+        let added: BTreeSet<&str> = finalizers.items().map(|f| f.text()).filter(|f| !before.contains(f)).collect();
         if !added.is_empty() {
+            let added = added.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(", ");
+            let added = format!("[]string{{{added}}}");
             errors.push(finalizers.forbidden(format!(
-                "no new finalizers can be added if the object is being deleted, found new finalizers {added:?}"
+                "no new finalizers can be added if the object is being deleted, found new finalizers {added}"
             )));
         }
     }
     for field in ["name", "namespace", "uid", "creationTimestamp"] {
         new.field(field).immutable(&old.field(field), errors);
+    }
+    for field in ["deletionTimestamp", "deletionGracePeriodSeconds"] {
+        if new.field(field).is_set() && !old.field(field).is_set() {
+            errors.push(new.field(field).invalid("field is immutable"));
+        }
     }
 }

@@ -8,14 +8,20 @@ use k8s_openapi::api::core::v1::Service;
 use serde_json::{Value, json};
 
 use crate::kinds::apps::template;
+use crate::kinds::validation::{address, status};
 use crate::kinds::{
     BuiltinKind, HeaderFields, KindStrategy, PROXY_VERBS, SubresourceDiscoveryInfo, TableColumn, TypeErasedKindCodec,
     UpdateTargetSubresource, table,
 };
 use crate::quota::ObjectQuotaUsage;
-use crate::{meta, names};
+use crate::{JsonFieldPathAndValue, meta, names};
+
+pub use validate::validate_cluster_ips;
 
 const DEFAULT_AFFINITY_TIMEOUT_SECONDS: i64 = 10_800;
+const TOPOLOGY_MODE_ANNOTATION: &str = "service.kubernetes.io/topology-mode";
+/// The deprecated name of [`TOPOLOGY_MODE_ANNOTATION`].
+const TOPOLOGY_HINTS_ANNOTATION: &str = "service.kubernetes.io/topology-aware-hints";
 
 static COLUMNS: &[TableColumn] = &[
     table::NAME,
@@ -59,6 +65,12 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         validate_name: names::label,
         default,
         validate: validate::validate,
+        validate_update: |new, old, target, errors| {
+            if target == UpdateTargetSubresource::Status {
+                status::report_new(new, old, errors, validate::validate_status);
+            }
+        },
+        warnings,
         create: |object| meta::set(object, &["status"], json!({"loadBalancer": {}})),
         update,
         fields,
@@ -106,8 +118,17 @@ fn default(object: &mut Value) {
         meta::remove(object, &["spec", "sessionAffinityConfig"]);
     }
     let kind = service_type(object).to_owned();
+    let internal_policy = ["spec", "internalTrafficPolicy"];
     if kind != "ExternalName" {
-        set_empty(object, "internalTrafficPolicy", "Cluster".into());
+        meta::set_if_absent(object, &internal_policy, "Cluster".into());
+    } else if matches!(meta::text(object, &internal_policy), "Cluster" | "Local") {
+        // Validation rejects any other value.
+        meta::remove(object, &internal_policy);
+    }
+    for ingress in meta::list_mut(object, &["status", "loadBalancer", "ingress"]) {
+        if kind == "LoadBalancer" && !meta::text(ingress, &["ip"]).is_empty() {
+            meta::set_if_absent(ingress, &["ipMode"], "VIP".into());
+        }
     }
     if is_externally_accessible(object) {
         set_empty(object, "externalTrafficPolicy", "Cluster".into());
@@ -125,6 +146,38 @@ fn default(object: &mut Value) {
             meta::set(port, &["targetPort"], number);
         }
     }
+}
+
+/// Upstream: `GetWarningsForService`.
+fn warnings(new: &Value, _old: Option<&Value>) -> Vec<String> {
+    let spec = JsonFieldPathAndValue::root(new).field("spec");
+    let has = |field: &str| !spec.field(field).is_empty();
+    let (is_headless, is_external) = (spec.field("clusterIP").text() == "None", service_type(new) == "ExternalName");
+    let mut warnings = Vec::new();
+    if meta::at(new, &["metadata", "annotations", TOPOLOGY_HINTS_ANNOTATION]).is_some() {
+        warnings.push(format!(
+            "annotation {TOPOLOGY_HINTS_ANNOTATION} is deprecated, please use {TOPOLOGY_MODE_ANNOTATION} instead"
+        ));
+    }
+    for (field, is_set) in [
+        ("loadBalancerIP", has("loadBalancerIP")),
+        ("externalIPs", has("externalIPs")),
+        ("SessionAffinity", spec.field("sessionAffinity").text() == "ClientIP"),
+    ] {
+        if is_headless && is_set {
+            warnings.push(format!("spec.{field} is ignored for headless services"));
+        }
+    }
+    let addresses = spec.field("externalIPs").items().chain([spec.field("loadBalancerIP")]);
+    warnings.extend(addresses.filter_map(|ip| address::ip_warning(&ip)));
+    warnings.extend(spec.field("loadBalancerSourceRanges").items().filter_map(|cidr| address::cidr_warning(&cidr)));
+    if is_external && has("externalIPs") {
+        warnings.push("spec.externalIPs is ignored when spec.type is \"ExternalName\"".to_owned());
+    }
+    if !is_external && has("externalName") {
+        warnings.push("spec.externalName is ignored when spec.type is not \"ExternalName\"".to_owned());
+    }
+    warnings
 }
 
 /// Adds the Service's quota usage of load balancers and node ports, including ports that are not allocated yet.

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{is_externally_accessible, needs_health_check};
-use crate::kinds::validation::address;
-use crate::{FieldErrors, JsonFieldPathAndValue, names};
+use super::{TOPOLOGY_HINTS_ANNOTATION, TOPOLOGY_MODE_ANNOTATION, is_externally_accessible, needs_health_check};
+use crate::kinds::validation::{address, status};
+use crate::{FieldErrors, JsonFieldPathAndValue, meta, names};
 
 const TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
 const DISTRIBUTIONS: &[&str] = &["PreferClose", "PreferSameZone", "PreferSameNode"];
@@ -19,65 +19,133 @@ pub(super) fn validate(
     old: Option<&JsonFieldPathAndValue<'_>>,
     errors: &mut FieldErrors,
 ) {
+    status::ratchet(new, old, errors, validate_topology_annotations);
     let spec = new.field("spec");
-    let kind = spec.field("type");
-    let cluster_ip = spec.field("clusterIP");
-    let ports = spec.field("ports");
-    let external = kind.text() == "ExternalName";
-    if ports.is_empty() && !external && cluster_ip.text() != "None" {
+    let (kind, ports, ips) = (spec.field("type"), spec.field("ports"), cluster_ips(new.value));
+    let (is_external, is_headless) = (kind.text() == "ExternalName", ips == ["None"]);
+    let first_ip = JsonFieldPathAndValue::new("spec.clusterIPs[0]", spec.field("clusterIPs").value);
+    if let Some(old) = old.filter(|old| !is_external && old.fields(&["spec", "type"]).text() != "ExternalName") {
+        let before = cluster_ips(old.value);
+        if !before.is_empty() && before.first() != ips.first() {
+            errors.push(first_ip.invalid("may not change once set"));
+        }
+    }
+    if ports.is_empty() && !is_external && !is_headless {
         errors.push(ports.required(""));
     }
-    if external {
+    if is_external {
         validate_external_name(&spec, errors);
-    } else if !cluster_ip.is_empty() && cluster_ip.text() != "None" {
-        validate_ipv4(&spec.fields(&["clusterIPs"]).items().next().unwrap_or(cluster_ip.clone()), errors);
-    }
-    if matches!(kind.text(), "NodePort" | "LoadBalancer") && cluster_ip.text() == "None" {
-        errors.push(
-            spec.field("clusterIPs")
-                .items()
-                .next()
-                .unwrap_or(cluster_ip.clone())
-                .invalid(format!("may not be set to 'None' for {} services", kind.text())),
-        );
+    } else if is_headless && matches!(kind.text(), "NodePort" | "LoadBalancer") {
+        errors.push(first_ip.invalid_value("None", format!("may not be set to 'None' for {} services", kind.text())));
     }
     validate_ports(&ports, kind.text(), errors);
     names::check_labels(&spec.field("selector"), errors);
+    if !is_external {
+        validate_cluster_ips(new.value, errors);
+    }
     kind.one_of(TYPES, true, errors);
     validate_policies(&spec, errors);
     validate_external_traffic(new, old, errors);
     validate_load_balancer(new, old, errors);
-    if let Some(old) = old {
-        let old = old.field("spec");
-        let before = old.field("clusterIP");
-        let keeps = old.field("type").text() != "ExternalName" && !external;
-        if keeps && !before.is_empty() && before.value != cluster_ip.value {
-            let at = spec.field("clusterIPs").items().next().unwrap_or(cluster_ip);
-            errors.push(at.invalid("may not change once set"));
+}
+
+/// Validates the status of a Service. Upstream: `ValidateLoadBalancerStatus`.
+pub(super) fn validate_status(service: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let all = service.fields(&["status", "loadBalancer", "ingress"]);
+    if !all.is_empty() && service.fields(&["spec", "type"]).text() != "LoadBalancer" {
+        return errors.push(all.forbidden("may only be used when `spec.type` is 'LoadBalancer'"));
+    }
+    for ingress in all.items() {
+        let mode = ingress.field("ipMode");
+        if mode.is_set() && ingress.field("ip").is_empty() {
+            errors.push(mode.forbidden("may not be specified when `ip` is not set"));
+        } else if mode.is_set() {
+            mode.supported(&["Proxy", "VIP"], errors);
+        }
+        status::validate_load_balancer_address(&ingress, errors);
+    }
+}
+
+fn validate_topology_annotations(service: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    let annotations = service.fields(&["metadata", "annotations"]);
+    let (mode, hints) = (annotations.key(TOPOLOGY_MODE_ANNOTATION), annotations.key(TOPOLOGY_HINTS_ANNOTATION));
+    if mode.is_set() && hints.is_set() && mode.value != hints.value {
+        errors
+            .push(mode.invalid(format!("must match annotations[{TOPOLOGY_HINTS_ANNOTATION}] when both are specified")));
+    }
+}
+
+/// Returns `spec.clusterIPs`, or `spec.clusterIP` if admission has not filled in that list yet.
+fn cluster_ips(service: &Value) -> Vec<&str> {
+    match (meta::list(service, &["spec", "clusterIPs"]), meta::text(service, &["spec", "clusterIP"])) {
+        ([], "") => Vec::new(),
+        ([], ip) => vec![ip],
+        (listed, _) => listed.iter().map(|ip| ip.as_str().unwrap_or("")).collect(),
+    }
+}
+
+/// Validates that `clusterIP`, `clusterIPs`, `ipFamilies` and `ipFamilyPolicy` of a Service are well formed and agree.
+/// Admission checks which families the cluster has. Upstream: `ValidateServiceClusterIPsRelatedFields`.
+pub fn validate_cluster_ips(service: &Value, errors: &mut FieldErrors) {
+    let spec = JsonFieldPathAndValue::root(service).field("spec");
+    let [list, families, policy] = ["clusterIPs", "ipFamilies", "ipFamilyPolicy"].map(|name| spec.field(name));
+    let ips = cluster_ips(service);
+    match (spec.field("clusterIP").text(), ips.first()) {
+        ("", Some(_)) => errors.push(list.invalid("must be empty when `clusterIP` is not specified")),
+        (ip, Some(first)) if ip != *first => errors.push(list.invalid("first value must match `clusterIP`")),
+        _ => {}
+    }
+    let mut seen = BTreeSet::new();
+    for family in families.items() {
+        family.supported(&["IPv4", "IPv6"], errors);
+        if !seen.insert(family.text()) {
+            errors.push(family.duplicate(family.text()));
+        }
+    }
+    if policy.is_set() {
+        policy.supported(&["PreferDualStack", "RequireDualStack", "SingleStack"], errors);
+    }
+    let item = |index: usize| JsonFieldPathAndValue::new(format!("{}[{index}]", list.path), list.value);
+    let is_headless = ips.first() == Some(&"None");
+    if is_headless && ips.len() > 1 {
+        errors.push(list.invalid("'None' must be the first and only value"));
+    }
+    let mut are_addresses = !is_headless;
+    for (index, ip) in ips.iter().enumerate().skip(usize::from(is_headless)) {
+        if let Some(message) = address::ip_problem(ip) {
+            errors.push(item(index).invalid_value(*ip, message));
+            are_addresses = false;
+        }
+    }
+    if ips.len() > 2 {
+        errors.push(list.invalid("may only hold up to 2 values"));
+    }
+    if !are_addresses {
+        return;
+    }
+    let family_of = |ip: &str| if ip.contains(':') { "IPv6" } else { "IPv4" };
+    if ips.len() > 1 && ips.windows(2).all(|pair| family_of(pair[0]) == family_of(pair[1])) {
+        errors.push(list.invalid("may specify no more than one IP for each IP family"));
+    }
+    for (index, (ip, family)) in ips.iter().zip(families.items().map(|family| family.text())).enumerate() {
+        if matches!(family, "IPv4" | "IPv6") && family != family_of(ip) {
+            let message = format!("expected an {family} value as indicated by `ipFamilies[{index}]`");
+            errors.push(item(index).invalid_value(*ip, message));
         }
     }
 }
 
 fn validate_external_name(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
+    for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
+        let at = spec.field(field);
+        if !at.is_empty() || at.value.is_string() || (field == "clusterIPs" && !spec.field("clusterIP").is_empty()) {
+            errors.push(at.forbidden("may not be set for ExternalName services"));
+        }
+    }
     let name = spec.field("externalName");
-    if name.is_empty() {
-        errors.push(name.required(""));
-    } else {
-        let text = name.text().strip_suffix('.').unwrap_or(name.text());
-        errors.extend(names::subdomain(text).into_iter().map(|message| name.invalid(message)));
-    }
-    if !spec.field("clusterIP").is_empty() {
-        errors.push(spec.field("clusterIPs").forbidden("may not be set for ExternalName services"));
-    }
-    let families = ["ipFamilies", "ipFamilyPolicy"].map(|field| spec.field(field));
-    errors.extend(
-        families.iter().filter(|at| !at.is_empty()).map(|at| at.forbidden("may not be set for ExternalName services")),
-    );
-}
-
-fn validate_ipv4(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-    if at.text().parse::<std::net::Ipv4Addr>().is_err() {
-        errors.push(at.invalid("must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"));
+    match name.text().strip_suffix('.').unwrap_or(name.text()) {
+        "" => errors.push(name.required("")),
+        text => errors.extend(names::subdomain(text).into_iter().map(|message| name.invalid_value(text, message))),
     }
 }
 
@@ -96,35 +164,25 @@ fn validate_ports(ports: &JsonFieldPathAndValue<'_>, kind: &str, errors: &mut Fi
             }
         }
         let number = port.field("port");
-        errors.extend(
-            names::port(number.int().unwrap_or(0))
-                .into_iter()
-                .map(|m| number.invalid_value(number.int().unwrap_or(0), m)),
-        );
+        number.port(errors);
         let protocol = port.field("protocol");
         protocol.one_of(&["SCTP", "TCP", "UDP"], true, errors);
         validate_target_port(&port.field("targetPort"), errors);
         let application = port.field("appProtocol");
         if application.is_set() {
-            errors.extend(
-                names::qualified_name(application.text()).into_iter().map(|message| application.invalid(message)),
-            );
+            application.check(names::qualified_name, errors);
         }
         let key = (number.int().unwrap_or(0), protocol.text());
         if !seen.insert(key) {
             errors.push(port.duplicate(json!({"port": key.0, "protocol": key.1})));
         }
         let node_port = port.field("nodePort");
-        match node_port.int() {
-            None | Some(0) => {}
-            Some(_) if !matches!(kind, "NodePort" | "LoadBalancer") => {
-                errors.push(node_port.forbidden(format!("may not be used when `type` is '{kind}'")));
-            }
-            Some(number) => {
-                if !node_ports.insert((number, protocol.text())) {
-                    errors.push(node_port.duplicate(number));
-                }
-            }
+        let Some(number) = node_port.int().filter(|number| *number != 0) else { continue };
+        if kind == "ClusterIP" {
+            errors.push(node_port.forbidden("may not be used when `type` is 'ClusterIP'"));
+        }
+        if !node_ports.insert((number, protocol.text())) {
+            errors.push(node_port.duplicate(number));
         }
     }
 }
@@ -139,17 +197,19 @@ fn validate_target_port(at: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors
 
 fn validate_policies(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     spec.field("sessionAffinity").one_of(&["ClientIP", "None"], true, errors);
-    spec.field("internalTrafficPolicy").one_of(&["Cluster", "Local"], false, errors);
-    spec.field("trafficDistribution").one_of(DISTRIBUTIONS, false, errors);
     let timeout = spec.fields(&["sessionAffinityConfig", "clientIP", "timeoutSeconds"]);
-    if timeout.int().is_some_and(|n| !(1..=MAX_AFFINITY_TIMEOUT_SECONDS).contains(&n)) {
+    if spec.field("sessionAffinity").text() == "ClientIP"
+        && timeout.int().is_some_and(|n| !(1..=MAX_AFFINITY_TIMEOUT_SECONDS).contains(&n))
+    {
         errors.push(timeout.invalid(format!("must be greater than 0 and less than {MAX_AFFINITY_TIMEOUT_SECONDS}")));
     }
-    // Only IPv4 is supported.
-    for family in spec.field("ipFamilies").items() {
-        family.one_of(&["IPv4"], true, errors);
+    for (field, supported) in
+        [("internalTrafficPolicy", &["Cluster", "Local"][..]), ("trafficDistribution", DISTRIBUTIONS)]
+    {
+        if spec.field(field).is_set() {
+            spec.field(field).supported(supported, errors);
+        }
     }
-    spec.field("ipFamilyPolicy").one_of(&["SingleStack", "PreferDualStack"], false, errors);
 }
 
 /// Validates `externalIPs`, `externalTrafficPolicy` and `healthCheckNodePort`.

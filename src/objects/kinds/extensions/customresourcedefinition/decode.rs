@@ -1,7 +1,6 @@
 //! Decodes a CustomResourceDefinition in place, guided by the field table of [`crate::schema`].
 //!
-//! Other kinds are decoded through their `k8s-openapi` struct. Here that would copy a megabyte of schemas twice, need
-//! kilobytes of stack for each level of a schema, and turn `minimum: 1` into `1.0`.
+//! Other kinds are decoded by [`crate::kinds::decode`], which does not know the unions of a JSON schema.
 
 use base64::Engine as _;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -52,7 +51,7 @@ fn prune(object: &mut Value) -> Result<Vec<String>, FieldError> {
     let mut unknown = decode::prune_metadata(object)?;
     let message = kind_or_metadata("apiextensions.k8s.io/v1", "CustomResourceDefinition");
     if let Some(members) = object.as_object_mut() {
-        decode_struct(message, members, &FieldPath::Root(""), &mut unknown)?;
+        decode_struct(message, members, &FieldPath::Root(""), &mut unknown).map_err(decode::with_path_in_message)?;
     }
     Ok(unknown)
 }
