@@ -14,7 +14,7 @@ use futures::stream::{FuturesUnordered, SelectAll};
 use futures::{SinkExt, StreamExt, future};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::websocket::{self, PONG_INTERVAL, WebSocketChannelMessage, channel_message, parse_message};
+use super::websocket::{self, ChannelProtocol, PONG_INTERVAL, WebSocketChannelMessage};
 use crate::config::ExecOrLogsTargetPodRef;
 use crate::context::ApiServer;
 use crate::filters::limits::{ConcurrencyPermitPool, InflightPermit};
@@ -160,13 +160,14 @@ async fn copy_data(pod_stream: PodStream, data: spdy::SpdyStream) -> Result<(), 
 
 /// Serves port forwarding over WebSocket channels until all connections have ended or the client disconnects.
 pub async fn over_websocket(socket: WebSocket, ports: Vec<u16>, pod: PodPortDialer) {
+    let protocol = ChannelProtocol::of(&socket);
     let (mut to, mut from) = socket.split();
     let mut inputs: Vec<Option<(PodInputSink, InflightPermit)>> = Vec::new();
     let mut outputs = SelectAll::new();
     let opening = async {
         for (at, port) in (0u8..).zip(ports) {
             for channel in [2 * at, 2 * at + 1] {
-                to.send(channel_message(channel, &port.to_le_bytes())).await?;
+                to.send(protocol.message(channel, &port.to_le_bytes())).await?;
             }
             let (input, output) = match pod.connect(port).await {
                 Ok((PodStream { input, output }, permit)) => (Some((input, permit)), output),
@@ -184,7 +185,11 @@ pub async fn over_websocket(socket: WebSocket, ports: Vec<u16>, pod: PodPortDial
     }
     let receiving = async {
         while let Some(Ok(message)) = from.next().await {
-            let Some(WebSocketChannelMessage::Data(channel, bytes)) = parse_message(message) else { continue };
+            let (channel, bytes) = match protocol.parse(message) {
+                Some(WebSocketChannelMessage::Data(channel, bytes)) => (channel, bytes),
+                Some(WebSocketChannelMessage::Malformed) => return,
+                _ => continue,
+            };
             let Some(slot) = inputs.get_mut(usize::from(channel / 2)).filter(|_| channel % 2 == 0) else { continue };
             if let Some((input, _)) = slot
                 && input.send(PodStreamInput::Data(bytes)).await.is_err()
@@ -204,10 +209,10 @@ pub async fn over_websocket(socket: WebSocket, ports: Vec<u16>, pod: PodPortDial
                 }
             };
             match next {
-                Some((at, _, Ok(PodStreamOutput::Data(bytes)))) => to.send(channel_message(2 * at, &bytes)).await?,
+                Some((at, _, Ok(PodStreamOutput::Data(bytes)))) => to.send(protocol.message(2 * at, &bytes)).await?,
                 Some((_, _, Ok(_))) => {}
                 Some((at, port, Err(error))) => {
-                    to.send(channel_message(2 * at + 1, &pod.error_message(port, &error))).await?
+                    to.send(protocol.message(2 * at + 1, &pod.error_message(port, &error))).await?
                 }
                 None => return Ok::<_, axum::Error>(()),
             }

@@ -1,7 +1,7 @@
 //! The client-facing protocols for streams to pods, spoken on a connection after it was upgraded with HTTP 101.
 //!
 //! ```text
-//!              WebSocket v5/v4.channel.k8s.io ─▶ remote::over_websocket ─┐
+//!              WebSocket *channel.k8s.io ──────▶ remote::over_websocket ─┐
 //! exec, attach ┤                                                        ├─▶ one PodStream
 //!              SPDY/3.1 v4.channel.k8s.io ─────▶ remote::over_spdy ──────┘
 //!              WebSocket v4.channel.k8s.io ────▶ forward::over_websocket ┐

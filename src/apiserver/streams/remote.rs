@@ -8,7 +8,7 @@ use futures::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::websocket::{self, PONG_INTERVAL, WebSocketChannelMessage, channel_message, parse_message};
+use super::websocket::{self, ChannelProtocol, PONG_INTERVAL, WebSocketChannelMessage};
 use crate::response::status::StatusError;
 use crate::streams::pod_stream::{
     KubeletStreamError, PodInputSink, PodOutputStream, PodStream, PodStreamInput, PodStreamOutput, RemoteCommandStdio,
@@ -61,12 +61,14 @@ async fn send_stdin(input: &mut PodInputSink, mut bytes: Bytes) -> Result<(), Ku
 }
 
 /// Serves exec or attach over a WebSocket until the process exits or the client disconnects.
-pub async fn over_websocket(socket: WebSocket, pod_stream: PodStream) {
+pub async fn over_websocket(socket: WebSocket, stdio: RemoteCommandStdio, pod_stream: PodStream) {
+    let protocol = ChannelProtocol::of(&socket);
     let (mut to, mut from) = socket.split();
     let PodStream { mut input, output } = pod_stream;
     let receiving = async {
         while let Some(Ok(message)) = from.next().await {
-            let sent = match parse_message(message) {
+            let sent = match protocol.parse(message) {
+                Some(WebSocketChannelMessage::Malformed) => return,
                 Some(WebSocketChannelMessage::Data(STDIN, bytes)) => send_stdin(&mut input, bytes).await,
                 Some(WebSocketChannelMessage::End(STDIN)) => input.send(PodStreamInput::End).await,
                 Some(WebSocketChannelMessage::Data(RESIZE, bytes)) => match parse_resize(&bytes) {
@@ -83,7 +85,7 @@ pub async fn over_websocket(socket: WebSocket, pod_stream: PodStream) {
     };
     let result = tokio::select! {
         () = receiving => return,
-        result = send_output(&mut to, output) => result,
+        result = send_output(&mut to, protocol, stdio, output) => result,
     };
     drop(input);
     if result.is_ok() {
@@ -91,7 +93,15 @@ pub async fn over_websocket(socket: WebSocket, pod_stream: PodStream) {
     }
 }
 
-async fn send_output(to: &mut websocket::WebSocketSender, mut output: PodOutputStream) -> Result<(), axum::Error> {
+async fn send_output(
+    to: &mut websocket::WebSocketSender,
+    protocol: ChannelProtocol,
+    stdio: RemoteCommandStdio,
+    mut output: PodOutputStream,
+) -> Result<(), axum::Error> {
+    // An empty message on the lowest open channel tells the client that the session has started.
+    let open = [(stdio.stdout, STDOUT), (stdio.stderr, STDERR)].into_iter().find(|(is_open, _)| *is_open);
+    to.send(protocol.message(open.map_or(STATUS, |(_, channel)| channel), &[])).await?;
     let mut keepalive = tokio::time::interval(PONG_INTERVAL);
     loop {
         let next = tokio::select! {
@@ -102,10 +112,18 @@ async fn send_output(to: &mut websocket::WebSocketSender, mut output: PodOutputS
             }
         };
         match next {
-            Some(Ok(PodStreamOutput::Data(bytes))) => to.send(channel_message(STDOUT, &bytes)).await?,
-            Some(Ok(PodStreamOutput::Stderr(bytes))) => to.send(channel_message(STDERR, &bytes)).await?,
+            Some(Ok(PodStreamOutput::Data(bytes))) => to.send(protocol.message(STDOUT, &bytes)).await?,
+            Some(Ok(PodStreamOutput::Stderr(bytes))) => to.send(protocol.message(STDERR, &bytes)).await?,
             Some(Ok(PodStreamOutput::End)) => {}
-            ended => return to.send(channel_message(STATUS, exit_status(ended).to_string().as_bytes())).await,
+            ended => {
+                let status = exit_status(ended);
+                let text = match status["message"].as_str() {
+                    _ if protocol.has_status => status.to_string(),
+                    Some(failure) => failure.to_owned(),
+                    None => return Ok(()),
+                };
+                return to.send(protocol.message(STATUS, text.as_bytes())).await;
+            }
         }
     }
 }

@@ -34,12 +34,22 @@ pub struct StreamSubprotocols {
 }
 
 /// The subprotocols for exec and attach.
-pub const REMOTE_COMMAND: StreamSubprotocols =
-    StreamSubprotocols { websocket: &["v5.channel.k8s.io", "v4.channel.k8s.io"], spdy: "v4.channel.k8s.io" };
+pub const REMOTE_COMMAND: StreamSubprotocols = StreamSubprotocols {
+    websocket: &[
+        "v5.channel.k8s.io",
+        "v4.channel.k8s.io",
+        "v4.base64.channel.k8s.io",
+        "channel.k8s.io",
+        "base64.channel.k8s.io",
+    ],
+    spdy: "v4.channel.k8s.io",
+};
 const SPDY_TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
 /// The subprotocols for port forwarding.
-pub const PORT_FORWARD: StreamSubprotocols =
-    StreamSubprotocols { websocket: &[SPDY_TUNNEL_PROTOCOL, "v4.channel.k8s.io"], spdy: "portforward.k8s.io" };
+pub const PORT_FORWARD: StreamSubprotocols = StreamSubprotocols {
+    websocket: &[SPDY_TUNNEL_PROTOCOL, "v4.channel.k8s.io", "v4.base64.channel.k8s.io"],
+    spdy: "portforward.k8s.io",
+};
 
 /// A client connection after a protocol upgrade.
 pub enum UpgradedConnection {
@@ -67,7 +77,7 @@ impl PendingProtocolUpgrade {
     /// Negotiates a WebSocket or SPDY upgrade with one of the supported subprotocols.
     ///
     /// # Errors
-    /// 400 if the request is not an upgrade, or offers no supported subprotocol.
+    /// 400 if the request is not an upgrade, or offers only unsupported subprotocols.
     pub async fn negotiate(call: &RequestContext, mut parts: Parts, supported: &StreamSubprotocols) -> Result<Self> {
         parts.headers = call.headers.clone();
         let requested = parts.headers.get(header::UPGRADE).and_then(|value| value.to_str().ok()).unwrap_or_default();
@@ -119,7 +129,7 @@ impl PendingProtocolUpgrade {
 
     /// Returns whether the forwarded ports must be given in the query. Over SPDY, the stream headers name them instead.
     pub fn needs_ports_in_query(&self) -> bool {
-        matches!(&self.transport, WebSocketOrRawUpgrade::WebSocket(upgrade) if upgrade.selected_protocol().is_some_and(|name| name != SPDY_TUNNEL_PROTOCOL))
+        matches!(&self.transport, WebSocketOrRawUpgrade::WebSocket(upgrade) if upgrade.selected_protocol().is_none_or(|name| name != SPDY_TUNNEL_PROTOCOL))
     }
 
     /// Returns the 101 response and runs `session` on the upgraded connection. The session is cancelled when the
@@ -178,7 +188,10 @@ impl StreamSubprotocols {
     async fn websocket(&self, parts: &mut Parts) -> Result<WebSocketOrRawUpgrade> {
         // Echo only a supported subprotocol, because the client's list may also contain its bearer token.
         let upgrade = websocket_upgrade(parts).await?.protocols(self.websocket.iter().copied());
-        if upgrade.selected_protocol().is_none() {
+        let offered = offered_protocols(&parts.headers, &header::SEC_WEBSOCKET_PROTOCOL);
+        let is_choice = |name: &String| !name.is_empty() && !name.starts_with(authn::BEARER_PROTOCOL_PREFIX);
+        // A client that offers none gets the oldest binary protocol.
+        if upgrade.selected_protocol().is_none() && offered.iter().any(is_choice) {
             return Err(unsupported_subprotocol(self.websocket));
         }
         Ok(WebSocketOrRawUpgrade::WebSocket(Box::new(upgrade)))

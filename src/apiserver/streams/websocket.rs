@@ -1,9 +1,11 @@
-//! The framing of `v4.channel.k8s.io` and `v5.channel.k8s.io`, where the first byte of a message is its channel, and
-//! the WebSocket close handshake.
+//! The framing of `channel.k8s.io` and its variants, where the first byte of a message is its channel, and the
+//! WebSocket close handshake.
 
 use std::time::Duration;
 
 use axum::extract::ws::{CloseFrame, Message, WebSocket, close_code};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
@@ -28,30 +30,60 @@ pub enum WebSocketChannelMessage {
     Data(u8, Bytes),
     /// The client half-closed the given channel.
     End(u8),
+    /// The data is not valid base64, which ends the session.
+    Malformed,
 }
 
-/// Parses a client's WebSocket message. Returns `None` for a control message or an empty one.
-pub fn parse_message(message: Message) -> Option<WebSocketChannelMessage> {
-    // Some browser clients send text messages instead of binary ones.
-    let mut bytes = match message {
-        Message::Binary(bytes) => bytes,
-        Message::Text(text) => Bytes::from(text),
-        Message::Ping(_) | Message::Pong(_) | Message::Close(_) => return None,
-    };
-    let channel = *bytes.first()?;
-    let bytes = bytes.split_off(1);
-    if channel == HALF_CLOSE {
-        return bytes.first().map(|channel| WebSocketChannelMessage::End(*channel));
+/// The variant of the channel protocol that a WebSocket has negotiated.
+#[derive(Clone, Copy, Debug)]
+pub struct ChannelProtocol {
+    /// Whether messages are text: the channel as a digit, then the data in base64.
+    is_base64: bool,
+    /// Whether the result of a command is a `Status`. Before v4, only the message of a failure is sent.
+    pub has_status: bool,
+}
+
+impl ChannelProtocol {
+    /// Returns the variant of a WebSocket. Without a subprotocol, that is `channel.k8s.io`.
+    pub fn of(socket: &WebSocket) -> Self {
+        Self::named(socket.protocol().and_then(|name| name.to_str().ok()).unwrap_or_default())
     }
-    Some(WebSocketChannelMessage::Data(channel, bytes))
-}
 
-/// Builds a binary WebSocket message for a channel.
-pub fn channel_message(channel: u8, bytes: &[u8]) -> Message {
-    let mut message = BytesMut::with_capacity(1 + bytes.len());
-    message.put_u8(channel);
-    message.extend_from_slice(bytes);
-    Message::Binary(message.freeze())
+    fn named(name: &str) -> Self {
+        Self { is_base64: name.ends_with("base64.channel.k8s.io"), has_status: name.starts_with('v') }
+    }
+
+    /// Parses a client's WebSocket message. Returns `None` for a control message or an empty one.
+    pub fn parse(self, message: Message) -> Option<WebSocketChannelMessage> {
+        // Some browser clients send text messages instead of binary ones.
+        let mut bytes = match message {
+            Message::Binary(bytes) => bytes,
+            Message::Text(text) => Bytes::from(text),
+            Message::Ping(_) | Message::Pong(_) | Message::Close(_) => return None,
+        };
+        let channel = *bytes.first()?;
+        let bytes = bytes.split_off(1);
+        if self.is_base64 {
+            let data = |bytes: Vec<u8>| WebSocketChannelMessage::Data(channel.wrapping_sub(b'0'), bytes.into());
+            return Some(STANDARD.decode(bytes.trim_ascii()).map_or(WebSocketChannelMessage::Malformed, data));
+        }
+        if channel == HALF_CLOSE {
+            return bytes.first().map(|channel| WebSocketChannelMessage::End(*channel));
+        }
+        Some(WebSocketChannelMessage::Data(channel, bytes))
+    }
+
+    /// Builds a WebSocket message for a channel.
+    pub fn message(self, channel: u8, bytes: &[u8]) -> Message {
+        if self.is_base64 {
+            let digit = char::from(channel.wrapping_add(b'0'));
+            return Message::Text(format!("{digit}{}", STANDARD.encode(bytes)).into());
+        }
+        let mut message = BytesMut::with_capacity(1 + bytes.len());
+        message.put_u8(channel);
+        message.extend_from_slice(bytes);
+        Message::Binary(message.freeze())
+    }
 }
 
 /// Sends a normal close frame and waits, with a timeout, for the client to close as well.
@@ -71,13 +103,22 @@ mod tests {
 
     #[test]
     fn the_first_byte_is_the_channel() {
-        let binary = |bytes: &'static [u8]| parse_message(Message::Binary(Bytes::from_static(bytes)));
+        let v5 = ChannelProtocol::named("v5.channel.k8s.io");
+        let binary = |bytes: &'static [u8]| v5.parse(Message::Binary(Bytes::from_static(bytes)));
         assert_eq!(binary(&[0, 1, 2]), Some(WebSocketChannelMessage::Data(0, Bytes::from_static(&[1, 2]))));
         assert_eq!(binary(&[4]), Some(WebSocketChannelMessage::Data(4, Bytes::new())));
         assert_eq!(binary(&[255, 0]), Some(WebSocketChannelMessage::End(0)));
         assert_eq!(binary(&[255]), None);
         assert_eq!(binary(&[]), None);
-        assert_eq!(parse_message(Message::Ping(Bytes::from_static(b"\0a"))), None);
-        assert_eq!(channel_message(1, b"ab"), Message::Binary(Bytes::from_static(b"\x01ab")));
+        assert_eq!(v5.parse(Message::Ping(Bytes::from_static(b"\0a"))), None);
+        assert_eq!(v5.message(1, b"ab"), Message::Binary(Bytes::from_static(b"\x01ab")));
+    }
+
+    #[test]
+    fn base64_messages_are_text() {
+        let protocol = ChannelProtocol::named("base64.channel.k8s.io");
+        assert_eq!(protocol.message(1, b"ab"), Message::Text("1YWI=".into()));
+        assert_eq!(protocol.parse(Message::Text("0YWI=".into())), Some(WebSocketChannelMessage::Data(0, "ab".into())));
+        assert_eq!(protocol.parse(Message::Text("0?".into())), Some(WebSocketChannelMessage::Malformed));
     }
 }

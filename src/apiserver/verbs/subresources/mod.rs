@@ -4,6 +4,7 @@ mod admission;
 pub(crate) mod log;
 pub(crate) mod pods;
 pub(crate) mod proxy;
+mod proxy_links;
 pub(crate) mod streams;
 pub(crate) mod target;
 pub(crate) mod token;

@@ -3,6 +3,7 @@
 use axum::body::Body;
 use axum::response::Response;
 use control::admission::{self, WriteBatchAuthor};
+use control::object::pod_edit;
 use http::StatusCode;
 use objects::meta;
 use serde_json::{Value, json};
@@ -38,7 +39,7 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
         &unknown,
     )?);
     let name = match (call.resource.name.as_str(), meta::name(&binding)) {
-        ("", name) | (name, "") => name,
+        ("", name) => name,
         (url_name, name) if url_name == name => name,
         _ => return Err(StatusError::bad_request("name in URL does not match name in Binding object")),
     };
@@ -48,6 +49,13 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
     let target = meta::text(&binding, &["target", "kind"]);
     if meta::text(&binding, &["target", "name"]).is_empty() || !matches!(target, "" | "Node") {
         return Err(StatusError::bad_request("a Binding must have a target of kind Node with a name"));
+    }
+    let (mut errors, at) = (objects::FieldErrors::default(), objects::JsonFieldPathAndValue::root(&binding));
+    at.fields(&["target", "name"]).check(objects::names::subdomain, &mut errors);
+    objects::names::check_labels(&at.fields(&["metadata", "labels"]), &mut errors);
+    objects::names::check_annotations(&at.fields(&["metadata", "annotations"]), &mut errors);
+    if !errors.is_empty() {
+        return Err(StatusError::bad_request(objects::aggregate(&errors)));
     }
     let key = control::object::record::key(&call.kind, &call.resource.namespace, name);
     for attempt in 1.. {
@@ -122,6 +130,10 @@ fn apply_binding(
         }
         meta::set(&mut pod, &["metadata", "annotations", &key], value.into());
     }
+    for (key, value) in meta::labels(binding) {
+        meta::set(&mut pod, &["metadata", "labels", &key], value.into());
+    }
+    pod_edit::copy_topology_labels(&mut pod, meta::text(binding, &["target", "name"]), state);
     let mut conditions = meta::list(&pod, &["status", "conditions"]).to_vec();
     conditions.retain(|condition| condition["type"] != "PodScheduled");
     conditions.push(json!({"type": "PodScheduled", "status": "True", "lastTransitionTime": cx.time()}));
@@ -136,9 +148,13 @@ fn apply_binding(
 pub async fn evict(call: &RequestContext, body: Body) -> Result<Response> {
     let responder = ObjectResponseBuilder::new(call)?;
     let bytes = body::read(call, body).await?;
-    let mut eviction = body::decode(&call.headers, &bytes)?.value;
-    let name = meta::name(&eviction);
-    if !name.is_empty() && name != call.resource.name {
+    let parsed = body::decode(&call.headers, &bytes)?;
+    let (mut eviction, of) = (parsed.value, ("policy/v1", "Eviction"));
+    let unknown = objects::kinds::decode_builtin_type(&mut eviction, of.0, of.1)
+        .map_err(|error| StatusError::bad_request(error.message))?;
+    let validation = ApiWriteQueryOptions::parse(&call.query, &call.headers, WriteVerb::Create)?.field_validation;
+    call.warnings.add(body::check_field_validation(validation, of, &parsed.duplicates, &unknown)?);
+    if meta::name(&eviction) != call.resource.name {
         return Err(StatusError::bad_request("name in URL does not match name in Eviction object"));
     }
     let delete_options = |eviction: &Value| {

@@ -1,7 +1,7 @@
 //! The `proxy` subresource of pods, Services and nodes. It forwards any HTTP request over a node stream, to a port of a
 //! pod or to the kubelet's API, and relays an upgraded connection after a 101 response.
 //!
-//! The node handles TLS towards the pod. Response bodies are not rewritten.
+//! The node handles TLS towards the pod. Links in responses are rewritten by `proxy_links`.
 //!
 //! **Invariant:** the client's credentials for this API server are never forwarded.
 
@@ -13,6 +13,7 @@ use hyper_util::rt::TokioIo;
 use objects::meta;
 use serde_json::Value;
 
+use super::proxy_links::ProxyLinkRewriter;
 use super::target::ResolvedStreamTargetPod;
 use crate::config::ExecOrLogsTargetPodRef;
 use crate::context::RequestContext;
@@ -119,7 +120,14 @@ pub async fn proxy(call: &RequestContext, mut parts: Parts, body: Body) -> Resul
     }
     let mut response = response.map(Body::new);
     strip_headers(response.headers_mut());
-    Ok(response)
+    let client_host = call.headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let links = ProxyLinkRewriter {
+        prefix: parts.uri.path().strip_suffix(&resource.proxy_path).unwrap_or_default(),
+        backend_host: &host,
+        client_host: client_host.or(parts.uri.authority().map(|authority| authority.as_str())).unwrap_or_default(),
+    };
+    let rewritten = links.rewrite(call, response).await;
+    rewritten.map_err(|error| StatusError::backend_unavailable(format!("error trying to reach service: {error}")))
 }
 
 fn backend_error(error: KubeletStreamError) -> StatusError {
@@ -152,6 +160,7 @@ fn build_backend_request(call: &RequestContext, parts: &Parts, host: &str, body:
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     }
     headers.insert(header::HOST, HeaderValue::from_str(host).map_err(StatusError::internal)?);
+    headers.insert("x-forwarded-uri", HeaderValue::from_str(parts.uri.path()).map_err(StatusError::bad_request)?);
     *request.headers_mut() = headers;
     Ok(request)
 }
@@ -191,14 +200,16 @@ pub fn strip_bearer_protocol(headers: &mut HeaderMap) {
 
 /// Resolves a node proxy target. Only the kubelet's API can be reached, not other ports of the node.
 async fn resolve_node(call: &RequestContext, name: &ProxySubresourceTargetName<'_>) -> Result<ExecOrLogsTargetPodRef> {
-    if !matches!(name.port, "" | KUBELET_PORT) {
+    let state = read::state_for(call.replica(), query::ReadConsistency::MostRecent).await?;
+    let node = state
+        .get(&control::object::record::key(&call.kind, "", name.name))
+        .ok_or_else(|| StatusError::not_found(&call.kind, name.name))?;
+    let reported_port =
+        || control::object::record::parse(node)["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].to_string();
+    if !matches!(name.port, "" | KUBELET_PORT) && name.port != reported_port() {
         let reason = format!("only the kubelet of node {} can be reached, not port {}", name.name, name.port);
         return Err(StatusError::bad_request(reason));
     }
-    let state = read::state_for(call.replica(), query::ReadConsistency::MostRecent).await?;
-    state
-        .get(&control::object::record::key(&call.kind, "", name.name))
-        .ok_or_else(|| StatusError::not_found(&call.kind, name.name))?;
     Ok(ExecOrLogsTargetPodRef { node: name.name.to_owned(), ..ExecOrLogsTargetPodRef::default() })
 }
 

@@ -43,7 +43,7 @@ pub async fn remote_command(call: &RequestContext, parts: Parts) -> Result<Respo
     let pod_stream = opened.map_err(|error| stream_error(call, error))?;
     Ok(pending.accept(move |upgraded| async move {
         match upgraded {
-            UpgradedConnection::WebSocket(socket) => remote::over_websocket(socket, pod_stream).await,
+            UpgradedConnection::WebSocket(socket) => remote::over_websocket(socket, stdio, pod_stream).await,
             UpgradedConnection::Tunnel(socket) => {
                 let (reader, writer) = tunnel(socket);
                 remote::over_spdy(reader, writer, stdio, pod_stream).await;

@@ -164,11 +164,13 @@ impl TestApiServer {
     async fn websocket(&self, path: &str, protocols: &str) -> Result<(WebSocketStream<DuplexStream>, String), Value> {
         use tokio_tungstenite::tungstenite::Error;
         let mut request = format!("ws://server{PODS}/{path}").into_client_request().expect("a request");
-        request.headers_mut().insert("sec-websocket-protocol", protocols.parse().expect("a header"));
+        if !protocols.is_empty() {
+            request.headers_mut().insert("sec-websocket-protocol", protocols.parse().expect("a header"));
+        }
         match client_async(request, self.connection()).await {
             Ok((socket, response)) => {
-                let chosen = response.headers()["sec-websocket-protocol"].to_str().expect("text").to_owned();
-                Ok((socket, chosen))
+                let chosen = response.headers().get("sec-websocket-protocol");
+                Ok((socket, chosen.map_or("", |name| name.to_str().expect("text")).to_owned()))
             }
             Err(Error::Http(response)) => {
                 Err(serde_json::from_slice(response.body().as_deref().unwrap_or_default()).unwrap_or_default())
@@ -204,6 +206,8 @@ impl TestApiServer {
 async fn next(socket: &mut WebSocketStream<DuplexStream>) -> Option<(u8, String)> {
     loop {
         match socket.next().await?.expect("a message") {
+            // The message with which a session starts.
+            Message::Binary(bytes) if bytes.len() == 1 => {}
             Message::Binary(bytes) => return Some((bytes[0], String::from_utf8_lossy(&bytes[1..]).into_owned())),
             Message::Close(frame) => {
                 assert_eq!(frame.map(|frame| u16::from(frame.code)), Some(1000));
@@ -264,6 +268,28 @@ async fn exec_and_attach_work_over_a_websocket() {
     assert_eq!((channel, &failed["reason"]), (3, &json!("NonZeroExitCode")));
     assert_eq!(failed["details"]["causes"], json!([{"reason": "ExitCode", "message": "3"}]));
     assert_eq!(next(&mut socket).await, None);
+}
+
+#[tokio::test]
+async fn exec_works_with_the_older_websocket_subprotocols() {
+    let api = TestApiServer::with_scheduled_pod("old").await;
+    let binary = ["\u{2}", "\u{2}no", "\u{3}command terminated with non-zero exit code"];
+    for (protocol, expected) in [
+        ("", binary),
+        ("channel.k8s.io", binary),
+        ("base64.channel.k8s.io", ["2", "2bm8=", "3Y29tbWFuZCB0"]),
+        ("v4.base64.channel.k8s.io", ["2", "2bm8=", "3ey"]),
+    ] {
+        let (socket, chosen) = api.websocket("old/exec?command=fail&stderr=true", protocol).await.expect("switched");
+        assert_eq!(chosen, protocol);
+        let is_data = |message: &Message| std::future::ready(message.is_binary() || message.is_text());
+        let messages: Vec<Message> = socket.map(|one| one.expect("a message")).filter(is_data).take(3).collect().await;
+        assert_eq!(messages.len(), expected.len(), "{protocol}");
+        for (message, start) in messages.iter().zip(expected) {
+            assert_eq!(message.is_text(), protocol.contains("base64"), "{protocol}");
+            assert!(message.to_text().expect("text").starts_with(start), "{protocol}: {message:?}");
+        }
+    }
 }
 
 #[tokio::test]
