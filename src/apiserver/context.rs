@@ -249,10 +249,14 @@ impl RequestContext {
     /// # Errors
     /// 406 if the client accepts no supported media type.
     pub fn negotiate_response(&self) -> Result<NegotiatedMediaType> {
-        match self.kind.is_custom() && self.resource.subresource != "scale" {
-            true => negotiate::negotiate_custom_response(&self.headers),
-            false => negotiate::negotiate_response(&self.headers, true),
+        let accepted = match self.kind.is_custom() && self.resource.subresource != "scale" {
+            true => negotiate::negotiate_custom_response(&self.headers)?,
+            false => negotiate::negotiate_response(&self.headers, true)?,
+        };
+        if matches!(self.resource.verb, "get" | "list") {
+            negotiate::check_metadata_type(&self.headers, accepted, self.resource.verb == "list")?;
         }
+        Ok(accepted)
     }
 
     /// Returns the encoder for a response that is not a stored object, and so has no Table or metadata representation.

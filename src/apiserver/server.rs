@@ -47,6 +47,7 @@ impl ApiServer {
     pub async fn handle(self: Arc<Self>, request: Request<Body>) -> Response {
         let start = Instant::now();
         let method = request.method().clone();
+        let _inflight = self.request_metrics.begin(&method);
         let path = request.uri().path().to_owned();
         let query = QueryParams::parse(request.uri());
         let watch = query.as_ref().is_ok_and(|query| query.flag("watch"));
@@ -181,11 +182,14 @@ impl ApiServer {
 
     /// Serves health and OpenID paths and rejects unknown ones. Returns `None` for a request for discovery or OpenAPI.
     fn handle_non_resource(&self, method: &Method, path: &str, query: &QueryParams) -> Option<Result<Response>> {
+        if path.trim_matches('/') == "version" && method != Method::GET && method != Method::HEAD {
+            return Some(Err(StatusError::method_not_allowed()));
+        }
         if let Some(response) = health::serve(self, path, query) {
             return Some(Ok(response));
         }
         let served = match path.trim_end_matches('/') {
-            "/api" | "/apis" | authn::OPENID_CONFIGURATION_PATH | authn::JWKS_PATH => true,
+            "" | "/api" | "/apis" | authn::OPENID_CONFIGURATION_PATH | authn::JWKS_PATH => true,
             path => path.starts_with("/apis/") || path.starts_with("/api/") || path.starts_with("/openapi/"),
         };
         if served && method != Method::GET && method != Method::HEAD {

@@ -45,7 +45,8 @@ fn malformed(message: impl Into<String>) -> PatchError {
     PatchError::Malformed(message.into())
 }
 
-/// Applies a JSON Patch (RFC 6902) atomically.
+/// Applies a JSON Patch (RFC 6902) atomically, with the deviations of Kubernetes: a missing `value` is null, `replace`
+/// adds an absent member, `copy` takes an absent member for null, and a negative index counts from the end of a list.
 ///
 /// # Errors
 /// Returns a [`PatchError`] and leaves the document unchanged if the patch is malformed, exceeds a limit or does not
@@ -71,15 +72,18 @@ pub enum JsonPatchOutcome {
 /// # Errors
 /// Fails if the patch is malformed, exceeds a limit or does not apply for another reason.
 pub fn conditional_json_patch(doc: &mut Value, patch: &Value) -> Result<JsonPatchOutcome, PatchError> {
-    let Value::Array(operations) = patch else { return Err(malformed("a JSON patch must be an array of operations")) };
+    let operations = match patch {
+        Value::Null => &[],
+        Value::Array(operations) if operations.iter().all(Value::is_object) => operations.as_slice(),
+        _ => return Err(malformed("a JSON patch must be an array of operations")),
+    };
     if operations.len() > MAX_OPERATIONS {
         return Err(PatchError::TooMany(operations.len()));
     }
-    let patch: json_patch::Patch =
-        serde_json::from_value(patch.clone()).map_err(|e| malformed(format!("error decoding patch: {e}")))?;
     let mut changed = doc.clone();
     let (mut copied, mut moved) = (0, 0);
-    for operation in &patch.0 {
+    for operation in operations {
+        let operation = &standard_operation(&changed, operation)?;
         let length = |at: &json_patch::jsonptr::Pointer| {
             at.parent().and_then(|list| changed.pointer(list.as_str())).and_then(Value::as_array).map_or(0, Vec::len)
         };
@@ -128,6 +132,34 @@ pub fn conditional_json_patch(doc: &mut Value, patch: &Value) -> Result<JsonPatc
     }
     *doc = changed;
     Ok(JsonPatchOutcome::Applied)
+}
+
+/// Returns the operation of RFC 6902 that has the effect on `doc` that Kubernetes gives to `operation`.
+fn standard_operation(doc: &Value, operation: &Value) -> Result<PatchOperation, PatchError> {
+    let (verb, mut standard) = (meta::text(operation, &["op"]), operation.clone());
+    meta::set_if_absent(&mut standard, &["value"], Value::Null);
+    for end in ["path", "from"] {
+        let Some((parent, last)) = meta::text(operation, &[end]).rsplit_once('/') else { continue };
+        match doc.pointer(parent) {
+            Some(Value::Array(list)) => {
+                let is_insertion = end == "path" && matches!(verb, "add" | "copy" | "move");
+                let back = last.strip_prefix('-').and_then(|digits| digits.parse::<usize>().ok());
+                if let Some(index) = back.and_then(|back| (list.len() + usize::from(is_insertion)).checked_sub(back)) {
+                    standard[end] = format!("{parent}/{index}").into();
+                }
+            }
+            Some(Value::Object(_)) if doc.pointer(meta::text(operation, &[end])).is_none() => match (verb, end) {
+                ("replace", "path") => standard["op"] = "add".into(),
+                ("copy", "from") => {
+                    standard["op"] = "add".into();
+                    standard["value"] = Value::Null;
+                }
+                _ => {}
+            },
+            _ => {}
+        }
+    }
+    serde_json::from_value(standard).map_err(|error| PatchError::Failed(error.to_string()))
 }
 
 /// Applies a merge patch (RFC 7386).
@@ -205,7 +237,7 @@ fn merge_map(
             continue;
         }
         let ordered = patch.contains_key(&format!("{ELEMENT_ORDER}{key}"));
-        if key.starts_with('$') || value.is_null() || (ordered && value.is_array()) {
+        if is_directive(key) || value.is_null() || (ordered && value.is_array()) {
             continue;
         }
         let field = schema.and_then(|schema| schema.json_field(key));
@@ -227,10 +259,14 @@ fn merge_map(
     Ok(doc)
 }
 
+fn is_directive(key: &str) -> bool {
+    matches!(key, DIRECTIVE | RETAIN_KEYS) || key.starts_with(ELEMENT_ORDER) || key.starts_with(DELETE_FROM)
+}
+
 /// Returns the map that replaces the original one: the patch without its directives and null fields.
 fn without_directives(patch: &Map<String, Value>) -> Map<String, Value> {
     let keep = |(key, value): (&String, &Value)| match value {
-        _ if key.starts_with('$') => None,
+        _ if is_directive(key) => None,
         Value::Null => None,
         Value::Object(map) => Some((key.clone(), Value::Object(without_directives(map)))),
         other => Some((key.clone(), other.clone())),
@@ -243,7 +279,7 @@ fn retain_keys(doc: &mut Map<String, Value>, patch: &Map<String, Value>, keys: &
         || malformed("bad patch format for retainKeys: must be a list that contains all fields present in the patch");
     let keys: BTreeSet<&str> =
         keys.as_array().ok_or_else(bad)?.iter().map(|k| k.as_str().ok_or_else(bad)).collect::<Result<_, _>>()?;
-    let named = |key: &str| key.starts_with('$') || keys.contains(key);
+    let named = |key: &str| is_directive(key) || keys.contains(key);
     if patch.iter().any(|(key, value)| !value.is_null() && !named(key)) {
         return Err(bad());
     }
@@ -275,6 +311,15 @@ fn set_element_order(
     let change = patch.get(key).and_then(Value::as_array);
     if original.is_none() && change.is_none() {
         return Ok(());
+    }
+    if let (Some(change), Some(merge_key)) = (change, field.and_then(|field| field.patch_merge_key))
+        && !order.is_empty()
+    {
+        let mut ordered = order.iter().map(|item| item.get(merge_key));
+        let mut changed = change.iter().filter(|item| item.get(DIRECTIVE).is_none());
+        if !changed.all(|item| ordered.any(|next| next == item.get(merge_key))) {
+            return Err(malformed(format!("The order in patch list {key} doesn't match {ELEMENT_ORDER}{key}")));
+        }
     }
     let original = original.unwrap_or_default();
     let merged = match change {
@@ -633,7 +678,7 @@ mod tests {
                 Err(false),
             ),
             (json!({"op": "add"}), Err(true)),
-            (json!([{"op": "nonsense", "path": "/a"}]), Err(true)),
+            (json!([{"op": "nonsense", "path": "/a"}]), Err(false)),
         ] {
             let mut patched = doc.clone();
             match (json_patch(&mut patched, &patch), expected) {
@@ -684,7 +729,7 @@ mod tests {
             }
             let list = |names: &[String]| names.iter().map(item).collect::<Vec<_>>();
             let doc = json!({"spec": {"containers": list(&original)}});
-            let patch = json!({"spec": {"containers": list(&changed), "$setElementOrder/containers": list(&wanted)}});
+            let patch = json!({"spec": {"containers": list(&wanted), "$setElementOrder/containers": list(&wanted)}});
             let merged = apply("", "pods", doc, &patch).map_err(|e| TestCaseError::fail(e.to_string()))?;
             let names: Vec<String> = merged["spec"]["containers"].as_array().into_iter().flatten()
                 .map(|c| c["name"].as_str().unwrap_or("").to_owned()).collect();

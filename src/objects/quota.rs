@@ -83,9 +83,16 @@ pub fn limits(quota: &Value) -> Vec<QuotaHardLimit> {
             let amount = amount(&name, &Quantity::parse(&hard).ok()?);
             Some(QuotaHardLimit { resource: canonical_resource(&name), amount, name })
         })
-        .filter(|limit| !IGNORED_COUNTS.contains(&limit.resource.as_str()))
+        .filter(|limit| is_counted(&limit.resource))
         .filter(|limit| scopes.iter().all(|(scope, _)| scope_applies_to(scope, &limit.resource)))
         .collect()
+}
+
+/// Returns whether any object can use a resource. An extended resource counts only with the prefix `requests.`.
+fn is_counted(resource: &str) -> bool {
+    let is_known =
+        |(prefix, _): (&str, &str)| prefix == "count" || prefix.starts_with("requests.") || prefix.ends_with(".k8s.io");
+    !IGNORED_COUNTS.contains(&resource) && resource.split_once('/').is_none_or(is_known)
 }
 
 /// Returns whether a quota scope applies to a resource. Scopes select only pods or PersistentVolumeClaims, so other
@@ -135,13 +142,15 @@ pub fn amount(name: &str, quantity: &Quantity) -> u64 {
     u64::try_from(amount.max(0)).unwrap_or(u64::MAX)
 }
 
-/// Converts a quota accounting integer for the resource `name` back to a quantity for display.
+/// Converts a quota accounting integer for the resource `name` back to a quantity for display. Bytes get a binary
+/// or a decimal suffix, whichever is shorter, so that a sum has the kind of suffix that its parts had.
 pub fn quantity(name: &str, amount: u64) -> Quantity {
+    let (binary, decimal) = (Quantity::from_bytes(amount.into()), Quantity::from_value(amount.into()));
     match base_resource_name(name) {
         "cpu" => Quantity::from_milli(amount.into()),
-        "ephemeral-storage" | "memory" | "storage" => Quantity::from_bytes(amount.into()),
-        plain if plain.starts_with("hugepages-") => Quantity::from_bytes(amount.into()),
-        _ => Quantity::from_value(amount.into()),
+        "ephemeral-storage" | "memory" | "storage" if binary.to_string().len() <= decimal.to_string().len() => binary,
+        plain if plain.starts_with("hugepages-") => binary,
+        _ => decimal,
     }
 }
 

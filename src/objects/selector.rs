@@ -63,6 +63,14 @@ pub enum FieldSelectorError {
 /// The operator of a label selector requirement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LabelOperator {
+    /// The label is present and has the one value.
+    Equals,
+    /// The label is absent or does not have the one value.
+    NotEquals,
+    /// The label is an integer that is greater than the one value.
+    GreaterThan,
+    /// The label is an integer that is less than the one value.
+    LessThan,
     /// The label is present and has one of the values.
     In,
     /// The label is absent or has none of the values.
@@ -73,23 +81,26 @@ pub enum LabelOperator {
     DoesNotExist,
 }
 
-/// One requirement of a label selector. `=` is `In` with one value, and `!=` is `NotIn` with one value.
+/// One requirement of a label selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LabelRequirement {
     /// Key of the label that the requirement tests.
     pub key: String,
     /// Relation between the label's value and `values`.
     pub operator: LabelOperator,
-    /// Label values for `In` and `NotIn`; empty for the other operators.
+    /// Label values to compare with; empty for `Exists` and `DoesNotExist`.
     pub values: BTreeSet<String>,
 }
 
 impl LabelRequirement {
     /// Returns whether a label value satisfies the requirement. `None` means that the label is absent.
     pub fn accepts(&self, value: Option<&str>) -> bool {
+        let order = || Some(value?.parse::<i64>().ok()?.cmp(&self.values.first()?.parse::<i64>().ok()?));
         match self.operator {
-            LabelOperator::In => value.is_some_and(|v| self.values.contains(v)),
-            LabelOperator::NotIn => value.is_none_or(|v| !self.values.contains(v)),
+            LabelOperator::In | LabelOperator::Equals => value.is_some_and(|v| self.values.contains(v)),
+            LabelOperator::NotIn | LabelOperator::NotEquals => value.is_none_or(|v| !self.values.contains(v)),
+            LabelOperator::GreaterThan => order() == Some(std::cmp::Ordering::Greater),
+            LabelOperator::LessThan => order() == Some(std::cmp::Ordering::Less),
             LabelOperator::Exists => value.is_some(),
             LabelOperator::DoesNotExist => value.is_none(),
         }
@@ -99,13 +110,15 @@ impl LabelRequirement {
 impl std::fmt::Display for LabelRequirement {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let values = || self.values.iter().map(String::as_str).collect::<Vec<_>>().join(",");
-        match (self.operator, self.values.len()) {
-            (LabelOperator::In, 1) => write!(f, "{}={}", self.key, values()),
-            (LabelOperator::In, _) => write!(f, "{} in ({})", self.key, values()),
-            (LabelOperator::NotIn, 1) => write!(f, "{}!={}", self.key, values()),
-            (LabelOperator::NotIn, _) => write!(f, "{} notin ({})", self.key, values()),
-            (LabelOperator::Exists, _) => f.write_str(&self.key),
-            (LabelOperator::DoesNotExist, _) => write!(f, "!{}", self.key),
+        match self.operator {
+            LabelOperator::Equals => write!(f, "{}={}", self.key, values()),
+            LabelOperator::NotEquals => write!(f, "{}!={}", self.key, values()),
+            LabelOperator::GreaterThan => write!(f, "{}>{}", self.key, values()),
+            LabelOperator::LessThan => write!(f, "{}<{}", self.key, values()),
+            LabelOperator::In => write!(f, "{} in ({})", self.key, values()),
+            LabelOperator::NotIn => write!(f, "{} notin ({})", self.key, values()),
+            LabelOperator::Exists => f.write_str(&self.key),
+            LabelOperator::DoesNotExist => write!(f, "!{}", self.key),
         }
     }
 }
@@ -136,7 +149,7 @@ impl LabelSelector {
             .into_iter()
             .map(|(key, value)| LabelRequirement {
                 key: key.clone(),
-                operator: LabelOperator::In,
+                operator: LabelOperator::Equals,
                 values: BTreeSet::from([value.clone()]),
             })
             .collect();
@@ -167,7 +180,7 @@ impl LabelSelector {
         let mut requirements = Vec::new();
         for (key, value) in at.field("matchLabels").entries() {
             let values = BTreeSet::from([value.text().to_owned()]);
-            requirements.push(LabelRequirement { key: key.to_owned(), operator: LabelOperator::In, values });
+            requirements.push(LabelRequirement { key: key.to_owned(), operator: LabelOperator::Equals, values });
         }
         for expression in at.field("matchExpressions").items() {
             let operator = match expression.field("operator").text() {
@@ -207,8 +220,8 @@ impl LabelSelector {
 
     /// Returns the label keys and values that every matching object must have.
     pub fn required_labels(&self) -> Vec<(&str, &str)> {
-        let demanded =
-            self.requirements.iter().filter(|one| one.operator == LabelOperator::In && one.values.len() == 1);
+        let is_demand = |one: &LabelRequirement| matches!(one.operator, LabelOperator::In | LabelOperator::Equals);
+        let demanded = self.requirements.iter().filter(|one| is_demand(one) && one.values.len() == 1);
         demanded.flat_map(|one| one.values.iter().map(|value| (one.key.as_str(), value.as_str()))).collect()
     }
 
@@ -377,11 +390,21 @@ impl<'a> LabelSelectorParser<'a> {
             LabelSelectorToken::End | LabelSelectorToken::Comma => (LabelOperator::Exists, none),
             LabelSelectorToken::Equal => {
                 self.next();
-                (LabelOperator::In, BTreeSet::from([self.value()]))
+                (LabelOperator::Equals, BTreeSet::from([self.value()]))
             }
             LabelSelectorToken::NotEqual => {
                 self.next();
-                (LabelOperator::NotIn, BTreeSet::from([self.value()]))
+                (LabelOperator::NotEquals, BTreeSet::from([self.value()]))
+            }
+            LabelSelectorToken::Other(sign) => {
+                self.next();
+                let value = self.value();
+                if value.parse::<i64>().is_err() {
+                    let message = "for 'Gt', 'Lt' operators, the value must be an integer".to_owned();
+                    return Err(LabelSelectorError::InvalidSettingValue { key, value, message });
+                }
+                let operator = if sign == '>' { LabelOperator::GreaterThan } else { LabelOperator::LessThan };
+                (operator, BTreeSet::from([value]))
             }
             LabelSelectorToken::Word("in") => {
                 self.next();
@@ -392,7 +415,7 @@ impl<'a> LabelSelectorParser<'a> {
                 (LabelOperator::NotIn, self.values()?)
             }
             other => {
-                return Err(other.unexpected("in, notin, =, ==, !=, or end of string"));
+                return Err(other.unexpected("in, notin, =, ==, !=, gt, lt"));
             }
         };
         for value in &values {
@@ -613,7 +636,7 @@ mod tests {
             ("app in web", "expected: '('"),
             ("app in (a", "found ''"),
             ("=x", "expected: identifier"),
-            ("app>3", "found '>'"),
+            ("app>x", "must be an integer"),
             ("a b", "found 'b'"),
             ("-a", "Invalid value: \"-a\""),
             ("a=b_", "Invalid value: \"b_\""),

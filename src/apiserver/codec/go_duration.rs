@@ -1,5 +1,14 @@
 //! The text form of Go's `time.Duration`, which `metav1.Duration` fields have in JSON.
 
+/// Returns whether Go's `time.ParseDuration` accepts the text, such as `1m30s`.
+pub fn is_valid(text: &str) -> bool {
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let text = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let mut units = text.split(is_numeric).filter(|unit| !unit.is_empty());
+    let is_unit = |unit: &str| matches!(unit, "ns" | "us" | "µs" | "μs" | "ms" | "s" | "m" | "h");
+    text == "0" || (text.starts_with(is_numeric) && !text.ends_with(is_numeric) && units.all(is_unit))
+}
+
 /// Formats a duration in nanoseconds as Go does, such as `1h2m3.5s`.
 pub fn format(nanos: i64) -> String {
     let total = nanos.unsigned_abs();

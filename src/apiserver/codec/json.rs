@@ -1,6 +1,9 @@
 //! Parses JSON and YAML bodies within size limits, and reports duplicate keys, which `serde_json::Value` silently
 //! drops.
+//!
+//! YAML is read as version 1.1, as in Kubernetes: it has merge keys, `yes` is a boolean and `0644` is octal.
 
+use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::fmt;
 
@@ -35,10 +38,12 @@ pub fn consume_budget(remaining: &Cell<usize>, amount: usize) -> Option<()> {
 /// A decoded request body and the paths of its duplicate fields.
 #[derive(Debug, Default)]
 pub struct ParsedRequestBody {
-    /// The decoded value. For a duplicate key, the last occurrence wins.
+    /// The decoded value. For a duplicate key, the last occurrence gives the value and the position.
     pub value: Value,
     /// The paths of the fields that occurred more than once, such as `spec.ports[0].name`.
     pub duplicates: Vec<String>,
+    /// The same fields as Go's YAML decoder reports them, such as `line 9: key "name" already set in map`.
+    pub duplicate_lines: Vec<String>,
 }
 
 /// The reason why a JSON or YAML body cannot be parsed.
@@ -75,7 +80,7 @@ pub fn parse_json(bytes: &[u8]) -> Result<ParsedRequestBody, BodyParseError> {
 /// Fails if the JSON is malformed or exceeds the budget.
 pub fn parse_json_with_budget(values: &Cell<usize>, bytes: &[u8]) -> Result<ParsedRequestBody, BodyParseError> {
     let mut deserializer = serde_json::Deserializer::from_slice(bytes);
-    let parsed = deserialize_with_budget(&mut deserializer, bytes.len(), values)?;
+    let parsed = deserialize_with_budget(&mut deserializer, RequestBodyText { bytes, is_yaml: false }, values)?;
     deserializer.end()?;
     Ok(parsed)
 }
@@ -86,7 +91,8 @@ pub fn parse_json_with_budget(values: &Cell<usize>, bytes: &[u8]) -> Result<Pars
 /// Fails if the body is malformed, has too many values, or would be too expensive to expand.
 pub fn parse_yaml(bytes: &[u8]) -> Result<ParsedRequestBody, BodyParseError> {
     check_yaml(bytes)?;
-    Ok(deserialize_with_budget(serde_yaml::Deserializer::from_slice(bytes), bytes.len(), &Cell::new(MAX_VALUES))?)
+    let text = RequestBodyText { bytes, is_yaml: true };
+    Ok(deserialize_with_budget(serde_yaml::Deserializer::from_slice(bytes), text, &Cell::new(MAX_VALUES))?)
 }
 
 /// Rejects input whose cost arises inside the YAML parser, where `SizeLimitedJsonDeserializeSeed` cannot count it.
@@ -106,21 +112,53 @@ fn check_yaml(bytes: &[u8]) -> Result<(), BodyParseError> {
     Ok(())
 }
 
+/// The text of a body, in which the strings that the parser lends can be located.
+#[derive(Clone, Copy)]
+struct RequestBodyText<'a> {
+    bytes: &'a [u8],
+    is_yaml: bool,
+}
+
+impl RequestBodyText<'_> {
+    /// Returns the text before a string, if that was borrowed from the body.
+    fn before(&self, borrowed: &str) -> Option<&[u8]> {
+        self.bytes.get(..borrowed.as_ptr().addr().checked_sub(self.bytes.as_ptr().addr())?)
+    }
+
+    /// Returns whether a borrowed string is a YAML scalar without quotes or tag. Serde does not report the style.
+    fn is_plain_scalar(&self, borrowed: &str) -> bool {
+        let is_marked = |before: &[u8]| matches!(before.last(), Some(b'"' | b'\'')) || before.ends_with(b"!!str ");
+        self.is_yaml && self.before(borrowed).is_some_and(|before| !is_marked(before))
+    }
+}
+
+/// Returns the boolean or octal number that a plain scalar is in YAML 1.1 but not in YAML 1.2.
+fn yaml_1_1_scalar(text: &str) -> Option<Value> {
+    match text {
+        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(true.into()),
+        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Some(false.into()),
+        _ if text.starts_with('0') => i64::from_str_radix(text, 8).ok().map(Value::from),
+        _ => None,
+    }
+}
+
 fn deserialize_with_budget<'de, D: Deserializer<'de>>(
     deserializer: D,
-    length: usize,
+    text: RequestBodyText<'_>,
     values: &Cell<usize>,
 ) -> Result<ParsedRequestBody, D::Error> {
-    let seen = RefCell::new(Vec::new());
-    let remaining = Cell::new(length.saturating_mul(MAX_EXPANSION_FACTOR).saturating_add(EXPANSION_ALLOWANCE));
+    let seen = RefCell::new(ParsedRequestBody::default());
+    let remaining =
+        Cell::new(text.bytes.len().saturating_mul(MAX_EXPANSION_FACTOR).saturating_add(EXPANSION_ALLOWANCE));
     let seed = SizeLimitedJsonDeserializeSeed {
+        text,
         path: None,
         duplicates: &seen,
         remaining_size: &remaining,
         remaining_values: values,
     };
     let value = seed.deserialize(deserializer)?;
-    Ok(ParsedRequestBody { value, duplicates: seen.into_inner() })
+    Ok(ParsedRequestBody { value, ..seen.into_inner() })
 }
 
 /// The path of the value being decoded, as a linked list to the root, so that a string is built only for a duplicate
@@ -152,8 +190,10 @@ impl fmt::Display for JsonDecodePath<'_> {
 
 #[derive(Clone, Copy)]
 struct SizeLimitedJsonDeserializeSeed<'a> {
+    text: RequestBodyText<'a>,
     path: Option<&'a JsonDecodePath<'a>>,
-    duplicates: &'a RefCell<Vec<String>>,
+    /// The duplicate fields found so far.
+    duplicates: &'a RefCell<ParsedRequestBody>,
     /// The remaining budget for values and text bytes together, which limits alias expansion.
     remaining_size: &'a Cell<usize>,
     /// The remaining number of values that the body may contain.
@@ -205,6 +245,12 @@ impl<'de> Visitor<'de> for SizeLimitedJsonDeserializeSeed<'_> {
         Ok(value.into())
     }
 
+    fn visit_borrowed_str<E: serde::de::Error>(self, value: &'de str) -> Result<Value, E> {
+        self.spend(value.len())?;
+        let scalar = self.text.is_plain_scalar(value).then(|| yaml_1_1_scalar(value));
+        Ok(scalar.flatten().unwrap_or_else(|| value.into()))
+    }
+
     fn visit_string<E: serde::de::Error>(self, value: String) -> Result<Value, E> {
         self.spend(value.len())?;
         Ok(value.into())
@@ -234,58 +280,76 @@ impl<'de> Visitor<'de> for SizeLimitedJsonDeserializeSeed<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Value, A::Error> {
-        let mut map = Map::new();
+        let (mut map, mut merged) = (Map::new(), Vec::new());
         while let Some(YamlMappingKey(key)) = access.next_key()? {
             self.spend(key.len())?;
             let path = JsonDecodePath { parent: self.path, step: JsonPathSegment::Key(&key) };
             let value = access.next_value_seed(SizeLimitedJsonDeserializeSeed { path: Some(&path), ..self })?;
-            if map.contains_key(&key) && self.duplicates.borrow().len() < MAX_DUPLICATES {
-                self.duplicates.borrow_mut().push(path.to_string());
+            if key == "<<" && self.text.is_plain_scalar(&key) {
+                merged.extend(if let Value::Array(maps) = value { maps } else { vec![value] });
+                continue;
             }
-            map.insert(key, value);
+            let mut found = self.duplicates.borrow_mut();
+            if map.contains_key(&*key) && found.duplicates.len() < MAX_DUPLICATES {
+                let line = self.text.before(&key).unwrap_or_default().split(|byte| *byte == b'\n').count();
+                found.duplicates.push(path.to_string());
+                found.duplicate_lines.push(format!("line {line}: key {key:?} already set in map"));
+                map.shift_remove(&*key);
+            }
+            map.insert(key.into_owned(), value);
+        }
+        for source in merged {
+            let Value::Object(members) = source else {
+                return Err(A::Error::custom("map merge requires map or sequence of maps as the value"));
+            };
+            // Nested merges move the same members again at each level.
+            self.spend(members.len())?;
+            for (key, value) in members {
+                map.entry(key).or_insert(value);
+            }
         }
         Ok(Value::Object(map))
     }
 }
 
 /// The key of a mapping. YAML also allows a number or a boolean as a key; these are converted to strings.
-struct YamlMappingKey(String);
+struct YamlMappingKey<'de>(Cow<'de, str>);
 
-impl<'de> serde::Deserialize<'de> for YamlMappingKey {
+impl<'de> serde::Deserialize<'de> for YamlMappingKey<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct YamlMappingKeyVisitor;
-        impl Visitor<'_> for YamlMappingKeyVisitor {
-            type Value = YamlMappingKey;
+        impl<'de> Visitor<'de> for YamlMappingKeyVisitor {
+            type Value = Cow<'de, str>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a key")
             }
 
-            fn visit_str<E>(self, value: &str) -> Result<YamlMappingKey, E> {
-                Ok(YamlMappingKey(value.to_owned()))
+            fn visit_borrowed_str<E>(self, value: &'de str) -> Result<Self::Value, E> {
+                Ok(value.into())
             }
 
-            fn visit_string<E>(self, value: String) -> Result<YamlMappingKey, E> {
-                Ok(YamlMappingKey(value))
+            fn visit_str<E>(self, value: &str) -> Result<Self::Value, E> {
+                Ok(value.to_owned().into())
             }
 
-            fn visit_bool<E>(self, value: bool) -> Result<YamlMappingKey, E> {
-                Ok(YamlMappingKey(value.to_string()))
+            fn visit_bool<E>(self, value: bool) -> Result<Self::Value, E> {
+                Ok(value.to_string().into())
             }
 
-            fn visit_i64<E>(self, value: i64) -> Result<YamlMappingKey, E> {
-                Ok(YamlMappingKey(value.to_string()))
+            fn visit_i64<E>(self, value: i64) -> Result<Self::Value, E> {
+                Ok(value.to_string().into())
             }
 
-            fn visit_u64<E>(self, value: u64) -> Result<YamlMappingKey, E> {
-                Ok(YamlMappingKey(value.to_string()))
+            fn visit_u64<E>(self, value: u64) -> Result<Self::Value, E> {
+                Ok(value.to_string().into())
             }
 
-            fn visit_f64<E: serde::de::Error>(self, _: f64) -> Result<YamlMappingKey, E> {
-                Err(E::custom("a key must be a string"))
+            fn visit_f64<E>(self, value: f64) -> Result<Self::Value, E> {
+                Ok(value.to_string().into())
             }
         }
-        deserializer.deserialize_any(YamlMappingKeyVisitor).map_err(D::Error::custom)
+        deserializer.deserialize_any(YamlMappingKeyVisitor).map(YamlMappingKey).map_err(D::Error::custom)
     }
 }
 
@@ -300,7 +364,20 @@ mod tests {
         assert_eq!(parsed.value, json!({"a": 3, "b": [{"c": 2}]}));
         assert_eq!(parsed.duplicates, ["b[0].c", "a"]);
         let parsed = parse_yaml(b"a: 1\nb: {x: yes, 8080: [1.5, null]}\n").unwrap_or_default();
-        assert_eq!(parsed.value, json!({"a": 1, "b": {"x": "yes", "8080": [1.5, null]}}));
+        assert_eq!(parsed.value, json!({"a": 1, "b": {"x": true, "8080": [1.5, null]}}));
+        let parsed = parse_yaml(b"a:\n  b: 1\n  b: 2\n").unwrap_or_default();
+        assert_eq!(parsed.duplicate_lines, [r#"line 3: key "b" already set in map"#]);
+    }
+
+    #[test]
+    fn yaml_is_read_as_version_1_1() {
+        for (body, expected) in [
+            ("[no, 'no', \"on\", !!str off, 0644, '0644', 0x]", json!([false, "no", "on", "off", 420, "0644", "0x"])),
+            ("[&m {a: 1, b: 1}, {b: 2, <<: [*m, {a: 3, c: 3}]}]", json!([{"a": 1, "b": 1}, {"a": 1, "b": 2, "c": 3}])),
+            ("{'<<': 1}", json!({"<<": 1})),
+        ] {
+            assert_eq!(parse_yaml(body.as_bytes()).expect(body).value, expected, "{body}");
+        }
     }
 
     #[test]

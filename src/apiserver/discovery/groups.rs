@@ -294,7 +294,8 @@ fn resource_list(served: &[DiscoveryApiResource<'_>], group: &str, version: &str
 
 /// Computes `storageVersionHash`, which lets clients detect that a resource's storage version changed.
 fn storage_hash(storage: &str) -> String {
-    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, hash(storage.as_bytes()).to_be_bytes())
+    let digest = ring::digest::digest(&ring::digest::SHA256, storage.as_bytes());
+    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, &digest.as_ref()[..8])
 }
 
 /// Serializes the `APIGroupDiscovery` of a group.

@@ -1,9 +1,10 @@
 //! Routes a request for discovery or OpenAPI to the local documents, or to the aggregated API server that has it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use control::aggregation::RemoteApiService;
 use control::auth::authorizer::UserIdentity;
 use http::Request;
@@ -19,7 +20,7 @@ use crate::workers::LargeRequestWorkerHandle;
 /// Maximum time to wait for this master to catch up with the leader. Afterwards it describes its local state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves an authorized GET or HEAD of a path below `/api`, `/apis` or `/openapi`.
+/// Serves an authorized GET or HEAD of a path below `/api`, `/apis` or `/openapi`, or of `/`.
 ///
 /// # Errors
 /// 404 if there is no such document, 406 if the client accepts none of its formats, 503 if its server is unavailable.
@@ -33,6 +34,9 @@ pub async fn serve(
     let path = request.uri().path().trim_end_matches('/').to_owned();
     let described = path.strip_prefix("/openapi/v3").unwrap_or(&path);
     let mut catalog = server.catalog();
+    if path.is_empty() {
+        return Ok(root_paths(&catalog.kinds));
+    }
     let is_up_to_date = match described.split('/').collect::<Vec<_>>()[..] {
         ["", "api", ..] => true,
         // The API group of a custom resource has a dot.
@@ -61,4 +65,21 @@ pub async fn serve(
     let is_cheap = catalog.discovery.is_built() || catalog.kinds.custom_groups().next().is_none();
     let bytes = if is_cheap { 0 } else { usize::MAX };
     work.run(bytes, || catalog.discovery.serve(&path, headers, &remotes, &remote_versions)).await
+}
+
+/// Lists the paths of the discovery documents and of the other endpoints. Upstream: `metav1.RootPaths`.
+fn root_paths(kinds: &objects::ServedKindSet) -> Response {
+    const FIXED: &[&str] =
+        &["/apis", "/healthz", "/livez", "/metrics", "/openapi/v2", "/openapi/v3", "/readyz", "/version"];
+    let mut paths: BTreeSet<String> = FIXED.iter().map(|path| (*path).to_owned()).collect();
+    let mut versions: BTreeSet<(&str, &str)> = objects::kinds::builtin_group_versions();
+    for resource in kinds.custom_resources() {
+        versions.extend(resource.served().map(|kind| (kind.group.as_str(), kind.version.as_str())));
+    }
+    for (group, version) in versions {
+        let parent = if group.is_empty() { "/api".to_owned() } else { format!("/apis/{group}") };
+        paths.extend([format!("{parent}/{version}"), parent]);
+    }
+    let body = serde_json::json!({"paths": paths}).to_string();
+    ([(http::header::CONTENT_TYPE, "application/json")], body).into_response()
 }

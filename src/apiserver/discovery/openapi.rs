@@ -106,6 +106,10 @@ impl OpenApiDocuments {
             "/openapi/v2" => Err(StatusError::not_acceptable(&format!("{JSON}, {}", swagger::PROTOBUF_MEDIA_TYPE))),
             _ if !accepts_json => Err(StatusError::not_acceptable(JSON)),
             "/openapi/v3" => Ok(self.v3_index(request).await),
+            "/openapi/v3/version" => {
+                let body = super::v3::version_document().to_string();
+                Ok(respond(etag(body.as_bytes()), JSON, false, request.headers, || Body::from(body)))
+            }
             _ => match path.split('/').collect::<Vec<_>>()[..] {
                 ["", "openapi", "v3", "api", version] => self.v3("", version, request).await,
                 ["", "openapi", "v3", "apis", group, version] if !group.is_empty() => {

@@ -65,6 +65,25 @@ pub fn paths(resources: &[DiscoveryApiResource<'_>]) -> Value {
     paths.into()
 }
 
+/// Returns the document that describes `/version`.
+pub fn version_document() -> Value {
+    const INFO: &str = "io.k8s.apimachinery.pkg.version.Info";
+    let fields =
+        ["major", "minor", "gitVersion", "gitCommit", "gitTreeState", "buildDate", "goVersion", "compiler", "platform"];
+    let properties: Value = fields.into_iter().map(|name| (name, json!({"type": "string", "default": ""}))).collect();
+    let content = json!({"application/json": {"schema": {"$ref": format!("#/components/schemas/{INFO}")}}});
+    json!({
+        "openapi": "3.0.0",
+        "info": {"title": "Kubernetes", "version": "unversioned"},
+        "paths": {"/version/": {"get": {
+            "tags": ["version"],
+            "operationId": "getCodeVersion",
+            "responses": {"200": {"description": "OK", "content": content}},
+        }}},
+        "components": {"schemas": {INFO: {"type": "object", "required": fields, "properties": properties}}},
+    })
+}
+
 fn method(action: &str) -> &str {
     if action == "list" { "get" } else { action }
 }

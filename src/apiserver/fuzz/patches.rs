@@ -49,7 +49,7 @@ pub fn apply(bytes: &[u8]) {
     let Ok(parsed) = parse_yaml(applied) else { return };
     let mut applied = parsed.value;
     let Some(kind) = kind_of(&applied) else { return };
-    if kind.decode(&mut applied).is_err() {
+    if kind.decode_configuration(&mut applied).is_err() {
         return;
     }
     let live = decode_live(kind, live);

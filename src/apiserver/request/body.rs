@@ -121,7 +121,7 @@ pub fn decode(headers: &HeaderMap, bytes: &[u8]) -> Result<json::ParsedRequestBo
             .map_err(|error| StatusError::bad_request(format!("the body of the request is not valid YAML: {error}")))?,
         RequestEncoding::Protobuf => {
             let value = protobuf::decode(bytes).map_err(|error| StatusError::bad_request(error.to_string()))?;
-            json::ParsedRequestBody { value, duplicates: Vec::new() }
+            json::ParsedRequestBody { value, ..json::ParsedRequestBody::default() }
         }
     };
     if !parsed.value.is_object() {
@@ -141,11 +141,27 @@ pub fn check_field_validation(
     duplicates: &[String],
     unknown: &[String],
 ) -> Result<Vec<String>> {
-    let duplicates = duplicates.iter().map(|path| format!("duplicate field {path:?}"));
-    let found: Vec<String> = duplicates
-        .chain(unknown.iter().map(|path| format!("unknown field {path:?}")))
-        .take(MAX_FIELD_WARNINGS)
-        .collect();
+    check_fields_in_order(validation, (api_version, kind), (duplicates, unknown), None)
+}
+
+/// Like [`check_field_validation`], but reports the fields in the order in which the body `sent` has them. Without it,
+/// the duplicate fields come first.
+///
+/// # Errors
+/// 400 if validation is `Strict` and there is such a field.
+pub fn check_fields_in_order(
+    validation: FieldValidation,
+    (api_version, kind): (&str, &str),
+    (duplicates, unknown): (&[String], &[String]),
+    sent: Option<&Value>,
+) -> Result<Vec<String>> {
+    let duplicates = duplicates.iter().map(|path| ("duplicate", path));
+    let mut found: Vec<_> = duplicates.chain(unknown.iter().map(|path| ("unknown", path))).collect();
+    if let Some(sent) = sent {
+        found.sort_by_cached_key(|(_, path)| position(sent, path));
+    }
+    let found: Vec<String> =
+        found.iter().take(MAX_FIELD_WARNINGS).map(|(fault, path)| format!("{fault} field {path:?}")).collect();
     match validation {
         FieldValidation::Ignore => Ok(Vec::new()),
         FieldValidation::Warn => Ok(found),
@@ -157,12 +173,34 @@ pub fn check_field_validation(
     }
 }
 
+/// Returns the index of each step of a path such as `spec.ports[0].name` within its list or object.
+fn position(mut value: &Value, mut path: &str) -> Vec<usize> {
+    let mut indexes = Vec::new();
+    loop {
+        let step = match value {
+            Value::Object(members) => members.iter().enumerate().find_map(|(index, (name, member))| {
+                let rest = path.strip_prefix(name.as_str())?;
+                (rest.is_empty() || rest.starts_with(['.', '['])).then_some((index, member, rest))
+            }),
+            Value::Array(items) => path.strip_prefix('[').and_then(|rest| {
+                let (index, rest) = rest.split_once(']')?;
+                let index: usize = index.parse().ok()?;
+                Some((index, items.get(index)?, rest))
+            }),
+            _ => None,
+        };
+        let Some((index, child, rest)) = step else { return indexes };
+        indexes.push(index);
+        (value, path) = (child, rest.strip_prefix('.').unwrap_or(rest));
+    }
+}
+
 /// Decodes a body that may be empty, such as the `DeleteOptions` of a DELETE request.
 ///
 /// # Errors
 /// As for `decode`.
 pub fn decode_optional(headers: &HeaderMap, bytes: &[u8]) -> Result<Option<Value>> {
-    if bytes.is_empty() {
+    if matches!(bytes, b"" | b"null") {
         return Ok(None);
     }
     decode(headers, bytes).map(|parsed| Some(parsed.value))

@@ -170,7 +170,24 @@ pub fn request_encoding(headers: &HeaderMap) -> Result<RequestEncoding> {
 /// Returns the media type of the Content-Type header, without parameters.
 pub fn content_type(headers: &HeaderMap) -> &str {
     let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or("");
-    value.split(';').next().unwrap_or("").trim()
+    let given = value.split(';').next().unwrap_or("").trim();
+    let known = ["application/json", "application/yaml", protobuf::MEDIA_TYPE];
+    known.into_iter().find(|known| known.eq_ignore_ascii_case(given)).unwrap_or(given)
+}
+
+/// Checks that a client that asks for metadata only has named the list type exactly for a list.
+///
+/// # Errors
+/// 406 if it accepts only the other type.
+pub fn check_metadata_type(headers: &HeaderMap, accepted: NegotiatedMediaType, is_list: bool) -> Result<()> {
+    let wanted = if is_list { "PartialObjectMetadataList" } else { "PartialObjectMetadata" };
+    let values = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let mut clauses = values.flat_map(|value| value.split(',')).map(AcceptHeaderClause::parse);
+    let is_metadata = matches!(accepted.representation, ResponseRepresentation::Metadata(_));
+    if is_metadata && !clauses.any(|clause| clause.parameter("as") == wanted) {
+        return Err(StatusError::not_acceptable(&format!("application/json;as={wanted};v=v1;g=meta.k8s.io")));
+    }
+    Ok(())
 }
 
 /// Returns whether the client's `Accept-Encoding` header allows gzip.

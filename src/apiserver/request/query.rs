@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, Uri, header};
 use objects::selector::{FieldSelector, LabelSelector};
-use objects::{FieldError, FieldErrorType, Kind, NonStorageApiVersion};
+use objects::{FieldError, FieldErrorType, JsonFieldPathAndValue, Kind, NonStorageApiVersion};
 use serde_json::Value;
 use state::Revision;
 
@@ -39,6 +39,12 @@ impl QueryParams {
     /// Returns whether the query contains the parameter, with any value.
     pub fn has(&self, key: &str) -> bool {
         self.find(key).is_some()
+    }
+
+    /// Replaces all values of a parameter.
+    pub fn set(&mut self, key: &str, value: String) {
+        self.0.retain(|(k, _)| k != key);
+        self.0.push((key.to_owned(), value));
     }
 
     /// Returns all values of a repeated parameter.
@@ -87,9 +93,14 @@ impl ListSelectors {
     /// 400 if a selector is malformed or names an unsupported field.
     pub fn from_query(kind: &Kind, view: Option<&NonStorageApiVersion>, query: &QueryParams) -> Result<Self> {
         let labels = LabelSelector::parse(query.get("labelSelector")).map_err(StatusError::bad_request)?;
-        let fields = FieldSelector::parse(query.get("fieldSelector")).map_err(StatusError::bad_request)?;
+        let mut fields = FieldSelector::parse(query.get("fieldSelector")).map_err(StatusError::bad_request)?;
+        fields.terms.retain(|term| !term.field.is_empty() || !term.value.is_empty());
         let mut fields = match view {
             Some(view) => fields.map_field_names(|field| view.stored_field(field)),
+            // `spec.host` is the old name of a pod's `spec.nodeName`.
+            None if kind.resource() == ("", "pods") => {
+                fields.map_field_names(|field| (if field == "spec.host" { "spec.nodeName" } else { field }).to_owned())
+            }
             None => fields,
         };
         kind.check_field_selector(&fields).map_err(StatusError::bad_request)?;
@@ -158,16 +169,18 @@ impl ListOptions {
         watch: bool,
     ) -> Result<Self> {
         let limit = query.number::<i64>("limit")?.unwrap_or(0);
-        let limit = usize::try_from(limit).map_err(|_| StatusError::bad_request("limit must not be negative"))?;
-        let token = match query.get("continue") {
-            "" => None,
-            text => Some(ContinueToken::decode(text)?),
-        };
         let initial_events = query.has("sendInitialEvents").then(|| query.flag("sendInitialEvents"));
         let errors = validate_list_options(query, watch, initial_events);
         if !errors.is_empty() {
             return Err(StatusError::invalid_options("ListOptions", &errors));
         }
+        let token = match query.get("continue") {
+            "" => None,
+            text => Some(ContinueToken::decode(text)?),
+        };
+        // As in Kubernetes' watch cache, a list of any revision is not paginated.
+        let is_unlimited = token.is_none() && query.get("resourceVersion") == "0";
+        let limit = if is_unlimited { 0 } else { usize::try_from(limit).unwrap_or(0) };
         if token.is_some() && !matches!(query.get("resourceVersion"), "" | "0") {
             return Err(StatusError::bad_request("specifying resource version is not allowed when using continue"));
         }
@@ -178,48 +191,53 @@ impl ListOptions {
             continue_token: token,
             bookmarks: query.flag("allowWatchBookmarks"),
             initial_events,
-            timeout_seconds: query.number("timeoutSeconds")?,
+            timeout_seconds: query.number::<i64>("timeoutSeconds")?.and_then(|seconds| u64::try_from(seconds).ok()),
         })
     }
 }
 
 /// Returns an error for each invalid combination of list parameters.
 fn validate_list_options(query: &QueryParams, watch: bool, initial_events: Option<bool>) -> Vec<FieldError> {
-    let mut errors = Vec::new();
-    let mut forbid = |field: &str, reason: &str| errors.push(FieldError::new(field, FieldErrorType::Forbidden, reason));
-    let rule = query.get("resourceVersionMatch");
-    let revision = query.get("resourceVersion");
-    if watch && initial_events.is_some() {
-        if rule != "NotOlderThan" {
-            forbid("resourceVersionMatch", "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan");
-        }
-        return errors;
-    }
-    if initial_events.is_some() {
-        forbid("sendInitialEvents", "sendInitialEvents is forbidden for list");
-    }
-    if rule.is_empty() {
-        return errors;
-    }
-    if watch {
-        forbid(
-            "resourceVersionMatch",
-            "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
-        );
-    } else if !query.get("continue").is_empty() {
-        forbid("resourceVersionMatch", "resourceVersionMatch is forbidden when continue is provided");
-    } else if revision.is_empty() {
-        forbid("resourceVersionMatch", "resourceVersionMatch is forbidden unless resourceVersion is provided");
-    } else if rule == "Exact" && revision == "0" {
-        forbid("resourceVersionMatch", "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"");
-    } else if rule != "Exact" && rule != "NotOlderThan" {
-        let message = "supported values: \"Exact\", \"NotOlderThan\", \"\"";
-        errors.push(
-            FieldError::new("resourceVersionMatch", FieldErrorType::NotSupported, message)
-                .with_value(Value::from(rule)),
-        );
-    }
-    errors
+    const FIELD: &str = "resourceVersionMatch";
+    let (rule, revision) = (query.get(FIELD), query.get("resourceVersion"));
+    let (has_rule, has_initial) = (!rule.is_empty(), initial_events.is_some());
+    let forbidden = |is_violated: bool, field: &str, reason: &str| {
+        is_violated.then(|| FieldError::new(field, FieldErrorType::Forbidden, reason))
+    };
+    let unsupported = |supported: &[&str]| {
+        (has_rule && !supported.contains(&rule)).then(|| unsupported_option(FIELD, &rule.into(), supported))
+    };
+    let with_continue = forbidden(
+        has_rule && !query.get("continue").is_empty(),
+        FIELD,
+        "resourceVersionMatch is forbidden when continue is provided",
+    );
+    let errors = if watch {
+        let needs_rule = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
+        let needs_initial = "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided";
+        vec![
+            forbidden(has_initial && rule != "NotOlderThan", FIELD, needs_rule),
+            forbidden(has_rule && !has_initial, FIELD, needs_initial),
+            unsupported(&["NotOlderThan"]),
+            with_continue,
+        ]
+    } else {
+        let needs_revision = "resourceVersionMatch is forbidden unless resourceVersion is provided";
+        let exact_zero = "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"";
+        vec![
+            forbidden(has_rule && revision.is_empty(), FIELD, needs_revision),
+            with_continue,
+            unsupported(&["Exact", "NotOlderThan", ""]),
+            forbidden(rule == "Exact" && revision == "0", FIELD, exact_zero),
+            forbidden(has_initial, "sendInitialEvents", "sendInitialEvents is forbidden for list"),
+        ]
+    };
+    errors.into_iter().flatten().collect()
+}
+
+/// Builds the error for an option whose value is not one of `supported`.
+pub fn unsupported_option(name: &str, value: &Value, supported: &[&str]) -> FieldError {
+    JsonFieldPathAndValue::new(name, value).unsupported(supported)
 }
 
 fn parse_consistency(query: &QueryParams, paged: bool) -> Result<ReadConsistency> {
@@ -330,37 +348,43 @@ impl ApiWriteQueryOptions {
     /// Parses the options of a write request. The field manager defaults to the client's user agent.
     ///
     /// # Errors
-    /// 422 for an invalid option, 400 for an invalid `dryRun` value.
+    /// 422 for invalid options.
     pub fn parse(query: &QueryParams, headers: &HeaderMap, verb: WriteVerb) -> Result<Self> {
         let manager = query.get("fieldManager");
-        if manager.len() > MAX_FIELD_MANAGER_BYTES || manager.chars().any(char::is_control) {
-            let message = format!("must be printable and no more than {MAX_FIELD_MANAGER_BYTES} bytes");
-            let error = FieldError::new("fieldManager", FieldErrorType::Invalid, message).with_value(manager.into());
-            return Err(StatusError::invalid_options(verb.options_kind(), &[error]));
-        }
+        let mut errors = Vec::new();
         if verb == WriteVerb::Apply && manager.is_empty() {
-            let error = FieldError::new("fieldManager", FieldErrorType::Required, "is required for apply patch");
-            return Err(StatusError::invalid_options(verb.options_kind(), &[error]));
+            errors.push(FieldError::new("fieldManager", FieldErrorType::Required, "is required for apply patch"));
         }
-        let force = query.flag("force");
         // Create and update have no `force` option and ignore the parameter.
         if verb == WriteVerb::Patch && query.has("force") {
-            let error = FieldError::new("force", FieldErrorType::Forbidden, "may not be specified for non-apply patch");
-            return Err(StatusError::invalid_options(verb.options_kind(), &[error]));
+            errors.push(FieldError::new(
+                "force",
+                FieldErrorType::Forbidden,
+                "may not be specified for non-apply patch",
+            ));
         }
+        if manager.len() > MAX_FIELD_MANAGER_BYTES {
+            let message = format!("may not be more than {MAX_FIELD_MANAGER_BYTES} bytes");
+            errors.push(FieldError::new("fieldManager", FieldErrorType::TooLong, message));
+        } else if let Some((position, c)) = manager.char_indices().find(|(_, c)| c.is_control()) {
+            let message = format!("invalid character U+{:04X} (at position {position})", u32::from(c));
+            errors.push(FieldError::new("fieldManager", FieldErrorType::Invalid, message).with_value(manager.into()));
+        }
+        let dry_run = parse_dry_run(query.all("dryRun")).map_err(|error| errors.push(error)).unwrap_or_default();
         let field_validation = match query.get("fieldValidation") {
             "" | "Warn" => FieldValidation::Warn,
             "Ignore" => FieldValidation::Ignore,
             "Strict" => FieldValidation::Strict,
             other => {
-                let message = "supported values: \"Ignore\", \"Strict\", \"Warn\"";
-                let error =
-                    FieldError::new("fieldValidation", FieldErrorType::NotSupported, message).with_value(other.into());
-                return Err(StatusError::invalid_options(verb.options_kind(), &[error]));
+                errors.push(unsupported_option("fieldValidation", &other.into(), &["", "Ignore", "Strict", "Warn"]));
+                FieldValidation::Warn
             }
         };
+        if !errors.is_empty() {
+            return Err(StatusError::invalid_options(verb.options_kind(), &errors));
+        }
         let manager = if manager.is_empty() { default_field_manager(headers) } else { manager.to_owned() };
-        Ok(Self { dry_run: parse_dry_run(query.all("dryRun"))?, field_validation, manager, force })
+        Ok(Self { dry_run, field_validation, manager, force: query.flag("force") })
     }
 }
 
@@ -375,16 +399,14 @@ fn default_field_manager(headers: &HeaderMap) -> String {
 /// Returns whether the `dryRun` values request a dry run.
 ///
 /// # Errors
-/// 400 for any value other than `All`.
-pub fn parse_dry_run<'a>(values: impl Iterator<Item = &'a str>) -> Result<bool> {
-    let mut dry = false;
-    for value in values.filter(|value| !value.is_empty()) {
-        if value != "All" {
-            return Err(StatusError::bad_request(format!("invalid dryRun value {value:?}: supported values: \"All\"")));
-        }
-        dry = true;
+/// Fails for any value other than `All`.
+pub fn parse_dry_run<'a>(values: impl Iterator<Item = &'a str>) -> Result<bool, FieldError> {
+    let values: Vec<&str> = values.collect();
+    if values.iter().all(|value| *value == "All") {
+        Ok(!values.is_empty())
+    } else {
+        Err(unsupported_option("dryRun", &values.into(), &["All"]))
     }
-    Ok(dry)
 }
 
 #[cfg(test)]

@@ -73,6 +73,11 @@ impl ResourceRequestInfo {
             _ => return None,
         }
         let mut rest: Vec<String> = segments.collect();
+        // The deprecated form of a watch, which may also name a single object.
+        let has_watch_prefix = method == Method::GET && rest.len() > 1 && rest[0] == "watch";
+        if has_watch_prefix {
+            rest.remove(0);
+        }
         // `/namespaces/<name>/status` is the Namespace; `/namespaces/<namespace>/pods` is not.
         let below_namespace = rest.len() > 2
             && rest[0] == "namespaces"
@@ -92,6 +97,8 @@ impl ResourceRequestInfo {
         out.name = rest.next().unwrap_or_default();
         out.subresource = rest.next().unwrap_or_default();
         out.verb = match (method.as_str(), out.name.is_empty()) {
+            _ if has_watch_prefix && !out.subresource.is_empty() => return None,
+            _ if has_watch_prefix => "watch",
             // WebSocket uses GET and SPDY uses POST for the same action, so both need the `create` permission.
             ("GET" | "POST", false) if out.opens_stream() => "create",
             ("GET" | "HEAD", true) if watch => "watch",
@@ -183,6 +190,9 @@ mod tests {
             ("DELETE", "/api/v1/nodes", "deletecollection /v1  nodes "),
             ("DELETE", "/api/v1/nodes/n%2d1", "delete /v1  nodes n-1"),
             ("GET", "/api/v1/namespaces/a/pods/p/log", "get /v1 a pods/log p"),
+            ("GET", "/api/v1/watch/namespaces/a/pods", "watch /v1 a pods "),
+            ("GET", "/api/v1/watch/nodes/n", "watch /v1  nodes n"),
+            ("GET", "/api/v1/watch/namespaces/a/pods/p/exec", "path"),
             ("GET", "/api/v1", "path"),
             ("GET", "/apis/apps", "path"),
             ("GET", "/apis/apps/v1", "path"),

@@ -78,6 +78,7 @@ impl ObjectJsonRenderer {
             "" | "Metadata" => IncludeObjectPolicy::Metadata,
             "None" => IncludeObjectPolicy::None,
             "Object" => IncludeObjectPolicy::Object,
+            _ if !matches!(representation, ResponseRepresentation::Table(_)) => IncludeObjectPolicy::Metadata,
             other => return Err(StatusError::bad_request(format!("unrecognized includeObject value: {other:?}"))),
         };
         let scale = call.resource.subresource == "scale";
@@ -139,13 +140,19 @@ impl ObjectJsonRenderer {
     /// Writes the object of a BOOKMARK event, which has only a kind and a revision. `initial_end` marks the end of the
     /// initial events.
     pub fn write_bookmark(&self, revision: Revision, initial_end: bool, out: &mut Vec<u8>) {
-        let mut metadata = json!({"resourceVersion": revision.to_string(), "creationTimestamp": null});
+        let mut metadata = json!({"resourceVersion": revision.to_string()});
         if initial_end {
             metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
         }
         let bookmark = match self.representation {
             ResponseRepresentation::Object => {
-                json!({"kind": self.kind_name(), "apiVersion": self.api_version(), "metadata": metadata})
+                let (api_version, kind) = (self.api_version(), self.kind_name());
+                let mut object = json!({"kind": kind, "apiVersion": api_version, "metadata": metadata});
+                // Like Kubernetes, send an empty object, which also clients that require its fields can decode.
+                if let Some(schema) = objects::schema::find_kind(&api_version, kind) {
+                    schema.normalize(&mut object, objects::schema::QuantityNormalization::Unchanged);
+                }
+                object
             }
             ResponseRepresentation::Metadata(version) => json!({
                 "kind": "PartialObjectMetadata", "apiVersion": format!("meta.k8s.io/{version}"), "metadata": metadata,
@@ -175,8 +182,12 @@ impl ObjectJsonRenderer {
             ResponseRepresentation::Table(version) => ("Table".into(), format!("meta.k8s.io/{version}")),
         };
         let mut head = json!({"kind": kind, "apiVersion": api_version, "metadata": meta.to_json()});
-        if let ResponseRepresentation::Table(_) = self.representation {
-            head["columnDefinitions"] = self.columns();
+        match self.representation {
+            ResponseRepresentation::Table(_) => head["columnDefinitions"] = self.columns(),
+            ResponseRepresentation::Object if self.kind.is_custom() => {
+                meta::set_if_absent(&mut head, &["metadata", "continue"], "".into());
+            }
+            _ => {}
         }
         write_value(&head, out);
         out.pop();
@@ -187,11 +198,25 @@ impl ObjectJsonRenderer {
         });
     }
 
-    /// Writes one item of a list, or one row of a Table.
+    /// Writes one item of a list, or one row of a Table. Only the items of a custom resource have a kind and version.
     pub fn write_item(&self, record: &Record, out: &mut Vec<u8>) {
         match self.representation {
-            ResponseRepresentation::Object if self.is_verbatim() => record.write_json(out),
-            ResponseRepresentation::Object => write_value(&self.convert(control::object::record::parse(record)), out),
+            ResponseRepresentation::Object if self.is_verbatim() => {
+                const METADATA: &[u8] = b"\"metadata\":";
+                let members = out.len() + 1;
+                record.write_json(out);
+                // A record begins with `apiVersion`, `kind` and `metadata`.
+                let mut written = out.get(members..).unwrap_or_default().windows(METADATA.len());
+                if let Some(length) = written.position(|text| text == METADATA).filter(|_| !self.kind.is_custom()) {
+                    out.drain(members..members + length);
+                }
+            }
+            ResponseRepresentation::Object => {
+                let mut object = self.convert(control::object::record::parse(record));
+                meta::remove(&mut object, &["apiVersion"]);
+                meta::remove(&mut object, &["kind"]);
+                write_value(&object, out);
+            }
             ResponseRepresentation::Metadata(version) => {
                 write_value(
                     &partial_object_metadata(&self.convert(control::object::record::parse(record)), version),

@@ -229,6 +229,11 @@ impl StatusError {
         Self::invalid_as(&format!("{options_kind}.meta.k8s.io"), ("meta.k8s.io", options_kind), "", errors)
     }
 
+    /// Creates a 422 Invalid error for the `PodLogOptions` of a request for the log of the pod `name`.
+    pub fn invalid_log_options(name: &str, errors: &[FieldError]) -> Self {
+        Self::invalid_as("PodLogOptions", ("", "PodLogOptions"), name, errors)
+    }
+
     /// Creates a 422 Invalid error for a patch whose result is not a valid object of its kind.
     pub fn invalid_patch(patch: &Value, reason: String) -> Self {
         let error = FieldError::new("patch", objects::FieldErrorType::Invalid, reason).with_value(patch.clone());
@@ -261,15 +266,6 @@ impl StatusError {
     /// Creates a 500 InternalError error.
     pub fn internal(message: impl std::fmt::Display) -> Self {
         Self::new(500, "InternalError", format!("Internal error occurred: {message}"))
-    }
-
-    /// Creates the 500 error that Kubernetes returns for an applied custom object with a field outside its schema.
-    pub fn undeclared_field(kind: &Kind, object: &Value, field: &str) -> Self {
-        let (namespace, name) = (objects::meta::namespace(object), objects::meta::name(object));
-        let subject = format!("{namespace}/{name}; {}, Kind={}", kind.api_version(), kind.kind);
-        let message =
-            format!("failed to create typed patch object ({subject}): .{field}: field not declared in schema");
-        Self::new(500, "", message)
     }
 
     /// Creates a 503 ServiceUnavailable error with `Retry-After`. Use it only if the request certainly had no effect.

@@ -3,7 +3,7 @@
 use control::auth::authorizer::{AuthorizationAttributes, UserIdentity};
 use control::auth::rbac::{AuthorizationDecision, RbacPolicyRule};
 use objects::selector::{FieldSelector, FieldSelectorRequirement};
-use objects::{FieldError, FieldErrorType, meta};
+use objects::{FieldError, FieldErrorType, FieldErrors, JsonFieldPathAndValue, meta};
 use serde_json::{Value, json};
 
 use super::request::TokenOrAccessReviewRequest;
@@ -21,6 +21,12 @@ pub fn subject_access_review(request: &TokenOrAccessReviewRequest<'_>) -> Result
     if !object_namespace && meta::text(&spec, &["user"]).is_empty() && meta::list(&spec, &["groups"]).is_empty() {
         errors.push(invalid("spec.user", "", "at least one of user or group must be specified"));
     }
+    let is_allowed = |field: &String| field == "managedFields" || (review.namespaced && field == "namespace");
+    if object["metadata"].as_object().is_some_and(|metadata| !metadata.keys().all(is_allowed)) {
+        let reason = if review.namespaced { "must be empty except for namespace" } else { "must be empty" };
+        errors.push(JsonFieldPathAndValue::root(object).field("metadata").invalid(reason));
+    }
+    errors.extend(validate_selectors(&JsonFieldPathAndValue::root(object).fields(&["spec", "resourceAttributes"])));
     if review.namespaced {
         if meta::at(&spec, &["nonResourceAttributes"]).is_some() {
             let reason = "disallowed on this kind of request";
@@ -33,7 +39,7 @@ pub fn subject_access_review(request: &TokenOrAccessReviewRequest<'_>) -> Result
                 "the namespace of the provided object does not match the namespace sent on the request",
             ));
         }
-        if within != *namespace {
+        if within != *namespace && meta::at(&spec, &["resourceAttributes"]).is_some() {
             let reason = "must match metadata.namespace";
             errors.push(invalid("spec.resourceAttributes.namespace", within, reason));
         }
@@ -72,6 +78,40 @@ fn validate_attributes(spec: &Value) -> Vec<FieldError> {
         }
         _ => Vec::new(),
     }
+}
+
+/// Checks the selectors of a review's `resourceAttributes`. An unknown operator is allowed, and ignored.
+fn validate_selectors(attributes: &JsonFieldPathAndValue<'_>) -> Vec<FieldError> {
+    let mut errors = FieldErrors::default();
+    for name in ["fieldSelector", "labelSelector"] {
+        let selector = attributes.field(name);
+        let (raw, requirements) = (selector.field("rawSelector"), selector.field("requirements"));
+        if raw.is_set() && requirements.is_set() {
+            errors.push(raw.invalid("may not specified at the same time as requirements"));
+        } else if selector.is_set() && selector.is_empty() {
+            let reason = format!("when {} is specified, requirements or rawSelector is required", selector.path);
+            errors.push(requirements.required(reason));
+        }
+        for requirement in requirements.items() {
+            let (key, values) = (requirement.field("key"), requirement.field("values"));
+            match requirement.field("operator").text() {
+                "In" | "NotIn" if values.is_empty() => {
+                    errors.push(values.required("must be specified when `operator` is 'In' or 'NotIn'"));
+                }
+                "Exists" | "DoesNotExist" if !values.is_empty() => {
+                    errors.push(values.forbidden("may not be specified when `operator` is 'Exists' or 'DoesNotExist'"));
+                }
+                _ => {}
+            }
+            if name == "labelSelector" {
+                key.check(objects::names::qualified_name, &mut errors);
+                values.items().for_each(|value| value.check(objects::names::label_value, &mut errors));
+            } else if key.is_empty() {
+                errors.push(key.required("must be specified"));
+            }
+        }
+    }
+    errors.into_vec()
 }
 
 /// Returns the user that a review describes. No groups are added implicitly.

@@ -14,7 +14,7 @@ use axum::response::Response;
 use control::auth::authorizer::UserIdentity;
 use http::{Request, StatusCode};
 use objects::{NonPersistedApiKind, meta};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::context::ApiServer;
 use crate::request::query::{ApiWriteQueryOptions, QueryParams, WriteVerb};
@@ -65,12 +65,20 @@ pub async fn serve(
     };
     let mut object = review_request.object;
     meta::set(&mut object, &["status"], status);
+    match review.kind {
+        "SelfSubjectReview" => object["metadata"] = json!({"creationTimestamp": server.context().time()}),
+        "SelfSubjectRulesReview" => object["spec"] = json!({}),
+        _ if review.namespaced => {
+            meta::set(&mut object, &["metadata", "namespace"], resource.namespace.as_str().into())
+        }
+        _ => {}
+    }
     let encoding = negotiate::negotiate_response(&headers, false)?.encoding;
     let encoder = ResponseEncoder { headers: &headers, encoding };
     encoder.json(StatusCode::CREATED, object.to_string().into_bytes())
 }
 
-/// Decodes a review through its typed struct, and returns it with the paths of its unknown fields.
+/// Decodes a review like an object, and returns it with the paths of its unknown fields.
 ///
 /// # Errors
 /// 400 if the kind does not match or a value has the wrong type.

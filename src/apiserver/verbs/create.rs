@@ -29,6 +29,9 @@ pub async fn create(call: &RequestContext, body: Body) -> Result<Response> {
     let bytes = body::read(call, body).await?;
     let parsed = body::decode(&call.headers, &bytes)?;
     let object = write::decode(call, parsed.value, &parsed.duplicates, &options)?;
+    if !options.dry_run && meta::resource_version(&object).parse::<u64>().is_ok_and(|revision| revision != 0) {
+        return Err(StatusError::bad_request("resourceVersion should not be set on objects to be created"));
+    }
     let field_manager = FieldManagerAndSubresource { manager: &options.manager, subresource: "", is_apply: false };
     responder.write_result(create_object(call, object, &field_manager, &options).await?)
 }
@@ -40,15 +43,13 @@ pub async fn create(call: &RequestContext, body: Body) -> Result<Response> {
 /// Fails if admission or validation rejects the object, the name exists, or the write fails.
 pub async fn create_object(
     call: &RequestContext,
-    decoded: Value,
+    mut decoded: Value,
     field_manager: &FieldManagerAndSubresource<'_>,
     options: &ApiWriteQueryOptions,
 ) -> Result<ApiWriteResponse> {
     let base = meta::text(&decoded, &["metadata", "generateName"]).to_owned();
     let generated = meta::name(&decoded).is_empty() && !base.is_empty();
-    if !matches!(meta::resource_version(&decoded), "" | "0") {
-        return Err(StatusError::bad_request("resourceVersion should not be set on objects to be created"));
-    }
+    meta::remove(&mut decoded, &["metadata", "resourceVersion"]);
     let attempts = if generated { MAX_GENERATE_NAME_ATTEMPTS } else { MAX_ATTEMPTS };
     let mut attempt = 0;
     // The local state may be stale, so a 403 or 404 is checked again after a linearizable read.

@@ -9,6 +9,7 @@ use control::admission::dynamic::AdmissionRequestOptions;
 use control::admission::{self, AdmissionOperation, WriteBatchAuthor};
 use control::eviction;
 use http::StatusCode;
+use objects::kinds::decode_builtin_type;
 use objects::{FieldError, FieldErrorType, Kind, meta};
 use serde_json::{Value, json};
 use state::{Key, Precondition, Record, StateMachineRejection, StoreTransactionOp};
@@ -17,7 +18,7 @@ use crate::context::RequestContext;
 use crate::request::body;
 use crate::request::query::{self, QueryParams};
 use crate::response::custom_objects;
-use crate::response::object::ObjectResponseBuilder;
+use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{self, Result, StatusError};
 use crate::verbs::custom_resources::{self, EncodedObject};
 use crate::verbs::write::{self, MAX_ATTEMPTS};
@@ -27,6 +28,9 @@ use crate::workers::record_bytes;
 const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 /// The finalizer that keeps an owner until its dependents have been orphaned.
 const ORPHAN_FINALIZER: &str = "orphan";
+/// The warning for the deletion of a Job without a propagation policy.
+const ORPHANED_PODS_WARNING: &str = "child pods are preserved by default when jobs are deleted; set \
+    propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning";
 /// Maximum number of attempts for an eviction. It is high because all pods of a node may be evicted at once and
 /// conflict on one PodDisruptionBudget.
 const MAX_EVICTION_ATTEMPTS: usize = 200;
@@ -44,8 +48,10 @@ pub struct DeleteOptions {
     pub is_eviction: bool,
     grace_seconds: Option<i64>,
     policy: Option<DeletionPropagation>,
-    uid: String,
-    resource_version: String,
+    /// Whether the deprecated `orphanDependents` is false, for which a pending deletion is answered with 202.
+    is_cascade_requested: bool,
+    uid: Option<String>,
+    resource_version: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,34 +67,43 @@ impl DeleteOptions {
     /// # Errors
     /// 400 for a body of the wrong kind, 422 for an invalid option.
     pub fn parse(query: &QueryParams, body: Option<&Value>) -> Result<Self> {
-        let Some(body) = body else { return Self::from_query(query) };
-        let kind = meta::text(body, &["kind"]);
+        let mut body = body.cloned().unwrap_or_else(|| json!({}));
+        let kind = meta::text(&body, &["kind"]);
         if !matches!(kind, "" | "DeleteOptions") {
             return Err(StatusError::bad_request(format!("expected a body of kind DeleteOptions, got {kind:?}")));
         }
-        let dry_run = meta::list(body, &["dryRun"]).iter().map(|value| value.as_str().unwrap_or("?"));
+        decode_builtin_type(&mut body, "v1", "DeleteOptions")
+            .map_err(|error| StatusError::bad_request(error.message))?;
+        let text = |path: &[&str], parameter: &str| {
+            let given = meta::at(&body, path).and_then(Value::as_str);
+            given.or_else(|| query.has(parameter).then(|| query.get(parameter))).map(str::to_owned)
+        };
+        let orphan = meta::at(&body, &["orphanDependents"]).and_then(Value::as_bool);
+        let orphan = orphan.or_else(|| query.has("orphanDependents").then(|| query.flag("orphanDependents")));
+        let mut errors = Vec::new();
+        let policy =
+            parse_propagation(text(&["propagationPolicy"], "propagationPolicy").as_deref(), orphan, &mut errors);
+        let dry_run = meta::list(&body, &["dryRun"]).iter().filter_map(Value::as_str).chain(query.all("dryRun"));
+        let dry_run = query::parse_dry_run(dry_run).map_err(|error| errors.push(error)).unwrap_or_default();
+        if !errors.is_empty() {
+            return Err(StatusError::invalid_options("DeleteOptions", &errors));
+        }
+        let grace_seconds = meta::int(&body, &["gracePeriodSeconds"]).or(query.number("gracePeriodSeconds")?);
         Ok(Self {
-            dry_run: query::parse_dry_run(dry_run)? || query::parse_dry_run(query.all("dryRun"))?,
-            grace_seconds: validate_grace_period(
-                meta::int(body, &["gracePeriodSeconds"]).or(query.number("gracePeriodSeconds")?),
-            )?,
-            policy: parse_propagation(
-                match meta::text(body, &["propagationPolicy"]) {
-                    "" => query.get("propagationPolicy"),
-                    text => text,
-                },
-                meta::at(body, &["orphanDependents"]).and_then(Value::as_bool),
-            )?,
-            uid: meta::text(body, &["preconditions", "uid"]).to_owned(),
-            resource_version: meta::text(body, &["preconditions", "resourceVersion"]).to_owned(),
+            dry_run,
             is_eviction: false,
+            grace_seconds: grace_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds }),
+            policy,
+            is_cascade_requested: orphan == Some(false),
+            uid: text(&["preconditions", "uid"], "uid"),
+            resource_version: text(&["preconditions", "resourceVersion"], "resourceVersion"),
         })
     }
 
     /// Returns the options as admission webhooks and policies see them.
     fn for_admission(&self, call: &RequestContext) -> AdmissionRequestOptions {
         let preconditions = [("uid", &self.uid), ("resourceVersion", &self.resource_version)];
-        let preconditions = preconditions.into_iter().filter(|(_, value)| !value.is_empty());
+        let preconditions = preconditions.into_iter().filter(|(_, value)| value.is_some());
         let preconditions: serde_json::Map<_, _> =
             preconditions.map(|(name, value)| (name.to_owned(), json!(value))).collect();
         let fields = [
@@ -99,57 +114,32 @@ impl DeleteOptions {
         let fields = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
         AdmissionRequestOptions { dry_run: self.dry_run, fields, ..write::request_options(call) }
     }
+}
 
-    fn from_query(query: &QueryParams) -> Result<Self> {
-        Ok(Self {
-            dry_run: query::parse_dry_run(query.all("dryRun"))?,
-            grace_seconds: validate_grace_period(query.number("gracePeriodSeconds")?)?,
-            policy: parse_propagation(
-                query.get("propagationPolicy"),
-                query.has("orphanDependents").then(|| query.flag("orphanDependents")),
-            )?,
-            ..Self::default()
-        })
+fn parse_propagation(
+    name: Option<&str>,
+    orphan: Option<bool>,
+    errors: &mut Vec<FieldError>,
+) -> Option<DeletionPropagation> {
+    if let (Some(name), Some(_)) = (name, orphan) {
+        let message = "orphanDependents and deletionPropagation cannot be both set";
+        errors.push(FieldError::new("propagationPolicy", FieldErrorType::Invalid, message).with_value(name.into()));
+    }
+    match (name, orphan) {
+        (Some("Background"), _) | (None, Some(false)) => Some(DeletionPropagation::Background),
+        (Some("Orphan"), _) | (None, Some(true)) => Some(DeletionPropagation::Orphan),
+        (Some("Foreground"), _) => Some(DeletionPropagation::Foreground),
+        (Some(other), _) => {
+            let supported = ["Foreground", "Background", "Orphan", "nil"];
+            errors.push(query::unsupported_option("propagationPolicy", &other.into(), &supported));
+            None
+        }
+        (None, None) => None,
     }
 }
 
-fn validate_grace_period(seconds: Option<i64>) -> Result<Option<i64>> {
-    match seconds {
-        Some(seconds) if seconds < 0 => {
-            let error =
-                FieldError::new("gracePeriodSeconds", FieldErrorType::Invalid, "must be greater than or equal to 0");
-            Err(StatusError::invalid_options("DeleteOptions", &[error.with_value(seconds.into())]))
-        }
-        seconds => Ok(seconds),
-    }
-}
-
-fn parse_propagation(text: &str, orphan: Option<bool>) -> Result<Option<DeletionPropagation>> {
-    let named = match text {
-        "" => None,
-        "Background" => Some(DeletionPropagation::Background),
-        "Foreground" => Some(DeletionPropagation::Foreground),
-        "Orphan" => Some(DeletionPropagation::Orphan),
-        other => {
-            let message = "supported values: \"Foreground\", \"Background\", \"Orphan\"";
-            let error =
-                FieldError::new("propagationPolicy", FieldErrorType::NotSupported, message).with_value(other.into());
-            return Err(StatusError::invalid_options("DeleteOptions", &[error]));
-        }
-    };
-    match (named, orphan) {
-        (Some(_), Some(_)) => {
-            let message = "orphanDependents and deletionPropagation cannot be both set";
-            let error = FieldError::new("propagationPolicy", FieldErrorType::Invalid, message).with_value(text.into());
-            Err(StatusError::invalid_options("DeleteOptions", &[error]))
-        }
-        (None, Some(true)) => Ok(Some(DeletionPropagation::Orphan)),
-        (None, Some(false)) => Ok(Some(DeletionPropagation::Background)),
-        (named, None) => Ok(named),
-    }
-}
-
-/// Deletes the named object. Responds with a `Status` if it was removed, or with the object if it is terminating.
+/// Deletes the named object. Responds with the object if it is terminating; if it was removed, most kinds respond with
+/// a `Status`.
 ///
 /// # Errors
 /// Fails for invalid options, a missing object, a failed precondition, or a rejection by admission.
@@ -157,18 +147,28 @@ pub async fn delete(call: &RequestContext, body: Body) -> Result<Response> {
     let responder = ObjectResponseBuilder::new(call)?;
     let bytes = body::read(call, body).await?;
     let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
-    match delete_object(call, &call.key(), &options).await? {
-        ApiDeleteResult::Removed { uid } => {
-            responder.status(StatusCode::OK, &status::success(&call.kind, &call.resource.name, &uid))
+    let deleted = delete_object(call, &call.key(), &options).await?;
+    if call.kind.resource() == ("batch", "jobs") && options.policy.is_none() {
+        call.warnings.add([ORPHANED_PODS_WARNING.to_owned()]);
+    }
+    match deleted {
+        ApiDeleteResult::Removed { object } if call.kind.returns_deleted_object() => {
+            responder.object(object.to_string().into_bytes())
         }
-        ApiDeleteResult::Terminating { object } => responder.object(object.to_string().into_bytes()),
+        ApiDeleteResult::Removed { object } => {
+            responder.status(StatusCode::OK, &status::success(&call.kind, &call.resource.name, meta::uid(&object)))
+        }
+        ApiDeleteResult::Terminating { object } => {
+            let status = if options.is_cascade_requested { StatusCode::ACCEPTED } else { StatusCode::OK };
+            responder.write_result(ApiWriteResponse { status, json: object.to_string().into_bytes() })
+        }
     }
 }
 
 /// The result of a successful delete request.
 pub enum ApiDeleteResult {
-    /// The object with this UID was removed from the store.
-    Removed { uid: String },
+    /// The object, given in its last state, was removed from the store.
+    Removed { object: Value },
     /// The object has a `deletionTimestamp`, set by this request or an earlier one.
     Terminating { object: Value },
 }
@@ -224,7 +224,11 @@ async fn try_delete(
         }
         RemoveOrMarkTerminating::Nothing => return Ok(Some(ApiDeleteResult::Terminating { object: old })),
         RemoveOrMarkTerminating::Remove => {
-            (StoreTransactionOp::delete(key.clone()), ApiDeleteResult::Removed { uid: record.header.uid.clone() })
+            let mut object = old;
+            if call.kind.graceful_deletion {
+                call.kind.mark_deleted(&mut object, cx.now, None);
+            }
+            (StoreTransactionOp::delete(key.clone()), ApiDeleteResult::Removed { object })
         }
         RemoveOrMarkTerminating::MarkTerminating(mut object) => {
             if options.is_eviction {
@@ -254,12 +258,16 @@ async fn try_delete(
     }
     let outcome = write::propose(call, &cx, preconditions, ops).await?;
     Ok(match (outcome.rejection, removal) {
-        (None, ApiDeleteResult::Terminating { mut object }) => {
-            let revision = outcome.revisions.first().copied().unwrap_or(outcome.revision);
-            meta::set(&mut object, &["metadata", "resourceVersion"], revision.to_string().into());
-            Some(ApiDeleteResult::Terminating { object })
+        (None, mut removal) => {
+            let (ApiDeleteResult::Terminating { object } | ApiDeleteResult::Removed { object }) = &mut removal;
+            let revision = outcome.revisions.first().copied().filter(|revision| *revision != 0);
+            meta::set(
+                object,
+                &["metadata", "resourceVersion"],
+                revision.unwrap_or(outcome.revision).to_string().into(),
+            );
+            Some(removal)
         }
-        (None, removal) => Some(removal),
         (Some(StateMachineRejection::Conflict(_) | StateMachineRejection::NotFound(_)), _) => None,
         (Some(rejection), _) => return Err(write::rejection_error(call, &key.name, rejection)),
     })
@@ -279,19 +287,18 @@ fn eviction_error(rejected: eviction::EvictionError) -> StatusError {
 }
 
 fn check_preconditions(kind: &Kind, key: &Key, record: &Record, options: &DeleteOptions) -> Result<()> {
-    let failed = |what: &str, requested: &str, found: &str| {
-        let reason = format!(
-            "the {what} in the precondition ({requested}) does not match the {what} in record ({found}). The object \
-             might have been deleted and then recreated"
-        );
-        Err(StatusError::conflict(kind, &key.name, reason))
-    };
-    if !options.uid.is_empty() && options.uid != record.header.uid {
-        return failed("UID", &options.uid, &record.header.uid);
-    }
     let revision = record.revision.to_string();
-    if !options.resource_version.is_empty() && options.resource_version != revision {
-        return failed("ResourceVersion", &options.resource_version, &revision);
+    for (what, requested, found, cause) in [
+        ("UID", &options.uid, &record.header.uid, "deleted and then recreated"),
+        ("ResourceVersion", &options.resource_version, &revision, "modified"),
+    ] {
+        if let Some(requested) = requested.as_ref().filter(|requested| *requested != found) {
+            let reason = format!(
+                "the {what} in the precondition ({requested}) does not match the {what} in record ({found}). The \
+                 object might have been {cause}"
+            );
+            return Err(StatusError::conflict_on(&kind.qualified_kind(), &key.name, &reason));
+        }
     }
     Ok(())
 }

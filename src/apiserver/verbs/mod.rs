@@ -17,7 +17,9 @@ use axum::body::Body;
 use axum::response::Response;
 use http::request::Parts;
 use objects::kinds::builtin::COMPONENT_STATUS;
+use objects::selector::{FieldSelector, FieldSelectorRequirement};
 
+use crate::codec::go_duration;
 use crate::context::RequestContext;
 use crate::response::status::{Result, StatusError};
 
@@ -35,6 +37,7 @@ pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<
     if named && !has_scope {
         return Err(StatusError::no_such_path());
     }
+    check_common_parameters(&call)?;
     if *call.kind == *COMPONENT_STATUS {
         return component_status::serve(&call).await;
     }
@@ -44,6 +47,7 @@ pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<
         "" => match (verb, named) {
             ("list", false) => list::list(&call).await,
             ("watch", false) => watch::watch(call, parts).await,
+            ("watch", true) => watch::watch(select_named_object(call)?, parts).await,
             ("get", true) => get::get(&call).await,
             ("create", false) if has_scope => create::create(&call, body).await,
             ("update" | "patch", true) => update::update_or_patch(&call, body).await,
@@ -75,6 +79,34 @@ pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<
         _ if call.kind.is_custom() => Err(StatusError::not_found(&call.kind, &resource.name)),
         _ => Err(StatusError::no_such_path()),
     }
+}
+
+/// Checks the name in the URL and the parameters that every verb has.
+fn check_common_parameters(call: &RequestContext) -> Result<()> {
+    let (name, timeout) = (&call.resource.name, call.query.get("timeout"));
+    let message = if let Some(reason) = objects::names::path_segment(name).first() {
+        format!("Name parameter invalid: {name:?}: {reason}")
+    } else if !timeout.is_empty() && !go_duration::is_valid(timeout) && call.resource.subresource != "proxy" {
+        format!("invalid timeout specified in the request URL - time: invalid duration {timeout:?}")
+    } else if call.resource.verb == "get" && call.resource.subresource.is_empty() && call.query.flag("export") {
+        "the export parameter, deprecated since v1.14, is no longer supported".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(StatusError::bad_request(message))
+}
+
+/// Turns a watch of a named object into a watch of its collection with a field selector.
+fn select_named_object(mut call: RequestContext) -> Result<RequestContext> {
+    const NAME: &str = objects::kinds::metadata_fields::NAME;
+    let name = std::mem::take(&mut call.resource.name);
+    let mut selector = FieldSelector::parse(call.query.get("fieldSelector")).map_err(StatusError::bad_request)?;
+    if !selector.is_empty() && selector.exact_match(NAME) != Some(name.as_str()) {
+        return Err(StatusError::bad_request("fieldSelector metadata.name doesn't match requested name"));
+    }
+    selector.terms.push(FieldSelectorRequirement { field: NAME.to_owned(), equal: true, value: name });
+    call.query.set("fieldSelector", selector.to_string());
+    Ok(call)
 }
 
 /// Serves a subresource that supports get, update and patch, such as `status` or `scale`.

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::response::Response;
 use control::admission::AdmissionOperation;
 use http::StatusCode;
-use objects::kinds::decode_error_message;
+use objects::kinds::decode_builtin_type;
 use objects::patch::{self, PatchError};
 use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
@@ -20,7 +20,7 @@ use super::create;
 use super::custom_resources::{self, EncodedObject};
 use crate::codec::json::ParsedRequestBody;
 use crate::context::RequestContext;
-use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
+use crate::request::query::{ApiWriteQueryOptions, FieldValidation, WriteVerb};
 use crate::request::{body, negotiate};
 use crate::response::custom_objects;
 use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
@@ -153,7 +153,9 @@ async fn try_update(
     // The object may have grown since the body was read.
     call.work.reserve(record_bytes(record)).await?;
     let served = custom_objects::read_record(call, record.clone()).await?;
-    let old = control::object::record::parse(&*call.decrypt(&served)?);
+    let mut old = control::object::record::parse(&*call.decrypt(&served)?);
+    // An earlier version stored zero values as they were sent, which must not look like a change.
+    call.kind.normalize(&mut old);
     let mut cx = call.server.context();
     let mut object = updated_object(call, change, &old, field_manager, options, &cx)?;
     let has_resource_version = check_preconditions(call, &object, record)?;
@@ -162,6 +164,10 @@ async fn try_update(
         .await?;
     if let Some(finalizers) = finalizers {
         meta::set(&mut object, &["spec", "finalizers"], finalizers);
+        let errors = objects::kinds::validate_namespace_finalize(&object, &old);
+        if !errors.is_empty() {
+            return Err(StatusError::invalid(&call.kind, &call.resource.name, &errors).into());
+        }
     }
     if !options.dry_run {
         custom_resources::update_definition_status(call, &mut object, Some(&old), state);
@@ -211,7 +217,7 @@ fn updated_object(
 ) -> Result<Value> {
     let scale = call.resource.subresource == "scale";
     let served = if scale { call.kind.scale(old) } else { call.to_served_version(old.clone()) };
-    let (object, duplicates) = match change {
+    let (mut object, duplicates) = match change {
         RequestedObjectUpdate::Put(parsed) => (parsed.value.clone(), parsed.duplicates.clone()),
         RequestedObjectUpdate::Patch(kind, parsed) => {
             let mut object = served;
@@ -227,13 +233,14 @@ fn updated_object(
             (object, parsed.duplicates.clone())
         }
         RequestedObjectUpdate::Apply(applied) => {
-            return field_manager.apply(&call.kind, Some(old), applied, options.force, cx);
+            return field_manager.apply(call, Some(old), applied, options.force, cx);
         }
     };
-    if scale {
-        return decode_scale(call, object);
+    if matches!(change, RequestedObjectUpdate::Patch(..)) {
+        write::check_name_and_namespace(call, &mut object)?;
     }
-    write::decode(call, object, &duplicates, options).map_err(|error| match change {
+    let decode = if scale { decode_scale } else { write::decode };
+    decode(call, object, &duplicates, options).map_err(|error| match change {
         // The stored object is valid, so a decoding error must come from the patch.
         RequestedObjectUpdate::Patch(_, patch) if error.code == 400 => {
             StatusError::invalid_patch(&patch.value, error.message)
@@ -258,26 +265,24 @@ fn apply_patch(call: &RequestContext, kind: PatchFormat, object: &mut Value, pat
 }
 
 /// Validates a `Scale` object and reduces it to its replica count and preconditions.
-fn decode_scale(call: &RequestContext, scale: Value) -> Result<Value> {
+fn decode_scale(
+    call: &RequestContext,
+    mut scale: Value,
+    duplicates: &[String],
+    options: &ApiWriteQueryOptions,
+) -> Result<Value> {
+    const SCALE: (&str, &str) = ("autoscaling/v1", "Scale");
     let kind = meta::text(&scale, &["kind"]);
-    if !kind.is_empty() && kind != "Scale" {
+    if !kind.is_empty() && kind != SCALE.1 {
         return Err(StatusError::bad_request(format!(
             "the kind in the data ({kind}) does not match the expected kind (Scale)"
         )));
     }
-    let name = meta::name(&scale);
-    if !name.is_empty() && name != call.resource.name {
-        return Err(StatusError::bad_request(format!(
-            "the name of the object ({name}) does not match the name on the URL ({})",
-            call.resource.name
-        )));
-    }
-    let replicas = match meta::at(&scale, &["spec", "replicas"]) {
-        None => 0,
-        Some(value) => value.as_i64().ok_or_else(|| {
-            StatusError::bad_request(decode_error_message("autoscaling/v1", "Scale", "spec.replicas is not an integer"))
-        })?,
-    };
+    let unknown =
+        decode_builtin_type(&mut scale, SCALE.0, SCALE.1).map_err(|error| StatusError::bad_request(error.message))?;
+    write::check_name_and_namespace(call, &mut scale)?;
+    call.warnings.add(body::check_field_validation(options.field_validation, SCALE, duplicates, &unknown)?);
+    let replicas = meta::int(&scale, &["spec", "replicas"]).unwrap_or(0);
     // The validation of a custom object reports the path of its own field.
     if replicas < 0 && !call.kind.is_custom() {
         let error = FieldError::new("spec.replicas", FieldErrorType::Invalid, "must be greater than or equal to 0");
@@ -301,7 +306,9 @@ fn namespace_finalizers(call: &RequestContext, object: &Value) -> Option<Value> 
 /// resourceVersion.
 fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -> Result<bool> {
     let uid = meta::uid(object);
-    if !uid.is_empty() && uid != record.header.uid {
+    // For a patch, validation reports that the UID is immutable.
+    let is_validated = call.resource.verb == "patch" && call.resource.subresource.is_empty();
+    if !uid.is_empty() && uid != record.header.uid && !is_validated {
         let reason =
             format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", record.header.uid);
         return Err(StatusError::conflict(&call.kind, &call.resource.name, reason));
@@ -333,10 +340,11 @@ async fn create_by_put(
     options: &ApiWriteQueryOptions,
 ) -> Result<ApiWriteResponse> {
     call.authorize_create()?;
-    if !meta::resource_version(&parsed.value).is_empty() {
-        return Err(StatusError::not_found(&call.kind, &call.resource.name));
-    }
     let object = write::decode(call, parsed.value.clone(), &parsed.duplicates, options)?;
+    if !meta::uid(&object).is_empty() {
+        let reason = format!("Precondition failed: UID in precondition: {}, UID in object meta: ", meta::uid(&object));
+        return Err(StatusError::conflict(&call.kind, &call.resource.name, reason));
+    }
     create::create_object(call, object, field_manager, options).await
 }
 
@@ -352,11 +360,12 @@ async fn create_by_apply(
         let reason = format!("uid mismatch: the provided object specified uid {uid}, and no existing object was found");
         return Err(StatusError::conflict(&call.kind, &call.resource.name, reason));
     }
-    let object = field_manager.apply(&call.kind, None, applied, options.force, &call.server.context())?;
+    let mut object = field_manager.apply(call, None, applied, options.force, &call.server.context())?;
+    write::check_name_and_namespace(call, &mut object)?;
     create::create_object(call, object, field_manager, options).await
 }
 
-/// Decodes the YAML or JSON configuration of a server-side apply, checks it against the URL, and drops unknown fields.
+/// Decodes the YAML or JSON configuration of a server-side apply, and checks it against the URL and the schema.
 /// A `Scale` is converted to a configuration of the scaled object.
 fn decode_apply_configuration(
     call: &RequestContext,
@@ -364,11 +373,11 @@ fn decode_apply_configuration(
     options: &ApiWriteQueryOptions,
 ) -> Result<RequestedObjectUpdate> {
     // Most clients send JSON, which is valid YAML but much faster to parse as JSON.
-    let ParsedRequestBody { value, duplicates } = crate::codec::json::parse_json(bytes)
+    let ParsedRequestBody { mut value, duplicate_lines, .. } = crate::codec::json::parse_json(bytes)
         .or_else(|_| crate::codec::json::parse_yaml(bytes))
         .map_err(|error| StatusError::bad_request(format!("error decoding YAML: {error}")))?;
     if call.resource.subresource == "scale" {
-        let mut object = decode_scale(call, value)?;
+        let mut object = decode_scale(call, value, &[], options)?;
         meta::set(&mut object, &["apiVersion"], call.kind.api_version().into());
         meta::set(&mut object, &["kind"], call.kind.kind.as_str().into());
         meta::set(&mut object, &["metadata", "name"], call.resource.name.as_str().into());
@@ -379,16 +388,30 @@ fn decode_apply_configuration(
             return Err(StatusError::bad_request(format!("{field} must be set in an applied configuration")));
         }
     }
-    if call.kind.is_custom() {
-        check_declared_fields(call, &value)?;
+    let unknown = write::decode_fields(call, &mut value, true)?;
+    check_declared_fields(call, &value, &unknown)?;
+    // Only a configuration that creates the object must have its name.
+    let is_named = !meta::name(&value).is_empty();
+    meta::set_if_empty(&mut value, &["metadata", "name"], call.resource.name.as_str().into());
+    write::check_name_and_namespace(call, &mut value)?;
+    if !is_named {
+        meta::remove(&mut value, &["metadata", "name"]);
     }
-    write::decode(call, value, &duplicates, options).map(RequestedObjectUpdate::Apply)
+    match options.field_validation {
+        FieldValidation::Strict if !duplicate_lines.is_empty() => {
+            let errors = format!("yaml: unmarshal errors:\n  {}", duplicate_lines.join("\n  "));
+            let message = format!("error strict decoding YAML: error converting YAML to JSON: {errors}");
+            return Err(StatusError::bad_request(message));
+        }
+        FieldValidation::Warn => call.warnings.add(duplicate_lines),
+        _ => {}
+    }
+    Ok(RequestedObjectUpdate::Apply(value))
 }
 
-/// Rejects the applied configuration of a custom object if it has a field that the schema lacks. Kubernetes does so
-/// with 500, whatever the `fieldValidation`.
-fn check_declared_fields(call: &RequestContext, applied: &Value) -> Result<()> {
-    let unknown = call.kind.decode(&mut applied.clone()).map_err(|error| write::decode_error(&call.kind, &error))?;
+/// Rejects an applied configuration with fields that the schema lacks. Kubernetes does so with 500, whatever the
+/// `fieldValidation`.
+fn check_declared_fields(call: &RequestContext, applied: &Value, unknown: &[String]) -> Result<()> {
     let listed = unknown.iter().take(MAX_UNDECLARED_FIELDS);
     let errors: Vec<String> = listed.map(|path| format!(".{path}: field not declared in schema")).collect();
     let errors = match errors.as_slice() {
@@ -396,8 +419,8 @@ fn check_declared_fields(call: &RequestContext, applied: &Value) -> Result<()> {
         [error] => error.clone(),
         _ => format!("errors:\n  {}", errors.join("\n  ")),
     };
-    let (namespace, name, kind) = (meta::namespace(applied), meta::name(applied), &call.kind);
-    let object = format!("{namespace}/{name}; {}, Kind={}", kind.api_version(), kind.kind);
+    let (namespace, name, group) = (meta::namespace(applied), meta::name(applied), &call.resource.group);
+    let object = format!("{namespace}/{name}; {group}/{}, Kind={}", call.resource.version, call.kind.kind);
     Err(StatusError::unclassified(format!("failed to create typed patch object ({object}): {errors}")))
 }
 

@@ -39,27 +39,26 @@ pub fn decode(
     duplicates: &[String],
     options: &ApiWriteQueryOptions,
 ) -> Result<Value> {
-    let (api_version, kind) = match call.served_version {
-        Some(view) => (view.api_version(), view.kind),
-        None => (call.kind.api_version(), call.kind.kind.as_str()),
-    };
-    if call.kind.is_custom() {
-        check_custom_kind(&call.kind, &object)?;
-    }
-    check_kind(&api_version, kind, &object)?;
+    let sent = (!duplicates.is_empty() && !call.kind.is_custom()).then(|| object.clone());
+    let unknown = decode_fields(call, &mut object, false)?;
     check_name_and_namespace(call, &mut object)?;
-    let unknown = decode_to_storage_version(call, &mut object).map_err(|error| decode_error(&call.kind, &error))?;
-    let is_apply = || crate::request::negotiate::content_type(&call.headers) == "application/apply-patch+yaml";
-    if let Some(field) = unknown.first().filter(|_| call.kind.is_custom() && is_apply()) {
-        return Err(StatusError::undeclared_field(&call.kind, &object, field));
-    }
-    call.warnings.add(body::check_field_validation(
+    let (api_version, kind) = requested_type(call);
+    let found = (duplicates, unknown.as_slice());
+    call.warnings.add(body::check_fields_in_order(
         options.field_validation,
         (&api_version, kind),
-        duplicates,
-        &unknown,
+        found,
+        sent.as_ref(),
     )?);
     Ok(object)
+}
+
+/// Returns the `apiVersion` and `kind` of the objects at the request's URL.
+fn requested_type(call: &RequestContext) -> (String, &str) {
+    match call.served_version {
+        Some(view) => (view.api_version(), view.kind),
+        None => (call.kind.api_version(), call.kind.kind.as_str()),
+    }
 }
 
 /// Converts a decoding error, such as a value of the wrong type, to the 400 error that Kubernetes returns.
@@ -72,15 +71,27 @@ pub fn decode_error(kind: &Kind, error: &FieldError) -> StatusError {
     })
 }
 
-/// Decodes an object of the requested version through its typed struct and converts it to the storage version. Returns
-/// the paths of unknown fields.
-fn decode_to_storage_version(call: &RequestContext, object: &mut Value) -> Result<Vec<String>, FieldError> {
-    let Some(view) = call.served_version else { return call.kind.decode(object) };
-    let unknown = view.decode(object)?;
-    view.convert_to_storage(object);
-    // Decode again, because the fields that the served version carries in annotations have not been checked yet.
-    call.kind.decode(object)?;
-    Ok(unknown)
+/// Decodes an object of the requested version, or the configuration of a server-side apply, and converts it to the
+/// storage version. Returns the paths of unknown fields.
+///
+/// # Errors
+/// 400 for another kind or a value of the wrong type.
+pub fn decode_fields(call: &RequestContext, object: &mut Value, is_configuration: bool) -> Result<Vec<String>> {
+    let (api_version, kind) = requested_type(call);
+    if call.kind.is_custom() {
+        check_custom_kind(&call.kind, object)?;
+    }
+    check_kind(&api_version, kind, object)?;
+    let to_status = |error: FieldError| decode_error(&call.kind, &error);
+    let mut unknown = None;
+    if let Some(view) = call.served_version {
+        let decoded = if is_configuration { view.decode_configuration(object) } else { view.decode(object) };
+        unknown = Some(decoded.map_err(to_status)?);
+        view.convert_to_storage(object);
+    }
+    // This also checks the fields that a served version carries in annotations.
+    let decoded = if is_configuration { call.kind.decode_configuration(object) } else { call.kind.decode(object) };
+    decoded.map(|stored| unknown.unwrap_or(stored)).map_err(to_status)
 }
 
 /// Checks that the `apiVersion` and `kind` of a body are absent or match the URL.
@@ -89,6 +100,11 @@ fn decode_to_storage_version(call: &RequestContext, object: &mut Value) -> Resul
 /// 400 on a mismatch.
 pub fn check_kind(api_version: &str, kind: &str, object: &Value) -> Result<()> {
     let (version, name) = (meta::text(object, &["apiVersion"]), meta::text(object, &["kind"]));
+    if ["apiVersion", "kind"].into_iter().any(|field| meta::at(object, &[field]).is_some_and(|text| !text.is_string()))
+    {
+        let message = format!("the object provided is unrecognized (must be of type {kind})");
+        return Err(StatusError::bad_request(format!("{message}: couldn't get version/kind")));
+    }
     if !version.is_empty() && version != api_version {
         return Err(StatusError::bad_request(format!(
             "the API version in the data ({version}) does not match the expected API version ({api_version})"
@@ -121,8 +137,11 @@ fn check_custom_kind(kind: &Kind, object: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Sets the object's name and namespace from the URL, and rejects a body that has different ones.
-fn check_name_and_namespace(call: &RequestContext, object: &mut Value) -> Result<()> {
+/// Checks that the object has the name in the URL, and gives it the namespace in the URL.
+///
+/// # Errors
+/// 400 for a missing or different name, or a different namespace.
+pub fn check_name_and_namespace(call: &RequestContext, object: &mut Value) -> Result<()> {
     let resource = &call.resource;
     if call.kind.namespaced {
         let given = meta::text(object, &["metadata", "namespace"]);
@@ -137,13 +156,18 @@ fn check_name_and_namespace(call: &RequestContext, object: &mut Value) -> Result
     }
     if !resource.name.is_empty() {
         let given = meta::text(object, &["metadata", "name"]);
-        if !given.is_empty() && given != resource.name {
+        if given.is_empty() {
+            return Err(StatusError::bad_request(format!(
+                "the name of the object ({} based on URL) was undeterminable: name must be provided",
+                resource.name
+            )));
+        }
+        if given != resource.name {
             return Err(StatusError::bad_request(format!(
                 "the name of the object ({given}) does not match the name on the URL ({})",
                 resource.name
             )));
         }
-        meta::set(object, &["metadata", "name"], resource.name.as_str().into());
     }
     Ok(())
 }
@@ -187,11 +211,15 @@ pub async fn admit_with_options(
     cx: &mut control::ReconcileContext,
     state: &State,
 ) -> Result<()> {
+    if operation != AdmissionOperation::Delete {
+        call.warnings.add(meta::remove_duplicate_owners(object));
+    }
     let seed = cx.next_random();
     let client = ApiWriteAdmissionContext {
         field_manager: field_manager.filter(|field| !field.is_apply).map(|field| (field.manager, field.subresource)),
         uid: if operation == AdmissionOperation::Create { cx.uid() } else { String::new() },
         url_name: &call.resource.name,
+        served_version: call.served_version,
         authorizer: &call.server.authorizer,
     };
     let request = admission::AdmissionRequest {
@@ -239,13 +267,14 @@ impl FieldManagerAndSubresource<'_> {
     /// 409 for conflicts with other field managers, 400 for a malformed configuration.
     pub fn apply(
         &self,
-        kind: &Kind,
+        call: &RequestContext,
         live: Option<&Value>,
         applied: &Value,
         force: bool,
         cx: &control::ReconcileContext,
     ) -> Result<Value> {
-        let write = apply::FieldManagerContext::new(kind, self.manager, self.subresource, cx.now);
+        let mut write = apply::FieldManagerContext::new(&call.kind, self.manager, self.subresource, cx.now);
+        write.served_version = call.served_version.map(objects::NonStorageApiVersion::api_version);
         apply::apply(live, applied, &write, force).map_err(|error| match &error {
             ServerSideApplyError::Malformed(reason) => StatusError::bad_request(reason),
             ServerSideApplyError::Conflicts(conflicts) => {

@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 
 use super::error::ManagedFieldsError;
 use super::set::FieldSet;
+use super::versions;
 use crate::meta;
 
 /// Maximum number of `Update` entries in `managedFields`. Beyond it, the oldest entries are merged.
@@ -92,7 +93,8 @@ impl ManagedFieldsEntry {
         if text("fieldsType") != "FieldsV1" {
             return Err(ManagedFieldsError::UnknownFieldsType(text("fieldsType").to_owned()));
         }
-        let fields = meta::at(json, &["fieldsV1"]).map(FieldSet::from_json).transpose()?.unwrap_or_default();
+        let fields = meta::at(json, &["fieldsV1"]).map(|fields| versions::to_storage(text("apiVersion"), fields));
+        let fields = fields.as_deref().map(FieldSet::from_json).transpose()?.unwrap_or_default();
         Ok(ManagedFieldsEntry {
             manager: text("manager").to_owned(),
             operation,
@@ -115,7 +117,7 @@ impl ManagedFieldsEntry {
         put("apiVersion", &self.api_version);
         put("time", &self.time.map(meta::format_time).unwrap_or_default());
         put("fieldsType", "FieldsV1");
-        json.insert("fieldsV1".to_owned(), self.fields.to_json());
+        json.insert("fieldsV1".to_owned(), versions::from_storage(&self.api_version, self.fields.to_json()));
         if !self.subresource.is_empty() {
             json.insert("subresource".to_owned(), self.subresource.as_str().into());
         }

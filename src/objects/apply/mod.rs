@@ -8,8 +8,8 @@
 //! The types come from the [schema](crate::schema) or from a CustomResourceDefinition, and the behaviour follows
 //! Kubernetes' field manager.
 //!
-//! Validation and defaulting of the result are not done here. Objects are not converted: `managedFields` entries of
-//! other API versions are read as if they had the storage version.
+//! Validation and defaulting of the result are not done here. Objects are not converted; the `managedFields`
+//! entries of another served version of a built-in kind are translated when they are read and written.
 //!
 //! **Invariant:** applying the same configuration again changes nothing, not even a timestamp.
 
@@ -26,6 +26,7 @@ mod set;
 #[cfg(test)]
 mod tests;
 mod timestamps;
+mod versions;
 
 use std::sync::LazyLock;
 
@@ -72,6 +73,9 @@ static SERVER_OWNED_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| {
         &["metadata", "managedFields"],
     ])
 });
+/// The API version of CertificateSigningRequests, whose spec no field manager owns, because it cannot change.
+const CERTIFICATES_API: &str = "certificates.k8s.io/v1";
+static METADATA_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::from_paths(&[&["metadata"]]));
 static STATUS_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| FieldSet::from_paths(&[&["status"]]));
 /// Fields that a write to the `/status` subresource may change.
 static STATUS_WRITABLE_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| {
@@ -91,6 +95,8 @@ pub struct FieldManagerContext<'a> {
     pub schema: ApplySchemaType<'a>,
     /// API group and version of the written object, such as `apps/v1`.
     pub api_version: String,
+    /// API group and version of the request, if a built-in kind is not written in its storage version.
+    pub served_version: Option<String>,
     /// Whether the kind has a `/status` subresource, so that a write to the main resource cannot change `status`.
     pub has_status: bool,
     /// Path of the only field that the `/scale` subresource can change; empty if the kind cannot be scaled.
@@ -110,6 +116,7 @@ impl<'a> FieldManagerContext<'a> {
         FieldManagerContext {
             schema: ApplySchemaType::for_kind(kind),
             api_version,
+            served_version: None,
             has_status: kind.status,
             replicas_path: kind.scale.as_ref().map(|paths| paths.spec_replicas.as_slice()).unwrap_or_default(),
             manager,
@@ -121,6 +128,7 @@ impl<'a> FieldManagerContext<'a> {
     /// Restricts `fields` to those that this write's subresource can change.
     fn writable(&self, fields: FieldSet) -> FieldSet {
         match self.subresource {
+            "" if self.api_version == CERTIFICATES_API => fields.inside(&METADATA_FIELDS),
             "" if self.has_status => fields.outside(&STATUS_FIELDS),
             "status" if self.schema.is_custom() => fields.inside(&STATUS_FIELDS),
             "status" => fields.inside(&STATUS_WRITABLE_FIELDS),
@@ -136,7 +144,7 @@ impl<'a> FieldManagerContext<'a> {
         ManagedFieldsEntry {
             manager: if self.manager.is_empty() { UNKNOWN_MANAGER } else { self.manager }.to_owned(),
             operation,
-            api_version: self.api_version.clone(),
+            api_version: self.served_version.as_ref().unwrap_or(&self.api_version).clone(),
             subresource: self.subresource.to_owned(),
             time: Some(self.now),
             fields: fields.difference(&SERVER_OWNED_FIELDS),
@@ -144,7 +152,8 @@ impl<'a> FieldManagerContext<'a> {
     }
 
     fn compare(&self, old: Option<&Value>, new: &Value) -> FieldDiff {
-        FieldDiff::between(self.schema, old, Some(new)).filter(|fields| self.writable(fields))
+        let zero = old.is_none().then(|| self.schema.zero_object());
+        FieldDiff::between(self.schema, old.or(zero.as_ref()), Some(new)).filter(|fields| self.writable(fields))
     }
 }
 
@@ -215,8 +224,8 @@ fn merge_and_update_managers(
     let mut merged = live.map_or_else(|| applied.clone(), |live| merge::merge(write.schema, live, applied));
     meta::remove(&mut merged, MANAGED_FIELDS);
     let set = write.writable(fields(write.schema, applied));
-    let own_entry = write.entry(ManagedFieldsOperation::Apply, &set);
-    let last = managers.take(&own_entry).map(|entry| entry.fields).unwrap_or_default();
+    let mut own_entry = write.entry(ManagedFieldsOperation::Apply, &set);
+    let (last, last_time) = managers.take(&own_entry).map(|entry| (entry.fields, entry.time)).unwrap_or_default();
     let new = prune::prune(write.schema, merged, &last, &managers.owned().union(&set));
     let comparison = write.compare(live, &new);
     let written = comparison.written();
@@ -231,6 +240,9 @@ fn merge_and_update_managers(
     }
     managers.remove_fields(&written);
     managers.remove_fields(&comparison.removed);
+    if live.is_some() && written.union(&comparison.removed).difference(&SERVER_OWNED_FIELDS).is_empty() {
+        own_entry.time = last_time;
+    }
     managers.put(own_entry);
     // Pruning can remove an applied empty list or map that used to have content, so merge the configuration in again.
     let mut new = merge::merge(write.schema, &new, applied);

@@ -10,8 +10,8 @@ use super::path::{FieldPathElement, JsonScalar};
 use crate::Kind;
 use crate::crd::{ListType, SchemaType, StructuralSchema};
 use crate::schema::{
-    self, ApplyOwnershipGranularity, ListMapKey, ProtobufFieldCardinality, ProtobufFieldDescriptor,
-    ProtobufMessageDescriptor,
+    self, ApplyOwnershipGranularity, ListMapKey, ProtobufFieldCardinality, ProtobufFieldDescriptor, ProtobufFieldType,
+    ProtobufMessageDescriptor, ZeroValueEncoding,
 };
 
 /// The type of a value, as far as server-side apply needs it.
@@ -89,7 +89,22 @@ impl<'a> ApplySchemaType<'a> {
 
     /// Returns the type of a single value of `field`, such as one item of a list.
     fn value_of(field: &ProtobufFieldDescriptor) -> Self {
-        Self(field.struct_type().map_or(ApplySchemaNode::Deduced, ApplySchemaNode::Struct))
+        let is_item = field.mode == ProtobufFieldCardinality::Repeated;
+        Self(match (field.struct_type(), field.kind) {
+            (Some(message), _) if message.is_atomic && is_item => ApplySchemaNode::Atomic,
+            (Some(message), _) => ApplySchemaNode::Struct(message),
+            (None, ProtobufFieldType::Message(_)) => ApplySchemaNode::Atomic,
+            (None, _) => ApplySchemaNode::Deduced,
+        })
+    }
+
+    /// Returns an object of this type in which every field has its zero value, which is what a create starts from.
+    pub(super) fn zero_object(self) -> Value {
+        let mut object = Value::Object(serde_json::Map::new());
+        if let ApplySchemaNode::Struct(message) = self.0 {
+            message.normalize(&mut object, schema::QuantityNormalization::Unchanged);
+        }
+        object
     }
 
     fn field(self, name: &str) -> Option<&'a ProtobufFieldDescriptor> {
@@ -123,9 +138,13 @@ impl<'a> ApplySchemaType<'a> {
         }
     }
 
-    /// Returns whether Go always serializes the struct field `name`, even when it is empty.
+    /// Returns whether `name` is a struct or list with separately owned parts that Go serializes even if it is empty.
     pub(super) fn always_has(self, name: &str) -> bool {
-        self.field(name).is_some_and(|field| field.always_present)
+        self.field(name).is_some_and(|field| match (field.zero, self.field_type(name).0) {
+            (ZeroValueEncoding::Present, node) => matches!(node, ApplySchemaNode::Struct(_)),
+            (ZeroValueEncoding::Null, node) => matches!(node, ApplySchemaNode::List(_)),
+            _ => false,
+        })
     }
 
     /// Returns whether this type is a struct with fixed fields rather than a map with arbitrary keys.
@@ -196,7 +215,7 @@ impl AssociativeListSchema<'_> {
     /// Returns the path element that identifies a list item.
     ///
     /// # Errors
-    /// Fails if the item has the wrong type or lacks a key field.
+    /// Fails if the item has the wrong type or lacks its key.
     pub fn element(&self, item: &Value) -> Result<FieldPathElement, ListItemKeyError> {
         let key = |name: &str, default: Option<&Value>| {
             let item = item.as_object().ok_or(ListItemKeyError::NotAnObject)?;
@@ -210,7 +229,14 @@ impl AssociativeListSchema<'_> {
             ListItemKeys::Value => {
                 return JsonScalar::from_value(item).map(FieldPathElement::Value).ok_or(ListItemKeyError::NotAScalar);
             }
-            ListItemKeys::Builtin(keys) => keys.iter().map(|one| key(one.name, one.default.as_ref())).collect(),
+            ListItemKeys::Builtin(keys) => {
+                // An item may lack some of several key fields.
+                let mut found: Vec<_> = keys.iter().map(|one| key(one.name, one.default.as_ref())).collect();
+                if found.iter().any(Result::is_ok) {
+                    found.retain(Result::is_ok);
+                }
+                found.into_iter().collect()
+            }
             ListItemKeys::Custom(list) => {
                 let default = |name: &str| list.items()?.property(name)?.default_value();
                 list.list_map_keys().iter().map(|name| key(name, default(name))).collect()

@@ -94,8 +94,7 @@ impl PruningResult {
                 Ok(unknown) => {
                     return unknown.iter().for_each(|field| self.report_unknown(|| format!("{path}.{field}")));
                 }
-                Err(error) if error.field.is_empty() => error.message,
-                Err(error) => format!("{}: {}", error.field, error.message),
+                Err(error) => error.message,
             },
             _ if value.is_string() => return,
             _ => "must be a string".to_owned(),

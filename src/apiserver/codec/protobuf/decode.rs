@@ -5,6 +5,7 @@ use std::cell::Cell;
 use base64::Engine as _;
 use objects::schema::{
     self, ProtobufFieldCardinality, ProtobufFieldDescriptor, ProtobufFieldType, ProtobufMessageDescriptor,
+    ZeroValueEncoding,
 };
 use serde_json::{Map, Value};
 
@@ -112,13 +113,12 @@ fn decode_singular(
     wire: ProtobufWireValue<'_>,
     budget: ProtobufDecodeBudget<'_>,
 ) -> Result<Option<Value>, ProtobufDecodeError> {
-    let empty = match &wire {
-        ProtobufWireValue::Bytes(bytes) => {
-            bytes.is_empty()
-                && matches!(field.kind, ProtobufFieldType::String)
-                && field.mode != ProtobufFieldCardinality::KeepEmpty
+    // Go sends every field that is not a pointer, also if it is empty.
+    let empty = match (&wire, field.zero) {
+        (ProtobufWireValue::Bytes(bytes), ZeroValueEncoding::Omitted | ZeroValueEncoding::Present) => {
+            bytes.is_empty() && field.kind == ProtobufFieldType::String
         }
-        ProtobufWireValue::Varint(number) => *number == 0 && field.mode == ProtobufFieldCardinality::ZeroIsUnset,
+        (ProtobufWireValue::Varint(number), ZeroValueEncoding::Omitted) => *number == 0,
         _ => false,
     };
     if empty { Ok(None) } else { decode_value(field.kind, wire, budget) }

@@ -35,6 +35,7 @@ static REPLICAS_PATH: std::sync::LazyLock<Vec<String>> =
 impl TestFieldManager {
     fn write(&self) -> FieldManagerContext<'static> {
         FieldManagerContext {
+            served_version: None,
             schema: ApplySchemaType::of(self.api_version, self.kind),
             api_version: self.api_version.to_owned(),
             has_status: !matches!(self.kind, "ConfigMap" | "Secret" | "ServiceAccount"),

@@ -53,7 +53,8 @@ fn equal_values_share_ownership_and_force_takes_it() {
     let live = config_map("one").applies(None, data("1"));
     let shared = config_map("two").at(1).applies(live.clone(), data("1"));
     let field = json!({"f:data": {"f:some-key": {}}});
-    check_owned(&shared, &[("one/Apply", field.clone()), ("two/Apply", field.clone())]);
+    // An apply that changes nothing has no time, so its entry comes first.
+    check_owned(&shared, &[("two/Apply", field.clone()), ("one/Apply", field.clone())]);
     // Neither manager may change the shared field without a conflict.
     assert_eq!(config_map("two").conflicts(&shared, data("2")), [r#"conflict with "one": .data.some-key"#]);
     let taken = config_map("two").at(2).forces(&shared, data("2"));
@@ -130,7 +131,7 @@ fn dropped_item_is_pruned_except_for_fields_that_others_own() {
     assert_eq!(rest(&live), Some(json!({"name": "c", "args": ["a"]})));
     let fields = json!({"f:spec": {"f:template": {"f:spec": {"f:containers":
         {"k:{\"name\":\"c\"}": {".": {}, "f:args": {}, "f:name": {}}}}}}});
-    assert_eq!(owned(&live)[1], ("two/Apply".to_owned(), fields.to_string()));
+    assert!(owned(&live).contains(&("two/Apply".to_owned(), fields.to_string())), "{live}");
 
     // An updater owns a field of the item but not the item itself, so the whole item and that updater's entry are
     // removed.
@@ -198,8 +199,8 @@ fn unknown_kinds_keep_map_entries_that_have_an_owner() {
     check_owned(
         &new,
         &[
-            ("apply-one/Apply", json!({"f:spec": {}})),
             ("apply-two/Apply", json!({"f:spec": {"f:a": {}, "f:c": {".": {}, "f:d": {}}}})),
+            ("apply-one/Apply", json!({"f:spec": {}})),
             ("controller-one/Update", json!({"f:spec": {"f:c": {"f:d": {"f:e": {".": {}, "f:f": {"f:g": {}}}}}}})),
             ("controller-two/Update", json!({"f:spec": {"f:c": {"f:d": {"f:e": {"f:f": {}}}}}})),
         ],
@@ -260,7 +261,7 @@ fn status_is_owned_only_through_the_status_subresource() {
     check_owned(&live, &[("m/Apply", json!({"f:metadata": {"f:labels": {"f:a": {}}}, "f:spec": {"f:replicas": {}}}))]);
     let new = deployment("m").on_subresource("status").applies(live, both.clone());
     assert_eq!(
-        owned(&new)[1],
+        owned(&new)[0],
         (
             "m/Apply/status".to_owned(),
             json!({"f:metadata": {"f:labels": {"f:a": {}}}, "f:status": {"f:replicas": {}}}).to_string()

@@ -86,7 +86,7 @@ fn lists_and_maps_are_as_documented() {
         ("v1", "Namespace", "status.conditions", "type"),
         ("v1", "PersistentVolumeClaim", "spec.accessModes", OPEN),
         ("v1", "PersistentVolumeClaim", "spec.selector", "atomic"),
-        ("v1", "PersistentVolume", "spec.claimRef", "atomic"),
+        ("v1", "PersistentVolume", "spec.claimRef", OPEN),
         ("v1", "ResourceQuota", "spec.hard", OPEN),
         ("v1", "LimitRange", "spec.limits", OPEN),
         ("v1", "Event", "involvedObject", "atomic"),
