@@ -32,7 +32,7 @@ async fn large_objects_are_written_concurrently_on_the_pool() {
 async fn yaml_and_indented_lists_are_streamed() {
     let api = with_large_objects().await;
     for (query, chunks_min) in [("", 3), ("&limit=2", 2), ("&labelSelector=name%3Dnone", 1)] {
-        let json = api.get(&format!("{MAPS}?resourceVersion=0{query}")).await.body;
+        let json = api.get(&format!("{MAPS}?pretty=0{query}")).await.body;
         let indented = serde_json::to_vec_pretty(&json).expect("JSON");
         let yaml = apiserver::codec::yaml::from_json(json.to_string().as_bytes()).expect("JSON");
         for (accept, expected) in [("application/json", indented), ("application/yaml", yaml)] {

@@ -282,7 +282,7 @@ async fn errors_match_kubernetes() {
             "NotFound",
             "configmaps \"b\" not found",
         ),
-        ("PUT", lease, json!({"metadata": {"name": "l", "resourceVersion": "9"}}), 404, "NotFound", "not found"),
+        ("PUT", lease, json!({"metadata": {"name": "l", "uid": "u"}}), 409, "Conflict", "Precondition failed"),
         (
             "DELETE",
             "/api/v1/namespaces/default/configmaps/a",
@@ -314,8 +314,8 @@ async fn errors_match_kubernetes() {
             "POST",
             "/api/v1/namespaces/default/configmaps?dryRun=Some",
             json!({"metadata": {"name": "x"}}),
-            400,
-            "BadRequest",
+            422,
+            "Invalid",
             "dryRun",
         ),
     ] {
@@ -506,7 +506,7 @@ async fn warnings_names_and_dry_runs() {
     let dry = api.post(&format!("{MAPS}?dryRun=All"), json!({"metadata": {"name": "dry"}})).await;
     assert_eq!(dry.status, StatusCode::CREATED);
     assert_eq!(api.get(&format!("{MAPS}/dry")).await.status, StatusCode::NOT_FOUND);
-    let yaml = b"metadata:\n  name: y\ndata: {k: v}\n".to_vec();
+    let yaml = b"metadata:\n  name: yaml\ndata: {k: v}\n".to_vec();
     let created =
         api.send("POST", MAPS, &[("content-type", "application/yaml"), ("accept", "application/yaml")], yaml).await;
     assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
@@ -548,12 +548,15 @@ async fn deletion_respects_grace_periods_and_finalizers() {
         assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     }
     // An unscheduled pod is deleted at once.
-    assert_eq!(api.delete(&format!("{PODS}/a"), json!(null)).await.body["status"], "Success");
+    assert_eq!(api.delete(&format!("{PODS}/a"), json!(null)).await.body["kind"], "Pod");
+    assert_eq!(api.get(&format!("{PODS}/a")).await.status, StatusCode::NOT_FOUND);
     for name in ["b", "c"] {
-        let bound = api.post(&format!("{PODS}/{name}/binding"), json!({"target": {"kind": "Node", "name": "n"}})).await;
+        let binding = json!({"metadata": {"name": name}, "target": {"kind": "Node", "name": "n"}});
+        let bound = api.post(&format!("{PODS}/{name}/binding"), binding).await;
         assert_eq!(bound.status, StatusCode::CREATED, "{}", bound.text);
     }
-    let again = api.post(&format!("{PODS}/b/binding"), json!({"target": {"name": "m"}})).await;
+    let again =
+        api.post(&format!("{PODS}/b/binding"), json!({"metadata": {"name": "b"}, "target": {"name": "m"}})).await;
     assert_eq!(again.status, StatusCode::CONFLICT, "{}", again.text);
     let marked = api.delete(&format!("{PODS}/b"), json!(null)).await;
     assert_eq!(marked.body["metadata"]["deletionGracePeriodSeconds"], 30);
@@ -562,8 +565,9 @@ async fn deletion_respects_grace_periods_and_finalizers() {
     assert_eq!(longer.body["metadata"]["deletionGracePeriodSeconds"], 30);
     let shorter = api.delete(&format!("{PODS}/b?gracePeriodSeconds=5"), json!(null)).await;
     assert_eq!(shorter.body["metadata"]["deletionGracePeriodSeconds"], 5);
-    assert_eq!(api.delete(&format!("{PODS}/b"), json!({"gracePeriodSeconds": 0})).await.body["status"], "Success");
-    let evicted = api.post(&format!("{PODS}/c/eviction"), json!({"apiVersion": "policy/v1", "kind": "Eviction"})).await;
+    api.delete(&format!("{PODS}/b"), json!({"gracePeriodSeconds": 0})).await;
+    assert_eq!(api.get(&format!("{PODS}/b")).await.status, StatusCode::NOT_FOUND);
+    let evicted = api.post(&format!("{PODS}/c/eviction"), json!({"metadata": {"name": "c"}})).await;
     assert_eq!(evicted.status, StatusCode::CREATED, "{}", evicted.text);
     assert!(api.get(&format!("{PODS}/c")).await.body["metadata"]["deletionTimestamp"].is_string());
     assert_eq!(api.get(&format!("{PODS}/c/log?tailLines=3")).await.text, "c n c Some(3)");

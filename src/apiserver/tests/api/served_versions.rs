@@ -59,7 +59,7 @@ async fn an_autoscaler_is_the_same_in_both_versions() {
     let again = api.put(&one, shown).await;
     assert_eq!(again.status, StatusCode::OK, "{}", again.text);
     let kept = api.get(&format!("{V2}/web")).await.body;
-    assert_eq!(kept["spec"]["metrics"], metrics);
+    assert_eq!(kept["spec"]["metrics"], json!([metrics[1], metrics[0]]), "the CPU target comes last");
     assert_eq!(kept["metadata"]["annotations"], Value::Null);
 
     let mut applied = autoscaler(40);
@@ -119,7 +119,9 @@ async fn events_are_converted_between_the_core_and_events_groups() {
     assert_eq!(table["rows"][0]["object"]["note"], "it happened");
     assert_eq!(table["columnDefinitions"][0]["name"], "Last Seen");
     let patched = api.patch(&format!("{EVENTS}/a"), "merge-patch+json", json!({"note": "again"})).await;
-    assert_eq!(patched.body["note"], "again", "{}", patched.text);
+    assert!(patched.text.contains("field is immutable"), "{}", patched.text);
+    let patched = api.patch(&format!("{CORE}/a"), "merge-patch+json", json!({"message": "again"})).await;
+    assert_eq!(patched.body["message"], "again", "{}", patched.text);
     let all = api.delete(&format!("{EVENTS}?fieldSelector=regarding.name=p"), json!(null)).await;
     assert_eq!(all.status, StatusCode::OK, "{}", all.text);
     assert_eq!(api.get(CORE).await.body["items"].as_array().map(Vec::len), Some(1));
@@ -155,4 +157,20 @@ async fn discovery_shows_both_versions() {
         assert!(document["paths"].as_object().is_some_and(|paths| paths.len() >= 2), "{place}");
         assert!(document["components"]["schemas"].as_object().is_some_and(|all| !all.is_empty()), "{place}");
     }
+}
+
+#[tokio::test]
+async fn zero_values_that_an_earlier_version_stored_are_no_change() {
+    let api = TestApiServer::new().await;
+    let pod = api.pod("p").await.body;
+    let mut put = control::object::record::put(&objects::kinds::builtin::POD, &pod).expect("a complete pod");
+    let earlier = String::from_utf8_lossy(&put.body).replace(r#""resources":{}"#, r#""tty":false,"args":[]"#);
+    put.body = earlier.into_bytes().into();
+    let command = state::Command { ops: vec![state::StoreTransactionOp::put(put)], ..state::Command::default() };
+    assert_eq!(api.replica.propose(command).await.expect("applied").rejection, None);
+    let path = format!("{}/p", super::PODS);
+    assert_eq!(api.get(&path).await.body["spec"]["containers"][0]["tty"], false);
+    let patched = api.patch(&path, "merge-patch+json", json!({"metadata": {"labels": {"a": "b"}}})).await;
+    assert_eq!(patched.status, StatusCode::OK, "{}", patched.text);
+    assert_eq!((&patched.body["spec"], &patched.body["metadata"]["generation"]), (&pod["spec"], &json!(1)));
 }

@@ -12,7 +12,13 @@ const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 #[tokio::test]
 async fn approving_and_signing_need_permission_on_the_signer() {
     let mut api = TestApiServer::new().await;
-    let pem = "-----BEGIN CERTIFICATE REQUEST-----\nMAA=\n-----END CERTIFICATE REQUEST-----\n";
+    let pem = "-----BEGIN CERTIFICATE REQUEST-----\n\
+        MIHMMHQCAQAwEjEQMA4GA1UEAwwHc29tZW9uZTBZMBMGByqGSM49AgEGCCqGSM49\n\
+        AwEHA0IABMfISuG4N3STfKDC9D1hLxzTUfuw+eZ9imUkrQrhbZd/uN61JU2sp/wV\n\
+        PR66uvp/2LqDTqk6OKEIMyVwB3APNJOgADAKBggqhkjOPQQDAgNIADBFAiAftoST\n\
+        KEmM/ioIlZJjsH6iIL2kZzG++0Y63o/7Bj0wuwIhAM6iNhYcUzJF6D4JLIIA/fBQ\n\
+        QW0UxIwtoAQ7cHY+yulW\n\
+        -----END CERTIFICATE REQUEST-----\n";
     let request = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, pem);
     let spec = json!({"request": request, "signerName": "example.com/web", "usages": ["client auth"]});
     let created = api.post(REQUESTS, json!({"metadata": {"name": "r"}, "spec": spec})).await;
@@ -38,7 +44,16 @@ async fn approving_and_signing_need_permission_on_the_signer() {
     }
     let approved = json!({"status": {"conditions": [
         {"type": "Approved", "status": "True", "reason": "r", "message": "m"}]}});
-    let certificate = "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n";
+    let certificate = "-----BEGIN CERTIFICATE-----\n\
+        MIIBbTCCAROgAwIBAgIUGizF3uhbURpbLsVmdn36qUNCvMgwCgYIKoZIzj0EAwIw\n\
+        DDEKMAgGA1UEAwwBYTAeFw0yNjEyMjYxOTQzMDRaFw0yNzAxMjUxOTQzMDRaMAwx\n\
+        CjAIBgNVBAMMAWEwWTATBgcqhkjOPQIBBggqhkjOPQMBBwNCAAR+CxS+VwLjR2wD\n\
+        TCRUebVrabnYE2/0wCOvy9UZDDSgQDwBToKka8o9ePakWeToFcdhdqejtAFblrSp\n\
+        tesjOM0Do1MwUTAdBgNVHQ4EFgQUJ/T381YKqcpqRvOqzA6i6zMzobwwHwYDVR0j\n\
+        BBgwFoAUJ/T381YKqcpqRvOqzA6i6zMzobwwDwYDVR0TAQH/BAUwAwEB/zAKBggq\n\
+        hkjOPQQDAgNIADBFAiBawqt2U4iI0cx29nDBnbKvfdL3Y+ElAG6W5Yk8juxj3AIh\n\
+        AIstvxX4BZ7jYrmpieIKKYgcXzsvnXMzlovQtajRSaYH\n\
+        -----END CERTIFICATE-----\n";
     let certificate = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, certificate);
     let signed = json!({"status": {"certificate": certificate}});
     for (user, part, body, code) in [

@@ -202,7 +202,7 @@ async fn a_node_gets_tokens_for_its_own_pods_only() {
         assert_eq!(api.post("/api/v1/nodes", json!({"metadata": {"name": name}})).await.status, StatusCode::CREATED);
     }
     let uid = api.pod_of("p", "app").await;
-    let bind = json!({"target": {"kind": "Node", "name": "n1"}});
+    let bind = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n1"}});
     assert_eq!(api.post(&format!("{PODS}/p/binding"), bind).await.status, StatusCode::CREATED);
     let bound = json!({"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid}});
     for (node, spec, code) in [("n1", bound.clone(), 201), ("n1", json!({}), 403), ("n2", bound, 403)] {

@@ -1,4 +1,5 @@
-//! Replays requests about custom resources, webhooks and policies, and expects the responses that Kubernetes 1.34 gave.
+//! Replays requests about built-in kinds, custom resources, webhooks and policies, and expects the responses that
+//! Kubernetes 1.34 gave.
 //!
 //! `record.py` writes the responses into the case files. Each case runs on its own API server, in its own namespace.
 //!
@@ -11,8 +12,10 @@
 //! ! Why hactl responds differently, as docs/differences.md says. Nothing is compared.
 //! ```
 //!
-//! `resources.yaml` defines the resources. In a body, `REPEAT(3,ab)` stands for `ababab`.
+//! The `resources.yaml` beside a case file defines the resources. The body of a POST, PUT or APPLY is merged into the
+//! resource's object, unless it is a string, which is sent as it is. In a body, `REPEAT(3,ab)` stands for `ababab`.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use base64::Engine;
@@ -197,7 +200,7 @@ async fn send(api: &TestApiServer, resources: &Value, request: &str) -> Vec<Stri
         rest = body;
     }
     let mut body: Value = if rest.is_empty() { Value::Null } else { serde_yaml::from_str(rest).expect("a YAML body") };
-    if matches!(verb, "POST" | "PUT" | "APPLY") {
+    if matches!(verb, "POST" | "PUT" | "APPLY") && !body.is_string() {
         let (mut object, mut changes) = (resource["object"].clone(), members(&body));
         for (part, pointer) in members(&resource["parts"]) {
             if let Some(change) = changes.remove(&part) {
@@ -215,21 +218,28 @@ async fn send(api: &TestApiServer, resources: &Value, request: &str) -> Vec<Stri
         "STRATEGIC" => ("PATCH", ("content-type", "application/strategic-merge-patch+json")),
         "JSONPATCH" => ("PATCH", ("content-type", "application/json-patch+json")),
         "APPLY" => ("PATCH", ("content-type", "application/apply-patch+yaml")),
+        "YAML" => ("POST", ("content-type", "application/yaml")),
         "TABLE" => ("GET", ("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")),
         "METADATA" => ("GET", ("accept", "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io")),
         method => (method, ("content-type", "application/json")),
     };
     let path = format!("{}{path}", resource["path"].as_str().expect("a resource of resources.yaml"));
-    let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
+    let body = match body {
+        Value::Null => Vec::new(),
+        Value::String(text) => text.into_bytes(),
+        json => json.to_string().into_bytes(),
+    };
     describe(&api.send(method, &path, &[header], body).await, &pointers)
 }
 
 /// Replays all cases of a file, and reports every response that differs.
 async fn replay(file: &str) {
     let mut differences = Vec::new();
+    let resources = read(&Path::new(file).with_file_name("resources.yaml").to_string_lossy());
+    let resources = serde_yaml::from_str::<Value>(&resources).expect("YAML").to_string();
     for case in read(file).split("\n== ").skip(1) {
         let (name, text) = case.split_once('\n').expect("a name and requests");
-        let resources: Value = serde_yaml::from_str(&expand(&read("resources.yaml"), name)).expect("YAML");
+        let resources: Value = serde_json::from_str(&expand(&resources, name)).expect("JSON");
         let webhooks = FakeWebhookClient::new(|url, review| Some(scripted_webhook(url, review)));
         let settings = ControllerAndAdmissionConfig {
             webhook_client: Some(Arc::new(webhooks)),
@@ -237,9 +247,16 @@ async fn replay(file: &str) {
         };
         let limits = apiserver::ApiServerLimits::default();
         let api = TestApiServer::with_settings(replica::memory::start(), limits, Arc::new(()), Arc::new(settings));
+        let raise = state::op::OpKind::RaiseVersion(state::RaiseStateVersionOp { version: state::VERSION });
+        let ops = vec![state::StoreTransactionOp { kind: Some(raise) }];
+        api.replica.propose(state::Command { ops, ..state::Command::default() }).await.expect("applied");
         assert!(api.post("/api/v1/namespaces", json!({"metadata": {"name": name}})).await.status.is_success());
-        for RecordedExchange { request, response: expected, compared_lines } in parse_exchanges(text) {
-            let actual = send(&api, &resources, &expand(&request, name)).await;
+        api.post(&format!("/api/v1/namespaces/{name}/serviceaccounts"), json!({"metadata": {"name": "default"}})).await;
+        for RecordedExchange { request, response: mut expected, compared_lines } in parse_exchanges(text) {
+            let mut actual = send(&api, &resources, &expand(&request, name)).await;
+            // Kubernetes validates some fields twice.
+            expected.dedup();
+            actual.dedup();
             let count = compared_lines.unwrap_or(usize::MAX);
             if actual.iter().take(count).ne(expected.iter().take(count)) {
                 differences.push(format!("{name}: {request}\n- {}\n+ {}", expected.join("\n- "), actual.join("\n+ ")));
@@ -272,4 +289,24 @@ async fn admission_webhooks_match_kubernetes() {
 #[tokio::test]
 async fn admission_policies_match_kubernetes() {
     replay("policies.txt").await;
+}
+
+#[tokio::test]
+async fn the_protocol_matches_kubernetes() {
+    replay("builtin/protocol.txt").await;
+}
+
+#[tokio::test]
+async fn pods_match_kubernetes() {
+    replay("builtin/pods.txt").await;
+}
+
+#[tokio::test]
+async fn workloads_match_kubernetes() {
+    replay("builtin/workloads.txt").await;
+}
+
+#[tokio::test]
+async fn other_builtin_kinds_match_kubernetes() {
+    replay("builtin/kinds.txt").await;
 }

@@ -10,6 +10,7 @@ Needs PyYAML and openssl.
 """
 import base64
 import concurrent.futures
+import copy
 import http.server
 import json
 import pathlib
@@ -25,7 +26,6 @@ import urllib.request
 
 import yaml
 
-RESOURCES = pathlib.Path(__file__).with_name("resources.yaml").read_text()
 WEBHOOK_PORT = 18443
 # Kubernetes applies definitions, webhooks, policies and their parameters some time after they are written.
 SETTLE_SECONDS = 2
@@ -34,6 +34,7 @@ REQUESTS = {
     "STRATEGIC": ("PATCH", {"Content-Type": "application/strategic-merge-patch+json"}),
     "JSONPATCH": ("PATCH", {"Content-Type": "application/json-patch+json"}),
     "APPLY": ("PATCH", {"Content-Type": "application/apply-patch+yaml"}),
+    "YAML": ("POST", {"Content-Type": "application/yaml"}),
     "TABLE": ("GET", {"Accept": "application/json;as=Table;v=v1;g=meta.k8s.io"}),
     "METADATA": ("GET", {"Accept": "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io"}),
 }
@@ -117,13 +118,13 @@ def expand(text, variables):
     return re.sub(r"REPEAT\((\d+),([^)]*)\)", lambda match: match[2] * int(match[1]), text)
 
 
-def parse_request(text, variables):
+def parse_request(text, resources, variables):
     """Returns the verb, the path, the body and the compared parts of the response."""
     pattern = r"(\w+) ([\w-]+)(\S*)(?: see=(\S*))?(.*)"
     verb, name, rest, see, body = re.match(pattern, expand(text, variables), re.S).groups()
-    resource, body = yaml.safe_load(expand(RESOURCES, variables))[name], yaml.safe_load(body)
-    if verb in ("POST", "PUT", "APPLY"):
-        whole, body = resource["object"], body or {}
+    resource, body = resources[name], yaml.safe_load(body)
+    if verb in ("POST", "PUT", "APPLY") and not isinstance(body, str):
+        whole, body = copy.deepcopy(resource["object"]), body or {}
         for part, pointer in resource.get("parts", {}).items():
             merge(select(whole, pointer) or {}, body.pop(part, {}))
         merge(whole, body)
@@ -134,7 +135,7 @@ def parse_request(text, variables):
 
 def send(server, verb, path, body=None):
     method, headers = REQUESTS.get(verb, (verb, {"Content-Type": "application/json"}))
-    data = None if body is None else json.dumps(body).encode()
+    data = None if body is None else (body if isinstance(body, str) else json.dumps(body)).encode()
     try:
         response = urllib.request.urlopen(urllib.request.Request(server + path, data, headers, method=method))
     except urllib.error.HTTPError as error:
@@ -165,18 +166,22 @@ def describe(code, body, warnings, see):
     return [head.rstrip(), *details, *sorted(f"warning {warning}" for warning in warnings)]
 
 
-def record_case(server, variables, text):
+def record_case(server, resources, variables, text):
     name = text.split("\n")[0].removeprefix("== ")
     variables, created = {**variables, "$NAME": name}, []
+    # The JSON round trip separates the objects that YAML aliases share.
+    resources = json.loads(json.dumps(yaml.safe_load(expand(resources, variables))))
     send(server, "POST", "/api/v1/namespaces", {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
+    send(server, "POST", f"/api/v1/namespaces/{name}/serviceaccounts", {"metadata": {"name": "default"}})
 
     def record_step(match):
-        verb, path, body, see = parse_request(match[1], variables)
+        verb, path, body, see = parse_request(match[1], resources, variables)
         code, response, warnings = send(server, verb, path, body)
         if code < 300 and "dryRun" not in path and verb not in ("GET", "TABLE", "METADATA"):
-            if code == 201:
-                created.append(path.split("?")[0] + ("/" + response["metadata"]["name"] if verb == "POST" else ""))
-            if not match[1].split()[1].startswith("things"):
+            if code == 201 and "uid" in response["metadata"]:
+                is_post = verb in ("POST", "YAML")
+                created.append(path.split("?")[0] + ("/" + response["metadata"]["name"] if is_post else ""))
+            if "crds" in resources and not match[1].split()[1].startswith("things"):
                 time.sleep(SETTLE_SECONDS)
         return match[1] + "".join(f"> {line}\n" for line in describe(code, response, warnings, see))
 
@@ -199,8 +204,10 @@ def main(server, *files):
     variables = start(server)
     for file in map(pathlib.Path, files):
         head, *cases = re.split(r"^(?=== )", file.read_text(), flags=re.M)
+        resources = file.with_name("resources.yaml").read_text()
         with concurrent.futures.ThreadPoolExecutor(8) as pool:
-            file.write_text(head + "".join(pool.map(lambda case: record_case(server, variables, case), cases)))
+            recorded = pool.map(lambda case: record_case(server, resources, variables, case), cases)
+            file.write_text(head + "".join(recorded))
 
 
 if __name__ == "__main__":
