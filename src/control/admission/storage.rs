@@ -11,10 +11,29 @@ pub(super) fn add_protection_finalizer(
     request: &mut AdmissionRequest<'_>,
     _root: &State,
 ) -> Result<(), AdmissionError> {
-    let finalizer = if request.kind.namespaced { storage::CLAIM_PROTECTION } else { storage::VOLUME_PROTECTION };
+    let finalizer = match request.kind.plural.as_str() {
+        storage::CLAIMS => storage::CLAIM_PROTECTION,
+        storage::VOLUMES => storage::VOLUME_PROTECTION,
+        _ => storage::ATTRIBUTES_CLASS_PROTECTION,
+    };
     let finalizers = json::list(request.object, "metadata.finalizers");
     if !finalizers.iter().any(|current| current == finalizer) {
         finalizers.push(finalizer.into());
+    }
+    Ok(())
+}
+
+/// Maintains `lastPhaseTransitionTime` when a client writes a PersistentVolume's status without a new time.
+pub(super) fn set_phase_transition_time(request: &mut AdmissionRequest<'_>, _: &State) -> Result<(), AdmissionError> {
+    const TIME: &str = "status.lastPhaseTransitionTime";
+    let Some(old) = request.old.filter(|_| request.subresource == "status") else { return Ok(()) };
+    let (sent, stored) = (json::text(request.object, TIME), json::text(old, TIME));
+    if sent.is_empty() || sent == stored {
+        let changes_phase = json::text(request.object, "status.phase") != json::text(old, "status.phase");
+        let time = if changes_phase { objects::meta::format_time(request.now) } else { stored.to_owned() };
+        if !time.is_empty() {
+            json::set(request.object, TIME, time.into());
+        }
     }
     Ok(())
 }

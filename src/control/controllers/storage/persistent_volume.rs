@@ -6,12 +6,13 @@
 //! claim:  Pending ─▶ Bound ─(its volume is gone)─▶ Lost
 //! ```
 //!
-//! The `provision` module creates and reclaims volumes.
+//! The `provision` module creates and reclaims the volumes of hactl's drivers. An external provisioner acts on a
+//! claim's annotations and on the phase Released, and an external resizer on a claim's size.
 //!
 //! **Invariant:** a claim is Bound only to a volume whose `claimRef` has its UID, and one atomic write changes both.
 
 use k8s_openapi::api::core::v1::{
-    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeStatus,
+    ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimStatus, PersistentVolumeStatus,
 };
 use objects::kinds::CLOUD_DRIVER;
 use objects::typed::{self, DecodeError, TypedApiObject, text};
@@ -20,12 +21,19 @@ use state::{Key, ObjectChangeEvent, Record, State};
 use super::provision;
 use crate::controllers::keys_of;
 use crate::object::event::{self, EventSpec};
-use crate::object::header::ClaimHeader;
-use crate::object::{record, write};
-use crate::storage::{self, CLAIMS, CLASSES, CandidatePersistentVolume, SELECTED_NODE, VOLUMES};
+use crate::object::header::{ClaimHeader, PodHeader, VolumeHeader};
+use crate::object::{query, record, write};
+use crate::storage::VolumeNotProvisionableReason::NoProvisioner;
+use crate::storage::{self, CLAIMS, CLASSES, CandidatePersistentVolume, SELECTED_NODE, VOLUMES, csi};
 use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
 
 const COMPONENT: &str = "persistentvolume-controller";
+const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
+/// The annotations that ask an external provisioner for a volume.
+const PROVISIONER_ANNOTATIONS: [&str; 2] =
+    ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
+/// Maximum number of pods that an Event about a claim names.
+const MAX_NAMED_PODS: usize = 16;
 const REQUEUE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(15);
 
 /// The controller that binds PersistentVolumeClaims to PersistentVolumes.
@@ -44,13 +52,18 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     let pending = pending.map(|(key, _)| key.clone());
     match event.key.resource.as_str() {
         "pods" => {
-            let claims = event.old.iter().flat_map(|pod| storage::claims_of(&event.key.namespace, pod));
-            claims.filter(|key| state.get(key).is_some_and(|claim| claim.header.deletion_ms != 0)).collect()
+            // The Event of a claim that waits for the scheduler names its unscheduled pods.
+            let changes_consumers = query::changes(event, is_unscheduled);
+            let is_affected = |claim: &Record| {
+                claim.header.deletion_ms != 0 || (changes_consumers && ClaimHeader::new(claim).is_pending())
+            };
+            let claims = records().take(1).flat_map(|pod| storage::claims_of(&event.key.namespace, pod));
+            claims.filter(|key| state.get(key).is_some_and(|claim| is_affected(claim))).collect()
         }
         CLAIMS => changed
-            .chain(records().map(|claim| {
-                storage::volume_of(claim)
-                    .unwrap_or_else(|| storage::volume_key(&provision::volume_name(&claim.header.uid)))
+            .chain(records().flat_map(|claim| {
+                let provisioned = storage::volume_key(&provision::volume_name(&claim.header.uid));
+                storage::volume_of(claim).into_iter().chain([provisioned])
             }))
             .collect(),
         VOLUMES => {
@@ -80,75 +93,180 @@ fn sync_claim(
     current: &Record,
     cx: &mut ReconcileContext,
 ) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
-    if current.header.deletion_ms != 0 && storage::pods_using(state, key).next().is_none() {
+    if current.header.deletion_ms != 0 && !is_protected(state, key) {
         return Ok(write::remove_finalizer(key, current, storage::CLAIM_PROTECTION, cx));
     }
     let claim = record::read::<PersistentVolumeClaim>(current)?;
-    if let Some(volume_key) = storage::volume_of(current)
-        && let Some(stored) = state.get(&volume_key)
-    {
-        let volume = record::read::<PersistentVolume>(stored)?;
-        if storage::bound_uid(&volume) == current.header.uid {
-            return Ok(provision::expand((key, current, claim), (&volume_key, stored, volume), cx));
+    let volume_key = storage::volume_key(storage::named_volume(&claim));
+    let named = match state.get(&volume_key) {
+        Some(stored) => Some((&**stored, record::read::<PersistentVolume>(stored)?)),
+        None => None,
+    };
+    let is_bound = ClaimHeader::new(current).is_bound();
+    Ok(match named {
+        Some((stored, volume)) if is_bound && storage::bound_uid(&volume) == current.header.uid => {
+            let driver = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|source| &source.driver);
+            if driver.is_some_and(|driver| !csi::is_external(driver)) {
+                provision::expand((key, current, claim), (&volume_key, stored, volume), cx)
+            } else {
+                sync_external_claim(state, (key, current), claim, &volume, cx)
+            }
         }
-    }
-    Ok(sync_unbound_claim(state, (key, current), claim, cx))
+        named => {
+            let named = named.as_ref().map(|(stored, volume)| (*stored, &**volume));
+            sync_unbound_claim(state, (key, current), claim, named, cx)
+        }
+    })
 }
 
-/// Binds a claim that has no volume or provisions one for it, and otherwise records why the claim waits.
+/// Returns the pods that name a claim, bound or not. Scans the headers of all pods in the namespace.
+fn consumers<'a>(state: &'a State, claim: &'a Key) -> impl Iterator<Item = (&'a Key, &'a Record)> {
+    let pods = state.list("", "pods", Some(&claim.namespace)).map(|(key, pod)| (key, &**pod));
+    pods.filter(move |(_, pod)| PodHeader::new(pod).claim_names().any(|name| name == claim.name))
+}
+
+/// Returns whether a pod keeps a claim from being deleted. Even a finished pod does, except for its ephemeral volumes,
+/// whose deletion it may be waiting for.
+fn is_protected(state: &State, claim: &Key) -> bool {
+    consumers(state, claim).any(|(_, pod)| {
+        let is_shut_down = pod.header.deletion_ms != 0 && !PodHeader::new(pod).may_run();
+        !pod.header.node.is_empty() && (!is_shut_down || !storage::is_ephemeral(state, claim, pod))
+    })
+}
+
+/// Keeps the access modes in the status of a bound claim whose capacity the resizer and the kubelet report.
+fn sync_external_claim(
+    state: &State,
+    (key, current): (&Key, &Record),
+    mut claim: TypedApiObject<PersistentVolumeClaim>,
+    volume: &PersistentVolume,
+    cx: &mut ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
+    let status = claim.edit().status.get_or_insert_default();
+    status.access_modes = volume.spec.as_ref().and_then(|spec| spec.access_modes.clone());
+    let capacity = status.capacity.as_ref().and_then(|capacity| capacity.get(storage::STORAGE));
+    let capacity_bytes = capacity.map_or(i64::MAX, |size| objects::quantity::value(&size.0));
+    if let Some(changed) = claim.changed() {
+        return write::update_status(key, current, &changed, cx);
+    }
+    if storage::requested_bytes(&claim) <= capacity_bytes {
+        return None;
+    }
+    let message = "waiting for an external controller to expand this PVC";
+    let spec = EventSpec { component: "volume_expand", event_type: "Normal", reason: "ExternalExpanding", message };
+    event::record_event_once(state, claim.raw(), &spec, cx)
+}
+
+/// Returns the reason and message of the warning for a claim that cannot be bound to the volume that it names.
+fn named_volume_conflict(
+    (current, claim): (&Record, &PersistentVolumeClaim),
+    (stored, volume): (&Record, &PersistentVolume),
+) -> (&'static str, String) {
+    let name = storage::named_volume(claim);
+    if storage::claim_of(stored).is_some() {
+        return ("FailedBinding", format!("volume {name:?} already bound to a different claim."));
+    }
+    let cause = match storage::mismatch(volume, claim) {
+        _ if stored.header.deletion_ms != 0 => format!("the volume is marked for deletion {name:?}"),
+        Some(cause) if VolumeHeader::new(stored).storage_class() == ClaimHeader::new(current).storage_class() => {
+            cause.to_owned()
+        }
+        _ => "storageClassName does not match".to_owned(),
+    };
+    ("VolumeMismatch", format!("Cannot bind to requested volume {name:?}: {cause}"))
+}
+
+fn is_unscheduled(pod: &Record) -> bool {
+    pod.header.node.is_empty() && PodHeader::new(pod).is_active()
+}
+
+/// Returns the reason and message of the Event for a claim that waits for the scheduler.
+fn waiting_for_consumer(state: &State, key: &Key) -> (&'static str, String) {
+    let unscheduled = consumers(state, key).filter(|(_, pod)| is_unscheduled(pod));
+    match Vec::from_iter(unscheduled.take(MAX_NAMED_PODS).map(|(pod, _)| pod.name.as_str())).as_slice() {
+        [] => ("WaitForFirstConsumer", "waiting for first consumer to be created before binding".into()),
+        [pod] => ("WaitForPodScheduled", format!("waiting for pod {pod} to be scheduled")),
+        pods => ("WaitForPodScheduled", format!("waiting for pods {} to be scheduled", pods.join(","))),
+    }
+}
+
+/// Binds a claim that has no volume or provisions one for it, and otherwise records why the claim waits. `named` is the
+/// volume in its `spec.volumeName`.
 fn sync_unbound_claim(
     state: &State,
     (key, current): (&Key, &Record),
     mut claim: TypedApiObject<PersistentVolumeClaim>,
+    named: Option<(&Record, &PersistentVolume)>,
     cx: &mut ReconcileContext,
 ) -> Option<PreAdmissionWriteBatch> {
     let waits = storage::waits_for_consumer(state, &claim);
     let candidates = storage::candidate_volumes(state, key, &claim);
-    if let Some(candidate) = candidates.first().filter(|candidate| !waits || candidate.is_reserved()) {
+    let was_bound = claim.status.as_ref().is_some_and(|status| matches!(text(&status.phase), "Bound" | "Lost"))
+        || typed::annotation(&claim.metadata, BIND_COMPLETED).is_some();
+    let names_volume = !storage::named_volume(&claim).is_empty();
+    let may_bind = |candidate: &&CandidatePersistentVolume<'_>| candidate.is_reserved() || !waits;
+    if let Some(candidate) = candidates.first().filter(may_bind).filter(|_| names_volume || !was_bound) {
         return Some(bind(key, current, claim, candidate, cx));
     }
     let may_provision = !waits || state.get(&Key::node(storage::selected_node(&claim))).is_some();
-    let was_bound = claim.status.as_ref().is_some_and(|status| matches!(text(&status.phase), "Bound" | "Lost"));
-    let mut needs_default_class = false;
-    let (event_type, reason, message) = match storage::provisioning_class(state, &claim) {
+    let has_class = !ClaimHeader::new(current).storage_class().is_empty();
+    let (event_type, (reason, message)) = match storage::provisioning_class(state, &claim) {
         _ if was_bound => {
             claim.edit().status =
                 Some(PersistentVolumeClaimStatus { phase: Some("Lost".into()), ..Default::default() });
-            ("Warning", "ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!".into())
+            let (reason, message) = match named {
+                Some(_) => ("ClaimMisbound", "Two claims are bound to the same volume, this one is bound incorrectly"),
+                None if names_volume => {
+                    ("ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!")
+                }
+                None => {
+                    ("ClaimLost", "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!")
+                }
+            };
+            ("Warning", (reason, message.to_owned()))
+        }
+        // A claim waits silently for the creation of the volume that it names.
+        _ if names_volume => ("Warning", named_volume_conflict((current, &*claim), named?)),
+        _ if !has_class => {
+            let mut defaulted = claim.to_json();
+            crate::admission::default_storage_class(&mut defaulted, state);
+            if !objects::kinds::storage_class(&defaulted).is_empty() {
+                return write::update(key, current, &defaulted, cx);
+            }
+            let message = "no persistent volumes available for this claim and no storage class is set";
+            ("Normal", ("FailedBinding", message.to_owned()))
         }
         Ok(class) if may_provision && storage::is_builtin_provisioner(&class.provisioner) => {
             match provision::provision_volume(state, (key, &*claim), &class, cx) {
                 Ok(creation) => return Some(creation),
-                Err(error) => ("Warning", "ProvisioningFailed", error.to_string()),
+                Err(error) => ("Warning", ("ProvisioningFailed", error.to_string())),
             }
         }
         Ok(class) if may_provision && class.provisioner == CLOUD_DRIVER => match cx.settings.cloud {
-            Some(_) => ("Normal", "Provisioning", "waiting for a cloud disk to be created".into()),
-            None => ("Warning", "ProvisioningFailed", "cloud disks require a cloud-provider".into()),
+            Some(_) => ("Normal", ("Provisioning", "waiting for a cloud disk to be created".into())),
+            None => ("Warning", ("ProvisioningFailed", "cloud disks require a cloud-provider".into())),
         },
         Ok(class) if may_provision => {
-            let provisioner = class.provisioner;
-            let message = format!("waiting for a volume to be created by the external provisioner {provisioner:?}");
-            typed::set_annotation(&mut claim.edit().metadata, "volume.kubernetes.io/storage-provisioner", provisioner);
-            ("Normal", "ExternalProvisioning", message)
-        }
-        Err(error) if !waits || candidates.is_empty() => {
-            needs_default_class = true;
-            let class = ClaimHeader::new(current).storage_class();
+            for annotation in PROVISIONER_ANNOTATIONS {
+                typed::set_annotation(&mut claim.edit().metadata, annotation, &class.provisioner);
+            }
             let message = format!(
-                "no persistent volume of storage class {class:?} fits this claim, and none is provisioned: {error}"
+                "Waiting for a volume to be created either by the external provisioner '{}' or manually by the system \
+                 administrator. If volume creation is delayed, please verify that the provisioner is running and \
+                 correctly registered.",
+                class.provisioner
             );
-            ("Normal", "FailedBinding", message)
+            ("Normal", ("ExternalProvisioning", message))
+        }
+        Err(error) if !waits || (candidates.is_empty() && !matches!(error, NoProvisioner(_))) => {
+            ("Warning", ("ProvisioningFailed", error.to_string()))
         }
         _ => {
             typed::remove_annotation(&mut claim.edit().metadata, SELECTED_NODE);
-            ("Normal", "WaitForFirstConsumer", "waiting for first consumer to be created before binding".into())
+            ("Normal", waiting_for_consumer(state, key))
         }
     };
-    let mut claim = claim.to_json();
-    if needs_default_class {
-        crate::admission::default_storage_class(&mut claim, state);
-    }
+    let claim = claim.to_json();
     let spec = EventSpec { component: COMPONENT, event_type, reason, message: &message };
     let event = event::record_event_once(state, &claim, &spec, cx);
     let update = if was_bound { write::update_status } else { write::update };
@@ -169,13 +287,14 @@ fn bind(
     if storage::named_volume(edited).is_empty() {
         typed::set_annotation(&mut edited.metadata, storage::BOUND_BY_CONTROLLER, "yes");
     }
-    typed::set_annotation(&mut edited.metadata, "pv.kubernetes.io/bind-completed", "yes");
+    typed::set_annotation(&mut edited.metadata, BIND_COMPLETED, "yes");
     edited.spec.get_or_insert_default().volume_name = Some(candidate.key.name.clone());
     let offered = candidate.volume.spec.as_ref();
     edited.status = Some(PersistentVolumeClaimStatus {
         phase: Some("Bound".into()),
         access_modes: offered.and_then(|spec| spec.access_modes.clone()),
         capacity: offered.and_then(|spec| spec.capacity.clone()),
+        current_volume_attributes_class_name: offered.and_then(|spec| spec.volume_attributes_class_name.clone()),
         ..PersistentVolumeClaimStatus::default()
     });
     let still_reserved = || PreAdmissionWriteBatch::default().if_unchanged(candidate.key, candidate.record);
@@ -195,27 +314,63 @@ fn sync_volume(
     if deletes && !uid.is_empty() && claim.is_none() {
         return provision::reclaim(state, (key, current), volume, cx);
     }
-    if current.header.deletion_ms != 0 && claim.is_none() {
-        return Ok(write::remove_finalizer(key, current, storage::VOLUME_PROTECTION, cx));
+    let is_abandoned =
+        claim.is_some_and(|claim| !["", key.name.as_str()].contains(&ClaimHeader::new(claim).volume_name()));
+    if is_abandoned && (provisioner.is_empty() || storage::reclaim_policy(&volume) != "Delete") {
+        unbind(volume.edit());
+        return Ok(write::update(key, current, &volume.to_json(), cx));
     }
-    let (phase, message) = match storage::reclaim_policy(&volume) {
-        _ if uid.is_empty() => ("Available", None),
-        _ if claim.is_some() => ("Bound", None),
-        policy if policy == "Retain" || !provisioner.is_empty() => ("Released", None),
-        policy => {
-            ("Failed", Some(format!("reclaim policy {policy}: a manually created volume must be reclaimed manually")))
-        }
+    let is_bound = claim.is_some() && !is_abandoned;
+    let failure = if is_bound || uid.is_empty() { None } else { reclaim_failure(&volume) };
+    let phase = match failure {
+        _ if uid.is_empty() => "Available",
+        _ if is_bound => "Bound",
+        Some(_) => "Failed",
+        None => "Released",
     };
+    // The phase comes first, because an external provisioner removes its own finalizer only from a Released volume.
     if volume.status.as_ref().is_some_and(|status| text(&status.phase) == phase) {
-        return Ok(None);
+        let is_unused = current.header.deletion_ms != 0 && !is_bound;
+        return Ok(is_unused.then(|| write::remove_finalizer(key, current, storage::VOLUME_PROTECTION, cx)).flatten());
     }
+    let event = failure
+        .as_ref()
+        .and_then(|(reason, message)| event::warn_once(state, volume.raw(), (COMPONENT, *reason), message, cx));
     volume.edit().status = Some(PersistentVolumeStatus {
         phase: Some(phase.into()),
-        message,
+        message: failure.map(|(_, message)| message),
         last_phase_transition_time: Some(typed::time(cx.now)),
         reason: None,
     });
-    Ok(write::update_status(key, current, &volume.to_json(), cx))
+    Ok(write::update_status(key, current, &volume.to_json(), cx).map(|update| update.and(event)))
+}
+
+/// Frees a volume whose claim is bound to another one. A reservation that a user has made stays.
+fn unbind(volume: &mut PersistentVolume) {
+    let is_by_controller = typed::annotation(&volume.metadata, storage::BOUND_BY_CONTROLLER).is_some();
+    typed::remove_annotation(&mut volume.metadata, storage::BOUND_BY_CONTROLLER);
+    let claim = &mut volume.spec.get_or_insert_default().claim_ref;
+    *claim = claim.take().filter(|_| !is_by_controller).map(|claim| ObjectReference { uid: None, ..claim });
+}
+
+/// Returns the Event reason and the message for a released volume whose reclaim policy nothing can carry out.
+fn reclaim_failure(volume: &PersistentVolume) -> Option<(&'static str, String)> {
+    let (spec, name) = (volume.spec.as_ref()?, text(&volume.metadata.name));
+    let has_external_deleter = spec.csi.as_ref().is_some_and(|source| csi::is_external(&source.driver));
+    let message = match (storage::reclaim_policy(volume), &spec.host_path) {
+        ("Recycle", _) => {
+            return Some(("VolumeFailedRecycle", "No recycler plugin found for the volume!".to_owned()));
+        }
+        ("Delete", _) if has_external_deleter || !provision::provisioner_of(volume).is_empty() => return None,
+        ("Delete", Some(source)) if !source.path.contains("/tmp/") => {
+            format!("host_path deleter only supports /tmp/.+ but received provided {}", source.path)
+        }
+        ("Delete", _) => {
+            format!("error getting deleter volume plugin for volume {name:?}: no deletable volume plugin matched")
+        }
+        _ => return None,
+    };
+    Some(("VolumeFailedDelete", message))
 }
 
 #[cfg(test)]

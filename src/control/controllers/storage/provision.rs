@@ -127,8 +127,8 @@ pub fn provisioner_of(volume: &PersistentVolume) -> &str {
     typed::annotation(&volume.metadata, PROVISIONED_BY).unwrap_or_default()
 }
 
-/// Expands a volume to the size that its claim requests. Only the objects change: sizes count against quotas, but are
-/// not enforced on disk.
+/// Expands a volume of one of hactl's drivers to the size that its claim requests, and reports its size in the claim.
+/// Only the objects change: sizes count against quotas, but are not enforced on disk.
 pub fn expand(
     (claim_key, claim_record, mut claim): (&Key, &Record, TypedApiObject<PersistentVolumeClaim>),
     (volume_key, volume_record, mut volume): (&Key, &Record, TypedApiObject<PersistentVolume>),

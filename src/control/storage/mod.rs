@@ -3,6 +3,8 @@
 //!
 //! The PersistentVolume controller decides when to bind, and the kubelet mounts volumes.
 
+pub mod csi;
+
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
@@ -31,6 +33,8 @@ pub(crate) const CLASSES: (&str, &str) = ("storage.k8s.io", "storageclasses");
 pub(crate) const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 /// The finalizer that keeps a volume while it is bound or its data is being removed.
 pub(crate) const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
+/// The finalizer that keeps a VolumeAttributesClass while a volume or claim uses it.
+pub(crate) const ATTRIBUTES_CLASS_PROTECTION: &str = "kubernetes.io/vac-protection";
 /// Annotation that marks a volume binding as made by the controller and not by a user.
 pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// Annotation with the node that the scheduler selected, set on a claim and on the volume provisioned for it.
@@ -67,6 +71,41 @@ pub(crate) fn claim_of(volume: &Record) -> Option<Key> {
 /// Returns the keys of the PersistentVolumeClaims that a pod references.
 pub(crate) fn claims_of<'a>(namespace: &'a str, pod: &'a Record) -> impl Iterator<Item = Key> + 'a {
     PodHeader::new(pod).claim_names().map(move |name| claim_key(namespace, name))
+}
+
+/// Returns the generic ephemeral volumes of a parsed pod, each with the key of its claim.
+pub(crate) fn ephemeral_volumes(pod: &Value) -> impl Iterator<Item = (Key, &Value)> {
+    let volumes = meta::list(pod, &["spec", "volumes"]).iter().filter(|volume| volume["ephemeral"].is_object());
+    volumes.map(|volume| {
+        (claim_key(meta::namespace(pod), &format!("{}-{}", meta::name(pod), meta::text(volume, &["name"]))), volume)
+    })
+}
+
+/// A claim has the name that a pod's ephemeral volume needs, but was not created for that pod.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("PVC {namespace}/{claim} was not created for pod {namespace}/{pod} (pod is not owner)")]
+pub struct ForeignEphemeralClaim {
+    namespace: String,
+    claim: String,
+    pod: String,
+}
+
+/// Checks that the claim of an ephemeral volume belongs to its pod. Upstream: `ephemeral.VolumeIsForPod`.
+///
+/// # Errors
+/// Fails if the pod is not the claim's controller.
+pub(crate) fn check_ephemeral_owner(pod: &Value, key: &Key, claim: &Record) -> Result<(), ForeignEphemeralClaim> {
+    if query::controller_of(claim) == Some(meta::uid(pod)) {
+        return Ok(());
+    }
+    let (namespace, claim) = (key.namespace.clone(), key.name.clone());
+    Err(ForeignEphemeralClaim { namespace, claim, pod: meta::name(pod).to_owned() })
+}
+
+/// Returns whether a claim is that of an ephemeral volume of this pod, and so is deleted with it.
+pub(crate) fn is_ephemeral(state: &State, claim: &Key, pod: &Record) -> bool {
+    state.get(claim).and_then(|claim| query::controller_of(claim)) == Some(pod.header.uid.as_str())
+        && ephemeral_volumes(&record::parse(pod)).any(|(key, _)| key == *claim)
 }
 
 /// Returns the selector of the nodes from which a volume is accessible, or `None` if it is accessible from all.
@@ -122,7 +161,7 @@ fn class_name(claim: &PersistentVolumeClaim) -> &str {
 }
 
 /// Returns whether the pod has a claim whose volume is accessible from `node` only, so that no other node could run
-/// it. A damaged volume pins no pod.
+/// it. Neither a damaged nor an ephemeral volume pins a pod.
 pub fn is_pinned(state: &State, pod: &Record, node: &str) -> bool {
     let Some(key) = state.by_uid(&pod.header.uid) else { return false };
     let hostname = state.get(&Key::node(node)).and_then(|node| node.header.labels.get(HOSTNAME)).unwrap_or(node);
@@ -136,7 +175,8 @@ pub fn is_pinned(state: &State, pod: &Record, node: &str) -> bool {
         let terms = required_nodes(&volume).map(|selector| &selector.node_selector_terms);
         terms.is_some_and(|terms| !terms.is_empty() && terms.iter().all(selects_only_node))
     };
-    let mut volumes = claims_of(&key.namespace, pod).filter_map(|claim| state.get(&volume_of(state.get(&claim)?)?));
+    let claims = claims_of(&key.namespace, pod).filter(|claim| !is_ephemeral(state, claim, pod));
+    let mut volumes = claims.filter_map(|claim| state.get(&volume_of(state.get(&claim)?)?));
     volumes.any(|volume| record::decode(volume).is_ok_and(is_local))
 }
 
@@ -218,6 +258,7 @@ pub(crate) fn claim_ref(claim: &PersistentVolumeClaim) -> ObjectReference {
         namespace: claim.metadata.namespace.clone(),
         name: claim.metadata.name.clone(),
         uid: claim.metadata.uid.clone(),
+        resource_version: claim.metadata.resource_version.clone(),
         ..ObjectReference::default()
     }
 }
@@ -240,6 +281,9 @@ impl CandidatePersistentVolume<'_> {
 
     /// Returns the intent that sets the volume's `claimRef` to the claim, or `None` if it is already set.
     pub fn bind_to(&self, claim: &PersistentVolumeClaim, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
+        if bound_uid(&self.volume) == text(&claim.metadata.uid) {
+            return None;
+        }
         let mut volume = self.volume.clone();
         if !self.is_reserved() {
             typed::set_annotation(&mut volume.edit().metadata, BOUND_BY_CONTROLLER, "yes");
@@ -249,31 +293,48 @@ impl CandidatePersistentVolume<'_> {
     }
 
     fn fits(&self, claim: &PersistentVolumeClaim) -> bool {
-        let Some((offered, requested)) = self.volume.spec.as_ref().zip(claim.spec.as_ref()) else { return false };
+        let is_named = !named_volume(claim).is_empty();
         let is_selected = |selector| query::is_selected(&LabelSelector::from_typed(Some(selector)), self.record);
+        let selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         // A volume that was bound to an earlier claim of the same name does not belong to this claim.
         ["", text(&claim.metadata.uid)].contains(&bound_uid(&self.volume))
-            && capacity_bytes(&self.volume) >= requested_bytes(claim)
-            && text(&offered.volume_mode) == text(&requested.volume_mode)
-            && items(&requested.access_modes).iter().all(|mode| items(&offered.access_modes).contains(mode))
-            && (self.is_reserved() || requested.selector.as_ref().is_none_or(is_selected))
+            && ((is_named && self.is_reserved()) || mismatch(&self.volume, claim).is_none())
+            && (is_named || self.is_reserved() || selector.is_none_or(is_selected))
     }
 }
 
-/// Returns the volumes that could be bound to an unbound claim, smallest first: those reserved for it, or otherwise all
-/// that match. A damaged volume is no candidate; the volume controller reports it when it reconciles that volume.
+/// Returns why a volume does not satisfy a claim, apart from its class and labels. Upstream: `checkVolumeSatisfyClaim`.
+pub(crate) fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<&'static str> {
+    let Some((offered, requested)) = volume.spec.as_ref().zip(claim.spec.as_ref()) else { return Some("no spec") };
+    if capacity_bytes(volume) < requested_bytes(claim) {
+        Some("requested PV is too small")
+    } else if text(&offered.volume_attributes_class_name) != text(&requested.volume_attributes_class_name) {
+        Some("volumeAttributesClassName does not match")
+    } else if text(&offered.volume_mode) != text(&requested.volume_mode) {
+        Some("incompatible volumeMode")
+    } else if !items(&requested.access_modes).iter().all(|mode| items(&offered.access_modes).contains(mode)) {
+        Some("incompatible accessMode")
+    } else {
+        None
+    }
+}
+
+/// Returns the volumes that could be bound to an unbound claim: those reserved for it, or otherwise all that match.
+/// Those with the fewest access modes come first, and then the smallest. A damaged volume is no candidate; the volume
+/// controller reports it when it reconciles that volume.
 pub(crate) fn candidate_volumes<'a>(
     state: &'a State,
     key: &Key,
     claim: &PersistentVolumeClaim,
 ) -> Vec<CandidatePersistentVolume<'a>> {
     let (named, class) = (named_volume(claim), class_name(claim));
+    let all = named.is_empty().then(|| state.list("", VOLUMES, None)).into_iter().flatten();
+    let only = state.get(&volume_key(named)).and_then(|volume| Some((state.by_uid(&volume.header.uid)?, volume)));
     let mut matching = Vec::new();
-    for (volume_key, record) in state.list("", VOLUMES, None) {
+    for (volume_key, record) in all.chain(only) {
         let is_open = claim_of(record).map_or(VolumeHeader::new(record).storage_class() == class, |of| of == *key);
         if is_open
             && record.header.deletion_ms == 0
-            && (named.is_empty() || named == volume_key.name)
             && let Ok(volume) = record::read(record)
         {
             matching.extend(
@@ -284,7 +345,8 @@ pub(crate) fn candidate_volumes<'a>(
     if matching.iter().any(CandidatePersistentVolume::is_reserved) {
         matching.retain(CandidatePersistentVolume::is_reserved);
     }
-    matching.sort_by_key(|candidate| capacity_bytes(&candidate.volume));
+    let modes = |volume: &PersistentVolume| volume.spec.as_ref().map_or(0, |spec| items(&spec.access_modes).len());
+    matching.sort_by_key(|candidate| (modes(&candidate.volume), capacity_bytes(&candidate.volume)));
     matching
 }
 
@@ -300,7 +362,8 @@ pub(crate) fn waits_for_consumer(state: &State, claim: &PersistentVolumeClaim) -
 /// # Errors
 /// Fails if the class does not exist or is damaged.
 pub(crate) fn class_of(state: &State, name: &str) -> Result<StorageClass, VolumeNotProvisionableReason> {
-    let class = state.get(&Key::new(CLASSES.0, CLASSES.1, "", name)).ok_or(VolumeNotProvisionableReason::NoClass)?;
+    let missing = || VolumeNotProvisionableReason::NoClass(name.to_owned());
+    let class = state.get(&Key::new(CLASSES.0, CLASSES.1, "", name)).ok_or_else(missing)?;
     Ok(record::decode(class)?)
 }
 
@@ -312,14 +375,16 @@ pub(crate) fn is_builtin_provisioner(provisioner: &str) -> bool {
 /// The reason why no volume can be provisioned for a claim, which can then only be bound to an existing one.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeNotProvisionableReason {
-    #[error("there is no such class")]
-    NoClass,
+    #[error("storageclass.storage.k8s.io {0:?} not found")]
+    NoClass(String),
     #[error("the class {0}")]
     DamagedClass(#[from] typed::DecodeError),
     #[error("spec.volumeName is set")]
     NamesVolume,
-    #[error("the class has no provisioner")]
-    NoProvisioner,
+    #[error("no volume plugin matched name: {0}")]
+    NoProvisioner(String),
+    #[error("spec.volumeAttributesClassName is not supported")]
+    HasAttributesClass,
     #[error("spec.selector matches only existing volumes")]
     HasSelector,
     #[error("spec.dataSource is not supported")]
@@ -344,8 +409,11 @@ pub(crate) fn provisioning_class(
     let has_parameters = class.parameters.as_ref().is_some_and(|parameters| !parameters.is_empty());
     match class.provisioner.as_str() {
         _ if !named_volume(claim).is_empty() => Err(VolumeNotProvisionableReason::NamesVolume),
-        "kubernetes.io/no-provisioner" => Err(VolumeNotProvisionableReason::NoProvisioner),
-        provisioner if !is_builtin_provisioner(provisioner) && provisioner != CLOUD_DRIVER => Ok(class),
+        name if name.starts_with("kubernetes.io/") => Err(VolumeNotProvisionableReason::NoProvisioner(name.to_owned())),
+        provisioner if csi::is_external(provisioner) => Ok(class),
+        _ if spec.is_some_and(|spec| !text(&spec.volume_attributes_class_name).is_empty()) => {
+            Err(VolumeNotProvisionableReason::HasAttributesClass)
+        }
         _ if spec.is_some_and(|spec| spec.selector.is_some()) => Err(VolumeNotProvisionableReason::HasSelector),
         _ if spec.is_some_and(|spec| spec.data_source_ref.is_some()) => {
             Err(VolumeNotProvisionableReason::HasDataSource)

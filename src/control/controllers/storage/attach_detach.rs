@@ -1,0 +1,255 @@
+//! The attach/detach controller. It creates and deletes the VolumeAttachments of CSI volumes, which the attacher of
+//! their driver carries out. Counterpart of `pkg/controller/volume/attachdetach`.
+//!
+//! ```text
+//! PersistentVolume: a pod on a node uses it ─▶ VolumeAttachment created
+//! VolumeAttachment: no pod uses it, and the node has unmounted it ─▶ deleted
+//! Node:             its attached volumes ─▶ status.volumesAttached
+//! ```
+//!
+//! **Invariant:** a volume that a Node lists in `status.volumesInUse` stays attached unless that Node is out of service
+//! or deleted. No timeout ends this, because a silent node may still write to the volume. A node learns of an
+//! attachment only after it has listed the volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use objects::meta;
+use objects::typed::{self, DecodeError, PartialObjectMetadata};
+use serde_json::{Value, json};
+use state::{Key, ObjectChangeEvent, Precondition, Record, State};
+
+use crate::controllers::keys_of;
+use crate::controllers::node::node_lifecycle::is_out_of_service;
+use crate::object::event::{self, EventSpec};
+use crate::object::header::{AttachmentHeader, PodHeader, VolumeHeader};
+use crate::object::{json, query, record, write};
+use crate::storage::csi::{self, ATTACHMENTS, CONTROLLER_MANAGED, CsiVolume, DRIVERS};
+use crate::storage::{self, CLAIMS, VOLUMES};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
+
+const COMPONENT: &str = "attachdetach-controller";
+const FAILED: (&str, &str) = ("Warning", "FailedAttachVolume");
+/// Interval at which a volume is checked while it waits for a detachment, which may be that of another
+/// PersistentVolume with the same handle.
+const DETACH_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of pods per volume and node that get an Event about the attachment.
+const MAX_NOTIFIED_PODS: usize = 16;
+
+/// The controller that attaches CSI volumes to the nodes of their pods.
+pub const CONTROLLER: Controller = Controller {
+    name: "attach-detach",
+    watches: &[("", "pods"), ("", "nodes"), ("", CLAIMS), ("", VOLUMES), ATTACHMENTS, DRIVERS],
+    keys,
+    reconcile,
+    resync: |state| {
+        let volumes = state.list("", VOLUMES, None).filter(|(_, volume)| csi::may_be_external(volume));
+        let nodes = state.list("", "nodes", None).filter(|(_, node)| may_be_managed(node));
+        let keys = volumes.chain(nodes).map(|(key, _)| key.clone());
+        keys.chain(keys_of(state, ATTACHMENTS.0, ATTACHMENTS.1)).collect()
+    },
+};
+
+/// Returns whether a Node may have the annotation [`CONTROLLER_MANAGED`], without decoding it.
+fn may_be_managed(node: &Record) -> bool {
+    str::from_utf8(&node.body).is_ok_and(|body| body.contains(CONTROLLER_MANAGED))
+}
+
+fn is_managed(node: &Record) -> Result<bool, DecodeError> {
+    Ok(typed::annotation(&record::decode::<PartialObjectMetadata>(node)?.metadata, CONTROLLER_MANAGED).is_some())
+}
+
+fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
+    let (key, records) = (&event.key, [&event.old, &event.new].into_iter().flatten());
+    let (mut found, mut volumes) = (Vec::new(), BTreeSet::new());
+    match key.resource.as_str() {
+        "pods" if query::changes(event, |pod| (&pod.header.node, PodHeader::new(pod).is_finished())) => {
+            let claims = records.flat_map(|pod| storage::claims_of(&key.namespace, pod));
+            volumes.extend(claims.filter_map(|claim| storage::volume_of(state.get(&claim)?)));
+        }
+        "pods" => {}
+        "nodes" if query::changes(event, |node| (is_out_of_service(node), may_be_managed(node))) => {
+            volumes = csi::volumes_on_node(state, &key.name);
+            found.extend(csi::attachments_of_node(state, &key.name).into_iter().map(|(key, _)| key.clone()));
+            found.extend((!found.is_empty()).then(|| key.clone()));
+        }
+        "nodes" => {
+            let attachments = csi::attachments_of_node(state, &key.name);
+            let used = if attachments.is_empty() { BTreeSet::new() } else { csi::volumes_on_node(state, &key.name) };
+            let unused = attachments.into_iter().filter(|(_, attachment)| !used.contains(&volume_of(attachment)));
+            found.extend(unused.map(|(key, _)| key.clone()));
+        }
+        CLAIMS if query::changes(event, storage::volume_of) => {
+            volumes.extend(records.filter_map(|claim| storage::volume_of(claim)));
+        }
+        CLAIMS => {}
+        VOLUMES => volumes.extend([key.clone()]),
+        "volumeattachments" => {
+            for attachment in records {
+                found.extend([key.clone(), volume_of(attachment), Key::node(AttachmentHeader::new(attachment).node())]);
+            }
+        }
+        _ => {
+            let of_driver = |volume: &Record| ["", key.name.as_str()].contains(&VolumeHeader::new(volume).driver());
+            volumes.extend(state.list("", VOLUMES, None).filter(|(_, one)| of_driver(one)).map(|(key, _)| key.clone()));
+        }
+    }
+    for volume in volumes.into_iter().filter(|key| state.get(key).is_some_and(|volume| csi::may_be_external(volume))) {
+        found.extend(csi::attachments_of_volume(state, &volume.name).into_iter().map(|(key, _)| key.clone()));
+        found.push(volume);
+    }
+    found
+}
+
+fn volume_of(attachment: &Record) -> Key {
+    storage::volume_key(AttachmentHeader::new(attachment).volume_name())
+}
+
+fn read_volume(state: &State, key: &Key) -> Result<Option<CsiVolume>, DecodeError> {
+    state.get(key).map_or(Ok(None), |volume| CsiVolume::from_record(volume))
+}
+
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
+    let Some(current) = state.get(key) else { return Ok(plan) };
+    match key.resource.as_str() {
+        VOLUMES => attach(state, key, current, &mut plan, cx)?,
+        "nodes" => report_attached(state, key, current, &mut plan, cx)?,
+        _ => detach(state, key, current, &mut plan, cx)?,
+    }
+    Ok(plan)
+}
+
+/// Attaches a PersistentVolume to the nodes of its pods, and tells pending pods how that went.
+fn attach(
+    state: &State,
+    key: &Key,
+    current: &Record,
+    plan: &mut ReconcilePlan,
+    cx: &mut ReconcileContext,
+) -> Result<(), DecodeError> {
+    let Some(volume) = CsiVolume::from_record(current)?.filter(|one| one.requires_attach(state)) else { return Ok(()) };
+    let is_bound = |claim: &&Key| state.get(claim).and_then(|claim| storage::volume_of(claim)).as_ref() == Some(key);
+    let Some(claim) = state.by_uid(&volume.claim_uid).filter(is_bound) else { return Ok(()) };
+    let mut pods = BTreeMap::<&str, Vec<(&Key, &Record)>>::new();
+    for (pod_key, pod) in storage::pods_using(state, claim) {
+        pods.entry(&pod.header.node).or_default().push((pod_key, pod.as_ref()));
+    }
+    let attachments = csi::attachments_of_volume(state, &key.name);
+    let mut holder = attachments.first().map(|(_, attachment)| AttachmentHeader::new(attachment).node());
+    for (&node, users) in &pods {
+        let attachment_key = volume.attachment_key(node);
+        let subject = format!("for volume {:?}", key.name);
+        let mut since = u64::MAX;
+        let ((event_type, reason), message) = match (state.get(&attachment_key), holder) {
+            (Some(attachment), _) if attachment.header.deletion_ms != 0 => {
+                plan.requeue_after(DETACH_POLL_INTERVAL);
+                continue;
+            }
+            (Some(attachment), _) if AttachmentHeader::new(attachment).is_usable() => {
+                since = attachment.created;
+                (("Normal", "SuccessfulAttachVolume"), format!("AttachVolume.Attach succeeded {subject} "))
+            }
+            (Some(attachment), _) => match json::text(&record::parse(attachment), "status.attachError.message") {
+                "" => continue,
+                error => (FAILED, format!("AttachVolume.Attach failed {subject} : {error}")),
+            },
+            (None, _) if !accepts_attachments(state, node)? => continue,
+            (None, Some(holder)) if !volume.allows_multi_attach => {
+                let blocking = pods.get(holder).into_iter().flatten().take(MAX_NOTIFIED_PODS);
+                let cause = match Vec::from_iter(blocking.map(|(pod, _)| pod.name.as_str())).join(", ").as_str() {
+                    "" => "Volume is already exclusively attached to one node and can't be attached to another".into(),
+                    names => format!("Volume is already used by pod(s) {names}"),
+                };
+                (FAILED, format!("Multi-Attach error {subject} {cause}"))
+            }
+            (None, _) => {
+                let source = json!({"persistentVolumeName": key.name});
+                let spec = json!({"attacher": volume.driver, "nodeName": node, "source": source});
+                plan.create(ATTACHMENTS, json!({"metadata": {"name": attachment_key.name}, "spec": spec}), cx);
+                holder = Some(node);
+                continue;
+            }
+        };
+        let spec = EventSpec { component: COMPONENT, event_type, reason, message: &message };
+        // A pod that came after the attachment did not wait for it.
+        let waiting = users.iter().filter(|(_, pod)| PodHeader::new(pod).is_pending() && pod.created <= since);
+        for (_, pod) in waiting.take(MAX_NOTIFIED_PODS) {
+            plan.writes.extend(event::record_event_once(state, &record::parse(pod), &spec, cx));
+        }
+    }
+    Ok(())
+}
+
+fn accepts_attachments(state: &State, node: &str) -> Result<bool, DecodeError> {
+    state.get(&Key::node(node)).filter(|node| !is_out_of_service(node)).map_or(Ok(false), |node| is_managed(node))
+}
+
+/// Deletes a VolumeAttachment that its node no longer needs. One that a client has created under another name stays.
+fn detach(
+    state: &State,
+    key: &Key,
+    current: &Record,
+    plan: &mut ReconcilePlan,
+    cx: &mut ReconcileContext,
+) -> Result<(), DecodeError> {
+    let node_key = Key::node(AttachmentHeader::new(current).node());
+    let volume = read_volume(state, &volume_of(current))?;
+    let Some(volume) = volume.filter(|volume| volume.attachment_key(&node_key.name) == *key) else { return Ok(()) };
+    let precondition = match state.get(&node_key) {
+        // An at-most-once pod outlives its Node until its fencing lease has expired.
+        None if is_needed(state, current, &volume)? => return Ok(()),
+        None => Precondition::absent(node_key),
+        Some(node) => {
+            let is_mounted = || csi::volumes_in_use(&record::parse(node)).any(|name| name == volume.unique_name());
+            if is_needed(state, current, &volume)? || (!is_out_of_service(node) && is_mounted()) {
+                return Ok(());
+            }
+            Precondition::revision(node_key, node.revision)
+        }
+    };
+    plan.writes.extend(write::delete(key, current, cx).map(|deletion| deletion.require(precondition)));
+    Ok(())
+}
+
+/// Returns whether a pod on an attachment's node uses its volume, through any PersistentVolume with that handle.
+fn is_needed(state: &State, attachment: &Record, volume: &CsiVolume) -> Result<bool, DecodeError> {
+    let used = csi::volumes_on_node(state, AttachmentHeader::new(attachment).node());
+    if used.contains(&volume_of(attachment)) {
+        return Ok(true);
+    }
+    for other in &used {
+        if read_volume(state, other)?.is_some_and(|other| other.unique_name() == volume.unique_name()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Sets a Node's `status.volumesAttached`.
+fn report_attached(
+    state: &State,
+    key: &Key,
+    current: &Record,
+    plan: &mut ReconcilePlan,
+    cx: &mut ReconcileContext,
+) -> Result<(), DecodeError> {
+    let mut names = BTreeSet::new();
+    for (_, attachment) in csi::attachments_of_node(state, &key.name) {
+        if AttachmentHeader::new(attachment).is_usable() {
+            names.extend(read_volume(state, &volume_of(attachment))?.map(|volume| volume.unique_name()));
+        }
+    }
+    let mut node = record::parse(current);
+    let listed = json::items(&node, "status.volumesAttached").iter().map(|volume| json::text(volume, "name"));
+    if listed.eq(names.iter().map(String::as_str)) || !is_managed(current)? {
+        return Ok(());
+    }
+    meta::remove(&mut node, &["status", "volumesAttached"]);
+    if !names.is_empty() {
+        let attached = Value::from_iter(names.iter().map(|name| json!({"name": name, "devicePath": ""})));
+        json::set(&mut node, "status.volumesAttached", attached);
+    }
+    plan.update_status(key, current, &node, cx);
+    Ok(())
+}

@@ -1,0 +1,78 @@
+//! Creates the PersistentVolumeClaims of a pod's generic ephemeral volumes. The pod owns them, so the garbage collector
+//! deletes them with it. Counterpart of `pkg/controller/volume/ephemeral`.
+
+use objects::meta;
+use objects::typed::DecodeError;
+use serde_json::json;
+use state::{Key, ObjectChangeEvent, Record, State};
+
+use crate::object::header::PodHeader;
+use crate::object::{event, record};
+use crate::storage::{self, CLAIMS};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
+
+/// The controller that creates the claims of generic ephemeral volumes.
+pub const CONTROLLER: Controller = Controller {
+    name: "ephemeral-volume",
+    watches: &[("", "pods"), ("", CLAIMS)],
+    keys,
+    reconcile,
+    resync: |state| {
+        let pods = state.list("", "pods", None).filter(|(key, pod)| may_have_ephemeral_volumes(key, pod));
+        pods.map(|(key, _)| key.clone()).collect()
+    },
+};
+
+/// Returns whether a pod uses a claim that is named as that of an ephemeral volume would be.
+fn may_have_ephemeral_volumes(key: &Key, pod: &Record) -> bool {
+    let mut claims = PodHeader::new(pod).claim_names();
+    claims.any(|claim| claim.strip_prefix(key.name.as_str()).is_some_and(|volume| volume.starts_with('-')))
+}
+
+fn keys(state: &State, ObjectChangeEvent { key, old, new, .. }: &ObjectChangeEvent) -> Vec<Key> {
+    let pods = match (key.resource.as_str(), old, new) {
+        ("pods", None, Some(_)) => vec![key.clone()],
+        (CLAIMS, _, None) => {
+            let names = key.name.match_indices('-').filter_map(|(end, _)| key.name.get(..end));
+            names.map(|name| Key::new("", "pods", &key.namespace, name)).collect()
+        }
+        _ => Vec::new(),
+    };
+    pods.into_iter().filter(|key| state.get(key).is_some_and(|pod| may_have_ephemeral_volumes(key, pod))).collect()
+}
+
+/// Delay before a claim that was rejected, for example by a quota, is created again.
+const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(10);
+
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
+    let Some(current) = state.get(key).filter(|pod| pod.header.deletion_ms == 0) else { return Ok(plan) };
+    let pod = record::parse(current);
+    for (claim_key, volume) in storage::ephemeral_volumes(&pod) {
+        let problem = match (state.get(&claim_key), cx.rejected_create(("", CLAIMS))) {
+            (Some(claim), _) => match storage::check_ephemeral_owner(&pod, &claim_key, claim) {
+                Ok(()) => continue,
+                Err(foreign) => foreign.to_string(),
+            },
+            (None, Some(rejected)) => {
+                plan.requeue_after(RETRY_DELAY);
+                format!("create PVC {}: {rejected}", claim_key.name)
+            }
+            (None, None) => {
+                let template = &volume["ephemeral"]["volumeClaimTemplate"];
+                let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": key.name, "uid": current.header.uid,
+                    "controller": true, "blockOwnerDeletion": true});
+                let metadata = json!({"name": claim_key.name, "namespace": key.namespace, "ownerReferences": [owner]});
+                let mut claim = json!({"metadata": metadata, "spec": template["spec"]});
+                meta::copy(&mut claim, template, &["metadata", "labels"]);
+                meta::copy(&mut claim, template, &["metadata", "annotations"]);
+                plan.create(("", CLAIMS), claim, cx);
+                continue;
+            }
+        };
+        let message = format!("ephemeral volume {}: {problem}", meta::text(volume, &["name"]));
+        plan.writes.extend(event::warn_once(state, &pod, ("ephemeral_volume", "FailedBinding"), &message, cx));
+        break;
+    }
+    Ok(plan)
+}

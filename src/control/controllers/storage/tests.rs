@@ -1,0 +1,231 @@
+//! Tests of the control plane's part in CSI volumes, with the test acting as provisioner, attacher and kubelet.
+
+use serde_json::{Value, json};
+use state::Key;
+
+use crate::harness::{ControllerTestHarness, named, pod, with};
+use crate::object::json;
+use crate::storage::{self, CLAIMS, CLASSES, SELECTED_NODE, VOLUMES, csi};
+
+const DRIVER: &str = "csi.example.com";
+const HOST: &str = "kubernetes.io/hostname";
+const UNIQUE_NAME: &str = "kubernetes.io/csi/csi.example.com^data";
+
+fn create(world: &mut ControllerTestHarness, (group, resource): (&str, &str), name: &str, rest: Value) -> Key {
+    world.create(group, resource, with(rest, "metadata.name", name.into()))
+}
+
+/// Returns two nodes and the class `fast` of an external driver.
+fn cluster() -> ControllerTestHarness {
+    let mut world = ControllerTestHarness::with_nodes(2);
+    for node in ["node-1", "node-2"].map(Key::node) {
+        world.edit(&node, |node| json::set_entry(node, "metadata.annotations", csi::CONTROLLER_MANAGED, "true".into()));
+    }
+    let class =
+        json!({"provisioner": DRIVER, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true});
+    create(&mut world, CLASSES, "fast", class);
+    world
+}
+
+fn claim_spec() -> Value {
+    json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "fast", "resources": {"requests": {"storage": "2Gi"}}})
+}
+
+/// Creates a claim and a pod that uses it, both with this name.
+fn claim_and_pod(world: &mut ControllerTestHarness, name: &str, spec: Value) -> [Key; 2] {
+    [world.create("", CLAIMS, named(name, claim_spec())), user(world, name, name, spec)]
+}
+
+fn user(world: &mut ControllerTestHarness, name: &str, claim: &str, spec: Value) -> Key {
+    let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": claim}}]);
+    world.create("", "pods", pod(name, with(spec, "volumes", volumes)))
+}
+
+fn on(node: &str) -> Value {
+    json!({"nodeSelector": {HOST: node}})
+}
+
+/// Creates the volume of a claim, as an external provisioner does.
+fn provision(world: &mut ControllerTestHarness, claim: &Key) -> Key {
+    let uid = world.object(claim)["metadata"]["uid"].take();
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "2Gi"}, "storageClassName": "fast",
+        "persistentVolumeReclaimPolicy": "Delete", "csi": {"driver": DRIVER, "volumeHandle": claim.name},
+        "claimRef": {"namespace": "default", "name": claim.name, "uid": uid}});
+    let metadata =
+        json!({"annotations": {"pv.kubernetes.io/provisioned-by": DRIVER}, "finalizers": ["example.com/data"]});
+    let volume = create(world, ("", VOLUMES), &claim.name, json!({"metadata": metadata, "spec": spec}));
+    world.settle_and_verify();
+    volume
+}
+
+fn at(world: &mut ControllerTestHarness, key: &Key, path: &str) -> String {
+    world.settle_and_verify();
+    json::text(&world.object(key), path).to_owned()
+}
+
+fn set(world: &mut ControllerTestHarness, key: &Key, path: &str, value: Value) {
+    world.put(&with(world.object(key), path, value), key);
+    world.settle_and_verify();
+}
+
+fn selected_node(world: &mut ControllerTestHarness, claim: &Key) -> String {
+    world.settle_and_verify();
+    json::entry(&world.object(claim), "metadata.annotations", SELECTED_NODE).unwrap_or_default().to_owned()
+}
+
+fn says(world: &mut ControllerTestHarness, object: &str, words: &str) -> bool {
+    world.settle_and_verify();
+    world.events_about(object).iter().any(|(_, message)| message.contains(words))
+}
+
+fn attached_nodes(world: &mut ControllerTestHarness) -> Vec<String> {
+    world.settle_and_verify();
+    let attachments = csi::attachments_of_volume(&world.state, "data");
+    Vec::from_iter(attachments.iter().map(|(key, _)| json::text(&world.object(key), "spec.nodeName").to_owned()))
+}
+
+#[test]
+fn a_pod_keeps_its_capacity_but_is_not_bound_until_its_volume_exists() {
+    let mut world = cluster();
+    let large =
+        |spec| with(spec, "containers", json!([{"name": "c", "image": "i", "resources": {"requests": {"cpu": "3"}}}]));
+    let [claim, waiting] = claim_and_pod(&mut world, "data", large(on("node-1")));
+    assert_eq!(selected_node(&mut world, &claim), "node-1");
+    assert!(says(&mut world, "data", "by the external provisioner 'csi.example.com'"));
+    let rival = world.create("", "pods", pod("rival", large(on("node-1"))));
+    let small = world.create("", "pods", pod("small", on("node-1")));
+    assert_eq!([&waiting, &rival, &small].map(|key| at(&mut world, key, "spec.nodeName")), ["", "", "node-1"]);
+
+    // A provisioner rejects a node by removing the annotation.
+    world.edit(&claim, |claim| json::remove_entry(claim, "metadata.annotations", SELECTED_NODE));
+    assert_eq!(selected_node(&mut world, &claim), "node-1");
+    provision(&mut world, &claim);
+    assert_eq!([&waiting, &rival].map(|key| at(&mut world, key, "spec.nodeName")), ["node-1", ""]);
+}
+
+#[test]
+fn a_volume_moves_only_after_its_node_has_unmounted_it_or_is_deleted() {
+    for is_node_deleted in [false, true] {
+        let mut world = cluster();
+        let ([claim, first], node) = (claim_and_pod(&mut world, "data", on("node-1")), Key::node("node-1"));
+        provision(&mut world, &claim);
+        assert_eq!(attached_nodes(&mut world), ["node-1"]);
+        let attachment = csi::attachments_of_node(&world.state, "node-1")[0].0.clone();
+        set(&mut world, &attachment, "status.attached", true.into());
+        assert_eq!(world.object(&node)["status"]["volumesAttached"][0]["name"], UNIQUE_NAME);
+        set(&mut world, &node, "status.volumesInUse", json!([UNIQUE_NAME]));
+
+        world.remove(&first);
+        world.broken_images.insert("image:1".into());
+        user(&mut world, "second", "data", on("node-2"));
+        assert!(says(&mut world, "second", "Multi-Attach error for volume \"data\""));
+        assert_eq!(attached_nodes(&mut world), ["node-1"]);
+        if is_node_deleted {
+            world.remove(&node);
+        } else {
+            set(&mut world, &node, "status.volumesInUse", json!([]));
+            assert!(json::items(&world.object(&node), "status.volumesAttached").is_empty());
+        }
+        assert_eq!(attached_nodes(&mut world), ["node-2"]);
+    }
+}
+
+#[test]
+fn attachments_have_the_names_that_kubernetes_gives_them() {
+    let (driver, handle) = ("a.b".to_owned(), "h".to_owned());
+    let volume = csi::CsiVolume {
+        driver,
+        handle,
+        claim_uid: String::new(),
+        allows_multi_attach: false,
+        node_secrets: Vec::new(),
+    };
+    let name = volume.attachment_key("st-n").name;
+    assert_eq!(name, "csi-c317a323e28eb4c8881cb161f7456c06913074d2f92af7e8cf65bc351f1bcaf5");
+}
+
+#[test]
+fn an_external_volume_is_left_to_its_resizer_and_deleter() {
+    let mut world = cluster();
+    create(&mut world, csi::DRIVERS, DRIVER, json!({"spec": {"attachRequired": false}}));
+    let [claim, user] = claim_and_pod(&mut world, "data", json!({}));
+    let volume = provision(&mut world, &claim);
+    assert!(attached_nodes(&mut world).is_empty());
+    world.change(&claim, "spec.resources.requests.storage", "3Gi".into());
+    world.change(&volume, "spec.capacity.storage", "3Gi".into());
+    assert_eq!(at(&mut world, &claim, "status.capacity.storage"), "2Gi");
+    assert!(world.has_event("data", "ExternalExpanding"));
+    for key in [&volume, &claim, &user] {
+        world.delete(key);
+    }
+    assert_eq!(at(&mut world, &volume, "status.phase"), "Released");
+    assert_eq!(world.object(&volume)["metadata"]["finalizers"], json!(["example.com/data"]));
+}
+
+#[test]
+fn pods_wait_for_storage_capacity_and_for_the_volume_limit_of_their_node() {
+    let mut world = cluster();
+    create(&mut world, csi::DRIVERS, DRIVER, json!({"spec": {"storageCapacity": true}}));
+    let drivers = json!([{"name": DRIVER, "nodeID": "2", "allocatable": {"count": 1}}]);
+    create(&mut world, csi::NODES, "node-2", json!({"spec": {"drivers": drivers}}));
+    let capacity = json!({"metadata": {"namespace": "default"}, "storageClassName": "fast", "capacity": "1Gi",
+        "nodeTopology": {"matchLabels": {HOST: "node-2"}}});
+    let capacity = create(&mut world, csi::CAPACITIES, "free", capacity);
+    let [claim, first] = claim_and_pod(&mut world, "data", json!({}));
+    assert!(says(&mut world, "data", "2 node(s) did not have enough free storage"));
+    world.change(&capacity, "capacity", "9Gi".into());
+    assert_eq!(selected_node(&mut world, &claim), "node-2");
+    provision(&mut world, &claim);
+
+    let [other, _] = claim_and_pod(&mut world, "other", json!({}));
+    assert!(says(&mut world, "other", "1 node(s) exceed max volume count"));
+    world.delete(&first);
+    assert_eq!(selected_node(&mut world, &other), "node-2");
+}
+
+#[test]
+fn the_claim_of_an_ephemeral_volume_lives_as_long_as_its_pod() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    let spec = with(claim_spec(), "storageClassName", "local-path".into());
+    let foreign = world.create("", CLAIMS, named("p-v", spec.clone()));
+    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": spec});
+    let volumes = json!([{"name": "v", "ephemeral": {"volumeClaimTemplate": template}}]);
+    let owner = world.create("", "pods", pod("p", json!({"volumes": volumes})));
+    assert!(says(&mut world, "p", "ephemeral volume v: PVC default/p-v was not created for pod default/p"));
+    assert_eq!(at(&mut world, &owner, "spec.nodeName"), "");
+
+    world.delete(&foreign);
+    assert_eq!(at(&mut world, &owner, "spec.nodeName"), "node-1");
+    assert_eq!(at(&mut world, &foreign, "metadata.labels.a"), "b");
+    assert!(!storage::is_pinned(&world.state, world.state.get(&owner).expect("the pod"), "node-1"));
+    world.delete(&owner);
+    world.settle();
+    assert!(world.state.get(&foreign).is_none());
+}
+
+#[test]
+fn an_attributes_class_stays_while_a_claim_uses_it() {
+    let mut world = cluster();
+    let class =
+        create(&mut world, csi::ATTRIBUTES_CLASSES, "gold", json!({"driverName": DRIVER, "parameters": {"a": "b"}}));
+    let claim = world.create("", CLAIMS, named("data", with(claim_spec(), "volumeAttributesClassName", "gold".into())));
+    for (deleted, stays) in [(&class, true), (&claim, false)] {
+        world.delete(deleted);
+        world.settle_and_verify();
+        assert_eq!(world.state.get(&class).is_some(), stays);
+    }
+}
+
+#[test]
+fn volumes_outlive_the_builtin_class() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    world.create("", CLAIMS, named("data", with(claim_spec(), "storageClassName", "local-path".into())));
+    user(&mut world, "first", "data", json!({}));
+    world.settle();
+    world.settings.builtin_storage_class = false;
+    world.become_leader();
+    world.settle();
+    assert!(storage::class_of(&world.state, "local-path").is_err());
+    let second = user(&mut world, "second", "data", json!({}));
+    assert_eq!(at(&mut world, &second, "spec.nodeName"), "node-1");
+}

@@ -1,0 +1,134 @@
+//! Rules for the volumes of CSI drivers: their names, their VolumeAttachments, and the objects that their nodes need.
+//!
+//! hactl's own drivers use the `csi` volume source too, but have no driver process, so nothing here applies to them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::PersistentVolume;
+use objects::kinds::{CLOUD_DRIVER, node_attachments_prefix, volume_attachments_prefix};
+use objects::typed::{DecodeError, items, text};
+use serde_json::Value;
+use state::{Key, Record, State};
+
+use crate::object::header::{CsiDriverHeader, PodHeader, VolumeHeader};
+use crate::object::{json, record};
+
+const GROUP: &str = "storage.k8s.io";
+/// API group and resource name of CSIDrivers.
+pub const DRIVERS: (&str, &str) = (GROUP, "csidrivers");
+/// API group and resource name of CSINodes.
+pub const NODES: (&str, &str) = (GROUP, "csinodes");
+/// API group and resource name of CSIStorageCapacity objects.
+pub const CAPACITIES: (&str, &str) = (GROUP, "csistoragecapacities");
+/// API group and resource name of VolumeAttachments.
+pub const ATTACHMENTS: (&str, &str) = (GROUP, "volumeattachments");
+/// API group and resource name of VolumeAttributesClasses.
+pub const ATTRIBUTES_CLASSES: (&str, &str) = (GROUP, "volumeattributesclasses");
+/// The annotation of a Node whose volumes the attach/detach controller manages.
+pub const CONTROLLER_MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+
+/// Returns the storage key of a cluster-scoped object of one of the resources above.
+pub fn key((group, resource): (&str, &str), name: &str) -> Key {
+    Key::new(group, resource, "", name)
+}
+
+/// Returns whether a driver or provisioner runs outside hactl.
+pub fn is_external(driver: &str) -> bool {
+    !super::is_builtin_provisioner(driver) && driver != CLOUD_DRIVER
+}
+
+/// Returns whether a PersistentVolume may be that of an external CSI driver, without decoding it.
+pub(crate) fn may_be_external(volume: &Record) -> bool {
+    match VolumeHeader::new(volume).driver() {
+        // Earlier versions did not record the driver in the header.
+        "" => str::from_utf8(&volume.body).is_ok_and(|body| body.contains("\"csi\":")),
+        driver => is_external(driver),
+    }
+}
+
+/// A PersistentVolume of an external CSI driver.
+#[derive(Clone, Debug)]
+pub struct CsiVolume {
+    /// The name of the driver.
+    pub driver: String,
+    /// The driver's ID of the volume.
+    pub handle: String,
+    /// The UID in the volume's `claimRef`.
+    pub claim_uid: String,
+    /// Whether the access modes allow attaching the volume to several nodes.
+    pub allows_multi_attach: bool,
+    /// The Secrets for the driver's calls on a node. Those for its controller are left out.
+    pub node_secrets: Vec<Key>,
+}
+
+impl CsiVolume {
+    /// Reads a PersistentVolume, and returns `None` if it is not of an external CSI driver.
+    ///
+    /// # Errors
+    /// Fails if the record is damaged.
+    pub fn from_record(volume: &Record) -> Result<Option<Self>, DecodeError> {
+        if !may_be_external(volume) {
+            return Ok(None);
+        }
+        let volume = record::decode::<PersistentVolume>(volume)?;
+        let Some(spec) = &volume.spec else { return Ok(None) };
+        Ok(spec.csi.as_ref().filter(|csi| is_external(&csi.driver)).map(|csi| {
+            let secrets = [&csi.node_stage_secret_ref, &csi.node_publish_secret_ref, &csi.node_expand_secret_ref];
+            let secrets = secrets.into_iter().flatten().filter(|secret| !text(&secret.namespace).is_empty());
+            Self {
+                driver: csi.driver.clone(),
+                handle: csi.volume_handle.clone(),
+                claim_uid: super::bound_uid(&volume).to_owned(),
+                allows_multi_attach: items(&spec.access_modes).iter().any(|mode| mode.ends_with("Many")),
+                node_secrets: secrets
+                    .map(|secret| Key::new("", "secrets", text(&secret.namespace), text(&secret.name)))
+                    .collect(),
+            }
+        }))
+    }
+
+    /// Returns the volume's name in a Node's `status.volumesInUse` and `status.volumesAttached`.
+    pub fn unique_name(&self) -> String {
+        format!("kubernetes.io/csi/{}^{}", self.driver, self.handle)
+    }
+
+    /// Returns the key of the volume's VolumeAttachment to a node. Upstream: `getAttachmentName`.
+    pub fn attachment_key(&self, node: &str) -> Key {
+        let text = format!("{}{}{node}", self.handle, self.driver);
+        let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+        key(ATTACHMENTS, &format!("csi-{}", hex::encode(digest.as_ref())))
+    }
+
+    /// Returns whether the volume must be attached before it is mounted, which is so unless its CSIDriver says no.
+    pub fn requires_attach(&self, state: &State) -> bool {
+        state.get(&key(DRIVERS, &self.driver)).is_none_or(|driver| CsiDriverHeader::new(driver).requires_attach())
+    }
+}
+
+/// Returns the VolumeAttachments of a node.
+pub(crate) fn attachments_of_node<'a>(state: &'a State, node: &str) -> Vec<(&'a Key, &'a Arc<Record>)> {
+    state.allocation_holders(&node_attachments_prefix(node))
+}
+
+/// Returns the VolumeAttachments of a PersistentVolume.
+pub(crate) fn attachments_of_volume<'a>(state: &'a State, volume: &str) -> Vec<(&'a Key, &'a Arc<Record>)> {
+    state.allocation_holders(&volume_attachments_prefix(volume))
+}
+
+/// Returns the claims that the unfinished pods of a node use.
+pub(crate) fn claims_on_node(state: &State, node: &str) -> BTreeSet<Key> {
+    let pods = state.on_node(node).filter_map(|key| Some((key, state.get(key)?)));
+    let unfinished = pods.filter(|(_, pod)| !PodHeader::new(pod).is_finished());
+    unfinished.flat_map(|(key, pod)| super::claims_of(&key.namespace, pod)).collect()
+}
+
+/// Returns the PersistentVolumes that the unfinished pods of a node use.
+pub(crate) fn volumes_on_node(state: &State, node: &str) -> BTreeSet<Key> {
+    claims_on_node(state, node).iter().filter_map(|claim| super::volume_of(state.get(claim)?)).collect()
+}
+
+/// Returns the `status.volumesInUse` of a parsed Node.
+pub fn volumes_in_use(node: &Value) -> impl Iterator<Item = &str> {
+    json::items(node, "status.volumesInUse").iter().filter_map(Value::as_str)
+}
