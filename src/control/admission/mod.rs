@@ -9,11 +9,13 @@
 
 mod certificates;
 mod default_classes;
+mod device_claims;
 pub mod dynamic;
 mod ingresses;
 mod limit_ranger;
 mod namespace_lifecycle;
 pub mod node_restriction;
+mod nodes;
 mod pipeline;
 mod pod_security;
 mod pods;
@@ -176,6 +178,12 @@ static PLUGINS: &[AdmissionPlugin] = &[
         handler: MutateOrValidateFn::Mutate(pods::service_account),
     },
     AdmissionPlugin {
+        name: "node taints",
+        resources: &[("", "nodes")],
+        operations: &[Create],
+        handler: MutateOrValidateFn::Mutate(nodes::taint_not_ready),
+    },
+    AdmissionPlugin {
         name: "priority",
         resources: &[PODS],
         operations: &[Create, Update],
@@ -184,8 +192,14 @@ static PLUGINS: &[AdmissionPlugin] = &[
     AdmissionPlugin {
         name: "default tolerations",
         resources: &[PODS],
-        operations: &[Create],
+        operations: &[Create, Update],
         handler: MutateOrValidateFn::Mutate(pods::default_tolerations),
+    },
+    AdmissionPlugin {
+        name: "pod topology labels",
+        resources: &[PODS],
+        operations: &[Create],
+        handler: MutateOrValidateFn::Mutate(pods::topology_labels),
     },
     AdmissionPlugin {
         name: "default storage class",
@@ -195,9 +209,15 @@ static PLUGINS: &[AdmissionPlugin] = &[
     },
     AdmissionPlugin {
         name: "storage protection",
-        resources: &[PVCS, ("", "persistentvolumes")],
+        resources: &[PVCS, ("", "persistentvolumes"), crate::storage::csi::ATTRIBUTES_CLASSES],
         operations: &[Create],
         handler: MutateOrValidateFn::Mutate(storage::add_protection_finalizer),
+    },
+    AdmissionPlugin {
+        name: "volume phase time",
+        resources: &[("", "persistentvolumes")],
+        operations: &[Update],
+        handler: MutateOrValidateFn::Mutate(storage::set_phase_transition_time),
     },
     AdmissionPlugin {
         name: "at most once",
@@ -294,6 +314,12 @@ static PLUGINS: &[AdmissionPlugin] = &[
         resources: &[PODS],
         operations: &[Create],
         handler: MutateOrValidateFn::Validate(runtime_class::validate_overhead),
+    },
+    AdmissionPlugin {
+        name: "device admin access",
+        resources: &[("resource.k8s.io", "resourceclaims"), ("resource.k8s.io", "resourceclaimtemplates")],
+        operations: &[Create, Update],
+        handler: MutateOrValidateFn::Validate(device_claims::restrict_admin_access),
     },
     AdmissionPlugin {
         name: "certificate subject",

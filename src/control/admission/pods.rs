@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use state::{Key, State};
 
 use super::{AdmissionError, AdmissionRequest};
-use crate::object::record;
+use crate::object::{pod_edit, record};
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -133,12 +133,16 @@ pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, _state: &State) -
 }
 
 /// The `DefaultTolerationSeconds` plugin: sets how long a pod stays on a not-ready or unreachable node, unless the pod
-/// has its own toleration.
+/// has its own toleration. An update gets them back if it omits them, as the pod's original manifest does.
 pub(super) fn default_tolerations(request: &mut AdmissionRequest<'_>, _root: &State) -> Result<(), AdmissionError> {
     let current = meta::list(request.object, &["spec", "tolerations"]);
     let added: Vec<Value> = [NOT_READY, UNREACHABLE]
         .into_iter()
         .filter(|taint| !current.iter().any(|toleration| tolerates(toleration, taint)))
+        .filter(|taint| {
+            let before = request.old.map(|old| meta::list(old, &["spec", "tolerations"]));
+            before.is_none_or(|before| before.iter().any(|toleration| tolerates(toleration, taint)))
+        })
         .map(|taint| {
             json!({
                 "key": taint, "operator": "Exists", "effect": "NoExecute",
@@ -149,6 +153,16 @@ pub(super) fn default_tolerations(request: &mut AdmissionRequest<'_>, _root: &St
     if !added.is_empty() {
         let tolerations = [current, &added].concat();
         meta::set(request.object, &["spec", "tolerations"], tolerations.into());
+    }
+    Ok(())
+}
+
+/// The `PodTopologyLabels` plugin, for a pod that is created with its node. Others get the labels when they are bound.
+pub(super) fn topology_labels(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
+    let node = meta::text(request.object, &["spec", "nodeName"]).to_owned();
+    // A mirror pod has exactly the labels of its manifest.
+    if !node.is_empty() && meta::annotation(request.object, MIRROR).is_empty() {
+        pod_edit::copy_topology_labels(request.object, &node, state);
     }
     Ok(())
 }

@@ -88,7 +88,7 @@ pub(super) fn resolve_pod_priority(request: &mut AdmissionRequest<'_>, state: &S
         ));
     }
     let given = meta::text(pod, &["spec", "preemptionPolicy"]);
-    if !given.is_empty() && given != class.policy {
+    if meta::at(pod, &["spec", "preemptionPolicy"]).is_some() && given != class.policy {
         return forbidden(format!(
             "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; priority admission controller computed {} from the given PriorityClass name",
             class.policy

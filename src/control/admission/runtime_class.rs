@@ -61,7 +61,7 @@ pub(super) fn validate_overhead(request: &AdmissionRequest<'_>, state: &State) -
         Some(overhead) if amounts(overhead, &["podFixed"]) != existing => {
             forbidden("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead".to_owned())
         }
-        None if !existing.is_empty() => {
+        None if meta::at(request.object, &["spec", "overhead"]).is_some() => {
             forbidden("pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead".to_owned())
         }
         _ => Ok(()),

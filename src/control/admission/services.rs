@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use objects::{FieldError, FieldErrorType, meta};
+use objects::{FieldError, FieldErrorType, FieldErrors, meta};
 use serde_json::{Value, json};
 use state::State;
 
@@ -21,6 +21,13 @@ const NODE_PORT_COUNT: u32 = 2768;
 
 pub(super) fn allocate(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     carry_over(request);
+    // A spec that an earlier version accepted must stay writable.
+    if request.old.is_some_and(|old| old["spec"] == request.object["spec"]) {
+        return Ok(());
+    }
+    if service_type(request.object) != "ExternalName" {
+        set_ip_families(request.object, request.old)?;
+    }
     let service_key = record::key(request.kind, meta::namespace(request.object), meta::name(request.object));
     let taken = |allocation: &str| state.allocation_holder(allocation).is_some_and(|holder| *holder != service_key);
     allocate_cluster_ip(request, &taken)?;
@@ -103,20 +110,37 @@ fn wants_node_ports(service: &Value) -> bool {
     }
 }
 
-/// Keeps the allocated values that an update omits, and releases those that the Service's new type does not use.
+/// Keeps the allocated values that an update omits, releases those that the Service's new type does not use, and
+/// derives `clusterIPs` from `clusterIP`. Upstream: `patchAllocatedValues` and `normalizeClusterIPs`.
 fn carry_over(request: &mut AdmissionRequest<'_>) {
-    let Some(old) = request.old else { return };
     let service = &mut *request.object;
-    let external = service_type(service) == "ExternalName";
-    let same_ip = meta::text(service, &["spec", "clusterIP"]) == meta::text(old, &["spec", "clusterIP"]);
-    if external && same_ip && service_type(old) != "ExternalName" {
-        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
-            meta::remove(service, &["spec", field]);
+    let old = request.old.unwrap_or(&Value::Null);
+    let is_same = |service: &Value, field: &str| meta::at(service, &["spec", field]) == meta::at(old, &["spec", field]);
+    let had_cluster_ip = request.old.is_some() && service_type(old) != "ExternalName";
+    let is_external = service_type(service) == "ExternalName";
+    for field in ["clusterIP", "clusterIPs"] {
+        if had_cluster_ip && !is_external && meta::at(service, &["spec", field]).is_none_or(meta::is_empty) {
+            meta::copy(service, old, &["spec", field]);
         }
-    } else if !external && meta::text(service, &["spec", "clusterIP"]).is_empty() && service_type(old) != "ExternalName"
+    }
+    // A client that knows only `clusterIP` leaves `clusterIPs` out or unchanged.
+    if meta::list(service, &["spec", "clusterIPs"]).is_empty()
+        || (is_same(service, "clusterIPs") && !is_same(service, "clusterIP"))
     {
-        meta::copy(service, old, &["spec", "clusterIP"]);
-        meta::copy(service, old, &["spec", "clusterIPs"]);
+        match meta::text(service, &["spec", "clusterIP"]).to_owned() {
+            ip if ip.is_empty() => drop(meta::remove(service, &["spec", "clusterIPs"])),
+            ip => meta::set(service, &["spec", "clusterIPs"], json!([ip])),
+        }
+    }
+    if had_cluster_ip && is_external {
+        for fields in [&["clusterIP", "clusterIPs"][..], &["ipFamilies"], &["ipFamilyPolicy"]] {
+            if fields.iter().all(|field| is_same(service, field)) {
+                fields.iter().for_each(|field| drop(meta::remove(service, &["spec", field])));
+            }
+        }
+    }
+    if request.old.is_none() {
+        return;
     }
     keep_node_ports(service, old);
     if needs_health_check(service) && needs_health_check(old) && health_check_port(service) == 0 {
@@ -174,36 +198,85 @@ fn ports_mut(service: &mut Value) -> &mut [Value] {
 }
 
 fn invalid(field: &str, value: impl Into<Value>, message: impl Into<String>) -> AdmissionError {
-    AdmissionError::Invalid(vec![FieldError::new(field, FieldErrorType::Invalid, message).with_value(value.into())])
+    AdmissionError::Invalid(vec![field_error(field, value, message)])
+}
+
+fn field_error(field: &str, value: impl Into<Value>, message: impl Into<String>) -> FieldError {
+    FieldError::new(field, FieldErrorType::Invalid, message).with_value(value.into())
+}
+
+/// Validates and defaults `ipFamilies` and `ipFamilyPolicy` for a cluster that has only IPv4. A headless Service
+/// without a selector needs no address of the cluster, so it may have any family. Upstream: `initIPFamilies`.
+fn set_ip_families(service: &mut Value, old: Option<&Value>) -> Result<(), AdmissionError> {
+    const POLICY: &[&str] = &["spec", "ipFamilyPolicy"];
+    let allows_any_family = meta::text(service, &["spec", "clusterIP"]) == "None"
+        && meta::at(service, &["spec", "selector"]).is_none_or(meta::is_empty);
+    let default = if allows_any_family { "RequireDualStack" } else { "SingleStack" };
+    meta::set_if_absent(service, POLICY, old.and_then(|old| meta::at(old, POLICY)).cloned().unwrap_or(default.into()));
+    let reject =
+        |errors: FieldErrors| if errors.is_empty() { Ok(()) } else { Err(AdmissionError::Invalid(errors.into_vec())) };
+    let mut errors = FieldErrors::default();
+    objects::kinds::validate_cluster_ips(service, &mut errors);
+    reject(std::mem::take(&mut errors))?;
+
+    let policy = meta::text(service, POLICY).to_owned();
+    let (ips, mut families) =
+        (meta::list(service, &["spec", "clusterIPs"]), meta::list(service, &["spec", "ipFamilies"]).to_vec());
+    if policy == "SingleStack" {
+        if old.is_some_and(|old| meta::list(old, &["spec", "ipFamilies"]) == families) {
+            families.truncate(1);
+        }
+        for (_, what) in [(ips.len(), "cluster IPs"), (families.len(), "IP families")].iter().filter(|(n, _)| *n == 2) {
+            let message = format!("must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified");
+            errors.push(field_error("spec.ipFamilyPolicy", policy.as_str(), message));
+        }
+    } else if families.len() == 1 && old.is_some_and(|old| meta::list(old, &["spec", "ipFamilies"]).len() > 1) {
+        let message = "must be 'SingleStack' to release the secondary IP family";
+        errors.push(field_error("spec.ipFamilyPolicy", policy.as_str(), message));
+    }
+    for (i, ip) in ips.iter().enumerate().skip(families.len()) {
+        if ip.as_str().is_some_and(|ip| ip.contains(':')) {
+            errors.push(field_error(&format!("spec.clusterIPs[{i}]"), ips, "IPv6 is not configured on this cluster"));
+        }
+    }
+    reject(std::mem::take(&mut errors))?;
+
+    if families.is_empty() {
+        families.push("IPv4".into());
+    }
+    if !allows_any_family {
+        if policy == "RequireDualStack" {
+            let message = "this cluster is not configured for dual-stack services";
+            errors.push(field_error("spec.ipFamilyPolicy", policy.as_str(), message));
+        }
+        if let Some(i) = families.iter().position(|family| family == "IPv6") {
+            errors.push(field_error(&format!("spec.ipFamilies[{i}]"), "IPv6", "not configured on this cluster"));
+        }
+    } else if policy != "SingleStack" && families.len() == 1 {
+        let other = if families.contains(&json!("IPv4")) { "IPv6" } else { "IPv4" };
+        families.push(other.into());
+    }
+    meta::set(service, &["spec", "ipFamilies"], families.into());
+    reject(errors)
 }
 
 fn allocate_cluster_ip(request: &mut AdmissionRequest<'_>, taken: &dyn Fn(&str) -> bool) -> Result<(), AdmissionError> {
-    let service = &mut *request.object;
-    if service_type(service) == "ExternalName" {
+    let (service, cidr) = (&mut *request.object, request.settings.service_cidr);
+    // Validation rejects a change of the address.
+    let has_address = request.old.is_some_and(|old| !meta::text(old, &["spec", "clusterIP"]).is_empty());
+    if service_type(service) == "ExternalName" || has_address {
         return Ok(());
     }
-    let cidr = request.settings.service_cidr;
-    let mut ip = meta::text(service, &["spec", "clusterIP"]).to_owned();
-    if ip.is_empty() {
-        ip = meta::list(service, &["spec", "clusterIPs"]).first().and_then(Value::as_str).unwrap_or("").to_owned();
-    }
-    match ip.as_str() {
-        "None" => {}
+    match meta::text(service, &["spec", "clusterIP"]) {
         "" => {
-            ip = free_ip(cidr, request.seed, taken).ok_or_else(|| {
-                invalid("spec.clusterIPs", json!([""]), "failed to allocate a service IP: range is full")
-            })?;
+            let full = || invalid("spec.clusterIPs", json!([""]), "failed to allocate a service IP: range is full");
+            let ip = free_ip(cidr, request.seed, taken).ok_or_else(full)?;
+            meta::set(service, &["spec", "clusterIP"], ip.as_str().into());
+            meta::set(service, &["spec", "clusterIPs"], json!([ip]));
+            Ok(())
         }
-        requested => check_ip(requested, cidr, taken)?,
+        requested => check_ip(requested, cidr, taken),
     }
-    meta::set(service, &["spec", "clusterIP"], ip.as_str().into());
-    meta::set(service, &["spec", "clusterIPs"], json!([ip]));
-    for (field, value) in [("ipFamilies", json!(["IPv4"])), ("ipFamilyPolicy", json!("SingleStack"))] {
-        if meta::at(service, &["spec", field]).is_none_or(meta::is_empty) {
-            meta::set(service, &["spec", field], value);
-        }
-    }
-    Ok(())
 }
 
 fn check_ip(requested: &str, cidr: Ipv4Net, taken: &dyn Fn(&str) -> bool) -> Result<(), AdmissionError> {
@@ -212,10 +285,10 @@ fn check_ip(requested: &str, cidr: Ipv4Net, taken: &dyn Fn(&str) -> bool) -> Res
     };
     match requested.parse::<Ipv4Addr>() {
         Ok(ip) if !cidr.contains(&ip) || ip == cidr.network() || ip == cidr.broadcast() => {
-            reject(format!("the provided network does not match the current range: {cidr}"))
+            reject(format!("the provided IP ({ip}) is not in the valid range. The range of valid IPs is {cidr}"))
         }
         Ok(ip) if taken(&format!("clusterip/{ip}")) => reject("provided IP is already allocated".to_owned()),
-        // Validation rejects a value that is not an IP address.
+        // The only other value that gets here is `None`.
         Ok(_) | Err(_) => Ok(()),
     }
 }
@@ -297,17 +370,20 @@ fn allocate_node_ports(request: &mut AdmissionRequest<'_>, taken: &dyn Fn(&str) 
         })
         .collect();
     let allocates_node_ports = wants_node_ports(service);
+    let mut seen = BTreeSet::new();
     for (i, port) in ports_mut(service).iter_mut().enumerate() {
         if !allocates_node_ports || meta::int(port, &["nodePort"]).is_some_and(|n| n != 0) {
             continue;
         }
         let number = meta::int(port, &["port"]).unwrap_or(0);
         let protocol = protocol(port).to_owned();
+        let is_repeated = !seen.insert((number, protocol.clone()));
         // The TCP and UDP entries of one port number share a node port if possible.
         let shared =
             assigned.iter().find(|(other, _)| *other == number).map(|(_, node_port)| *node_port).filter(|node_port| {
                 let allocation = format!("nodeport/{protocol}/{node_port}");
-                !used.contains(&allocation) && !taken(&allocation)
+                // Validation reports both the repeated port and its node port.
+                is_repeated || (!used.contains(&allocation) && !taken(&allocation))
             });
         let node_port =
             shared.or_else(|| free(&protocol, &used)).ok_or_else(|| full(&format!("spec.ports[{i}].nodePort")))?;

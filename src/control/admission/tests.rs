@@ -500,7 +500,10 @@ fn cluster_ips_are_allocated_and_validated() {
     assert_ne!(again["spec"]["clusterIP"], json!(ip.to_string()));
     for (spec, expected) in [
         (json!({"clusterIP": ip.to_string(), "ports": [{"port": 80}]}), "provided IP is already allocated"),
-        (json!({"clusterIP": "192.0.2.1", "ports": [{"port": 80}]}), "does not match the current range"),
+        (json!({"clusterIP": "192.0.2.1", "ports": [{"port": 80}]}), "is not in the valid range"),
+        (json!({"clusterIPs": ["192.0.2.1"], "ports": [{"port": 80}]}), "must be empty when `clusterIP` is not"),
+        (json!({"ipFamilies": ["IPv6"], "ports": [{"port": 80}]}), "not configured on this cluster"),
+        (json!({"ipFamilyPolicy": "RequireDualStack", "ports": [{"port": 80}]}), "not configured for dual-stack"),
         (json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 80}]}), "30000-32767"),
         (
             json!({"type": "ExternalName", "externalName": "a.example", "clusterIP": "None"}),
@@ -512,6 +515,14 @@ fn cluster_ips_are_allocated_and_validated() {
     }
     let headless = create(&world, ("", "services"), service("d", json!({"clusterIP": "None"}))).expect("admitted");
     assert_eq!(headless["spec"]["clusterIPs"], json!(["None"]));
+    assert_eq!(headless["spec"]["ipFamilies"], json!(["IPv4", "IPv6"]), "it needs no address of the cluster");
+}
+
+#[test]
+fn a_node_that_a_client_creates_is_tainted_as_not_ready() {
+    let node = create(&ControllerTestHarness::new(), ("", "nodes"), json!({"metadata": {"name": "n"}}));
+    let taints = json!([{"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}]);
+    assert_eq!(node.expect("admitted")["spec"]["taints"], taints);
 }
 
 #[test]
@@ -761,5 +772,23 @@ fn node_restrictions_apply_to_api_requests() {
             is_allowed,
             "{resource} {path:?}"
         );
+    }
+}
+
+#[test]
+fn admin_access_to_devices_requires_a_labelled_namespace() {
+    let mut world = ControllerTestHarness::new();
+    let labels = json!({"resource.kubernetes.io/admin-access": "true"});
+    world.create("", "namespaces", json!({"metadata": {"name": "trusted", "labels": labels}}));
+    let claim =
+        json!({"devices": {"requests": [{"name": "a", "exactly": {"deviceClassName": "c", "adminAccess": true}}]}});
+    for (resource, spec) in [("resourceclaims", claim.clone()), ("resourceclaimtemplates", json!({"spec": claim}))] {
+        let create_in = |namespace: &str| {
+            let object = json!({"metadata": {"namespace": namespace, "name": "a"}, "spec": spec});
+            create(&world, ("resource.k8s.io", resource), object)
+        };
+        create_in("trusted").expect("admitted");
+        let error = create_in("default").expect_err("rejected").to_string();
+        assert!(error.starts_with("spec.devices.requests[0].adminAccess: Forbidden"), "{error}");
     }
 }

@@ -256,7 +256,11 @@ impl SingleWriteAdmitter<'_> {
         if !may_change_content && !has_webhooks {
             return Ok(put);
         }
-        let old = stored.map(|stored| self.parse(stored)).transpose()?;
+        let mut old = stored.map(|stored| self.parse(stored)).transpose()?;
+        if let (Some(old), Some(schema)) = (&mut old, self.kind()?.fixed_schema()) {
+            // An earlier version stored zero values differently, which is no change.
+            schema.normalize(old, objects::schema::QuantityNormalization::Unchanged);
+        }
         let mut object = self.parse(&record::from_put(put.clone(), stored.map_or(0, |stored| stored.revision)))?;
         let writer = match &old {
             _ if is_report => WriteOrigin::NodeReport,

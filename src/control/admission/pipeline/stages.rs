@@ -75,6 +75,8 @@ pub struct ApiWriteAdmissionContext<'a> {
     pub uid: String,
     /// The object's name in the URL; empty for a POST.
     pub url_name: &'a str,
+    /// The API version in the URL, if it is not the storage version. It may have further validation rules.
+    pub served_version: Option<&'static objects::NonStorageApiVersion>,
     /// Decides whether the user may grant a role or use a signer.
     pub authorizer: &'a RequestAuthorizer,
 }
@@ -126,7 +128,9 @@ impl<'a> WriteUnderAdmission<'a> {
                     set_managed_fields(object, sent);
                 }
                 if let Some((manager, subresource)) = client.field_manager {
-                    apply::track_update(old, object, &apply::FieldManagerContext::new(kind, manager, subresource, now));
+                    let mut context = apply::FieldManagerContext::new(kind, manager, subresource, now);
+                    context.served_version = client.served_version.map(objects::NonStorageApiVersion::api_version);
+                    apply::track_update(old, object, &context);
                 }
                 self.managed_fields = meta::at(object, MANAGED_FIELDS).cloned();
             }
@@ -273,6 +277,9 @@ impl<'a> WriteUnderAdmission<'a> {
             && self.request.old.is_some()
         {
             errors.extend(without_stored(kind.validate_update(object, before, target), before, FieldError::eq));
+        }
+        if let WriteOrigin::Client(ApiWriteAdmissionContext { served_version: Some(version), .. }) = &self.writer {
+            version.validate(object, self.request.old, &mut errors);
         }
         if errors.is_empty() { Ok(()) } else { Err(WriteAdmissionError::Invalid(errors)) }
     }

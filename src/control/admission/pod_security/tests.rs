@@ -235,7 +235,7 @@ fn pods_of_controllers_are_rejected_with_a_condition() {
     let (_, set) = world.list("apps", "replicasets", "shop").remove(0);
     let failed = read::condition(&set, "ReplicaFailure").expect("said");
     let reason = "violates PodSecurity \"baseline:latest\": host namespaces (hostNetwork=true)";
-    assert_eq!(read::text(failed, "message"), reason);
+    assert_eq!(read::text(failed, "message").split_once(" is forbidden: ").map(|(_, cause)| cause), Some(reason));
 }
 
 #[test]
