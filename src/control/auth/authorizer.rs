@@ -238,6 +238,12 @@ fn is_allowed_for_node(node: &str, attributes: &AuthorizationAttributes, state: 
         ("" | "events.k8s.io", "events", "") => verb == "create" || write,
         // `tokens::issue` checks the details of the token request.
         ("", "serviceaccounts", "token") => verb == "create" && is_account_used_on_node(node, attributes, state),
+        // The kubelet checks the requests to its own port with these.
+        ("authentication.k8s.io", "tokenreviews", "") | ("authorization.k8s.io", "subjectaccessreviews", "") => {
+            verb == "create"
+        }
+        // A node writes its CSINode only through its session, which also sets the topology labels.
+        ("storage.k8s.io", "csinodes", "") => is_own && read,
         ("coordination.k8s.io", "leases", "") => {
             attributes.namespace == NODE_LEASE_NAMESPACE
                 && (verb == "create"
@@ -328,6 +334,9 @@ mod tests {
             (&node, "create", "|events||default|", true),
             (&node, "update", "coordination.k8s.io|leases||kube-node-lease|n1", true),
             (&node, "update", "coordination.k8s.io|leases||default|n1", false),
+            (&node, "create", "authentication.k8s.io|tokenreviews|||", true),
+            (&node, "create", "authorization.k8s.io|subjectaccessreviews|||", true),
+            (&node, "get", "|nodes|metrics||n1", false),
             (&node, "create", "|pods|binding|default|p", false),
             (&impostor, "get", "|nodes|||n1", false),
         ] {

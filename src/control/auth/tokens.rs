@@ -20,6 +20,7 @@ use state::{Key, Record, State};
 use crate::auth::authorizer::{SERVICE_ACCOUNTS_GROUP, UserIdentity, service_account_username};
 use crate::object::header::PodHeader;
 use crate::object::record;
+use crate::storage::csi;
 
 /// The issuer (`iss`) of ServiceAccount tokens, which is the URL under which pods reach the API. It is also the default
 /// audience.
@@ -284,7 +285,30 @@ pub fn pod_service_account(pod: &Record) -> &str {
     }
 }
 
-/// Checks that a node requests only a token that is bound to one of its own pods, with an audience from the pod's spec.
+/// Returns the audiences that the CSI drivers of a pod's inline volumes and claims request in their `tokenRequests`.
+fn csi_audiences(state: &State, namespace: &str, pod: &Record, spec: &serde_json::Value) -> Vec<String> {
+    let of_claim = |name: &str| {
+        let claim = state.get(&Key::new("", "persistentvolumeclaims", namespace, name))?;
+        let name = meta::text(&record::parse(claim), &["spec", "volumeName"]).to_owned();
+        let volume = record::parse(state.get(&Key::new("", "persistentvolumes", "", name.as_str()))?);
+        let is_bound = meta::text(&volume, &["spec", "claimRef", "uid"]) == claim.header.uid;
+        is_bound.then(|| meta::text(&volume, &["spec", "csi", "driver"]).to_owned())
+    };
+    let inline =
+        meta::list(spec, &["spec", "volumes"]).iter().map(|one| meta::text(one, &["csi", "driver"]).to_owned());
+    let drivers: std::collections::BTreeSet<String> =
+        inline.chain(PodHeader::new(pod).claim_names().filter_map(of_claim)).collect();
+    let mut audiences = Vec::new();
+    for driver in drivers.iter().filter_map(|name| state.get(&csi::key(csi::DRIVERS, name))) {
+        let driver = record::parse(driver);
+        let requests = meta::list(&driver, &["spec", "tokenRequests"]);
+        audiences.extend(requests.iter().map(|request| meta::text(request, &["audience"]).to_owned()));
+    }
+    audiences
+}
+
+/// Checks that a node requests only a token that is bound to one of its own pods, with an audience from the pod's spec
+/// or from the CSIDriver of one of its volumes.
 fn check_node_request(node: &str, request: &TokenRequestParams, state: &State) -> Result<(), TokenIssueError> {
     let forbidden = |reason: &str| Err(TokenIssueError::Forbidden(reason.to_owned()));
     let bound = match &request.bound_object {
@@ -309,7 +333,9 @@ fn check_node_request(node: &str, request: &TokenRequestParams, state: &State) -
             .flat_map(|volume| meta::list(volume, &["projected", "sources"]));
         sources.into_iter().any(|source| meta::text(source, &["serviceAccountToken", "audience"]) == audience)
     };
-    match request.audiences.iter().find(|audience| *audience != ISSUER && !named(audience)) {
+    let mut others = request.audiences.iter().filter(|audience| *audience != ISSUER && !named(audience)).peekable();
+    let of_drivers = others.peek().map(|_| csi_audiences(state, &request.namespace, pod, &spec)).unwrap_or_default();
+    match others.find(|audience| !of_drivers.contains(audience)) {
         Some(audience) => forbidden(&format!("audience {audience:?} not found in pod spec volume")),
         None => Ok(()),
     }

@@ -1,9 +1,9 @@
 //! The default ClusterRoles and ClusterRoleBindings (Kubernetes' bootstrap policy), and their auto-reconciliation.
 //!
 //! These are the user-facing defaults: discovery, self reviews, `admin`, `edit`, `view`, monitoring and auth
-//! delegation. Of the roles of Kubernetes' own components, only those that charts bind exist, and nobody is bound to
-//! them: hactl's components do not use the API, and nodes are authorized in [`crate::auth::authorizer`]. Removed API
-//! groups such as `extensions` are omitted.
+//! delegation. Of the roles of Kubernetes' own components, only those that charts bind exist, and only a second
+//! kube-scheduler is bound: hactl's components do not use the API, and nodes are authorized in
+//! [`crate::auth::authorizer`]. Removed API groups such as `extensions` are omitted.
 //!
 //! As in Kubernetes, reconciliation restores missing rules, subjects and labels and keeps additions, unless the
 //! object's `autoupdate` annotation is `false`.
@@ -26,13 +26,16 @@ const LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaults");
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 const AGGREGATE_TO: &str = "rbac.authorization.k8s.io/aggregate-to-";
 
+/// The user as which kube-scheduler authenticates.
+pub const SCHEDULER_USER: &str = "system:kube-scheduler";
+
 const READ: &[&str] = &["get", "list", "watch"];
 const WRITE: &[&str] = &["create", "delete", "deletecollection", "patch", "update"];
 const READ_UPDATE: &[&str] = &["get", "list", "patch", "update", "watch"];
 const RECORD_EVENTS: &[&str] = &["create", "patch", "update"];
 const READ_WRITE: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 
-/// The definition of a default ClusterRole. If it lists groups, a ClusterRoleBinding of the same name binds them.
+/// The definition of a default ClusterRole. A ClusterRoleBinding of the same name binds its groups and users.
 struct DefaultClusterRole {
     name: &'static str,
     /// The name of the ClusterRole that aggregates this role's rules, or empty.
@@ -41,6 +44,7 @@ struct DefaultClusterRole {
     aggregates: bool,
     rules: &'static [DefaultRbacPolicyRule],
     groups: &'static [&'static str],
+    users: &'static [&'static str],
 }
 
 enum DefaultRbacPolicyRule {
@@ -63,7 +67,7 @@ const fn get(paths: &'static [&'static str]) -> DefaultRbacPolicyRule {
 
 impl DefaultClusterRole {
     const BASE: DefaultClusterRole =
-        DefaultClusterRole { name: "", aggregate_to: "", aggregates: false, rules: &[], groups: &[] };
+        DefaultClusterRole { name: "", aggregate_to: "", aggregates: false, rules: &[], groups: &[], users: &[] };
 }
 
 static ROLES: &[DefaultClusterRole] = &[
@@ -108,22 +112,21 @@ static ROLES: &[DefaultClusterRole] = &[
     },
     DefaultClusterRole {
         name: "system:monitoring",
-        rules: &[get(&[
-            "/healthz",
-            "/healthz/*",
-            "/livez",
-            "/livez/*",
-            "/metrics",
-            "/metrics/slis",
-            "/readyz",
-            "/readyz/*",
-        ])],
+        rules: &[
+            get(&["/healthz", "/healthz/*", "/livez", "/livez/*", "/metrics", "/metrics/slis", "/readyz", "/readyz/*"]),
+            on("", &["nodes/metrics"], &["get"]),
+        ],
         groups: &["system:monitoring"],
         ..DefaultClusterRole::BASE
     },
     DefaultClusterRole {
         name: "system:service-account-issuer-discovery",
-        rules: &[get(&["/.well-known/openid-configuration", "/openid/v1/jwks"])],
+        rules: &[get(&[
+            "/.well-known/openid-configuration",
+            "/.well-known/openid-configuration/",
+            "/openid/v1/jwks",
+            "/openid/v1/jwks/",
+        ])],
         groups: &["system:serviceaccounts"],
         ..DefaultClusterRole::BASE
     },
@@ -190,6 +193,7 @@ static ROLES: &[DefaultClusterRole] = &[
             on("policy", &["poddisruptionbudgets"], WRITE),
             on("networking.k8s.io", &["ingresses", "networkpolicies"], WRITE),
             on("coordination.k8s.io", &["leases"], READ_WRITE),
+            on("resource.k8s.io", &["resourceclaims", "resourceclaimtemplates"], WRITE),
         ],
         ..DefaultClusterRole::BASE
     },
@@ -252,6 +256,7 @@ static ROLES: &[DefaultClusterRole] = &[
             on("batch", &["cronjobs", "cronjobs/status", "jobs", "jobs/status"], READ),
             on("policy", &["poddisruptionbudgets", "poddisruptionbudgets/status"], READ),
             on("networking.k8s.io", &["ingresses", "ingresses/status", "networkpolicies"], READ),
+            on("resource.k8s.io", &["resourceclaims", "resourceclaims/status", "resourceclaimtemplates"], READ),
         ],
         ..DefaultClusterRole::BASE
     },
@@ -282,6 +287,7 @@ static ROLES: &[DefaultClusterRole] = &[
             on("resource.k8s.io", &["deviceclasses", "resourceslices"], READ),
             on("resource.k8s.io", &["resourceclaims", "resourceclaims/status"], READ_UPDATE),
         ],
+        users: &[SCHEDULER_USER],
         ..DefaultClusterRole::BASE
     },
     DefaultClusterRole {
@@ -290,6 +296,7 @@ static ROLES: &[DefaultClusterRole] = &[
             on("", &["persistentvolumeclaims", "persistentvolumes"], READ_UPDATE),
             on("storage.k8s.io", &["storageclasses"], READ),
         ],
+        users: &[SCHEDULER_USER],
         ..DefaultClusterRole::BASE
     },
     DefaultClusterRole {
@@ -335,6 +342,38 @@ static ROLES: &[DefaultClusterRole] = &[
             on("resource.k8s.io", &["resourceclaims"], &["get"]),
             on("resource.k8s.io", &["resourceslices"], &["deletecollection"]),
         ],
+        ..DefaultClusterRole::BASE
+    },
+    DefaultClusterRole {
+        name: "system:node-proxier",
+        rules: &[
+            on("", &["endpoints", "services"], &["list", "watch"]),
+            on("", &["nodes"], READ),
+            on("", &["events"], RECORD_EVENTS),
+            on("events.k8s.io", &["events"], RECORD_EVENTS),
+            on("networking.k8s.io", &["servicecidrs"], &["list", "watch"]),
+            on("discovery.k8s.io", &["endpointslices"], &["list", "watch"]),
+        ],
+        ..DefaultClusterRole::BASE
+    },
+    DefaultClusterRole {
+        name: "system:node-problem-detector",
+        rules: &[
+            on("", &["nodes"], &["get"]),
+            on("", &["nodes/status"], &["patch"]),
+            on("", &["events"], RECORD_EVENTS),
+            on("events.k8s.io", &["events"], RECORD_EVENTS),
+        ],
+        ..DefaultClusterRole::BASE
+    },
+    DefaultClusterRole {
+        name: "system:kube-aggregator",
+        rules: &[on("", &["endpoints", "services"], READ)],
+        ..DefaultClusterRole::BASE
+    },
+    DefaultClusterRole {
+        name: "system:heapster",
+        rules: &[on("", &["events", "namespaces", "nodes", "pods"], READ)],
         ..DefaultClusterRole::BASE
     },
     // In Kubernetes, metrics-server installs this role.
@@ -399,13 +438,15 @@ impl DefaultClusterRole {
     }
 
     fn binding(&self) -> Value {
-        let subject = |group: &&str| json!({ "apiGroup": GROUP, "kind": "Group", "name": group });
+        let subject = |kind: &str, name: &str| json!({ "apiGroup": GROUP, "kind": kind, "name": name });
+        let groups = self.groups.iter().map(|name| subject("Group", name));
+        let subjects = Vec::from_iter(groups.chain(self.users.iter().map(|name| subject("User", name))));
         json!({
             "apiVersion": format!("{GROUP}/v1"),
             "kind": "ClusterRoleBinding",
             "metadata": self.metadata(),
             "roleRef": { "apiGroup": GROUP, "kind": "ClusterRole", "name": self.name },
-            "subjects": self.groups.iter().map(subject).collect::<Vec<_>>(),
+            "subjects": subjects,
         })
     }
 }
@@ -414,7 +455,7 @@ impl DefaultClusterRole {
 pub fn all() -> &'static [(Key, Value)] {
     static ALL: LazyLock<Vec<(Key, Value)>> = LazyLock::new(|| {
         let roles = ROLES.iter().map(|role| (Key::new(GROUP, CLUSTER_ROLES, "", role.name), role.role()));
-        let bound = ROLES.iter().filter(|role| !role.groups.is_empty());
+        let bound = ROLES.iter().filter(|role| !role.groups.is_empty() || !role.users.is_empty());
         let bindings = bound.map(|role| (Key::new(GROUP, CLUSTER_ROLE_BINDINGS, "", role.name), role.binding()));
         roles.chain(bindings).collect()
     });
@@ -515,7 +556,7 @@ mod tests {
 
     fn state_with_defaults() -> State {
         let mut state = State::default();
-        assert_eq!(reconcile(&mut state), ROLES.len() + 6);
+        assert_eq!(reconcile(&mut state), ROLES.len() + 8);
         assert_eq!(reconcile(&mut state), 0);
         assert!(are_stored(&state));
         state

@@ -1,6 +1,6 @@
 //! Publishes what aggregated API servers need to authenticate their clients: the ConfigMap
-//! `extension-apiserver-authentication` in `kube-system`, and the Role that allows reading it. Counterpart of
-//! `clusterauthenticationtrust`.
+//! `extension-apiserver-authentication` in `kube-system`, the Role that allows reading it, and its binding to
+//! kube-scheduler. Counterpart of `clusterauthenticationtrust`.
 
 use objects::meta;
 use objects::typed::DecodeError;
@@ -9,17 +9,19 @@ use state::{Key, ObjectChangeEvent, State};
 
 use crate::aggregation::{self, EXTRA_HEADER_PREFIX, FRONT_PROXY, GROUP_HEADER, UID_HEADER, USER_HEADER};
 use crate::auth::rbac::GROUP;
+use crate::auth::rbac::defaults::SCHEDULER_USER;
 use crate::network::SYSTEM_NAMESPACE;
 use crate::object::record;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const CONFIG_MAP: &str = "extension-apiserver-authentication";
 const ROLE: &str = "extension-apiserver-authentication-reader";
+const BINDING: &str = "system::extension-apiserver-authentication-reader";
 
 /// The controller that maintains the ConfigMap `extension-apiserver-authentication` and its Role.
 pub const CONTROLLER: Controller = Controller {
     name: "extension-apiserver-authentication",
-    watches: &[("", "namespaces"), ("", "configmaps"), (GROUP, "roles"), FRONT_PROXY],
+    watches: &[("", "namespaces"), ("", "configmaps"), (GROUP, "roles"), (GROUP, "rolebindings"), FRONT_PROXY],
     keys,
     reconcile,
     resync: |_| vec![config_map_key()],
@@ -30,7 +32,7 @@ fn config_map_key() -> Key {
 }
 
 fn keys(_state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
-    let is_relevant = [CONFIG_MAP, ROLE, SYSTEM_NAMESPACE].contains(&event.key.name.as_str());
+    let is_relevant = [CONFIG_MAP, ROLE, BINDING, SYSTEM_NAMESPACE].contains(&event.key.name.as_str());
     if is_relevant || event.key.resource == FRONT_PROXY.1 { vec![config_map_key()] } else { Vec::new() }
 }
 
@@ -66,6 +68,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             "kind": "Role",
             "metadata": {
                 "namespace": SYSTEM_NAMESPACE, "name": ROLE, "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
+                "annotations": {"rbac.authorization.kubernetes.io/autoupdate": "true"},
             },
             "rules": [{
                 "apiGroups": [""], "resources": ["configmaps"], "resourceNames": [CONFIG_MAP],
@@ -73,6 +76,17 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             }],
         });
         plan.create((GROUP, "roles"), role, cx);
+    }
+    if state.get(&Key::new(GROUP, "rolebindings", SYSTEM_NAMESPACE, BINDING)).is_none() {
+        let labels = json!({"kubernetes.io/bootstrapping": "rbac-defaults"});
+        let binding = json!({
+            "apiVersion": format!("{GROUP}/v1"),
+            "kind": "RoleBinding",
+            "metadata": {"namespace": SYSTEM_NAMESPACE, "name": BINDING, "labels": labels},
+            "roleRef": {"apiGroup": GROUP, "kind": "Role", "name": ROLE},
+            "subjects": [{"apiGroup": GROUP, "kind": "User", "name": SCHEDULER_USER}],
+        });
+        plan.create((GROUP, "rolebindings"), binding, cx);
     }
     Ok(plan)
 }
