@@ -134,11 +134,8 @@ fn rejection_message(name: &str, status: &PodDisruptionBudgetStatus) -> String {
 /// Sets a PodDisruptionBudget's `DisruptionAllowed` condition to match `status.disruptionsAllowed`.
 pub(crate) fn sync_allowed_condition(status: &mut PodDisruptionBudgetStatus, cx: &ReconcileContext) {
     let is_allowed = status.disruptions_allowed.unwrap_or(0) != 0;
-    let (needed, all) = (status.desired_healthy.unwrap_or(0), status.expected_pods.unwrap_or(0));
-    let never =
-        (all > 0 && needed >= all).then(|| format!("it needs {needed} of {all} pods: none can ever be evicted"));
     let reason = if is_allowed { "SufficientPods" } else { "InsufficientPods" };
-    set_allowed_condition(status, is_allowed, reason, &never.unwrap_or_default(), cx);
+    set_allowed_condition(status, is_allowed, reason, "", cx);
 }
 
 /// Sets a PodDisruptionBudget's `DisruptionAllowed` condition, with the `observedGeneration` of its status.

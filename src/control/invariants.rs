@@ -291,10 +291,12 @@ fn definitions_are_established(state: &State) -> Vec<String> {
     definitions.filter(|(_, record)| is_outdated(record)).map(|(key, _)| key.to_string()).collect()
 }
 
+/// A terminating pod may outlive its node until its finalizers are removed.
 fn nodes_exist(state: &State) -> Vec<String> {
     state
         .list("", "pods", None)
         .filter(|(_, pod)| !pod.header.node.is_empty() && state.get(&Key::node(&pod.header.node)).is_none())
+        .filter(|(_, pod)| pod.header.deletion_ms == 0 || pod.header.finalizers.is_empty())
         .map(|(key, pod)| format!("{key} on {}", pod.header.node))
         .collect()
 }

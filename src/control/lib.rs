@@ -76,6 +76,8 @@ pub struct ControllerAndAdmissionConfig {
     pub network: network::ClusterNetworkSettings,
     /// Settings of the cloud provider; `None` on bare metal.
     pub cloud: Option<cloud::CloudSettings>,
+    /// Whether the cluster has a StorageClass of hactl's own: `local-path`, or `disk` in a cloud.
+    pub builtin_storage_class: bool,
     /// Time after which Event objects are deleted, like kube-apiserver's `--event-ttl`.
     pub event_ttl: Duration,
     /// The API addresses of all masters, for the endpoints of the Service `kubernetes`.
@@ -110,6 +112,7 @@ impl Default for ControllerAndAdmissionConfig {
             service_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 96, 0, 0), 16),
             network: network::ClusterNetworkSettings::default(),
             cloud: None,
+            builtin_storage_class: true,
             event_ttl: Duration::from_secs(3600),
             masters: Vec::new(),
             root_ca_pem: String::new(),

@@ -80,3 +80,15 @@ impl ApiServiceAvailability {
         write::update_status(key, current, &object, cx)
     }
 }
+
+/// Describes each aggregated API server whose `Available` condition is false, for `hactl cluster status`.
+pub fn problems(state: &State) -> Vec<String> {
+    let describe = |api: RemoteApiService| {
+        let (key, path) = (api.key(), api.path());
+        let object = record::parse(state.get(&key)?);
+        let condition = json::condition(&object, "Available").filter(|condition| condition["status"] == "False")?;
+        let [reason, message] = ["reason", "message"].map(|field| json::truncated(json::text(condition, field)));
+        Some(format!("the APIService {} is not available, so requests for {path} fail ({reason}): {message}", key.name))
+    };
+    RemoteApiService::all(state).into_iter().filter_map(describe).collect()
+}

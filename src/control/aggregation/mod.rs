@@ -143,7 +143,9 @@ pub fn local_priorities(group: &str, version: &str) -> (i64, i64) {
         ("scheduling.k8s.io", _) => (16_600, 15),
         ("coordination.k8s.io", _) => (16_500, 15),
         ("node.k8s.io", _) => (16_300, 15),
+        ("resource.k8s.io", _) => (16_200, 21),
         ("discovery.k8s.io", _) => (16_200, 15),
+        ("flowcontrol.apiserver.k8s.io", _) => (16_100, 21),
         _ => (1000, 100),
     }
 }

@@ -113,7 +113,7 @@ pub struct HpaReplicaRecommendation {
     pub replicas: i64,
     /// The metric's entry for the autoscaler's `status.currentMetrics`.
     pub status: MetricStatus,
-    /// Name of the resource or metric, for messages.
+    /// Description of the metric for messages, such as `pods metric requests`.
     pub name: String,
 }
 
@@ -149,6 +149,22 @@ fn positive_milli(amount: Option<&ApiQuantity>) -> Option<f64> {
     amount.map(|amount| quantity::milli(&amount.0) as f64).filter(|milli| *milli > 0.0)
 }
 
+/// Returns the name of a metric's value in error messages, such as `cpu utilization`.
+pub fn describe_value(spec: &MetricSpec) -> String {
+    let of_resource = |name: &str, target: &MetricTarget| match target.average_utilization {
+        Some(_) => format!("{name} utilization"),
+        None => format!("{name} usage"),
+    };
+    match spec {
+        MetricSpec { resource: Some(source), .. } => of_resource(&source.name, &source.target),
+        MetricSpec { container_resource: Some(source), .. } => of_resource(&source.name, &source.target),
+        MetricSpec { pods: Some(source), .. } => format!("pods metric {}", source.metric.name),
+        MetricSpec { object: Some(source), .. } => format!("object metric {}", source.metric.name),
+        MetricSpec { external: Some(source), .. } => format!("external metric {}", source.metric.name),
+        _ => "metric".to_owned(),
+    }
+}
+
 impl HpaScaleTargetWithMetrics<'_> {
     /// Evaluates one entry of `spec.metrics`, with the `remote` samples if an installed server provides it.
     ///
@@ -161,38 +177,41 @@ impl HpaScaleTargetWithMetrics<'_> {
     ) -> Result<HpaReplicaRecommendation, HpaMetricError> {
         let remote = remote.map(Result::as_ref).transpose().map_err(|error| HpaMetricError::Remote(error.clone()))?;
         let mut status = MetricStatus { type_: spec.type_.clone(), ..MetricStatus::default() };
+        let measure =
+            |target: &MetricTarget| target.average_utilization.map_or("", |_| " utilization (percentage of request)");
         let (replicas, name) = match (spec.type_.as_str(), spec) {
             ("Resource", MetricSpec { resource: Some(ResourceMetricSource { name, target }), .. }) => {
                 let (replicas, current) = self.evaluate_resource(name, None, target, remote)?;
                 status.resource = Some(ResourceMetricStatus { current, name: name.clone() });
-                (replicas, name)
+                (replicas, format!("{name} resource{}", measure(target)))
             }
             ("ContainerResource", MetricSpec { container_resource: Some(source), .. }) => {
                 let ContainerResourceMetricSource { container, name, target } = source;
                 let (replicas, current) = self.evaluate_resource(name, Some(container.as_str()), target, remote)?;
                 status.container_resource =
                     Some(ContainerResourceMetricStatus { container: container.clone(), current, name: name.clone() });
-                (replicas, name)
+                (replicas, format!("{name} container resource{}", measure(target)))
             }
             ("Pods", MetricSpec { pods: Some(PodsMetricSource { metric, target }), .. }) => {
                 let (replicas, current) = self.evaluate_pods(metric, target, remote)?;
                 status.pods = Some(PodsMetricStatus { current, metric: metric.clone() });
-                (replicas, &metric.name)
+                (replicas, format!("pods metric {}", metric.name))
             }
             ("Object", MetricSpec { object: Some(ObjectMetricSource { described_object, metric, target }), .. }) => {
                 let (replicas, current) = self.evaluate_aggregate(metric, Some(described_object), target, remote)?;
+                let name = format!("{} metric {}", described_object.kind, metric.name);
                 let described_object = described_object.clone();
                 status.object = Some(ObjectMetricStatus { current, described_object, metric: metric.clone() });
-                (replicas, &metric.name)
+                (replicas, name)
             }
             ("External", MetricSpec { external: Some(ExternalMetricSource { metric, target }), .. }) => {
                 let (replicas, current) = self.evaluate_aggregate(metric, None, target, remote)?;
                 status.external = Some(ExternalMetricStatus { current, metric: metric.clone() });
-                (replicas, &metric.name)
+                (replicas, format!("external metric {}", metric.name))
             }
             _ => return Err(HpaMetricError::MissingSource),
         };
-        Ok(HpaReplicaRecommendation { replicas, status, name: name.clone() })
+        Ok(HpaReplicaRecommendation { replicas, status, name })
     }
 
     fn is_within_tolerance(&self, ratio: f64) -> bool {

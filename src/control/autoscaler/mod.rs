@@ -176,11 +176,23 @@ impl<'a> SingleHpaReconciler<'a> {
 
     fn set_condition(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {
         let condition = StatusConditionFields { kind, status: if holds { "True" } else { "False" }, reason, message };
+        conditions::set(&mut self.status.conditions, &condition, self.cx.now);
+    }
+
+    /// Sets a condition to `False`, and returns whether it has changed. In that case, also records a Warning Event.
+    fn report_failure(&mut self, kind: &str, reason: &str, unable_to: &str, cause: &str) -> bool {
+        let message = &format!("{unable_to}: {cause}");
+        let condition = StatusConditionFields { kind, status: "False", reason, message };
         let has_changed = conditions::set(&mut self.status.conditions, &condition, self.cx.now).is_some();
-        if has_changed && reason.starts_with("Failed") {
-            let warning = event::warn_once(self.state, self.autoscaler.raw(), (COMPONENT, reason), message, self.cx);
-            self.add_write(warning);
+        if has_changed {
+            self.warn(reason, cause);
         }
+        has_changed
+    }
+
+    fn warn(&mut self, reason: &str, message: &str) {
+        let warning = event::warn_once(self.state, self.autoscaler.raw(), (COMPONENT, reason), message, self.cx);
+        self.add_write(warning);
     }
 
     /// Returns the autoscaler's `minReplicas` and `maxReplicas`.
@@ -222,8 +234,14 @@ impl<'a> SingleHpaReconciler<'a> {
     fn scale(&mut self, history: &mut Option<HpaScaleHistory>, samples: &HpaMetricSamples) {
         let HpaTargetObject { key, current, kind } = match self.find_target() {
             Ok(found) => found,
-            Err(error) => return self.set_condition("AbleToScale", false, "FailedGetScale", &error.to_string()),
+            Err(error) => {
+                let unable_to = "the HPA controller was unable to get the target's current scale";
+                self.report_failure("AbleToScale", "FailedGetScale", unable_to, &error.to_string());
+                return;
+            }
         };
+        let message = "the HPA controller was able to get the target's current scale";
+        self.set_condition("AbleToScale", true, "SucceededGetScale", message);
         // The target can be of any kind with a scale subresource, so it is read and written as JSON.
         let (mut scaled, now_ms) = (record::parse(current), self.cx.now_ms());
         let replicas = kind.replicas(&scaled);
@@ -237,20 +255,31 @@ impl<'a> SingleHpaReconciler<'a> {
         let history = history.get_or_insert_with(|| {
             HpaScaleHistory::new(replicas, typed::time_ms(&self.status.last_scale_time), now_ms)
         });
-        let (desired, why) = if replicas == 0 && *self.replica_limits().start() != 0 {
+        let (min_replicas, max_replicas) = self.replica_limits().into_inner();
+        self.status.current_replicas = typed::nonzero(replicas);
+        self.status.current_metrics = None;
+        let (desired, why) = if replicas == 0 && min_replicas != 0 {
             let message = "scaling is disabled since the replica count of the target is zero";
             self.set_condition("ScalingActive", false, "ScalingDisabled", message);
             (0, String::new())
-        } else {
-            let (recommendation, why) = self.recommend(&target);
+        } else if replicas > max_replicas {
+            (max_replicas, "Current number of replicas above Spec.MaxReplicas".to_owned())
+        } else if replicas < min_replicas {
+            (min_replicas, "Current number of replicas below Spec.MinReplicas".to_owned())
+        } else if let Some((recommendation, why)) = self.recommend(&target) {
             (self.normalize(&target, history, recommendation), why)
+        } else {
+            // The time without metrics does not count towards a stabilization window.
+            history.stabilize(&target.behavior, replicas, replicas, now_ms);
+            return;
         };
-        self.status.current_replicas = typed::nonzero(replicas);
         self.status.desired_replicas = typed::int32(desired);
         if desired != replicas {
             history.record_scale_event(replicas, now_ms);
             self.status.last_scale_time = Some(typed::time(self.cx.now));
             kind.set_replicas(&mut scaled, desired);
+            let message = format!("the HPA controller was able to update the target scale to {desired}");
+            self.set_condition("AbleToScale", true, "SucceededRescale", &message);
             let (source, message) = ((COMPONENT, "SuccessfulRescale"), format!("New size: {desired}; reason: {why}"));
             let recorded = event::record_normal_event(state, self.autoscaler.raw(), source, &message, self.cx);
             let update = write::update_spec(&key, current, &mut scaled, self.cx);
@@ -259,15 +288,17 @@ impl<'a> SingleHpaReconciler<'a> {
         }
     }
 
-    /// Returns the highest replica count that any metric recommends, with the reason for the rescale Event.
-    fn recommend(&mut self, target: &HpaScaleTargetWithMetrics<'_>) -> (i64, String) {
-        const LIMITS: &str = "minReplicas and maxReplicas";
+    /// Returns the highest replica count that any metric recommends, with the reason for the rescale Event. Returns
+    /// `None` if a metric is missing and the others do not ask for at least the current replicas.
+    fn recommend(&mut self, target: &HpaScaleTargetWithMetrics<'_>) -> Option<(i64, String)> {
+        const UNABLE: &str = "the HPA was unable to compute the replica count";
+        const FAILED: &str = "FailedComputeMetricsReplicas";
         let autoscaler = self.autoscaler;
         let metrics = items(&autoscaler.spec.metrics);
         if metrics.len() > MAX_METRICS {
-            let why = format!("the replicas are kept: spec.metrics has more than the limit of {MAX_METRICS} items");
-            self.set_condition("ScalingActive", false, "FailedComputeMetricsReplicas", &why);
-            return (target.replicas, LIMITS.to_owned());
+            let cause = format!("spec.metrics has more than the limit of {MAX_METRICS} items");
+            self.report_failure("ScalingActive", FAILED, UNABLE, &cause);
+            return None;
         }
         let (mut statuses, mut recommendations, mut first_failure) = (Vec::new(), Vec::new(), None);
         for (index, metric) in metrics.iter().enumerate() {
@@ -278,26 +309,30 @@ impl<'a> SingleHpaReconciler<'a> {
                 }
                 Err(error) => {
                     statuses.push(MetricStatus::default());
-                    first_failure.get_or_insert((metric.type_.as_str(), error));
+                    first_failure.get_or_insert((metric, error));
                 }
             }
         }
         self.status.current_metrics = Some(statuses);
+        let invalid = metrics.len() - recommendations.len();
         let highest = recommendations.into_iter().max_by_key(|(replicas, _)| *replicas);
-        let usable = highest.filter(|(replicas, _)| first_failure.is_none() || *replicas > target.replicas);
+        let usable = highest.filter(|(replicas, _)| invalid == 0 || *replicas >= target.replicas);
         let Some((replicas, name)) = usable else {
-            let (kind, why) = first_failure.map_or(("", LIMITS.to_owned()), |(kind, error)| (kind, error.to_string()));
-            let (reason, message) = (format!("FailedGet{kind}Metric"), format!("the replicas are kept: {why}"));
-            self.set_condition("ScalingActive", false, &reason, &message);
-            return (target.replicas, LIMITS.to_owned());
+            let (metric, error) = first_failure?;
+            let cause = format!("failed to get {}: {error}", metrics::describe_value(metric));
+            if self.report_failure("ScalingActive", &format!("FailedGet{}Metric", metric.type_), UNABLE, &cause) {
+                let counts = format!("{invalid} invalid out of {}", metrics.len());
+                self.warn(FAILED, &format!("invalid metrics ({counts}), first error is: {cause}"));
+            }
+            return None;
         };
-        self.set_condition("ScalingActive", true, "ValidMetricFound", &format!("the replicas follow {name}"));
-        let why = if self.replica_limits().contains(&target.replicas) {
-            format!("{name} {} target", if replicas > target.replicas { "above" } else { "below" })
-        } else {
-            LIMITS.to_owned()
+        let message = format!("the HPA was able to successfully calculate a replica count from {name}");
+        self.set_condition("ScalingActive", true, "ValidMetricFound", &message);
+        let why = match replicas > target.replicas {
+            true => format!("{name} above target"),
+            false => "All metrics below target".to_owned(),
         };
-        (replicas.min(i32::MAX.into()), why)
+        Some((replicas.min(i32::MAX.into()), why))
     }
 
     /// Applies the stabilization windows, scaling policies and replica limits to a recommendation.
@@ -313,9 +348,15 @@ impl<'a> SingleHpaReconciler<'a> {
         let (min_replicas, max_replicas) = self.replica_limits().into_inner();
         let desired = allowed.max(min_replicas).min(max_replicas);
         let (reason, message) = match stable.cmp(&recommendation) {
-            Equal => ("ReadyForNewScale", "recommended size is not limited by recent recommendations"),
-            Greater => ("ScaleDownStabilized", "recent recommendations were higher, applying the highest of them"),
-            Less => ("ScaleUpStabilized", "recent recommendations were lower, applying the lowest of them"),
+            Equal => ("ReadyForNewScale", "recommended size matches current size"),
+            Greater => (
+                "ScaleDownStabilized",
+                "recent recommendations were higher than current one, applying the highest recent recommendation",
+            ),
+            Less => (
+                "ScaleUpStabilized",
+                "recent recommendations were lower than current one, applying the lowest recent recommendation",
+            ),
         };
         self.set_condition("AbleToScale", true, reason, message);
         let (reason, message) = match (desired.cmp(&allowed), allowed.cmp(&stable)) {
@@ -325,12 +366,8 @@ impl<'a> SingleHpaReconciler<'a> {
             (_, Greater) => ("ScaleDownLimit", "is decreasing faster than the maximum scale rate"),
             _ => ("DesiredWithinRange", "is within the acceptable range"),
         };
-        self.set_condition(
-            "ScalingLimited",
-            desired != stable,
-            reason,
-            &format!("the desired replica count {message}"),
-        );
+        let count = if desired == stable { "count" } else { "replica count" };
+        self.set_condition("ScalingLimited", desired != stable, reason, &format!("the desired {count} {message}"));
         desired
     }
 }

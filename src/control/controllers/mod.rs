@@ -51,6 +51,10 @@ pub const ALL: &[Controller] = &[
     core::api_service_registration::CONTROLLER,
     core::custom_resource_definition::CONTROLLER,
     core::admission_policy_status::CONTROLLER,
+    storage::ephemeral::CONTROLLER,
+    storage::attach_detach::CONTROLLER,
+    storage::attributes_class::CONTROLLER,
+    network::service_addresses::CONTROLLER,
 ];
 
 /// Returns the keys of all objects of a resource.

@@ -214,9 +214,14 @@ pub fn services_of_pod(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     if event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| is_same_backend(old, new)) {
         return Vec::new();
     }
-    let versions = || event.old.iter().chain(&event.new);
+    services_selecting(state, &event.key.namespace, [event.old.as_deref(), event.new.as_deref()])
+}
+
+/// Returns the Services of a namespace that select either version of a pod.
+pub fn services_selecting(state: &State, namespace: &str, versions: [Option<&Record>; 2]) -> Vec<Key> {
+    let versions = || versions.into_iter().flatten();
     let candidates = BTreeMap::from_iter(
-        versions().flat_map(|pod| state.selector_candidates("", "services", &event.key.namespace, &pod.header.labels)),
+        versions().flat_map(|pod| state.selector_candidates("", "services", namespace, &pod.header.labels)),
     );
     // A damaged Service is enqueued, so that reconciling it reports the error.
     let is_affected = |service: &Record| {

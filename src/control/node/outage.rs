@@ -107,7 +107,8 @@ impl PodFailoverWaitReason {
         }
         let controller = query::controller_of(pod).and_then(|uid| state.by_uid(uid));
         let is_stateful = controller.is_some_and(|owner| owner.resource == "statefulsets")
-            || storage::claims_of(&key.namespace, pod).any(|claim| is_exclusive(state, &claim));
+            || storage::claims_of(&key.namespace, pod)
+                .any(|claim| is_exclusive(state, &claim) && !storage::is_ephemeral(state, &claim, pod));
         is_stateful.then_some(Self::Unconfirmed)
     }
 

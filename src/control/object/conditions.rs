@@ -147,6 +147,15 @@ pub fn set_on_pod(pod: &mut Value, desired: &StatusConditionFields<'_>, now: Tim
     }
 }
 
+/// Like [`set_on_pod`], and also sets the condition's `observedGeneration` to the pod's `generation`, if it has one.
+pub fn set_observed_on_pod(pod: &mut Value, desired: &StatusConditionFields<'_>, generation: i64, now: Timestamp) {
+    set_on_pod(pod, desired, now);
+    let all = pod.pointer_mut("/status/conditions").and_then(Value::as_array_mut).filter(|_| generation > 0);
+    if let Some(condition) = all.into_iter().flatten().find(|condition| condition["type"] == desired.kind) {
+        meta::set(condition, &["observedGeneration"], generation.into());
+    }
+}
+
 /// Removes the condition of the given type, if there is one.
 pub fn remove<C: Condition>(conditions: &mut Option<Vec<C>>, kind: &str) {
     if let Some(conditions) = conditions {

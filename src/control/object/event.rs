@@ -69,6 +69,28 @@ pub fn record_event(
     spec: &EventSpec<'_>,
     cx: &mut ReconcileContext,
 ) -> Option<PreAdmissionWriteBatch> {
+    build(state, object, spec, None, cx)
+}
+
+/// Like [`record_event`], with the fields of the `events.k8s.io` API, which kube-scheduler uses: an `action`, an
+/// `eventTime` and a `series` in place of `source`, the timestamps and `count`.
+pub fn record_action(
+    state: &State,
+    object: &Value,
+    spec: &EventSpec<'_>,
+    action: &str,
+    cx: &mut ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
+    build(state, object, spec, Some(action), cx)
+}
+
+fn build(
+    state: &State,
+    object: &Value,
+    spec: &EventSpec<'_>,
+    action: Option<&str>,
+    cx: &mut ReconcileContext,
+) -> Option<PreAdmissionWriteBatch> {
     let spec = EventSpec { message: json::truncated(spec.message), ..*spec };
     let namespace = match meta::namespace(object) {
         "" => "default",
@@ -96,12 +118,16 @@ pub fn record_event(
             return None;
         }
         let mut event = record::parse(current);
-        let count = json::count(&event, "count").saturating_add(1);
-        json::set(&mut event, "count", json::int32(count));
-        json::set(&mut event, "lastTimestamp", cx.time().into());
+        let (count, time, now) = match action {
+            Some(_) => ("series.count", "series.lastObservedTime", cx.micro_time()),
+            None => ("count", "lastTimestamp", cx.time()),
+        };
+        let occurrences = json::count(&event, count).max(1).saturating_add(1);
+        json::set(&mut event, count, json::int32(occurrences));
+        json::set(&mut event, time, now.into());
         return put(state, &key, &event);
     }
-    let event = json!({
+    let mut event = json!({
         "apiVersion": "v1",
         "kind": "Event",
         "metadata": {
@@ -121,14 +147,16 @@ pub fn record_event(
         "type": spec.event_type,
         "reason": spec.reason,
         "message": spec.message,
-        "source": { "component": spec.component },
         "reportingComponent": spec.component,
-        "reportingInstance": "",
-        "firstTimestamp": cx.time(),
-        "lastTimestamp": cx.time(),
-        "eventTime": null,
-        "count": 1,
     });
+    if let Some(action) = action {
+        // In whole seconds, so that it does not sort after the kubelet's Events of the same second.
+        event["eventTime"] = meta::format_micro_time(objects::typed::time(cx.now).0).into();
+        (event["action"], event["reportingInstance"]) = (action.into(), spec.component.into());
+    } else {
+        (event["firstTimestamp"], event["lastTimestamp"]) = (cx.time().into(), cx.time().into());
+        (event["source"], event["count"]) = (json!({ "component": spec.component }), 1.into());
+    }
     put(state, &key, &event)
 }
 

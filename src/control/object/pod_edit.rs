@@ -6,6 +6,20 @@
 
 use objects::meta;
 use serde_json::Value;
+use state::{Key, State};
+
+/// The labels that a pod gets from its node, so that it can read them through the downward API.
+const TOPOLOGY_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
+
+/// Copies the zone and region labels of a node to a pod or Binding. Upstream: the `PodTopologyLabels` admission plugin.
+pub fn copy_topology_labels(object: &mut Value, node: &str, state: &State) {
+    let Some(node) = state.get(&Key::node(node)) else { return };
+    for label in TOPOLOGY_LABELS {
+        if let Some(value) = node.header.labels.get(label) {
+            meta::set(object, &["metadata", "labels", label], value.into());
+        }
+    }
+}
 
 /// Sets the pod's `spec.nodeName`.
 pub fn set_node_name(pod: &mut Value, node: &str) {

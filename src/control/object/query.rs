@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use objects::ServedKindSet;
 use objects::selector::LabelSelector;
-use state::{CompactStringMap, Key, Record, State};
+use state::{CompactStringMap, Key, Record, Revision, State, WatchTopic};
 
 /// Iterates over all API objects of all kinds, in key order.
 pub fn all_objects(state: &State) -> impl Iterator<Item = (&Key, &Arc<Record>)> {
@@ -41,6 +41,13 @@ pub fn dependents<'a>(
 /// Returns whether an event creates or deletes the object, or changes the value that `part` extracts from it.
 pub fn changes<'a, T: PartialEq>(event: &'a state::ObjectChangeEvent, part: impl Fn(&'a Record) -> T) -> bool {
     event.old.as_deref().map(&part) != event.new.as_deref().map(&part)
+}
+
+/// Returns whether the history that is still kept shows a deletion of the object at `key` after `revision`.
+pub fn was_deleted_after(state: &State, key: &Key, revision: Revision) -> bool {
+    let topic = WatchTopic::name(&key.group, &key.resource, &key.name);
+    let mut events = state.events_on(topic, revision.max(state.compacted())).into_iter().flatten();
+    events.any(|event| event.new.is_none() && event.key == *key)
 }
 
 /// Returns whether the selector matches the object's labels.

@@ -11,11 +11,13 @@ use state::{Key, Record, State};
 
 use super::cache::SchedulerCache;
 use super::filters::{self, InsufficientResource, SchedulerFilterFailure};
-use super::node::NodeInfo;
+use super::node::{NodeInfo, NodeResourceRequestTotals};
 use super::pod::{PodBeingScheduled, UnschedulablePodError};
 use super::scores;
 use super::topology::{TopologyDomainPodCounts, TopologyPodCountSelector};
-use super::volumes::VolumeNodeConflict::{InUse, NoVolume, NodeAffinityMismatch, TooManyDisks};
+use super::volumes::VolumeNodeConflict::{
+    InUse, NoCapacity, NoVolume, NodeAffinityMismatch, TooManyDisks, ZoneMismatch,
+};
 use crate::node::{outage, placement};
 use crate::object::header::PodHeader;
 use crate::object::record;
@@ -96,29 +98,76 @@ fn describe_gates(pod: &Record) -> String {
     }
 }
 
-/// Returns the FailedScheduling message for a pod that fits on no node.
-pub fn summary(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache) -> String {
-    let mut reasons = BTreeMap::<String, usize>::new();
-    // For a DaemonSet pod only its target node is checked, because one such pod may be pending for each node.
-    let named = placement::named_node(&pod.spec)
-        .and_then(|name| cluster.by_name.get(name))
-        .filter(|at| cluster.nodes[**at].exists);
-    let nodes = named.map_or_else(|| Vec::from_iter(cluster.existing()), |at| vec![*at]);
-    for &at in &nodes {
-        let (node, first) = (&cluster.nodes[at], filters::all_failures(pod, cluster, at).next());
-        for reason in first.iter().flat_map(|failure| failure.reasons(pod, node)) {
-            *reasons.entry(reason).or_default() += 1;
+/// The reasons why a pod fits on no node, and why preemption does not help, in kube-scheduler's words.
+pub struct UnschedulableSummary {
+    /// The reasons of the filters; `None` if there are no nodes.
+    filters: Option<String>,
+    preemption: String,
+}
+
+impl UnschedulableSummary {
+    /// Checks the pod against every node.
+    pub fn new(pod: &PodBeingScheduled<'_>, cluster: &SchedulerCache) -> Self {
+        // For a DaemonSet pod only its target node is checked, because one such pod may be pending for each node.
+        let named = placement::named_node(&pod.spec)
+            .and_then(|name| cluster.by_name.get(name))
+            .filter(|at| cluster.nodes[**at].exists);
+        let nodes = named.map_or_else(|| Vec::from_iter(cluster.existing()), |at| vec![*at]);
+        let has_lower_priorities = cluster.priorities.range(..pod.info.priority).next().is_some();
+        let (mut of_filters, mut of_preemption) = (BTreeMap::new(), BTreeMap::new());
+        let count = |counts: &mut BTreeMap<String, usize>, reason: &str| {
+            *counts.entry(reason.to_owned()).or_default() += 1;
+        };
+        for &at in &nodes {
+            let Some(failure) = filters::all_failures(pod, cluster, at).next() else { continue };
+            let node = &cluster.nodes[at];
+            let reasons = failure.reasons(pod, node);
+            reasons.iter().for_each(|reason| count(&mut of_filters, reason));
+            if !failure.is_resolvable(pod, node) {
+                count(&mut of_preemption, "Preemption is not helpful for scheduling");
+            } else if has_lower_priorities && node.pods.iter().any(|other| other.priority < pod.info.priority) {
+                reasons.iter().for_each(|reason| count(&mut of_preemption, reason));
+            } else {
+                count(&mut of_preemption, "No preemption victims found for incoming pod");
+            }
         }
+        let list = |counts: BTreeMap<String, usize>| {
+            let mut parts = Vec::from_iter(counts.into_iter().map(|(reason, nodes)| format!("{nodes} {reason}")));
+            parts.sort_unstable();
+            format!("0/{} nodes are available: {}.", nodes.len(), parts.join(", "))
+        };
+        let preemption = match pod.spec.preemption_policy.as_deref() {
+            Some("Never") => "not eligible due to preemptionPolicy=Never.".to_owned(),
+            _ => list(of_preemption),
+        };
+        Self { filters: (!nodes.is_empty()).then(|| list(of_filters)), preemption }
     }
-    let mut parts = Vec::from_iter(reasons.into_iter().map(|(reason, nodes)| format!("{nodes} {reason}")));
-    parts.sort_unstable();
-    match nodes.len() {
-        0 => "no nodes available to schedule pods".to_owned(),
-        nodes => format!("0/{nodes} nodes are available: {}.", parts.join(", ")),
+
+    /// Returns the message for the pod's PodScheduled condition and FailedScheduling Event. `has_victims` means that
+    /// the pod waits for the pods that it has preempted.
+    pub fn message(&self, has_victims: bool) -> String {
+        let Some(filters) = &self.filters else { return "no nodes available to schedule pods".to_owned() };
+        let waiting = "not eligible due to a terminating pod on the nominated node.";
+        let preemption = if has_victims { waiting } else { &self.preemption };
+        format!("{filters} no new claims to deallocate, preemption: {preemption}")
     }
 }
 
 impl SchedulerFilterFailure<'_> {
+    /// Returns whether removing other pods from the node could end the failure. Upstream: `Unschedulable`, as opposed
+    /// to `UnschedulableAndUnresolvable`.
+    fn is_resolvable(&self, pod: &PodBeingScheduled<'_>, node: &NodeInfo) -> bool {
+        match self {
+            Self::Resources => {
+                let empty = NodeResourceRequestTotals::default();
+                let mut short = filters::insufficient_resources(&pod.info.request, &node.properties, &empty);
+                short.all(|resource| resource.name == "pods")
+            }
+            Self::Port(_) | Self::Skew(..) | Self::AntiAffinity(..) | Self::Volume(_, InUse(_) | TooManyDisks) => true,
+            _ => false,
+        }
+    }
+
     fn reasons(&self, pod: &PodBeingScheduled<'_>, node: &NodeInfo) -> Vec<String> {
         let reason = match self {
             Self::Resources => {
@@ -130,9 +179,7 @@ impl SchedulerFilterFailure<'_> {
                 return short.map(reason).collect();
             }
             Self::Cordoned => "were unschedulable",
-            Self::Taint(Taint { key, value, .. }) => {
-                &format!("had untolerated taint {{{key}: {}}}", value.as_deref().unwrap_or(""))
-            }
+            Self::Taint(_) => "had untolerated taint(s)",
             Self::NotReady => "were not ready",
             Self::Selector => "didn't match Pod's node affinity/selector",
             Self::Port(_) => "didn't have free ports for the requested pod ports",
@@ -143,6 +190,8 @@ impl SchedulerFilterFailure<'_> {
             Self::Volume(_, InUse(_)) => "cannot have a ReadWriteOnce claim that is in use on another node",
             Self::Volume(_, NodeAffinityMismatch) => "didn't match PersistentVolume's node affinity",
             Self::Volume(_, NoVolume) => "didn't find available persistent volumes to bind",
+            Self::Volume(_, ZoneMismatch) => "had no available volume zone",
+            Self::Volume(_, NoCapacity) => "did not have enough free storage",
             Self::Volume(_, TooManyDisks) => "exceed max volume count",
             Self::NoTopology(_) => "didn't match pod topology spread constraints (missing required label)",
             Self::Skew(..) => "didn't match pod topology spread constraints",
@@ -184,6 +233,12 @@ impl SchedulerFilterFailure<'_> {
             ),
             Self::Volume(claim, NoVolume) => {
                 ("VolumeBinding", format!("no volume for {claim} is there or can be made: create one"))
+            }
+            Self::Volume(claim, ZoneMismatch) => {
+                ("VolumeZone", format!("the volume of {claim} is labelled with another zone: add a node there"))
+            }
+            Self::Volume(claim, NoCapacity) => {
+                ("VolumeBinding", format!("its CSI driver has too little capacity for {claim}: free or add some"))
             }
             Self::Volume(claim, TooManyDisks) => (
                 "NodeVolumeLimits",

@@ -39,8 +39,10 @@ use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::PodHeader;
 use crate::object::{pod_edit, record, write};
+use crate::storage::csi;
 use crate::{PreAdmissionWriteBatch, ReconcileContext, budget, eviction, storage};
 use cache::{EquallyPreferredNodes, SchedulerCache};
+use explain::UnschedulableSummary;
 pub use explain::{SchedulingExplanation, explain};
 use node::PodInfo;
 pub(crate) use pod::MAX_CLAIMS;
@@ -68,6 +70,8 @@ const POD_SCHEDULED: &str = "PodScheduled";
 pub enum SchedulingDecision {
     /// The pod is bound to the named node.
     Bind(String),
+    /// The pod has capacity reserved on the named node, and is bound once its volumes are provisioned.
+    WaitForVolumes(String),
     /// No node can run the pod now. Contains the message for its Event and its PodScheduled condition.
     Unschedulable(String),
 }
@@ -88,7 +92,12 @@ pub struct PodSchedulingOutcome {
 pub fn depends_on(key: &Key) -> bool {
     matches!(
         (key.group.as_str(), key.resource.as_str()),
-        ("", "pods" | "nodes" | "namespaces" | storage::CLAIMS | storage::VOLUMES) | storage::CLASSES
+        ("", "pods" | "nodes" | "namespaces" | storage::CLAIMS | storage::VOLUMES)
+            | storage::CLASSES
+            | csi::ATTACHMENTS
+            | csi::CAPACITIES
+            | csi::DRIVERS
+            | csi::NODES
     )
 }
 
@@ -103,6 +112,8 @@ pub struct Scheduler {
     deleted_nodes: usize,
     /// Indexes of nodes that a pod has left, where the change affects no other node.
     freed_nodes: BTreeSet<usize>,
+    /// The pods that wait for their volumes, each with the index of the node on which the cache counts it.
+    reservations: BTreeMap<Key, usize>,
     /// Whether the last pass ended before it had tried every pod in the active queue.
     has_backlog: bool,
     progress: SchedulerPanicTracker,
@@ -145,8 +156,8 @@ struct SchedulerBatchState {
 }
 
 enum SchedulingAttemptResult {
-    /// The pod fits on the node with this index. The intent binds the pod's claims.
-    Fits(usize, PreAdmissionWriteBatch),
+    /// The pod fits on the node with this index, and its claims are bound there.
+    Fits(usize, volumes::VolumeBindings),
     Nominated(PreemptionCandidate, String),
     Unschedulable(String),
 }
@@ -294,6 +305,8 @@ impl Scheduler {
             }
             "nodes" => self.deleted_nodes += usize::from(event.new.is_none()),
             "namespaces" => self.cache.namespaces_changed(state),
+            // Only a detachment makes room for another volume.
+            "volumeattachments" if event.new.is_some() => return SchedulerRequeueEvent::None,
             _ => {}
         }
         SchedulerRequeueEvent::CapacityChanged
@@ -314,6 +327,11 @@ impl Scheduler {
         let released_reservation = waited.is_some()
             && waits != waited
             && (has.is_none() || old.iter().any(|old| PodHeader::new(old).nominated_node().is_some()));
+        if waits.is_none()
+            && let Some(node) = self.release_reservation(key)
+        {
+            self.freed_nodes.insert(node);
+        }
         waited.iter().for_each(|queued| self.queue.remove(queued));
         self.queue.active.extend(waits);
         if had == has {
@@ -341,6 +359,34 @@ impl Scheduler {
         }
     }
 
+    /// Frees the capacity of a pod that has waited for its volumes, and returns the index of its node.
+    fn release_reservation(&mut self, pod: &Key) -> Option<usize> {
+        let node = self.reservations.remove(pod)?;
+        self.cache.remove(node, pod);
+        Some(node)
+    }
+
+    /// Reserves capacity for a pod while its volumes are provisioned. Once the writes to its claims are applied, the
+    /// pod waits in the unschedulable queue until an event reactivates it.
+    fn wait_for_volumes(
+        &mut self,
+        state: &State,
+        (queued, current): (&QueuedPod, &Record),
+        (pod, object): (Arc<PodInfo>, &Value),
+        (node, writes): (usize, PreAdmissionWriteBatch),
+    ) -> (PodSchedulingOutcome, bool) {
+        let (key, is_parked) = (&queued.key, writes.is_empty());
+        if is_parked {
+            let equivalence_class = pod::equivalence_class(&pod, object);
+            self.queue.add_unschedulable(queued.clone(), &equivalence_class, SchedulerRequeueEvent::CapacityChanged);
+        }
+        self.cache.add(state, node, pod);
+        self.reservations.insert(key.clone(), node);
+        let decision = SchedulingDecision::WaitForVolumes(self.cache.nodes[node].name.clone());
+        let writes = Vec::from_iter((!is_parked).then(|| writes.if_unchanged(key, current)));
+        (PodSchedulingOutcome { pod: key.clone(), decision, writes }, is_parked)
+    }
+
     /// Attempts to schedule one pod. Also returns whether the pod moved to the unschedulable queue.
     fn schedule_one(
         &mut self,
@@ -354,11 +400,22 @@ impl Scheduler {
         let pod_info = Arc::new(PodInfo::from_record(key, current));
         let equivalence_class = (self.queue.has_unschedulable() || !pass.unschedulable.is_empty())
             .then(|| pod::equivalence_class(&pod_info, &object));
+        let reserved = self.release_reservation(key);
         let result =
             match equivalence_class.as_ref().and_then(|equivalence_class| pass.unschedulable.get(equivalence_class)) {
                 Some(why) => SchedulingAttemptResult::Unschedulable(why.clone()),
-                None => self.select_node(state, (pod_info.clone(), current), &object, &mut pass.preemptions, cx),
+                None => {
+                    self.select_node(state, (pod_info.clone(), current), (&object, reserved), &mut pass.preemptions, cx)
+                }
             };
+        let is_renewed = |node: &usize| matches!(&result, SchedulingAttemptResult::Fits(chosen, _) if chosen == node);
+        self.freed_nodes.extend(reserved.filter(|node| !is_renewed(node)));
+        let result = match result {
+            SchedulingAttemptResult::Fits(node, claims) if claims.is_pending => {
+                return self.wait_for_volumes(state, (queued, current), (pod_info, &object), (node, claims.writes));
+            }
+            result => result,
+        };
         let (decision, intent) =
             self.build_intent(state, (key, current), &mut object, &result, pass.written < MAX_EVENTS_PER_PASS, cx);
         let is_parked = intent.is_none() && matches!(result, SchedulingAttemptResult::Unschedulable(_));
@@ -396,21 +453,23 @@ impl Scheduler {
         &mut self,
         state: &State,
         (pod_info, current): (Arc<PodInfo>, &Record),
-        object: &Value,
+        (object, reserved): (&Value, Option<usize>),
         preemptions: &mut PreemptionState,
         cx: &ReconcileContext,
     ) -> SchedulingAttemptResult {
         let pod = match PodBeingScheduled::read(state, &mut self.cache, (pod_info, current), object) {
             Ok(pod) => pod,
             Err(why) => {
+                // kube-scheduler appends these words to every failure that precedes its filters.
                 return SchedulingAttemptResult::Unschedulable(format!(
-                    "0/{} nodes are available: {why}.",
+                    "0/{} nodes are available: {why}. not found",
                     self.cache.existing().count()
                 ));
             }
         };
         let nominated = PodHeader::new(current).nominated_node().and_then(|node| self.cache.by_name.get(node)).copied();
-        let nominated = nominated.filter(|node| filters::check_node(&pod.spec, &self.cache.nodes[*node]).is_none());
+        let is_eligible = |node: &usize| filters::check_node(&pod.spec, &self.cache.nodes[*node]).is_none();
+        let nominated = reserved.or(nominated).filter(is_eligible);
         let chosen =
             nominated.filter(|node| filters::check_against_pods(&pod, &self.cache, *node).is_none()).or_else(|| {
                 let fits = self.find_feasible_nodes(&pod);
@@ -426,14 +485,14 @@ impl Scheduler {
         {
             return SchedulingAttemptResult::Nominated(preemption, recorded.message.unwrap_or_default());
         }
-        let why = explain::summary(&pod, &self.cache);
+        let why = UnschedulableSummary::new(&pod, &self.cache);
         if !self.may_preempt(&pod) {
-            return SchedulingAttemptResult::Unschedulable(why);
+            return SchedulingAttemptResult::Unschedulable(why.message(false));
         }
         let nodes = self.with_candidates(&pod, |_, tiers| tiers.iter().flat_map(|tier| tier.nodes.clone()).collect());
         match preemptions.select_candidate(state, &mut self.cache, &pod, nodes) {
-            Some(preemption) => SchedulingAttemptResult::Nominated(preemption, why),
-            None => SchedulingAttemptResult::Unschedulable(why),
+            Some(preemption) => SchedulingAttemptResult::Nominated(preemption, why.message(true)),
+            None => SchedulingAttemptResult::Unschedulable(why.message(false)),
         }
     }
 
@@ -500,7 +559,12 @@ impl Scheduler {
             SchedulingAttemptResult::Fits(node, claims) => {
                 let node = &self.cache.nodes[*node].name;
                 pod_edit::set_node_name(object, node);
-                (SchedulingDecision::Bind(node.clone()), claims.clone().require(Precondition::exists(Key::node(node))))
+                pod_edit::copy_topology_labels(object, node, state);
+                pod_edit::set_nominated_node(object, PodHeader::new(current).nominated_node().filter(|at| at == node));
+                (
+                    SchedulingDecision::Bind(node.clone()),
+                    claims.writes.clone().require(Precondition::exists(Key::node(node))),
+                )
             }
             SchedulingAttemptResult::Nominated(preemption, why) => {
                 pod_edit::set_nominated_node(object, Some(&self.cache.nodes[preemption.node].name));
@@ -514,24 +578,33 @@ impl Scheduler {
             }
         };
         let (status, reason, message) = match &decision {
+            SchedulingDecision::WaitForVolumes(_) => return (decision, None),
             SchedulingDecision::Bind(_) => ("True", "", ""),
             SchedulingDecision::Unschedulable(why) => ("False", "Unschedulable", why.as_str()),
         };
-        conditions::set_on_pod(object, &StatusConditionFields { kind: POD_SCHEDULED, status, reason, message }, cx.now);
+        let condition = StatusConditionFields { kind: POD_SCHEDULED, status, reason, message };
         let update = match decision {
-            SchedulingDecision::Bind(_) => write::bind(key, current, object, cx),
-            SchedulingDecision::Unschedulable(_) => write::update_status(key, current, object, cx),
+            SchedulingDecision::Bind(_) => {
+                conditions::set_on_pod(object, &condition, cx.now);
+                write::bind(key, current, object, cx)
+            }
+            _ => {
+                conditions::set_observed_on_pod(object, &condition, current.header.generation, cx.now);
+                write::update_status(key, current, object, cx)
+            }
         };
         let intent = update.or_else(|| (!extra.is_empty()).then(PreAdmissionWriteBatch::default));
         let recorded = match &decision {
             _ if !records_event || intent.is_none() => None,
+            SchedulingDecision::WaitForVolumes(_) => None,
             SchedulingDecision::Bind(node) => {
                 let message = format!("Successfully assigned {}/{} to {node}", key.namespace, key.name);
-                event::record_normal_event(state, object, (component, "Scheduled"), &message, cx)
+                let spec = EventSpec { component, event_type: "Normal", reason: "Scheduled", message: &message };
+                event::record_action(state, object, &spec, "Binding", cx)
             }
-            SchedulingDecision::Unschedulable(_) => {
+            _ => {
                 let spec = EventSpec { component, event_type: "Warning", reason: "FailedScheduling", message };
-                event::record_event(state, object, &spec, cx)
+                event::record_action(state, object, &spec, "Scheduling", cx)
             }
         };
         (decision, intent.map(|intent| intent.and(extra).and(recorded)))
@@ -548,13 +621,9 @@ fn preempt(
     let (current, scheduler) = (state.get(victim)?, PodHeader::new(preemptor).scheduler_name());
     let message = format!("{scheduler}: preempting to accommodate a higher priority pod");
     let condition = eviction::disruption_target("PreemptionByScheduler", &message);
-    let deleted = write::delete_with(victim, current, cx, |pod| conditions::set_on_pod(pod, &condition, cx.now))?;
+    let mark = |pod: &mut Value| conditions::set_observed_on_pod(pod, &condition, current.header.generation, cx.now);
+    let deleted = write::delete_with(victim, current, cx, mark)?;
     let message = format!("Preempted by pod {} on node {}", preemptor.header.uid, current.header.node);
-    Some(deleted.and(event::record_normal_event(
-        state,
-        &record::parse(current),
-        (scheduler, "Preempted"),
-        &message,
-        cx,
-    )))
+    let spec = EventSpec { component: scheduler, event_type: "Normal", reason: "Preempted", message: &message };
+    Some(deleted.and(event::record_action(state, &record::parse(current), &spec, "Preempting", cx)))
 }

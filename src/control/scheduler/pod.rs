@@ -15,7 +15,7 @@ use super::cache::SchedulerCache;
 use super::node::{MAX_AFFINITY_BYTES, NodeInfo, PodInfo, image_id};
 use super::scores::{self, SchedulerProfile};
 use super::topology::{AffinityTerm, NamespacedPodSelector, TopologyPodCountSelector};
-use super::volumes::{SchedulerVolumeClaim, UnusableVolumeClaimError};
+use super::volumes::{self, SchedulerVolumeClaim, UnusableVolumeClaimError};
 use crate::budget;
 use crate::node::placement::{self, ZONE};
 use crate::object::header::PodHeader;
@@ -189,6 +189,7 @@ impl<'a> PodBeingScheduled<'a> {
         check_limits(state, (&pod_info, current), spec, &node_constraints)?;
         let key = cache_key(&pod_info.key.namespace, &node_constraints);
         cluster.trim();
+        volumes::check_ephemeral_claims(state, object)?;
         let claims =
             pod_info.request.claims.iter().map(|claim| {
                 SchedulerVolumeClaim::read(state, claim, cluster.nodes_using_claim(claim).next().is_some())

@@ -11,8 +11,16 @@ use crate::object::json;
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const HOST: &str = "kubernetes.io/hostname";
 
-/// Schedules one pod on the given nodes, and returns the chosen node or the Unschedulable message.
+/// The text between the two parts of an Unschedulable message.
+const BEFORE_PREEMPTION: &str = " no new claims to deallocate, preemption: ";
+
+/// Like [`decided`], without the part of the message about preemption.
 fn placed(nodes: Vec<Value>, spec: Value) -> String {
+    decided(nodes, spec).split(BEFORE_PREEMPTION).take(1).collect()
+}
+
+/// Schedules one pod on the given nodes, and returns the chosen node or the Unschedulable message.
+fn decided(nodes: Vec<Value>, spec: Value) -> String {
     let mut world = ControllerTestHarness::new();
     for node in nodes {
         world.create("", "nodes", node);
@@ -57,13 +65,13 @@ fn filters_and_their_reasons() {
                 .map(|(i, node)| with(node, "metadata.name", format!("n{i}").into()))
                 .collect(),
             wants("2", "1Mi"),
-            "0/3 nodes are available: 1 Insufficient cpu, 2 node(s) had untolerated taint {k: v}.",
+            "0/3 nodes are available: 1 Insufficient cpu, 2 node(s) had untolerated taint(s).",
         ),
         (vec![tainted("a")], json!({ "tolerations": [{ "key": "k", "operator": "Exists" }] }), "a"),
         (
             vec![tainted("a")],
             json!({ "tolerations": [{ "key": "k", "value": "w", "effect": "NoSchedule" }] }),
-            "0/1 nodes are available: 1 node(s) had untolerated taint {k: v}.",
+            "0/1 nodes are available: 1 node(s) had untolerated taint(s).",
         ),
         (vec![small.clone()], wants("1", "1Gi"), "a"),
         (vec![small], wants("1001m", "2Gi"), "0/1 nodes are available: 1 Insufficient cpu, 1 Insufficient memory."),
@@ -92,9 +100,16 @@ fn one_pass_counts_its_own_bindings() {
         Scheduler::default().schedule(&world.state, &mut cx).into_iter().map(|p| p.decision).collect();
     let bound = decisions.iter().filter(|decision| matches!(decision, SchedulingDecision::Bind(_))).count();
     assert_eq!(bound, 2, "{decisions:?}");
-    assert!(decisions.contains(&SchedulingDecision::Unschedulable(
-        "0/2 nodes are available: 2 node(s) didn't have free ports for the requested pod ports.".into()
-    )));
+    assert!(decisions.contains(&SchedulingDecision::Unschedulable(format!(
+        "0/2 nodes are available: 2 node(s) didn't have free ports for the requested pod ports.{BEFORE_PREEMPTION}\
+         0/2 nodes are available: 2 No preemption victims found for incoming pod."
+    ))));
+}
+
+#[test]
+fn preemption_is_not_helpful_for_a_pod_that_is_larger_than_the_node() {
+    let message = decided(vec![node("a")], container(json!({ "resources": { "requests": { "cpu": "5" } } })));
+    assert!(message.ends_with("preemption: 0/1 nodes are available: 1 Preemption is not helpful for scheduling."));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::history::{REVISION_HASH_LABEL, REVISIONS};
 use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadReconciler};
 use crate::controllers::keys_of;
 use crate::node::placement;
-use crate::object::header::{NodeHeader, PodHeader};
+use crate::object::header::{NodeHeader, PodHeader, PodPhase};
 use crate::object::{query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
@@ -23,6 +23,8 @@ type DaemonSetSync<'a> = WorkloadReconciler<'a, DaemonSet>;
 
 const DAEMON_SETS: (&str, &str) = ("apps", "daemonsets");
 const MAX_RECREATE_DELAY_MS: i64 = 120_000;
+/// The annotation in which the API server counts the changes of a DaemonSet's template.
+const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 /// The taints that all DaemonSet pods tolerate, as the key after `node.kubernetes.io/` and the effect.
 const TOLERATED: [(&str, &str); 6] = [
     ("not-ready", "NoExecute"),
@@ -61,22 +63,25 @@ struct DaemonSetTargetNode<'a> {
     new: Option<(KeyedRecord<'a>, bool)>,
     /// Whether another pod of the DaemonSet on this node is finished, terminating or surplus.
     has_leftover_pod: bool,
+    /// The node's oldest pod, even if it is terminating. The DaemonSet's status counts only this one.
+    oldest: Option<&'a Record>,
 }
 
 impl DaemonSetTargetNode<'_> {
-    fn is_ready(&self) -> bool {
-        self.old.iter().chain(&self.new).any(|((_, pod), _)| PodHeader::new(pod).is_ready())
-    }
-
     fn is_available(&self) -> bool {
         self.old.iter().chain(&self.new).any(|(_, available)| *available)
     }
 }
 
-/// Returns the DaemonSet's template with the revision label and the tolerations that all its pods get.
+/// Returns the DaemonSet's template with the revision labels and the tolerations that all its pods get.
 fn template(set: &DaemonSetSync<'_>, hash: &str) -> Result<TypedApiObject<PodTemplateSpec>, DecodeError> {
     let mut template = TypedApiObject::<PodTemplateSpec>::decode(set.raw_template().clone())?;
-    workload::set_label(template.edit().metadata.get_or_insert_default(), REVISION_HASH_LABEL, hash);
+    let metadata = template.edit().metadata.get_or_insert_default();
+    workload::set_label(metadata, REVISION_HASH_LABEL, hash);
+    let generation = typed::annotation(&set.object.metadata, TEMPLATE_GENERATION);
+    if let Some(generation) = generation.and_then(|text| text.parse::<u64>().ok()) {
+        workload::set_label(metadata, "pod-template-generation", &generation.to_string());
+    }
     let spec = template.edit().spec.get_or_insert_default();
     let of_host = (spec.host_network == Some(true)).then_some(("network-unavailable", "NoSchedule"));
     let tolerations = spec.tolerations.get_or_insert_default();
@@ -124,7 +129,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
                 sync_node_pods(&mut set, name, by_node.remove(name).unwrap_or_default(), hash),
             ) {
                 (true, target) => targets.push(target),
-                (false, target) => misplaced += usize::from(target.old.or(target.new).is_some()),
+                (false, target) => misplaced += usize::from(target.oldest.is_some()),
             }
         }
     }
@@ -134,7 +139,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     if !nodes.is_empty() {
         create_pods(&mut set, &template, &nodes);
     }
-    update_status(&mut set, &targets, misplaced);
+    update_status(&mut set, &targets, misplaced, hash);
     let limit = set.spec().revision_history_limit;
     set.truncate_history(&history, &pods, None, limit);
     Ok(set.finish())
@@ -162,7 +167,9 @@ fn sync_node_pods<'a>(
     pods: Vec<KeyedRecord<'a>>,
     hash: &str,
 ) -> DaemonSetTargetNode<'a> {
-    let mut target = DaemonSetTargetNode { node, old: None, new: None, has_leftover_pod: false };
+    let is_gone = |pod: &Record| pod.header.deletion_ms != 0 && PodHeader::new(pod).is_finished();
+    let oldest = pods.iter().map(|&(_, pod)| &**pod).find(|pod| !is_gone(pod));
+    let mut target = DaemonSetTargetNode { node, old: None, new: None, has_leftover_pod: false, oldest };
     for (key, pod) in pods {
         let slot =
             if pod.header.labels.get(REVISION_HASH_LABEL) == Some(hash) { &mut target.new } else { &mut target.old };
@@ -174,11 +181,28 @@ fn sync_node_pods<'a>(
         // The backoff grows with the age of the DaemonSet, so it needs no stored state.
         let wait_ms = ((pod.header.creation_ms - set.current.header.creation_ms) / 2)
             .clamp(MIN_RECREATE_DELAY_MS, MAX_RECREATE_DELAY_MS);
-        if !PodHeader::new(pod).is_finished() || set.plan.is_due(pod.header.creation_ms + wait_ms, set.cx) {
+        if !PodHeader::new(pod).is_finished() {
             set.delete((key, pod));
+        } else if pod.header.deletion_ms == 0 && set.plan.is_due(pod.header.creation_ms + wait_ms, set.cx) {
+            delete_finished_pod(set, (key, pod), node);
         }
     }
     target
+}
+
+/// Deletes a pod that has failed or succeeded, which a daemon must not do, and records why.
+fn delete_finished_pod(set: &mut DaemonSetSync<'_>, (key, pod): KeyedRecord<'_>, node: &str) {
+    let (event_type, reason, outcome, verb) = match PodHeader::new(pod).phase() {
+        Some(PodPhase::Failed) => ("Warning", "FailedDaemonPod", "failed", "kill"),
+        _ => ("Normal", "SucceededDaemonPod", "succeeded", "delete"),
+    };
+    set.delete((key, pod));
+    if set.has_budget() {
+        let Key { namespace, name, .. } = key;
+        let message = format!("Found {outcome} daemon pod {namespace}/{name} on node {node}, will try to {verb} it");
+        let event = set.event(event_type, reason, &message);
+        set.plan.writes.extend(event);
+    }
 }
 
 /// Deletes the old pods that the update strategy allows, and returns the nodes that need a new pod.
@@ -217,16 +241,17 @@ fn rolling_update<'a>(set: &mut DaemonSetSync<'_>, targets: &[DaemonSetTargetNod
     needs_pod
 }
 
-fn update_status(set: &mut DaemonSetSync<'_>, targets: &[DaemonSetTargetNode<'_>], misplaced: usize) {
-    let count_where = |is: fn(&DaemonSetTargetNode<'_>) -> bool| targets.iter().filter(|target| is(target)).count();
+fn update_status(set: &mut DaemonSetSync<'_>, targets: &[DaemonSetTargetNode<'_>], misplaced: usize, hash: &str) {
+    let pods = || targets.iter().filter_map(|target| target.oldest);
+    let available = pods().filter(|pod| set.has_been_ready(pod)).count();
+    let updated = pods().filter(|pod| pod.header.labels.get(REVISION_HASH_LABEL) == Some(hash)).count();
     let status = &mut set.status;
     status.desired_number_scheduled = typed::int32(targets.len());
-    status.current_number_scheduled = typed::int32(count_where(|target| target.old.or(target.new).is_some()));
-    status.number_ready = typed::int32(count_where(|target| target.is_ready()));
+    status.current_number_scheduled = typed::int32(pods().count());
+    status.number_ready = typed::int32(pods().filter(|pod| PodHeader::new(pod).is_ready()).count());
     status.number_misscheduled = typed::int32(misplaced);
-    status.updated_number_scheduled =
-        typed::nonzero(count_where(|target| target.old.is_none() && target.new.is_some()));
-    status.number_available = typed::nonzero(count_where(|target| target.is_available()));
-    status.number_unavailable = typed::nonzero(count_where(|target| !target.is_available()));
+    status.updated_number_scheduled = typed::nonzero(updated);
+    status.number_available = typed::nonzero(available);
+    status.number_unavailable = typed::nonzero(targets.len() - available);
     status.observed_generation = Some(set.current.header.generation);
 }

@@ -22,7 +22,8 @@ use crate::object::{record, write};
 pub const REVISIONS: (&str, &str) = ("apps", "controllerrevisions");
 /// The pod label that names the ControllerRevision from which the pod was created.
 pub const REVISION_HASH_LABEL: &str = "controller-revision-hash";
-const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
+/// The label with the hash of a StatefulSet's ControllerRevision. A DaemonSet's has [`REVISION_HASH_LABEL`].
+const STATEFUL_SET_HASH_LABEL: &str = "controller.kubernetes.io/hash";
 
 /// A ControllerRevision of a StatefulSet or DaemonSet, with its pod template.
 pub struct DecodedControllerRevision<'a> {
@@ -78,24 +79,18 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         let mut all = owned.into_iter().map(DecodedControllerRevision::read).collect::<Result<Vec<_>, _>>()?;
         all.sort_by_key(|revision| revision.number);
         let next = all.last().map_or(1, |last| last.number.saturating_add(1));
-        let Some(at) = all.iter().rposition(|revision| meta::semantic_eq(&revision.template, self.raw_template()))
+        let Some(at) = all.iter().rposition(|revision| meta::templates_eq(&revision.template, self.raw_template()))
         else {
             self.add_revision(next, collision_count);
             return Ok(None);
         };
         let newest = all.remove(at);
-        let mut object = record::read::<ControllerRevision>(newest.owned.1)?;
-        object.edit().revision = if at < all.len() { next } else { newest.number };
-        self.copy_change_cause(object.edit());
-        self.plan.writes.extend(write::update(newest.owned.0, newest.owned.1, &object.into_json(), self.cx));
-        Ok(Some(ControllerRevisionHistory { newest, older: all }))
-    }
-
-    fn copy_change_cause(&self, revision: &mut ControllerRevision) {
-        match typed::annotation(self.object.metadata(), CHANGE_CAUSE) {
-            Some(cause) => typed::set_annotation(&mut revision.metadata, CHANGE_CAUSE, cause),
-            None => revision.metadata.annotations.iter_mut().for_each(|all| drop(all.remove(CHANGE_CAUSE))),
+        if at < all.len() {
+            let mut object = record::read::<ControllerRevision>(newest.owned.1)?;
+            object.edit().revision = next;
+            self.plan.writes.extend(write::update(newest.owned.0, newest.owned.1, &object.into_json(), self.cx));
         }
+        Ok(Some(ControllerRevisionHistory { newest, older: all }))
     }
 
     fn add_revision(&mut self, number: i64, collision_count: fn(&mut T::Status) -> &mut Option<i32>) {
@@ -112,10 +107,12 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         let data = Some(RawExtension(json!({"spec": {"template": template}})));
         let mut revision = ControllerRevision { metadata: self.child_metadata(&name), data, revision: number };
         revision.metadata.labels = T::template(self.spec()).and_then(|pod| pod.metadata.as_ref()?.labels.clone());
-        workload::set_label(&mut revision.metadata, REVISION_HASH_LABEL, &hash);
-        self.copy_change_cause(&mut revision);
-        match self.check_selected(&revision.metadata) {
-            Ok(()) => _ = self.create(REVISIONS, revision.to_json()),
+        let label = if self.key.resource == "statefulsets" { STATEFUL_SET_HASH_LABEL } else { REVISION_HASH_LABEL };
+        workload::set_label(&mut revision.metadata, label, &hash);
+        revision.metadata.annotations.clone_from(&self.object.metadata().annotations);
+        typed::remove_annotation(&mut revision.metadata, objects::kinds::apps::workload::OBSERVED_DIGESTS);
+        match self.check_selected(&revision.metadata).and_then(|()| self.creation(REVISIONS, revision.to_json())) {
+            Ok(creation) => self.plan.writes.push(creation),
             Err(error) => self.report_failed_create(&error),
         }
     }
@@ -132,7 +129,8 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         let of_pods = pods.iter().filter_map(|(_, pod)| pod.header.labels.get(REVISION_HASH_LABEL));
         let used = BTreeSet::from_iter(of_pods.chain(current));
         let unused = history.older.iter().rev().filter(|old| !used.contains(old.name()) && !used.contains(old.hash()));
-        let surplus = unused.skip(typed::size(limit));
+        // A negative limit keeps all revisions.
+        let surplus = unused.skip(if limit.is_some_and(i32::is_negative) { usize::MAX } else { typed::size(limit) });
         self.plan.writes.extend(surplus.filter_map(|old| write::delete(old.owned.0, old.owned.1, self.cx)));
     }
 }

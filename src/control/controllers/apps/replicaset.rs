@@ -20,7 +20,7 @@ use super::workload::{self, KeyedRecord, PODS, WorkloadChildCreateError, Workloa
 use crate::admission::{AdmissionError, WriteAdmissionError};
 use crate::controllers::keys_of;
 use crate::node::fencing_lease;
-use crate::object::conditions::{self, StatusConditionFields};
+use crate::object::conditions::{self, Condition as _, StatusConditionFields};
 use crate::object::header::{PodHeader, PodPhase};
 use crate::object::query;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
@@ -30,6 +30,10 @@ pub const REPLICA_SETS: (&str, &str) = ("apps", "replicasets");
 const REPLICATION_CONTROLLERS: (&str, &str) = ("", "replicationcontrollers");
 /// The condition type that reports why a ReplicaSet cannot create its pods.
 pub const REPLICA_FAILURE: &str = "ReplicaFailure";
+/// The starts of the messages of the admission plugins that kube-apiserver runs before it generates a pod's name.
+const CAUSES_BEFORE_NAMING: [&str; 3] = ["error looking up service account", "no PriorityClass", "pod rejected"];
+/// Length in bytes up to which the cause of a failure is compared with the `ReplicaFailure` condition.
+const MAX_COMPARED_MESSAGE_BYTES: usize = 1024;
 /// Interval for polling the pods of a deleted predecessor, whose termination does not trigger this ReplicaSet.
 const PREDECESSOR_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -51,12 +55,13 @@ pub const REPLICATION_CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, REPLICATION_CONTROLLERS.0, REPLICATION_CONTROLLERS.1),
 };
 
-/// The numbers of a ReplicaSet's active pods that its status reports.
+/// The numbers of a ReplicaSet's pods that its status reports.
 struct ReplicaSetStatusCounts {
     total: usize,
     fully_labeled: usize,
     ready: usize,
     available: usize,
+    terminating: usize,
 }
 
 /// A ReplicaSet or a ReplicationController, whose structs have the same fields but different types.
@@ -69,7 +74,7 @@ trait ReplicaSetOrReplicationController: PodTemplateWorkload {
 }
 
 macro_rules! replicated_workload {
-    ($kind:ty, $component:literal) => {
+    ($kind:ty, $component:literal $(, $terminating:ident)?) => {
         impl ReplicaSetOrReplicationController for $kind {
             const COMPONENT: &'static str = $component;
 
@@ -83,12 +88,13 @@ macro_rules! replicated_workload {
                 status.ready_replicas = typed::nonzero(counts.ready);
                 status.available_replicas = typed::nonzero(counts.available);
                 status.observed_generation = Some(generation);
+                $(status.$terminating = Some(typed::int32(counts.terminating));)?
             }
         }
     };
 }
 
-replicated_workload!(ReplicaSet, "replicaset-controller");
+replicated_workload!(ReplicaSet, "replicaset-controller", terminating_replicas);
 replicated_workload!(ReplicationController, "replication-controller");
 
 fn is_active(pod: &Record) -> bool {
@@ -107,6 +113,7 @@ fn reconcile<T: ReplicaSetOrReplicationController>(
     let (desired, mut created) = (typed::size(Some(desired)), Ok(()));
     let mut pods = set.claim(PODS, |_| true)?;
     let stopping = pods.iter().filter(|(_, pod)| !is_active(pod) && fencing_lease::is_exclusive(pod)).count();
+    let terminating = pods.iter().filter(|(_, pod)| !is_active(pod) && !PodHeader::new(pod).is_finished()).count();
     pods.retain(|(_, pod)| is_active(pod));
     if set.is_alive() && pods.len() > desired {
         pods_to_delete(state, set.current, &pods, pods.len() - desired).into_iter().for_each(|pod| set.delete(pod));
@@ -128,6 +135,7 @@ fn reconcile<T: ReplicaSetOrReplicationController>(
         fully_labeled: pods.iter().filter(|(_, pod)| query::is_selected(&labels, pod)).count(),
         ready: pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count(),
         available: pods.iter().filter(|(_, pod)| set.is_available(pod)).count(),
+        terminating,
     };
     T::set_counts(&mut set.status, &counts, set.current.header.generation);
     Ok(set.finish())
@@ -164,17 +172,29 @@ fn sync_failure_condition<T: PodTemplateWorkload>(
     failure: Option<WorkloadChildCreateError>,
 ) {
     let Some(error) = failure else { return conditions::remove(T::conditions(&mut set.status), REPLICA_FAILURE) };
-    let message = &error.to_string();
-    let condition = StatusConditionFields { kind: REPLICA_FAILURE, status: "True", reason: "FailedCreate", message };
-    // A webhook or policy may word every denial differently, and each write of the status triggers another attempt.
-    let may_vary = matches!(
-        error,
-        WorkloadChildCreateError::Rejected(WriteAdmissionError::Denied(
-            AdmissionError::Status(_) | AdmissionError::Internal(_)
-        ))
-    );
-    if !may_vary || conditions::find(T::conditions(&mut set.status), REPLICA_FAILURE).is_none() {
-        conditions::set(T::conditions(&mut set.status), &condition, set.cx.now);
+    // Each write of the status triggers another attempt, so the message must not change with every attempt.
+    let (message, stable_part) = match (&error, &set.cx.rejection) {
+        (WorkloadChildCreateError::Forbidden { resource, cause, .. }, Some(rejection))
+            if !CAUSES_BEFORE_NAMING.iter().any(|start| cause.starts_with(start)) =>
+        {
+            (format!("{resource} {:?} is forbidden: {cause}", rejection.key.name), cause.clone())
+        }
+        // A webhook or policy may word every denial differently.
+        (
+            WorkloadChildCreateError::Rejected(WriteAdmissionError::Denied(
+                AdmissionError::Status(_) | AdmissionError::Internal(_),
+            )),
+            _,
+        ) => (error.to_string(), String::new()),
+        _ => (error.to_string(), error.to_string()),
+    };
+    // Only the start is compared, because a long message is stored truncated.
+    let stable_part = &stable_part[..stable_part.floor_char_boundary(MAX_COMPARED_MESSAGE_BYTES)];
+    let all = T::conditions(&mut set.status);
+    if conditions::find(all, REPLICA_FAILURE).is_none_or(|current| !current.spec().message.contains(stable_part)) {
+        let failure =
+            StatusConditionFields { kind: REPLICA_FAILURE, status: "True", reason: "FailedCreate", message: &message };
+        conditions::set(all, &failure, set.cx.now);
     }
     set.report_failed_create(&error);
 }

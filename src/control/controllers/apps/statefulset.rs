@@ -29,6 +29,8 @@ use crate::storage::{self, CLAIMS};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const STATEFUL_SETS: (&str, &str) = ("apps", "statefulsets");
+const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
+const POD_INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 /// Interval for retrying a pod whose claim is being deleted or whose name is taken by another pod.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -66,13 +68,22 @@ fn has_revision(pod: &Record, revision: &DecodedControllerRevision<'_>) -> bool 
     pod.header.labels.get(REVISION_HASH_LABEL) == Some(revision.name())
 }
 
+fn has_rolling_updates(spec: &StatefulSetSpec) -> bool {
+    spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete")
+}
+
 fn rolling_update_strategy(spec: &StatefulSetSpec) -> Option<&RollingUpdateStatefulSetStrategy> {
     spec.update_strategy.as_ref()?.rolling_update.as_ref()
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let workload = WorkloadReconciler::<StatefulSet>::read(state, key, "statefulset-controller", cx)?;
-    let Some(mut workload) = workload.filter(WorkloadReconciler::is_alive) else { return Ok(ReconcilePlan::default()) };
+    let Some(mut workload) = workload else { return Ok(ReconcilePlan::default()) };
+    if !workload.is_alive() {
+        let pods = workload.claim(PODS, |pod| ordinal(key, pod).is_some())?;
+        count_pods(&mut workload, &pods);
+        return Ok(workload.finish());
+    }
     if typed::items(&workload.spec().volume_claim_templates).len() > MAX_CLAIMS {
         workload
             .warn("FailedCreate", &format!("spec.volumeClaimTemplates has more than the limit of {MAX_CLAIMS} items"));
@@ -91,7 +102,7 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         ordinals: first..first + typed::size(Some(replicas)),
         partition: first + typed::size(rolling_update_strategy(spec).and_then(|strategy| strategy.partition)),
         ordered: spec.pod_management_policy.as_deref() != Some("Parallel"),
-        is_rolling: spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete"),
+        is_rolling: has_rolling_updates(spec),
         deletes_claims_when_deleted: retention.when_deleted.as_deref() == Some("Delete"),
         deletes_claims_when_scaled: retention.when_scaled.as_deref() == Some("Delete"),
         current: history.older.iter().find(|old| Some(old.name()) == current).unwrap_or(&history.newest),
@@ -107,10 +118,30 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     {
         set.rolling_update();
     }
-    set.update_status();
+    set.update_revisions();
+    count_pods(&mut workload, &pods);
     let (current, limit) = (workload.status.current_revision.clone(), workload.spec().revision_history_limit);
     workload.truncate_history(&history, &pods, current.as_deref(), limit);
     Ok(workload.finish())
+}
+
+/// Sets the counts in the status of a StatefulSet. As in Kubernetes, a terminating pod can count as ready.
+fn count_pods(workload: &mut WorkloadReconciler<'_, StatefulSet>, pods: &[KeyedRecord<'_>]) {
+    let all = || pods.iter().map(|(_, pod)| pod);
+    let with_revision = |name: &Option<String>| {
+        let staying = all().filter(|pod| pod.header.deletion_ms == 0);
+        typed::nonzero(staying.filter(|pod| pod.header.labels.get(REVISION_HASH_LABEL) == name.as_deref()).count())
+    };
+    let ready = all().filter(|pod| PodHeader::new(pod).is_ready() && !PodHeader::new(pod).is_finished()).count();
+    let available = all().filter(|pod| workload.has_been_ready(pod)).count();
+    let status = &mut workload.status;
+    status.replicas = typed::int32(pods.len());
+    status.available_replicas = Some(typed::int32(available));
+    status.ready_replicas = typed::nonzero(ready);
+    status.current_replicas = with_revision(&status.current_revision);
+    status.updated_replicas = with_revision(&status.update_revision);
+    status.collision_count = Some(typed::int32(status.collision_count.unwrap_or(0)));
+    status.observed_generation = Some(workload.current.header.generation);
 }
 
 /// A claim that one pod of a StatefulSet needs.
@@ -192,7 +223,10 @@ impl StatefulSetReconciler<'_, '_> {
     fn create_missing_pods(&mut self) -> bool {
         for ordinal in self.ordinals.clone() {
             match self.pods.get(&ordinal).copied() {
-                Some((_, pod)) if self.workload.is_available(pod) => continue,
+                Some((key, pod)) if self.workload.is_available(pod) => {
+                    self.restore_identity((key, pod), ordinal);
+                    continue;
+                }
                 Some((key, pod)) => {
                     let ended = PodHeader::new(pod).is_finished()
                         && self.workload.plan.is_due(pod.header.creation_ms + MIN_RECREATE_DELAY_MS, self.workload.cx);
@@ -227,6 +261,20 @@ impl StatefulSetReconciler<'_, '_> {
         true
     }
 
+    /// Restores the labels with a pod's name and ordinal if the former is wrong. Upstream: `updateIdentity`.
+    fn restore_identity(&mut self, (key, pod): KeyedRecord<'_>, ordinal: usize) {
+        if pod.header.labels.get(POD_NAME_LABEL) == Some(key.name.as_str()) || !self.workload.has_budget() {
+            return;
+        }
+        let mut object = record::parse(pod);
+        meta::set(&mut object, &["metadata", "labels", POD_NAME_LABEL], key.name.as_str().into());
+        meta::set(&mut object, &["metadata", "labels", POD_INDEX_LABEL], ordinal.to_string().into());
+        if let Some(update) = write::update(key, pod, &object, self.workload.cx) {
+            let message = format!("update Pod {} in StatefulSet {} successful", key.name, self.workload.key.name);
+            self.workload.push(update, "SuccessfulUpdate", &message);
+        }
+    }
+
     /// Creates the pod with this ordinal. Its claims are created first, so that admission sees their access modes.
     /// Returns false if a creation was rejected.
     fn create_pod(&mut self, ordinal: usize) -> bool {
@@ -246,10 +294,8 @@ impl StatefulSetReconciler<'_, '_> {
         }
         let missing = Vec::from_iter(claims.iter().filter(|claim| state.get(&claim.key).is_none()));
         if !missing.is_empty() {
-            let created = missing.into_iter().all(|claim| {
-                let claim = self.new_claim(claim);
-                self.workload.create(("", CLAIMS), claim)
-            });
+            let created =
+                missing.into_iter().all(|claim| self.workload.has_budget() && self.create_claim(claim, &name));
             self.workload.plan.requeue_after(if created { Duration::ZERO } else { workload::CREATE_RETRY_DELAY });
             return created;
         }
@@ -257,18 +303,36 @@ impl StatefulSetReconciler<'_, '_> {
         let subdomain = self.workload.spec().service_name.clone();
         self.workload.create_pod(Some(&revision.template), &format!("{}-", set.name), |pod| {
             workload::set_label(&mut pod.metadata, REVISION_HASH_LABEL, revision.name());
-            workload::set_label(&mut pod.metadata, "statefulset.kubernetes.io/pod-name", &name);
-            workload::set_label(&mut pod.metadata, "apps.kubernetes.io/pod-index", &ordinal.to_string());
+            workload::set_label(&mut pod.metadata, POD_NAME_LABEL, &name);
+            workload::set_label(&mut pod.metadata, POD_INDEX_LABEL, &ordinal.to_string());
             pod.metadata.name = Some(name.clone());
             let spec = pod.spec.get_or_insert_default();
             (spec.hostname, spec.subdomain) = (Some(name), subdomain);
-            for StatefulSetPodVolumeClaim { key, volume_name, .. } in claims {
+            for StatefulSetPodVolumeClaim { key, volume_name, .. } in claims.into_iter().rev() {
                 let volumes = spec.volumes.get_or_insert_default();
                 volumes.retain(|volume| volume.name != volume_name);
                 let source = PersistentVolumeClaimVolumeSource { claim_name: key.name.clone(), read_only: None };
-                volumes.push(Volume { name: volume_name, persistent_volume_claim: Some(source), ..Volume::default() });
+                let volume = Volume { name: volume_name, persistent_volume_claim: Some(source), ..Volume::default() };
+                volumes.insert(0, volume);
             }
         })
+    }
+
+    /// Creates a claim for the named pod. Returns false if it was rejected.
+    fn create_claim(&mut self, claim: &StatefulSetPodVolumeClaim, pod: &str) -> bool {
+        let (object, name, set) = (self.new_claim(claim), &claim.key.name, self.workload.key);
+        match self.workload.creation(("", CLAIMS), object) {
+            Ok(creation) => {
+                let message = format!("create Claim {name} Pod {pod} in StatefulSet {} success", set.name);
+                self.workload.push(creation, "SuccessfulCreate", &message);
+                true
+            }
+            Err(error) => {
+                let failed = format!("create Claim {name} for Pod {pod} in StatefulSet {} failed", set.name);
+                self.workload.retry_create(&format!("{failed} error: {error}"));
+                false
+            }
+        }
     }
 
     fn new_claim(&self, claim: &StatefulSetPodVolumeClaim) -> Value {
@@ -337,27 +401,15 @@ impl StatefulSetReconciler<'_, '_> {
         }
     }
 
-    fn update_status(&mut self) {
-        let pods = || self.pods.values().map(|(_, pod)| pod).filter(|pod| PodHeader::new(pod).is_active());
-        let of = |revision| pods().filter(|pod| has_revision(pod, revision)).count();
-        let (ready, available) = (
-            pods().filter(|pod| PodHeader::new(pod).is_ready()).count(),
-            pods().filter(|pod| self.workload.is_available(pod)).count(),
-        );
-        let current = if [self.pods.len(), ready, of(self.newest)] == [self.ordinals.len(); 3] {
-            self.newest
-        } else {
-            self.current
+    /// Sets the revisions in the status. As in Kubernetes, only a rolling update advances the current one.
+    fn update_revisions(&mut self) {
+        let is_updated = |(_, pod): &KeyedRecord<'_>| {
+            PodHeader::new(pod).is_active() && PodHeader::new(pod).is_ready() && has_revision(pod, self.newest)
         };
+        let is_complete = self.pods.len() == self.ordinals.len() && self.pods.values().all(is_updated);
+        let current = if is_complete && has_rolling_updates(self.workload.spec()) { self.newest } else { self.current };
         let status = &mut self.workload.status;
-        status.replicas = typed::int32(self.pods.len());
-        status.available_replicas = Some(typed::int32(available));
-        status.ready_replicas = typed::nonzero(ready);
-        status.current_replicas = typed::nonzero(of(current));
-        status.updated_replicas = typed::nonzero(of(self.newest));
-        status.collision_count = Some(typed::int32(status.collision_count.unwrap_or(0)));
         status.current_revision = Some(current.name().to_owned());
         status.update_revision = Some(self.newest.name().to_owned());
-        status.observed_generation = Some(self.workload.current.header.generation);
     }
 }

@@ -21,7 +21,7 @@ use serde_json::Value;
 use state::{Key, ObjectChangeEvent, Precondition, Record, State};
 
 use super::kinds::{PodTemplateWorkload, WorkloadApiObject};
-use crate::admission::WriteAdmissionError;
+use crate::admission::{AdmissionError, WriteAdmissionError};
 use crate::node::fencing_lease;
 use crate::object::header::PodHeader;
 use crate::object::{event, query, record, write};
@@ -78,7 +78,17 @@ pub fn resolve_int_or_percent(value: Option<&IntOrString>, replicas: i64, roundi
 /// The reason why a workload cannot create an object now. The controller reports it and retries later.
 #[derive(Debug, thiserror::Error)]
 pub enum WorkloadChildCreateError {
-    /// Admission, validation or a limit of the write path rejected the object.
+    /// An admission plugin or a ResourceQuota forbade the object.
+    #[error("{resource} {name:?} is forbidden: {cause}")]
+    Forbidden {
+        /// The object's resource, with its API group.
+        resource: String,
+        /// The object's name, or its `generateName` if every attempt has another name.
+        name: String,
+        /// The reason that admission gave.
+        cause: String,
+    },
+    /// A webhook, a policy, validation or a limit of the write path rejected the object.
     #[error(transparent)]
     Rejected(#[from] WriteAdmissionError),
     /// The template, which may come from a ControllerRevision that a user wrote, does not describe a pod.
@@ -190,9 +200,42 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
         resource: (&str, &str),
         object: Value,
     ) -> Result<PreAdmissionWriteBatch, WorkloadChildCreateError> {
-        match self.cx.rejected_create(resource) {
-            Some(rejected) => Err(rejected.clone().into()),
-            None => Ok(write::create(resource, object, self.cx).require(self.exists())),
+        self.check_not_rejected(resource, meta::name(&object), meta::text(&object, &["metadata", "generateName"]))?;
+        Ok(write::create(resource, object, self.cx).require(self.exists()))
+    }
+
+    /// Checks that an object with this name and `generateName` may be created.
+    ///
+    /// # Errors
+    /// Fails if the write path has just rejected an object of this resource.
+    pub fn check_not_rejected(
+        &self,
+        resource: (&str, &str),
+        name: &str,
+        generate_name: &str,
+    ) -> Result<(), WorkloadChildCreateError> {
+        let Some(error) = self.cx.rejected_create(resource) else { return Ok(()) };
+        if !matches!(
+            error,
+            WriteAdmissionError::QuotaExceeded(_) | WriteAdmissionError::Denied(AdmissionError::Forbidden(_))
+        ) {
+            return Err(error.clone().into());
+        }
+        let is_generated = self.generated_names.contains(name);
+        Err(WorkloadChildCreateError::Forbidden {
+            resource: write::kind(resource, self.cx)?.qualified_plural(),
+            name: if is_generated { generate_name } else { name }.to_owned(),
+            cause: error.to_string(),
+        })
+    }
+
+    /// Returns the message of the Event for a created or deleted pod, or a CronJob's Job, in the words of the
+    /// workload's upstream controller. `verb` is `create` or `delete`, and `done` is `Created` or `Deleted`.
+    fn success_message(&self, (verb, done): (&str, &str), name: &str) -> String {
+        match self.key.resource.as_str() {
+            "statefulsets" => format!("{verb} Pod {name} in StatefulSet {} successful", self.key.name),
+            "cronjobs" => format!("{done} job {name}"),
+            _ => format!("{done} pod: {name}"),
         }
     }
 
@@ -204,7 +247,7 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     /// Adds the deletion of an owned object to the plan with an Event, unless the plan is full.
     pub fn delete(&mut self, (key, owned): KeyedRecord<'_>) {
         if let Some(deletion) = self.has_budget().then(|| write::delete(key, owned, self.cx)).flatten() {
-            let message = format!("Deleted {}: {}", key.resource.trim_end_matches('s'), key.name);
+            let message = self.success_message(("delete", "Deleted"), &key.name);
             self.push(deletion, "SuccessfulDelete", &message);
         }
     }
@@ -229,7 +272,12 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
 
     /// Records a `FailedCreate` Event and requeues the workload.
     pub fn report_failed_create(&mut self, error: &WorkloadChildCreateError) {
-        self.warn("FailedCreate", &format!("Error creating: {error}"));
+        self.retry_create(&format!("Error creating: {error}"));
+    }
+
+    /// Records a `FailedCreate` Event with this message and requeues the workload.
+    pub fn retry_create(&mut self, message: &str) {
+        self.warn("FailedCreate", message);
         self.plan.requeue_after(CREATE_RETRY_DELAY);
     }
 
@@ -363,7 +411,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         if self.pending_bytes >= MAX_PENDING_BYTES {
             return Err(WorkloadChildCreateError::TooManyPendingPods);
         }
-        let message = format!("Created pod: {}", pod.metadata.name.as_deref().unwrap_or_default());
+        let message = self.success_message(("create", "Created"), typed::text(&pod.metadata.name));
         let mut creation = self.creation(PODS, pod.into_json())?;
         creation.preconditions.extend(precondition);
         self.pending_bytes += creation.bytes();
@@ -382,29 +430,32 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         if !self.has_budget() {
             return false;
         }
+        let mut name = String::new();
         let created = self.new_pod(template, name_prefix).and_then(|mut pod| {
             customize(pod.edit());
+            name = typed::text(&pod.metadata.name).to_owned();
             self.push_pod(pod, None)
         });
-        created.inspect_err(|error| self.report_failed_create(error)).is_ok()
-    }
-
-    /// Adds the creation of an object other than a pod to the plan. Returns false like [`Self::create_pod`].
-    pub fn create(&mut self, resource: (&str, &str), object: Value) -> bool {
-        if !self.has_budget() {
-            return false;
+        let Err(error) = created else { return true };
+        if self.key.resource == "statefulsets" {
+            self.retry_create(&format!("create Pod {name} in StatefulSet {} failed error: {error}", self.key.name));
+        } else {
+            self.report_failed_create(&error);
         }
-        let message = format!("Created {}: {}", resource.1.trim_end_matches('s'), meta::name(&object));
-        let created = self.creation(resource, object).map(|creation| self.push(creation, "SuccessfulCreate", &message));
-        created.inspect_err(|error| self.report_failed_create(error)).is_ok()
+        false
     }
 
-    /// Returns whether a pod has been ready for `minReadySeconds`. If it is ready but not yet available, requeues the
-    /// workload for that time.
+    /// Returns whether a pod is active and [has been ready](Self::has_been_ready) for `minReadySeconds`.
     pub fn is_available(&mut self, pod: &Record) -> bool {
+        pod.header.deletion_ms == 0 && self.has_been_ready(pod)
+    }
+
+    /// Returns whether a pod, which may be terminating, has been ready for `minReadySeconds`. If it is ready but not
+    /// yet available, requeues the workload for that time. Upstream: `IsPodAvailable`.
+    pub fn has_been_ready(&mut self, pod: &Record) -> bool {
         let (pod, wait_ms) = (PodHeader::new(pod), i64::from(T::min_ready_seconds(self.spec()).unwrap_or(0)) * 1000);
         pod.is_ready()
-            && pod.is_active()
+            && !pod.is_finished()
             && (wait_ms == 0 || self.plan.is_due(pod.ready_since_ms().unwrap_or(0) + wait_ms, self.cx))
     }
 }

@@ -3,6 +3,8 @@
 //!
 //! **Invariant:** one command creates the Job and updates `status.lastScheduleTime`, so no scheduled time runs twice.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -14,6 +16,7 @@ use state::{Key, ObjectChangeEvent, State};
 
 use super::job::JOBS;
 use crate::controllers::apps::workload::{self, KeyedRecord, WorkloadChildCreateError, WorkloadReconciler};
+use crate::object::event::{self, EventSpec};
 use crate::object::header::{JobHeader, JobOutcome};
 use crate::object::{query, record, write};
 use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan, budget};
@@ -21,6 +24,10 @@ use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan,
 type CronJobSync<'a> = WorkloadReconciler<'a, CronJob>;
 
 const CRON_JOBS: (&str, &str) = ("batch", "cronjobs");
+/// Number of missed runs above which a CronJob gets a warning. Its last missed run is started nevertheless.
+const MAX_MISSED_RUNS: i64 = 100;
+/// Maximum number of Events about Jobs that have finished, gone or been replaced in one status update.
+const MAX_JOB_EVENTS: usize = 25;
 
 /// The controller that creates Jobs for CronJobs.
 pub const CONTROLLER: Controller = Controller {
@@ -51,9 +58,13 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         let metadata = record::decode::<PartialObjectMetadata>(job)?.metadata;
         if typed::annotation(&metadata, "cronjob.kubernetes.io/instantiate") != Some("manual") {
             active.push((key, job));
+        } else if cron_job.has_budget() {
+            let message = format!("Saw a job that the controller did not create or forgot: {}", key.name);
+            cron_job.warn("UnexpectedJob", &message);
         }
     }
     let status = &mut cron_job.status;
+    let mut were_active = status.active.take().unwrap_or_default();
     status.active = (!active.is_empty()).then(|| active.iter().rev().map(job_reference).collect());
     for (_, job) in with_outcome(Some(JobOutcome::Complete)) {
         let completed = record::decode::<Job>(job)?.status.and_then(|status| status.completion_time);
@@ -61,12 +72,34 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
     let limits = [cron_job.spec().successful_jobs_history_limit, cron_job.spec().failed_jobs_history_limit];
     for (outcome, limit) in [JobOutcome::Complete, JobOutcome::Failed].into_iter().zip(limits) {
-        with_outcome(Some(outcome)).skip(typed::size(limit)).for_each(|job| cron_job.delete(job));
+        let expired = Vec::from_iter(with_outcome(Some(outcome)).skip(typed::size(limit)));
+        let names = BTreeSet::from_iter(expired.iter().map(|(key, _)| key.name.as_str()));
+        were_active.retain(|job| !names.contains(typed::text(&job.name)));
+        expired.into_iter().for_each(|job| cron_job.delete(job));
     }
+    let events = report_ended_jobs(&mut cron_job, &were_active);
     let started = due_schedule_time(&mut cron_job).and_then(|time| start_job(&mut cron_job, time, &active));
     let update = cron_job.status_update();
-    cron_job.plan.writes.push_status(update.map(|update| update.and(started)));
+    cron_job.plan.writes.push_status(update.map(|update| update.and(started).and(events)));
     Ok(cron_job.plan)
+}
+
+/// Returns the Events about those of the formerly active Jobs that have finished or no longer exist.
+fn report_ended_jobs(cron_job: &mut CronJobSync<'_>, were_active: &[ObjectReference]) -> PreAdmissionWriteBatch {
+    let state = cron_job.state;
+    let ended = were_active.iter().filter_map(|reference| {
+        let name = typed::text(&reference.name);
+        let Some(job) = state.by_uid(typed::text(&reference.uid)).and_then(|key| state.get(key)) else {
+            return Some(("MissingJob", format!("Active job went missing: {name}")));
+        };
+        let condition = JobHeader::new(job).outcome()?.condition_type();
+        Some(("SawCompletedJob", format!("Saw completed job: {name}, condition: {condition}")))
+    });
+    // A client may have listed a Job twice.
+    let events = BTreeSet::from_iter(ended.take(MAX_JOB_EVENTS)).into_iter();
+    events
+        .map(|(reason, message)| cron_job.event("Normal", reason, &message))
+        .fold(PreAdmissionWriteBatch::default(), PreAdmissionWriteBatch::and)
 }
 
 fn job_reference((key, job): &KeyedRecord<'_>) -> ObjectReference {
@@ -76,6 +109,7 @@ fn job_reference((key, job): &KeyedRecord<'_>) -> ObjectReference {
         namespace: Some(key.namespace.clone()),
         name: Some(key.name.clone()),
         uid: Some(job.header.uid.clone()),
+        resource_version: Some(job.created.to_string()),
         ..ObjectReference::default()
     }
 }
@@ -93,11 +127,22 @@ fn due_schedule_time(cron_job: &mut CronJobSync<'_>) -> Option<Timestamp> {
         };
     match next {
         Some(next) => drop(cron_job.plan.is_due(next.as_millisecond(), cron_job.cx)),
-        None => cron_job.warn("InvalidSchedule", "spec.schedule never matches a time in its time zone"),
+        None => {
+            // These are Kubernetes' words for a schedule that never matches.
+            let cause = "time difference between two schedules is less than 1 second";
+            let message = format!("invalid schedule: {} : {cause}", spec.schedule);
+            cron_job.warn("InvalidSchedule", &message);
+        }
     }
     let last = last?;
+    let pending_s = (last.as_second() - since.as_second()).min(deadline_s.unwrap_or(i64::MAX));
+    if next.is_some_and(|next| pending_s / (next.as_second() - last.as_second()).max(1) > MAX_MISSED_RUNS) {
+        let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
+        cron_job.warn("TooManyMissedTimes", message);
+    }
     if deadline_s.is_some_and(|seconds| cron_job.cx.now.as_second() - last.as_second() > seconds) {
-        cron_job.warn("MissSchedule", &format!("Missed scheduled time to start a job: {last}"));
+        let time = last.strftime("%a, %d %b %Y %H:%M:%S +0000");
+        cron_job.warn("MissSchedule", &format!("Missed scheduled time to start a job: {time}"));
         return None;
     }
     Some(last)
@@ -111,10 +156,11 @@ fn start_job(
 ) -> Option<PreAdmissionWriteBatch> {
     let policy = cron_job.spec().concurrency_policy.clone().unwrap_or_default();
     if policy == "Forbid" && !active.is_empty() {
-        cron_job.warn(
-            "JobAlreadyActive",
-            "Not starting job because prior execution is running and concurrency policy is Forbid",
-        );
+        let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
+        let spec =
+            EventSpec { component: cron_job.component, event_type: "Normal", reason: "JobAlreadyActive", message };
+        let event = event::record_event_once(cron_job.state, cron_job.object.raw(), &spec, cron_job.cx);
+        cron_job.plan.writes.extend(event);
         return None;
     }
     let replaced = Vec::from_iter(active.iter().filter(|(_, job)| policy == "Replace" && job.header.deletion_ms == 0));
@@ -139,14 +185,22 @@ fn start_job(
     };
     match creation {
         Ok(creation) => {
-            let deletions = replaced.into_iter().map(|(key, job)| write::delete(key, job, cron_job.cx));
-            let start = deletions.fold(creation, PreAdmissionWriteBatch::and);
+            let mut start = creation;
+            for (index, (key, job)) in replaced.into_iter().enumerate() {
+                start = start.and(write::delete(key, job, cron_job.cx));
+                if index < MAX_JOB_EVENTS {
+                    start =
+                        start.and(cron_job.event("Normal", "SuccessfulDelete", &format!("Deleted job {}", key.name)));
+                }
+            }
+            if policy == "Replace" {
+                cron_job.status.active = None;
+            }
             cron_job.status.last_schedule_time = Some(typed::time(time));
             Some(start.and(cron_job.event("Normal", "SuccessfulCreate", &format!("Created job {name}"))))
         }
         Err(error) => {
-            cron_job.warn("FailedCreate", &format!("Error creating job: {error}"));
-            cron_job.plan.requeue_after(workload::CREATE_RETRY_DELAY);
+            cron_job.retry_create(&format!("Error creating job: {error}"));
             None
         }
     }

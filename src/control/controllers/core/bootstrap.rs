@@ -29,6 +29,7 @@ use crate::{Controller, ReconcileContext, ReconcilePlan, network, storage};
 
 const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 const ROOT_CA: &str = "kube-root-ca.crt";
+const DESCRIPTION: &str = "kubernetes.io/description";
 const ROOT_CA_DESCRIPTION: &str = "Contains a CA bundle that can be used to verify the kube-apiserver when using \
     internal endpoints such as the internal service IP or kubernetes.default.svc. No other usage is guaranteed across \
     distributions of Kubernetes clusters.";
@@ -132,7 +133,7 @@ fn ensure_priority_classes(state: &State, cx: &mut ReconcileContext, plan: &mut 
 }
 
 /// Creates a default IngressClass and StorageClass, each only if no class of that kind exists. A user who adds another
-/// class can therefore delete the default.
+/// class can therefore delete the default. The built-in StorageClass is deleted if its setting turns it off.
 fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut ReconcilePlan) {
     if state.list(network::GROUP, "ingressclasses", None).next().is_none() {
         let spec = IngressClassSpec { controller: Some(network::INGRESS_CONTROLLER.into()), parameters: None };
@@ -140,11 +141,17 @@ fn ensure_default_classes(state: &State, cx: &mut ReconcileContext, plan: &mut R
         typed::set_annotation(&mut class.metadata, "ingressclass.kubernetes.io/is-default-class", "true");
         plan.create((network::GROUP, "ingressclasses"), class.to_json(), cx);
     }
-    if state.list(storage::CLASSES.0, storage::CLASSES.1, None).next().is_none() {
-        let (name, provisioner) = match cx.settings.cloud {
-            Some(_) => ("disk", objects::kinds::CLOUD_DRIVER),
-            None => ("local-path", objects::kinds::LOCAL_DRIVER),
-        };
+    let (name, provisioner) = match cx.settings.cloud {
+        Some(_) => ("disk", objects::kinds::CLOUD_DRIVER),
+        None => ("local-path", objects::kinds::LOCAL_DRIVER),
+    };
+    if !cx.settings.builtin_storage_class {
+        // Its volumes stay usable, because they name their driver themselves.
+        let key = Key::new(storage::CLASSES.0, storage::CLASSES.1, "", name);
+        if let Some(class) = state.get(&key).filter(|class| record::parse(class)["provisioner"] == provisioner) {
+            plan.delete(&key, class, cx);
+        }
+    } else if state.list(storage::CLASSES.0, storage::CLASSES.1, None).next().is_none() {
         let mut class = StorageClass {
             metadata: named("", name),
             provisioner: provisioner.into(),
@@ -191,10 +198,13 @@ fn ensure_root_ca(
     if let Some(current) = state.get(&key) {
         let mut map = record::read::<ConfigMap>(current)?;
         map.edit().data = data;
+        if typed::annotation(&map.metadata, DESCRIPTION).is_none_or(str::is_empty) {
+            typed::set_annotation(&mut map.edit().metadata, DESCRIPTION, ROOT_CA_DESCRIPTION);
+        }
         plan.writes.extend(map.changed().and_then(|map| write::update(&key, current, &map, cx)));
     } else {
         let mut map = ConfigMap { metadata: named(namespace, ROOT_CA), data, ..ConfigMap::default() };
-        typed::set_annotation(&mut map.metadata, "kubernetes.io/description", ROOT_CA_DESCRIPTION);
+        typed::set_annotation(&mut map.metadata, DESCRIPTION, ROOT_CA_DESCRIPTION);
         plan.create(("", "configmaps"), map.to_json(), cx);
     }
     Ok(())

@@ -2,8 +2,8 @@
 //! and then finalizes it. Counterpart of `pkg/controller/namespace`.
 //!
 //! Pods are deleted first, and everything else only when no pod is left (upstream: `OrderedNamespaceDeletion`), so that
-//! a pod never runs without its NetworkPolicies, ConfigMaps, Secrets and ServiceAccount. The conditions count the pods
-//! meanwhile.
+//! a pod never runs without its NetworkPolicies, ConfigMaps, Secrets and ServiceAccount. As in Kubernetes, the
+//! conditions report what remains only after that.
 //!
 //! The state machine rejects new objects in a terminating namespace, so an empty one stays empty.
 
@@ -74,7 +74,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let mut namespace = record::read::<Namespace>(current)?;
     let status = namespace.edit().status.get_or_insert_default();
     status.phase = Some("Terminating".into());
-    set_deletion_conditions(status, &remains, cx);
+    let nothing = RemainingNamespaceContent::default();
+    set_deletion_conditions(status, if has_pods { &nothing } else { &remains }, cx);
     if remains.by_resource.is_empty() {
         plan.writes.extend(finalize(key, current, namespace, cx));
     } else if let Some(namespace) = namespace.changed() {
@@ -248,8 +249,6 @@ mod tests {
         }
         let namespace = world.object(&key);
         assert_eq!(json::text(&namespace, "status.phase"), "Terminating");
-        let remaining = json::condition(&namespace, "NamespaceContentRemaining").expect("said");
-        assert_eq!(json::text(remaining, "message"), "Some resources are remaining: pods. has 3 resource instances");
         world.settle_and_verify();
         assert!(world.state.get(&key).is_none());
     }
@@ -280,7 +279,7 @@ mod tests {
         for other in &others {
             assert!(world.state.get(other).is_some_and(|record| record.header.deletion_ms == 0), "{other}");
         }
-        assert_eq!(world.condition(&key, "NamespaceContentRemaining"), "True: SomeResourcesRemain");
+        assert_eq!(world.condition(&key, "NamespaceDeletionContentFailure"), "False: ContentDeleted");
         world.dead_nodes.clear();
         world.settle_and_verify();
         assert!(world.state.get(&key).is_none());

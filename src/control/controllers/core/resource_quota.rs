@@ -82,14 +82,14 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let Some(current) = state.get(key) else { return Ok(plan) };
     let mut quota = record::read::<ResourceQuota>(current)?;
     let limits = state.namespace_quotas(&key.namespace).find(|(quota, _)| *quota == key).map(|(_, limits)| limits);
-    // The usage is zero for resources that are not tracked.
     let usage = |name: &String| {
         let limit = limits.and_then(|limits| Some((limits, limits.limits.iter().find(|limit| limit.name == *name)?)));
         let used = limit.map_or(0, |(limits, limit)| state.quota_used(&key.namespace, limits, &limit.resource));
         (name.clone(), Quantity(quota::quantity(name, used).to_string()))
     };
     let hard = quota.spec.as_ref().and_then(|spec| spec.hard.clone());
-    let used = Some(hard.iter().flat_map(|hard| hard.keys()).map(usage).collect());
+    // A resource that is never counted, such as `count/events`, has no usage.
+    let used = Some(quota::limits(quota.raw()).iter().map(|limit| usage(&limit.name)).collect());
     quota.edit().status = Some(ResourceQuotaStatus { hard, used });
     if let Some(quota) = quota.changed() {
         plan.update_status(key, current, &quota, cx);
@@ -132,13 +132,13 @@ mod tests {
         world.create("", RESOURCE, quota("best", json!({ "hard": { "pods": "5" }, "scopes": ["BestEffort"] })));
         world.settle_and_verify();
         let status = |world: &ControllerTestHarness, name: &str| json::at(&world.object(&key(name)), "status").clone();
-        let zero = json!({ "pods": "0", "cpu": "0", "secrets": "0", "count/events": "0" });
+        let zero = json!({ "pods": "0", "cpu": "0", "secrets": "0" });
         assert_eq!(status(&world, "q"), json!({ "hard": hard, "used": zero }));
         let asks =
             json!({ "containers": [{ "name": "c", "image": "i:1", "resources": { "requests": { "cpu": "250m" } } }] });
         let one = world.create("", "pods", pod("one", asks));
         world.settle_and_verify();
-        let used = json!({ "pods": "1", "cpu": "250m", "secrets": "0", "count/events": "0" });
+        let used = json!({ "pods": "1", "cpu": "250m", "secrets": "0" });
         assert_eq!(status(&world, "q")["used"], used);
         assert_eq!(status(&world, "best")["used"], json!({ "pods": "0" }));
         // A finished pod consumes no quota.
@@ -159,10 +159,9 @@ mod tests {
         let (set, object) = world.list("apps", "replicasets", "default").remove(0);
         let failed = json::condition(&object, "ReplicaFailure").expect("said");
         let has_usage = "exceeded quota: q, requested: pods=1, used: pods=2, limited: pods=2";
-        assert_eq!(json::text(failed, "message"), has_usage);
-        assert!(
-            world.events_about(&set.name).contains(&("FailedCreate".into(), format!("Error creating: {has_usage}")))
-        );
+        assert!(json::text(failed, "message").ends_with(&format!("\" is forbidden: {has_usage}")), "{failed}");
+        let message = format!("Error creating: pods \"{}-\" is forbidden: {has_usage}", set.name);
+        assert!(world.events_about(&set.name).contains(&("FailedCreate".into(), message)));
         world.edit(&key("q"), |quota| quota["spec"]["hard"]["pods"] = "9".into());
         world.advance(std::time::Duration::from_secs(60));
         assert_eq!(world.pods().len(), 4);

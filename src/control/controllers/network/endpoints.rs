@@ -4,24 +4,25 @@
 //! Users manage the Endpoints of Services without a selector, which the mirroring controller copies to EndpointSlices.
 //! The bootstrap controller manages `default/kubernetes`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, PartialObjectMetadata};
+use md5::{Digest as _, Md5};
+use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, PartialObjectMetadata, items, text};
 use state::{Key, ObjectChangeEvent, Precondition, State};
 
 use crate::controllers::core::bootstrap;
 use crate::controllers::keys_of;
 use crate::network::backends::{self, ServiceBackendPort, ServiceEndpointPod};
-use crate::object::{record, write};
+use crate::object::{query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
-/// Annotation with the time at which the controller last changed the Endpoints object.
+/// Annotation with the time of the last change, if that was the creation or a change of a pod's readiness.
 const LAST_CHANGE_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 /// Maximum number of addresses in one Endpoints object.
@@ -61,8 +62,12 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let endpoints_key = sibling_key(key, "endpoints");
     let current = state.get(&endpoints_key);
     let Some(service) = state.get(key) else {
-        let managed = current.filter(|endpoints| endpoints.header.labels.get(MANAGED_BY) == Some(MANAGER));
-        plan.writes.extend(managed.and_then(|endpoints| write::delete(&endpoints_key, endpoints, cx)));
+        // Endpoints that a user wrote also go with their Service, but may be created before it.
+        let left = current.filter(|endpoints| {
+            endpoints.header.labels.get(MANAGED_BY) == Some(MANAGER)
+                || query::was_deleted_after(state, key, endpoints.revision)
+        });
+        plan.writes.extend(left.and_then(|endpoints| write::delete(&endpoints_key, endpoints, cx)));
         return Ok(plan);
     };
     let (header, service) = (&service.header, record::decode::<Service>(service)?);
@@ -92,10 +97,14 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }) {
         return Ok(plan);
     }
-    let now = cx.micro_time();
+    // The rate limit of a large object needs the time of every change.
+    let is_timed = current.zip(stored.as_ref()).is_none_or(|(current, stored)| {
+        current.body.len() > LARGE_BYTES || !readiness(&subsets).is_subset(&readiness(&stored.subsets))
+    });
+    let changed_at = is_timed.then(|| cx.micro_time());
     let apply = |endpoints: &mut Endpoints| {
         (endpoints.subsets, endpoints.metadata.labels) = (subsets, Some(labels));
-        typed::set_annotation(&mut endpoints.metadata, LAST_CHANGE_TIME, now);
+        set_last_change_time(&mut endpoints.metadata, changed_at);
         match over_capacity {
             Some(value) => typed::set_annotation(&mut endpoints.metadata, OVER_CAPACITY, value),
             None => typed::remove_annotation(&mut endpoints.metadata, OVER_CAPACITY),
@@ -114,6 +123,34 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     };
     plan.writes.extend(intent.map(|intent| intent.require(Precondition::uid(key.clone(), &header.uid))));
     Ok(plan)
+}
+
+/// Sets the annotation with the time of the last change of an Endpoints object or EndpointSlice, or removes it.
+pub(super) fn set_last_change_time(metadata: &mut ObjectMeta, time: Option<String>) {
+    match time {
+        Some(time) => typed::set_annotation(metadata, LAST_CHANGE_TIME, time),
+        None => typed::remove_annotation(metadata, LAST_CHANGE_TIME),
+    }
+}
+
+/// Returns the UID of each pod in the subsets, and whether it is listed as ready.
+fn readiness(subsets: &Option<Vec<EndpointSubset>>) -> BTreeSet<(&str, bool)> {
+    let mut pods = BTreeSet::new();
+    for subset in items(subsets) {
+        for (addresses, is_ready) in [(&subset.addresses, true), (&subset.not_ready_addresses, false)] {
+            let targets = items(addresses).iter().filter_map(|address| address.target_ref.as_ref());
+            pods.extend(targets.map(|pod| (text(&pod.uid), is_ready)));
+        }
+    }
+    pods
+}
+
+/// Returns the key by which Kubernetes orders the ports of a subset: the MD5 hash of the port's Go representation.
+/// Clients that take the first port thus get the same one. Upstream: `portsByHash`.
+fn port_order(EndpointPort { name, port, protocol, app_protocol }: &EndpointPort) -> Vec<u8> {
+    let (name, protocol, app_protocol) = (text(name), text(protocol), app_protocol.as_deref().unwrap_or("<nil>"));
+    let fields = format!("Name:(string){name} Port:(int32){port} Protocol:(v1.Protocol){protocol}");
+    Md5::digest(format!("(v1.EndpointPort){{{fields} AppProtocol:(*string){app_protocol}}}")).to_vec()
 }
 
 /// Returns the time until a large Endpoints object may be updated again, or `None` if it has elapsed or the clock was
@@ -170,7 +207,8 @@ fn subsets(backends: &[ServiceEndpointPod<'_>], portless: bool, publish_all: boo
     for (port, pod_indexes) in pods_by_port {
         ports_by_pods.entry(pod_indexes).or_default().extend(port.cloned().map(endpoint_port));
     }
-    let fill = |(pod_indexes, ports): (Vec<usize>, Vec<EndpointPort>)| {
+    let fill = |(pod_indexes, mut ports): (Vec<usize>, Vec<EndpointPort>)| {
+        ports.sort_by_cached_key(port_order);
         let mut group = EndpointsSubsetAddresses { ports, ..EndpointsSubsetAddresses::default() };
         for backend in pod_indexes.into_iter().map(|index| order[index]) {
             let list = if publish_all || backend.ready { &mut group.addresses } else { &mut group.not_ready };
@@ -321,7 +359,7 @@ mod tests {
         world.settle_and_verify();
         let mut subsets = describe_subsets(&world);
         subsets.sort_unstable();
-        assert_eq!(subsets, ["a b /  : 8080 9090", "a b c /  : 8443", "c /  : 8081"]);
+        assert_eq!(subsets, ["a b /  : 9090 8080", "a b c /  : 8443", "c /  : 8081"]);
     }
 
     #[test]
@@ -343,7 +381,7 @@ mod tests {
     #[test]
     fn endpoints_of_a_service_without_selector_are_not_modified() {
         let mut world = ControllerTestHarness::new();
-        world.create("", "services", service(json!({ "selector": null })));
+        let web = world.create("", "services", service(json!({ "selector": null })));
         let subsets = json!([{ "addresses": [{ "ip": "192.0.2.7" }], "ports": [{ "port": 5432, "protocol": "TCP" }] }]);
         world.create(
             "",
@@ -352,6 +390,11 @@ mod tests {
         );
         world.settle_and_verify();
         assert_eq!(world.object(&web_endpoints_key())["subsets"], subsets);
+        world.edit(&web_endpoints_key(), |endpoints| endpoints["subsets"] = json!([]));
+        world.settle();
+        world.delete(&web);
+        world.settle_and_verify();
+        assert!(world.state.get(&web_endpoints_key()).is_none(), "they go with their Service");
     }
 
     #[test]

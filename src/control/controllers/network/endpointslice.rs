@@ -6,19 +6,24 @@
 //!
 //! **Invariant:** an endpoint never moves to another slice, so a change to one pod writes one slice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
+use k8s_openapi::api::discovery::v1::{
+    Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use md5::{Digest as _, Md5};
 use objects::meta;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, items, text};
 use state::{Key, ObjectChangeEvent, Precondition, Record, State};
 
+use super::endpoints::set_last_change_time;
 use crate::controllers::keys_of;
 use crate::network::backends::{self, ServiceBackendPort};
+use crate::node::placement;
 use crate::object::header::ServiceHeader;
 use crate::object::{event, query, record, write};
 use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan};
@@ -35,7 +40,7 @@ const MANAGER: &str = "endpointslice-controller.k8s.io";
 /// The controller that maintains the EndpointSlices of Services with a selector.
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice",
-    watches: &[("", "services"), ("", "pods"), (GROUP, "endpointslices")],
+    watches: &[("", "services"), ("", "pods"), ("", "nodes"), (GROUP, "endpointslices")],
     keys,
     reconcile,
     resync: |state| keys_of(state, "", "services"),
@@ -45,8 +50,19 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     match event.key.resource.as_str() {
         "services" => vec![event.key.clone()],
         "endpointslices" => owner_keys(state, event, "services"),
+        "nodes" if query::changes(event, zone_of) => {
+            let pods = state.on_node(&event.key.name).filter_map(|key| Some((key, &**state.get(key)?)));
+            let services =
+                pods.flat_map(|(key, pod)| backends::services_selecting(state, &key.namespace, [Some(pod), None]));
+            Vec::from_iter(BTreeSet::from_iter(services))
+        }
+        "nodes" => Vec::new(),
         _ => backends::services_of_pod(state, event),
     }
+}
+
+fn zone_of(node: &Record) -> Option<&str> {
+    node.header.labels.get(placement::ZONE)
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
@@ -54,10 +70,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let Some(current) = state.get(key).filter(|service| service.header.deletion_ms == 0) else { return Ok(plan) };
     let service = record::read::<Service>(current)?;
     let slices = owned_slices(state, &current.header.uid, MANAGER);
-    let Some(selector) = backends::selector_of(&service) else {
-        plan.writes.extend(slices.into_iter().map(|(key, slice)| write::remove(key, slice)));
-        return Ok(plan);
-    };
+    // As in Kubernetes, a Service whose selector is removed keeps its slices, which are then the user's.
+    let Some(selector) = backends::selector_of(&service) else { return Ok(plan) };
     if !ServiceHeader::new(current).has_selector() {
         // The Service was written by a version without the header field that indexes Services by selector.
         plan.writes.extend(write::refresh_header(key, current, cx));
@@ -70,27 +84,23 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
     let mut labels = backends::inherited_labels(&service);
     labels.extend([(SERVICE_NAME.into(), key.name.clone()), (MANAGED_BY.into(), MANAGER.into())]);
+    if groups.is_empty() {
+        // A placeholder slice without ports and endpoints shows that the Service has been reconciled.
+        groups.insert(Vec::new(), EndpointSlicePortGroup::default());
+    }
     let mut obsolete = Vec::new();
     // Only one slice at a time is kept decoded, because a Service can own any number of them.
     for (key, record) in slices {
         let slice: EndpointSlice = record::decode(record)?;
         let ports = Vec::from_iter(items(&slice.ports).iter().map(backend_port));
-        if groups.is_empty() {
-            // An empty placeholder slice shows that the Service has been reconciled.
-            groups.insert(ports.clone(), EndpointSlicePortGroup::default());
-        }
         let Some(group) = groups.get_mut(&ports) else {
             obsolete.push((key, record));
             continue;
         };
         let pods = items(&slice.endpoints).iter().filter_map(|endpoint| endpoint.target_ref.as_ref()?.uid.as_deref());
         let endpoints = Vec::from_iter(pods.filter_map(|uid| group.unassigned.remove(uid)));
-        let is_current =
-            slice.endpoints.as_ref() == Some(&endpoints) && slice.metadata.labels.as_ref() == Some(&labels);
+        let is_current = items(&slice.endpoints) == endpoints && slice.metadata.labels.as_ref() == Some(&labels);
         group.slices.push(ExistingEndpointSlice { key, record, endpoints, is_current });
-    }
-    if groups.is_empty() {
-        groups.insert(Vec::new(), EndpointSlicePortGroup::default());
     }
     for (ports, group) in groups {
         for endpoints in group.sync_existing(&labels, &mut plan, cx)? {
@@ -99,11 +109,42 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
             }
             let mut slice = new_slice("IPv4", &ports, endpoints);
             slice.metadata.labels = Some(labels.clone());
-            plan.writes.push(create_slice(key, typed::controller_reference(&*service), slice, cx));
+            // Reusing an obsolete slice takes one write instead of two.
+            if let Some((key, record)) = obsolete.pop() {
+                plan.writes.extend(update_slice(key, record, slice, cx)?);
+            } else {
+                set_last_change_time(&mut slice.metadata, Some(cx.micro_time()));
+                plan.writes.push(create_slice(key, typed::controller_reference(&*service), slice, cx));
+            }
         }
     }
     plan.writes.extend(obsolete.into_iter().map(|(key, slice)| write::remove(key, slice)));
     Ok(plan)
+}
+
+/// Returns the intent to give a stored slice the labels and endpoints of `desired`, and its ports and address type
+/// unless its `ports` are `None`.
+fn update_slice(
+    key: &Key,
+    current: &Record,
+    desired: EndpointSlice,
+    cx: &ReconcileContext,
+) -> Result<Option<PreAdmissionWriteBatch>, DecodeError> {
+    fn readiness(slice: &EndpointSlice) -> BTreeSet<(Option<&str>, Option<bool>)> {
+        BTreeSet::from_iter(items(&slice.endpoints).iter().map(|endpoint| {
+            let uid = endpoint.target_ref.as_ref().and_then(|pod| pod.uid.as_deref());
+            (uid, endpoint.conditions.as_ref().and_then(|conditions| conditions.serving))
+        }))
+    }
+    let mut stored = record::read::<EndpointSlice>(current)?;
+    let is_timed = !readiness(&desired).is_subset(&readiness(&stored));
+    let slice = stored.edit();
+    (slice.endpoints, slice.metadata.labels) = (desired.endpoints, desired.metadata.labels);
+    if desired.ports.is_some() {
+        (slice.ports, slice.address_type) = (desired.ports, desired.address_type);
+    }
+    set_last_change_time(&mut slice.metadata, is_timed.then(|| cx.micro_time()));
+    Ok(write::update_spec(key, current, &mut stored.to_json(), cx))
 }
 
 /// The endpoints and stored slices of a Service that have the same ports.
@@ -150,10 +191,9 @@ impl EndpointSlicePortGroup<'_> {
             if endpoints.is_empty() && !(is_placeholder && index == 0) {
                 plan.writes.push(write::remove(key, record));
             } else if !is_current || endpoints.len() > kept {
-                let mut slice = record::read::<EndpointSlice>(record)?;
-                slice.edit().endpoints = Some(endpoints);
-                slice.edit().metadata.labels = Some(labels.clone());
-                plan.writes.extend(write::update_spec(key, record, &mut slice.to_json(), cx));
+                let mut slice = EndpointSlice { endpoints: Some(endpoints), ..EndpointSlice::default() };
+                slice.metadata.labels = Some(labels.clone());
+                plan.writes.extend(update_slice(key, record, slice, cx)?);
             }
         }
         Ok(unassigned.as_slice().chunks(MAX_ENDPOINTS_PER_SLICE).map(<[Endpoint]>::to_vec).collect())
@@ -168,12 +208,17 @@ fn groups_by_ports<'a>(
     selector: &LabelSelector,
 ) -> BTreeMap<Vec<ServiceBackendPort>, EndpointSlicePortGroup<'a>> {
     let publish_all = backends::publishes_not_ready(service);
+    let distribution = traffic_distribution(service);
     let mut groups = BTreeMap::<_, EndpointSlicePortGroup<'a>>::new();
     for backend in backends::list_for_service(state, key, service, selector) {
+        let is_ready = publish_all || (backend.ready && !backend.terminating);
+        let zone = state.get(&Key::node(backend.node)).and_then(|node| zone_of(node));
         let endpoint = Endpoint {
             addresses: vec![backend.address.into()],
+            zone: zone.map(str::to_owned),
+            hints: is_ready.then(|| hints(distribution, backend.node, zone)).flatten(),
             conditions: Some(EndpointConditions {
-                ready: Some(publish_all || (backend.ready && !backend.terminating)),
+                ready: Some(is_ready),
                 serving: Some(backend.ready),
                 terminating: Some(backend.terminating),
             }),
@@ -184,7 +229,37 @@ fn groups_by_ports<'a>(
         };
         groups.entry(backend.ports).or_default().unassigned.insert(backend.uid, endpoint);
     }
-    groups
+    groups.into_iter().map(|(ports, group)| (sorted_ports(ports), group)).collect()
+}
+
+/// Orders the ports of a slice as Kubernetes does: by the MD5 hash of their Go representation. Upstream:
+/// `portsInOrder`.
+pub(super) fn sorted_ports(mut ports: Vec<ServiceBackendPort>) -> Vec<ServiceBackendPort> {
+    ports.sort_by_cached_key(|ServiceBackendPort { name, protocol, port, app_protocol }| {
+        let fields = format!("Name:(*string){name} Protocol:(*v1.Protocol){protocol} Port:(*int32){port}");
+        let app_protocol = app_protocol.as_deref().unwrap_or("<nil>");
+        Md5::digest(format!("(v1.EndpointPort){{{fields} AppProtocol:(*string){app_protocol}}}")).to_vec()
+    });
+    ports
+}
+
+/// Returns a Service's `spec.trafficDistribution`, unless an annotation for topology-aware routing overrides it.
+fn traffic_distribution(service: &Service) -> &str {
+    let annotations = ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
+    let mode = annotations.into_iter().find_map(|name| typed::annotation(&service.metadata, name));
+    let spec = service.spec.as_ref().filter(|_| !matches!(mode, Some("Auto" | "auto")));
+    spec.map_or("", |spec| text(&spec.traffic_distribution))
+}
+
+/// Returns the hints of a ready endpoint for a traffic distribution. Upstream: `trafficdist.ReconcileHints`.
+fn hints(distribution: &str, node: &str, zone: Option<&str>) -> Option<EndpointHints> {
+    let for_nodes = match distribution {
+        "PreferSameNode" => Some(vec![ForNode { name: node.to_owned() }]),
+        "PreferSameZone" | "PreferClose" => None,
+        _ => return None,
+    };
+    let for_zones = zone.map(|zone| vec![ForZone { name: zone.to_owned() }]);
+    (for_nodes.is_some() || for_zones.is_some()).then_some(EndpointHints { for_nodes, for_zones })
 }
 
 /// Converts a port of a stored EndpointSlice to the form in which ports are compared.
@@ -303,6 +378,26 @@ mod tests {
         world.delete(&Key::new("", "services", "default", "web"));
         world.settle_and_verify();
         assert!(slices(&world).is_empty());
+    }
+
+    #[test]
+    fn endpoints_have_the_zone_of_their_node_and_hints() {
+        let mut world = ControllerTestHarness::with_nodes(1);
+        let web = world.create("", "services", service(json!({ "port": 80 })));
+        world.create("", "pods", pod("web", json!({})));
+        world.settle();
+        world.change(&Key::node("node-1"), "metadata.labels", json!({ placement::ZONE: "a" }));
+        let (zones, nodes) = (json!([{ "name": "a" }]), json!([{ "name": "node-1" }]));
+        for (distribution, hints) in [
+            (Value::Null, Value::Null),
+            ("PreferSameZone".into(), json!({ "forZones": zones })),
+            ("PreferSameNode".into(), json!({ "forNodes": nodes, "forZones": zones })),
+        ] {
+            world.change(&web, "spec.trafficDistribution", distribution);
+            let (_, slice) = world.list(GROUP, "endpointslices", "default").pop().expect("a slice");
+            assert_eq!((&slice["endpoints"][0]["zone"], &slice["endpoints"][0]["hints"]), (&json!("a"), &hints));
+            world.settle_and_verify();
+        }
     }
 
     #[test]

@@ -82,7 +82,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         if plan.writes.is_full() {
             return Ok(plan);
         }
-        let is_alike = |other: &EndpointSlice| other.address_type == slice.address_type && other.ports == slice.ports;
+        let is_alike = |other: &EndpointSlice| {
+            other.address_type == slice.address_type && items(&other.ports) == items(&slice.ports)
+        };
         let equal = stored.iter().position(|(.., other)| is_alike(other) && other.endpoints == slice.endpoints);
         let found = equal.or_else(|| stored.iter().position(|(.., other)| is_alike(other)));
         let Some((slice_key, record, _)) = found.map(|index| stored.swap_remove(index)) else {
@@ -122,9 +124,9 @@ fn desired_slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
                 });
             }
         }
+        let ports = endpointslice::sorted_ports(items(&subset.ports).iter().map(backend_port).collect());
         for (address_type, endpoints) in by_address_type {
-            let ports = items(&subset.ports).iter().map(backend_port).collect();
-            groups.entry((address_type, ports)).or_default().extend(endpoints);
+            groups.entry((address_type, ports.clone())).or_default().extend(endpoints);
         }
     }
     let slices = groups.iter().flat_map(|((address_type, ports), endpoints)| {

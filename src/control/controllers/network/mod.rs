@@ -6,3 +6,4 @@ pub(crate) mod endpointslice_mirroring;
 pub(crate) mod ingress;
 pub mod load_balancer;
 pub(crate) mod network_policy;
+pub(crate) mod service_addresses;

@@ -6,7 +6,7 @@
 //! conditions ─▶ taints ─(toleration expires)─▶ pods marked deleted ─▶ ReplicaSets replace them
 //! pods unreachable ─▶ pods Ready=False ─▶ endpoints drop them         (restored from ContainersReady)
 //! not Ready and out-of-service ─▶ terminating pods removed ─▶ StatefulSets replace them
-//! no Node object ─▶ its pods removed
+//! no Node object ─▶ its pods removed                                  (after a wait, if the Node may yet join)
 //! ```
 //!
 //! Only the `node_health` module sees heartbeats. It sets the conditions of a node without heartbeats to Unknown.
@@ -15,7 +15,7 @@
 //! within `REACHABLE_TOLERATION` while the node's pods still respond, nor ever if nothing could replace it.
 
 use k8s_openapi::api::core::v1::{Node, PodSpec, Taint};
-use objects::kinds::{EVICTABLE_SINCE, RESTARTING};
+use objects::kinds::{EVICTABLE_SINCE, RESTARTING, builtin};
 use objects::typed::{self, DecodeError, TypedApiObject, items};
 use serde_json::Value;
 use state::{Key, ObjectChangeEvent, Record, State};
@@ -27,11 +27,16 @@ use crate::node::{fencing_lease, node_health};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{pod_edit, record, write};
+use crate::object::{pod_edit, query, record, write};
 use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan, eviction, storage};
 
 /// Pods smaller than this many bytes are handled before all others.
 const LARGE_POD_BYTES: u64 = 32 << 10;
+/// Time in milliseconds for which a new pod waits for the node that it names to join. Upstream: `quarantineTime`.
+const NODE_JOIN_TIMEOUT_MS: i64 = 40_000;
+/// The Node annotation with the seconds for which a kubelet may cache ConfigMaps and Secrets. Kubelets are sent every
+/// change, so it is always 0. Counterpart of `pkg/controller/ttl`.
+const OBJECT_TTL: &str = "node.alpha.kubernetes.io/ttl";
 /// The reason in the conditions of a Node without heartbeats, and in the Ready condition of its unreachable pods. Only
 /// conditions with this reason are reverted.
 pub(crate) const STATUS_UNKNOWN_REASON: &str = "NodeStatusUnknown";
@@ -143,19 +148,24 @@ pub(crate) fn force_delete(key: &Key, pod: &Record, cx: &ReconcileContext) -> Op
     write::update_status(key, pod, &object, cx)
 }
 
-/// Returns the intent that removes a pod whose Node was deleted. A pod that its Job has not counted yet is marked
-/// Failed instead.
+/// Returns the intent that removes a pod whose Node was deleted. A pod with finalizers fails and waits for those alone,
+/// and is not deleted before its Job has counted it.
 pub fn delete_orphaned_pod(key: &Key, pod: &Record, cx: &ReconcileContext) -> Option<PreAdmissionWriteBatch> {
-    if !job::is_tracked(pod) {
+    if pod.header.finalizers.is_empty() {
         return Some(write::remove(key, pod));
     }
-    if PodHeader::new(pod).is_finished() {
-        return None;
-    }
     let mut object = record::parse(pod);
-    let condition = eviction::disruption_target("DeletionByPodGC", "PodGC: node no longer exists");
-    conditions::set_on_pod(&mut object, &condition, cx.now);
-    pod_edit::set_failed(&mut object);
+    if !PodHeader::new(pod).is_finished() {
+        let condition = eviction::disruption_target("DeletionByPodGC", "PodGC: node no longer exists");
+        conditions::set_observed_on_pod(&mut object, &condition, pod.header.generation, cx.now);
+        objects::meta::set(&mut object, &["status", "observedGeneration"], pod.header.generation.into());
+        pod_edit::set_failed(&mut object);
+    }
+    if pod.header.deletion_ms != 0 {
+        pod_edit::end_grace_period(&mut object);
+    } else if !job::is_tracked(pod) {
+        builtin::POD.mark_deleted(&mut object, cx.now, None);
+    }
     write::update_status(key, pod, &object, cx)
 }
 
@@ -170,10 +180,15 @@ fn small_pods_first<'a>(state: &'a State, node: &'a str) -> Vec<(&'a Key, &'a Re
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let mut plan = ReconcilePlan::default();
     let Some(current) = state.get(key) else {
-        let pods = small_pods_first(state, &key.name).into_iter();
+        let mut pods = small_pods_first(state, &key.name);
         // Pods with a fencing lease may still be running. The fencing tracker removes them.
-        let pods = pods.filter(|(_, pod)| fencing_lease::duration(pod).is_none());
-        plan.writes.extend(pods.filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
+        pods.retain(|(_, pod)| fencing_lease::duration(pod).is_none());
+        pods.retain(|(_, pod)| {
+            let deadline_ms = pod.header.creation_ms.saturating_add(NODE_JOIN_TIMEOUT_MS);
+            let is_new = PodHeader::new(pod).is_pending() && pod.header.deletion_ms == 0 && cx.now_ms() < deadline_ms;
+            !is_new || query::was_deleted_after(state, key, pod.created) || plan.is_due(deadline_ms, cx)
+        });
+        plan.writes.extend(pods.into_iter().filter_map(|(key, pod)| delete_orphaned_pod(key, pod, cx)));
         return Ok(plan);
     };
     let mut node: TypedApiObject<Node> = record::read(current)?;
@@ -184,6 +199,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
     if header.is_ready() {
         typed::remove_annotation(&mut node.edit().metadata, EVICTABLE_SINCE);
+    }
+    if typed::annotation(&node.metadata, OBJECT_TTL).is_none() {
+        typed::set_annotation(&mut node.edit().metadata, OBJECT_TTL, "0");
     }
     // Even without edits, this brings a header that an older version wrote up to date.
     plan.writes.extend(write::update_spec(key, current, &mut node.to_json(), cx));
@@ -308,8 +326,9 @@ fn evict(
         }
         let condition =
             eviction::disruption_target("DeletionByTaintManager", "Taint manager: deleting due to NoExecute taint");
-        let deleted = write::delete_with(pod_key, pod, cx, |object| conditions::set_on_pod(object, &condition, cx.now));
-        let Some(deleted) = deleted else { continue };
+        let mark =
+            |object: &mut Value| conditions::set_observed_on_pod(object, &condition, pod.header.generation, cx.now);
+        let Some(deleted) = write::delete_with(pod_key, pod, cx, mark) else { continue };
         let message = format!("Marking for deletion Pod {}/{}", pod_key.namespace, pod_key.name);
         let spec = EventSpec {
             component: "taint-eviction-controller",
@@ -569,7 +588,7 @@ mod tests {
         world.settle_and_verify();
         assert_eq!(conditions(&world), before);
         assert_eq!(taints(&world, "node-1"), ["node.kubernetes.io/disk-pressure:NoSchedule"]);
-        assert_eq!(json::at(&world.object(&Key::node("node-1")), "metadata.annotations"), &Value::Null);
+        assert_eq!(json::at(&world.object(&Key::node("node-1")), "metadata.annotations"), &json!({OBJECT_TTL: "0"}));
     }
 
     #[test]

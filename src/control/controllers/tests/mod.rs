@@ -6,6 +6,7 @@ mod budgets;
 #[cfg(test)]
 mod custom_kinds;
 #[cfg(test)]
+mod reports;
 mod workloads;
 
 use std::collections::BTreeMap;

@@ -22,6 +22,7 @@ macro_rules! header_view {
     };
 }
 
+mod csi;
 mod node;
 mod pod;
 #[cfg(test)]
@@ -36,6 +37,7 @@ use objects::kinds::{
 };
 use state::{Record, namespace_quota};
 
+pub use csi::{AttachmentHeader, CsiDriverHeader, CsiNodeHeader, StorageCapacityHeader};
 pub use node::{NodeHeader, NodeReadiness};
 pub use pod::{PodHeader, PodPhase};
 
@@ -195,6 +197,16 @@ impl<'a> VolumeHeader<'a> {
     /// Returns the name of the volume's StorageClass.
     pub fn storage_class(self) -> &'a str {
         text(self.0, volume_fields::CLASS)
+    }
+
+    /// Returns the volume's `spec.csi.driver`.
+    pub fn driver(self) -> &'a str {
+        text(self.0, volume_fields::DRIVER)
+    }
+
+    /// Iterates over the VolumeAttributesClasses that the volume uses. It also reads the header of a claim.
+    pub fn attributes_classes(self) -> impl Iterator<Item = &'a str> {
+        text(self.0, volume_fields::ATTRIBUTES_CLASSES).split(',').filter(|name| !name.is_empty())
     }
 
     /// Returns the namespace and name in the volume's `spec.claimRef`, if it has one.

@@ -30,7 +30,8 @@ use state::{Key, ObjectChangeEvent, ObjectChangeEventKind, Record, State};
 
 use super::replicaset::REPLICA_SETS;
 use super::template_hash;
-use super::workload::{WorkloadReconciler, resolve_int_or_percent};
+use super::workload::{WorkloadChildCreateError, WorkloadReconciler, resolve_int_or_percent};
+use crate::admission::WriteAdmissionError;
 use crate::controllers::keys_of;
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
@@ -192,7 +193,10 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         return Ok(ReconcilePlan::default());
     };
     let params = DeploymentRolloutParams::read(&deployment);
-    let mut sets = claim_replica_sets(&mut deployment)?;
+    if deployment.is_alive() && claim_replica_sets(&mut deployment)? {
+        return Ok(deployment.plan);
+    }
+    let mut sets = read_replica_sets(&deployment)?;
     if !deployment.is_alive() {
         status::set_counts(&mut deployment, &sets, &params);
     } else if let Some(rollback) = rollback::roll_back(&mut deployment, &sets)? {
@@ -224,7 +228,7 @@ fn sync(
             !params.recreate || { rollout::scale_to_zero(&mut sets.old) == 0 && !old_pods_left(state, sets) };
         if ready_for_new && !waits {
             if sets.new.is_none() && !create_new(deployment, sets)? {
-                // Another ReplicaSet has this name, so the next reconciliation tries a new hash.
+                // The ReplicaSet was rejected, or its name is taken and the next reconciliation tries a new hash.
                 return Ok(());
             }
             rollout::roll(sets, params);
@@ -246,9 +250,23 @@ fn is_paused(deployment: &DeploymentSync<'_>) -> bool {
     deployment.spec().paused == Some(true)
 }
 
-/// Returns the ReplicaSets that the Deployment controls. Matching orphans are adopted and count from the next
-/// reconciliation on.
-fn claim_replica_sets(deployment: &mut DeploymentSync<'_>) -> Result<DeploymentReplicaSets, DecodeError> {
+/// Adopts matching orphans and releases the ReplicaSets that the selector no longer matches. Returns whether there are
+/// any: an orphan may have the current template, so nothing else is decided before it is adopted.
+fn claim_replica_sets(deployment: &mut DeploymentSync<'_>) -> Result<bool, DecodeError> {
+    let (state, current) = (deployment.state, deployment.current);
+    // A selector that excludes the hash label would release every ReplicaSet as soon as it is created.
+    let mut selector = deployment.selector().clone();
+    selector.requirements.retain(|requirement| requirement.key != template_hash::HASH_LABEL);
+    let uid = &current.header.uid;
+    let others =
+        query::controlled_by(state, uid, REPLICA_SETS.1).filter(|(_, set)| !query::is_selected(&selector, set));
+    deployment.plan.writes.extend(others.filter_map(|(key, set)| write::remove_owner(key, set, uid, deployment.cx)));
+    deployment.adopt_orphans(REPLICA_SETS, |_| true)?;
+    Ok(!deployment.plan.writes.is_empty())
+}
+
+/// Returns the ReplicaSets that the Deployment controls.
+fn read_replica_sets(deployment: &DeploymentSync<'_>) -> Result<DeploymentReplicaSets, DecodeError> {
     let state = deployment.state;
     let mut owned = Vec::from_iter(query::controlled_by(state, &deployment.current.header.uid, REPLICA_SETS.1));
     let readable = |owned: &[(&Key, &Arc<Record>)]| budget::readable_count(owned.iter().map(|(_, set)| &***set));
@@ -263,9 +281,6 @@ fn claim_replica_sets(deployment: &mut DeploymentSync<'_>) -> Result<DeploymentR
         found.push(OwnedReplicaSet::new(key.clone(), Some(set.clone()), record::read(set)?));
     }
     found.sort_by(|a, b| (a.created_ms(), &a.key).cmp(&(b.created_ms(), &b.key)));
-    if deployment.is_alive() {
-        deployment.adopt_orphans(REPLICA_SETS, |_| true)?;
-    }
     let new = revisions::find_new(deployment, &found).map(|i| found.remove(i));
     Ok(DeploymentReplicaSets { new, old: found })
 }
@@ -285,14 +300,21 @@ fn unfinished(state: &State, set: &OwnedReplicaSet) -> usize {
     pods.filter(|(_, pod)| !PodHeader::new(pod).is_finished()).count()
 }
 
-/// Adds a ReplicaSet for the current template to `sets`, to be created. If its name is taken, increments the collision
-/// count and returns false.
+/// Adds a ReplicaSet for the current template to `sets`, to be created. Returns false if it has just been rejected,
+/// or if its name is taken, which increments the collision count.
 fn create_new(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaSets) -> Result<bool, DecodeError> {
     let hash = template_hash::hash(deployment.raw_template(), deployment.status.collision_count);
     let name = format!("{}-{hash}", deployment.key.name);
     let key = Key::new(REPLICA_SETS.0, REPLICA_SETS.1, &deployment.key.namespace, &name);
     if deployment.state.get(&key).is_some() {
         template_hash::count_collision(&mut deployment.status.collision_count);
+        return Ok(false);
+    }
+    // The write path reports an exceeded limit itself, as `LimitExceeded`.
+    if let Err(error) = deployment.check_not_rejected(REPLICA_SETS, &name, "")
+        && !matches!(error, WorkloadChildCreateError::Rejected(WriteAdmissionError::OverBudget(_)))
+    {
+        status::report_create_error(deployment, &name, &error);
         return Ok(false);
     }
     sets.new = Some(OwnedReplicaSet::new(key, None, revisions::new_set(deployment, &name, &hash)?));
@@ -309,7 +331,8 @@ fn write_sets(deployment: &mut DeploymentSync<'_>, sets: &mut DeploymentReplicaS
         // With its share of maxSurge a set can be larger than the field allows.
         set.replicas = set.replicas.min(i32::MAX.into());
         let is_scaled = set.replicas != set.stored_replicas;
-        if is_scaled || set.replicas > 0 || set.record.is_none() {
+        let is_outdated = set.replicas > 0 && set.annotation(revisions::DESIRED_REPLICAS) != Some(params.replicas);
+        if is_scaled || is_outdated || set.record.is_none() {
             set.set_annotation(revisions::DESIRED_REPLICAS, &params.replicas.to_string());
             set.set_annotation(revisions::MAX_REPLICAS, &(params.replicas + params.max_surge).to_string());
         }

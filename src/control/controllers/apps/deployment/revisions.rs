@@ -42,7 +42,7 @@ const MAX_HISTORY_BYTES: usize = 2000;
 pub fn find_new(deployment: &DeploymentSync<'_>, sets: &[OwnedReplicaSet]) -> Option<usize> {
     let desired = without_hash_label(deployment.raw_template());
     let equal = |set: &OwnedReplicaSet| {
-        meta::semantic_eq(&without_hash_label(workload::raw_template(set.object.raw())), &desired)
+        meta::templates_eq(&without_hash_label(workload::raw_template(set.object.raw())), &desired)
     };
     sets.iter().position(equal).or_else(|| {
         let hash = template_hash::hash(deployment.raw_template(), deployment.status.collision_count);

@@ -11,7 +11,10 @@ use objects::typed;
 use super::{DeploymentReplicaSets, DeploymentRolloutParams, DeploymentSync, OwnedReplicaSet};
 use crate::controllers::apps::replicaset::REPLICA_FAILURE;
 use crate::controllers::apps::start_order::STARTED;
+use crate::controllers::apps::workload::{CREATE_RETRY_DELAY, WorkloadChildCreateError};
 use crate::object::conditions::{self, Condition, StatusConditionFields};
+use crate::object::header::WorkloadHeader;
+use crate::object::json;
 
 /// The condition type that reports the progress of a Deployment's rollout.
 const PROGRESSING: &str = "Progressing";
@@ -78,7 +81,7 @@ pub fn has_finished(deployment: &DeploymentSync<'_>, set: &OwnedReplicaSet) -> b
 }
 
 /// Starts the progress deadline when a ReplicaSet for the current template was created, or was found while no deadline
-/// was running.
+/// was running. For automatic rollback, it also starts when an earlier template returns after a finished rollout.
 pub fn start_progress(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet) {
     if deadline_s(deployment).is_none() {
         return;
@@ -86,11 +89,24 @@ pub fn start_progress(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet
     let name = &new.key.name;
     if new.record.is_none() {
         set_progress(deployment, "True", "NewReplicaSetCreated", &format!("Created new replica set \"{name}\""));
-    } else if progress(deployment).is_none_or(|progress| progress.spec().reason == NEW_SET_AVAILABLE)
-        && !has_finished(deployment, new)
+    } else if progress(deployment).is_none()
+        || (WorkloadHeader::new(deployment.current).has_auto_rollback()
+            && progress_reason(deployment) == NEW_SET_AVAILABLE
+            && !has_finished(deployment, new))
     {
         set_progress(deployment, "True", "FoundNewReplicaSet", &format!("Found new replica set \"{name}\""));
     }
+}
+
+/// Reports in a condition and an Event that the ReplicaSet with this name cannot be created, and retries later.
+pub fn report_create_error(deployment: &mut DeploymentSync<'_>, name: &str, error: &WorkloadChildCreateError) {
+    const REASON: &str = "ReplicaSetCreateError";
+    let message = format!("Failed to create new replica set {name:?}: {error}");
+    if deadline_s(deployment).is_some() {
+        set_progress(deployment, "False", REASON, json::truncated(&message));
+    }
+    deployment.warn(REASON, &message);
+    deployment.plan.requeue_after(CREATE_RETRY_DELAY);
 }
 
 /// Sets the Deployment's replica counts and its Available condition.
@@ -102,6 +118,9 @@ pub fn set_counts(deployment: &mut DeploymentSync<'_>, sets: &DeploymentReplicaS
     status.updated_replicas = typed::nonzero(sets.new.as_ref().map_or(0, |new| new.actual));
     status.ready_replicas = typed::nonzero(sum(|set| set.ready));
     status.available_replicas = typed::nonzero(available);
+    let terminating =
+        sum(|set| set.object.status.as_ref().and_then(|set| set.terminating_replicas).unwrap_or(0).into());
+    status.terminating_replicas = Some(typed::int32(terminating));
     status.unavailable_replicas = typed::nonzero(sets.size() - available);
     let (status, reason, message) = match available >= params.replicas - params.max_unavailable {
         true => ("True", "MinimumReplicasAvailable", "Deployment has minimum availability."),

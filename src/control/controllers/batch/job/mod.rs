@@ -112,14 +112,17 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         return Ok(ReconcilePlan { writes: release.into_iter().collect(), ..ReconcilePlan::default() });
     }
     let workload = WorkloadReconciler::<Job>::read(state, key, "job-controller", cx)?;
-    let Some(workload) = workload.filter(WorkloadReconciler::is_alive) else { return Ok(ReconcilePlan::default()) };
+    let Some(workload) = workload else { return Ok(ReconcilePlan::default()) };
     if let Some(outcome) = JobHeader::new(workload.current).outcome() {
-        return expire(workload, outcome);
+        return if workload.is_alive() { expire(workload, outcome) } else { Ok(workload.plan) };
     }
     if !matches!(workload.spec().managed_by.as_deref(), None | Some("" | "kubernetes.io/job-controller")) {
         return Ok(ReconcilePlan::default());
     }
     let mut job = JobReconciler::read(workload)?;
+    if !job.workload.is_alive() {
+        return Ok(job.finish());
+    }
     let may_run = job.sync_start()?;
     let all_counted = job.count_finished_pods()?;
     match job.termination() {
@@ -196,12 +199,12 @@ impl<'a> JobReconciler<'a> {
         conditions::is_true(&self.workload.status.conditions, kind)
     }
 
-    /// Sets a condition on the Job. If it changed, also records an Event of the given type and reason.
-    fn set_condition(&mut self, condition: &StatusConditionFields<'_>, event: Option<(&str, &str)>) {
+    /// Sets a condition on the Job. If it changed, also records an Event of the given type, reason and message.
+    fn set_condition(&mut self, condition: &StatusConditionFields<'_>, event: Option<[&str; 3]>) {
         let now = self.workload.cx.now;
         let Some(changed) = conditions::set(&mut self.workload.status.conditions, condition, now) else { return };
         changed.last_probe_time = Some(typed::time(now));
-        let event = event.and_then(|(event_type, reason)| self.workload.event(event_type, reason, condition.message));
+        let event = event.and_then(|[event_type, reason, message]| self.workload.event(event_type, reason, message));
         self.with_status(event);
     }
 
@@ -212,13 +215,13 @@ impl<'a> JobReconciler<'a> {
         if suspended {
             self.set_condition(
                 &StatusConditionFields { kind, status: "True", reason: "JobSuspended", message: "Job suspended" },
-                Some(("Normal", "Suspended")),
+                Some(["Normal", "Suspended", "Job suspended"]),
             );
             self.workload.status.start_time = None;
         } else if conditions::find(&self.workload.status.conditions, kind).is_some() {
             self.set_condition(
                 &StatusConditionFields { kind, status: "False", reason: "JobResumed", message: "Job resumed" },
-                Some(("Normal", "Resumed")),
+                Some(["Normal", "Resumed", "Job resumed"]),
             );
         }
         let may_run = !suspended && self.workload.may_start(!self.pods.is_empty())?;
@@ -306,7 +309,9 @@ impl<'a> JobReconciler<'a> {
             return self.workload.plan.requeue_after(TERMINATION_POLL_INTERVAL);
         }
         self.pods.clear();
-        self.set_condition(&over, Some(if *succeeds { ("Normal", "Completed") } else { ("Warning", reason) }));
+        let event =
+            if *succeeds { ["Normal", "Completed", "Job completed"] } else { ["Warning", over.reason, over.message] };
+        self.set_condition(&over, Some(event));
         if *succeeds {
             self.workload.status.completion_time = Some(typed::time(self.workload.cx.now));
         }

@@ -1,0 +1,114 @@
+//! Publishes the Service address range as the ServiceCIDR `kubernetes`, and each cluster IP as an IPAddress. Upstream:
+//! `defaultservicecidr` and the IP allocator's repair loop.
+//!
+//! These objects only inform clients; allocation does not depend on them.
+//!
+//! **Invariant:** an IPAddress without the allocator's label is never changed or deleted.
+
+use objects::meta;
+use objects::typed::DecodeError;
+use serde_json::{Value, json};
+use state::{Key, ObjectChangeEvent, Record, State};
+
+use crate::network::GROUP;
+use crate::object::record;
+use crate::{Controller, ReconcileContext, ReconcilePlan};
+
+const ADDRESSES: (&str, &str) = (GROUP, "ipaddresses");
+const RANGES: (&str, &str) = (GROUP, "servicecidrs");
+const DEFAULT_RANGE: &str = "kubernetes";
+const MANAGED_BY: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipallocator.k8s.io");
+/// The prefix of the allocation that a Service holds for its cluster IP.
+const CLUSTER_IP: &str = "clusterip/";
+
+/// The controller that keeps the default ServiceCIDR and the IPAddresses of Services.
+pub const CONTROLLER: Controller = Controller {
+    name: "service-addresses",
+    watches: &[("", "services"), ADDRESSES, RANGES],
+    keys: |_, event: &ObjectChangeEvent| match event.key.resource.as_str() {
+        "services" => event.old.iter().chain(&event.new).flat_map(|service| address_keys(service)).collect(),
+        _ => vec![event.key.clone()],
+    },
+    reconcile,
+    resync: |state| {
+        let mut keys = crate::controllers::keys_of(state, ADDRESSES.0, ADDRESSES.1);
+        keys.extend(state.list("", "services", None).flat_map(|(_, service)| address_keys(service)));
+        keys.push(Key::new(RANGES.0, RANGES.1, "", DEFAULT_RANGE));
+        keys
+    },
+};
+
+fn address_keys(service: &Record) -> impl Iterator<Item = Key> {
+    let addresses = service.header.allocations.iter().filter_map(|held| held.strip_prefix(CLUSTER_IP));
+    addresses.map(|address| Key::new(ADDRESSES.0, ADDRESSES.1, "", address))
+}
+
+/// Returns whether this controller has created an IPAddress for a Service other than `parent`.
+fn is_outdated(address: &Record, parent: Option<&Value>) -> bool {
+    address.header.labels.get(MANAGED_BY.0) == Some(MANAGED_BY.1)
+        && meta::at(&record::parse(address), &["spec", "parentRef"]) != parent
+}
+
+fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
+    let mut plan = ReconcilePlan::default();
+    if key.resource == RANGES.1 {
+        if key.name == DEFAULT_RANGE && state.get(key).is_none() {
+            let ready = json!({
+                "type": "Ready", "status": "True", "reason": "", "message": "Kubernetes Service CIDR is ready",
+                "lastTransitionTime": cx.time(),
+            });
+            let spec = json!({"cidrs": [cx.settings.service_cidr.trunc().to_string()]});
+            let range = json!({"metadata": {"name": DEFAULT_RANGE}, "spec": spec, "status": {"conditions": [ready]}});
+            plan.create(RANGES, range, cx);
+        }
+        return Ok(plan);
+    }
+    let holder = state.allocation_holder(&format!("{CLUSTER_IP}{}", key.name));
+    let parent =
+        holder.map(|service| json!({"resource": "services", "namespace": service.namespace, "name": service.name}));
+    match (state.get(key), parent) {
+        // The parent is immutable, so an address that another Service has taken over is created again.
+        (Some(current), parent) if is_outdated(current, parent.as_ref()) => plan.delete(key, current, cx),
+        (None, Some(parent)) => {
+            let labels = json!({MANAGED_BY.0: MANAGED_BY.1, "ipaddress.kubernetes.io/ip-family": "IPv4"});
+            let address = json!({"metadata": {"name": key.name, "labels": labels}, "spec": {"parentRef": parent}});
+            plan.create(ADDRESSES, address, cx);
+        }
+        _ => {}
+    }
+    Ok(plan)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::harness::ControllerTestHarness;
+
+    #[test]
+    fn the_range_and_the_addresses_of_services_are_published() {
+        let mut world = ControllerTestHarness::new();
+        world.become_leader();
+        world.settle_and_verify();
+        let range = world.object(&Key::new(GROUP, RANGES.1, "", DEFAULT_RANGE));
+        assert_eq!(range["spec"]["cidrs"], json!([world.settings.service_cidr.to_string()]));
+        assert_eq!(range["status"]["conditions"][0]["status"], "True");
+
+        let spec = json!({"parentRef": {"resource": "others", "name": "a"}});
+        let foreign = world.create(GROUP, ADDRESSES.1, json!({"metadata": {"name": "10.96.0.78"}, "spec": spec}));
+        let (address, mut previous) = (Key::new(GROUP, ADDRESSES.1, "", "10.96.0.77"), None);
+        for name in [Some("a"), Some("b"), None] {
+            if let Some(service) = previous.take() {
+                world.remove(&service);
+            }
+            if let Some(name) = name {
+                let spec = json!({"clusterIP": "10.96.0.77", "ports": [{"port": 80}]});
+                let service = json!({"metadata": {"namespace": "default", "name": name}, "spec": spec});
+                previous = Some(world.create("", "services", service));
+            }
+            world.settle_and_verify();
+            let parent = world.state.get(&address).map(|one| record::parse(one)["spec"]["parentRef"]["name"].clone());
+            assert_eq!(parent, name.map(Into::into));
+        }
+        assert!(world.state.get(&foreign).is_some());
+    }
+}
