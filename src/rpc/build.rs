@@ -17,6 +17,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "hactl/v1/network.proto",
         "hactl/v1/cloud.proto",
         "etcd/kv.proto",
+        "csi/csi.proto",
+        "pluginregistration/api.proto",
     ];
     println!("cargo::rerun-if-changed={}", root.display());
     let descriptors = protox::compile(files, [&root])?;

@@ -24,6 +24,18 @@ pub mod etcd {
     tonic::include_proto!("etcdserverpb");
 }
 
+pub mod csi {
+    //! The Node service of the Container Storage Interface (`proto/csi`). Requests hold secrets, so never log one.
+    #![allow(clippy::all, missing_docs)]
+    tonic::include_proto!("csi.v1");
+}
+
+pub mod plugin_registration {
+    //! The service through which a CSI driver registers with the kubelet (`proto/pluginregistration`).
+    #![allow(clippy::all, missing_docs)]
+    tonic::include_proto!("pluginregistration");
+}
+
 pub mod channel;
 pub mod client;
 pub mod clock;

@@ -269,6 +269,19 @@ pub fn peer_server(certificate: &ReloadableCertificate, bundles: &CaBundles) -> 
     server(certificate, clients, &[H2])
 }
 
+/// Returns the TLS server configuration of a kubelet's port (10250). It accepts users' certificates and requires none.
+/// It rejects those of nodes, because a kubelet cannot tell whether they are revoked.
+///
+/// # Errors
+/// Fails if the CA certificate is malformed.
+pub fn kubelet_server(certificate: &ReloadableCertificate, bundles: &CaBundles) -> Result<Arc<ServerConfig>, PkiError> {
+    let clients = WebPkiClientVerifier::builder_with_provider(roots(&[("client", &bundles.client)])?, provider())
+        .allow_unauthenticated()
+        .build()
+        .map_err(|cause| PkiError::malformed("the client issuer", cause))?;
+    server(certificate, clients, &[HTTP1])
+}
+
 fn client(issuer: (&str, &str), certificate: Option<&ReloadableCertificate>) -> Result<Arc<ClientConfig>, PkiError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])

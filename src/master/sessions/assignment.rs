@@ -20,7 +20,7 @@ use state::{CompactStringMap, Key, Record, Revision, State};
 use tokio::time::Instant;
 
 use super::budget::{self, ObjectsSelectedForNode, PodReferencedObjectsCache};
-use super::node_fit;
+use super::{node_fit, volumes};
 
 /// Rate limit for the assignment updates of one namespace to one node.
 const NAMESPACE_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 4 << 20, burst_bytes: 32 << 20 };
@@ -32,6 +32,8 @@ const REFRESH_COST_BYTES: (usize, usize) = (256 << 10, 4 << 20);
 /// The pseudo-resource through which a node learns that objects of a pod are withheld. See `AssignedObject` in
 /// `node.proto`.
 const OVER_BUDGET: &str = "overbudgetpods";
+/// The pseudo-resource of the Secrets that PersistentVolumes name. They come and go independently of a pod's Secrets.
+const VOLUME_SECRETS: &str = "volumesecrets";
 
 /// Tracks the objects that were sent to one node, and computes the updates to its assignment.
 pub struct NodeObjectSyncTracker {
@@ -39,6 +41,7 @@ pub struct NodeObjectSyncTracker {
     namespaces: BTreeMap<String, NamespaceObjectsSentToNode>,
     rate: KeyedRateLimiter<String>,
     deferred_until: Option<Instant>,
+    volumes: volumes::CsiVolumeCache,
     pod_count: usize,
     pod_cidr: String,
     encryptor: Option<Arc<dyn SecretEncryptor>>,
@@ -87,6 +90,7 @@ impl NodeObjectSyncTracker {
             namespaces: BTreeMap::new(),
             rate: KeyedRateLimiter::new(NAMESPACE_RATE),
             deferred_until: None,
+            volumes: volumes::CsiVolumeCache::default(),
             pod_count: 0,
             pod_cidr: String::new(),
             encryptor,
@@ -113,7 +117,8 @@ impl NodeObjectSyncTracker {
 
     /// Returns the keys that the selected pods refer to, whether the objects exist or not.
     pub fn referenced(&self) -> BTreeSet<&Key> {
-        self.namespaces.values().flat_map(|namespace| &namespace.selection.referenced).collect()
+        let selections = self.namespaces.values().map(|namespace| &namespace.selection);
+        selections.flat_map(|selection| selection.referenced.iter().chain(&selection.watched)).collect()
     }
 
     /// Returns the unfinished pods that are not sent to the node because they exceed a limit.
@@ -171,13 +176,15 @@ impl NodeObjectSyncTracker {
         self.namespaces.retain(|name, namespace| pods.contains_key(name.as_str()) || !namespace.sent.is_empty());
 
         let mut selection = ObjectsSelectedForNode::default();
-        for key in self.referenced() {
+        let mut claims = Vec::new();
+        for key in self.namespaces.values().flat_map(|namespace| &namespace.selection.referenced) {
             if key.resource == storage::CLAIMS {
-                selection.referenced.extend(state.get(key).and_then(|claim| storage::volume_of(claim)));
+                claims.push(key);
             } else if key.namespace.is_empty() {
                 selection.referenced.insert(key.clone());
             }
         }
+        self.volumes.select(state, node, &claims, &mut selection);
         selection.objects.extend(storage::to_reclaim(state, node).into_iter().map(|(key, _)| key.clone()));
         // Pods of every namespace get environment variables for the `kubernetes` Service.
         selection.objects.extend((!self.namespaces.is_empty()).then_some(api_service));
@@ -205,7 +212,8 @@ impl NodeObjectSyncTracker {
                 // The pods that need the Secret wait until this or another master can decrypt it.
                 Err(reason) => {
                     tracing::error!(%key, %reason, "failed to decrypt a Secret for a node");
-                    let sent = self.namespaces.get_mut(&key.namespace).and_then(|all| all.sent.get_mut(&key));
+                    let namespace = if key.resource == VOLUME_SECRETS { "" } else { key.namespace.as_str() };
+                    let sent = self.namespaces.get_mut(namespace).and_then(|all| all.sent.get_mut(&key));
                     // The next comparison tries again.
                     sent.into_iter().for_each(|sent| sent.revision = 0);
                 }
@@ -223,12 +231,8 @@ impl NodeObjectSyncTracker {
     ) -> Result<pb::AssignedObject, encryption::EncryptionError> {
         let (record, json) = match content {
             ObjectPayloadForNode::OverBudget(pod, reason) => (pod, json!(reason.to_string()).to_string().into_bytes()),
-            // Send only the fields that the kubelet reads, because a tenant can inflate the rest of a
-            // PersistentVolumeClaim.
             ObjectPayloadForNode::Stored(claim) if key.resource == storage::CLAIMS => {
-                let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": claim.header.uid});
-                let spec = json!({"volumeName": storage::volume_of(claim).map(|volume| volume.name)});
-                (claim, json!({"metadata": metadata, "spec": spec}).to_string().into_bytes())
+                (claim, volumes::claim_for_node(key, claim).to_string().into_bytes())
             }
             ObjectPayloadForNode::Stored(record) => {
                 let decrypted = encryption::decrypt_record(record, self.encryptor.as_deref())?.into_owned();
@@ -248,12 +252,18 @@ impl NodeObjectSyncTracker {
 impl NamespaceObjectsSentToNode {
     /// Adds to `update` how the selected objects differ from those that were sent. Returns the cost in bytes.
     fn compare(&mut self, state: &State, namespace: &str, update: &mut PendingNodeAssignmentUpdate) -> usize {
-        let ObjectsSelectedForNode { objects, referenced, over_budget, refresh_bytes, .. } = &self.selection;
+        let ObjectsSelectedForNode { objects, referenced, volume_secrets, over_budget, refresh_bytes, .. } =
+            &self.selection;
         let keys = objects.iter().chain(referenced.iter().filter(|key| key.namespace == namespace));
         let mut desired = BTreeMap::from_iter(keys.filter_map(|key| Some((key, (state.get(key)?, None)))));
         let markers = Vec::from_iter(over_budget.keys().map(|pod| Key::new("", OVER_BUDGET, namespace, &pod.name)));
         for (marker, (pod, reason)) in markers.iter().zip(over_budget) {
             desired.extend(state.get(pod).map(|pod| (marker, (pod, Some(reason)))));
+        }
+        let aliases = volume_secrets.iter().map(|secret| Key::new("", VOLUME_SECRETS, &secret.namespace, &secret.name));
+        let aliases = Vec::from_iter(aliases);
+        for (alias, secret) in aliases.iter().zip(volume_secrets) {
+            desired.extend(state.get(secret).map(|secret| (alias, (secret, None))));
         }
 
         let (mut bytes, mut configuration_changed, mut pods_changed) = (0, false, false);

@@ -37,6 +37,10 @@ pub struct ObjectsSelectedForNode {
     pub objects: BTreeSet<Key>,
     /// The objects that the pods refer to, whether they exist or not.
     pub referenced: BTreeSet<Key>,
+    /// The Secrets that the PersistentVolumes of the pods name, whether they exist or not.
+    pub volume_secrets: BTreeSet<Key>,
+    /// Further objects whose changes can change the selection.
+    pub watched: BTreeSet<Key>,
     /// The selected pods that lack some of their objects, each with the reason.
     pub over_budget: BTreeMap<Key, PodReferencedObjectsLimitError>,
     /// The pods that are not selected and have not finished.
@@ -216,13 +220,16 @@ pub fn is_config_map_or_secret(key: &Key) -> bool {
     matches!(key.resource.as_str(), "configmaps" | "secrets")
 }
 
-/// Returns the RuntimeClass, claims, ConfigMaps and Secrets that a pod names, up to one more than can fit its budget.
+/// Returns the RuntimeClass, CSIDrivers, claims, ConfigMaps and Secrets that a pod names, up to one more than can fit
+/// its budget.
 fn references(pod: &Key, record: &Record) -> Vec<Key> {
     let found = objects::kinds::pod_references(&control::object::record::parse(record));
     let key = |resource: &'static str| move |name: String| Key::new("", resource, &pod.namespace, name);
     let class = found.runtime_class.map(|name| Key::new("node.k8s.io", "runtimeclasses", "", name));
     let claims = found.claims.into_iter().map(key(storage::CLAIMS));
     let config_maps = found.config_maps.into_iter().map(key("configmaps"));
-    let all = class.into_iter().chain(claims).chain(config_maps).chain(found.secrets.into_iter().map(key("secrets")));
+    let drivers = found.csi_drivers.into_iter().map(|name| storage::csi::key(storage::csi::DRIVERS, &name));
+    let secrets = found.secrets.into_iter().map(key("secrets"));
+    let all = class.into_iter().chain(drivers).chain(claims).chain(config_maps).chain(secrets);
     all.take(MAX_POD_REFERENCED_BYTES / MIN_REFERENCE_BYTES + 1).collect()
 }

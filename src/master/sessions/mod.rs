@@ -26,6 +26,7 @@ mod streams;
 #[cfg(test)]
 mod tests;
 mod usage;
+mod volumes;
 mod writes;
 
 use std::collections::BTreeMap;

@@ -36,7 +36,10 @@ pub enum NodeWriteRateLimitClass<'a> {
 impl<'a> NodeWriteRateLimitClass<'a> {
     pub(super) fn for_write(write: &'a Write) -> Self {
         let namespace = match write {
-            Write::NodeStatus(_) | Write::VolumeGone(_) => return Self::Node,
+            Write::NodeStatus(_) | Write::VolumeGone(_) | Write::CsiDrivers(_) | Write::VolumesInUse(_) => {
+                return Self::Node;
+            }
+            Write::ClaimExpansion(claim) => &claim.namespace,
             Write::Event(_) => return Self::Event,
             Write::PodStatus(status) => &status.namespace,
             Write::PodGone(gone) => &gone.namespace,

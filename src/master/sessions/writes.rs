@@ -1,9 +1,9 @@
 //! Handles the writes that a kubelet requests: its Node's status, the status and final deletion of its pods, and Events
-//! about them.
+//! about them. The `volumes` module decides those about storage.
 //!
-//! **Invariant:** a node writes nothing but its own Node's labels and status, and about pods that are bound to it under
-//! the uid it names; a pod's phase only advances. Every object is decoded as in the API, and passes the
-//! write path of `control::admission` with the node as its user.
+//! **Invariant:** a node writes nothing but its own Node's labels and status, its CSINode, and about pods that are
+//! bound to it under the uid it names and their claims; a pod's phase only advances. Every object is decoded as in the
+//! API, and passes the write path of `control::admission` with the node as its user.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use state::{Command, Key, Record, State, StateMachineCommandOutcome, StateMachin
 use tokio::sync::SemaphorePermit;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{NodeSessionManager, NodeWriteRateLimitClass};
+use super::{NodeSessionManager, NodeWriteRateLimitClass, volumes};
 
 /// Maximum number of attempts for a node's write when it conflicts with other writes.
 const MAX_ATTEMPTS: usize = 8;
@@ -134,7 +134,13 @@ impl NodeSessionManager {
     fn needs_dynamic_admission(&self, request: &NodeWrite) -> bool {
         use AdmissionOperation::{Create, Delete, Update};
         let (kind, subresource, operations): (&Kind, &str, &[AdmissionOperation]) = match request {
-            NodeWrite::NodeStatus(_) => (&*builtin::NODE, "status", &[Update]),
+            NodeWrite::NodeStatus(_) | NodeWrite::VolumesInUse(_) => (&*builtin::NODE, "status", &[Update]),
+            // The drivers' labels and annotations are written like the Node's status.
+            NodeWrite::CsiDrivers(_) if self.needs_dynamic_admission(&NodeWrite::NodeStatus(Default::default())) => {
+                return true;
+            }
+            NodeWrite::CsiDrivers(_) => (&*builtin::CSI_NODE, "", &[Create, Update]),
+            NodeWrite::ClaimExpansion(_) => (&*builtin::PERSISTENT_VOLUME_CLAIM, "status", &[Update]),
             NodeWrite::PodStatus(_) => (&*builtin::POD, "status", &[Update]),
             NodeWrite::PodGone(_) | NodeWrite::Mirror(_) => (&*builtin::POD, "", &[Create, Update, Delete]),
             NodeWrite::VolumeGone(_) => (&*builtin::PERSISTENT_VOLUME, "", &[Update, Delete]),
@@ -176,9 +182,9 @@ impl NodeSessionManager {
         }
         for _ in 0..MAX_ATTEMPTS {
             let mut permit = self.write_permit(class).await;
-            let mut rejected_address = None;
+            let mut rejected_part = None;
             let (state, mut cx) = (self.state(), self.context());
-            let decided = admit_request(&state, (node, uid), &request, &mut cx, &mut rejected_address);
+            let decided = admit_request(&state, (node, uid), &request, &mut cx, &mut rejected_part);
             let decided = AssertUnwindSafe(decided).catch_unwind().map(|decision| {
                 decision.unwrap_or_else(|_| {
                     super::count_panic(&node);
@@ -188,7 +194,7 @@ impl NodeSessionManager {
             });
             let decision = self.await_admission((node, class), &mut permit, decided).await;
             drop(state);
-            let done = || rejected_address.clone().map_or(respond(200, String::new()), |reason| respond(409, reason));
+            let done = || rejected_part.clone().map_or(respond(200, String::new()), |reason| respond(409, reason));
             let mut command = match decision {
                 Ok(Some(command)) => command,
                 Ok(None) => return done(),
@@ -300,18 +306,22 @@ impl NodeSessionManager {
 }
 
 /// Decides a node's request from one state snapshot and admits the result. Returns the command to propose, if any.
+/// `rejected_part` receives the reason if only a part of the request is written.
 async fn admit_request(
     state: &State,
     (node, uid): (&str, &str),
     request: &NodeWrite,
     cx: &mut ReconcileContext,
-    rejected_address: &mut Option<String>,
+    rejected_part: &mut Option<String>,
 ) -> Result<Option<Command>, KubeletWriteRejection> {
     let intent = match request {
-        NodeWrite::NodeStatus(json) => node_status(state, (node, uid), json, rejected_address)?,
+        NodeWrite::NodeStatus(json) => node_status(state, (node, uid), json, rejected_part)?,
         NodeWrite::PodStatus(status) => pod_status(state, node, status)?,
         NodeWrite::PodGone(gone) => pod_gone(state, node, gone, cx)?,
         NodeWrite::VolumeGone(uid) => control::storage::finish_reclaim(state, node, uid, cx),
+        NodeWrite::CsiDrivers(drivers) => volumes::csi_drivers(state, (node, uid), drivers, rejected_part, cx)?,
+        NodeWrite::VolumesInUse(names) => volumes::volumes_in_use(state, (node, uid), names)?,
+        NodeWrite::ClaimExpansion(expansion) => volumes::claim_expansion(state, node, expansion, cx)?,
         NodeWrite::Event(json) => event(state, node, json, cx)?,
         NodeWrite::Mirror(requested) => super::mirrors::reconcile_mirror_pod(state, (node, uid), requested, cx)?,
     };
@@ -460,6 +470,7 @@ fn node_status(
         }
     }
     node["status"] = status;
+    volumes::keep_volume_status(&mut node, &old);
     kind.default(&mut node);
     meta::copy(&mut node, &old, &["spec"]);
     if let Err(reason) = node_restriction::check_internal_ips(state, &old, &node) {

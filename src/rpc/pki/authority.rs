@@ -181,6 +181,18 @@ pub fn front_proxy(client_name: &str, life: Duration, now: i64) -> Result<(Strin
     Ok((ca.certificate_pem, CertifiedKeyPem { certificate_pem, key_pem }))
 }
 
+/// Creates a self-signed server certificate for the host `name` at the Unix time `now`, with a new key.
+///
+/// # Errors
+/// Fails if the name is not ASCII, or the system's random number generator fails.
+pub fn self_signed_server(name: &str, life: Duration, now: i64) -> Result<CertifiedKeyPem, PkiError> {
+    let (key, mut params) = (new_key()?, params(name, None, life, now)?);
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    params.subject_alt_names = vec![dns(name)?];
+    let certificate_pem = super::certificate_to_pem(params.self_signed(&key).map_err(issue_error)?.der());
+    Ok(CertifiedKeyPem { certificate_pem, key_pem: key.serialize_pem() })
+}
+
 impl CertificateAuthorities {
     /// Creates three new self-signed CAs at the Unix time `now`.
     ///

@@ -3,6 +3,7 @@
 
 mod assignments;
 mod node_writes;
+mod volumes;
 
 use control::object::encryption::EncryptionError;
 use serde_json::{Value, json};

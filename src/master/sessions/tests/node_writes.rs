@@ -78,10 +78,13 @@ async fn a_malformed_status_that_was_stored_earlier_is_replaced() {
         store(state, "nodes", &json!({"metadata": {"name": "n1", "uid": "n1"}, "status": status}));
     });
     assert_eq!(write(&sessions, pod_status("tenant", "web", &json!({"phase": "Running"}))).await, 200);
-    let expected = json!({"phase": "Running", "conditions": [{"type": "Gate", "status": "True"}]});
+    let gate = json!({"type": "Gate", "status": "True", "lastProbeTime": null, "lastTransitionTime": null});
+    let expected = json!({"phase": "Running", "conditions": [gate]});
     assert_eq!(stored(&sessions, "pods", "tenant", "web")["status"], expected);
     assert_eq!(write(&sessions, node(&json!({"status": node_status("192.0.2.1", "n1")}))).await, 200);
-    assert_eq!(stored(&sessions, "nodes", "", "n1")["status"], node_status("192.0.2.1", "n1"));
+    let mut expected = json!({"status": node_status("192.0.2.1", "n1")});
+    objects::kinds::builtin::NODE.normalize(&mut expected);
+    assert_eq!(stored(&sessions, "nodes", "", "n1")["status"], expected["status"]);
 }
 
 #[tokio::test(start_paused = true)]
