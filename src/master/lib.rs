@@ -43,7 +43,7 @@ pub use membership::tunnel_probe::TUNNEL_PROBE;
 pub use pki::trust::{OfflineCertificateRenewalOptions, renew_offline};
 pub use run::run;
 pub use server::limits::ListenerConnectionLimits;
-pub use server::metrics::render as render_metrics;
+pub use server::metrics::{render_node_metrics, start_node_metrics};
 pub use storage::fsync_latency::measure_fsync_latency;
 pub use storage::limits::ClusterStoreSizeLimits;
 

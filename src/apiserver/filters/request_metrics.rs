@@ -5,13 +5,14 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::{PoisonError, RwLock};
+use std::sync::{OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use http::{HeaderMap, Method, StatusCode};
 use metrics::{Counter, Gauge, Histogram, Label};
 use objects::{Kind, ServedKindSet};
 
+use crate::health::exposition::HealthCheckCounters;
 use crate::metrics_api::usage;
 use crate::request::negotiate;
 use crate::request::query::{self, QueryParams};
@@ -148,10 +149,27 @@ impl Drop for OpenWatchMetricGuard {
 
 /// The counters and latency histograms of completed requests. Metric handles are cached per label set and status code.
 #[derive(Default)]
-pub struct RequestMetrics(RwLock<HashMap<(RequestMetricLabels<'static>, u16), RequestMetricHandles>>);
+pub struct RequestMetrics {
+    handles: RwLock<HashMap<(RequestMetricLabels<'static>, u16), RequestMetricHandles>>,
+    /// The gauges of mutating and of read-only requests in flight.
+    inflight: OnceLock<[Gauge; 2]>,
+    /// The results of the health endpoints, for `/metrics/slis`.
+    pub health_checks: HealthCheckCounters,
+}
+
+/// Counts one request in `apiserver_current_inflight_requests` until it is dropped.
+pub struct InflightRequestMetricGuard<'a>(&'a Gauge);
+
+impl Drop for InflightRequestMetricGuard<'_> {
+    fn drop(&mut self) {
+        self.0.decrement(1.0);
+    }
+}
 
 struct RequestMetricHandles {
     total: Counter,
+    /// Counts requests that the server gave up to protect itself. It does nothing for other status codes.
+    terminations: Counter,
     seconds: Histogram,
     /// Request latency under the name that SLO rules read. It equals `seconds`: unlike in Kubernetes, it includes the
     /// time spent in admission webhooks.
@@ -159,19 +177,29 @@ struct RequestMetricHandles {
 }
 
 impl RequestMetrics {
+    /// Counts a request as in flight. The caller drops the guard with the response's headers, so open watches and
+    /// streams do not count.
+    pub fn begin(&self, method: &Method) -> InflightRequestMetricGuard<'_> {
+        let gauge = |kind: &'static str| metrics::gauge!("apiserver_current_inflight_requests", "request_kind" => kind);
+        let [mutating, read_only] = self.inflight.get_or_init(|| ["mutating", "readOnly"].map(gauge));
+        let gauge = if method.is_safe() { read_only } else { mutating };
+        gauge.increment(1.0);
+        InflightRequestMetricGuard(gauge)
+    }
+
     /// Records the status code and latency of a completed request.
     pub fn record(&self, series: RequestMetricLabels<'_>, status: StatusCode, elapsed: Duration) {
         // A proxied backend may return any status code, so unknown codes share one label value.
         let code = if status.canonical_reason().is_some() { status.as_u16() } else { 0 };
         let (verb, key) = (series.verb, (series, code));
-        let guard = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let guard = self.handles.read().unwrap_or_else(PoisonError::into_inner);
         // Shortening the lifetime of the keys allows a lookup without copying the labels.
         let known: &HashMap<(RequestMetricLabels<'_>, u16), RequestMetricHandles> = &guard;
         if let Some(handles) = known.get(&key) {
             return handles.record(verb, elapsed);
         }
         drop(guard);
-        let mut all = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.handles.write().unwrap_or_else(PoisonError::into_inner);
         let entry = all.entry((key.0.into_owned(), code));
         entry.or_insert_with_key(|(series, _)| RequestMetricHandles::new(series, code)).record(verb, elapsed);
     }
@@ -181,7 +209,15 @@ impl RequestMetricHandles {
     fn new(series: &RequestMetricLabels<'_>, code: u16) -> Self {
         let dry_run = ("dry_run", series.dry_run.to_owned());
         let coded = series.labels(&[dry_run.clone(), ("code", code.to_string())]);
+        // An eviction's 429 comes from a PodDisruptionBudget, and the status of a proxied request from its backend.
+        let is_terminated = matches!(code, 429 | 504) && series.verb != "CONNECT" && series.subresource != "eviction";
+        let terminations = if is_terminated {
+            metrics::counter!("apiserver_request_terminations_total", series.labels(&[("code", code.to_string())]))
+        } else {
+            Counter::noop()
+        };
         Self {
+            terminations,
             total: metrics::counter!("apiserver_request_total", coded),
             seconds: metrics::histogram!("apiserver_request_duration_seconds", series.labels(&[dry_run])),
             sli_seconds: metrics::histogram!("apiserver_request_sli_duration_seconds", series.labels(&[])),
@@ -190,6 +226,7 @@ impl RequestMetricHandles {
 
     fn record(&self, verb: &str, elapsed: Duration) {
         self.total.increment(1);
+        self.terminations.increment(1);
         // A watch is long-running, so its latency is not recorded.
         if verb != "WATCH" {
             self.seconds.record(elapsed.as_secs_f64());

@@ -87,6 +87,10 @@ async fn check(
     if let Some(intent) = intent {
         let (available, reason) = (availability.is_available, &availability.message);
         tracing::info!(apiservice = key.name, available, reason, "the availability of an APIService changed");
+        if api.is_available && !available {
+            let labels = [("name", key.name.to_string()), ("reason", availability.reason.to_owned())];
+            metrics::counter!("aggregator_unavailable_apiservice_total", &labels).increment(1);
+        }
         // A write that fails is repeated by the next check.
         leader.write_all(term, "apiservice-availability", vec![intent]).await;
     }

@@ -98,6 +98,7 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
                 if done.failed {
                     let name = controllers[done.item.0].name;
                     metrics::counter!("hactl_controller_retries_total", "controller" => name).increment(1);
+                    metrics::counter!("workqueue_retries_total", "name" => name).increment(1);
                 }
                 if let Some(rejection) = done.rejection {
                     count_rejection(controllers[done.item.0].name, &rejection);

@@ -130,9 +130,35 @@ struct WorkItemState {
     ready_since: Option<Instant>,
 }
 
+/// The `workqueue_*` metrics of one controller.
+struct WorkQueueMetrics {
+    adds: metrics::Counter,
+    depth: metrics::Gauge,
+    waiting_time: metrics::Histogram,
+}
+
+impl WorkQueueMetrics {
+    fn new(controller: &Controller) -> Self {
+        Self {
+            adds: metrics::counter!("workqueue_adds_total", "name" => controller.name),
+            depth: metrics::gauge!("workqueue_depth", "name" => controller.name),
+            waiting_time: metrics::histogram!("workqueue_queue_duration_seconds", "name" => controller.name),
+        }
+    }
+}
+
+impl Drop for WorkQueueMetrics {
+    /// The keys of a former leader no longer wait.
+    fn drop(&mut self) {
+        self.depth.set(0.0);
+    }
+}
+
 /// The work queue shared by all controllers, with fair queueing between namespaces and exponential back-off per key.
 pub struct ControllerWorkQueue {
     controllers: &'static [Controller],
+    /// The metrics of each controller, in the order of `controllers`.
+    metrics: Vec<WorkQueueMetrics>,
     /// The flows that have queued, running or in-flight work.
     flows: BTreeMap<WorkQueueFairnessFlowId, WorkQueueFairnessFlow>,
     /// The flows that can run a batch now, ordered by cost.
@@ -151,6 +177,7 @@ impl ControllerWorkQueue {
     pub fn new(controllers: &'static [Controller]) -> Self {
         Self {
             controllers,
+            metrics: controllers.iter().map(WorkQueueMetrics::new).collect(),
             flows: BTreeMap::new(),
             runnable: BTreeSet::new(),
             virtual_time: Duration::ZERO,
@@ -201,6 +228,8 @@ impl ControllerWorkQueue {
             entry.queued = true;
             entry.ready_since = Some(Instant::now());
             self.ready_count += 1;
+            self.metrics[item.0].adds.increment(1);
+            self.metrics[item.0].depth.increment(1.0);
             self.update_flow(WorkQueueFairnessFlowId::for_item(&item), |flow| flow.keys_of(item.0).push_back(item.1));
         }
     }
@@ -216,9 +245,11 @@ impl ControllerWorkQueue {
         });
         self.ready_count -= batch.items.len();
         for item in &batch.items {
+            self.metrics[item.0].depth.decrement(1.0);
             let Some(entry) = self.entries.get_mut(item) else { continue };
             (entry.queued, entry.in_flight) = (false, true);
             if let Some(since) = entry.ready_since.take() {
+                self.metrics[item.0].waiting_time.record(since.elapsed());
                 metrics::histogram!("hactl_controller_queue_seconds", "controller" => self.controllers[item.0].name)
                     .record(since.elapsed().as_secs_f64());
             }
@@ -233,6 +264,7 @@ impl ControllerWorkQueue {
     pub fn finish(&mut self, ReconcileBatch { flow, events, items }: ReconcileBatch, elapsed: Duration) {
         self.ready_count += items.len();
         for item in &items {
+            self.metrics[item.0].depth.increment(1.0);
             if let Some(entry) = self.entries.get_mut(item) {
                 (entry.queued, entry.in_flight, entry.dirty) = (true, false, false);
             }

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::LeaderContext;
 use super::deferred_writes::DeferringWriter;
 use super::panic_isolation::{PerObjectPanicBackoff, block_in_place, count_panic, panic_event};
+use crate::server::metrics::scheduler::{PendingPodsGauge, SchedulingPassMetrics};
 
 /// The source of the Events that this loop records.
 const COMPONENT: &str = "default-scheduler";
@@ -87,6 +88,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     let mut contained = PanicIsolatedScheduler::default();
     let (mut position, mut deschedule_at) = (None, Instant::now() + DESCHEDULE_INTERVAL);
     let writer = DeferringWriter::new(&leader, term, COMPONENT);
+    let pending_pods = PendingPodsGauge;
     // The pods whose last write admission has delayed or rejected, with the node of a binding that is still to come.
     let mut held: BTreeMap<Key, Option<String>> = BTreeMap::new();
     loop {
@@ -123,13 +125,15 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             let bound = placements.iter().filter(|p| matches!(p.decision, SchedulingDecision::Bind(_))).count();
             metrics::counter!("hactl_scheduler_bindings_total").increment(bound as u64);
             metrics::gauge!("hactl_scheduler_unschedulable_pods").set(contained.scheduler.unschedulable() as f64);
+            pending_pods.set(contained.scheduler.unschedulable());
+            let pass = SchedulingPassMetrics::new(started, &placements);
             let writes = placements.iter_mut().flat_map(|placement| std::mem::take(&mut placement.writes));
             let commands = writer.admit(writes.collect());
             let unwritable = writer.held();
             for placement in placements.into_iter().filter(|placement| unwritable.contains_key(&placement.pod)) {
                 let node = match placement.decision {
                     SchedulingDecision::Bind(node) => Some(node),
-                    SchedulingDecision::Unschedulable(_) => None,
+                    SchedulingDecision::WaitForVolumes(_) | SchedulingDecision::Unschedulable(_) => None,
                 };
                 held.insert(placement.pod, node);
             }
@@ -147,6 +151,7 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
                     }
                 }
             }
+            pass.record(&leader.replica.local_state(), (leader.now)().as_millisecond());
         }
         position = (!retry).then(|| state.revision());
         drop(state);

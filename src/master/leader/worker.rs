@@ -165,6 +165,7 @@ fn reconcile(
         None => poll_in_place(admitting).boxed(),
     };
     metrics::histogram!("hactl_controller_plan_seconds", "controller" => name).record(started.elapsed().as_secs_f64());
+    metrics::histogram!("workqueue_work_duration_seconds", "name" => name).record(started.elapsed());
     // Discount the time of a reconcile that produced many commands, because it went into useful work.
     let scan_time = started.elapsed() / (1 + commands as u32 / 50);
     let not_before =

@@ -337,6 +337,8 @@ struct ConnectionRequestHandler {
     activity: ConnectionIdleTracker,
     stalls: SlowClientDetector,
     anonymous_requests: AtomicUsize,
+    /// The expiry of an API client's certificate in Unix seconds, and the histogram of the time that is left.
+    certificate_expiry: Option<(i64, metrics::Histogram)>,
 }
 
 impl ConnectionRequestHandler {
@@ -347,6 +349,9 @@ impl ConnectionRequestHandler {
     ) -> BoxFuture<'static, std::io::Result<Response<Body>>> {
         if self.registration.evicted.is_cancelled() {
             return std::future::ready(Err(std::io::ErrorKind::ConnectionAborted.into())).boxed();
+        }
+        if let Some((expiry, histogram)) = &self.certificate_expiry {
+            histogram.record((expiry - rpc::pki::unix_now()) as f64);
         }
         request.extensions_mut().insert(self.connection.clone());
         // The audit log records the client's IP address.
@@ -408,11 +413,8 @@ async fn serve_connection(
         tracing::debug!("verified client certificate has no identity or has just expired");
         return;
     };
-    let lifetime = profile.connection_lifetime(
-        &identity,
-        chain.and_then(<[_]>::first).and_then(|leaf| inspect::expires_at(leaf)),
-        now,
-    );
+    let expiry = chain.and_then(<[_]>::first).and_then(|leaf| inspect::expires_at(leaf));
+    let lifetime = profile.connection_lifetime(&identity, expiry, now);
     let (revoked, lifetime) = match (handlers.watch_revocation)(&identity) {
         Some(revoked) => (revoked, lifetime),
         None => (std::future::pending().boxed(), Some(RESTRICTED_CONNECTION_TTL)),
@@ -434,6 +436,9 @@ async fn serve_connection(
         activity: activity.clone(),
         stalls: stalls.clone(),
         anonymous_requests: AtomicUsize::new(0),
+        certificate_expiry: expiry
+            .filter(|_| profile.closes_on_certificate_expiry)
+            .map(|expiry| (expiry, metrics::histogram!("apiserver_client_certificate_expiration_seconds"))),
     });
     let service = hyper::service::service_fn(move |request| handler.start(request));
     let mut server = auto::Builder::new(TokioExecutor::new());

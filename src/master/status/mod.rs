@@ -201,6 +201,7 @@ pub async fn cluster_status(shared: &MasterContext) -> pb::ClusterStatusResponse
     let nodes = node_summaries(&state);
     let mut problems = describe_problems(&members, &nodes, leader, &rejections, shared.unix_now());
     problems.extend(clocks);
+    problems.extend(control::aggregation::availability::problems(&state));
     let outages = tokio::task::spawn_blocking(move || node_problems(&state)).await;
     problems.extend(outages.unwrap_or_else(|error| vec![format!("failed to check the nodes: {error}")]));
     problems.extend(address_problems);

@@ -1,51 +1,43 @@
-//! The process-wide Prometheus recorder behind `/metrics`, and the table of all metrics, from which the help texts and
-//! `docs/metrics.md` are generated.
-//!
-//! **Invariant:** `ALL` lists exactly the metrics that the code records. A test checks this.
+//! The table of the metrics in the process-wide recorder.
 
-use std::sync::OnceLock;
-use std::time::Duration;
-
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use tokio_util::sync::CancellationToken;
-
-/// Bucket boundaries of all duration histograms, in seconds.
-const BUCKETS: &[f64] =
-    &[0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
-/// Bucket boundaries of histograms that record counts, such as batch sizes.
-const COUNT_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0];
-/// Interval at which recorded samples are drained into histogram buckets, which frees their memory.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(15);
-
-static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
-
+/// The Prometheus type of a metric and, for a histogram, the range of its buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MetricType {
+pub enum MetricType {
+    /// A number that only rises.
     Counter,
+    /// A number that rises and falls.
     Gauge,
     /// A histogram of durations, in seconds.
     Seconds,
+    /// A histogram of durations of up to an hour, in seconds.
+    LongSeconds,
+    /// A histogram of the remaining lifetimes of certificates, in seconds.
+    Lifetimes,
     /// A histogram of counts, such as batch sizes.
     Counts,
 }
 
 /// The name, type, labels and help text of one Prometheus metric.
-struct MetricDescription {
-    name: &'static str,
-    kind: MetricType,
+pub struct MetricDescription {
+    /// The name of the metric.
+    pub name: &'static str,
+    /// The type of the metric.
+    pub kind: MetricType,
+    /// The names of the labels, separated by commas.
     #[cfg_attr(not(test), expect(dead_code, reason = "for the reference page, which a test makes"))]
-    labels: &'static str,
-    help: &'static str,
+    pub labels: &'static str,
+    /// The help text.
+    pub help: &'static str,
 }
 
 const fn describe(name: &'static str, kind: MetricType, labels: &'static str, help: &'static str) -> MetricDescription {
     MetricDescription { name, kind, labels, help }
 }
 
-use MetricType::{Counter, Counts, Gauge, Seconds};
+use MetricType::{Counter, Counts, Gauge, Lifetimes, LongSeconds, Seconds};
 
 /// All metrics, in the order of `docs/metrics.md`. A metric that Kubernetes also has uses the same name.
-const ALL: &[MetricDescription] = &[
+pub const ALL: &[MetricDescription] = &[
     describe(
         "apiserver_request_total",
         Counter,
@@ -69,6 +61,30 @@ const ALL: &[MetricDescription] = &[
         Gauge,
         "verb, group, version, resource, subresource, scope, component",
         "Watches that are open",
+    ),
+    describe(
+        "apiserver_current_inflight_requests",
+        Gauge,
+        "request_kind",
+        "Requests that wait for their response's headers",
+    ),
+    describe(
+        "apiserver_request_terminations_total",
+        Counter,
+        "verb, group, version, resource, subresource, scope, component, code",
+        "Requests that were rejected by a limit (429) or timed out (504)",
+    ),
+    describe(
+        "apiserver_client_certificate_expiration_seconds",
+        Lifetimes,
+        "",
+        "Remaining lifetime of the client certificate of each request",
+    ),
+    describe(
+        "aggregator_unavailable_apiservice_total",
+        Counter,
+        "name, reason",
+        "Times that an APIService became unavailable, on the leader",
     ),
     describe(
         "apiserver_admission_webhook_request_total",
@@ -100,6 +116,93 @@ const ALL: &[MetricDescription] = &[
         "name, type",
         "Calls that were not made because an admission webhook was overloaded or unresponsive",
     ),
+    describe("workqueue_adds_total", Counter, "name", "Keys that were queued for a controller, on the leader"),
+    describe("workqueue_depth", Gauge, "name", "Keys that wait for a controller"),
+    describe("workqueue_queue_duration_seconds", Seconds, "name", "Time that a key waited for its controller"),
+    describe("workqueue_work_duration_seconds", Seconds, "name", "Duration of one reconcile"),
+    describe("workqueue_retries_total", Counter, "name", "Reconciles that are repeated after a failure"),
+    describe(
+        "scheduler_schedule_attempts_total",
+        Counter,
+        "profile, result",
+        "Attempts to schedule a pod, on the leader",
+    ),
+    describe(
+        "scheduler_scheduling_attempt_duration_seconds",
+        Seconds,
+        "profile, result",
+        "Time from the start of a pod's scheduling pass until the pass's writes are stored",
+    ),
+    describe(
+        "scheduler_scheduling_algorithm_duration_seconds",
+        Seconds,
+        "",
+        "Time to choose a pod's node, as the average of its scheduling pass",
+    ),
+    describe(
+        "scheduler_pod_scheduling_sli_duration_seconds",
+        LongSeconds,
+        "",
+        "Time from a pod's creation to its binding; up to 1 s too low for a pod that had to wait",
+    ),
+    describe("scheduler_pending_pods", Gauge, "queue", "Pods that fit on no node (`unschedulable`)"),
+    describe("kubelet_running_pods", Gauge, "", "Pods with a running sandbox"),
+    describe("kubelet_running_containers", Gauge, "container_state", "Containers, without sandboxes"),
+    describe("kubelet_started_pods_total", Counter, "", "Attempts to start a pod's sandbox"),
+    describe("kubelet_started_pods_errors_total", Counter, "", "Failed attempts to start a pod's sandbox"),
+    describe(
+        "kubelet_pod_start_duration_seconds",
+        LongSeconds,
+        "",
+        "Time from a pod's arrival on the node to the phase `Running`",
+    ),
+    describe("kubelet_pod_worker_duration_seconds", Seconds, "operation_type", "Duration of one sync of a pod"),
+    describe("kubelet_pleg_relist_duration_seconds", Seconds, "", "Duration of the periodic listing of all containers"),
+    describe(
+        "kubelet_pleg_relist_interval_seconds",
+        Seconds,
+        "",
+        "Time between these listings: 5 s, because the runtime's events report changes",
+    ),
+    describe("kubelet_runtime_operations_total", Counter, "operation_type", "Calls to the container runtime"),
+    describe(
+        "kubelet_runtime_operations_errors_total",
+        Counter,
+        "operation_type",
+        "Calls to the container runtime that failed or were given up",
+    ),
+    describe(
+        "kubelet_runtime_operations_duration_seconds",
+        Seconds,
+        "operation_type",
+        "Duration of calls to the container runtime",
+    ),
+    describe("kubelet_evictions", Counter, "eviction_signal", "Pods that the node has evicted"),
+    describe(
+        "kubelet_certificate_manager_client_expiration_renew_errors",
+        Counter,
+        "",
+        "Failed attempts to renew the node's certificate",
+    ),
+    describe(
+        "storage_operation_duration_seconds",
+        Seconds,
+        "volume_plugin, operation_name, status, migrated",
+        "Duration of staging (`mount_device`), publishing and unpublishing a volume",
+    ),
+    describe(
+        "csi_operations_seconds",
+        Seconds,
+        "driver_name, method_name, grpc_status_code, migrated",
+        "Duration of the node's calls to CSI drivers",
+    ),
+    describe(
+        "rest_client_requests_total",
+        Counter,
+        "code, method, host",
+        "The kubelet's requests for tokens and reviews; its other traffic uses its session",
+    ),
+    describe("rest_client_request_duration_seconds", Seconds, "verb, host", "Duration of these requests"),
     describe("hactl_bound", Gauge, "setting", "Configured value of a limit, by setting name"),
     describe("hactl_bound_used", Gauge, "setting", "Current usage of a limit, by setting name"),
     describe(
@@ -109,7 +212,6 @@ const ALL: &[MetricDescription] = &[
         "Requests (429) and connections rejected because a limit was reached",
     ),
     describe("hactl_tasks", Gauge, "", "Live async tasks of this process, excluding Raft's"),
-    describe("process_resident_memory_bytes", Gauge, "", "Resident memory of this master's process"),
     describe("hactl_store_revision", Gauge, "", "The revision this master has applied"),
     describe("hactl_store_compacted_revision", Gauge, "", "Revision up to which history is compacted"),
     describe("hactl_store_objects", Gauge, "", "Objects in the store"),
@@ -236,6 +338,12 @@ const ALL: &[MetricDescription] = &[
     ),
     describe("hactl_kubelet_pods", Gauge, "", "Pods this node runs"),
     describe("hactl_kubelet_containers_started_total", Counter, "", "Containers started"),
+    describe(
+        "hactl_kubelet_log_gaps_total",
+        Counter,
+        "",
+        "Times that Docker deleted log lines before they were copied",
+    ),
     describe("hactl_kubelet_image_pulls_total", Counter, "outcome", "Image pulls, by outcome"),
     describe(
         "hactl_kubelet_streams",
@@ -262,122 +370,3 @@ const ALL: &[MetricDescription] = &[
     describe("hactl_dns_queries_total", Counter, "", "Queries to this node's DNS server"),
     describe("hactl_dns_upstream_failures_total", Counter, "", "DNS queries to which no upstream server responded"),
 ];
-
-/// Installs the process-wide Prometheus recorder once and returns its handle, or `None` if another recorder is already
-/// installed.
-pub fn install() -> Option<PrometheusHandle> {
-    RECORDER
-        .get_or_init(|| {
-            let mut builder = PrometheusBuilder::new().set_buckets(BUCKETS).ok()?;
-            for metric in ALL.iter().filter(|metric| metric.kind == Counts) {
-                builder = builder.set_buckets_for_metric(Matcher::Full(metric.name.into()), COUNT_BUCKETS).ok()?;
-            }
-            let recorder = builder.build_recorder();
-            let handle = recorder.handle();
-            metrics::set_global_recorder(recorder).ok()?;
-            for metric in ALL {
-                match metric.kind {
-                    Counter => metrics::describe_counter!(metric.name, metric.help),
-                    Gauge => metrics::describe_gauge!(metric.name, metric.help),
-                    Seconds | Counts => metrics::describe_histogram!(metric.name, metric.help),
-                }
-            }
-            Some(handle)
-        })
-        .clone()
-}
-
-/// Renders this process's metrics in the Prometheus text format, installing the recorder if necessary.
-pub fn render() -> String {
-    install().map(|handle| handle.render()).unwrap_or_default()
-}
-
-/// Periodically drains recorded samples into histogram buckets, until `shutdown`.
-pub async fn run_upkeep(handle: PrometheusHandle, shutdown: CancellationToken) {
-    let mut every = tokio::time::interval(UPKEEP_INTERVAL);
-    loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            _ = every.tick() => handle.run_upkeep(),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-    use std::path::Path;
-
-    use super::*;
-
-    /// Renders the contents of `docs/metrics.md`.
-    fn page() -> String {
-        let mut page = String::from(
-            "# Metrics\n\n\
-             Made from the table in `src/master/server/metrics.rs`; change it there and run \
-             `HACTL_UPDATE=1 cargo test -p master metrics`.\n\n\
-             Every master serves `GET /metrics` in Prometheus' text format, to administrators (`kubectl get --raw /metrics`),\n\
-             and proxies each node's own metrics: `/api/v1/nodes/<name>/proxy/metrics`, and there also `/metrics/cadvisor`,\n\
-             `/metrics/resource` and `/stats/summary` of its containers.\n\
-             Times are in seconds, sizes in bytes. A metric without samples is omitted. The limits are the settings in\n\
-             [settings.md](settings.md).\n\n\
-             | Metric | Type | Labels | Meaning |\n|---|---|---|---|\n",
-        );
-        for metric in ALL {
-            let kind = match metric.kind {
-                Counter => "counter",
-                Gauge => "gauge",
-                Seconds | Counts => "histogram",
-            };
-            page.push_str(&format!("| `{}` | {kind} | {} | {} |\n", metric.name, metric.labels, metric.help));
-        }
-        page
-    }
-
-    /// Collects the name and type of every metric that the source files under a directory record.
-    fn collect_recorded_metrics(directory: &Path, found: &mut BTreeSet<(String, &'static str)>) {
-        for path in std::fs::read_dir(directory).expect("a folder").flatten().map(|entry| entry.path()) {
-            if path.is_dir() {
-                collect_recorded_metrics(&path, found);
-                continue;
-            }
-            if path.extension().is_none_or(|kind| kind != "rs") {
-                continue;
-            }
-            let text = std::fs::read_to_string(&path).expect("a source");
-            for (call, kind) in [("counter!(", "counter"), ("gauge!(", "gauge"), ("histogram!(", "histogram")] {
-                let calls = text.match_indices(call).filter(|(at, _)| text[..*at].ends_with("metrics::"));
-                let names = calls.filter_map(|(at, _)| text[at + call.len()..].trim_start().strip_prefix('"'));
-                found.extend(names.filter_map(|rest| Some((rest.split_once('"')?.0.to_owned(), kind))));
-            }
-        }
-    }
-
-    #[test]
-    fn the_metrics_page_is_current() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let path = root.join("docs/metrics.md");
-        if std::env::var_os("HACTL_UPDATE").is_some() {
-            std::fs::write(&path, page()).expect("write the page");
-        }
-        let current = std::fs::read_to_string(&path).unwrap_or_default();
-        assert!(current == page(), "docs/metrics.md is out of date; run HACTL_UPDATE=1 cargo test -p master metrics");
-    }
-
-    #[test]
-    fn the_table_lists_exactly_the_recorded_metrics() {
-        let mut found = BTreeSet::new();
-        collect_recorded_metrics(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), &mut found);
-        let kind = |kind| match kind {
-            Counter => "counter",
-            Gauge => "gauge",
-            Seconds | Counts => "histogram",
-        };
-        let table: BTreeSet<_> = ALL.iter().map(|metric| (metric.name.to_owned(), kind(metric.kind))).collect();
-        assert_eq!(table.len(), ALL.len(), "each once");
-        let missing: Vec<_> = found.difference(&table).collect();
-        assert!(missing.is_empty(), "add to the table ALL in src/master/server/metrics.rs: {missing:?}");
-        let unused: Vec<_> = table.difference(&found).collect();
-        assert!(unused.is_empty(), "nothing records these, remove them from the table ALL: {unused:?}");
-    }
-}
