@@ -110,7 +110,7 @@ fn only_its_own_folder_of_the_kubelet_names_docker() {
     // and the bridge of any Docker Engine on the machine.
     const ALLOWED: &[(&str, &[&str])] = &[
         ("runtime/mod.rs", &["pub mod docker;"]),
-        ("runtime/select.rs", &["docker::DockerRuntime", "DockerRuntime::new"]),
+        ("runtime/select.rs", &["docker::DockerRuntime", "DockerRuntime::new", "docker::remove_log_files"]),
         ("image/registry.rs", &["docker.io", "dockerconfigjson", "dockercfg", "Docker configuration", "DockerConfig"]),
         ("node/interfaces.rs", &["\"docker\""]),
     ];

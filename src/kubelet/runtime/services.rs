@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use jiff::Timestamp;
 
+use super::metrics::ContainerMetrics;
 use super::profile::ContainerRuntimeConventions;
 use super::types::*;
 
@@ -77,6 +78,14 @@ pub trait RuntimeService: Send + Sync + 'static {
     async fn remove_container(&self, id: &str) -> Result<()>;
     /// Returns the resource usage of these running containers, by ID. Containers that have exited are omitted.
     async fn list_container_stats(&self, ids: &[String]) -> Result<BTreeMap<String, ContainerStats>>;
+    /// Returns all statistics of these running containers, by ID. It omits those for which it knows no more than
+    /// `list_container_stats`.
+    async fn list_container_metrics(
+        &self,
+        _running: &[RuntimeContainer],
+    ) -> Result<BTreeMap<String, ContainerMetrics>> {
+        Ok(BTreeMap::new())
+    }
     /// Returns the host paths of the files that a container can write, whether it is running or not.
     async fn container_storage(&self, id: &str) -> Result<ContainerStoragePaths>;
     /// Returns the size of a container's writable layer in bytes, or `None` if its contents prevent the measurement.
@@ -85,6 +94,9 @@ pub trait RuntimeService: Send + Sync + 'static {
     /// Streams a container's log. `NotFound` or `Conflict`, returned directly or as the first item, means that the
     /// container is gone or being removed.
     async fn container_logs(&self, id: &str, query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>>;
+    /// Keeps the logs of this node's containers in files for log collectors, in the CRI format, until the future is
+    /// dropped. It reports and retries its own failures. A runtime without output returns at once.
+    async fn write_log_files(&self, _directories: &PodLogDirectories) {}
     /// Streams events about this node's containers. The stream ends when the connection to the runtime breaks.
     async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerRuntimeEvent>>;
     /// Returns the exit code and the time of a removed container's last exit, if the runtime still remembers them.

@@ -532,6 +532,17 @@ pub struct ContainerRuntimeEvent {
     pub action: String,
 }
 
+/// The directories in which a node keeps container logs for log collectors.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodLogDirectories {
+    /// The directory of the log files (the kubelet's `podLogsDir`).
+    pub pods: PathBuf,
+    /// The directory of the symbolic links to them, `/var/log/containers`.
+    pub containers: PathBuf,
+    /// A directory of this node alone, in which the runtime records its progress.
+    pub checkpoints: PathBuf,
+}
+
 /// Options for reading a container's log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerLogQuery {

@@ -1,7 +1,11 @@
 //! Tests that Docker's own behaviour is invisible in a pod: nested mounts, the image's `VOLUME`, `HEALTHCHECK` and
 //! labels, ulimits, and logs.
 
-use std::process::Command;
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::{Child, Command};
 
 use serde_json::{Value, json};
 
@@ -12,6 +16,12 @@ const IMAGE: &str = "hactl.test/opinionated:1";
 /// This program writes long lines, bytes that are not UTF-8, and a line to stderr in the middle of a line to stdout.
 const LOG_WRITER: &str = r#"$| = 1; print "first\n\xff\xfe\n", "\xe2\x82\xac" x 40000; print STDERR "error\n";
     select(undef, undef, undef, 0.5); print "\n", "x" x 40000, "\n"; exit 1"#;
+
+/// This program writes a batch of 4,000 numbered lines of 1,000 bytes whenever the file `/scratch/<batch>` appears.
+const ROTATING_WRITER: &str = r#"$| = 1; print "ready\n"; for $batch (0..5) {
+    select(undef, undef, undef, 0.05) until -e "/scratch/$batch";
+    print map { sprintf "%0999d\n", $batch * 4000 + $_ } 0..3999 }
+    select(undef, undef, undef, 0.05) until -e "/scratch/end""#;
 
 /// The tools image with everything that Docker acts on and Kubernetes does not. It is removed on drop.
 struct DockerOnlyFeaturesTestImage;
@@ -63,6 +73,7 @@ fn docker_specific_image_features_and_log_splitting_are_invisible_to_pods() {
         ),
         pod("logs", json!([]), writer(false)),
         pod("terminal", json!([]), writer(true)),
+        pod("rotated", json!([]), json!({"command": ["perl", "-e", ROTATING_WRITER]})),
     ];
     let file = local.dir().join("objects.json");
     std::fs::write(&file, json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()).expect("written");
@@ -71,6 +82,7 @@ fn docker_specific_image_features_and_log_splitting_are_invisible_to_pods() {
     local.kubectl(&["wait", "--for=jsonpath={.status.phase}=Failed", "pod/logs", "pod/terminal", "--timeout=180s"]);
 
     check_logs(&local);
+    check_rotation(&local);
     let sh = |script: &str| local.kubectl(&["exec", "mounts", "--", "sh", "-c", script]);
     sh("test -s /var/run/secrets/kubernetes.io/serviceaccount/token && echo kept > /data/db/rows");
     assert_eq!(std::fs::read_to_string(data.join("db/rows")).expect("the file is in the pod's volume"), "kept\n");
@@ -98,6 +110,55 @@ fn docker_specific_image_features_and_log_splitting_are_invisible_to_pods() {
         if run("docker", &["volume", "ls", "-q"]).contains(scratch) { Err("it exists") } else { Ok(()) }
     });
     assert!(data.join("db/rows").exists(), "the pod's data outlives it");
+}
+
+/// Checks that `kubectl logs -f` and a collector get each line once while Docker and the node rotate their files.
+fn check_rotation(local: &LocalTestCluster) {
+    local.kubectl(&["wait", "--for=condition=Ready", "pod/rotated", "--timeout=180s"]);
+    let field = |path: &str| local.kubectl(&["get", "pod", "rotated", "-o", &format!("jsonpath={{{path}}}")]);
+    let id = field(".status.containerStatuses[0].containerID").replace("docker://", "");
+    let link = format!("/var/log/containers/rotated_default_main-{id}.log");
+    let file = format!("/var/log/pods/default_rotated_{}/main/0.log", field(".metadata.uid"));
+    let output = local.dir().join("followed");
+    let mut kubectl = Command::new(kubectl_default());
+    kubectl.arg("--kubeconfig").arg(local.kubeconfig()).args(["logs", "-f", "rotated"]);
+    let mut follower = KilledOnDrop(kubectl.stdout(File::create(&output).expect("a file")).spawn().expect("kubectl"));
+    let mut readers = [(output.as_path(), ""), (Path::new(&link), "2026-01-01T00:00:00.000000000Z stdout F ")]
+        .map(|(path, prefix)| (path, prefix, eventually("the file exists", || File::open(path)), String::new()));
+    assert_eq!(std::fs::read_link(&link).expect("a link"), Path::new(&file));
+
+    let mut expected = vec!["ready".to_owned()];
+    for batch in 0..=6 {
+        for (path, prefix, open, text) in &mut readers {
+            let size: usize = expected.iter().map(|line| prefix.len() + line.len() + 1).sum();
+            eventually("all lines have arrived", || {
+                // As a collector does, finish a rotated file before opening its successor.
+                let inode = |file: &File| file.metadata().expect("metadata").ino();
+                let successor = File::open(&path).ok().filter(|current| inode(current) != inode(open));
+                open.read_to_string(text).expect("text");
+                if let Some(successor) = successor {
+                    *open = successor;
+                }
+                if text.len() >= size { Ok(()) } else { Err(format!("{path:?} has {} of {size} bytes", text.len())) }
+            });
+            assert!(text.lines().map(|line| &line[prefix.len()..]).eq(&expected), "{path:?} before batch {batch}");
+        }
+        let trigger = if batch < 6 { format!("/scratch/{batch}") } else { "/scratch/end".to_owned() };
+        // The last command may be killed with the container that it ends.
+        local.try_kubectl(&kubectl_default(), &["exec", "rotated", "--", "sh", "-c", &format!(": > {trigger}")]);
+        expected.extend((batch * 4000..(batch + 1) * 4000).map(|number| format!("{number:0999}")));
+    }
+    let status = eventually("following ends with the container", || follower.0.try_wait().ok().flatten().ok_or("runs"));
+    assert!(status.success(), "{status}");
+}
+
+struct KilledOnDrop(Child);
+
+impl Drop for KilledOnDrop {
+    fn drop(&mut self) {
+        // The process may have ended already.
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
 }
 
 fn check_logs(local: &LocalTestCluster) {

@@ -17,7 +17,6 @@ mod pause;
 mod preflight;
 mod pulls;
 mod storage;
-mod terminal_log;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -39,6 +38,7 @@ use tokio::sync::OnceCell;
 use crate::util::blocking;
 
 use self::inspect_cache::ContainerInspectCache;
+use super::metrics::ContainerMetrics;
 use super::netns;
 use super::processes::{is_in_container, kill_tree};
 use super::{
@@ -50,6 +50,7 @@ use super::{
 };
 
 pub use baseline::PlainDockerBenchBaseline;
+pub use logs::remove_log_files;
 pub use preflight::DockerPreflightReport;
 
 /// Docker's names and conventions.
@@ -101,6 +102,8 @@ pub struct DockerRuntime {
     client: OnceCell<Client>,
     inspect_cache: Arc<ContainerInspectCache>,
     downloads: pulls::ImageDownloadTracker,
+    /// `None` until [`RuntimeService::write_log_files`] has found Docker's files.
+    log_exporter: tokio::sync::watch::Sender<Option<Arc<logs::CriLogExporter>>>,
 }
 
 impl DockerRuntime {
@@ -114,6 +117,7 @@ impl DockerRuntime {
             client: OnceCell::new(),
             inspect_cache: Arc::default(),
             downloads: pulls::ImageDownloadTracker::default(),
+            log_exporter: Default::default(),
         }
     }
 
@@ -210,7 +214,7 @@ impl DockerRuntime {
         let options = query::CreateContainerOptions { name: Some(spec.name.clone()), ..Default::default() };
         match client.create_container(Some(options), body).await.map_err(|e| self.error(e)) {
             Err(Error::Conflict(message)) if message.contains("already in use") => Err(Error::NameInUse(message)),
-            created => Ok(created?.id),
+            created => created.map(|created| created.id).inspect(|id| self.export_log(id, &spec.labels)),
         }
     }
 
@@ -446,6 +450,7 @@ impl RuntimeService for DockerRuntime {
     async fn remove_container(&self, id: &str) -> Result<()> {
         let client = self.client_for(id).await?;
         storage::prepare_removal(client, id).await.map_err(|e| self.error(e))?;
+        self.finish_log(id).await;
         let options = query::RemoveContainerOptions { v: true, force: true, ..Default::default() };
         match client.remove_container(id, Some(options)).await.map_err(|e| self.error(e)) {
             // The container is gone or another call is removing it. The next listing shows the result.
@@ -472,6 +477,13 @@ impl RuntimeService for DockerRuntime {
             }
         }
         Ok(found)
+    }
+
+    async fn list_container_metrics(&self, running: &[RuntimeContainer]) -> Result<BTreeMap<String, ContainerMetrics>> {
+        let wanted = Vec::from_iter(running.iter().map(|container| (container.id.clone(), container.is_sandbox())));
+        let read = |(id, is_sandbox): (String, bool)| cgroup::metrics(&id, is_sandbox).map(|metrics| (id, metrics));
+        let found = blocking::call(move || wanted.into_iter().filter_map(read).collect()).await;
+        found.map_err(|error| Error::Rejected(format!("failed to read the containers' cgroups: {error}")))
     }
 
     async fn container_storage(&self, id: &str) -> Result<super::ContainerStoragePaths> {
@@ -654,9 +666,14 @@ impl RuntimeService for DockerRuntime {
     }
 
     async fn container_logs(&self, id: &str, query: &ContainerLogQuery) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let chunks = logs::read(self.client_for(id).await?, &self.host, id, query).await;
+        let client = self.client_for(id).await?;
+        let chunks = logs::read(client, &self.host, id, query, self.log_directory(id).await).await;
         let host = self.host.clone();
         Ok(chunks.map(move |chunk| chunk.map_err(|error| convert_error(&host, error))).boxed())
+    }
+
+    async fn write_log_files(&self, directories: &super::PodLogDirectories) {
+        self.export_logs(directories).await;
     }
 
     async fn get_container_events(&self) -> Result<BoxStream<'static, ContainerRuntimeEvent>> {

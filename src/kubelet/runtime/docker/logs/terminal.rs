@@ -16,7 +16,7 @@ use tokio::net::UnixStream;
 use tokio_util::codec::{Decoder, FramedRead};
 use tokio_util::io::StreamReader;
 
-use super::logs::first_terminal_record_length;
+use super::lines::first_terminal_record_length;
 
 /// An unfinished line of this size is passed on record by record.
 const MAX_BUFFER_BYTES: usize = 64 << 10;

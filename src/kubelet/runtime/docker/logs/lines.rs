@@ -6,15 +6,18 @@
 //!
 //! **Invariant:** the bytes of a line are returned as Docker stored them, with at most one timestamp.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bollard::Docker as Client;
 use bollard::container::LogOutput;
 use bollard::errors::Error;
-use bollard::query_parameters::LogsOptions;
+use bollard::query_parameters::{LogsOptions, WaitContainerOptions};
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::stream::{self, BoxStream, StreamExt};
 
+use super::{follow, terminal};
 use crate::runtime::{ContainerLogQuery, StdoutOrStderr};
 
 /// The size at which Docker splits a line.
@@ -42,12 +45,14 @@ struct DockerLogRecord {
     payload: Bytes,
 }
 
-/// Returns the log of a container as the kubelet's `ReadLogs` would.
+/// Returns the log of a container as the kubelet's `ReadLogs` would. It is followed in the directory `files` if that is
+/// given, and otherwise through the API.
 pub async fn read(
     client: &Client,
     host: &str,
     id: &str,
     query: &ContainerLogQuery,
+    files: Option<PathBuf>,
 ) -> BoxStream<'static, Result<Bytes, Error>> {
     let version = client.client_version();
     let repair = version.minor_version < COMPLETE_LINES_API_MINOR;
@@ -57,7 +62,7 @@ pub async fn read(
     };
     let path = format!("/v{version}/containers/{id}/logs");
     let request = |options: LogsOptions| match has_terminal {
-        true => super::terminal_log::read(host, &path, &options, repair),
+        true => terminal::read(host, &path, &options, repair),
         false => client.logs(id, Some(options)).boxed(),
     };
     let tail = match query.tail {
@@ -79,8 +84,18 @@ pub async fn read(
     // With a filter, the lines to skip may not arrive at all.
     let is_filtered = query.since > 0 || query.only.is_some();
     let skip = tail.filter(|_| !is_filtered).map_or(0, |tail| tail.skip);
+    let (frames, repair) = match files.filter(|_| query.follow) {
+        None => (request(options), repair),
+        Some(directory) => {
+            // An error ends the wait too, as the loss of Docker ends a log that is followed through its API.
+            let exited = client.wait_container(id, None::<WaitContainerOptions>).boxed().into_future().map(drop);
+            match follow::frames(directory, query, tail.map(|tail| tail.records), exited.boxed()).await {
+                Ok(frames) => (frames, false),
+                Err(error) => return stream::iter([Err(error.into())]).boxed(),
+            }
+        }
+    };
     let assembler = LogLineAssembler { timestamps: query.timestamps, repair, skip, ..LogLineAssembler::default() };
-    let frames = request(options);
     let chunks = stream::unfold(Some((frames, assembler)), |state| async move {
         let (mut frames, mut assembler) = state?;
         let next = if assembler.has_pending() {
