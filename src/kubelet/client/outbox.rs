@@ -1,5 +1,5 @@
-//! Queues the kubelet's writes to the masters: pod statuses, pod and volume removals, mirror pods, the Node status and
-//! Events.
+//! Queues the kubelet's writes to the masters: pod statuses, pod and volume removals, mirror pods, the Node status, the
+//! state of CSI volumes and Events.
 //!
 //! `session` sends them. **Invariants:** only the newest status of each pod is queued. Nothing is lost while no master
 //! responds, except the oldest Events beyond `MAX_QUEUED_EVENTS`.
@@ -30,6 +30,12 @@ pub enum StatusUpdateDedupKey {
     Mirror(String),
     /// The report that the data of the volume with this UID has been deleted.
     Volume(String),
+    /// The list of this node's CSI drivers.
+    CsiDrivers,
+    /// The list of the attachable volumes that this node uses.
+    VolumesInUse,
+    /// The progress of expanding the volume of the claim with this UID.
+    ClaimExpansion(String),
     /// The Event object with this name.
     Event(String),
 }
@@ -41,6 +47,9 @@ struct PendingKubeletStatusUpdates {
     removed_pods: BTreeMap<String, pb::PodGone>,
     mirrors: BTreeMap<String, pb::Mirror>,
     volumes: BTreeSet<String>,
+    storage: BTreeMap<StatusUpdateDedupKey, pb::write::Write>,
+    /// The newest lists of CSI drivers and volumes in use, which every session sends.
+    storage_lists: BTreeMap<StatusUpdateDedupKey, pb::write::Write>,
     events: VecDeque<(String, Bytes)>,
 }
 
@@ -89,6 +98,41 @@ impl KubeletStatusUpdateQueue {
         self.changed.notify_one();
     }
 
+    /// Queues the complete list of the node's CSI drivers, if it has changed.
+    pub fn push_csi_drivers(&self, drivers: Vec<pb::CsiDriver>) {
+        let write = pb::write::Write::CsiDrivers(pb::CsiDrivers { drivers });
+        self.push_storage_list(StatusUpdateDedupKey::CsiDrivers, write);
+    }
+
+    /// Queues the complete list of the attachable volumes that the node uses, if it has changed.
+    pub fn push_volumes_in_use(&self, names: Vec<String>) {
+        let write = pb::write::Write::VolumesInUse(pb::VolumesInUse { names });
+        self.push_storage_list(StatusUpdateDedupKey::VolumesInUse, write);
+    }
+
+    fn push_storage_list(&self, key: StatusUpdateDedupKey, write: pb::write::Write) {
+        self.with(|queues| {
+            if queues.storage_lists.insert(key.clone(), write.clone()).as_ref() != Some(&write) {
+                queues.storage.insert(key, write);
+            }
+        });
+        self.changed.notify_one();
+    }
+
+    /// Queues the lists of CSI drivers and volumes in use again. The next master may have been restored from a
+    /// snapshot, or upgraded from a version that rejected them.
+    pub fn repeat_storage_lists(&self) {
+        self.with(|queues| queues.storage.extend(queues.storage_lists.clone()));
+        self.changed.notify_one();
+    }
+
+    /// Queues the progress of a volume's expansion, replacing a queued report for the same claim.
+    pub fn push_claim_expansion(&self, expansion: pb::ClaimExpansion) {
+        let key = StatusUpdateDedupKey::ClaimExpansion(expansion.uid.clone());
+        self.with(|queues| queues.storage.insert(key, pb::write::Write::ClaimExpansion(expansion)));
+        self.changed.notify_one();
+    }
+
     /// Queues an update of a static pod's mirror pod.
     pub fn push_mirror_pod(&self, mirror: pb::Mirror) {
         self.with(|queues| queues.mirrors.insert(format!("{}/{}", mirror.namespace, mirror.name), mirror));
@@ -124,6 +168,9 @@ impl KubeletStatusUpdateQueue {
                 && let Some(json) = queues.node.take()
             {
                 return Some((StatusUpdateDedupKey::Node, W::NodeStatus(json)));
+            }
+            if let Some(key) = queues.storage.keys().find(|key| !in_flight.contains(*key)).cloned() {
+                return queues.storage.remove_entry(&key);
             }
             let free = |uid: &&String| !in_flight.contains(&StatusUpdateDedupKey::Status((*uid).clone()));
             let status = queues.statuses.keys().find(free).cloned();
@@ -173,6 +220,9 @@ impl KubeletStatusUpdateQueue {
             }
             (StatusUpdateDedupKey::PodRemoved(uid), W::PodGone(gone)) => {
                 queues.removed_pods.entry(uid).or_insert(gone);
+            }
+            (key, write @ (W::CsiDrivers(_) | W::VolumesInUse(_) | W::ClaimExpansion(_))) => {
+                queues.storage.entry(key).or_insert(write);
             }
             (StatusUpdateDedupKey::Event(name), W::Event(json))
                 if queues.events.len() < MAX_QUEUED_EVENTS

@@ -45,8 +45,9 @@ pub fn check_counts(pod: &core::Pod) -> Result<(), VolumeError> {
     let sources = volumes.iter().filter_map(|volume| volume.projected.as_ref()?.sources.as_ref());
     check("projected.sources", sources.map(Vec::len).sum(), MAX_PROJECTED_SOURCES)?;
     check(
-        "memory-backed volumes and volumeMounts with subPath, recursiveReadOnly or mountPropagation",
-        volumes.iter().filter(is_tmpfs).count() + mounts.iter().filter(is_bound).count(),
+        "nfs, csi and memory-backed volumes and volumeMounts with subPath, recursiveReadOnly or mountPropagation",
+        volumes.iter().filter(|volume| is_tmpfs(volume) || volume.nfs.is_some() || volume.csi.is_some()).count()
+            + mounts.iter().filter(is_bound).count(),
         MAX_NODE_MOUNTS,
     )
 }

@@ -4,11 +4,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use objects::kinds::LOCAL_DRIVER;
 
 use crate::runtime;
 use crate::spec::env::ContainerEnvError;
 use crate::util::tree::DirWalkError;
+use crate::volumes::csi::CsiError;
+use crate::volumes::plugins::nfs::NfsError;
 
 /// The reason why a volume cannot be set up, mounted or removed.
 #[derive(Debug, thiserror::Error)]
@@ -40,6 +41,15 @@ pub enum VolumeError {
     /// The claim with this name is not bound yet.
     #[error("persistentvolumeclaim {0:?} does not exist or is not bound")]
     Unbound(String),
+    /// The claim of a generic ephemeral volume belongs to something else. Both names include their namespace.
+    #[error("PVC {claim} was not created for pod {pod} (pod is not owner)")]
+    NotOwner { claim: String, pod: String },
+    /// A CSI volume cannot be mounted or unmounted.
+    #[error(transparent)]
+    Csi(#[from] CsiError),
+    /// An NFS volume cannot be mounted or does not respond.
+    #[error(transparent)]
+    Nfs(#[from] NfsError),
     /// The PersistentVolume of a claim cannot be used on this node.
     #[error("the volume of persistentvolumeclaim {claim:?} {reason}")]
     Unusable { claim: String, reason: VolumeUnmountableReason },
@@ -136,10 +146,10 @@ pub enum VolumeUnmountableReason {
     #[error("has volumeMode Block, which cannot be mounted")]
     BlockMode,
     /// The volume has `mountOptions`. Holds the product name of the container runtime.
-    #[error("has mountOptions; put the options of a {0} volume in csi.volumeAttributes")]
+    #[error("has mountOptions, which only CSI drivers and nfs take; put a {0} volume's in csi.volumeAttributes")]
     MountOptions(&'static str),
-    /// No plugin supports the volume's source. Holds the container runtime's driver name.
-    #[error("is none of local, hostPath and csi of {LOCAL_DRIVER} or {0}")]
+    /// No plugin supports the volume's source. Holds the name of the source's field.
+    #[error("has a source that nodes cannot mount ({0}); they mount csi, nfs, local and hostPath")]
     NoPlugin(&'static str),
 }
 

@@ -117,6 +117,7 @@ impl EphemeralStorageLimitEnforcer {
         let pod = core::Pod::deserialize(&value).map_err(EphemeralStorageError::InvalidPod)?;
         let uid = podspec::uid(&pod);
         if let Some(message) = self.memory_violation(&pod).await? {
+            eviction::count("emptydirfs.limit");
             return Ok(eviction::evict(&*self.runtime, &self.store, uid, message).await?);
         }
         let total = pod_amounts(&value, "limits").get(STORAGE).copied();
@@ -134,6 +135,11 @@ impl EphemeralStorageLimitEnforcer {
             "Pod ephemeral local storage usage cannot be measured: too many files or nested directories. ".to_owned()
         });
         if let Some(message) = limits.violation(&usage).or(obstruction) {
+            eviction::count(match &message {
+                text if text.starts_with("Usage of EmptyDir") => "emptydirfs.limit",
+                text if text.starts_with("Container") => "ephemeralcontainerfs.limit",
+                _ => "ephemeralpodfs.limit",
+            });
             return Ok(eviction::evict(&*self.runtime, &self.store, uid, message).await?);
         }
         // Kubernetes does not evict a pod for the files of its replaced containers, so these are removed instead.

@@ -16,8 +16,11 @@ use crate::pod::withheld;
 use crate::runtime::{ContainerRuntimeConventions, RuntimeNamedVolume};
 use crate::spec::env::PodReferencedObjectSource;
 use crate::spec::podspec;
+use crate::stats::operations::storage;
+use crate::stats::volumes::plugin_name;
 use crate::store::KubeletStateStore;
 use crate::util::blocking;
+use crate::volumes::csi::CsiError;
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
 use crate::volumes::plugins::{BoundVolume, VolumePlugin, VolumePublishTarget};
 use crate::volumes::{self, PodDir};
@@ -54,6 +57,9 @@ impl VolumeManager {
     /// # Errors
     /// Fails if the pod exceeds a limit, or with the first volume in the pod's spec that is not available.
     pub async fn set_up(&self, pod: &Arc<core::Pod>) -> Result<Vec<RuntimeNamedVolume>, VolumeError> {
+        for plugin in &self.plugins {
+            plugin.prepare_host_paths(pod).await?;
+        }
         let prepared = self.run_blocking(pod, volumes::prepare).await;
         let failed = match &prepared {
             Ok(()) => None,
@@ -65,10 +71,13 @@ impl VolumeManager {
             if failed.as_ref() == Some(&volume.name) {
                 break;
             }
-            let Some(claim) = &volume.persistent_volume_claim else { continue };
             let staged = async {
-                let (plugin, bound) = self.resolve(pod, claim)?;
-                plugin.stage(&bound).await
+                match self.resolve(pod, volume)? {
+                    Some((plugin, bound)) => {
+                        storage(plugin_name(&bound.spec), "mount_device", plugin.stage(&bound)).await
+                    }
+                    None => Ok(None),
+                }
             };
             let failed = |cause| VolumeError::SetUp { volume: volume.name.clone(), cause: Box::new(cause) };
             mounted.extend(staged.await.map_err(failed)?);
@@ -83,9 +92,7 @@ impl VolumeManager {
     pub async fn publish(&self, pod: &Arc<core::Pod>) -> Result<Vec<String>, VolumeError> {
         let mut claims = Vec::new();
         for volume in pod_volumes(pod) {
-            if let Some(claim) = &volume.persistent_volume_claim {
-                claims.push((&volume.name, self.resolve(pod, claim)?));
-            }
+            claims.extend(self.resolve(pod, volume)?.map(|resolved| (&volume.name, resolved)));
         }
         let mut read_only = Vec::new();
         for (name, (plugin, bound)) in claims {
@@ -93,7 +100,7 @@ impl VolumeManager {
             // As in Kubernetes, a read-only volume keeps its ownership.
             let target =
                 VolumePublishTarget { pod: pod.clone(), name: name.clone(), path, applies_fs_group: !bound.read_only };
-            plugin.publish(&bound, target).await?;
+            storage(plugin_name(&bound.spec), "volume_mount", plugin.publish(&bound, target)).await?;
             read_only.extend(bound.read_only.then(|| name.clone()));
         }
         Ok(read_only)
@@ -128,7 +135,10 @@ impl VolumeManager {
     /// # Errors
     /// Fails if a mount or file cannot be removed, or a plugin fails.
     pub async fn release(&self, uid: &str) -> Result<(), VolumeError> {
-        self.tear_down(uid, volumes::release).await
+        self.tear_down(uid, volumes::remove_volumes).await?;
+        // The directory goes last: after a restart it is how the kubelet finds a pod that still has mounts.
+        let pod_dir = self.pod_dir(uid);
+        blocking::call(move || volumes::release(&pod_dir)).await?
     }
 
     /// Deletes the data of the PersistentVolumes that the masters have labelled for reclaim on this node, and reports
@@ -177,40 +187,38 @@ impl VolumeManager {
         self.plugins.iter().map(Box::as_ref).find(|plugin| plugin.supports(spec))
     }
 
-    /// Returns the PersistentVolume that a claim is bound to, and its plugin.
+    /// Returns the storage behind one of a pod's volumes and its plugin, or `None` if the volume needs no plugin.
     fn resolve(
         &self,
-        pod: &core::Pod,
-        source: &core::PersistentVolumeClaimVolumeSource,
-    ) -> Result<(&dyn VolumePlugin, BoundVolume), VolumeError> {
-        let claim = source.claim_name.clone();
-        let Some(core::PersistentVolume { metadata, spec: Some(spec), .. }) =
-            self.store.source(podspec::namespace(pod)).volume(&claim)
-        else {
-            return Err(VolumeError::Unbound(claim));
-        };
-        let read_only =
-            source.read_only == Some(true) || spec.csi.as_ref().is_some_and(|csi| csi.read_only == Some(true));
-        let bound = BoundVolume { claim, node_name: self.store.node_name.clone(), metadata, spec, read_only };
+        pod: &Arc<core::Pod>,
+        volume: &core::Volume,
+    ) -> Result<Option<(&dyn VolumePlugin, BoundVolume)>, VolumeError> {
+        let Some(bound) = BoundVolume::resolve(&self.store, pod, volume)? else { return Ok(None) };
         if bound.spec.volume_mode.as_deref() == Some("Block") {
             return Err(bound.unusable(VolumeUnmountableReason::BlockMode));
         }
-        if bound.spec.mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
+        let plugin = self.plugin(&bound.spec);
+        if let Some(source) = &volume.csi
+            && !plugin.is_some_and(|plugin| plugin.supports_inline_volumes())
+        {
+            // The attributes of a built-in driver can name any path on the node.
+            return Err(CsiError::LifecycleMode { mode: "Ephemeral", driver: source.driver.clone() }.into());
+        }
+        let plugin = plugin.ok_or_else(|| bound.unusable(VolumeUnmountableReason::NoPlugin(bound.source_name())))?;
+        if bound.spec.mount_options.as_ref().is_some_and(|all| !all.is_empty()) && !plugin.supports_mount_options() {
             return Err(bound.unusable(VolumeUnmountableReason::MountOptions(self.runtime.product)));
         }
-        match self.plugin(&bound.spec) {
-            Some(plugin) => Ok((plugin, bound)),
-            None => Err(bound.unusable(VolumeUnmountableReason::NoPlugin(self.runtime.volume_driver))),
-        }
+        Ok(Some((plugin, bound)))
     }
 
     async fn tear_down(&self, uid: &str, remove: fn(&PodDir) -> Result<(), VolumeError>) -> Result<(), VolumeError> {
         let pod_dir = self.pod_dir(uid);
         blocking::call(move || remove(&pod_dir)).await??;
+        let mut first = Ok(());
         for plugin in &self.plugins {
-            plugin.unpublish(uid).await?;
+            first = first.and(plugin.unpublish(uid).await);
         }
-        Ok(())
+        first
     }
 
     async fn run_blocking(
@@ -261,10 +269,12 @@ mod tests {
         let store =
             KubeletStateStore::new(KubeletCheckpoint { objects, ..Default::default() }, "n", Default::default(), 1);
         let services = ContainerRuntimeServices::new(Arc::new(HollowRuntime::new("c", "n")));
-        let plugins = plugins::all(dir.path(), &services, Default::default());
+        let store = Arc::new(store);
+        let csi = crate::volumes::csi::tests::plugin(dir.path(), &store, &Arc::default(), "boot");
+        let plugins = plugins::all(dir.path(), &services, Default::default(), csi);
         let volumes = [&[json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}})], more].concat();
         let pod = json!({"metadata": {"uid": "u"}, "spec": {"containers": [], "volumes": volumes}});
-        let manager = VolumeManager { data_dir: dir.path().into(), store: Arc::new(store), plugins, runtime: &PROFILE };
+        let manager = VolumeManager { data_dir: dir.path().into(), store, plugins, runtime: &PROFILE };
         (manager, Arc::new(serde_json::from_value(pod).expect("a pod")))
     }
 
@@ -311,7 +321,9 @@ mod tests {
         let csi = |driver: &str, handle: &str| json!({"csi": {"driver": driver, "volumeHandle": handle}});
         for (source, expected) in [
             (csi(objects::kinds::CLOUD_DRIVER, "disk"), "is not attached to this node yet"),
-            (csi(objects::kinds::LOCAL_DRIVER, "../x"), "is none of local, hostPath and csi of"),
+            (csi(objects::kinds::LOCAL_DRIVER, "../x"), "cannot mount (csi with this driver and handle)"),
+            (json!({"fc": {"lun": 1}}), "has a source that nodes cannot mount (fc)"),
+            (json!({"hostPath": {"path": "/"}, "mountOptions": ["ro"]}), "has mountOptions"),
             (json!({"hostPath": {"path": "/"}, "volumeMode": "Block"}), "has volumeMode Block"),
             (json!({"hostPath": {"path": "/"}}), "volume \"map\" : configmap \"none\" not found"),
         ] {

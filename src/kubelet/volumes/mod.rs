@@ -4,7 +4,7 @@
 //! <data-dir>/kubelet/pods/<uid>/volumes/<name>/      emptyDir (tmpfs if Memory), configMap, downwardAPI; secret, projected (tmpfs)
 //!                                 ..data -> ..<n>    contents are swapped by one rename
 //!                               volumes/<name> -> images/<id>   an image's files, unpacked once per node
-//!                               volumes/<name> -> anywhere      a claim's directory
+//!                               volumes/<name> -> anywhere      the directory of a claim, or of a csi or nfs volume
 //!                               files/<name>         mounted as /etc/<name>: hosts, resolv.conf
 //!                               messages/<container>_<attempt>
 //!                               subpaths/<container>/<attempt>_<n>   the bind mount of a subPath
@@ -31,6 +31,7 @@ use crate::volumes::nested_mounts::normalize;
 use crate::volumes::projected::{ProjectedFiles, validate_relative_path};
 
 mod budget;
+pub(crate) mod csi;
 mod error;
 mod host_files;
 pub(crate) mod limits;
@@ -485,6 +486,12 @@ pub fn drop_volumes(pod_dir: &PodDir) -> Result<(), VolumeError> {
             tree::remove(&path).map_err(io_context("removing", &path))?;
         }
     }
+    remove(&pod_dir.volumes())
+}
+
+/// Unmounts and removes the pod's volumes and the bind mounts of their `subPath`s.
+fn remove_volumes(pod_dir: &PodDir) -> Result<(), VolumeError> {
+    remove(&pod_dir.0.join("subpaths"))?;
     remove(&pod_dir.volumes())
 }
 

@@ -52,7 +52,7 @@ impl PodDir {
 
 /// Returns `name` if it is one ordinary path component, as every valid name and uid is, and otherwise its digest. No
 /// text from an object or a container's label can therefore name another pod's directory, or the directory of all pods.
-fn file_name(name: &str) -> String {
+pub(super) fn file_name(name: &str) -> String {
     if name.is_empty() || name == "." || name.starts_with("..") || name.contains(['/', '\0']) {
         return format!("invalid-{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, name.as_bytes())));
     }

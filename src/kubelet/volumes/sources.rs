@@ -4,7 +4,8 @@ use k8s_openapi::api::core::v1 as core;
 
 /// Returns whether the files of the volume lie outside the pod's directory, which only has a link to them.
 pub fn is_linked(volume: &core::Volume) -> bool {
-    volume.image.is_some() || volume.persistent_volume_claim.is_some()
+    let core::Volume { image, persistent_volume_claim, ephemeral, csi, nfs, .. } = volume;
+    image.is_some() || persistent_volume_claim.is_some() || ephemeral.is_some() || csi.is_some() || nfs.is_some()
 }
 
 /// Returns whether the volume is an `emptyDir` with the medium `Memory`.

@@ -231,6 +231,42 @@ pub fn unmount_below(path: &Path) -> Result<(), VolumeError> {
     }
 }
 
+/// Returns whether something is mounted at or below a path. Only the path's parent is accessed, so a mount whose server
+/// does not respond cannot block the call.
+///
+/// # Errors
+/// Fails if the parent or the mount table cannot be read.
+pub fn has_mounts(path: &Path) -> Result<bool, VolumeError> {
+    let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(true) };
+    match parent.canonicalize() {
+        Ok(parent) => Ok(!mounts_below(&parent.join(name))?.is_empty()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(io_context("finding", parent)(error)),
+    }
+}
+
+/// Makes a directory a shared mount point unless it is on a shared mount already, like the kubelet's `MakeRShared`.
+///
+/// # Errors
+/// Fails if the directory does not exist or a mount operation fails.
+pub fn ensure_shared(dir: &Path) -> Result<(), VolumeError> {
+    let dir = dir.canonicalize().map_err(io_context("finding", dir))?;
+    let text = fs::read("/proc/self/mountinfo").map_err(VolumeError::MountTable)?;
+    let text = String::from_utf8_lossy(&text);
+    let mounts = text.lines().filter_map(|line| {
+        let mut words = line.split(' ').skip(4);
+        let point = PathBuf::from(unescape_mount_path(words.next()?));
+        Some((point, words.take_while(|word| *word != "-").any(|word| word.starts_with("shared:"))))
+    });
+    // Of several mounts at one point, the last is the visible one.
+    match mounts.filter(|(point, _)| dir.starts_with(point)).max_by_key(|(point, _)| point.as_os_str().len()) {
+        Some((_, true)) => return Ok(()),
+        Some((point, false)) if point == dir => {}
+        _ => bind(&dir, &dir, MsFlags::MS_REC)?,
+    }
+    set_mount_flags(&dir, MsFlags::MS_SHARED | MsFlags::MS_REC)
+}
+
 /// Returns the mount points at or below `dir`, outermost first, each with the flags that a remount must repeat.
 ///
 /// # Errors

@@ -11,7 +11,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1 as core;
-use rpc::client::{self, MasterFailoverClient};
+use rpc::client::MasterFailoverClient;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tonic::transport::Channel;
@@ -26,7 +26,7 @@ const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// Delay before retrying a token request, for example during a leader election or when the master is behind.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Token lifetime in seconds if the volume specifies none.
-const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
+pub const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 
 /// The audience and lifetime of a ServiceAccount token that a projected volume requests.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -154,7 +154,9 @@ impl ServiceAccountTokenClient {
         let (path, request) = request(pod, token_spec);
         let asked = async {
             let channel = self.channel().await?;
-            client::post(channel, &path, serde_json::to_vec(&request).map_err(retryable)?).await.map_err(retryable)
+            crate::stats::operations::post(channel, &path, serde_json::to_vec(&request).map_err(retryable)?)
+                .await
+                .map_err(retryable)
         };
         let is_connected = self.channel.try_lock().is_ok_and(|channel| channel.is_some());
         let timeout = if is_connected { REQUEST_TIMEOUT } else { FIRST_RESPONSE_TIMEOUT };

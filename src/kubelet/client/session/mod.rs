@@ -600,6 +600,7 @@ impl KubeletInflightRequests {
         for (_, write) in std::mem::take(&mut self.writes) {
             outbox.requeue(write);
         }
+        outbox.repeat_storage_lists();
         self.blocked_keys.clear();
         self.retry_queue.clear();
         self.waiting_since = None;

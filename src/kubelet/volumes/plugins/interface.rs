@@ -15,7 +15,9 @@ use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::runtime::RuntimeNamedVolume;
-use crate::spec::security;
+use crate::spec::env::PodReferencedObjectSource;
+use crate::spec::{podspec, security};
+use crate::store::KubeletStateStore;
 use crate::util::{blocking, tree};
 use crate::volumes::error::{VolumeError, VolumeUnmountableReason};
 use crate::volumes::host_files::{READ_WRITE_MASK, set_ownership};
@@ -25,6 +27,21 @@ use crate::volumes::host_files::{READ_WRITE_MASK, set_ownership};
 pub trait VolumePlugin: Send + Sync {
     /// Returns whether this plugin handles a PersistentVolume with this source.
     fn supports(&self, spec: &core::PersistentVolumeSpec) -> bool;
+
+    /// Returns whether the plugin passes a PersistentVolume's `mountOptions` on.
+    fn supports_mount_options(&self) -> bool {
+        false
+    }
+
+    /// Returns whether a pod may declare a volume of this plugin in its own spec, without a PersistentVolume.
+    fn supports_inline_volumes(&self) -> bool {
+        false
+    }
+
+    /// Prepares the node for a pod whose `hostPath` volumes the plugin's drivers may need, before they are checked.
+    async fn prepare_host_paths(&self, _pod: &core::Pod) -> Result<(), VolumeError> {
+        Ok(())
+    }
 
     /// Prepares the volume on the node before the pod's sandbox is created, like CSI's `NodeStageVolume`. Returns the
     /// runtime volume that the sandbox must keep mounted, if there is one.
@@ -47,10 +64,14 @@ pub trait VolumePlugin: Send + Sync {
     }
 }
 
-/// A PersistentVolume that a pod of this node uses through a claim.
+/// A PersistentVolume that a pod of this node uses through a claim, or an inline volume in the form of one.
 pub struct BoundVolume {
-    /// Name of the PersistentVolumeClaim.
-    pub claim: String,
+    /// The pod that uses the volume.
+    pub pod: Arc<core::Pod>,
+    /// Name of the volume in the pod's spec.
+    pub name: String,
+    /// Name of the PersistentVolumeClaim, or `None` for an inline volume.
+    pub claim: Option<String>,
     /// Name of this node's Node object.
     pub node_name: String,
     /// Metadata of the PersistentVolume.
@@ -62,9 +83,103 @@ pub struct BoundVolume {
 }
 
 impl BoundVolume {
+    /// Looks up the storage behind one of a pod's volumes. Returns `None` for a volume that needs no plugin.
+    ///
+    /// # Errors
+    /// Fails if the volume's claim is not bound, or the claim of an ephemeral volume is not controlled by the pod.
+    pub fn resolve(
+        store: &KubeletStateStore,
+        pod: &Arc<core::Pod>,
+        volume: &core::Volume,
+    ) -> Result<Option<Self>, VolumeError> {
+        let namespace = podspec::namespace(pod);
+        let claim = match &volume.persistent_volume_claim {
+            Some(source) => Some(source.claim_name.clone()),
+            None => volume.ephemeral.as_ref().map(|_| ephemeral_claim(store, pod, &volume.name)).transpose()?,
+        };
+        let (metadata, spec) = match &claim {
+            Some(claim) => match store.source(namespace).volume(claim) {
+                Some(core::PersistentVolume { metadata, spec: Some(spec), .. }) => (metadata, spec),
+                _ => return Err(VolumeError::Unbound(claim.clone())),
+            },
+            None if volume.csi.is_none() && volume.nfs.is_none() => return Ok(None),
+            None => {
+                let csi = volume.csi.as_ref().map(|source| inline_csi_source(pod, &volume.name, source));
+                let spec = core::PersistentVolumeSpec { csi, nfs: volume.nfs.clone(), ..Default::default() };
+                (ObjectMeta { name: Some(volume.name.clone()), ..Default::default() }, spec)
+            }
+        };
+        let read_only = [
+            volume.persistent_volume_claim.as_ref().and_then(|source| source.read_only),
+            spec.csi.as_ref().and_then(|source| source.read_only),
+            spec.nfs.as_ref().and_then(|source| source.read_only),
+        ]
+        .contains(&Some(true));
+        let (pod, name, node_name) = (pod.clone(), volume.name.clone(), store.node_name.clone());
+        Ok(Some(Self { pod, name, claim, node_name, metadata, spec, read_only }))
+    }
+
+    /// Returns the name of the field that holds the volume's source, such as `iscsi`.
+    pub fn source_name(&self) -> &'static str {
+        let spec = &self.spec;
+        let sources = [
+            ("awsElasticBlockStore", spec.aws_elastic_block_store.is_some()),
+            ("azureDisk", spec.azure_disk.is_some()),
+            ("azureFile", spec.azure_file.is_some()),
+            ("cephfs", spec.cephfs.is_some()),
+            ("cinder", spec.cinder.is_some()),
+            ("csi with this driver and handle", spec.csi.is_some()),
+            ("fc", spec.fc.is_some()),
+            ("flexVolume", spec.flex_volume.is_some()),
+            ("flocker", spec.flocker.is_some()),
+            ("gcePersistentDisk", spec.gce_persistent_disk.is_some()),
+            ("glusterfs", spec.glusterfs.is_some()),
+            ("iscsi", spec.iscsi.is_some()),
+            ("photonPersistentDisk", spec.photon_persistent_disk.is_some()),
+            ("portworxVolume", spec.portworx_volume.is_some()),
+            ("quobyte", spec.quobyte.is_some()),
+            ("rbd", spec.rbd.is_some()),
+            ("scaleIO", spec.scale_io.is_some()),
+            ("storageos", spec.storageos.is_some()),
+            ("vsphereVolume", spec.vsphere_volume.is_some()),
+        ];
+        sources.into_iter().find(|(_, is_set)| *is_set).map_or("none", |(name, _)| name)
+    }
+
     /// Returns the error that reports why this volume cannot be mounted.
     pub fn unusable(&self, reason: VolumeUnmountableReason) -> VolumeError {
-        VolumeError::Unusable { claim: self.claim.clone(), reason }
+        VolumeError::Unusable { claim: self.claim.clone().unwrap_or_default(), reason }
+    }
+}
+
+/// Returns the name of the claim of a generic ephemeral volume, after checking that the pod controls that claim.
+fn ephemeral_claim(store: &KubeletStateStore, pod: &core::Pod, volume: &str) -> Result<String, VolumeError> {
+    let (namespace, pod_name) = (podspec::namespace(pod), podspec::name(pod));
+    let name = format!("{pod_name}-{volume}");
+    let claim: core::PersistentVolumeClaim =
+        store.object("persistentvolumeclaims", namespace, &name).ok_or_else(|| VolumeError::Unbound(name.clone()))?;
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    if owners.any(|owner| owner.controller == Some(true) && owner.uid == podspec::uid(pod)) {
+        return Ok(name);
+    }
+    Err(VolumeError::NotOwner { claim: format!("{namespace}/{name}"), pod: format!("{namespace}/{pod_name}") })
+}
+
+/// Returns the source of an inline CSI volume, with the handle that Kubernetes derives from the pod and the name.
+fn inline_csi_source(pod: &core::Pod, name: &str, source: &core::CSIVolumeSource) -> core::CSIPersistentVolumeSource {
+    let digest = ring::digest::digest(&ring::digest::SHA256, format!("{}{name}", podspec::uid(pod)).as_bytes());
+    let secret = source.node_publish_secret_ref.as_ref().map(|secret| core::SecretReference {
+        name: Some(secret.name.clone()),
+        namespace: Some(podspec::namespace(pod).to_owned()),
+    });
+    core::CSIPersistentVolumeSource {
+        driver: source.driver.clone(),
+        volume_handle: format!("csi-{}", hex::encode(digest)),
+        fs_type: source.fs_type.clone(),
+        read_only: source.read_only,
+        volume_attributes: source.volume_attributes.clone(),
+        node_publish_secret_ref: secret,
+        ..Default::default()
     }
 }
 
@@ -114,7 +229,11 @@ impl VolumePublishTarget {
     }
 }
 
-fn apply_fs_group(pod: &core::Pod, directory: &Path) -> io::Result<()> {
+/// Gives a volume's files to the pod's `fsGroup`, if it has one. Blocks.
+///
+/// # Errors
+/// Fails if a file cannot be read or changed.
+pub fn apply_fs_group(pod: &core::Pod, directory: &Path) -> io::Result<()> {
     let Some(group) = security::fs_group(pod) else { return Ok(()) };
     let policy = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref()?.fs_group_change_policy.as_deref());
     let root = fs::metadata(directory)?;

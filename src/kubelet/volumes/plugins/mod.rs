@@ -1,24 +1,28 @@
-//! The plugins that provide the storage behind PersistentVolumeClaims.
+//! The plugins that provide the storage behind PersistentVolumeClaims and inline `csi` and `nfs` volumes.
 
 pub(crate) mod cloud_disk;
 mod host_path;
 mod interface;
 mod local;
+pub(crate) mod nfs;
 mod runtime_volume;
 
 use std::path::Path;
+use std::sync::Arc;
 
 use cloud_disk::{CloudDiskPlugin, MountedCloudDisks};
-pub use interface::{BoundVolume, VolumePlugin, VolumePublishTarget};
+pub use interface::{BoundVolume, VolumePlugin, VolumePublishTarget, apply_fs_group};
 pub use local::provisioned;
 
 use crate::runtime::ContainerRuntimeServices;
+use crate::volumes::csi::CsiPlugin;
 
 /// Returns the volume plugins of a node. The first one that supports a PersistentVolume handles it.
 pub fn all(
     data_dir: &Path,
     services: &ContainerRuntimeServices,
     disks: MountedCloudDisks,
+    csi: Arc<CsiPlugin>,
 ) -> Vec<Box<dyn VolumePlugin>> {
     let (volumes, driver) = (&services.volumes, services.runtime.profile().volume_driver);
     vec![
@@ -26,5 +30,7 @@ pub fn all(
         Box::new(local::LocalProvisionerPlugin { root: provisioned(data_dir) }),
         Box::new(runtime_volume::RuntimeNamedVolumePlugin { volumes: volumes.clone(), driver }),
         Box::new(CloudDiskPlugin { volumes: volumes.clone(), disks }),
+        Box::new(nfs::NfsPlugin::new(data_dir)),
+        Box::new(csi),
     ]
 }

@@ -1,0 +1,117 @@
+//! Calls CSI drivers over their Unix sockets. Each call has its own connection, so a driver may restart at any time.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rpc::csi::node_client::NodeClient;
+use rpc::csi::node_service_capability::rpc::Type as NodeCapability;
+use rpc::{csi, pb};
+use tokio::time::Instant;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Request, Response, Status};
+
+use super::CsiError;
+use crate::stats::operations;
+
+/// Timeout for a call about a volume, as in Kubernetes.
+const VOLUME_CALL_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Connects to a socket and makes one call.
+///
+/// # Errors
+/// Fails with the call's status. A lost connection counts as `Unavailable`, and the timeout as `DeadlineExceeded`.
+pub async fn call<Q, R, F: Future<Output = Result<Response<R>, Status>>>(
+    socket: &Path,
+    timeout: Duration,
+    message: Q,
+    send: impl FnOnce(Channel, Request<Q>) -> F,
+) -> Result<R, CsiError> {
+    let mut request = Request::new(message);
+    request.set_timeout(timeout);
+    let attempt = async {
+        let unavailable = |error: tonic::transport::Error| CsiError::Call {
+            code: Code::Unavailable,
+            message: format!("cannot connect to {}: {error}", socket.display()),
+        };
+        let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(unavailable)?;
+        let channel = endpoint.connect().await.map_err(unavailable)?;
+        send(channel, request).await.map(Response::into_inner).map_err(|status| {
+            // Only a status that the driver did not send has a source. Its code would be `Unknown`, which is final.
+            let is_lost = std::error::Error::source(&status).is_some();
+            let code = if is_lost { Code::Unavailable } else { status.code() };
+            CsiError::Call { code, message: status.message().to_owned() }
+        })
+    };
+    let timed_out = || CsiError::Call { code: Code::DeadlineExceeded, message: "context deadline exceeded".into() };
+    tokio::time::timeout(timeout, attempt).await.unwrap_or_else(|_| Err(timed_out()))
+}
+
+/// A CSI driver that has registered on this node.
+pub struct RegisteredCsiDriver {
+    /// The driver's name and its response to `NodeGetInfo`.
+    pub info: pb::CsiDriver,
+    /// The socket of the driver's Node service.
+    pub socket: PathBuf,
+    /// The driver's response to `NodeGetCapabilities`.
+    pub capabilities: Vec<NodeCapability>,
+}
+
+impl RegisteredCsiDriver {
+    /// Returns whether the driver has an optional capability.
+    pub fn has(&self, capability: NodeCapability) -> bool {
+        self.capabilities.contains(&capability)
+    }
+
+    async fn call<Q, R, F: Future<Output = Result<Response<R>, Status>>>(
+        &self,
+        method: &'static str,
+        message: Q,
+        send: impl FnOnce(Channel, Request<Q>) -> F,
+    ) -> Result<(), CsiError> {
+        let started = Instant::now();
+        let result = call(&self.socket, VOLUME_CALL_TIMEOUT, message, send).await;
+        let code = if let Err(CsiError::Call { code, .. }) = &result { *code } else { Code::Ok };
+        operations::csi(&self.info.name, method, code, started.elapsed());
+        result.map(drop)
+    }
+
+    /// Calls `NodeStageVolume`.
+    pub async fn stage(&self, message: csi::NodeStageVolumeRequest) -> Result<(), CsiError> {
+        self.call("/csi.v1.Node/NodeStageVolume", message, |channel, request| async move {
+            NodeClient::new(channel).node_stage_volume(request).await
+        })
+        .await
+    }
+
+    /// Calls `NodePublishVolume`.
+    pub async fn publish(&self, message: csi::NodePublishVolumeRequest) -> Result<(), CsiError> {
+        self.call("/csi.v1.Node/NodePublishVolume", message, |channel, request| async move {
+            NodeClient::new(channel).node_publish_volume(request).await
+        })
+        .await
+    }
+
+    /// Calls `NodeExpandVolume`.
+    pub async fn expand(&self, message: csi::NodeExpandVolumeRequest) -> Result<(), CsiError> {
+        self.call("/csi.v1.Node/NodeExpandVolume", message, |channel, request| async move {
+            NodeClient::new(channel).node_expand_volume(request).await
+        })
+        .await
+    }
+
+    /// Calls `NodeUnpublishVolume`.
+    pub async fn unpublish(&self, message: csi::NodeUnpublishVolumeRequest) -> Result<(), CsiError> {
+        self.call("/csi.v1.Node/NodeUnpublishVolume", message, |channel, request| async move {
+            NodeClient::new(channel).node_unpublish_volume(request).await
+        })
+        .await
+    }
+
+    /// Calls `NodeUnstageVolume`.
+    pub async fn unstage(&self, message: csi::NodeUnstageVolumeRequest) -> Result<(), CsiError> {
+        self.call("/csi.v1.Node/NodeUnstageVolume", message, |channel, request| async move {
+            NodeClient::new(channel).node_unstage_volume(request).await
+        })
+        .await
+    }
+}
