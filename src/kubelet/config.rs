@@ -29,14 +29,20 @@ pub struct Config {
     pub pinned_masters: tokio::sync::watch::Sender<Vec<String>>,
     /// Address that the Node object reports as InternalIP. Detected automatically when `None`.
     pub node_ip: Option<std::net::IpAddr>,
+    /// TCP port of the kubelet's read-only API, or 0 to serve it only through the masters.
+    pub api_port: u16,
     /// Link to this node's proxy. Without one, pods have no Services, network policies or cluster DNS.
     pub proxy: Option<std::sync::Arc<rpc::link::KubeletKubeProxyChannels>>,
     /// Overrides for the detected CPU, memory and pod capacity of the node.
     pub capacity: NodeCapacityOverrides,
     /// Resources reserved for system processes and subtracted from the node's allocatable amounts.
     pub reserved: ReservedResources,
+    /// Directory in which CSI drivers register and mount volumes (kubelet's `--root-dir`). `None` disables CSI.
+    pub root_dir: Option<PathBuf>,
     /// Directory that contains the manifests of static pods.
     pub static_pods: Option<PathBuf>,
+    /// Directory of the containers' log files for collectors (the kubelet's `podLogsDir`). `None` writes none.
+    pub pod_logs_dir: Option<PathBuf>,
     /// Total time that pods get to terminate when the machine shuts down. `None` disables graceful node shutdown.
     pub shutdown_grace: Option<std::time::Duration>,
     /// Notified when the cloud provider is about to terminate this machine.

@@ -42,4 +42,5 @@ pub use run::{
     Error, KubeletDependencies, checkpointed_masters, kill_containers, release_volumes, run, run_with_dependencies,
     teardown,
 };
+pub use volumes::csi::private_root_dir;
 pub use volumes::plugins::provisioned as provisioned_volumes;

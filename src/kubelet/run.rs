@@ -38,12 +38,14 @@ use crate::runtime::{self, ContainerRuntimeServices};
 use crate::spec::podspec;
 use crate::stats::disk_usage::DiskUsageMeter;
 use crate::stats::endpoint::KubeletStatsSources;
+use crate::stats::server::KubeletApiListener;
 use crate::stats::usage;
 use crate::store::KubeletStateStore;
 use crate::streams::KubeletStreamingServer;
 use crate::util::blocking;
 use crate::util::containment::restart_on_panic;
 use crate::util::limiter::{MAX_NAMESPACE_OPERATIONS, MAX_NODE_OPERATIONS, PerNamespaceSemaphore};
+use crate::volumes::csi::{CsiPlugin, CsiPluginConfig};
 use crate::volumes::limits::EphemeralStorageLimitEnforcer;
 use crate::volumes::manager::VolumeManager;
 use crate::volumes::plugins::{self, cloud_disk::MountedCloudDisks};
@@ -52,6 +54,11 @@ use crate::volumes::{self, VolumeError};
 
 /// Maximum number of assignments that are queued while one is being applied.
 const MAX_QUEUED_ASSIGNMENTS: usize = 16;
+
+/// The directory of the links to the containers' log files, as in Kubernetes.
+const CONTAINER_LOGS_DIR: &str = "/var/log/containers";
+/// The directory, within the data directory, that records how far each log file is written.
+const LOG_CHECKPOINTS_DIR: &str = "kubelet/container-logs";
 
 /// An error that prevents the kubelet from running or from tearing down its node.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +95,7 @@ pub enum Error {
 /// error.
 pub fn run(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
     let services = runtime::select::connect(&config.runtime_endpoint, &config.cluster_id, &config.node_uid);
+    let services = runtime::instrumented::instrument(services);
     let guard = Arc::new(guard::PodFencingWatchdogProcess::for_node(&config.cluster_id, &config.node_uid));
     let dependencies = move |uplink| KubeletDependencies { services, uplink, host: Arc::new(LinuxHost), guard };
     Box::pin(run_with_certificates(config, dependencies, shutdown))
@@ -101,12 +109,14 @@ pub async fn run_with_certificates(
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let (certificate, certificate_state) = NodeCertificateManager::load(&config)?;
+    let api_listener = KubeletApiListener::open(&config, certificate_state.masters.clone()).await;
     let renewal = certificate.run(shutdown.clone());
     let run = run_tasks(
         config,
         dependencies(Arc::new(certificate_state.masters)),
         certificate_state.trust_updates,
         certificate_state.report,
+        api_listener,
         shutdown,
     );
     tokio::pin!(run);
@@ -139,7 +149,7 @@ pub fn run_with_dependencies(
 ) -> BoxFuture<'static, Result<(), Error>> {
     Box::pin(async move {
         let reported = watch::Sender::new(NodeCertificateReport::default());
-        run_tasks(config, dependencies, watch::Sender::new(None), reported.subscribe(), shutdown).await
+        run_tasks(config, dependencies, watch::Sender::new(None), reported.subscribe(), None, shutdown).await
     })
 }
 
@@ -163,6 +173,7 @@ pub(crate) struct KubeletSharedComponents {
     pub storage: Arc<EphemeralStorageLimitEnforcer>,
     pub garbage_collector: Arc<ImageGarbageCollector>,
     pub eviction: Arc<EvictionManager>,
+    csi: Arc<CsiPlugin>,
     disks: MountedCloudDisks,
     host_ip: watch::Sender<String>,
     shutting_down: watch::Sender<bool>,
@@ -187,10 +198,20 @@ impl KubeletSharedComponents {
         let recorder = Arc::new(KubeletEventRecorder::new(&store.node_name, outbox.clone()));
         let operations = Arc::new(PerNamespaceSemaphore::new(MAX_NODE_OPERATIONS, MAX_NAMESPACE_OPERATIONS));
         let unpacker = Arc::new(ImageUnpacker::new(services, host.clone(), data_dir.clone(), name_prefix.clone()));
+        let tokens = Arc::new(tokens);
+        let csi = Arc::new(CsiPlugin::new(CsiPluginConfig {
+            data_dir: data_dir.clone(),
+            root_dir: config.root_dir.clone(),
+            boot_id: host.identity().boot_id,
+            store: store.clone(),
+            outbox: outbox.clone(),
+            recorder: recorder.clone(),
+            tokens: tokens.clone(),
+        }));
         let volumes = Arc::new(VolumeManager {
             data_dir: data_dir.clone(),
             store: store.clone(),
-            plugins: plugins::all(data_dir, services, disks.clone()),
+            plugins: plugins::all(data_dir, services, disks.clone(), csi.clone()),
             runtime: runtime.profile(),
         });
         let storage = Arc::new(EphemeralStorageLimitEnforcer {
@@ -244,7 +265,7 @@ impl KubeletSharedComponents {
             host,
             name_prefix,
         });
-        Self { workers, storage, garbage_collector, eviction, disks, host_ip, shutting_down }
+        Self { workers, storage, garbage_collector, eviction, csi, disks, host_ip, shutting_down }
     }
 
     /// Returns the server for the masters' stream requests.
@@ -252,6 +273,7 @@ impl KubeletSharedComponents {
         &self,
         config: &Config,
         usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>,
+        certificate: watch::Receiver<NodeCertificateReport>,
     ) -> KubeletStreamingServer {
         let PodWorkerContext { runtime, store, proxy, host, host_ip, .. } = &*self.workers;
         let stats = KubeletStatsSources {
@@ -261,8 +283,11 @@ impl KubeletSharedComponents {
             streams: Arc::default(),
             host: host.clone(),
             data_dir: config.data_dir.clone(),
+            pod_logs_dir: config.pod_logs_dir.clone(),
             usage,
+            certificate,
             metrics: config.metrics,
+            cache: Default::default(),
         };
         KubeletStreamingServer {
             runtime: runtime.clone(),
@@ -279,6 +304,9 @@ impl KubeletSharedComponents {
         let PodWorkerContext { runtime, store, outbox, recorder, volumes, .. } = &*self.workers;
         let (node_uid, policy, thresholds) = (config.node_uid.clone(), config.images, config.pressure);
         tasks.spawn(until_cancelled(self.disks.clone().monitor(), shutdown.clone()));
+        tasks.spawn(restart_on_panic("csi", self.csi.clone(), shutdown.clone(), |csi: Arc<CsiPlugin>, stop| {
+            until_cancelled(csi.run(), stop)
+        }));
         tasks.spawn(volumes.clone().reclaim(outbox.clone(), recorder.clone(), node_uid.clone(), shutdown.clone()));
         let collect = move |collector: Arc<ImageGarbageCollector>, stop| collector.run(node_uid.clone(), policy, stop);
         tasks.spawn(restart_on_panic("image_gc", self.garbage_collector.clone(), shutdown.clone(), collect));
@@ -290,6 +318,14 @@ impl KubeletSharedComponents {
             shutdown.clone(),
             EphemeralStorageLimitEnforcer::run,
         ));
+        if let Some(pods) = config.pod_logs_dir.clone() {
+            let checkpoints = config.data_dir.join(LOG_CHECKPOINTS_DIR);
+            let directories = runtime::PodLogDirectories { pods, containers: CONTAINER_LOGS_DIR.into(), checkpoints };
+            let write = |(runtime, directories): (Arc<dyn runtime::RuntimeService>, _), stop| {
+                until_cancelled(async move { runtime.write_log_files(&directories).await }, stop)
+            };
+            tasks.spawn(restart_on_panic("log_files", (runtime.clone(), directories), shutdown.clone(), write));
+        }
         if let Some(grace) = config.shutdown_grace {
             let (shutting_down, interrupted) = (self.shutting_down.clone(), config.interrupted.clone());
             tasks.spawn(node::shutdown::run(
@@ -313,8 +349,10 @@ async fn run_tasks(
     KubeletDependencies { services, uplink, host, guard }: KubeletDependencies,
     trust_updates: watch::Sender<Option<pb::Trust>>,
     certificate_report: watch::Receiver<NodeCertificateReport>,
+    api_listener: Option<KubeletApiListener>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
+    config.api_port = api_listener.as_ref().map_or(0, |listener| listener.port);
     // The container runtime needs absolute paths.
     let absolute = std::fs::create_dir_all(&config.data_dir).and_then(|()| config.data_dir.canonicalize());
     config.data_dir = absolute.map_err(|cause| Error::Io { path: config.data_dir.clone(), cause })?;
@@ -371,7 +409,7 @@ async fn run_tasks(
         leases: leases.clone(),
         claim: claim.clone(),
         host: host.clone(),
-        stream_server: Arc::new(parts.stream_server(&config, usage_rx.clone())),
+        stream_server: Arc::new(parts.stream_server(&config, usage_rx.clone(), certificate_report.clone())),
         uplink,
         cluster_id: config.cluster_id.clone(),
         node_name: config.node_name.clone(),
@@ -389,6 +427,10 @@ async fn run_tasks(
     }
 
     let mut tasks = JoinSet::new();
+    if let Some(listener) = api_listener {
+        let serving = listener.serve(session.stream_server.stats.clone());
+        tasks.spawn(until_cancelled(serving, shutdown.clone()));
+    }
     let (manifests, manifests_rx) = watch::channel(Vec::new());
     let pods = PodManager::new(parts.workers.clone(), claim.clone(), cidr, runtime_error);
     tasks.spawn(pods.run(assigned, manifests_rx, alive, CHECKPOINT_START_DELAY, shutdown.clone()));
@@ -538,8 +580,8 @@ pub fn teardown<'a>(
     })
 }
 
-/// Unmounts and removes the volumes of all pods in this data directory. Data that is mounted from elsewhere is left
-/// untouched.
+/// Unmounts and removes the volumes of all pods in this data directory, and removes their log files. Data that is
+/// mounted from elsewhere is left untouched.
 ///
 /// # Errors
 /// Fails if a volume stays mounted. The data directory must not be removed then.
@@ -547,5 +589,9 @@ pub fn release_volumes(data_dir: &Path) -> Result<(), Error> {
     for uid in volumes::pod_uids_on_disk(data_dir) {
         volumes::release(&volumes::PodDir::new(data_dir, &uid))?;
     }
+    plugins::nfs::unmount_all(data_dir)?;
+    volumes::csi::unmount_all(data_dir)?;
+    let path = data_dir.join(LOG_CHECKPOINTS_DIR);
+    runtime::select::remove_log_files(&path).map_err(|cause| Error::Io { path, cause })?;
     Ok(())
 }

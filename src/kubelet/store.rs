@@ -8,13 +8,14 @@ use std::sync::{Mutex, MutexGuard};
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::node::v1::RuntimeClass;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::network::PodIpAllocator;
 use crate::pod::allocation::{InsufficientResource, PodResourceAllocation};
 use crate::pod::checkpoint::{KubeletCachedApiObject, KubeletCheckpoint, KubeletPodCheckpoint, STATIC_PODS};
 use crate::pod::pod_failure::KubeletPodFailureReason;
 use crate::spec::env::{NodeResourceAmounts, PodReferencedObjectSource};
+use crate::stats::probes::ProbeMetricsRegistry;
 use crate::volumes::tokens::ProjectedTokenSpec;
 
 /// The in-memory state of one kubelet, from which its checkpoint is written.
@@ -31,6 +32,10 @@ pub struct KubeletStateStore {
     pub pod_failed: Notify,
     /// Notified when an assignment adds or changes a PersistentVolume.
     pub volumes_changed: Notify,
+    /// Signalled after each assignment that has changed an object.
+    pub objects_changed: watch::Sender<()>,
+    /// The results of the pods' probes.
+    pub probe_metrics: ProbeMetricsRegistry,
     state: Mutex<KubeletState>,
 }
 
@@ -64,6 +69,8 @@ impl KubeletStateStore {
             checkpoint_dirty: Notify::new(),
             pod_failed: Notify::new(),
             volumes_changed: Notify::new(),
+            objects_changed: watch::Sender::new(()),
+            probe_metrics: ProbeMetricsRegistry::default(),
             state: Mutex::new(KubeletState { checkpoint, objects, addresses, pending_failures: BTreeMap::new() }),
         }
     }
@@ -142,7 +149,8 @@ impl KubeletStateStore {
         Ok(())
     }
 
-    fn object<T: serde::de::DeserializeOwned>(&self, resource: &str, namespace: &str, name: &str) -> Option<T> {
+    /// Returns an assigned object, or `None` if it is absent or does not have this type.
+    pub fn object<T: serde::de::DeserializeOwned>(&self, resource: &str, namespace: &str, name: &str) -> Option<T> {
         let key = (resource.to_owned(), namespace.to_owned(), name.to_owned());
         let json = self.state().objects.get(&key)?.json.clone();
         serde_json::from_str(json.get()).ok()
@@ -213,6 +221,7 @@ impl KubeletStateStore {
             state.checkpoint.pods.remove(uid);
             state.pending_failures.remove(uid);
         }
+        self.probe_metrics.forget(uid);
         self.checkpoint_dirty.notify_one();
     }
 

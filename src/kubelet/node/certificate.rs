@@ -104,6 +104,7 @@ impl NodeCertificateManager {
     /// Renews the certificate when it is due and applies trust updates, until `shutdown`.
     pub async fn run(mut self, shutdown: CancellationToken) {
         let mut retry = MIN_RETRY_DELAY;
+        let failures = metrics::counter!("kubelet_certificate_manager_client_expiration_renew_errors");
         loop {
             let reported = self.trust_updates.borrow_and_update().clone();
             let pause = match self.reconcile(reported.as_ref()).await {
@@ -112,6 +113,7 @@ impl NodeCertificateManager {
                     pause
                 }
                 Err(error) => {
+                    failures.increment(1);
                     tracing::warn!(%error, "failed to renew the node's certificate; retrying");
                     retry = (retry * 2).min(MAX_RETRY_DELAY);
                     retry

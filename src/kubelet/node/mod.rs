@@ -38,6 +38,11 @@ use crate::spec::env::NodeResourceAmounts;
 use crate::store::KubeletStateStore;
 use crate::volumes::plugins::cloud_disk::MountedDisks;
 
+/// The version that the kubelet reports.
+pub(crate) const KUBELET_VERSION: &str = concat!("v1.36.0+hactl.", env!("CARGO_PKG_VERSION"));
+/// The machine's architecture, under its name in Go.
+pub(crate) const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+
 const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 const STATUS_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 const DEFAULT_MAX_PODS: u32 = 110;
@@ -233,11 +238,10 @@ pub fn build_node(
         ),
         ready,
     ]);
-    let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     let mut labels: BTreeMap<String, String> = config.labels.clone();
     for prefix in ["kubernetes.io", "beta.kubernetes.io"] {
         labels.insert(format!("{prefix}/os"), "linux".to_owned());
-        labels.insert(format!("{prefix}/arch"), architecture.to_owned());
+        labels.insert(format!("{prefix}/arch"), ARCHITECTURE.to_owned());
     }
     labels.insert("kubernetes.io/hostname".to_owned(), config.node_name.clone());
     json!({
@@ -253,9 +257,9 @@ pub fn build_node(
             "capacity": machine.resources(machine.capacity),
             "allocatable": machine.resources(machine.allocatable),
             "conditions": conditions,
-            "daemonEndpoints": { "kubeletEndpoint": { "Port": 0 } },
+            "daemonEndpoints": { "kubeletEndpoint": { "Port": config.api_port } },
             "nodeInfo": {
-                "architecture": architecture,
+                "architecture": ARCHITECTURE,
                 "operatingSystem": "linux",
                 "bootID": machine.identity.boot_id,
                 "machineID": machine.identity.machine_id,
@@ -263,7 +267,7 @@ pub fn build_node(
                 "kernelVersion": if info.kernel.is_empty() { &machine.identity.kernel } else { &info.kernel },
                 "osImage": if info.os_image.is_empty() { "Linux".to_owned() } else { info.os_image.clone() },
                 "containerRuntimeVersion": format!("{}://{}", info.name, info.version),
-                "kubeletVersion": concat!("v1.36.0+hactl.", env!("CARGO_PKG_VERSION")),
+                "kubeletVersion": KUBELET_VERSION,
                 "kubeProxyVersion": "",
             },
         },

@@ -301,6 +301,13 @@ impl EvictionManager {
         let mut ranking = self.measure_candidates(resource).await?;
         rank(&mut ranking);
         let Some(first) = ranking.first() else { return Ok(()) };
+        let signal = match resource {
+            STORAGE => "nodefs.available",
+            INODES => "nodefs.inodesFree",
+            PIDS => "pid.available",
+            _ => "memory.available",
+        };
+        eviction::count(signal);
         eviction::evict(&*self.runtime, &self.store, &first.uid, eviction_message(resource, amounts, first)).await?;
         if is_disk(resource) {
             // Free the space before the next check, or another pod is evicted. Writable layers are freed only by

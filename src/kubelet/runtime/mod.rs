@@ -8,6 +8,8 @@
 pub(crate) mod contract;
 pub mod docker;
 pub mod hollow;
+pub(crate) mod instrumented;
+pub mod metrics;
 mod netns;
 pub(crate) mod processes;
 mod profile;

@@ -49,7 +49,7 @@ pub async fn run(
     // If several nodes share this machine, count only this node's containers.
     let divided = capacity.cpu_millis.is_some() || capacity.memory_bytes.is_some();
     let mut last: Option<NodeResourceCounterSample> = None;
-    let mut samples = 0;
+    let (mut samples, mut listed_at) = (0, None);
     loop {
         let pause = if samples < INITIAL_SAMPLES { INITIAL_SAMPLE_INTERVAL } else { SAMPLE_INTERVAL };
         tokio::select! {
@@ -57,6 +57,9 @@ pub async fn run(
             () = tokio::time::sleep(pause) => {}
         }
         samples += 1;
+        if let Some(before) = listed_at.replace(Instant::now()) {
+            metrics::histogram!("kubelet_pleg_relist_interval_seconds").record(Instant::now() - before);
+        }
         let stats = host.stats(&data_dir);
         match take_sample(&*runtime, stats).await {
             Ok(sample) => {
@@ -84,11 +87,31 @@ fn has_cpu_surge(before: &pb::NodeUsage, now: &pb::NodeUsage) -> bool {
 }
 
 async fn take_sample(runtime: &dyn RuntimeService, stats: HostStats) -> runtime::Result<NodeResourceCounterSample> {
-    let mut containers = runtime.profile().with_timeout(runtime.list_containers(None)).await?;
+    let started = Instant::now();
+    let listed = runtime.profile().with_timeout(runtime.list_containers(None)).await;
+    // This periodic listing of all containers is the counterpart of the relist of Kubernetes' PLEG.
+    metrics::histogram!("kubelet_pleg_relist_duration_seconds").record(started.elapsed());
+    let mut containers = listed?;
+    record_container_counts(&containers);
     containers.retain(|container| container.state == RuntimeContainerState::Running);
     let ids: Vec<String> = containers.iter().map(|container| container.id.clone()).collect();
     let used = runtime.profile().with_timeout(runtime.list_container_stats(&ids)).await?;
     Ok(NodeResourceCounterSample { at: Instant::now(), stats, containers, used })
+}
+
+fn record_container_counts(containers: &[RuntimeContainer]) {
+    let count = |is_sandbox: bool, state: RuntimeContainerState| {
+        let of_pods = containers.iter().filter(|one| one.label(label::CONTAINER) != label::FILES);
+        of_pods.filter(|one| one.is_sandbox() == is_sandbox && one.state == state).count() as f64
+    };
+    metrics::gauge!("kubelet_running_pods").set(count(true, RuntimeContainerState::Running));
+    for (name, state) in [
+        ("created", RuntimeContainerState::Created),
+        ("running", RuntimeContainerState::Running),
+        ("exited", RuntimeContainerState::Exited),
+    ] {
+        metrics::gauge!("kubelet_running_containers", "container_state" => name).set(count(false, state));
+    }
 }
 
 /// Computes the usage report for the interval between two samples.

@@ -1,9 +1,13 @@
-//! The kubelet's read-only HTTP API (metrics, stats, pods), reached through a master's `nodes/<name>/proxy` without an
-//! open port.
+//! The kubelet's read-only HTTP API (metrics, stats, pods). It is served on the kubelet's port by [`super::server`],
+//! and through a master's `nodes/<name>/proxy`, whose connections `streams` delivers.
 //!
-//! The masters authorize requests, and `streams` delivers the connections. **Invariant:** no request changes any state.
+//! Requests are authorized before they arrive here. **Invariants:** no request changes any state, and the node is
+//! measured at most once per `MAX_SNAPSHOT_AGE`, however many clients ask.
 
-mod render;
+mod cadvisor;
+mod resource;
+mod snapshot;
+mod summary;
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -14,28 +18,32 @@ use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use jiff::Timestamp;
 use rpc::pb;
+use rpc::pki::NodeCertificateReport;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
+use super::exposition::{GAUGE, PrometheusTextBuilder, labels, unlabelled};
+use super::volumes;
 use crate::image::pull::MAX_PARALLEL_PULLS;
 use crate::network::proxy::KubeletToKubeProxyClient;
 use crate::node::host::KubeletHostInterface;
-use crate::runtime::{RuntimeContainerState, RuntimeService};
+use crate::runtime::RuntimeService;
 use crate::store::KubeletStateStore;
 use crate::streams::limiter::PerUserKubeletStreamLimiter;
-use render::NodeStatsSnapshot;
+use crate::util::blocking;
+use snapshot::{NodeStatsCache, PodStorageSnapshot};
 
-const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 
 /// Data sources for the kubelet's HTTP API.
 pub struct KubeletStatsSources {
     /// Lists and measures the running containers.
     pub runtime: Arc<dyn RuntimeService>,
-    /// Provides the assigned pods.
+    /// Provides the assigned pods and the results of their probes.
     pub store: Arc<KubeletStateStore>,
     /// Provides the proxy's metrics.
     pub proxy: KubeletToKubeProxyClient,
@@ -45,23 +53,43 @@ pub struct KubeletStatsSources {
     pub host: Arc<dyn KubeletHostInterface>,
     /// Data directory, whose file system is reported as the node's file system.
     pub data_dir: PathBuf,
-
+    /// Directory of the containers' log files, if the node writes them.
+    pub pod_logs_dir: Option<PathBuf>,
     /// The latest resource usage sample of the node and its containers.
     pub usage: watch::Receiver<Option<Arc<pb::NodeUsage>>>,
+    /// Description of the node's current certificate.
+    pub certificate: watch::Receiver<NodeCertificateReport>,
     /// Renders this process's metrics in the Prometheus text format.
     pub metrics: Option<fn() -> String>,
+    /// The latest measurements.
+    pub cache: NodeStatsCache,
 }
 
-type HandlerResult = Result<(&'static str, String), (StatusCode, String)>;
+/// The reason why the kubelet's API has no page for a request. Its text is the body of the response.
+#[derive(Debug, thiserror::Error)]
+enum KubeletApiError {
+    /// The method is neither GET nor HEAD.
+    #[error("405 method not allowed")]
+    MethodNotAllowed,
+    /// The path is not served.
+    #[error("404 page not found")]
+    NotFound,
+    /// A call to the container runtime failed.
+    #[error(transparent)]
+    Runtime(#[from] crate::runtime::Error),
+    /// The blocking work panicked.
+    #[error(transparent)]
+    Panicked(#[from] tokio::task::JoinError),
+}
 
-/// Serves HTTP requests on one connection until it closes.
+/// Serves HTTP requests on one connection from a master until it closes.
 pub async fn serve(
     sources: Arc<KubeletStatsSources>,
     connection: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
-    let service = service_fn(move |request| {
-        let sources = sources.clone();
-        async move { Ok::<_, Infallible>(respond(&sources, &request).await) }
+    let service = service_fn(move |request: Request<hyper::body::Incoming>| {
+        let (sources, (request, _)) = (sources.clone(), request.into_parts());
+        async move { Ok::<_, Infallible>(respond(&sources, &request.method, request.uri.path()).await) }
     });
     let served = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(connection), service).await;
     if let Err(error) = served {
@@ -69,65 +97,97 @@ pub async fn serve(
     }
 }
 
-async fn respond<B>(sources: &KubeletStatsSources, request: &Request<B>) -> Response<Full<Bytes>> {
-    let response = match *request.method() {
-        Method::GET | Method::HEAD => route(sources, request.uri().path()).await,
-        _ => Err((StatusCode::METHOD_NOT_ALLOWED, "405 method not allowed\n".to_owned())),
+/// Returns the response to an authorized request.
+pub async fn respond(sources: &Arc<KubeletStatsSources>, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    let page = match *method {
+        Method::GET | Method::HEAD => route(sources.clone(), path).await,
+        _ => Err(KubeletApiError::MethodNotAllowed),
     };
-    let (status, kind, body) = match response {
-        Ok((kind, body)) => (StatusCode::OK, kind, body),
-        Err((status, reason)) => (status, TEXT, reason),
-    };
+    match page {
+        Ok((kind, body)) => response(StatusCode::OK, kind, body),
+        Err(error @ KubeletApiError::MethodNotAllowed) => error_response(StatusCode::METHOD_NOT_ALLOWED, &error),
+        Err(error @ KubeletApiError::NotFound) => error_response(StatusCode::NOT_FOUND, &error),
+        Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error),
+    }
+}
+
+/// Returns a response with an error's text as its body.
+pub fn error_response(status: StatusCode, error: &dyn std::error::Error) -> Response<Full<Bytes>> {
+    response(status, TEXT, format!("{error}\n"))
+}
+
+fn response(status: StatusCode, kind: &'static str, body: String) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(Bytes::from(body)));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static(kind));
     response
 }
 
-async fn route(sources: &KubeletStatsSources, path: &str) -> HandlerResult {
+/// Returns the content type and the text of a page. Pages that grow with the pods are rendered off the async threads.
+async fn route(sources: Arc<KubeletStatsSources>, path: &str) -> Result<(&'static str, String), KubeletApiError> {
     Ok(match path.trim_end_matches('/') {
         "/healthz" | "/healthz/ping" | "/healthz/syncloop" => (TEXT, "ok".to_owned()),
         "/metrics" => {
             metrics::gauge!("hactl_kubelet_streams").set(sources.streams.open_count() as f64);
             let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
             metrics::gauge!("hactl_tasks").set(tasks as f64);
-            (TEXT, sources.metrics.map(|render| render()).unwrap_or_default() + &sources.proxy.metrics())
+            let storage = snapshot::storage(&sources).await?;
+            (METRICS, blocking::call(move || kubelet_metrics(&sources, &storage)).await?)
         }
-        "/metrics/cadvisor" => (TEXT, collect_stats(sources).await?.cadvisor_metrics()),
-        "/metrics/resource" => (TEXT, collect_stats(sources).await?.resource_metrics()),
-        "/stats/summary" => (JSON, collect_stats(sources).await?.summary().to_string()),
-        "/pods" => (JSON, pods(sources).to_string()),
-        "/configz" => (JSON, configuration(sources).to_string()),
-        _ => return Err((StatusCode::NOT_FOUND, "404 page not found\n".to_owned())),
+        "/metrics/cadvisor" => {
+            let stats = snapshot::containers(&sources).await?;
+            (METRICS, blocking::call(move || cadvisor::render(&stats)).await?)
+        }
+        "/metrics/resource" => {
+            let stats = snapshot::containers(&sources).await?;
+            (METRICS, blocking::call(move || resource::render(&stats)).await?)
+        }
+        "/metrics/probes" => (METRICS, blocking::call(move || sources.store.probe_metrics.render()).await?),
+        "/stats/summary" => {
+            let stats = snapshot::containers(&sources).await?;
+            let storage = snapshot::storage(&sources).await?;
+            (JSON, blocking::call(move || summary::render(&stats, &storage).to_string()).await?)
+        }
+        "/pods" => (JSON, blocking::call(move || pods(&sources)).await?),
+        "/configz" => (JSON, configuration(&sources).to_string()),
+        _ => return Err(KubeletApiError::NotFound),
     })
 }
 
-async fn collect_stats(sources: &KubeletStatsSources) -> Result<NodeStatsSnapshot, (StatusCode, String)> {
-    let looking = async {
-        let mut containers = sources.runtime.profile().with_timeout(sources.runtime.list_containers(None)).await?;
-        containers.retain(|container| container.state == RuntimeContainerState::Running);
-        let ids: Vec<String> = containers.iter().map(|container| container.id.clone()).collect();
-        let used = sources.runtime.profile().with_timeout(sources.runtime.list_container_stats(&ids)).await?;
-
-        Ok::<_, crate::runtime::Error>(NodeStatsSnapshot {
-            node: sources.store.node_name.clone(),
-            runtime: sources.runtime.profile().name,
-            at: Timestamp::now(),
-            host_stats: sources.host.stats(&sources.data_dir),
-            containers,
-            used,
-            rates: sources.usage.borrow().clone(),
-        })
-    };
-    looking.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")))
+/// Renders the response for `/metrics`. It needs no call to the container runtime, so it also works while that is down.
+fn kubelet_metrics(sources: &KubeletStatsSources, storage: &PodStorageSnapshot) -> String {
+    let mut page = PrometheusTextBuilder::default();
+    let node = labels(&[("node", &sources.store.node_name)]);
+    page.metric("kubelet_node_name", GAUGE, "The node's name. The value is always 1.", [(node, 1.0)]);
+    let (major, minor) = crate::node::KUBELET_VERSION.trim_start_matches('v').split_once('.').unwrap_or_default();
+    let build = labels(&[
+        ("compiler", "rustc"),
+        ("git_version", crate::node::KUBELET_VERSION),
+        ("major", major),
+        ("minor", minor.split('.').next().unwrap_or_default()),
+        ("platform", &format!("linux/{}", crate::node::ARCHITECTURE)),
+    ]);
+    page.metric("kubernetes_build_info", GAUGE, "The kubelet's version. The value is always 1.", [(build, 1.0)]);
+    let expiry = sources.certificate.borrow().not_after;
+    if expiry > 0 {
+        let (help, left) = ("Time until the node's certificate expires.", expiry - rpc::pki::unix_now());
+        page.metric("kubelet_certificate_manager_client_ttl_seconds", GAUGE, help, unlabelled(left as f64));
+    }
+    volumes::render(&mut page, &storage.volumes);
+    let logs = storage.logs.iter().map(|log| {
+        let pod = [("namespace", log.namespace.as_str()), ("pod", log.pod.as_str()), ("uid", log.pod_uid.as_str())];
+        (labels(&[&pod[..], &[("container", log.container.as_str())]].concat()), log.bytes as f64)
+    });
+    page.metric("kubelet_container_log_filesystem_used_bytes", GAUGE, "Size of a container's log files.", logs);
+    let recorded = sources.metrics.map(|render| render()).unwrap_or_default();
+    [recorded, page.finish(), sources.proxy.metrics()].concat()
 }
 
-/// Returns the pods assigned to this node as a `PodList`.
-fn pods(sources: &KubeletStatsSources) -> Value {
-    let read =
-        |object: crate::pod::checkpoint::KubeletCachedApiObject| serde_json::from_str::<Value>(object.json.get()).ok();
-    let items: Vec<Value> = sources.store.pods().into_iter().filter_map(read).collect();
-    json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
+/// Returns the pods assigned to this node as a `PodList` in JSON.
+fn pods(sources: &KubeletStatsSources) -> String {
+    let pods = sources.store.pods();
+    let items = Vec::from_iter(pods.iter().map(|pod| pod.json.get())).join(",");
+    format!(r#"{{"kind":"PodList","apiVersion":"v1","metadata":{{}},"items":[{items}]}}"#)
 }
 
 /// Returns the subset of `KubeletConfiguration` that `/configz` reports.
@@ -139,3 +199,6 @@ fn configuration(sources: &KubeletStatsSources) -> Value {
     });
     json!({"kubeletconfig": configuration})
 }
+
+#[cfg(test)]
+pub(crate) mod tests;
