@@ -27,6 +27,11 @@ pub async fn evict(
     fail_pod(runtime, store, uid, KubeletPodFailureReason::evicted(message)).await
 }
 
+/// Counts an eviction for a signal of Kubernetes' eviction manager, such as `memory.available`.
+pub fn count(signal: &'static str) {
+    metrics::counter!("kubelet_evictions", "eviction_signal" => signal).increment(1);
+}
+
 /// Asks the pod's worker to fail the pod, and waits until the containers have stopped and their final states are
 /// recorded.
 ///

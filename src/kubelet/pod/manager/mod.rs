@@ -338,6 +338,9 @@ impl PodManager {
         if fresh.iter().any(|object| object.resource == "persistentvolumes") {
             self.context.store.volumes_changed.notify_one();
         }
+        if !fresh.is_empty() || !removed.is_empty() {
+            self.context.store.objects_changed.send_replace(());
+        }
         if !namespaces.is_empty() {
             self.objects_changed(Some(&namespaces));
         }

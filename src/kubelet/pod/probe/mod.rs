@@ -20,6 +20,7 @@ use check::{ProbeAction, ProbeOutcome};
 pub use error::ProbeError;
 
 use crate::runtime::RuntimeService;
+use crate::stats::probes::ProbeResultRecorder;
 use crate::util::containment::catch_panic;
 
 /// Maximum number of attempts for a probe that returns an error instead of a result.
@@ -140,6 +141,8 @@ pub struct ProbeTarget<'a> {
     pub since_start: Duration,
     /// Limits the pod's concurrent exec probes. Waiting for it does not count against a probe's timeout.
     pub execs: &'a Arc<Semaphore>,
+    /// Counts the probe's results for `/metrics/probes`.
+    pub results: ProbeResultRecorder,
 }
 
 /// Starts one probe of a running container.
@@ -159,6 +162,7 @@ pub fn start(
         Duration::from_secs(u64::from(positive(probe.initial_delay_seconds, 0))).saturating_sub(target.since_start);
     let (container, container_id) = (target.spec.name.clone(), target.id.to_owned());
     let execs = matches!(check, ProbeAction::Exec(_)).then(|| target.execs.clone());
+    let results = target.results.clone();
     let task = tokio::spawn(async move {
         tokio::time::sleep(delay).await;
         let mut ticks = tokio::time::interval(period);
@@ -167,13 +171,16 @@ pub fn start(
             ticks.tick().await;
             let attempts = async {
                 let _permit = OptionFuture::from(execs.as_deref().map(Semaphore::acquire)).await;
+                let started = tokio::time::Instant::now();
                 let mut outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
                 for _ in 1..MAX_PROBE_ATTEMPTS {
                     if matches!(outcome, ProbeOutcome::Error(_)) {
                         outcome = check.run(runtime.as_ref(), &container_id, timeout).await;
                     }
                 }
-                classify_outcome(kind, outcome)
+                let (result, event) = classify_outcome(kind, outcome);
+                results.record(result, started.elapsed());
+                (result, event)
             };
             // A panic is no result, so it neither restarts the container nor changes its readiness.
             let caught = catch_panic("probe", &container_id, attempts).await;

@@ -46,7 +46,7 @@ pub struct PodWorkerContext {
     /// The fencing leases of this node's at-most-once pods.
     pub leases: Arc<FencingLeaseManager>,
     /// Requests ServiceAccount tokens from the masters.
-    pub tokens: ServiceAccountTokenClient,
+    pub tokens: Arc<ServiceAccountTokenClient>,
     /// The connection to the node proxy.
     pub proxy: KubeletToKubeProxyClient,
     /// The pod bridge.

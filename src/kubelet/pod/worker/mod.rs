@@ -60,6 +60,9 @@ pub struct PodWorkerDesiredState {
 
 /// Retry delay after a container runtime error, or after a failed action that has no back-off of its own.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Time for which a worker waits for a further update of a pod whose image has changed. A client's next write would
+/// otherwise conflict with the status updates of the restart, which begin sooner than those of Kubernetes' kubelet.
+const IMAGE_CHANGE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time for which a container removal occupies a slot of the concurrent runtime operations.
 const MAX_REMOVAL_SLOT_TIME: Duration = Duration::from_secs(2);
 
@@ -137,15 +140,29 @@ impl PodWorker {
 
     /// Syncs the pod until it is gone from both this node and the assignment, or until the kubelet stops.
     pub async fn run(mut self) {
+        let mut previous: Option<Arc<core::Pod>> = None;
         loop {
             let desired = self.desired.borrow_and_update().clone();
+            let pods = std::mem::replace(&mut previous, desired.pod.clone()).zip(desired.pod.as_ref());
+            // A pod under a fencing lease never waits, because the lease may end meanwhile.
+            if pods.is_some_and(|(old, new)| image_names(&old).ne(image_names(new))) && !self.guarded {
+                match tokio::time::timeout(IMAGE_CHANGE_DELAY, self.desired.changed()).await {
+                    Ok(Err(_stopping)) => return,
+                    _ => continue,
+                }
+            }
             if self.released && desired.desired_state == PodRunOrTerminateGoal::Run {
                 // The masters were restored from a snapshot that predates the pod's deletion.
                 self.context.outbox.forget(&self.uid);
                 self = PodWorker::new(self.context, &self.uid, self.desired, self.wake);
             }
+            // Compared in every round, because whatever else wakes the worker marks the change as seen too.
+            if desired.generation != self.generation {
+                self.generation = desired.generation;
+                self.refresh().await;
+            }
             let has_lease = self.context.leases.until_termination(&self.uid).is_some();
-            let wait = if self.released { None } else { self.sync_pod(&desired).await };
+            let wait = if self.released { None } else { self.sync_pod_timed(&desired).await };
             // Exit at once: a static pod may return with the same UID, and then needs a new worker.
             if self.released && !desired.assigned {
                 return;
@@ -166,11 +183,6 @@ impl PodWorker {
                     if changed.is_err() {
                         return;
                     }
-                    let generation = self.desired.borrow().generation;
-                    if generation != self.generation {
-                        self.generation = generation;
-                        self.refresh().await;
-                    }
                 }
                 Some(report) = self.probe_updates.1.recv() => self.handle_probe_update(report),
                 Some(result) = self.pull_results.1.recv() => self.handle_pull_result(result),
@@ -187,6 +199,20 @@ impl PodWorker {
                 self.handle_pull_result(result);
             }
         }
+    }
+
+    /// Calls [`Self::sync_pod`], and records its duration.
+    async fn sync_pod_timed(&mut self, desired: &PodWorkerDesiredState) -> Option<Duration> {
+        let operation = match desired.desired_state {
+            PodRunOrTerminateGoal::Run if self.checkpoint.status.is_none() => "create",
+            PodRunOrTerminateGoal::Run => "sync",
+            PodRunOrTerminateGoal::Stop { .. } => "kill",
+        };
+        let started = tokio::time::Instant::now();
+        let wait = self.sync_pod(desired).await;
+        metrics::histogram!("kubelet_pod_worker_duration_seconds", "operation_type" => operation)
+            .record(started.elapsed());
+        wait
     }
 
     /// Syncs the pod once: lists its containers, plans, reports the status and executes the plan. Returns the delay
@@ -386,7 +412,13 @@ impl PodWorker {
             let text = "Pod sandbox changed, it will be killed and re-created.";
             self.context.recorder.record_pod_event(&pod, None, "Normal", "SandboxChanged", text);
         }
-        if let Err(ContainerStartFailure { reason, message }) = self.create_sandbox(&pod, attempt).await {
+        let result = self.create_sandbox(&pod, attempt).await;
+        // As in Kubernetes, waiting for volumes is not an attempt to start the pod.
+        if !result.as_ref().is_err_and(|failure| failure.reason == "FailedMount") {
+            metrics::counter!("kubelet_started_pods_total").increment(1);
+            metrics::counter!("kubelet_started_pods_errors_total").increment(u64::from(result.is_err()));
+        }
+        if let Err(ContainerStartFailure { reason, message }) = result {
             tracing::warn!(pod = podspec::name(&pod), reason, message, "failed to create pod sandbox");
             self.context.recorder.record_pod_event(&pod, None, "Warning", reason, &message);
             self.record_failure(label::SANDBOX, reason, message);
@@ -499,6 +531,11 @@ impl PodWorker {
         }
         Ok(())
     }
+}
+
+/// Returns the images of a pod's main containers.
+fn image_names(pod: &core::Pod) -> impl Iterator<Item = Option<&str>> {
+    pod.spec.iter().flat_map(|spec| &spec.containers).map(|container| container.image.as_deref())
 }
 
 /// Removes a container. A removal takes as long as the container has files, so a slow one frees its slot for other

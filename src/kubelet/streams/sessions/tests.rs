@@ -37,6 +37,9 @@ async fn node() -> (Arc<HollowRuntime>, Arc<KubeletStreamingServer>) {
         streams: streams.clone(),
         host: Arc::new(LinuxHost),
         data_dir: std::path::PathBuf::new(),
+        pod_logs_dir: None,
+        certificate: watch::channel(Default::default()).1,
+        cache: Default::default(),
         usage: watch::channel(None).1,
         metrics: Some(|| "recorded 1\n".to_owned()),
     });

@@ -139,3 +139,20 @@ async fn pod_fails_after_its_active_deadline() {
     assert_eq!(status["reason"], "DeadlineExceeded");
     node.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_image_takes_effect_after_a_pause_for_the_clients_next_write() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let mut one = pod("a", sample());
+    node.assign(true, &[("pods", &one)]).await;
+    node.ready("a").await;
+    let running = runtime.all_running();
+    one["spec"]["containers"][0]["image"] = json!("hactl.local/sample:2");
+    node.assign(false, &[("pods", &one)]).await;
+    tokio::time::sleep(Duration::from_millis(900)).await;
+    assert_eq!(runtime.all_running(), running);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_ne!(runtime.all_running(), running);
+    node.stop().await;
+}

@@ -1,4 +1,4 @@
-//! Tests local storage limits and disk pressure for whole pods on the hollow runtime.
+//! Tests volume updates, local storage limits and disk pressure for whole pods on the hollow runtime.
 
 use std::fs;
 use std::path::PathBuf;
@@ -119,4 +119,24 @@ async fn disk_pressure_evicts_the_pod_that_uses_the_scarce_resource() {
         );
         node.stop().await;
     }
+}
+
+/// Several causes may wake a worker at once, and it picks one of them at random.
+#[tokio::test(start_paused = true)]
+async fn a_secret_reaches_its_volume_whatever_else_wakes_the_worker() {
+    let dir = TempDataDir::new();
+    let (_, mut node) = hollow_node(&dir.0, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let mut spec = sample();
+    spec["volumes"] = json!([{"name": "v", "secret": {"secretName": "late", "optional": true}}]);
+    node.assign(true, &[("pods", &pod("a", spec))]).await;
+    node.ready("a").await;
+    for key in (0..32).map(|round| format!("key-{round}")) {
+        let metadata = json!({"name": "late", "namespace": "default", "uid": "s"});
+        node.assign(false, &[("secrets", &json!({"metadata": metadata, "data": {&key: ""}}))]).await;
+        node.shared.store.pod_failed.notify_one();
+        // The paused clock moves only when the worker has nothing left to do.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(dir.pod_dir("a").volume("v").join(&key).exists(), "{key}");
+    }
+    node.stop().await;
 }
