@@ -172,6 +172,7 @@ pub(crate) fn node_config(
         masters,
         pinned_masters: Default::default(),
         node_ip: settings.node_ip.map(Into::into),
+        api_port: settings.kubelet_port,
         proxy: None,
         capacity: kubelet::NodeCapacityOverrides {
             cpu_millis: settings.node_cpu,
@@ -194,11 +195,13 @@ pub(crate) fn node_config(
             cpu_millis: settings.system_reserved_cpu.unwrap_or_default(),
             memory_bytes: settings.system_reserved_memory.unwrap_or_default(),
         },
+        root_dir: Some(settings.root_dir.clone()),
         static_pods: settings.pod_manifest_path.clone(),
+        pod_logs_dir: Some(settings.pod_logs_dir.clone()),
         shutdown_grace: Some(settings.shutdown_grace_period),
         interrupted: Default::default(),
         restart: Default::default(),
-        metrics: Some(master::render_metrics),
+        metrics: Some(master::render_node_metrics),
     }
 }
 
@@ -283,6 +286,7 @@ pub fn control_settings(settings: &ResolvedSettings) -> Result<control::Controll
     Ok(control::ControllerAndAdmissionConfig {
         node_monitor_grace_period: settings.node_monitor_grace_period,
         event_ttl: settings.event_ttl,
+        builtin_storage_class: settings.builtin_storage_class == "on",
         default_toleration_seconds: i64::try_from(settings.pod_eviction_timeout.as_secs()).unwrap_or(i64::MAX),
         cluster_cidr: settings.cluster_cidr,
         service_cidr: settings.service_cluster_ip_range,

@@ -81,7 +81,7 @@ async fn run_roles(
         }
         let config = kubelet::Config { pinned_masters: addresses.pinned_masters.clone(), ..config };
         // Install the metrics recorder, so that metrics are recorded from here on.
-        master::render_metrics();
+        tokio::spawn(master::start_node_metrics(shutdown.clone()));
         let proxy = proxy::run(proxy_config(data_dir, installation, role), link, shutdown.clone());
         roles.spawn(async move { proxy.await.context("the proxy stopped") });
         let (config, stop) = (kubelet::Config { restart: restart.clone(), ..config }, stop_kubelet.clone());

@@ -233,6 +233,12 @@ impl LocalClusterUpArgs {
             let progress = ProgressLine::start(format!("joining {name}"));
             let mut flags = self.settings();
             split_node_capacity(&mut flags, layout.spec.nodes.len())?;
+            if flags.is_given(setting!(root_dir)) {
+                anyhow::ensure!(layout.spec.nodes.len() == 1, "--root-dir: several nodes cannot share this directory");
+            } else {
+                let root_dir = std::path::absolute(kubelet::private_root_dir(&data_dir))?;
+                flags.set(setting!(root_dir), root_dir.to_string_lossy());
+            }
             let token = LocalClusterJoinToken::create(layout, false).await?;
             let joined = prepare::join(MachineJoinOptions {
                 data_dir,

@@ -87,6 +87,10 @@ pub struct Settings {
     /// ready.
     #[arg(long, alias = "eviction-nodes", default_value = "5", value_parser = units::count::<usize>, group = INHERITED)]
     pub node_eviction_limit: usize,
+    /// `off` removes the StorageClass `local-path` (`disk` in a cloud), so that another provisioner can take its name.
+    /// Existing volumes keep working.
+    #[arg(long, default_value = "on", value_parser = units::on_or_off, group = INHERITED)]
+    pub builtin_storage_class: String,
 
     /// Listen address for the API and for connections from nodes.
     #[arg(long, default_value = "0.0.0.0:6443", value_parser = units::socket_address, help_heading = "Masters")]
@@ -243,6 +247,9 @@ pub struct Settings {
     /// IP address at which other nodes reach this node; defaults to the source address towards the masters.
     #[arg(long, value_parser = units::ip)]
     pub node_ip: Option<Ipv4Addr>,
+    /// TCP port for the node's metrics; 0 turns it off. If it is taken, the node uses a free one and reports that.
+    #[arg(long, default_value = "10250", value_parser = units::count::<u16>)]
+    pub kubelet_port: u16,
     /// CPU capacity of the node; defaults to the machine's cores.
     #[arg(long, value_parser = units::cpu, value_name = "CORES", group = COMMON)]
     pub node_cpu: Option<u64>,
@@ -270,6 +277,12 @@ pub struct Settings {
     /// Directory of static Pod manifests, which the node runs even when no master is available.
     #[arg(long, alias = "static-pods", value_parser = units::path)]
     pub pod_manifest_path: Option<PathBuf>,
+    /// Directory in which CSI drivers register and mount volumes. Each node on a machine needs its own.
+    #[arg(long, default_value = "/var/lib/kubelet", value_parser = units::path)]
+    pub root_dir: PathBuf,
+    /// Directory of the containers' log files for log collectors; `/var/log/containers` has links to them.
+    #[arg(long, default_value = "/var/log/pods", value_parser = units::path)]
+    pub pod_logs_dir: PathBuf,
     /// Total time that pods have to terminate when the machine shuts down.
     #[arg(long, alias = "shutdown-grace", default_value = "30s", value_parser = units::duration)]
     pub shutdown_grace_period: Duration,

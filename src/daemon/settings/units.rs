@@ -40,6 +40,11 @@ pub(super) fn logging_format(text: &str) -> Result<LoggingFormat, InvalidSetting
     Ok(if one_of(text, &["text", "json"])? == "json" { LoggingFormat::Json } else { LoggingFormat::Text })
 }
 
+/// Accepts `on` and `off`.
+pub(super) fn on_or_off(text: &str) -> Result<String, InvalidSettingValue> {
+    one_of(text, &["on", "off"])
+}
+
 /// Parses the name of a pod network mode.
 pub(super) fn pod_network(text: &str) -> Result<String, InvalidSettingValue> {
     one_of(text, &["auto", "routes", "vxlan", "wireguard", "cloud", "none"])
