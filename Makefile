@@ -7,6 +7,7 @@
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/network.md)
 # make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (CONTRIBUTING.md)
+# make test-peers   run Prometheus and kube-scheduler against a cluster (CONTRIBUTING.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/fuzzing.md)
 # make setup     only install what the two need (Debian, Ubuntu; as root or with sudo)
 # make image     the image `hactl` for docker-compose.yml, of the program built here
@@ -30,7 +31,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-.PHONY: setup rocksdb cluster test container-suites other-suites test-pure lint doc deny test-stability test-hosts test-operators fuzz image clean
+.PHONY: setup rocksdb cluster test container-suites other-suites test-pure lint doc deny test-stability test-hosts test-operators test-peers fuzz image clean
 
 setup:
 	@sh deploy/setup
@@ -87,6 +88,9 @@ test-hosts: rocksdb
 
 test-operators: rocksdb
 	cargo test --workspace --locked $(AS_ROOT) --test e2e -- --ignored operators::operators_
+
+test-peers: rocksdb
+	cargo test --workspace --locked $(AS_ROOT) --test e2e -- --ignored --test-threads 1 peers::
 
 TARGET ?= json
 MINUTES ?= 10

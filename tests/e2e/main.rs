@@ -6,6 +6,7 @@ mod fixtures;
 mod kubelet;
 mod network;
 mod operators;
+mod peers;
 #[path = "../support/mod.rs"]
 mod support;
 mod tenants;

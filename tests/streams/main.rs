@@ -101,6 +101,8 @@ fn node_endpoints_are_proxied(kubectl: &KubectlWithContext<'_>) {
         ("healthz", "ok"),
         ("metrics", "hactl_kubelet_containers_started_total"),
         ("metrics/cadvisor", "container_memory_working_set_bytes{container=\"tools\""),
+        ("metrics", "kubelet_runtime_operations_total{operation_type=\"start_container\"}"),
+        ("metrics/cadvisor", "container_memory_rss{container=\"tools\""),
         ("stats/summary", "\"name\":\"tools\""),
         ("configz", "\"kubeletconfig\":{\"maxPods\":"),
     ] {

@@ -149,7 +149,8 @@ def workloads_scale():
     utils.create_from_dict(client.ApiClient(), client.ApiClient().sanitize_for_serialization(client.V1Deployment(
         api_version="apps/v1", kind="Deployment", metadata=V1ObjectMeta(name="idle", namespace=NAMESPACE), spec=spec)))
     scale = apps.read_namespaced_deployment_scale("idle", NAMESPACE)
-    assert (scale.spec.replicas, scale.status.selector) == (0, "app=idle"), scale
+    # Kubernetes omits a replica count of 0 in a Scale.
+    assert (scale.spec.replicas, scale.status.selector) == (None, "app=idle"), scale
     scale.spec.replicas = 1
     assert apps.replace_namespaced_deployment_scale("idle", NAMESPACE, scale).spec.replicas == 1
     apps.delete_namespaced_deployment("idle", NAMESPACE, propagation_policy="Foreground")

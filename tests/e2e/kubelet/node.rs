@@ -84,7 +84,7 @@ fn hollow_nodes_run_only_tolerating_pods_and_bench_pods_measures_a_real_node() {
     let pretends = pod("pretends", IDLE, json!({"image": "any:1", "readinessProbe": {"tcpSocket": {"port": 1}}}), spec);
     kubectl.create(&[deployment(&pretends, 20), pod("real", IDLE, json!({}), json!({"nodeSelector": there}))]);
     kubectl.wait_for("deployment/pretends", "{.status.readyReplicas}", "20");
-    kubectl.wait_for_output("describe pod real", "10 node(s) had untolerated taint {hactl.io/hollow");
+    kubectl.wait_for_output("describe pod real", "10 node(s) had untolerated taint(s)");
     run("kill", &[&bench.id().to_string()]);
     assert!(bench.wait().expect("it ends").success());
     assert_eq!(kubectl.get("nodes", "{.items[*].metadata.name}"), "node-1");

@@ -1,0 +1,105 @@
+//! Prometheus, as a pod with a ServiceAccount token, discovers and scrapes the API servers and the kubelets, and the
+//! queries of kube-prometheus-stack's rules and dashboards have results.
+
+use serde_json::Value;
+
+use super::{FILES, install};
+use crate::fixtures::machine::{TestLan, TestMachine};
+use crate::fixtures::pods::{KubectlRunner, READY};
+use crate::support::{eventually, run};
+
+/// Two paths of the master, four of each of the two nodes, and one through `nodes/proxy`.
+const TARGETS: usize = 11;
+/// Builds an image from the program `$0` and its libraries.
+const BUILD_IMAGE: &str = "set -e; root=$(mktemp -d); trap 'rm -rf $root' EXIT; cp $0 $root; \
+    ldd $0 | grep -o '/[^ ]*' | xargs -r -I{} cp -L --parents {} $root; \
+    tar -c -C $root . | docker import - hactl.test/prometheus:1";
+/// Selects Prometheus' own pod in `/metrics/cadvisor`. It replaces `$POD` in the queries.
+const POD: &str = r#"job="kubelet",metrics_path="/metrics/cadvisor",namespace="default",pod="prometheus""#;
+/// Selects the kubelets' own metrics. It replaces `$KUBELET` in the queries.
+const KUBELET: &str = r#"job="kubelet",metrics_path="/metrics""#;
+const QUERIES: &[&str] = &[
+    r#"sum by (namespace, pod, container) (irate(container_cpu_usage_seconds_total{$POD,image!=""}[5m])) > 0"#,
+    r#"increase(container_cpu_cfs_throttled_periods_total{$POD,container!=""}[5m])
+        / increase(container_cpu_cfs_periods_total{$POD}[5m]) >= 0"#,
+    r#"container_memory_working_set_bytes{$POD,container!="",image!=""} > 1e7 < container_spec_memory_limit_bytes"#,
+    r#"container_memory_rss{$POD,container!=""} > 1e7 and container_memory_cache"#,
+    "rate(container_network_receive_bytes_total{$POD}[5m]) > 0 and container_network_transmit_packets_dropped_total",
+    r#"rate(pod_cpu_usage_seconds_total{pod="prometheus"}[5m]) > 0"#,
+    r#"rate(node_cpu_usage_seconds_total{job="kubelet"}[5m]) > 0"#,
+    "machine_cpu_cores > 0 and machine_memory_bytes > 0",
+    r#"prober_probe_total{pod="prometheus",probe_type="Readiness",result="successful"} > 0"#,
+    "sum(kubelet_node_name{$KUBELET}) == 2",
+    "sum(kubelet_running_pods{$KUBELET}) >= 1",
+    r#"sum(kubelet_running_containers{$KUBELET,container_state="running"}) >= 1"#,
+    r#"volume_manager_total_volumes{$KUBELET,state="actual_state_of_world"} > 0"#,
+    r#"kubelet_volume_stats_available_bytes{$KUBELET,persistentvolumeclaim="prometheus"}
+        / kubelet_volume_stats_capacity_bytes > 0 <= 1"#,
+    "kubelet_volume_stats_inodes_used{$KUBELET} + kubelet_volume_stats_inodes_free == kubelet_volume_stats_inodes",
+    r#"kubelet_container_log_filesystem_used_bytes{$KUBELET,pod="prometheus"} > 0"#,
+    "rate(kubelet_runtime_operations_total{$KUBELET}[5m]) > 0 and kubelet_runtime_operations_errors_total",
+    "histogram_quantile(0.99, rate(kubelet_runtime_operations_duration_seconds_bucket{$KUBELET}[5m])) > 0",
+    "histogram_quantile(0.99, rate(kubelet_pleg_relist_duration_seconds_bucket{$KUBELET}[5m])) < 10",
+    "histogram_quantile(0.99, rate(kubelet_pleg_relist_interval_seconds_bucket{$KUBELET}[5m])) > 0",
+    "kubelet_pod_start_duration_seconds_count{$KUBELET} > 0",
+    "histogram_quantile(0.99, kubelet_pod_worker_duration_seconds_bucket{$KUBELET}) > 0",
+    r#"storage_operation_duration_seconds_count{$KUBELET,operation_name="volume_mount",status="success"} > 0"#,
+    "kubelet_certificate_manager_client_ttl_seconds > 604800",
+    "kubelet_certificate_manager_client_expiration_renew_errors == 0",
+    r#"rest_client_requests_total{$KUBELET,code=~"2.."} > 0"#,
+    "histogram_quantile(0.99, rest_client_request_duration_seconds_bucket{$KUBELET}) > 0",
+    "count(rate(process_cpu_seconds_total[5m]) and process_resident_memory_bytes and process_start_time_seconds) == 3",
+    r#"count(count by (git_version)
+        (label_replace(kubernetes_build_info, "git_version", "$1", "git_version", "(v[0-9]*.[0-9]*).*"))) == 1"#,
+    r#"sum by (code, resource) (apiserver_request_total{job="apiserver",verb=~"LIST|GET",code=~"2.."}) > 0"#,
+    r#"apiserver_request_sli_duration_seconds_bucket{job="apiserver",verb="LIST",scope="cluster",le=~"30(\\.0)?"}"#,
+    "histogram_quantile(0.01, apiserver_client_certificate_expiration_seconds_bucket) > 604800",
+    r#"apiserver_current_inflight_requests{request_kind="readOnly"} >= 1"#,
+    r#"workqueue_adds_total{job="apiserver"} > 0 and workqueue_depth and workqueue_queue_duration_seconds_count"#,
+    "histogram_quantile(0.99, scheduler_scheduling_attempt_duration_seconds_bucket) > 0",
+    "scheduler_pod_scheduling_sli_duration_seconds_count > 0 and scheduler_scheduling_algorithm_duration_seconds_count",
+    r#"kubernetes_healthcheck{name="ping",type="readyz"} == 1"#,
+];
+
+/// Requests a path of Prometheus' HTTP API, and returns the response's `data`.
+fn request(kubectl: &KubectlRunner, path: &str) -> Result<Value, String> {
+    let url = format!("/api/v1/namespaces/default/pods/prometheus:9090/proxy/api/v1/{path}");
+    let response = kubectl.try_run("get --raw", &[&url])?;
+    serde_json::from_str::<Value>(&response).map(|response| response["data"].clone()).map_err(|_| response)
+}
+
+#[test]
+#[ignore = "run by `make test-peers`"]
+fn prometheus_scrapes_all_targets_and_answers_the_usual_queries() {
+    let program = install("prometheus=2.34.0").join("prometheus");
+    run("sh", &["-c", BUILD_IMAGE, &program.display().to_string()]);
+    // Pods cannot reach the masters and nodes of a local cluster, which have the loopback address.
+    let lan = TestLan::new();
+    let (mut host, mut other) = (TestMachine::host(&lan), TestMachine::new(&lan, "b", 2));
+    host.init(&lan);
+    other.join(&host, &[]);
+    // kubectl's files are written next to its kubeconfig, and must not keep the data directory from being removed.
+    let kubectl = KubectlRunner(host.data_dir().with_file_name("kubeconfig"));
+    std::os::unix::fs::symlink(host.kubeconfig(), &kubectl.0).expect("linked");
+    kubectl.wait_for("node/b", READY, "True");
+    kubectl.run("create -f", &[&format!("{FILES}/prometheus.yaml")]);
+    kubectl.wait_for("pod/prometheus", READY, "True");
+
+    let targets = eventually("all targets are up", || {
+        let targets = request(&kubectl, "targets")?["activeTargets"].as_array().cloned().unwrap_or_default();
+        let describe =
+            |target: &Value| format!("{} {} {}\n", target["health"], target["scrapeUrl"], target["lastError"]);
+        let text: String = targets.iter().map(describe).collect();
+        let is_complete = targets.len() == TARGETS && targets.iter().all(|target| target["health"] == "up");
+        if is_complete { Ok(text) } else { Err(text) }
+    });
+    println!("{targets}");
+    for query in QUERIES {
+        let query = query.replace("$POD", POD).replace("$KUBELET", KUBELET);
+        let encoded = Vec::from_iter(query.bytes().map(|byte| format!("%{byte:02X}"))).concat();
+        eventually(&format!("{query} has a result"), || {
+            let data = request(&kubectl, &format!("query?query={encoded}"))?;
+            if data["result"][0].is_null() { Err(data.to_string()) } else { Ok(()) }
+        });
+    }
+}
