@@ -258,7 +258,7 @@ pub fn ensure_shared(dir: &Path) -> Result<(), VolumeError> {
         let point = PathBuf::from(unescape_mount_path(words.next()?));
         Some((point, words.take_while(|word| *word != "-").any(|word| word.starts_with("shared:"))))
     });
-    // Of several mounts at one point, the last is the visible one.
+    // The last of several mounts at one point is the visible one.
     match mounts.filter(|(point, _)| dir.starts_with(point)).max_by_key(|(point, _)| point.as_os_str().len()) {
         Some((_, true)) => return Ok(()),
         Some((point, false)) if point == dir => {}

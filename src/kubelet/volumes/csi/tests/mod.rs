@@ -246,7 +246,7 @@ async fn a_volume_is_staged_once_for_its_pods_and_is_in_use_until_it_is_unstaged
 async fn the_kubelet_may_die_before_and_after_the_effect_of_each_call() {
     let (crash, mut attempts) = (Arc::new(Notify::new()), BTreeMap::<&str, u32>::new());
     let killer = crash.clone();
-    // Of three attempts at a call, the first dies before the effect and the second after it.
+    // A call is attempted three times: the first dies before the effect, and the second after it.
     let node = CsiNodeFixture::new(Box::new(move |call, is_done| {
         let attempt = attempts.entry(call).or_default();
         *attempt += u32::from(!is_done);
