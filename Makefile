@@ -5,10 +5,10 @@
 # make doc       build the API documentation; warnings are errors
 # make deny      check the dependencies' licenses, sources and advisories with cargo-deny (needs the internet)
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
-# make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/network.md)
+# make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/networking.md)
 # make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (CONTRIBUTING.md)
 # make test-peers   run Prometheus and kube-scheduler against a cluster (CONTRIBUTING.md)
-# make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/fuzzing.md)
+# make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/internals/fuzzing.md)
 # make setup     only install what the two need (Debian, Ubuntu; as root or with sudo)
 # make image     the image `hactl` for docker-compose.yml, of the program built here
 # make clean     stop the cluster, remove its data and pods

@@ -251,7 +251,7 @@ pub fn shared_ips(settings: &control::ControllerAndAdmissionConfig) -> Vec<IpAdd
     settings.service_cidr.hosts().take(1).chain(settings.network.virtual_ip).map(IpAddr::V4).collect()
 }
 
-/// Returns the cluster's network settings under their stored names (`docs/settings.md`). They are sent to joining
+/// Returns the cluster's network settings under their stored names (`docs/reference/settings.md`). They are sent to joining
 /// machines and stored in snapshots.
 pub fn network_settings(settings: &control::ControllerAndAdmissionConfig) -> impl Iterator<Item = (String, String)> {
     let network = &settings.network;

@@ -28,7 +28,7 @@ pub enum StabilityTestDisruption {
     Crash(&'static str, Duration),
     /// Runs `systemctl stop hactl` on these machines, and starts it again after the duration.
     Stop(&'static [&'static str], Duration),
-    /// A snapshot is saved and restored as docs/disasters.md says.
+    /// A snapshot is saved and restored as docs/backup-and-recovery.md says.
     Restore,
 }
 
@@ -126,7 +126,7 @@ impl StabilityTestDisruptionRunner<'_> {
         Ok(())
     }
 
-    /// Restores a snapshot as in "On the machines that you have" in docs/disasters.md. Each command restarts the
+    /// Restores a snapshot as in "On the machines that you have" in docs/backup-and-recovery.md. Each command restarts the
     /// machine's hactl.
     async fn restore(&mut self) -> Result<()> {
         let lab = &self.cluster.lab;

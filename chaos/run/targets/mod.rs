@@ -196,7 +196,7 @@ pub struct ChaosTargetArgs {
     /// For target compose: the Compose file
     #[arg(long, value_name = "FILE", default_value = "docker-compose.yml")]
     pub compose_file: PathBuf,
-    /// A setting for every machine, `name=value`, as in docs/settings.md (local, lab, systemd)
+    /// A setting for every machine, `name=value`, as in docs/reference/settings.md (local, lab, systemd)
     #[arg(long = "set", value_name = "NAME=VALUE")]
     pub settings: Vec<String>,
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! tests/golden/fuzz/<target>.txt ─▶ unit test: replays every input in `cargo test`
-//!                                └▶ main.rs: fuzzes from the corpus and extends it (docs/fuzzing.md)
+//!                                └▶ main.rs: fuzzes from the corpus and extends it (docs/internals/fuzzing.md)
 //! ```
 //!
 //! This module is compiled only for tests and for the fuzzer.

@@ -66,7 +66,7 @@ pub struct CloudSettings {
 }
 
 impl CloudSettings {
-    /// Returns the non-empty cloud settings as pairs of setting name (as in `docs/settings.md`) and value.
+    /// Returns the non-empty cloud settings as pairs of setting name (as in `docs/reference/settings.md`) and value.
     pub fn to_pairs(&self) -> impl Iterator<Item = (String, String)> {
         let Self { provider, cluster, region, project, endpoint } = self;
         let all = [

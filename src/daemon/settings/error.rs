@@ -25,7 +25,7 @@ pub enum SettingsError {
     },
     /// The settings file has a key that is no setting.
     #[error(
-        "{origin}: unknown setting `{name}`{}; docs/settings.md lists them",
+        "{origin}: unknown setting `{name}`{}; docs/reference/settings.md lists them",
         .similar.map(|similar| format!(" (did you mean `{similar}`?)")).unwrap_or_default()
     )]
     Unknown {

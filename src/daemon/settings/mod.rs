@@ -1,5 +1,5 @@
 //! The settings of a machine. Each field of [`Settings`] is a flag of `hactl run`, `init` and `join`, a `HACTL_…`
-//! environment variable, a key of `/etc/hactl/hactl.yaml` and a row of `docs/settings.md`.
+//! environment variable, a key of `/etc/hactl/hactl.yaml` and a row of `docs/reference/settings.md`.
 //!
 //! Precedence: flag, environment variable, file, the value that `init` or `join` recorded in the data directory,
 //! default. The layers are merged as text, because that is how `hactl.json` records them and how masters pass them to

@@ -1,4 +1,4 @@
-//! Generates the reference page `docs/settings.md`. Only compiled for the test that keeps that file up to date.
+//! Generates the reference page `docs/reference/settings.md`. Only compiled for the test that keeps that file up to date.
 
 use super::catalog::definitions;
 
@@ -53,11 +53,14 @@ fn page() -> String {
 
 #[test]
 fn settings_page_is_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/settings.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/settings.md");
     let page = page();
     if std::env::var_os("HACTL_UPDATE").is_some() {
         std::fs::write(path, &page).expect("write the page");
     }
     let current = std::fs::read_to_string(path).expect("read the page");
-    assert!(current == page, "docs/settings.md is out of date; run HACTL_UPDATE=1 cargo test -p daemon settings_page");
+    assert!(
+        current == page,
+        "docs/reference/settings.md is out of date; run HACTL_UPDATE=1 cargo test -p daemon settings_page"
+    );
 }

@@ -1,5 +1,5 @@
 //! Runs the kubelet's pure stages over valid but extreme pods, with a time and memory budget for each
-//! (docs/fuzzing.md).
+//! (docs/internals/fuzzing.md).
 
 #[path = "../../../tests/support/budget.rs"]
 mod budget;

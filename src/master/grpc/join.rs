@@ -354,7 +354,7 @@ fn node_uid(cluster_id: &str, request: &pb::JoinRequest) -> String {
     uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
 }
 
-/// Returns the settings that must be equal on all masters, keyed by their stored names (`docs/settings.md`).
+/// Returns the settings that must be equal on all masters, keyed by their stored names (`docs/reference/settings.md`).
 fn shared_settings(settings: &control::ControllerAndAdmissionConfig) -> std::collections::HashMap<String, String> {
     let text = |time: Duration| format!("{}ms", time.as_millis());
     let toleration = Duration::from_secs(u64::try_from(settings.default_toleration_seconds).unwrap_or(0));

@@ -444,7 +444,7 @@ fn describe_no_leader(members: &[pb::MemberStatus], voters: usize) -> String {
     format!(
         "{responding} of {voters} masters {verb}: without a majority nothing can be changed, but containers keep \
          running. Start {missing} more (`systemctl start hactl` there, or `hactl local start NAME`); if they are \
-         permanently lost, run `hactl cluster recover --from-this-member` on one that responds: see docs/disasters.md"
+         permanently lost, run `hactl cluster recover --from-this-member` on one that responds: see docs/backup-and-recovery.md"
     )
 }
 

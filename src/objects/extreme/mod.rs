@@ -1,4 +1,4 @@
-//! A generator of valid but extreme objects, for the tests of everything that reads objects (docs/fuzzing.md).
+//! A generator of valid but extreme objects, for the tests of everything that reads objects (docs/internals/fuzzing.md).
 //!
 //! `scene.json` holds ordinary objects of every kind that select, own and reference each other. The generator changes
 //! them one field at a time, guided by the OpenAPI schemas, and keeps a change only if the real decoding, defaulting

@@ -312,7 +312,7 @@ fn describe(
             let message = format!(
                 "packets of the pods' MTU ({mtu} bytes) are lost between its pods and those of {peers} while small ones pass, \
                  so large transfers hang: give every interface and switch between the machines an MTU of at least {link_mtu}, \
-                 or lower the MTU of all nodes' interfaces to that of the path (see docs/network.md)"
+                 or lower the MTU of all nodes' interfaces to that of the path (see docs/networking.md)"
             );
             return ("MTUBlackHole", message);
         }

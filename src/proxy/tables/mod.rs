@@ -1,4 +1,4 @@
-//! Computes the node's single nftables table from Services, endpoints and NetworkPolicies. Pure; `docs/network.md`
+//! Computes the node's single nftables table from Services, endpoints and NetworkPolicies. Pure; `docs/networking.md`
 //! shows a packet's path through the table.
 //!
 //! Endpoints are map elements, not chains. A connection therefore costs two lookups for any number of Services, and

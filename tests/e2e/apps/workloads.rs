@@ -48,7 +48,7 @@ fn statefulsets_daemonsets_and_jobs_act_once_across_leader_failovers() {
         workload("ReplicationController", &idle("old"), json!({"replicas": 2})),
     ]);
     kubectl.run("create cronjob tick --image", &[IMAGE, "--schedule=* * * * *", "--", "sh", "-c", ":"]);
-    kubectl.apply(&include_str!("../../../docs/split-work.yaml").replace("debian:12-slim", IMAGE));
+    kubectl.apply(&include_str!("../../../docs/reference/split-work.yaml").replace("debian:12-slim", IMAGE));
     for step in 0..3 {
         match step {
             0 => {}

@@ -106,7 +106,7 @@ fn restart(machine: &mut TestMachine) {
     machine.run_again();
 }
 
-/// The procedures of docs/disasters.md on three machines that are masters and nodes.
+/// The procedures of docs/backup-and-recovery.md on three machines that are masters and nodes.
 #[test]
 fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_and_leave() {
     let _tools = TestToolsImage::load();

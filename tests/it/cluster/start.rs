@@ -88,7 +88,7 @@ fn local_up_is_idempotent() {
     assert!(error.contains("1, 3, 5 or 7"), "{error}");
 }
 
-/// Converts a value from `docs/settings.md` to the unit used in `/metrics`: bytes, seconds or a count.
+/// Converts a value from `docs/reference/settings.md` to the unit used in `/metrics`: bytes, seconds or a count.
 fn number(value: &str) -> f64 {
     let unit = value.trim_start_matches(|letter: char| letter.is_ascii_digit());
     let digits: f64 = value[..value.len() - unit.len()].parse().expect("a number");

@@ -1,5 +1,5 @@
 //! The process-wide Prometheus recorder behind `/metrics`, and the table of its metrics, from which the help texts and
-//! the last part of `docs/metrics.md` are generated.
+//! the last part of `docs/reference/metrics.md` are generated.
 //!
 //! **Invariant:** `ALL` lists exactly the metrics that the code records. A test checks this.
 
@@ -101,10 +101,10 @@ mod tests {
 
     use super::*;
 
-    /// The head of the table that ends `docs/metrics.md`. The text before it is written by hand.
+    /// The head of the table that ends `docs/reference/metrics.md`. The text before it is written by hand.
     const TABLE_HEAD: &str = "| Metric | Type | Labels | Meaning |\n|---|---|---|---|\n";
 
-    /// Renders `docs/metrics.md` with the current table.
+    /// Renders `docs/reference/metrics.md` with the current table.
     fn page(current: &str) -> String {
         let mut page = format!("{}{TABLE_HEAD}", current.split(TABLE_HEAD).next().unwrap_or_default());
         for metric in ALL {
@@ -140,13 +140,16 @@ mod tests {
     #[test]
     fn the_metrics_page_is_current() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let path = root.join("docs/metrics.md");
+        let path = root.join("docs/reference/metrics.md");
         let expected = page(&std::fs::read_to_string(&path).expect("the page"));
         if std::env::var_os("HACTL_UPDATE").is_some() {
             std::fs::write(&path, &expected).expect("write the page");
         }
         let current = std::fs::read_to_string(&path).unwrap_or_default();
-        assert!(current == expected, "docs/metrics.md is out of date; run HACTL_UPDATE=1 cargo test -p master metrics");
+        assert!(
+            current == expected,
+            "docs/reference/metrics.md is out of date; run HACTL_UPDATE=1 cargo test -p master metrics"
+        );
     }
 
     #[test]

@@ -36,7 +36,7 @@ const fn describe(name: &'static str, kind: MetricType, labels: &'static str, he
 
 use MetricType::{Counter, Counts, Gauge, Lifetimes, LongSeconds, Seconds};
 
-/// All metrics, in the order of `docs/metrics.md`. A metric that Kubernetes also has uses the same name.
+/// All metrics, in the order of `docs/reference/metrics.md`. A metric that Kubernetes also has uses the same name.
 pub const ALL: &[MetricDescription] = &[
     describe(
         "apiserver_request_total",

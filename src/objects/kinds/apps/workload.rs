@@ -1,4 +1,4 @@
-//! Annotations that enable hactl's workload extensions (docs/workloads.md).
+//! Annotations that enable hactl's workload extensions (docs/reference/workloads.md).
 
 use serde_json::Value;
 
