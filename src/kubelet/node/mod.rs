@@ -80,11 +80,8 @@ impl MachineInfo {
         // The memory eviction threshold applies to the whole machine, so it is not subtracted from an overridden
         // capacity.
         let free = if given.memory_bytes.is_none() { pressure.memory_bytes } else { 0 };
-        let kept = [
-            reserved.cpu_millis,
-            reserved.memory_bytes.saturating_add(free),
-            stats.disk_bytes / 100 * pressure.disk_percent,
-        ];
+        let kept =
+            [reserved.cpu_millis, reserved.memory_bytes.saturating_add(free), pressure.disk_bytes(stats.disk_bytes)];
         MachineInfo {
             identity,
             capacity: amounts([0; 3]),

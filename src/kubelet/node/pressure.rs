@@ -52,6 +52,10 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// about to start.
 const MIN_IMAGE_AGE: Duration = Duration::from_secs(120);
 const INODES_FREE_PERCENT: u64 = 5;
+/// Default minimum of free disk space, as in the kubelet.
+const DEFAULT_DISK_FREE_PERCENT: u64 = 10;
+/// Upper bound of the default minimum. The kubelet has none, and evicts pods from a 1 TB disk with 99 GB free.
+const MAX_DEFAULT_DISK_FREE_BYTES: u64 = 5 << 30;
 /// Pods of this priority or higher are critical and are never evicted (`system-cluster-critical`).
 const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
@@ -60,8 +64,9 @@ const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 pub struct EvictionThresholds {
     /// Minimum available memory, in bytes.
     pub memory_bytes: u64,
-    /// Minimum free space on the file systems of the data directory and the container runtime, in percent.
-    pub disk_percent: u64,
+    /// Minimum free space on the file systems of the data directory and the container runtime, in percent. `None`
+    /// selects the default of [`Self::disk_bytes`].
+    pub disk_percent: Option<u64>,
     /// Minimum share of the machine's process IDs that is free, in percent.
     pub pids_percent: u64,
     /// Time for which a pressure condition stays set after its cause was last observed (kubelet's
@@ -69,11 +74,21 @@ pub struct EvictionThresholds {
     pub transition_period: Duration,
 }
 
+impl EvictionThresholds {
+    /// Returns the minimum free space of a file system of `capacity_bytes`. The default is 10%, but at most 5 GiB.
+    pub fn disk_bytes(&self, capacity_bytes: u64) -> u64 {
+        match self.disk_percent {
+            Some(percent) => capacity_bytes / 100 * percent,
+            None => (capacity_bytes / 100 * DEFAULT_DISK_FREE_PERCENT).min(MAX_DEFAULT_DISK_FREE_BYTES),
+        }
+    }
+}
+
 impl Default for EvictionThresholds {
     fn default() -> Self {
         Self {
             memory_bytes: 100 << 20,
-            disk_percent: 10,
+            disk_percent: None,
             pids_percent: 10,
             transition_period: Duration::from_secs(300),
         }
@@ -110,8 +125,8 @@ fn thresholds_met(stats: &[HostStats], thresholds: EvictionThresholds) -> BTreeM
         if free < thresholds.memory_bytes {
             pressure.insert(NodePressure::Memory, (thresholds.memory_bytes, free));
         }
-        let desired = now.disk_bytes / 100 * thresholds.disk_percent;
-        let no_inodes = now.inodes_free < now.inodes / 100 * INODES_FREE_PERCENT && thresholds.disk_percent > 0;
+        let desired = thresholds.disk_bytes(now.disk_bytes);
+        let no_inodes = now.inodes_free < now.inodes / 100 * INODES_FREE_PERCENT && thresholds.disk_percent != Some(0);
         if now.disk_free_bytes < desired || no_inodes {
             pressure.insert(NodePressure::Disk, (desired, now.disk_free_bytes));
         }
@@ -496,6 +511,21 @@ mod tests {
         ] {
             let pressure = thresholds_met(&[PLENTY, stats], EvictionThresholds::default());
             assert_eq!(pressure.into_iter().collect::<Vec<_>>(), expected.into_iter().collect::<Vec<_>>(), "{stats:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_default_disk_threshold_is_capped() {
+        const GIB: u64 = 1 << 30;
+        for (disk_percent, free_gib, expected) in [
+            (None, 6, None),
+            (None, 4, Some((5 * GIB, 4 * GIB))),
+            (Some(10), 99, Some((100 * GIB, 99 * GIB))),
+            (Some(0), 0, None),
+        ] {
+            let stats = HostStats { disk_bytes: 1000 * GIB, disk_free_bytes: free_gib * GIB, ..PLENTY };
+            let pressure = thresholds_met(&[stats], EvictionThresholds { disk_percent, ..Default::default() });
+            assert_eq!(pressure.get(&NodePressure::Disk).copied(), expected, "{disk_percent:?}, {free_gib} GiB free");
         }
     }
 

@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn every_condition_is_documented() {
-        let docs = include_str!("../../../docs/networking.md");
+        let docs = include_str!("../../../docs/reference/node-conditions.md");
         for kind in NodeProblemType::ALL {
             assert!(docs.contains(&format!("\n| `{}` |", kind.condition())), "{kind:?}");
         }
