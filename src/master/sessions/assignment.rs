@@ -170,7 +170,7 @@ impl NodeObjectSyncTracker {
                 None => ObjectsSelectedForNode::default(),
             };
             namespace.selection.objects.remove(&api_service);
-            let bytes = namespace.compare(state, name, &mut update);
+            let bytes = namespace.compare(state, name, &mut update, |_, _| true);
             self.rate.charge(name.clone(), bytes + namespace.selection.lookups * LOOKUP_COST_BYTES);
         }
         self.namespaces.retain(|name, namespace| pods.contains_key(name.as_str()) || !namespace.sent.is_empty());
@@ -189,7 +189,19 @@ impl NodeObjectSyncTracker {
         // Pods of every namespace get environment variables for the `kubernetes` Service.
         selection.objects.extend((!self.namespaces.is_empty()).then_some(api_service));
         cluster.selection = selection;
-        cluster.compare(state, "", &mut update);
+        // A tenant may own the Secret of a volume, so those of each namespace have a rate of their own.
+        cluster.compare(state, "", &mut update, |key, record| {
+            if key.resource != VOLUME_SECRETS {
+                return true;
+            }
+            let bucket = format!("{VOLUME_SECRETS}/{}", key.namespace);
+            if let Some(until) = self.rate.blocked_until(&bucket) {
+                self.deferred_until = Some(self.deferred_until.map_or(until, |earlier| earlier.min(until)));
+                return false;
+            }
+            self.rate.charge(bucket, record.body.len());
+            true
+        });
         self.namespaces.insert(String::new(), cluster);
         update
     }
@@ -251,7 +263,15 @@ impl NodeObjectSyncTracker {
 
 impl NamespaceObjectsSentToNode {
     /// Adds to `update` how the selected objects differ from those that were sent. Returns the cost in bytes.
-    fn compare(&mut self, state: &State, namespace: &str, update: &mut PendingNodeAssignmentUpdate) -> usize {
+    ///
+    /// A new or changed object for which `admit` returns false is left to a later comparison.
+    fn compare(
+        &mut self,
+        state: &State,
+        namespace: &str,
+        update: &mut PendingNodeAssignmentUpdate,
+        mut admit: impl FnMut(&Key, &Record) -> bool,
+    ) -> usize {
         let ObjectsSelectedForNode { objects, referenced, volume_secrets, over_budget, refresh_bytes, .. } =
             &self.selection;
         let keys = objects.iter().chain(referenced.iter().filter(|key| key.namespace == namespace));
@@ -279,7 +299,7 @@ impl NamespaceObjectsSentToNode {
         });
         for (key, (record, reason)) in desired {
             let revision = revision_of(key, record);
-            if self.sent.get(key).is_some_and(|sent| sent.revision == revision) {
+            if self.sent.get(key).is_some_and(|sent| sent.revision == revision) || !admit(key, record) {
                 continue;
             }
             let sent = ObjectVersionSentToNode { name: name_of(key, record), revision };

@@ -76,6 +76,31 @@ async fn a_node_gets_only_its_own_secrets_and_an_attachment_only_for_a_volume_in
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_volume_secret_that_changes_constantly_is_sent_at_a_limited_rate() {
+    let mut state = cluster_with_volume();
+    let mut tracker = NodeObjectSyncTracker::default();
+    tracker.full(&state, "n1", 1);
+    let metadata = json!({"name": "stage", "namespace": "other", "uid": "stage"});
+    let is_sent = |version: &usize| {
+        let data = json!({"key": "A".repeat((1 << 20) + 4 * version)});
+        store(&mut state, "secrets", &json!({"metadata": metadata, "data": data}));
+        tracker.changes(&state, "n1", 1).is_some()
+    };
+    let sent = (0..40).take_while(is_sent).count();
+    assert!((30..=33).contains(&sent), "{sent} versions of 1 MiB were sent at once");
+
+    store(&mut state, "pods", &pod("tenant", "second", "Pending"));
+    let changes = |tracker: &mut NodeObjectSyncTracker| {
+        let mut update = tracker.changes(&state, "n1", 1).expect("a change");
+        let objects = tracker.next_part(&mut update, usize::MAX).objects;
+        Vec::from_iter(objects.into_iter().filter_map(|object| Some(object.name?.resource)))
+    };
+    assert_eq!(changes(&mut tracker), ["pods"]);
+    tokio::time::sleep_until(tracker.deferred_until().expect("a deferred Secret")).await;
+    assert_eq!(changes(&mut tracker), ["volumesecrets"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_driver_is_registered_unless_its_topology_is_forbidden() {
     let (sessions, _senders) = sessions(cluster());
     let driver = |name: &str, label: &str| pb::CsiDriver {
