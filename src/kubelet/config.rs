@@ -33,6 +33,8 @@ pub struct Config {
     pub api_port: u16,
     /// Link to this node's proxy. Without one, pods have no Services, network policies or cluster DNS.
     pub proxy: Option<std::sync::Arc<rpc::link::KubeletKubeProxyChannels>>,
+    /// The agent of this machine, which masters call through the node's streams; `None` on a hollow node.
+    pub agent: Option<std::sync::Arc<dyn rpc::machine::MachineAgent>>,
     /// Overrides for the detected CPU, memory and pod capacity of the node.
     pub capacity: NodeCapacityOverrides,
     /// Resources reserved for system processes and subtracted from the node's allocatable amounts.

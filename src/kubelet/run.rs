@@ -296,6 +296,7 @@ impl KubeletSharedComponents {
             proxy: proxy.clone(),
             streams: stats.streams.clone(),
             stats: Arc::new(stats),
+            agent: config.agent.clone(),
         }
     }
 

@@ -10,8 +10,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "hactl/v1/raft.proto",
         "hactl/v1/stream.proto",
+        "hactl/v1/machine.proto",
         "hactl/v1/usage.proto",
         "hactl/v1/rotation.proto",
+        "hactl/v1/upgrade.proto",
         "hactl/v1/node.proto",
         "hactl/v1/cluster.proto",
         "hactl/v1/network.proto",
@@ -24,6 +26,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(files, [&root])?;
     tonic_prost_build::configure()
         .bytes(".")
+        .boxed(".hactl.v1.StreamFrame.machine")
+        .boxed(".hactl.v1.StreamOpen.machine")
         .type_attribute(".hactl.v1.cloud", "#[derive(serde::Serialize, serde::Deserialize)]")
         .type_attribute(".hactl.v1.cloud", r#"#[serde(rename_all = "snake_case", deny_unknown_fields)]"#)
         .compile_fds(descriptors)?;

@@ -44,6 +44,7 @@ pub mod http_proxy;
 pub mod identity;
 pub mod join;
 pub mod link;
+pub mod machine;
 pub mod node_problems;
 pub mod peer;
 pub mod pki;

@@ -42,6 +42,8 @@ pub struct KubeletKubeProxyChannels {
     pub metrics: Sender<String>,
     /// The state of the proxy's network probe, for other nodes; `None` while it does not run.
     pub probe_report: Sender<Option<crate::pb::ProbeReport>>,
+    /// The state of the dataplane process. Written by the proxy, and read by the machine's agent.
+    pub dataplane: Sender<DataplaneHealth>,
     /// The Node's problem conditions. Both sides write here, each its own types.
     pub problems: crate::node_problems::NodeProblemRegistry,
 }
@@ -50,6 +52,15 @@ impl std::fmt::Debug for KubeletKubeProxyChannels {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Link")
     }
+}
+
+/// The state of a node's dataplane process, which decides whether a new binary may be confirmed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DataplaneHealth {
+    /// Whether a dataplane of this binary has yet to replace one that runs another binary or has failed.
+    pub is_pending: bool,
+    /// The number of times that a dataplane of this binary has failed to start, exited or stopped responding.
+    pub failures: u32,
 }
 
 /// The information that the proxy needs from a registered kubelet to join the cluster's network.

@@ -277,6 +277,7 @@ impl pb::cluster_server::Cluster for FakeClusterGrpcService {
         let CaBundles { peer, node, client } = self.0.clone();
         Ok(Response::new(pb::IssuersResponse {
             founder: String::new(),
+            unix_ms: 0,
             peer_issuer_pem: peer,
             node_issuer_pem: node,
             client_issuer_pem: client,
@@ -327,6 +328,13 @@ impl pb::cluster_server::Cluster for FakeClusterGrpcService {
         &self,
         _: Request<pb::SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
+        Err(Status::internal(""))
+    }
+    type CollectDiagnosticsStream = tokio_stream::Empty<Result<pb::FileChunk, Status>>;
+    async fn collect_diagnostics(
+        &self,
+        _: Request<pb::MachineDiagnosticsRequest>,
+    ) -> Result<Response<Self::CollectDiagnosticsStream>, Status> {
         Err(Status::internal(""))
     }
     async fn set_recovery_key(

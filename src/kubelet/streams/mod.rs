@@ -43,6 +43,8 @@ pub struct KubeletStreamingServer {
     pub streams: Arc<PerUserKubeletStreamLimiter>,
     /// The data of the kubelet's HTTP API.
     pub stats: Arc<KubeletStatsSources>,
+    /// The agent of this machine.
+    pub agent: Option<Arc<dyn rpc::machine::MachineAgent>>,
 }
 
 /// Serves one stream request from a master until the stream ends.
@@ -89,6 +91,11 @@ async fn dispatch(
     open: &pb::StreamOpen,
     frames: KubeletStreamFrameChannels,
 ) -> Result<pb::StreamFrame, pb::StreamError> {
+    // Only a master itself makes this request, so users' streams must not crowd it out.
+    if let Some(request) = &open.machine {
+        let input = ReceiverStream::new(frames.down).map(Ok).boxed();
+        return Ok(rpc::machine::serve(server.agent.as_deref(), (**request).clone(), input, &frames.up).await);
+    }
     let _place = server
         .streams
         .try_acquire(&open.user)

@@ -184,6 +184,16 @@ impl Peer for MasterPeerGrpcService {
         }
     }
 
+    type CallMachineStream = rpc::machine::FrameStream;
+
+    async fn call_machine(
+        &self,
+        request: Request<Streaming<pb::StreamFrame>>,
+    ) -> Result<Response<Self::CallMachineStream>, Status> {
+        self.require_member(&request)?;
+        Ok(Response::new(crate::machines::accept_from_master(&self.0, request.into_inner().boxed()).await?))
+    }
+
     type UsagesStream = BoxStream<'static, Result<pb::HeldUsage, Status>>;
 
     async fn usages(&self, request: Request<pb::UsagesRequest>) -> Result<Response<Self::UsagesStream>, Status> {
@@ -268,6 +278,9 @@ impl Peer for MasterPeerGrpcService {
 /// Authorizes a relayed stream again, regardless of what the relaying master decided: the user must have access to the
 /// subresource, and the pod with that UID must be bound to that node. A node proxy request has no pod to check.
 fn authorize_stream(open: &pb::StreamOpen, state: &State, authorizer: &RequestAuthorizer) -> Result<(), Status> {
+    if open.machine.is_some() {
+        return Err(Status::permission_denied("no user may call the agent of a machine"));
+    }
     let user = match open.user.as_str() {
         "" => return Err(Status::permission_denied("a relayed stream names no user")),
         name => UserIdentity { name: name.to_owned(), groups: open.groups.clone(), ..UserIdentity::default() },
@@ -364,6 +377,7 @@ mod tests {
         for (open, code) in [
             (pb::StreamOpen { groups: vec![], ..open.clone() }, denied),
             (pb::StreamOpen { user: String::new(), ..open.clone() }, denied),
+            (pb::StreamOpen { machine: Some(Box::default()), ..open.clone() }, denied),
             (
                 pb::StreamOpen {
                     user: "system:node:n1".into(),

@@ -644,7 +644,7 @@ fn is_unknown(state: &State, name: &str) -> bool {
 }
 
 /// Returns whether a node without a session may reconnect soon: its Node exists and is not Unknown.
-fn may_reconnect(state: &State, name: &str) -> bool {
+pub(crate) fn may_reconnect(state: &State, name: &str) -> bool {
     state.get(&Key::node(name)).is_some() && !is_unknown(state, name)
 }
 

@@ -157,6 +157,20 @@ pub fn signing_request() -> Result<(String, String), PkiError> {
     Ok((key.serialize_pem(), request.pem().map_err(issue_error)?))
 }
 
+/// Generates a key and a certificate signing request that names a user and one group. Returns both in PEM, the key
+/// first.
+///
+/// # Errors
+/// Fails if the system's random number generator fails.
+pub fn user_signing_request(user: &str, group: &str) -> Result<(String, String), PkiError> {
+    let (key, mut params) = (new_key()?, CertificateParams::default());
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::OrganizationName, group);
+    params.distinguished_name.push(DnType::CommonName, user);
+    let request = params.serialize_request(&key).map_err(issue_error)?;
+    Ok((key.serialize_pem(), request.pem().map_err(issue_error)?))
+}
+
 /// Returns a certificate signing request for an existing key, in PEM.
 ///
 /// # Errors

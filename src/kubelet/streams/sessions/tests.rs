@@ -44,8 +44,8 @@ async fn node() -> (Arc<HollowRuntime>, Arc<KubeletStreamingServer>) {
         metrics: Some(|| "recorded 1\n".to_owned()),
     });
     let host_ip = watch::channel("192.0.2.1".to_owned()).1;
-    let server =
-        KubeletStreamingServer { runtime: hollow.clone(), store, host_ip, proxy: Default::default(), streams, stats };
+    let (runtime, proxy) = (hollow.clone(), Default::default());
+    let server = KubeletStreamingServer { runtime, store, host_ip, proxy, streams, stats, agent: None };
     (hollow, Arc::new(server))
 }
 

@@ -1,0 +1,198 @@
+//! The machines of the cluster, and the route from this master to the agent on each.
+//!
+//! ```text
+//! this master's machine   the agent itself
+//! another master          Peer.CallMachine
+//! a node                  a stream of its session: here, or through Peer.CallMachine at the master that holds it
+//! ```
+//!
+//! **Invariant:** only this module puts a `MachineRequest` into a `StreamOpen`, and it accepts one only from another
+//! master. Calls use the connections for bulk data, so a transfer delays no heartbeat.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt, future};
+use rpc::machine::{
+    FrameSender, FrameStream, MachineAgent, MachineDialer, MachineError, MachineErrorKind, RemoteMachineAgent,
+};
+use rpc::pb;
+use rpc::peer::RaftPeerTrafficClass;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+
+use crate::context::MasterContext;
+use crate::sessions::{forward_to_master, may_reconnect};
+
+/// Maximum number of frames buffered in each direction of a call.
+const MAX_BUFFERED_FRAMES: usize = 16;
+
+/// A machine of the cluster and its roles.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Machine {
+    /// The name of its Raft member and of its Node.
+    pub name: String,
+    /// Its Raft member ID, if it is a master.
+    pub member_id: Option<u64>,
+    /// Whether it has a Node.
+    pub is_node: bool,
+}
+
+/// The client for the agents of all machines. Use it on the main runtime, not on Raft's.
+#[derive(Clone)]
+pub struct Machines(Arc<MasterContext>);
+
+impl Machines {
+    /// Creates the client of a running master.
+    pub fn new(shared: Arc<MasterContext>) -> Self {
+        Self(shared)
+    }
+
+    /// Returns all masters and nodes, sorted by name. A master and a Node with the same name are one machine.
+    pub fn list(&self) -> Vec<Machine> {
+        let state = self.0.replica.local_state();
+        let node = |name: &String| (name.clone(), Machine { name: name.clone(), member_id: None, is_node: true });
+        let mut machines: BTreeMap<_, _> = state.list("", "nodes", None).map(|(key, _)| node(&key.name)).collect();
+        for pb::MemberInfo { id, name, .. } in self.0.members() {
+            let is_node = machines.get(&name).is_some_and(|machine| machine.is_node);
+            machines.insert(name.clone(), Machine { name, member_id: Some(id), is_node });
+        }
+        machines.into_values().collect()
+    }
+
+    /// Returns the agent of the machine with this name. Each of its calls finds the route anew.
+    pub fn agent(&self, name: &str) -> Arc<dyn MachineAgent> {
+        match &self.0.config.agent {
+            Some(agent) if name == self.0.config.name => agent.clone(),
+            _ => Arc::new(RemoteMachineAgent(Box::new(MachineRoute { shared: self.0.clone(), name: name.to_owned() }))),
+        }
+    }
+
+    /// Returns the agent of this master's machine.
+    pub fn local(&self) -> Arc<dyn MachineAgent> {
+        self.agent(&self.0.config.name)
+    }
+}
+
+/// Opens streams to the agent of the machine `name`.
+struct MachineRoute {
+    shared: Arc<MasterContext>,
+    name: String,
+}
+
+impl std::fmt::Debug for MachineRoute {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+#[async_trait::async_trait]
+impl MachineDialer for MachineRoute {
+    async fn dial(&self, request: pb::MachineRequest) -> Result<(FrameSender, FrameStream), MachineError> {
+        if self.name == self.shared.config.name {
+            let (to_agent, input) = mpsc::channel(MAX_BUFFERED_FRAMES);
+            return Ok((to_agent, serve_locally(&self.shared, request, ReceiverStream::new(input).boxed())));
+        }
+        let members = self.shared.addresses.members();
+        let Some(member) = members.iter().find(|member| member.name == self.name) else {
+            return self.dial_node(&members, request).await;
+        };
+        call_peer(&self.shared, member, open(String::new(), request)).await.map_err(|status| match status.code() {
+            Code::Unimplemented => MachineError::predates(),
+            _ => MachineError::unavailable(format!("it cannot be reached: {}", status.message())),
+        })
+    }
+}
+
+impl MachineRoute {
+    async fn dial_node(
+        &self,
+        members: &[pb::MemberInfo],
+        request: pb::MachineRequest,
+    ) -> Result<(FrameSender, FrameStream), MachineError> {
+        let (shared, open) = (&self.shared, open(self.name.clone(), request));
+        let mut failure = None;
+        match shared.sessions.open_stream(open.clone()).await {
+            Some(Ok(stream)) => return Ok((stream.down, stream.up)),
+            // The node may have moved to another master.
+            Some(Err(status)) => failure = Some(MachineError::unavailable(status.message())),
+            None => {}
+        }
+        let mut calls = FuturesUnordered::new();
+        for member in members.iter().filter(|member| member.id != shared.config.member_id) {
+            let open = open.clone();
+            calls.push(async move { (member, call_peer(shared, member, open).await) });
+        }
+        while let Some((member, result)) = calls.next().await {
+            let status = match result {
+                Ok(call) => return Ok(call),
+                Err(status) => status,
+            };
+            match status.code() {
+                Code::DeadlineExceeded => failure = Some(MachineError::unavailable(status.message())),
+                Code::Unimplemented if may_reconnect(&shared.replica.local_state(), &self.name) => {
+                    let message = format!(
+                        "it can be reached only through a master such as {}, whose hactl predates remote upgrades and \
+                         diagnostics; install a newer hactl on the masters",
+                        member.name
+                    );
+                    failure.get_or_insert(MachineError { kind: MachineErrorKind::Predates, message });
+                }
+                _ => tracing::debug!(message = status.message(), "a master did not relay a call to a node's agent"),
+            }
+        }
+        Err(failure.unwrap_or_else(|| {
+            MachineError::unavailable("it is connected to no master; is the machine up, and hactl running there?")
+        }))
+    }
+}
+
+fn open(node: String, request: pb::MachineRequest) -> pb::StreamOpen {
+    // A kubelet without an agent reads the log of the pod with this UID, which does not exist.
+    pb::StreamOpen { node, uid: "machine".to_owned(), machine: Some(Box::new(request)), ..Default::default() }
+}
+
+async fn call_peer(
+    shared: &MasterContext,
+    member: &pb::MemberInfo,
+    open: pb::StreamOpen,
+) -> Result<(FrameSender, FrameStream), Status> {
+    let (to_agent, frames) = mpsc::channel::<Result<pb::StreamFrame, Status>>(MAX_BUFFERED_FRAMES);
+    let first = futures::stream::iter([pb::StreamFrame { open: Some(open), ..Default::default() }]);
+    let frames = first.chain(ReceiverStream::new(frames).filter_map(|frame| future::ready(frame.ok())));
+    let mut client = shared.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::Relay);
+    Ok((to_agent, client.call_machine(frames).await?.into_inner().boxed()))
+}
+
+/// Serves `Peer.CallMachine` for a caller that has been authenticated as a master.
+///
+/// # Errors
+/// `NOT_FOUND` if the call is for a node that has no session here.
+pub async fn accept_from_master(shared: &MasterContext, mut frames: FrameStream) -> Result<FrameStream, Status> {
+    let first = frames.next().await.transpose()?.and_then(|frame| frame.open);
+    let Some(pb::StreamOpen { node, machine: Some(request), .. }) = first else {
+        return Err(Status::invalid_argument("the first frame must call an agent"));
+    };
+    if node.is_empty() {
+        return Ok(serve_locally(shared, *request, frames));
+    }
+    match shared.sessions.open_stream(open(node, *request)).await {
+        Some(stream) => Ok(forward_to_master(stream?, frames).boxed()),
+        None => Err(Status::not_found("the node has no session here")),
+    }
+}
+
+/// Passes a request to this machine's agent, and returns its frames. Dropping them cancels the call.
+fn serve_locally(shared: &MasterContext, request: pb::MachineRequest, input: FrameStream) -> FrameStream {
+    let (agent, (output, frames)) = (shared.config.agent.clone(), mpsc::channel(MAX_BUFFERED_FRAMES));
+    shared.runtime.spawn(async move {
+        tokio::select! {
+            // The caller may be gone by the time of the last frame.
+            last = rpc::machine::serve(agent.as_deref(), request, input, &output) => drop(output.send(last).await),
+            () = output.closed() => {}
+        }
+    });
+    ReceiverStream::new(frames).map(Ok).boxed()
+}
