@@ -2,6 +2,7 @@
 //! Compose, tests and `hactl local` start as `hactl run`.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
@@ -10,11 +11,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::advertise::HostAddressWatcher;
 use crate::config::{cloud_settings, master_config, node_config, proxy_config, virtual_api};
+use crate::diagnostics::node_report;
 use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{InstalledMachineConfig, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::process::{cancel_on_signal, init_logging, memory, raise_open_file_limit};
 use crate::settings::SettingFlags;
+use crate::upgrade::LocalMachineAgent;
 use crate::{cleanup, docker_host};
 
 /// Environment variable that names a deliberate bug to enable, in builds that contain them (`state::mutants`). Used to
@@ -64,24 +67,29 @@ async fn run_roles(
     cancel_on_signal(signalled.clone())?;
     let (mut roles, mut kubelet) = (JoinSet::new(), JoinSet::new());
     let restart = kubelet::KubeletPlannedRestartNotifier::default();
+    let link = Arc::<rpc::link::KubeletKubeProxyChannels>::default();
+    let agent: Arc<dyn rpc::machine::MachineAgent> =
+        Arc::new(LocalMachineAgent::start(data_dir, &installation.cluster_id, &settings, commit, &link, &restart));
     let addresses = HostAddressWatcher::new(data_dir, installation, &settings);
     if let Some(role) = &installation.master {
         let mut config = master_config(data_dir, installation, role, &settings)?;
         config.commit = commit.to_owned();
+        config.agent = Some(agent.clone());
         config.address = addresses.master.clone();
         let virtual_ip = virtual_api(&settings).map(|address| (address, settings.listen_api));
         roles.spawn(run_master(config, virtual_ip, installation.node.is_some(), shutdown.clone()));
     }
     if let Some(role) = &installation.node {
-        let link = std::sync::Arc::<rpc::link::KubeletKubeProxyChannels>::default();
         let config =
             kubelet::Config { proxy: Some(link.clone()), ..node_config(data_dir, installation, role, &settings) };
         if let Some(cloud) = cloud_settings(&settings)? {
             tokio::spawn(cloud::agent::run(cloud.provider, config.interrupted.clone()));
         }
-        let config = kubelet::Config { pinned_masters: addresses.pinned_masters.clone(), ..config };
+        let config = kubelet::Config { pinned_masters: addresses.pinned_masters.clone(), agent: Some(agent), ..config };
         // Install the metrics recorder, so that metrics are recorded from here on.
         tokio::spawn(master::start_node_metrics(shutdown.clone()));
+        let report = node_report::keep_writing(data_dir.to_owned(), link.clone());
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(report));
         let proxy = proxy::run(proxy_config(data_dir, installation, role), link, shutdown.clone());
         roles.spawn(async move { proxy.await.context("the proxy stopped") });
         let (config, stop) = (kubelet::Config { restart: restart.clone(), ..config }, stop_kubelet.clone());

@@ -127,6 +127,7 @@ pub fn run(
 ) -> BoxFuture<'static, Result<(), Error>> {
     // This must happen before the caller starts roles that spawn child processes.
     let stored = dataplane::systemd::take_stored_listeners();
+    link.dataplane.send_modify(|health| health.is_pending = true);
     Box::pin(async move {
         dataplane::systemd::warn_if_store_is_missing();
         let (store, (problems, queued_problems)) =

@@ -2,14 +2,17 @@
 
 pub mod environment;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::error::{ErrorContextExt, Result, SystemdError};
 
 const TEMPLATE: &str = include_str!("../../../deploy/hactl.service");
 const UNIT: &str = "/etc/systemd/system/hactl.service";
+/// The path to which `init` and `join` copy the binary, unless they run as [`PACKAGED_PROGRAM`].
 const PROGRAM: &str = "/usr/local/bin/hactl";
+/// The path of the binary in the package. The unit runs it without a copy, so that a new package takes effect.
+const PACKAGED_PROGRAM: &str = "/usr/bin/hactl";
 /// Directory for a logind drop-in, without which logind waits only 5 s for a node's pods at shutdown. The file name
 /// sorts last, to override that of `unattended-upgrades`.
 const LOGIND_DIR: &str = "/etc/systemd/logind.conf.d";
@@ -36,9 +39,9 @@ pub fn check(data_dir: &Path, foreground: bool) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         return Err(SystemdError::NotRoot.into());
     }
-    let wanted = render(data_dir)?;
+    let wanted = render(PROGRAM, data_dir)?;
     match std::fs::read_to_string(UNIT) {
-        Ok(current) if exec_start(&current) != exec_start(&wanted) => {
+        Ok(current) if split_command(&current).1 != split_command(&wanted).1 => {
             Err(SystemdError::UnitInUse { unit: UNIT, command: exec_start(&current).to_owned() }.into())
         }
         _ => Ok(()),
@@ -49,11 +52,21 @@ fn exec_start(unit: &str) -> &str {
     unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap_or_default()
 }
 
-/// Returns the text of the unit file for this data directory.
-fn render(data_dir: &Path) -> Result<String> {
+/// Returns the program that a unit runs, and its arguments.
+fn split_command(unit: &str) -> (&str, &str) {
+    exec_start(unit).split_once(' ').unwrap_or_default()
+}
+
+/// Returns the path that the unit runs when it is installed by the binary at `current`.
+fn program_for(current: &Path) -> &'static str {
+    if current == Path::new(PACKAGED_PROGRAM) { PACKAGED_PROGRAM } else { PROGRAM }
+}
+
+/// Returns the text of the unit file for this program and data directory.
+fn render(program: &str, data_dir: &Path) -> Result<String> {
     let path = data_dir.to_str().filter(|path| !path.contains(char::is_control));
     let path = path.ok_or(SystemdError::InvalidPath)?;
-    Ok(TEMPLATE.replace("@program@", PROGRAM).replace("@data-dir@", &quote(path)))
+    Ok(TEMPLATE.replace("@program@", program).replace("@data-dir@", &quote(path)))
 }
 
 /// Quotes one argument for a unit's command line; see systemd.service(5), "Command lines", and systemd.unit(5),
@@ -76,15 +89,20 @@ fn quote(word: &str) -> String {
 /// # Errors
 /// Fails if a file cannot be written, or `systemctl` fails.
 pub fn install(data_dir: &Path) -> Result<()> {
-    let program = std::env::current_exe().context("cannot find the path of this program")?;
-    if program != Path::new(PROGRAM) {
+    let current = std::env::current_exe().context("cannot find the path of this program")?;
+    let program = program_for(&current);
+    if current != Path::new(program) {
         // Copy and rename, because a running binary cannot be overwritten.
         let temp_path = format!("{PROGRAM}.new");
-        std::fs::copy(&program, &temp_path)
-            .and_then(|_| std::fs::rename(&temp_path, PROGRAM))
+        std::fs::copy(&current, &temp_path)
+            .and_then(|_| std::fs::File::open(&temp_path)?.sync_all())
+            .and_then(|()| std::fs::rename(&temp_path, PROGRAM))
+            // The error of the copy is the one to report.
+            .inspect_err(|_| drop(std::fs::remove_file(&temp_path)))
             .with_context(|| format!("cannot install {PROGRAM}; are you root? (--foreground needs no installation)"))?;
     }
-    std::fs::write(UNIT, render(data_dir)?).with_context(|| format!("cannot write {UNIT}; are you root?"))?;
+    let unit = render(program, data_dir)?;
+    std::fs::write(UNIT, unit).with_context(|| format!("cannot write {UNIT}; are you root?"))?;
     std::fs::create_dir_all(LOGIND_DIR)
         .and_then(|()| std::fs::write(Path::new(LOGIND_DIR).join(LOGIND.0), LOGIND.1))
         .with_context(|| format!("cannot write to {LOGIND_DIR}"))?;
@@ -94,22 +112,30 @@ pub fn install(data_dir: &Path) -> Result<()> {
     systemctl(&["enable", "--now", "hactl.service"])
 }
 
-/// Returns whether the installed unit runs this data directory. The unit of another installation on this machine is
-/// never touched.
-fn is_installed(data_dir: &Path) -> Result<bool> {
+/// Returns the path of the binary that the unit of this data directory runs, or `None` if it has no unit.
+///
+/// # Errors
+/// Fails if the unit file cannot be read.
+pub fn installed_program(data_dir: &Path) -> Result<Option<PathBuf>> {
     if !is_systemd_running() {
-        return Ok(false);
+        return Ok(None);
     }
     match std::fs::read_to_string(UNIT) {
-        Ok(current) => uses_data_dir(&current, data_dir),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Ok(current) => Ok(uses_data_dir(&current, data_dir)?.then(|| split_command(&current).0.into())),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error).with_context(|| format!("cannot read {UNIT}")),
     }
 }
 
+/// Returns whether the installed unit runs this data directory. The unit of another installation on this machine is
+/// never touched.
+pub(crate) fn is_installed(data_dir: &Path) -> Result<bool> {
+    Ok(installed_program(data_dir)?.is_some())
+}
+
 /// Returns whether the unit file's text refers to this data directory, which must be an absolute path.
 fn uses_data_dir(unit: &str, data_dir: &Path) -> Result<bool> {
-    if exec_start(unit) == exec_start(&render(data_dir)?) {
+    if split_command(unit).1 == split_command(&render(PROGRAM, data_dir)?).1 {
         return Ok(true);
     }
     // One of the two paths may lead through a symbolic link.
@@ -138,15 +164,16 @@ pub fn start(data_dir: &Path) -> Result<bool> {
     Ok(true)
 }
 
-/// Stops and removes the unit of this data directory, if there is one.
+/// Stops and removes the unit of this data directory, if there is one, and the files of its upgrades.
 ///
 /// # Errors
 /// Fails if the unit file cannot be accessed, or `systemctl` fails.
 pub fn remove(data_dir: &Path) -> Result<()> {
-    if !is_installed(data_dir)? {
-        return Ok(());
-    }
+    let Some(program) = installed_program(data_dir)? else { return Ok(()) };
+    // The watchdog of an upgrade would start hactl again, and a running hactl may install another watchdog.
+    crate::upgrade::remove_watchdog()?;
     systemctl(&["disable", "--now", "hactl.service"])?;
+    crate::upgrade::uninstall(&program)?;
     std::fs::remove_file(UNIT).with_context(|| format!("cannot remove {UNIT}"))?;
     environment::remove()?;
     // An older hactl did not write this file.
@@ -174,13 +201,23 @@ mod tests {
             ("/srv/my data/100%", "\"/srv/my data/100%%\""),
             ("/a\"b\\c$d", "\"/a\\\"b\\\\c$$d\""),
         ] {
-            let unit = render(Path::new(dir)).expect(dir);
+            let unit = render(PROGRAM, Path::new(dir)).expect(dir);
             assert_eq!(exec_start(&unit), format!("/usr/local/bin/hactl run --data-dir {word}"));
             assert!(!unit.contains('@'), "{unit}");
             assert!(uses_data_dir(&unit, Path::new(dir)).expect(dir));
             assert!(!uses_data_dir(&unit, Path::new("/var/lib/hactl-2")).expect("another"));
         }
-        assert!(render(Path::new("/a\nb")).is_err());
+        assert!(render(PROGRAM, Path::new("/a\nb")).is_err());
+    }
+
+    #[test]
+    fn the_unit_runs_the_binary_of_the_package_without_a_copy() {
+        let data_dir = Path::new("/var/lib/hactl");
+        for (current, want) in [("/usr/bin/hactl", "/usr/bin/hactl"), (PROGRAM, PROGRAM), ("/root/hactl", PROGRAM)] {
+            let unit = render(program_for(Path::new(current)), data_dir).expect("rendered");
+            assert_eq!(split_command(&unit).0, want);
+            assert!(uses_data_dir(&unit, data_dir).expect("compared"), "{current}");
+        }
     }
 
     #[test]
@@ -188,7 +225,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("dir");
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(dir.path(), &link).expect("link");
-        assert!(uses_data_dir(&render(&link).expect("rendered"), dir.path()).expect("compared"));
+        assert!(uses_data_dir(&render(PROGRAM, &link).expect("rendered"), dir.path()).expect("compared"));
     }
 
     /// Validates the unit with `systemd-analyze verify`.
@@ -196,7 +233,7 @@ mod tests {
     fn systemd_accepts_the_unit() {
         let dir = tempfile::tempdir().expect("dir");
         // The program need not be installed for this.
-        let unit = render(Path::new("/srv/my data/100%")).expect("rendered").replace(PROGRAM, "/bin/sh");
+        let unit = render("/bin/sh", Path::new("/srv/my data/100%")).expect("rendered");
         let path = dir.path().join("hactl.service");
         std::fs::write(&path, unit).expect("write");
         let verified = Command::new("systemd-analyze").arg("--man=no").arg("verify").arg(&path).output();

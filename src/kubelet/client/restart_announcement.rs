@@ -1,5 +1,7 @@
 //! Announces a planned restart to the masters, which then keep the Node Ready and extend its fencing leases.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
@@ -13,6 +15,7 @@ const ACKNOWLEDGEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct KubeletPlannedRestartNotifier {
     pub(crate) requested: CancellationToken,
     pub(crate) acknowledged: CancellationToken,
+    keeps_extended_leases: Arc<AtomicBool>,
 }
 
 impl KubeletPlannedRestartNotifier {
@@ -22,6 +25,16 @@ impl KubeletPlannedRestartNotifier {
     pub async fn announce(&self) -> bool {
         self.requested.cancel();
         tokio::time::timeout(ACKNOWLEDGEMENT_TIMEOUT, self.acknowledged.cancelled()).await.is_ok()
+    }
+
+    /// Sets whether fencing leases that the previous process had extended for its restart stay extended. They do while
+    /// an upgrade may still be rolled back, so that their pods survive a binary that starts and then hangs.
+    pub fn keep_extended_leases(&self, keep: bool) {
+        self.keeps_extended_leases.store(keep, Ordering::Relaxed);
+    }
+
+    pub(crate) fn keeps_extended_leases(&self) -> bool {
+        self.keeps_extended_leases.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_requested(&self) -> bool {

@@ -91,6 +91,12 @@ impl FencingLeaseManager {
         self.deadlines.borrow().values().any(|pod| pod.extended && pod.until > self.now())
     }
 
+    /// Returns whether an ordinary renewal, requested at `requested_at`, would shorten the pod's extended lease.
+    pub fn would_shorten(&self, requested_at: Duration, pod: &pb::PodGrant) -> bool {
+        let until = requested_at.saturating_add(Duration::from_secs(pod.seconds));
+        self.deadlines.borrow().get(&pod.uid).is_some_and(|held| held.extended && held.until > until)
+    }
+
     /// Returns whether the pod is registered with the guard.
     pub fn is_guarded(&self, uid: &str) -> bool {
         self.deadlines.borrow().contains_key(uid)
@@ -201,5 +207,25 @@ impl FencingLeaseManager {
             self.deadlines.send_replace(reported.map_err(FencingLeaseError::Guard)?);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fencing::guard::HollowNodeFencingWatchdog;
+    use crate::runtime::hollow::HollowRuntime;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_ordinary_renewal_shortens_an_extended_lease_only_until_the_extension_runs_out() {
+        let guard = HollowNodeFencingWatchdog::start(Arc::new(HollowRuntime::new("c", "n")));
+        let (leases, seconds) = (FencingLeaseManager::new(Arc::new(guard)), Duration::from_secs);
+        let grant = [pb::PodGrant { uid: "pod".into(), seconds: 10 }];
+        leases.register_pod("pod", &[]).await.expect("registered");
+        leases.renew(seconds(0), &grant, seconds(120)).await.expect("extended");
+        assert!(leases.would_shorten(seconds(5), &grant[0]));
+        assert!(!leases.would_shorten(seconds(120), &grant[0]));
+        leases.renew(seconds(5), &grant, Duration::ZERO).await.expect("shortened");
+        assert!(!leases.any_extended() && !leases.would_shorten(seconds(0), &grant[0]));
     }
 }

@@ -138,6 +138,8 @@ impl DataplaneSupervisor {
     /// Runs for as long as the node does. Failures are reported as problems and retried.
     pub async fn run(mut self, shared: Arc<KubeProxySharedState>, status: watch::Sender<DataplaneListenStatus>) {
         let (mut views, mut delay) = (shared.view.subscribe(), Duration::ZERO);
+        let is_pending = self.server.as_ref().is_some_and(|server| !server.usable);
+        shared.link.dataplane.send_modify(|health| health.is_pending = is_pending);
         loop {
             let Some(address) = gateway_of(&self.config, &views.borrow_and_update()) else {
                 // The sender is in `shared`, so this cannot fail.
@@ -169,13 +171,17 @@ impl DataplaneSupervisor {
         let listeners = listeners?;
         let mut server = match self.server.take_if(|server| server.usable) {
             Some(server) => server,
-            None => self.start(shared, &listeners).await.map_err(Error::context("it failed to start"))?,
+            None => {
+                let started = self.start(shared, &listeners).await.inspect_err(|_| record_failure(shared));
+                started.map_err(Error::context("it failed to start"))?
+            }
         };
+        shared.link.dataplane.send_modify(|health| health.is_pending = false);
         if let Some(old) = self.server.take() {
             self.retire(old).await;
         }
         let moved = |view: &ProxyClusterNetworkState| gateway_of(&self.config, view).is_some_and(|new| new != address);
-        let result = server.follow(shared, moved).await;
+        let result = server.follow(shared, moved).await.inspect_err(|_| record_failure(shared));
         let exited = result.as_ref().is_err_and(|error| {
             use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
             matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
@@ -270,6 +276,14 @@ impl DataplaneSupervisor {
         unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
         Ok((ours, command.spawn()?))
     }
+}
+
+/// Tells the machine's agent that the dataplane has failed, so that it does not confirm a new binary.
+fn record_failure(shared: &KubeProxySharedState) {
+    shared.link.dataplane.send_modify(|health| {
+        health.is_pending = true;
+        health.failures = health.failures.saturating_add(1);
+    });
 }
 
 /// Returns when a process started, in clock ticks since boot, which tells it from a later one with its pid. `None`: it

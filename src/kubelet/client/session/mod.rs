@@ -480,7 +480,12 @@ impl KubeletSession {
                 let Some(requested_at) = requested_at else { return true };
                 self.leases.timeout.renewed(self.leases.now().saturating_sub(requested_at));
                 let extension = Duration::from_secs(grant.extension_seconds);
-                match self.leases.renew(requested_at, &grant.pods, extension).await {
+                let mut pods = grant.pods;
+                if extension.is_zero() && self.restart.keeps_extended_leases() {
+                    // This is as safe as a lost renewal: the heartbeats keep the restart recorded on the Node.
+                    pods.retain(|pod| !self.leases.would_shorten(requested_at, pod));
+                }
+                match self.leases.renew(requested_at, &pods, extension).await {
                     Err(reason) => tracing::error!(%reason, "failed to renew fencing leases"),
                     Ok(()) if !extension.is_zero() => self.restart.acknowledged.cancel(),
                     Ok(()) => {}

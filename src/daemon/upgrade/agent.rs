@@ -1,0 +1,357 @@
+//! The [`MachineAgent`] of this machine, which the master and the kubelet of `hactl run` share.
+//!
+//! **Invariant:** only the machine's own settings decide whether a master may execute or install a binary here.
+
+use std::fs::{self, File};
+use std::io::Seek;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::StreamExt;
+use kubelet::KubeletPlannedRestartNotifier;
+use rpc::link::{DataplaneHealth, KubeletKubeProxyChannels};
+use rpc::machine::{ByteStream, FileStream, MachineAgent, MachineError, VersionInfo};
+use rpc::pb;
+use tokio::sync::watch;
+
+use super::attempt::{LeaderCall, give_up, never_activated};
+use super::directory::{INCOMING, Step, UpgradeDirectory, remove_file};
+use super::host::{SystemdHost, UpgradeHost};
+use super::staging::{self, Staging};
+use crate::error::{Error, ErrorContextExt};
+use crate::settings::ResolvedSettings;
+use crate::{format_error_chain, systemd};
+
+/// The folder of the data directory in which a master that cannot be upgraded keeps binaries for other machines.
+const DISTRIBUTION_DIR: &str = "upgrade";
+/// Interval at which an unconfirmed binary checks its attempt and its dataplane.
+const TRIAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Number of failures of an unconfirmed binary's dataplane that causes a rollback.
+const MAX_DATAPLANE_FAILURES: u32 = 2;
+const OPTED_OUT: &str = "it has the setting `remote-upgrade: false`; upgrade it by hand";
+const NO_UNIT: &str = "hactl does not run from its systemd unit there; upgrade it by hand";
+
+impl From<Error> for MachineError {
+    fn from(error: Error) -> Self {
+        Self::failed(format_error_chain(&error))
+    }
+}
+
+/// Runs blocking work to its end, even if the caller is cancelled.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, MachineError> + Send + 'static,
+) -> Result<T, MachineError> {
+    tokio::task::spawn_blocking(work).await.context("a task of the agent failed")?
+}
+
+/// The binary that the systemd unit runs, as it was when this process started.
+#[derive(Debug)]
+pub(super) struct InstalledBinary {
+    path: PathBuf,
+    /// The open file, which stays the same when the path is replaced, and its checksum once it is known.
+    opened: Mutex<(File, Option<String>)>,
+}
+
+impl InstalledBinary {
+    pub fn open(path: PathBuf) -> Result<Self, Error> {
+        let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+        Ok(Self { path, opened: Mutex::new((file, None)) })
+    }
+
+    fn sha256(&self) -> Result<String, Error> {
+        let (file, known) = &mut *self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(sha256) = known {
+            return Ok(sha256.clone());
+        }
+        let hashed = file.rewind().and_then(|()| staging::hash(&*file));
+        Ok(known.insert(hashed.with_context(|| format!("cannot read {}", self.path.display()))?).clone())
+    }
+
+    /// Returns why the file at the installed path cannot serve as the previous binary, if it cannot.
+    fn problem(&self) -> Result<Option<String>, Error> {
+        let (path, failed) = (self.path.display(), || format!("cannot read {}", self.path.display()));
+        let installed = fs::symlink_metadata(&self.path).with_context(failed)?;
+        if !installed.is_file() {
+            return Ok(Some(format!("{path} is not a regular file; replace it with the binary itself")));
+        }
+        let running = self.opened.lock().unwrap_or_else(PoisonError::into_inner).0.metadata().with_context(failed)?;
+        if (running.dev(), running.ino()) != (installed.dev(), installed.ino())
+            && File::open(&self.path).and_then(staging::hash).with_context(failed)? != self.sha256()?
+        {
+            return Ok(Some(format!("{path} was replaced after hactl started; run `systemctl restart hactl` there")));
+        }
+        Ok(None)
+    }
+}
+
+/// The parts of the agent that blocking tasks use.
+#[derive(Debug)]
+pub(super) struct AgentContext {
+    pub data_dir: PathBuf,
+    pub cluster_id: String,
+    pub build: VersionInfo,
+    pub settings: ResolvedSettings,
+    pub host: Arc<dyn UpgradeHost>,
+    /// The installed binary, or the reason why this installation can never be upgraded.
+    pub binary: Result<InstalledBinary, MachineError>,
+    pub dataplane: watch::Receiver<DataplaneHealth>,
+}
+
+/// The agent of this machine.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalMachineAgent(Arc<AgentState>);
+
+#[derive(Debug)]
+struct AgentState {
+    context: AgentContext,
+    directory: UpgradeDirectory,
+    started: Instant,
+    /// A random number that identifies this process.
+    instance: u64,
+    /// Set once systemd has confirmed that this is the main process of the unit.
+    is_main_process: OnceLock<()>,
+    /// Held while a binary is staged.
+    staging: tokio::sync::Mutex<()>,
+}
+
+/// Finds the binary that the unit of this data directory runs. Blocks.
+fn find_binary(data_dir: &Path) -> Result<InstalledBinary, MachineError> {
+    let path = systemd::installed_program(data_dir)?.ok_or_else(|| MachineError::rejected(NO_UNIT))?;
+    let folder = path.parent().unwrap_or(&path);
+    nix::unistd::access(folder, nix::unistd::AccessFlags::W_OK)
+        .with_context(|| format!("it must be upgraded by hand, because {} is not writable", folder.display()))?;
+    Ok(InstalledBinary::open(path)?)
+}
+
+impl LocalMachineAgent {
+    /// Creates the agent of a starting `hactl run`, before its kubelet. If this binary has yet to be confirmed, it
+    /// tells `restart` so until it is. Blocks briefly.
+    pub fn start(
+        data_dir: &Path,
+        cluster_id: &str,
+        settings: &ResolvedSettings,
+        commit: &str,
+        link: &KubeletKubeProxyChannels,
+        restart: &KubeletPlannedRestartNotifier,
+    ) -> Self {
+        let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+        let agent = Self::new(AgentContext {
+            binary: find_binary(&data_dir),
+            data_dir,
+            cluster_id: cluster_id.to_owned(),
+            build: VersionInfo::local(env!("CARGO_PKG_VERSION"), commit, state::VERSION),
+            settings: settings.clone(),
+            host: Arc::new(SystemdHost),
+            dataplane: link.dataplane.subscribe(),
+        });
+        if let Err(error) = remove_file(&agent.0.directory.file(INCOMING)) {
+            tracing::warn!(error = format_error_chain(&error), "failed to remove an incomplete binary");
+        }
+        // An unreadable record is reported by `describe`.
+        if agent.0.step().is_ok_and(|step| step.is_some_and(Step::is_in_progress)) {
+            restart.keep_extended_leases(true);
+            let (agent, restart) = (agent.clone(), restart.clone());
+            tokio::spawn(async move {
+                agent.follow_trial().await;
+                restart.keep_extended_leases(false);
+            });
+        }
+        agent
+    }
+
+    pub(super) fn new(context: AgentContext) -> Self {
+        let directory = match &context.binary {
+            Ok(binary) => UpgradeDirectory::beside(&binary.path),
+            Err(_) => UpgradeDirectory::at(context.data_dir.join(DISTRIBUTION_DIR)),
+        };
+        let (started, is_main_process, staging) = (Instant::now(), OnceLock::new(), tokio::sync::Mutex::new(()));
+        Self(Arc::new(AgentState { context, directory, started, instance: rand::random(), is_main_process, staging }))
+    }
+
+    /// Waits until the attempt has ended, and ends it early if this binary's dataplane keeps failing.
+    async fn follow_trial(&self) {
+        // The previous process may have died between recording the attempt and starting the watchdog.
+        if let Err(error) = self.run(|state| Ok(state.context.host.start_watchdog(false)?)).await {
+            tracing::warn!(%error, "failed to start the upgrade watchdog");
+        }
+        loop {
+            match self.check_trial().await {
+                Ok(true) => tokio::time::sleep(TRIAL_POLL_INTERVAL).await,
+                Ok(false) => return,
+                Err(error) => return tracing::warn!(%error, "failed to follow the upgrade of this machine"),
+            }
+        }
+    }
+
+    /// Returns whether the attempt is still in progress.
+    pub(super) async fn check_trial(&self) -> Result<bool, MachineError> {
+        self.run(|state| {
+            if state.context.dataplane.borrow().failures >= MAX_DATAPLANE_FAILURES {
+                give_up(
+                    &state.directory,
+                    "the dataplane of the new binary, which serves DNS and Ingress, keeps failing",
+                )?;
+            }
+            Ok(state.step()?.is_some_and(Step::is_in_progress))
+        })
+        .await
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&AgentState) -> Result<T, MachineError> + Send + 'static,
+    ) -> Result<T, MachineError> {
+        let state = self.0.clone();
+        blocking(move || work(&state)).await
+    }
+}
+
+impl AgentState {
+    fn step(&self) -> Result<Option<Step>, Error> {
+        Ok(self.directory.load()?.attempt.map(|attempt| attempt.step))
+    }
+
+    /// Returns the installed binary, or a `Rejected` error with the reason why it cannot be upgraded now.
+    fn upgradable_binary(&self) -> Result<&InstalledBinary, MachineError> {
+        if !self.context.settings.remote_upgrade {
+            return Err(MachineError::rejected(OPTED_OUT));
+        }
+        let binary = self.context.binary.as_ref().map_err(|error| MachineError::rejected(&error.message))?;
+        if self.is_main_process.get().is_none() {
+            let status =
+                self.context.host.status().map_err(|error| MachineError::unavailable(format_error_chain(&error)))?;
+            if status.pid != std::process::id() {
+                return Err(MachineError::rejected(NO_UNIT));
+            }
+            if status.program != binary.path {
+                return Err(MachineError::rejected(format!(
+                    "a drop-in makes hactl.service run {} instead of {}; upgrade it by hand",
+                    status.program.display(),
+                    binary.path.display()
+                )));
+            }
+            self.is_main_process.get_or_init(|| ());
+        }
+        // During an attempt the watchdog replaces the file.
+        if !self.step()?.is_some_and(Step::is_in_progress)
+            && let Some(problem) = binary.problem()?
+        {
+            return Err(MachineError::rejected(problem));
+        }
+        Ok(binary)
+    }
+
+    /// Returns the reason why this machine cannot be upgraded now, if there is one.
+    fn blocker(&self) -> Result<Option<MachineError>, MachineError> {
+        match self.upgradable_binary() {
+            Ok(_) => Ok(None),
+            Err(error) if error.kind == rpc::machine::MachineErrorKind::Unavailable => Err(error),
+            Err(error) => Ok(Some(error)),
+        }
+    }
+
+    fn begin<'a>(&'a self, fence: &'a pb::UpgradeFence) -> Result<Option<LeaderCall<'a>>, MachineError> {
+        LeaderCall::begin(&self.directory, &*self.context.host, &self.context.cluster_id, fence)
+    }
+
+    fn describe(&self) -> Result<pb::MachineDescription, MachineError> {
+        let (context, binary) = (&self.context, self.context.binary.as_ref().ok());
+        Ok(pb::MachineDescription {
+            build: Some(context.build.clone().into()),
+            sha256: binary.map(InstalledBinary::sha256).transpose()?.unwrap_or_default(),
+            upgrade_blocker: self.blocker()?.map(|error| error.message).unwrap_or_default(),
+            opted_out: !context.settings.remote_upgrade,
+            free_bytes: staging::free_bytes(&self.directory, context.settings.disk_reserve)?,
+            staged: self.directory.staged()?,
+            attempt: self.directory.load()?.attempt.as_ref().map(Into::into),
+            program: binary.map(|binary| binary.path.display().to_string()).unwrap_or_default(),
+            instance: self.instance,
+            uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+        })
+    }
+
+    /// Checks that this process runs the binary `sha256`, including its dataplane.
+    fn check_ready(&self, sha256: &str) -> Result<(), MachineError> {
+        if self.context.binary.as_ref().map_err(Clone::clone)?.sha256()? != sha256 {
+            return Err(MachineError::unavailable("the new binary is not running yet"));
+        }
+        let dataplane = *self.context.dataplane.borrow();
+        if dataplane.is_pending || dataplane.failures >= MAX_DATAPLANE_FAILURES {
+            return Err(MachineError::unavailable("the dataplane of the new binary is not serving yet"));
+        }
+        Ok(())
+    }
+}
+
+#[async_trait::async_trait]
+impl MachineAgent for LocalMachineAgent {
+    async fn describe(&self) -> Result<pb::MachineDescription, MachineError> {
+        self.run(AgentState::describe).await
+    }
+
+    async fn stage(
+        &self,
+        request: pb::StageBinaryRequest,
+        content: ByteStream,
+    ) -> Result<pb::StagedBinary, MachineError> {
+        let may_execute = match self.run(AgentState::blocker).await? {
+            Some(blocker) if !request.for_distribution => return Err(blocker),
+            blocker => blocker.is_none(),
+        };
+        // The task outlives a cancelled call in order to clean up.
+        let (state, cancelled) = (self.0.clone(), tokio_util::sync::CancellationToken::new());
+        let _cancel_on_drop = cancelled.clone().drop_guard();
+        let content = content.take_until(cancelled.cancelled_owned()).boxed();
+        let task = tokio::spawn(async move {
+            let _turn = state.staging.lock().await;
+            let (directory, reserve) = (state.directory.clone(), state.context.settings.disk_reserve);
+            Staging { directory, host: &*state.context.host, request, reserve, may_execute }.run(content).await
+        });
+        task.await.context("a task of the agent failed")?
+    }
+
+    async fn read_binary(&self, sha256: String) -> Result<ByteStream, MachineError> {
+        staging::read(&self.0.directory, &sha256).await
+    }
+
+    async fn activate(&self, fence: pb::UpgradeFence, sha256: String) -> Result<pb::UpgradeAttempt, MachineError> {
+        self.run(move |state| {
+            let check = || -> Result<_, MachineError> {
+                let binary = state.upgradable_binary()?;
+                Ok((binary.path.as_path(), binary.sha256()?))
+            };
+            // A machine that already runs the binary needs none staged.
+            if !state.directory.path().exists() && check()?.1 == sha256 {
+                state.directory.create()?;
+            }
+            state.begin(&fence)?.ok_or_else(|| staging::not_staged(&sha256))?.activate(&sha256, check)
+        })
+        .await
+    }
+
+    async fn confirm(&self, fence: pb::UpgradeFence) -> Result<pb::UpgradeAttempt, MachineError> {
+        self.run(move |state| match state.begin(&fence)? {
+            Some(call) => call.confirm(|sha256| state.check_ready(sha256)),
+            None => Err(MachineError::rejected("the upgrade was not activated on this machine")),
+        })
+        .await
+    }
+
+    async fn roll_back(&self, fence: pb::UpgradeFence) -> Result<pb::UpgradeAttempt, MachineError> {
+        self.run(move |state| {
+            state.begin(&fence)?.map_or_else(|| Ok(never_activated(&fence.upgrade_id)), LeaderCall::roll_back)
+        })
+        .await
+    }
+
+    async fn discard(&self, fence: pb::UpgradeFence) -> Result<(), MachineError> {
+        self.run(move |state| state.begin(&fence)?.map_or(Ok(()), LeaderCall::discard)).await
+    }
+
+    async fn collect(&self, request: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError> {
+        let AgentContext { data_dir, build, settings, .. } = &self.0.context;
+        Ok(crate::diagnostics::collect(data_dir.clone(), Some(settings.clone()), build.commit.clone(), request))
+    }
+}
