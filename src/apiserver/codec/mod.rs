@@ -4,3 +4,5 @@ pub(crate) mod go_duration;
 pub(crate) mod json;
 pub mod protobuf;
 pub mod yaml;
+
+pub use json::{BodyParseError, ParsedRequestBody, parse_json, parse_yaml};
