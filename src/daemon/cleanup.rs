@@ -14,7 +14,7 @@ use crate::error::{DataDirError, ErrorContextExt, Result};
 const KEY_DIRECTORIES: [&str; 3] = ["pki", "kubelet", "proxy"];
 /// The files that hactl creates in the key directories. If such a directory is a symbolic link, only these files are
 /// removed from its target.
-const KEY_FILES: [&str; 21] = [
+const KEY_FILES: [&str; 22] = [
     "pki/seal.key",
     "pki/issuers.sealed",
     "pki/next-issuers.sealed",
@@ -34,13 +34,14 @@ const KEY_FILES: [&str; 21] = [
     "kubelet/saved.damaged",
     "proxy/key",
     "proxy/feed",
+    crate::diagnostics::node_report::FILE,
     "proxy/wireguard.key",
     "proxy/dataplane.sock",
 ];
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
-const OTHER_ENTRIES: [&str; 21] = [
+const OTHER_ENTRIES: [&str; 22] = [
     "address.json",
     "admin.kubeconfig",
     "founder",
@@ -58,6 +59,7 @@ const OTHER_ENTRIES: [&str; 21] = [
     RESTORE_MARKER,
     "hactl.log",
     "process.json",
+    "upgrade",
     "draft",
     FORMER_DATA_DIR_MARKER,
     "lock",
@@ -69,11 +71,14 @@ const OTHER_ENTRIES: [&str; 21] = [
 pub const RESTORE_MARKER: &str = "restoring";
 /// Marker file left next to files that hactl did not create, so that a later join accepts the non-empty data directory.
 pub const FORMER_DATA_DIR_MARKER: &str = "former-data-dir";
+/// The default directory of automatic snapshots. Emptying the data directory keeps it, because it may hold the last
+/// copy of the cluster.
+pub const AUTO_SNAPSHOTS: &str = "auto-snapshots";
 /// Directory at the root of many file systems, and therefore in a data directory that is a mount point.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// The entries of a data dir, by who created them. `volumes`, `lost+found` and a `kubelet` that holds only the
-/// user's seccomp profiles are in neither list.
+/// The entries of a data dir, by who created them. `volumes`, `auto-snapshots`, `lost+found` and a `kubelet` that
+/// holds only the user's seccomp profiles are in neither list.
 #[derive(Debug, Default)]
 pub struct DataDirEntriesByCreator {
     /// Names of the entries that hactl created, in removal order.
@@ -87,6 +92,8 @@ pub struct DataDirEntriesByCreator {
 pub struct PathsKeptByCleanup {
     /// The directory with the data of local PersistentVolumes, if it holds any.
     pub volumes: Option<PathBuf>,
+    /// The directory of automatic snapshots, if it holds any.
+    pub snapshots: Option<PathBuf>,
     /// Entries that hactl did not create, and the targets of symbolic links that it removed.
     pub others: Vec<PathBuf>,
 }
@@ -96,6 +103,9 @@ impl std::fmt::Display for PathsKeptByCleanup {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if let Some(volumes) = self.volumes.as_deref().map(Path::display) {
             writeln!(f, "kept the data of local volumes in {volumes}; remove that directory by hand to delete it")?;
+        }
+        if let Some(snapshots) = self.snapshots.as_deref().map(Path::display) {
+            writeln!(f, "kept the automatic snapshots in {snapshots}; remove that directory by hand to delete them")?;
         }
         self.others.iter().try_for_each(|path| writeln!(f, "kept {}, which hactl did not create", path.display()))
     }
@@ -120,7 +130,7 @@ fn removal_order(name: &str) -> Option<usize> {
 pub fn list_entries(data_dir: &Path) -> Result<DataDirEntriesByCreator> {
     let volumes = kubelet::provisioned_volumes(data_dir);
     let mut entries = DataDirEntriesByCreator::default();
-    for path in children(data_dir)?.into_iter().filter(|path| *path != volumes) {
+    for path in children(data_dir)?.into_iter().filter(|path| *path != volumes && !path.ends_with(AUTO_SNAPSHOTS)) {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if name == "kubelet" && path.is_dir() && children(&path)? == [data_dir.join(SECCOMP_PROFILES)] {
             continue;
@@ -201,6 +211,9 @@ pub fn empty_data_dir(data_dir: &Path, delete_volumes: bool) -> Result<PathsKept
         }
         remove_if_empty(&volumes)?;
     }
+    let snapshots = data_dir.join(AUTO_SNAPSHOTS);
+    remove_if_empty(&snapshots)?;
+    kept.snapshots = Some(snapshots).filter(|snapshots| snapshots.exists());
     let DataDirEntriesByCreator { owned, unknown } = list_entries(data_dir)?;
     for name in owned {
         kept.others.extend(remove_entry(data_dir, &name)?);
@@ -300,6 +313,15 @@ mod tests {
         assert!(profiles.join("audit.json").exists() && !dir.path().join("kubelet/key").exists());
         let left = list_entries(dir.path()).expect("listed");
         assert!(left.owned.is_empty() && left.unknown.is_empty(), "{left:?}");
+    }
+
+    #[test]
+    fn automatic_snapshots_are_kept_and_do_not_prevent_a_new_installation() {
+        let dir = tempfile::tempdir().expect("dir");
+        write(dir.path(), &["hactl.json", "auto-snapshots/last.snapshot"]);
+        assert_eq!(empty_data_dir(dir.path(), true).expect("emptied").snapshots, Some(dir.path().join(AUTO_SNAPSHOTS)));
+        drop(crate::installation::DataDirSetupGuard::begin(dir.path()).expect("accepted"));
+        assert!(dir.path().join("auto-snapshots/last.snapshot").exists());
     }
 
     #[test]

@@ -24,6 +24,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Stop all processes and pods of the cluster
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Stop the cluster and keep its data
+  sudo hactl local down
+
+  # Stop it and delete it
+  sudo hactl local down --delete")]
 pub struct LocalClusterDownArgs {
     #[command(flatten)]
     dir: LocalClusterDirFlag,
@@ -37,6 +43,12 @@ pub struct LocalClusterDownArgs {
 
 /// Kill one process with SIGKILL
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Kill a master, to watch a failover
+  sudo hactl local kill master-1
+
+  # Kill a node together with its pods
+  sudo hactl local kill node-1 --with-pods")]
 pub struct LocalClusterKillProcessArgs {
     /// Name of the machine, such as `master-1` or `node-2`
     name: String,
@@ -49,6 +61,9 @@ pub struct LocalClusterKillProcessArgs {
 
 /// Start a killed process again, and wait until it serves
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Start a master again
+  sudo hactl local start master-1")]
 pub struct LocalClusterStartProcessArgs {
     /// Name of the machine, such as `master-1` or `node-2`
     name: String,
@@ -106,6 +121,8 @@ fn delete(layout: &LocalClusterLayout, delete_volumes: bool) -> Result<()> {
     names.push("forwarder".to_owned());
     let mut has_unknown_files = false;
     for name in &names {
+        // These snapshots are copies of the cluster that the user is deleting.
+        cleanup::remove(&layout.data_dir(name).join(cleanup::AUTO_SNAPSHOTS))?;
         let kept = cleanup::empty_data_dir(&layout.data_dir(name), delete_volumes)?;
         has_unknown_files |= !kept.others.is_empty();
         print!("{kept}");

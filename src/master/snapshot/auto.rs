@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replica::Term;
+use rpc::pb;
 
 use super::capture::capture;
 use super::target::AutoSnapshotConfig;
@@ -26,10 +27,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the time of the last snapshot is copied from the replicated state to its metric.
+const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Saves automatic snapshots in `term`. A leader task.
 pub(crate) async fn run(shared: Arc<MasterContext>, config: AutoSnapshotConfig, term: Term) {
     let _clear_failure = ClearSnapshotFailureOnDrop(&shared);
+    wait_for_recovery_key(&shared).await;
     loop {
         let last = records::automatic_snapshot(&shared.replica.local_state());
         let mut delay = time_until_next(last, shared.unix_now(), config.interval);
@@ -39,6 +43,49 @@ pub(crate) async fn run(shared: Arc<MasterContext>, config: AutoSnapshotConfig, 
             delay = MIN_ATTEMPT_INTERVAL;
         }
         tokio::time::sleep(delay.min(MAX_CHECK_INTERVAL)).await;
+    }
+}
+
+/// Waits until the cluster has a key to encrypt snapshots to, and reports its absence meanwhile.
+async fn wait_for_recovery_key(shared: &MasterContext) {
+    loop {
+        let state = shared.replica.local_state();
+        if records::recovery_recipient(&state).is_some() {
+            return shared.snapshot_failure.set(None);
+        }
+        let problem = "saves no automatic snapshots, because the cluster has no recovery key: create one with `hactl \
+                       cluster recovery-key rotate`, or set `snapshot-interval: off`";
+        shared.snapshot_failure.set(Some(problem.to_owned()));
+        let mut changes = shared.replica.watch(records::recovery_key_filter(), state.revision());
+        drop(state);
+        if changes.next().await.is_err() {
+            // The watch fell behind compaction, or the replica is stopping.
+            tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns this master's schedule and the cluster's last automatic snapshot, for `hactl cluster status`.
+pub(crate) fn status(shared: &MasterContext) -> pb::AutomaticSnapshotStatus {
+    let last = records::automatic_snapshot(&shared.replica.local_state()).unwrap_or_default();
+    pb::AutomaticSnapshotStatus {
+        enabled: shared.config.automatic_snapshots.is_some(),
+        saved: last.saved,
+        location: std::path::Path::new(&last.destination).join(&last.name).display().to_string(),
+        master: last.master,
+    }
+}
+
+/// Keeps the metrics of automatic snapshots current on every master, so that they survive a change of leader.
+pub(crate) async fn export_metrics(shared: Arc<MasterContext>) {
+    let Some(config) = &shared.config.automatic_snapshots else { return };
+    metrics::gauge!("hactl_snapshot_interval_seconds").set(config.interval.as_secs_f64());
+    for result in ["saved", "failed"] {
+        metrics::counter!("hactl_snapshots_total", "result" => result).increment(0);
+    }
+    loop {
+        metrics::gauge!("hactl_snapshot_last_saved_seconds").set(status(&shared).saved as f64);
+        tokio::time::sleep(METRICS_INTERVAL).await;
     }
 }
 
@@ -67,7 +114,6 @@ async fn attempt(shared: &MasterContext, config: &AutoSnapshotConfig, term: Term
         Ok(Some(name)) => {
             tracing::info!(name, to = %config.target, "automatic snapshot saved");
             metrics::counter!("hactl_snapshots_total", "result" => "saved").increment(1);
-            metrics::gauge!("hactl_snapshot_last_saved_seconds").set(shared.unix_now() as f64);
             let kept = prune(config, &shared.config.cluster_id).await;
             shared
                 .snapshot_failure
@@ -91,10 +137,13 @@ async fn save(shared: &MasterContext, config: &AutoSnapshotConfig, term: Term) -
     if !records::record_automatic_snapshot(&shared.replica, term, &attempted, shared.now()).await.map_err(to_error)? {
         return Ok(None);
     }
+    let expected_bytes = shared.replica.local_state().bytes();
+    config.target.check_free_space(expected_bytes, shared.config.store_limits.disk_reserve).await?;
     let source = capture(shared).await.map_err(to_error)?;
     let (name, created) = (name(&shared.config.cluster_id, source.header.created), source.header.created);
     config.target.put(&name, source).await?;
-    let saved = AutomaticSnapshotRecord { saved: created, name: name.clone(), ..attempted };
+    let (destination, master) = (config.target.to_string(), shared.config.name.clone());
+    let saved = AutomaticSnapshotRecord { saved: created, name: name.clone(), destination, master, ..attempted };
     // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
     records::record_automatic_snapshot(&shared.replica, term, &saved, shared.now()).await.map_err(to_error)?;
     Ok(Some(name))
@@ -108,18 +157,25 @@ fn name(cluster_id: &str, created: i64) -> String {
     format!("{}{}.snapshot", prefix(cluster_id), super::compact_time(created))
 }
 
-/// Returns the file names to delete: this cluster's automatic snapshots, except the newest `keep`.
-fn names_to_prune(mut names: Vec<String>, cluster_id: &str, keep: usize) -> Vec<String> {
+/// Returns the file names to delete: this cluster's automatic snapshots except the newest `keep`, and the partial files
+/// of earlier ones that a crash has left.
+fn names_to_prune(names: Vec<String>, cluster_id: &str, keep: usize) -> Vec<String> {
     let prefix = prefix(cluster_id);
-    names.retain(|name| {
+    let is_own = |name: &str| {
         let time = name.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(".snapshot"));
         time.is_some_and(|time| {
             time.len() == 16 && time.bytes().all(|byte| byte.is_ascii_digit() || matches!(byte, b'T' | b'Z'))
         })
-    });
-    names.sort_unstable();
-    names.truncate(names.len().saturating_sub(keep));
-    names
+    };
+    let (mut own, others): (Vec<String>, Vec<String>) = names.into_iter().partition(|name| is_own(name));
+    own.sort_unstable();
+    let newest = own.last().cloned().unwrap_or_default();
+    own.truncate(own.len().saturating_sub(keep));
+    own.extend(others.into_iter().filter(|name| {
+        let complete = name.strip_prefix('.').and_then(|rest| rest.strip_suffix(".partial"));
+        complete.is_some_and(|complete| is_own(complete) && complete < newest.as_str())
+    }));
+    own
 }
 
 async fn prune(config: &AutoSnapshotConfig, cluster_id: &str) -> Result<(), Error> {
@@ -149,7 +205,10 @@ mod tests {
         let mut names: Vec<String> = foreign.iter().map(ToString::to_string).collect();
         names.extend([kept[1].clone(), old.clone(), kept[0].clone()]);
         assert_eq!(names_to_prune(names.clone(), "c-1", 2), [old]);
-        assert_eq!(names_to_prune(names, "c-1", 9), [""; 0]);
+        assert_eq!(names_to_prune(names.clone(), "c-1", 9), [""; 0]);
+        let [crashed, current] = ["20260101T120000Z", "20260104T000000Z"].map(|time| format!(".{}.partial", own(time)));
+        names.extend([crashed.clone(), current]);
+        assert_eq!(names_to_prune(names, "c-1", 9), [crashed]);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Captures everything that a snapshot file holds from a running master.
 
+use std::time::Duration;
+
 use tonic::Status;
 
 use super::source::{SNAPSHOT_SEMAPHORE, SnapshotFileInputs};
@@ -7,13 +9,17 @@ use super::{SnapshotManifest, content};
 use crate::context::MasterContext;
 use crate::storage::records;
 
+/// Maximum wait for the snapshot that is being saved, which may be an automatic one that the caller knows nothing of.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Captures the state with a linearizable read, together with the CAs and encryption keys.
 ///
 /// # Errors
-/// Fails without a leader or a recovery key, and while this master is saving another snapshot.
+/// Fails without a leader or a recovery key, and if another snapshot keeps this master busy.
 pub async fn capture(shared: &MasterContext) -> Result<SnapshotFileInputs, Status> {
-    let busy = |_| Status::unavailable("this master is saving a snapshot already; try again when it is done");
-    let permit = SNAPSHOT_SEMAPHORE.try_acquire().map_err(busy)?;
+    let busy = || Status::unavailable("this master is saving a snapshot already; try again when it is done");
+    let permit = tokio::time::timeout(BUSY_TIMEOUT, SNAPSHOT_SEMAPHORE.acquire()).await;
+    let permit = permit.ok().and_then(Result::ok).ok_or_else(busy)?;
     let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let recipient = records::recovery_recipient(&state).ok_or_else(|| {
         Status::failed_precondition(

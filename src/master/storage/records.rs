@@ -89,6 +89,12 @@ pub struct AutomaticSnapshotRecord {
     pub saved: i64,
     /// File name of the last saved automatic snapshot.
     pub name: String,
+    /// The directory or S3 URL that holds that file. Empty in records of earlier versions.
+    #[serde(default)]
+    pub destination: String,
+    /// Name of the master that saved that file. Empty in records of earlier versions.
+    #[serde(default)]
+    pub master: String,
 }
 
 /// The gRPC error returned when an internal record cannot be read or written.
@@ -264,6 +270,12 @@ pub fn remove_members(state: &State, keep: Option<u64>, now: jiff::Timestamp) ->
 
 fn recovery_key() -> Key {
     Key::new(GROUP, RECOVERY, "", "key")
+}
+
+/// Returns a watch filter that matches changes of the recovery key.
+pub fn recovery_key_filter() -> replica::watch::WatchFilter {
+    let key = recovery_key();
+    replica::watch::WatchFilter::resource(key.group, key.resource).named(key.name)
 }
 
 /// Returns the public key to which snapshot files are encrypted, or `None` if the cluster has no recovery key.

@@ -200,7 +200,9 @@ fn masters_that_run_pods_keep_them_and_their_volumes_through_restore_recovery_an
     // Leaving removes everything from the mount point but the volumes, which the claim finds again after a join.
     let left_over = || {
         let entries = std::fs::read_dir(&mount_point).expect("the mount point");
-        entries.map(|entry| entry.expect("an entry").file_name()).collect::<Vec<_>>()
+        // A master that has been the leader may keep automatic snapshots too.
+        let names = entries.map(|entry| entry.expect("an entry").file_name());
+        names.filter(|name| name != "auto-snapshots").collect::<Vec<_>>()
     };
     let printed = succeeds(&c, &["cluster", "leave", "--force"]);
     assert!(printed.contains(&format!("{mount_point}/volumes")), "{printed}");

@@ -172,8 +172,17 @@ fn the_last_master_leaves_only_by_force() {
     assert!(error.contains("nothing was changed") && error.contains("--force"), "{error}");
     assert!(error.find("this is the last master") < error.find("nothing was changed"), "{error}");
     assert!(local.ok(&["get", "cm"]).contains("kept"), "it serves as before");
+    let snapshot = eventually("the first automatic snapshot is saved", || {
+        let status = local.ok(&["cluster", "status"]);
+        let line = status.lines().find(|line| line.starts_with("Last automatic snapshot: "));
+        line.and_then(|line| line.split_once("master-1:")).map(|(_, path)| path.to_owned()).ok_or(status.clone())
+    });
     let output = leave(&["--force"]);
-    assert!(output.status.success() && !data.exists(), "{}", text(&output.stderr));
+    assert!(output.status.success() && !data.join("pki").exists(), "{}", text(&output.stderr));
+    assert!(text(&output.stdout).contains("kept the automatic snapshots"), "{}", text(&output.stdout));
+    assert_eq!(std::fs::read_dir(&data).expect("the data dir").count(), 1, "nothing else is kept");
+    let key = local.dir().join("recovery.key");
+    local.ok(&["cluster", "snapshot", "verify", &snapshot, "--recovery-key-file", key.to_str().expect("a path")]);
     assert!(text(&output.stderr).contains("continuing because of --force"), "{}", text(&output.stderr));
     assert!(local.status()["masters"][0]["pid"].is_null(), "its process ended");
 }

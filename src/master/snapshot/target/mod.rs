@@ -21,6 +21,9 @@ const S3: &str = "s3://";
 /// Size of one part of a multipart S3 upload, in bytes.
 const PART_BYTES: usize = 8 << 20;
 const MAX_CONCURRENT_PARTS: usize = 2;
+/// A snapshot leaves an eighth of its file system free, up to this many bytes. That is more than the free space at
+/// which a node on the same disk evicts pods by default.
+const MAX_HEADROOM_BYTES: u64 = 6 << 30;
 
 /// The schedule, retention and destination of automatic snapshots.
 #[derive(Clone, Debug)]
@@ -124,6 +127,32 @@ impl SnapshotDestination {
                 store.delete(&folder.clone().join(name)).await.map_err(storage_error)
             }
         }
+    }
+
+    /// Checks that a snapshot of `bytes` leaves enough space in a directory for pods, and for a master whose
+    /// `disk-reserve` is `reserve_bytes`.
+    ///
+    /// # Errors
+    /// Fails if it does not.
+    pub async fn check_free_space(&self, bytes: u64, reserve_bytes: u64) -> Result<(), Error> {
+        let Self::Directory(dir) = self else { return Ok(()) };
+        let dir = dir.clone();
+        // The directory may not exist yet. If it cannot be used, writing reports why.
+        let measure = move || dir.ancestors().find_map(|path| nix::sys::statvfs::statvfs(path).ok());
+        let Some(stat) = tokio::task::spawn_blocking(measure).await.map_err(storage_error)? else { return Ok(()) };
+        let (capacity, free) = (stat.blocks() * stat.fragment_size(), stat.blocks_available() * stat.fragment_size());
+        let headroom = (capacity / 8).min(MAX_HEADROOM_BYTES).max(reserve_bytes.saturating_mul(2));
+        let needed = headroom.saturating_add(bytes);
+        // Some network file systems report no size.
+        if free >= needed || capacity == 0 {
+            return Ok(());
+        }
+        Err(Error::Rejected(format!(
+            "{} MiB are free, and {} MiB are needed so that the disk does not fill up; free some space, or change \
+             snapshot-dir",
+            free >> 20,
+            needed >> 20
+        )))
     }
 
     /// Writes a snapshot under a name that does not exist yet.

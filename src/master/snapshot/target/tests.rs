@@ -141,3 +141,13 @@ async fn snapshots_can_be_written_listed_and_deleted() {
         assert_eq!(target.list().await.expect("names"), [""; 0], "{target}");
     }
 }
+
+#[tokio::test]
+async fn a_snapshot_that_would_fill_the_disk_is_rejected() {
+    let dir = tempfile::tempdir().expect("dir");
+    let target = SnapshotDestination::Directory(dir.path().join("not/created/yet"));
+    for (bytes, reserve_bytes) in [(u64::MAX, 0), (0, u64::MAX)] {
+        let error = target.check_free_space(bytes, reserve_bytes).await.expect_err("no room").to_string();
+        assert!(error.contains("change snapshot-dir"), "{error}");
+    }
+}
