@@ -274,6 +274,11 @@ impl MasterCertificateManager {
     }
 
     fn export_metrics(&self) {
+        let own = self.signing_cas.load().signing_certificates();
+        let ends = CertificateAuthorityPurpose::ALL.map(|role| expiry(own.for_role(role), role.name()));
+        if let Some(first) = ends.into_iter().flatten().map(|end| end.not_after).min() {
+            metrics::gauge!("hactl_certificate_end_seconds", "certificate" => "ca").set(first as f64);
+        }
         for file_name in MASTER_CERTIFICATES {
             let pem = self.dir.credential(file_name).map(|pair| pair.certificate_pem);
             if let Ok(end) = pem.and_then(|pem| expiry(&pem, file_name)) {

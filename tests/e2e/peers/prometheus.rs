@@ -1,5 +1,6 @@
 //! Prometheus, as a pod with a ServiceAccount token, discovers and scrapes the API servers and the kubelets, and the
-//! queries of kube-prometheus-stack's rules and dashboards have results.
+//! queries of kube-prometheus-stack's rules and dashboards have results. A second Prometheus is installed from
+//! `deploy/monitoring`: it raises no alert, and has data for every panel of the dashboard.
 
 use serde_json::Value;
 
@@ -61,11 +62,67 @@ const QUERIES: &[&str] = &[
     r#"kubernetes_healthcheck{name="ping",type="readyz"} == 1"#,
 ];
 
-/// Requests a path of Prometheus' HTTP API, and returns the response's `data`.
-fn request(kubectl: &KubectlRunner, path: &str) -> Result<Value, String> {
-    let url = format!("/api/v1/namespaces/default/pods/prometheus:9090/proxy/api/v1/{path}");
+/// The Prometheus of `prometheus.yaml`, as a path below `/api/v1/namespaces`.
+const CHART_PROMETHEUS: &str = "default/pods/prometheus";
+const MONITORING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/monitoring");
+
+/// Requests a path of the HTTP API of the Prometheus in `pod`, and returns the response's `data`.
+fn request(kubectl: &KubectlRunner, pod: &str, path: &str) -> Result<Value, String> {
+    let url = format!("/api/v1/namespaces/{pod}:9090/proxy/api/v1/{path}");
     let response = kubectl.try_run("get --raw", &[&url])?;
     serde_json::from_str::<Value>(&response).map(|response| response["data"].clone()).map_err(|_| response)
+}
+
+/// Waits until `query` has a result that is a number.
+fn wait_for_result(kubectl: &KubectlRunner, pod: &str, query: &str) {
+    let encoded = Vec::from_iter(query.bytes().map(|byte| format!("%{byte:02X}"))).concat();
+    eventually(&format!("{query} has a result"), || {
+        let data = request(kubectl, pod, &format!("query?query={encoded}"))?;
+        let has_number = elements(&data["result"]).any(|sample| sample["value"][1] != "NaN");
+        if has_number { Ok(()) } else { Err(data.to_string()) }
+    });
+}
+
+fn elements(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// Installs `deploy/monitoring` as the documentation says, but with the image that the test has built.
+fn install_monitoring(kubectl: &KubectlRunner) {
+    let manifests = kubectl.run("kustomize", &[MONITORING]);
+    let image = regex::Regex::new("image: prom/prometheus:.*").expect("a valid pattern");
+    let manifests = image.replace(&manifests, "image: hactl.test/prometheus:1\n        command: [/prometheus]");
+    let account = "serviceAccountName: prometheus";
+    let on_host = format!("{account}\n      nodeSelector: {{kubernetes.io/hostname: host}}");
+    kubectl.apply(&manifests.replace(account, &on_host));
+}
+
+/// Checks that the dashboard has data, and that no alert is pending or firing until the node `b` is lost.
+fn check_monitoring(kubectl: &KubectlRunner, other: TestMachine) {
+    kubectl.run("rollout status deployment/prometheus -n hactl-monitoring --timeout 180s", &[]);
+    let name = kubectl.get("pods -n hactl-monitoring", "{.items[0].metadata.name}");
+    let pod = format!("hactl-monitoring/pods/{name}");
+    wait_for_result(kubectl, &pod, "sum(up) == 3 and count(up) == 3");
+    wait_for_result(kubectl, &pod, r#"hactl_nodes{job="apiserver",ready="true"} == 2"#);
+    // The panels of latencies need writes between two scrapes.
+    kubectl.run("create deployment idle --image none --replicas 0", &[]);
+    let dashboard = std::fs::read_to_string(format!("{MONITORING}/dashboard.json")).expect("the dashboard");
+    let dashboard: Value = serde_json::from_str(&dashboard).expect("JSON");
+    for target in elements(&dashboard["panels"]).flat_map(|panel| elements(&panel["targets"])) {
+        let query = target["expr"].as_str().expect("an expression");
+        wait_for_result(kubectl, &pod, &query.replace("$__rate_interval", "5m"));
+    }
+    eventually("every rule is evaluated and inactive", || {
+        let data = request(kubectl, &pod, "rules")?;
+        let mut rules = elements(&data["groups"]).flat_map(|group| elements(&group["rules"])).peekable();
+        rules.peek().ok_or("no rule is loaded")?;
+        // The alerts about latencies are right to be pending on a busy machine.
+        let is_latency = |rule: &Value| rule["name"] == "HactlAPISlow" || rule["name"] == "HactlSlowDisk";
+        let active = rules.find(|rule| rule["health"] != "ok" || (rule["state"] != "inactive" && !is_latency(rule)));
+        active.map_or(Ok(()), |rule| Err(rule.to_string()))
+    });
+    drop(other);
+    wait_for_result(kubectl, &pod, r#"ALERTS{alertname="HactlNodeNotReady"}"#);
 }
 
 #[test]
@@ -86,7 +143,8 @@ fn prometheus_scrapes_all_targets_and_answers_the_usual_queries() {
     kubectl.wait_for("pod/prometheus", READY, "True");
 
     let targets = eventually("all targets are up", || {
-        let targets = request(&kubectl, "targets")?["activeTargets"].as_array().cloned().unwrap_or_default();
+        let targets =
+            request(&kubectl, CHART_PROMETHEUS, "targets")?["activeTargets"].as_array().cloned().unwrap_or_default();
         let describe =
             |target: &Value| format!("{} {} {}\n", target["health"], target["scrapeUrl"], target["lastError"]);
         let text: String = targets.iter().map(describe).collect();
@@ -95,11 +153,8 @@ fn prometheus_scrapes_all_targets_and_answers_the_usual_queries() {
     });
     println!("{targets}");
     for query in QUERIES {
-        let query = query.replace("$POD", POD).replace("$KUBELET", KUBELET);
-        let encoded = Vec::from_iter(query.bytes().map(|byte| format!("%{byte:02X}"))).concat();
-        eventually(&format!("{query} has a result"), || {
-            let data = request(&kubectl, &format!("query?query={encoded}"))?;
-            if data["result"][0].is_null() { Err(data.to_string()) } else { Ok(()) }
-        });
+        wait_for_result(&kubectl, CHART_PROMETHEUS, &query.replace("$POD", POD).replace("$KUBELET", KUBELET));
     }
+    install_monitoring(&kubectl);
+    check_monitoring(&kubectl, other);
 }

@@ -1,0 +1,91 @@
+//! Exports the health of the members and the nodes as gauges, for the alert rules in `deploy/monitoring`.
+//!
+//! **Invariant:** the series are a fixed set, and those that only the leader knows are 0 on the other masters. The
+//! recorder never forgets a series, so a removed machine or a former leader would otherwise be reported forever.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use consensus::RaftMemberReplicationProgress;
+use control::object::header::NodeHeader;
+use objects::meta;
+use rpc::node_problems::NodeProblemType;
+use serde_json::Value;
+use state::State;
+
+use crate::context::MasterContext;
+
+/// Interval at which the gauges are updated.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(15);
+/// A member counts as reachable if it has responded to the leader within this time.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Keeps the gauges up to date. Runs until the future is dropped.
+pub async fn run(shared: Arc<MasterContext>) {
+    loop {
+        let is_leader = shared.replica.leadership().borrow().leading.is_some();
+        export_members(&shared.consensus.members(), is_leader.then_some(shared.config.member_id));
+        let state = is_leader.then(|| shared.replica.local_state());
+        if let Err(error) = tokio::task::spawn_blocking(move || export_nodes(state.as_deref())).await {
+            tracing::warn!(%error, "failed to update the metrics of nodes");
+        }
+        tokio::time::sleep(UPDATE_INTERVAL).await;
+    }
+}
+
+/// Exports the gauges of Raft's members. `leader` is this master's id, if it leads.
+fn export_members(members: &[RaftMemberReplicationProgress], leader: Option<u64>) {
+    let responds = |member: &&RaftMemberReplicationProgress| {
+        let is_recent = member.last_contact.is_some_and(|age| age < CONTACT_TIMEOUT);
+        leader.is_some_and(|leader| member.member.id == leader || is_recent)
+    };
+    let voters = || members.iter().filter(|member| member.voter);
+    metrics::gauge!("hactl_raft_voters").set(voters().count() as f64);
+    metrics::gauge!("hactl_raft_voters_reachable").set(voters().filter(responds).count() as f64);
+    let lag = members.iter().filter(responds).filter_map(|member| member.lag).max();
+    metrics::gauge!("hactl_raft_max_lag_entries").set(lag.unwrap_or(0) as f64);
+}
+
+/// Exports the gauges of the nodes. `state` is `None` unless this master leads. Blocks.
+fn export_nodes(state: Option<&State>) {
+    let mut readiness = [("true", 0), ("false", 0), ("unknown", 0)];
+    let mut problems = Vec::from_iter(NodeProblemType::ALL.iter().map(|problem| (problem.condition(), 0)));
+    for (_, record) in state.into_iter().flat_map(|state| state.list("", "nodes", None)) {
+        let header = NodeHeader::new(record);
+        for (ready, count) in &mut readiness {
+            *count += u32::from(*ready == header.readiness().as_str());
+        }
+        // The conditions of a node that does not report are out of date.
+        if !header.is_unknown() {
+            count_conditions(&control::object::record::parse(record), &mut problems);
+        }
+    }
+    for (ready, count) in readiness {
+        metrics::gauge!("hactl_nodes", "ready" => ready).set(count);
+    }
+    for (condition, count) in problems {
+        metrics::gauge!("hactl_node_problems", "condition" => condition).set(count);
+    }
+}
+
+/// Increments the count of each condition type that is True on `node`.
+fn count_conditions(node: &Value, counts: &mut [(&'static str, u32)]) {
+    let conditions = meta::list(node, &["status", "conditions"]);
+    for (kind, count) in counts {
+        *count += u32::from(conditions.iter().any(|one| one["type"] == *kind && one["status"] == "True"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn only_true_conditions_of_known_types_are_counted() {
+        let conditions = [("DNSProblem", "True"), ("DNSProblem", "True"), ("MTUProblem", "False"), ("Other", "True")];
+        let conditions = conditions.map(|(kind, status)| json!({"type": kind, "status": status}));
+        let mut counts = [("DNSProblem", 1), ("MTUProblem", 0)];
+        super::count_conditions(&json!({"status": {"conditions": conditions}}), &mut counts);
+        assert_eq!(counts, [("DNSProblem", 2), ("MTUProblem", 0)]);
+    }
+}
