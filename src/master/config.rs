@@ -74,6 +74,8 @@ pub struct Config {
     pub store_limits: ClusterStoreSizeLimits,
     /// Settings for the snapshots that the leader saves periodically; `None` disables them.
     pub automatic_snapshots: Option<crate::snapshot::AutoSnapshotConfig>,
+    /// The folder of manifests that this master applies; `None` if it has none.
+    pub manifests: Option<crate::ManifestFolderConfig>,
     /// Validity periods of the certificates that this master issues.
     pub lifetimes: rpc::pki::CertificateLifetimes,
     /// Grace period during which a node may still renew an expired certificate.
@@ -102,6 +104,8 @@ pub struct Config {
     pub version: String,
     /// The Git commit from which this binary was built, or empty if unknown.
     pub commit: String,
+    /// The agent of this machine, which other masters may call; `None` in a simulation.
+    pub agent: Option<std::sync::Arc<dyn rpc::machine::MachineAgent>>,
 }
 
 impl Config {
@@ -121,6 +125,7 @@ impl Config {
             timing: RaftTimeoutConfig::default(),
             store_limits: ClusterStoreSizeLimits::default(),
             automatic_snapshots: None,
+            manifests: None,
             lifetimes: rpc::pki::CertificateLifetimes::default(),
             certificate_grace: Duration::from_secs(30 * 24 * 3600),
             kubeconfig: None,
@@ -135,6 +140,7 @@ impl Config {
             founder: String::new(),
             version: env!("CARGO_PKG_VERSION").into(),
             commit: String::new(),
+            agent: None,
         }
     }
 

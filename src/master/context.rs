@@ -53,6 +53,8 @@ pub struct MasterContext {
     pub incarnation: u64,
     /// The last failure of automatic snapshots, shown by `cluster status`.
     pub snapshot_failure: MasterBackgroundTaskProblem,
+    /// The files of the manifests folder that cannot be applied, shown by `cluster status`.
+    pub manifest_problems: crate::manifests::ManifestProblems,
     /// The call limits and the health of admission webhooks.
     pub webhooks: Arc<crate::server::webhook_monitor::AdmissionWebhookTracker>,
     /// The main runtime, for long-running work. Calls on the peer port arrive on the Raft runtime, whose single thread

@@ -7,6 +7,7 @@
 //!        │                                    └─ HTTP  ─▶ apiserver
 //!        │             6444: TLS ─▶ peer      ─── gRPC  ─▶ grpc::peer
 //!        ├─ sessions   the nodes that dialled this master
+//!        ├─ manifests  the folder of manifests that this master applies
 //!        ├─ leader     while this member leads: the controllers, and the tasks in leader/tasks.rs
 //!        └─ maintenance  own membership, certificate renewal, reports to the leader
 //! ```
@@ -23,6 +24,8 @@ mod context;
 mod error;
 mod grpc;
 pub mod leader;
+mod machines;
+mod manifests;
 mod network;
 mod run;
 pub mod sessions;
@@ -32,6 +35,7 @@ pub use apiserver::ApiServerLimits;
 pub use config::{AdvertisedAddressChangeStatus, Config, MasterBootstrapFile, RaftTimeoutConfig, host};
 pub use consensus::THREAD_NAME as CONSENSUS_THREAD;
 pub use error::Error;
+pub use manifests::ManifestFolderConfig;
 pub use membership::bootstrap::{
     ClusterJoinOptions, ClusterJoinResult, CreateClusterOptions, CreateClusterResult, MasterJoinOptions,
     UnreachablePeerPorts, check_peer_ports, closed_peer_ports, create, join, join_instance, last_known_masters, probe,
@@ -43,7 +47,7 @@ pub use membership::tunnel_probe::TUNNEL_PROBE;
 pub use pki::trust::{OfflineCertificateRenewalOptions, renew_offline};
 pub use run::run;
 pub use server::limits::ListenerConnectionLimits;
-pub use server::metrics::{render_node_metrics, start_node_metrics};
+pub use server::metrics::{render as render_process_metrics, render_node_metrics, start_node_metrics};
 pub use storage::fsync_latency::measure_fsync_latency;
 pub use storage::limits::ClusterStoreSizeLimits;
 
@@ -57,3 +61,4 @@ mod storage;
 mod test_webhooks;
 #[cfg(test)]
 mod tests;
+mod upgrade;

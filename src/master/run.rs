@@ -49,6 +49,7 @@ use crate::server::listeners::{
 use crate::server::{audit, metrics};
 use crate::sessions::{LocalOrRelayedStreamDialer, NodeSessionDependencies, NodeSessionManager, OtherMasterClients};
 use crate::storage::{disk_space, records};
+use crate::upgrade::{self, ClusterUpgradeGrpcService};
 
 /// Maximum size of a gRPC message on either port, in bytes: a batch of commands, or an assignment with many large
 /// Secrets.
@@ -216,6 +217,7 @@ pub(crate) async fn run_with(
         hash_mismatch: Default::default(),
         incarnation: rand::random(),
         snapshot_failure: Default::default(),
+        manifest_problems: Default::default(),
         webhooks,
         runtime: tokio::runtime::Handle::current(),
     });
@@ -254,6 +256,11 @@ pub(crate) async fn run_with(
     });
 
     let (tasks, panicked) = (TaskTracker::new(), CancellationToken::new());
+    if let Some(folder) = config.manifests.clone() {
+        let manifests = crate::manifests::run(shared.clone(), http.clone(), folder);
+        tasks.spawn(serving.clone().run_until_cancelled_owned(manifests));
+    }
+    tasks.spawn(stop.clone().run_until_cancelled_owned(crate::snapshot::auto::export_metrics(shared.clone())));
     let admitted = identity_check(&shared);
     let revoked = revocation_watch(&shared, admitted.clone());
     let mut grpc = authorization::with_authorization(api_grpc(&shared, &stop), shared.clone());
@@ -300,6 +307,7 @@ pub(crate) async fn run_with(
     tasks.spawn(essential(&panicked, maintenance::run(shared.clone(), settings, stop.clone())));
     tasks.spawn(stop.clone().run_until_cancelled_owned(maintenance::ping_suspects(shared.clone())));
     tasks.spawn(stop.clone().run_until_cancelled_owned(crate::membership::address_change::run(shared.clone())));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(crate::status::gauges::run(shared.clone())));
     tasks.spawn(essential(&panicked, maintenance::become_voter(shared.clone(), file, stop.clone())));
     if config.settings.network.virtual_ip.is_some() {
         tasks.spawn(
@@ -307,6 +315,7 @@ pub(crate) async fn run_with(
         );
     }
     tasks.spawn(essential(&panicked, trust.run(now, stop.clone())));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(upgrade::report::export_gauge(shared.replica.clone())));
     for task in leader_tasks {
         tasks.spawn(stop.clone().run_until_cancelled_owned(task.run(shared.replica.clone())));
     }
@@ -447,7 +456,9 @@ fn api_grpc(shared: &Arc<MasterContext>, stop: &CancellationToken) -> axum::Rout
         .max_decoding_message_size(MAX_NODE_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let bench = pb::bench_server::BenchServer::new(BenchGrpcService(shared.clone()));
-    Routes::new(cluster).add_service(node).add_service(network).add_service(bench).prepare().into_axum_router()
+    let upgrade = pb::cluster_upgrade_server::ClusterUpgradeServer::new(ClusterUpgradeGrpcService::new(shared));
+    let routes = Routes::new(cluster).add_service(node).add_service(network).add_service(bench).add_service(upgrade);
+    routes.prepare().into_axum_router()
 }
 
 fn peer_grpc(shared: &Arc<MasterContext>) -> axum::Router {

@@ -1,7 +1,7 @@
-//! Writes calls of the `Cluster` gRPC service to the audit log, such as creating a join token, saving a snapshot or
-//! removing a member.
+//! Writes calls of the `Cluster` and `ClusterUpgrade` gRPC services to the audit log, such as creating a join token,
+//! saving a snapshot or starting an upgrade.
 //!
-//! **Invariant:** every method of the service is audited unless it is listed here as read-only.
+//! **Invariant:** every method of these services is audited unless it is listed here as read-only.
 
 use std::sync::Arc;
 
@@ -20,9 +20,9 @@ use tonic::{Code, Status};
 
 use crate::server::listeners;
 
-const SERVICE: &str = "/hactl.v1.Cluster/";
+const SERVICES: &[&str] = &["/hactl.v1.Cluster/", "/hactl.v1.ClusterUpgrade/"];
 /// The read-only methods, which are not audited because status displays poll them.
-const READ_ONLY_METHODS: &[&str] = &["Issuers", "Status", "CheckPeerPort"];
+const READ_ONLY_METHODS: &[&str] = &["Issuers", "Status", "CheckPeerPort", "Plan"];
 /// The audit annotation for details that the request path does not contain.
 const DETAILS_ANNOTATION: &str = "hactl.io/about";
 const MAX_DETAILS_BYTES: usize = 256;
@@ -35,7 +35,7 @@ pub fn add_audit_details<T>(request: &tonic::Request<T>, mut details: String) {
     }
 }
 
-/// Wraps a router so that calls of the `Cluster` service are written to the audit log.
+/// Wraps a router so that calls of the administrative services are written to the audit log.
 pub fn with_audit_log(
     router: axum::Router,
     audit: Arc<dyn AuditBackend>,
@@ -44,7 +44,8 @@ pub fn with_audit_log(
     router.layer(middleware::from_fn(move |mut request: Request, next: Next| {
         let (audit, now) = (audit.clone(), now.clone());
         async move {
-            if request.uri().path().strip_prefix(SERVICE).is_none_or(|method| READ_ONLY_METHODS.contains(&method)) {
+            let method = SERVICES.iter().find_map(|service| request.uri().path().strip_prefix(service));
+            if method.is_none_or(|method| READ_ONLY_METHODS.contains(&method)) {
                 return next.run(request).await;
             }
             let arrived = AuditRequestInfo::new(&request, uuid::Uuid::new_v4().to_string(), now());

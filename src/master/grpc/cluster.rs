@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use consensus::Error as ConsensusError;
+use futures::stream::{BoxStream, TryStreamExt};
 use rpc::AuthenticatedCertIdentity;
 use rpc::pb::{self, cluster_server::Cluster};
 use rpc::token::JoinToken;
@@ -52,6 +53,7 @@ impl Cluster for ClusterAdminGrpcService {
             node_issuer_pem: bundles.node,
             client_issuer_pem: bundles.client,
             founder: self.0.config.founder.clone(),
+            unix_ms: self.0.now().as_millisecond(),
             token_known: token
                 .is_some_and(|token| token.expires > self.0.unix_now() && token.pin == request.get_ref().pin),
         }))
@@ -201,6 +203,20 @@ impl Cluster for ClusterAdminGrpcService {
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
         require_admin(&request)?;
         Ok(Response::new(snapshots::save(&self.0).await?))
+    }
+
+    type CollectDiagnosticsStream = BoxStream<'static, Result<pb::FileChunk, Status>>;
+
+    async fn collect_diagnostics(
+        &self,
+        request: Request<pb::MachineDiagnosticsRequest>,
+    ) -> Result<Response<Self::CollectDiagnosticsStream>, Status> {
+        require_admin(&request)?;
+        add_audit_details(&request, format!("machine {:?}", request.get_ref().machine));
+        let pb::MachineDiagnosticsRequest { machine, options } = request.into_inner();
+        let agent = crate::machines::Machines::new(self.0.clone()).agent(&machine);
+        let files = agent.collect(options.unwrap_or_default()).await?;
+        Ok(Response::new(Box::pin(files.map_err(Status::from))))
     }
 
     async fn set_recovery_key(

@@ -21,7 +21,11 @@ pub fn caller<T>(request: &Request<T>) -> AuthenticatedCertIdentity {
     request.extensions().get::<AuthenticatedCertIdentity>().cloned().unwrap_or(AuthenticatedCertIdentity::Anonymous)
 }
 
-fn require_admin<T>(request: &Request<T>) -> Result<(), Status> {
+/// Checks that the caller is an administrator.
+///
+/// # Errors
+/// `PERMISSION_DENIED` for anyone else.
+pub fn require_admin<T>(request: &Request<T>) -> Result<(), Status> {
     let identity = caller(request);
     if identity.is_admin() {
         return Ok(());

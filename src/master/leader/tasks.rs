@@ -27,7 +27,12 @@ pub(crate) fn all_tasks(
     signer: Arc<MasterServiceAccountSigner>,
     leader: LeaderContext,
 ) -> Vec<LeaderOnlyBackgroundTask> {
+    let upgrade =
+        LeaderOnlyBackgroundTask::new("upgrade", &Arc::new((shared.clone(), leader.clone())), |both, term| {
+            crate::upgrade::run(both.0.clone(), both.1.clone(), term)
+        });
     let mut tasks = vec![
+        upgrade.surviving_lease_lapses(),
         LeaderOnlyBackgroundTask::state_version(StateVersionUpgrader::new(shared.clone())),
         LeaderOnlyBackgroundTask::new("encryption-keys", shared, |shared, _| encryption_keys::run(shared)),
         LeaderOnlyBackgroundTask::new("token-signing-keys", shared, |shared, _| token_signing::run(shared)),

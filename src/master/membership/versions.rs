@@ -1,7 +1,8 @@
 //! Raises the state machine version during a rolling upgrade, like etcd's cluster version. New apply rules take effect
 //! only when the leader has confirmed that every member supports them.
 //!
-//! **Invariant:** the version is never raised while any member does not respond.
+//! **Invariant:** the version is never raised while any member does not respond, while `cluster upgrade` may still
+//! roll a master back, or beyond what a machine supports that the last upgrade skipped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use replica::ReplicatedStoreHandle;
 use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
 
 use crate::context::MasterContext;
-use crate::status;
 use crate::storage::records;
+use crate::{status, upgrade};
 
 /// Delay before the leader checks the state version again after an attempt to raise it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,8 +26,8 @@ pub struct StateVersionUpgrader {
     pub replica: ReplicatedStoreHandle,
     /// The newest state version that this member supports.
     pub newest: u32,
-    /// Asks every other member for the newest state version that it supports. `None` stands for a member that does not
-    /// respond.
+    /// Asks every other member, and every machine that the last upgrade skipped, for the newest state version that it
+    /// supports. `None` stands for one that does not respond.
     pub query_members: Box<dyn Fn() -> BoxFuture<'static, Vec<Option<u32>>> + Send + Sync>,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
@@ -51,8 +52,9 @@ impl StateVersionUpgrader {
 
     /// Raises the state version if possible, and returns the delay until the next check.
     async fn reconcile(&self) -> Duration {
-        let current = self.replica.local_state().version();
-        if current >= self.newest {
+        let state = self.replica.local_state();
+        let current = state.version();
+        if current >= self.newest || upgrade::record::holds_state_version(&state) {
             return IDLE_INTERVAL;
         }
         let Some(target) =
@@ -61,6 +63,8 @@ impl StateVersionUpgrader {
             return IDLE_INTERVAL;
         };
         let command = Command {
+            // An upgrade that has started meanwhile was checked against the current version.
+            preconditions: vec![upgrade::record::unchanged(&state)],
             ops: vec![StoreTransactionOp {
                 kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version: target })),
             }],
@@ -68,6 +72,9 @@ impl StateVersionUpgrader {
             ..Command::default()
         };
         match records::propose(&self.replica, command).await {
+            Ok(outcome) if outcome.rejection.is_some() => {
+                tracing::debug!("the state version was not raised; will retry")
+            }
             Ok(_) => tracing::info!(from = current, to = target, "raised the state version"),
             Err(status) => tracing::debug!(message = status.message(), "failed to raise the state version; will retry"),
         }
@@ -80,7 +87,12 @@ async fn query_supported_versions(shared: Arc<MasterContext>) -> Vec<Option<u32>
     let shared = &shared;
     let responses =
         others.map(|member| async move { Some(status::fetch_member_status(shared, &member).await?.supported_version) });
-    futures::future::join_all(responses).await
+    let mut versions = futures::future::join_all(responses).await;
+    // The skipped machines are asked only if they alone could prevent a change.
+    if common_version(&versions, state::VERSION) > Some(shared.replica.local_state().version()) {
+        versions.extend(upgrade::query_skipped_machines(shared.clone()).await);
+    }
+    versions
 }
 
 /// Returns the newest version that every member supports, or `None` if any member did not respond.

@@ -1,6 +1,6 @@
 //! Incrementally compiles the cluster state into the items of the network feed. This module does no I/O.
 //!
-//! Every object is compiled within its own limit and its namespace's budget; `docs/networking.md` lists the limits.
+//! Every object is compiled within its own limit and its namespace's budget (`docs/reference/networking.md`).
 //!
 //! **Invariant:** incremental updates produce the same items as a full compilation.
 

@@ -1,6 +1,7 @@
 //! Collects the status of this member and of the whole cluster for `hactl cluster status`.
 
 mod address_problems;
+pub(crate) mod gauges;
 mod node_problems;
 
 use std::time::Duration;
@@ -63,7 +64,6 @@ pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
         problems.push("has a certificate that was not renewed in time: see its log".to_owned());
     }
     problems.extend(issuers_age.map(str::to_owned));
-    problems.extend(shared.snapshot_failure.get());
     problems.extend(shared.config.address.borrow().problem.clone());
     problems.extend(shared.sessions.duplicate_problems());
     problems.extend(shared.webhooks.problems(&shared.replica.local_state()));
@@ -98,6 +98,7 @@ pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
         trust: issuers.bundles().pin().unwrap_or_default(),
         signs_with: issuers.signing_certificates().pin().unwrap_or_default(),
         certificates,
+        task_problems: shared.snapshot_failure.get().into_iter().chain(shared.manifest_problems.get()).collect(),
         ..Default::default()
     };
     match shared.consensus.status().await {
@@ -205,14 +206,18 @@ pub async fn cluster_status(shared: &MasterContext) -> pb::ClusterStatusResponse
     let outages = tokio::task::spawn_blocking(move || node_problems(&state)).await;
     problems.extend(outages.unwrap_or_else(|error| vec![format!("failed to check the nodes: {error}")]));
     problems.extend(address_problems);
-    pb::ClusterStatusResponse {
+    let mut response = pb::ClusterStatusResponse {
         cluster_id: shared.config.cluster_id.clone(),
         epoch: shared.config.epoch,
         leader: leader.unwrap_or_default(),
         members,
         nodes,
         problems,
-    }
+        automatic_snapshots: Some(crate::snapshot::auto::status(shared)),
+        ..Default::default()
+    };
+    crate::upgrade::report::add_to_cluster_status(&mut response, &shared.replica.local_state());
+    response
 }
 
 /// Describes the masters whose clocks differ from this master's. They were queried between `sent_ms` and `received_ms`.
@@ -391,7 +396,10 @@ fn describe_problems(
         match &member.status {
             None if leader.is_none() && !rejections.is_empty() => {}
             None => problems.push(format!("master {name} does not respond at {peer}: check its machine and that port")),
-            Some(status) => problems.extend(status.problems.iter().map(|problem| format!("master {name} {problem}"))),
+            Some(status) => {
+                let all = status.problems.iter().chain(&status.task_problems);
+                problems.extend(all.map(|problem| format!("master {name} {problem}")));
+            }
         }
     }
     let store = members.iter().filter_map(|member| member.status.as_ref()?.disk.as_ref()).max_by_key(|d| d.store_bytes);

@@ -18,6 +18,8 @@ mod event_ttl;
 mod heartbeat_timeout;
 mod limits;
 mod listeners;
+mod machines;
+mod manifests;
 mod quota;
 mod secrets;
 mod slow_links;
@@ -273,9 +275,14 @@ async fn a_node_has_a_session_until_its_node_is_deleted() {
     }
     assert_eq!(seen, ["welcome to 1", "masters", "trust the same: true", "full: true"]);
 
+    machines::only_a_master_calls_an_agent(&one).await;
+
     // A node has no administrator rights, but may remove itself.
-    let mut cluster = pb::cluster_client::ClusterClient::new(channel);
+    let mut cluster = pb::cluster_client::ClusterClient::new(channel.clone());
     let denied = cluster.status(pb::ClusterStatusRequest {}).await.expect_err("not an administrator");
+    assert_eq!(denied.code(), tonic::Code::PermissionDenied);
+    let mut upgrades = pb::cluster_upgrade_client::ClusterUpgradeClient::new(channel);
+    let denied = upgrades.start(pb::UpgradeRequest::default()).await.expect_err("not an administrator");
     assert_eq!(denied.code(), tonic::Code::PermissionDenied);
     let leave = |node: &str| pb::LeaveRequest { member_id: 0, node: node.into() };
     assert_eq!(cluster.leave(leave("node-2")).await.expect_err("another's").code(), tonic::Code::PermissionDenied);
