@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::error::{Error, ErrorContextExt, Result};
@@ -12,6 +12,10 @@ use crate::settings::{ResolvedSettings, SettingDefinition, Settings};
 use crate::{cleanup, setting};
 
 const MIN_CERTIFICATE_TTL: Duration = Duration::from_secs(10);
+/// Default number of automatic snapshots in the data directory, where they share the disk with the database.
+const SNAPSHOTS_KEPT_IN_DATA_DIR: usize = 5;
+/// Default number of automatic snapshots in a `snapshot-dir`.
+const SNAPSHOTS_KEPT_ELSEWHERE: usize = 24;
 
 /// Validates the `snapshot-dir` setting.
 ///
@@ -43,11 +47,8 @@ pub fn master_config(
     config.advertise_api = role.advertise_api.clone();
     config.advertise_peer = role.advertise_peer.clone();
     config.settings = control_settings(settings)?;
-    if let Some((interval, target)) = settings.snapshot_interval.zip(settings.snapshot_dir.as_deref()) {
-        let target = master::snapshot::SnapshotDestination::parse(target).context("snapshot-dir cannot be used")?;
-        let keep = settings.snapshot_retention;
-        config.automatic_snapshots = Some(master::snapshot::AutoSnapshotConfig { interval, keep, target });
-    }
+    config.automatic_snapshots = automatic_snapshots(data_dir, settings)?;
+    config.manifests = manifests_dir(data_dir, settings)?.map(master::ManifestFolderConfig::new);
     config.timing = master::RaftTimeoutConfig {
         heartbeat: settings.raft_heartbeat_interval,
         election_min: settings.raft_election_timeout_min,
@@ -69,6 +70,49 @@ pub fn master_config(
     config.founder = std::fs::read_to_string(data_dir.join(rpc::join::FOUNDER_FILE)).unwrap_or_default();
     config.version = env!("CARGO_PKG_VERSION").to_owned();
     Ok(config)
+}
+
+/// Returns the schedule and the destination of automatic snapshots, or `None` if they are off.
+pub(crate) fn automatic_snapshots(
+    data_dir: &Path,
+    settings: &Settings,
+) -> Result<Option<master::snapshot::AutoSnapshotConfig>> {
+    use master::snapshot::{AutoSnapshotConfig, SnapshotDestination};
+    if settings.snapshot_interval.is_zero() {
+        return Ok(None);
+    }
+    let (target, keep) = match &settings.snapshot_dir {
+        Some(dir) => {
+            (SnapshotDestination::parse(dir).context("snapshot-dir cannot be used")?, SNAPSHOTS_KEPT_ELSEWHERE)
+        }
+        None => (SnapshotDestination::Directory(data_dir.join(cleanup::AUTO_SNAPSHOTS)), SNAPSHOTS_KEPT_IN_DATA_DIR),
+    };
+    let keep = settings.snapshot_retention.unwrap_or(keep);
+    Ok(Some(AutoSnapshotConfig { interval: settings.snapshot_interval, keep, target }))
+}
+
+/// Returns the master's manifests folder. The folder in `/etc` belongs to the machine's installation, so a master with
+/// another data directory has none by default.
+pub(crate) fn manifests_dir(data_dir: &Path, settings: &ResolvedSettings) -> Result<Option<PathBuf>> {
+    if data_dir == Path::new(crate::installation::DEFAULT_DATA_DIR) || crate::systemd::is_installed(data_dir)? {
+        return Ok(settings.manifests_dir.clone().or_else(|| Some(crate::settings::DEFAULT_MANIFESTS_DIR.into())));
+    }
+    // A local cluster, whose processes log to their data directories, reads the machine's settings file too.
+    let is_of_host = data_dir.join("hactl.log").exists() && settings.is_from_default_file(setting!(manifests_dir));
+    Ok(settings.manifests_dir.clone().filter(|_| !is_of_host))
+}
+
+/// Checks the constraints that apply only to the settings of a master.
+///
+/// # Errors
+/// Fails if a setting is out of range or conflicts with another.
+pub(crate) fn check_master_settings(data_dir: &Path, settings: &ResolvedSettings) -> Result<()> {
+    check_snapshot_dir(data_dir, settings)?;
+    control_settings(settings)?;
+    automatic_snapshots(data_dir, settings)?;
+    store_limits(settings)?;
+    api_limits(settings)?;
+    lifetimes(settings).map(drop)
 }
 
 /// Returns the lifetimes of the certificates that a master signs.
@@ -174,6 +218,7 @@ pub(crate) fn node_config(
         node_ip: settings.node_ip.map(Into::into),
         api_port: settings.kubelet_port,
         proxy: None,
+        agent: None,
         capacity: kubelet::NodeCapacityOverrides {
             cpu_millis: settings.node_cpu,
             memory_bytes: settings.node_memory,

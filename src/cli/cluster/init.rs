@@ -24,6 +24,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Create a new cluster with this machine as its first master
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Create a cluster whose first master also runs pods
+  sudo hactl cluster init --node
+
+  # Choose the address at which the other machines reach this one
+  sudo hactl cluster init --advertise 192.0.2.10")]
 pub struct ClusterInitArgs {
     #[command(flatten)]
     data_dir: DataDirFlag,
@@ -97,6 +103,14 @@ pub async fn serve(
     flags: &SettingFlags,
     announce: impl Future<Output = Result<()>>,
 ) -> Result<()> {
+    if systemd::is_used(foreground) || data_dir == Path::new(daemon::installation::DEFAULT_DATA_DIR) {
+        match daemon::settings::create_default_files(installation) {
+            Ok(true) => note(format!("settings: {}", daemon::settings::DEFAULT_CONFIG_FILE)),
+            Ok(false) => {}
+            // hactl runs without these files, for example where /etc is read-only.
+            Err(error) => crate::cli::output::print_warning(daemon::format_error_chain(&error)),
+        }
+    }
     if systemd::is_used(foreground) {
         let installed = environment::write(installation, flags).and_then(|variables| {
             if !variables.is_empty() {

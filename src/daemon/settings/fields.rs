@@ -33,6 +33,9 @@ pub struct Settings {
     /// Format of log lines.
     #[arg(long, alias = "log-format", default_value = "text", value_parser = units::logging_format)]
     pub logging_format: units::LoggingFormat,
+    /// Whether `hactl cluster upgrade` may replace this machine's binary. Only the machine itself can set this.
+    #[arg(long, default_value = "true", value_parser = units::boolean, action = clap::ArgAction::Set)]
+    pub remote_upgrade: bool,
 
     /// CIDR range for pod IPs; each node gets a /24 of it. Fixed by `init`.
     #[arg(long, default_value = "10.244.0.0/16", value_parser = units::cidr)]
@@ -142,17 +145,23 @@ pub struct Settings {
     /// applies to all masters.
     #[arg(long, default_value = "2GiB", value_parser = units::size)]
     pub store_quota: u64,
-    /// How often the leader saves a snapshot of the whole cluster, encrypted to the recovery key; by default no
-    /// snapshots are saved automatically.
-    #[arg(long, alias = "snapshot-every", value_parser = units::duration, value_name = "DURATION", group = COMMON)]
-    pub snapshot_interval: Option<Duration>,
+    /// How often the leader saves a snapshot of the whole cluster, encrypted to the recovery key; `off` turns automatic
+    /// snapshots off.
+    #[arg(long, alias = "snapshot-every", default_value = "12h", value_parser = units::duration_or_off)]
+    #[arg(value_name = "DURATION", group = COMMON)]
+    pub snapshot_interval: Duration,
     /// Destination of automatic snapshots: a directory on the leader's machine, or `s3://bucket/folder` with `AWS_…`
-    /// variables or the machine's role.
-    #[arg(long, value_parser = units::text, value_name = "TEXT", group = COMMON)]
+    /// variables or the machine's role. Defaults to `auto-snapshots` in the data dir.
+    #[arg(long, value_parser = units::text, value_name = "DIR", group = COMMON)]
     pub snapshot_dir: Option<String>,
-    /// Number of automatic snapshots to keep; the oldest are deleted first. Other files are not touched.
-    #[arg(long, alias = "snapshot-keep", default_value = "24", value_parser = units::count::<usize>)]
-    pub snapshot_retention: usize,
+    /// Number of automatic snapshots to keep; the oldest are deleted first. Other files are not touched. Defaults to 5,
+    /// or to 24 if `snapshot-dir` is set.
+    #[arg(long, alias = "snapshot-keep", value_parser = units::count::<usize>, value_name = "COUNT", group = COMMON)]
+    pub snapshot_retention: Option<usize>,
+    /// Folder of manifests that this master applies and keeps in sync. Defaults to `/etc/hactl/manifests` on an
+    /// installed machine; a local cluster has none.
+    #[arg(long, value_parser = units::absolute_path, value_name = "DIR", group = COMMON)]
+    pub manifests_dir: Option<PathBuf>,
     /// Lifetime of master and node certificates; they are renewed automatically after two thirds of it. At least 10s.
     #[arg(long, alias = "certificate-life", default_value = "90d", value_parser = units::duration)]
     pub certificate_ttl: Duration,
@@ -301,9 +310,9 @@ pub struct Settings {
     #[arg(long, alias = "pressure-memory", default_value = "100MiB", value_parser = units::size)]
     pub eviction_hard_memory: u64,
     /// Free space on the disk of the data dir or the container runtime below which the node reports DiskPressure: it
-    /// rejects new pods and evicts pods one at a time; `0%` disables this.
-    #[arg(long, alias = "pressure-disk", default_value = "10%", value_parser = units::percent)]
-    pub eviction_hard_disk: u64,
+    /// rejects new pods and evicts pods one at a time; `0%` disables this. If unset, 10% but at most 5 GiB.
+    #[arg(long, alias = "pressure-disk", value_parser = units::percent)]
+    pub eviction_hard_disk: Option<u64>,
     /// Free process IDs below which the node reports PIDPressure.
     #[arg(long, alias = "pressure-pids", default_value = "10%", value_parser = units::percent)]
     pub eviction_hard_pids: u64,

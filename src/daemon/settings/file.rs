@@ -10,6 +10,8 @@ use super::error::SettingsError;
 
 /// Path of the settings file when `--config` is not given.
 pub const DEFAULT_CONFIG_FILE: &str = "/etc/hactl/hactl.yaml";
+/// Path of an installed master's manifests folder when `manifests-dir` is not set.
+pub const DEFAULT_MANIFESTS_DIR: &str = "/etc/hactl/manifests";
 
 /// The unparsed value of a setting.
 #[derive(Clone, Debug)]

@@ -18,6 +18,7 @@ mod file;
 #[cfg(test)]
 mod page;
 mod resolve;
+mod template;
 #[cfg(test)]
 mod tests;
 pub mod units;
@@ -25,5 +26,6 @@ pub mod units;
 pub use catalog::{SettingDefinition, SettingName, definition_of_field, definitions, find};
 pub use error::SettingsError;
 pub use fields::Settings;
-pub use file::DEFAULT_CONFIG_FILE;
+pub use file::{DEFAULT_CONFIG_FILE, DEFAULT_MANIFESTS_DIR};
 pub use resolve::{ResolvedSettings, SettingFlags};
+pub use template::create_default_files;

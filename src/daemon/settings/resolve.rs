@@ -83,6 +83,11 @@ impl clap::FromArgMatches for SettingFlags {
 }
 
 impl SettingFlags {
+    /// Returns flags that set nothing and select an empty settings file.
+    pub(crate) fn without_file() -> Self {
+        Self { config: Some(PathBuf::from("/dev/null")), ..Self::default() }
+    }
+
     /// Returns the given values by their stored names, as `init` and `join` record them in the data directory.
     pub fn given(&self) -> BTreeMap<String, String> {
         let entry = |setting: &SettingDefinition| {
@@ -184,12 +189,7 @@ impl ResolvedSettings {
             setting!(image_gc_low_threshold),
             "is above image-gc-high-threshold; make it smaller",
         )?;
-        self.require(
-            self.snapshot_interval.is_none() || self.snapshot_dir.is_some(),
-            setting!(snapshot_interval),
-            "needs snapshot-dir, such as /var/backups/hactl",
-        )?;
-        self.require(self.snapshot_retention > 0, setting!(snapshot_retention), "must be at least 1")?;
+        self.require(self.snapshot_retention != Some(0), setting!(snapshot_retention), "must be at least 1")?;
         self.require(
             self.raft_heartbeat_interval.saturating_mul(2) <= self.raft_election_timeout_min,
             setting!(raft_heartbeat_interval),
@@ -234,6 +234,20 @@ impl ResolvedSettings {
             Some((setting.stored_name.to_owned(), text.to_owned()))
         };
         definitions().iter().filter(|setting| setting.is_immutable).filter_map(entry).collect()
+    }
+
+    /// Returns whether the value of this setting comes from the machine's settings file in `/etc`.
+    pub fn is_from_default_file(&self, setting: &SettingDefinition) -> bool {
+        self.explicit.get(setting.name).is_some_and(|value| value.origin.starts_with(DEFAULT_CONFIG_FILE))
+    }
+
+    /// Returns one line per setting that has a value, with the origin of that value as a comment.
+    pub(crate) fn describe(&self) -> String {
+        let line = |setting: &SettingDefinition| match self.explicit.get(setting.name) {
+            Some(UnparsedSettingValue { text, origin }) => Some(format!("{}: {text}  # {origin}\n", setting.name)),
+            None => setting.default.map(|default| format!("{}: {default}  # default\n", setting.name)),
+        };
+        definitions().iter().filter_map(line).collect()
     }
 
     /// Returns whether no flag, variable, file or recorded value sets this setting.

@@ -58,6 +58,43 @@ fn tls_san_takes_a_list_of_names_and_addresses() {
 }
 
 #[test]
+fn the_first_settings_file_sets_nothing_and_its_defaults_can_be_uncommented() {
+    let text = template::render(&map(&[("snapshot-every", "1h"), ("log", "a\nmax-pods: 1")]));
+    let settings = resolve(&text).expect("only comments");
+    assert!(definitions().iter().all(|setting| settings.is_default(setting)), "{text}");
+    assert!(text.contains("`1h`") && text.contains("\n#snapshot-interval: 12h\n"), "{text}");
+    for setting in definitions().iter().filter(|setting| setting.is_common && setting.default.is_some()) {
+        let edited = text.replace(&format!("\n#{}: ", setting.name), &format!("\n{}: ", setting.name));
+        assert!(!resolve(&edited).expect(setting.name).is_default(setting), "{}", setting.name);
+    }
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("etc/hactl.yaml");
+    assert!(template::create(&path, "first").expect("created"));
+    assert!(!template::create(&path, "second").expect("kept"));
+    assert_eq!(std::fs::read_to_string(&path).expect("read"), "first");
+}
+
+#[test]
+fn snapshots_are_on_by_default_and_only_an_installed_master_has_a_manifests_folder() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let snapshots = |text: &str| {
+        let config = crate::config::automatic_snapshots(dir.path(), &resolve(text).expect(text)).expect(text)?;
+        Some((config.interval.as_secs() / 3600, config.keep, config.target.to_string()))
+    };
+    assert_eq!(snapshots(""), Some((12, 5, format!("{}/auto-snapshots", dir.path().display()))));
+    assert_eq!(snapshots("snapshot-dir: /backups"), Some((12, 24, "/backups".to_owned())));
+    assert_eq!(snapshots("snapshot-interval: off"), None);
+
+    let folder = |data_dir: &std::path::Path, text: &str| {
+        crate::config::manifests_dir(data_dir, &resolve(text).expect(text)).expect(text)
+    };
+    assert_eq!(folder(crate::installation::DEFAULT_DATA_DIR.as_ref(), ""), Some(DEFAULT_MANIFESTS_DIR.into()));
+    assert_eq!(folder(dir.path(), ""), None);
+    assert_eq!(folder(dir.path(), "manifests-dir: /srv/apps"), Some("/srv/apps".into()));
+}
+
+#[test]
 fn errors_in_the_config_file_name_their_line() {
     for (text, expected) in [
         ("# first\nheartbeet: 40ms\n", "hactl.yaml:2: unknown setting `heartbeet`"),
@@ -68,7 +105,8 @@ fn errors_in_the_config_file_name_their_line() {
         ("log: ''\n", "hactl.yaml:1: log = \"\": it is empty"),
         ("logging-format: xml\n", "one of text, json"),
         ("node-cpu: [1]\n", "hactl.yaml:1: node-cpu must be one value"),
-        ("snapshot-interval: 1h\n", "hactl.yaml:1: snapshot-interval needs snapshot-dir"),
+        ("snapshot-interval: 0s\n", "write for example 12h or off"),
+        ("manifests-dir: here\n", "it must be an absolute path"),
         ("raft-heartbeat-interval: 90ms\n", "at most half of raft-election-timeout-min"),
         ("max-pods: 1\nnode-pods: 2\n", "give different values to max-pods"),
     ] {

@@ -45,6 +45,11 @@ pub(super) fn on_or_off(text: &str) -> Result<String, InvalidSettingValue> {
     one_of(text, &["on", "off"])
 }
 
+/// Parses `true` or `false`.
+pub(super) fn boolean(text: &str) -> Result<bool, InvalidSettingValue> {
+    Ok(one_of(text, &["true", "false"])? == "true")
+}
+
 /// Parses the name of a pod network mode.
 pub(super) fn pod_network(text: &str) -> Result<String, InvalidSettingValue> {
     one_of(text, &["auto", "routes", "vxlan", "wireguard", "cloud", "none"])
@@ -70,6 +75,11 @@ pub(super) fn text(text: &str) -> Result<String, InvalidSettingValue> {
 /// Accepts any path that is not empty.
 pub(super) fn path(text: &str) -> Result<PathBuf, InvalidSettingValue> {
     if text.is_empty() { Err(invalid("it is empty", "/srv/hactl")) } else { Ok(text.into()) }
+}
+
+/// Accepts an absolute path, which means the same in a command and in the systemd unit.
+pub(super) fn absolute_path(text: &str) -> Result<PathBuf, InvalidSettingValue> {
+    if text.starts_with('/') { Ok(text.into()) } else { Err(invalid("it must be an absolute path", "/srv/hactl")) }
 }
 
 /// Parses a whole number that fits into `T`.
@@ -158,6 +168,14 @@ pub fn duration(text: &str) -> Result<Duration, InvalidSettingValue> {
         return Err(invalid("it must be above zero", EXAMPLE));
     }
     Ok(duration)
+}
+
+/// Parses a positive duration, or `off` as zero.
+pub(super) fn duration_or_off(text: &str) -> Result<Duration, InvalidSettingValue> {
+    if text == "off" {
+        return Ok(Duration::ZERO);
+    }
+    duration(text).map_err(|error| invalid(error.reason, "12h or off"))
 }
 
 /// Parses a size with a decimal or binary unit, such as `10MB` or `1.5GiB`, into bytes.
