@@ -14,6 +14,7 @@
 pub mod advertise;
 pub mod cleanup;
 pub mod config;
+pub mod diagnostics;
 pub mod docker_host;
 mod error;
 pub mod installation;
@@ -25,6 +26,7 @@ pub mod roles;
 mod routes;
 pub mod settings;
 pub mod systemd;
+pub mod upgrade;
 
 pub use error::{
     DataDirError, DockerHostError, Error, InvalidNetworkAddressError, Result, SystemdError, format_error_chain,

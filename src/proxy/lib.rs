@@ -38,6 +38,7 @@ pub use error::Error;
 pub use floating::api::hold as hold_virtual_ip;
 pub use mesh::tunnel_port;
 pub use run::{run, teardown};
+pub use tables::table_name;
 
 /// Configuration of the node proxy.
 #[derive(Clone, Debug)]

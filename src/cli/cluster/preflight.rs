@@ -4,10 +4,10 @@ use std::path::Path;
 
 use anyhow::{Result, bail};
 use daemon::installation::InstalledMachineConfig;
-use daemon::preflight::{PreflightCheck, PreflightFindings};
+use daemon::preflight::{FindingStatus, PreflightCheck, PreflightFindings};
 use futures::future::LocalBoxFuture;
 
-use crate::cli::output::{ProgressLine, note};
+use crate::cli::output::{ProgressLine, print_warning};
 
 /// The flags of the preflight checks.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -36,10 +36,11 @@ impl PreflightFlags {
     ) -> Result<()> {
         InstalledMachineConfig::reject_existing(data_dir)?;
         let progress = ProgressLine::start("checking this machine");
-        let PreflightFindings { errors, warnings, .. } = check(self.ignore_preflight_errors.clone()).await?;
+        let findings = check(self.ignore_preflight_errors.clone()).await?;
+        let (errors, warnings) = (findings.messages(FindingStatus::Failed), findings.messages(FindingStatus::Warning));
         progress.done(if errors.is_empty() { "passed" } else { "failed" });
         for warning in warnings {
-            note(format!("warning: {warning}"));
+            print_warning(warning);
         }
         if errors.is_empty() {
             return Ok(());

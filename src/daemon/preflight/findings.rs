@@ -1,68 +1,173 @@
-//! The names of the preflight checks, and the list of what they find.
+//! The names of the checks, and the list of what they find.
+
+use std::fmt::{self, Display};
 
 use clap::ValueEnum;
 
 use crate::error::{Result, format_error_chain};
 
-/// The name of a preflight check, as shown in findings and as given to `--ignore-preflight-errors`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+/// The name of a check, as shown in findings and as given to `--ignore-preflight-errors`. That flag does not accept the
+/// checks that only `hactl doctor` makes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum PreflightCheck {
     /// Every check.
     All,
+    /// The settings are valid.
+    #[value(skip)]
+    Settings,
+    /// hactl runs, or its unit can be installed.
+    #[value(skip)]
+    Service,
     /// A node may configure the network.
     Privileges,
+    /// The kernel has the required modules and parameters.
+    Kernel,
+    /// The cgroup controllers that enforce the limits of pods are on.
+    #[value(skip)]
+    Cgroups,
     /// The Docker Engine responds and is supported.
     Docker,
     /// nftables accepts NAT rules.
     Nftables,
-    /// The kernel has the required modules and parameters.
-    Kernel,
+    /// The host firewall lets other machines connect.
+    Firewall,
     /// The ports to listen on are free.
     Ports,
     /// The pod and Service CIDRs overlap no network of this machine.
     Ranges,
-    /// The host firewall lets other machines connect.
-    Firewall,
+    /// This machine's clock agrees with the master's.
+    Clock,
+    /// The disks have free space and sync quickly.
+    #[value(skip)]
+    Disk,
+    /// The machine's certificates are valid.
+    #[value(skip)]
+    Certificates,
     /// This machine and the masters can connect to each other.
     Reachability,
     /// UDP packets of the pod network pass between nodes.
     Tunnel,
-    /// This machine's clock agrees with the master's.
-    Clock,
+    /// The node's probe reaches other pods, Services and the API.
+    #[value(skip)]
+    Network,
+    /// Pods can resolve names.
+    #[value(skip)]
+    Dns,
+    /// The cluster has a leader and reports no problem.
+    #[value(skip)]
+    Cluster,
 }
 
-/// The errors and warnings of all preflight checks. Each message gives the cause and the fix.
+impl Display for PreflightCheck {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// The outcome of a check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FindingStatus {
+    /// The check found no problem.
+    Passed,
+    /// The check could not be made.
+    Skipped,
+    /// The finding is doubtful or limits a feature.
+    Warning,
+    /// The machine cannot work in its role.
+    Failed,
+}
+
+impl Display for FindingStatus {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.pad(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// One result of a check. A check may have several.
+#[derive(Clone, Debug)]
+pub struct PreflightFinding {
+    /// The check that made the finding.
+    pub check: PreflightCheck,
+    /// The outcome.
+    pub status: FindingStatus,
+    /// The observation and, for a problem, its fix.
+    pub message: String,
+    /// Whether `--ignore-preflight-errors` applies.
+    is_ignorable: bool,
+}
+
+/// The findings of all checks.
 #[derive(Debug, Default)]
 pub struct PreflightFindings {
     ignored: Vec<PreflightCheck>,
-    /// The reasons why the machine cannot work. Those that can be ignored start with `[check]`.
-    pub errors: Vec<String>,
-    /// The doubtful findings, and the errors of ignored checks.
-    pub warnings: Vec<String>,
+    items: Vec<PreflightFinding>,
 }
 
 impl PreflightFindings {
     pub(super) fn new(ignored: Vec<PreflightCheck>) -> Self {
-        Self { ignored, ..Self::default() }
+        Self { ignored, items: Vec::new() }
     }
 
-    pub(super) fn error(&mut self, check: PreflightCheck, message: impl std::fmt::Display) {
+    /// Returns all findings, ordered by check.
+    pub fn all(&self) -> Vec<&PreflightFinding> {
+        let mut all = Vec::from_iter(&self.items);
+        all.sort_by_key(|finding| finding.check);
+        all
+    }
+
+    /// Returns the messages with this status. Those that `--ignore-preflight-errors` applies to start with `[check]`.
+    pub fn messages(&self, status: FindingStatus) -> Vec<String> {
+        let describe = |finding: &PreflightFinding| match finding.is_ignorable {
+            true => format!("[{}] {}", finding.check, finding.message),
+            false => finding.message.clone(),
+        };
+        self.items.iter().filter(|finding| finding.status == status).map(describe).collect()
+    }
+
+    /// Records a finding. A failure of an ignored check becomes a warning.
+    pub fn add(&mut self, check: PreflightCheck, status: FindingStatus, message: String) {
         let is_ignored = self.ignored.iter().any(|ignored| [check, PreflightCheck::All].contains(ignored));
-        self.add(check, !is_ignored, message);
+        let status = if is_ignored && status == FindingStatus::Failed { FindingStatus::Warning } else { status };
+        self.items.push(PreflightFinding { check, status, message, is_ignorable: true });
     }
 
-    pub(super) fn warning(&mut self, check: PreflightCheck, message: impl std::fmt::Display) {
-        self.add(check, false, message);
+    pub(super) fn error(&mut self, check: PreflightCheck, message: impl Display) {
+        self.add(check, FindingStatus::Failed, message.to_string());
     }
 
-    fn add(&mut self, check: PreflightCheck, is_error: bool, message: impl std::fmt::Display) {
-        let list = if is_error { &mut self.errors } else { &mut self.warnings };
-        list.push(format!("[{}] {message}", format!("{check:?}").to_lowercase()));
+    pub(super) fn warning(&mut self, check: PreflightCheck, message: impl Display) {
+        self.add(check, FindingStatus::Warning, message.to_string());
+    }
+
+    pub(super) fn skipped(&mut self, check: PreflightCheck, message: impl Display) {
+        self.add(check, FindingStatus::Skipped, message.to_string());
+    }
+
+    pub(super) fn passed(&mut self, check: PreflightCheck, message: impl Display) {
+        self.add(check, FindingStatus::Passed, message.to_string());
+    }
+
+    /// Records that a check has passed, unless it has a finding already.
+    pub(super) fn otherwise_passed(&mut self, check: PreflightCheck, message: impl Display) {
+        if !self.items.iter().any(|finding| finding.check == check) {
+            self.passed(check, message);
+        }
     }
 
     /// Records an error that cannot be ignored, because the command would fail on it anyway.
-    pub(super) fn require(&mut self, result: Result<()>) {
-        self.errors.extend(result.err().map(|error| format_error_chain(&error)));
+    pub(super) fn fatal(&mut self, check: PreflightCheck, message: String) {
+        self.items.push(PreflightFinding { check, status: FindingStatus::Failed, message, is_ignorable: false });
+    }
+
+    /// Records the error of `result`, if any, with [`Self::fatal`].
+    pub(super) fn require(&mut self, check: PreflightCheck, result: Result<()>) {
+        if let Err(error) = result {
+            self.fatal(check, format_error_chain(&error));
+        }
+    }
+
+    pub(super) fn append(&mut self, mut other: Self) {
+        self.items.append(&mut other.items);
     }
 }
 
@@ -75,8 +180,9 @@ mod tests {
         findings.error(PreflightCheck::Docker, "no engine");
         findings.error(PreflightCheck::Tunnel, "closed");
         findings.warning(PreflightCheck::Clock, "late");
-        assert_eq!(findings.errors.len() + findings.warnings.len(), 3);
-        findings.errors
+        findings.otherwise_passed(PreflightCheck::Clock, "on time");
+        assert_eq!(findings.all().len(), 3);
+        findings.messages(FindingStatus::Failed)
     }
 
     #[test]

@@ -6,13 +6,14 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use kubelet::runtime::docker::DockerRuntime;
-use proxy::firewall::HostFirewall;
+use kubelet::runtime::docker::{DockerPreflightReport, DockerRuntime};
+use proxy::firewall::{HostFirewall, PortAndProtocol};
 use rpc::http_proxy::HttpProxyRules;
 
 use super::findings::{PreflightCheck, PreflightFindings};
-use crate::prepare;
+use crate::error::Result;
 use crate::settings::Settings;
+use crate::{prepare, routes};
 
 /// Timeout for one external program or one request to Docker. It is generous because the machine may still be booting.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,9 +25,6 @@ const SAMPLE_RULES: &str = "add table ip hactl-preflight; \
     add rule ip hactl-preflight sample ct mark 1 masquerade";
 const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 const BRIDGE_NETFILTER: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
-
-/// A port number and `tcp` or `udp`.
-pub(super) type PortAndProtocol = (u16, &'static str);
 
 /// Returns the port of a listen address, if other machines connect to it.
 pub(super) fn public_port(address: SocketAddr) -> Option<u16> {
@@ -45,26 +43,62 @@ pub(super) fn check_master_ports(settings: &Settings, findings: &mut PreflightFi
     errors.is_empty()
 }
 
-/// Checks everything that a node needs on its machine, whatever the cluster's settings are.
+/// Checks that the ranges of a new cluster overlap neither each other nor a route of this machine.
+///
+/// # Errors
+/// Fails if the routes cannot be read.
+pub(super) fn ranges_of_new_cluster(settings: &Settings, findings: &mut PreflightFindings) -> Result<()> {
+    findings.require(PreflightCheck::Ranges, routes::check_disjoint(settings));
+    for conflict in routes::conflicts_of_new_cluster(settings)? {
+        findings.error(PreflightCheck::Ranges, conflict);
+    }
+    Ok(())
+}
+
+/// Checks everything that a new node needs on its machine, whatever the cluster's settings are.
 pub(super) async fn node(settings: &Settings, findings: &mut PreflightFindings) {
     docker(&settings.docker_host, findings).await;
-    // The kernel's files in /proc do not block.
-    let may_configure = std::fs::read_to_string("/proc/self/status").ok().and_then(|status| has_net_admin(&status));
-    if may_configure == Some(false) {
+    kubelet_port(settings, findings);
+    if !may_configure_network() {
         let message = "a node configures the machine's network, which needs root (CAP_NET_ADMIN): run this with sudo";
         findings.error(PreflightCheck::Privileges, message);
         return;
     }
     nftables(findings).await;
+    kernel_parameters(findings).await;
+}
+
+/// Checks that the port for the node's metrics is free. The cluster does not need it.
+pub(super) fn kubelet_port(settings: &Settings, findings: &mut PreflightFindings) {
+    if let Err(error) = std::net::TcpListener::bind(("0.0.0.0", settings.kubelet_port)) {
+        findings.warning(PreflightCheck::Ports, kubelet_port_taken(settings.kubelet_port, &error.to_string()));
+    }
+}
+
+/// Returns the message for a node that cannot have the port for its metrics.
+pub(super) fn kubelet_port_taken(port: u16, cause: &str) -> String {
+    format!(
+        "TCP port {port} for the node's metrics is not free ({cause}), so the node uses another one, which not every \
+         monitoring tool finds: stop what uses it (`ss -ltnp` shows it), or set kubelet-port"
+    )
+}
+
+/// Checks that bridged packets pass netfilter and that packets are forwarded, or that the node can turn both on.
+pub(super) async fn kernel_parameters(findings: &mut PreflightFindings) {
     if Path::new(BRIDGE_NETFILTER).exists() {
         sysctl(BRIDGE_NETFILTER, findings);
     } else if !can_load("br_netfilter").await {
         let message = "the kernel module br_netfilter is not loaded and cannot be loaded from here, so pods would not \
-                       reach \
-                       Services: install the kernel's modules and run `modprobe br_netfilter` on the host";
+                       reach Services: install the kernel's modules and run `modprobe br_netfilter` on the host";
         findings.error(PreflightCheck::Kernel, message);
     }
     sysctl(IP_FORWARD, findings);
+}
+
+/// Returns whether this process has `CAP_NET_ADMIN`, or might have it.
+pub(super) fn may_configure_network() -> bool {
+    // The kernel's files in /proc do not block.
+    std::fs::read_to_string("/proc/self/status").ok().and_then(|status| has_net_admin(&status)) != Some(false)
 }
 
 fn has_net_admin(status: &str) -> Option<bool> {
@@ -72,17 +106,18 @@ fn has_net_admin(status: &str) -> Option<bool> {
     Some(u64::from_str_radix(effective.trim(), 16).ok()? & CAP_NET_ADMIN != 0)
 }
 
-async fn docker(host: &str, findings: &mut PreflightFindings) {
+/// Checks the Docker Engine, and returns its description if it responds.
+pub(super) async fn docker(host: &str, findings: &mut PreflightFindings) -> Option<DockerPreflightReport> {
     let engine = DockerRuntime::new(host, "", "");
     let report = match tokio::time::timeout(TIMEOUT, engine.preflight()).await {
-        Ok(Ok(report)) => report,
-        Ok(Err(error)) => return findings.error(PreflightCheck::Docker, error),
+        Ok(report) => report.map_err(|error| findings.error(PreflightCheck::Docker, error)).ok()?,
         Err(_) => {
             let message = format!(
                 "the Docker Engine at {host} does not respond within {} s: see `journalctl -u docker`",
                 TIMEOUT.as_secs()
             );
-            return findings.error(PreflightCheck::Docker, message);
+            findings.error(PreflightCheck::Docker, message);
+            return None;
         }
     };
     report.errors.iter().for_each(|error| findings.error(PreflightCheck::Docker, error));
@@ -93,9 +128,11 @@ async fn docker(host: &str, findings: &mut PreflightFindings) {
                        one, set `proxies` in /etc/docker/daemon.json and restart Docker";
         findings.warning(PreflightCheck::Docker, message);
     }
+    Some(report)
 }
 
-async fn nftables(findings: &mut PreflightFindings) {
+/// Checks that `nft` is installed and that the kernel accepts NAT rules.
+pub(super) async fn nftables(findings: &mut PreflightFindings) {
     let message = match run("nft", &["--check", SAMPLE_RULES]).await {
         Ok(output) if output.status.success() => return,
         Ok(output) => format!(
@@ -121,18 +158,34 @@ fn sysctl(path: &str, findings: &mut PreflightFindings) {
     }
 }
 
+fn module_of(pod_network: &str) -> &'static str {
+    if pod_network == "wireguard" { "wireguard" } else { "vxlan" }
+}
+
 /// Checks the tunnel of this `pod-network`. The findings are warnings: the kernel shares a VXLAN port between tunnels,
 /// and a module that is built in does not always show.
 pub(super) async fn tunnel(pod_network: &str, findings: &mut PreflightFindings) {
-    let Some(port) = proxy::tunnel_port(pod_network) else { return };
-    let module = if pod_network == "wireguard" { "wireguard" } else { "vxlan" };
-    if !Path::new("/sys/module").join(module).exists() && !can_load(module).await {
+    tunnel_module(pod_network, findings).await;
+    tunnel_port(pod_network, findings);
+}
+
+/// Checks that the kernel has the module for the tunnel of this `pod-network`.
+pub(super) async fn tunnel_module(pod_network: &str, findings: &mut PreflightFindings) {
+    let module = module_of(pod_network);
+    let is_loaded = Path::new("/sys/module").join(module).exists();
+    if proxy::tunnel_port(pod_network).is_some() && !is_loaded && !can_load(module).await {
         let message = format!(
             "the kernel module {module} was not found, which the tunnel to other nodes needs: install the kernel's \
              modules"
         );
         findings.warning(PreflightCheck::Kernel, message);
     }
+}
+
+/// Checks that the UDP port for the tunnel of this `pod-network` is free.
+pub(super) fn tunnel_port(pod_network: &str, findings: &mut PreflightFindings) {
+    let Some(port) = proxy::tunnel_port(pod_network) else { return };
+    let module = module_of(pod_network);
     if let Err(error) = std::net::UdpSocket::bind(("0.0.0.0", port)) {
         let message = format!(
             "UDP port {port} of the tunnel to other nodes is not free ({error}): unless another hactl node on this \
@@ -142,18 +195,24 @@ pub(super) async fn tunnel(pod_network: &str, findings: &mut PreflightFindings) 
     }
 }
 
-/// Names the commands that open `ports`, which could not be tested from another machine.
-pub(super) fn firewall_advice(
-    firewall: Option<&HostFirewall>,
-    ports: &[PortAndProtocol],
-    findings: &mut PreflightFindings,
-) {
-    let Some(firewall) = firewall.filter(|_| !ports.is_empty()) else { return };
+/// Names the commands that open those of `ports` that the rules of the host firewall do not accept. Needs root.
+pub(super) async fn firewall(ports: Vec<PortAndProtocol>, findings: &mut PreflightFindings) {
+    match proxy::firewall::closed_ports(ports).await {
+        Some((firewall, closed)) => firewall_advice(&firewall, &closed, findings),
+        None => findings.passed(PreflightCheck::Firewall, "no firewall on this machine filters incoming connections"),
+    }
+}
+
+/// Names the commands that open `ports`. It is a warning, because a rule that was not understood may accept them.
+pub(super) fn firewall_advice(firewall: &HostFirewall, ports: &[PortAndProtocol], findings: &mut PreflightFindings) {
+    if ports.is_empty() {
+        return findings.passed(PreflightCheck::Firewall, format!("{firewall} does not block the cluster's ports"));
+    }
     let commands: String =
         ports.iter().map(|(port, protocol)| format!("\n    {}", firewall.open_port_command(*port, protocol))).collect();
     let message = format!(
-        "{firewall} filters incoming connections; unless you have done so, open these ports for other \
-         machines:{commands}"
+        "{firewall} filters incoming connections, and no rule was found that accepts these ports; open them for \
+         the other machines:{commands}"
     );
     findings.warning(PreflightCheck::Firewall, message);
 }
@@ -162,7 +221,8 @@ async fn can_load(module: &str) -> bool {
     run("modprobe", &["--dry-run", module]).await.is_ok_and(|output| output.status.success())
 }
 
-async fn run(program: &str, arguments: &[&str]) -> io::Result<Output> {
+/// Runs a program with a timeout and without input.
+pub(super) async fn run(program: &str, arguments: &[&str]) -> io::Result<Output> {
     let mut command = tokio::process::Command::new(program);
     tokio::time::timeout(TIMEOUT, command.args(arguments).stdin(Stdio::null()).kill_on_drop(true).output()).await?
 }

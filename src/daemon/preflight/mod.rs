@@ -1,11 +1,12 @@
 //! The checks that `init` and `join` make before they write anything or register with a cluster, like kubeadm's
-//! preflight phase.
+//! preflight phase. [`doctor`] makes the same checks and further ones, before or after the installation.
 //!
 //! All checks run, so that one attempt shows everything that must be fixed.
 //!
 //! **Invariant:** a finding is an error only if the machine cannot work in the role asked for. Everything doubtful is a
 //! warning.
 
+pub mod doctor;
 mod findings;
 mod host;
 mod remote;
@@ -14,8 +15,8 @@ use futures::future::LocalBoxFuture;
 
 use crate::error::Result;
 use crate::prepare::{ClusterInitOptions, MachineJoinOptions};
-use crate::{routes, systemd};
-pub use findings::{PreflightCheck, PreflightFindings};
+use crate::systemd;
+pub use findings::{FindingStatus, PreflightCheck, PreflightFinding, PreflightFindings};
 
 /// Checks the first master of a new cluster. The errors of `ignored` checks become warnings.
 ///
@@ -29,19 +30,16 @@ pub fn check_init(
     Box::pin(async move {
         let settings = options.flags.resolve(&Default::default())?;
         let mut findings = PreflightFindings::new(ignored);
-        findings.require(systemd::check(&options.data_dir, foreground));
+        findings.require(PreflightCheck::Service, systemd::check(&options.data_dir, foreground));
         host::check_master_ports(&settings, &mut findings);
-        findings.require(routes::check_disjoint(&settings));
-        for conflict in routes::conflicts_of_new_cluster(&settings)? {
-            findings.error(PreflightCheck::Ranges, conflict);
-        }
+        host::ranges_of_new_cluster(&settings, &mut findings)?;
         let mut ports = host::master_ports(&settings);
         if options.node.is_some() {
             host::node(&settings, &mut findings).await;
             host::tunnel(&settings.pod_network, &mut findings).await;
             ports.extend(proxy::tunnel_port(&settings.pod_network).map(|port| (port, "udp")));
         }
-        host::firewall_advice(proxy::firewall::detect().await.as_ref(), &ports, &mut findings);
+        host::firewall(ports, &mut findings).await;
         Ok(findings)
     })
 }
@@ -59,7 +57,7 @@ pub fn check_join(
     Box::pin(async move {
         let settings = options.flags.resolve(&Default::default())?;
         let mut findings = PreflightFindings::new(ignored);
-        findings.require(systemd::check(&options.data_dir, foreground));
+        findings.require(PreflightCheck::Service, systemd::check(&options.data_dir, foreground));
         let ports_are_free = options.master.is_some() && host::check_master_ports(&settings, &mut findings);
         if options.node.is_some() {
             host::node(&settings, &mut findings).await;

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use proxy::firewall::HostFirewall;
+use proxy::firewall::{HostFirewall, PortAndProtocol};
 use rpc::pb;
 use tokio::net::{TcpListener, UdpSocket};
 
 use super::findings::{PreflightCheck, PreflightFindings};
-use super::host::{self, PortAndProtocol, master_ports, public_port};
+use super::host::{self, master_ports, public_port};
 use crate::error::{ErrorContextExt, Result};
 use crate::routes::{self, HostRoute};
 use crate::settings::ResolvedSettings;
@@ -57,7 +58,8 @@ pub(super) async fn check(
     let mut preflight = JoinPreflightContext { request, settings, firewall, untested, findings };
     let Some(cluster) = preflight.describe_cluster(ports_are_free).await else { return Ok(()) };
     let fixed: BTreeMap<String, String> = cluster.settings.clone().into_iter().collect();
-    preflight.findings.require(settings.check_immutable(&fixed).context(prepare::INCOMPATIBLE_SETTINGS));
+    let is_compatible = settings.check_immutable(&fixed).context(prepare::INCOMPATIBLE_SETTINGS);
+    preflight.findings.require(PreflightCheck::Settings, is_compatible);
     if ports_are_free {
         preflight.peer_ports().await;
     }
@@ -73,7 +75,9 @@ pub(super) async fn check(
             }
         }
     }
-    host::firewall_advice(preflight.firewall.as_ref(), &preflight.untested, preflight.findings);
+    if preflight.firewall.is_some() {
+        host::firewall(preflight.untested, preflight.findings).await;
+    }
     Ok(())
 }
 
@@ -100,7 +104,7 @@ impl JoinPreflightContext<'_> {
                     ),
                     other => explain(&other.to_string()),
                 };
-                self.findings.errors.push(message);
+                self.findings.fatal(PreflightCheck::Reachability, message);
                 return None;
             }
         };
@@ -136,7 +140,7 @@ impl JoinPreflightContext<'_> {
                     self.findings.error(PreflightCheck::Reachability, message);
                 }
             }
-            Err(error) => self.findings.require(Err(error.into())),
+            Err(error) => self.findings.require(PreflightCheck::Reachability, Err(error.into())),
         }
     }
 
@@ -304,7 +308,7 @@ async fn receive_probe(socket: &UdpSocket) -> std::io::Result<()> {
     }
 }
 
-fn now_ms() -> i64 {
+pub(super) fn now_ms() -> i64 {
     jiff::Timestamp::now().as_millisecond()
 }
 
@@ -322,7 +326,7 @@ fn explain(error: &str) -> String {
 
 /// Compares the clocks. The master read `master_ms` at some point of `request_ms`, so a slow link is never taken for an
 /// offset.
-fn clock(master_ms: i64, request_ms: std::ops::Range<i64>, is_master: bool, findings: &mut PreflightFindings) {
+pub(super) fn clock(master_ms: i64, request_ms: Range<i64>, is_master: bool, findings: &mut PreflightFindings) {
     let (offset_ms, direction) = match master_ms {
         _ if master_ms < request_ms.start => (request_ms.start.abs_diff(master_ms), "ahead of"),
         _ if master_ms > request_ms.end => (request_ms.end.abs_diff(master_ms), "behind"),
@@ -372,11 +376,12 @@ fn ranges(fixed: &BTreeMap<String, String>, routes: &[HostRoute], prefix: &str, 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::preflight::FindingStatus;
 
     fn counts(check: impl FnOnce(&mut PreflightFindings)) -> (usize, usize) {
         let mut findings = PreflightFindings::default();
         check(&mut findings);
-        (findings.errors.len(), findings.warnings.len())
+        (findings.messages(FindingStatus::Failed).len(), findings.messages(FindingStatus::Warning).len())
     }
 
     #[test]

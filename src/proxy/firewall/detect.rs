@@ -64,12 +64,26 @@ impl fmt::Display for HostFirewall {
 ///
 /// Returns `None` if there is none, or if the rules cannot be read, which needs root. Runs a few short processes.
 pub fn detect() -> BoxFuture<'static, Option<HostFirewall>> {
+    Box::pin(async { Some(closed_ports(Vec::new()).await?.0) })
+}
+
+/// A port number and `tcp` or `udp`.
+pub type PortAndProtocol = (u16, &'static str);
+
+/// Returns the firewall like [`detect`], with those of `ports` that its rules appear to block.
+pub fn closed_ports(
+    mut ports: Vec<PortAndProtocol>,
+) -> BoxFuture<'static, Option<(HostFirewall, Vec<PortAndProtocol>)>> {
     Box::pin(async move {
-        let (tables, listed) = ruleset::read().await;
+        let (mut tables, listed) = ruleset::read().await;
         if let Err(error) = listed {
             tracing::debug!(%error, "failed to read a table of the host firewall");
         }
-        identify(&tables)
+        ports.retain(|port| tables.iter().any(|table| plan::blocks_port(table, *port)));
+        let any = identify(&tables);
+        // Of several firewalls, the one that blocks must be opened.
+        tables.retain(|table| ports.iter().any(|port| plan::blocks_port(table, *port)));
+        Some((identify(&tables).or(any)?, ports))
     })
 }
 

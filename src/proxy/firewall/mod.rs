@@ -28,7 +28,7 @@ use tokio::sync::Notify;
 
 use crate::Error;
 use crate::tables::{NodeNetworkConfig, table_name};
-pub use detect::{HostFirewall, detect};
+pub use detect::{HostFirewall, PortAndProtocol, closed_ports, detect};
 use plan::FirewallEdit;
 use ruleset::{FirewallTable, NftOrIptablesBackend};
 

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use ipnet::IpNet;
 
+use super::PortAndProtocol;
 use super::ruleset::{FirewallChain, FirewallRule, FirewallTable, NetfilterHook, NftOrIptablesBackend};
 use crate::tables::ADMITTED;
 
@@ -145,6 +146,48 @@ fn first_default_deny(table: &FirewallTable, chain: &FirewallChain) -> Option<us
 /// Whether a base chain drops anything that is valid, even if only for one port.
 pub fn may_drop(table: &FirewallTable, chain: &FirewallChain) -> bool {
     first_default_deny(table, chain).is_some() || chain.rules.iter().any(|rule| is_drop(&words(rule)))
+}
+
+/// Whether an input chain of the table appears to drop new connections to a port. The first rule that names the port
+/// decides, and otherwise the chain's default. Rules that accept a whole network or a named set are not understood.
+pub fn blocks_port(table: &FirewallTable, port: PortAndProtocol) -> bool {
+    table.chains.iter().filter(|chain| chain.hook == Some(NetfilterHook::Input)).any(|chain| {
+        drops_port(table, chain, port, &mut BTreeSet::new())
+            .unwrap_or_else(|| first_default_deny(table, chain).is_some())
+    })
+}
+
+/// Returns whether the first rule that decides about the port drops it, in this chain and those that it jumps to.
+fn drops_port<'a>(
+    table: &'a FirewallTable,
+    chain: &'a FirewallChain,
+    port: PortAndProtocol,
+    visited: &mut BTreeSet<&'a str>,
+) -> Option<bool> {
+    if !visited.insert(chain.name.as_str()) {
+        return None;
+    }
+    chain.rules.iter().find_map(|rule| {
+        let words = words(rule);
+        if names_port(&words, port) {
+            // A drop for certain clients leaves the port open for the others.
+            let is_for_all = !words.iter().any(|word| matches!(*word, "saddr" | "-s" | "--match-set"));
+            let accepts = words.iter().any(|word| word.to_ascii_lowercase().ends_with("accept"));
+            return if is_drop(&words) { is_for_all.then_some(true) } else { accepts.then_some(false) };
+        }
+        let jumps = words.windows(2).filter(|pair| matches!(pair[0], "jump" | "goto" | "-j" | "-g"));
+        jumps.filter_map(|pair| table.chain(pair[1])).find_map(|target| drops_port(table, target, port, visited))
+    })
+}
+
+/// Whether a rule matches this destination port by its number, in a list or in a range.
+fn names_port(words: &[&str], (port, protocol): PortAndProtocol) -> bool {
+    let range = |word: &&str| {
+        let (first, last) = word.split_once(['-', ':']).unwrap_or((word, word));
+        Some(first.parse::<u16>().ok()?..=last.parse::<u16>().ok()?)
+    };
+    let listed = words.iter().skip_while(|word| !matches!(**word, "dport" | "--dport" | "--dports")).skip(1);
+    words.contains(&protocol) && listed.filter(|word| **word != "{").map_while(range).any(|range| range.contains(&port))
 }
 
 /// Whether this is the rule with which Docker 28 and later drop packets that are routed to a container. Docker adds it

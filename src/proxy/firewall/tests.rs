@@ -181,6 +181,34 @@ fn firewall_is_identified_by_its_rules() {
 }
 
 #[test]
+fn a_port_is_blocked_unless_a_rule_or_the_default_accepts_it() {
+    let ufw = |policy: &str, rule: &str| {
+        let listing = format!("-P INPUT {policy}\n-N user\n-A INPUT -j user\n-A user {rule}");
+        FirewallTable::parse_iptables("iptables", "filter", &listing)
+    };
+    let nft = |rule: &str| {
+        let header = "\tchain in { # handle 1\n\t\ttype filter hook input priority filter; policy drop;";
+        let listing = format!("{header}\n\t\t{rule} # handle 2\n\t}}\n");
+        FirewallTable::parse_nftables("inet", "filter", &listing)
+    };
+    for (table, is_blocked) in [
+        (ufw("DROP", "-p tcp -m tcp --dport 22 -j ACCEPT"), true),
+        (ufw("DROP", "-p udp -m udp --dport 6443 -j ACCEPT"), true),
+        (ufw("DROP", "-p tcp -m tcp --dport 6443 -j ACCEPT"), false),
+        (ufw("DROP", "-s 10.0.0.0/24 -p tcp -m multiport --dports 80,6000:7000 -j ACCEPT"), false),
+        (ufw("ACCEPT", "-p tcp -m tcp --dport 22 -j DROP"), false),
+        (ufw("ACCEPT", "-p tcp -m tcp --dport 6443 -j DROP"), true),
+        (ufw("ACCEPT", "-s 192.0.2.1/32 -p tcp -m tcp --dport 6443 -j DROP"), false),
+        (nft("tcp dport { 22, 6443-6444 } accept"), false),
+        (nft("tcp dport 6443 ct state { new, untracked } accept"), false),
+        (nft("tcp dport != 6443 accept"), true),
+        (nft("tcp dport 22 counter packets 6443 bytes 0 accept"), true),
+    ] {
+        assert_eq!(plan::blocks_port(&table, (6443, "tcp")), is_blocked, "{table:?}");
+    }
+}
+
+#[test]
 fn firewalld_is_not_reloaded_if_dockers_policy_is_active() {
     let is_effective = |target: &str| {
         let listing = format!(

@@ -1,5 +1,5 @@
-//! Computes the node's single nftables table from Services, endpoints and NetworkPolicies. Pure; `docs/networking.md`
-//! shows a packet's path through the table.
+//! Computes the node's single nftables table from Services, endpoints and NetworkPolicies. Pure;
+//! `docs/internals/networking.md` shows a packet's path through the table.
 //!
 //! Endpoints are map elements, not chains. A connection therefore costs two lookups for any number of Services, and
 //! `nft`, which reads all chains before each change, stays fast.

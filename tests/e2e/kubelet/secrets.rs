@@ -33,6 +33,15 @@ fn a_secret_is_never_written_to_disk_in_clear() {
     assert!(volume.starts_with(data_dir.to_str().expect("a path")), "{volume}");
     assert_eq!(std::fs::read_to_string(format!("{volume}/value")).expect("the secret"), PLAIN);
 
+    // A support bundle has the node's files, fetched over its session, and not the Secret.
+    let bundle = local.dir().join("bundle.tar.gz").display().to_string();
+    local.ok(&["support-bundle", "-o", &bundle]);
+    let files = crate::support::run("tar", &["-xzOf", &bundle]);
+    for part in ["Missing: nothing", "installed as node", "masters respond at", "table ip hactl-", "storage_driver"] {
+        assert!(files.contains(part), "no {part:?} in the bundle");
+    }
+    assert!(!files.contains(PLAIN) && !files.contains("do not accept this node"));
+
     // Stored data is encrypted: no file on the node's or the master's disk contains the text or its base64.
     eventually("the assignment is saved", || match data_dir.join("kubelet/saved").exists() {
         true => Ok(()),

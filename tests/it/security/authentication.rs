@@ -101,7 +101,8 @@ async fn a_client_without_a_certificate_can_read_only_health_endpoints() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_certificate_cannot_use_the_peer_port_or_read_other_secrets() {
-    let local = LocalTestCluster::up(1, 0);
+    let audit_log = tempfile::NamedTempFile::new().expect("a file");
+    let local = LocalTestCluster::up_with(1, 0, &["--audit-log-path", &audit_log.path().display().to_string()]);
     // Register a node that never runs; only its certificate matters.
     let admin = local.client("local").await;
     let uid = register(&admin, "intruder").await;
@@ -163,6 +164,7 @@ async fn a_node_certificate_cannot_use_the_peer_port_or_read_other_secrets() {
     kubeconfig["users"][0]["user"] = serde_json::json!({
         "client-certificate": file("node.pem", &certificate_pem), "client-key": file("node.key", &key_pem),
     });
+    check_upgrade_access(&local, &file("node.kubeconfig", &kubeconfig.to_string()), audit_log.path());
     let kubeconfig = kube::config::Kubeconfig::from_yaml(&kubeconfig.to_string()).expect("kubeconfig");
     let config = kube::Config::from_custom_kubeconfig(kubeconfig, &kube::config::KubeConfigOptions::default())
         .await
@@ -187,6 +189,33 @@ async fn a_node_certificate_cannot_use_the_peer_port_or_read_other_secrets() {
         assert_eq!(code, 403, "{path}: {message}");
         assert!(message.contains("User \"system:node:intruder\"") && message.contains(what), "{path}: {message}");
     }
+}
+
+/// Checks `hactl cluster upgrade` on a master without systemd whose two nodes are down.
+fn check_upgrade_access(local: &LocalTestCluster, node_kubeconfig: &str, audit_log: &std::path::Path) {
+    let upgrade = |flags: &[&str]| local.fails(&[&["cluster", "upgrade"], flags].concat());
+    for flags in [&["--to", HACTL][..], &["--cancel"], &[]] {
+        let error = upgrade(&[flags, &["--kubeconfig", node_kubeconfig]].concat());
+        assert!(error.contains("only an administrator may upgrade"), "{flags:?}: {error}");
+    }
+    assert!(local.ok(&["cluster", "upgrade"]).contains("No upgrade is running"));
+
+    let output = local.hactl(&["cluster", "upgrade", "--to", HACTL, "--dry-run", "--skip", "other,nobody"]);
+    let (plan, errors) = (text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(1), "{errors}");
+    for (machine, action) in [("intruder", "cannot be upgraded"), ("other", "--skip"), ("master-1", "systemd")] {
+        assert!(plan.lines().any(|row| row.starts_with(machine) && row.contains(action)), "{machine}: {plan}");
+    }
+    for expected in [env!("CARGO_PKG_VERSION"), "is not verified", "--skip intruder", "there is no machine \"nobody\""]
+    {
+        assert!(errors.contains(expected), "{expected}: {errors}");
+    }
+
+    assert!(upgrade(&["--cancel"]).contains("no upgrade is running"));
+    eventually("the attempt to cancel is audited", || {
+        let log = std::fs::read_to_string(audit_log).expect("the audit log");
+        log.contains("ClusterUpgrade/Cancel").then_some(()).ok_or(log)
+    });
 }
 
 /// Creates a Node with this name and returns its UID.

@@ -1,4 +1,5 @@
-//! Tests that Secrets are encrypted in all of a master's files, and that their encryption key can be rotated.
+//! Tests that Secrets are encrypted in all of a master's files, that they stay out of a support bundle, and that their
+//! encryption key can be rotated.
 
 use std::path::Path;
 
@@ -6,6 +7,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use serde_json::json;
 
+use crate::commands::diagnostics;
 use crate::support::{LocalTestCluster, eventually_async};
 
 const PLAIN: [&str; 3] = ["correct-horse-battery", "staple-in-an-annotation", "the-second-password"];
@@ -13,12 +15,9 @@ const PLAIN: [&str; 3] = ["correct-horse-battery", "staple-in-an-annotation", "t
 /// Collects the files under a directory that contain one of the test secrets, as plain text or base64.
 fn files_with(dir: &Path, found: &mut Vec<String>) {
     use base64::Engine;
-    let needles: Vec<Vec<u8>> = PLAIN
-        .iter()
-        .flat_map(|plain| {
-            [plain.as_bytes().to_vec(), base64::engine::general_purpose::STANDARD_NO_PAD.encode(plain).into_bytes()]
-        })
-        .collect();
+    let encoded = PLAIN.map(|plain| regex::escape(&base64::engine::general_purpose::STANDARD_NO_PAD.encode(plain)));
+    // A plain search through the masters' reserve files takes a minute in a debug build.
+    let needles = regex::bytes::Regex::new(&format!("{}|{}", PLAIN.join("|"), encoded.join("|"))).expect("a pattern");
     for entry in std::fs::read_dir(dir).expect("a directory").flatten() {
         let path = entry.path();
         if path.is_dir() {
@@ -26,7 +25,7 @@ fn files_with(dir: &Path, found: &mut Vec<String>) {
             continue;
         }
         let bytes = std::fs::read(&path).unwrap_or_default();
-        if needles.iter().any(|needle| bytes.windows(needle.len()).any(|part| part == needle)) {
+        if needles.is_match(&bytes) {
             found.push(path.display().to_string());
         }
     }
@@ -79,6 +78,8 @@ async fn secrets_are_encrypted_on_disk_and_keys_rotate() {
     let row = table.lines().find(|line| line.starts_with("kept")).expect("a row");
     assert!(row.split_whitespace().any(|cell| cell == "1"), "the number of keys is shown: {row}");
 
+    diagnostics::check_healthy_cluster(&local, &PLAIN);
+
     let before = keys(&local);
     assert_eq!(before.len(), 1, "all masters seal with one key: {before:?}");
     let printed = local.ok(&["cluster", "secrets", "rotate-key"]);
@@ -96,6 +97,7 @@ async fn secrets_are_encrypted_on_disk_and_keys_rotate() {
     local.ok(&["local", "kill", &victim]);
     let rejected = local.fails(&["cluster", "secrets", "rotate-key"]);
     assert!(rejected.contains(&victim) && rejected.contains("start that master"), "{rejected}");
+    diagnostics::check_stopped_master(&local, &victim);
     local.ok(&["local", "start", &victim]);
     local.serves(&victim).await;
     assert_eq!(read("kept").await, [PLAIN[0]; 3]);
@@ -103,6 +105,7 @@ async fn secrets_are_encrypted_on_disk_and_keys_rotate() {
     for master in local.masters() {
         local.ok(&["local", "kill", &master]);
     }
+    diagnostics::check_stopped_master(&local, &victim);
     let mut found = Vec::new();
     for master in local.masters() {
         files_with(&local.dir().join(master), &mut found);

@@ -1,4 +1,4 @@
-//! Tells `hactl cluster init` and `join` whether a Docker Engine can run a node's pods.
+//! Tells `hactl doctor`, `cluster init` and `join` whether a Docker Engine can run a node's pods.
 
 use bollard::models::SystemInfo;
 use futures::future::BoxFuture;
@@ -15,6 +15,16 @@ pub struct DockerPreflightReport {
     pub warnings: Vec<String>,
     /// Whether Docker pulls images through a proxy or a registry mirror.
     pub has_proxy: bool,
+    /// The engine's version, such as `28.1.0`.
+    pub version: String,
+    /// The storage driver, such as `overlay2`.
+    pub storage_driver: String,
+    /// The cgroup driver, such as `systemd`.
+    pub cgroup_driver: String,
+    /// Whether containers keep running while the engine restarts.
+    pub has_live_restore: bool,
+    /// The directory that holds images and writable layers.
+    pub storage_dir: String,
 }
 
 impl DockerRuntime {
@@ -23,10 +33,15 @@ impl DockerRuntime {
     /// # Errors
     /// Fails if Docker cannot be reached.
     pub fn preflight(&self) -> BoxFuture<'_, Result<DockerPreflightReport>> {
-        Box::pin(async { Ok(report(&self.client().await?.info().await.map_err(|error| self.error(error))?)) })
+        Box::pin(async {
+            let info = self.client().await?.info().await.map_err(|error| self.error(error))?;
+            let described = tokio::task::spawn_blocking(move || report(&info)).await;
+            described.map_err(|error| self.unavailable(&error))
+        })
     }
 }
 
+/// Evaluates the engine's description. Blocks.
 fn report(info: &SystemInfo) -> DockerPreflightReport {
     let mut errors = Vec::from_iter(engine::unsupported(info));
     if info.operating_system.as_deref().is_some_and(|name| name.contains("Docker Desktop")) {
@@ -50,6 +65,11 @@ fn report(info: &SystemInfo) -> DockerPreflightReport {
         errors,
         warnings,
         has_proxy: has_mirror || info.https_proxy.as_ref().is_some_and(|url| !url.is_empty()),
+        version: info.server_version.clone().unwrap_or_default(),
+        storage_driver: info.driver.clone().unwrap_or_default(),
+        cgroup_driver: info.cgroup_driver.as_ref().map(ToString::to_string).unwrap_or_default(),
+        has_live_restore: info.live_restore_enabled == Some(true),
+        storage_dir: engine::storage_dir(info),
     }
 }
 
