@@ -12,14 +12,24 @@ macro_rules! kubernetes {
 /// The git commit that this binary was built from.
 pub const COMMIT: &str = env!("HACTL_COMMIT");
 
+/// The URL of the folder that holds the release files of this build, without a final slash; empty if there is none.
+pub const RELEASE_URL: &str = env!("HACTL_RELEASE_URL");
+
 /// The version text that `hactl --version` prints after the program name.
 pub const VERSION_LINE: &str =
     concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("HACTL_COMMIT"), "), Kubernetes API ", kubernetes!());
 
 /// Show the version, the commit and the Kubernetes version
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Show the version of this binary
+  hactl version
+
+  # Print it as JSON
+  hactl version -o json")]
 pub struct VersionArgs {
-    /// Output format: `json`
+    /// Output format: `json`, which adds the architecture, the versions of the state and the wire protocol, and the
+    /// release URL
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
 }
@@ -27,9 +37,13 @@ pub struct VersionArgs {
 impl VersionArgs {
     /// Prints the version as text or JSON.
     pub fn run(self) -> Result<()> {
-        let (version, commit) = (env!("CARGO_PKG_VERSION"), COMMIT);
         if self.output.is_some() {
-            println!("{}", serde_json::json!({ "version": version, "commit": commit, "kubernetes": kubernetes!() }));
+            // Machines read this during an upgrade, with an empty environment, and so does install.sh.
+            let info = rpc::machine::VersionInfo::local(env!("CARGO_PKG_VERSION"), COMMIT, state::VERSION);
+            let mut json = serde_json::to_value(info)?;
+            json["kubernetes"] = kubernetes!().into();
+            json["releaseUrl"] = RELEASE_URL.into();
+            println!("{json}");
         } else {
             println!("hactl {VERSION_LINE}");
         }
