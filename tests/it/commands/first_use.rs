@@ -1,5 +1,7 @@
 //! Tests that the messages that a new user sees are accurate and do not mislead.
 
+use std::os::unix::fs::MetadataExt;
+
 use http::{Request, StatusCode};
 
 use crate::support::{LocalTestCluster, eventually, text};
@@ -38,6 +40,30 @@ fn basic_commands_print_accurate_messages() {
         "{empty}"
     );
     assert!(local.fails(&["get", "-n", "nosuch", "cm", "x"]).contains("no namespace nosuch"));
+    check_access_of_a_colleague(&local);
+}
+
+fn check_access_of_a_colleague(local: &LocalTestCluster) {
+    let [first, second] = ["first", "second"].map(|name| local.dir().join(name).display().to_string());
+    let issue = ["cluster", "kubeconfig", "--user", "jane", "--role"];
+    let unknown = local.fails(&[&issue[..], &["viewer", "-o", &first]].concat());
+    assert!(unknown.contains("view, edit, admin") && !std::path::Path::new(&first).exists(), "{unknown}");
+    let may = |file: &str, action: &[&str]| local.hactl(&[action, &["--kubeconfig", file]].concat()).status.success();
+
+    local.ok(&[&issue[..], &["cluster-admin", "-o", &first]].concat());
+    assert_eq!(std::fs::metadata(&first).expect("written").mode() & 0o777, 0o600);
+    assert!(may(&first, &["get", "secrets"]));
+
+    let issued = local.hactl(&[&issue[..], &["view", "-n", "default", "--ttl", "1h", "-o", &second]].concat());
+    let notes = text(&issued.stderr);
+    assert!(notes.contains("has lost the role cluster-admin"), "{notes}");
+    assert!(notes.contains("kubectl delete -n default rolebinding hactl:user:jane"), "{notes}");
+    assert!(may(&second, &["get", "configmaps"]) && !may(&second, &["get", "secrets"]));
+    let denied = local.fails(&[&issue[..], &["admin", "-o", &first, "--kubeconfig", &second]].concat());
+    assert!(denied.contains("is forbidden") && !denied.contains("Status {"), "{denied}");
+    assert!(!may(&first, &["get", "configmaps"]), "the earlier certificate has no role any more");
+    local.ok(&["delete", "-n", "default", "rolebinding", "hactl:user:jane"]);
+    assert!(!may(&second, &["get", "configmaps"]));
 }
 
 #[test]

@@ -13,8 +13,8 @@ use serde_json::json;
 use super::secrets::run_rotation;
 use crate::cli::client::admin::{connect, fetch_status, rpc_error, with_timeout};
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::cluster::status::{format_time_left, table};
-use crate::cli::output::note;
+use crate::cli::cluster::status::format_time_left;
+use crate::cli::output::{ProgressLine, note, table};
 
 /// The subcommands of `hactl cluster certs`.
 #[derive(Debug, clap::Subcommand)]
@@ -29,6 +29,9 @@ pub enum CertsCommand {
 
 /// List the certificates of the masters, the nodes, this kubeconfig and the certificate authorities
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Show when each certificate expires
+  sudo hactl cluster certs show")]
 pub struct CertsShowArgs {
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
@@ -39,6 +42,12 @@ pub struct CertsShowArgs {
 
 /// Renew certificates now
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Renew the certificates of all machines and of this kubeconfig
+  sudo hactl cluster certs renew
+
+  # On a stopped master whose certificates have expired
+  sudo hactl cluster certs renew --offline")]
 pub struct CertsRenewArgs {
     /// Renew a stopped master's certificates and kubeconfig with the CA keys in its data dir, for example after they
     /// expired
@@ -53,6 +62,12 @@ pub struct CertsRenewArgs {
 
 /// Create new certificate authorities; the previous ones stay trusted until --finish
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Sign with new certificate authorities
+  sudo hactl cluster certs rotate-issuers
+
+  # Once every user has a new kubeconfig, stop trusting the previous ones
+  sudo hactl cluster certs rotate-issuers --finish")]
 pub struct RotateCertificateAuthoritiesArgs {
     /// Stop trusting the previous certificate authorities and every certificate that they signed
     #[arg(long)]
@@ -179,7 +194,9 @@ impl CertsRenewArgs {
         // Fail before anything is changed.
         let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         kubeconfig::certificate(&text).with_context(|| format!("{} cannot be renewed", path.display()))?;
+        let progress = ProgressLine::start("renewing certificates");
         let response = renew_by_masters(&self.access, false).await?;
+        progress.done(if response.failed.is_empty() { "done" } else { "incomplete" });
         println!("masters  {} renewed", response.masters.join(", "));
         if !response.nodes.is_empty() {
             println!("nodes    {} told to renew", response.nodes.join(", "));

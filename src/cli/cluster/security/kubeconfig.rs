@@ -1,5 +1,5 @@
-//! `hactl cluster kubeconfig`: prints the path of the kubeconfig in use, or writes a new one. Writing needs a master,
-//! because its CA keys sign the administrator's certificate.
+//! `hactl cluster kubeconfig`: prints the path of the kubeconfig in use, or writes a new one. An administrator's
+//! is written on a master, whose CA keys sign the certificate; a colleague's is issued by [`super::user_access`].
 
 use std::path::PathBuf;
 
@@ -8,27 +8,47 @@ use daemon::config;
 use daemon::installation::InstalledMachineConfig;
 use daemon::settings::DEFAULT_CONFIG_FILE;
 
+use super::user_access::UserAccessFlags;
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::note;
+use crate::cli::output::{note, print_warning};
 
-/// Print the path of the kubeconfig that commands use, or write a new one
+/// Print the path of the kubeconfig that commands use, or write a new one for an administrator or a colleague
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Print the path of the kubeconfig in use
+  hactl cluster kubeconfig
+
+  # Let a colleague edit one namespace for eight hours
+  hactl cluster kubeconfig --user jane --role edit --namespace team
+
+  # On a master: write an administrator's kubeconfig for another machine
+  hactl cluster kubeconfig --server https://api.example.com:6443 -o admin.kubeconfig")]
 pub struct ClusterKubeconfigArgs {
-    /// On a master: write a new kubeconfig with a new certificate to this file (mode 0600)
+    /// The file to write, with mode 0600 [default with --user: NAME.kubeconfig]. Without --user, run this on a master:
+    /// the file gets a new administrator's certificate
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// Server URL for the new kubeconfig, such as a DNS name with several addresses [default: virtual-ip, or this
     /// master]
-    #[arg(long, value_name = "URL", requires = "output")]
+    #[arg(long, value_name = "URL")]
     server: Option<String>,
+    #[command(flatten)]
+    colleague: UserAccessFlags,
     #[command(flatten)]
     access: KubeconfigFlags,
 }
 
 impl ClusterKubeconfigArgs {
     /// Prints the path of the kubeconfig in use, or of the new one that it writes to `--output`.
-    pub fn run(self) -> Result<()> {
+    pub async fn run(self) -> Result<()> {
+        if self.colleague.user.is_some() {
+            self.server.as_deref().map(server_host).transpose()?;
+            let written = self.colleague.issue(&self.access, self.output.as_deref(), self.server.as_deref()).await?;
+            println!("{}", written.display());
+            return Ok(());
+        }
         let Some(output) = &self.output else {
+            anyhow::ensure!(self.server.is_none(), "--server is for a new kubeconfig; add --output or --user");
             // This command is how a user repairs a `$KUBECONFIG` that names a missing file.
             let used = if self.access.kubeconfig_env_is_dangling() {
                 note("$KUBECONFIG names no file that exists, and is ignored");
@@ -62,21 +82,26 @@ impl ClusterKubeconfigArgs {
     }
 }
 
+/// Returns the host of the value of `--server`.
+fn server_host(url: &str) -> Result<String> {
+    let uri: http::Uri = url.parse().with_context(|| format!("--server {url} is not a URL"))?;
+    let host = uri.host().filter(|_| uri.scheme_str() == Some("https"));
+    Ok(host.with_context(|| format!("--server {url} must start with https://"))?.to_owned())
+}
+
 /// Warns if the certificate of this master does not cover the host of `url`. `tls_sans` is the current value of
 /// `tls-san`.
 fn check_server(url: &str, data_dir: &std::path::Path, tls_sans: Vec<String>) -> Result<()> {
-    let uri: http::Uri = url.parse().with_context(|| format!("--server {url} is not a URL"))?;
-    let host = uri.host().filter(|_| uri.scheme_str() == Some("https"));
-    let host = host.with_context(|| format!("--server {url} must start with https://"))?;
+    let host = &server_host(url)?;
     let certificate = rpc::pki::PkiDir::new(data_dir).credential(rpc::pki::files::API)?.certificate_pem;
     if !is_covered(host, &rpc::pki::inspect::server_names(&certificate, "the API's certificate")?) {
-        eprintln!(
-            "warning: the API's certificate does not cover {host}. This kubeconfig works in clients that honour \
+        print_warning(format!(
+            "the API's certificate does not cover {host}. This kubeconfig works in clients that honour \
              `tls-server-name`, as kubectl does. For others, set `{}` in {} on every master (create the file if it is \
              missing) and restart hactl. That list replaces the names given to `init` or `join`, so keep all of them",
             tls_san_line(tls_sans, host),
             DEFAULT_CONFIG_FILE
-        );
+        ));
     }
     Ok(())
 }

@@ -5,3 +5,4 @@ pub(crate) mod certs;
 pub mod kubeconfig;
 pub(crate) mod secrets;
 pub(crate) mod token;
+mod user_access;

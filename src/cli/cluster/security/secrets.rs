@@ -6,7 +6,7 @@ use rpc::pb::rotate_request::What;
 
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::note;
+use crate::cli::output::Progress;
 
 /// The subcommands of `hactl cluster secrets`.
 #[derive(Debug, clap::Subcommand)]
@@ -19,6 +19,9 @@ pub enum ClusterKeyRotationCommand {
 
 /// Re-encrypt every Secret with a new key
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Replace the key; run it again to resume after an interruption
+  sudo hactl cluster secrets rotate-key")]
 pub struct RotateEncryptionKeyArgs {
     #[command(flatten)]
     access: KubeconfigFlags,
@@ -26,6 +29,12 @@ pub struct RotateEncryptionKeyArgs {
 
 /// Sign ServiceAccount tokens with a new key; existing tokens stay valid until they expire
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Sign new tokens with a new key
+  sudo hactl cluster secrets rotate-token-key
+
+  # An hour later, invalidate the tokens of the previous key
+  sudo hactl cluster secrets rotate-token-key --finish")]
 pub struct RotateTokenKeyArgs {
     /// Delete the previous keys, which invalidates every token that they signed. Pods have new tokens one hour after
     /// the rotation
@@ -61,11 +70,13 @@ pub async fn run_rotation(access: &KubeconfigFlags, what: What) -> Result<()> {
     let mut client = admin::connect(access).await?;
     let request = pb::RotateRequest { what: what.into() };
     let mut steps = client.rotate(request).await.map_err(admin::rpc_error)?.into_inner();
+    let line = Progress::new();
+    line.update_on_terminal("rotating");
     while let Some(progress) = steps.message().await.map_err(admin::rpc_error)? {
         if progress.done {
             return Ok(());
         }
-        note(&progress.step);
+        line.println(&progress.step);
     }
     anyhow::bail!("the leader was lost during the rotation; run the same command again to resume")
 }

@@ -9,8 +9,7 @@ use serde_json::json;
 
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::cluster::status;
-use crate::cli::output::note;
+use crate::cli::output::{note, table};
 
 /// Shown as the validity of a token that is unusable because the certificate authorities were rotated.
 const OUTDATED: &str = "nothing: other issuers";
@@ -28,6 +27,12 @@ pub enum JoinTokenCommand {
 
 /// Create a join token
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Create a token for nodes
+  sudo hactl cluster token create --node
+
+  # Create a token for a master that also runs pods, valid for ten minutes
+  sudo hactl cluster token create --master --node --ttl 10m")]
 pub struct JoinTokenCreateArgs {
     /// Allow masters to join with the token
     #[arg(long)]
@@ -53,6 +58,9 @@ pub struct JoinTokenCreateArgs {
 
 /// List the join tokens
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # List the tokens and their IDs
+  sudo hactl cluster token list")]
 pub struct JoinTokenListArgs {
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
@@ -63,6 +71,9 @@ pub struct JoinTokenListArgs {
 
 /// Revoke a join token
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Revoke a token by the ID that `hactl cluster token list` shows
+  sudo hactl cluster token revoke ID")]
 pub struct JoinTokenRevokeArgs {
     /// ID of the token, as shown by `list`
     id: String,
@@ -145,7 +156,7 @@ impl JoinTokenListArgs {
             let left = if token.outdated { OUTDATED.to_owned() } else { format_lifetime(token.expires - now) };
             rows.push(vec![token.id, roles.to_owned(), left, token.description]);
         }
-        print!("{}", status::table(&rows));
+        print!("{}", table(&rows));
         Ok(())
     }
 }
