@@ -5,11 +5,14 @@
 # make doc       build the API documentation; warnings are errors
 # make deny      check the dependencies' licenses, sources and advisories with cargo-deny (needs the internet)
 # make test-stability   restart, kill and stop hactl under a database for 12 minutes, then power a machine off (chaos/README.md)
+# make test-upgrade   run `hactl cluster upgrade` under a database, with crashing binaries too; takes OLD and NEW (chaos/README.md)
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/networking.md)
 # make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (CONTRIBUTING.md)
 # make test-peers   run Prometheus and kube-scheduler against a cluster (CONTRIBUTING.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/internals/fuzzing.md)
 # make setup     only install what the two need (Debian, Ubuntu; as root or with sudo)
+# make release   the release files in dist/; takes HACTL_RELEASE_URL, and BINARY to package a static binary (docs/installation.md)
+# make test-install   run the commands of docs/quick-start.md and docs/installation.md on new machines, with the files in dist/
 # make image     the image `hactl` for docker-compose.yml, of the program built here
 # make clean     stop the cluster, remove its data and pods
 
@@ -31,7 +34,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-.PHONY: setup rocksdb cluster test container-suites other-suites test-pure lint doc deny test-stability test-hosts test-operators test-peers fuzz image clean
+.PHONY: release test-install setup rocksdb cluster test container-suites other-suites test-pure lint doc deny test-stability test-upgrade test-hosts test-operators test-peers fuzz image clean
 
 setup:
 	@sh deploy/setup
@@ -83,6 +86,14 @@ test-stability: rocksdb
 	cargo build --workspace --all-targets --locked
 	$(ROOT) $(CARGO_TARGET_DIR)/debug/chaos run --scenario stability --target systemd
 
+# OLD and NEW are the binaries before and after the upgrade. By default OLD is the debug build, stripped so that it is copied
+# quickly, and NEW is a changed copy of OLD.
+test-upgrade: rocksdb
+	cargo build --workspace --all-targets --locked
+	$(if $(OLD),,strip -o $(CARGO_TARGET_DIR)/debug/hactl-stripped $(CARGO_TARGET_DIR)/debug/hactl)
+	$(ROOT) $(CARGO_TARGET_DIR)/debug/chaos run --scenario upgrade --target systemd \
+		--hactl $(or $(OLD),$(CARGO_TARGET_DIR)/debug/hactl-stripped) $(if $(NEW),--upgrade-to $(NEW))
+
 test-hosts: rocksdb
 	cargo test --workspace --locked $(AS_ROOT) --test e2e -- --ignored --test-threads 1 hosts::
 
@@ -99,6 +110,12 @@ MINUTES ?= 10
 fuzz: rocksdb
 	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/src/apiserver/fuzz/rustc cargo build --locked --workspace --features apiserver/fuzz --bin fuzz
 	$(CARGO_TARGET_DIR)/debug/fuzz $(TARGET) $(MINUTES)
+
+release: $(if $(BINARY),setup,rocksdb)
+	sh deploy/release/build dist $(BINARY)
+
+test-install: setup
+	$(ROOT) python3 tests/documented-install dist docs/quick-start.md docs/installation.md
 
 image: rocksdb
 	cargo build --release --locked --package hactl

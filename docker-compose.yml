@@ -1,7 +1,7 @@
 # Three masters and two nodes as containers. All share the host's network, so each master has its own loopback ports. The
 # first master writes join tokens to a shared volume, and the others join with them:
 #
-#   docker-compose up -d                                (run `make image` first to avoid compiling in a container)
+#   docker-compose up -d                                (compiles, unless you have loaded the released image or run `make image`)
 #   docker-compose exec master-1 hactl get nodes
 #
 # To remove everything, including the pods:

@@ -22,10 +22,19 @@ use super::output::{ProgressLine, note};
 #[derive(Debug, clap::Subcommand)]
 pub enum CloudCommand {
     /// Show what `up` would create, without changing anything
+    #[command(after_help = "Examples:
+  # Show what a cluster on AWS would consist of
+  hactl cloud plan --name demo --provider aws --region eu-west-1")]
     Plan(Box<up::CloudUpArgs>),
     /// Create the network, masters and nodes, and write a kubeconfig; resumes if interrupted
+    #[command(after_help = "Examples:
+  # Create a cluster on AWS
+  hactl cloud up --name demo --provider aws --region eu-west-1 --masters 3 --nodes 2")]
     Up(Box<up::CloudUpArgs>),
     /// Show the cluster's cloud resources and any problems
+    #[command(after_help = "Examples:
+  # Show the resources of a cluster
+  hactl cloud status --name demo")]
     Status(CloudClusterFlags),
     /// Delete the cluster and all cloud resources tagged with its ID
     Down(CloudDownArgs),
@@ -83,6 +92,9 @@ impl CloudClusterFlags {
 
 /// Arguments of `hactl cloud down`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Delete the cluster, after a confirmation
+  hactl cloud down --name demo")]
 pub struct CloudDownArgs {
     #[command(flatten)]
     cluster: CloudClusterFlags,
@@ -161,6 +173,9 @@ impl CloudDownArgs {
 
 /// Arguments of `hactl cloud check`.
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Test an account with real resources, which cost money while they exist
+  hactl cloud check --provider aws --region eu-west-1")]
 pub struct CloudCheckArgs {
     #[command(flatten)]
     cluster: CloudClusterFlags,

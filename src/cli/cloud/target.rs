@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolume};
 
 use crate::cli::client::api;
 use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output;
 
 /// Timeout for one provisioning step, including retries.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(20 * 60);
@@ -56,9 +57,11 @@ pub fn print_inventory(cloud: &CloudSettings, inventory: &CloudInventory) {
         cloud.region,
         if inventory.is_empty() { " nothing" } else { "" }
     );
+    let mut rows = Vec::new();
     for (kind, names) in inventory {
-        names.iter().for_each(|name| println!("  {kind:<24}{name}"));
+        rows.extend(names.iter().map(|name| vec![format!("  {kind}"), name.to_string()]));
     }
+    print!("{}", output::table(&rows));
 }
 
 impl CloudClusterFlags {

@@ -19,8 +19,10 @@ use serde::{Deserialize, Serialize};
 
 use super::target::{CloudClusterFlags, REQUEST_TIMEOUT, STEP_TIMEOUT, connect, print_inventory};
 use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::cluster::upgrade::release_checksum;
 use crate::cli::output::{ProgressLine, note, pluralize};
 use crate::cli::recovery_key::{self, RecoveryKeyFlag};
+use crate::cli::version::RELEASE_URL;
 
 const FILE: &str = "cluster.json";
 const ZONES: usize = 3;
@@ -30,10 +32,10 @@ const ZONES: usize = 3;
 pub struct CloudUpArgs {
     #[command(flatten)]
     cluster: CloudClusterFlags,
-    /// URL from which the machines download the hactl binary; required the first time
+    /// URL from which the machines download the hactl binary [default: this build's release, if it has one]
     #[arg(long, value_name = "URL")]
     download: Option<String>,
-    /// SHA-256 checksum of the download [default: that of this binary]
+    /// SHA-256 checksum of the download [default: with --download that of this binary, otherwise from the release]
     #[arg(long, value_name = "HEX")]
     sha256: Option<String>,
     /// Number of masters: 1, 3, 5 or 7
@@ -132,7 +134,8 @@ impl CloudUpArgs {
     async fn spec(&self, cloud: &CloudSettings) -> Result<CloudClusterSpec> {
         ensure!([1, 3, 5, 7].contains(&self.masters), "--masters must be 1, 3, 5 or 7");
         ensure!(self.max_nodes.is_none_or(|most| most >= self.nodes), "--max-nodes is less than --nodes");
-        let (provider, install, image) = (connect(cloud)?, self.install()?, self.image.clone().unwrap_or_default());
+        let (provider, image) = (connect(cloud)?, self.image.clone().unwrap_or_default());
+        self.check_download()?;
         let (master_type, node_type) =
             (machine_type(self.master_type.as_deref(), cloud)?, machine_type(self.node_type.as_deref(), cloud)?);
         let shape = async |name| {
@@ -164,7 +167,7 @@ impl CloudUpArgs {
         let spec = CloudClusterSpec {
             zones,
             api_from,
-            install,
+            install: self.install(RELEASE_URL, if node.arm { "arm64" } else { "amd64" }).await?,
             masters,
             groups: [("nodes".into(), nodes)].into(),
             instance_identity: cloud::providers::find(&cloud.provider)?.has_instance_identity(),
@@ -174,22 +177,30 @@ impl CloudUpArgs {
         Ok(spec)
     }
 
-    fn install(&self) -> Result<CloudInitInstallFiles> {
-        let url = self
-            .download
-            .clone()
-            .context("the machines must fetch hactl: put this program where they can, and give --download URL")?;
+    fn check_download(&self) -> Result<()> {
+        let url = self.download.as_deref().or(Some(RELEASE_URL).filter(|url| !url.is_empty())).context(
+            "the machines must fetch hactl, and this build has no release URL: put this program where they can, and \
+             give --download URL",
+        )?;
         ensure!(
             url.starts_with("https://") || url.starts_with("http://"),
             "--download must begin with https:// or http://"
         );
-        let own = || std::fs::read("/proc/self/exe").map(|program| rpc::pki::fingerprint(&program));
+        Ok(())
+    }
+
+    /// Returns what the machines install. The default is the binary for their `architecture` in the folder `release`.
+    async fn install(&self, release: &str, architecture: &str) -> Result<CloudInitInstallFiles> {
+        let sha256 = match (&self.sha256, &self.download) {
+            (Some(given), _) => given.clone(),
+            (None, Some(_)) => rpc::pki::fingerprint(&tokio::fs::read("/proc/self/exe").await?),
+            (None, None) => Box::pin(release_checksum(release, architecture))
+                .await
+                .context("cannot use the release of this build; give --download URL")?,
+        };
+        let url = self.download.clone().unwrap_or_else(|| format!("{release}/hactl-linux-{architecture}"));
         let key = self.ssh_key.as_ref().map(std::fs::read_to_string).transpose().context("cannot read --ssh-key")?;
-        Ok(CloudInitInstallFiles {
-            url,
-            sha256: self.sha256.clone().map_or_else(own, Ok)?,
-            ssh_key: key.unwrap_or_default().trim().into(),
-        })
+        Ok(CloudInitInstallFiles { url, sha256, ssh_key: key.unwrap_or_default().trim().into() })
     }
 
     /// Prints the resources that `up` would create, and those that already exist.
@@ -354,5 +365,34 @@ impl CloudClusterConfigFile {
         };
         let credential = CertifiedKeyPem { certificate_pem, key_pem: self.key_pem.clone() };
         Ok(kubeconfig::write(&place.kubeconfig()?, kubeconfig::ADMIN_USER, &[server], &credential, &bundles)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args, FromArgMatches};
+
+    use super::CloudUpArgs;
+
+    #[tokio::test]
+    async fn machines_download_the_release_for_their_architecture_by_default() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let release = dir.path().to_str().expect("UTF-8");
+        let (listed, given) = ("a".repeat(64), "b".repeat(64));
+        std::fs::write(dir.path().join("SHA256SUMS"), format!("{listed}  hactl-linux-arm64\n")).expect("a file");
+        let parse = |line: &str| {
+            let matches = CloudUpArgs::augment_args(clap::Command::new("up")).try_get_matches_from(line.split(' '));
+            CloudUpArgs::from_arg_matches(&matches.expect(line)).expect(line)
+        };
+
+        let default = parse("up").install(release, "arm64").await.expect("the release");
+        assert_eq!((default.url, default.sha256), (format!("{release}/hactl-linux-arm64"), listed));
+
+        let flags = parse(&format!("up --download https://example.invalid/hactl --sha256 {given}"));
+        let explicit = flags.install(release, "arm64").await.expect("the flags");
+        assert_eq!((explicit.url.as_str(), explicit.sha256), ("https://example.invalid/hactl", given));
+
+        let error = parse("up").install(release, "amd64").await.map(drop).expect_err("not in the release");
+        assert!(format!("{error:#}").contains("does not list hactl-linux-amd64"), "{error:#}");
     }
 }

@@ -1,6 +1,7 @@
 //! The set-up of a long-running hactl process: logging, signals, the limit on open files, and memory.
 
 pub mod memory;
+pub mod name_service;
 
 use std::io::IsTerminal;
 
@@ -14,6 +15,11 @@ use crate::settings::units::LoggingFormat;
 /// Returns whether stderr is a terminal that supports ANSI escape sequences.
 pub fn stderr_supports_ansi() -> bool {
     std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
+}
+
+/// Returns whether text on stderr may be coloured: it is a terminal, and `NO_COLOR` is unset or empty.
+pub fn stderr_supports_color() -> bool {
+    stderr_supports_ansi() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
 /// Raises the soft limit on open files to the hard limit. A shell's default of 1,024 would let idle connections starve
@@ -51,7 +57,7 @@ pub(crate) fn init_logging(settings: &Settings) -> Result<()> {
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
-        .with_ansi(stderr_supports_ansi() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()));
+        .with_ansi(stderr_supports_color());
     // A line that cannot be written (full disk, closed pipe) is lost. Reporting that to stderr would panic in the
     // caller.
     let builder = builder.log_internal_errors(false);

@@ -1,0 +1,76 @@
+# Builds the release files of a tag such as v1.2.3, and attaches them to a draft release, which a maintainer then publishes.
+name: release
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+env:
+  HACTL_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
+
+jobs:
+  version:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v4
+      - name: Check that the tag matches the version
+        run: |
+          version=$(python3 -c 'import tomllib; print(tomllib.load(open("Cargo.toml", "rb"))["workspace"]["package"]["version"])')
+          if [ "$GITHUB_REF_NAME" != "v$version" ]; then
+            echo "::error::The tag is $GITHUB_REF_NAME, but the version in Cargo.toml is $version."
+            exit 1
+          fi
+
+  # Without a cache, so that a release contains only what this run has compiled.
+  build:
+    needs: version
+    strategy:
+      matrix:
+        include:
+          - architecture: amd64
+            runner: ubuntu-24.04
+          - architecture: arm64
+            runner: ubuntu-24.04-arm
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: make release
+      - run: make test-install
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.architecture }}
+          path: dist/
+          if-no-files-found: error
+
+  publish:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          path: artifacts
+      - name: Merge the architectures
+        run: |
+          mkdir dist
+          cp artifacts/amd64/* dist/
+          cp artifacts/arm64/* dist/
+          sort --unique artifacts/*/SHA256SUMS | sort --key 2 >dist/SHA256SUMS
+          cd dist
+          sha256sum --check --strict SHA256SUMS
+      - name: Create the draft release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: |
+          gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --title "hactl ${GITHUB_REF_NAME#v}" \
+            --prerelease=${{ contains(github.ref_name, '-') }} \
+            --notes "Install it as root: \`curl -fsSL $HACTL_RELEASE_URL/install.sh | sh\`. CHANGELOG.md lists the changes."
