@@ -10,6 +10,13 @@ use clap::Parser;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
+    // Only this crate is compiled with the feature; see deploy/release/binary.
+    if cfg!(target_feature = "crt-static")
+        && let Err(error) = daemon::process::name_service::use_builtin_modules()
+    {
+        eprintln!("error: cannot set up name resolution: {error}");
+        return std::process::ExitCode::FAILURE;
+    }
     let cli = cli::HactlCli::parse();
     daemon::process::memory::disable_huge_pages();
     set_panic_hook();
@@ -25,7 +32,7 @@ fn main() -> std::process::ExitCode {
     match result {
         Ok(()) => std::process::ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {}", cli::format_error_chain(&error));
+            cli::print_error(&error);
             std::process::ExitCode::FAILURE
         }
     }

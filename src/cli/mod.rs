@@ -9,6 +9,7 @@ mod client;
 mod cloud;
 mod cluster;
 mod completion;
+mod diagnostics;
 mod flags;
 mod local;
 mod local_dir;
@@ -22,26 +23,80 @@ mod workload;
 use anyhow::{Context, Result};
 use clap::{CommandFactory, Parser, Subcommand};
 
-pub use output::format_error_chain;
+pub use output::print_error;
 
 /// A highly available container platform for machines with Docker, with the Kubernetes API
 #[derive(Debug, Parser)]
 #[command(name = "hactl", version = version::VERSION_LINE, infer_subcommands = false)]
+#[command(after_help = "Examples:
+  # Try a whole cluster on this machine
+  sudo hactl local up
+
+  # Or create a real one; this prints the command for the other machines
+  sudo hactl cluster init --node
+
+  # Check the cluster
+  sudo hactl cluster status
+
+  # Run an application
+  sudo hactl create deployment web --image nginx
+
+  # Show the options and examples of a command
+  hactl cluster join --help")]
 pub struct HactlCli {
     #[command(subcommand)]
     command: TopLevelCommand,
 }
 
+// The help lists the commands in this order: setting up, looking, changing, and then the rest.
 #[derive(Debug, Subcommand)]
 enum TopLevelCommand {
+    /// Run a whole cluster as processes on this machine
+    #[command(subcommand)]
+    Local(local::LocalClusterCommand),
     /// Create a cluster, add machines to it, and inspect or repair it
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Manage a cluster and its machines on AWS, Azure or Google Cloud
     #[command(subcommand)]
     Cloud(cloud::CloudCommand),
+    Get(workload::GetArgs),
+    Describe(workload::DescribeArgs),
+    Logs(workload::LogsArgs),
+    Events(workload::EventsArgs),
+    Why(workload::ExplainPendingPodArgs),
+    /// Show the CPU and memory usage of nodes or pods
+    #[command(subcommand)]
+    Top(workload::TopCommand),
+    Apply(workload::ApplyArgs),
+    /// Create an object
+    #[command(subcommand)]
+    Create(workload::CreateCommand),
+    Expose(workload::ExposeArgs),
+    Scale(workload::ScaleArgs),
+    Autoscale(workload::AutoscaleArgs),
+    /// Change one property of an object
+    #[command(subcommand)]
+    Set(workload::SetSubcommand),
+    /// Watch, undo, pause or restart the rollout of a deployment
+    #[command(subcommand)]
+    Rollout(workload::RolloutCommand),
+    Delete(workload::DeleteArgs),
+    Exec(workload::ExecArgs),
+    Attach(workload::AttachArgs),
+    PortForward(workload::PortForwardArgs),
+    /// List all settings with their defaults and descriptions
+    Settings(settings::ListSettingsArgs),
     /// Run the master and node roles configured in a data directory, in the foreground
     Run(run::DaemonRunArgs),
+    /// Run benchmarks against a cluster
+    #[command(subcommand)]
+    Bench(bench::BenchCommand),
+    Doctor(Box<diagnostics::DoctorArgs>),
+    SupportBundle(diagnostics::SupportBundleArgs),
+    Completion(completion::ShellCompletionArgs),
+    /// Show the version, the commit and the Kubernetes version
+    Version(version::VersionArgs),
     /// Stop pods before their fencing leases expire; started automatically by the kubelet
     #[command(hide = true)]
     Guard {
@@ -49,42 +104,13 @@ enum TopLevelCommand {
     },
     #[command(hide = true)]
     Dataplane(run::DataplaneArgs),
-    /// Run a whole cluster as processes on this machine
-    #[command(subcommand)]
-    Local(local::LocalClusterCommand),
-    Get(workload::GetArgs),
-    Apply(workload::ApplyArgs),
-    Delete(workload::DeleteArgs),
-    Logs(workload::LogsArgs),
-    Exec(workload::ExecArgs),
-    Attach(workload::AttachArgs),
-    PortForward(workload::PortForwardArgs),
-    /// Create an object
-    #[command(subcommand)]
-    Create(workload::CreateCommand),
-    Scale(workload::ScaleArgs),
-    Autoscale(workload::AutoscaleArgs),
-    Why(workload::ExplainPendingPodArgs),
-    /// Change one property of an object
-    #[command(subcommand)]
-    Set(workload::SetSubcommand),
-    /// Watch, undo, pause or restart the rollout of a deployment
-    #[command(subcommand)]
-    Rollout(workload::RolloutCommand),
-    Expose(workload::ExposeArgs),
-    Events(workload::EventsArgs),
-    Describe(workload::DescribeArgs),
-    /// Show the CPU and memory usage of nodes or pods
-    #[command(subcommand)]
-    Top(workload::TopCommand),
-    /// Run benchmarks against a cluster
-    #[command(subcommand)]
-    Bench(bench::BenchCommand),
-    Completion(completion::ShellCompletionArgs),
-    /// List all settings with their defaults and descriptions
-    Settings(settings::ListSettingsArgs),
-    /// Show the version, the commit and the Kubernetes version
-    Version(version::VersionArgs),
+    /// Install a new binary, and restore this one if it fails; started automatically during an upgrade
+    #[command(hide = true)]
+    UpgradeWatchdog {
+        dir: std::path::PathBuf,
+    },
+    #[command(hide = true)]
+    ManPages(completion::ManPagesArgs),
 }
 
 impl HactlCli {
@@ -98,6 +124,7 @@ impl HactlCli {
                 kubelet::fencing::guard::run(dir).context("the guard is started by its node, not by hand")
             }
             TopLevelCommand::Dataplane(command) => command.run().await,
+            TopLevelCommand::UpgradeWatchdog { dir } => Ok(daemon::upgrade::run_watchdog(&dir)?),
             TopLevelCommand::Local(command) => command.run().await,
             TopLevelCommand::Get(command) => command.run().await,
             TopLevelCommand::Apply(command) => command.run().await,
@@ -117,7 +144,10 @@ impl HactlCli {
             TopLevelCommand::Describe(command) => command.run().await,
             TopLevelCommand::Top(command) => command.run().await,
             TopLevelCommand::Bench(command) => command.run().await,
+            TopLevelCommand::Doctor(command) => Box::pin(command.run()).await,
+            TopLevelCommand::SupportBundle(command) => Box::pin(command.run()).await,
             TopLevelCommand::Completion(command) => command.run(Self::command()),
+            TopLevelCommand::ManPages(command) => command.run(Self::command()),
             TopLevelCommand::Settings(command) => command.run(),
             TopLevelCommand::Version(command) => command.run(),
         }
@@ -131,5 +161,40 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         super::HactlCli::command().debug_assert();
+    }
+
+    /// Splits an example into words as a shell does, up to a pipe or a redirection.
+    fn shell_words(line: &str) -> Vec<String> {
+        let word = regex::Regex::new(r#"(?:[^\s'"]|'[^']*'|"[^"]*")+"#).expect("a valid pattern");
+        let words = word.find_iter(line).map(|word| word.as_str()).take_while(|word| !matches!(*word, "|" | ">"));
+        words.skip_while(|word| *word == "sudo").map(|word| word.replace(['\'', '"'], "")).collect()
+    }
+
+    /// Collects what is wrong with the examples of `command`, which is invoked as `path`, and of its subcommands.
+    fn check_examples(root: &mut clap::Command, command: &clap::Command, path: &str, faults: &mut Vec<String>) {
+        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let examples = help.split_once("Examples:\n").map_or("", |(_, examples)| examples);
+        let lines = examples.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let lines: Vec<&str> = lines.collect();
+        let needs_example = path == "hactl" || !command.has_subcommands();
+        if needs_example && !lines.iter().any(|line| line.contains(path)) {
+            faults.push(format!("`{path}` has no example"));
+        }
+        for line in lines {
+            match root.try_get_matches_from_mut(shell_words(line)) {
+                Err(error) if error.use_stderr() => faults.push(format!("`{line}`: {error}")),
+                _ => {}
+            }
+        }
+        for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+            check_examples(root, subcommand, &format!("{path} {}", subcommand.get_name()), faults);
+        }
+    }
+
+    #[test]
+    fn every_command_has_examples_that_parse() {
+        let (root, mut faults) = (super::HactlCli::command(), Vec::new());
+        check_examples(&mut root.clone(), &root, "hactl", &mut faults);
+        assert!(faults.is_empty(), "{}", faults.join("\n"));
     }
 }

@@ -27,6 +27,9 @@ pub enum RecoveryKeyCommand {
 
 /// Create a new recovery key
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Create a new recovery key and write it to a file
+  sudo hactl cluster recovery-key rotate -o recovery.key")]
 pub struct RotateRecoveryKeyArgs {
     /// Write the key to this file (mode 0600) instead of printing it. Without this flag, a local cluster's
     /// `recovery.key` is replaced

@@ -11,6 +11,12 @@ use super::version::COMMIT;
 
 /// Run the master and node roles configured in a data directory, in the foreground
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Run what `hactl cluster init` or `join` has set up, as the systemd unit does
+  sudo hactl run
+
+  # Log more
+  sudo hactl run --log debug")]
 pub struct DaemonRunArgs {
     /// The data directory that `hactl cluster init` or `join` prepared
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR, env = "HACTL_DATA_DIR", hide_env = true)]

@@ -9,6 +9,12 @@ const WIDTH: usize = 100;
 
 /// List all settings with their defaults and descriptions
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # List all settings
+  hactl settings
+
+  # List those about snapshots
+  hactl settings snapshot")]
 pub struct ListSettingsArgs {
     /// Show only settings whose name or description contains this word
     #[arg(value_name = "WORD")]

@@ -24,6 +24,9 @@ const FILL_CONCURRENCY: u32 = 64;
 
 /// Run the `put` workload against etcd (without TLS)
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Write to an etcd on this machine
+  hactl bench etcd-put --endpoints 127.0.0.1:2379")]
 pub struct EtcdPutBenchArgs {
     #[command(flatten)]
     etcd: EtcdBenchFlags,
@@ -31,6 +34,9 @@ pub struct EtcdPutBenchArgs {
 
 /// Run the `get` workload against etcd (without TLS)
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Read from an etcd on this machine
+  hactl bench etcd-get --endpoints 127.0.0.1:2379")]
 pub struct EtcdGetBenchArgs {
     #[command(flatten)]
     etcd: EtcdBenchFlags,

@@ -14,6 +14,9 @@ use crate::cli::client::credentials::KubeconfigFlags;
 
 /// List many objects repeatedly through the Kubernetes API
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # List 10,000 objects repeatedly
+  hactl bench list --objects 10000")]
 pub struct ListBenchArgs {
     /// Number of objects to create; --value-size is the size of each
     #[arg(long, value_name = "N", default_value_t = 10_000)]

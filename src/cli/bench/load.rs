@@ -11,6 +11,7 @@ use hdrhistogram::Histogram;
 use tokio_util::sync::CancellationToken;
 
 use super::options::LoadTestFlags;
+use crate::cli::output::Progress;
 
 /// Pause after a failed request, to avoid a busy loop while a server is down.
 const ERROR_BACKOFF: Duration = Duration::from_millis(20);
@@ -89,6 +90,8 @@ pub async fn run<C: LoadGeneratorClient>(
     clients: Vec<C>,
     stop: &CancellationToken,
 ) -> Result<LoadTestResults> {
+    let progress = Progress::new();
+    progress.update_on_terminal(format!("sending requests for up to {:?}", load.warm_up + load.duration));
     let counter = Arc::new(AtomicU64::new(0));
     let from = Instant::now() + load.warm_up;
     let until = from + load.duration;

@@ -29,6 +29,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Simulate many hollow nodes; only pods that tolerate the taint hactl.io/hollow are scheduled to them
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Simulate 100 nodes for a minute
+  hactl bench nodes --count 100 --duration 1m")]
 pub struct HollowNodesBenchArgs {
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]

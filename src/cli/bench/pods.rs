@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::client::{admin, api};
+use crate::cli::output::Progress;
 
 const IMAGE: &str = "hactl.local/sample:1";
 const LABEL: &str = "hactl.io/bench-pods";
@@ -27,6 +28,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Measure how fast a local node starts pods and restarts containers, compared with plain Docker
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Measure a node that runs on this machine
+  sudo hactl bench pods node-1")]
 pub struct PodStartupBenchArgs {
     /// Name of the node; it must run on this machine
     node: String,
@@ -68,7 +72,9 @@ impl PodStartupBenchArgs {
         bare: &PlainDockerBenchBaseline,
     ) -> Result<()> {
         let (mut ours, mut dockers, mut restarts) = (Vec::new(), Vec::new(), Vec::new());
+        let progress = Progress::new();
         for round in 0..self.rounds {
+            progress.update_on_terminal(format!("starting one pod, round {} of {}", round + 1, self.rounds));
             dockers.push(timed(async { Ok(bare.start(round).await?) }).await?.0);
             let (took, uids) = timed(self.start(api, 1)).await?;
             ours.push(took);
@@ -76,6 +82,7 @@ impl PodStartupBenchArgs {
                 restarts.push(timed(restart(engine, &uid)).await?.1);
             }
         }
+        progress.finish();
         compare(&format!("one pod, median of {}", self.rounds), median(ours), median(dockers));
         let restart = median(restarts);
         let (ms, target) = (restart.as_millis(), TARGET_RESTART_TIME.as_millis());

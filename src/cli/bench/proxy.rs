@@ -5,8 +5,13 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use daemon::settings::units;
 
+use crate::cli::output::{ProgressLine, table};
+
 /// Measure the overhead of Services and DNS in an isolated network; needs root but no cluster
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Measure with 1,000 Services
+  sudo hactl bench proxy --services 1000")]
 pub struct ProxyBenchArgs {
     /// Number of Services, with ten endpoints each
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=50_000))]
@@ -20,10 +25,14 @@ impl ProxyBenchArgs {
     /// Runs the proxy benchmark and prints each result next to its target.
     pub async fn run(self) -> Result<()> {
         let Self { services, duration } = self;
+        let progress = ProgressLine::start("measuring");
         let all = tokio::task::spawn_blocking(move || proxy::bench::run(services, duration))
             .await?
             .map_err(|error| anyhow!(error))?;
-        let line = |what: &str, figure: String, aim: &str| println!("{what:<22}{figure:<52}aim: {aim}");
+        progress.done("done");
+        let mut rows = Vec::new();
+        let mut line =
+            |what: &str, figure: String, aim: &str| rows.push(vec![what.to_owned(), figure, format!("aim: {aim}")]);
         let ways = |[direct, through]: [f64; 2], unit: &str| {
             format!("{through:.0} of {direct:.0} {unit} direct: {:.1} %", through / direct * 100.0)
         };
@@ -39,6 +48,7 @@ impl ProxyBenchArgs {
         line("ClusterIP, connects", ways(all.connections_per_s, "a second"), "95 %");
         line("spread", format!("{least} to {most} % for each of {} pods", all.spread.len()), "8.5 to 11.5 %");
         line("DNS", format!("{:.0} a second, p99 {:.2?}", all.dns_queries_per_s, all.dns_latency_p99), "50000, 1 ms");
+        print!("{}", table(&rows));
         Ok(())
     }
 }

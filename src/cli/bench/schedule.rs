@@ -34,6 +34,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Measure pods scheduled per second: in memory, and through Raft on fake Nodes
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Measure the scheduler alone, without a cluster
+  hactl bench schedule --in-memory --nodes 100 --pods 1000")]
 pub struct SchedulerBenchArgs {
     /// Number of nodes, spread over three zones
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(12..=20_000))]

@@ -25,6 +25,7 @@ use super::load::{self, LoadTestResults, micros};
 use super::options::LoadTestFlags;
 use super::report::{BenchReport, ms};
 use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output::Progress;
 
 /// Time to wait for outstanding events after the last write.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,6 +40,9 @@ const STAMP: &[u8] = b"\"stamp\":\"";
 
 /// Measure watch event latency through the Kubernetes API while objects change
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Send 100 changes per second to 50 watchers
+  hactl bench watch --watchers 50 --rate 100")]
 pub struct WatchBenchArgs {
     /// Number of open watches
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
@@ -171,6 +175,8 @@ impl WatchBenchArgs {
         let watchers: Vec<_> = watchers.collect().await;
         let watchers: Vec<_> = watchers.into_iter().collect::<Result<_>>().context("cannot open all watches")?;
 
+        let progress = Progress::new();
+        progress.update_on_terminal(format!("writing for {:?}", self.load.duration));
         let (written, errors, time) = self.write(first, &path, &payload, &recorder, stop).await;
         let expected: u64 = written.iter().map(|object| self.watchers_of(*object)).sum();
         let drained = Instant::now();

@@ -217,7 +217,9 @@ fn check_certificate_expiry(certificate_pem: &str, path: &Path) -> Result<()> {
         let remedy = match local {
             Some(dir) => format!("`hactl local up --dir {}` writes a new one", dir.display()),
             None => {
-                "create a new one with `hactl cluster kubeconfig -o FILE` on a master, which need not run".to_owned()
+                "create a new one with `hactl cluster kubeconfig -o FILE` on a master, which need not run, or ask an \
+                 administrator for one"
+                    .to_owned()
             }
         };
         bail!("the certificate in {} expired on {when}; {remedy}", path.display());

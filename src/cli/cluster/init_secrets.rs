@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output::print_error;
 use crate::cli::recovery_key::{self, SetRecoveryKeyError};
 
 /// Lifetime of the join tokens that `init` prints.
@@ -78,7 +79,7 @@ pub async fn explain_failure(step: impl Future<Output = Result<()>>, data_dir: &
     if is_unit {
         return Err(error);
     }
-    eprintln!("error: {error}");
+    print_error(&error);
     Ok(())
 }
 

@@ -22,6 +22,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Add this machine to a cluster, as master, node or both
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Join as a node, with a token from `hactl cluster token create`
+  sudo hactl cluster join 192.0.2.10:6443 --node --token TOKEN
+
+  # Join as a master that also runs pods
+  sudo hactl cluster join 192.0.2.10:6443 --master --node --token TOKEN")]
 pub struct ClusterJoinArgs {
     /// `host:port` of any master
     address: String,

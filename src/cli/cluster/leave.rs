@@ -17,6 +17,12 @@ use crate::cli::output::{ProgressLine, note};
 
 /// Remove this machine from its cluster and delete its pods and keys; volume data is kept
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Leave the cluster and keep the data of volumes
+  sudo hactl cluster leave
+
+  # Also delete the data of volumes
+  sudo hactl cluster leave --delete-volumes")]
 pub struct ClusterLeaveArgs {
     /// Leave even if the cluster or Docker is unreachable; volume data is still kept
     #[arg(long)]

@@ -16,6 +16,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Remove a master from the cluster, whether it is running or not
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Remove a master by the name that `hactl cluster status` shows
+  sudo hactl cluster remove master-3")]
 pub struct RemoveMasterArgs {
     /// Name or ID of the master, as shown by `hactl cluster status`
     member: String,
@@ -25,6 +28,12 @@ pub struct RemoveMasterArgs {
 
 /// Transfer leadership to another master
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Let another master lead, for example before a reboot
+  sudo hactl cluster transfer-leadership
+
+  # Choose the new leader
+  sudo hactl cluster transfer-leadership master-2")]
 pub struct TransferLeadershipArgs {
     /// Name or ID of the new leader [default: the master with the most up-to-date log]
     member: Option<String>,

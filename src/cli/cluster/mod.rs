@@ -11,7 +11,8 @@ mod readiness;
 mod recovery;
 mod security;
 mod set_address;
-mod status;
+pub mod status;
+pub mod upgrade;
 
 use anyhow::Result;
 
@@ -26,10 +27,11 @@ pub enum ClusterCommand {
     Join(Box<join::ClusterJoinArgs>),
     /// Show the masters, the nodes, the leader and any problems
     Status(status::ClusterStatusArgs),
+    Upgrade(upgrade::ClusterUpgradeArgs),
     /// Manage the tokens with which machines join
     #[command(subcommand)]
     Token(security::token::JoinTokenCommand),
-    /// Print the path of the kubeconfig that commands use, or write a new one
+    /// Print the path of the kubeconfig that commands use, or write a new one for an administrator or a colleague
     Kubeconfig(security::kubeconfig::ClusterKubeconfigArgs),
     /// Save, verify and restore snapshots of the whole cluster
     #[command(subcommand)]
@@ -64,8 +66,9 @@ impl ClusterCommand {
             ClusterCommand::Init(command) => command.run().await,
             ClusterCommand::Join(command) => command.run().await,
             ClusterCommand::Status(command) => command.run().await,
+            ClusterCommand::Upgrade(command) => command.run().await,
             ClusterCommand::Token(command) => command.run().await,
-            ClusterCommand::Kubeconfig(command) => command.run(),
+            ClusterCommand::Kubeconfig(command) => Box::pin(command.run()).await,
             ClusterCommand::Snapshot(command) => command.run().await,
             ClusterCommand::RecoveryKey(command) => command.run().await,
             ClusterCommand::Recover(command) => command.run().await,

@@ -15,7 +15,7 @@ use rpc::pki;
 use serde_json::Value;
 use tower::ServiceExt;
 
-use crate::cli::output::{ProgressLine, note};
+use crate::cli::output::{ProgressLine, print_error, print_warning};
 
 /// Timeout for a node that has not reported its status yet, which can take long on a slow machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -48,11 +48,11 @@ pub async fn wait(
         let problems = watch_problems(&reader, &node, if is_server { Duration::ZERO } else { watch }).await;
         let verdict = if problems.is_empty() { "is Ready" } else { "is Ready, but reports problems" };
         println!("node {} of cluster {} {verdict}", role.name, installation.cluster_id);
-        problems.iter().for_each(|problem| note(format!("warning: {problem}")));
+        problems.iter().for_each(print_warning);
         anyhow::Ok(())
     };
     match result.await {
-        Err(error) if is_server => note(format!("error: {error:#}")),
+        Err(error) if is_server => print_error(&error),
         result => result?,
     }
     Ok(())

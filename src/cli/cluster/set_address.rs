@@ -9,6 +9,12 @@ use crate::cli::flags::DataDirFlag;
 
 /// Change the address of this master, or tell this node where the masters are now
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # On a master whose address has changed
+  sudo hactl cluster set-address --advertise 192.0.2.20
+
+  # On a node that reaches no master at its known addresses
+  sudo hactl cluster set-address --master 192.0.2.20:6443")]
 pub struct SetMasterAddressArgs {
     /// On a master: the address or name that users, nodes and other masters reach it at from now on
     #[arg(long, value_name = "HOST", required_unless_present = "master")]

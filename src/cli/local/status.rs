@@ -6,10 +6,13 @@ use serde::Serialize;
 use super::layout::{LocalClusterDirFlag, LocalClusterLayout};
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::pluralize;
+use crate::cli::output::{colored_table, failure, pluralize};
 
 /// Show the processes of the cluster
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Show which processes run and which master leads
+  sudo hactl local status")]
 pub struct LocalClusterStatusArgs {
     #[command(flatten)]
     dir: LocalClusterDirFlag,
@@ -114,16 +117,13 @@ impl LocalClusterStatusArgs {
 /// Formats the status of a local cluster as a table.
 pub fn render(status: &LocalClusterStatus) -> String {
     let pid = |pid: Option<i32>| pid.map_or("dead".to_owned(), |pid| pid.to_string());
-    let mut text = format!("{:<12} {:<8} {:<7} {}\n", "NAME", "PID", "LEADS", "API");
+    let mut rows = vec![["NAME", "PID", "LEADS", "API"].map(str::to_owned).to_vec()];
     for master in &status.masters {
         let leads = if master.leader { "yes" } else { "" };
-        text.push_str(&format!("{:<12} {:<8} {:<7} {}\n", master.name, pid(master.pid), leads, master.api));
+        rows.push(vec![master.name.clone(), pid(master.pid), leads.to_owned(), master.api.clone()]);
     }
-    for node in &status.nodes {
-        text.push_str(format!("{:<12} {:<8}", node.name, pid(node.pid)).trim_end());
-        text.push('\n');
-    }
-    text
+    rows.extend(status.nodes.iter().map(|node| vec![node.name.clone(), pid(node.pid)]));
+    colored_table(&rows, &|column, cell| if (column, cell) == (1, "dead") { failure(cell) } else { cell.to_owned() })
 }
 
 #[cfg(test)]
@@ -146,6 +146,6 @@ mod tests {
             r#""nodes":[{"name":"node-1","pid":null}]}"#
         );
         assert_eq!(serde_json::to_string(&status).expect("json"), expected);
-        assert!(render(&status).contains("node-1       dead\n"));
+        assert!(render(&status).contains("node-1     dead\n"));
     }
 }

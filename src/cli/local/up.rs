@@ -17,7 +17,7 @@ use super::layout::{LocalClusterDirFlag, LocalClusterLayout, LocalMasterNameAndP
 use super::process::BackgroundProcess;
 use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::client::{admin, api};
-use crate::cli::output::{ProgressLine, note, pluralize};
+use crate::cli::output::{ProgressLine, note, pluralize, print_warning};
 use crate::cli::{flags, local_dir, recovery_key};
 
 /// Interval between checks of a condition that `up` waits for.
@@ -30,6 +30,12 @@ const TOKEN_TTL: Duration = Duration::from_secs(600);
 
 /// Start a cluster in the background and return when it is ready
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Start a cluster on this machine
+  sudo hactl local up
+
+  # Choose its size
+  sudo hactl local up --masters 1 --nodes 2")]
 pub struct LocalClusterUpArgs {
     /// Number of masters: 1, 3, 5 or 7 [default: unchanged, or 3 for a new cluster]
     #[arg(long, value_name = "N")]
@@ -107,7 +113,7 @@ impl LocalClusterUpArgs {
         };
         let settings = self.flags.resolve(&InstalledMachineConfig::load(&data_dir)?.settings)?;
         if let Some(warning) = docker_host::mismatch_warning(&settings) {
-            note(format!("warning: {warning}"));
+            print_warning(warning);
         }
         self.flags.set(setting!(docker_host), &settings.docker_host);
         Ok(())

@@ -11,11 +11,17 @@ use serde_json::{Value, json};
 use super::client::{KubeconfigAndNamespaceFlags, read};
 use super::discovery::DiscoveredApiResources;
 use super::dry_run::DryRunAndOutputFlags;
-use crate::cli::output::note;
+use crate::cli::output::print_warning;
 
 /// Scale the number of pods automatically with the load
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("load").required(true).multiple(true))]
+#[command(after_help = "Examples:
+  # Keep the pods at 70 % of the CPU that they request
+  hactl autoscale web --cpu-percent 70 --min 2 --max 10
+
+  # Run one pod for every 100 new connections per second
+  hactl autoscale web --connections-per-second 100 --max 10")]
 pub struct AutoscaleArgs {
     /// Name of a deployment, or a reference such as `statefulset/db`
     #[arg(required = true, value_name = "NAME")]
@@ -59,7 +65,7 @@ impl AutoscaleArgs {
         if self.cpu_percent.is_some()
             && containers.any(|one| one["requests"]["cpu"].is_null() && one["limits"]["cpu"].is_null())
         {
-            note("warning: --cpu-percent is a share of resources.requests.cpu, which not every container has");
+            print_warning("--cpu-percent is a share of resources.requests.cpu, which not every container has");
         }
         let list = async |plural| read(&client, &catalog.find(plural)?.collection_path(Some(namespace))).await;
         let cpu = self
@@ -80,8 +86,8 @@ impl AutoscaleArgs {
                     .flat_map(control::network::ingress_backends)
                     .any(|one| one == service)
             {
-                note(format!(
-                    "warning: requests are counted at an Ingress, and none leads to {service}: it keeps its pods \
+                print_warning(format!(
+                    "requests are counted at an Ingress, and none leads to {service}: it keeps its pods \
                      until one does; --connections-per-second needs none"
                 ));
             }

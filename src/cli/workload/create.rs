@@ -16,6 +16,12 @@ pub enum CreateCommand {
 /// Create a deployment that runs an image
 #[derive(Debug, clap::Args)]
 #[command(visible_alias = "deploy")]
+#[command(after_help = "Examples:
+  # Run three replicas of nginx
+  hactl create deployment web --image nginx --replicas 3 --port 80
+
+  # Print the manifest instead
+  hactl create deployment web --image nginx --dry-run=client -o yaml")]
 pub struct CreateDeploymentArgs {
     #[arg(value_name = "NAME")]
     name: String,

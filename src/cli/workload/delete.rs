@@ -8,13 +8,19 @@ use serde_json::json;
 use super::client::{KubeconfigAndNamespaceFlags, is_code, json as request_json, request, try_request, user_error};
 use super::discovery::DiscoveredApiResources;
 use super::manifests::ManifestFlags;
-use crate::cli::output::{ProgressLine, format_error_chain, note};
+use crate::cli::output::{Progress, print_error};
 
 /// Interval between checks of whether a deleted object is gone.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Delete objects and wait until they are gone
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Delete a deployment
+  hactl delete deployment web
+
+  # Delete the objects in a file
+  hactl delete -f web.yaml")]
 pub struct DeleteArgs {
     /// Objects to delete: `deploy web`, `pod/web-1`
     #[arg(value_name = "RESOURCE NAME", required_unless_present = "filename", conflicts_with = "filename")]
@@ -57,7 +63,7 @@ impl DeleteArgs {
                 Ok(_) => {}
                 // As in kubectl, a failure for one of several objects does not stop the others.
                 Err(error) if paths.len() > 1 => {
-                    note(format!("error: {}", format_error_chain(&error)));
+                    print_error(&error);
                     failed += 1;
                     continue;
                 }
@@ -74,7 +80,7 @@ impl DeleteArgs {
 
     async fn wait(&self, client: &kube::Client, label: &str, path: &str) -> Result<()> {
         let since = Instant::now();
-        let mut progress = None;
+        let progress = Progress::new();
         loop {
             match try_request(client, request("GET", path, "application/json", None)?).await? {
                 Err(error) if is_code(&error, 404) => return Ok(()),
@@ -85,9 +91,7 @@ impl DeleteArgs {
                 bail!("{label} still exists after {} s; a finalizer or an unreachable node may block it", self.timeout);
             }
             if since.elapsed() > Duration::from_secs(1) {
-                progress
-                    .get_or_insert_with(|| ProgressLine::start(format!("waiting until {label} is gone")))
-                    .update("");
+                progress.update(format!("waiting until {label} is gone"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

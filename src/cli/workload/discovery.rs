@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::client::{is_code, user_error};
 use super::retry::with_retries;
+use crate::cli::output::print_warning;
 
 /// An API resource, as reported by the server's discovery.
 #[derive(Clone, Debug)]
@@ -68,7 +69,9 @@ impl DiscoveredApiResources {
                 });
                 match list.await?.map_err(user_error)? {
                     Some(list) => all.extend(resources(&group.name, &version.version, list)),
-                    None => eprintln!("warning: {} is unavailable; see `hactl get apiservices`", version.group_version),
+                    None => {
+                        print_warning(format!("{} is unavailable; see `hactl get apiservices`", version.group_version));
+                    }
                 }
             }
         }

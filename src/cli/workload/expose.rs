@@ -9,6 +9,12 @@ use super::dry_run::DryRunAndOutputFlags;
 
 /// Create a service for the pods of a deployment, a pod or another service
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Serve a deployment inside the cluster
+  hactl expose deployment web --port 80
+
+  # Serve it on a port of every node
+  hactl expose deployment web --port 80 --type NodePort")]
 pub struct ExposeArgs {
     /// Object to expose: `deployment/web`, `deployment web`
     #[arg(required = true, value_name = "RESOURCE NAME")]

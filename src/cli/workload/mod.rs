@@ -5,7 +5,7 @@
 
 pub(crate) mod apply;
 mod autoscale;
-mod client;
+pub(crate) mod client;
 mod create;
 mod delete;
 mod discovery;

@@ -8,6 +8,9 @@ use super::discovery::DiscoveredApiResources;
 
 /// Set the number of replicas of a deployment
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Run five replicas
+  hactl scale deployment web --replicas 5")]
 pub struct ScaleArgs {
     /// Objects to scale: `deployment/web`, `deployment web`
     #[arg(required = true, value_name = "RESOURCE NAME")]

@@ -14,6 +14,9 @@ pub enum SetSubcommand {
 
 /// Change the images of a deployment or another workload
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Roll out a new image for the container `nginx`
+  hactl set image deployment/web nginx=nginx:1.29")]
 pub struct SetImageArgs {
     /// The object, and each container's image: `deployment/web web=nginx:1.28`; `*=…` means all containers
     #[arg(required = true, value_name = "RESOURCE NAME CONTAINER=IMAGE")]

@@ -46,6 +46,9 @@ const WARM_UP: Duration = Duration::from_secs(1);
 
 /// Measure any Kubernetes API: creates, reads, informers, watches, memory, custom resources
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Measure the cluster of a kubeconfig, and save the results
+  hactl bench api --kubeconfig other.kubeconfig --json results.json")]
 pub struct ApiBenchArgs {
     /// HTTPS URLs of the API servers, used round-robin [default: the kubeconfig's server]
     #[arg(long = "server", value_name = "URL")]

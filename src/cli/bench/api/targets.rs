@@ -1,13 +1,12 @@
 //! The performance targets of `hactl bench api`. Each result is marked `good` or `MISSED`, or left
 //! unmarked if the load was smaller than the target assumes.
 
-use std::fmt::Write;
-
 use serde::Serialize;
 
 use super::informer::InformerInitialSyncDurations;
 use crate::cli::bench::load::LoadTestResults;
 use crate::cli::bench::report::ms;
+use crate::cli::output::table;
 
 const STORE_FACTOR: f64 = 1.5;
 const MIN_CREATES_PER_S: f64 = 5_000.0;
@@ -216,13 +215,10 @@ pub fn format_table(rows: &[BenchResultRow]) -> String {
         Some(false) => "MISSED",
         None => "",
     };
-    let mut text = String::new();
-    for row in rows {
-        let line = format!("{:<17}{:>12}   {:<13}{:<8}{}", row.name, row.figure, row.aim, verdict(row), row.note);
-        // Writing to a String cannot fail.
-        let _ = writeln!(text, "{}", line.trim_end());
-    }
-    text
+    let cells = |row: &BenchResultRow| {
+        vec![row.name.clone(), row.figure.clone(), row.aim.clone(), verdict(row).to_owned(), row.note.clone()]
+    };
+    table(&rows.iter().map(cells).collect::<Vec<_>>())
 }
 
 #[cfg(test)]
@@ -291,7 +287,8 @@ mod tests {
         };
         assert!(verdicts(&small).iter().all(|(_, verdict)| verdict.is_none()), "{:?}", small.rows());
         let text = format_table(&missed.rows());
-        assert!(text.starts_with("creates                4999/s   >= 5000/s    MISSED  p50"), "{text}");
-        assert!(text.contains("\ncreate p99            15.1 ms   <= 15 ms     MISSED  the store's own"), "{text}");
+        let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(words.starts_with("creates 4999/s >= 5000/s MISSED p50"), "{text}");
+        assert!(words.contains(" create p99 15.1 ms <= 15 ms MISSED the store's own"), "{text}");
     }
 }

@@ -35,6 +35,9 @@ const MAX_LAG_ENTRIES: u64 = 200;
 
 /// Kill the leader repeatedly and measure how long no write is accepted
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Kill the leader of the local cluster five times
+  sudo hactl bench failover --kills 5")]
 pub struct FailoverBenchArgs {
     /// Number of times to kill the leader
     #[arg(long, value_name = "N", default_value_t = 10)]

@@ -32,6 +32,9 @@ const ROUND_TRIPS: usize = 50;
 
 /// Write small values through the whole write path
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Write from 64 clients for 30 seconds
+  hactl bench put --clients 64 --duration 30s")]
 pub struct KvPutBenchArgs {
     #[command(flatten)]
     load: LoadTestFlags,
@@ -46,6 +49,9 @@ pub struct KvPutBenchArgs {
 
 /// Read small values with linearizable reads
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Read from 64 clients for 30 seconds
+  hactl bench get --clients 64 --duration 30s")]
 pub struct KvGetBenchArgs {
     #[command(flatten)]
     load: LoadTestFlags,

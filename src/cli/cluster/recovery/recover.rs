@@ -27,6 +27,9 @@ const CONSEQUENCES: &str = "What may be lost: writes that the others acknowledge
 
 /// Continue with only this master after a majority of masters is permanently lost
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # On the surviving master, when the others will never return
+  sudo hactl cluster recover --from-this-member")]
 pub struct ClusterRecoverArgs {
     /// Make this machine's master the only member, with the data that it has
     #[arg(long, required = true)]

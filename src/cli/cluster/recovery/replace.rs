@@ -26,7 +26,7 @@ use crate::cli::client::credentials::KubeconfigFlags;
 use crate::cli::client::{admin, api};
 use crate::cli::cluster::{init, join};
 use crate::cli::flags::DataDirFlag;
-use crate::cli::output::{ProgressLine, note};
+use crate::cli::output::{ProgressLine, note, print_warning};
 
 const TOKEN_TTL: Duration = Duration::from_secs(600);
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -38,6 +38,12 @@ pub(crate) const DATABASE_ENTRIES: [&str; 6] = ["log", "log.synced", "state", "m
 
 /// Replace a failed master with this machine
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # On a master whose data is corrupt: fetch it again from the others
+  sudo hactl cluster replace
+
+  # On a new machine: take the place of master-3
+  sudo hactl cluster replace master-3 --from 192.0.2.10:6443 --token TOKEN")]
 pub struct ReplaceMasterArgs {
     /// Name or ID of the failed master [default: the master of this data dir]
     dead: Option<String>,
@@ -212,8 +218,8 @@ impl ReplaceMasterArgs {
             let (name, address) = (&node.name, &join.address);
             match is_registered(data_dir, address, node).await {
                 Ok(true) => {}
-                Ok(false) => note(format!(
-                    "warning: the cluster does not know this machine's node {name}, so it is rejected and gets no \
+                Ok(false) => print_warning(format!(
+                    "the cluster does not know this machine's node {name}, so it is rejected and gets no \
                      pods. When this master votes, run `hactl cluster leave` here, which removes the pods and keeps \
                      volume data, and then `hactl cluster join {address} --master --node --node-name {name} --token \
                      …` with the same data dir"

@@ -63,6 +63,12 @@ impl SnapshotCommand {
 
 /// Save the whole cluster to one file
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Save a snapshot in the current directory, under a generated name
+  sudo hactl cluster snapshot save
+
+  # Choose the file
+  sudo hactl cluster snapshot save before-upgrade.snapshot")]
 pub struct SnapshotSaveArgs {
     /// File to write [default: a name with the cluster ID and the time, in the current directory]
     file: Option<PathBuf>,
@@ -126,7 +132,7 @@ impl SnapshotSaveArgs {
             let Some(part) = part.map_err(admin::rpc_error)? else { break };
             file.write_all(&part.data).with_context(write_failed)?;
             bytes += part.data.len() as u64;
-            progress.update(&format!("{} KiB", bytes >> 10));
+            progress.update_on_terminal(&format!("{} KiB", bytes >> 10));
         }
         file.sync_all().with_context(write_failed)?;
         progress.done("received");
@@ -173,6 +179,12 @@ fn check(file: &Path) -> Result<(SnapshotFileHeader, SnapshotChunkTotals)> {
 
 /// Verify a snapshot file
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Verify the checksums
+  hactl cluster snapshot verify cluster.snapshot
+
+  # Also prove that the recovery key decrypts it
+  hactl cluster snapshot verify cluster.snapshot --recovery-key-file recovery.key")]
 pub struct SnapshotVerifyArgs {
     file: PathBuf,
     #[command(flatten)]
@@ -226,6 +238,9 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + '
 
 /// Restore the cluster from a snapshot, with this machine as its only master
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Restore the cluster on this machine and start it
+  sudo hactl cluster snapshot restore cluster.snapshot --recovery-key-file recovery.key --start")]
 pub struct SnapshotRestoreArgs {
     file: PathBuf,
     #[command(flatten)]

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
+use crate::cli::output::{colored_table, failure, printable, success, warning};
 
 /// Time to wait for a leader election in progress; a healthy cluster elects a leader sooner.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -17,6 +18,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Show the masters, the nodes, the leader and any problems
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Show the state of the cluster
+  sudo hactl cluster status
+
+  # Fail on any problem, for a script or a health check
+  sudo hactl cluster status --strict -o json")]
 pub struct ClusterStatusArgs {
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
@@ -64,7 +71,7 @@ impl ClusterStatusArgs {
 }
 
 /// Marks the readiness of all nodes as unknown if there is no leader, because only the leader records node failures.
-fn mark_unconfirmed_nodes(status: &mut pb::ClusterStatusResponse) {
+pub fn mark_unconfirmed_nodes(status: &mut pb::ClusterStatusResponse) {
     if admin::leader_name(status).is_none() {
         status.nodes.iter_mut().for_each(|node| node.ready = "unknown".to_owned());
     }
@@ -76,7 +83,8 @@ fn has_majority(status: &pb::ClusterStatusResponse) -> bool {
     voters().filter(|member| member.reachable).count() > voters().count() / 2
 }
 
-fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
+/// Returns the status in the form of `-o json`.
+pub fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
     let members: Vec<_> = status
         .members
         .iter()
@@ -112,8 +120,15 @@ fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
         })
         .collect();
     json!({
+        "automaticSnapshots": status.automatic_snapshots.as_ref().map(|last| json!({
+            "enabled": last.enabled, "saved": last.saved, "location": last.location, "master": last.master,
+        })),
         "clusterId": status.cluster_id, "epoch": status.epoch, "leader": admin::leader_name(status),
-        "members": members, "nodes": nodes, "problems": status.problems,
+        "members": members, "nodes": nodes, "problems": status.problems, "notices": status.notices,
+        "upgrade": status.upgrade.as_ref().filter(|upgrade| !upgrade.id.is_empty()).map(|upgrade| json!({
+            "id": upgrade.id, "phase": upgrade.phase().as_str_name(), "summary": upgrade.summary,
+            "failure": upgrade.failure,
+        })),
     })
 }
 
@@ -127,7 +142,8 @@ fn disk_to_json(disk: &pb::DiskStatus) -> serde_json::Value {
     })
 }
 
-fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
+/// Formats the status as tables and a list of problems. `now` is in Unix seconds.
+pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     let mut rows = vec![
         ["MASTER", "ROLE", "TERM", "REVISION", "LAG", "LOG", "STATE", "SNAPSHOTS", "VERSION", "CERTIFICATE", "ADDRESS"]
             .map(str::to_owned)
@@ -157,7 +173,7 @@ fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
             info.api_address,
         ]);
     }
-    let mut text = table(&rows);
+    let mut text = colored_table(&rows, &paint);
     if !status.nodes.is_empty() {
         let node_round_trips = round_trips::by_node(status);
         let mut rows =
@@ -175,18 +191,22 @@ fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
             ]);
         }
         text.push('\n');
-        text.push_str(&table(&rows));
+        text.push_str(&colored_table(&rows, &paint));
     }
     text.push('\n');
     text.push_str(&round_trips::summary(status));
+    text.extend(status.automatic_snapshots.as_ref().map(describe_snapshots));
+    for notice in &status.notices {
+        text.push_str(&format!("Note: {}.\n", printable(notice)));
+    }
     match admin::leader_name(status) {
         Some(name) => text.push_str(&format!("{name} is the leader.")),
-        None => text.push_str("There is no leader."),
+        None => text.push_str(&failure("There is no leader.")),
     }
     if status.problems.is_empty() {
-        text.push_str(" Nothing is wrong.\n");
+        text.push_str(&format!(" {}\n", success("Nothing is wrong.")));
     } else {
-        text.push_str(" Problems:\n");
+        text.push_str(&format!(" {}\n", failure("Problems:")));
         for problem in &status.problems {
             text.push_str(&format!("- {}\n", printable(problem)));
         }
@@ -194,9 +214,26 @@ fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     text
 }
 
-/// Replaces control characters, with which a node could forge lines or send commands to the terminal.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
+/// Colours a cell of the table of masters or of nodes. Column 1 is the role or the readiness.
+fn paint(column: usize, cell: &str) -> String {
+    match (column, cell) {
+        (1, "leader" | "yes") => success(cell),
+        (1, "learner" | "candidate" | "unknown") => warning(cell),
+        (1, "unreachable" | "no") | (2.., "expired") => failure(cell),
+        _ => cell.to_owned(),
+    }
+}
+
+/// Returns the line that names the last automatic snapshot.
+fn describe_snapshots(last: &pb::AutomaticSnapshotStatus) -> String {
+    if !last.enabled {
+        return "Automatic snapshots are off.\n".to_owned();
+    }
+    if last.saved == 0 {
+        return "No automatic snapshot has been saved yet.\n".to_owned();
+    }
+    let place = if last.location.starts_with('/') { format!("{}:", last.master) } else { String::new() };
+    format!("Last automatic snapshot: {}, {place}{}\n", master::snapshot::display_time(last.saved), last.location)
 }
 
 /// Formats a node's Ready status as `yes`, `no` or the raw value.
@@ -206,21 +243,6 @@ fn readiness(ready: &str) -> String {
         "false" | "False" => "no".to_owned(),
         other => other.to_owned(),
     }
-}
-
-/// Formats rows as a table, with each column padded to its widest cell.
-pub fn table(rows: &[Vec<String>]) -> String {
-    let count = rows.first().map_or(0, Vec::len);
-    let widths: Vec<usize> = (0..count)
-        .map(|column| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0))
-        .collect();
-    let mut text = String::new();
-    for row in rows {
-        let line: String = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}   ")).collect();
-        text.push_str(printable(&line).trim_end());
-        text.push('\n');
-    }
-    text
 }
 
 fn size(bytes: u64) -> String {

@@ -9,10 +9,16 @@ use self::merge::LAST_APPLIED;
 use super::client::{KubeconfigAndNamespaceFlags, is_code, json as request_json, request, try_request, user_error};
 use super::discovery::{DiscoveredApiResources, DiscoveredResource};
 use super::manifests::ManifestFlags;
-use crate::cli::output::{format_error_chain, note};
+use crate::cli::output::print_error;
 
 /// Create or update objects from manifest files
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Apply a file
+  hactl apply -f web.yaml
+
+  # Apply a directory and its subdirectories
+  hactl apply -R -f manifests/")]
 pub struct ApplyArgs {
     #[command(flatten)]
     files: ManifestFlags,
@@ -40,7 +46,7 @@ impl ApplyArgs {
         }
         // As in kubectl, an object that fails does not prevent the others from being applied.
         if all > 1 && !failed.is_empty() {
-            failed.iter().for_each(|error| note(format!("error: {}", format_error_chain(error))));
+            failed.iter().for_each(print_error);
             bail!("{} of {all} objects could not be applied", failed.len());
         }
         failed.pop().map_or(Ok(()), Err)

@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::events;
 use super::get::{ACCEPT_TABLE, render};
+use crate::cli::output;
 use crate::cli::workload::client::{
     KubeconfigAndNamespaceFlags, json as request_json, label_selector, percent_encode, read, request,
 };
@@ -17,6 +18,9 @@ const DEPENDENT_RESOURCES: [&str; 4] = ["replicasets.apps", "jobs.batch", "pods"
 
 /// Show the details of an object
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Show a deployment with its pods and Events
+  hactl describe deployment web")]
 pub struct DescribeArgs {
     /// Objects to show: `deployment/web`, `pod web-1`
     #[arg(required = true, value_name = "RESOURCE NAME")]
@@ -55,15 +59,17 @@ impl ObjectDescriber<'_> {
         let object = read(self.client, &path).await?;
         let row = self.table(&path).await?;
         let mut page = format!("{}\n", resource.display_name(name));
+        let mut fields = Vec::new();
         for (title, text) in [("Namespace", resource.namespaced.then(|| self.namespace.to_owned()))]
             .into_iter()
             .chain(cells(&row))
             .chain([("Labels", labels(&object["metadata"]["labels"])), ("Owned by", self.owners(&object).await?)])
         {
             if let Some(text) = text.filter(|text| !text.is_empty()) {
-                page.push_str(&format!("{:<19} {text}\n", format!("{title}:")));
+                fields.push(vec![format!("{title}:"), text]);
             }
         }
+        page.push_str(&output::compact_table(&fields));
         let dependents = self.dependents(resource, &object).await?;
         for (title, text) in [
             ("Waits", bullets(&pending_reasons(&object))),

@@ -4,14 +4,20 @@ use anyhow::{Context, Result, bail};
 use futures::{AsyncBufReadExt, TryStreamExt};
 use serde_json::Value;
 
-use super::get::{ACCEPT_TABLE, render};
-use crate::cli::output::note;
+use super::get::{ACCEPT_TABLE, table_rows};
+use crate::cli::output::{StreamingTable, note};
 use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, json, percent_encode, request, user_error};
 use crate::cli::workload::discovery::DiscoveredApiResources;
 use crate::cli::workload::retry::with_retries;
 
 /// List Events, oldest first
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # List the warnings of all namespaces
+  hactl events -A --types Warning
+
+  # Watch the Events of one pod
+  hactl events --for pod/web-0 --watch")]
 pub struct EventsArgs {
     /// List across all namespaces
     #[arg(short = 'A', long)]
@@ -54,7 +60,8 @@ impl EventsArgs {
         let path = format!("{collection}?includeObject=Object{fields}");
         let mut table = json(&client, request("GET", &path, ACCEPT_TABLE, None)?).await?;
         self.filter_and_sort(&mut table);
-        let text = render(&table, false, self.all_namespaces, None, !self.no_headers);
+        let mut printed = StreamingTable::default();
+        let text = printed.format(&table_rows(&table, false, self.all_namespaces, None, !self.no_headers));
         match (text.is_empty(), self.all_namespaces) {
             (false, _) => print!("{text}"),
             (true, _) if self.watch => {}
@@ -63,7 +70,7 @@ impl EventsArgs {
         }
         if self.watch {
             let revision = table["metadata"]["resourceVersion"].as_str().unwrap_or("0");
-            self.follow(&client, &path, revision).await?;
+            self.follow(&client, &path, revision, printed).await?;
         }
         Ok(())
     }
@@ -78,7 +85,13 @@ impl EventsArgs {
         rows.sort_by_key(|row| last_seen(&row["object"]));
     }
 
-    async fn follow(&self, client: &kube::Client, path: &str, revision: &str) -> Result<()> {
+    async fn follow(
+        &self,
+        client: &kube::Client,
+        path: &str,
+        revision: &str,
+        mut printed: StreamingTable,
+    ) -> Result<()> {
         let path = format!("{path}&watch=true&resourceVersion={revision}");
         let request = request("GET", &path, ACCEPT_TABLE, None)?;
         let stream = with_retries(async || client.request_stream(request.clone()).await).await?.map_err(user_error)?;
@@ -91,7 +104,8 @@ impl EventsArgs {
                 _ => bail!("{}", table["message"].as_str().unwrap_or("the watch ended")),
             }
             if event["type"] != "DELETED" {
-                print!("{}", render(&event["object"], false, self.all_namespaces, None, false));
+                let header = printed.is_empty() && !self.no_headers;
+                print!("{}", printed.format(&table_rows(&event["object"], false, self.all_namespaces, None, header)));
             }
         }
         Ok(())

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use serde_json::Value;
 
-use crate::cli::output::{format_error_chain, note};
+use crate::cli::output::{self, StreamingTable, format_error_chain, note, print_error};
 use crate::cli::workload::client::{
     KubeconfigAndNamespaceFlags, is_code, percent_encode, request, try_request, user_error,
 };
@@ -15,6 +15,15 @@ pub const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,app
 
 /// Show objects as tables
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # List the pods of all namespaces, with their nodes
+  hactl get pods -A -o wide
+
+  # Print a deployment as YAML
+  hactl get deployment web -o yaml
+
+  # Watch the pods with a label
+  hactl get pods -l app=web --watch")]
 pub struct GetArgs {
     /// Objects to show: `pods`, `deploy web`, `pods/web-1`, `nodes,pods`, `all`
     #[arg(required = true, value_name = "RESOURCE [NAME]")]
@@ -63,7 +72,6 @@ impl GetArgs {
                 }
             };
             if self.watch {
-                self.print_watched(&response, resource, true)?;
                 return self.follow(&client, resource, &path, accept, &response).await;
             }
             match tables.last_mut() {
@@ -81,7 +89,7 @@ impl GetArgs {
         }
         let Some(last) = failed.pop() else { return Ok(()) };
         for error in failed {
-            note(format!("error: {}", format_error_chain(&error)));
+            print_error(&error);
         }
         Err(last)
     }
@@ -117,7 +125,7 @@ impl GetArgs {
         let filled = |table: &Value| table["rows"].as_array().is_some_and(|rows| !rows.is_empty());
         let texts = tables.iter().filter(|(_, table)| filled(table)).map(|(resource, table)| {
             let prefix = kinds.then(|| resource.display_name(""));
-            self.table(table, resource, prefix.as_deref(), true)
+            output::table(&self.rows(table, resource, prefix.as_deref(), true))
         });
         let texts: Vec<String> = texts.collect();
         print!("{}", texts.join("\n"));
@@ -164,16 +172,16 @@ impl GetArgs {
         }
     }
 
-    fn table(&self, table: &Value, resource: &DiscoveredResource, prefix: Option<&str>, header: bool) -> String {
+    fn rows(&self, table: &Value, resource: &DiscoveredResource, prefix: Option<&str>, header: bool) -> TableRows {
         let wide = self.output.as_deref() == Some("wide");
-        render(table, wide, self.all_namespaces && resource.namespaced, prefix, header)
+        table_rows(table, wide, self.all_namespaces && resource.namespaced, prefix, header)
     }
 
     /// Prints the first response of `--watch`, or the object of an event. As in kubectl, JSON and YAML output is a
     /// stream of single objects.
-    fn print_watched(&self, response: &Value, resource: &DiscoveredResource, is_first: bool) -> Result<()> {
+    fn print_watched(&self, response: &Value, resource: &DiscoveredResource, table: &mut StreamingTable) -> Result<()> {
         let Some(format) = self.output.as_deref().filter(|format| *format != "wide") else {
-            print!("{}", self.table(response, resource, None, is_first));
+            print!("{}", table.format(&self.rows(response, resource, None, table.is_empty())));
             return Ok(());
         };
         for object in single_objects(response) {
@@ -185,7 +193,7 @@ impl GetArgs {
         Ok(())
     }
 
-    /// Prints the changes after the response `first`, until the watch fails.
+    /// Prints the response `first` and the changes after it, until the watch fails.
     async fn follow(
         &self,
         client: &kube::Client,
@@ -199,6 +207,8 @@ impl GetArgs {
             Some((collection, name)) if collection.ends_with(&resource.plural) => (collection, Some(name)),
             _ => (path, None),
         };
+        let mut table = StreamingTable::default();
+        self.print_watched(first, resource, &mut table)?;
         let mut revision = first["metadata"]["resourceVersion"].as_str().unwrap_or("0").to_owned();
         loop {
             let joint = if path.contains('?') { '&' } else { '?' };
@@ -216,7 +226,7 @@ impl GetArgs {
                 match event["type"].as_str() {
                     Some("ERROR") => bail!("{}", object["message"].as_str().unwrap_or("the watch ended")),
                     Some("BOOKMARK") => {}
-                    _ => self.print_watched(object, resource, false)?,
+                    _ => self.print_watched(object, resource, &mut table)?,
                 }
                 if let Some(newer) = object["rows"][0]["object"]["metadata"]["resourceVersion"]
                     .as_str()
@@ -311,6 +321,14 @@ pub fn print_objects(format: &str, mut documents: Vec<Value>, several: bool) -> 
 
 /// Formats a Table as text, with columns padded to their widest cell and three spaces apart.
 pub fn render(table: &Value, wide: bool, namespaces: bool, prefix: Option<&str>, header: bool) -> String {
+    output::table(&table_rows(table, wide, namespaces, prefix, header))
+}
+
+/// The text of a table's cells, row by row.
+type TableRows = Vec<Vec<String>>;
+
+/// Returns the cells of a Table. A Table without rows has no header either.
+pub fn table_rows(table: &Value, wide: bool, namespaces: bool, prefix: Option<&str>, header: bool) -> TableRows {
     let none = Vec::new();
     let columns = table["columnDefinitions"].as_array().unwrap_or(&none);
     let shown: Vec<usize> =
@@ -336,19 +354,7 @@ pub fn render(table: &Value, wide: bool, namespaces: bool, prefix: Option<&str>,
         }
         lines.push(line);
     }
-    let count = lines.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |column: usize| lines.iter().filter_map(|line| line.get(column)).map(|cell| cell.chars().count()).max();
-    let widths: Vec<usize> = (0..count).map(|column| width(column).unwrap_or(0)).collect();
-    let mut text = String::new();
-    for line in &lines {
-        let mut out = String::new();
-        for (cell, width) in line.iter().zip(&widths) {
-            out.push_str(&format!("{cell:<width$}   "));
-        }
-        text.push_str(out.trim_end());
-        text.push('\n');
-    }
-    if lines.len() == usize::from(header && !columns.is_empty()) { String::new() } else { text }
+    if lines.len() == usize::from(header && !columns.is_empty()) { Vec::new() } else { lines }
 }
 
 #[cfg(test)]

@@ -19,6 +19,9 @@ pub enum TopCommand {
 /// Show the CPU and memory usage of nodes
 #[derive(Debug, clap::Args)]
 #[command(visible_aliases = ["node", "no"])]
+#[command(after_help = "Examples:
+  # List the nodes, the busiest first
+  hactl top nodes --sort-by cpu")]
 pub struct TopNodesArgs {
     /// Only this node
     #[arg(value_name = "NAME", conflicts_with = "selector")]
@@ -30,6 +33,9 @@ pub struct TopNodesArgs {
 /// Show the CPU and memory usage of pods
 #[derive(Debug, clap::Args)]
 #[command(visible_aliases = ["pod", "po"])]
+#[command(after_help = "Examples:
+  # List the pods of all namespaces, the largest first
+  hactl top pods -A --sort-by memory")]
 pub struct TopPodsArgs {
     /// Only this pod
     #[arg(value_name = "NAME", conflicts_with_all = ["selector", "all_namespaces"])]
@@ -263,6 +269,6 @@ mod tests {
             used: Some(total([amounts, amounts].into_iter())),
             allocatable: None,
         };
-        assert_eq!(text(&["NAME", "CPU(cores)", "MEMORY(bytes)"], &[pod], false), "a   248m   1024Mi\n");
+        assert_eq!(text(&["NAME", "CPU(cores)", "MEMORY(bytes)"], &[pod], false), "a     248m   1024Mi\n");
     }
 }

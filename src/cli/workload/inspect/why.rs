@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use control::scheduler::SchedulingExplanation;
 
+use crate::cli::output;
 use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, percent_encode, read};
 
 /// Maximum number of node names printed for each group of nodes with the same filter failures.
@@ -12,6 +13,9 @@ const MAX_LISTED_NODES: usize = 5;
 
 /// Explain why a pod is unscheduled or waits for a failed node, and what would help
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Show why no node takes a pod
+  hactl why web-0")]
 pub struct ExplainPendingPodArgs {
     pod: String,
     #[command(flatten)]
@@ -38,9 +42,8 @@ impl ExplainPendingPodArgs {
             let (named, others) = nodes.split_at(nodes.len().min(MAX_LISTED_NODES));
             let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
             println!("\n{}{others}{}", named.join(", "), if failures.is_empty() { ": it fits" } else { "" });
-            for failure in failures {
-                println!("  {:<19}{}", failure.filter, failure.advice);
-            }
+            let rows = failures.iter().map(|failure| vec![format!("  {}", failure.filter), failure.advice.to_string()]);
+            print!("{}", output::compact_table(&rows.collect::<Vec<_>>()));
         }
         Ok(())
     }

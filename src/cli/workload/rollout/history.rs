@@ -5,6 +5,7 @@ use anyhow::{Context, Result, bail};
 use serde_json::{Map, Value, json};
 
 use super::target::{RolloutClient, RolloutWorkloadArgs, is_paused};
+use crate::cli::output;
 use crate::cli::workload::client::{label_selector, percent_encode, read};
 use crate::cli::workload::discovery::DiscoveredResource;
 
@@ -23,6 +24,12 @@ const DEPLOYMENT_ANNOTATIONS: [&str; 6] = [
 
 /// Show the revisions of a workload
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # List the revisions
+  hactl rollout history deployment/web
+
+  # Show one of them
+  hactl rollout history deployment/web --revision 2")]
 pub struct RolloutHistoryArgs {
     #[command(flatten)]
     target: RolloutWorkloadArgs,
@@ -33,6 +40,12 @@ pub struct RolloutHistoryArgs {
 
 /// Roll back to an earlier revision of a workload
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Return to the previous revision
+  hactl rollout undo deployment/web
+
+  # Return to a certain revision
+  hactl rollout undo deployment/web --to-revision 2")]
 pub struct RolloutUndoArgs {
     #[command(flatten)]
     target: RolloutWorkloadArgs,
@@ -104,12 +117,12 @@ impl RolloutHistoryArgs {
 }
 
 fn table(all: &[(i64, Value)]) -> String {
-    let mut text = format!("{:<10}{}\n", "REVISION", "CHANGE-CAUSE");
+    let mut rows = vec![vec!["REVISION".to_owned(), "CHANGE-CAUSE".to_owned()]];
     for (revision, set) in all {
         let cause = set["metadata"]["annotations"][CHANGE_CAUSE].as_str().unwrap_or("<none>");
-        text.push_str(&format!("{revision:<10}{cause}\n"));
+        rows.push(vec![revision.to_string(), cause.to_owned()]);
     }
-    text + "\n"
+    output::compact_table(&rows) + "\n"
 }
 
 /// Formats a summary of a pod template, as `kubectl rollout history --revision` does.

@@ -21,10 +21,19 @@ pub enum RolloutCommand {
     History(history::RolloutHistoryArgs),
     Undo(history::RolloutUndoArgs),
     /// Replace all pods with new ones of the same template
+    #[command(after_help = "Examples:
+  # Replace the pods, for example to read a changed ConfigMap
+  hactl rollout restart deployment/web")]
     Restart(RolloutRestartOrPauseArgs),
     /// Pause the rollout of template changes
+    #[command(after_help = "Examples:
+  # Collect several changes for one rollout
+  hactl rollout pause deployment/web")]
     Pause(RolloutRestartOrPauseArgs),
     /// Resume a paused rollout
+    #[command(after_help = "Examples:
+  # Roll out the changes since the pause
+  hactl rollout resume deployment/web")]
     Resume(RolloutRestartOrPauseArgs),
 }
 

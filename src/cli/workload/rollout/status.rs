@@ -1,5 +1,6 @@
 //! `hactl rollout status`: watches a workload until all its pods are updated and available.
 
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -10,12 +11,16 @@ use tokio::time::Instant;
 
 use super::history;
 use super::target::{RolloutClient, RolloutWorkloadArgs};
+use crate::cli::output::Progress;
 use crate::cli::workload::client::{request, user_error};
 use crate::cli::workload::discovery::DiscoveredResource;
 use crate::cli::workload::retry::with_retries;
 
 /// Watch a rollout until it completes
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Wait up to five minutes for a rollout
+  hactl rollout status deployment/web --timeout 5m")]
 pub struct RolloutStatusArgs {
     #[command(flatten)]
     target: RolloutWorkloadArgs,
@@ -57,13 +62,13 @@ impl RolloutStatusArgs {
     }
 
     async fn follow(&self, api: &RolloutClient, resource: &DiscoveredResource, name: &str) -> Result<()> {
-        let mut last_message = String::new();
+        let (progress, mut last_message) = (Progress::new(), String::new());
         loop {
             let object = api
                 .get(resource, name)
                 .await
                 .with_context(|| format!("cannot follow {}", resource.display_name(name)))?;
-            if self.print_status(&object, &mut last_message)? {
+            if self.print_status(&object, &progress, &mut last_message)? {
                 return Ok(());
             }
             let revision = object["metadata"]["resourceVersion"].as_str().unwrap_or("0");
@@ -83,7 +88,7 @@ impl RolloutStatusArgs {
                     Some("ERROR") => break,
                     _ => {}
                 }
-                if self.print_status(&event["object"], &mut last_message)? {
+                if self.print_status(&event["object"], &progress, &mut last_message)? {
                     return Ok(());
                 }
             }
@@ -91,13 +96,18 @@ impl RolloutStatusArgs {
     }
 
     /// Prints the rollout status if it has changed. Returns whether the command is finished.
-    fn print_status(&self, object: &Value, last_message: &mut String) -> Result<bool> {
+    ///
+    /// Anywhere but on a terminal, each status is a line of stdout, as in kubectl.
+    fn print_status(&self, object: &Value, progress: &Progress, last_message: &mut String) -> Result<bool> {
         let (text, is_finished) = match rollout_status(object, self.revision) {
             RolloutStatus::Failed(why) => bail!(why),
             RolloutStatus::Done(text) => (text, true),
             RolloutStatus::Waiting(text) => (text, !self.watch),
         };
-        if *last_message != text {
+        if !is_finished && progress.is_on_terminal() && std::io::stdout().is_terminal() {
+            progress.update(&text);
+        } else if *last_message != text {
+            progress.finish();
             println!("{text}");
             *last_message = text;
         }

@@ -17,6 +17,12 @@ const BUFFER_BYTES: usize = 32 * 1024;
 
 /// Run a command in a container
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Run a command
+  hactl exec web-0 -- cat /etc/resolv.conf
+
+  # Open a shell
+  hactl exec -it web-0 -- sh")]
 pub struct ExecArgs {
     #[command(flatten)]
     target: ExecAndAttachFlags,
@@ -27,6 +33,9 @@ pub struct ExecArgs {
 
 /// Attach to the main process of a running container
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Attach this terminal to a container that has `stdin` and `tty` set
+  hactl attach -it web-0")]
 pub struct AttachArgs {
     #[command(flatten)]
     target: ExecAndAttachFlags,

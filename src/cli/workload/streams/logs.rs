@@ -11,6 +11,12 @@ use std::io::Write;
 
 /// Print the log of a pod's container
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Follow a log, starting with its last 20 lines
+  hactl logs web-0 --follow --tail 20
+
+  # Print the log from before the last restart
+  hactl logs web-0 --previous")]
 pub struct LogsArgs {
     /// The pod, or `deploy/NAME` for one pod of a deployment
     #[arg(value_name = "POD")]

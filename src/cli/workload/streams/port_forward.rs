@@ -11,11 +11,14 @@ use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::pods::{CliTargetPod, resolve_pod};
-use crate::cli::output::{format_error_chain, print_all};
+use crate::cli::output::{print_all, print_error};
 use crate::cli::workload::client::{KubeconfigAndNamespaceFlags, read, user_error};
 
 /// Forward local ports to a pod
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  # Reach the pod's port 80 at localhost:8080
+  hactl port-forward web-0 8080:80")]
 pub struct PortForwardArgs {
     /// The pod, or `deploy/NAME`, `svc/NAME` for one pod behind it
     #[arg(value_name = "POD")]
@@ -61,7 +64,7 @@ async fn accept(listener: TcpListener, api: Api<Pod>, pod: String, port: u16) ->
         let (api, pod) = (api.clone(), pod.clone());
         tokio::spawn(async move {
             if let Err(error) = forward_connection(connection, &api, &pod, port).await {
-                eprintln!("error: a connection to port {port} of {pod} ended: {}", format_error_chain(&error));
+                print_error(&error.context(format!("a connection to port {port} of {pod} ended")));
             }
         });
     }

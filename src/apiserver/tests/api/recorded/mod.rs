@@ -9,7 +9,7 @@
 //! > status code, and the reason of an error
 //! > each compared part of the object, or each cause of an error; then each warning
 //! ~ Why only the status code is compared.
-//! ! Why hactl responds differently, as docs/differences.md says. Nothing is compared.
+//! ! Why hactl responds differently, as docs/reference/differences.md says. Nothing is compared.
 //! ```
 //!
 //! The `resources.yaml` beside a case file defines the resources. The body of a POST, PUT or APPLY is merged into the
