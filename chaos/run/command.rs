@@ -43,7 +43,8 @@ pub struct ChaosRunArgs {
     /// Multiply the clients' pauses between requests by this factor, to reduce the load on a busy machine
     #[arg(long, value_name = "TIMES", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pace: u64,
-    /// The hactl binary that the `upgrade` nemesis installs
+    /// The hactl binary that the `upgrade` scenario or nemesis installs [default on the target systemd: a changed
+    /// copy of --hactl]
     #[arg(long, value_name = "FILE")]
     upgrade_to: Option<PathBuf>,
     /// Directory for report.html, report.json and history.jsonl [default: a new directory, which is printed]
@@ -108,7 +109,9 @@ impl ChaosRunArgs {
     /// # Errors
     /// Fails if a checker does not pass or the run could not be completed.
     pub async fn run(self) -> Result<()> {
-        if let Some(scenario) = stability::SCENARIOS.iter().find(|scenario| scenario.name == self.scenario) {
+        let is_nemesis_upgrade = self.scenario == stability::UPGRADE && self.target_args.target != "systemd";
+        let found = stability::SCENARIOS.iter().find(|scenario| scenario.name == self.scenario);
+        if let Some(scenario) = found.filter(|_| !is_nemesis_upgrade) {
             return self.run_stability(scenario).await;
         }
         let scenario = ChaosScenario::find(&self.scenario)?;
@@ -126,7 +129,8 @@ impl ChaosRunArgs {
         }
         let seed = self.seed.unwrap_or_else(fresh_seed);
         let lab = Arc::new(self.target_args.create_systemd(seed)?);
-        self.run_and_report(&*lab, seed, scenario.perform(lab.clone(), seed, interrupted())).await
+        let run = scenario.perform(lab.clone(), seed, self.upgrade_to.as_deref(), interrupted());
+        self.run_and_report(&*lab, seed, run).await
     }
 
     /// Awaits the run, takes the target down and writes the report.

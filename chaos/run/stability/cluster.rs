@@ -12,12 +12,14 @@ use crate::SeededRng;
 use crate::run::clients::MasterApiClients;
 use crate::run::context::NemesisContext;
 use crate::run::history::ChaosHistoryRecorder;
-use crate::run::targets::systemd::{MACHINES, SystemdChaosClusterDriver};
+use crate::run::targets::systemd::{MACHINES, SPARE_NODE, SystemdChaosClusterDriver};
 use crate::run::targets::{ChaosClusterDriver as _, shell_quote};
 
 /// Timeout for every wait for a condition. It only detects what never happens; the checkers decide what is too slow.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The key of the taint that keeps the workload off the spare node.
+pub const SPARE_TAINT: &str = "spare";
 
 /// Repeats `check` until it succeeds.
 ///
@@ -66,7 +68,8 @@ impl StabilityTestCluster {
         self.context.wait_until_healthy(WAIT_TIMEOUT).await?;
         eventually("all nodes are Ready", async || {
             let nodes: Vec<Node> = self.list("/api/v1/nodes").await?;
-            ensure!(nodes.len() == MACHINES.len(), "there are {} nodes", nodes.len());
+            let has_spare = nodes.iter().any(|node| node.metadata.name.as_deref() == Some(SPARE_NODE));
+            ensure!(nodes.len() == MACHINES.len() + usize::from(has_spare), "there are {} nodes", nodes.len());
             for node in nodes {
                 let name = node.metadata.name.unwrap_or_default();
                 let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
@@ -74,7 +77,7 @@ impl StabilityTestCluster {
                 ensure!(is_ready, "{name} has {conditions:?}");
                 // Pressure on the host's disk or memory is not the cluster's doing.
                 let mut taints = node.spec.and_then(|spec| spec.taints).unwrap_or_default();
-                taints.retain(|taint| !taint.key.ends_with("-pressure"));
+                taints.retain(|taint| !taint.key.ends_with("-pressure") && taint.key != SPARE_TAINT);
                 ensure!(taints.is_empty(), "{name} has {taints:?}");
             }
             Ok(())

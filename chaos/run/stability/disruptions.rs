@@ -8,6 +8,7 @@ use futures::future::try_join_all;
 use super::cluster::{StabilityTestCluster, eventually};
 use super::database::PostgresTestWorkload;
 use super::record::{ToleratedClientFailureCause, ToleratedClientFailureWindow, now};
+use super::upgrade::UpgradeTestStep;
 use crate::run::targets::ChaosClusterDriver as _;
 use crate::run::targets::systemd::{MACHINES, RECOVERY_KEY};
 
@@ -30,6 +31,8 @@ pub enum StabilityTestDisruption {
     Stop(&'static [&'static str], Duration),
     /// A snapshot is saved and restored as docs/backup-and-recovery.md says.
     Restore,
+    /// Runs `hactl cluster upgrade`.
+    Upgrade(UpgradeTestStep),
 }
 
 impl StabilityTestDisruption {
@@ -41,6 +44,7 @@ impl StabilityTestDisruption {
             Self::Crash(..) => "crash",
             Self::Stop(..) => "stop",
             Self::Restore => "restore",
+            Self::Upgrade(_) => "upgrade",
         }
     }
 
@@ -52,6 +56,7 @@ impl StabilityTestDisruption {
             Self::Crash(machine, outage) => format!("hactl on {machine} is killed and stays down for {outage:?}"),
             Self::Stop(machines, outage) => format!("hactl is stopped on {} for {outage:?}", machines.join(", ")),
             Self::Restore => "a snapshot is restored".to_owned(),
+            Self::Upgrade(step) => step.description().to_owned(),
         }
     }
 }
@@ -88,6 +93,11 @@ impl StabilityTestDisruptionRunner<'_> {
                 self.outage(machines, outage, "systemctl stop hactl", "systemctl start hactl").await?;
             }
             StabilityTestDisruption::Restore => self.restore().await?,
+            StabilityTestDisruption::Upgrade(step) => {
+                let ends = self.open(ToleratedClientFailureCause::ApiServerEnds);
+                step.perform(self.cluster).await?;
+                self.exemptions[ends].to = now();
+            }
         }
         self.cluster.await_healthy().await
     }

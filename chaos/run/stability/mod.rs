@@ -9,7 +9,9 @@ mod disruptions;
 mod power_off;
 mod probes;
 pub(super) mod record;
+mod upgrade;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ use database::{DATABASE_MACHINE, PostgresTestWorkload};
 use disruptions::{StabilityTestDisruption, StabilityTestDisruptionRunner};
 use power_off::{PowerOffTestTimeLimits, VICTIM};
 use record::{StabilityTestWorkloadResults, now};
+use upgrade::UpgradeTestStep;
 
 pub use probes::ChaosDatabaseClientArgs;
 
@@ -35,6 +38,9 @@ pub const WORKLOAD_ABOUT: &str =
     "PostgreSQL with open sessions and new connections from every node, and a Deployment behind the Ingress";
 /// The name of the fault that powers a machine off.
 pub const POWER_OFF: &str = "power-off";
+
+/// The name of the scenario that upgrades the cluster. On other targets, it names a scenario of `run::scenarios`.
+pub const UPGRADE: &str = "upgrade";
 
 /// Long enough for a silent node to be declared dead (5 s) and for its pods to be evicted (5 s more).
 const SHORT_OUTAGE: Duration = Duration::from_secs(20);
@@ -78,6 +84,12 @@ pub const SCENARIOS: &[StabilityTestScenario] = &[
         disruptions: Vec::new,
         power_off: Some(PowerOffTestTimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
     },
+    StabilityTestScenario {
+        name: UPGRADE,
+        about: "on the target systemd: `hactl cluster upgrade` under a database, with five failures and one success",
+        disruptions: || UpgradeTestStep::ALL.map(StabilityTestDisruption::Upgrade).to_vec(),
+        power_off: None,
+    },
 ];
 
 /// Returns every kind of disruption. The durations are those of the outages of one node, of the quorum and of all
@@ -103,16 +115,25 @@ impl StabilityTestScenario {
         &self,
         lab: Arc<SystemdChaosClusterDriver>,
         seed: u64,
+        upgrade_to: Option<&Path>,
         stop: CancellationToken,
     ) -> Result<ChaosRunReport> {
-        let run = stop.run_until_cancelled(self.run(lab, seed));
+        let run = stop.run_until_cancelled(self.run(lab, seed, upgrade_to));
         run.await.unwrap_or_else(|| Err(anyhow!("interrupted")))
     }
 
-    async fn run(&self, lab: Arc<SystemdChaosClusterDriver>, seed: u64) -> Result<ChaosRunReport> {
+    async fn run(
+        &self,
+        lab: Arc<SystemdChaosClusterDriver>,
+        seed: u64,
+        upgrade_to: Option<&Path>,
+    ) -> Result<ChaosRunReport> {
         let cluster = StabilityTestCluster::install(lab, seed).await?;
         let history = &cluster.context.history;
         log(history, "three masters and three nodes are installed");
+        if self.name == UPGRADE {
+            upgrade::prepare(&cluster, upgrade_to).await?;
+        }
         let workload = PostgresTestWorkload::start(&cluster).await?;
         let mut faults: Vec<&str> = (self.disruptions)().into_iter().map(StabilityTestDisruption::name).collect();
         faults.extend(self.power_off.map(|_| POWER_OFF));

@@ -1,4 +1,4 @@
-//! Three Debian machines of `tests/systemd-lab`, installed as the README says: each is a master and a node, and systemd
+//! Three Debian machines of `tests/systemd-lab`, installed as documented: each is a master and a node, and systemd
 //! runs hactl. Needs root. The machines are powered off when this process ends, however it ends.
 
 use std::path::{Path, PathBuf};
@@ -17,6 +17,8 @@ use super::{
 
 /// The machines' names, which are also their names as masters and as nodes.
 pub const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
+/// The name of a fourth machine, which is only a node and exists only if a scenario adds it.
+pub const SPARE_NODE: &str = "m4";
 /// Path of the chaos binary on every machine, so that pods can run it.
 pub const CHAOS_PROGRAM: &str = "/usr/local/bin/chaos";
 /// Path of the PostgreSQL image's root file system on every machine.
@@ -91,6 +93,47 @@ impl SystemdChaosClusterDriver {
         self.lab("on", &[number(machine)]).await.map(drop)
     }
 
+    /// Unplugs the machine's network cable, or plugs it in again.
+    ///
+    /// # Errors
+    /// When the machine is off.
+    pub async fn set_plugged_in(&self, machine: &str, is_plugged_in: bool) -> Result<()> {
+        self.lab(if is_plugged_in { "mend" } else { "cut" }, &[number(machine)]).await.map(drop)
+    }
+
+    /// Boots [`SPARE_NODE`] and joins it to the cluster.
+    ///
+    /// # Errors
+    /// When it does not boot or cannot join.
+    pub async fn add_spare_node(&self) -> Result<()> {
+        self.power_on(SPARE_NODE).await?;
+        let created = self.hactl(&["cluster", "token", "create", "--node", "-o", "json"]).await?;
+        let created: serde_json::Value = serde_json::from_str(&created)?;
+        let token = created["token"].as_str().context("`hactl cluster token create` printed no token")?;
+        let join = format!("hactl cluster join 192.0.2.1:6443 --node --token {token}{}", self.flags);
+        self.shell(SPARE_NODE, &join).await.map(drop)
+    }
+
+    /// Copies a file of this host to a machine.
+    ///
+    /// # Errors
+    /// When the file cannot be read or written.
+    pub async fn copy_to(&self, machine: &str, from: &Path, to: &str) -> Result<()> {
+        let mut command = Command::new("sh");
+        command.args(["-c", r#""$0" run "$1" "$2" dd status=none bs=1M of="$3" <"$4""#, LAB_SCRIPT]);
+        run(command.arg(&self.dir).args([number(machine), to]).arg(from)).await.map(drop)
+    }
+
+    /// Returns the lab's directory on this host.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the path on this host of the binary with which the machines are installed.
+    pub fn local_program(&self) -> &Path {
+        &self.program
+    }
+
     /// Runs a shell script beside the machines, where `kubectl` talks to the first one. Returns its output.
     ///
     /// # Errors
@@ -136,7 +179,7 @@ impl SystemdChaosClusterDriver {
         Ok(())
     }
 
-    /// Installs the cluster as in the README's "A real cluster on three machines".
+    /// Installs the cluster as docs/installation.md describes.
     async fn install(&self) -> Result<()> {
         let [first, others @ ..] = MACHINES;
         let printed = self.shell(first, &format!("hactl cluster init --node{}", self.flags)).await?;
@@ -193,7 +236,7 @@ impl ChaosClusterDriver for SystemdChaosClusterDriver {
 
     async fn down(&self, keep: bool) -> Result<()> {
         if keep {
-            for machine in MACHINES {
+            for machine in MACHINES.into_iter().chain(self.dir.join(SPARE_NODE).exists().then_some(SPARE_NODE)) {
                 let journal = self.shell(machine, "journalctl --output short-iso-precise").await;
                 let journal = journal.unwrap_or_else(|error| format!("{error:#}"));
                 tokio::fs::write(self.dir.join(format!("{machine}.log")), journal).await?;

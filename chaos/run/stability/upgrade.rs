@@ -1,0 +1,297 @@
+//! The steps of the scenario `upgrade`: `hactl cluster upgrade` from beside the machines, with good and bad binaries.
+//!
+//! A fourth machine is only a node and runs none of the workload, so it can be unplugged without failing a client.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+
+use super::cluster::{SPARE_TAINT, StabilityTestCluster, eventually};
+use crate::run::targets::systemd::{MACHINES, SPARE_NODE};
+use crate::run::targets::{ChaosClusterDriver as _, shell_quote};
+
+/// Time for which `hactl cluster upgrade` may print nothing.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(240);
+/// The binary from which the command upgrades. Like the next two, it is a file in the lab's directory.
+const OLD: &str = "hactl-old";
+/// The binary to which the last step upgrades.
+const NEW: &str = "hactl-new";
+/// A program that prints the version of [`OLD`], and otherwise crashes.
+const CRASHING: &str = "hactl-crashing";
+/// The directory in which a machine stages binaries.
+const STAGING_DIR: &str = "/usr/local/bin/.hactl-upgrade";
+const CRASH_DROP_IN: &str = "/run/systemd/system/hactl.service.d/crash.conf";
+const ROLLED_BACK: &str = "the upgrade was rolled back";
+
+/// One attempt to upgrade the cluster. All but the last must leave every machine with [`OLD`].
+#[derive(Clone, Copy, Debug)]
+pub enum UpgradeTestStep {
+    /// If the installed build predates the command, the command refuses, and the machines are upgraded by hand.
+    ByHand,
+    /// The spare node has no space for the binary: first before the upgrade, and then while it receives the binary.
+    FullDisk,
+    /// The spare node is unplugged as soon as the upgrade has started.
+    Unplugged,
+    /// The new binary crashes on the first master.
+    CrashesEverywhere,
+    /// The new binary works on the spare node and one master, and crashes on the next.
+    CrashesOnSecondMaster,
+    /// The upgrade is cancelled after the first master.
+    Cancelled,
+    /// The upgrade succeeds, although the command gets SIGHUP and the leader changes.
+    Interrupted,
+}
+
+impl UpgradeTestStep {
+    /// All steps, in order.
+    pub const ALL: [Self; 7] = [
+        Self::ByHand,
+        Self::FullDisk,
+        Self::Unplugged,
+        Self::CrashesEverywhere,
+        Self::CrashesOnSecondMaster,
+        Self::Cancelled,
+        Self::Interrupted,
+    ];
+
+    /// Returns the name of the step in the report.
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::ByHand => "an upgrade by hand, if the installed build predates `hactl cluster upgrade`",
+            Self::FullDisk => "an upgrade while a machine's disk is full",
+            Self::Unplugged => "an upgrade during which a machine is unplugged",
+            Self::CrashesEverywhere => "an upgrade to a binary that crashes",
+            Self::CrashesOnSecondMaster => "an upgrade to a binary that crashes on the second master",
+            Self::Cancelled => "an upgrade that is cancelled",
+            Self::Interrupted => "an upgrade during which the terminal closes and the leader changes",
+        }
+    }
+
+    /// Performs the step, and checks which binary every machine runs afterwards.
+    ///
+    /// # Errors
+    /// When the upgrade ends in another way than it should.
+    pub async fn perform(self, cluster: &StabilityTestCluster) -> Result<()> {
+        match self {
+            Self::ByHand if has_upgrade_command(cluster).await => {}
+            Self::ByHand => by_hand(cluster).await?,
+            Self::FullDisk => full_disk(cluster).await?,
+            Self::Unplugged => unplugged(cluster).await?,
+            Self::CrashesEverywhere => {
+                planned_masters(cluster).await?;
+                let command = UpgradeCommand::spawn(cluster, &format!("--to {CRASHING} --skip {SPARE_NODE}"))?;
+                command.expect_failure(&[ROLLED_BACK]).await?;
+            }
+            Self::CrashesOnSecondMaster => crashes_on_second_master(cluster).await?,
+            Self::Cancelled => cancelled(cluster).await?,
+            Self::Interrupted => interrupted(cluster).await?,
+        }
+        let expected = if matches!(self, Self::Interrupted) { NEW } else { OLD };
+        let checksum = checksum(cluster, expected).await?;
+        let script = "cksum </usr/local/bin/hactl && cksum </proc/$(systemctl show -p MainPID --value hactl)/exe";
+        for machine in MACHINES.into_iter().chain([SPARE_NODE]) {
+            let found = cluster.lab.shell(machine, script).await?;
+            ensure!(found.lines().eq([&checksum; 2]), "{machine} does not run {expected}");
+        }
+        Ok(())
+    }
+}
+
+/// Adds the spare node, and creates the binaries.
+///
+/// [`OLD`] is the installed build and [`NEW`] is `new`. If the installed build predates the command, `new` becomes
+/// [`OLD`]. Then, and without `new`, [`NEW`] is [`OLD`] with some bytes appended.
+///
+/// # Errors
+/// When the node cannot join, no build has the command, or there is no C compiler.
+pub async fn prepare(cluster: &StabilityTestCluster, new: Option<&Path>) -> Result<()> {
+    let lab = &cluster.lab;
+    lab.add_spare_node().await?;
+    lab.workstation(&format!("kubectl taint node {SPARE_NODE} {SPARE_TAINT}:NoSchedule")).await?;
+    let quote = |path: &Path| shell_quote(&path.display().to_string());
+    let (old, new) = match has_upgrade_command(cluster).await {
+        true => (lab.local_program(), new),
+        false => (new.context("--hactl predates `hactl cluster upgrade`, so --upgrade-to is required")?, None),
+    };
+    let (dir, old) = (quote(lab.dir()), quote(&std::path::absolute(old)?));
+    let copy = match new {
+        Some(new) => format!("cp {} {NEW}", quote(&std::path::absolute(new)?)),
+        None => format!("cp {OLD} {NEW}; echo another build >>{NEW}"),
+    };
+    let version = lab.workstation(&format!("cd {dir}; install {old} {OLD}; {copy}; ./{OLD} version -o json")).await?;
+    let source = format!(
+        "#include <stdio.h>\n#include <stdlib.h>\n#include <string.h>\n\
+         int main(int argc, char **argv) {{ if (argc < 2 || strcmp(argv[1], \"version\")) abort(); puts({:?}); }}\n",
+        version.trim()
+    );
+    let compile = format!("printf %s {} | cc -x c -o {CRASHING} -", shell_quote(&source));
+    lab.workstation(&format!("cd {dir}; {compile}")).await.map(drop)
+}
+
+/// Returns whether the build with which the machines were installed has `hactl cluster upgrade`.
+async fn has_upgrade_command(cluster: &StabilityTestCluster) -> bool {
+    cluster.lab.hactl(&["cluster", "upgrade", "--help"]).await.is_ok()
+}
+
+async fn checksum(cluster: &StabilityTestCluster, name: &str) -> Result<String> {
+    let script = format!("cksum <{}", shell_quote(&cluster.lab.dir().join(name).display().to_string()));
+    Ok(cluster.lab.workstation(&script).await?.trim().to_owned())
+}
+
+/// Waits until an upgrade can start, and returns the masters in the order of the plan. The last one is the leader.
+async fn planned_masters(cluster: &StabilityTestCluster) -> Result<Vec<String>> {
+    let dry_run = async || UpgradeCommand::spawn(cluster, &format!("--to {NEW} --dry-run"))?.expect_success().await;
+    let plan = eventually("the plan has no errors", dry_run).await?;
+    let names = plan.lines().filter_map(|row| row.split(' ').next());
+    Ok(names.filter(|name| MACHINES.contains(name)).map(str::to_owned).collect())
+}
+
+/// Follows "Upgrade by hand" in docs/upgrades.md.
+async fn by_hand(cluster: &StabilityTestCluster) -> Result<()> {
+    let lab = &cluster.lab;
+    UpgradeCommand::spawn(cluster, &format!("--to {OLD}"))?.expect_failure(&["predates"]).await?;
+    for machine in [SPARE_NODE].into_iter().chain(MACHINES) {
+        lab.copy_to(machine, &lab.dir().join(OLD), "/usr/local/bin/hactl.new").await?;
+        let replace = "cd /usr/local/bin && chmod 755 hactl.new && mv hactl.new hactl && systemctl restart hactl";
+        lab.shell(machine, replace).await?;
+        cluster.await_healthy().await?;
+    }
+    Ok(())
+}
+
+async fn full_disk(cluster: &StabilityTestCluster) -> Result<()> {
+    let (lab, flags) = (&cluster.lab, format!("--to {NEW}"));
+    let shrink = "mkdir /run/full && \
+                  mount -t tmpfs -o size=$(($(stat -c %s /usr/local/bin/hactl) + 1048576)),mode=755 full /run/full && \
+                  cp /usr/local/bin/hactl /run/full && mount --bind /run/full /usr/local/bin && \
+                  systemctl restart hactl";
+    lab.shell(SPARE_NODE, shrink).await?;
+    let texts = ["the upgrade cannot start", "MiB of disk space"];
+    let refuse = async || UpgradeCommand::spawn(cluster, &flags)?.expect_failure(&texts).await;
+    eventually("the plan names the full disk", refuse).await?;
+    lab.shell(SPARE_NODE, "umount -l /usr/local/bin && systemctl restart hactl").await?;
+    planned_masters(cluster).await?;
+
+    // The free space is measured in the parent directory, so only the write fails.
+    let fill = format!("mkdir -p {STAGING_DIR} && mount -t tmpfs -o size=1m,mode=700 full {STAGING_DIR}");
+    lab.shell(SPARE_NODE, &fill).await?;
+    let texts = ["stopped before any machine was restarted", "No space left"];
+    UpgradeCommand::spawn(cluster, &flags)?.expect_failure(&texts).await?;
+    lab.shell(SPARE_NODE, &format!("umount -l {STAGING_DIR}")).await.map(drop)
+}
+
+async fn unplugged(cluster: &StabilityTestCluster) -> Result<()> {
+    planned_masters(cluster).await?;
+    let mut command = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?;
+    command.read_until("The upgrade has started").await?;
+    cluster.lab.set_plugged_in(SPARE_NODE, false).await?;
+    command.expect_failure(&["error: the upgrade"]).await?;
+    let again = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?;
+    again.expect_failure(&["the upgrade cannot start", &format!("--skip {SPARE_NODE}")]).await?;
+    cluster.lab.set_plugged_in(SPARE_NODE, true).await?;
+    planned_masters(cluster).await.map(drop)
+}
+
+async fn crashes_on_second_master(cluster: &StabilityTestCluster) -> Result<()> {
+    let masters = planned_masters(cluster).await?;
+    let [first, second, _] = masters.as_slice() else { bail!("the plan has the masters {masters:?}") };
+    // A real hactl does not crash on demand, so the unit's start does while the new binary is installed.
+    let checksum = checksum(cluster, NEW).await?;
+    let crash = shell_quote(&format!(r#"[ "$(cksum </usr/local/bin/hactl)" != "{checksum}" ] || kill -ABRT $$"#));
+    let arm = format!(
+        "echo {crash} >/run/crash && printf '[Service]\\nExecStartPre=/bin/sh /run/crash\\n' | \
+         install -D -m 644 /dev/stdin {CRASH_DROP_IN} && systemctl daemon-reload"
+    );
+    cluster.lab.shell(second, &arm).await?;
+    let (upgraded, restored) = (format!("{first}: upgraded"), format!("{first}: rolled back"));
+    UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?
+        .expect_failure(&[&upgraded, &restored, ROLLED_BACK])
+        .await?;
+    cluster.lab.shell(second, &format!("rm {CRASH_DROP_IN} && systemctl daemon-reload")).await.map(drop)
+}
+
+async fn cancelled(cluster: &StabilityTestCluster) -> Result<()> {
+    let masters = planned_masters(cluster).await?;
+    let [first, _, _] = masters.as_slice() else { bail!("the plan has the masters {masters:?}") };
+    let mut command = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?;
+    command.read_until(&format!("{first}: upgraded")).await?;
+    UpgradeCommand::spawn(cluster, "--cancel")?.expect_success().await?;
+    command.expect_failure(&[ROLLED_BACK, "cancelled it"]).await
+}
+
+async fn interrupted(cluster: &StabilityTestCluster) -> Result<()> {
+    let masters = planned_masters(cluster).await?;
+    let [_, second, _] = masters.as_slice() else { bail!("the plan has the masters {masters:?}") };
+    let mut command = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?;
+    command.read_until(&format!("{SPARE_NODE}: upgraded")).await?;
+    let pid = command.child.id().context("the command has ended")?;
+    cluster.lab.workstation(&format!("kill -HUP {pid}")).await?;
+    command.expect_failure(&["the masters continue the upgrade"]).await?;
+    let transfer = async || cluster.lab.hactl(&["cluster", "transfer-leadership", second]).await;
+    eventually("the leader changes", transfer).await?;
+    let printed = UpgradeCommand::spawn(cluster, &format!("--to {NEW}"))?.expect_success().await?;
+    ensure!(printed.contains("Following the running upgrade"), "the second command did not attach: {printed}");
+    Ok(())
+}
+
+/// A running `hactl cluster upgrade`, whose output is copied to this process's.
+struct UpgradeCommand {
+    child: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+    printed: String,
+}
+
+impl UpgradeCommand {
+    /// Starts [`OLD`] in the lab's directory. `flags` are shell words.
+    fn spawn(cluster: &StabilityTestCluster, flags: &str) -> Result<Self> {
+        let mut command = Command::new("sh");
+        // The scenario itself may run under nohup.
+        command.args(["-c", &format!(r#"exec env --default-signal=HUP "$0" cluster upgrade {flags} 2>&1"#)]);
+        command.arg(cluster.lab.dir().join(OLD)).env("KUBECONFIG", cluster.lab.kubeconfig());
+        command.current_dir(cluster.lab.dir()).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut child = command.spawn().context("cannot run hactl")?;
+        let lines = BufReader::new(child.stdout.take().context("hactl has no output")?).lines();
+        eprintln!("            $ hactl cluster upgrade {flags}");
+        Ok(Self { child, lines, printed: String::new() })
+    }
+
+    /// Reads one line. Returns `false` at the end of the output.
+    async fn read_line(&mut self) -> Result<bool> {
+        let line = tokio::time::timeout(SILENCE_TIMEOUT, self.lines.next_line()).await;
+        let Some(line) = line.with_context(|| format!("the upgrade hangs after: {}", self.printed))?? else {
+            return Ok(false);
+        };
+        eprintln!("            {line}");
+        self.printed.extend([line.as_str(), "\n"]);
+        Ok(true)
+    }
+
+    async fn read_until(&mut self, text: &str) -> Result<()> {
+        while !self.printed.contains(text) {
+            ensure!(self.read_line().await?, "the command ended without printing {text:?}: {}", self.printed);
+        }
+        Ok(())
+    }
+
+    /// Waits for a successful end, and returns all output.
+    async fn expect_success(mut self) -> Result<String> {
+        while self.read_line().await? {}
+        ensure!(self.child.wait().await?.success(), "the command failed: {}", self.printed);
+        Ok(self.printed)
+    }
+
+    /// Waits for the command to print all of `texts` and to exit with 1.
+    async fn expect_failure(mut self, texts: &[&str]) -> Result<()> {
+        for text in texts {
+            self.read_until(text).await?;
+        }
+        while self.read_line().await? {}
+        let status = self.child.wait().await?;
+        ensure!(status.code() == Some(1), "the command ended with {status}: {}", self.printed);
+        Ok(())
+    }
+}
