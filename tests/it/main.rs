@@ -3,6 +3,8 @@
 
 mod cluster;
 mod commands;
+mod documentation;
+mod monitoring;
 mod security;
 mod source;
 mod storage;
