@@ -196,7 +196,12 @@ fn run_cluster_lifecycle(provider: &str, region: &str, id_prefix: &str) {
     cloud.emulator_api(&format!("kill?name={master}"));
     assert_eq!(cloud.in_volume(&cloud.wait_for_ready_pods("db", 1, dead), "cat file").trim(), "kept");
     cloud.wait_for_load_balancer();
-    cloud.wait_until_absent("cluster status", &master);
+    // The status still names the lost master as the place of the last automatic snapshot.
+    eventually("the lost master is no longer a member", || {
+        let status = cloud.hactl("cluster status")?;
+        let mut lines = status.lines().filter(|line| !line.starts_with("Last automatic snapshot:"));
+        if lines.any(|line| line.contains(&master)) { Err(status) } else { Ok(()) }
+    });
     let has_three = |all: &[Value]| all.iter().any(|map| text(map, "data.machines").contains("masters: 3 of 3"));
     cloud.wait_for_objects("there are three masters again", "-n kube-system configmaps", has_three);
 
