@@ -315,7 +315,8 @@ fn evict(
                 UNREACHABLE | NOT_READY => earliest_eviction_ms(current, pod, since_ms, toleration_ms, cx),
                 _ => since_ms,
             };
-            Some(since_ms.saturating_add(toleration_ms).max(earliest_ms))
+            // As in Kubernetes, a new pod gets its whole toleration, so that it is not replaced without pause.
+            Some(since_ms.max(pod.header.creation_ms).saturating_add(toleration_ms).max(earliest_ms))
         });
         let Some(at_ms) = deadlines.min() else { continue };
         if !plan.is_due(at_ms, cx) {
@@ -439,6 +440,17 @@ mod tests {
         world.settle_and_verify();
         assert!(taints(&world, "node-1").is_empty());
         assert!(on(&world, "node-1").is_empty());
+    }
+
+    #[test]
+    fn a_pod_that_is_created_on_a_failed_node_gets_its_whole_toleration() {
+        let mut world = with_silent_node();
+        world.advance(Duration::from_secs(60));
+        let pod = world.create("", "pods", crate::harness::pod("late", json!({ "nodeName": "node-1" })));
+        world.advance(Duration::from_secs(4));
+        assert_eq!(summary(&world, &pod).1, "not ready");
+        world.advance(Duration::from_secs(2));
+        assert_eq!(summary(&world, &pod).1, "terminating");
     }
 
     /// Two nodes. `node-1` has one pod of a Deployment, and its kubelet has just stopped.
