@@ -52,6 +52,7 @@ pub mod storage;
 #[cfg(test)]
 #[path = "../../tests/support/webhooks.rs"]
 mod test_webhooks;
+pub mod what_if;
 
 // The test support files that other crates share refer to this crate by its name.
 #[cfg(test)]

@@ -136,6 +136,11 @@ impl PodFailoverWaitReason {
     }
 }
 
+/// Returns whether a bound pod's identity or claim would move only when the pod is known to have stopped.
+pub(crate) fn needs_confirmed_stop(state: &State, key: &Key, pod: &Record) -> bool {
+    PodFailoverWaitReason::for_pod(state, key, pod, &pod.header.node) == Some(PodFailoverWaitReason::Unconfirmed)
+}
+
 /// Whether the access modes of a claim keep pods on different nodes from sharing it.
 fn is_exclusive(state: &State, claim: &Key) -> bool {
     let claim = state.get(claim).map(|claim| record::decode::<PersistentVolumeClaim>(claim));

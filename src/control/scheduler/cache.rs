@@ -72,6 +72,8 @@ pub struct SchedulerCache {
     pub priorities: BTreeMap<i64, i64>,
     /// Pods that this pass has placed on nodes, but that are not yet bound in the state.
     assumed: Vec<(usize, Arc<PodInfo>)>,
+    /// Pods that new topology counts treat as terminating, although the state does not. Only an estimate has any.
+    pub assumed_evicted: BTreeSet<Key>,
     /// Cached results that pods with the same constraints share.
     pub shared: EquivalentPodSchedulingCache,
     /// The cost of building topology counts since the scheduler last charged it to a namespace.
@@ -205,6 +207,14 @@ impl SchedulerCache {
         self.forget_last(self.assumed.len());
     }
 
+    /// Leaves the assumed pods on their nodes for good if there are more than `limit`. Topology counts that are built
+    /// afterwards miss them.
+    pub fn limit_assumed(&mut self, limit: usize) {
+        if self.assumed.len() > limit {
+            self.assumed.clear();
+        }
+    }
+
     /// Removes the `count` most recently assumed pods from their nodes.
     pub fn forget_last(&mut self, count: usize) {
         for (node, pod) in self.assumed.split_off(self.assumed.len() - count) {
@@ -281,7 +291,9 @@ impl SchedulerCache {
         };
         self.cost += found.iter().map(|(_, pod)| CANDIDATE_COST + pod.header.labels.len() as u64).sum::<u64>();
         for (key, pod) in found.into_iter().filter(|(_, pod)| occupies(pod)) {
-            counts.count(self.node_index(&pod.header.node), &PodInfo::from_record(key, pod), 1);
+            let mut info = PodInfo::from_record(key, pod);
+            info.terminating |= self.assumed_evicted.contains(key);
+            counts.count(self.node_index(&pod.header.node), &info, 1);
         }
         match counted {
             TopologyPodCountSelector::WithAffinity(namespace, affinity) => {

@@ -14,6 +14,7 @@
 
 mod cache;
 mod deschedule;
+mod estimate;
 mod explain;
 mod fair_queue;
 mod filters;
@@ -50,6 +51,7 @@ use pod::PodBeingScheduled;
 use preemption::{PreemptionCandidate, PreemptionState};
 use queue::{QueuedPod, SchedulerRequeueEvent, SchedulingQueue};
 pub use simulation::AutoscalerSchedulingSimulator;
+pub(crate) use volumes::is_in_zone;
 
 /// Maximum number of pods that one scheduling pass writes. The rest wait for the next pass.
 const MAX_PODS_PER_PASS: usize = 1000;

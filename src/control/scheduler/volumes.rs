@@ -249,7 +249,7 @@ pub fn choose<'a>(
 }
 
 /// Returns whether a node is in the zones and regions of a volume's labels. A node without such labels is in all.
-fn is_in_zone(volume: &CompactStringMap, node: &CompactStringMap) -> bool {
+pub fn is_in_zone(volume: &CompactStringMap, node: &CompactStringMap) -> bool {
     let is_met = |(label, stable): &(&str, &str)| {
         let actual = node.get(label).or_else(|| node.get(stable));
         volume.get(label).is_none_or(|allowed| allowed.split("__").any(|zone| Some(zone) == actual))

@@ -23,7 +23,8 @@ use crate::object::header::NodeHeader;
 use crate::object::{event, query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
-const RATE_WINDOW_MS: i64 = 10_000;
+/// The period in milliseconds to which `node-eviction-limit` applies.
+pub const RATE_WINDOW_MS: i64 = 10_000;
 /// Time in milliseconds after which a node that was released for eviction no longer counts as a failure in its zone. A
 /// node that was drained before it failed never counts.
 const FAILURE_RETENTION_MS: i64 = 300_000;

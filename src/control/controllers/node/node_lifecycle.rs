@@ -342,7 +342,7 @@ fn evict(
 }
 
 /// How long the pod tolerates this `NoExecute` taint, in milliseconds. `None` means forever.
-fn toleration_ms(spec: &PodSpec, taint: &Taint) -> Option<i64> {
+pub(crate) fn toleration_ms(spec: &PodSpec, taint: &Taint) -> Option<i64> {
     match items(&spec.tolerations).iter().find(|toleration| tolerates(toleration, taint)) {
         None => Some(0),
         Some(toleration) => toleration.toleration_seconds.map(|seconds| seconds.max(0).saturating_mul(1000)),

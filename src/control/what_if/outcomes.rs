@@ -1,0 +1,257 @@
+//! Turns the result of the simulation into an outcome for each pod, and finds out why a pod has not moved.
+//!
+//! **Invariant:** a replacement that the simulation has bound to a surviving node takes precedence over every rule
+//! here, except for the attachment of its volume, which follows the binding.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::core::v1::{PersistentVolume, Taint};
+use objects::meta;
+use state::{Key, Record, State};
+
+use super::simulation::HORIZON_MS;
+use super::{AffectedPod, PodOutcome, PodPrediction, ReplacementProgress};
+use crate::controllers::node::node_lifecycle::{self, UNREACHABLE};
+use crate::node::{outage, placement};
+use crate::object::header::{AttachmentHeader, NodeHeader, PodHeader};
+use crate::object::{json, query, record};
+use crate::storage::csi::{self, CsiVolume};
+use crate::{scheduler, storage};
+
+/// An outcome with its reason.
+type Verdict = (PodOutcome, &'static str);
+
+const ON_FAILED_NODE: &str = "Its replacement is assigned to a failed node again, by spec.nodeName or by tolerations.";
+const STILL_ATTACHED: Verdict =
+    (PodOutcome::WaitsForNode, "Its CSI volume stays attached to the node until that is known to be off.");
+
+/// The kind of a pod's controller.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ControllerKind {
+    /// The pod has no controller, or it no longer exists.
+    None,
+    ReplicaSet,
+    StatefulSet,
+    DaemonSet,
+    Job,
+    /// A controller that is not built in, such as an operator.
+    Custom,
+}
+
+/// The properties that all pods of one controller share. They are read once, from one of the pods.
+struct WorkloadProperties {
+    /// The kind and name that users know, such as `Deployment/web`.
+    name: String,
+    kind: ControllerKind,
+    /// Whether the pods stay on an unreachable node for longer than the simulation runs.
+    tolerates_failure: bool,
+    /// Whether the workload is a Job that replaces a pod only after it has stopped.
+    awaits_termination: bool,
+    /// Whether the pod template names a failed node.
+    names_failed_node: bool,
+}
+
+impl WorkloadProperties {
+    fn read(state: &State, failed: &BTreeSet<&str>, pod: &Record) -> Self {
+        let controller = |object: &Record| {
+            let key = state.by_uid(query::controller_of(object)?)?;
+            Some((key, &**state.get(key)?))
+        };
+        let (object, owner) = (record::parse(pod), controller(pod));
+        let reference = meta::controller(&object);
+        let is = |resource: &str| owner.is_some_and(|(key, _)| query::is_builtin(key, resource));
+        let kind = match &reference {
+            Some(reference) if reference.kind == "DaemonSet" => ControllerKind::DaemonSet,
+            _ if owner.is_none() => ControllerKind::None,
+            _ if is("replicasets") || is("replicationcontrollers") => ControllerKind::ReplicaSet,
+            _ if is("statefulsets") => ControllerKind::StatefulSet,
+            _ if is("jobs") => ControllerKind::Job,
+            _ => ControllerKind::Custom,
+        };
+        let name = match owner.and_then(|(_, owner)| controller(owner)) {
+            Some((key, _)) if query::is_builtin(key, "deployments") => format!("Deployment/{}", key.name),
+            _ => reference.map(|reference| format!("{}/{}", reference.kind, reference.name)).unwrap_or_default(),
+        };
+        let taint = Taint { key: UNREACHABLE.to_owned(), effect: "NoExecute".to_owned(), ..Taint::default() };
+        // As in the node lifecycle controller, a malformed spec tolerates nothing.
+        let spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();
+        let workload = owner.filter(|_| kind != ControllerKind::Custom).map(|(_, owner)| record::parse(owner));
+        let workload = workload.unwrap_or_default();
+        Self {
+            name,
+            kind,
+            tolerates_failure: node_lifecycle::toleration_ms(&spec, &taint).is_none_or(|ms| ms >= HORIZON_MS),
+            awaits_termination: json::text(&workload, "spec.podReplacementPolicy") == "Failed",
+            names_failed_node: failed.contains(json::text(&workload, "spec.template.spec.nodeName")),
+        }
+    }
+}
+
+/// Decides the outcomes of pods, from the state before the failure.
+pub struct OutcomeClassifier<'a> {
+    state: &'a State,
+    failed: &'a BTreeSet<&'a str>,
+    has_quorum: bool,
+    /// Whether the eviction limiter releases none of the failed nodes.
+    pub are_evictions_halted: bool,
+    /// The properties of each workload, by the UID of the controller or else of the pod.
+    workloads: BTreeMap<&'a str, WorkloadProperties>,
+    /// Whether a surviving node can access a volume, by the volume's node affinity and labels.
+    accessible: BTreeMap<String, bool>,
+}
+
+impl<'a> OutcomeClassifier<'a> {
+    /// Creates a classifier for the failure of these nodes.
+    pub fn new(state: &'a State, failed: &'a BTreeSet<&'a str>, has_quorum: bool) -> Self {
+        let (workloads, accessible) = (BTreeMap::new(), BTreeMap::new());
+        Self { state, failed, has_quorum, are_evictions_halted: false, workloads, accessible }
+    }
+
+    /// Returns whether nothing but the scheduler stands between a pod and its replacement.
+    pub fn is_replaced(&mut self, pod: &AffectedPod<'a>) -> bool {
+        !pod.is_preempted && self.obstacle(pod.key, pod.record).is_none()
+    }
+
+    /// Returns the prediction for a pod.
+    pub fn predict(&mut self, pod: &AffectedPod<'a>) -> PodPrediction {
+        let (mut to, mut after) = (None, None);
+        let verdict = match &pod.replacement {
+            ReplacementProgress::Bound { .. } if self.stays_attached(pod.key, pod.record) => Some(STILL_ATTACHED),
+            ReplacementProgress::Bound { node, after_seconds } if !self.failed.contains(node.as_str()) => {
+                (to, after) = (Some(node.clone()), *after_seconds);
+                Some((PodOutcome::Moves, "Its controller replaces it."))
+            }
+            _ if pod.is_preempted => None,
+            _ => self.obstacle(pod.key, pod.record),
+        };
+        let workload = self.workload(pod.record);
+        let (mut outcome, mut reason) = match verdict {
+            Some((outcome, reason)) => (outcome, reason.to_owned()),
+            None => explain_progress(&pod.replacement, workload.kind),
+        };
+        if pod.is_preempted {
+            (outcome, reason) = (PodOutcome::Preempted, format!("A pod with a higher priority evicts it. {reason}"));
+        }
+        PodPrediction {
+            namespace: pod.key.namespace.clone(),
+            name: pod.key.name.clone(),
+            node: pod.record.header.node.clone(),
+            owner: workload.name.clone(),
+            outcome,
+            to,
+            after_seconds: after,
+            reason,
+        }
+    }
+
+    fn workload(&mut self, pod: &'a Record) -> &WorkloadProperties {
+        let (state, failed) = (self.state, self.failed);
+        let uid = query::controller_of(pod).unwrap_or(&pod.header.uid);
+        self.workloads.entry(uid).or_insert_with(|| WorkloadProperties::read(state, failed, pod))
+    }
+
+    /// Returns what keeps a pod on a failed node from moving, however much room the other nodes have.
+    fn obstacle(&mut self, key: &Key, pod: &'a Record) -> Option<Verdict> {
+        use PodOutcome::{DoesNotFit, Lost, NoQuorum, NodeBound, PinnedByVolume, WaitsForNode};
+        let &WorkloadProperties { kind, tolerates_failure, awaits_termination, names_failed_node, .. } =
+            self.workload(pod);
+        let (state, header) = (self.state, PodHeader::new(pod));
+        Some(if header.is_mirror() {
+            (NodeBound, "A static pod runs only on its own node.")
+        } else if kind == ControllerKind::DaemonSet {
+            (NodeBound, "A DaemonSet pod runs only on its own node.")
+        } else if !self.has_quorum {
+            (NoQuorum, "The masters cannot replace it without quorum.")
+        } else if header.has_claims() && storage::is_pinned(state, pod, &pod.header.node) {
+            (PinnedByVolume, "Its volume is on the failed node. It resumes when the node returns.")
+        } else if tolerates_failure {
+            (WaitsForNode, "It tolerates an unreachable node for an hour or longer, so it is not evicted.")
+        } else if self.are_evictions_halted {
+            (WaitsForNode, "It is not evicted, because too few nodes remain Ready.")
+        } else if kind == ControllerKind::None {
+            (Lost, "It is evicted, and it has no controller that would replace it.")
+        } else if self.has_inaccessible_volume(key, pod) {
+            (PinnedByVolume, "No surviving node can access its volume.")
+        } else if kind == ControllerKind::Custom {
+            (WaitsForNode, "It is evicted and stays Terminating. Whether its controller replaces it is unknown.")
+        } else if names_failed_node {
+            (DoesNotFit, ON_FAILED_NODE)
+        } else if (kind == ControllerKind::StatefulSet || header.has_claims())
+            && outage::needs_confirmed_stop(state, key, pod)
+        {
+            (WaitsForNode, "A StatefulSet pod or a ReadWriteOnce claim moves only when the node is known to be off.")
+        } else if awaits_termination && header.fencing_lease_seconds().is_none() {
+            (WaitsForNode, "With podReplacementPolicy Failed, it is replaced only when the node is known to be off.")
+        } else if self.stays_attached(key, pod) {
+            STILL_ATTACHED
+        } else {
+            return None;
+        })
+    }
+
+    /// Returns whether no surviving node can access one of the pod's volumes, as with a disk in a failed zone.
+    fn has_inaccessible_volume(&mut self, key: &Key, pod: &Record) -> bool {
+        let (state, failed) = (self.state, self.failed);
+        inherited_volumes(state, key, pod).into_iter().any(|(_, volume)| {
+            // A damaged volume is reported by the scheduler.
+            let Ok(decoded) = record::decode::<PersistentVolume>(volume) else { return false };
+            let (selector, zones) = (storage::required_nodes(&decoded), &volume.header.labels);
+            let is_accessible = || {
+                state.list("", "nodes", None).any(|(key, node)| {
+                    !failed.contains(key.name.as_str())
+                        && NodeHeader::new(node).is_ready()
+                        && placement::selects(selector, &key.name, &node.header.labels)
+                        && scheduler::is_in_zone(zones, &node.header.labels)
+                })
+            };
+            !*self.accessible.entry(format!("{selector:?} {zones:?}")).or_insert_with(is_accessible)
+        })
+    }
+
+    /// Returns whether a volume of the pod can be attached to one node only, and is attached to a failed one. The
+    /// attach/detach controller does not end that, even if the pod's fencing lease has expired.
+    fn stays_attached(&self, key: &Key, pod: &Record) -> bool {
+        inherited_volumes(self.state, key, pod).into_iter().any(|(key, volume)| {
+            let mut attachments = csi::attachments_of_volume(self.state, &key.name).into_iter();
+            attachments.any(|(_, attachment)| self.failed.contains(AttachmentHeader::new(attachment).node()))
+                && matches!(CsiVolume::from_record(volume), Ok(Some(volume)) if !volume.allows_multi_attach)
+        })
+    }
+}
+
+/// Returns the PersistentVolumes that a pod's replacement would use too, which excludes ephemeral ones.
+fn inherited_volumes<'a>(state: &'a State, key: &Key, pod: &Record) -> Vec<(Key, &'a Record)> {
+    let claims = storage::claims_of(&key.namespace, pod).filter(|claim| !storage::is_ephemeral(state, claim, pod));
+    let volumes = claims.filter_map(|claim| storage::volume_of(state.get(&claim)?));
+    volumes.filter_map(|key| state.get(&key).map(|volume| (key, &**volume))).collect()
+}
+
+/// Returns the outcome of a pod that could move, and whose replacement is not on a surviving node.
+fn explain_progress(replacement: &ReplacementProgress, kind: ControllerKind) -> (PodOutcome, String) {
+    let (outcome, reason) = match (replacement, kind) {
+        (ReplacementProgress::Unschedulable(why), _) => {
+            // The rest of the message says why preemption does not help, and is several times as long.
+            let filters = why.split(" no new claims to deallocate").next().unwrap_or(why);
+            return (PodOutcome::DoesNotFit, format!("Its replacement stays Pending: {}", json::truncated(filters)));
+        }
+        (ReplacementProgress::Rejected(why), _) => {
+            return (PodOutcome::DoesNotFit, format!("Its replacement is rejected: {}", json::truncated(why)));
+        }
+        (ReplacementProgress::Bound { .. }, _) => (PodOutcome::DoesNotFit, ON_FAILED_NODE),
+        (ReplacementProgress::Pending, _) => {
+            (PodOutcome::Moves, "It is replaced, but another scheduler or a scheduling gate decides if and where.")
+        }
+        (_, ControllerKind::None) => (PodOutcome::Lost, "It has no controller that would replace it."),
+        (ReplacementProgress::NotSimulated, _) | (_, ControllerKind::DaemonSet | ControllerKind::Custom) => {
+            (PodOutcome::Lost, "Its replacement was not simulated.")
+        }
+        (_, ControllerKind::StatefulSet) => {
+            (PodOutcome::WaitsForNode, "Its StatefulSet replaces it only when the pods with lower ordinals are ready.")
+        }
+        (_, ControllerKind::Job) => {
+            (PodOutcome::Lost, "Its Job does not replace it, for example because the eviction exceeds backoffLimit.")
+        }
+        (_, ControllerKind::ReplicaSet) => (PodOutcome::Lost, "Its controller does not replace it."),
+    };
+    (outcome, reason.to_owned())
+}

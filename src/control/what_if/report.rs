@@ -1,0 +1,116 @@
+//! The result of a failure simulation. It is the response of `/hactl/v1/what-if`, so fields are only ever added.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// What would happen if a machine or a zone failed now.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct WhatIfReport {
+    /// What fails: `node/NAME` or `zone/NAME`.
+    pub target: String,
+    /// The revision of the cluster state on which the simulation ran.
+    pub revision: u64,
+    /// The names of the Nodes that fail, in order. It is empty for a master that is not a node.
+    pub failed_nodes: Vec<String>,
+    /// The effect on the masters.
+    pub quorum: QuorumPrediction,
+    /// The affected pods, with the worst outcomes first. The length is limited.
+    pub pods: Vec<PodPrediction>,
+    /// The number of pods with each outcome, including those that `pods` omits. Outcomes without pods are absent.
+    pub counts: BTreeMap<PodOutcome, usize>,
+    /// The number of affected pods that `pods` does not list.
+    pub omitted_pods: usize,
+    /// The Services that have ready endpoints now and none after the failure, with those that do not recover first.
+    pub services: Vec<ServicePrediction>,
+    /// Sentences about what else matters, and about the limits of this prediction.
+    pub notes: Vec<String>,
+}
+
+impl WhatIfReport {
+    /// Returns whether the cluster recovers without an operator: quorum holds, every affected pod moves or belongs to
+    /// its node, and every Service gets an endpoint back.
+    pub fn recovers(&self) -> bool {
+        self.quorum.holds
+            && self.counts.keys().all(|outcome| matches!(outcome, PodOutcome::Moves | PodOutcome::NodeBound))
+            && self.services.iter().all(|service| service.recovers)
+    }
+}
+
+/// The effect of a failure on the Raft quorum of the masters.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct QuorumPrediction {
+    /// Whether a majority of the voters remains.
+    pub holds: bool,
+    /// The number of masters that vote.
+    pub voters: usize,
+    /// The number of voters that make a majority.
+    pub required: usize,
+    /// The number of voters that are reachable now and do not fail.
+    pub remaining: usize,
+    /// The names of the masters that fail, including learners.
+    pub lost_masters: Vec<String>,
+    /// Whether the current leader fails.
+    pub leader_lost: bool,
+    /// The number of further voters that may fail afterwards. It is negative if quorum is lost.
+    pub failures_tolerated: i64,
+}
+
+/// What happens to a pod. The variants are ordered from the worst to the most harmless.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum PodOutcome {
+    /// The pod is not replaced, because the masters can change nothing.
+    NoQuorum,
+    /// No built-in controller replaces the pod.
+    Lost,
+    /// The pod's replacement cannot be created, or no node can run it.
+    DoesNotFit,
+    /// The pod's volume is accessible only from nodes that have failed.
+    PinnedByVolume,
+    /// The pod is not replaced until its node returns or is known to be off.
+    WaitsForNode,
+    /// The pod's own node survives, but the pod is evicted to make room for one with a higher priority.
+    Preempted,
+    /// A replacement runs on another node.
+    Moves,
+    /// The pod belongs to its node, as DaemonSet pods and static pods do.
+    NodeBound,
+}
+
+/// The predicted fate of one pod.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PodPrediction {
+    /// The pod's namespace.
+    pub namespace: String,
+    /// The pod's current name. Its replacement usually has another.
+    pub name: String,
+    /// The node on which the pod runs now.
+    pub node: String,
+    /// The pod's workload, such as `Deployment/web`; empty if it has no controller.
+    pub owner: String,
+    /// What happens to the pod.
+    pub outcome: PodOutcome,
+    /// The node that runs the pod's replacement; `None` if there is none, or if another scheduler decides.
+    pub to: Option<String>,
+    /// The seconds from the failure until the replacement is bound to `to`, which excludes starting its containers;
+    /// `None` if it is not bound, or if its node is an estimate.
+    pub after_seconds: Option<u64>,
+    /// Why the pod has this outcome.
+    pub reason: String,
+}
+
+/// A Service that loses all of its ready endpoints.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ServicePrediction {
+    /// The Service's namespace.
+    pub namespace: String,
+    /// The Service's name.
+    pub name: String,
+    /// The number of ready endpoints that the Service has now.
+    pub endpoints: usize,
+    /// Whether a replacement pod becomes an endpoint of the Service.
+    pub recovers: bool,
+}

@@ -1,0 +1,247 @@
+//! Tests of the predictions: against a table, and against what the controllers then do when the nodes fail.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use objects::kinds::annotations::AT_MOST_ONCE;
+use serde_json::{Value, json};
+use state::Key;
+
+use super::PodOutcome::{DoesNotFit, Lost, Moves, NoQuorum, NodeBound, PinnedByVolume, Preempted, WaitsForNode};
+use super::{FailureTarget, MasterPlacement, UnknownTargetError, WhatIfReport, simulate};
+use crate::controllers::network::endpointslice::{GROUP, SERVICE_NAME};
+use crate::controllers::node::node_lifecycle::UNREACHABLE;
+use crate::harness::{ControllerTestHarness, deployment, job_spec, named, node, pod, with};
+use crate::node::fencing_lease::FencingLeaseExpiryTracker;
+use crate::node::placement::ZONE;
+use crate::object::json;
+use crate::storage::{CLAIMS, VOLUMES};
+
+fn master(name: &str, node: Option<&str>) -> MasterPlacement {
+    MasterPlacement { name: name.into(), node: node.map(Into::into), voter: true, reachable: true, leader: false }
+}
+
+fn predict(world: &ControllerTestHarness, target: FailureTarget) -> WhatIfReport {
+    simulate(&world.state, &target, &[master("master", None)], &world.settings).expect("a known target")
+}
+
+fn add_node(world: &mut ControllerTestHarness, name: &str, zone: &str) {
+    let mut node = node(name);
+    json::set_entry(&mut node, "metadata.labels", ZONE, zone.into());
+    world.create("", "nodes", node);
+}
+
+/// Returns a workload of the group `apps` whose pods have these fields in their spec.
+fn workload(name: &str, replicas: i64, pod_spec: Value) -> Value {
+    let spec = with(deployment(name, replicas)["spec"].take(), "template.spec", pod(name, pod_spec)["spec"].take());
+    named(name, spec)
+}
+
+fn requesting(cpu: &str) -> Value {
+    json!({"containers": [{"name": "c", "image": "image:1", "resources": {"requests": {"cpu": cpu}}}]})
+}
+
+fn spread_over_zones(app: &str) -> Value {
+    json!({"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": ZONE, "whenUnsatisfiable": "DoNotSchedule",
+        "labelSelector": {"matchLabels": {"app": app}}}]})
+}
+
+fn expose(world: &mut ControllerTestHarness, app: &str) {
+    world.create("", "services", named(app, json!({"selector": {"app": app}, "ports": [{"port": 80}]})));
+}
+
+/// Fails the nodes of a report for real, and asserts that pods are bound where and when it says, and that the Services
+/// recover as it says.
+fn assert_comes_true(world: &mut ControllerTestHarness, report: &WhatIfReport) {
+    let app = |world: &ControllerTestHarness, key: &Key| json::text(&world.object(key), "metadata.labels.app").into();
+    let mut predicted = Vec::<(String, String, Option<u64>)>::new();
+    for pod in report.pods.iter().filter(|pod| pod.to.is_some()) {
+        let key = Key::new("", "pods", "default", &pod.name);
+        predicted.extend(pod.to.clone().map(|to| (app(world, &key), to, pod.after_seconds)));
+    }
+    let bound = |world: &ControllerTestHarness| world.pods().into_iter().filter(|(_, pod)| !pod.header.node.is_empty());
+    let mut seen = BTreeSet::from_iter(bound(world).map(|(_, pod)| pod.header.uid.clone()));
+    let (mut actual, mut fencing) = (Vec::new(), FencingLeaseExpiryTracker::default());
+    world.dead_nodes.extend(report.failed_nodes.iter().cloned());
+    world.advance(Duration::from_secs(5));
+    world.report_silence(&Vec::from_iter(report.failed_nodes.iter().map(|node| (node.as_str(), 5001))));
+    for second in 5..25 {
+        world.settle();
+        let mut cx = world.cx();
+        for intent in fencing.reconcile(&world.state, Duration::from_secs(second), &mut cx) {
+            world.write(intent);
+        }
+        world.settle();
+        for (key, pod) in bound(world).filter(|(_, pod)| seen.insert(pod.header.uid.clone())) {
+            // A pod that is bound to a failed node never runs, and is replaced in turn.
+            if !report.failed_nodes.contains(&pod.header.node) {
+                actual.push((app(world, &key), pod.header.node.clone(), Some(second)));
+            }
+        }
+        world.advance(Duration::from_secs(1));
+    }
+    predicted.sort();
+    actual.sort();
+    assert_eq!(predicted, actual);
+    for service in &report.services {
+        let has_ready_endpoint = world.list(GROUP, "endpointslices", "default").iter().any(|(_, slice)| {
+            json::entry(slice, "metadata.labels", SERVICE_NAME) == Some(service.name.as_str())
+                && json::items(slice, "endpoints").iter().any(|endpoint| endpoint["conditions"]["ready"] == true)
+        });
+        assert_eq!(service.recovers, has_ready_endpoint, "{}", service.name);
+    }
+}
+
+#[test]
+fn each_kind_of_pod_gets_its_outcome_and_it_comes_true() {
+    let mut world = ControllerTestHarness::with_nodes(1);
+    world.create("scheduling.k8s.io", "priorityclasses", json!({"metadata": {"name": "high"}, "value": 10}));
+    let volume = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "storageClassName": "nfs",
+        "nfs": {"server": "192.0.2.9", "path": "/"}});
+    world.create("", VOLUMES, json!({"metadata": {"name": "nfs"}, "spec": volume}));
+    for class in ["local-path", "nfs"] {
+        let resources = json!({"requests": {"storage": "1Gi"}});
+        let spec = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": class, "resources": resources});
+        world.create("", CLAIMS, named(class, spec));
+    }
+    let claim = |name: &str| json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]});
+    let tolerating = |seconds: Option<i64>| {
+        json!({"tolerations": [
+            {"key": UNREACHABLE, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds}]})
+    };
+    let one = |name: &str, pod_spec: Value| workload(name, 1, pod_spec);
+    let job = |name: &str, spec: Value| named(name, with(job_spec(spec), "template.metadata.labels.app", name.into()));
+    let fenced = with(one("fenced", json!({})), "spec.template.metadata.annotations", json!({AT_MOST_ONCE: "true"}));
+    let urgent = with(requesting("3"), "priorityClassName", "high".into());
+    let picky = json!({"nodeSelector": {"kubernetes.io/hostname": "node-1"}});
+    let (deployments, sets, jobs) = (("apps", "deployments"), ("apps", "statefulsets"), ("batch", "jobs"));
+    let cases = [
+        (deployments, one("web", json!({})), "Deployment/web", Moves),
+        (deployments, one("urgent", urgent), "Deployment/urgent", Moves),
+        (deployments, one("slow", tolerating(Some(15))), "Deployment/slow", Moves),
+        (deployments, one("tolerant", tolerating(None)), "Deployment/tolerant", WaitsForNode),
+        (deployments, one("picky", picky), "Deployment/picky", DoesNotFit),
+        (deployments, one("named", json!({"nodeName": "node-1"})), "Deployment/named", DoesNotFit),
+        (deployments, one("local", claim("local-path")), "Deployment/local", PinnedByVolume),
+        (deployments, one("exclusive", claim("nfs")), "Deployment/exclusive", WaitsForNode),
+        (sets, one("db", json!({})), "StatefulSet/db", WaitsForNode),
+        (sets, fenced, "StatefulSet/fenced", Moves),
+        (("apps", "daemonsets"), one("agent", json!({})), "DaemonSet/agent", NodeBound),
+        (jobs, job("batch", json!({})), "Job/batch", Moves),
+        (jobs, job("once", json!({"backoffLimit": 0})), "Job/once", Lost),
+        (jobs, job("careful", json!({"podReplacementPolicy": "Failed"})), "Job/careful", WaitsForNode),
+        (("", "pods"), pod("bare", json!({})), "", Lost),
+    ];
+    let mut expected = BTreeMap::from([("Deployment/filler", Preempted)]);
+    for ((group, resource), object, owner, outcome) in cases {
+        world.create(group, resource, object);
+        expected.insert(owner, outcome);
+    }
+    world.settle();
+    for name in ["node-2", "node-3"] {
+        world.create("", "nodes", node(name));
+    }
+    world.create("apps", "deployments", workload("filler", 2, requesting("3")));
+    for app in ["web", "db", "agent"] {
+        expose(&mut world, app);
+    }
+    world.settle();
+
+    let report = predict(&world, FailureTarget::Node("node-1".into()));
+    let outcomes = BTreeMap::from_iter(report.pods.iter().map(|pod| (pod.owner.as_str(), pod.outcome)));
+    assert_eq!(outcomes, expected, "{:#?}", report.pods);
+    assert!(report.pods.len() == expected.len() && report.pods.is_sorted_by_key(|pod| pod.outcome));
+    let services = Vec::from_iter(report.services.iter().map(|one| (one.name.as_str(), one.endpoints, one.recovers)));
+    assert_eq!(services, [("db", 1, false), ("web", 1, true)]);
+    let encoded = serde_json::to_value(&report).expect("JSON");
+    assert_eq!(encoded["counts"]["Moves"], 5);
+    assert_eq!(serde_json::from_value::<WhatIfReport>(encoded).expect("a report"), report);
+    // Its pods would be evicted and created on the failed node without end, so the cluster would never settle.
+    world.delete(&Key::new("apps", "deployments", "default", "named"));
+    world.settle();
+    assert_comes_true(&mut world, &report);
+}
+
+#[test]
+fn the_loss_of_a_zone_comes_true_with_ties_skew_and_the_eviction_limit() {
+    let mut world = ControllerTestHarness::new();
+    world.settings.eviction_nodes = 1;
+    for (at, zone) in ["a", "a", "b", "b", "c", "c"].into_iter().enumerate() {
+        add_node(&mut world, &format!("node-{at}"), zone);
+    }
+    world.create("apps", "deployments", workload("web", 12, json!({})));
+    world.create("apps", "deployments", workload("api", 6, requesting("100m")));
+    world.create("apps", "deployments", workload("spread", 3, spread_over_zones("spread")));
+    world.settle();
+    let report = predict(&world, FailureTarget::Zone("a".into()));
+    // The failed zone still counts for the skew, so the other zones may not get a second pod.
+    assert_eq!((report.pods[0].owner.as_str(), report.pods[0].outcome), ("Deployment/spread", DoesNotFit));
+    assert_eq!(BTreeSet::from_iter(report.pods.iter().filter_map(|pod| pod.after_seconds)), [10, 20].into());
+    assert_comes_true(&mut world, &report);
+}
+
+#[test]
+fn a_replacement_that_tolerates_the_failed_node_moves_once_that_is_full() {
+    let mut world = ControllerTestHarness::with_nodes(2);
+    let on_first = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["node-1"]});
+    let mut spec = with(requesting("2"), "tolerations", json!([{"operator": "Exists", "effect": "NoSchedule"}]));
+    let preferred = "affinity.nodeAffinity.preferredDuringSchedulingIgnoredDuringExecution";
+    json::set(&mut spec, preferred, json!([{"weight": 100, "preference": {"matchExpressions": [on_first]}}]));
+    world.create("apps", "deployments", workload("web", 1, spec));
+    world.settle();
+    let report = predict(&world, FailureTarget::Node("node-1".into()));
+    assert_eq!(report.counts, [(Moves, 1)].into(), "{:#?}", report.pods);
+    assert_comes_true(&mut world, &report);
+}
+
+#[test]
+fn pods_beyond_the_limit_of_the_simulation_are_estimated() {
+    let mut world = ControllerTestHarness::new();
+    world.settings.eviction_nodes = 50;
+    (0..120).for_each(|at| add_node(&mut world, &format!("a-{at:03}"), "a"));
+    (0..2).for_each(|at| add_node(&mut world, &format!("b-{at}"), "b"));
+    for (name, nodes, spec) in [("web", 0..120, requesting("70m")), ("spread", 116..120, spread_over_zones("spread"))] {
+        let set = world.create("apps", "replicasets", workload(name, nodes.len() as i64, spec.clone()));
+        let owners = json!([objects::meta::owner_reference(&world.object(&set))]);
+        for at in nodes {
+            let pod = pod(name, with(spec.clone(), "nodeName", format!("a-{at:03}").into()));
+            let pod = with(pod, "metadata.name", format!("{name}-{at}").into());
+            world.create("", "pods", with(pod, "metadata.ownerReferences", owners.clone()));
+        }
+    }
+    let report = predict(&world, FailureTarget::Zone("a".into()));
+    // Each surviving node has the CPU for 57 pods of `web`, and the skew allows one pod of `spread`.
+    assert_eq!(report.counts, [(DoesNotFit, 6 + 3), (Moves, 114 + 1)].into());
+    assert!(report.notes.iter().any(|note| note.contains("24 of 124 pods are estimates")), "{:?}", report.notes);
+}
+
+#[test]
+fn nothing_moves_without_quorum_or_without_ready_nodes() {
+    let mut world = ControllerTestHarness::new();
+    add_node(&mut world, "node-1", "a");
+    world.create("apps", "deployments", deployment("web", 1));
+    world.settle();
+    let (node, zone) = (|name: &str| FailureTarget::Node(name.into()), |name: &str| FailureTarget::Zone(name.into()));
+    let leader = MasterPlacement { leader: true, ..master("m1", Some("node-1")) };
+    let healthy = [leader, master("m2", None), master("m3", None)];
+    let (mut degraded, mut with_learner) = (healthy.clone(), healthy.clone());
+    (degraded[2].reachable, with_learner[2].voter) = (false, false);
+    let cases = [
+        (node("node-1"), &healthy, ("m1", true, 0), Some(WaitsForNode)),
+        (node("m1"), &healthy, ("m1", true, 0), Some(WaitsForNode)),
+        (node("m2"), &healthy, ("m2", false, 0), None),
+        (node("m3"), &degraded, ("m3", false, 0), None),
+        (zone("a"), &degraded, ("m1", true, -1), Some(NoQuorum)),
+        (node("node-1"), &with_learner, ("m1", true, -1), Some(NoQuorum)),
+    ];
+    for (target, masters, expected, outcome) in cases {
+        let WhatIfReport { quorum, pods, .. } =
+            simulate(&world.state, &target, masters, &world.settings).expect("a known target");
+        let lost = quorum.lost_masters.join(",");
+        assert_eq!((lost.as_str(), quorum.leader_lost, quorum.failures_tolerated), expected, "{target}");
+        assert_eq!((quorum.holds, pods.first().map(|pod| pod.outcome)), (expected.2 >= 0, outcome), "{target}");
+    }
+    let unknown = |target| simulate(&world.state, &target, &healthy, &world.settings).err();
+    assert_eq!(unknown(node("a")), Some(UnknownTargetError::Node("a".into())));
+    assert_eq!(unknown(zone("m1")), Some(UnknownTargetError::Zone("m1".into())));
+}
