@@ -14,6 +14,8 @@ use super::types::{CelType, JSON_PATCH, ValueDeclaration};
 /// The variable that holds the authorizer, and the one that holds a check of the requested resource.
 pub(super) const AUTHORIZER_VARIABLE: &str = "authorizer";
 pub(super) const REQUEST_RESOURCE_VARIABLE: &str = "authorizer.requestResource";
+/// The variable that holds the claims of a JSON Web Token.
+pub(super) const CLAIMS_VARIABLE: &str = "claims";
 
 /// The type that the result of a CEL expression must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,6 +103,18 @@ impl Environment {
         Self::default().declare("device", CelType::Dyn)
     }
 
+    /// Returns the environment of the claim mappings and claim validation rules of an AuthenticationConfiguration,
+    /// whose only variable is `claims`.
+    pub fn token_claims() -> Self {
+        Self::default().declare(CLAIMS_VARIABLE, CelType::Dyn)
+    }
+
+    /// Returns the environment of the user validation rules of an AuthenticationConfiguration, whose only variable is
+    /// `user`.
+    pub fn user_info() -> Self {
+        Self::default().declare("user", user_info_type())
+    }
+
     /// Adds the variable `params` to the environment.
     pub fn with_params(self) -> Self {
         self.declare("params", CelType::Dyn)
@@ -174,17 +188,21 @@ fn object_type(name: &str, strings: &'static str, others: Vec<(&'static str, Cel
     CelType::object(name, strings.split_whitespace().map(|field| (field, CelType::String)).chain(others))
 }
 
+fn user_info_type() -> CelType {
+    let strings = CelType::list(CelType::String);
+    let fields = vec![("groups", strings.clone()), ("extra", CelType::map(CelType::String, strings))];
+    object_type("kubernetes.UserInfo", "username uid", fields)
+}
+
 fn request_type() -> CelType {
     let kind = object_type("kubernetes.GroupVersionKind", "group version kind", vec![]);
     let resource = object_type("kubernetes.GroupVersionResource", "group version resource", vec![]);
-    let strings = CelType::list(CelType::String);
-    let user = vec![("groups", strings.clone()), ("extra", CelType::map(CelType::String, strings))];
     let fields = vec![
         ("kind", kind.clone()),
         ("requestKind", kind),
         ("resource", resource.clone()),
         ("requestResource", resource),
-        ("userInfo", object_type("kubernetes.UserInfo", "username uid", user)),
+        ("userInfo", user_info_type()),
         ("dryRun", CelType::Bool),
         ("options", CelType::Dyn),
     ];

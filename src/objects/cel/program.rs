@@ -44,6 +44,11 @@ impl Program {
         self.checked.references.contains(name)
     }
 
+    /// Returns whether the expression contains `claims.<name>` or `claims.?<name>`.
+    pub fn selects_claim(&self, name: &str) -> bool {
+        self.checked.selected_claims.iter().any(|claim| claim == name)
+    }
+
     /// Returns the estimated maximum cost of the expression, in cost units.
     pub(super) fn estimated_cost(&self) -> u64 {
         self.checked.cost

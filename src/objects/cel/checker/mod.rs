@@ -14,7 +14,7 @@ use std::sync::Arc;
 use ::cel::IdedExpr;
 use ::cel::common::ast::{CallExpr, Expr, LiteralValue};
 
-use super::environment::{AUTHORIZER_VARIABLE, CompileError, Environment, REQUEST_RESOURCE_VARIABLE};
+use super::environment::{AUTHORIZER_VARIABLE, CLAIMS_VARIABLE, CompileError, Environment, REQUEST_RESOURCE_VARIABLE};
 use super::library::{self, forms, node};
 use super::syntax::{MAX_DEPTH, MaskedSource, SourceError, TOO_DEEP};
 use super::types::{self, CelType, ValueDeclaration};
@@ -42,6 +42,8 @@ pub(super) struct CheckedProgram {
     pub depth: usize,
     /// The top-level variables that the expression uses.
     pub references: BTreeSet<&'static str>,
+    /// The fields that the expression selects from the variable `claims`.
+    pub selected_claims: Vec<String>,
 }
 
 /// Parses, checks and rewrites an expression.
@@ -54,6 +56,7 @@ pub(super) fn check(environment: &Environment, source: &str) -> Result<CheckedPr
         masked: &masked,
         locals: Vec::new(),
         references: BTreeSet::new(),
+        selected_claims: Vec::new(),
         logic_ticks: 0,
         depth: 0,
         max_depth: 0,
@@ -68,6 +71,7 @@ pub(super) fn check(environment: &Environment, source: &str) -> Result<CheckedPr
         logic_ticks: checker.logic_ticks,
         depth: checker.max_depth,
         references: checker.references,
+        selected_claims: checker.selected_claims,
     })
 }
 
@@ -134,6 +138,7 @@ struct ExpressionChecker<'a> {
     masked: &'a MaskedSource,
     locals: Vec<LocalVariable<'a>>,
     references: BTreeSet<&'static str>,
+    selected_claims: Vec<String>,
     logic_ticks: usize,
     depth: usize,
     max_depth: usize,
@@ -221,6 +226,9 @@ impl<'a> ExpressionChecker<'a> {
     fn select(&mut self, id: u64, operand: &'a IdedExpr, field: &str, form: &str) -> CheckResult {
         if matches!(&operand.expr, Expr::Ident(name) if name == "variables" && !self.is_local(name)) {
             return self.policy_variable(id, field, form);
+        }
+        if matches!(&operand.expr, Expr::Ident(name) if name == CLAIMS_VARIABLE && !self.is_local(name)) {
+            self.selected_claims.push(field.to_owned());
         }
         let operand = self.check(operand)?;
         select_field(id, *operand, field, form)
