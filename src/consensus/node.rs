@@ -537,6 +537,17 @@ impl RaftMemberHandle {
         self.supervisor.current().timers.timing()
     }
 
+    /// Returns the time since this member last heard from a leader other than itself, or `None` if it never has.
+    pub fn since_leader_contact(&self) -> Option<Duration> {
+        self.supervisor.current().contact.age()
+    }
+
+    /// Returns how long log entries took from their arrival in this member's log until it had applied them. The result
+    /// is a sample of the entries since the previous call.
+    pub fn take_commit_latencies(&self) -> Vec<Duration> {
+        self.supervisor.published.commit_latency.take()
+    }
+
     /// Returns the Raft and storage status of this member.
     pub async fn status(&self) -> Result<LocalRaftMemberStatus, Error> {
         let supervisor = self.supervisor.clone();

@@ -4,6 +4,7 @@
 pub(crate) mod async_runtime;
 pub(crate) mod batcher;
 pub(crate) mod clock;
+pub(crate) mod commit_latency;
 pub(crate) mod leadership;
 pub(crate) mod members;
 pub(crate) mod network;

@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::log::retention::RaftLogRetentionTracker;
+use crate::raft::commit_latency::CommitLatencyTracker;
 use crate::raft::types::{
     LogId, RaftCommandBatch, RaftCommandBatchOutcomes, RaftTypes, SnapshotMeta, StoredMembership,
 };
@@ -81,6 +82,8 @@ pub struct PublishedStateMachineState {
     pub unsupported_version: OnceLock<String>,
     /// Set to the reason and the remedy when this member is quarantined. The state is then no longer served.
     pub quarantined: OnceLock<String>,
+    /// The time that recent log entries took until they were applied.
+    pub commit_latency: CommitLatencyTracker,
     /// The hash of the state at the latest revisions.
     hashes: Mutex<VecDeque<(Revision, u128)>>,
 }
@@ -106,6 +109,7 @@ impl PublishedStateMachineState {
             snapshot_taken: tokio::sync::Notify::new(),
             unsupported_version: OnceLock::new(),
             quarantined: OnceLock::new(),
+            commit_latency: CommitLatencyTracker::default(),
             hashes: Mutex::new(known),
         }
     }
