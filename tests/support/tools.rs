@@ -7,7 +7,6 @@ use super::run;
 
 /// Name of the test image. It holds a shell and the tools that `kubectl cp` needs, copied from the host.
 pub const IMAGE: &str = "hactl.test/tools:1";
-const PROGRAMS: &[&str] = &["sh", "cat", "grep", "perl", "sleep", "tar", "test", "tr"];
 
 /// Number of running tests that use the image. The first loads it, and the last removes it.
 static USERS: Mutex<usize> = Mutex::new(0);
@@ -22,15 +21,7 @@ impl TestToolsImage {
         if *users > 1 {
             return Self;
         }
-        let root = tempfile::tempdir().expect("a directory");
-        let script = "set -e; cd \"$0\"; mkdir bin tmp; \
-            for program in \"$@\"; do \
-                file=/usr/bin/$program; [ -e $file ] || file=/bin/$program; cp -L $file bin/$program; \
-                ldd $file | grep -o '/[^ ]*' | while read -r library; do \
-                    mkdir -p .${library%/*}; cp -L $library .$library; done; done; \
-            tar -c . | docker import - hactl.test/tools:1";
-        let dir = root.path().display().to_string();
-        run("sh", &[&["-c", script, &dir], PROGRAMS].concat());
+        run("sh", &[concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/load-tools-image")]);
         Self
     }
 }
