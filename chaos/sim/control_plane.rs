@@ -169,6 +169,8 @@ impl SimControlPlane {
             usages: Arc::new(()),
             aggregation: Arc::new(()),
             tokens: None,
+            oidc: None,
+            cluster_api: None,
             audit: None,
             health: Arc::new(SimApiServerDependencyStub),
             metrics: None,

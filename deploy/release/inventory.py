@@ -3,7 +3,7 @@
 usage: inventory.py BINARY VERSION BILL NOTICES
 
 The crates are those of `cargo tree` for the package hactl, without macros, build dependencies and tests. Cargo does not know the
-C and C++ libraries, so they are named here.
+C and C++ libraries or the web console's JavaScript libraries, so they are named here.
 """
 
 import hashlib
@@ -31,6 +31,12 @@ BUNDLED_LIBRARIES = {
     "librocksdb-sys": ("rocksdb", "Apache-2.0 OR GPL-2.0-only", "rocksdb"),
     "lz4-sys": ("lz4", "BSD-2-Clause", "liblz4/lib"),
     "libmimalloc-sys": ("mimalloc", "MIT", "c_src/mimalloc/v3"),
+}
+CONSOLE_VENDOR = REPOSITORY / "src/apiserver/console/assets/vendor"
+# The version and license of each npm package in that folder. The names of its files start with the package's name.
+CONSOLE_LIBRARIES = {
+    "htm": ("3.1.1", "Apache-2.0"),
+    "preact": ("10.29.8", "MIT"),
 }
 # The archives that come from the packages of the machine that builds.
 SYSTEM_LIBRARIES = {
@@ -112,6 +118,14 @@ class Inventory:
         for crate, dependencies in graph.items():
             self.bill.register_dependency(components[crate], [components[dependency] for dependency in dependencies])
 
+    def add_console_libraries(self):
+        for file in CONSOLE_VENDOR.glob("*.js"):
+            if not file.name.startswith(tuple(CONSOLE_LIBRARIES)):
+                sys.exit(f"release: {file} belongs to no package of CONSOLE_LIBRARIES")
+        added = [self.add(PackageURL("npm", None, name, version), name, expression, [CONSOLE_VENDOR / f"{name}-license.txt"])
+                 for name, (version, expression) in CONSOLE_LIBRARIES.items()]
+        self.bill.register_dependency(self.bill.metadata.component, added)
+
     def add_toolchain(self):
         distribution = run("sh", "-c", '. /etc/os-release; echo "$ID"')
         added = [self.add(PackageURL("generic", None, "rust-std", run("rustc", "--version").split()[1]), "rust-std", "MIT OR Apache-2.0", [],
@@ -135,6 +149,7 @@ def main(binary, version, bill_path, notices_path):
         licenses=[LicenseExpression("Apache-2.0")],
     ))
     inventory.add_crates()
+    inventory.add_console_libraries()
     inventory.add_toolchain()
 
     bill = JsonV1Dot5(inventory.bill).output_as_string(indent=2)

@@ -5,13 +5,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use control::auth::authorizer::UserIdentity;
+use control::auth::tokens::{InvalidTokenError, TokenAuthenticationResult};
 use futures::stream::BoxStream;
 use replica::ReplicatedStoreHandle;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use state::State;
 use tokio_util::sync::CancellationToken;
 
 use crate::aggregation::transport::AggregatedApiTransport;
+use crate::cluster_api::ClusterApiBackend;
 use crate::filters::limits::ApiServerLimits;
 use crate::metrics_api::usage::ResourceUsageSource;
 use crate::streams::pod_stream::{KubeletStreamError, PodStream, PodStreamRequest};
@@ -34,8 +37,12 @@ pub struct Config {
     pub aggregation: Arc<dyn AggregatedApiTransport>,
     /// Provides the current resource usage of nodes and pods for `metrics.k8s.io`.
     pub usages: Arc<dyn ResourceUsageSource>,
+    /// Makes the documents below `/hactl/v1/`. With `None`, those paths do not exist.
+    pub cluster_api: Option<Arc<dyn ClusterApiBackend>>,
     /// Signs and verifies ServiceAccount tokens. `None` disables token authentication.
     pub tokens: Option<Arc<dyn ServiceAccountJwtSignerVerifier>>,
+    /// Authenticates the tokens of OpenID Connect providers. `None` if the master has no authentication configuration.
+    pub oidc: Option<Arc<dyn OidcAuthenticator>>,
     /// Receives audit events. `None` disables audit logging.
     pub audit: Option<Arc<dyn AuditBackend>>,
     /// Provides the checks behind `/livez`, `/healthz` and `/readyz`.
@@ -90,6 +97,72 @@ pub trait ServiceAccountJwtSignerVerifier: Send + Sync + 'static {
     fn verify(&self, token: &str, state: &State) -> Option<Vec<u8>>;
     /// Returns the public keys as a JSON Web Key Set, and the name of the signing algorithm.
     fn public_keys(&self, state: &State) -> (Value, &'static str);
+}
+
+/// Authenticates the tokens of OpenID Connect providers, and signs the console's users in at one of them.
+#[async_trait::async_trait]
+pub trait OidcAuthenticator: Send + Sync + 'static {
+    /// Verifies a bearer token and maps its claims to a user. Returns `None` if the token's `iss` is not a configured
+    /// issuer.
+    async fn authenticate(&self, token: &str) -> Option<Result<TokenAuthenticationResult, InvalidTokenError>>;
+
+    /// Returns the URL of the issuer at which the console's users sign in, or `None` if that is not configured.
+    fn login_issuer(&self) -> Option<String>;
+
+    /// Returns the URL at which a browser starts the authorization code flow, with PKCE (`S256`).
+    ///
+    /// # Errors
+    /// Fails if sign-in is not configured, or the provider's discovery document is not known yet.
+    async fn authorization_url(&self, request: &OidcLoginRequest) -> Result<String, OidcLoginError>;
+
+    /// Exchanges an authorization code for tokens, and verifies the ID token and its nonce.
+    ///
+    /// # Errors
+    /// Fails if the provider is unreachable or rejects the code, or if the ID token is invalid.
+    async fn exchange_code(&self, code: &str, request: &OidcLoginRequest) -> Result<OidcTokens, OidcLoginError>;
+
+    /// Exchanges a refresh token for new tokens, and verifies the ID token. The result has the given refresh token if
+    /// the provider does not replace it.
+    ///
+    /// # Errors
+    /// Fails if the provider is unreachable or rejects the refresh token, or if the ID token is invalid.
+    async fn refresh(&self, refresh_token: &str) -> Result<OidcTokens, OidcLoginError>;
+}
+
+/// The values that tie the two steps of one sign-in together.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct OidcLoginRequest {
+    /// The URL to which the provider sends the browser back.
+    pub redirect_uri: String,
+    /// A random value that the provider returns with the code. The caller compares it.
+    pub state: String,
+    /// A random value that the ID token must contain.
+    pub nonce: String,
+    /// The random PKCE secret, of 43 to 128 URL-safe characters.
+    pub code_verifier: String,
+}
+
+/// The tokens that a provider issued to the console. The type has no `Debug`, so that it cannot be logged.
+#[derive(Clone)]
+pub struct OidcTokens {
+    /// The verified ID token, which the API accepts as a bearer token.
+    pub id_token: String,
+    /// The token with which to get the next ID token, if the provider issued one.
+    pub refresh_token: Option<String>,
+}
+
+/// The reason why a sign-in at an OpenID Connect provider failed. No message contains a credential.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OidcLoginError {
+    /// The master has no client for the console.
+    #[error("single sign-on is not configured for the console")]
+    NotConfigured,
+    /// The provider gave no usable response; a later attempt may succeed.
+    #[error("the identity provider is unavailable: {0}")]
+    Unavailable(String),
+    /// The provider rejected the request, or its ID token is not accepted; the user must sign in again.
+    #[error("the sign-in was rejected: {0}")]
+    Rejected(String),
 }
 
 /// The destination of the API server's audit events.

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use crate::aggregation::documents::RemoteDocumentCache;
 use crate::config::Config;
 use crate::connection::ClientConnectionHandle;
+use crate::console::SignInLimiter;
 use crate::discovery::catalog::{ApiDiscoveryCatalog, ApiDiscoveryCatalogCache};
 use crate::discovery::groups::remote_version_cache;
 use crate::discovery::openapi::OpenApiDocuments;
@@ -51,6 +52,8 @@ pub struct ApiServer {
     pub watch_event_cache: EncodedWatchEventCache,
     /// Enforces the limits on concurrent requests.
     pub limiter: InflightLimiter,
+    /// Limits the console's sign-in requests, which are anonymous.
+    pub sign_in_limiter: SignInLimiter,
     /// Limits the rate of each node's writes other than Events, keyed by node name.
     pub node_writes: KeyedRateLimiter<String>,
     /// Limits the rate of each node's Event writes, keyed by node name.
@@ -105,6 +108,7 @@ impl ApiServer {
             proxied_requests: crate::aggregation::proxy::permit_pool(),
             watch_event_cache: EncodedWatchEventCache::default(),
             limiter: InflightLimiter::new(&config.limits),
+            sign_in_limiter: SignInLimiter::default(),
             workers: Arc::default(),
             node_writes: KeyedRateLimiter::new(NODE_WRITE_RATE),
             node_events: KeyedRateLimiter::new(NODE_EVENT_RATE),

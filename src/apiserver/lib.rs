@@ -2,13 +2,13 @@
 //!
 //! [`service`] returns a router that behaves like the API server of Kubernetes v1.36. The caller terminates TLS and
 //! passes the user of the client certificate as the request extension [`control::auth::authorizer::UserIdentity`].
-//! Without that extension, the request is authenticated by its bearer token.
+//! Without that extension, the request is authenticated by its bearer token. The web console is in [`console`].
 //!
 //! This crate does not depend on Raft, Docker or kubelet sessions: the store is a [`replica::ReplicatedStoreHandle`],
 //! streams to nodes go through [`KubeletStreamOpener`], and resource usage comes from a [`ResourceUsageSource`].
 //!
 //! ```text
-//! request ─ route ─ authn ─ authorize ─┬─ path: health, discovery, OpenAPI
+//! request ─ route ─ authn ─ authorize ─┬─ path: health, discovery, OpenAPI, the cluster API
 //!                                      ├─ aggregation: proxy to the server of an APIService
 //!                                      ├─ reviews: access reviews and token reviews
 //!                                      └─ verbs ─┬─ get, list, watch: copy the stored bytes
@@ -19,9 +19,11 @@
 //! **Invariant:** verbs are generic over the kind registry; there is no handler per kind.
 
 mod aggregation;
+mod cluster_api;
 pub mod codec;
 mod config;
 mod connection;
+pub mod console;
 mod context;
 mod discovery;
 pub mod filters;
@@ -40,11 +42,14 @@ mod workers;
 use std::sync::Arc;
 
 pub use aggregation::transport::{AggregatedApiTransport, ProxiedClientRequest, get_aggregated, read_response};
+pub use cluster_api::{ClusterApiBackend, ClusterDocumentStream, WhatIfError};
 pub use config::{
     AuditBackend, Config, ExecOrLogsTargetPodRef, HealthCheckResult, KubeletStreamOpener, MasterHealthCheckProvider,
-    PodLogOptions, PodLogStream, ServiceAccountJwtSignerVerifier,
+    OidcAuthenticator, OidcLoginError, OidcLoginRequest, OidcTokens, PodLogOptions, PodLogStream,
+    ServiceAccountJwtSignerVerifier,
 };
 pub use connection::{ClientConnectionHandle, FiniteResponse};
+pub use discovery::master_addresses::MASTERS_HEADER;
 pub use filters::authn::TokenAuthenticatedCallback;
 pub use filters::limits::{
     ApiServerLimits, ConcurrencyLimitError, ConcurrencyPermitPool, InflightPermit, hold_until_sent, user_limit_key,

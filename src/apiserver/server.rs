@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use crate::aggregation::proxy;
 use crate::connection::ClientConnectionHandle;
+use crate::console::{self, ConsoleCredentials};
 use crate::context::{ApiServer, RequestContext, authorization_attributes};
 use crate::discovery::catalog::ApiDiscoveryCatalog;
 use crate::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent};
@@ -29,7 +30,7 @@ use crate::request::route::{RequestInfo, ResourceRequestInfo};
 use crate::response::status::{Result, StatusError};
 use crate::response::warnings::ApiWarningRecorder;
 use crate::workers::LargeRequestWorkerHandle;
-use crate::{discovery, health, reviews, verbs};
+use crate::{cluster_api, discovery, health, reviews, verbs};
 
 /// An authorized request for a resource, before its API group and version are resolved.
 struct AuthorizedRequest<'a> {
@@ -44,8 +45,10 @@ struct AuthorizedRequest<'a> {
 
 impl ApiServer {
     /// Handles one HTTP request, and records its metrics and audit event. Errors and panics become `Status` responses.
-    pub async fn handle(self: Arc<Self>, request: Request<Body>) -> Response {
+    pub async fn handle(self: Arc<Self>, mut request: Request<Body>) -> Response {
         let start = Instant::now();
+        ConsoleCredentials::extract(&mut request);
+        let is_from_browser = console::is_from_browser(&request);
         let method = request.method().clone();
         let _inflight = self.request_metrics.begin(&method);
         let path = request.uri().path().to_owned();
@@ -84,6 +87,9 @@ impl ApiServer {
             error.into_response()
         });
         warnings.write(response.headers_mut());
+        if is_from_browser && !console::is_console_path(&path) {
+            console::restrict_api_response(response.headers_mut());
+        }
         let is_anonymous =
             audit_context.user.name.is_empty() || audit_context.user.is_in_group(authorizer::UNAUTHENTICATED_GROUP);
         let labels = if is_anonymous { labels.without_resource() } else { labels };
@@ -104,12 +110,19 @@ impl ApiServer {
         warnings: &ApiWarningRecorder,
         request: Request<Body>,
     ) -> Result<Response> {
+        if console::is_console_path(request.uri().path()) {
+            return Ok(Box::pin(console::serve(self, request)).await);
+        }
         // The listener closes a connection when its certificate expires. A token's expiry applies to the request.
-        let (user, token_expiry) = match authn::certificate_user(request.extensions().get::<UserIdentity>()) {
-            Some(user) => (user.clone(), None),
-            None => authn::authenticate_bearer(self, request.headers()).await?,
+        let certificate_user = authn::certificate_user(request.extensions().get::<UserIdentity>());
+        let (user, token_expiry) = match (request.extensions().get::<ConsoleCredentials>(), certificate_user) {
+            // The console acts as the user who signed in, also in a browser that has a client certificate.
+            (Some(session), _) => Box::pin(console::authenticate(self, session)).await?,
+            (None, Some(user)) => (user.clone(), None),
+            (None, None) => authn::authenticate_bearer(self, request.headers()).await?,
         };
         audit_context.user = user.clone();
+        console::check_browser_request(&request, route)?;
         if let Some(authn::TokenAuthenticatedCallback(notify)) = request.extensions().get()
             && !user.is_in_group(authorizer::UNAUTHENTICATED_GROUP)
         {
@@ -126,6 +139,10 @@ impl ApiServer {
         self.authorize(route, query, &user, audit_context)?;
         let work = LargeRequestWorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
         let response = match route {
+            RequestInfo::NonResource { path, .. } if path.starts_with(cluster_api::PATH_PREFIX) => {
+                let method = request.method().clone();
+                Box::pin(cluster_api::serve(self, &method, path, query, &user, token_expiry)).await?
+            }
             RequestInfo::NonResource { path, .. } => {
                 let own = self.handle_non_resource(request.method(), path, query);
                 match own {

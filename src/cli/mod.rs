@@ -17,7 +17,9 @@ mod output;
 mod recovery_key;
 mod run;
 mod settings;
+mod ui;
 mod version;
+mod what_if;
 mod workload;
 
 use anyhow::{Context, Result};
@@ -60,11 +62,13 @@ enum TopLevelCommand {
     /// Manage a cluster and its machines on AWS, Azure or Google Cloud
     #[command(subcommand)]
     Cloud(cloud::CloudCommand),
+    Ui(ui::UiArgs),
     Get(workload::GetArgs),
     Describe(workload::DescribeArgs),
     Logs(workload::LogsArgs),
     Events(workload::EventsArgs),
     Why(workload::ExplainPendingPodArgs),
+    WhatIf(what_if::WhatIfArgs),
     /// Show the CPU and memory usage of nodes or pods
     #[command(subcommand)]
     Top(workload::TopCommand),
@@ -126,6 +130,7 @@ impl HactlCli {
             TopLevelCommand::Dataplane(command) => command.run().await,
             TopLevelCommand::UpgradeWatchdog { dir } => Ok(daemon::upgrade::run_watchdog(&dir)?),
             TopLevelCommand::Local(command) => command.run().await,
+            TopLevelCommand::Ui(command) => Box::pin(command.run()).await,
             TopLevelCommand::Get(command) => command.run().await,
             TopLevelCommand::Apply(command) => command.run().await,
             TopLevelCommand::Delete(command) => command.run().await,
@@ -137,6 +142,7 @@ impl HactlCli {
             TopLevelCommand::Scale(command) => command.run().await,
             TopLevelCommand::Autoscale(command) => command.run().await,
             TopLevelCommand::Why(command) => command.run().await,
+            TopLevelCommand::WhatIf(command) => Box::pin(command.run()).await,
             TopLevelCommand::Set(command) => command.run().await,
             TopLevelCommand::Rollout(command) => command.run().await,
             TopLevelCommand::Expose(command) => command.run().await,

@@ -59,6 +59,7 @@ pub fn master_config(
         max_bytes: settings.audit_log_maxsize,
         max_backups: settings.audit_log_maxbackup,
     });
+    config.oidc = oidc(settings);
     config.store_limits = store_limits(settings)?;
     (config.api_limits, config.port_limits) = api_limits(settings)?;
     config.lifetimes = lifetimes(settings)?;
@@ -70,6 +71,17 @@ pub fn master_config(
     config.founder = std::fs::read_to_string(data_dir.join(rpc::join::FOUNDER_FILE)).unwrap_or_default();
     config.version = env!("CARGO_PKG_VERSION").to_owned();
     Ok(config)
+}
+
+/// Returns the settings of authentication with OpenID Connect, or `None` if it is off.
+fn oidc(settings: &ResolvedSettings) -> Option<master::OidcConfig> {
+    let console = settings.console_oidc_client_id.clone().map(|client_id| master::ConsoleOidcClientConfig {
+        issuer: settings.console_oidc_issuer.clone(),
+        client_id,
+        client_secret_file: settings.console_oidc_client_secret_file.clone(),
+        scopes: settings.console_oidc_scopes.clone(),
+    });
+    Some(master::OidcConfig { path: settings.authentication_config.clone()?, console })
 }
 
 /// Returns the schedule and the destination of automatic snapshots, or `None` if they are off.

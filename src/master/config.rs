@@ -86,6 +86,8 @@ pub struct Config {
     pub key_retirement_delay: Duration,
     /// Settings of the audit log; `None` disables it.
     pub audit: Option<crate::server::audit::AuditLogConfig>,
+    /// Settings of authentication with OpenID Connect; `None` disables it.
+    pub oidc: Option<crate::OidcConfig>,
     /// The API server's limits on concurrent requests.
     pub api_limits: apiserver::ApiServerLimits,
     /// Connection limits and timeouts of the API port.
@@ -131,6 +133,7 @@ impl Config {
             kubeconfig: None,
             key_retirement_delay: Duration::from_secs(60),
             audit: None,
+            oidc: None,
             api_limits: apiserver::ApiServerLimits::default(),
             port_limits: ListenerConnectionLimits::default(),
             api_names: Vec::new(),

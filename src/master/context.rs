@@ -55,6 +55,8 @@ pub struct MasterContext {
     pub snapshot_failure: MasterBackgroundTaskProblem,
     /// The files of the manifests folder that cannot be applied, shown by `cluster status`.
     pub manifest_problems: crate::manifests::ManifestProblems,
+    /// Authenticates the tokens of OpenID Connect providers; `None` if that is not configured.
+    pub oidc: Option<Arc<crate::oidc::MasterOidcAuthenticator>>,
     /// The call limits and the health of admission webhooks.
     pub webhooks: Arc<crate::server::webhook_monitor::AdmissionWebhookTracker>,
     /// The main runtime, for long-running work. Calls on the peer port arrive on the Raft runtime, whose single thread

@@ -27,6 +27,7 @@ pub mod leader;
 mod machines;
 mod manifests;
 mod network;
+mod oidc;
 mod run;
 pub mod sessions;
 pub mod snapshot;
@@ -44,10 +45,12 @@ pub use membership::bootstrap::{
 pub use membership::fence::known_epoch;
 pub use membership::port_probe::connect as probe_tcp;
 pub use membership::tunnel_probe::TUNNEL_PROBE;
+pub use oidc::{ConsoleOidcClientConfig, OidcConfig};
 pub use pki::trust::{OfflineCertificateRenewalOptions, renew_offline};
 pub use run::run;
 pub use server::limits::ListenerConnectionLimits;
 pub use server::metrics::{render as render_process_metrics, render_node_metrics, start_node_metrics};
+pub use status::json as status_json;
 pub use storage::fsync_latency::measure_fsync_latency;
 pub use storage::limits::ClusterStoreSizeLimits;
 

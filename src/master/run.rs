@@ -48,6 +48,7 @@ use crate::server::listeners::{
 };
 use crate::server::{audit, metrics};
 use crate::sessions::{LocalOrRelayedStreamDialer, NodeSessionDependencies, NodeSessionManager, OtherMasterClients};
+use crate::status::cluster_api::MasterClusterApi;
 use crate::storage::{disk_space, records};
 use crate::upgrade::{self, ClusterUpgradeGrpcService};
 
@@ -100,6 +101,7 @@ pub(crate) async fn run_with(
     let webhook_client = Arc::new(MasterWebhookClient::new(tokio::runtime::Handle::current()));
     config.settings.webhook_client = Some(webhook_client.clone());
     let audit = config.audit.clone().map(audit::FileAuditLog::start).transpose()?;
+    let oidc = config.oidc.clone().map(crate::oidc::MasterOidcAuthenticator::load).transpose()?.map(Arc::new);
 
     let prometheus = metrics::install();
     let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
@@ -218,6 +220,7 @@ pub(crate) async fn run_with(
         incarnation: rand::random(),
         snapshot_failure: Default::default(),
         manifest_problems: Default::default(),
+        oidc: oidc.clone(),
         webhooks,
         runtime: tokio::runtime::Handle::current(),
     });
@@ -237,13 +240,16 @@ pub(crate) async fn run_with(
     let health: Arc<dyn MasterHealthCheckProvider> = Arc::new(MasterLivezReadyzChecks { shared: shared.clone() });
     let signer =
         Arc::new(MasterServiceAccountSigner { replica: replica.clone(), keys: shared.keys.clone(), now: now.clone() });
+    let cluster_api = MasterClusterApi::new(shared.clone(), usages.clone());
     let http = apiserver::service(apiserver::Config {
         replica: replica.clone(),
         settings: Arc::new(ControllerAndAdmissionConfig::clone(&config.settings)),
         streams,
         aggregation: backends.clone(),
         usages: usages.clone(),
+        cluster_api: Some(cluster_api.clone()),
         tokens: Some(signer.clone()),
+        oidc: oidc.clone().map(|oidc| oidc as Arc<dyn apiserver::OidcAuthenticator>),
         audit: audit.clone().map(|log| log as Arc<dyn apiserver::AuditBackend>),
         health,
         metrics: prometheus.clone(),
@@ -256,6 +262,9 @@ pub(crate) async fn run_with(
     });
 
     let (tasks, panicked) = (TaskTracker::new(), CancellationToken::new());
+    if let Some(oidc) = oidc {
+        tasks.spawn(stop.clone().run_until_cancelled_owned(oidc.run()));
+    }
     if let Some(folder) = config.manifests.clone() {
         let manifests = crate::manifests::run(shared.clone(), http.clone(), folder);
         tasks.spawn(serving.clone().run_until_cancelled_owned(manifests));
@@ -308,6 +317,7 @@ pub(crate) async fn run_with(
     tasks.spawn(stop.clone().run_until_cancelled_owned(maintenance::ping_suspects(shared.clone())));
     tasks.spawn(stop.clone().run_until_cancelled_owned(crate::membership::address_change::run(shared.clone())));
     tasks.spawn(stop.clone().run_until_cancelled_owned(crate::status::gauges::run(shared.clone())));
+    tasks.spawn(stop.clone().run_until_cancelled_owned(cluster_api.run()));
     tasks.spawn(essential(&panicked, maintenance::become_voter(shared.clone(), file, stop.clone())));
     if config.settings.network.virtual_ip.is_some() {
         tasks.spawn(

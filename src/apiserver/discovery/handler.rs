@@ -10,6 +10,7 @@ use control::auth::authorizer::UserIdentity;
 use http::Request;
 
 use super::groups;
+use super::master_addresses::{self, MASTERS_HEADER};
 use super::openapi::OpenApiRequest;
 use crate::aggregation::proxy;
 use crate::context::ApiServer;
@@ -64,7 +65,13 @@ pub async fn serve(
     };
     let is_cheap = catalog.discovery.is_built() || catalog.kinds.custom_groups().next().is_none();
     let bytes = if is_cheap { 0 } else { usize::MAX };
-    work.run(bytes, || catalog.discovery.serve(&path, headers, &remotes, &remote_versions)).await
+    let mut response = work.run(bytes, || catalog.discovery.serve(&path, headers, &remotes, &remote_versions)).await?;
+    if path == "/api"
+        && let Some(addresses) = master_addresses::header_value(&server.config.replica.local_state())
+    {
+        response.headers_mut().insert(MASTERS_HEADER, addresses);
+    }
+    Ok(response)
 }
 
 /// Lists the paths of the discovery documents and of the other endpoints. Upstream: `metav1.RootPaths`.

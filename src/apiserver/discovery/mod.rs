@@ -6,6 +6,7 @@ mod custom_schema;
 mod fragment;
 pub(crate) mod groups;
 pub(crate) mod handler;
+pub(crate) mod master_addresses;
 pub(crate) mod openapi;
 pub(crate) mod served;
 pub(crate) mod swagger;

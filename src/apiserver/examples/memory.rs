@@ -70,6 +70,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         usages: Arc::new(()),
         aggregation: Arc::new(()),
         tokens: None,
+        oidc: None,
+        cluster_api: None,
         audit: None,
         health: Arc::new(ApiServerDependencyStub),
         metrics: None,

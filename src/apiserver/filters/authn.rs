@@ -1,6 +1,6 @@
 //! Authentication. The user of a request comes from its client certificate, or else from its bearer token (a
-//! ServiceAccount token or a bootstrap token). Other requests are anonymous. This module also serves the OpenID Connect
-//! discovery documents that external verifiers need to check ServiceAccount tokens.
+//! ServiceAccount token, a bootstrap token or the token of an OpenID Connect provider). Other requests are anonymous.
+//! This module also serves the discovery documents that external verifiers need to check ServiceAccount tokens.
 //!
 //! **Invariant:** a request with an invalid token is rejected; it is never treated as anonymous.
 
@@ -26,7 +26,8 @@ use crate::response::status::{Result, StatusError};
 pub const OPENID_CONFIGURATION_PATH: &str = "/.well-known/openid-configuration";
 /// URL path of the JSON Web Key Set with the public keys that verify ServiceAccount tokens.
 pub const JWKS_PATH: &str = "/openid/v1/jwks";
-/// Maximum length of a bearer token, in bytes. This cluster never issues a longer one.
+/// Maximum length of a bearer token, in bytes. This cluster never issues a longer one, and a provider's token with
+/// 200 groups fits.
 const MAX_TOKEN_BYTES: usize = 16 * 1024;
 /// Prefix of the WebSocket subprotocol that carries a bearer token. Browsers cannot set the `Authorization` header on a
 /// WebSocket.
@@ -87,10 +88,19 @@ pub async fn verify_token(
     audiences: &[String],
 ) -> Result<Result<TokenAuthenticationResult, InvalidTokenError>> {
     let invalid = |reason: &str| Ok(Err(InvalidTokenError::Permanent(reason.to_owned())));
-    let Some(keys) = &server.config.tokens else { return invalid("token authentication is not enabled") };
     if token.len() > MAX_TOKEN_BYTES {
         return invalid("the token is too long");
     }
+    if let Some(oidc) = &server.config.oidc
+        && let Some(verified) = oidc.authenticate(token).await
+    {
+        // As in Kubernetes, a provider's token stands for this API server's audience, whatever its `aud` claim is.
+        if !audiences.is_empty() && !audiences.iter().any(|audience| audience == ISSUER) {
+            return invalid("the token of an OpenID Connect provider is valid only for the audience of the API server");
+        }
+        return Ok(verified);
+    }
+    let Some(keys) = &server.config.tokens else { return invalid("token authentication is not enabled") };
     let now = (server.config.now)();
     let verify = |state: &State| match bootstrap_tokens::parse_token(token) {
         Some(parts) => {

@@ -27,6 +27,7 @@ use bytes::Bytes;
 use control::auth::authorizer::{self, MASTERS_GROUP, NODES_GROUP, UserIdentity};
 use http_body::{Frame, SizeHint};
 
+use crate::cluster_api;
 use crate::request::query::QueryParams;
 use crate::request::route::RequestInfo;
 use crate::response::status::{Result, StatusError};
@@ -330,6 +331,9 @@ impl InflightLimiter {
             }
             RequestInfo::Resource(resource) if resource.opens_stream() => Some(&self.logs),
             RequestInfo::Resource(_) if is_upgrade => Some(&self.logs),
+            RequestInfo::NonResource { path, .. } if path.starts_with(cluster_api::PATH_PREFIX) => {
+                query.flag("watch").then_some(&self.watches)
+            }
             _ => None,
         };
         let long = long.map(|pool| self.acquire_from(pool, user).map_err(limit_error)).transpose()?;

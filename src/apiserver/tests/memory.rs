@@ -72,6 +72,8 @@ impl MemoryUsageTestApiServer {
             usages: Arc::new(()),
             aggregation: Arc::new(()),
             tokens: None,
+            oidc: None,
+            cluster_api: None,
             audit: None,
             health: Arc::new(NodelessApiDependencyStub),
             metrics: None,

@@ -14,6 +14,8 @@ use tower::retry::RetryLayer;
 use tower::{BoxError, ServiceBuilder};
 
 const PROXY_URL: &str = "the kubeconfig's proxy-url";
+/// The context of an error in a kubeconfig's certificates or keys.
+pub const TLS_FAILED: &str = "cannot set up TLS with the kubeconfig's certificates";
 
 /// Returns the `proxy-url` of the cluster of `context`, or of the current context. It wins over the environment.
 ///
@@ -50,13 +52,12 @@ pub async fn config(
     Ok(config)
 }
 
-/// Creates a client for `config`. Watches, logs, exec and port-forward use its proxy too.
+/// Takes the proxy out of `config`, if it has one, and returns a connector that uses it.
 ///
 /// # Errors
-/// Fails if the credentials cannot be used.
-pub fn client(mut config: kube::Config) -> Result<kube::Client> {
-    const TLS_FAILED: &str = "cannot set up TLS with the kubeconfig's certificates";
-    let Some(url) = config.proxy_url.take() else { return kube::Client::try_from(config).context(TLS_FAILED) };
+/// Fails if the proxy URL is malformed.
+pub fn take_proxy_connector(config: &mut kube::Config) -> Result<Option<HttpProxyConnector>> {
+    let Some(url) = config.proxy_url.take() else { return Ok(None) };
     let (proxy, environment) = (HttpProxyServer::parse(&url.to_string(), PROXY_URL)?, HttpProxyRules::from_env());
     // With the environment's rules, an error also suggests `NO_PROXY` as a fix.
     let is_from_environment = environment.proxy_for(&config.cluster_url) == Ok(Some(&proxy));
@@ -65,6 +66,17 @@ pub fn client(mut config: kube::Config) -> Result<kube::Client> {
     if let Some(authorization) = connector.request_authorization(&config.cluster_url) {
         config.headers.push((http::header::PROXY_AUTHORIZATION, authorization));
     }
+    Ok(Some(connector))
+}
+
+/// Creates a client for `config`. Watches, logs, exec and port-forward use its proxy too.
+///
+/// # Errors
+/// Fails if the credentials cannot be used.
+pub fn client(mut config: kube::Config) -> Result<kube::Client> {
+    let Some(connector) = take_proxy_connector(&mut config)? else {
+        return kube::Client::try_from(config).context(TLS_FAILED);
+    };
     let connector = config.rustls_https_connector_with_connector(connector).context(TLS_FAILED)?;
     let http = hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build::<_, Body>(connector);
     let service = ServiceBuilder::new()

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use daemon::advertise;
 use daemon::installation::{ADMIN_KUBECONFIG, DEFAULT_DATA_DIR, InstalledMachineConfig};
-use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::config::{Cluster, KubeConfigOptions, Kubeconfig};
 use rpc::http_proxy::{HttpProxyConnector, HttpProxyOrDirectTransport, HttpProxyRules};
 use rpc::transport::ByteStreamTransport;
 
@@ -206,6 +206,24 @@ impl KubeconfigFlags {
         }
         Ok(masters)
     }
+
+    /// Returns the name of the selected context, and the `host:port` of each known master of its cluster. Unlike
+    /// [`Self::masters`], it needs no client certificate.
+    ///
+    /// # Errors
+    /// Fails if the kubeconfig is missing, or lacks the context or its cluster.
+    pub fn context_and_addresses(&self) -> Result<(String, Vec<String>)> {
+        let (kubeconfig, path) = self.read()?;
+        let selected = || {
+            let name = self.context.as_ref().or(kubeconfig.current_context.as_ref())?;
+            let context = kubeconfig.contexts.iter().find(|known| known.name == *name)?.context.as_ref()?;
+            Some((name, kubeconfig.clusters.iter().find(|known| known.name == context.cluster)?.cluster.as_ref()?))
+        };
+        let (name, cluster) = selected().with_context(|| format!("{} selects no cluster", path.display()))?;
+        let mut addresses = cluster_addresses(&kubeconfig, cluster)?;
+        addresses.extend_from_slice(&self.extra_masters);
+        Ok((name.clone(), addresses))
+    }
 }
 
 /// Fails with a helpful message if the client certificate has expired. A master would only close the connection.
@@ -308,18 +326,7 @@ impl MasterConnectionInfo {
             .find(|known| known.name == user)
             .and_then(|known| known.auth_info.as_ref())
             .with_context(|| format!("it has no user `{user}`"))?;
-        // Other entries with the same certificate authority are further masters of the same cluster.
-        let same = kubeconfig.clusters.iter().filter_map(|known| known.cluster.as_ref()).filter(|other| {
-            other.certificate_authority_data == chosen.certificate_authority_data
-                && other.certificate_authority == chosen.certificate_authority
-        });
-        let mut addresses = Vec::new();
-        for server in std::iter::once(chosen).chain(same).filter_map(|cluster| cluster.server.as_deref()) {
-            let address = url_host_port(server)?;
-            if !addresses.contains(&address) {
-                addresses.push(address);
-            }
-        }
+        let addresses = cluster_addresses(kubeconfig, chosen)?;
         // Read the key from the serialized form, because the typed field hides it.
         let key = serde_json::to_value(user)?["client-key-data"].as_str().map(str::to_owned);
         Ok(Self {
@@ -333,6 +340,23 @@ impl MasterConnectionInfo {
             key_pem: read_pem(&key, &user.client_key, "client-key")?,
         })
     }
+}
+
+/// Returns the `host:port` of the server of `chosen`, followed by those of the same cluster's other entries.
+fn cluster_addresses(kubeconfig: &Kubeconfig, chosen: &Cluster) -> Result<Vec<String>> {
+    // Other entries with the same certificate authority are further masters of the same cluster.
+    let same = kubeconfig.clusters.iter().filter_map(|known| known.cluster.as_ref()).filter(|other| {
+        other.certificate_authority_data == chosen.certificate_authority_data
+            && other.certificate_authority == chosen.certificate_authority
+    });
+    let mut addresses = Vec::new();
+    for server in std::iter::once(chosen).chain(same).filter_map(|cluster| cluster.server.as_deref()) {
+        let address = url_host_port(server)?;
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    Ok(addresses)
 }
 
 /// Returns the `Authorization` header for the kubeconfig's bearer token (inline or in a file), if it has one.

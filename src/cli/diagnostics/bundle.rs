@@ -212,7 +212,7 @@ impl SupportBundleArgs {
     async fn add_cluster(&self, mut status: pb::ClusterStatusResponse, bundle: &mut BundleWriter) -> Result<()> {
         status::mark_unconfirmed_nodes(&mut status);
         bundle.add_text(&["cluster", "status.txt"], &status::render(&status, rpc::pki::unix_now()))?;
-        bundle.add_json(&["cluster", "status.json"], status::to_json(&status))?;
+        bundle.add_json(&["cluster", "status.json"], master::status_json::to_json(&status))?;
         if admin::leader_name(&status).is_none() {
             bundle.problems.insert("Nodes and Events".to_owned(), "there is no leader".to_owned());
             return Ok(());

@@ -177,6 +177,24 @@ pub struct Settings {
     /// How long Events are kept after their last occurrence.
     #[arg(long, default_value = "1h", value_parser = units::duration)]
     pub event_ttl: Duration,
+    /// File with a Kubernetes AuthenticationConfiguration, which lists the OpenID Connect providers whose tokens the
+    /// API accepts (docs/single-sign-on.md). It is reloaded when it changes.
+    #[arg(long, value_parser = units::absolute_path, value_name = "FILE", group = COMMON)]
+    pub authentication_config: Option<PathBuf>,
+    /// Client ID with which the console signs users in at an OpenID Connect provider; it must be one of the issuer's
+    /// `audiences`. By default the console has no single sign-on.
+    #[arg(long, value_parser = units::text)]
+    pub console_oidc_client_id: Option<String>,
+    /// File with the secret of `console-oidc-client-id`. Without it, the console is a public client.
+    #[arg(long, value_parser = units::absolute_path)]
+    pub console_oidc_client_secret_file: Option<PathBuf>,
+    /// URL of the issuer at which the console signs users in. Defaults to the only issuer of `authentication-config`.
+    #[arg(long, value_parser = units::text)]
+    pub console_oidc_issuer: Option<String>,
+    /// Scopes that the console requests, separated by commas. Many providers need `groups` for that claim, and
+    /// `offline_access` for a refresh token.
+    #[arg(long, default_value = "openid,email,profile", value_parser = units::text, value_delimiter = ',')]
+    pub console_oidc_scopes: Vec<String>,
     /// Path of the API audit log: JSON lines that record who did what to objects and to the cluster, never request or
     /// response bodies. By default there is no audit log.
     #[arg(long, alias = "audit-file", value_parser = units::path)]

@@ -189,6 +189,15 @@ impl ResolvedSettings {
             setting!(image_gc_low_threshold),
             "is above image-gc-high-threshold; make it smaller",
         )?;
+        self.require(
+            self.console_oidc_client_id.is_none() || self.authentication_config.is_some(),
+            setting!(console_oidc_client_id),
+            "needs authentication-config",
+        )?;
+        for setting in [setting!(console_oidc_issuer), setting!(console_oidc_client_secret_file)] {
+            let has_client = self.console_oidc_client_id.is_some();
+            self.require(has_client || self.is_default(setting), setting, "needs console-oidc-client-id")?;
+        }
         self.require(self.snapshot_retention != Some(0), setting!(snapshot_retention), "must be at least 1")?;
         self.require(
             self.raft_heartbeat_interval.saturating_mul(2) <= self.raft_election_timeout_min,

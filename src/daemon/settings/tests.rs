@@ -108,6 +108,8 @@ fn errors_in_the_config_file_name_their_line() {
         ("snapshot-interval: 0s\n", "write for example 12h or off"),
         ("manifests-dir: here\n", "it must be an absolute path"),
         ("raft-heartbeat-interval: 90ms\n", "at most half of raft-election-timeout-min"),
+        ("console-oidc-client-id: hactl\n", "needs authentication-config"),
+        ("console-oidc-issuer: https://id.example.com\n", "needs console-oidc-client-id"),
         ("max-pods: 1\nnode-pods: 2\n", "give different values to max-pods"),
     ] {
         let error = format_error_chain(&resolve(text).expect_err(text));

@@ -62,6 +62,9 @@ const USER_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// An anonymous HTTP/2 connection is closed after this many requests, and is sent GOAWAY after half of them. Kubernetes
 /// does so after the first one (`UnauthenticatedHTTP2DOSMitigation`).
 pub const MAX_ANONYMOUS_REQUESTS: usize = 64;
+/// This many requests for the console's files count as one anonymous request. A browser may ask for all of them at
+/// once, and their responses hold no memory.
+const CONSOLE_FILES_PER_REQUEST: usize = 3;
 /// Maximum total size of one request's headers, in bytes.
 const MAX_HEADER_BYTES: u32 = 64 * 1024;
 /// Time that in-flight requests have to complete at shutdown.
@@ -336,6 +339,7 @@ struct ConnectionRequestHandler {
     connection: apiserver::ClientConnectionHandle,
     activity: ConnectionIdleTracker,
     stalls: SlowClientDetector,
+    /// The anonymous requests so far, in units of one request for a file of the console.
     anonymous_requests: AtomicUsize,
     /// The expiry of an API client's certificate in Unix seconds, and the histogram of the time that is left.
     certificate_expiry: Option<(i64, metrics::Histogram)>,
@@ -365,12 +369,14 @@ impl ConnectionRequestHandler {
         if request.version() != http::Version::HTTP_2 {
             return self.clone().respond(request).boxed();
         }
+        let is_console_file = request.uri().path().strip_prefix("/ui/").is_some_and(|name| !name.starts_with("auth/"));
         // The first poll verifies the token before the next stream is accepted, so that a client with a valid one may
         // open any number of streams at once.
         let mut response = self.clone().respond(request).boxed();
         let early = (&mut response).now_or_never();
         if !self.registration.is_authenticated() {
-            let count = self.anonymous_requests.fetch_add(1, Ordering::Relaxed) + 1;
+            let cost = if is_console_file && early.is_some() { 1 } else { CONSOLE_FILES_PER_REQUEST };
+            let count = (self.anonymous_requests.fetch_add(cost, Ordering::Relaxed) + cost) / CONSOLE_FILES_PER_REQUEST;
             if count >= MAX_ANONYMOUS_REQUESTS {
                 self.registration.evicted.cancel();
             } else if count >= MAX_ANONYMOUS_REQUESTS / 2 {

@@ -1,8 +1,12 @@
-//! Collects the status of this member and of the whole cluster for `hactl cluster status`.
+//! Collects the status of this member and of the whole cluster for `hactl cluster status` and the cluster API.
 
 mod address_problems;
+pub(crate) mod cluster_api;
 pub(crate) mod gauges;
+mod history;
+pub mod json;
 mod node_problems;
+mod node_summary;
 
 use std::time::Duration;
 
@@ -98,7 +102,10 @@ pub async fn local_status(shared: &MasterContext) -> pb::MemberStatusResponse {
         trust: issuers.bundles().pin().unwrap_or_default(),
         signs_with: issuers.signing_certificates().pin().unwrap_or_default(),
         certificates,
-        task_problems: shared.snapshot_failure.get().into_iter().chain(shared.manifest_problems.get()).collect(),
+        task_problems: (shared.snapshot_failure.get().into_iter())
+            .chain(shared.manifest_problems.get())
+            .chain(shared.oidc.iter().flat_map(|oidc| oidc.problems()))
+            .collect(),
         ..Default::default()
     };
     match shared.consensus.status().await {
@@ -199,12 +206,15 @@ pub async fn cluster_status(shared: &MasterContext) -> pb::ClusterStatusResponse
     }
     let address_problems = address_problems(shared, members.len()).await;
     let state = shared.replica.local_state();
-    let nodes = node_summaries(&state);
+    let summarized = state.clone();
+    let (nodes, outages) =
+        tokio::task::spawn_blocking(move || (node_summaries(&summarized), node_problems(&summarized)))
+            .await
+            .unwrap_or_else(|error| (Vec::new(), vec![format!("failed to check the nodes: {error}")]));
     let mut problems = describe_problems(&members, &nodes, leader, &rejections, shared.unix_now());
     problems.extend(clocks);
     problems.extend(control::aggregation::availability::problems(&state));
-    let outages = tokio::task::spawn_blocking(move || node_problems(&state)).await;
-    problems.extend(outages.unwrap_or_else(|error| vec![format!("failed to check the nodes: {error}")]));
+    problems.extend(outages);
     problems.extend(address_problems);
     let mut response = pb::ClusterStatusResponse {
         cluster_id: shared.config.cluster_id.clone(),

@@ -80,5 +80,13 @@ async fn anonymous_connections_make_room_for_others_and_serve_few_requests() {
         assert!(served <= MAX_ANONYMOUS_REQUESTS);
     }
     assert!(served >= MAX_ANONYMOUS_REQUESTS / 2, "{served}");
+
+    // A browser asks for many of the console's files at once.
+    let mut browser = connect(&master).await;
+    let request = || Request::get("https://kubernetes/ui/").body(Body::empty()).expect("a request");
+    let files = Vec::from_iter((0..90).map(|_| browser.send_request(request())));
+    for response in futures::future::join_all(files).await {
+        assert_eq!(response.expect("a response").status(), StatusCode::OK);
+    }
     master.stop().await;
 }

@@ -13,6 +13,7 @@ use crate::run::{ListenAddresses, run_with};
 use crate::{ClusterJoinOptions, Config, CreateClusterOptions, MasterJoinOptions, create, join};
 
 mod anonymous;
+mod cluster_api;
 mod epochs;
 mod event_ttl;
 mod heartbeat_timeout;

@@ -71,7 +71,7 @@ async fn read_head(stream: &mut DuplexStream) -> Vec<u8> {
     head
 }
 
-async fn register(api: &TestApiServer, group: &str, version: &str, available: &str) {
+pub(super) async fn register(api: &TestApiServer, group: &str, version: &str, available: &str) {
     let name = format!("{version}.{group}");
     let spec = json!({
         "group": group, "version": version, "groupPriorityMinimum": 100, "versionPriority": 100,

@@ -127,6 +127,8 @@ impl TestApiServer {
             usages,
             aggregation: Arc::new(aggregation::FakeAggregatedServer),
             tokens: Some(Arc::new(auth::tokens::FakeTokenSigner)),
+            oidc: Some(Arc::new(auth::console::FakeOidcProvider)),
+            cluster_api: Some(Arc::new(FakeApiServerDependencies)),
             audit: Some(lines.clone()),
             health: Arc::new(FakeApiServerDependencies),
             metrics: None,
@@ -154,8 +156,7 @@ impl TestApiServer {
     }
 
     async fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> TestApiResponse {
-        let response = self.raw(method, path, headers, body).await;
-        let (parts, body) = response.into_parts();
+        let (parts, body) = self.raw(method, path, headers, body).await.into_parts();
         let bytes = body.collect().await.expect("a body").to_bytes();
         let text = String::from_utf8_lossy(&bytes).into_owned();
         let body = serde_json::from_slice(&bytes).unwrap_or_default();

@@ -5,8 +5,8 @@ pub(crate) mod round_trips;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use master::status_json::{failures_tolerated, node_round_trips_us, to_json};
 use rpc::pb;
-use serde_json::json;
 
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
@@ -83,65 +83,6 @@ fn has_majority(status: &pb::ClusterStatusResponse) -> bool {
     voters().filter(|member| member.reachable).count() > voters().count() / 2
 }
 
-/// Returns the status in the form of `-o json`.
-pub fn to_json(status: &pb::ClusterStatusResponse) -> serde_json::Value {
-    let members: Vec<_> = status
-        .members
-        .iter()
-        .map(|member| {
-            let info = member.member.clone().unwrap_or_default();
-            let own = member.status.clone().unwrap_or_default();
-            json!({
-                "id": info.id, "name": info.name, "api": info.api_address, "peer": info.peer_address,
-                "leader": info.id == status.leader && info.id != 0, "voter": member.voter,
-                "reachable": member.reachable,
-                "role": own.role, "term": own.term, "appliedIndex": own.applied_index, "revision": own.revision,
-                "lag": member.lag, "diskBytes": own.disk_bytes, "diskFreeBytes": own.disk_free_bytes,
-                "version": own.version,
-                "disk": disk_to_json(&own.disk.unwrap_or_default()),
-                "certificateExpires": own.certificate_expires, "stateHash": own.state_hash,
-                "sealingKey": own.sealing_key,
-                "stateVersion": own.state_version, "supportedVersion": own.supported_version,
-                "wireVersion": own.wire_version, "problems": own.problems,
-                "roundTripUs": round_trips::member_round_trip(status, info.id),
-                "electionTimeoutUs": own.timing.map(|timing| timing.election_timeout_us),
-            })
-        })
-        .collect();
-    let node_round_trips = round_trips::by_node(status);
-    let nodes: Vec<_> = status
-        .nodes
-        .iter()
-        .map(|node| {
-            json!({
-                "name": node.name, "ready": node.ready, "version": node.version, "pods": node.pods,
-                "certificateExpires": node.certificate_expires, "roundTripUs": node_round_trips.get(node.name.as_str()),
-            })
-        })
-        .collect();
-    json!({
-        "automaticSnapshots": status.automatic_snapshots.as_ref().map(|last| json!({
-            "enabled": last.enabled, "saved": last.saved, "location": last.location, "master": last.master,
-        })),
-        "clusterId": status.cluster_id, "epoch": status.epoch, "leader": admin::leader_name(status),
-        "members": members, "nodes": nodes, "problems": status.problems, "notices": status.notices,
-        "upgrade": status.upgrade.as_ref().filter(|upgrade| !upgrade.id.is_empty()).map(|upgrade| json!({
-            "id": upgrade.id, "phase": upgrade.phase().as_str_name(), "summary": upgrade.summary,
-            "failure": upgrade.failure,
-        })),
-    })
-}
-
-fn disk_to_json(disk: &pb::DiskStatus) -> serde_json::Value {
-    json!({
-        "logBytes": disk.log_bytes, "stateBytes": disk.state_bytes, "snapshotBytes": disk.snapshot_bytes,
-        "full": disk.full,
-        "syncs": disk.syncs, "syncP50Us": disk.sync_p50_us, "syncP99Us": disk.sync_p99_us,
-        "syncMaxUs": disk.sync_max_us,
-        "storeBytes": disk.store_bytes, "storeQuotaBytes": disk.store_quota_bytes, "historyBytes": disk.history_bytes,
-    })
-}
-
 /// Formats the status as tables and a list of problems. `now` is in Unix seconds.
 pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     let mut rows = vec![
@@ -175,7 +116,7 @@ pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
     }
     let mut text = colored_table(&rows, &paint);
     if !status.nodes.is_empty() {
-        let node_round_trips = round_trips::by_node(status);
+        let node_round_trips = node_round_trips_us(status);
         let mut rows =
             vec![["NODE", "READY", "PODS", "VERSION", "CERTIFICATE", "ROUND TRIP"].map(str::to_owned).to_vec()];
         for node in &status.nodes {
@@ -194,6 +135,7 @@ pub fn render(status: &pb::ClusterStatusResponse, now: i64) -> String {
         text.push_str(&colored_table(&rows, &paint));
     }
     text.push('\n');
+    text.push_str(&describe_tolerance(&status.members));
     text.push_str(&round_trips::summary(status));
     text.extend(status.automatic_snapshots.as_ref().map(describe_snapshots));
     for notice in &status.notices {
@@ -221,6 +163,17 @@ fn paint(column: usize, cell: &str) -> String {
         (1, "learner" | "candidate" | "unknown") => warning(cell),
         (1, "unreachable" | "no") | (2.., "expired") => failure(cell),
         _ => cell.to_owned(),
+    }
+}
+
+/// Returns the line that says how many more masters may be lost. Empty for a single master, and without a quorum, which
+/// is among the problems.
+fn describe_tolerance(members: &[pb::MemberStatus]) -> String {
+    match failures_tolerated(members) {
+        tolerated if tolerated < 0 || members.len() < 2 => String::new(),
+        0 => "The quorum would not survive the loss of another master.\n".to_owned(),
+        1 => "The quorum would survive the loss of 1 more master.\n".to_owned(),
+        tolerated => format!("The quorum would survive the loss of {tolerated} more masters.\n"),
     }
 }
 
@@ -313,8 +266,10 @@ mod tests {
         assert!(text.contains("b        leader        3"), "{text}");
         assert!(text.ends_with("b is the leader. Problems:\n- master a does not respond\n"), "{text}");
         assert_eq!(to_json(&status)["leader"], "b");
+        assert_eq!(to_json(&status)["quorum"]["failuresTolerated"], -1);
         assert!(!has_majority(&status), "one of two is not a majority");
         let three = [true, true, false].map(|reachable| member(3, "c", "follower", reachable)).to_vec();
+        assert_eq!(describe_tolerance(&three), "The quorum would not survive the loss of another master.\n");
         assert!(has_majority(&pb::ClusterStatusResponse { members: three, ..Default::default() }));
     }
 }

@@ -1,20 +1,7 @@
-//! Extracts and formats the round-trip times that `hactl cluster status` shows.
+//! Formats the round-trip times that `hactl cluster status` shows.
 
-use std::collections::BTreeMap;
-
+use master::status_json::member_round_trip;
 use rpc::pb;
-
-/// Returns the round-trip time from the leader to a member, in microseconds, if it is known.
-pub fn member_round_trip(status: &pb::ClusterStatusResponse, id: u64) -> Option<u64> {
-    let leader = member_statuses(status).find(|own| own.id == status.leader)?;
-    leader.timing.as_ref()?.round_trips.iter().find(|round_trip| round_trip.member == id).map(|found| found.micros)
-}
-
-/// Returns the round-trip time from each node to the master that holds its session, in microseconds, where it is known.
-pub fn by_node(status: &pb::ClusterStatusResponse) -> BTreeMap<&str, u64> {
-    let all = member_statuses(status).flat_map(|own| own.nodes.iter().zip(&own.node_round_trips_us));
-    all.filter(|(_, micros)| **micros > 0).map(|(name, micros)| (name.as_str(), u64::from(*micros))).collect()
-}
 
 /// Formats microseconds as human-readable milliseconds.
 pub fn format(micros: u64) -> String {
@@ -35,19 +22,20 @@ pub fn summary(status: &pb::ClusterStatusResponse) -> String {
     if !each.is_empty() {
         text.push_str(&format!("Round trips to the other masters: {}.\n", each.join(", ")));
     }
-    let raised = member_statuses(status).filter_map(|own| own.timing.as_ref()).filter(|timing| timing.raised);
+    let timings = status.members.iter().filter_map(|member| member.status.as_ref()?.timing.as_ref());
+    let raised = timings.filter(|timing| timing.raised);
     if let Some(micros) = raised.map(|timing| timing.election_timeout_us).max() {
         text.push_str(&format!("The election timeout is raised to {} for these links.\n", format(micros)));
     }
     text
 }
 
-fn member_statuses(status: &pb::ClusterStatusResponse) -> impl Iterator<Item = &pb::MemberStatusResponse> {
-    status.members.iter().filter_map(|member| member.status.as_ref())
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use master::status_json::node_round_trips_us;
+
     use super::*;
 
     #[test]
@@ -72,7 +60,7 @@ mod tests {
             "Round trips to the other masters: b 0.4 ms, c 200 ms.\nThe election timeout is raised to 2500 ms for \
              these links.\n"
         );
-        assert_eq!(by_node(&status), BTreeMap::from([("node-1", 300_000)]));
+        assert_eq!(node_round_trips_us(&status), BTreeMap::from([("node-1", 300_000)]));
         assert_eq!(summary(&pb::ClusterStatusResponse::default()), "");
     }
 }

@@ -376,6 +376,16 @@ static ROLES: &[DefaultClusterRole] = &[
         rules: &[on("", &["events", "namespaces", "nodes", "pods"], READ)],
         ..DefaultClusterRole::BASE
     },
+    // Not in Kubernetes. It grants the cluster API and what the console's pages about nodes read.
+    DefaultClusterRole {
+        name: "hactl:cluster-viewer",
+        rules: &[
+            get(&["/hactl/v1/*"]),
+            on("", &["events", "nodes", "pods", "services"], READ),
+            on("metrics.k8s.io", &["nodes", "pods"], READ),
+        ],
+        ..DefaultClusterRole::BASE
+    },
     // In Kubernetes, metrics-server installs this role.
     DefaultClusterRole {
         name: "system:aggregated-metrics-reader",

@@ -1,0 +1,146 @@
+//! The paths below `/hactl/v1/`, which describe the cluster itself: its status, its recent history, a summary of its
+//! nodes, and the effects of a failure. `docs/reference/cluster-api.md` describes the documents.
+//!
+//! This module routes and authorizes the requests and ends their streams. A [`ClusterApiBackend`] makes the documents.
+//!
+//! **Invariant:** nothing here needs a leader, because these paths matter most when there is none.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use control::auth::authorizer::{AuthorizationAttributes, UNAUTHENTICATED_GROUP, UserIdentity};
+use control::what_if::FailureTarget;
+use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use http::{Method, header};
+use tokio::time::Instant;
+
+use crate::context::ApiServer;
+use crate::request::query::QueryParams;
+use crate::response::status::{Result, StatusError};
+
+/// The prefix of all paths of the cluster API.
+pub(crate) const PATH_PREFIX: &str = "/hactl/v1/";
+/// A stream ends after this time, so that its client is authenticated and authorized again.
+const MAX_STREAM_DURATION: Duration = Duration::from_secs(5 * 60);
+
+/// Successive versions of a JSON document. Each is one line and ends with a line feed.
+pub type ClusterDocumentStream = BoxStream<'static, Bytes>;
+
+/// The reason why the effects of a failure were not predicted.
+#[derive(Debug, thiserror::Error)]
+pub enum WhatIfError {
+    /// The machine or zone does not exist.
+    #[error("{0}")]
+    UnknownTarget(String),
+    /// Other predictions are in progress. The client can try again.
+    #[error("too many what-if requests are in progress, please try again later")]
+    Busy,
+    /// The prediction failed because of a bug.
+    #[error("failed to simulate the failure: {0}")]
+    Internal(String),
+}
+
+/// Makes the documents of the cluster API from a master's local state. The caller has authorized the request.
+#[async_trait::async_trait]
+pub trait ClusterApiBackend: Send + Sync + 'static {
+    /// Returns the status of the cluster, once all members have responded or timed out.
+    async fn status(&self) -> Bytes;
+    /// Streams the status of the cluster. Neither the first document nor a change of leader waits for other members.
+    fn watch_status(&self) -> ClusterDocumentStream;
+    /// Returns the recent write rates, latencies and events that this master has seen.
+    fn history(&self) -> Bytes;
+    /// Streams the summary of all nodes: the current one, and then each that differs from the one before.
+    fn watch_nodes(&self) -> ClusterDocumentStream;
+    /// Predicts the effects of the failure of a machine or a zone.
+    ///
+    /// # Errors
+    /// Fails if the target does not exist, or too many predictions are in progress.
+    async fn what_if(&self, target: FailureTarget) -> Result<Bytes, WhatIfError>;
+}
+
+/// Serves a path that starts with [`PATH_PREFIX`], for a user who may `get` that path.
+///
+/// # Errors
+/// 401 for an anonymous user, 403 if the user may not list the objects that the document reveals, 404 for an unknown
+/// path or target, and 400 for wrong parameters.
+pub(crate) async fn serve(
+    server: &ApiServer,
+    method: &Method,
+    path: &str,
+    query: &QueryParams,
+    user: &UserIdentity,
+    token_expiry: Option<Instant>,
+) -> Result<Response> {
+    // As for resources, anonymous access is rejected even if RBAC allows it.
+    if user.is_in_group(UNAUTHENTICATED_GROUP) {
+        return Err(StatusError::unauthorized());
+    }
+    let backend = server.config.cluster_api.as_ref().ok_or_else(StatusError::no_such_path)?;
+    let name = path.strip_prefix(PATH_PREFIX).unwrap_or_default();
+    let revealed: &[&str] = match name {
+        "status" | "history" => &[],
+        "nodes" => &["nodes", "pods"],
+        "what-if" => &["nodes", "pods", "services"],
+        _ => return Err(StatusError::no_such_path()),
+    };
+    if method != Method::GET {
+        return Err(StatusError::method_not_allowed());
+    }
+    for resource in revealed {
+        let list = AuthorizationAttributes { verb: "list".into(), resource: (*resource).into(), ..Default::default() };
+        server.check_permission(user, &list)?;
+    }
+    let body = match (name, query.flag("watch")) {
+        ("status", false) => backend.status().await.into(),
+        ("status", true) => stream_body(server, backend.watch_status(), token_expiry).await?,
+        ("nodes", false) => first_document(&mut backend.watch_nodes()).await?.into(),
+        ("nodes", true) => stream_body(server, backend.watch_nodes(), token_expiry).await?,
+        (_, true) => return Err(StatusError::bad_request(format!("watch: not supported for {path}"))),
+        ("history", false) => backend.history().into(),
+        (_, false) => backend.what_if(failure_target(query)?).await.map_err(status_error)?.into(),
+    };
+    Ok(([(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")], body).into_response())
+}
+
+fn failure_target(query: &QueryParams) -> Result<FailureTarget> {
+    let (nodes, zones) = (Vec::from_iter(query.all("node")), Vec::from_iter(query.all("zone")));
+    match (nodes.as_slice(), zones.as_slice()) {
+        ([node], []) if !node.is_empty() => Ok(FailureTarget::Node((*node).to_owned())),
+        ([], [zone]) if !zone.is_empty() => Ok(FailureTarget::Zone((*zone).to_owned())),
+        _ => Err(StatusError::bad_request("exactly one of the parameters node and zone must be given, with a name")),
+    }
+}
+
+fn status_error(error: WhatIfError) -> StatusError {
+    match error {
+        WhatIfError::UnknownTarget(message) => {
+            let mut not_found = StatusError::no_such_path();
+            not_found.message = message;
+            not_found
+        }
+        WhatIfError::Busy => StatusError::too_many_requests(error.to_string()),
+        WhatIfError::Internal(_) => StatusError::internal(error),
+    }
+}
+
+async fn first_document(documents: &mut ClusterDocumentStream) -> Result<Bytes> {
+    documents.next().await.ok_or_else(|| StatusError::unavailable("this master is shutting down"))
+}
+
+/// Returns a body that ends at shutdown, at `token_expiry` or after [`MAX_STREAM_DURATION`]. It always has the first
+/// document, so that a quarantined master, which ends all watches, still reports its status.
+async fn stream_body(
+    server: &ApiServer,
+    mut documents: ClusterDocumentStream,
+    token_expiry: Option<Instant>,
+) -> Result<Body> {
+    let limit = Instant::now() + MAX_STREAM_DURATION;
+    let deadline = token_expiry.map_or(limit, |expiry| expiry.min(limit));
+    let ended = tokio::time::timeout_at(deadline, server.config.shutdown.clone().cancelled_owned());
+    let first = first_document(&mut documents).await?;
+    Ok(Body::from_stream(stream::iter([first]).chain(documents.take_until(ended)).map(Ok::<_, Infallible>)))
+}

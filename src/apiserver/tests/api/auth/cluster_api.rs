@@ -1,0 +1,114 @@
+//! Who may read the paths below `/hactl/v1/`, and when their streams end.
+
+use apiserver::{ApiServerLimits, ClusterApiBackend, ClusterDocumentStream, WhatIfError};
+use bytes::Bytes;
+use control::auth::authorizer::UserIdentity;
+use control::what_if::FailureTarget;
+use futures::{StreamExt, stream};
+use http::StatusCode;
+use serde_json::json;
+use tokio::time::Instant;
+
+use crate::{FakeApiServerDependencies, TestApiServer};
+
+const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+const STREAM: &str = "/hactl/v1/status?watch=true";
+
+#[async_trait::async_trait]
+impl ClusterApiBackend for FakeApiServerDependencies {
+    async fn status(&self) -> Bytes {
+        self.history()
+    }
+
+    fn watch_status(&self) -> ClusterDocumentStream {
+        stream::iter([self.history()]).chain(stream::pending()).boxed()
+    }
+
+    fn history(&self) -> Bytes {
+        Bytes::from_static(b"{}\n")
+    }
+
+    fn watch_nodes(&self) -> ClusterDocumentStream {
+        self.watch_status()
+    }
+
+    async fn what_if(&self, target: FailureTarget) -> Result<Bytes, WhatIfError> {
+        match target {
+            FailureTarget::Node(_) => Ok(self.history()),
+            FailureTarget::Zone(zone) => Err(WhatIfError::UnknownTarget(zone)),
+        }
+    }
+}
+
+async fn bind(api: &TestApiServer, kind: &str, subject: &str, role: &str) {
+    let binding = json!({
+        "metadata": {"name": subject},
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": role},
+        "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": kind, "name": subject}],
+    });
+    let bound = api.post(&format!("{RBAC}/clusterrolebindings"), binding).await;
+    assert_eq!(bound.status, StatusCode::CREATED, "{}", bound.text);
+}
+
+#[tokio::test]
+async fn the_cluster_api_is_authorized_and_served_without_a_leader() {
+    let (replica, controls) = replica::memory::start_controlled(state::State::default());
+    let mut api = TestApiServer::with_replica(replica);
+    let defaults = control::auth::rbac::defaults::all();
+    let (_, viewer) = defaults.iter().find(|(key, _)| key.name == "hactl:cluster-viewer").expect("a default role");
+    let paths = json!({"nonResourceURLs": ["/hactl/v1/*"], "verbs": ["get"]});
+    let lists = json!({"apiGroups": [""], "resources": ["nodes", "pods"], "verbs": ["list"]});
+    for (user, role) in [
+        ("viewer", viewer.clone()),
+        ("paths", json!({"metadata": {"name": "paths"}, "rules": [paths]})),
+        ("lists", json!({"metadata": {"name": "lists"}, "rules": [lists]})),
+        ("both", json!({"metadata": {"name": "both"}, "rules": [paths, lists]})),
+    ] {
+        let created = api.post(&format!("{RBAC}/clusterroles"), role).await;
+        assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+        bind(&api, "User", user, objects::meta::name(&created.body)).await;
+    }
+    bind(&api, "Group", "system:unauthenticated", "hactl:cluster-viewer").await;
+    controls.depose();
+
+    for (path, code) in [
+        ("other", 404),
+        ("what-if?zone=z", 404),
+        ("what-if", 400),
+        ("what-if?node=n&zone=z", 400),
+        ("history?watch=true", 400),
+    ] {
+        assert_eq!(api.get(&format!("/hactl/v1/{path}")).await.body["code"], code, "{path}");
+    }
+    assert_eq!(api.post("/hactl/v1/status", json!({})).await.status, StatusCode::METHOD_NOT_ALLOWED);
+    for (user, codes) in [
+        (Some("viewer"), [200, 200, 200, 200, 200]),
+        (Some("both"), [200, 200, 200, 200, 403]),
+        (Some("paths"), [200, 200, 403, 403, 403]),
+        (Some("lists"), [403; 5]),
+        (None, [401; 5]),
+    ] {
+        api.user = user.map(|name| UserIdentity::authenticated(name, Vec::new()));
+        let paths = ["status", "history", "nodes", "nodes?watch=true", "what-if?node=n"];
+        for (path, code) in paths.into_iter().zip(codes) {
+            let response = api.raw("GET", &format!("/hactl/v1/{path}"), &[], Vec::new()).await;
+            assert_eq!(response.status().as_u16(), code, "{user:?} {path}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_of_the_cluster_api_counts_as_a_watch_and_ends() {
+    let limits = ApiServerLimits { watches: 1, administrators: 0, ..ApiServerLimits::default() };
+    let api = TestApiServer::with_limits(replica::memory::start(), limits);
+    let open = api.raw("GET", STREAM, &[], Vec::new()).await;
+    assert_eq!(api.get(STREAM).await.status, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(api.get("/hactl/v1/status").await.status, StatusCode::OK);
+    drop(open);
+    for seconds in [300, 0] {
+        let began = Instant::now();
+        assert_eq!(api.get(STREAM).await.text, "{}\n");
+        assert_eq!(began.elapsed().as_secs(), seconds);
+        api.shutdown.cancel();
+    }
+}
