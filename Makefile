@@ -48,7 +48,7 @@ cluster: rocksdb
 	@$(ROOT) sh deploy/sample $(HACTL) $(DIR)
 
 # The suites with real containers mostly wait, so all other tests run beside them. They share an image, and so run in turn.
-CONTAINER_SUITES = e2e kubectl streams clients
+CONTAINER_SUITES = e2e kubectl streams clients console
 OTHER_SUITES = $(filter-out $(CONTAINER_SUITES),$(shell $(CARGO_METADATA) | python3 -c '$(PRINT_TEST_TARGETS)'))
 CARGO_METADATA = PATH="$(PATH)" cargo metadata --no-deps --format-version 1
 PRINT_TEST_TARGETS = import json, sys; print(*{target["name"] for package in json.load(sys.stdin)["packages"] \

@@ -1,0 +1,119 @@
+// The console shows a new leader within 2 s of the old one's death, and stays live. It also outlasts the quorum.
+
+import assert from "node:assert/strict";
+import { signInWithToken } from "../support/chromium.js";
+import * as cluster from "../support/cluster.js";
+import { navigate, scenario, shows } from "../support/scenario.js";
+import { eventually } from "../support/wait.js";
+
+const LIMIT_MS = 2000;
+/** A loaded machine can stall any one failover, so the best of several counts. A slow console would miss them all. */
+const MAX_KILLS = 6;
+/** Load can also cause an election while the pages open, and then they are opened again. */
+const MAX_ROUNDS = 2 * MAX_KILLS;
+
+/** Runs in the page, so that a slow test process is not measured. A reload would lose the record. */
+function recordLeaders() {
+  window.leaders = [];
+  new MutationObserver(() => {
+    const name = document.querySelector("[data-testid=leader]")?.textContent;
+    if (name !== window.leaders.at(-1)?.name) window.leaders.push({ name, time: Date.now() });
+  }).observe(document.body, { subtree: true, childList: true, characterData: true });
+}
+
+scenario("the page shows a new leader within 2 s, and stays live", async (t, open) => {
+  const namespace = await cluster.createNamespace(t, "failover");
+  const { subject, token } = await cluster.createServiceAccount(namespace, "observer");
+  await cluster.grant(t, "hactl:cluster-viewer", subject);
+  await cluster.grant(t, "view", subject, namespace);
+  await cluster.apply(cluster.deployment(namespace, "before", { replicas: 0 }));
+
+  // The ways to open the console, each given the master that will be killed.
+  const remaining = new Map([
+    ["hactl ui", async () => open(await cluster.startProxy(t))],
+    [
+      "hactl ui with a kubeconfig that names only the leader",
+      async (leader) => open(await cluster.startProxy(t, cluster.writeKubeconfig(leader))),
+    ],
+    [
+      "a follower",
+      async (leader) => {
+        const page = await open(`${cluster.originOf(cluster.MASTERS.find((name) => name !== leader))}/ui/`);
+        await signInWithToken(page, token);
+        return page;
+      },
+    ],
+  ]);
+
+  for (let round = 0, kills = 0; round < MAX_ROUNDS && kills < MAX_KILLS && remaining.size > 0; round++) {
+    const leader = await cluster.currentLeader();
+    const pages = new Map();
+    for (const [way, openPage] of remaining) {
+      const page = await openPage(leader.name);
+      await navigate(page, `#/workloads/${namespace}`);
+      await shows(page.getByTestId("workload-row"), "before");
+      await shows(page.getByTestId("leader"), "master-");
+      await page.evaluate(recordLeaders);
+      pages.set(way, page);
+    }
+
+    if ((await cluster.currentLeader()).name !== leader.name) {
+      for (const page of pages.values()) await page.close();
+      continue;
+    }
+    kills++;
+    const survivors = cluster.MASTERS.filter((name) => name !== leader.name);
+    const killedAt = Date.now();
+    process.kill(leader.pid, "SIGKILL");
+    try {
+      const isNew = ({ name, time }) => time > killedAt && survivors.includes(name);
+      const measure = async ([way, page]) => {
+        const { time } = await eventually(async () => {
+          const leaders = await page.evaluate(() => window.leaders);
+          assert(leaders, `${way}: the page was reloaded`);
+          return leaders.find(isNew) ?? assert.fail(`${way}: no new leader in ${JSON.stringify(leaders)}`);
+        });
+        t.diagnostic(`${way}: ${time - killedAt} ms from kill ${kills} to the new leader on the page`);
+        if (time - killedAt <= LIMIT_MS) remaining.delete(way);
+        await page.getByTestId("failover-notice").waitFor();
+      };
+      await Promise.all([...pages].map(measure));
+
+      await cluster.apply(cluster.deployment(namespace, `after-${kills}`, { replicas: 0 }));
+      for (const page of pages.values()) {
+        await shows(page.getByTestId("workload-row"), `after-${kills}`);
+        await eventually(async () => {
+          assert.equal(await page.getByTestId("leader").textContent(), (await cluster.currentLeader()).name);
+        });
+        await navigate(page, "#/");
+        await shows(page.getByTestId("timeline"), new RegExp(survivors.join("|")));
+        await shows(page.getByTestId("problems"), leader.name);
+        await page.close();
+      }
+    } finally {
+      await cluster.local("start", leader.name);
+    }
+  }
+  assert.deepEqual([...remaining.keys()], [], `slower than ${LIMIT_MS} ms in each failover`);
+});
+
+scenario("the page reports the loss of the quorum, and recovers with it", async (t, open) => {
+  const leader = await cluster.currentLeader();
+  const page = await open(await cluster.startProxy(t, cluster.writeKubeconfig(leader.name)));
+  await shows(page.getByRole("main"), "3 of 3 voting masters respond");
+
+  // A stopped process is like a machine without power: its connections stay open, and nothing responds.
+  const { masters } = JSON.parse(await cluster.local("status", "-o", "json"));
+  const survivor = masters.find((master) => master.name !== leader.name);
+  const signalOthers = (signal) => masters.forEach((master) => master === survivor || process.kill(master.pid, signal));
+  try {
+    signalOthers("SIGSTOP");
+    await shows(page.getByTestId("stale-notice"), "Quorum is lost");
+    await shows(page.getByTestId("leader"), "none");
+  } finally {
+    signalOthers("SIGCONT");
+  }
+  await shows(page.getByRole("main"), "3 of 3 voting masters respond");
+  await shows(page.getByTestId("leader"), "master-");
+  await page.getByTestId("stale-notice").waitFor({ state: "detached" });
+});
