@@ -80,13 +80,26 @@ async fn the_status_stream_follows_the_leader_and_outlives_the_quorum() {
     assert_eq!((&first["servedBy"], first.get("nodes")), (&json!(one.config.name), None));
     assert_eq!(first["nodeCounts"], json!({"total": 1, "ready": 0}));
 
-    client.transfer_leader(pb::TransferLeaderRequest { to: 2 }).await.expect("hands over");
-    let second = statuses.until(|status| status["leader"] == "master-2").await;
+    // On a loaded machine a transfer can time out, and the first master can win the election again.
+    let transfer = async {
+        loop {
+            let result = client.transfer_leader(pb::TransferLeaderRequest { to: 2 }).await;
+            eprintln!("leadership transfer: {result:?}");
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        }
+    };
+    let second = tokio::select! {
+        second = statuses.until(|status| status["leader"] == "master-2") => second,
+        () = transfer => unreachable!("the transfer is repeated without end"),
+    };
     assert_eq!((&second["members"][0]["leader"], &second["members"][1]["leader"]), (&json!(false), &json!(true)));
 
     two.stop().await;
-    let lost = statuses.until(|status| status["leader"].is_null() && status["quorum"]["failuresTolerated"] == -1).await;
-    assert!(lost["problems"].to_string().contains("master master-2 does not respond"), "{lost}");
+    // While the master stops, it already counts as failed but still responds.
+    let is_silent = |status: &Value| status["problems"].to_string().contains("master master-2 does not respond");
+    statuses
+        .until(|status| status["leader"].is_null() && status["quorum"]["failuresTolerated"] == -1 && is_silent(status))
+        .await;
     let (_, history) = one.api().await.send(Method::GET, "/hactl/v1/history", Value::Null).await;
     let timeline = objects::meta::list(&history, &["timeline"]);
     assert!(timeline.iter().any(|entry| entry["type"] == "Election" && entry["subject"] == "master-2"), "{history}");
