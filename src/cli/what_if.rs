@@ -30,7 +30,7 @@ const OUTCOME_COLUMN: usize = 3;
   # Fail unless the cluster would recover by itself, for a script
   hactl what-if node/worker-1 --strict -o json")]
 pub struct WhatIfArgs {
-    /// What fails: `node/NAME` for the machine of a node or a master, or `zone/NAME`
+    /// The failure target: `node/NAME` for the machine of a node or a master, or `zone/NAME`
     #[arg(value_parser = parse_target)]
     target: FailureTarget,
     /// Output format: `json`

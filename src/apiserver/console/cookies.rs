@@ -37,7 +37,7 @@ const MAX_COOKIES: usize = 180;
 #[derive(Clone)]
 pub struct SessionKey(hmac::Key);
 
-/// What a cookie is for. Each purpose has its own names and encryption key.
+/// The purpose of a cookie. Each purpose has its own names and encryption key.
 #[derive(Clone, Copy)]
 pub enum CookiePurpose {
     /// The tokens of a signed-in user.

@@ -19,7 +19,7 @@ const REQUEST_HEADERS: &[&str] =
 const RESPONSE_HEADERS: &[&str] =
     &["content-encoding", "content-type", "retry-after", "sec-websocket-accept", "sec-websocket-protocol", "warning"];
 
-/// What an accepted request asks for.
+/// The target of an accepted request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConsoleRoute {
     /// The redirect to the page.

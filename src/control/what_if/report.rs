@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// What would happen if a machine or a zone failed now.
+/// The predicted effects of the failure of a machine or a zone.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct WhatIfReport {
-    /// What fails: `node/NAME` or `zone/NAME`.
+    /// The failure target: `node/NAME` or `zone/NAME`.
     pub target: String,
     /// The revision of the cluster state on which the simulation ran.
     pub revision: u64,

@@ -1,4 +1,4 @@
-//! Who may read the paths below `/hactl/v1/`, and when their streams end.
+//! Tests the authorization of the paths below `/hactl/v1/`, and the termination of their streams.
 
 use apiserver::{ApiServerLimits, ClusterApiBackend, ClusterDocumentStream, WhatIfError};
 use bytes::Bytes;
