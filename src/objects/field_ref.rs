@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::error::abbreviated;
-use crate::{FieldError, FieldErrorType, FieldErrors};
+use crate::{FieldError, FieldErrorType, FieldErrors, meta};
 
 static NULL: Value = Value::Null;
 
@@ -14,50 +14,73 @@ pub struct JsonFieldPathAndValue<'a> {
     pub path: String,
     /// Value of the field; null if the field is absent.
     pub value: &'a Value,
+    /// Whether the fields below this one get their paths; see [`Self::without_paths`].
+    builds_paths: bool,
 }
 
 impl<'a> JsonFieldPathAndValue<'a> {
     /// Creates a reference to the whole object, with an empty path.
     pub fn root(value: &'a Value) -> Self {
-        Self { path: String::new(), value }
+        Self::new(String::new(), value)
     }
 
     /// Creates a reference to `value`, whose errors are reported at `path`.
     pub fn new(path: impl Into<String>, value: &'a Value) -> Self {
-        Self { path: path.into(), value }
+        Self { path: path.into(), value, builds_paths: true }
+    }
+
+    /// Returns a reference to the same field, below which all paths are empty. Building them is most of the cost of
+    /// validation, so this serves to find out whether there is anything to report.
+    pub(crate) fn without_paths(&self) -> Self {
+        Self { path: self.path.clone(), value: self.value, builds_paths: false }
+    }
+
+    /// Validates the field with `rules`, and builds paths only if it is invalid. The rules must not depend on paths.
+    pub(crate) fn validate_with(&self, errors: &mut FieldErrors, rules: &dyn Fn(&Self, &mut FieldErrors)) {
+        let mut found = FieldErrors::default();
+        rules(&self.without_paths(), &mut found);
+        if !found.is_empty() {
+            rules(self, errors);
+        }
+    }
+
+    /// Returns a reference to a value below this field, whose path is built by `path` if it is needed.
+    fn child(&self, value: &'a Value, path: impl FnOnce() -> String) -> Self {
+        Self { path: if self.builds_paths { path() } else { String::new() }, value, builds_paths: self.builds_paths }
     }
 
     /// Returns the child field `name`, whether or not it is present.
     pub fn field(&self, name: &str) -> JsonFieldPathAndValue<'a> {
-        let path = if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) };
-        JsonFieldPathAndValue { path, value: self.value.get(name).unwrap_or(&NULL) }
+        let separator = if self.path.is_empty() { "" } else { "." };
+        self.child(meta::field(self.value, name).unwrap_or(&NULL), || [self.path.as_str(), separator, name].concat())
     }
 
     /// Returns the nested field reached by following `names` in order.
     pub fn fields(&self, names: &[&str]) -> JsonFieldPathAndValue<'a> {
-        names.iter().fold(self.clone(), |at, name| at.field(name))
+        let Some((first, rest)) = names.split_first() else { return self.clone() };
+        rest.iter().fold(self.field(first), |at, name| at.field(name))
     }
 
     /// Returns the map entry `key`, with a path like `metadata.labels[app]`.
     pub fn key(&self, key: &str) -> JsonFieldPathAndValue<'a> {
-        JsonFieldPathAndValue { path: format!("{}[{key}]", self.path), value: self.value.get(key).unwrap_or(&NULL) }
+        self.entry(key, meta::field(self.value, key).unwrap_or(&NULL))
+    }
+
+    fn entry(&self, key: &str, value: &'a Value) -> Self {
+        self.child(value, || [self.path.as_str(), "[", key, "]"].concat())
     }
 
     /// Iterates over the items of a list field. Yields nothing if the value is not a list.
     pub fn items(&self) -> impl Iterator<Item = JsonFieldPathAndValue<'a>> + use<'a> {
-        let path = self.path.clone();
+        let parent = self.clone();
         let list: &'a [Value] = self.value.as_array().map(Vec::as_slice).unwrap_or_default();
-        list.iter().enumerate().map(move |(i, value)| JsonFieldPathAndValue { path: format!("{path}[{i}]"), value })
+        list.iter().enumerate().map(move |(i, value)| parent.child(value, || format!("{}[{i}]", parent.path)))
     }
 
     /// Iterates over the entries of a map field. Yields nothing if the value is not a map.
     pub fn entries(&self) -> impl Iterator<Item = (&'a str, JsonFieldPathAndValue<'a>)> + use<'a> {
-        let path = self.path.clone();
-        self.value
-            .as_object()
-            .into_iter()
-            .flatten()
-            .map(move |(key, value)| (key.as_str(), JsonFieldPathAndValue { path: format!("{path}[{key}]"), value }))
+        let parent = self.clone();
+        self.value.as_object().into_iter().flatten().map(move |(key, value)| (key.as_str(), parent.entry(key, value)))
     }
 
     /// Returns the number of list items or map entries; 0 for any other value.
@@ -72,7 +95,7 @@ impl<'a> JsonFieldPathAndValue<'a> {
     /// Returns whether the field is absent or has a Go zero value (null, `""`, `[]`, `{}`, false or 0), which clients
     /// send for "not set".
     pub fn is_empty(&self) -> bool {
-        crate::meta::is_empty(self.value)
+        meta::is_empty(self.value)
     }
 
     /// Returns whether the field is present and not null.
@@ -183,7 +206,7 @@ impl<'a> JsonFieldPathAndValue<'a> {
 
     /// Validates that an update leaves the field semantically equal to `old`.
     pub fn immutable(&self, old: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
-        if !crate::meta::semantic_eq(self.value, old.value) {
+        if !meta::semantic_eq(self.value, old.value) {
             errors.push(self.invalid("field is immutable"));
         }
     }

@@ -10,6 +10,9 @@ const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 const SUFFIX_LENGTH: usize = 5;
 /// Maximum length of the `generateName` prefix, so that prefix and suffix together fit in a DNS label.
 const MAX_GENERATE_NAME_PREFIX_BYTES: usize = 63 - SUFFIX_LENGTH;
+/// Maximum number of members of a JSON object that is searched by comparing names. Up to this size, that is faster than
+/// hashing the name.
+const MAX_SCANNED_MEMBERS: usize = 24;
 
 /// One entry of `metadata.ownerReferences`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,9 +31,58 @@ pub struct OwnerReference {
     pub block_owner_deletion: bool,
 }
 
+/// Returns the member `name` of a JSON object, like [`Map::get`], but faster for the small objects of the API.
+pub fn member<'a>(members: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
+    if members.len() > MAX_SCANNED_MEMBERS {
+        return members.get(name);
+    }
+    members.iter().find(|(known, _)| is_same_name(known, name)).map(|(_, value)| value)
+}
+
+/// Returns the field `name` of a value, like [`Value::get`]; see [`member`].
+pub fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+    member(object.as_object()?, name)
+}
+
+/// Returns the field `name` of a value for modification, like [`Value::get_mut`]; see [`member`].
+pub fn field_mut<'a>(object: &'a mut Value, name: &str) -> Option<&'a mut Value> {
+    let members = object.as_object_mut()?;
+    if members.len() > MAX_SCANNED_MEMBERS {
+        return members.get_mut(name);
+    }
+    members.iter_mut().find(|(known, _)| is_same_name(known, name)).map(|(_, value)| value)
+}
+
+/// Compares two names. Their lengths and first bytes usually decide, which saves a call of `memcmp`.
+fn is_same_name(one: &str, other: &str) -> bool {
+    one.len() == other.len() && one.as_bytes().first() == other.as_bytes().first() && one == other
+}
+
+/// Returns whether two values are equal, like `==`, but without looking up members that are in the same position.
+pub fn json_eq(one: &Value, other: &Value) -> bool {
+    match (one, other) {
+        (Value::Object(one), Value::Object(other)) => {
+            one.len() == other.len()
+                && one.iter().zip(other).all(|((name, value), (other_name, beside))| {
+                    let counterpart = if name == other_name { Some(beside) } else { member(other, name) };
+                    counterpart.is_some_and(|counterpart| json_eq(value, counterpart))
+                })
+        }
+        (Value::Array(one), Value::Array(other)) => {
+            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| json_eq(one, other))
+        }
+        _ => one == other,
+    }
+}
+
 /// Returns the value at a path of field names, such as `&["spec", "nodeName"]`; `None` if it is absent or null.
 pub fn at<'a>(object: &'a Value, path: &[&str]) -> Option<&'a Value> {
-    path.iter().try_fold(object, |value, name| value.get(*name)).filter(|value| !value.is_null())
+    path.iter().try_fold(object, |value, name| field(value, name)).filter(|value| !value.is_null())
+}
+
+/// Returns the value at a field path for modification, even if it is null; `None` if it is absent.
+pub fn at_mut<'a>(object: &'a mut Value, path: &[&str]) -> Option<&'a mut Value> {
+    path.iter().try_fold(object, |value, name| field_mut(value, name))
 }
 
 /// Returns the string at a field path, or `""` if there is none.
@@ -55,7 +107,7 @@ pub fn list<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
 
 /// Returns the list at a field path for modification, or an empty slice if there is none.
 pub fn list_mut<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut [Value] {
-    match path.iter().try_fold(object, |value, name| value.get_mut(*name)) {
+    match at_mut(object, path) {
         Some(Value::Array(list)) => list,
         _ => &mut [],
     }
@@ -73,15 +125,25 @@ pub fn strings(object: &Value, path: &[&str]) -> BTreeMap<String, String> {
 
 /// Sets the value at a field path, creating parent maps as needed. A parent that is not a map is replaced by one.
 pub fn set(object: &mut Value, path: &[&str], value: Value) {
-    let Some((last, parents)) = path.split_last() else {
-        *object = value;
-        return;
-    };
-    let mut here = object;
-    for name in parents {
-        here = map_mut(here).entry(*name).or_insert(Value::Null);
+    *path.iter().fold(object, |here, name| member_or_null(map_mut(here), name)) = value;
+}
+
+/// Appends an item to the list at a field path, which is created if there is none.
+pub fn push(object: &mut Value, path: &[&str], item: Value) {
+    match at_mut(object, path) {
+        Some(Value::Array(items)) => items.push(item),
+        _ => set(object, path, Value::Array(vec![item])),
     }
-    map_mut(here).insert((*last).to_owned(), value);
+}
+
+/// Returns the member `name` for modification, and adds it as null if it is absent.
+fn member_or_null<'a>(members: &'a mut Map<String, Value>, name: &str) -> &'a mut Value {
+    if members.len() <= MAX_SCANNED_MEMBERS
+        && let Some(index) = members.keys().position(|known| is_same_name(known, name))
+    {
+        return members.values_mut().nth(index).expect("the index is that of a member");
+    }
+    members.entry(name).or_insert(Value::Null)
 }
 
 /// Sets the value at a field path only if the field is absent or null.
@@ -101,8 +163,9 @@ pub fn set_if_empty(object: &mut Value, path: &[&str], value: Value) {
 /// Removes and returns the field at a path, preserving the order of the other fields.
 pub fn remove(object: &mut Value, path: &[&str]) -> Option<Value> {
     let (last, parents) = path.split_last()?;
-    let parent = parents.iter().try_fold(object, |value, name| value.get_mut(*name))?;
-    parent.as_object_mut()?.shift_remove(*last)
+    let members = at_mut(object, parents)?.as_object_mut()?;
+    member(members, last)?;
+    members.shift_remove(*last)
 }
 
 /// Copies the field at a path from `from` into `object`, or removes it from `object` if `from` lacks it.
@@ -239,7 +302,7 @@ const QUANTITY_FIELDS: &[&str] =
 /// Returns whether two values are equal after decoding into Go types, where an empty field equals an absent one unless
 /// it is a pointer, and quantities are equal if their values are. Upstream: `apiequality.Semantic.DeepEqual`.
 pub fn semantic_eq(one: &Value, other: &Value) -> bool {
-    are_equal(one, other, true)
+    json_eq(one, other) || are_equal(one, other, true)
 }
 
 /// Returns whether two values of the field named `key` are semantically equal; see `semantic_eq`.
@@ -250,7 +313,7 @@ pub fn field_semantic_eq(key: &str, one: &Value, other: &Value) -> bool {
 /// Returns whether two pod templates describe the same pods. Unlike in [`semantic_eq`], a pointer to an empty value
 /// equals an absent one, so that such a difference between stored templates starts no rollout.
 pub fn templates_eq(one: &Value, other: &Value) -> bool {
-    are_equal(one, other, false)
+    json_eq(one, other) || are_equal(one, other, false)
 }
 
 fn are_equal(one: &Value, other: &Value, has_pointers: bool) -> bool {
@@ -379,7 +442,7 @@ pub fn owners(object: &Value) -> Vec<OwnerReference> {
 /// Removes the owner references that equal an earlier one, and returns the warning for the client if there were any.
 /// Upstream: `dedupOwnerReferencesAndAddWarning`.
 pub fn remove_duplicate_owners(object: &mut Value) -> Option<String> {
-    let owners = object.get_mut("metadata")?.get_mut("ownerReferences")?.as_array_mut().filter(|all| all.len() > 1)?;
+    let owners = at_mut(object, &["metadata", "ownerReferences"])?.as_array_mut().filter(|all| all.len() > 1)?;
     let (mut seen, mut duplicates) = (std::collections::BTreeSet::new(), Vec::new());
     owners.retain(|owner| {
         let is_first = seen.insert(canonical(owner.clone()));
@@ -416,7 +479,7 @@ pub fn owner_reference(owner: &Value) -> Value {
 
 /// Parses the RFC 3339 timestamp at a field path; `None` if it is absent or malformed.
 pub fn time(object: &Value, path: &[&str]) -> Option<Timestamp> {
-    text(object, path).parse().ok()
+    at(object, path)?.as_str()?.parse().ok()
 }
 
 /// Returns the object's `metadata.creationTimestamp`.

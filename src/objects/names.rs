@@ -99,16 +99,15 @@ pub fn kind(text: &str) -> Option<String> {
 /// Validates a label or annotation key of the form `[prefix/]name`.
 pub fn qualified_name(text: &str) -> Vec<String> {
     let mut messages = Vec::new();
-    let parts: Vec<&str> = text.split('/').collect();
-    let name = match parts.as_slice() {
-        [name] => *name,
-        [prefix, name] => {
+    let name = match text.split_once('/') {
+        None => text,
+        Some((prefix, name)) if !name.contains('/') => {
             if prefix.is_empty() {
                 messages.push("prefix part must be non-empty".to_owned());
             } else {
                 messages.extend(subdomain(prefix).into_iter().map(|m| format!("prefix part {m}")));
             }
-            *name
+            name
         }
         _ => {
             return vec![format!(

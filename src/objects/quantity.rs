@@ -130,6 +130,22 @@ pub fn canonical_milli(text: &str) -> String {
     rounded(text, MILLI)
 }
 
+/// Returns whether a quantity string is of the usual sort, such as `100m` or `64Mi`, which both [`canonical`] and
+/// [`canonical_milli`] leave as it is. Unlike them, it needs no 128-bit division.
+pub(crate) fn is_plain(text: &str) -> bool {
+    /// With these suffixes, a number of this length cannot reach the cap.
+    const MAX_DIGITS: usize = 9;
+    let (digits, suffix) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+    let step = match suffix {
+        "" | "m" | "k" | "M" | "G" => 1000,
+        "Ki" | "Mi" | "Gi" => 1024,
+        _ => return false,
+    };
+    digits.len() <= MAX_DIGITS
+        && !digits.starts_with('0')
+        && digits.parse::<u32>().is_ok_and(|n| !n.is_multiple_of(step))
+}
+
 fn rounded(text: &str, step_nanos: i128) -> String {
     match Quantity::parse(text) {
         Ok(amount) if !amount.is_capped() || amount.format == QuantityFormat::Binary => {
@@ -343,6 +359,17 @@ impl SubAssign for Quantity {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn plain_quantities_are_canonical() {
+        assert!(is_plain("100m") && is_plain("64Mi"));
+        for digits in ["", "0", "01", "1", "1.5", "+1", "999", "1000", "1024", "1500", "999999999", "99999999999"] {
+            for suffix in ["", "u", "m", "k", "M", "G", "T", "Ki", "Mi", "Gi", "Ei", "e3"] {
+                let text = format!("{digits}{suffix}");
+                assert!(!is_plain(&text) || (canonical(&text) == text && canonical_milli(&text) == text), "{text}");
+            }
+        }
+    }
     use proptest::prelude::*;
 
     #[test]

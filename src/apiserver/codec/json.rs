@@ -290,7 +290,7 @@ impl<'de> Visitor<'de> for SizeLimitedJsonDeserializeSeed<'_> {
                 continue;
             }
             let mut found = self.duplicates.borrow_mut();
-            if map.contains_key(&*key) && found.duplicates.len() < MAX_DUPLICATES {
+            if objects::meta::member(&map, &key).is_some() && found.duplicates.len() < MAX_DUPLICATES {
                 let line = self.text.before(&key).unwrap_or_default().split(|byte| *byte == b'\n').count();
                 found.duplicates.push(path.to_string());
                 found.duplicate_lines.push(format!("line {line}: key {key:?} already set in map"));

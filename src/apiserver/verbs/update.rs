@@ -216,11 +216,10 @@ fn updated_object(
     cx: &control::ReconcileContext,
 ) -> Result<Value> {
     let scale = call.resource.subresource == "scale";
-    let served = if scale { call.kind.scale(old) } else { call.to_served_version(old.clone()) };
     let (mut object, duplicates) = match change {
         RequestedObjectUpdate::Put(parsed) => (parsed.value.clone(), parsed.duplicates.clone()),
         RequestedObjectUpdate::Patch(kind, parsed) => {
-            let mut object = served;
+            let mut object = if scale { call.kind.scale(old) } else { call.to_served_version(old.clone()) };
             // A patch that does not mention the replicas must not turn a missing count into zero.
             let missing = custom_objects::missing_replicas_path(&call.kind, old).filter(|_| scale);
             if missing.is_some() {

@@ -1,12 +1,14 @@
 //! Pod admission: the ServiceAccount and its token volume, at-most-once fencing, and the default tolerations for failed
 //! nodes.
 
+use std::sync::LazyLock;
+
 use objects::kinds::annotations::{
     AT_MOST_ONCE, FENCING_LEASE_SECONDS, FENCING_LEASE_SECONDS_RANGE, FENCING_OPT_IN, MIRROR,
 };
 use objects::{meta, names};
 use serde_json::{Value, json};
-use state::{Key, State};
+use state::{Key, Record, State};
 
 use super::{AdmissionError, AdmissionRequest};
 use crate::object::{pod_edit, record};
@@ -43,7 +45,8 @@ pub(super) fn service_account(request: &mut AdmissionRequest<'_>, state: &State)
     meta::set(pod, &["spec", "serviceAccount"], name.as_str().into());
     let namespace = meta::namespace(pod);
     let account = match state.get(&Key::new("", "serviceaccounts", namespace, &name)) {
-        Some(account) => record::parse(account),
+        Some(account) if may_affect_pods(account) => record::parse(account),
+        Some(_) => Value::Null,
         None if name == DEFAULT_ACCOUNT => Value::Null,
         None => {
             return Err(AdmissionError::Forbidden(format!(
@@ -65,6 +68,13 @@ pub(super) fn service_account(request: &mut AdmissionRequest<'_>, state: &State)
     Ok(())
 }
 
+/// Returns false if a ServiceAccount has none of the fields that its pods inherit, as most have not. Stored names are
+/// never escaped, so this needs no parsing.
+fn may_affect_pods(account: &Record) -> bool {
+    let Ok(body) = std::str::from_utf8(&account.body) else { return true };
+    body.contains("imagePullSecrets") || body.contains("automountServiceAccountToken")
+}
+
 /// Mounts the ServiceAccount token into every container that has no other mount at that path.
 fn mount_token(pod: &mut Value, seed: u64) {
     let volumes = meta::list(pod, &["spec", "volumes"]);
@@ -73,31 +83,38 @@ fn mount_token(pod: &mut Value, seed: u64) {
     let current = volumes.iter().map(|volume| meta::text(volume, &["name"])).find(is_token);
     let is_new = current.is_none();
     let name = current.map_or_else(|| format!("{TOKEN_VOLUME_PREFIX}{}", meta::suffix(seed)), str::to_owned);
-    let mount = json!({"name": name, "readOnly": true, "mountPath": TOKEN_DIR});
     let mut used = false;
     for list in ["initContainers", "containers"] {
-        let Some(Value::Array(containers)) = pod.pointer_mut(&format!("/spec/{list}")) else { continue };
-        for container in containers {
+        for container in meta::list_mut(pod, &["spec", list]) {
             let mounts = meta::list(container, &["volumeMounts"]);
             if !mounts.iter().any(|mount| meta::text(mount, &["mountPath"]) == TOKEN_DIR) {
-                let mounts = [mounts, std::slice::from_ref(&mount)].concat();
-                meta::set(container, &["volumeMounts"], mounts.into());
+                meta::push(
+                    container,
+                    &["volumeMounts"],
+                    json!({"name": name, "readOnly": true, "mountPath": TOKEN_DIR}),
+                );
                 used = true;
             }
         }
     }
     if used && is_new {
-        let volumes = [meta::list(pod, &["spec", "volumes"]), &[token_volume(&name)]].concat();
-        meta::set(pod, &["spec", "volumes"], volumes.into());
+        meta::push(pod, &["spec", "volumes"], token_volume(&name));
     }
 }
 
 fn token_volume(name: &str) -> Value {
-    json!({"name": name, "projected": {"defaultMode": 0o644, "sources": [
-        {"serviceAccountToken": {"expirationSeconds": TOKEN_SECONDS, "path": "token"}},
-        {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
-        {"downwardAPI": {"items": [{"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}}]}},
-    ]}})
+    static VOLUME: LazyLock<Value> = LazyLock::new(|| {
+        json!({"name": "", "projected": {"defaultMode": 0o644, "sources": [
+            {"serviceAccountToken": {"expirationSeconds": TOKEN_SECONDS, "path": "token"}},
+            {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
+            {"downwardAPI": {"items": [
+                {"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}},
+            ]}},
+        ]}})
+    });
+    let mut volume = VOLUME.clone();
+    meta::set(&mut volume, &["name"], name.into());
+    volume
 }
 
 /// Gives a pod that opts in to fencing the default lease duration. An update that omits these annotations keeps them.
@@ -150,9 +167,8 @@ pub(super) fn default_tolerations(request: &mut AdmissionRequest<'_>, _root: &St
             })
         })
         .collect();
-    if !added.is_empty() {
-        let tolerations = [current, &added].concat();
-        meta::set(request.object, &["spec", "tolerations"], tolerations.into());
+    for toleration in added {
+        meta::push(request.object, &["spec", "tolerations"], toleration);
     }
     Ok(())
 }

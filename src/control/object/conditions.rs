@@ -137,8 +137,10 @@ pub fn find_on_pod(pod: &Value, kind: &str) -> Option<core::v1::PodCondition> {
 /// Like [`set`], for a pod's JSON. It does not decode the pod, and it replaces a malformed condition of the same type.
 pub fn set_on_pod(pod: &mut Value, desired: &StatusConditionFields<'_>, now: Timestamp) {
     let mut current = find_on_pod(pod, desired.kind).map(|condition| vec![condition]);
-    let Some(changed) = set(&mut current, desired, now).map(|condition| condition.to_json()) else { return };
-    match pod.pointer_mut("/status/conditions").and_then(Value::as_array_mut) {
+    let Some(mut changed) = set(&mut current, desired, now).map(|condition| condition.to_json()) else { return };
+    // Go encodes the unset time. With it, the pod need not be copied to be stored.
+    meta::set_if_absent(&mut changed, &["lastProbeTime"], Value::Null);
+    match meta::at_mut(pod, &["status", "conditions"]).and_then(Value::as_array_mut) {
         Some(all) => match all.iter_mut().find(|condition| condition["type"] == desired.kind) {
             Some(condition) => *condition = changed,
             None => all.push(changed),
@@ -150,7 +152,7 @@ pub fn set_on_pod(pod: &mut Value, desired: &StatusConditionFields<'_>, now: Tim
 /// Like [`set_on_pod`], and also sets the condition's `observedGeneration` to the pod's `generation`, if it has one.
 pub fn set_observed_on_pod(pod: &mut Value, desired: &StatusConditionFields<'_>, generation: i64, now: Timestamp) {
     set_on_pod(pod, desired, now);
-    let all = pod.pointer_mut("/status/conditions").and_then(Value::as_array_mut).filter(|_| generation > 0);
+    let all = meta::at_mut(pod, &["status", "conditions"]).and_then(Value::as_array_mut).filter(|_| generation > 0);
     if let Some(condition) = all.into_iter().flatten().find(|condition| condition["type"] == desired.kind) {
         meta::set(condition, &["observedGeneration"], generation.into());
     }

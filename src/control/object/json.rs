@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 /// Returns the value at a dotted path, or null if there is none.
 pub fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
     static NULL: Value = Value::Null;
-    path.split('.').try_fold(value, |value, name| value.get(name)).unwrap_or(&NULL)
+    path.split('.').try_fold(value, meta::field).unwrap_or(&NULL)
 }
 
 /// Returns the string at a dotted path, or an empty string if there is none.

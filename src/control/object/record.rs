@@ -41,10 +41,12 @@ pub fn put(kind: &Kind, object: &Value) -> Result<PutObjectOp, FieldError> {
     }
     let normalized = normalized(kind, object);
     let stored = normalized.as_ref().unwrap_or(object);
-    let (body, split) = body(kind, stored)
-        .map_err(|error| FieldError::new("", FieldErrorType::Invalid, format!("cannot be written as JSON: {error}")))?;
+    let unwritable = |error: serde_json::Error| {
+        FieldError::new("", FieldErrorType::Invalid, format!("cannot be written as JSON: {error}"))
+    };
+    let (body, split) = body(kind, stored).map_err(unwritable)?;
     let managed_fields = match meta::at(object, &["metadata", "managedFields"]) {
-        Some(fields) if !meta::is_empty(fields) => fields.to_string().into_bytes(),
+        Some(fields) if !meta::is_empty(fields) => serde_json::to_vec(fields).map_err(unwritable)?,
         _ => Vec::new(),
     };
     Ok(PutObjectOp {
@@ -56,10 +58,11 @@ pub fn put(kind: &Kind, object: &Value) -> Result<PutObjectOp, FieldError> {
     })
 }
 
-/// Returns a copy of an object with the zero values that Go encodes and without `managedFields`, or `None` if its kind
-/// has free-form content. Quantities keep their text, so that writing a status changes no template.
+/// Returns a copy of an object with the zero values that Go encodes and without `managedFields`, or `None` if it has
+/// that form or its kind has free-form content. Quantities keep their text, so that writing a status changes no
+/// template.
 fn normalized(kind: &Kind, object: &Value) -> Option<Value> {
-    let schema = kind.fixed_schema()?;
+    let schema = kind.fixed_schema().filter(|schema| !schema.is_normalized(object))?;
     let without = |value: &Value, left_out: &str| -> Value {
         let members = value.as_object().into_iter().flatten().filter(|(name, _)| *name != left_out);
         members.map(|(name, value)| (name.clone(), value.clone())).collect()
@@ -235,8 +238,8 @@ enum NullMembers {
 /// Returns an object's members sorted by name, excluding the names in `without`.
 fn members<'a>(map: &'a Map<String, Value>, without: &[&str], nulls: NullMembers) -> Vec<(&'a String, &'a Value)> {
     let is_kept = |value: &Value| nulls == NullMembers::Keep || !value.is_null();
-    let mut all: Vec<_> =
-        map.iter().filter(|(name, value)| is_kept(value) && !without.contains(&name.as_str())).collect();
+    let mut all = Vec::with_capacity(map.len());
+    all.extend(map.iter().filter(|(name, value)| is_kept(value) && !without.contains(&name.as_str())));
     all.sort_unstable_by_key(|(name, _)| *name);
     all
 }

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use super::path::FieldPathElement;
 use super::schema::{ApplySchemaType, AssociativeListSchema, ServerSideApplyValueKind};
 use super::set::FieldSet;
+use crate::meta;
 
 /// Returns the fields that an applier of this value owns: every leaf, list item and map entry, but not the structs that
 /// only contain them.
@@ -70,7 +71,7 @@ fn field_value<'v>(
     name: &str,
 ) -> Option<&'v Value> {
     let map = map?;
-    match map.get(name) {
+    match meta::member(map, name) {
         None if !schema_type.always_has(name) => None,
         None => Some(if schema_type.field_type(name).items().is_some() { &NO_LIST } else { &EMPTY }),
         current => current,
@@ -122,27 +123,24 @@ impl FieldDiff {
     ) -> (ServerSideApplyFieldChange, FieldDiff) {
         let mut below = FieldDiff::default();
         // Most of an object is unchanged, so equal subtrees are skipped.
-        if old.is_some() && old == new {
+        if old.zip(new).is_some_and(|(old, new)| meta::json_eq(old, new)) {
             return (ServerSideApplyFieldChange::None, below);
         }
         let empty = old.is_none_or(is_null_or_empty) && new.is_none_or(is_null_or_empty);
         match schema_type.shape([old, new]) {
             ServerSideApplyValueKind::Map if !empty => {
                 let (olds, news) = (old.and_then(Value::as_object), new.and_then(Value::as_object));
-                for name in olds.into_iter().flat_map(Map::keys) {
-                    let (old, new) = (olds.and_then(|olds| olds.get(name)), field_value(schema_type, news, name));
-                    below.attach(
-                        &FieldPathElement::field(name),
-                        FieldDiff::diff_values(schema_type.field_type(name), old, new),
-                    );
+                let mut diff_field = |name: &str, old: Option<&Value>, new: Option<&Value>| {
+                    let diff = FieldDiff::diff_values(schema_type.field_type(name), old, new);
+                    below.attach(&|| FieldPathElement::field(name), diff);
+                };
+                for (name, old) in olds.into_iter().flatten() {
+                    diff_field(name, Some(old), field_value(schema_type, news, name));
                 }
-                let added = |name: &&String| !olds.is_some_and(|olds| olds.contains_key(*name));
-                for name in news.into_iter().flat_map(Map::keys).filter(added) {
-                    let (old, new) = (field_value(schema_type, olds, name), news.and_then(|news| news.get(name)));
-                    below.attach(
-                        &FieldPathElement::field(name),
-                        FieldDiff::diff_values(schema_type.field_type(name), old, new),
-                    );
+                for (name, new) in news.into_iter().flatten() {
+                    if olds.is_none_or(|olds| meta::member(olds, name).is_none()) {
+                        diff_field(name, field_value(schema_type, olds, name), Some(new));
+                    }
                 }
             }
             ServerSideApplyValueKind::List(items) if !empty => {
@@ -158,14 +156,18 @@ impl FieldDiff {
         }
     }
 
-    fn attach(&mut self, element: &FieldPathElement, (change, below): (ServerSideApplyFieldChange, FieldDiff)) {
+    fn attach(
+        &mut self,
+        element: &dyn Fn() -> FieldPathElement,
+        (change, below): (ServerSideApplyFieldChange, FieldDiff),
+    ) {
         for (set, kind, below) in [
             (&mut self.added, ServerSideApplyFieldChange::Added, below.added),
             (&mut self.changed, ServerSideApplyFieldChange::Changed, below.changed),
             (&mut self.removed, ServerSideApplyFieldChange::Removed, below.removed),
         ] {
             if change == kind || !below.is_empty() {
-                set.attach(element.clone(), change == kind, below);
+                set.attach(element(), change == kind, below);
             }
         }
     }
@@ -180,15 +182,15 @@ impl FieldDiff {
                 FieldDiff::diff_values(items.item_type, old.first().copied(), new.first().copied())
             };
             match (old, new) {
-                ([] | [_], [] | [_]) => self.attach(element, diff(old, new)),
+                ([] | [_], [] | [_]) => self.attach(&|| element.clone(), diff(old, new)),
                 ([_, _, ..], [_, _, ..]) if old != new => self.changed.insert(from_ref(element)),
                 ([_, _, ..], [_, _, ..]) => {}
                 ([_, _, ..], _) => {
-                    self.attach(element, diff(&[], new));
+                    self.attach(&|| element.clone(), diff(&[], new));
                     self.removed.insert(from_ref(element));
                 }
                 (_, _) => {
-                    self.attach(element, diff(old, &[]));
+                    self.attach(&|| element.clone(), diff(old, &[]));
                     self.added.insert(from_ref(element));
                 }
             }

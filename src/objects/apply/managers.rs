@@ -106,7 +106,8 @@ impl ManagedFieldsEntry {
     }
 
     fn to_json(&self) -> Value {
-        let mut json = Map::new();
+        const MEMBERS: usize = 7;
+        let mut json = Map::with_capacity(MEMBERS);
         let mut put = |name: &str, value: &str| {
             if !value.is_empty() {
                 json.insert(name.to_owned(), value.into());
@@ -196,7 +197,7 @@ impl ManagedFields {
     /// Removes the given fields from every manager, and drops entries that become empty.
     pub fn remove_fields(&mut self, fields: &FieldSet) {
         for entry in &mut self.0 {
-            entry.fields = entry.fields.difference(fields);
+            entry.fields.subtract(fields);
         }
         self.0.retain(|entry| !entry.fields.is_empty());
     }
@@ -215,6 +216,9 @@ impl ManagedFields {
     pub fn cap_update_managers(&mut self) {
         let updates = self.0.iter().filter(|entry| entry.operation == ManagedFieldsOperation::Update).count();
         let mut excess = updates.saturating_sub(MAX_UPDATE_MANAGERS);
+        if updates <= 1 {
+            return;
+        }
         self.0.sort_by(ManagedFieldsEntry::order);
         // The index of the oldest update of each version.
         let mut oldest: BTreeMap<String, usize> = BTreeMap::new();

@@ -140,14 +140,15 @@ impl<'a> FieldManagerContext<'a> {
         }
     }
 
-    fn entry(&self, operation: ManagedFieldsOperation, fields: &FieldSet) -> ManagedFieldsEntry {
+    fn entry(&self, operation: ManagedFieldsOperation, mut fields: FieldSet) -> ManagedFieldsEntry {
+        fields.subtract(&SERVER_OWNED_FIELDS);
         ManagedFieldsEntry {
             manager: if self.manager.is_empty() { UNKNOWN_MANAGER } else { self.manager }.to_owned(),
             operation,
             api_version: self.served_version.as_ref().unwrap_or(&self.api_version).clone(),
             subresource: self.subresource.to_owned(),
             time: Some(self.now),
-            fields: fields.difference(&SERVER_OWNED_FIELDS),
+            fields,
         }
     }
 
@@ -204,7 +205,7 @@ fn live_managers(live: Option<&Value>, write: &FieldManagerContext<'_>) -> Manag
     let mut managers = live.map(parse_managers).unwrap_or_default();
     if let (Some(live), true) = (live, managers.is_empty()) {
         let before = FieldManagerContext { manager: BEFORE_FIRST_APPLY_MANAGER, ..write.clone() };
-        managers.put(before.entry(ManagedFieldsOperation::Update, &write.compare(None, live).written()));
+        managers.put(before.entry(ManagedFieldsOperation::Update, write.compare(None, live).written()));
     }
     managers
 }
@@ -224,7 +225,7 @@ fn merge_and_update_managers(
     let mut merged = live.map_or_else(|| applied.clone(), |live| merge::merge(write.schema, live, applied));
     meta::remove(&mut merged, MANAGED_FIELDS);
     let set = write.writable(fields(write.schema, applied));
-    let mut own_entry = write.entry(ManagedFieldsOperation::Apply, &set);
+    let mut own_entry = write.entry(ManagedFieldsOperation::Apply, set.clone());
     let (last, last_time) = managers.take(&own_entry).map(|entry| (entry.fields, entry.time)).unwrap_or_default();
     let new = prune::prune(write.schema, merged, &last, &managers.owned().union(&set));
     let comparison = write.compare(live, &new);
@@ -270,22 +271,22 @@ fn last_applied(live: Option<&Value>, write: &FieldManagerContext<'_>) -> FieldS
 /// without entries is not tracked until its first apply.
 pub fn track_update(live: Option<&Value>, new: &mut Value, write: &FieldManagerContext<'_>) {
     let sent = meta::remove(new, MANAGED_FIELDS);
-    let kept = live.map(parse_managers).unwrap_or_default();
+    let kept = || live.map(parse_managers).unwrap_or_default();
     let mut managers = match &sent {
         Some(sent) if write.subresource.is_empty() && is_reset(sent) => ManagedFields::default(),
         Some(sent) if write.subresource.is_empty() => {
-            ManagedFields::from_json(Some(sent)).ok().filter(|sent| !sent.is_empty()).unwrap_or(kept)
+            ManagedFields::from_json(Some(sent)).ok().filter(|sent| !sent.is_empty()).unwrap_or_else(kept)
         }
-        _ => kept,
+        _ => kept(),
     };
     if live.is_some() && managers.is_empty() {
         return;
     }
-    let comparison = write.compare(live, new);
-    let written = comparison.written();
+    let FieldDiff { added: mut written, changed, removed } = write.compare(live, new);
+    written.extend(&changed);
     managers.remove_fields(&written);
-    managers.remove_fields(&comparison.removed);
-    let own_entry = write.entry(ManagedFieldsOperation::Update, &written);
+    managers.remove_fields(&removed);
+    let own_entry = write.entry(ManagedFieldsOperation::Update, written);
     if !own_entry.fields.is_empty() {
         managers.add(own_entry);
     }

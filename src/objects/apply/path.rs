@@ -100,7 +100,7 @@ impl FieldPathElement {
     /// Formats the path element as a `FieldsV1` key, such as `f:spec`.
     pub fn name(&self) -> String {
         match self {
-            FieldPathElement::Field(name) => format!("f:{name}"),
+            FieldPathElement::Field(name) => ["f:", name.as_str()].concat(),
             FieldPathElement::Value(value) => format!("v:{value}"),
             FieldPathElement::Index(at) => format!("i:{at}"),
             FieldPathElement::Key(keys) => {

@@ -67,9 +67,10 @@ impl<'a> ApplySchemaType<'a> {
 
     /// Returns the type of a kind's objects in the kind's version.
     pub fn for_kind(kind: &'a Kind) -> Self {
-        match kind.structural_schema() {
-            Some(schema) => Self(ApplySchemaNode::Custom(schema)),
-            None => ApplySchemaType::of(&kind.api_version(), &kind.kind),
+        match (kind.structural_schema(), kind.fixed_schema()) {
+            (Some(schema), _) => Self(ApplySchemaNode::Custom(schema)),
+            (None, Some(message)) => Self(ApplySchemaNode::Struct(message)),
+            (None, None) => ApplySchemaType::of(&kind.api_version(), &kind.kind),
         }
     }
 
@@ -219,7 +220,7 @@ impl AssociativeListSchema<'_> {
     pub fn element(&self, item: &Value) -> Result<FieldPathElement, ListItemKeyError> {
         let key = |name: &str, default: Option<&Value>| {
             let item = item.as_object().ok_or(ListItemKeyError::NotAnObject)?;
-            match item.get(name).or(default).and_then(JsonScalar::from_value) {
+            match crate::meta::member(item, name).or(default).and_then(JsonScalar::from_value) {
                 Some(value) => Ok((name.to_owned(), value)),
                 None => Err(ListItemKeyError::MissingKeyField(name.to_owned())),
             }

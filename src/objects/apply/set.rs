@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 
 use super::error::ManagedFieldsError;
 use super::path::{self, FieldPathElement};
+use crate::meta;
 
 /// `FieldsV1` key that marks a node with children as being a member of the set itself.
 const SELF: &str = ".";
@@ -106,39 +107,58 @@ impl FieldSet {
 
     /// Returns the paths that are in both field sets.
     pub fn intersection(&self, other: &FieldSet) -> FieldSet {
-        self.combine(other, |node, other| FieldSetNode {
-            is_member: node.is_member && other.is_some_and(|other| other.is_member),
-            children: other.map(|other| node.children.intersection(&other.children)).unwrap_or_default(),
+        self.map_elements(|element, is_in, below| match other.0.get(element) {
+            Some(other) => (is_in && other.is_member, below.intersection(&other.children)),
+            None => (false, FieldSet::default()),
         })
     }
 
     /// Returns the paths that are not in `other`. Removing a parent or child of a path does not remove the path.
     pub fn difference(&self, other: &FieldSet) -> FieldSet {
-        self.combine(other, |node, other| match other {
-            Some(other) => FieldSetNode {
-                is_member: node.is_member && !other.is_member,
-                children: node.children.difference(&other.children),
-            },
-            None => node.clone(),
-        })
+        let mut rest = self.clone();
+        rest.subtract(other);
+        rest
+    }
+
+    /// Removes the paths that are in `other`, like [`Self::difference`].
+    pub fn subtract(&mut self, other: &FieldSet) {
+        if other.is_empty() {
+            return;
+        }
+        self.0.retain(|element, node| {
+            if let Some(other) = other.0.get(element) {
+                node.is_member &= !other.is_member;
+                node.children.subtract(&other.children);
+            }
+            !node.is_empty()
+        });
     }
 
     /// Returns the paths that are neither in `other` nor below a path in `other`.
-    pub fn outside(&self, other: &FieldSet) -> FieldSet {
-        self.combine(other, |node, other| match other {
-            Some(other) if other.is_member => FieldSetNode::default(),
-            Some(other) => FieldSetNode { is_member: node.is_member, children: node.children.outside(&other.children) },
-            None => node.clone(),
-        })
+    pub fn outside(mut self, other: &FieldSet) -> FieldSet {
+        self.0.retain(|element, node| match other.0.get(element) {
+            Some(other) if other.is_member => false,
+            Some(other) => {
+                node.children = std::mem::take(&mut node.children).outside(&other.children);
+                !node.is_empty()
+            }
+            None => true,
+        });
+        self
     }
 
     /// Returns the paths that are in `other` or below a path in `other`.
-    pub fn inside(&self, other: &FieldSet) -> FieldSet {
-        self.combine(other, |node, other| match other {
-            Some(other) if other.is_member => node.clone(),
-            Some(other) => FieldSetNode { is_member: false, children: node.children.inside(&other.children) },
-            None => FieldSetNode::default(),
-        })
+    pub fn inside(mut self, other: &FieldSet) -> FieldSet {
+        self.0.retain(|element, node| match other.0.get(element) {
+            Some(other) if other.is_member => true,
+            Some(other) => {
+                node.is_member = false;
+                node.children = std::mem::take(&mut node.children).inside(&other.children);
+                !node.is_empty()
+            }
+            None => false,
+        });
+        self
     }
 
     /// Returns the paths of the set that have no children.
@@ -157,15 +177,6 @@ impl FieldSet {
             set.attach(element.clone(), is_in, below);
         }
         set
-    }
-
-    fn combine(
-        &self,
-        other: &FieldSet,
-        join: impl Fn(&FieldSetNode, Option<&FieldSetNode>) -> FieldSetNode,
-    ) -> FieldSet {
-        let nodes = self.0.iter().map(|(element, node)| (element, join(node, other.0.get(element))));
-        FieldSet(nodes.filter(|(_, node)| !node.is_empty()).map(|(element, node)| (element.clone(), node)).collect())
     }
 
     /// Returns all paths of the set. At each level, paths that end there come before longer ones.
@@ -205,7 +216,8 @@ impl FieldSet {
         let mut set = FieldSet::default();
         let entries = json.as_object().ok_or(ManagedFieldsError::NotAnObject)?;
         for (name, value) in entries.iter().filter(|(name, _)| *name != SELF) {
-            let has_self_marker = value.as_object().ok_or(ManagedFieldsError::NotAnObject)?.contains_key(SELF);
+            let has_self_marker =
+                meta::member(value.as_object().ok_or(ManagedFieldsError::NotAnObject)?, SELF).is_some();
             let Some(element) = FieldPathElement::parse(name)? else { continue };
             let below = FieldSet::from_json(value)?;
             set.attach(element, has_self_marker || below.is_empty(), below);

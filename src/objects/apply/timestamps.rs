@@ -1,6 +1,6 @@
 //! Keeps the timestamps in `managedFields` unchanged when a write changes nothing else.
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::MANAGED_FIELDS;
 use super::managers::{ManagedFields, ManagedFieldsEntry};
@@ -11,7 +11,7 @@ use crate::meta;
 pub fn preserve_timestamps_if_unchanged(live: Option<&Value>, new: &mut Value) {
     let Some(live) = live else { return };
     let (Some(old), Some(sent)) = (meta::at(live, MANAGED_FIELDS), meta::at(new, MANAGED_FIELDS)) else { return };
-    if equal_ignoring_timestamps(old, sent) && equal_ignoring_managed_fields(live, new) {
+    if equal_ignoring_managed_fields(live, new) && equal_ignoring_timestamps(old, sent) {
         let old = old.clone();
         meta::set(new, MANAGED_FIELDS, old);
     }
@@ -29,15 +29,14 @@ fn equal_ignoring_timestamps(old: &Value, new: &Value) -> bool {
     timeless(old).is_some_and(|old| Some(old) == timeless(new))
 }
 
+/// Compares two objects that both have `managedFields`.
 fn equal_ignoring_managed_fields(old: &Value, new: &Value) -> bool {
+    equal_ignoring(old, new, "metadata") && equal_ignoring(&old["metadata"], &new["metadata"], "managedFields")
+}
+
+/// Compares two JSON objects that both have the member `ignored`.
+fn equal_ignoring(old: &Value, new: &Value, ignored: &str) -> bool {
     let (Value::Object(old), Value::Object(new)) = (old, new) else { return old == new };
-    let metadata = |object: &Map<String, Value>| {
-        let mut metadata = object.get("metadata").cloned().unwrap_or_default();
-        meta::remove(&mut metadata, &["managedFields"]);
-        metadata
-    };
-    let rest = |(name, value): (&String, &Value), other: &Map<String, Value>| {
-        name == "metadata" || other.get(name) == Some(value)
-    };
-    old.len() == new.len() && old.iter().all(|member| rest(member, new)) && metadata(old) == metadata(new)
+    let is_kept = |name: &str, value: &Value| meta::member(new, name).is_some_and(|new| meta::json_eq(value, new));
+    old.len() == new.len() && old.iter().all(|(name, value)| name == ignored || is_kept(name, value))
 }

@@ -175,6 +175,7 @@ impl Kind {
             graceful_deletion: builtin.graceful_deletion,
             orphans_by_default: builtin.orphans_by_default,
             definition: KindStrategySource::Builtin(builtin),
+            fixed_schema: std::sync::OnceLock::new(),
         }
     }
 }

@@ -27,6 +27,7 @@ mod tests;
 pub(crate) mod validation;
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
@@ -194,6 +195,8 @@ pub struct Kind {
     /// Whether a DELETE without a propagation policy orphans the object's dependents.
     pub orphans_by_default: bool,
     definition: KindStrategySource,
+    /// The result of [`Self::fixed_schema`], which every stage of a write asks for.
+    fixed_schema: OnceLock<Option<&'static crate::schema::ProtobufMessageDescriptor>>,
 }
 
 /// The origin of a kind's defaulting, validation and printing rules.
@@ -392,7 +395,9 @@ impl Kind {
 
     /// Returns the schema by which objects of this kind are normalized, or `None` if they have free-form content.
     pub fn fixed_schema(&self) -> Option<&'static crate::schema::ProtobufMessageDescriptor> {
-        if self.has_free_form_content() { None } else { crate::schema::find_kind(&self.api_version(), &self.kind) }
+        *self.fixed_schema.get_or_init(|| {
+            if self.has_free_form_content() { None } else { crate::schema::find_kind(&self.api_version(), &self.kind) }
+        })
     }
 
     /// Gives an object the zero values and quantities with which Go encodes it. Unknown fields are kept.
@@ -452,12 +457,13 @@ impl Kind {
 
     /// Returns whether an update leaves the spec as it is, apart from zero values that an earlier version has stored.
     fn keeps_spec(&self, new: &Value, old: &Value) -> bool {
+        let has_spec_of = |old: &Value| meta::json_eq(&new["spec"], &old["spec"]);
         let is_same_when_normalized = || {
             let mut old = old.clone();
             self.normalize(&mut old);
-            new.get("spec") == old.get("spec")
+            has_spec_of(&old)
         };
-        new.get("spec") == old.get("spec") || (!spec_changed(new, old) && is_same_when_normalized())
+        has_spec_of(old) || (!spec_changed(new, old) && is_same_when_normalized())
     }
 
     fn validate_object(&self, new: &Value, old: Option<&Value>, errors: &mut FieldErrors) {

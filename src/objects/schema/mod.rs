@@ -10,7 +10,7 @@ mod normalize;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use serde_json::Value;
 
@@ -56,6 +56,23 @@ pub struct ProtobufMessageDescriptor {
     pub is_opaque: bool,
     /// Whether server-side apply gives a list item of this type a single owner.
     pub(crate) is_atomic: bool,
+    /// Built on first use, because a master needs few of the messages.
+    json_index: OnceLock<JsonFieldIndex>,
+}
+
+/// The members of a message's JSON form, including those of inlined messages.
+#[derive(Debug, Default)]
+struct JsonFieldIndex {
+    /// The [`name_digest`] of each member, and the position of its field or of the inlined message that has it.
+    positions: Vec<(u32, u32)>,
+    /// The names of the members that Go encodes even if they are empty.
+    always_encoded: Vec<&'static str>,
+}
+
+/// Returns a number in which most field names of a message differ.
+fn name_digest(name: &str) -> u32 {
+    let byte = |byte: Option<&u8>| byte.copied().unwrap_or(0);
+    u32::from_le_bytes([name.len() as u8, byte(name.as_bytes().first()), byte(name.as_bytes().last()), 0])
 }
 
 impl ProtobufMessageDescriptor {
@@ -66,9 +83,29 @@ impl ProtobufMessageDescriptor {
 
     /// Returns the field with the given JSON name, which may belong to an inlined message.
     pub fn json_field(&self, name: &str) -> Option<&ProtobufFieldDescriptor> {
-        self.fields.iter().find_map(|field| match field.mode {
+        let digest = name_digest(name);
+        let candidates = self.json_index().positions.iter().filter(|(known, _)| *known == digest);
+        candidates.map(|(_, position)| &self.fields[*position as usize]).find_map(|field| match field.mode {
             ProtobufFieldCardinality::Inline => field.struct_type()?.json_field(name),
             _ => (field.name == name).then_some(field),
+        })
+    }
+
+    fn json_index(&self) -> &JsonFieldIndex {
+        self.json_index.get_or_init(|| {
+            let mut index = JsonFieldIndex::default();
+            for (position, field) in (0..).zip(&self.fields) {
+                if field.mode != ProtobufFieldCardinality::Inline {
+                    index.positions.push((name_digest(field.name), position));
+                    if matches!(field.zero, ZeroValueEncoding::Present | ZeroValueEncoding::Null) {
+                        index.always_encoded.push(field.name);
+                    }
+                } else if let Some(inner) = field.struct_type().map(Self::json_index) {
+                    index.positions.extend(inner.positions.iter().map(|(digest, _)| (*digest, position)));
+                    index.always_encoded.extend(&inner.always_encoded);
+                }
+            }
+            index
         })
     }
 }
@@ -215,7 +252,8 @@ impl BuiltinApiProtobufSchema {
                 let (name, marker) = head.split_once(';').unwrap_or((head, ""));
                 let (is_opaque, is_atomic) = (marker == "opaque", marker == "atomic");
                 ids.insert(name, ProtobufMessageId(lines.len()));
-                lines.push((ProtobufMessageDescriptor { name, fields: Vec::new(), is_opaque, is_atomic }, rest));
+                let (fields, json_index) = (Vec::new(), OnceLock::new());
+                lines.push((ProtobufMessageDescriptor { name, fields, is_opaque, is_atomic, json_index }, rest));
             }
         }
         let partial_object = *ids.get("meta/v1.PartialObjectMetadata").ok_or("PartialObjectMetadata")?;

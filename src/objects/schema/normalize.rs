@@ -31,7 +31,11 @@ impl ProtobufMessageDescriptor {
     /// Gives a JSON object of this type the form in which Go encodes it.
     pub fn normalize(&self, object: &mut Value, quantities: QuantityNormalization) {
         let Value::Object(members) = object else { return };
-        self.add_absent_fields(members);
+        for name in &self.json_index().always_encoded {
+            if meta::member(members, name).is_none() {
+                members.insert((*name).to_owned(), Value::Null);
+            }
+        }
         let is_core = self.name.starts_with("core/");
         members.retain(|name, value| {
             let Some(field) = self.json_field(name) else { return !value.is_null() };
@@ -39,16 +43,14 @@ impl ProtobufMessageDescriptor {
         });
     }
 
-    fn add_absent_fields(&self, members: &mut Map<String, Value>) {
-        for field in &self.fields {
-            if field.mode == ProtobufFieldCardinality::Inline {
-                field.struct_type().into_iter().for_each(|inner| inner.add_absent_fields(members));
-            } else if matches!(field.zero, ZeroValueEncoding::Present | ZeroValueEncoding::Null)
-                && !members.contains_key(field.name)
-            {
-                members.insert(field.name.to_owned(), Value::Null);
-            }
-        }
+    /// Returns whether [`Self::normalize`] would leave a value as it is, apart from its quantities.
+    pub fn is_normalized(&self, object: &Value) -> bool {
+        let Value::Object(members) = object else { return true };
+        self.json_index().always_encoded.iter().all(|name| meta::member(members, name).is_some())
+            && members.iter().all(|(name, value)| match self.json_field(name) {
+                Some(field) => field.is_normalized(value),
+                None => !value.is_null(),
+            })
     }
 }
 
@@ -93,13 +95,43 @@ impl ProtobufFieldDescriptor {
             ZeroValueEncoding::Pointer => !value.is_null(),
             ZeroValueEncoding::Present => true,
             ZeroValueEncoding::Null => {
-                let is_slice = self.mode != ProtobufFieldCardinality::Singular || self.kind == ProtobufFieldType::Bytes;
-                if is_slice && meta::is_empty(value) {
+                if self.is_slice() && meta::is_empty(value) {
                     *value = Value::Null;
                 }
                 true
             }
         }
+    }
+
+    /// Returns whether [`Self::normalize`] would keep the field with this value, apart from its quantities.
+    fn is_normalized(&self, value: &Value) -> bool {
+        let is_kept = match self.zero {
+            ZeroValueEncoding::Omitted => !meta::is_empty(value),
+            ZeroValueEncoding::Pointer => !value.is_null(),
+            ZeroValueEncoding::Present => !value.is_null() || self.zero_value().is_null(),
+            ZeroValueEncoding::Null => value.is_null() || !self.is_slice() || !meta::is_empty(value),
+        };
+        let is_item_normalized = |item: &Value| match self.kind {
+            ProtobufFieldType::Message(id) => match id.descriptor() {
+                message if message.is_opaque => message.name != super::TIME || item.as_str() != Some(ZERO_TIME),
+                message => message.is_normalized(item),
+            },
+            _ => true,
+        };
+        is_kept
+            && match (self.mode, value) {
+                (ProtobufFieldCardinality::Repeated, Value::Array(items)) => items.iter().all(is_item_normalized),
+                (ProtobufFieldCardinality::Map, Value::Object(entries)) => {
+                    entries.values().all(|entry| !entry.is_null() && is_item_normalized(entry))
+                }
+                (ProtobufFieldCardinality::Singular, value) => is_item_normalized(value),
+                _ => true,
+            }
+    }
+
+    /// Returns whether the field is a slice or a map in Go.
+    fn is_slice(&self) -> bool {
+        self.mode != ProtobufFieldCardinality::Singular || self.kind == ProtobufFieldType::Bytes
     }
 }
 
@@ -111,7 +143,7 @@ fn normalize_message(
 ) {
     match (message.name, value.as_str()) {
         _ if !message.is_opaque => message.normalize(value, quantities),
-        (QUANTITY, Some(text)) if quantities == QuantityNormalization::Canonical => {
+        (QUANTITY, Some(text)) if quantities == QuantityNormalization::Canonical && !quantity::is_plain(text) => {
             *value = if is_rounded { quantity::canonical_milli(text) } else { quantity::canonical(text) }.into();
         }
         (super::TIME, Some(ZERO_TIME)) => *value = Value::Null,

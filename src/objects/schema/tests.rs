@@ -54,10 +54,30 @@ fn objects_get_the_form_in_which_go_encodes_them() {
             json!({"limits": {"a": "1m", "b": "1Gi", "c": "100E"}}),
         ),
     ] {
-        let mut object = given.clone();
+        let (message, mut object) = (find_kind("v1", kind).expect(kind), given.clone());
         for _ in 0..2 {
-            find_kind("v1", kind).expect(kind).normalize(&mut object, QuantityNormalization::Canonical);
+            message.normalize(&mut object, QuantityNormalization::Canonical);
             assert_eq!(object, expected, "{kind} {given}");
+        }
+    }
+}
+
+#[test]
+fn a_value_counts_as_normalized_if_normalizing_does_not_change_it() {
+    let scalars = [Value::Null, json!(""), json!(0), json!(true), json!(ZERO_TIME)];
+    let collections = [json!([]), json!({}), json!([{}]), json!({"a": null}), json!({"a": {}})];
+    for kind in ["Pod", "ObjectMeta", "Volume", "Container", "PodCondition", "LimitRangeSpec", "Secret"] {
+        let (message, mut base) = (find_kind("v1", kind).expect(kind), json!({}));
+        message.normalize(&mut base, QuantityNormalization::Unchanged);
+        for name in json_names(message).into_iter().chain(["unknown"]) {
+            for value in scalars.iter().chain(&collections) {
+                let mut given = base.clone();
+                given[name] = value.clone();
+                let mut normalized = given.clone();
+                message.normalize(&mut normalized, QuantityNormalization::Unchanged);
+                assert_eq!(message.is_normalized(&given), normalized == given, "{kind} {given}");
+                assert_eq!(crate::meta::json_eq(&normalized, &given), normalized == given, "{kind} {given}");
+            }
         }
     }
 }

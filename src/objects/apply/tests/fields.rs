@@ -81,7 +81,7 @@ fn set_operations() {
         assert_eq!(left.union(&right), set(union));
         assert_eq!(left.intersection(&right), set(intersection));
         assert_eq!(left.difference(&right), set(difference));
-        assert_eq!(left.outside(&right), set(outside));
+        assert_eq!(left.clone().outside(&right), set(outside));
         assert_eq!(left.inside(&right), set(inside));
     }
 }

@@ -83,7 +83,7 @@ proptest! {
         prop_assert_eq!(a.intersection(&b).union(&a.difference(&b)), a.clone());
         prop_assert_eq!(a.union(&b).difference(&b).union(&b), a.union(&b));
         prop_assert!(a.difference(&b).intersection(&b).is_empty());
-        prop_assert_eq!(a.inside(&b).union(&a.outside(&b)), a.clone());
+        prop_assert_eq!(a.clone().inside(&b).union(&a.clone().outside(&b)), a.clone());
         prop_assert!(a.paths().iter().all(|path| a.has(path) && a.union(&b).has(path)));
     }
 

@@ -24,28 +24,13 @@ fn set_if_empty(object: &mut Value, field: &str, value: Value) {
     }
 }
 
-fn items<'a>(object: &'a mut Value, field: &str) -> &'a mut [Value] {
-    match object.get_mut(field) {
-        Some(Value::Array(list)) => list,
-        _ => &mut [],
-    }
-}
-
-/// Returns the items of the list at a JSON pointer, or an empty slice if there is none.
-fn items_at<'a>(object: &'a mut Value, pointer: &str) -> &'a mut [Value] {
-    match object.pointer_mut(pointer) {
-        Some(Value::Array(list)) => list,
-        _ => &mut [],
-    }
-}
-
 /// Applies the pod spec defaults, plus those that apply to Pods but not to pod templates.
 pub(super) fn default_pod(pod: &mut Value) {
-    if let Some(status) = pod.get_mut("status") {
+    if let Some(status) = meta::field_mut(pod, "status") {
         default_status(status);
     }
     set_if_absent(pod, "spec", json!({}));
-    let Some(spec) = pod.get_mut("spec") else { return };
+    let Some(spec) = meta::field_mut(pod, "spec") else { return };
     default_spec(spec);
     if meta::int(spec, &["terminationGracePeriodSeconds"]).is_some_and(|seconds| seconds < 0) {
         meta::set(spec, &["terminationGracePeriodSeconds"], json!(1));
@@ -53,7 +38,7 @@ pub(super) fn default_pod(pod: &mut Value) {
     set_if_absent(spec, "enableServiceLinks", json!(true));
     let host_network = meta::flag(spec, &["hostNetwork"]);
     for list in ["initContainers", "containers"] {
-        for container in items(spec, list) {
+        for container in meta::list_mut(spec, &[list]) {
             requests_from_limits(container);
             if host_network {
                 default_host_ports(container);
@@ -74,7 +59,7 @@ fn default_status(status: &mut Value) {
 
 /// Defaults each `hostPort` to its `containerPort`, for pods on the host network.
 fn default_host_ports(container: &mut Value) {
-    for port in items(container, "ports") {
+    for port in meta::list_mut(container, &["ports"]) {
         if let Some(number) = port.get("containerPort").filter(|number| !meta::is_empty(number)).cloned() {
             set_if_empty(port, "hostPort", number);
         }
@@ -95,7 +80,7 @@ fn requests_from_limits(container: &mut Value) {
 pub(crate) fn default_template(template: &mut Value) {
     set_if_absent(template, "spec", json!({}));
     remove_empty_overhead(template);
-    if let Some(spec) = template.get_mut("spec") {
+    if let Some(spec) = meta::field_mut(template, "spec") {
         default_spec(spec);
     }
 }
@@ -121,11 +106,11 @@ fn default_spec(spec: &mut Value) {
         (false, _) => meta::set(spec, &["serviceAccount"], account.to_owned().into()),
         (true, true) => {}
     }
-    for volume in items(spec, "volumes") {
+    for volume in meta::list_mut(spec, &["volumes"]) {
         default_volume(volume);
     }
     for list in ["initContainers", "containers", "ephemeralContainers"] {
-        for container in items(spec, list) {
+        for container in meta::list_mut(spec, &[list]) {
             default_container(container);
         }
     }
@@ -136,41 +121,41 @@ fn default_volume(volume: &mut Value) {
         meta::set(volume, &["emptyDir"], json!({}));
     }
     for source in ["configMap", "secret", "downwardAPI", "projected"] {
-        if let Some(source) = volume.get_mut(source) {
+        if let Some(source) = meta::field_mut(volume, source) {
             set_if_absent(source, "defaultMode", json!(DEFAULT_FILE_MODE));
         }
     }
-    for item in items_at(volume, "/downwardAPI/items") {
+    for item in meta::list_mut(volume, &["downwardAPI", "items"]) {
         default_field(item);
     }
-    for source in items_at(volume, "/projected/sources") {
-        if let Some(token) = source.get_mut("serviceAccountToken") {
+    for source in meta::list_mut(volume, &["projected", "sources"]) {
+        if let Some(token) = meta::field_mut(source, "serviceAccountToken") {
             set_if_absent(token, "expirationSeconds", json!(DEFAULT_TOKEN_SECONDS));
         }
-        for item in items_at(source, "/downwardAPI/items") {
+        for item in meta::list_mut(source, &["downwardAPI", "items"]) {
             default_field(item);
         }
     }
-    if let Some(source) = volume.get_mut("hostPath") {
+    if let Some(source) = meta::field_mut(volume, "hostPath") {
         set_if_absent(source, "type", json!(""));
     }
-    if let Some(source) = volume.get_mut("image") {
+    if let Some(source) = meta::field_mut(volume, "image") {
         let policy = pull_policy(meta::text(source, &["reference"]));
         set_if_empty(source, "pullPolicy", json!(policy));
     }
-    if let Some(template) = volume.pointer_mut("/ephemeral/volumeClaimTemplate") {
+    if let Some(template) = meta::at_mut(volume, &["ephemeral", "volumeClaimTemplate"]) {
         set_if_absent(template, "spec", json!({}));
-        if let Some(spec) = template.get_mut("spec") {
+        if let Some(spec) = meta::field_mut(template, "spec") {
             persistentvolumeclaim::default_spec(spec);
         }
     }
 }
 
 fn default_field(item: &mut Value) {
-    if let Some(reference) = item.get_mut("fieldRef") {
+    if let Some(reference) = meta::field_mut(item, "fieldRef") {
         set_if_empty(reference, "apiVersion", json!("v1"));
     }
-    if let Some(reference) = item.get_mut("resourceFieldRef") {
+    if let Some(reference) = meta::field_mut(item, "resourceFieldRef") {
         set_if_empty(reference, "divisor", json!("0"));
     }
 }
@@ -181,21 +166,21 @@ fn default_container(container: &mut Value) {
     set_if_empty(container, "terminationMessagePath", json!("/dev/termination-log"));
     set_if_empty(container, "terminationMessagePolicy", json!("File"));
     set_if_absent(container, "resources", json!({}));
-    for port in items(container, "ports") {
+    for port in meta::list_mut(container, &["ports"]) {
         set_if_empty(port, "protocol", json!("TCP"));
     }
-    for variable in items(container, "env") {
-        if let Some(source) = variable.get_mut("valueFrom") {
+    for variable in meta::list_mut(container, &["env"]) {
+        if let Some(source) = meta::field_mut(variable, "valueFrom") {
             default_field(source);
         }
     }
     for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
-        if let Some(probe) = container.get_mut(probe) {
+        if let Some(probe) = meta::field_mut(container, probe) {
             default_probe(probe);
         }
     }
     for hook in ["postStart", "preStop"] {
-        if let Some(hook) = container.pointer_mut(&format!("/lifecycle/{hook}")) {
+        if let Some(hook) = meta::at_mut(container, &["lifecycle", hook]) {
             default_http_get(hook);
         }
     }
@@ -207,14 +192,14 @@ fn default_probe(probe: &mut Value) {
     set_if_empty(probe, "successThreshold", json!(1));
     set_if_empty(probe, "failureThreshold", json!(3));
     default_http_get(probe);
-    if let Some(call) = probe.get_mut("grpc") {
+    if let Some(call) = meta::field_mut(probe, "grpc") {
         set_if_absent(call, "service", json!(""));
     }
 }
 
 /// Defaults the path and scheme of a probe's or hook's `httpGet` action.
 fn default_http_get(handler: &mut Value) {
-    if let Some(get) = handler.get_mut("httpGet") {
+    if let Some(get) = meta::field_mut(handler, "httpGet") {
         set_if_empty(get, "path", json!("/"));
         set_if_empty(get, "scheme", json!("HTTP"));
     }

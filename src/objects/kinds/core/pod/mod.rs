@@ -121,7 +121,7 @@ pub(crate) const KIND: BuiltinKind = BuiltinKind {
         validate,
         validate_update,
         create: |object| {
-            let qos = qos_class(object.pointer("/spec").unwrap_or(&Value::Null));
+            let qos = qos_class(&object["spec"]);
             meta::set(object, &["status"], json!({"phase": "Pending", "qosClass": qos}));
             scheduling::prepare(object);
             profiles::prepare(object);
@@ -157,7 +157,7 @@ fn validate(new: &JsonFieldPathAndValue<'_>, old: Option<&JsonFieldPathAndValue<
     let (pod_spec, all) = (new.field("spec"), new.fields(&["metadata", "annotations"]));
     match old {
         Some(old) => {
-            let has_new_spec = pod_spec.value != old.field("spec").value;
+            let has_new_spec = !meta::json_eq(pod_spec.value, old.field("spec").value);
             report_new(new, old, errors, |pod, errors| validate_content(pod, has_new_spec, errors));
             profiles::validate_change(&all, &old.fields(&["metadata", "annotations"]), errors);
         }
@@ -204,7 +204,7 @@ fn validate_update(
     let (pod_spec, before) = (new.field("spec"), old.field("spec"));
     match target {
         UpdateTargetSubresource::Status => {
-            report_new(new, old, errors, status::validate);
+            report_new(new, old, errors, |pod, errors| pod.validate_with(errors, &status::validate));
             status::validate_change(new, old, errors);
         }
         UpdateTargetSubresource::Resize => resize::validate(new, old, errors),
@@ -337,8 +337,9 @@ fn add_quota_usage(pod: &Value, uses: &mut ObjectQuotaUsage) {
     for (resource, requested) in requests::requests_with_overhead(pod) {
         uses.add(format!("requests.{resource}"), quota::amount(&resource, &requested));
     }
+    let limits = pod_amounts(pod, "limits");
     for resource in ["cpu", "ephemeral-storage", "memory"] {
-        if let Some(limit) = pod_amounts(pod, "limits").get(resource) {
+        if let Some(limit) = limits.get(resource) {
             uses.add(format!("limits.{resource}"), quota::amount(resource, limit));
         }
     }

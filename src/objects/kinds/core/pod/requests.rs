@@ -95,8 +95,8 @@ pub fn pod_amounts(pod: &Value, list: &str) -> ResourceQuantities {
 
 /// Parses the map of quantities at `path`, skipping malformed entries.
 pub fn amounts(object: &Value, path: &[&str]) -> ResourceQuantities {
-    let all = meta::strings(object, path).into_iter();
-    all.filter_map(|(resource, amount)| Some((resource, Quantity::parse(&amount).ok()?))).collect()
+    let all = meta::at(object, path).and_then(Value::as_object).into_iter().flatten();
+    all.filter_map(|(resource, amount)| Some((resource.clone(), Quantity::parse(amount.as_str()?).ok()?))).collect()
 }
 
 fn add(all: &mut ResourceQuantities, more: &ResourceQuantities) {

@@ -79,37 +79,29 @@ static UNSUPPORTED_FIELDS: &[UnsupportedPodField] = &[
 /// Rejects the unsupported fields of a pod spec. Container entries also apply to init and ephemeral containers.
 pub(super) fn validate(spec: &JsonFieldPathAndValue<'_>, errors: &mut FieldErrors) {
     for (path, when, reason) in UNSUPPORTED_FIELDS {
-        let mut segments: Vec<&str> = path.split('.').collect();
-        let mut reject = |segments: &[&str]| {
-            visit(spec, segments, &mut |at| {
-                if applies(when, at) {
-                    errors.push(at.forbidden(*reason));
-                }
-            });
-        };
-        reject(&segments);
-        if segments[0] == "containers[]" {
-            for list in ["initContainers[]", "ephemeralContainers[]"] {
-                segments[0] = list;
-                reject(&segments);
+        let mut reject = |at: &JsonFieldPathAndValue<'_>| {
+            if applies(when, at) {
+                errors.push(at.forbidden(*reason));
             }
+        };
+        let Some(in_container) = path.strip_prefix("containers[].") else {
+            visit(spec, path, &mut reject);
+            continue;
+        };
+        for list in ["containers", "initContainers", "ephemeralContainers"] {
+            spec.field(list).items().for_each(|container| visit(&container, in_container, &mut reject));
         }
     }
 }
 
 /// Calls `f` for each field that the path matches.
-fn visit(at: &JsonFieldPathAndValue<'_>, path: &[&str], f: &mut dyn FnMut(&JsonFieldPathAndValue<'_>)) {
-    let Some((first, rest)) = path.split_first() else { return };
+fn visit(at: &JsonFieldPathAndValue<'_>, path: &str, f: &mut dyn FnMut(&JsonFieldPathAndValue<'_>)) {
+    let Some((first, rest)) = path.split_once('.') else { return f(&at.field(path)) };
     if let Some(list) = first.strip_suffix("[]") {
-        for item in at.field(list).items() {
-            visit(&item, rest, f);
-        }
-        return;
+        return at.field(list).items().for_each(|item| visit(&item, rest, f));
     }
     let next = at.field(first);
-    if rest.is_empty() {
-        f(&next);
-    } else if next.is_set() {
+    if next.is_set() {
         visit(&next, rest, f);
     }
 }

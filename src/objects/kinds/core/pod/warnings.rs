@@ -66,6 +66,10 @@ pub(crate) fn name_warning(object: &Value, usage: &str) -> Option<String> {
 
 /// Returns the warnings about a Pod, whose path is empty, or about a pod template.
 pub(crate) fn warnings(pod: &JsonFieldPathAndValue<'_>) -> Vec<String> {
+    if find_warnings(&pod.without_paths()).is_empty() { Vec::new() } else { find_warnings(pod) }
+}
+
+fn find_warnings(pod: &JsonFieldPathAndValue<'_>) -> Vec<String> {
     let (spec, mut found) = (pod.field("spec"), PodWarnings::default());
     check_scheduling(&spec, &mut found);
     check_annotations(pod, &mut found);

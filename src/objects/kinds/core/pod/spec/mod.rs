@@ -45,6 +45,10 @@ impl<'a> PodSpecScope<'a> {
 /// Validates the spec of the Pod `pod_name`, or of a pod template for `None`. If the spec is valid, it also rejects the
 /// fields that the kubelet does not support.
 pub(crate) fn validate(spec: &JsonFieldPathAndValue<'_>, pod_name: Option<&str>, errors: &mut FieldErrors) {
+    spec.validate_with(errors, &|spec, errors| validate_fields(spec, pod_name, errors));
+}
+
+fn validate_fields(spec: &JsonFieldPathAndValue<'_>, pod_name: Option<&str>, errors: &mut FieldErrors) {
     let known_errors = errors.len();
     let scope = PodSpecScope::validate(spec, pod_name, errors);
     validate_containers(&scope, errors);

@@ -22,8 +22,9 @@ pub(super) fn validate(
     validate_targets(&mounts, "mountPath", volumes, errors);
     for mount in mounts.items() {
         // Kubernetes reports these errors without the list index.
-        let of_list =
-            |field: &str| JsonFieldPathAndValue::new(format!("{}.{field}", mounts.path), mount.field(field).value);
+        let mut without_index = mounts.clone();
+        without_index.value = mount.value;
+        let of_list = |field: &str| without_index.field(field);
         validate_descending_path(&of_list("subPath"), errors);
         validate_descending_path(&of_list("subPathExpr"), errors);
         let expression = mount.field("subPathExpr");

@@ -103,8 +103,8 @@ fn validate_source(
     pod_name: Option<&str>,
     errors: &mut FieldErrors,
 ) {
-    let source = volume.field(if kind == "gcePersistentDisk" { "persistentDisk" } else { kind });
-    let source = JsonFieldPathAndValue::new(source.path, volume.field(kind).value);
+    let mut source = volume.field(if kind == "gcePersistentDisk" { "persistentDisk" } else { kind });
+    source.value = volume.field(kind).value;
     required.iter().for_each(|field| require(&source.field(field), errors));
     validate_file_mode(&source.field("defaultMode"), errors);
     match kind {
