@@ -34,7 +34,10 @@ const HTTP1: &[u8] = b"http/1.1";
 const BULK: &[u8] = b"hactl-bulk";
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    let mut provider = rustls::crypto::ring::default_provider();
+    // Like Kubernetes, prefer AES-128: it is as strong as the key exchange, and faster than AES-256.
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != rustls::CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
 }
 
 /// A TLS configuration that can be replaced at run time, for example when CAs rotate. It is read for each handshake,
@@ -135,6 +138,7 @@ fn server(
         .with_client_cert_verifier(clients)
         .with_cert_resolver(Arc::new(certificate.clone()));
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
+    config.ignore_client_order = true;
     // Session resumption would keep the identity of an expired certificate.
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
