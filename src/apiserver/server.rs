@@ -93,8 +93,9 @@ impl ApiServer {
         let is_anonymous =
             audit_context.user.name.is_empty() || audit_context.user.is_in_group(authorizer::UNAUTHENTICATED_GROUP);
         let labels = if is_anonymous { labels.without_resource() } else { labels };
-        self.request_metrics.record(labels, response.status(), start.elapsed());
-        log_request(&route, &audit_context.user.name, response.status(), start.elapsed());
+        let elapsed = start.elapsed();
+        self.request_metrics.record(labels, response.status(), elapsed);
+        log_request(&route, &audit_context.user.name, response.status(), elapsed);
         let Some((audit, resource, request_info)) = audited else { return response };
         let mut event = audit::build_event(&request_info, resource.verb, &audit_context, response.status());
         event["objectRef"] = audit::object_reference(resource);
@@ -135,7 +136,7 @@ impl ApiServer {
             return Err(StatusError::unauthorized());
         }
         let user = self.impersonate(user, request.headers())?;
-        audit_context.impersonated_user = Some(user.clone()).filter(|user| *user != audit_context.user);
+        audit_context.impersonated_user = (user != audit_context.user).then(|| user.clone());
         self.authorize(route, query, &user, audit_context)?;
         let work = LargeRequestWorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
         let response = match route {
@@ -244,10 +245,10 @@ impl ApiServer {
             }
             Some(_) if is_replaced() => Err(StatusError::no_such_path()),
             Some(VirtualMetricsApiGroup::ResourceMetrics) => {
-                resource_metrics::serve(self, resource, query, request.headers()).await
+                Box::pin(resource_metrics::serve(self, resource, query, request.headers())).await
             }
             Some(VirtualMetricsApiGroup::Traffic(group)) => {
-                traffic_metrics::serve(self, group, resource, query, request.headers()).await
+                Box::pin(traffic_metrics::serve(self, group, resource, query, request.headers())).await
             }
         }
     }
@@ -265,7 +266,7 @@ impl ApiServer {
         let ResourceRequestInfo { group, version, resource: plural, .. } = resource;
         if let Some(review) = kinds.review(group, version, plural) {
             self.check_serving()?;
-            return reviews::serve(self, review, resource, query, (&user, &warnings), &work, request).await;
+            return Box::pin(reviews::serve(self, review, resource, query, (&user, &warnings), &work, request)).await;
         }
         let (kind, served_version) = kinds.by_version(group, version, plural).ok_or_else(StatusError::no_such_path)?;
         self.check_serving().inspect_err(|_| request_goaway(&request))?;
@@ -289,7 +290,8 @@ impl ApiServer {
             work,
             connection,
         };
-        verbs::dispatch(call, parts, body).await
+        // The futures of all verbs together are large, and each enclosing future would be copied with them inside.
+        Box::pin(verbs::dispatch(call, parts, body)).await
     }
 }
 

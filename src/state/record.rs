@@ -157,8 +157,28 @@ impl Record {
     /// Appends the object's JSON with the given `resourceVersion`. A delete event shows the last version at the
     /// revision of the deletion.
     pub fn write_json_at(&self, revision: Revision, out: &mut Vec<u8>) {
-        let (head, tail) = self.body.split_at((self.split as usize).min(self.body.len()));
-        out.reserve(self.body.len() + self.managed_fields.len() + 40);
+        let (head, tail) = self.split_body();
+        self.write_around_revision(head, revision, tail, out);
+    }
+
+    /// Appends the object's JSON without `apiVersion` and `kind`, as the items of a list have it.
+    pub fn write_json_without_type(&self, out: &mut Vec<u8>) {
+        const METADATA: &[u8] = b"\"metadata\":";
+        let (mut head, tail) = self.split_body();
+        // A body begins with `apiVersion`, `kind` and `metadata`.
+        if let Some(start) = head.windows(METADATA.len()).position(|text| text == METADATA) {
+            out.push(b'{');
+            head = &head[start..];
+        }
+        self.write_around_revision(head, self.revision, tail, out);
+    }
+
+    fn split_body(&self) -> (&[u8], &[u8]) {
+        self.body.split_at((self.split as usize).min(self.body.len()))
+    }
+
+    fn write_around_revision(&self, head: &[u8], revision: Revision, tail: &[u8], out: &mut Vec<u8>) {
+        out.reserve(head.len() + tail.len() + self.managed_fields.len() + 40);
         out.extend_from_slice(head);
         // Writing into memory cannot fail.
         let _ = write!(out, "\"{revision}\"");

@@ -4,6 +4,7 @@
 //!
 //! **Invariant:** a request with an invalid token is rejected; it is never treated as anonymous.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,17 +64,16 @@ pub async fn authenticate_bearer(server: &ApiServer, headers: &HeaderMap) -> Res
     }
 }
 
-fn bearer_token(headers: &HeaderMap) -> Option<String> {
-    let text = |value: &http::HeaderValue| value.to_str().map(str::to_owned).ok();
-    let given = headers.get(header::AUTHORIZATION).and_then(text);
-    let (scheme, token) = given.as_deref().and_then(|given| given.trim().split_once(' ')).unwrap_or_default();
+fn bearer_token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
+    let given = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let (scheme, token) = given.and_then(|given| given.trim().split_once(' ')).unwrap_or_default();
     if scheme.eq_ignore_ascii_case("bearer") && !token.trim().is_empty() {
-        return Some(token.trim().to_owned());
+        return Some(Cow::Borrowed(token.trim()));
     }
-    let protocols = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(text).collect::<Vec<_>>();
-    let protocols = protocols.iter().flat_map(|line| line.split(','));
+    let protocols = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
+    let protocols = protocols.flat_map(|line| line.split(','));
     let encoded = protocols.filter_map(|protocol| protocol.trim().strip_prefix(BEARER_PROTOCOL_PREFIX)).next()?;
-    URL_SAFE_NO_PAD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok())
+    URL_SAFE_NO_PAD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok()).map(Cow::Owned)
 }
 
 /// Verifies a token for one of `audiences` (empty means this API server). The inner result is the token's user, or the

@@ -11,8 +11,9 @@ use state::{Key, Record, State};
 use crate::request::query::ListSelectors;
 use crate::workers::{LargeRequestWorkerHandle, record_bytes};
 
-/// A batch ends with the object that brings it to this size.
-const BATCH_BYTES: usize = 64 * 1024;
+/// A batch ends with the object that brings it to this size. A connection writes at most 64 KiB at a time, so a chunk
+/// that is slightly larger would cost a second TLS record and system call for its last bytes.
+const BATCH_BYTES: usize = 56 * 1024;
 
 /// Objects that are encoded in one step.
 #[derive(Default)]

@@ -201,16 +201,8 @@ impl ObjectJsonRenderer {
     /// Writes one item of a list, or one row of a Table. Only the items of a custom resource have a kind and version.
     pub fn write_item(&self, record: &Record, out: &mut Vec<u8>) {
         match self.representation {
-            ResponseRepresentation::Object if self.is_verbatim() => {
-                const METADATA: &[u8] = b"\"metadata\":";
-                let members = out.len() + 1;
-                record.write_json(out);
-                // A record begins with `apiVersion`, `kind` and `metadata`.
-                let mut written = out.get(members..).unwrap_or_default().windows(METADATA.len());
-                if let Some(length) = written.position(|text| text == METADATA).filter(|_| !self.kind.is_custom()) {
-                    out.drain(members..members + length);
-                }
-            }
+            ResponseRepresentation::Object if self.is_verbatim() && self.kind.is_custom() => record.write_json(out),
+            ResponseRepresentation::Object if self.is_verbatim() => record.write_json_without_type(out),
             ResponseRepresentation::Object => {
                 let mut object = self.convert(control::object::record::parse(record));
                 meta::remove(&mut object, &["apiVersion"]);

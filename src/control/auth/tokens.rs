@@ -402,13 +402,11 @@ fn check_exists(
         let over_ms = now.as_millisecond() - LEEWAY_SECONDS * 1000;
         record.header.uid == named.uid && (record.header.deletion_ms == 0 || record.header.deletion_ms >= over_ms)
     });
-    let name = if namespace.is_empty() { named.name.clone() } else { format!("{namespace}/{}", named.name) };
-    match record {
-        Some(_) => Ok(()),
-        None => Err(InvalidTokenError::InCurrentState(format!(
-            "the token is bound to {resource} {name:?}, which has been deleted"
-        ))),
+    if record.is_some() {
+        return Ok(());
     }
+    let name = if namespace.is_empty() { named.name.clone() } else { format!("{namespace}/{}", named.name) };
+    Err(InvalidTokenError::InCurrentState(format!("the token is bound to {resource} {name:?}, which has been deleted")))
 }
 
 fn user_from_claims(claims: &ServiceAccountTokenClaims) -> UserIdentity {
