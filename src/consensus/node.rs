@@ -26,6 +26,7 @@ use crate::log::{RaftLogClusterAndMemberId, RaftLogStore};
 use crate::raft::batcher::{
     MAX_COMMAND_BYTES, ProposalBatcherContext, REQUEST_TIMEOUT, RaftProposalBatcher, RaftProposalResult,
 };
+use crate::raft::commit_updates::AwaitedCommitIndex;
 use crate::raft::leadership::{LastLeaderContact, LeadershipWatcher};
 use crate::raft::members::{LocalRaftMemberStatus, RaftMemberReplicationProgress};
 use crate::raft::network::RaftPeerConnectionFactory;
@@ -158,6 +159,8 @@ pub(crate) struct RaftInstance {
     pub batcher: RaftProposalBatcher,
     /// Serves linearizable reads.
     pub reads: ReadIndexBatcher,
+    /// The commit index that followers wait for.
+    pub awaited_commit: Arc<AwaitedCommitIndex>,
     leadership: watch::Receiver<RaftLeaderAndTerm>,
     /// Monitor of this member's disk.
     pub disk: Arc<RaftDiskHealthMonitor>,
@@ -272,11 +275,13 @@ pub(crate) async fn open(
     let peer_disks = Arc::new(RaftPeersWithFullDisk::default());
     let timers = Arc::new(AdaptiveRaftTimers::new(&config));
     let raft_config = Arc::new(config.to_openraft()?);
+    let awaited_commit = Arc::new(AwaitedCommitIndex::default());
     let network = RaftPeerConnectionFactory {
         transport: transport.clone(),
         peer_disks: peer_disks.clone(),
         timers: timers.clone(),
         config: raft_config.clone(),
+        awaited_commit: awaited_commit.clone(),
     };
     let last_at_start = log.last().map(|id| id.index);
     let raft = timers.clock.clone().scope(RaftHandle::new(id, raft_config, network, log.clone(), machine)).await;
@@ -334,6 +339,7 @@ pub(crate) async fn open(
         id,
         batcher: RaftProposalBatcher::start(parts),
         reads: ReadIndexBatcher::start(id, raft.clone(), transport.clone(), published.clone()),
+        awaited_commit,
         raft,
         transport,
         storage,

@@ -269,7 +269,7 @@ impl RaftLogGroupCommit {
     fn add(&mut self, job: RaftLogWriteJob) {
         match job {
             RaftLogWriteJob::Append { writes, last, done } => {
-                self.bytes += writes.iter().map(len).sum::<usize>();
+                self.bytes += writes.iter().map(DatabaseWriteOp::bytes).sum::<usize>();
                 self.entries += writes.len();
                 self.writes.extend(writes);
                 self.last = last.or(self.last);
@@ -288,13 +288,5 @@ impl RaftLogGroupCommit {
             }
             RaftLogWriteJob::Truncate { .. } | RaftLogWriteJob::Stop => unreachable!("handled before"),
         }
-    }
-}
-
-fn len(write: &DatabaseWriteOp) -> usize {
-    match write {
-        DatabaseWriteOp::Put(key, value) => key.len() + value.len(),
-        DatabaseWriteOp::Delete(key) => key.len(),
-        DatabaseWriteOp::DeleteRange(from, to) => from.len() + to.len(),
     }
 }

@@ -1,5 +1,5 @@
-//! Batches proposals into Raft log entries. The next batch accumulates while the previous one is in flight; no timer is
-//! involved.
+//! Batches proposals into Raft log entries. The next batch accumulates while the previous ones are in flight, and while
+//! the proposing thread has other requests to work on; no timer is involved.
 //!
 //! ```text
 //!   attempt ──queue──▶ one task: take the whole queue,up to `batch_bytes` ─▶ leader here: one raft entry
@@ -28,6 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::raft::deferred_wakeup::DeferredWakeup;
 use crate::raft::leadership::wait_leader_change;
 use crate::raft::peer_disks::RaftPeersWithFullDisk;
 use crate::raft::transport::{RaftPeerTransport, is_insufficient_space, is_rejected};
@@ -104,6 +105,10 @@ impl Drop for ProposalCancellationGuard {
 pub struct RaftProposalBatcher {
     queue: mpsc::Sender<QueuedRaftProposal>,
     bytes: Arc<Semaphore>,
+    /// The task waits for this notification, never for the queue itself.
+    wakeup: DeferredWakeup,
+    /// Dropping this sender stops the task; no value is ever sent.
+    _running: oneshot::Sender<()>,
 }
 
 /// The dependencies of the task that batches proposals.
@@ -128,8 +133,10 @@ impl RaftProposalBatcher {
     /// Spawns the batching task on the current Tokio runtime.
     pub fn start(parts: ProposalBatcherContext) -> Self {
         let (queue, items) = mpsc::channel(MAX_QUEUED_PROPOSALS);
-        tokio::spawn(run(parts, items));
-        Self { queue, bytes: Arc::new(Semaphore::new(MAX_QUEUED_KIB)) }
+        let wakeup = DeferredWakeup::default();
+        let (running, stopped) = oneshot::channel();
+        tokio::spawn(run(parts, items, wakeup.clone(), stopped));
+        Self { queue, bytes: Arc::new(Semaphore::new(MAX_QUEUED_KIB)), wakeup, _running: running }
     }
 
     /// Makes one attempt to replicate `commands`, forwarding them to the leader if necessary.
@@ -158,6 +165,7 @@ impl RaftProposalBatcher {
             let ticket = ProposalCancellationGuard(state.clone());
             let item = QueuedRaftProposal { commands, bytes, route, state, done, _permit: permit };
             self.queue.send(item).await.ok()?;
+            self.wakeup.notify_when_idle();
             Some((ticket, outcome))
         };
         let (ticket, outcome) = match tokio::time::timeout_at(deadline, enqueued).await {
@@ -186,7 +194,12 @@ impl RaftProposalBatcher {
 /// A batch in flight. The future completes when every caller has received its result.
 type InFlightBatch<'a> = BoxFuture<'a, ()>;
 
-async fn run(parts: ProposalBatcherContext, mut queue: mpsc::Receiver<QueuedRaftProposal>) {
+async fn run(
+    parts: ProposalBatcherContext,
+    mut queue: mpsc::Receiver<QueuedRaftProposal>,
+    wakeup: DeferredWakeup,
+    mut stopped: oneshot::Receiver<()>,
+) {
     let mut in_flight: FuturesUnordered<InFlightBatch<'_>> = FuturesUnordered::new();
     let mut carried_over = None;
     loop {
@@ -199,10 +212,11 @@ async fn run(parts: ProposalBatcherContext, mut queue: mpsc::Receiver<QueuedRaft
                 tokio::select! {
                     biased;
                     Some(()) = in_flight.next() => continue,
-                    item = queue.recv(), if free => match item {
-                        Some(item) => item,
-                        None => break,
+                    () = wakeup.notified(), if free => match queue.try_recv() {
+                        Ok(item) => item,
+                        Err(_) => continue,
                     },
+                    _ = &mut stopped => break,
                 }
             }
         };

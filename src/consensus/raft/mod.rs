@@ -5,6 +5,8 @@ pub(crate) mod async_runtime;
 pub(crate) mod batcher;
 pub(crate) mod clock;
 pub(crate) mod commit_latency;
+pub(crate) mod commit_updates;
+pub(crate) mod deferred_wakeup;
 pub(crate) mod leadership;
 pub(crate) mod members;
 pub(crate) mod network;

@@ -22,6 +22,7 @@ use openraft::{AnyError, OptionalSend};
 use tonic::Status;
 
 use crate::raft::clock::REAL_TIME;
+use crate::raft::commit_updates::AwaitedCommitIndex;
 use crate::raft::peer_disks::RaftPeersWithFullDisk;
 use crate::raft::timers::{AdaptiveRaftTimers, RESPONSE_TIMEOUT, RaftPreVoteCandidateRank};
 use crate::raft::transport::RaftPeerTransport;
@@ -43,6 +44,8 @@ pub struct RaftPeerConnectionFactory {
     pub timers: Arc<AdaptiveRaftTimers>,
     /// openraft's configuration, used for the retry back-off.
     pub config: Arc<openraft::Config>,
+    /// The commit index that followers wait for, which is sent without delay.
+    pub awaited_commit: Arc<AwaitedCommitIndex>,
 }
 
 /// openraft's client for the RPCs to one other member.
@@ -51,6 +54,7 @@ pub struct RaftPeerConnection {
     peer_disks: Arc<RaftPeersWithFullDisk>,
     timers: Arc<AdaptiveRaftTimers>,
     config: Arc<openraft::Config>,
+    awaited_commit: Arc<AwaitedCommitIndex>,
     to: RaftMember,
     heartbeats: bool,
     /// Whether the last attempt to open an append stream failed.
@@ -71,9 +75,16 @@ impl RaftNetworkFactory<RaftTypes> for RaftPeerConnectionFactory {
 
 impl RaftPeerConnectionFactory {
     fn connection(&self, to: &RaftMember, heartbeats: bool) -> RaftPeerConnection {
-        let (transport, peer_disks) = (self.transport.clone(), self.peer_disks.clone());
-        let (timers, config) = (self.timers.clone(), self.config.clone());
-        RaftPeerConnection { transport, peer_disks, timers, config, to: to.clone(), heartbeats, unreachable: false }
+        RaftPeerConnection {
+            transport: self.transport.clone(),
+            peer_disks: self.peer_disks.clone(),
+            timers: self.timers.clone(),
+            config: self.config.clone(),
+            awaited_commit: self.awaited_commit.clone(),
+            to: to.clone(),
+            heartbeats,
+            unreachable: false,
+        }
     }
 }
 
@@ -208,6 +219,7 @@ impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
         // The transport polls the requests in a task of its own, and openraft reads its clock for each of them.
         let clock = self.timers.clock.clone();
         let input = futures::stream::poll_fn(move |cx| clock.enter(|| input.poll_next_unpin(cx)));
+        let input = self.awaited_commit.coalesce(input.boxed());
         async move {
             let sent = Arc::new(AtomicU64::new(0));
             let counter = sent.clone();

@@ -205,10 +205,11 @@ impl RaftPeerService {
         }
         self.ensure_available()?;
         match inner.batcher.attempt_local(commands, Instant::now() + REQUEST_TIMEOUT).await {
-            RaftProposalResult::Applied { outcomes, index } => Ok(ForwardedProposalOutcomes {
-                outcomes: outcomes.iter().map(|outcome| prost::Message::encode_to_vec(outcome).into()).collect(),
-                index,
-            }),
+            RaftProposalResult::Applied { outcomes, index } => {
+                inner.awaited_commit.raise(index);
+                let outcomes = outcomes.iter().map(|outcome| prost::Message::encode_to_vec(outcome).into()).collect();
+                Ok(ForwardedProposalOutcomes { outcomes, index })
+            }
             RaftProposalResult::Rejected(reason) => Err(Status::failed_precondition(reason)),
             RaftProposalResult::InsufficientSpace(reason) => Err(insufficient_space(&reason)),
             RaftProposalResult::Unknown(reason) => Err(Status::aborted(reason)),
@@ -221,7 +222,10 @@ impl RaftPeerService {
         if let Some(reason) = self.0.quarantined() {
             return Err(Status::failed_precondition(reason));
         }
-        self.0.current().reads.leader_index().await.map_err(|error| Status::failed_precondition(error.to_string()))
+        let inner = self.0.current();
+        let index = inner.reads.leader_index().await.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        inner.awaited_commit.raise(index);
+        Ok(index)
     }
 
     /// Performs a membership change that another member has forwarded to this leader.

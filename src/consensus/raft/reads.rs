@@ -2,16 +2,21 @@
 //!
 //! A reader joins the next round, never one in flight: only a round that began after the reader arrived covers all
 //! writes acknowledged before then. On a follower, a round is an RPC to the leader.
+//!
+//! A round costs several times as much as a small request, so a busy master makes few rounds with many readers each.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use openraft::ReadPolicy;
 use state::State;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::raft::batcher::REQUEST_TIMEOUT;
+use crate::raft::deferred_wakeup::DeferredWakeup;
 use crate::raft::leadership::wait_leader_change;
 use crate::raft::transport::RaftPeerTransport;
 use crate::raft::types::RaftHandle;
@@ -22,6 +27,12 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 const MAX_QUEUED_READS: usize = 16 << 10;
 /// Maximum number of ReadIndex rounds in flight.
 const MAX_IN_FLIGHT_ROUNDS: usize = 2;
+/// Time after which a round no longer holds back the next one.
+const SLOW_ROUND: Duration = Duration::from_millis(5);
+/// After a round with at least this many readers, the next one waits for as many again. A few clients never wait.
+const MIN_BUSY_READERS: usize = 4;
+/// Maximum time after the end of a round for which the next one waits for more readers.
+const MAX_GATHER_TIME: Duration = Duration::from_millis(2);
 
 type ReadIndexResult = Result<u64, ReadIndexError>;
 
@@ -57,6 +68,10 @@ pub enum ReadIndexError {
 /// Handle to the task that batches linearizable reads into ReadIndex rounds.
 pub struct ReadIndexBatcher {
     readers: mpsc::Sender<PendingLinearizableRead>,
+    /// The task waits for this notification, never for the queue itself.
+    wakeup: DeferredWakeup,
+    /// Dropping this sender stops the task; no value is ever sent.
+    _running: oneshot::Sender<()>,
     published: Arc<PublishedStateMachineState>,
 }
 
@@ -83,8 +98,9 @@ impl ReadIndexBatcher {
     ) -> Self {
         let (readers, queue) = mpsc::channel(MAX_QUEUED_READS);
         let parts = ReadIndexBatcherContext { id, raft, transport, published: published.clone() };
-        tokio::spawn(run(parts, queue));
-        Self { readers, published }
+        let (wakeup, (running, stopped)) = (DeferredWakeup::default(), oneshot::channel());
+        tokio::spawn(run(parts, queue, wakeup.clone(), stopped));
+        Self { readers, wakeup, _running: running, published }
     }
 
     /// Makes one attempt at a linearizable read and returns the state.
@@ -105,26 +121,61 @@ impl ReadIndexBatcher {
             .send(PendingLinearizableRead { from_follower, done })
             .await
             .map_err(|_| ReadIndexError::Stopping)?;
+        self.wakeup.notify_when_idle();
         response.await.map_err(|_| ReadIndexError::Stopping)?
     }
 }
 
-async fn run(parts: ReadIndexBatcherContext, mut queue: mpsc::Receiver<PendingLinearizableRead>) {
-    let mut rounds = FuturesUnordered::new();
-    loop {
-        let first = tokio::select! {
-            biased;
-            Some(()) = rounds.next() => continue,
-            first = queue.recv(), if rounds.len() < MAX_IN_FLIGHT_ROUNDS => first,
-        };
-        let Some(first) = first else { break };
-        let mut readers = vec![first];
-        while let Ok(reader) = queue.try_recv() {
-            readers.push(reader);
+/// Decides when the next ReadIndex round starts.
+struct ReadIndexSchedule {
+    last_start: Instant,
+    last_end: Instant,
+    /// The number of readers in the round that started last.
+    last_readers: usize,
+}
+
+impl ReadIndexSchedule {
+    /// Returns when a round for `waiting` readers may start, possibly in the past, or `None` if none can start.
+    fn next_start(&self, waiting: usize, in_flight: usize) -> Option<Instant> {
+        if waiting == 0 || in_flight >= MAX_IN_FLIGHT_ROUNDS {
+            None
+        } else if in_flight > 0 {
+            Some(self.last_start + SLOW_ROUND)
+        } else if self.last_readers >= MIN_BUSY_READERS && waiting < self.last_readers {
+            Some(self.last_end + MAX_GATHER_TIME)
+        } else {
+            Some(self.last_end)
         }
-        rounds.push(parts.round(readers));
     }
-    while rounds.next().await.is_some() {}
+}
+
+async fn run(
+    parts: ReadIndexBatcherContext,
+    mut queue: mpsc::Receiver<PendingLinearizableRead>,
+    wakeup: DeferredWakeup,
+    mut stopped: oneshot::Receiver<()>,
+) {
+    let mut rounds = FuturesUnordered::new();
+    let mut schedule = ReadIndexSchedule { last_start: Instant::now(), last_end: Instant::now(), last_readers: 0 };
+    loop {
+        let (now, waiting) = (Instant::now(), queue.len());
+        let start = schedule.next_start(waiting, rounds.len());
+        if start.is_some_and(|start| start <= now) {
+            let readers: Vec<_> = std::iter::from_fn(|| queue.try_recv().ok()).take(MAX_QUEUED_READS).collect();
+            (schedule.last_start, schedule.last_readers) = (now, readers.len());
+            rounds.push(parts.round(readers));
+            continue;
+        }
+        // While a round is in flight, only the first waiting reader changes the schedule.
+        let needs_wakeup = rounds.is_empty() || waiting == 0;
+        tokio::select! {
+            biased;
+            Some(()) = rounds.next() => schedule.last_end = Instant::now(),
+            _ = &mut stopped => return,
+            () = wakeup.notified(), if needs_wakeup => {}
+            () = tokio::time::sleep_until(start.unwrap_or(now)), if start.is_some() => {}
+        }
+    }
 }
 
 impl ReadIndexBatcherContext {
@@ -189,5 +240,28 @@ impl ReadIndexBatcherContext {
 fn respond(readers: Vec<PendingLinearizableRead>, outcome: &ReadIndexResult) {
     for reader in readers {
         let _ = reader.done.send(outcome.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn readers_wait_only_on_a_busy_member_and_for_a_limited_time() {
+        let last_start = Instant::now();
+        let last_end = last_start + Duration::from_millis(1);
+        for (last_readers, waiting, in_flight, expected) in [
+            (1, 0, 0, None),
+            (1, 1, 0, Some(last_end)),
+            (MIN_BUSY_READERS - 1, 1, 0, Some(last_end)),
+            (30, 29, 0, Some(last_end + MAX_GATHER_TIME)),
+            (30, 30, 0, Some(last_end)),
+            (1, 30, 1, Some(last_start + SLOW_ROUND)),
+            (1, 30, MAX_IN_FLIGHT_ROUNDS, None),
+        ] {
+            let schedule = ReadIndexSchedule { last_start, last_end, last_readers };
+            assert_eq!(schedule.next_start(waiting, in_flight), expected, "{last_readers} {waiting} {in_flight}");
+        }
     }
 }

@@ -250,7 +250,7 @@ impl ClusterStateMachine {
         let mut rows = std::mem::take(&mut self.rows);
         rows.push(rows::meta(&self.state));
         self.rows_bytes = 0;
-        Ok(self.store.write(rows, self.applied, self.membership.clone()).await?)
+        Ok(self.store.write(rows, self.applied, &self.membership).await?)
     }
 
     fn count_for_snapshot(&self, bytes: u64) {

@@ -6,7 +6,8 @@
 //!   <data-dir>/members            a copy of the membership, in case the database is lost
 //! ```
 //!
-//! After a crash the database is at its last flush, and the Raft log replays the rest. A full queue blocks `apply`.
+//! After a crash the database is at its last flush, and the Raft log replays the rest. Nothing reads the rows before a
+//! flush, so they wait in memory until there are enough to be worth waking the thread. A full queue blocks `apply`.
 //! After the first failed write nothing more is written: `failure` reports it, and the storage is reopened.
 //!
 //! A corrupt database is rebuilt from the local snapshot, or from scratch, if the log holds all later entries.
@@ -30,8 +31,10 @@ use crate::storage::{
     self, DatabaseWriteOp, KeyValueDatabase, RaftDatabaseKind, RaftStorageBackend, WriteDurability, rocks::corrupt,
 };
 
-/// Maximum number of applied batches waiting to be written. Each is at most a few MiB.
+/// Maximum number of jobs waiting for the thread. Each stands for at most a few MiB of rows.
 const MAX_QUEUED_JOBS: usize = 16;
+/// Size of the keys and values, in bytes, at which the thread is woken to write the pending rows.
+const WAKE_BYTES: usize = 64 << 10;
 
 pub(crate) const APPLIED_META_KEY: &[u8] = b"m/applied";
 const MEMBERS_FILE: &str = "members";
@@ -46,8 +49,19 @@ pub struct LoadedStateDatabase {
     pub membership: StoredMembership,
 }
 
+/// The rows of whole applied batches that the thread has not taken yet.
+#[derive(Default)]
+struct PendingStateRows {
+    writes: Vec<DatabaseWriteOp>,
+    /// Size of the rows that were added since the thread was last woken, in bytes.
+    bytes: usize,
+    /// Applied log id and membership of the last batch.
+    meta: SnapshotMeta,
+}
+
+/// A request to the thread. It writes the pending rows before every job, so `Write` only wakes it.
 enum StateDatabaseWriterJob {
-    Write { writes: Vec<DatabaseWriteOp>, applied: Option<LogId>, membership: StoredMembership },
+    Write,
     Checkpoint { dir: PathBuf, done: oneshot::Sender<Result<SnapshotMeta, Error>> },
     Install { from: PathBuf, done: oneshot::Sender<Result<LoadedStateDatabase, Error>> },
     Stop { flush: bool },
@@ -57,6 +71,7 @@ enum StateDatabaseWriterJob {
 #[derive(Clone)]
 pub struct StateDatabaseWriterHandle {
     jobs: mpsc::Sender<StateDatabaseWriterJob>,
+    pending: Arc<Mutex<PendingStateRows>>,
     worker: Arc<Mutex<Option<storage::RaftStorageThreadHandle>>>,
     failure: watch::Receiver<Option<String>>,
     newest: u32,
@@ -112,7 +127,9 @@ impl StateDatabaseWriterHandle {
         let (failed, failure) = watch::channel(None);
         let executor = storage.executor();
         let members = data_dir.join(MEMBERS_FILE);
+        let pending = Arc::new(Mutex::new(PendingStateRows::default()));
         let mut worker = StateDatabaseWriter {
+            pending: pending.clone(),
             storage,
             dir,
             current,
@@ -126,7 +143,7 @@ impl StateDatabaseWriterHandle {
         };
         worker.record_membership();
         let worker = executor.start("hactl-state", worker.run(queue))?;
-        Ok((Self { jobs, worker: Arc::new(Mutex::new(Some(worker))), failure, newest }, loaded))
+        Ok((Self { jobs, pending, worker: Arc::new(Mutex::new(Some(worker))), failure, newest }, loaded))
     }
 
     /// Returns the newest state version that this member supports.
@@ -145,14 +162,27 @@ impl StateDatabaseWriterHandle {
         }
     }
 
-    /// Queues the rows of an applied batch; waits while the queue is full.
+    /// Queues the rows of an applied batch, which must include the metadata row. Waits while the queue is full.
     pub async fn write(
         &self,
         writes: Vec<DatabaseWriteOp>,
         applied: Option<LogId>,
-        membership: StoredMembership,
+        membership: &StoredMembership,
     ) -> Result<(), Error> {
-        self.send(StateDatabaseWriterJob::Write { writes, applied, membership }).await
+        {
+            let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            pending.bytes += writes.iter().map(DatabaseWriteOp::bytes).sum::<usize>();
+            pending.writes.extend(writes);
+            pending.meta.last_log_id = applied;
+            // A new membership is written at once, for the `members` file.
+            if pending.meta.last_membership != *membership {
+                pending.meta.last_membership = membership.clone();
+            } else if pending.bytes < WAKE_BYTES {
+                return Ok(());
+            }
+            pending.bytes = 0;
+        }
+        self.send(StateDatabaseWriterJob::Write).await
     }
 
     /// Creates a flushed checkpoint in `dir` that includes all writes queued so far.
@@ -263,6 +293,7 @@ fn next_name(name: &str) -> String {
 }
 
 struct StateDatabaseWriter {
+    pending: Arc<Mutex<PendingStateRows>>,
     storage: Arc<dyn RaftStorageBackend>,
     /// Path of `<data-dir>/state`.
     dir: PathBuf,
@@ -281,13 +312,11 @@ struct StateDatabaseWriter {
 impl StateDatabaseWriter {
     async fn run(mut self, mut queue: mpsc::Receiver<StateDatabaseWriterJob>) {
         while let Some(job) = queue.recv().await {
+            if let Err(error) = self.write_pending() {
+                self.fail(&error);
+            }
             match job {
-                StateDatabaseWriterJob::Write { writes, applied, membership } => {
-                    let meta = SnapshotMeta { last_log_id: applied, last_membership: membership };
-                    if let Err(error) = self.write(writes, meta) {
-                        self.fail(&error);
-                    }
-                }
+                StateDatabaseWriterJob::Write => {}
                 StateDatabaseWriterJob::Checkpoint { dir, done } => {
                     let outcome = self.checkpoint(&dir);
                     if let Err(error) = &outcome {
@@ -337,7 +366,14 @@ impl StateDatabaseWriter {
         }
     }
 
-    fn write(&mut self, mut writes: Vec<DatabaseWriteOp>, meta: SnapshotMeta) -> Result<(), Error> {
+    fn write_pending(&mut self) -> Result<(), Error> {
+        let (mut writes, meta) = {
+            let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+            (std::mem::take(&mut pending.writes), pending.meta.clone())
+        };
+        if writes.is_empty() {
+            return Ok(());
+        }
         self.ensure_healthy()?;
         self.evicted.coalesce_deletes(&mut writes);
         writes.push(DatabaseWriteOp::Put(APPLIED_META_KEY.to_vec(), wire::encode_snapshot_meta(&meta, None).into()));

@@ -31,6 +31,17 @@ pub enum DatabaseWriteOp {
     DeleteRange(Vec<u8>, Vec<u8>),
 }
 
+impl DatabaseWriteOp {
+    /// Returns the size of the operation's keys and value, in bytes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Put(key, value) => key.len() + value.len(),
+            Self::Delete(key) => key.len(),
+            Self::DeleteRange(from, to) => from.len() + to.len(),
+        }
+    }
+}
+
 /// Whether a write is synced to disk before it returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteDurability {

@@ -48,6 +48,8 @@ const STATE_L0_STALL_TRIGGERS: (i32, i32) = (36, 48);
 /// Block size of the state database, in bytes. It is only read sequentially, and large blocks compress well and need a
 /// small index.
 const STATE_BLOCK_BYTES: usize = 32 << 10;
+/// Upper bound for the header of a write batch, and for the tag and lengths of each of its operations, in bytes.
+const BATCH_OVERHEAD_BYTES: usize = 12;
 const BACKGROUND_THREADS: i32 = 2;
 /// SST files are synced in pieces of this many bytes while they are written. One large sync at the end would delay
 /// every sync of the log.
@@ -336,7 +338,8 @@ fn entries(dir: &Path) -> Result<Vec<fs::DirEntry>, Error> {
 
 impl KeyValueDatabase for RocksDatabase {
     fn write(&self, writes: Vec<DatabaseWriteOp>, durability: WriteDurability) -> Result<(), Error> {
-        let mut batch = WriteBatch::default();
+        let bytes: usize = writes.iter().map(|write| write.bytes() + BATCH_OVERHEAD_BYTES).sum();
+        let mut batch = WriteBatch::with_capacity_bytes(bytes + BATCH_OVERHEAD_BYTES);
         for write in &writes {
             match write {
                 DatabaseWriteOp::Put(key, value) => batch.put(key, value),
