@@ -7,6 +7,7 @@
 
 pub mod hub;
 pub mod memory;
+pub mod revisions;
 pub mod watch;
 
 #[cfg(test)]
@@ -18,6 +19,7 @@ use state::{Command, Revision, State, StateMachineCommandOutcome};
 use tokio::sync::watch::Receiver;
 
 use crate::hub::WatchNotificationHub;
+use crate::revisions::RateLimitedRevisionReceiver;
 use crate::watch::{StoreWatchCursor, WatchFilter};
 
 /// The ID of a Raft member. IDs are never reused.
@@ -133,6 +135,11 @@ impl ReplicatedStoreHandle {
     /// Subscribes to the revision of the latest published state. The value changes after the state is published.
     pub fn applied(&self) -> Receiver<Revision> {
         self.0.applied()
+    }
+
+    /// Subscribes like [`Self::applied`], for a background loop that need not be woken for every write.
+    pub fn applied_rate_limited(&self) -> RateLimitedRevisionReceiver {
+        RateLimitedRevisionReceiver::new(self.applied())
     }
 
     /// Subscribes to this member's view of the Raft leader and term.
