@@ -10,7 +10,8 @@
 //! ```
 //!
 //! **Invariant:** a plan depends only on the state and the clock. A controller stores whatever it must remember in an
-//! object, so a new leader misses nothing, and reconciling again after a plan was applied yields no writes.
+//! object, so a new leader misses nothing, and reconciling again after a plan was applied yields no writes. The
+//! [`index_cache`] only saves work: a plan is the same without it.
 //!
 //! A controller that reconciles a whole resource at once uses a key with an empty name.
 
@@ -39,6 +40,7 @@ pub mod controllers;
 pub mod eviction;
 #[cfg(test)]
 mod harness;
+pub mod index_cache;
 pub mod invariants;
 #[cfg(test)]
 #[path = "../../tests/support/budget.rs"]
@@ -109,7 +111,7 @@ impl Default for ControllerAndAdmissionConfig {
             node_monitor_grace_period: Duration::from_secs(5),
             default_toleration_seconds: 5,
             eviction_nodes: 5,
-            cluster_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 244, 0, 0), 16),
+            cluster_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 244, 0, 0), 14),
             service_cidr: Ipv4Net::new_assert(std::net::Ipv4Addr::new(10, 96, 0, 0), 16),
             network: network::ClusterNetworkSettings::default(),
             cloud: None,
@@ -172,12 +174,14 @@ pub struct ReconcileContext {
     pub kinds: Arc<ServedKindSet>,
     /// The write of this key's previous plan that admission has just rejected, if any.
     pub rejection: Option<admission::WriteAdmissionRejection>,
+    /// The indexes that earlier reconciles have built. With `None`, each reconcile builds those that it needs.
+    pub index_cache: Option<Arc<index_cache::PodIndexCache>>,
 }
 
 impl ReconcileContext {
     /// Creates a reconcile context for a state from the current time, a random seed and the cluster settings.
     pub fn new(state: &State, now: Timestamp, seed: u64, settings: Arc<ControllerAndAdmissionConfig>) -> Self {
-        Self { now, seed, kinds: settings.kind_registry.kinds(state), settings, rejection: None }
+        Self { now, seed, kinds: settings.kind_registry.kinds(state), settings, rejection: None, index_cache: None }
     }
 
     /// Returns the reason why admission has just rejected this key's creation of an object of `resource`, if it has. A
@@ -297,6 +301,9 @@ impl Controller {
     /// Reconciles one key, and requeues it at once if the plan is full. The plan then goes to
     /// [`admission::admit_plan`].
     pub fn reconcile_within_budget(&self, state: &State, key: &Key, cx: &mut ReconcileContext) -> ReconcilePlan {
+        if let Some(cache) = &cx.index_cache {
+            cache.expire(cx.now_ms());
+        }
         let mut plan = (self.reconcile)(state, key, cx).unwrap_or_else(|error| self.report(&error, state, key, cx));
         if plan.writes.is_full() {
             plan.requeue_after(Duration::ZERO);

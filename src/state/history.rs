@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::index::history_size;
-use crate::{CompactedError, Key, ObjectChangeEvent, Record, Revision, State, WatchTopic};
+use crate::{CompactedError, Key, ObjectChangeEvent, Record, Revision, State, WatchTopic, visits};
 
 impl State {
     /// Iterates over the change events after `revision`, in order.
@@ -35,7 +35,11 @@ impl State {
     ) -> Result<impl Iterator<Item = &Arc<ObjectChangeEvent>>, CompactedError> {
         self.check_not_compacted(revision)?;
         let range = (Bound::Excluded((topic, revision)), Bound::Included((topic, Revision::MAX)));
-        Ok(self.topics.range(range).filter_map(|(_, revision)| self.events.get(revision)))
+        Ok(self
+            .topics
+            .range(range)
+            .inspect(|_| visits::increment())
+            .filter_map(|(_, revision)| self.events.get(revision)))
     }
 
     /// Returns the object as it was at `revision`.

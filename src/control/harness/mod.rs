@@ -18,6 +18,7 @@ use crate::admission::{
     WriteUnderAdmission,
 };
 use crate::controllers::ALL;
+use crate::index_cache::PodIndexCache;
 use crate::node::node_health;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::header::PodHeader;
@@ -27,6 +28,9 @@ use crate::{ControllerAndAdmissionConfig, PreAdmissionWriteBatch, ReconcileConte
 
 /// Number of reconciliations after which a test fails if the cluster has not settled.
 const MAX_RECONCILES: usize = 20_000;
+/// The controllers that use the index cache. Each of their plans is compared with one that is computed without it.
+const INDEXED_CONTROLLERS: [&str; 6] =
+    ["daemonset", "deployment", "disruption", "endpointslice", "replicaset", "replicationcontroller"];
 
 pub struct ControllerTestHarness {
     pub state: State,
@@ -35,6 +39,9 @@ pub struct ControllerTestHarness {
     index: u64,
     seed: u64,
     scheduler: Scheduler,
+    index_cache: Arc<PodIndexCache>,
+    /// The number of records, index entries and events that each controller's reconciles have read.
+    pub visits: BTreeMap<&'static str, u64>,
     queue: BTreeSet<(usize, Key)>,
     timers: BTreeMap<(usize, Key), Timestamp>,
     /// Nodes whose kubelet is dead.
@@ -62,6 +69,8 @@ impl ControllerTestHarness {
             index: 0,
             seed: 1,
             scheduler: Scheduler::default(),
+            index_cache: Arc::default(),
+            visits: BTreeMap::new(),
             queue: BTreeSet::new(),
             timers: BTreeMap::new(),
             dead_nodes: BTreeSet::new(),
@@ -88,9 +97,10 @@ impl ControllerTestHarness {
         world
     }
 
-    /// Resets the scheduler and enqueues all keys, as a new leader does.
+    /// Resets the scheduler and the index cache, and enqueues all keys, as a new leader does.
     pub fn become_leader(&mut self) {
         self.scheduler = Scheduler::default();
+        self.index_cache = Arc::new(PodIndexCache::with_min_objects(0));
         for (row, controller) in ALL.iter().enumerate() {
             self.queue.extend((controller.resync)(&self.state).into_iter().map(|key| (row, key)));
         }
@@ -239,7 +249,16 @@ impl ControllerTestHarness {
         rejection: Option<WriteAdmissionRejection>,
     ) -> ReconcilePlanAdmissionResult {
         let (controller, mut cx) = (&ALL[*controller], ReconcileContext { rejection, ..self.cx() });
+        let uncached = INDEXED_CONTROLLERS
+            .contains(&controller.name)
+            .then(|| controller.reconcile_within_budget(&self.state, key, &mut cx.clone()));
+        cx.index_cache = Some(self.index_cache.clone());
+        let before = state::visits::count();
         let plan = controller.reconcile_within_budget(&self.state, key, &mut cx);
+        *self.visits.entry(controller.name).or_default() += state::visits::count() - before;
+        if let Some(uncached) = uncached {
+            assert_eq!((&*plan.writes, plan.requeue_after), (&*uncached.writes, uncached.requeue_after), "{key}");
+        }
         admission::poll_once(admission::admit_plan(plan, (controller.name, key), &self.state, &mut cx))
             .expect("the webhooks of a test respond at once")
     }

@@ -2,6 +2,7 @@
 //! the result.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -135,11 +136,19 @@ pub fn list_for_service<'a>(
     service: &Service,
     selector: &LabelSelector,
 ) -> Vec<ServiceEndpointPod<'a>> {
+    from_pods(key, service, query::selected(state, ("", "pods"), &key.namespace, selector))
+}
+
+/// Returns the backends among `pods`, which the Service at `key` selects, up to [`max_backends`].
+pub(crate) fn from_pods<'a>(
+    key: &Key,
+    service: &Service,
+    mut pods: Vec<(&'a Key, &'a Arc<Record>)>,
+) -> Vec<ServiceEndpointPod<'a>> {
     let ports = ports_of(service);
     let has_named_target = ports.iter().any(|port| matches!(port.target_port, Some(IntOrString::String(_))));
     let subdomain_json = format!("\"subdomain\":\"{}\"", key.name);
-    let mut pods = query::selected(state, ("", "pods"), &key.namespace, selector);
-    pods.retain(|(_, pod)| !PodHeader::new(pod).is_finished() && !PodHeader::new(pod).pod_ip().is_empty());
+    pods.retain(|(_, pod)| may_be_backend(pod));
     if pods.len() > max_backends(ports.len()) {
         pods.sort_by_key(|(_, pod)| (!PodHeader::new(pod).is_ready(), pod.created));
         pods.truncate(max_backends(ports.len()));
@@ -163,6 +172,11 @@ pub fn list_for_service<'a>(
     });
     // A `hostNetwork` pod on a machine without a network has a loopback address, which the API rejects as an endpoint.
     backends.filter(|backend| objects::kinds::is_endpoint_address(backend.address)).collect()
+}
+
+/// Returns whether a pod has an IP address and has not finished.
+pub(crate) fn may_be_backend(pod: &Record) -> bool {
+    !PodHeader::new(pod).is_finished() && !PodHeader::new(pod).pod_ip().is_empty()
 }
 
 /// Returns the ports of a pod's containers and sidecars by name.
@@ -214,7 +228,9 @@ pub fn services_of_pod(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     if event.old.as_ref().zip(event.new.as_ref()).is_some_and(|(old, new)| is_same_backend(old, new)) {
         return Vec::new();
     }
-    services_selecting(state, &event.key.namespace, [event.old.as_deref(), event.new.as_deref()])
+    // A pod is created and bound without an address, and is no backend until it has one.
+    let versions = [event.old.as_deref(), event.new.as_deref()].map(|pod| pod.filter(|pod| may_be_backend(pod)));
+    services_selecting(state, &event.key.namespace, versions)
 }
 
 /// Returns the Services of a namespace that select either version of a pod.

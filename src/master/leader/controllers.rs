@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use control::Controller;
 use control::admission::{ReconcilePlanAdmissionResult, WriteAdmissionRejection};
+use control::index_cache::PodIndexCache;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use replica::{Error, Term};
@@ -44,7 +45,7 @@ struct ReconcilePlanExecutionResult {
 
 /// Runs the given controllers until the term ends.
 pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term: Term, term_ended: CancellationToken) {
-    let mut applied = leader.replica.applied();
+    let mut applied = leader.replica.applied_rate_limited();
     let mut settings = leader.settings.clone();
     let mut queue = ControllerWorkQueue::new(controllers);
     let (mut batches, mut proposals, mut warnings) =
@@ -54,6 +55,7 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
     // The rejected writes that have yet to be handed to their keys.
     let mut rejections: BTreeMap<WorkItem, WriteAdmissionRejection> = BTreeMap::new();
     let waiting_room = Arc::new(Semaphore::new(MAX_WAITING_KIB));
+    let index_cache = Arc::new(PodIndexCache::default());
 
     loop {
         position = position.and_then(|position| queue_events(&leader, position, &mut queue));
@@ -66,10 +68,10 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
         while batches.len() < MAX_WORKERS
             && let Some(batch) = queue.take()
         {
-            let leader = leader.clone();
+            let (leader, index_cache) = (leader.clone(), index_cache.clone());
             let rejected = batch.items.iter().filter_map(|item| Some((item.clone(), rejections.get(item)?.clone())));
             let rejected = rejected.collect();
-            batches.push(offload(move || worker::run(controllers, &leader, batch, rejected)));
+            batches.push(offload(move || worker::run(controllers, &leader, &index_cache, batch, rejected)));
         }
         metrics::gauge!("hactl_controller_queue").set(queue.ready_count() as f64);
         let timer = queue.next_timer();

@@ -3,10 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 
 use control::admission::{self, ReconcilePlanAdmissionResult, WriteAdmissionRejection};
 use control::budget::{self, MAX_PLAN_BYTES};
+use control::index_cache::PodIndexCache;
 use control::object::query;
 use control::{Controller, PreAdmissionWriteBatch};
 use futures::FutureExt as _;
@@ -64,6 +66,7 @@ pub struct ReconcileBatchResult {
 pub fn run(
     controllers: &[Controller],
     leader: &LeaderContext,
+    index_cache: &Arc<PodIndexCache>,
     batch: ReconcileBatch,
     mut rejections: BTreeMap<WorkItem, WriteAdmissionRejection>,
 ) -> ReconcileBatchResult {
@@ -82,7 +85,7 @@ pub fn run(
         // This reconcile sees the events that were just mapped.
         result.to_enqueue.remove(&item);
         let rejection = rejections.remove(&item);
-        let reconciled = reconcile(controllers[item.0], leader, item, rejection);
+        let reconciled = reconcile(controllers[item.0], leader, index_cache, item, rejection);
         commands += reconciled.commands;
         bytes += reconciled.bytes;
         result.reconciled.push(reconciled);
@@ -134,12 +137,14 @@ fn may_affect(flow: &WorkQueueFairnessFlowId, key: &Key) -> bool {
 fn reconcile(
     controller: Controller,
     leader: &LeaderContext,
+    index_cache: &Arc<PodIndexCache>,
     item: WorkItem,
     rejection: Option<WriteAdmissionRejection>,
 ) -> ReconcileResult {
     let (started, state, mut context) = (Instant::now(), leader.replica.local_state(), leader.context());
     let (name, key) = (controller.name, item.1.clone());
     context.rejection = rejection;
+    context.index_cache = Some(index_cache.clone());
     let plan = catch_panic("controller", format_args!("{name} {key}"), || {
         controller.reconcile_within_budget(&state, &key, &mut context)
     });

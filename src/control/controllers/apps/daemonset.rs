@@ -4,25 +4,24 @@
 //! **Invariant:** a rollout deletes an available pod only within `maxUnavailable`, or when the node has an available
 //! pod of the new template.
 
-use std::collections::BTreeMap;
-
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, Toleration};
 use objects::typed::{self, DecodeError, PercentRoundingDirection, TypedApiObject};
-use state::{Key, ObjectChangeEvent, Record, State};
+use state::{Key, ObjectChangeEvent, State};
 
+use super::daemonset_nodes::{DaemonSetNode, DaemonSetNodeIndex, DaemonSetNodeInputs, NodeClass};
 use super::history::{REVISION_HASH_LABEL, REVISIONS};
-use super::workload::{self, KeyedRecord, MIN_RECREATE_DELAY_MS, PODS, WorkloadReconciler};
+use super::workload::{self, KeyedRecord, WorkloadReconciler};
+use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::keys_of;
 use crate::node::placement;
 use crate::object::header::{NodeHeader, PodHeader, PodPhase};
-use crate::object::{query, record};
+use crate::object::query;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 type DaemonSetSync<'a> = WorkloadReconciler<'a, DaemonSet>;
 
 const DAEMON_SETS: (&str, &str) = ("apps", "daemonsets");
-const MAX_RECREATE_DELAY_MS: i64 = 120_000;
 /// The annotation in which the API server counts the changes of a DaemonSet's template.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 /// The taints that all DaemonSet pods tolerate, as the key after `node.kubernetes.io/` and the effect.
@@ -54,25 +53,6 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     }
 }
 
-/// A node that should run a pod of a DaemonSet, with the pods that it currently has.
-struct DaemonSetTargetNode<'a> {
-    node: &'a str,
-    /// The node's active pod of an old template, and whether it is available. `new` is the same for the current
-    /// template.
-    old: Option<(KeyedRecord<'a>, bool)>,
-    new: Option<(KeyedRecord<'a>, bool)>,
-    /// Whether another pod of the DaemonSet on this node is finished, terminating or surplus.
-    has_leftover_pod: bool,
-    /// The node's oldest pod, even if it is terminating. The DaemonSet's status counts only this one.
-    oldest: Option<&'a Record>,
-}
-
-impl DaemonSetTargetNode<'_> {
-    fn is_available(&self) -> bool {
-        self.old.iter().chain(&self.new).any(|(_, available)| *available)
-    }
-}
-
 /// Returns the DaemonSet's template with the revision labels and the tolerations that all its pods get.
 fn template(set: &DaemonSetSync<'_>, hash: &str) -> Result<TypedApiObject<PodTemplateSpec>, DecodeError> {
     let mut template = TypedApiObject::<PodTemplateSpec>::decode(set.raw_template().clone())?;
@@ -93,55 +73,38 @@ fn template(set: &DaemonSetSync<'_>, hash: &str) -> Result<TypedApiObject<PodTem
     Ok(template)
 }
 
-/// Returns the node that a pod is bound to or waits for, or an empty string if it names none.
-fn node_of(pod: &Record) -> Result<String, DecodeError> {
-    if !pod.header.node.is_empty() {
-        return Ok(pod.header.node.clone());
-    }
-    let spec = record::decode::<Pod>(pod)?.spec;
-    Ok(spec.as_ref().and_then(placement::named_node).unwrap_or_default().to_owned())
-}
-
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let set = DaemonSetSync::read(state, key, "daemonset-controller", cx)?;
     let Some(mut set) = set.filter(WorkloadReconciler::is_alive) else { return Ok(ReconcilePlan::default()) };
     let Some(history) = set.sync_revisions(|status| &mut status.collision_count)? else { return Ok(set.plan) };
     let hash = history.newest.hash();
-    let (template, mut pods) = (template(&set, hash)?, set.claim(PODS, |_| true)?);
-    let spec = template.spec.as_ref().ok_or_else(|| DecodeError::missing::<DaemonSet>("spec.template.spec"))?;
-    pods.sort_by_key(|(_, pod)| (pod.header.node.is_empty(), pod.created));
-    let mut by_node = BTreeMap::<_, Vec<_>>::new();
-    for pod in &pods {
-        by_node.entry(node_of(pod.1)?).or_default().push(*pod);
-    }
-    let (mut targets, mut misplaced) = (Vec::new(), 0);
-    for (Key { name, .. }, node) in state.list("", "nodes", None) {
-        let mut taints = NodeHeader::new(node).taints();
-        // A restart of hactl changes neither where pods belong nor the status. The scheduler delays new pods meanwhile.
-        taints.retain(|taint| taint.key != objects::kinds::RESTARTING);
-        let tolerates_effect = |effect| placement::untolerated(spec, &taints, &[effect]).next().is_none();
-        if ["", name].contains(&spec.node_name.as_deref().unwrap_or(""))
-            && placement::matches_node(spec, name, &node.header.labels)
-            && tolerates_effect("NoExecute")
-        {
-            match (
-                tolerates_effect("NoSchedule"),
-                sync_node_pods(&mut set, name, by_node.remove(name).unwrap_or_default(), hash),
-            ) {
-                (true, target) => targets.push(target),
-                (false, target) => misplaced += usize::from(target.oldest.is_some()),
+    let template = template(&set, hash)?;
+    let strategy = set.spec().update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref());
+    let inputs = DaemonSetNodeInputs {
+        rule: set.claim_rule(),
+        spec: template.spec.clone().ok_or_else(|| DecodeError::missing::<DaemonSet>("spec.template.spec"))?,
+        hash: hash.to_owned(),
+        min_ready_ms: set.min_ready_ms(),
+        creation_ms: set.current.header.creation_ms,
+        is_rolling: strategy != Some("OnDelete"),
+    };
+    set.indexes().read::<DaemonSetNodeIndex, Result<(), DecodeError>>(inputs, |index, inputs| {
+        set.claim_indexed(&index.claimed)?;
+        if let Some(at_ms) = index.advance(state, inputs, set.cx.now_ms())? {
+            set.plan.is_due(at_ms, set.cx);
+        }
+        delete_obsolete_pods(&mut set, index);
+        if set.may_start(index.pod_count > 0)? {
+            let nodes = rolling_update(&mut set, index, inputs.is_rolling);
+            if !nodes.is_empty() {
+                create_pods(&mut set, &template, &nodes);
             }
         }
-    }
-    misplaced += by_node.len();
-    by_node.into_values().flatten().for_each(|pod| set.delete(pod));
-    let nodes = if set.may_start(!pods.is_empty())? { rolling_update(&mut set, &targets) } else { Vec::new() };
-    if !nodes.is_empty() {
-        create_pods(&mut set, &template, &nodes);
-    }
-    update_status(&mut set, &targets, misplaced, hash);
-    let limit = set.spec().revision_history_limit;
-    set.truncate_history(&history, &pods, None, limit);
+        update_status(&mut set, index);
+        let limit = set.spec().revision_history_limit;
+        set.truncate_history(&history, &index.revision_counts.keys().map(String::as_str).collect(), limit);
+        Ok(())
+    })?;
     Ok(set.finish())
 }
 
@@ -160,34 +123,19 @@ fn create_pods(set: &mut DaemonSetSync<'_>, template: &TypedApiObject<PodTemplat
     }
 }
 
-/// Classifies a node's pods as old or new, and deletes those that have finished or are surplus.
-fn sync_node_pods<'a>(
-    set: &mut DaemonSetSync<'_>,
-    node: &'a str,
-    pods: Vec<KeyedRecord<'a>>,
-    hash: &str,
-) -> DaemonSetTargetNode<'a> {
-    let is_gone = |pod: &Record| pod.header.deletion_ms != 0 && PodHeader::new(pod).is_finished();
-    let oldest = pods.iter().map(|&(_, pod)| &**pod).find(|pod| !is_gone(pod));
-    let mut target = DaemonSetTargetNode { node, old: None, new: None, has_leftover_pod: false, oldest };
-    for (key, pod) in pods {
-        let slot =
-            if pod.header.labels.get(REVISION_HASH_LABEL) == Some(hash) { &mut target.new } else { &mut target.old };
-        if PodHeader::new(pod).is_active() && slot.is_none() {
-            *slot = Some(((key, pod), set.is_available(pod)));
-            continue;
-        }
-        target.has_leftover_pod = true;
-        // The backoff grows with the age of the DaemonSet, so it needs no stored state.
-        let wait_ms = ((pod.header.creation_ms - set.current.header.creation_ms) / 2)
-            .clamp(MIN_RECREATE_DELAY_MS, MAX_RECREATE_DELAY_MS);
-        if !PodHeader::new(pod).is_finished() {
-            set.delete((key, pod));
-        } else if pod.header.deletion_ms == 0 && set.plan.is_due(pod.header.creation_ms + wait_ms, set.cx) {
-            delete_finished_pod(set, (key, pod), node);
+/// Deletes the pods that have finished, are surplus, or are on a node that may not run them.
+fn delete_obsolete_pods(set: &mut DaemonSetSync<'_>, index: &DaemonSetNodeIndex) {
+    for class in [NodeClass::NeedsCleanup, NodeClass::NeedsEviction] {
+        for (name, node) in index.members(class).take(MAX_PLAN_COMMANDS) {
+            for pod in node.obsolete_pods() {
+                if class == NodeClass::NeedsCleanup && PodHeader::new(pod.1).is_finished() {
+                    delete_finished_pod(set, pod, name);
+                } else {
+                    set.delete(pod);
+                }
+            }
         }
     }
-    target
 }
 
 /// Deletes a pod that has failed or succeeded, which a daemon must not do, and records why.
@@ -205,53 +153,39 @@ fn delete_finished_pod(set: &mut DaemonSetSync<'_>, (key, pod): KeyedRecord<'_>,
     }
 }
 
-/// Deletes the old pods that the update strategy allows, and returns the nodes that need a new pod.
-fn rolling_update<'a>(set: &mut DaemonSetSync<'_>, targets: &[DaemonSetTargetNode<'a>]) -> Vec<&'a str> {
-    let strategy = set.spec().update_strategy.clone().unwrap_or_default();
-    let (is_rolling, limits) =
-        (strategy.type_.as_deref() != Some("OnDelete"), strategy.rolling_update.unwrap_or_default());
-    let [surge, unavailable] = [limits.max_surge, limits.max_unavailable].map(|limit| {
-        workload::resolve_int_or_percent(limit.as_ref(), targets.len() as i64, PercentRoundingDirection::Up) as usize
-    });
+/// Deletes the old pods that the update strategy allows, and returns the nodes that need a new pod. It visits no more
+/// nodes of a class than one plan can serve.
+fn rolling_update<'a>(set: &mut DaemonSetSync<'_>, index: &'a DaemonSetNodeIndex, is_rolling: bool) -> Vec<&'a str> {
+    let limits = set.spec().update_strategy.clone().unwrap_or_default().rolling_update.unwrap_or_default();
+    let desired = index.count(NodeClass::Desired) as i64;
+    let [surge, unavailable] = [limits.max_surge, limits.max_unavailable]
+        .map(|limit| workload::resolve_int_or_percent(limit.as_ref(), desired, PercentRoundingDirection::Up) as usize);
     let surges = is_rolling && surge > 0 && !set.is_at_most_once();
-    let mut spare = match surges {
-        true => surge.saturating_sub(
-            targets
-                .iter()
-                .filter(|target| target.old.is_some() && (target.new.is_some() || target.has_leftover_pod))
-                .count(),
-        ),
-        false => unavailable.max(1).saturating_sub(targets.iter().filter(|target| !target.is_available()).count()),
+    // A node's update begins with its new pod if the rollout surges, and otherwise with the deletion of its old one.
+    let (spare_creations, spare_deletions) = match surges {
+        true => (surge.saturating_sub(index.count(NodeClass::Surging)), 0),
+        false => (0, unavailable.max(1).saturating_sub(index.count(NodeClass::Disrupted))),
     };
-    let mut needs_pod = Vec::new();
-    for target in targets {
-        match (target.old, target.new) {
-            (None, None) if !target.has_leftover_pod => needs_pod.push(target.node),
-            (Some((old, old_available)), Some((_, new_available))) if new_available || !old_available => {
-                set.delete(old)
-            }
-            (Some((old, false)), None) if is_rolling => set.delete(old),
-            (Some((old, true)), None) if is_rolling && spare > 0 && !target.has_leftover_pod => {
-                spare -= 1;
-                if surges { needs_pod.push(target.node) } else { set.delete(old) }
-            }
-            _ => {}
-        }
-    }
-    needs_pod
+    let with_updates = |class: NodeClass, spare: usize| -> Vec<(&'a str, &'a DaemonSetNode)> {
+        let updates = index.members(NodeClass::AwaitsUpdate).take(spare.min(MAX_PLAN_COMMANDS));
+        let mut nodes = Vec::from_iter(index.members(class).take(MAX_PLAN_COMMANDS).chain(updates));
+        nodes.sort_by_key(|(name, _)| *name);
+        nodes
+    };
+    let outdated = with_updates(NodeClass::NeedsOldPodDeleted, spare_deletions);
+    outdated.into_iter().filter_map(|(_, node)| node.old_pod()).for_each(|pod| set.delete(pod));
+    with_updates(NodeClass::NeedsPod, spare_creations).into_iter().map(|(name, _)| name).collect()
 }
 
-fn update_status(set: &mut DaemonSetSync<'_>, targets: &[DaemonSetTargetNode<'_>], misplaced: usize, hash: &str) {
-    let pods = || targets.iter().filter_map(|target| target.oldest);
-    let available = pods().filter(|pod| set.has_been_ready(pod)).count();
-    let updated = pods().filter(|pod| pod.header.labels.get(REVISION_HASH_LABEL) == Some(hash)).count();
+fn update_status(set: &mut DaemonSetSync<'_>, index: &DaemonSetNodeIndex) {
+    let (desired, available) = (index.count(NodeClass::Desired), index.count(NodeClass::Available));
     let status = &mut set.status;
-    status.desired_number_scheduled = typed::int32(targets.len());
-    status.current_number_scheduled = typed::int32(pods().count());
-    status.number_ready = typed::int32(pods().filter(|pod| PodHeader::new(pod).is_ready()).count());
-    status.number_misscheduled = typed::int32(misplaced);
-    status.updated_number_scheduled = typed::nonzero(updated);
+    status.desired_number_scheduled = typed::int32(desired);
+    status.current_number_scheduled = typed::int32(index.count(NodeClass::Scheduled));
+    status.number_ready = typed::int32(index.count(NodeClass::Ready));
+    status.number_misscheduled = typed::int32(index.count(NodeClass::Misscheduled));
+    status.updated_number_scheduled = typed::nonzero(index.count(NodeClass::Updated));
     status.number_available = typed::nonzero(available);
-    status.number_unavailable = typed::nonzero(targets.len() - available);
+    status.number_unavailable = typed::nonzero(desired - available);
     status.observed_generation = Some(set.current.header.generation);
 }

@@ -118,16 +118,13 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     }
 
     /// Deletes the oldest unused ControllerRevisions beyond `limit`, which is the workload's `revisionHistoryLimit`. A
-    /// revision is in use if a pod has it or if `current` names it.
+    /// revision is in use if `used` has its name or its hash.
     pub fn truncate_history(
         &mut self,
         history: &ControllerRevisionHistory<'_>,
-        pods: &[KeyedRecord<'_>],
-        current: Option<&str>,
+        used: &BTreeSet<&str>,
         limit: Option<i32>,
     ) {
-        let of_pods = pods.iter().filter_map(|(_, pod)| pod.header.labels.get(REVISION_HASH_LABEL));
-        let used = BTreeSet::from_iter(of_pods.chain(current));
         let unused = history.older.iter().rev().filter(|old| !used.contains(old.name()) && !used.contains(old.hash()));
         // A negative limit keeps all revisions.
         let surplus = unused.skip(if limit.is_some_and(i32::is_negative) { usize::MAX } else { typed::size(limit) });

@@ -1,11 +1,14 @@
 //! Controllers for long-running workloads: Deployments, ReplicaSets, StatefulSets and DaemonSets, with the logic that
 //! all workloads share.
 
+pub(crate) mod claimed_pods;
 pub(crate) mod daemonset;
+mod daemonset_nodes;
 pub(crate) mod deployment;
 pub(crate) mod history;
 pub(crate) mod kinds;
 pub(crate) mod replicaset;
+mod replicaset_pods;
 pub(crate) mod restart_on_change;
 pub(crate) mod start_order;
 pub(crate) mod statefulset;

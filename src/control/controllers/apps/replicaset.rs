@@ -5,23 +5,23 @@
 //! replaced. A key is reconciled again only after its last plan is applied, so no pod is created twice. An at-most-once
 //! pod is not replaced until it has stopped.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
-
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::ReplicationController;
 use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError};
-use state::{Key, Precondition, Record, State};
+use state::{Key, Precondition, State};
 
 use super::kinds::PodTemplateWorkload;
+use super::replicaset_pods::{
+    ExclusivePodCounts, PodDeletionOrder, PodDeletionOrderInputs, ReplicaSetPodCounts, ReplicaSetPodIndex,
+    ReplicaSetPodInputs,
+};
 use super::template_hash::HASH_LABEL;
-use super::workload::{self, KeyedRecord, PODS, WorkloadChildCreateError, WorkloadReconciler};
+use super::workload::{self, PODS, WorkloadChildCreateError, WorkloadReconciler};
 use crate::admission::{AdmissionError, WriteAdmissionError};
+use crate::budget::MAX_PLAN_COMMANDS;
 use crate::controllers::keys_of;
-use crate::node::fencing_lease;
 use crate::object::conditions::{self, Condition as _, StatusConditionFields};
-use crate::object::header::{PodHeader, PodPhase};
 use crate::object::query;
 use crate::{Controller, ReconcileContext, ReconcilePlan};
 
@@ -55,22 +55,13 @@ pub const REPLICATION_CONTROLLER: Controller = Controller {
     resync: |state| keys_of(state, REPLICATION_CONTROLLERS.0, REPLICATION_CONTROLLERS.1),
 };
 
-/// The numbers of a ReplicaSet's pods that its status reports.
-struct ReplicaSetStatusCounts {
-    total: usize,
-    fully_labeled: usize,
-    ready: usize,
-    available: usize,
-    terminating: usize,
-}
-
 /// A ReplicaSet or a ReplicationController, whose structs have the same fields but different types.
 trait ReplicaSetOrReplicationController: PodTemplateWorkload {
     /// The controller name that appears as the source of Events.
     const COMPONENT: &'static str;
 
     fn replicas(spec: &Self::Spec) -> Option<i32>;
-    fn set_counts(status: &mut Self::Status, counts: &ReplicaSetStatusCounts, generation: i64);
+    fn set_counts(status: &mut Self::Status, counts: &ReplicaSetPodCounts, generation: i64);
 }
 
 macro_rules! replicated_workload {
@@ -82,8 +73,8 @@ macro_rules! replicated_workload {
                 spec.replicas
             }
 
-            fn set_counts(status: &mut Self::Status, counts: &ReplicaSetStatusCounts, generation: i64) {
-                status.replicas = typed::int32(counts.total);
+            fn set_counts(status: &mut Self::Status, counts: &ReplicaSetPodCounts, generation: i64) {
+                status.replicas = typed::int32(counts.active);
                 status.fully_labeled_replicas = typed::nonzero(counts.fully_labeled);
                 status.ready_replicas = typed::nonzero(counts.ready);
                 status.available_replicas = typed::nonzero(counts.available);
@@ -97,10 +88,6 @@ macro_rules! replicated_workload {
 replicated_workload!(ReplicaSet, "replicaset-controller", terminating_replicas);
 replicated_workload!(ReplicationController, "replication-controller");
 
-fn is_active(pod: &Record) -> bool {
-    PodHeader::new(pod).is_active()
-}
-
 fn reconcile<T: ReplicaSetOrReplicationController>(
     state: &State,
     key: &Key,
@@ -111,51 +98,59 @@ fn reconcile<T: ReplicaSetOrReplicationController>(
     };
     let desired = T::replicas(set.spec()).ok_or_else(|| DecodeError::missing::<T>("spec.replicas"))?;
     let (desired, mut created) = (typed::size(Some(desired)), Ok(()));
-    let mut pods = set.claim(PODS, |_| true)?;
-    let stopping = pods.iter().filter(|(_, pod)| !is_active(pod) && fencing_lease::is_exclusive(pod)).count();
-    let terminating = pods.iter().filter(|(_, pod)| !is_active(pod) && !PodHeader::new(pod).is_finished()).count();
-    pods.retain(|(_, pod)| is_active(pod));
-    if set.is_alive() && pods.len() > desired {
-        pods_to_delete(state, set.current, &pods, pods.len() - desired).into_iter().for_each(|pod| set.delete(pod));
-    } else if set.is_alive() && desired > 0 && set.may_start(!pods.is_empty())? && pods.len() < desired {
+    let counts = claim_and_count_pods(&mut set)?;
+    if set.is_alive() && counts.active > desired {
+        for key in pods_to_delete(&set, (counts.active - desired).min(MAX_PLAN_COMMANDS)) {
+            if let Some(pod) = state.get(&key) {
+                set.delete((&key, pod));
+            }
+        }
+    } else if set.is_alive() && desired > 0 && set.may_start(counts.active > 0)? && counts.active < desired {
         let others = count_predecessor_pods(&set);
         if others > 0 {
             set.plan.requeue_after(PREDECESSOR_POLL_INTERVAL);
         }
-        let mut missing = pods.len() + stopping + others..desired;
+        let mut missing = counts.active + counts.stopping + others..desired;
         while created.is_ok() && set.has_budget() && missing.next().is_some() {
             created = create_pod(&mut set);
         }
     }
     sync_failure_condition(&mut set, created.err());
-    let labels = T::template(set.spec()).and_then(|template| template.metadata.as_ref()?.labels.as_ref());
-    let labels = LabelSelector::from_map(labels.into_iter().flatten());
-    let counts = ReplicaSetStatusCounts {
-        total: pods.len(),
-        fully_labeled: pods.iter().filter(|(_, pod)| query::is_selected(&labels, pod)).count(),
-        ready: pods.iter().filter(|(_, pod)| PodHeader::new(pod).is_ready()).count(),
-        available: pods.iter().filter(|(_, pod)| set.is_available(pod)).count(),
-        terminating,
-    };
     T::set_counts(&mut set.status, &counts, set.current.header.generation);
     Ok(set.finish())
 }
 
+/// Adopts and releases pods, counts those of the ReplicaSet, and requeues it for the next one that becomes available.
+fn claim_and_count_pods<T: PodTemplateWorkload>(
+    set: &mut WorkloadReconciler<'_, T>,
+) -> Result<ReplicaSetPodCounts, DecodeError> {
+    let labels = T::template(set.spec()).and_then(|template| template.metadata.as_ref()?.labels.as_ref());
+    let template_labels = LabelSelector::from_map(labels.into_iter().flatten());
+    let inputs = ReplicaSetPodInputs { rule: set.claim_rule(), template_labels, min_ready_ms: set.min_ready_ms() };
+    set.indexes().read::<ReplicaSetPodIndex, _>(inputs, |index, _| {
+        if let Some(at_ms) = index.advance(set.cx.now_ms()) {
+            set.plan.is_due(at_ms, set.cx);
+        }
+        set.claim_indexed(&index.claimed).map(|()| index.counts)
+    })
+}
+
 /// For a ReplicaSet of at-most-once pods, counts the matching pods of deleted owners that may still be running.
 fn count_predecessor_pods(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>) -> usize {
-    fn is_abandoned(state: &State, object: &Record, levels: u8) -> bool {
-        let owner = query::controller_of(object).map(|uid| state.get(state.by_uid(uid)?));
-        levels > 0 && owner.is_some_and(|owner| owner.is_none_or(|owner| is_abandoned(state, owner, levels - 1)))
-    }
     if !set.is_at_most_once() {
         return 0;
     }
     let mut selector = set.selector().clone();
     selector.requirements.retain(|requirement| requirement.key != HASH_LABEL);
-    let pods = query::selected(set.state, PODS, &set.key.namespace, &selector);
-    let others = pods.iter().filter(|(_, pod)| query::controller_of(pod) != Some(set.current.header.uid.as_str()));
+    let find = |uid: &str| set.state.get(set.state.by_uid(uid)?);
     // A pod is abandoned if its ReplicaSet or that ReplicaSet's Deployment is gone.
-    others.filter(|(_, pod)| fencing_lease::is_exclusive(pod) && is_abandoned(set.state, pod, 2)).count()
+    let has_abandoned = |uid: &str| {
+        find(uid).is_none_or(|owner| query::controller_of(owner).is_some_and(|parent| find(parent).is_none()))
+    };
+    set.indexes().read::<ExclusivePodCounts, usize>(selector, |index, _| {
+        let others = index.by_controller.iter().filter(|(uid, _)| **uid != set.current.header.uid);
+        others.filter(|(uid, _)| has_abandoned(uid.as_str())).map(|(_, count)| *count).sum()
+    })
 }
 
 fn create_pod(set: &mut WorkloadReconciler<'_, impl PodTemplateWorkload>) -> Result<(), WorkloadChildCreateError> {
@@ -199,60 +194,29 @@ fn sync_failure_condition<T: PodTemplateWorkload>(
     set.report_failed_create(&error);
 }
 
-/// Selects the pods to delete when scaling down. In order, it prefers pods that are unscheduled, pending, not ready,
-/// lower in deletion cost, on a node with more pods of the same Deployment, ready for a shorter time, restarted more
-/// often, and younger.
-fn pods_to_delete<'a>(state: &State, set: &Record, pods: &[KeyedRecord<'a>], count: usize) -> Vec<KeyedRecord<'a>> {
-    if count == pods.len() {
-        return pods.to_vec();
-    }
-    let mut ranked: Vec<_> = pods
-        .iter()
-        .map(|&(key, pod)| {
-            let header = PodHeader::new(pod);
-            let phase = match header.phase() {
-                Some(PodPhase::Pending) | None => 0,
-                Some(PodPhase::Unknown) => 1,
-                Some(_) => 2,
-            };
-            let worth = (!pod.header.node.is_empty(), phase, header.is_ready(), header.deletion_cost());
-            let ready_since_ms = header.ready_since_ms().unwrap_or(0);
-            let age = (Reverse(ready_since_ms), Reverse(header.restarts()), Reverse(pod.header.creation_ms));
-            (worth, Reverse(0), age, key, pod)
-        })
-        .collect();
-    ranked.sort_by(|a, b| (&a.0, &a.2, a.3).cmp(&(&b.0, &b.2, b.3)));
-    // Rank each pod by how many better pods share its node, so that deletions are spread evenly over nodes.
-    let mut kept = siblings_per_node(state, set);
-    for (_, doubled, _, _, pod) in ranked.iter_mut().rev() {
-        let on_node = kept.entry(pod.header.node.as_str()).or_insert(0);
-        *on_node += 1;
-        *doubled = Reverse(*on_node);
-    }
-    ranked.sort_by(|a, b| (&a.0, &a.1, &a.2, a.3).cmp(&(&b.0, &b.1, &b.2, b.3)));
-    ranked.into_iter().take(count).map(|(_, _, _, key, pod)| (key, pod)).collect()
-}
-
-/// Counts, per node, the active pods of the other ReplicaSets of the same Deployment.
-fn siblings_per_node<'a>(state: &'a State, set: &Record) -> BTreeMap<&'a str, usize> {
-    let mut counts = BTreeMap::new();
-    let Some(owner) = query::controller_of(set) else { return counts };
-    let siblings = state.owned_by(owner).filter(|key| query::is_builtin(key, REPLICA_SETS.1));
-    for sibling in siblings.filter_map(|key| state.get(key)).filter(|sibling| sibling.header.uid != set.header.uid) {
-        for (_, pod) in query::controlled_by(state, &sibling.header.uid, PODS.1).filter(|(_, pod)| is_active(pod)) {
-            *counts.entry(pod.header.node.as_str()).or_insert(0) += 1;
-        }
-    }
-    counts
+/// Selects the pods to delete when scaling down, in the order of [`PodDeletionOrder`].
+fn pods_to_delete(set: &WorkloadReconciler<'_, impl PodTemplateWorkload>, count: usize) -> Vec<Key> {
+    let (state, namespace) = (set.state, &set.key.namespace);
+    let of_owner = query::controller_of(set.current).into_iter().flat_map(|owner| state.dependents(owner));
+    let siblings = of_owner
+        .filter(|(key, _)| query::is_builtin(key, REPLICA_SETS.1) && key.namespace == *namespace && *key != set.key)
+        .map(|(_, sibling)| sibling.header.uid.clone());
+    let inputs = PodDeletionOrderInputs { rule: set.claim_rule(), siblings: siblings.collect() };
+    let names = set.indexes().read::<PodDeletionOrder, _>(inputs, |order, _| order.first(count));
+    names.iter().map(|name| Key::new(PODS.0, PODS.1, namespace, &**name)).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cmp::Reverse;
+    use std::collections::BTreeMap;
+
     use objects::meta;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::harness::{ControllerTestHarness, pod};
+    use crate::controllers::apps::replicaset_pods::worth_and_seniority;
+    use crate::harness::{ControllerTestHarness, deployment, pod};
     use crate::object::json;
 
     fn set(replicas: i64) -> Value {
@@ -334,10 +298,49 @@ mod tests {
         spoil(&mut world, &pods[3], &|pod| {
             pod["status"]["conditions"] = json!([{ "type": "Ready", "status": "False" }]);
         });
-        let set = world.state.get(&key).expect("there");
-        let current: Vec<_> = pods.iter().map(|key| (key, world.state.get(key).expect("there"))).collect();
-        let order: Vec<&Key> = pods_to_delete(&world.state, set, &current, 2).into_iter().map(|(key, _)| key).collect();
-        assert_eq!(order, [&pods[3], &pods[2]], "not ready before cheap before the others");
+        let order = deletion_order(&mut world, &key, 2);
+        assert_eq!(order, [pods[3].clone(), pods[2].clone()], "not ready before cheap before the others");
+    }
+
+    fn deletion_order(world: &mut ControllerTestHarness, key: &Key, count: usize) -> Vec<Key> {
+        let mut cx = world.cx();
+        let set = WorkloadReconciler::<ReplicaSet>::read(&world.state, key, "test", &mut cx);
+        pods_to_delete(&set.expect("a valid ReplicaSet").expect("there"), count)
+    }
+
+    #[test]
+    fn merging_the_nodes_gives_the_order_of_sorting_all_pods() {
+        let mut world = ControllerTestHarness::with_nodes(3);
+        let web = world.create("apps", "deployments", deployment("web", 12));
+        world.settle();
+        let (key, old_set) = world.list("apps", "replicasets", "default").remove(0);
+        // The rollout stalls, so that pods of a second ReplicaSet share the nodes.
+        world.broken_images.insert("image:2".into());
+        world.change(&web, "spec.template.spec.containers", json!([{ "name": "c", "image": "image:2" }]));
+        let mut ranked = Vec::new();
+        let mut on_node = BTreeMap::<String, usize>::new();
+        for (at, (name, pod)) in world.pods().into_iter().enumerate() {
+            if query::controller_of(&pod) != Some(meta::uid(&old_set)) {
+                *on_node.entry(pod.header.node.clone()).or_default() += 1;
+                continue;
+            }
+            let cost = json!({ "controller.kubernetes.io/pod-deletion-cost": (at % 4 / 3).to_string() });
+            world.edit(&name, |pod| pod["metadata"]["annotations"] = cost);
+            let (worth, seniority) = worth_and_seniority(world.state.get(&name).expect("there"));
+            ranked.push((worth, Reverse(0), seniority, name, pod.header.node.clone()));
+        }
+        assert!(!on_node.is_empty() && ranked.len() > 6);
+        ranked.sort();
+        for (_, crowding, _, _, node) in ranked.iter_mut().rev() {
+            let count = on_node.entry(node.clone()).or_default();
+            *count += 1;
+            *crowding = Reverse(*count);
+        }
+        ranked.sort();
+        let expected = Vec::from_iter(ranked.into_iter().map(|(_, _, _, name, _)| name));
+        for count in 1..=expected.len() {
+            assert_eq!(deletion_order(&mut world, &key, count), expected[..count]);
+        }
     }
 
     #[test]

@@ -121,7 +121,8 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     set.update_revisions();
     count_pods(&mut workload, &pods);
     let (current, limit) = (workload.status.current_revision.clone(), workload.spec().revision_history_limit);
-    workload.truncate_history(&history, &pods, current.as_deref(), limit);
+    let of_pods = pods.iter().filter_map(|(_, pod)| pod.header.labels.get(REVISION_HASH_LABEL));
+    workload.truncate_history(&history, &of_pods.chain(current.as_deref()).collect(), limit);
     Ok(workload.finish())
 }
 

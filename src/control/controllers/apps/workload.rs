@@ -20,8 +20,10 @@ use objects::typed::{
 use serde_json::Value;
 use state::{Key, ObjectChangeEvent, Precondition, Record, State};
 
+use super::claimed_pods::{ClaimedPods, PodClaimRule};
 use super::kinds::{PodTemplateWorkload, WorkloadApiObject};
 use crate::admission::{AdmissionError, WriteAdmissionError};
+use crate::index_cache::PodIndexReader;
 use crate::node::fencing_lease;
 use crate::object::header::PodHeader;
 use crate::object::{event, query, record, write};
@@ -169,6 +171,11 @@ impl<'a, T: WorkloadApiObject> WorkloadReconciler<'a, T> {
     /// Returns whether the workload has no deletion timestamp.
     pub fn is_alive(&self) -> bool {
         self.current.header.deletion_ms == 0
+    }
+
+    /// Returns the reader of the workload's pod indexes.
+    pub fn indexes(&self) -> PodIndexReader<'a> {
+        PodIndexReader::new(self.state, self.key, self.cx)
     }
 
     /// Returns whether the plan can take more writes.
@@ -337,6 +344,24 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         Ok(owned)
     }
 
+    /// Returns the rule by which an index selects the workload's pods.
+    pub fn claim_rule(&self) -> PodClaimRule {
+        let uid = self.current.header.uid.clone();
+        PodClaimRule { uid, selector: self.selector().clone(), is_alive: self.is_alive() }
+    }
+
+    /// Adopts and releases pods like [`Self::claim`], but visits only those that an index has found to need it.
+    ///
+    /// # Errors
+    /// Fails if the record of an orphan is damaged.
+    pub fn claim_indexed(&mut self, pods: &ClaimedPods) -> Result<(), DecodeError> {
+        let (state, uid) = (self.state, &self.current.header.uid);
+        let releases = pods.to_release.iter().filter_map(|key| write::remove_owner(key, state.get(key)?, uid, self.cx));
+        self.plan.writes.extend(releases);
+        self.pending_bytes += pods.pending_bytes;
+        self.adopt(pods.to_adopt.iter().filter_map(|key| Some((key, state.get(key)?))))
+    }
+
     /// Returns the orphans of a resource that match the selector, and adopts as many as the plan can take.
     ///
     /// # Errors
@@ -350,17 +375,21 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         orphans.retain(|(key, found)| {
             query::controller_of(found).is_none() && found.header.deletion_ms == 0 && may_have(key)
         });
-        for (key, orphan) in &orphans {
-            if !self.has_budget() {
-                break;
-            }
+        self.adopt(orphans.iter().copied())?;
+        Ok(orphans)
+    }
+
+    fn adopt<'b>(&mut self, mut orphans: impl Iterator<Item = KeyedRecord<'b>>) -> Result<(), DecodeError> {
+        while self.has_budget()
+            && let Some((key, orphan)) = orphans.next()
+        {
             let mut object = record::read::<PartialObjectMetadata>(orphan)?;
             object.edit().metadata.owner_references.get_or_insert_default().push(self.owner_reference());
             // An object adopted by an owner that was deleted in the meantime would be garbage collected.
             let adoption = write::update(key, orphan, &object.into_json(), self.cx);
             self.plan.writes.extend(adoption.map(|adoption| adoption.if_unchanged(self.key, self.current)));
         }
-        Ok(orphans)
+        Ok(())
     }
 
     /// Builds a pod from a raw template, by default the workload's own, with an unused name generated from the prefix.
@@ -445,6 +474,11 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
         false
     }
 
+    /// Returns the workload's `minReadySeconds`, in milliseconds.
+    pub fn min_ready_ms(&self) -> i64 {
+        i64::from(T::min_ready_seconds(self.spec()).unwrap_or(0)) * 1000
+    }
+
     /// Returns whether a pod is active and [has been ready](Self::has_been_ready) for `minReadySeconds`.
     pub fn is_available(&mut self, pod: &Record) -> bool {
         pod.header.deletion_ms == 0 && self.has_been_ready(pod)
@@ -453,7 +487,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     /// Returns whether a pod, which may be terminating, has been ready for `minReadySeconds`. If it is ready but not
     /// yet available, requeues the workload for that time. Upstream: `IsPodAvailable`.
     pub fn has_been_ready(&mut self, pod: &Record) -> bool {
-        let (pod, wait_ms) = (PodHeader::new(pod), i64::from(T::min_ready_seconds(self.spec()).unwrap_or(0)) * 1000);
+        let (pod, wait_ms) = (PodHeader::new(pod), self.min_ready_ms());
         pod.is_ready()
             && !pod.is_finished()
             && (wait_ms == 0 || self.plan.is_due(pod.ready_since_ms().unwrap_or(0) + wait_ms, self.cx))

@@ -19,6 +19,7 @@ use state::{Key, ObjectChangeEvent, Record, State};
 
 use crate::controllers::keys_of;
 use crate::eviction::{self, BUDGETS, GROUP, SYNC_FAILED};
+use crate::index_cache::{IndexChange, PodIndex, PodIndexReader};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
@@ -87,16 +88,25 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     let Some(current) = state.get(key) else { return Ok(plan) };
     let mut budget: TypedApiObject<PodDisruptionBudget> = record::read(current)?;
     let selector = eviction::selector(&budget);
-    let pods = query::selected(state, ("", "pods"), &key.namespace, &selector);
-    let expected = PdbExpectedPodCounts::compute(state, &cx.kinds, &budget, &pods);
+    let indexes = PodIndexReader::new(state, key, cx);
+    let (pods, healthy, expected) = indexes.read::<SelectedPods, _>(selector.clone(), |pods, _| {
+        (pods.count, pods.healthy, PdbExpectedPodCounts::compute(state, &cx.kinds, &budget, pods))
+    });
+    let selected_pod = |name: &str| {
+        let pod = state.get(&Key::new("", "pods", &key.namespace, name));
+        pod.filter(|pod| query::is_selected(&selector, pod))
+    };
     let status = budget.edit().status.get_or_insert_default();
     let advisory = match expected {
         Ok(expected) => {
-            prune_disrupted_pods(status, &pods, cx, &mut plan);
+            let is_staying = |name: &str| selected_pod(name).is_some_and(|pod| pod.header.deletion_ms == 0);
+            prune_disrupted_pods(status, is_staying, cx, &mut plan);
+            let disrupted = status.disrupted_pods.iter().flatten().filter_map(|(name, _)| selected_pod(name.as_str()));
+            let healthy = healthy - disrupted.filter(|pod| is_healthy(pod)).count();
             status.observed_generation = Some(current.header.generation);
-            set_counts(status, &expected, &pods);
+            set_counts(status, &expected, healthy as i64);
             eviction::sync_allowed_condition(status, cx);
-            expected.advisory(&selector, pods.len())
+            expected.advisory(&selector, pods)
         }
         Err(error) => {
             status.disruptions_allowed = Some(0);
@@ -142,7 +152,42 @@ fn is_healthy(pod: &Record) -> bool {
     pod.header.deletion_ms == 0 && PodHeader::new(pod).is_ready()
 }
 
-type SelectedPods<'a> = [(&'a Key, &'a Arc<Record>)];
+/// The index of the pods that a PodDisruptionBudget selects.
+#[derive(Default)]
+struct SelectedPods {
+    count: usize,
+    healthy: usize,
+    /// The number of pods without a controller.
+    unmanaged: usize,
+    /// The names of the other pods, by the UID of their controller.
+    by_controller: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl PodIndex for SelectedPods {
+    type Inputs = LabelSelector;
+
+    fn scan<'a>(selector: &'a LabelSelector, state: &'a State, namespace: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)> {
+        query::candidates(state, ("", "pods"), namespace, selector)
+    }
+
+    fn apply(&mut self, selector: &LabelSelector, key: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
+        if !query::is_selected(selector, pod) {
+            return false;
+        }
+        let controller = query::controller_of(pod);
+        change.count_if(&mut self.count, true);
+        change.count_if(&mut self.healthy, is_healthy(pod));
+        change.count_if(&mut self.unmanaged, controller.is_none());
+        if let Some(uid) = controller {
+            let names = self.by_controller.entry(uid.to_owned()).or_default();
+            change.update_set(names, key.name.clone());
+            if names.is_empty() {
+                self.by_controller.remove(uid);
+            }
+        }
+        true
+    }
+}
 
 /// The number of pods that a PodDisruptionBudget expects, and how many of them must be healthy.
 struct PdbExpectedPodCounts {
@@ -157,14 +202,14 @@ impl PdbExpectedPodCounts {
         state: &State,
         kinds: &ServedKindSet,
         budget: &PodDisruptionBudget,
-        pods: &SelectedPods<'_>,
+        pods: &SelectedPods,
     ) -> Result<Self, PdbExpectedPodCountError> {
         let max_unavailable = budget.spec.as_ref().and_then(|spec| spec.max_unavailable.as_ref());
         let min_available = budget.spec.as_ref().and_then(|spec| spec.min_available.as_ref());
         let amount = match (max_unavailable, min_available) {
             (None, None) => return Ok(Self { pods: 0, healthy: 0, unmanaged: false }),
             (None, Some(IntOrString::Int(count))) => {
-                return Ok(Self { pods: pods.len() as i64, healthy: (*count).into(), unmanaged: false });
+                return Ok(Self { pods: pods.count as i64, healthy: (*count).into(), unmanaged: false });
             }
             (Some(amount), _) | (None, Some(amount)) => amount,
         };
@@ -196,16 +241,13 @@ impl PdbExpectedPodCounts {
 fn expected_scale(
     state: &State,
     kinds: &ServedKindSet,
-    pods: &SelectedPods<'_>,
+    pods: &SelectedPods,
 ) -> Result<(i64, bool), PdbExpectedPodCountError> {
     let mut sizes: BTreeMap<&str, i64> = BTreeMap::new();
-    let mut unmanaged = false;
-    for (key, pod) in pods {
-        let Some(owner) = query::controller_of(pod) else {
-            unmanaged = true;
-            continue;
-        };
-        let none = || PdbExpectedPodCountError::NoController(key.name.clone());
+    // Ordered by the name of each controller's first pod, which an error reports.
+    let controllers = pods.by_controller.iter().filter_map(|(uid, names)| Some((names.first()?, uid.as_str())));
+    for (pod, owner) in BTreeMap::from_iter(controllers) {
+        let none = || PdbExpectedPodCountError::NoController(pod.clone());
         let (mut owner_key, mut owner) = (state.by_uid(owner).ok_or_else(none)?, owner);
         let parent = state
             .get(owner_key)
@@ -226,29 +268,25 @@ fn expected_scale(
         }
         sizes.insert(owner, kind.replicas(&scaled));
     }
-    Ok((sizes.values().sum(), unmanaged))
+    Ok((sizes.values().sum(), pods.unmanaged > 0))
 }
 
 /// Removes the entries of `status.disruptedPods` whose pods are terminating or gone, or whose timeout has expired.
 fn prune_disrupted_pods(
     status: &mut PodDisruptionBudgetStatus,
-    pods: &SelectedPods<'_>,
+    is_staying: impl Fn(&str) -> bool,
     cx: &ReconcileContext,
     plan: &mut ReconcilePlan,
 ) {
     let Some(mut disrupted) = status.disrupted_pods.take() else { return };
-    let staying = pods.iter().filter(|(_, pod)| pod.header.deletion_ms == 0);
-    let staying = BTreeSet::from_iter(staying.map(|(key, _)| key.name.as_str()));
     disrupted.retain(|name, since| {
         let expiry_ms = since.0.as_millisecond() + DELETION_TIMEOUT.as_millis() as i64;
-        staying.contains(name.as_str()) && !plan.is_due(expiry_ms, cx)
+        is_staying(name.as_str()) && !plan.is_due(expiry_ms, cx)
     });
     status.disrupted_pods = Some(disrupted).filter(|disrupted| !disrupted.is_empty());
 }
 
-fn set_counts(status: &mut PodDisruptionBudgetStatus, expected: &PdbExpectedPodCounts, pods: &SelectedPods<'_>) {
-    let is_disrupted = |key: &Key| status.disrupted_pods.as_ref().is_some_and(|all| all.contains_key(&key.name));
-    let healthy = pods.iter().filter(|(key, pod)| is_healthy(pod) && !is_disrupted(key)).count() as i64;
+fn set_counts(status: &mut PodDisruptionBudgetStatus, expected: &PdbExpectedPodCounts, healthy: i64) {
     // If no pods are expected, none may be evicted, so that new pods are safe until they are counted.
     let allowed = if expected.pods > 0 { healthy - expected.healthy } else { 0 };
     status.disruptions_allowed = Some(typed::int32(allowed));

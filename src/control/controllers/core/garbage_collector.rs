@@ -34,7 +34,8 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
             found.push(event.key.clone());
         }
     }
-    if let Some(old) = &event.old {
+    // Other changes of a dependent, such as of its status, do not concern its owners.
+    if let Some(old) = event.old.as_ref().filter(|_| query::changes(event, |record| &record.header.owners)) {
         if event.kind() == ObjectChangeEventKind::Deleted {
             found.extend(state.owned_by(&old.header.uid).cloned());
         }
@@ -202,6 +203,8 @@ fn delete_dependents(state: &State, key: &Key, current: &Record, cx: &ReconcileC
         blocked |= blocks && is_valid && !cycle;
         if !plan.writes.is_full() {
             plan.writes.extend(collect(state, dependent, record, cx));
+        } else if blocked {
+            return;
         }
     }
     if !blocked {

@@ -4,7 +4,8 @@
 //! Users manage the slices of Services without a selector, and the bootstrap controller those of `default/kubernetes`.
 //! The proxy turns slices into forwarding rules.
 //!
-//! **Invariant:** an endpoint never moves to another slice, so a change to one pod writes one slice.
+//! **Invariant:** an endpoint never moves to another slice, so a change to one pod writes one slice. Only that slice
+//! and its pods are read; see `settled_slices`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,12 +17,13 @@ use k8s_openapi::api::discovery::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use md5::{Digest as _, Md5};
 use objects::meta;
-use objects::selector::LabelSelector;
 use objects::typed::{self, DecodeError, JsonConvertibleApiType as _, items, text};
 use state::{Key, ObjectChangeEvent, Precondition, Record, State};
 
 use super::endpoints::set_last_change_time;
+use super::settled_slices::SettledSlices;
 use crate::controllers::keys_of;
+use crate::index_cache::PodIndexReader;
 use crate::network::backends::{self, ServiceBackendPort};
 use crate::node::placement;
 use crate::object::header::ServiceHeader;
@@ -30,7 +32,8 @@ use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan}
 
 /// The API group of EndpointSlices.
 pub(crate) const GROUP: &str = "discovery.k8s.io";
-const MAX_ENDPOINTS_PER_SLICE: usize = 100;
+/// Maximum number of endpoints that the controller puts into one slice.
+pub(super) const MAX_ENDPOINTS_PER_SLICE: usize = 100;
 /// The label with the name of an EndpointSlice's Service.
 pub(crate) const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The label with the name of the controller that manages an EndpointSlice.
@@ -61,7 +64,8 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
     }
 }
 
-fn zone_of(node: &Record) -> Option<&str> {
+/// Returns the availability zone of a Node.
+pub(super) fn zone_of(node: &Record) -> Option<&str> {
     node.header.labels.get(placement::ZONE)
 }
 
@@ -76,31 +80,19 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
         // The Service was written by a version without the header field that indexes Services by selector.
         plan.writes.extend(write::refresh_header(key, current, cx));
     }
-    let mut groups = groups_by_ports(state, key, &service, &selector);
-    let limit = backends::max_backends(backends::ports_of(&service).len());
-    if groups.values().map(|group| group.unassigned.len()).sum::<usize>() >= limit {
-        let message = format!("spec.ports has so many items that at most {limit} pods become endpoints");
-        plan.writes.extend(event::warn_once(state, service.raw(), (CONTROLLER.name, "LimitExceeded"), &message, cx));
-    }
     let mut labels = backends::inherited_labels(&service);
     labels.extend([(SERVICE_NAME.into(), key.name.clone()), (MANAGED_BY.into(), MANAGER.into())]);
-    if groups.is_empty() {
-        // A placeholder slice without ports and endpoints shows that the Service has been reconciled.
-        groups.insert(Vec::new(), EndpointSlicePortGroup::default());
-    }
-    let mut obsolete = Vec::new();
-    // Only one slice at a time is kept decoded, because a Service can own any number of them.
-    for (key, record) in slices {
-        let slice: EndpointSlice = record::decode(record)?;
-        let ports = Vec::from_iter(items(&slice.ports).iter().map(backend_port));
-        let Some(group) = groups.get_mut(&ports) else {
-            obsolete.push((key, record));
-            continue;
-        };
-        let pods = items(&slice.endpoints).iter().filter_map(|endpoint| endpoint.target_ref.as_ref()?.uid.as_deref());
-        let endpoints = Vec::from_iter(pods.filter_map(|uid| group.unassigned.remove(uid)));
-        let is_current = items(&slice.endpoints) == endpoints && slice.metadata.labels.as_ref() == Some(&labels);
-        group.slices.push(ExistingEndpointSlice { key, record, endpoints, is_current });
+    let limit = backends::max_backends(backends::ports_of(&service).len());
+    let sources = EndpointSliceSources { state, key, service: &service, labels: &labels, slices: &slices };
+    let indexes = PodIndexReader::new(state, key, cx);
+    // Which pods are within a limit depends on all of them, so no slice of such a Service is settled.
+    let EndpointAssignment { groups, mut obsolete, backend_count, .. } = indexes
+        .read::<SettledSlices, _>((current.revision, selector), |index, _| {
+            sources.assign(index, limit == usize::MAX)
+        })?;
+    if backend_count >= limit {
+        let message = format!("spec.ports has so many items that at most {limit} pods become endpoints");
+        plan.writes.extend(event::warn_once(state, service.raw(), (CONTROLLER.name, "LimitExceeded"), &message, cx));
     }
     for (ports, group) in groups {
         for endpoints in group.sync_existing(&labels, &mut plan, cx)? {
@@ -120,6 +112,83 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
     }
     plan.writes.extend(obsolete.into_iter().map(|(key, slice)| write::remove(key, slice)));
     Ok(plan)
+}
+
+/// The objects from which the slices of one Service are derived.
+struct EndpointSliceSources<'a> {
+    state: &'a State,
+    key: &'a Key,
+    service: &'a Service,
+    /// The labels that every slice should have.
+    labels: &'a BTreeMap<String, String>,
+    slices: &'a [(&'a Key, &'a Arc<Record>)],
+}
+
+/// The distribution of a Service's open pods over its open slices.
+struct EndpointAssignment<'a> {
+    groups: BTreeMap<Vec<ServiceBackendPort>, EndpointSlicePortGroup<'a>>,
+    /// The slices whose ports no pod has.
+    obsolete: Vec<(&'a Key, &'a Arc<Record>)>,
+    /// The number of open pods that are backends.
+    backend_count: usize,
+    /// Whether a settled slice has been reopened, which this assignment does not include yet.
+    is_incomplete: bool,
+}
+
+impl<'a> EndpointSliceSources<'a> {
+    /// Assigns the open pods to slices, after reopening the slices that this may change. If `settles` is set, then
+    /// settles the slices that are correct.
+    fn assign(&self, index: &mut SettledSlices, settles: bool) -> Result<EndpointAssignment<'a>, DecodeError> {
+        index.reopen_changed(self.state, self.slices);
+        let mut assignment = self.assign_open_pods(index)?;
+        for (ports, group) in &assignment.groups {
+            assignment.is_incomplete |= index.reopen_room_for(ports, group.unassigned.len());
+        }
+        // A reopened slice lists only its own pods, so a second pass finds nothing more to reopen.
+        if assignment.is_incomplete {
+            assignment = self.assign_open_pods(index)?;
+        }
+        for (ports, group) in &assignment.groups {
+            for slice in group.slices.iter().filter(|slice| settles && slice.is_current && !slice.endpoints.is_empty())
+            {
+                index.settle(&slice.key.name, slice.record.revision, ports, &slice.endpoints);
+            }
+        }
+        Ok(assignment)
+    }
+
+    fn assign_open_pods(&self, index: &mut SettledSlices) -> Result<EndpointAssignment<'a>, DecodeError> {
+        let mut groups = groups_by_ports(self.state, self.key, self.service, &index.open_pods(&self.key.namespace));
+        let backend_count = groups.values().map(|group| group.unassigned.len()).sum();
+        for ports in index.settled_ports() {
+            groups.entry(ports.to_vec()).or_default().has_settled_slices = true;
+        }
+        if groups.is_empty() {
+            // A placeholder slice without ports and endpoints shows that the Service has been reconciled.
+            groups.insert(Vec::new(), EndpointSlicePortGroup::default());
+        }
+        let open = Vec::from_iter(self.slices.iter().copied().filter(|(key, _)| !index.is_settled(&key.name)));
+        let (mut obsolete, mut is_incomplete) = (Vec::new(), false);
+        // Only one slice at a time is kept decoded, because a Service can own any number of them.
+        for (key, record) in open {
+            let slice: EndpointSlice = record::decode(record)?;
+            let ports = Vec::from_iter(items(&slice.ports).iter().map(backend_port));
+            let Some(group) = groups.get_mut(&ports) else {
+                obsolete.push((key, record));
+                continue;
+            };
+            let mut endpoints = Vec::new();
+            for uid in items(&slice.endpoints).iter().filter_map(|one| one.target_ref.as_ref()?.uid.as_deref()) {
+                endpoints.extend(group.unassigned.remove(uid));
+                // Of two slices that list a pod, the first keeps it.
+                is_incomplete |= index.reopen_slice_of(uid);
+            }
+            let is_current =
+                items(&slice.endpoints) == endpoints && slice.metadata.labels.as_ref() == Some(self.labels);
+            group.slices.push(ExistingEndpointSlice { key, record, endpoints, is_current });
+        }
+        Ok(EndpointAssignment { groups, obsolete, backend_count, is_incomplete })
+    }
 }
 
 /// Returns the intent to give a stored slice the labels and endpoints of `desired`, and its ports and address type
@@ -151,8 +220,10 @@ fn update_slice(
 #[derive(Default)]
 struct EndpointSlicePortGroup<'a> {
     /// The desired endpoints that are in no stored slice, by pod UID.
-    unassigned: BTreeMap<&'a str, Endpoint>,
+    unassigned: BTreeMap<String, Endpoint>,
     slices: Vec<ExistingEndpointSlice<'a>>,
+    /// Whether there are further slices, which have endpoints and need no change.
+    has_settled_slices: bool,
 }
 
 /// A stored slice with the desired endpoints of the pods that it lists.
@@ -173,7 +244,9 @@ impl EndpointSlicePortGroup<'_> {
         plan: &mut ReconcilePlan,
         cx: &ReconcileContext,
     ) -> Result<Vec<Vec<Endpoint>>, DecodeError> {
-        let is_placeholder = self.unassigned.is_empty() && self.slices.iter().all(|slice| slice.endpoints.is_empty());
+        let is_placeholder = !self.has_settled_slices
+            && self.unassigned.is_empty()
+            && self.slices.iter().all(|slice| slice.endpoints.is_empty());
         if is_placeholder && self.slices.is_empty() {
             return Ok(vec![Vec::new()]);
         }
@@ -200,17 +273,18 @@ impl EndpointSlicePortGroup<'_> {
     }
 }
 
-/// Returns a Service's endpoints grouped by their resolved ports, because a named port may differ between pods.
+/// Returns the endpoints of these pods grouped by their resolved ports, because a named port may differ between pods.
 fn groups_by_ports<'a>(
     state: &'a State,
-    key: &'a Key,
+    key: &Key,
     service: &Service,
-    selector: &LabelSelector,
+    pods: &[Key],
 ) -> BTreeMap<Vec<ServiceBackendPort>, EndpointSlicePortGroup<'a>> {
     let publish_all = backends::publishes_not_ready(service);
     let distribution = traffic_distribution(service);
     let mut groups = BTreeMap::<_, EndpointSlicePortGroup<'a>>::new();
-    for backend in backends::list_for_service(state, key, service, selector) {
+    let pods = pods.iter().filter_map(|pod| Some((pod, state.get(pod)?)));
+    for backend in backends::from_pods(key, service, pods.collect()) {
         let is_ready = publish_all || (backend.ready && !backend.terminating);
         let zone = state.get(&Key::node(backend.node)).and_then(|node| zone_of(node));
         let endpoint = Endpoint {
@@ -227,7 +301,7 @@ fn groups_by_ports<'a>(
             hostname: backend.hostname,
             ..Endpoint::default()
         };
-        groups.entry(backend.ports).or_default().unassigned.insert(backend.uid, endpoint);
+        groups.entry(backend.ports).or_default().unassigned.insert(backend.uid.to_owned(), endpoint);
     }
     groups.into_iter().map(|(ports, group)| (sorted_ports(ports), group)).collect()
 }

@@ -7,3 +7,4 @@ pub(crate) mod ingress;
 pub mod load_balancer;
 pub(crate) mod network_policy;
 pub(crate) mod service_addresses;
+mod settled_slices;

@@ -6,6 +6,8 @@ mod budgets;
 #[cfg(test)]
 mod custom_kinds;
 #[cfg(test)]
+mod indexes;
+#[cfg(test)]
 mod reports;
 mod workloads;
 

@@ -30,9 +30,10 @@ use state::{Key, ObjectChangeEvent, ObjectChangeEventKind, Record, State};
 
 use super::replicaset::REPLICA_SETS;
 use super::template_hash;
-use super::workload::{WorkloadChildCreateError, WorkloadReconciler, resolve_int_or_percent};
+use super::workload::{KeyedRecord, WorkloadChildCreateError, WorkloadReconciler, resolve_int_or_percent};
 use crate::admission::WriteAdmissionError;
 use crate::controllers::keys_of;
+use crate::index_cache::{IndexChange, PodIndex, PodIndexReader};
 use crate::object::header::PodHeader;
 use crate::object::{query, record, write};
 use crate::{Controller, ReconcileContext, ReconcilePlan, budget};
@@ -217,15 +218,15 @@ fn sync(
     sets: &mut DeploymentReplicaSets,
     params: &DeploymentRolloutParams,
 ) -> Result<(), DecodeError> {
-    let (state, paused) = (deployment.state, is_paused(deployment));
+    let paused = is_paused(deployment);
     rollback::exempt_if_paused(deployment, sets);
     status::sync_paused_condition(deployment, paused);
     revisions::sync(deployment, sets);
     let rolling_out = !paused && !rollout::is_scaling(sets, params);
-    let waits = deployment.is_at_most_once() && old_pods_are_stopping(state, sets);
+    let waits = deployment.is_at_most_once() && old_pods_are_stopping(deployment, sets);
     if rolling_out {
         let ready_for_new =
-            !params.recreate || { rollout::scale_to_zero(&mut sets.old) == 0 && !old_pods_left(state, sets) };
+            !params.recreate || { rollout::scale_to_zero(&mut sets.old) == 0 && !old_pods_left(deployment, sets) };
         if ready_for_new && !waits {
             if sets.new.is_none() && !create_new(deployment, sets)? {
                 // The ReplicaSet was rejected, or its name is taken and the next reconciliation tries a new hash.
@@ -286,18 +287,37 @@ fn read_replica_sets(deployment: &DeploymentSync<'_>) -> Result<DeploymentReplic
 }
 
 /// Returns whether any old ReplicaSet still has pods, including terminating ones.
-fn old_pods_left(state: &State, sets: &DeploymentReplicaSets) -> bool {
-    sets.old.iter().any(|set| set.actual > 0 || unfinished(state, set) > 0)
+fn old_pods_left(deployment: &DeploymentSync<'_>, sets: &DeploymentReplicaSets) -> bool {
+    sets.old.iter().any(|set| set.actual > 0 || unfinished(deployment, set) > 0)
 }
 
 /// Returns whether an old ReplicaSet has more unfinished pods than its desired size.
-fn old_pods_are_stopping(state: &State, sets: &DeploymentReplicaSets) -> bool {
-    sets.old.iter().any(|set| unfinished(state, set) > usize::try_from(set.replicas).unwrap_or(0))
+fn old_pods_are_stopping(deployment: &DeploymentSync<'_>, sets: &DeploymentReplicaSets) -> bool {
+    sets.old.iter().any(|set| unfinished(deployment, set) > usize::try_from(set.replicas).unwrap_or(0))
 }
 
-fn unfinished(state: &State, set: &OwnedReplicaSet) -> usize {
-    let pods = set.record.iter().flat_map(|set| query::dependents(state, &set.header.uid, "pods"));
-    pods.filter(|(_, pod)| !PodHeader::new(pod).is_finished()).count()
+fn unfinished(deployment: &DeploymentSync<'_>, set: &OwnedReplicaSet) -> usize {
+    let Some(record) = &set.record else { return 0 };
+    let indexes = PodIndexReader::new(deployment.state, &set.key, deployment.cx);
+    indexes.read::<UnfinishedPodCount, _>(record.header.uid.clone(), |count, _| count.0)
+}
+
+/// Counts the unfinished pods that have an owner with a given UID.
+#[derive(Default)]
+struct UnfinishedPodCount(usize);
+
+impl PodIndex for UnfinishedPodCount {
+    type Inputs = String;
+
+    fn scan<'a>(uid: &'a Self::Inputs, state: &'a State, _: &'a str) -> Vec<KeyedRecord<'a>> {
+        query::dependents(state, uid, "pods").collect()
+    }
+
+    fn apply(&mut self, uid: &Self::Inputs, _: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {
+        let is_owned = pod.header.owners.iter().any(|owner| owner.uid == *uid);
+        change.count_if(&mut self.0, is_owned && !PodHeader::new(pod).is_finished());
+        is_owned
+    }
 }
 
 /// Adds a ReplicaSet for the current template to `sets`, to be created. Returns false if it has just been rejected,

@@ -1,0 +1,221 @@
+//! Keeps what a controller derives from many pods between two reconciles, so that a reconcile costs the changes since
+//! the last one instead of all pods.
+//!
+//! An index is built by adding objects to an empty one. A cached index is brought up to date from the state's history:
+//! for each event, the old version is removed and the new one is added.
+//!
+//! **Invariant:** an updated index leads to the same plan as one that is built from the same state. Any entry may
+//! therefore be dropped at any time.
+
+use std::any::{Any, TypeId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use state::{Key, Record, Revision, State, WatchTopic};
+
+use crate::ReconcileContext;
+
+/// An index of fewer objects is built for each reconcile, so that ordinary workloads take no memory.
+const MIN_CACHED_OBJECTS: usize = 64;
+/// Maximum total number of objects in all cached indexes. An index that does not fit is built for each reconcile.
+const MAX_CACHED_OBJECTS: usize = 1_000_000;
+/// An index that has not been used for this long is dropped, which includes those of deleted objects.
+const MAX_IDLE_MS: u64 = 300_000;
+const EXPIRY_INTERVAL_MS: u64 = 60_000;
+/// An index that is behind by more than this many events for each of its objects is cheaper to build again.
+const MAX_EVENTS_PER_OBJECT: usize = 8;
+
+/// Whether a version of an object enters or leaves an index.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IndexChange {
+    Add,
+    Remove,
+}
+
+impl IndexChange {
+    /// Changes a counter by one if the object meets the counter's condition.
+    pub fn count_if(self, counter: &mut usize, condition: bool) {
+        match self {
+            Self::Add => *counter += usize::from(condition),
+            Self::Remove => *counter -= usize::from(condition),
+        }
+    }
+
+    /// Changes the counter of `key` by one. The map has no counters that are zero.
+    pub fn count_in<K: Ord>(self, counters: &mut BTreeMap<K, usize>, key: K) {
+        let mut counter = counters.remove(&key).unwrap_or(0);
+        self.count_if(&mut counter, true);
+        if counter > 0 {
+            counters.insert(key, counter);
+        }
+    }
+
+    /// Inserts a member into a set, or removes it.
+    pub fn update_set<K: Ord>(self, set: &mut BTreeSet<K>, member: K) {
+        match self {
+            Self::Add => set.insert(member),
+            Self::Remove => set.remove(&member),
+        };
+    }
+}
+
+/// A summary of some pods of one namespace that can be updated one pod at a time.
+pub(crate) trait PodIndex: Default + Send + 'static {
+    /// Everything besides the indexed objects on which the index depends. It is built again when they change.
+    type Inputs: PartialEq + Send + 'static;
+    /// Whether [`Self::apply`] also gets Nodes.
+    const INCLUDES_NODES: bool = false;
+
+    /// Returns every object that the index covers, once. Other objects of the same resources may be among them.
+    fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<(&'a Key, &'a Arc<Record>)>;
+
+    /// Adds or removes one version of an object, and returns whether the index covers it.
+    fn apply(&mut self, inputs: &Self::Inputs, key: &Key, record: &Arc<Record>, change: IndexChange) -> bool;
+}
+
+/// The indexes of one leader's controllers. All states with which it is used must belong to the same history.
+#[derive(Debug)]
+pub struct PodIndexCache {
+    min_objects: usize,
+    contents: Mutex<CacheContents>,
+}
+
+#[derive(Debug, Default)]
+struct CacheContents {
+    indexes: BTreeMap<(Key, TypeId), CachedIndex>,
+    /// The sum of `objects` over `indexes`.
+    objects: usize,
+    expired_at_ms: i64,
+}
+
+#[derive(Debug)]
+struct CachedIndex {
+    /// A pair of a [`PodIndex`] and its inputs.
+    index: Box<dyn Any + Send>,
+    revision: Revision,
+    /// The approximate number of objects that building the index would visit.
+    objects: usize,
+    used_at_ms: i64,
+}
+
+impl Default for PodIndexCache {
+    fn default() -> Self {
+        Self::with_min_objects(MIN_CACHED_OBJECTS)
+    }
+}
+
+impl PodIndexCache {
+    /// Creates a cache that keeps the indexes of at least `min_objects` objects.
+    pub(crate) fn with_min_objects(min_objects: usize) -> Self {
+        Self { min_objects, contents: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, CacheContents> {
+        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take(&self, id: &(Key, TypeId)) -> Option<CachedIndex> {
+        let mut contents = self.lock();
+        let cached = contents.indexes.remove(id)?;
+        contents.objects -= cached.objects;
+        Some(cached)
+    }
+
+    fn put(&self, id: (Key, TypeId), cached: CachedIndex) {
+        let mut contents = self.lock();
+        if cached.objects >= self.min_objects && contents.objects + cached.objects <= MAX_CACHED_OBJECTS {
+            contents.objects += cached.objects;
+            let replaced = contents.indexes.insert(id, cached);
+            contents.objects -= replaced.map_or(0, |replaced| replaced.objects);
+        }
+    }
+
+    /// Drops the indexes that are no longer used. Most calls return at once.
+    pub(crate) fn expire(&self, now_ms: i64) {
+        let mut contents = self.lock();
+        if now_ms.abs_diff(contents.expired_at_ms) >= EXPIRY_INTERVAL_MS {
+            contents.expired_at_ms = now_ms;
+            contents.indexes.retain(|_, cached| now_ms.abs_diff(cached.used_at_ms) < MAX_IDLE_MS);
+            contents.objects = contents.indexes.values().map(|cached| cached.objects).sum();
+        }
+    }
+}
+
+/// Provides the indexes that belong to one object, as of the state and the time of one reconcile.
+pub(crate) struct PodIndexReader<'a> {
+    state: &'a State,
+    key: &'a Key,
+    now_ms: i64,
+    cache: Option<Arc<PodIndexCache>>,
+}
+
+impl<'a> PodIndexReader<'a> {
+    /// Creates the reader for the object at `key`, whose namespace has the indexed pods.
+    pub fn new(state: &'a State, key: &'a Key, cx: &ReconcileContext) -> Self {
+        Self { state, key, now_ms: cx.now_ms(), cache: cx.index_cache.clone() }
+    }
+
+    /// Calls `read` with the up-to-date index. The index is out of the cache meanwhile, so a panic discards it. The
+    /// time of the reconciles that see the same index never decreases.
+    pub fn read<I: PodIndex, R>(&self, inputs: I::Inputs, read: impl FnOnce(&mut I, &I::Inputs) -> R) -> R {
+        let (mut pair, objects) = self.load::<I>(inputs);
+        let (index, inputs) = &mut *pair;
+        let result = read(index, inputs);
+        if let Some(cache) = &self.cache {
+            let cached = CachedIndex { index: pair, revision: self.state.revision(), objects, used_at_ms: self.now_ms };
+            cache.put((self.key.clone(), TypeId::of::<I>()), cached);
+        }
+        result
+    }
+
+    /// Returns an up-to-date index with its inputs, and its number of objects.
+    fn load<I: PodIndex>(&self, inputs: I::Inputs) -> (Box<(I, I::Inputs)>, usize) {
+        if let Some(cache) = &self.cache
+            && let Some(cached) = cache.take(&(self.key.clone(), TypeId::of::<I>()))
+            && cached.revision <= self.state.revision()
+            && cached.used_at_ms <= self.now_ms
+            && let Ok(mut pair) = cached.index.downcast::<(I, I::Inputs)>()
+            && pair.1 == inputs
+        {
+            let mut apply = |key: &Key, record: &Arc<Record>, change| pair.0.apply(&inputs, key, record, change);
+            if let Some(objects) = self.replay(cached.revision, cached.objects, I::INCLUDES_NODES, &mut apply) {
+                return (pair, objects);
+            }
+        }
+        let mut index = I::default();
+        let all = I::scan(&inputs, self.state, &self.key.namespace);
+        let objects = all.len();
+        for (key, record) in all {
+            index.apply(&inputs, key, record, IndexChange::Add);
+        }
+        (Box::new((index, inputs)), objects)
+    }
+
+    /// Applies the events after `revision` to an index of `objects` objects, and returns its new number of objects.
+    /// Returns `None` if the events have been compacted or are too many; the index is then unusable.
+    fn replay(
+        &self,
+        revision: Revision,
+        mut objects: usize,
+        includes_nodes: bool,
+        apply: &mut dyn FnMut(&Key, &Arc<Record>, IndexChange) -> bool,
+    ) -> Option<usize> {
+        let pods = (WatchTopic::namespace("", "pods", &self.key.namespace), "pods", self.key.namespace.as_str());
+        let nodes = includes_nodes.then(|| (WatchTopic::resource("", "nodes"), "nodes", ""));
+        let mut events_left = objects.max(MIN_CACHED_OBJECTS) * MAX_EVENTS_PER_OBJECT;
+        for (topic, resource, namespace) in std::iter::once(pods).chain(nodes) {
+            for event in self.state.events_on(topic, revision).ok()? {
+                events_left = events_left.checked_sub(1)?;
+                let key = &event.key;
+                // Topics are hashes, which can collide.
+                if !key.group.is_empty() || key.resource != resource || key.namespace != namespace {
+                    continue;
+                }
+                let removed = event.old.as_ref().is_some_and(|old| apply(key, old, IndexChange::Remove));
+                let added = event.new.as_ref().is_some_and(|new| apply(key, new, IndexChange::Add));
+                objects = (objects + usize::from(added)).saturating_sub(usize::from(removed));
+            }
+        }
+        Some(objects)
+    }
+}
