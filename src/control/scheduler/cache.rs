@@ -11,7 +11,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::PodSpec;
 use state::{Key, Record, State};
 
-use super::node::{NodeInfo, PodInfo, adjust_count};
+use super::node::{NodeInfo, PodInfo, PodSchedulingProperties, adjust_count};
 use super::pod::cache_key;
 use super::topology::{self, AffinityTerm, TopologyDomainPodCounts, TopologyDomains, TopologyPodCountSelector};
 use super::{filters, scores};
@@ -21,6 +21,9 @@ use crate::object::{json, query};
 /// Maximum number of cached topology counts, and of cached candidate lists. Every pod addition or removal updates all
 /// topology counts.
 const MAX_CACHED_ENTRIES: usize = 256;
+/// Maximum number of distinct properties per controller that its next pod can share. Replicas differ in the zone label
+/// that they get when they are bound.
+const MAX_REPLICA_VARIANTS: usize = 8;
 /// The cost of examining one pod for new topology counts, in addition to its labels, on the scale of bytes parsed.
 const CANDIDATE_COST: u64 = 64;
 
@@ -70,6 +73,8 @@ pub struct SchedulerCache {
     claims: BTreeMap<(Key, usize), i64>,
     /// The number of bound pods with each priority.
     pub priorities: BTreeMap<i64, i64>,
+    /// By the hash of a controller's UID: the number of its cached pods, and their latest distinct properties.
+    replicas: BTreeMap<u32, (usize, Vec<Arc<PodSchedulingProperties>>)>,
     /// Pods that this pass has placed on nodes, but that are not yet bound in the state.
     assumed: Vec<(usize, Arc<PodInfo>)>,
     /// Pods that new topology counts treat as terminating, although the state does not. Only an estimate has any.
@@ -141,25 +146,35 @@ impl SchedulerCache {
         if pod.affinity.is_empty() {
             return Arc::default();
         }
-        match self.affinity_groups.get(&(pod.key.namespace.clone(), pod.affinity.clone())) {
+        match self.affinity_groups.get(&(pod.namespace.clone(), pod.affinity.clone())) {
             Some(group) => group.terms.clone(),
-            None => topology::parse_terms(state, &pod.key.namespace, &pod.affinity),
+            None => topology::parse_terms(state, &pod.namespace, &pod.affinity),
         }
     }
 
     /// Adds a pod to a node and updates all counts.
-    pub fn add(&mut self, state: &State, node: usize, pod: Arc<PodInfo>) {
+    pub fn add(&mut self, state: &State, node: usize, mut pod: Arc<PodInfo>) {
+        if let Some(owner) = pod.owner {
+            let (count, variants) = self.replicas.entry(owner).or_default();
+            *count += 1;
+            if let Some(known) = variants.iter().find(|known| **known == pod.properties) {
+                Arc::make_mut(&mut pod).properties = known.clone();
+            } else {
+                variants.truncate(MAX_REPLICA_VARIANTS - 1);
+                variants.insert(0, pod.properties.clone());
+            }
+        }
         self.count(node, &pod, 1);
         adjust_count(&mut self.priorities, &pod.priority, 1);
         if !pod.affinity.is_empty() {
             let new = || PodsWithSameAffinity {
-                terms: topology::parse_terms(state, &pod.key.namespace, &pod.affinity),
+                terms: topology::parse_terms(state, &pod.namespace, &pod.affinity),
                 nodes: BTreeMap::new(),
             };
             adjust_count(
                 &mut self
                     .affinity_groups
-                    .entry((pod.key.namespace.clone(), pod.affinity.clone()))
+                    .entry((pod.namespace.clone(), pod.affinity.clone()))
                     .or_insert_with(new)
                     .nodes,
                 &node,
@@ -172,14 +187,24 @@ impl SchedulerCache {
     /// Removes a pod from a node and updates all counts. Does nothing if the pod is not there.
     pub fn remove(&mut self, node: usize, key: &Key) {
         let pods = &mut self.nodes[node].pods;
-        let Some(pod) =
-            pods.iter().rposition(|pod| pod.key.name == key.name && pod.key == *key).map(|at| pods.swap_remove(at))
+        let Some(pod) = pods
+            .iter()
+            .rposition(|pod| *pod.name == *key.name && pod.namespace == key.namespace)
+            .map(|at| pods.swap_remove(at))
         else {
             return;
         };
         self.count(node, &pod, -1);
         adjust_count(&mut self.priorities, &pod.priority, -1);
-        let group_key = (pod.key.namespace.clone(), pod.affinity.clone());
+        if let Some(owner) = pod.owner
+            && let Some((count, _)) = self.replicas.get_mut(&owner)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.replicas.remove(&owner);
+            }
+        }
+        let group_key = (pod.namespace.clone(), pod.affinity.clone());
         if let Some(group) = self.affinity_groups.get_mut(&group_key) {
             adjust_count(&mut group.nodes, &node, -1);
             if group.nodes.is_empty() {
@@ -218,7 +243,7 @@ impl SchedulerCache {
     /// Removes the `count` most recently assumed pods from their nodes.
     pub fn forget_last(&mut self, count: usize) {
         for (node, pod) in self.assumed.split_off(self.assumed.len() - count) {
-            self.remove(node, &pod.key);
+            self.remove(node, &pod.key());
         }
     }
 
@@ -292,7 +317,7 @@ impl SchedulerCache {
         self.cost += found.iter().map(|(_, pod)| CANDIDATE_COST + pod.header.labels.len() as u64).sum::<u64>();
         for (key, pod) in found.into_iter().filter(|(_, pod)| occupies(pod)) {
             let mut info = PodInfo::from_record(key, pod);
-            info.terminating |= self.assumed_evicted.contains(key);
+            Arc::make_mut(&mut info.properties).terminating |= self.assumed_evicted.contains(key);
             counts.count(self.node_index(&pod.header.node), &info, 1);
         }
         match counted {

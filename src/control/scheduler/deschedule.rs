@@ -34,12 +34,13 @@ impl Scheduler {
             (Vec::from_iter(opted_in.take(MAX_PODS_EXAMINED)), BTreeMap::new(), Vec::new());
         let mut cost = 0;
         for (node, pod) in opted_in {
-            let Some(owner) = state.get(&pod.key).and_then(|current| query::controller_of(current)) else { continue };
-            cost += super::attempt_cost(state, &pod.key) + std::mem::take(&mut self.cache.cost);
+            let key = pod.key();
+            let Some(owner) = state.get(&key).and_then(|current| query::controller_of(current)) else { continue };
+            cost += super::attempt_cost(state, &key) + std::mem::take(&mut self.cache.cost);
             if cost > super::MAX_PASS_COST {
                 break;
             }
-            self.progress.enter(&pod.key);
+            self.progress.enter(&key);
             let is_stable = is_stable.entry(owner).or_insert_with(|| {
                 let mut pods = query::controlled_by(state, owner, "pods").map(|(_, pod)| PodHeader::new(pod));
                 pods.all(|pod| pod.is_finished() || (pod.is_ready() && pod.is_active()))
@@ -64,7 +65,8 @@ impl Scheduler {
         pod_info: Arc<PodInfo>,
         cx: &mut ReconcileContext,
     ) -> Option<PreAdmissionWriteBatch> {
-        let current = state.get(&pod_info.key)?;
+        let key = pod_info.key();
+        let current = state.get(&key)?;
         // Whether pods leave a node that is silent or restarting is for the node controller to decide.
         state
             .get(&Key::node(&current.header.node))
@@ -81,8 +83,8 @@ impl Scheduler {
             self.cache.nodes[node].name, self.cache.nodes[better?].name
         );
         // The pod stays for as long as its PodDisruptionBudget forbids the eviction.
-        let charge = eviction::decrement_budget(state, &pod_info.key, current, cx).ok()?;
-        let evicted = write::delete_with(&pod_info.key, current, cx, |pod| eviction::set_disruption_target(pod, cx))?;
+        let charge = eviction::decrement_budget(state, &key, current, cx).ok()?;
+        let evicted = write::delete_with(&key, current, cx, |pod| eviction::set_disruption_target(pod, cx))?;
         self.cache.assume(state, better?, pod_info);
         let recorded = event::record_normal_event(state, &object, (pod.profile.name, "Descheduled"), &message, cx);
         Some(evicted.and(charge).and(recorded))

@@ -39,7 +39,7 @@ use crate::node::placement;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::PodHeader;
-use crate::object::{pod_edit, record, write};
+use crate::object::{pod_edit, query, record, write};
 use crate::storage::csi;
 use crate::{PreAdmissionWriteBatch, ReconcileContext, budget, eviction, storage};
 use cache::{EquallyPreferredNodes, SchedulerCache};
@@ -49,8 +49,9 @@ use node::PodInfo;
 pub(crate) use pod::MAX_CLAIMS;
 use pod::PodBeingScheduled;
 use preemption::{PreemptionCandidate, PreemptionState};
-use queue::{QueuedPod, SchedulerRequeueEvent, SchedulingQueue};
+use queue::{PodPlacementChanges, QueuedPod, SchedulingQueue};
 pub use simulation::AutoscalerSchedulingSimulator;
+use topology::NamespacedPodSelector;
 pub(crate) use volumes::is_in_zone;
 
 /// Maximum number of pods that one scheduling pass writes. The rest wait for the next pass.
@@ -90,11 +91,22 @@ pub struct PodSchedulingOutcome {
     pub writes: Vec<PreAdmissionWriteBatch>,
 }
 
-/// Returns whether a change to the object at this key can affect scheduling.
-pub fn depends_on(key: &Key) -> bool {
+/// Returns whether a change can affect scheduling. Most changes to pods cannot: those to pods that wait for another
+/// scheduler, and the status updates of running pods.
+fn is_relevant(ObjectChangeEvent { key, old, new, .. }: &ObjectChangeEvent) -> bool {
+    if query::is_builtin(key, "pods") {
+        let pods = [old.as_deref(), new.as_deref()];
+        return match pods.map(|pod| pod.filter(|pod| cache::occupies(pod))) {
+            [None, None] => pods.into_iter().flatten().any(queue::is_waiting),
+            [Some(old), Some(new)] => {
+                old.header.node != new.header.node || PodInfo::from_record(key, old) != PodInfo::from_record(key, new)
+            }
+            _ => true,
+        };
+    }
     matches!(
         (key.group.as_str(), key.resource.as_str()),
-        ("", "pods" | "nodes" | "namespaces" | storage::CLAIMS | storage::VOLUMES)
+        ("", "nodes" | "namespaces" | storage::CLAIMS | storage::VOLUMES)
             | storage::CLASSES
             | csi::ATTACHMENTS
             | csi::CAPACITIES
@@ -152,8 +164,8 @@ fn attempt_cost(state: &State, key: &Key) -> u64 {
 #[derive(Default)]
 struct SchedulerBatchState {
     preemptions: PreemptionState,
-    /// The Unschedulable message of each equivalence class that has failed in this pass.
-    unschedulable: BTreeMap<String, String>,
+    /// The Unschedulable message and the required selectors of each equivalence class that has failed in this pass.
+    unschedulable: BTreeMap<String, (String, Arc<[NamespacedPodSelector]>)>,
     written: usize,
 }
 
@@ -161,7 +173,8 @@ enum SchedulingAttemptResult {
     /// The pod fits on the node with this index, and its claims are bound there.
     Fits(usize, volumes::VolumeBindings),
     Nominated(PreemptionCandidate, String),
-    Unschedulable(String),
+    /// The message, and the selectors of the pods whose placement can change the result.
+    Unschedulable(String, Arc<[NamespacedPodSelector]>),
 }
 
 impl Scheduler {
@@ -178,6 +191,16 @@ impl Scheduler {
     /// Whether the last pass ran out of budget, so that another is due even if nothing changes.
     pub fn has_backlog(&self) -> bool {
         self.has_backlog
+    }
+
+    /// Returns whether no event after the revision `position` can affect scheduling. The next pass then starts after
+    /// these events, and does not need the history to keep them.
+    pub fn skip_irrelevant_events(&mut self, state: &State, position: Revision) -> bool {
+        let is_quiet = state.events_after(position).is_ok_and(|mut events| !events.any(|event| is_relevant(event)));
+        if is_quiet && self.revision.is_some_and(|revision| (position..state.revision()).contains(&revision)) {
+            self.revision = Some(state.revision());
+        }
+        is_quiet
     }
 
     /// Runs one scheduling pass over the pending pods. The state must include the outcomes of all writes of the
@@ -249,10 +272,19 @@ impl Scheduler {
             .revision
             .filter(|revision| *revision <= state.revision() && self.deleted_nodes <= self.cache.nodes.len() / 2);
         if let Some(Ok(events)) = known.map(|revision| state.events_after(revision)) {
-            let cluster_event =
-                events.filter(|event| depends_on(&event.key)).map(|event| self.handle_event(state, event)).max();
-            self.queue.activate_for_event(cluster_event.unwrap_or_default());
-            self.activate_for_freed_nodes(state, cluster_event == Some(SchedulerRequeueEvent::CapacityChanged));
+            let (mut changes, mut concerns_all) = (PodPlacementChanges::default(), false);
+            for event in events.filter(|event| is_relevant(event)) {
+                concerns_all |= self.handle_event(state, event, &mut changes);
+            }
+            let freed = std::mem::take(&mut self.freed_nodes);
+            if concerns_all {
+                for (equivalence_class, _) in self.queue.unschedulable_classes() {
+                    self.queue.activate_next(&equivalence_class, true);
+                }
+            } else {
+                self.queue.activate_for_placements(state, &changes);
+                self.activate_for_freed_nodes(state, &freed);
+            }
         } else {
             *self = Self::excluding(std::mem::take(&mut self.progress.excluded));
             self.cache = SchedulerCache::from_state_filtered(state, |key| self.progress.enter(key));
@@ -264,15 +296,14 @@ impl Scheduler {
         self.revision = Some(state.revision());
     }
 
-    /// Reactivates unschedulable pods without inter-pod constraints if they fit on a freed node. Only those nodes are
+    /// Reactivates unschedulable pods if they fit on a freed node, possibly by preemption. Only those nodes are
     /// checked, so a departing pod does not cause a search of the whole cluster.
-    fn activate_for_freed_nodes(&mut self, state: &State, all_are_woken: bool) {
-        let freed = std::mem::take(&mut self.freed_nodes);
-        if freed.is_empty() || all_are_woken {
+    fn activate_for_freed_nodes(&mut self, state: &State, freed: &BTreeSet<usize>) {
+        if freed.is_empty() {
             return;
         }
-        let mut cost = 0;
-        for (equivalence_class, key) in self.queue.waiting_for_capacity() {
+        let (mut cost, mut preemptions) = (0, PreemptionState::default());
+        for (equivalence_class, key) in self.queue.unschedulable_classes() {
             // The rest are tried from the queue, which is fair between namespaces.
             if cost >= MAX_PASS_COST {
                 self.queue.activate_next(&equivalence_class, true);
@@ -283,9 +314,14 @@ impl Scheduler {
             let Some(current) = state.get(&key) else { continue };
             // A pod that no node can take does not benefit from free capacity.
             let Ok(pod) = PodBeingScheduled::from_record(state, &mut self.cache, &key, current) else { continue };
-            let (cluster, preempts) = (&self.cache, self.may_preempt(&pod));
-            let mut to_retry = freed.iter().filter(|at| filters::check_node(&pod.spec, &cluster.nodes[**at]).is_none());
-            if to_retry.any(|at| preempts || filters::check_against_pods(&pod, cluster, *at).is_none()) {
+            cost += std::mem::take(&mut self.cache.cost);
+            let (preempts, cluster) = (self.may_preempt(&pod), &mut self.cache);
+            let fits = |&node: &usize| {
+                filters::check_node(&pod.spec, &cluster.nodes[node]).is_none()
+                    && (filters::check_against_pods(&pod, cluster, node).is_none()
+                        || (preempts && preemptions.select_victims_on_node(state, cluster, &pod, node).is_some()))
+            };
+            if freed.iter().any(fits) {
                 self.queue.activate_next(&equivalence_class, true);
             }
         }
@@ -296,29 +332,30 @@ impl Scheduler {
             && self.cache.priorities.range(..pod.info.priority).next().is_some()
     }
 
-    fn handle_event(&mut self, state: &State, event: &ObjectChangeEvent) -> SchedulerRequeueEvent {
+    /// Applies an event. Returns whether it may help any unschedulable pod on any node, as a change to a node, a
+    /// namespace, a volume or a reservation does.
+    fn handle_event(&mut self, state: &State, event: &ObjectChangeEvent, changes: &mut PodPlacementChanges) -> bool {
         if !self.progress.enter(&event.key) {
-            return SchedulerRequeueEvent::None;
+            return false;
         }
         match event.key.resource.as_str() {
-            "pods" => return self.pod_changed(state, event),
-            "nodes" if !self.cache.set_node(&event.key.name, event.new.as_deref()) => {
-                return SchedulerRequeueEvent::None;
-            }
+            "pods" => return self.pod_changed(state, event, changes),
+            "nodes" if !self.cache.set_node(&event.key.name, event.new.as_deref()) => return false,
             "nodes" => self.deleted_nodes += usize::from(event.new.is_none()),
             "namespaces" => self.cache.namespaces_changed(state),
             // Only a detachment makes room for another volume.
-            "volumeattachments" if event.new.is_some() => return SchedulerRequeueEvent::None,
+            "volumeattachments" if event.new.is_some() => return false,
             _ => {}
         }
-        SchedulerRequeueEvent::CapacityChanged
+        true
     }
 
     fn pod_changed(
         &mut self,
         state: &State,
         ObjectChangeEvent { key, old, new, .. }: &ObjectChangeEvent,
-    ) -> SchedulerRequeueEvent {
+        changes: &mut PodPlacementChanges,
+    ) -> bool {
         let [waited, waits] = [old, new].map(|pod| QueuedPod::from_record(key, pod.as_ref()?));
         let [had, has] = [old, new].map(|pod| {
             pod.as_ref()
@@ -336,15 +373,12 @@ impl Scheduler {
         }
         waited.iter().for_each(|queued| self.queue.remove(queued));
         self.queue.active.extend(waits);
-        if had == has {
-            return if released_reservation {
-                SchedulerRequeueEvent::CapacityChanged
-            } else {
-                SchedulerRequeueEvent::None
-            };
+        if self.queue.has_unschedulable() {
+            for (_, pod) in had.iter().chain(&has) {
+                changes.record(pod, || self.cache.affinity_terms(state, pod));
+            }
         }
-        let affects_other_nodes =
-            had.as_ref().is_some_and(|(_, pod)| !pod.affinity.is_empty() || !pod.request.claims.is_empty());
+        let released_claims = had.as_ref().is_some_and(|(_, pod)| !pod.request.claims.is_empty());
         if let Some((node, _)) = &had {
             let node = self.cache.node_index(node);
             self.freed_nodes.insert(node);
@@ -354,11 +388,7 @@ impl Scheduler {
             let node = self.cache.node_index(node);
             self.cache.add(state, node, pod.into());
         }
-        if affects_other_nodes || released_reservation {
-            SchedulerRequeueEvent::CapacityChanged
-        } else {
-            SchedulerRequeueEvent::PodPlacementChanged
-        }
+        released_claims || released_reservation
     }
 
     /// Frees the capacity of a pod that has waited for its volumes, and returns the index of its node.
@@ -380,7 +410,7 @@ impl Scheduler {
         let (key, is_parked) = (&queued.key, writes.is_empty());
         if is_parked {
             let equivalence_class = pod::equivalence_class(&pod, object);
-            self.queue.add_unschedulable(queued.clone(), &equivalence_class, SchedulerRequeueEvent::CapacityChanged);
+            self.queue.add_unschedulable(queued.clone(), &equivalence_class, Arc::default());
         }
         self.cache.add(state, node, pod);
         self.reservations.insert(key.clone(), node);
@@ -405,7 +435,7 @@ impl Scheduler {
         let reserved = self.release_reservation(key);
         let result =
             match equivalence_class.as_ref().and_then(|equivalence_class| pass.unschedulable.get(equivalence_class)) {
-                Some(why) => SchedulingAttemptResult::Unschedulable(why.clone()),
+                Some((why, selectors)) => SchedulingAttemptResult::Unschedulable(why.clone(), selectors.clone()),
                 None => {
                     self.select_node(state, (pod_info.clone(), current), (&object, reserved), &mut pass.preemptions, cx)
                 }
@@ -420,7 +450,7 @@ impl Scheduler {
         };
         let (decision, intent) =
             self.build_intent(state, (key, current), &mut object, &result, pass.written < MAX_EVENTS_PER_PASS, cx);
-        let is_parked = intent.is_none() && matches!(result, SchedulingAttemptResult::Unschedulable(_));
+        let is_parked = intent.is_none() && matches!(result, SchedulingAttemptResult::Unschedulable(..));
         match result {
             SchedulingAttemptResult::Fits(node, _)
             | SchedulingAttemptResult::Nominated(PreemptionCandidate { node, .. }, _) => {
@@ -430,22 +460,13 @@ impl Scheduler {
                     .filter(|_| intent.is_some())
                     .for_each(|equivalence_class| self.queue.activate_next(equivalence_class, true));
             }
-            SchedulingAttemptResult::Unschedulable(why) => {
+            SchedulingAttemptResult::Unschedulable(why, selectors) => {
                 let equivalence_class = equivalence_class.unwrap_or_else(|| pod::equivalence_class(&pod_info, &object));
-                let is_independent = !pod::has_inter_pod_constraints(&pod_info, &object);
                 match is_parked {
-                    true => self.queue.add_unschedulable(
-                        queued.clone(),
-                        &equivalence_class,
-                        if is_independent {
-                            SchedulerRequeueEvent::CapacityChanged
-                        } else {
-                            SchedulerRequeueEvent::PodPlacementChanged
-                        },
-                    ),
+                    true => self.queue.add_unschedulable(queued.clone(), &equivalence_class, selectors.clone()),
                     false => self.queue.activate_next(&equivalence_class, false),
                 }
-                pass.unschedulable.insert(equivalence_class, why);
+                pass.unschedulable.insert(equivalence_class, (why, selectors));
             }
         }
         (PodSchedulingOutcome { pod: key.clone(), decision, writes: Vec::from_iter(intent) }, is_parked)
@@ -463,10 +484,8 @@ impl Scheduler {
             Ok(pod) => pod,
             Err(why) => {
                 // kube-scheduler appends these words to every failure that precedes its filters.
-                return SchedulingAttemptResult::Unschedulable(format!(
-                    "0/{} nodes are available: {why}. not found",
-                    self.cache.existing().count()
-                ));
+                let message = format!("0/{} nodes are available: {why}. not found", self.cache.existing().count());
+                return SchedulingAttemptResult::Unschedulable(message, Arc::default());
             }
         };
         let nominated = PodHeader::new(current).nominated_node().and_then(|node| self.cache.by_name.get(node)).copied();
@@ -489,12 +508,12 @@ impl Scheduler {
         }
         let why = UnschedulableSummary::new(&pod, &self.cache);
         if !self.may_preempt(&pod) {
-            return SchedulingAttemptResult::Unschedulable(why.message(false));
+            return SchedulingAttemptResult::Unschedulable(why.message(false), pod.required_selectors(&self.cache));
         }
         let nodes = self.with_candidates(&pod, |_, tiers| tiers.iter().flat_map(|tier| tier.nodes.clone()).collect());
         match preemptions.select_candidate(state, &mut self.cache, &pod, nodes) {
             Some(preemption) => SchedulingAttemptResult::Nominated(preemption, why.message(true)),
-            None => SchedulingAttemptResult::Unschedulable(why.message(false)),
+            None => SchedulingAttemptResult::Unschedulable(why.message(false), pod.required_selectors(&self.cache)),
         }
     }
 
@@ -555,7 +574,7 @@ impl Scheduler {
         let component = PodHeader::new(current).scheduler_name();
         pod_edit::set_nominated_node(object, None);
         let (decision, extra) = match result {
-            SchedulingAttemptResult::Unschedulable(why) => {
+            SchedulingAttemptResult::Unschedulable(why, _) => {
                 (SchedulingDecision::Unschedulable(why.clone()), PreAdmissionWriteBatch::default())
             }
             SchedulingAttemptResult::Fits(node, claims) => {
@@ -571,7 +590,7 @@ impl Scheduler {
             SchedulingAttemptResult::Nominated(preemption, why) => {
                 pod_edit::set_nominated_node(object, Some(&self.cache.nodes[preemption.node].name));
                 // Victims beyond the budget are preempted in the next pass.
-                let victims = preemption.victims.iter().filter_map(|victim| preempt(state, &victim.key, current, cx));
+                let victims = preemption.victims.iter().filter_map(|victim| preempt(state, &victim.key(), current, cx));
                 let all = budget::SizeLimitedWriteBatches::from_iter(victims).into_iter();
                 (
                     SchedulingDecision::Unschedulable(why.clone()),

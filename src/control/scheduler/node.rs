@@ -1,6 +1,7 @@
 //! The scheduler's view of one node: its labels, taints and capacity, and the requests of its pods.
 
 use std::collections::BTreeMap;
+use std::hash::Hash as _;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{NodeStatus, Taint};
@@ -8,6 +9,7 @@ use objects::quantity;
 use objects::typed::{JsonConvertibleApiType, items};
 use serde::Deserialize;
 use serde_json::Value;
+use siphasher::sip128::{Hasher128 as _, SipHasher13};
 use state::{CompactStringMap, Key, Record};
 
 use crate::object::header::{NodeHeader, PodHeader};
@@ -91,11 +93,31 @@ impl PodResourceRequests {
     }
 }
 
-/// The properties of a pod that affect the scheduling of other pods, read from its record header alone.
+/// The properties of a pod that affect the scheduling of other pods, read from its record header alone. It
+/// dereferences to those that replicas have in common.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PodInfo {
-    /// The storage key of the pod.
-    pub key: Key,
+    /// The name of the pod.
+    pub name: Box<str>,
+    /// The pod's creation time in milliseconds since the Unix epoch.
+    pub created_ms: i64,
+    /// The other properties. The cache keeps one copy for the equal pods of a controller.
+    pub properties: Arc<PodSchedulingProperties>,
+}
+
+impl std::ops::Deref for PodInfo {
+    type Target = PodSchedulingProperties;
+
+    fn deref(&self) -> &PodSchedulingProperties {
+        &self.properties
+    }
+}
+
+/// The part of a [`PodInfo`] that is usually equal for all pods of a controller.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PodSchedulingProperties {
+    /// The namespace of the pod.
+    pub namespace: String,
     /// The labels of the pod, which affinity terms and spread constraints select.
     pub labels: CompactStringMap,
     /// The resources, claims and host ports that the pod needs.
@@ -104,8 +126,6 @@ pub struct PodInfo {
     pub owner: Option<u32>,
     /// The pod's priority. Mirror pods get the maximum, so they are never preempted.
     pub priority: i64,
-    /// The pod's creation time in milliseconds since the Unix epoch.
-    pub created_ms: i64,
     /// Whether the pod has a deletion timestamp.
     pub terminating: bool,
     /// Whether the pod has opted in to descheduling with `hactl.io/deschedule`.
@@ -128,19 +148,24 @@ impl PodInfo {
             ports: header.host_ports().map(str::to_owned).collect(),
         };
         let affinity = header.pod_affinity_json();
-        Self {
-            key: key.clone(),
+        let properties = PodSchedulingProperties {
+            namespace: key.namespace.clone(),
             labels: pod.header.labels.clone(),
             request,
             owner: query::controller_of(pod).map(|uid| json::fnv32(uid.as_bytes())),
             // Deleting a mirror pod frees no resources.
             priority: if header.is_mirror() { i64::MAX } else { header.priority() },
-            created_ms: pod.header.creation_ms,
             terminating: pod.header.deletion_ms != 0,
             deschedule: header.allows_descheduling(),
             // A pod beyond the limit is not scheduled; if it names its node itself, its affinity binds no other pod.
             affinity: if affinity.len() <= MAX_AFFINITY_BYTES { affinity.to_owned() } else { String::new() },
-        }
+        };
+        Self { name: key.name.as_str().into(), created_ms: pod.header.creation_ms, properties: properties.into() }
+    }
+
+    /// Returns the storage key of the pod.
+    pub fn key(&self) -> Key {
+        Key::new("", "pods", self.namespace.as_str(), &*self.name)
     }
 }
 
@@ -200,6 +225,11 @@ pub struct NodeInfo {
     pub requested: NodeResourceRequestTotals,
     /// The pods that are bound to or assumed on the node.
     pub pods: Vec<Arc<PodInfo>>,
+    /// The digest of the parts of the Node from which `properties` and `images` were decoded.
+    pub digest: Option<u128>,
+    /// The number of times that the Node was decoded.
+    #[cfg(test)]
+    pub decodes: usize,
 }
 
 /// Hashes an image name, ignoring the default registry and the default tag.
@@ -216,6 +246,39 @@ fn node_status(node: &Record) -> Option<NodeStatus> {
         status: Value,
     }
     record::typed::<StatusFieldJsonView>(node).and_then(|node| NodeStatus::from_json(&node.status).ok())
+}
+
+/// Hashes the parts of a Node that the scheduler reads. It skips the other parts and copies no text. Returns `None` if
+/// the parts are malformed or contain escape sequences.
+fn scheduling_digest(node: &Record) -> Option<u128> {
+    #[derive(Deserialize)]
+    struct NodeJsonView<'a> {
+        #[serde(borrow)]
+        status: StatusJsonView<'a>,
+    }
+    #[derive(Deserialize, Hash)]
+    struct StatusJsonView<'a> {
+        #[serde(borrow, default)]
+        allocatable: BTreeMap<&'a str, &'a str>,
+        #[serde(borrow, default)]
+        capacity: BTreeMap<&'a str, &'a str>,
+        #[serde(borrow, default)]
+        images: Vec<ImageJsonView<'a>>,
+    }
+    #[derive(Deserialize, Hash)]
+    struct ImageJsonView<'a> {
+        #[serde(borrow, default)]
+        names: Vec<&'a str>,
+        #[serde(default, rename = "sizeBytes")]
+        size_bytes: i64,
+    }
+    let (json, mut hasher) = (node.json(), SipHasher13::new());
+    serde_json::from_slice::<NodeJsonView<'_>>(&json).ok()?.status.hash(&mut hasher);
+    for map in [&node.header.labels, &node.header.fields] {
+        map.len().hash(&mut hasher);
+        map.iter().for_each(|entry| entry.hash(&mut hasher));
+    }
+    Some(hasher.finish128().as_u128())
 }
 
 impl NodeSchedulingProperties {
@@ -243,6 +306,14 @@ impl NodeSchedulingProperties {
 impl NodeInfo {
     /// Updates the entry from a Node record, and returns whether the change can affect which pods the node accepts.
     pub fn update(&mut self, current: Option<&Record>) -> bool {
+        let digest = current.and_then(scheduling_digest);
+        if std::mem::replace(&mut self.digest, digest) == digest && digest.is_some() {
+            return false;
+        }
+        #[cfg(test)]
+        {
+            self.decodes += 1;
+        }
         let status = current.and_then(node_status);
         let properties = current.map(|node| NodeSchedulingProperties::new(node, status.as_ref())).unwrap_or_default();
         let images = status.iter().flat_map(|status| items(&status.images)).flat_map(|image| {

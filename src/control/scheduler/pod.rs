@@ -149,13 +149,8 @@ fn check_limits(
 pub fn equivalence_class(pod: &PodInfo, object: &Value) -> String {
     let labels = Vec::from_iter(pod.labels.iter().filter(|(name, _)| !ORDINAL_LABELS.contains(name)));
     let constraints = to_json(&placement::SCHEDULING_FIELDS.map(|field| &object["spec"][field]));
-    let namespace = &pod.key.namespace;
+    let namespace = &pod.namespace;
     cache_key(namespace, &format!("{namespace} {labels:?} {:?} {constraints}", pod.request))
-}
-
-/// Returns whether a pod's placement depends on where other pods run, and not only on the capacity of a node.
-pub fn has_inter_pod_constraints(pod: &PodInfo, object: &Value) -> bool {
-    !pod.affinity.is_empty() || !meta::list(object, &["spec", SPREAD_FIELD]).is_empty()
 }
 
 impl<'a> PodBeingScheduled<'a> {
@@ -187,7 +182,7 @@ impl<'a> PodBeingScheduled<'a> {
         let node_constraints =
             to_json(&[&spec["nodeSelector"], &spec["affinity"]["nodeAffinity"], &spec["tolerations"]]);
         check_limits(state, (&pod_info, current), spec, &node_constraints)?;
-        let key = cache_key(&pod_info.key.namespace, &node_constraints);
+        let key = cache_key(&pod_info.namespace, &node_constraints);
         cluster.trim();
         volumes::check_ephemeral_claims(state, object)?;
         let claims =
@@ -229,6 +224,18 @@ impl<'a> PodBeingScheduled<'a> {
             ));
         }
         Ok(pod)
+    }
+
+    /// Returns the selectors of the pod's required affinity and anti-affinity terms and spread constraints.
+    pub fn required_selectors(&self, cluster: &SchedulerCache) -> Arc<[NamespacedPodSelector]> {
+        let InterPodConstraints { required_affinity, required_anti_affinity, required_spread, .. } = &self.inter_pod;
+        let terms = required_affinity.iter().chain(required_anti_affinity).map(|(index, _)| *index);
+        let indexes = terms.chain(required_spread.iter().map(|spread| spread.counts_index));
+        let selectors = indexes.filter_map(|index| match &cluster.shared.topology_counts[index].counted {
+            TopologyPodCountSelector::Selected(pods) | TopologyPodCountSelector::SelectedActive(pods) => Some(pods),
+            TopologyPodCountSelector::WithAffinity(..) | TopologyPodCountSelector::Owned(..) => None,
+        });
+        selectors.cloned().collect()
     }
 
     fn read_affinity(&mut self, state: &State, cluster: &mut SchedulerCache) {
@@ -287,7 +294,7 @@ impl<'a> PodBeingScheduled<'a> {
             let values = [self.info.labels.get(key)?.to_owned()].into();
             Some(LabelRequirement { key: key.clone(), operator: LabelOperator::In, values })
         }));
-        let pods = NamespacedPodSelector { namespaces: [self.info.key.namespace.clone()].into(), labels };
+        let pods = NamespacedPodSelector { namespaces: [self.info.namespace.clone()].into(), labels };
         let all = items(&self.spec.topology_spread_constraints).iter();
         let equally_strict = all.filter(|other| other.when_unsatisfiable == constraint.when_unsatisfiable);
         let topologies = Vec::from_iter(equally_strict.map(|other| other.topology_key.as_str()));

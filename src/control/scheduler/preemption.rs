@@ -42,8 +42,8 @@ pub struct PreemptionCandidate {
 impl PreemptionState {
     /// Adds `delta` to the allowed disruptions of the pod's budgets, and returns whether any of them is then negative.
     fn adjust_budgets(&mut self, state: &State, pod: &PodInfo, delta: i64) -> bool {
-        let budgets = self.budgets.entry(pod.key.namespace.clone()).or_insert_with(|| {
-            let stored = || state.list(GROUP, BUDGETS, Some(&pod.key.namespace)).map(|(_, budget)| &**budget);
+        let budgets = self.budgets.entry(pod.namespace.clone()).or_insert_with(|| {
+            let stored = || state.list(GROUP, BUDGETS, Some(&pod.namespace)).map(|(_, budget)| &**budget);
             // A damaged budget protects no pod. The disruption controller reports it.
             let readable = stored().take(budget::readable_count(stored()));
             let all = readable.filter_map(|budget| record::decode::<PodDisruptionBudget>(budget).ok());
@@ -97,7 +97,7 @@ impl PreemptionState {
         }
         for victim in best.iter().flat_map(|candidate| &candidate.victims) {
             self.adjust_budgets(state, victim, -1);
-            self.victims.insert(victim.key.clone());
+            self.victims.insert(victim.key());
         }
         best
     }
@@ -120,8 +120,10 @@ impl PreemptionState {
             return None;
         }
         let (leaving, mut staying): (Vec<_>, Vec<_>) =
-            lower.into_iter().partition(|other| other.terminating || self.victims.contains(&other.key));
-        staying.sort_by(|a, b| (a.priority, b.created_ms, &a.key).cmp(&(b.priority, a.created_ms, &b.key)));
+            lower.into_iter().partition(|other| other.terminating || self.victims.contains(&other.key()));
+        staying.sort_by(|a, b| {
+            (a.priority, b.created_ms, &a.namespace, &a.name).cmp(&(b.priority, a.created_ms, &b.namespace, &b.name))
+        });
         let mut staying = Vec::from_iter(self.violates_budgets(state, &staying).into_iter().zip(staying));
         staying.sort_by_key(|(breaks, _)| *breaks);
         let mut victims = Vec::new();

@@ -277,6 +277,87 @@ fn a_pod_is_scheduled_when_its_affinity_is_met_or_its_gate_is_removed() {
     assert_eq!(zones_of(&world, "web"), "bbb");
 }
 
+/// Returns the names of the pods for which one pass searches the nodes.
+fn attempts(world: &mut ControllerTestHarness, scheduler: &mut Scheduler) -> Vec<String> {
+    let mut cx = world.cx();
+    scheduler.schedule(&world.state, &mut cx).into_iter().map(|outcome| outcome.pod.name).collect()
+}
+
+#[test]
+fn a_waiting_pod_is_tried_again_only_for_pods_that_concern_it() {
+    let (mut world, mut scheduler) = (zoned("aa", 9), Scheduler::default());
+    let on_node = |name: &str, spec: Value| pod(name, with(spec, "nodeName", "n0".into()));
+    let guard = world.create("", "pods", on_node("guard", apart("repelled", ZONE)));
+    for (name, spec) in [("follower", near("db", ZONE)), ("repelled", json!({})), ("spread", spread("web", "rack"))] {
+        world.create("", "pods", pod(name, spec));
+    }
+    world.settle();
+    assert_eq!(attempts(&mut world, &mut scheduler).len(), 3);
+    for spec in [json!({}), apart("other", HOST)] {
+        let other = world.create("", "pods", on_node("other", spec));
+        assert!(attempts(&mut world, &mut scheduler).is_empty());
+        world.remove(&other);
+        assert!(attempts(&mut world, &mut scheduler).is_empty());
+    }
+    world.create("", "pods", on_node("web", json!({})));
+    assert_eq!(attempts(&mut world, &mut scheduler), ["spread"]);
+    world.create("", "pods", on_node("db", json!({})));
+    assert_eq!(attempts(&mut world, &mut scheduler), ["follower"]);
+    world.remove(&guard);
+    assert!(attempts(&mut world, &mut scheduler).contains(&"repelled".to_owned()));
+}
+
+#[test]
+fn a_node_is_decoded_only_when_a_part_that_the_scheduler_reads_changes() {
+    let (mut world, mut scheduler, key) = (zoned("a", 9), Scheduler::default(), Key::node("n0"));
+    scheduler.sync_cache(&world.state);
+    for (path, value, decodes) in [
+        ("metadata.annotations", json!({"note": "1"}), 1),
+        ("status.addresses", json!([{"type": "InternalIP", "address": "192.0.2.9"}]), 1),
+        ("status.allocatable.cpu", json!("3"), 2),
+        ("status.images", json!([{"names": ["image:1"], "sizeBytes": 1}]), 3),
+        ("metadata.labels.disk", json!("ssd"), 4),
+        ("spec.unschedulable", json!(true), 5),
+    ] {
+        world.put(&with(world.object(&key), path, value), &key);
+        scheduler.sync_cache(&world.state);
+        let (cached, rebuilt) = (&scheduler.cache.nodes[0], &SchedulerCache::from_state(&world.state).nodes[0]);
+        assert_eq!(
+            (cached.decodes, &cached.properties, &cached.images),
+            (decodes, &rebuilt.properties, &rebuilt.images),
+            "{path}"
+        );
+    }
+}
+
+#[test]
+fn status_updates_and_pending_pods_of_other_schedulers_need_no_pass() {
+    let (mut world, mut scheduler) = (zoned("a", 9), Scheduler::default());
+    let bound = world.create("", "pods", pod("bound", json!({"nodeName": "n0"})));
+    scheduler.sync_cache(&world.state);
+    let position = world.state.revision();
+    let foreign = world.create("", "pods", pod("foreign", json!({"schedulerName": "another"})));
+    world.put(&with(world.object(&bound), "status.phase", "Running".into()), &bound);
+    assert!(scheduler.skip_irrelevant_events(&world.state, position));
+    assert_eq!(scheduler.revision, Some(world.state.revision()));
+    world.remove(&foreign);
+    assert!(scheduler.skip_irrelevant_events(&world.state, position));
+    world.create("", "pods", pod("foreign", json!({"schedulerName": "another", "nodeName": "n0"})));
+    assert!(!scheduler.skip_irrelevant_events(&world.state, position));
+    scheduler.sync_cache(&world.state);
+    assert_eq!(scheduler.cache.nodes[0].requested.pods, 2);
+}
+
+#[test]
+fn the_cache_keeps_one_copy_of_the_properties_of_replicas_per_zone() {
+    let mut world = zoned("ab", 9);
+    deploy(&mut world, "web", 6, apart("db", HOST));
+    let cache = SchedulerCache::from_state(&world.state);
+    let copies = cache.nodes.iter().flat_map(|node| &node.pods).map(|pod| Arc::as_ptr(&pod.properties));
+    assert_eq!((copies.clone().count(), BTreeSet::from_iter(copies).len()), (6, 2));
+    assert!(size_of::<PodInfo>() <= 32);
+}
+
 #[test]
 fn preemption_evicts_one_pod_respects_budgets_and_reserves_the_node() {
     for (guarded, other, node) in [("a", "b", "n1"), ("b", "a", "n0")] {
@@ -469,7 +550,8 @@ fn excluded_pods_and_namespaces_are_not_tried() {
 fn the_load_of_a_node_survives_any_number_of_the_largest_requests() {
     let resources = node::CpuAndMemoryAmounts { cpu_millis: 1 << 50, memory_bytes: 1 << 50 };
     let request = node::PodResourceRequests { resources, other: vec![("a/b".into(), 1 << 50)], ..Default::default() };
-    let (pod, mut load) = (PodInfo { request, ..PodInfo::default() }, node::NodeResourceRequestTotals::default());
+    let properties = Arc::new(node::PodSchedulingProperties { request, ..Default::default() });
+    let (pod, mut load) = (PodInfo { properties, ..PodInfo::default() }, node::NodeResourceRequestTotals::default());
     for sign in [1, -1] {
         (0..10_000).for_each(|_| load.count(&pod, sign));
         assert!(

@@ -25,7 +25,7 @@ pub struct NamespacedPodSelector {
 impl NamespacedPodSelector {
     /// Returns whether the pod is in one of the namespaces and matches the labels.
     pub fn matches(&self, pod: &PodInfo) -> bool {
-        self.namespaces.contains(&pod.key.namespace) && query::matches(&self.labels, &pod.labels)
+        self.namespaces.contains(&pod.namespace) && query::matches(&self.labels, &pod.labels)
     }
 }
 
@@ -108,7 +108,7 @@ impl TopologyPodCountSelector {
         match self {
             Self::Selected(pods) => pods.matches(pod),
             Self::SelectedActive(pods) => !pod.terminating && pods.matches(pod),
-            Self::WithAffinity(namespace, affinity) => *affinity == pod.affinity && *namespace == pod.key.namespace,
+            Self::WithAffinity(namespace, affinity) => *affinity == pod.affinity && *namespace == pod.namespace,
             Self::Owned(_, owner) => !pod.terminating && pod.owner == Some(*owner),
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use control::ReconcileContext;
 use control::scheduler::{Scheduler, SchedulingDecision};
 use replica::{Error, Term};
-use state::{Key, Revision, State};
+use state::{Key, State};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -84,7 +84,7 @@ fn excluded(backoff: &PerObjectPanicBackoff, now: Instant) -> BTreeSet<Key> {
 
 /// Schedules pending pods and periodically runs the descheduler, until the term ends.
 pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToken) {
-    let mut applied = leader.replica.applied();
+    let mut applied = leader.replica.applied_rate_limited();
     let mut contained = PanicIsolatedScheduler::default();
     let (mut position, mut deschedule_at) = (None, Instant::now() + DESCHEDULE_INTERVAL);
     let writer = DeferringWriter::new(&leader, term, COMPONENT);
@@ -113,7 +113,9 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         position = position.filter(|_| held.len() == held_before);
         let state = leader.replica.local_state();
         let mut retry = false;
-        if contained.scheduler.has_backlog() || position.is_none_or(|position| has_relevant_events(&state, position)) {
+        if contained.scheduler.has_backlog()
+            || !position.is_some_and(|position| contained.scheduler.skip_irrelevant_events(&state, position))
+        {
             let started = Instant::now();
             let schedule = |scheduler: &mut Scheduler, state: &State, cx: &mut ReconcileContext| {
                 scheduler.schedule_except(state, &held, cx)
@@ -174,13 +176,6 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
             () = tokio::time::sleep_until(timer) => {}
         }
     }
-}
-
-/// Returns whether any event after the revision `position` can affect scheduling.
-fn has_relevant_events(state: &State, position: Revision) -> bool {
-    state
-        .events_after(position)
-        .map_or(true, |mut events| events.any(|event| control::scheduler::depends_on(&event.key)))
 }
 
 #[cfg(test)]
