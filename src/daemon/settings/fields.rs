@@ -38,7 +38,7 @@ pub struct Settings {
     pub remote_upgrade: bool,
 
     /// CIDR range for pod IPs; each node gets a /24 of it. Fixed by `init`.
-    #[arg(long, default_value = "10.244.0.0/16", value_parser = units::cidr)]
+    #[arg(long, default_value = "10.244.0.0/14", value_parser = units::cidr)]
     #[arg(value_name = "CIDR", groups = [COMMON, IMMUTABLE], help_heading = "The cluster")]
     pub cluster_cidr: Ipv4Net,
     /// CIDR range for Service cluster IPs. Fixed by `init`.

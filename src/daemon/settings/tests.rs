@@ -137,9 +137,18 @@ fn immutable_settings_cannot_be_overridden() {
     let other = [("service-cidr", "10.55.0.0/16")];
     resolve("").expect("defaults").check_immutable(&map(&other)).expect("a default never conflicts");
     let settings = resolve_all("", &[], &other).expect("recorded");
-    let fixed = map(&[("cluster-cidr", "10.244.0.0/16"), ("pod-network", "auto"), other[0]]);
+    let fixed = map(&[("cluster-cidr", "10.244.0.0/14"), ("pod-network", "auto"), other[0]]);
     assert_eq!(settings.immutable_values(), fixed);
     assert!(settings.is_default(setting!(cluster_cidr)) && !settings.is_default(setting!(service_cluster_ip_range)));
+}
+
+#[test]
+fn the_default_pod_range_fits_500_nodes_and_an_existing_cluster_keeps_its_range() {
+    let default = resolve("").expect("defaults").cluster_cidr;
+    assert!(default.subnets(24).expect("wider than a node's range").count() >= 500);
+    assert_eq!(default, control::ControllerAndAdmissionConfig::default().cluster_cidr);
+    let existing = resolve_all("", &[], &[("cluster-cidr", "10.244.0.0/16")]).expect("recorded");
+    assert_eq!(existing.cluster_cidr.to_string(), "10.244.0.0/16");
 }
 
 #[test]
