@@ -46,6 +46,10 @@ pub struct KubeProxySharedState {
     pub problems: ProxyProblemReporter,
     /// The latest traffic measurement, to be sent to a master.
     pub traffic: Sender<Option<pb::Traffic>>,
+    /// Whether the master has last said that someone reads the byte counts of Service traffic.
+    pub bytes_are_read: Sender<bool>,
+    /// Whether the rules count bytes. The traffic meter decides it, the rules follow it.
+    pub counts_bytes: Sender<bool>,
     /// This machine's public WireGuard key, to be sent to a master; empty without WireGuard.
     pub wireguard_key: Sender<String>,
     /// The Ingress proxy's request counters.
@@ -77,6 +81,8 @@ impl KubeProxySharedState {
             feed_is_current: informed,
             problems,
             traffic,
+            bytes_are_read: Default::default(),
+            counts_bytes: Default::default(),
             wireguard_key,
             requests,
             dns: Default::default(),

@@ -1,5 +1,8 @@
 //! Measures this node's traffic to each pod of each Service, from the kernel's and the Ingress proxy's counters, for
 //! the masters and `/metrics`.
+//!
+//! Connections are always counted. Counting bytes slows down every packet, so the kernel does it only while someone
+//! reads them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,10 +16,12 @@ use tokio::time::Instant;
 
 use crate::feed::network_state::{ProxyClusterNetworkState, ServiceIndexKey};
 use crate::kernel::netfilter;
-use crate::run::{KubeProxySharedState, blocking};
+use crate::run::{KubeProxySharedState, blocking, publish};
 use crate::tables::{COUNTERS, NodeNetworkConfig, table_name};
 
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(3);
+/// How long bytes are counted after the last sign of a reader. It outlasts a scrape interval and a master's restart.
+const BYTE_COUNTING_PERIOD: Duration = Duration::from_secs(600);
 /// How long a measurement waits for the dataplane's counts. Later ones go into the next.
 const COLLECT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -116,11 +121,17 @@ struct ServiceTrafficMeter {
 /// Measures traffic periodically, and publishes it for the masters and as Prometheus metrics.
 pub async fn run(shared: Arc<KubeProxySharedState>, network: NodeNetworkConfig) {
     let (mut meter, mut since) = (ServiceTrafficMeter::default(), Instant::now());
+    let (mut scrapes, mut read_at) = (shared.link.metrics_read.subscribe(), None);
     loop {
         tokio::time::sleep(MEASUREMENT_INTERVAL).await;
         shared.requests.collect().await;
         let window_ms =
             std::mem::replace(&mut since, Instant::now()).elapsed().as_millis().try_into().unwrap_or(u32::MAX);
+        if scrapes.borrow_and_update().has_changed() || *shared.bytes_are_read.borrow() {
+            read_at = Some(since);
+        }
+        let lacks_bytes = !*shared.counts_bytes.borrow();
+        publish(&shared.counts_bytes, read_at.is_some_and(|at| at.elapsed() < BYTE_COUNTING_PERIOD));
         let (shared, network) = (shared.clone(), network.clone());
         meter = blocking(move || {
             let (view, mut flows) = (shared.view.borrow().clone(), shared.requests.take());
@@ -130,9 +141,11 @@ pub async fn run(shared: Arc<KubeProxySharedState>, network: NodeNetworkConfig) 
             if !flows.is_empty() {
                 shared.link.metrics.send_replace(meter.update_and_render(&view, &flows));
             }
-            shared
-                .traffic
-                .send_replace(Some(pb::Traffic { window_ms, flows: flows.into_iter().map(to_wire).collect() }));
+            shared.traffic.send_replace(Some(pb::Traffic {
+                window_ms,
+                flows: flows.into_iter().map(to_wire).collect(),
+                lacks_bytes,
+            }));
             meter
         })
         .await;

@@ -40,6 +40,8 @@ pub struct KubeletKubeProxyChannels {
     pub enforced: Sender<NetworkPolicyEnforcementAck>,
     /// The proxy's traffic metrics, in Prometheus text format.
     pub metrics: Sender<String>,
+    /// Notified by the kubelet whenever it serves `metrics`. The proxy counts bytes only while they are read.
+    pub metrics_read: Sender<()>,
     /// The state of the proxy's network probe, for other nodes; `None` while it does not run.
     pub probe_report: Sender<Option<crate::pb::ProbeReport>>,
     /// The state of the dataplane process. Written by the proxy, and read by the machine's agent.

@@ -47,7 +47,10 @@ pub async fn serve(
         return Err(StatusError::method_not_allowed());
     }
     server.check_serving()?;
-    let flows = server.config.usages.traffic(&request.namespace).await;
+    let reads_bytes = metric.ends_with(traffic::BYTES_SUFFIX);
+    let rates = server.config.usages.traffic(&request.namespace, reads_bytes).await;
+    let is_counted = !(reads_bytes && rates.as_ref().is_some_and(|rates| rates.lacks_bytes));
+    let flows = rates.map(|rates| rates.flows);
     let mut by_name: BTreeMap<&str, Vec<&NodeToPodTrafficRate>> = BTreeMap::new();
     for flow in flows.iter().flatten().filter(|flow| traffic::selects(&services, &flow.service)) {
         by_name.entry(if resource == "pods" { &flow.pod } else { &flow.service }).or_default().push(flow);
@@ -62,7 +65,8 @@ pub async fn serve(
     if name != "*" && found.is_empty() {
         return Err(StatusError::unknown_object(group.name, resource, name));
     }
-    let items = found.iter().map(|(key, _)| {
+    // A rate that is not known yet is left out, because 0 would make an autoscaler remove pods.
+    let items = found.iter().filter(|_| is_counted).map(|(key, _)| {
         let milli = traffic::measure(metric, by_name.remove(key.name.as_str()).unwrap_or_default());
         let value = Quantity::from_milli(milli.unwrap_or(0).into()).to_string();
         let kind = if resource == "pods" { "Pod" } else { "Service" };

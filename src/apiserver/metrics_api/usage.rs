@@ -69,8 +69,12 @@ pub trait ResourceUsageSource: Send + Sync + 'static {
     async fn usages(&self, query: &ResourceUsageQuery) -> Vec<NodeUsageSample>;
 
     /// Returns the recent traffic to the Services of a namespace (empty for all namespaces), or `None` if no proxy has
-    /// reported.
-    async fn traffic(&self, _namespace: &str) -> Option<Vec<control::network::traffic::NodeToPodTrafficRate>> {
+    /// reported. `reads_bytes` makes the proxies count bytes for the next minutes.
+    async fn traffic(
+        &self,
+        _namespace: &str,
+        _reads_bytes: bool,
+    ) -> Option<control::network::traffic::ClusterTrafficRates> {
         None
     }
 }

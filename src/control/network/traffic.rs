@@ -19,12 +19,24 @@ pub struct NodeToPodTrafficRate {
     pub rates: [f64; 5],
 }
 
+/// The latest traffic reports of all nodes.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterTrafficRates {
+    /// The traffic from each node to each pod.
+    pub flows: Vec<NodeToPodTrafficRate>,
+    /// Whether most nodes have not counted bytes, so that the byte rates are not known. That ends within seconds of the
+    /// first request for them.
+    pub lacks_bytes: bool,
+}
+
 /// Name of the metric for HTTP requests per second through an Ingress.
 pub const REQUESTS: &str = "requests_per_second";
 /// Name of the metric for new connections per second to a Service.
 pub const CONNECTIONS: &str = "connections_per_second";
 /// Name of the metric for the mean latency of HTTP requests, in seconds.
 pub const LATENCY: &str = "latency_seconds";
+/// The end of the names of the metrics that count bytes. Proxies count those only while someone reads them.
+pub const BYTES_SUFFIX: &str = "_bytes_per_second";
 /// Names of all traffic metrics, in the order in which a flow stores its rates.
 pub const METRICS: [&str; 5] = [REQUESTS, CONNECTIONS, "received_bytes_per_second", "sent_bytes_per_second", LATENCY];
 

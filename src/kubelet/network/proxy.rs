@@ -46,9 +46,11 @@ impl KubeletToKubeProxyClient {
         self.watch_network_settings().borrow().as_ref()?.as_ref().ok()?.dns
     }
 
-    /// Returns the proxy's metrics in the Prometheus text format.
+    /// Returns the proxy's metrics in the Prometheus text format, and tells the proxy that they are read.
     pub fn metrics(&self) -> String {
-        self.0.as_ref().map(|link| link.metrics.borrow().clone()).unwrap_or_default()
+        let Some(link) = &self.0 else { return String::new() };
+        link.metrics_read.send_replace(());
+        link.metrics.borrow().clone()
     }
 
     /// Publishes the pod's current address, labels and host ports to the proxy. Returns the published entry, or `None`

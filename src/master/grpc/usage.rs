@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apiserver::{CpuMemoryUsage, NodeUsageSample, PodUsageSample, ResourceUsageQuery, ResourceUsageSource};
-use control::network::traffic::NodeToPodTrafficRate;
+use control::network::traffic::{ClusterTrafficRates, NodeToPodTrafficRate};
 use futures::StreamExt;
 use rpc::pb;
 use rpc::peer::{RaftPeerClientPool, RaftPeerTrafficClass};
@@ -37,15 +37,24 @@ pub struct ClusterResourceUsageCollector {
 #[async_trait::async_trait]
 impl ResourceUsageSource for ClusterResourceUsageCollector {
     async fn usages(&self, query: &ResourceUsageQuery) -> Vec<NodeUsageSample> {
-        let requested = pb::UsagesRequest { pods: query.pods, namespace: query.namespace.clone(), traffic: false };
+        let requested =
+            pb::UsagesRequest { pods: query.pods, namespace: query.namespace.clone(), ..Default::default() };
         let (all, now) = (self.gather(requested).await, (self.now)());
         all.into_values().filter_map(|cached| node_usage(cached, now)).collect()
     }
 
-    async fn traffic(&self, namespace: &str) -> Option<Vec<NodeToPodTrafficRate>> {
-        let all = self.gather(pb::UsagesRequest { pods: false, namespace: namespace.to_owned(), traffic: true }).await;
-        let reported = Vec::from_iter(all.into_values().filter_map(|cached| cached.traffic));
-        (!reported.is_empty()).then(|| reported.into_iter().flat_map(flows).collect())
+    async fn traffic(&self, namespace: &str, reads_bytes: bool) -> Option<ClusterTrafficRates> {
+        let requested = pb::UsagesRequest {
+            pods: false,
+            namespace: namespace.to_owned(),
+            traffic: true,
+            ignores_bytes: !reads_bytes,
+        };
+        let reported = Vec::from_iter(self.gather(requested).await.into_values().filter_map(|cached| cached.traffic));
+        // A few nodes that have just started must not hide the traffic of all others.
+        let lacks_bytes = 2 * reported.iter().filter(|traffic| traffic.lacks_bytes).count() > reported.len();
+        (!reported.is_empty())
+            .then(|| ClusterTrafficRates { flows: reported.into_iter().flat_map(flows).collect(), lacks_bytes })
     }
 }
 

@@ -108,8 +108,12 @@ async fn run_rounds(leader: &LeaderContext, term: Term, evaluator: &Mutex<HpaCon
         if keys.is_empty() {
             continue;
         }
+        let byte_readers =
+            block_in_place(|| BTreeSet::from_iter(keys.iter().filter(|key| may_read_bytes(&state, key)).cloned()));
         drop(state);
-        let samples = &collect_samples(leader, namespaces).await;
+        let (samples, lacks_bytes) = &collect_samples(leader, namespaces, !byte_readers.is_empty()).await;
+        // Until the proxies have begun to count bytes, the rate of 0 would remove pods.
+        keys.retain(|key| !(*lacks_bytes && byte_readers.contains(key)));
         let scale = |key: Key| async move {
             let remote = if is_remote { fetch_remote_samples(leader, servers, &key).await } else { Some(Vec::new()) };
             let Some(remote) = remote else { return };
@@ -157,12 +161,23 @@ async fn fetch_remote_metric(
     block_in_place(|| RemoteMetricSamples::decode(&response))
 }
 
-/// Collects the traffic of all namespaces, and the resource usage of the pods in `namespaces`.
-async fn collect_samples(leader: &LeaderContext, namespaces: BTreeSet<String>) -> HpaMetricSamples {
+/// Returns whether an autoscaler mentions a metric that counts bytes. The autoscaler is not decoded for this.
+fn may_read_bytes(state: &state::State, key: &Key) -> bool {
+    let json = state.get(key).and_then(|autoscaler| std::str::from_utf8(&autoscaler.body).ok());
+    json.is_some_and(|json| json.contains(control::network::traffic::BYTES_SUFFIX))
+}
+
+/// Collects the traffic of all namespaces, and the resource usage of the pods in `namespaces`. Also returns whether the
+/// traffic lacks byte counts.
+async fn collect_samples(
+    leader: &LeaderContext,
+    namespaces: BTreeSet<String>,
+    reads_bytes: bool,
+) -> (HpaMetricSamples, bool) {
     let only = namespaces.first().filter(|_| namespaces.len() == 1).cloned();
     let query = ResourceUsageQuery { pods: true, namespace: only.unwrap_or_default() };
     let usages = async { if namespaces.is_empty() { Vec::new() } else { leader.usages.usages(&query).await } };
-    let (nodes, flows) = tokio::join!(usages, leader.usages.traffic(""));
+    let (nodes, rates) = tokio::join!(usages, leader.usages.traffic("", reads_bytes));
     let pods =
         nodes.into_iter().flat_map(|node| node.pods).filter(|pod| namespaces.contains(&pod.namespace)).map(|pod| {
             let containers = pod.containers.into_iter().map(|(name, used)| ContainerResourceUsage {
@@ -172,10 +187,11 @@ async fn collect_samples(leader: &LeaderContext, namespaces: BTreeSet<String>) -
             });
             (pod.uid, containers.collect())
         });
-    let traffic = flows.map(|flows| {
+    let lacks_bytes = rates.as_ref().is_some_and(|rates| rates.lacks_bytes);
+    let traffic = rates.map(|rates| {
         let mut all = BTreeMap::<_, Vec<_>>::new();
-        flows.into_iter().for_each(|flow| all.entry(flow.namespace.clone()).or_default().push(flow));
+        rates.flows.into_iter().for_each(|flow| all.entry(flow.namespace.clone()).or_default().push(flow));
         all
     });
-    HpaMetricSamples { usage: pods.collect(), traffic }
+    (HpaMetricSamples { usage: pods.collect(), traffic }, lacks_bytes)
 }

@@ -104,11 +104,12 @@ impl pb::network_server::Network for ProxyConfigGrpcService {
             .call_once(|| drop(tokio::spawn(feed.shutdown.clone().run_until_cancelled_owned(feed.clone().compile()))));
         let (down, updates) = mpsc::channel(1);
         let (min_revision, requested) = watch::channel(state.revision());
+        let bytes_are_read = watch::Sender::new(feed.shared.sessions.are_traffic_bytes_read());
         tokio::spawn(async move {
             tokio::select! {
                 () = disconnect.cancelled() => {}
-                _ = feed.send(proxy_version.digest, requested, &down) => {}
-                _ = feed.receive((&node, &uid), up, &min_revision) => {}
+                _ = feed.send(proxy_version.digest, requested, bytes_are_read.subscribe(), &down) => {}
+                _ = feed.receive((&node, &uid), up, &min_revision, &bytes_are_read) => {}
             }
         });
         Ok(Response::new(ReceiverStream::new(updates)))
@@ -124,7 +125,8 @@ impl pb::network_server::Network for ProxyConfigGrpcService {
 
 impl ProxyNetworkConfigPublisher {
     async fn compile(self: Arc<Self>) {
-        let (mut applied, settings) = (self.shared.replica.applied(), Arc::new(self.shared.config.settings.clone()));
+        let mut applied = self.shared.replica.applied_rate_limited();
+        let settings = Arc::new(self.shared.config.settings.clone());
         let mut cached_compiler: Option<ProxyNetworkConfigCompiler> = None;
         let (warnings, queued) = mpsc::channel(MAX_QUEUED_WARNINGS);
         tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(self.clone().write_events(queued)));
@@ -194,6 +196,7 @@ impl ProxyNetworkConfigPublisher {
         &self,
         digest: u64,
         mut min_revision: watch::Receiver<Revision>,
+        mut bytes_are_read: watch::Receiver<bool>,
         down: &mpsc::Sender<Result<pb::FeedUpdate, Status>>,
     ) -> Option<()> {
         let (mut compiled, mut progress) = (self.compiled.subscribe(), self.progress.subscribe());
@@ -207,10 +210,12 @@ impl ProxyNetworkConfigPublisher {
                 (compiled.revision, compiled.versions.front()?.clone())
             };
             let position = Some(pb::FeedPosition { epoch: self.shared.config.epoch, revision, digest: items.digest });
+            let bytes_are_unread = !*bytes_are_read.borrow_and_update();
             permit.send(Ok(pb::FeedUpdate {
                 position,
                 full: proxy_version.is_none(),
                 entries: items.diff_from(&proxy_version.unwrap_or_default()),
+                bytes_are_unread,
             }));
             proxy_version = Some(items);
             let requested = async {
@@ -219,6 +224,7 @@ impl ProxyNetworkConfigPublisher {
             };
             tokio::select! {
                 changed = compiled.changed() => changed.ok()?,
+                changed = bytes_are_read.changed() => changed.ok()?,
                 reached = requested => reached.ok()?,
             }
         }
@@ -230,6 +236,7 @@ impl ProxyNetworkConfigPublisher {
         (node, uid): (&str, &str),
         mut up: Streaming<pb::ProxyReport>,
         min_revision: &watch::Sender<Revision>,
+        bytes_are_read: &watch::Sender<bool>,
     ) -> Option<()> {
         let MasterContext { replica, sessions, .. } = &*self.shared;
         // The proxy sends its key once. It is checked at every report, because the Node may not be able to have it yet.
@@ -239,6 +246,8 @@ impl ProxyNetworkConfigPublisher {
             min_revision.send_modify(|min_revision| *min_revision = report.wanted.max(*min_revision));
             if let Some(traffic) = report.traffic {
                 sessions.record_traffic(node, uid, traffic);
+                let are_read = sessions.are_traffic_bytes_read();
+                bytes_are_read.send_if_modified(|known| std::mem::replace(known, are_read) != are_read);
             }
             let mut cx = sessions.context();
             if let Some(event) =

@@ -264,7 +264,7 @@ fn extreme_objects_compile_to_bounded_items_and_rules() {
         }
         assert!(!cluster.warnings().iter().any(|warning| warning.ends_with("InternalError")), "seed {seed}");
         let entries = cluster.compiler.items.diff_from(&ProxyNetworkConfigSnapshot::default());
-        let script = proxy::bench::rules_for(pb::FeedUpdate { entries, full: true, position: None }, "default");
+        let script = proxy::bench::rules_for(pb::FeedUpdate { entries, full: true, ..Default::default() }, "default");
         assert!(script.expect("no rule panics").len() <= 32 << 20, "seed {seed}");
     }
 }

@@ -21,6 +21,9 @@ const MAX_REPORT_BYTES: usize = 1 << 20;
 /// Age after which a proxy's traffic report is no longer served. A proxy reports every 3 s.
 const MAX_TRAFFIC_AGE: Duration = Duration::from_secs(10);
 
+/// How long after a request for byte counts the proxies are told that they are read.
+const BYTE_READER_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Highest plausible CPU usage, in nanocores. A container or flow that exceeds this or a following limit is ignored.
 const MAX_CPU_NANOS: u64 = 4096 * 1_000_000_000;
 const MAX_MEMORY_BYTES: u64 = 64 << 40;
@@ -39,9 +42,14 @@ fn is_plausible_flow(flow: &pb::Flow, window_ms: u32) -> bool {
         && flow.latency_us <= MAX_LATENCY_US.saturating_mul(flow.requests.max(1))
 }
 
-/// The latest usage or traffic report of each node, with the time at which it arrived.
+/// The latest usage or traffic report of each node.
 #[derive(Default)]
-pub(super) struct NodeUsageReportCache(Mutex<BTreeMap<String, (Instant, pb::HeldUsage)>>);
+pub(super) struct NodeUsageReportCache {
+    /// Each node's report, with the time at which it arrived.
+    reports: Mutex<BTreeMap<String, (Instant, pb::HeldUsage)>>,
+    /// The time of the last query that read byte counts.
+    bytes_read_at: Mutex<Option<Instant>>,
+}
 
 impl NodeUsageReportCache {
     /// Stores a node's usage report, replacing the previous one.
@@ -54,14 +62,22 @@ impl NodeUsageReportCache {
             tracing::debug!(node = report.node, bytes = report.encoded_len(), "dropping node usage report: too large");
             return;
         }
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
         if cache.insert(report.node.clone(), (Instant::now(), report)).is_none() {
             cache.retain(|_, (at, _)| at.elapsed() <= MAX_USAGE_AGE);
         }
     }
 
+    fn are_bytes_read(&self) -> bool {
+        let read_at = *self.bytes_read_at.lock().unwrap_or_else(PoisonError::into_inner);
+        read_at.is_some_and(|at| at.elapsed() <= BYTE_READER_TIMEOUT)
+    }
+
     fn query(&self, query: &pb::UsagesRequest) -> Vec<pb::HeldUsage> {
-        let cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if query.traffic && !query.ignores_bytes {
+            *self.bytes_read_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        }
+        let cache = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
         let age_max = if query.traffic { MAX_TRAFFIC_AGE } else { MAX_USAGE_AGE };
         let within = |namespace: &str| query.namespace.is_empty() || query.namespace == namespace;
         let fresh = cache.values().filter(|(at, _)| at.elapsed() <= age_max).map(|(at, report)| pb::HeldUsage {
@@ -117,9 +133,15 @@ impl NodeSessionManager {
         });
     }
 
+    /// Returns whether anyone has recently asked any master for the byte counts of Service traffic. Such a query
+    /// reaches all masters.
+    pub fn are_traffic_bytes_read(&self) -> bool {
+        self.0.traffic.are_bytes_read()
+    }
+
     /// Returns whether any proxy has recently reported traffic to this master, and so follows its network feed.
     pub fn has_connected_proxies(&self) -> bool {
-        let cache = self.0.traffic.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.0.traffic.reports.lock().unwrap_or_else(PoisonError::into_inner);
         cache.values().any(|(at, _)| at.elapsed() <= MAX_TRAFFIC_AGE)
     }
 }
@@ -138,9 +160,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn bytes_are_read_until_their_last_reader_times_out() {
+        let cache = NodeUsageReportCache::default();
+        for ignores_bytes in [true, false] {
+            cache.query(&pb::UsagesRequest { traffic: true, ignores_bytes, ..Default::default() });
+            assert_eq!(cache.are_bytes_read(), !ignores_bytes);
+        }
+        tokio::time::advance(2 * BYTE_READER_TIMEOUT).await;
+        assert!(!cache.are_bytes_read());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn the_latest_report_is_served_until_it_expires() {
         let cache = NodeUsageReportCache::default();
-        let query = |pods, namespace: &str| pb::UsagesRequest { pods, namespace: namespace.to_owned(), traffic: false };
+        let query =
+            |pods, namespace: &str| pb::UsagesRequest { pods, namespace: namespace.to_owned(), ..Default::default() };
         let names = |query: &pb::UsagesRequest| -> Vec<(String, u32, Vec<String>)> {
             let report = cache.query(query).into_iter();
             report

@@ -105,6 +105,7 @@ async fn session(
     };
     let receive_updates = async {
         while let Ok(Some(update)) = updates.message().await {
+            shared.bytes_are_read.send_replace(!update.bytes_are_unread);
             let view = shared.view.borrow().clone();
             let view = crate::run::blocking(move || view.updated(update)).await;
             shared.view.send_replace(view.map_err(|error| Status::data_loss(error.to_string()))?);

@@ -215,6 +215,7 @@ impl ProxyClusterNetworkState {
             position: Some(pb::FeedPosition { digest: 0, ..self.position }),
             full: true,
             entries: entries.collect(),
+            ..Default::default()
         }
     }
 
@@ -225,7 +226,7 @@ impl ProxyClusterNetworkState {
             key: key.to_string(),
         }));
         let changed = !entries.is_empty() || self.position != old.position;
-        changed.then_some(pb::FeedUpdate { position: Some(self.position), full: false, entries })
+        changed.then_some(pb::FeedUpdate { position: Some(self.position), entries, ..Default::default() })
     }
 
     /// Returns the view with the later position; `other` when both have the same.

@@ -108,6 +108,7 @@ impl NftablesSyncer {
         let mut repair_from = Instant::now();
         let mut claims = self.shared.link.port_claims.subscribe();
         let mut published = self.shared.link.published_sandboxes.subscribe();
+        let mut counts_bytes = self.shared.counts_bytes.subscribe();
         blocking(conntrack::raise_limits).await;
         loop {
             if let Err(error) = self.step().await {
@@ -134,6 +135,7 @@ impl NftablesSyncer {
                 _ = pods.changed() => {}
                 _ = claims.changed() => {}
                 _ = published.changed() => {}
+                _ = counts_bytes.changed() => {}
                 () = tokio::time::sleep_until(cleanup_due), if !self.cleanup.is_empty() => {}
                 Ok(()) = self.floating.changed() => {}
                 () = tokio::time::sleep(RETRY_INTERVAL), if self.ports.needs_recheck() => {}
@@ -199,7 +201,9 @@ impl NftablesSyncer {
                 rules
             }
         };
+        let counts_bytes = *self.shared.counts_bytes.borrow();
         let (frontends, transaction, rules) = blocking(move || {
+            rules.count_bytes(counts_bytes);
             let frontends = rules.update(&inputs);
             (frontends, transaction_keeping_affinity(&mut rules, &table), rules)
         })

@@ -29,8 +29,8 @@ pub const COUNTERS: [&str; 3] = ["connections", "received", "sent"];
 const MAX_POD_ADDRESSES: usize = 256;
 
 /// Returns the node's base chains and sets. `dead_siblings` is the number of dead nodes on this machine, whose tables
-/// must be evaluated later.
-pub fn fragment(network: &NodeNetworkConfig, dead_siblings: usize) -> NftablesFragment {
+/// must be evaluated later. Without `counts_bytes`, only the first packets of a connection visit the counters.
+pub fn fragment(network: &NodeNetworkConfig, dead_siblings: usize, counts_bytes: bool) -> NftablesFragment {
     let (mut out, (_, address)) = (NftablesFragment::default(), network.family_keywords());
     for name in ["machines", "gateways", "node-addresses", "floating"] {
         out.set(name, &format!("type {address}"));
@@ -42,8 +42,8 @@ pub fn fragment(network: &NodeNetworkConfig, dead_siblings: usize) -> NftablesFr
     // The NAT chains must run before Docker's, which have priority -100.
     add_nat_chains(network, 101 + dead_siblings.min(40), &mut out);
     probe_service(network, &mut out);
-    add_filter_chains(network, &mut out);
-    add_counter_chain(network, &mut out);
+    add_filter_chains(network, counts_bytes, &mut out);
+    add_counter_chain(network, counts_bytes, &mut out);
     add_tunnel_guard(network, &mut out);
     out
 }
@@ -100,7 +100,7 @@ fn probe_service(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
     out.entry("inside", format!("{} . udp . {PROBE_PORT}", network.services.network()), "goto probe-service".into());
 }
 
-fn add_filter_chains(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
+fn add_filter_chains(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut NftablesFragment) {
     let (NodeNetworkConfig { bridge, prefix, subnet, pods, services, .. }, (ip, address)) =
         (network, network.family_keywords());
     for name in ["egress-policies", "ingress-policies"] {
@@ -136,6 +136,7 @@ fn add_filter_chains(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
     } else {
         "ff00::/8 meta l4proto udp".into()
     };
+    let counted = format!("{}ct mark & {SERVICE} != 0", if counts_bytes { "" } else { "ct state new " });
     // The priority puts the marks before the chains of any firewall. A pod with raw sockets can have a packet from or
     // to the host bridged to another pod; its connection would be marked here, and then pass the firewall's input
     // chain.
@@ -147,7 +148,7 @@ fn add_filter_chains(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
            iifname "{bridge}" oifname "{bridge}" ct state new fib saddr type local drop
            iifname "{bridge}" jump police
            oifname "{bridge}" iifname != "{bridge}" jump police
-           ct mark & {SERVICE} != 0 jump tally
+           {counted} jump tally
            ct mark & {ADMITTED} != 0 accept
            iifname "{bridge}" {ip} daddr {services} goto refuse
            iifname != "{prefix}*" ct state new {ip} daddr @floating goto refuse
@@ -158,26 +159,29 @@ fn add_filter_chains(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
         r#"type filter hook input priority -1
            iifname "{bridge}" {ip} saddr != {subnet} drop
            iifname "{bridge}" ct direction original jump police
-           ct mark & {SERVICE} != 0 iifname != "lo" jump tally"#
+           {counted} iifname != "lo" jump tally"#
     );
     out.chain("filter-input", &input);
     let output = format!(
         r#"type filter hook output priority -1
            oifname "{bridge}" ct direction reply jump police
            oifname "{bridge}" meta mark {INGRESS_MARK} jump police
-           ct mark & {SERVICE} != 0 jump tally
+           {counted} jump tally
            {ip} daddr {services} ct state new goto refuse"#
     );
     out.chain("filter-output", &output);
 }
 
-fn add_counter_chain(network: &NodeNetworkConfig, out: &mut NftablesFragment) {
+fn add_counter_chain(network: &NodeNetworkConfig, counts_bytes: bool, out: &mut NftablesFragment) {
     let (ip, address) = network.family_keywords();
     let conditions = ["ct state new ct status & confirmed == 0", "ct direction original", "ct direction reply"];
     let mut rules = String::new();
     for (set, condition) in COUNTERS.into_iter().zip(conditions) {
         out.set(set, &format!("type {address} . {address} . inet_service; flags dynamic, timeout; timeout 1m"));
         let key = format!("ct original {ip} daddr . ct reply {ip} saddr . ct original proto-dst");
+        if set != COUNTERS[0] && !counts_bytes {
+            continue;
+        }
         for protocol in ["tcp", "udp"] {
             rules += &format!("meta l4proto {protocol} {condition} update @{set} {{ {key} counter }}\n");
         }

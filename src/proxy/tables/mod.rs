@@ -157,6 +157,8 @@ pub struct NftablesRuleSet {
     pub quarantined: BTreeSet<String>,
     /// Number of dead nodes on this machine. Their tables remain, so this node's chains must get an earlier priority.
     dead_siblings: Option<usize>,
+    /// Whether the rules count the bytes of Service traffic.
+    counts_bytes: bool,
     /// The problems with objects that were left out of the rules, until the caller takes them.
     pub problems: RuleProblems,
     /// Whether the kernel has conntrack zones; see [`dns_fallback::zone_probe`]. Set it before the first `update`.
@@ -174,6 +176,7 @@ impl NftablesRuleSet {
             inputs,
             groups,
             dead_siblings: None,
+            counts_bytes: false,
             namespace_groups: BTreeMap::new(),
             deferred: Vec::new(),
             quarantined: BTreeSet::new(),
@@ -214,6 +217,15 @@ impl NftablesRuleSet {
         }
         self.deferred.extend(changed.into_iter().map(|name| (name.to_owned(), old.clone())));
         self.update_services(inputs)
+    }
+
+    /// Starts or stops counting the bytes of Service traffic. This changes a few chains and keeps all counts.
+    pub fn count_bytes(&mut self, counts_bytes: bool) {
+        if std::mem::replace(&mut self.counts_bytes, counts_bytes) != counts_bytes
+            && let Some(dead) = self.dead_siblings
+        {
+            self.table.set_fragment("base", base::fragment(&self.network, dead, counts_bytes));
+        }
     }
 
     /// Returns whether changed Services wait for the next call of `update`.
@@ -309,7 +321,7 @@ impl NftablesRuleSet {
             .filter(|(name, node)| !node.ready && name != dataplane_ports && view.share_machine(name, dataplane_ports))
             .count();
         if self.dead_siblings.replace(dead) != Some(dead) {
-            self.table.set_fragment("base", base::fragment(&self.network, dead));
+            self.table.set_fragment("base", base::fragment(&self.network, dead, self.counts_bytes));
             self.table.set_fragment("admission", admission::fragment(&self.network, self.dataplane_ports));
             self.table.force_replace();
         }

@@ -218,7 +218,7 @@ async fn only_plausible_usage_and_traffic_reach_autoscalers() {
         ..Default::default()
     };
     let flows = vec![flow("web", 300), flow("web", !0), flow("absent", 300)];
-    sessions.record_traffic("n1", "n1", pb::Traffic { window_ms: 3000, flows });
+    sessions.record_traffic("n1", "n1", pb::Traffic { window_ms: 3000, flows, lacks_bytes: false });
     let kept = sessions.usages(&pb::UsagesRequest { traffic: true, ..Default::default() });
     assert_eq!(kept[0].traffic.as_ref().expect("traffic").flows, [flow("web", 300)]);
 }

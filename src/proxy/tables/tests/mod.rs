@@ -143,6 +143,7 @@ fn incremental_transactions_yield_the_same_table_as_a_full_one_for_ipv4_and_ipv6
             let mut rules = NftablesRuleSet::new(network.clone(), DataplanePorts::default());
             for step in 1..=120 {
                 change(&mut inputs, &mut random, begin);
+                rules.count_bytes(step % 20 < 10);
                 rules.update(&inputs);
                 nft.run(&rules.transaction()).await?;
                 rules.update(&inputs);
@@ -150,6 +151,7 @@ fn incremental_transactions_yield_the_same_table_as_a_full_one_for_ipv4_and_ipv6
                 if step % 20 == 0 {
                     let (stepwise, mut anew) =
                         (listed().await, NftablesRuleSet::new(network.clone(), DataplanePorts::default()));
+                    anew.count_bytes(true);
                     anew.update(&inputs);
                     nft.run(&anew.transaction()).await?;
                     assert_eq!(Vec::from_iter(stepwise.symmetric_difference(&listed().await)), [""; 0]);
@@ -158,6 +160,19 @@ fn incremental_transactions_yield_the_same_table_as_a_full_one_for_ipv4_and_ipv6
             Ok(())
         });
         ran.unwrap_or_else(|error| panic!("{error}"));
+    }
+}
+
+#[test]
+fn established_connections_visit_the_counters_only_while_bytes_are_counted() {
+    let mut rules = NftablesRuleSet::new(test_network_config(), DataplanePorts::default());
+    rules.update(&NftablesRuleInputs::default());
+    for counts_bytes in [false, true, false] {
+        rules.count_bytes(counts_bytes);
+        let script = rules.transaction();
+        let jumps = script.lines().filter(|rule| rule.ends_with("jump tally"));
+        assert_eq!(Vec::from_iter(jumps.map(|rule| rule.contains("ct state new"))), [!counts_bytes; 3]);
+        assert_eq!(COUNTERS.map(|set| script.contains(&format!("update @{set} "))), [true, counts_bytes, counts_bytes]);
     }
 }
 
