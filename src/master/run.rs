@@ -238,8 +238,12 @@ pub(crate) async fn run_with(
     let backends = Arc::new(BackendHttpsClient::new(replica.clone(), streams.clone(), shared.keys.clone()));
     webhook_client.attach(&backends);
     let health: Arc<dyn MasterHealthCheckProvider> = Arc::new(MasterLivezReadyzChecks { shared: shared.clone() });
-    let signer =
-        Arc::new(MasterServiceAccountSigner { replica: replica.clone(), keys: shared.keys.clone(), now: now.clone() });
+    let signer = Arc::new(MasterServiceAccountSigner {
+        replica: replica.clone(),
+        keys: shared.keys.clone(),
+        now: now.clone(),
+        verified: Default::default(),
+    });
     let cluster_api = MasterClusterApi::new(shared.clone(), usages.clone());
     let http = apiserver::service(apiserver::Config {
         replica: replica.clone(),

@@ -4,6 +4,8 @@
 //! **Invariant:** only public-key signatures are accepted: never `none` or an HMAC, and never a key that the token
 //! itself contains or points to.
 
+use std::sync::LazyLock;
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use control::auth::oidc::JwtIssuer;
@@ -12,6 +14,8 @@ use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation};
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use serde_json::Value;
+
+use crate::pki::signature_cache::VerifiedSignatureCache;
 
 /// Maximum number of keys that are kept of one provider.
 const MAX_KEYS: usize = 256;
@@ -32,6 +36,9 @@ static RING_PROVIDER: CryptoProvider = CryptoProvider {
         compute_digest: |_, _| unsupported(),
     },
 };
+
+/// Static, because `jsonwebtoken` passes no context to a verifier.
+static VERIFIED_SIGNATURES: LazyLock<VerifiedSignatureCache> = LazyLock::new(VerifiedSignatureCache::default);
 
 fn unsupported<T>() -> Result<T, Error> {
     Err(ErrorKind::UnsupportedAlgorithm.into())
@@ -56,7 +63,7 @@ impl jsonwebtoken::signature::Verifier<Vec<u8>> for RingVerifier {
             }
             DecodingKeyKind::RsaModulusExponent { .. } => false,
         };
-        let is_valid = match self.algorithm {
+        let verify = || match self.algorithm {
             Algorithm::RS256 => rsa(&signature::RSA_PKCS1_2048_8192_SHA256),
             Algorithm::RS384 => rsa(&signature::RSA_PKCS1_2048_8192_SHA384),
             Algorithm::RS512 => rsa(&signature::RSA_PKCS1_2048_8192_SHA512),
@@ -67,6 +74,13 @@ impl jsonwebtoken::signature::Verifier<Vec<u8>> for RingVerifier {
             Algorithm::ES384 => ecdsa(&signature::ECDSA_P384_SHA384_FIXED),
             _ => false,
         };
+        let (key, exponent): (&[u8], &[u8]) = match self.key.kind() {
+            DecodingKeyKind::RsaModulusExponent { n, e } => (&n[..], &e[..]),
+            DecodingKeyKind::SecretOrDer(point) => (&point[..], &[]),
+        };
+        let algorithm = [self.algorithm as u8];
+        let inputs = [algorithm.as_slice(), key, exponent, message, signed.as_slice()];
+        let is_valid = VERIFIED_SIGNATURES.is_valid(&inputs, &verify);
         if is_valid { Ok(()) } else { Err(jsonwebtoken::signature::Error::new()) }
     }
 }

@@ -7,6 +7,7 @@ pub(crate) mod keyring;
 pub(crate) mod local_certificates;
 pub(crate) mod rotation;
 pub(crate) mod rotation_state;
+pub(crate) mod signature_cache;
 pub(crate) mod token_secrets;
 pub(crate) mod token_signing;
 pub(crate) mod trust;

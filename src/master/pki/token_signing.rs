@@ -30,6 +30,7 @@ use tonic::Status;
 use crate::context::MasterContext;
 use crate::pki::keyring::EncryptionKeyring;
 use crate::pki::rotation_state::KeyRotationProgressReporter;
+use crate::pki::signature_cache::VerifiedSignatureCache;
 use crate::storage::records::{self, GROUP};
 
 const RESOURCE: &str = "tokenkeys";
@@ -160,6 +161,8 @@ pub struct MasterServiceAccountSigner {
     pub keys: Arc<EncryptionKeyring>,
     /// The wall clock.
     pub now: Arc<dyn Fn() -> jiff::Timestamp + Send + Sync>,
+    /// The tokens whose signatures have been verified.
+    pub verified: VerifiedSignatureCache,
 }
 
 #[async_trait::async_trait]
@@ -181,7 +184,11 @@ impl apiserver::ServiceAccountJwtSignerVerifier for MasterServiceAccountSigner {
     }
 
     fn verify(&self, token: &str, state: &State) -> Option<Vec<u8>> {
-        jws::verify(token, &public_keys(state))
+        // The hash changes with every write of a key, so the tokens of a deleted key are rejected at once.
+        let keys_hash = state.resource_hash(GROUP, RESOURCE).to_le_bytes();
+        let verify = || jws::verify(token, &public_keys(state)).is_some();
+        let is_valid = self.verified.is_valid(&[keys_hash.as_slice(), token.as_bytes()], &verify);
+        if is_valid { jws::unverified_payload(token) } else { None }
     }
 
     fn public_keys(&self, state: &State) -> (Value, &'static str) {

@@ -115,12 +115,18 @@ impl TokenVerificationKey {
 /// Returns the payload of `token` if one of `keys` has signed it.
 pub fn verify(token: &str, keys: &[TokenVerificationKey]) -> Option<Vec<u8>> {
     let (message, signature) = token.rsplit_once('.')?;
-    let (header, payload) = message.split_once('.')?;
+    let (header, _) = message.split_once('.')?;
     let header: JwsHeader = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
     let key = keys.iter().find(|key| header.alg == ALGORITHM && key.id == header.kid)?;
     let signature = BASE64.decode(signature).ok()?;
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, &key.point).verify(message.as_bytes(), &signature).ok()?;
-    BASE64.decode(payload).ok()
+    unverified_payload(token)
+}
+
+/// Returns the payload of `token` without checking its signature, for a token that [`verify`] has accepted before.
+pub fn unverified_payload(token: &str) -> Option<Vec<u8>> {
+    let (message, _) = token.rsplit_once('.')?;
+    BASE64.decode(message.split_once('.')?.1).ok()
 }
 
 #[cfg(test)]
