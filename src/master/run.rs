@@ -318,6 +318,8 @@ pub(crate) async fn run_with(
     tasks.spawn(essential(&panicked, hash_check::run(shared.clone(), serving, stop.clone())));
     tasks.spawn(essential(&panicked, disk_space::transfer_leadership_when_full(shared.clone(), stop.clone())));
     tasks.spawn(essential(&panicked, maintenance::run(shared.clone(), settings, stop.clone())));
+    let relay = stop.clone().run_until_cancelled_owned(maintenance::relay_heartbeats(shared.clone()));
+    tasks.spawn_on(essential(&panicked, relay), shared.consensus.runtime());
     tasks.spawn(stop.clone().run_until_cancelled_owned(maintenance::ping_suspects(shared.clone())));
     tasks.spawn(stop.clone().run_until_cancelled_owned(crate::membership::address_change::run(shared.clone())));
     tasks.spawn(stop.clone().run_until_cancelled_owned(crate::status::gauges::run(shared.clone())));

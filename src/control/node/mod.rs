@@ -3,6 +3,6 @@
 
 pub mod fencing_lease;
 pub mod node_health;
-pub(crate) mod node_lease;
+pub mod node_lease;
 pub mod outage;
 pub mod placement;

@@ -98,18 +98,28 @@ pub fn reconcile(
     observed: &NodeLivenessObservations,
     cx: &mut ReconcileContext,
 ) -> Vec<PreAdmissionWriteBatch> {
+    let mut writes = sync_nodes(state, observed, cx);
+    let grace = cx.settings.node_monitor_grace_period;
+    let alive = observed.silence_ms.iter().filter(|(name, silent_ms)| {
+        Duration::from_millis(**silent_ms) <= grace && state.get(&Key::node(*name)).is_some()
+    });
+    writes.extend(node_lease::renew(state, &Vec::from_iter(alive.map(|(name, _)| name.as_str())), cx));
+    writes
+}
+
+/// Returns the intents that update the readiness and reachability of the observed nodes.
+pub fn sync_nodes(
+    state: &State,
+    observed: &NodeLivenessObservations,
+    cx: &mut ReconcileContext,
+) -> Vec<PreAdmissionWriteBatch> {
     let mut writes = Vec::new();
-    let mut alive = Vec::new();
     for (name, silent_ms) in &observed.silence_ms {
         let key = Key::node(name);
         let Some(current) = state.get(&key) else { continue };
         let silence = Duration::from_millis(*silent_ms);
-        if silence <= cx.settings.node_monitor_grace_period {
-            alive.push(name.as_str());
-        }
         writes.extend(sync_node(state, (&key, current), silence, observed.pods_reachable.get(name).copied(), cx));
     }
-    writes.extend(node_lease::renew(state, &alive, cx));
     writes
 }
 
@@ -127,7 +137,7 @@ fn sync_node(
     let pods_reachable = pods_reachable.filter(|reachable| *reachable || state.on_node(&key.name).next().is_some());
     let is_overdue = is_silent && (!is_restarting || pods_reachable == Some(false));
     let was_unreachable = header.pods_unreachable_since_ms().is_some();
-    // This runs for every node on every tick, so the common cases must not parse the object.
+    // This runs on every tick, so the common cases must not parse the object.
     let readiness_is_current =
         if header.is_unknown() { is_silent && header.taints_json().contains(UNREACHABLE) } else { !is_overdue };
     let is_unreachable = |is_ready: bool| !is_ready && pods_reachable.map_or(was_unreachable, |reachable| !reachable);

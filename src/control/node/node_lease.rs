@@ -22,7 +22,7 @@ const RENEW_INTERVAL_MS: i64 = 10_000;
 const LEASE_DURATION_SECONDS: i32 = 40;
 /// Maximum number of Leases renewed by one command, which delays all other writes. The remaining ones are renewed a
 /// second later.
-const MAX_RENEWALS_PER_COMMAND: usize = 600;
+pub const MAX_RENEWALS_PER_COMMAND: usize = 600;
 
 /// Returns one intent that renews the Leases of the given nodes, if any of them is due.
 pub fn renew(state: &State, alive: &[&str], cx: &mut ReconcileContext) -> Option<PreAdmissionWriteBatch> {

@@ -1,7 +1,6 @@
 //! The `Peer` gRPC service that other masters call. Raft messages are passed to `consensus` unchanged.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use consensus::raft::transport::MembershipChange;
 use control::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer, UserIdentity};
@@ -145,9 +144,7 @@ impl Peer for MasterPeerGrpcService {
     ) -> Result<Response<pb::NodesAliveResponse>, Status> {
         self.require_member(&request)?;
         let request = request.into_inner();
-        for node in request.nodes {
-            self.0.heartbeats.record(&node.name, Duration::from_millis(node.silent_ms));
-        }
+        self.0.heartbeats.record_report(&request);
         // The caller must learn that no leader received its report, so that it can send its nodes to another master.
         let leadership = self.0.replica.leadership().borrow().clone();
         if leadership.leading.is_none() {

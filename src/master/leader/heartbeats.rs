@@ -1,18 +1,24 @@
 //! The time of each node's last heartbeat, which sessions record and the node lifecycle loop reads.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::ops::Bound;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rpc::pb;
 use state::State;
 use tokio::time::Instant;
 
+use super::overload::{LATE_AFTER, MAX_GRACE_EXTENSION, OverloadMonitor};
 use super::reachability::PodReachabilityTracker;
+
+/// A node that has been silent for this long, not counting its master's stalls, is not reported to the leader.
+const MAX_REPORTED_SILENCE: Duration = Duration::from_secs(10);
 
 /// The time of each node's last heartbeat. Every master records the heartbeats of its own sessions, and the leader also
 /// records those that other masters report.
 #[derive(Clone, Debug, Default)]
-pub struct NodeHeartbeats(Arc<Mutex<BTreeMap<String, LastNodeHeartbeat>>>, PodReachabilityTracker);
+pub struct NodeHeartbeats(Arc<Mutex<BTreeMap<String, LastNodeHeartbeat>>>, PodReachabilityTracker, OverloadMonitor);
 
 /// The time of a node's last heartbeat, or the start of its initial grace period.
 #[derive(Clone, Copy, Debug)]
@@ -20,86 +26,164 @@ struct LastNodeHeartbeat {
     at: Instant,
     /// Whether no heartbeat has been received yet, so that `at` is the start of a grace period given by the leader.
     assumed: bool,
+    /// The time since `at` during which a master was stalled, and could not have seen a heartbeat.
+    stalled: Duration,
 }
 
 impl LastNodeHeartbeat {
     fn assumed(at: Instant) -> Self {
-        Self { at, assumed: true }
+        Self { at, assumed: true, stalled: Duration::ZERO }
+    }
+
+    fn silence(&self, now: Instant) -> NodeSilence {
+        NodeSilence { age: now.saturating_duration_since(self.at), stalled: self.stalled, assumed: self.assumed }
     }
 }
 
+/// The time for which a node has sent no heartbeat.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NodeSilence {
+    /// The time since the last heartbeat, or since the start of the initial grace period.
+    pub age: Duration,
+    /// The part of `age` during which a master could not have seen a heartbeat.
+    pub stalled: Duration,
+    /// Whether no heartbeat has been received yet. If the initial grace period counted as one, a new leader would
+    /// consider every dead node alive.
+    pub assumed: bool,
+}
+
+fn record_in(map: &mut BTreeMap<String, LastNodeHeartbeat>, node: &str, at: Instant, stalled: Duration) {
+    match map.get_mut(node) {
+        Some(known) if !known.assumed => {
+            let counts_from = (known.at + known.stalled).max(at + stalled);
+            known.at = known.at.max(at);
+            known.stalled = counts_from - known.at;
+        }
+        _ => {
+            map.insert(node.to_owned(), LastNodeHeartbeat { at, assumed: false, stalled });
+        }
+    }
+}
+
+fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 impl NodeHeartbeats {
+    fn table(&self) -> MutexGuard<'_, BTreeMap<String, LastNodeHeartbeat>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns the ping results for the pods of unresponsive nodes. Only the leader uses them.
     pub fn reachability(&self) -> &PodReachabilityTracker {
         &self.1
     }
 
+    /// Returns the measurements of how long heartbeats wait.
+    pub(crate) fn overload(&self) -> &OverloadMonitor {
+        &self.2
+    }
+
     /// Records a heartbeat that the node sent `age` ago. A report older than the recorded heartbeat is ignored.
     pub fn record(&self, node: &str, age: Duration) {
         let now = Instant::now();
-        let at = now.checked_sub(age).unwrap_or(now);
-        let mut map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match map.get_mut(node) {
-            Some(known) if !known.assumed => known.at = at.max(known.at),
-            _ => {
-                map.insert(node.to_owned(), LastNodeHeartbeat { at, assumed: false });
+        record_in(&mut self.table(), node, now.checked_sub(age).unwrap_or(now), Duration::ZERO);
+    }
+
+    /// Ends a period of measurement, and returns the report for the leader about the nodes that are `connected` here.
+    pub(crate) fn report(&self, connected: Vec<String>) -> pb::NodesAliveRequest {
+        let (now, map) = (Instant::now(), self.table());
+        let (mut nodes, mut late_nodes) = (Vec::with_capacity(connected.len()), 0);
+        for name in connected {
+            let Some(NodeSilence { age, stalled, .. }) = map.get(&name).map(|last| last.silence(now)) else { continue };
+            late_nodes += usize::from(age > LATE_AFTER);
+            if age.saturating_sub(stalled) < MAX_REPORTED_SILENCE {
+                let (silent_ms, stalled_ms) = (milliseconds(age), milliseconds(stalled));
+                nodes.push(pb::NodeAlive { name, uid: String::new(), silent_ms, stalled_ms });
             }
+        }
+        drop(map);
+        let delay_ms = milliseconds(self.overload().finish_period(late_nodes));
+        pb::NodesAliveRequest { nodes, ping_results: Vec::new(), delay_ms }
+    }
+
+    /// Records another master's report.
+    pub(crate) fn record_report(&self, report: &pb::NodesAliveRequest) {
+        self.overload().observe_delay(Duration::from_millis(report.delay_ms));
+        let (now, mut map) = (Instant::now(), self.table());
+        for node in &report.nodes {
+            let at = now.checked_sub(Duration::from_millis(node.silent_ms)).unwrap_or(now);
+            record_in(&mut map, &node.name, at, Duration::from_millis(node.stalled_ms).min(MAX_GRACE_EXTENSION));
         }
     }
 
     /// Returns the age of every known node's last heartbeat, in milliseconds.
     pub fn ages_ms(&self) -> BTreeMap<String, u64> {
-        self.ages_after_grace_ms(Duration::ZERO)
+        let now = Instant::now();
+        self.table().iter().map(|(node, last)| (node.clone(), milliseconds(last.silence(now).age))).collect()
     }
 
     /// Returns the age of a node's last heartbeat, or `None` if none was actually received.
     pub fn age(&self, node: &str) -> Option<Duration> {
-        let map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let last = map.get(node).filter(|last| !last.assumed)?;
-        Some(Instant::now().saturating_duration_since(last.at))
+        self.silence(node).filter(|silence| !silence.assumed).map(|silence| silence.age)
     }
 
-    /// Returns the heartbeat ages in milliseconds, omitting nodes that are still in their initial grace period. The
-    /// grace period only postpones the decision; if it counted as a heartbeat, a new leader would consider every dead
-    /// node alive.
-    pub fn ages_after_grace_ms(&self, grace: Duration) -> BTreeMap<String, u64> {
+    /// Returns the silence of one node, or `None` if the node is not known.
+    pub(super) fn silence(&self, node: &str) -> Option<NodeSilence> {
+        self.table().get(node).map(|last| last.silence(Instant::now()))
+    }
+
+    /// Returns the nodes that have been silent for longer than `limit`.
+    pub(super) fn silent_for(&self, limit: Duration) -> BTreeMap<String, NodeSilence> {
         let now = Instant::now();
-        let map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        map.iter()
-            .map(|(node, last)| (node, last.assumed, now.saturating_duration_since(last.at)))
-            .filter(|(_, assumed, age)| !assumed || *age > grace)
-            .map(|(node, _, age)| (node.clone(), age.as_millis() as u64))
-            .collect()
+        let map = self.table();
+        let silent = map.iter().filter(|(_, last)| last.at + limit < now);
+        silent.map(|(node, last)| (node.clone(), last.silence(now))).collect()
     }
 
-    /// Moves all heartbeats forward by a time during which this master could not receive any.
+    /// Returns up to `limit` nodes that have sent a heartbeat within `grace`, in the order of their names. It starts
+    /// after the name `after`, and continues with the first name after the last.
+    pub(super) fn alive_after(&self, after: &str, grace: Duration, limit: usize) -> Vec<String> {
+        let now = Instant::now();
+        let map = self.table();
+        let later = map.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
+        let earlier = map.range::<str, _>((Bound::Unbounded, Bound::Included(after)));
+        let alive = later.chain(earlier).filter(|(_, last)| !last.assumed && now <= last.at + grace);
+        alive.take(limit).map(|(node, _)| node.clone()).collect()
+    }
+
+    /// Moves all heartbeats forward by a time during which this master did not hold its leader lease.
     pub fn exclude_outage(&self, duration: Duration) {
         let now = Instant::now();
-        let mut map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        for last in map.values_mut() {
+        for last in self.table().values_mut() {
             last.at = (last.at + duration).min(now);
+        }
+    }
+
+    /// Records that this master's sessions could not run for the last `duration`.
+    pub(crate) fn exclude_stall(&self, duration: Duration) {
+        let now = Instant::now();
+        for last in self.table().values_mut() {
+            last.stalled = (last.stalled + duration).min(last.silence(now).age).min(MAX_GRACE_EXTENSION);
         }
     }
 
     /// Resets the heartbeats for a new leader: every existing node starts a full grace period, and deleted nodes are
     /// dropped.
     pub fn start_grace_period(&self, state: &State) {
-        let now = Instant::now();
-        let mut map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        *map =
-            state.list("", "nodes", None).map(|(key, _)| (key.name.clone(), LastNodeHeartbeat::assumed(now))).collect();
+        let assumed = LastNodeHeartbeat::assumed(Instant::now());
+        let nodes = state.list("", "nodes", None).map(|(key, _)| (key.name.clone(), assumed)).collect();
+        *self.table() = nodes;
     }
 
-    /// Starts a grace period for newly created nodes and drops deleted ones.
-    pub(super) fn sync_nodes(&self, state: &State) {
-        let now = Instant::now();
-        let mut map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        map.retain(|node, _| state.get(&state::Key::node(node)).is_some());
-        for (key, _) in state.list("", "nodes", None) {
-            if !map.contains_key(&key.name) {
-                map.insert(key.name.clone(), LastNodeHeartbeat::assumed(now));
-            }
-        }
+    /// Starts a grace period for a node, unless it is known.
+    pub(super) fn add_node(&self, node: &str) {
+        self.table().entry(node.to_owned()).or_insert_with(|| LastNodeHeartbeat::assumed(Instant::now()));
+    }
+
+    /// Forgets a node that was deleted.
+    pub(super) fn remove_node(&self, node: &str) {
+        self.table().remove(node);
     }
 }
 
@@ -130,17 +214,5 @@ mod tests {
         heartbeats.record("alive", Duration::ZERO);
         heartbeats.exclude_outage(Duration::from_secs(3));
         assert_eq!(heartbeats.ages_ms()["alive"], 0, "and nobody is heard in the future");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_initial_grace_period_does_not_count_as_a_heartbeat() {
-        let heartbeats = NodeHeartbeats::default();
-        let grace = Duration::from_secs(5);
-        heartbeats.0.lock().unwrap().insert("node-1".into(), LastNodeHeartbeat::assumed(Instant::now()));
-        assert!(heartbeats.ages_after_grace_ms(grace).is_empty(), "omitted during the grace period");
-        tokio::time::advance(Duration::from_secs(6)).await;
-        assert_eq!(heartbeats.ages_after_grace_ms(grace)["node-1"], 6000, "then silent");
-        heartbeats.record("node-1", Duration::from_millis(100));
-        assert_eq!(heartbeats.ages_after_grace_ms(grace)["node-1"], 100, "until it is heard");
     }
 }

@@ -26,6 +26,7 @@ mod controllers;
 mod deferred_writes;
 mod heartbeats;
 mod node_lifecycle;
+pub(crate) mod overload;
 mod panic_isolation;
 mod queue;
 mod quota;
@@ -122,11 +123,23 @@ impl LeaderContext {
     /// Proposes commands concurrently and in order, with few enough in flight that other writes do not queue behind
     /// them for long.
     async fn propose_all(&self, term: Term, commands: Vec<Command>) -> Vec<Result<StateMachineCommandOutcome, Error>> {
-        futures::stream::iter(commands)
+        let outcomes = futures::stream::iter(commands)
+            .then(|command| self.pace_new_pods(command))
             .map(|command| self.propose(term, command))
-            .buffered(MAX_CONCURRENT_PROPOSALS)
-            .collect()
-            .await
+            .buffered(MAX_CONCURRENT_PROPOSALS);
+        // Without the box, the compiler cannot prove that the callers' futures are `Send`.
+        futures::FutureExt::boxed(outcomes.collect()).await
+    }
+
+    /// Holds back a command that creates or binds pods while heartbeats are delayed. Each new pod causes several more
+    /// writes and work on its node, and nothing that runs depends on it yet.
+    async fn pace_new_pods(&self, command: Command) -> Command {
+        let overload = self.heartbeats.overload();
+        let pods = if overload.is_delayed() { count_new_pods(&self.replica.local_state(), &command) } else { 0 };
+        if pods > 0 {
+            overload.pace_pods(pods).await;
+        }
+        command
     }
 
     /// Commits an empty command as a barrier, after which every earlier proposal of this term has been applied or never
@@ -147,6 +160,17 @@ impl LeaderContext {
 const MAX_CONCURRENT_PROPOSALS: usize = 256;
 /// Delay between attempts to commit the barrier command that resolves proposals with unknown outcomes.
 const BARRIER_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
+
+/// Returns the number of pods that a command creates or binds.
+fn count_new_pods(state: &state::State, command: &Command) -> u32 {
+    let is_new_pod = |op: &state::StoreTransactionOp| match &op.kind {
+        Some(state::op::OpKind::Put(put)) if put.key.group.is_empty() && put.key.resource == "pods" => {
+            state.get(&put.key).is_none_or(|pod| pod.header.node != put.header.node)
+        }
+        _ => false,
+    };
+    command.ops.iter().map(|op| u32::from(is_new_pod(op))).sum()
+}
 
 /// Logs and counts a write of the control plane that admission has rejected.
 fn count_rejection(component: &'static str, rejection: &admission::WriteAdmissionRejection) {

@@ -1,25 +1,40 @@
 //! The leader's node lifecycle loop: at least once a second, it checks node heartbeats and the fencing leases of pods.
+//!
+//! A check reads only the Nodes that have changed, are late or are not Ready.
+//!
+//! **Invariant:** overload postpones the verdict on a silent node by at most [`MAX_GRACE_EXTENSION`]. It never counts
+//! as a heartbeat, so it does not make an Unknown node Ready.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use control::node::node_health::{self, NodeLivenessObservations};
+use control::node::node_lease;
 use control::object::header::NodeHeader;
+use control::{ControllerAndAdmissionConfig, PreAdmissionWriteBatch, ReconcileContext};
 use replica::{Error, Term};
-use state::State;
+use state::{Key, Revision, State, WatchTopic};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use super::LeaderContext;
 use super::deferred_writes::DeferringWriter;
+use super::heartbeats::NodeSilence;
+use super::overload::{LATE_AFTER, MAX_GRACE_EXTENSION};
 use super::panic_isolation::catch_panic;
+use super::{LeaderContext, NodeHeartbeats};
 
 /// Maximum interval between node health checks, like kube-controller-manager's `--node-monitor-period`.
 const MAX_MONITOR_PERIOD: Duration = Duration::from_secs(1);
-/// Minimum interval between node health checks. A check costs a few microseconds per node.
+/// Minimum interval between node health checks.
 const MIN_MONITOR_PERIOD: Duration = Duration::from_millis(100);
 
 /// Interval between node health checks while a node is suspected to be down. It keeps failover well within 15 s.
 const SUSPECT_MONITOR_PERIOD: Duration = Duration::from_millis(250);
+/// Maximum number of Ready nodes whose pods are pinged at once. Under overload, thousands of nodes can be late.
+const MAX_READY_SUSPECTS: usize = 128;
+/// Pause after each batch of Lease renewals while heartbeats are delayed. The Leases of 5,000 nodes are then renewed
+/// within 30 s, and last for 40 s.
+const DELAYED_LEASE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Returns the interval between node health checks, so that missed heartbeats are detected at most a quarter of the
 /// grace period late.
@@ -27,28 +42,141 @@ fn monitor_period(grace: Duration) -> Duration {
     (grace / 4).clamp(MIN_MONITOR_PERIOD, MAX_MONITOR_PERIOD)
 }
 
-/// The nodes that the state records as Unknown or restarting. Only a live kubelet ends either, and its write can reach
-/// the leader before its master's next report of heartbeats. Without this, the leader would mark such a node Unknown on
-/// its return.
-#[derive(Default)]
-struct UnknownOrRestartingNodes {
-    unknown: BTreeSet<String>,
-    restarting: BTreeSet<String>,
+/// The state of a Node that is checked even while its heartbeats arrive.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct NodeTrouble {
+    is_not_ready: bool,
+    is_unknown: bool,
+    is_restarting: bool,
+    has_unreachable_pods: bool,
 }
 
-impl UnknownOrRestartingNodes {
-    fn from_state(state: &State) -> Self {
-        let mut absent = Self::default();
-        for (key, node) in state.list("", "nodes", None) {
-            absent.unknown.extend((NodeHeader::new(node).is_unknown()).then(|| key.name.clone()));
-            absent.restarting.extend(NodeHeader::new(node).restarting_instance().map(|_| key.name.clone()));
+/// Selects the nodes that need a decision, and those whose Leases are renewed next.
+#[derive(Default)]
+struct NodeMonitor {
+    /// The revision up to which `troubled` reflects the Nodes.
+    revision: Option<Revision>,
+    troubled: BTreeMap<String, NodeTrouble>,
+    /// The last node of the last batch of Lease renewals.
+    last_renewed: String,
+    leases_paused_until: Option<Instant>,
+}
+
+impl NodeMonitor {
+    /// Takes note of the Nodes that have changed since the last call.
+    fn sync(&mut self, state: &State, heartbeats: &NodeHeartbeats) {
+        let topic = WatchTopic::resource("", "nodes");
+        match self.revision.replace(state.revision()).map(|revision| state.events_on(topic, revision)) {
+            Some(Ok(events)) => {
+                for event in events.filter(|event| event.key.group.is_empty() && event.key.resource == "nodes") {
+                    self.sync_node(state, &event.key, heartbeats);
+                }
+            }
+            _ => {
+                self.troubled.retain(|name, _| state.get(&Key::node(name)).is_some());
+                state.list("", "nodes", None).for_each(|(key, _)| self.sync_node(state, key, heartbeats));
+            }
         }
-        absent
     }
 
-    /// Returns the nodes that are no longer Unknown, or no longer restarting, in `current`.
-    fn returned<'a>(&'a self, current: &'a Self) -> impl Iterator<Item = &'a String> {
-        self.unknown.difference(&current.unknown).chain(self.restarting.difference(&current.restarting))
+    fn sync_node(&mut self, state: &State, key: &Key, heartbeats: &NodeHeartbeats) {
+        let before = self.troubled.remove(&key.name).unwrap_or_default();
+        let Some(node) = state.get(key) else { return heartbeats.remove_node(&key.name) };
+        let header = NodeHeader::new(node);
+        let trouble = NodeTrouble {
+            is_not_ready: !header.is_ready(),
+            is_unknown: header.is_unknown(),
+            is_restarting: header.restarting_instance().is_some(),
+            has_unreachable_pods: header.pods_unreachable_since_ms().is_some(),
+        };
+        // Only a live kubelet ends either state, and its write can reach the leader before its master's next report of
+        // heartbeats. Without this, the leader would mark such a node Unknown on its return.
+        if (before.is_unknown && !trouble.is_unknown) || (before.is_restarting && !trouble.is_restarting) {
+            heartbeats.record(&key.name, Duration::ZERO);
+        }
+        heartbeats.add_node(&key.name);
+        if trouble != NodeTrouble::default() {
+            self.troubled.insert(key.name.clone(), trouble);
+        }
+    }
+
+    fn trouble(&self, node: &str) -> NodeTrouble {
+        self.troubled.get(node).copied().unwrap_or_default()
+    }
+
+    /// Returns the observations of the nodes that are late or troubled, without those whose verdict is postponed.
+    fn observe(
+        &mut self,
+        state: &State,
+        heartbeats: &NodeHeartbeats,
+        settings: &ControllerAndAdmissionConfig,
+    ) -> NodeLivenessObservations {
+        self.sync(state, heartbeats);
+        let grace = settings.node_monitor_grace_period;
+        let mut nodes = heartbeats.silent_for(LATE_AFTER.min(grace / 2));
+        nodes.retain(|name, _| {
+            // Another master's report can name a node after its deletion.
+            let exists = state.get(&Key::node(name)).is_some();
+            if !exists {
+                heartbeats.remove_node(name);
+            }
+            exists
+        });
+        let is_late = |(name, silence): &(&String, &NodeSilence)| {
+            let trouble = self.trouble(name);
+            silence.age > LATE_AFTER && !trouble.is_unknown && !trouble.is_restarting
+        };
+        heartbeats.overload().observe_late_nodes(nodes.iter().filter(is_late).count());
+        nodes.extend(self.troubled.keys().filter_map(|name| Some((name.clone(), heartbeats.silence(name)?))));
+
+        let reachability = heartbeats.reachability();
+        let pods_reachable = reachability.update(state, &self.suspects(&nodes), settings);
+        let (is_overloaded, mut postponed) = (heartbeats.overload().is_overloaded(), 0_u32);
+        nodes.retain(|name, silence| {
+            if silence.age <= grace {
+                return !silence.assumed;
+            }
+            // Failed pings are evidence that does not depend on the masters' load.
+            let is_conclusive = silence.age > grace + silence.stalled
+                && (!is_overloaded || reachability.have_pings_failed(name, grace));
+            let is_due = is_conclusive || silence.age > grace + MAX_GRACE_EXTENSION || self.trouble(name).is_unknown;
+            postponed += u32::from(!is_due);
+            is_due
+        });
+        metrics::gauge!("hactl_node_verdicts_postponed").set(postponed);
+        let silence_ms = nodes.into_iter().map(|(name, silence)| (name, silence.age.as_millis() as u64)).collect();
+        NodeLivenessObservations { silence_ms, pods_reachable }
+    }
+
+    /// Returns the nodes whose pods may be pinged, with the ages of their heartbeats in milliseconds: all that are not
+    /// Ready, and of the others those that have been silent the longest.
+    fn suspects(&self, nodes: &BTreeMap<String, NodeSilence>) -> BTreeMap<String, u64> {
+        let ages_ms = nodes.iter().map(|(name, silence)| (name, silence.age.as_millis() as u64));
+        let (not_ready, mut ready): (Vec<_>, Vec<_>) = ages_ms.partition(|(name, _)| self.trouble(name).is_not_ready);
+        if ready.len() > MAX_READY_SUSPECTS {
+            ready.select_nth_unstable_by_key(MAX_READY_SUSPECTS, |(_, age_ms)| std::cmp::Reverse(*age_ms));
+            ready.truncate(MAX_READY_SUSPECTS);
+        }
+        not_ready.into_iter().chain(ready).map(|(name, age_ms)| (name.clone(), age_ms)).collect()
+    }
+
+    /// Returns the intent that renews the next batch of Leases, if it is due. The batches take turns, so the next one
+    /// has the oldest Leases.
+    fn renew_leases(
+        &mut self,
+        state: &State,
+        heartbeats: &NodeHeartbeats,
+        cx: &mut ReconcileContext,
+    ) -> Option<PreAdmissionWriteBatch> {
+        if self.leases_paused_until.is_some_and(|until| Instant::now() <= until) {
+            return None;
+        }
+        let grace = cx.settings.node_monitor_grace_period;
+        let mut alive = heartbeats.alive_after(&self.last_renewed, grace, node_lease::MAX_RENEWALS_PER_COMMAND);
+        let intent = node_lease::renew(state, &Vec::from_iter(alive.iter().map(String::as_str)), cx)?;
+        self.last_renewed = alive.pop().unwrap_or_default();
+        self.leases_paused_until = heartbeats.overload().is_delayed().then(|| Instant::now() + DELAYED_LEASE_PAUSE);
+        Some(intent)
     }
 }
 
@@ -61,27 +189,24 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
     let reachability = leader.heartbeats.reachability();
     // Results from before a lapse of the leader's lease are too old to act on.
     reachability.clear();
-    let mut absent = UnknownOrRestartingNodes::default();
+    let mut monitor = NodeMonitor::default();
     let writer = DeferringWriter::new(&leader, term, "node-controller");
     loop {
-        tokio::select! {
+        let due = tokio::select! {
             () = term_ended.cancelled() => return,
-            _ = ticker.tick() => {}
-        }
-        let state = leader.replica.local_state();
-        let previously_absent = std::mem::replace(&mut absent, UnknownOrRestartingNodes::from_state(&state));
-        previously_absent.returned(&absent).for_each(|node| leader.heartbeats.record(node, Duration::ZERO));
-        leader.heartbeats.sync_nodes(&state);
-        let mut context = leader.context();
-        let observed = control::node::node_health::NodeLivenessObservations {
-            pods_reachable: reachability.update(&state, &leader.heartbeats.ages_ms(), &context.settings),
-            silence_ms: leader.heartbeats.ages_after_grace_ms(context.settings.node_monitor_grace_period),
+            due = ticker.tick() => due,
         };
+        metrics::histogram!("hactl_node_heartbeat_wait_seconds", "stage" => "check").record(due.elapsed());
+        let state = leader.replica.local_state();
+        let mut context = leader.context();
+        let observed = monitor.observe(&state, &leader.heartbeats, &context.settings);
         if reachability.has_recent_suspect() {
             ticker.reset_after(SUSPECT_MONITOR_PERIOD.min(period));
         }
         let writes = catch_panic("leader", "node lifecycle", || {
-            control::node::node_health::reconcile(&state, &observed, &mut context)
+            let mut writes = node_health::sync_nodes(&state, &observed, &mut context);
+            writes.extend(monitor.renew_leases(&state, &leader.heartbeats, &mut context));
+            writes
         });
         let mut writes = writes.unwrap_or_default();
         match catch_panic("leader", "fencing", || fence.reconcile(&state, started.elapsed(), &mut context)) {
@@ -98,5 +223,86 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
                 Err(error) => tracing::warn!(%error, "failed to update node readiness; will retry"),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use control::object::record;
+    use serde_json::json;
+    use state::{Command, RaftEntryId, StoreTransactionOp};
+
+    use super::*;
+
+    const NODES: usize = 40;
+
+    /// Returns a state with Ready nodes that are named by their numbers. Node 0 runs a pod.
+    fn cluster() -> State {
+        let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+        let node = |name: String| ("nodes", json!({"metadata": {"name": name, "uid": name}, "status": status}));
+        let pod = json!({"metadata": {"name": "p", "namespace": "default", "uid": "p"}, "spec": {"nodeName": "0"},
+            "status": {"phase": "Running", "podIP": "10.244.0.2"}});
+        let others = [("namespaces", json!({"metadata": {"name": "default", "uid": "default"}})), ("pods", pod)];
+        let mut state = State::default();
+        for (resource, object) in (0..NODES).map(|number| node(number.to_string())).chain(others) {
+            let kind = objects::ServedKindSet::builtin().by_resource("", resource).expect("a kind");
+            let ops = vec![StoreTransactionOp::put(record::put(kind, &object).expect("a record"))];
+            let entry = RaftEntryId { term: 1, index: state.revision() + 1 };
+            assert_eq!(state.apply(entry, &Command { ops, ..Command::default() }).outcome.rejection, None);
+        }
+        state
+    }
+
+    /// Simulates a follower that holds all sessions, and of whose nodes node 0 is dead. Until second 20, the heartbeats
+    /// of the first `late` nodes do not arrive either. Returns each node that is found silent, with the second.
+    async fn verdicts(late: usize, is_follower_stalled: bool, do_pings_fail: bool) -> Vec<(String, u64)> {
+        let (state, settings) = (cluster(), ControllerAndAdmissionConfig::default());
+        let (leader, follower) = (NodeHeartbeats::default(), NodeHeartbeats::default());
+        let (mut monitor, mut verdicts) = (NodeMonitor::default(), BTreeMap::new());
+        let names = Vec::from_iter((0..NODES).map(|number| number.to_string()));
+        names.iter().for_each(|name| follower.record(name, Duration::ZERO));
+        leader.start_grace_period(&state);
+        for second in 1..=60 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            let heard = &names[if second <= 20 { late } else { 1 }..];
+            heard.iter().for_each(|name| follower.record(name, Duration::ZERO));
+            if is_follower_stalled && second <= 20 {
+                follower.exclude_stall(Duration::from_secs(1));
+            }
+            leader.record_report(&follower.report(names.clone()));
+            if do_pings_fail {
+                leader.reachability().exchange(&[rpc::pb::PingResult { node: "0".into(), reachable: false }]);
+            }
+            for (name, silence_ms) in monitor.observe(&state, &leader, &settings).silence_ms {
+                if Duration::from_millis(silence_ms) > settings.node_monitor_grace_period {
+                    verdicts.entry(name).or_insert(second);
+                }
+            }
+        }
+        Vec::from_iter(verdicts)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overload_marks_no_live_node_unknown_and_a_dead_one_within_a_bound() {
+        let cases = [
+            ("a healthy cluster", 1, false, false, 6),
+            ("a stalled master", 3, true, false, 26),
+            ("many late nodes", NODES, false, false, 51),
+            ("many late nodes, and failed pings", NODES, false, true, 6),
+        ];
+        for (case, late, is_follower_stalled, do_pings_fail, second) in cases {
+            assert_eq!(verdicts(late, is_follower_stalled, do_pings_fail).await, [("0".to_owned(), second)], "{case}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_leader_decides_nothing_during_the_grace_period_and_renews_leases_in_turns() {
+        let (state, heartbeats, mut monitor) = (cluster(), NodeHeartbeats::default(), NodeMonitor::default());
+        let settings = ControllerAndAdmissionConfig::default();
+        heartbeats.start_grace_period(&state);
+        tokio::time::advance(LATE_AFTER).await;
+        assert!(monitor.observe(&state, &heartbeats, &settings).silence_ms.is_empty());
+        ["1", "2", "3"].into_iter().for_each(|name| heartbeats.record(name, Duration::ZERO));
+        assert_eq!(heartbeats.alive_after("2", settings.node_monitor_grace_period, 2), ["3", "1"]);
     }
 }

@@ -118,6 +118,11 @@ impl PodReachabilityTracker {
         results
     }
 
+    /// Returns whether other nodes have tried and failed to reach the pods of `node`.
+    pub(super) fn have_pings_failed(&self, node: &str, grace: Duration) -> bool {
+        self.suspects().get(node).is_some_and(|suspect| suspect.is_reachable(Instant::now(), grace) == Some(false))
+    }
+
     /// Returns whether a failover may be in progress, during which the leader checks nodes more often.
     pub(super) fn has_recent_suspect(&self) -> bool {
         self.suspects()

@@ -12,6 +12,7 @@ use rpc::pb::{self, MemberInfo};
 use rpc::peer::RaftPeerTrafficClass;
 use rpc::pki::{files, inspect};
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
@@ -37,10 +38,10 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const LEADER_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of member addresses that a joining master tries in order to find the leader.
 const MAX_LEADER_CANDIDATES: usize = 32;
-/// A node whose last heartbeat is older than this many milliseconds is not reported as alive.
-const MAX_HEARTBEAT_AGE_MS: u64 = 10_000;
+/// A task that waits this long for a thread shows that the master's sessions were stalled.
+const MIN_STALL: Duration = Duration::from_millis(250);
 
-/// Once a second, refreshes the member list and the leader's settings, and reports node heartbeats to the leader.
+/// Once a second, refreshes the member list and the leader's settings.
 pub async fn run(
     shared: Arc<MasterContext>,
     settings: watch::Sender<Arc<ControllerAndAdmissionConfig>>,
@@ -49,8 +50,7 @@ pub async fn run(
     let mut ticker = tokio::time::interval(SYNC_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut before: Vec<MemberInfo> = Vec::new();
-    let mut unreachable_since = None;
-    // A slow resolver must not delay the reports of heartbeats.
+    // A slow resolver must not delay this loop.
     let resolving = tokio::spawn(resolve_periodically(shared.addresses.watch_api(), settings.clone()));
     let _resolving = tokio_util::task::AbortOnDropHandle::new(resolving);
     loop {
@@ -79,7 +79,22 @@ pub async fn run(
             }
             differs
         });
-        if report_heartbeats(&shared).await {
+    }
+}
+
+/// Once a second, measures how long tasks wait for a thread, and reports node heartbeats to the leader. Runs until the
+/// future is dropped. Spawn it on the Raft runtime, so that it goes on while the main runtime is stalled.
+pub async fn relay_heartbeats(shared: Arc<MasterContext>) {
+    let mut ticker = tokio::time::interval(SYNC_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut unreachable_since, mut probe) = (None, None);
+    loop {
+        ticker.tick().await;
+        let connected = shared.sessions.nodes();
+        if !connected.is_empty() {
+            probe_main_runtime(&shared, &mut probe).await;
+        }
+        if report_heartbeats(&shared, connected).await {
             unreachable_since = None;
         } else if unreachable_since.get_or_insert_with(Instant::now).elapsed() >= LEADER_UNREACHABLE_TIMEOUT {
             tracing::warn!("cannot report node heartbeats to a leader; disconnecting nodes so that they fail over");
@@ -87,6 +102,27 @@ pub async fn run(
             unreachable_since = None;
         }
     }
+}
+
+/// Takes the result of the last `probe`, a task that returns how long it waited for a thread, and starts the next one.
+/// A long wait does not count towards the silence of nodes.
+async fn probe_main_runtime(shared: &MasterContext, probe: &mut Option<JoinHandle<Duration>>) {
+    let wait = match probe.take_if(|probe| probe.is_finished()) {
+        // The task is cancelled only at shutdown.
+        Some(finished) => {
+            let Ok(wait) = finished.await else { return };
+            metrics::histogram!("hactl_node_heartbeat_wait_seconds", "stage" => "runtime").record(wait);
+            // The whole intervals have been excluded already.
+            Duration::from_nanos(u64::from(wait.subsec_nanos()))
+        }
+        None if probe.is_some() => SYNC_INTERVAL,
+        None => Duration::ZERO,
+    };
+    if wait >= MIN_STALL {
+        shared.heartbeats.exclude_stall(wait);
+    }
+    let started = Instant::now();
+    probe.get_or_insert_with(|| shared.runtime.spawn(async move { started.elapsed() }));
 }
 
 /// Keeps the endpoints of the `kubernetes` Service up to date when masters or their DNS records change. A name that
@@ -149,22 +185,19 @@ async fn resolve_one(address: &str, previous: Option<SocketAddr>) -> Option<Sock
 
 /// Reports the nodes connected to this master, with the age of their last heartbeat, to the leader. Returns `false` if
 /// a needed report failed.
-async fn report_heartbeats(shared: &MasterContext) -> bool {
+async fn report_heartbeats(shared: &MasterContext, connected: Vec<String>) -> bool {
     shared.sessions.set_master_round_trip(shared.consensus.round_trip());
-    let connected = shared.sessions.nodes();
-    let leadership = shared.replica.leadership().borrow().clone();
+    let is_leader = shared.replica.leadership().borrow().leading.is_some();
     // A node's proxy may be connected here while its kubelet is connected to another master.
-    if connected.is_empty() && !shared.sessions.has_connected_proxies() || leadership.leading.is_some() {
+    let is_needed = !is_leader && (!connected.is_empty() || shared.sessions.has_connected_proxies());
+    let (report, started) = (shared.heartbeats.report(connected), Instant::now());
+    if !is_needed {
         return true;
     }
-    let heartbeat_ages = shared.heartbeats.ages_ms();
-    let nodes = connected
-        .into_iter()
-        .filter_map(|name| Some((heartbeat_ages.get(&name).copied()?, name)))
-        .filter(|(silent_ms, _)| *silent_ms < MAX_HEARTBEAT_AGE_MS)
-        .map(|(silent_ms, name)| pb::NodeAlive { name, uid: String::new(), silent_ms })
-        .collect();
-    call_leader(shared, pb::NodesAliveRequest { nodes, ping_results: Vec::new() }).await.is_some()
+    // Forwarded proposals do not delay this connection.
+    let response = call_leader(shared, report, RaftPeerTrafficClass::Heartbeat).await;
+    metrics::histogram!("hactl_node_heartbeat_wait_seconds", "stage" => "relay").record(started.elapsed());
+    response.is_some()
 }
 
 /// Makes this master's nodes ping the pods of the nodes that the leader suspects to be down. Runs until the future is
@@ -175,20 +208,25 @@ pub async fn ping_suspects(shared: Arc<MasterContext>) {
         if shared.replica.leadership().borrow().leading.is_some() {
             return shared.heartbeats.reachability().exchange(&ping_results);
         }
-        let response = call_leader(shared, pb::NodesAliveRequest { nodes: Vec::new(), ping_results }).await;
+        let request = pb::NodesAliveRequest { ping_results, ..Default::default() };
+        let response = call_leader(shared, request, RaftPeerTrafficClass::General).await;
         response.map(|response| response.ping_targets).unwrap_or_default()
     };
     shared.sessions.run_pings(exchange).await;
 }
 
 /// Sends a node health report to the leader. Returns `None` if no other master is known to lead, or the call fails.
-async fn call_leader(shared: &MasterContext, request: pb::NodesAliveRequest) -> Option<pb::NodesAliveResponse> {
+async fn call_leader(
+    shared: &MasterContext,
+    request: pb::NodesAliveRequest,
+    class: RaftPeerTrafficClass,
+) -> Option<pb::NodesAliveResponse> {
     let leader = shared.replica.leadership().borrow().leader;
     let leader = shared.addresses.member(leader).filter(|leader| leader.id != shared.config.member_id)?;
     let mut request = Request::new(request);
     let limit = REPORT_TIMEOUT + 2 * shared.consensus.round_trip();
     request.set_timeout(limit);
-    let mut client = shared.peers.client(leader.id, &leader.peer_address, RaftPeerTrafficClass::General);
+    let mut client = shared.peers.client(leader.id, &leader.peer_address, class);
     let response = tokio::time::timeout(limit, client.nodes_alive(request)).await.ok().and_then(Result::ok);
     if response.is_none() {
         tracing::debug!(leader = leader.name, "failed to report node health to the leader");

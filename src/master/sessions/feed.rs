@@ -51,6 +51,7 @@ impl NodePodAssignmentFeed {
     pub async fn run(mut self, state: Arc<State>) -> Option<()> {
         let (replica, epoch) = (self.sessions.replica().clone(), self.sessions.0.deps.epoch);
         let mut watches = NodePodAssignmentWatches::new(&replica, &self.node, state.revision());
+        self.wait_for_turn().await;
         let mut update = Some(self.tracker.full(&state, &self.node, epoch));
         let mut revision = state.revision();
         drop(state);
@@ -75,10 +76,18 @@ impl NodePodAssignmentFeed {
                     self.report_withheld_pods(&mut reported);
                 }
             }
+            self.wait_for_turn().await;
             watches.drain();
             let state = replica.local_state();
             (update, revision) = (self.tracker.changes(&state, &self.node, epoch), state.revision());
         }
+    }
+
+    /// Waits until this node's assignment may be computed. One comparison then serves all changes of that time.
+    async fn wait_for_turn(&mut self) {
+        let started = Instant::now();
+        self.sessions.yield_to_heartbeats().await;
+        metrics::histogram!("hactl_node_work_wait_seconds", "work" => "assignment").record(started.elapsed());
     }
 
     async fn send(&mut self, mut update: PendingNodeAssignmentUpdate) -> Option<()> {

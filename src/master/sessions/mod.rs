@@ -54,6 +54,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::leader::NodeHeartbeats;
+use crate::leader::overload::{MAX_GRACE_EXTENSION, MIN_MEASURED_NODES, OverloadMonitor};
 use crate::membership::epoch_proof::RecoveryEpochProofSigner;
 use assignment::NodeObjectSyncTracker;
 use feed::NodePodAssignmentFeed;
@@ -75,7 +76,11 @@ const MAX_QUEUED_MESSAGES: usize = 64;
 const MAX_INFLIGHT_WRITES: usize = 64;
 /// Maximum number of one node's fencing lease renewals that wait for a quorum. Further heartbeats renew nothing.
 const MAX_PENDING_LEASE_RENEWALS: usize = 8;
-/// Time without a heartbeat after which a node session is closed.
+/// Maximum number of assignments and writes of nodes that are ready to run at once. A heartbeat waits for no more.
+const MAX_RUNNABLE_WORK: usize = 16;
+/// Minimum interval between two heartbeats of one node that count towards the master's delay.
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// Time without a heartbeat after which a node session is closed, unless the master is overloaded.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a kubelet's process ID, in bytes. The ID is stored on its Node.
 const MAX_INSTANCE_BYTES: usize = 64;
@@ -137,6 +142,8 @@ struct NodeSessionManagerState {
     disconnect: Mutex<CancellationToken>,
     next_serial: AtomicU64,
     write_permits: tokio::sync::Semaphore,
+    /// The queue of [`NodeSessionManager::yield_to_heartbeats`].
+    turns: tokio::sync::Semaphore,
     /// The writes that wait for admission webhooks, by node.
     webhook_waits: apiserver::ConcurrencyPermitPool,
     rates: rate_limits::NodeWriteRateLimiters,
@@ -171,6 +178,7 @@ impl NodeSessionManager {
             usages: usage::NodeUsageReportCache::default(),
             next_serial: AtomicU64::new(1),
             write_permits: tokio::sync::Semaphore::new(writes::MAX_CONCURRENT_WRITES),
+            turns: tokio::sync::Semaphore::new(MAX_RUNNABLE_WORK),
             webhook_waits: apiserver::ConcurrencyPermitPool::new(
                 ("", writes::MAX_WEBHOOK_WAITS),
                 ("", writes::MAX_WEBHOOK_WAITS_PER_NODE),
@@ -202,6 +210,18 @@ impl NodeSessionManager {
 
     fn connected(&self) -> MutexGuard<'_, BTreeMap<String, NodeSessionHandle>> {
         self.0.connected.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn overload(&self) -> &OverloadMonitor {
+        self.0.deps.heartbeats.overload()
+    }
+
+    /// Waits for a turn to compute an assignment or a write. Tokio has no priorities, so such work queues here instead
+    /// of in the runtime, where thousands of tasks would be ahead of every heartbeat and API request.
+    async fn yield_to_heartbeats(&self) {
+        // The semaphore is never closed.
+        let _turn = self.0.turns.acquire().await;
+        tokio::task::yield_now().await;
     }
 
     fn replica(&self) -> &ReplicatedStoreHandle {
@@ -436,10 +456,18 @@ impl NodeSessionLoop<'_> {
         tokio::pin!(heartbeat_timeout);
         let (mut register_at, mut registration_error) = (None, String::new());
         let mut was_marked_unknown = false;
+        let mut shortest_round_trip_us = u32::MAX;
         loop {
             tokio::select! {
                 () = self.ended.cancelled() => return "replaced by a newer session, or shutting down".into(),
-                () = &mut heartbeat_timeout => return format!("no heartbeat for {} s", HEARTBEAT_TIMEOUT.as_secs()),
+                () = &mut heartbeat_timeout => {
+                    // A new session would cost an overloaded master a handshake and a full assignment.
+                    let silence = self.last_heartbeat.borrow().elapsed();
+                    if silence > MAX_GRACE_EXTENSION || !self.sessions.overload().is_overloaded() {
+                        return format!("no heartbeat for {} s", silence.as_secs());
+                    }
+                    heartbeat_timeout.as_mut().reset(tokio::time::Instant::now() + HEARTBEAT_TIMEOUT);
+                }
                 message = up.next() => {
                     let message = match message {
                         None => return "the node closed it".into(),
@@ -449,14 +477,10 @@ impl NodeSessionLoop<'_> {
                     match message.message {
                         Some(Up::Heartbeat(heartbeat)) => {
                             heartbeat_timeout.as_mut().reset(tokio::time::Instant::now() + HEARTBEAT_TIMEOUT);
-                            self.last_heartbeat.send_replace(tokio::time::Instant::now());
+                            let is_overloaded = self.record_heartbeat(&heartbeat, &mut shortest_round_trip_us);
                             if heartbeat.wants_grant && lease_renewals.len() < MAX_PENDING_LEASE_RENEWALS {
                                 lease_renewals.push(self.renew_fencing_leases(heartbeat));
                             }
-                            if let Some(connected) = self.sessions.connected().get_mut(self.name) {
-                                connected.round_trip_us = heartbeat.round_trip_us;
-                            }
-                            deps.heartbeats.record(self.name, Duration::ZERO);
                             // Only a heartbeat proves liveness: the session of a machine that lost power stays open
                             // until it times out.
                             if std::mem::take(&mut was_marked_unknown) {
@@ -469,7 +493,8 @@ impl NodeSessionLoop<'_> {
                             if let Some(intent) = restart_write.filter(|_| restart_writes.is_empty()) {
                                 restart_writes.push(self.sessions.write_for_node(intent, StoreSizeQuotaTier::Reserve));
                             }
-                            if !self.send(Down::HeartbeatAck(pb::HeartbeatAck { sequence: heartbeat.sequence, restart_pending })).await {
+                            let ack = pb::HeartbeatAck { sequence: heartbeat.sequence, restart_pending, is_overloaded };
+                            if !self.send(Down::HeartbeatAck(ack)).await {
                                 return "the node disconnected".into();
                             }
                         }
@@ -557,6 +582,24 @@ impl NodeSessionLoop<'_> {
                 }
             }
         }
+    }
+
+    /// Records a heartbeat, and how much longer than the session's shortest round trip its last one took. Returns
+    /// whether the node should wait longer for this master.
+    fn record_heartbeat(&self, heartbeat: &pb::Heartbeat, shortest_round_trip_us: &mut u32) -> bool {
+        let previous = self.last_heartbeat.send_replace(tokio::time::Instant::now());
+        self.sessions.0.deps.heartbeats.record(self.name, Duration::ZERO);
+        let (overload, round_trip_us) = (self.sessions.overload(), heartbeat.round_trip_us);
+        if round_trip_us != 0 && previous.elapsed() >= MIN_SAMPLE_INTERVAL {
+            *shortest_round_trip_us = round_trip_us.min(*shortest_round_trip_us);
+            overload.record_round_trip(Duration::from_micros((round_trip_us - *shortest_round_trip_us).into()));
+        }
+        let mut connected = self.sessions.connected();
+        if let Some(own) = connected.get_mut(self.name) {
+            own.round_trip_us = round_trip_us;
+        }
+        // If this master fails, the leader waits for its nodes only if they are many.
+        connected.len() >= MIN_MEASURED_NODES as usize && overload.is_overloaded()
     }
 
     /// Performs a node's write, and also returns whether it was a Node status update. Those are serialized, because a

@@ -34,6 +34,9 @@ use super::{NodeSessionManager, NodeWriteRateLimitClass, volumes};
 const MAX_ATTEMPTS: usize = 8;
 /// Maximum number of in-flight writes of all nodes on one master. Further writes wait in their sessions.
 pub const MAX_CONCURRENT_WRITES: usize = 256;
+/// Maximum time that a write waits to be started. The kubelet then sends it again, or a newer one in its place, whereas
+/// it would close a session that does not respond.
+const MAX_WRITE_WAIT: Duration = Duration::from_secs(8);
 /// Maximum number of writes of all nodes that wait for admission webhooks on one master.
 pub const MAX_WEBHOOK_WAITS: usize = 2048;
 /// Maximum number of one node's writes that wait for admission webhooks. A kubelet has up to 32 writes in flight, so it
@@ -115,14 +118,15 @@ pub(crate) enum WriteOnBehalfOfNodeError {
 }
 
 impl NodeSessionManager {
-    /// Like [`Self::write`], for the task of a session. A write that a policy or webhook may match can compute for a
-    /// long time, so it gets a task and a thread of its own, and the session goes on reading heartbeats.
+    /// Like [`Self::write`], for the task of a session. The write gets a task of its own, so that the session goes on
+    /// reading heartbeats. One that a policy or webhook may match can compute for a long time, and also gets a thread.
     pub(super) async fn write_off_session(&self, node: &str, uid: &str, write: pb::Write) -> pb::WriteResult {
-        if !write.write.as_ref().is_some_and(|request| self.needs_dynamic_admission(request)) {
-            return self.write(node, uid, write).await;
-        }
         let (id, sessions, name, uid) = (write.id, self.clone(), node.to_owned(), uid.to_owned());
-        let task = tokio::spawn(async move { crate::leader::poll_in_place(sessions.write(&name, &uid, write)).await });
+        let task = tokio::spawn(async move {
+            let may_be_slow = write.write.as_ref().is_some_and(|request| sessions.needs_dynamic_admission(request));
+            let writing = Box::pin(sessions.write(&name, &uid, write));
+            if may_be_slow { crate::leader::poll_in_place(writing).await } else { writing.await }
+        });
         AbortOnDropHandle::new(task).await.unwrap_or_else(|error| match error.is_panic() {
             // A kubelet would repeat the write for ever after a code of 500 or above.
             true => pb::WriteResult { id, code: 422, message: super::count_panic(&node) },
@@ -162,13 +166,17 @@ impl NodeSessionManager {
         };
         let class = NodeWriteRateLimitClass::for_write(&request);
         let is_busy = class == NodeWriteRateLimitClass::Event
-            && self.0.write_permits.available_permits() < MAX_CONCURRENT_WRITES / 2;
-        if is_busy || !self.try_charge(node, class, request.encoded_len()) {
+            && (self.0.write_permits.available_permits() < MAX_CONCURRENT_WRITES / 2 || self.overload().is_delayed());
+        // An Event is dropped, so that the kubelet does not repeat it.
+        let reject_for_load = |message: String| {
             if class != NodeWriteRateLimitClass::Event {
-                return respond(429, format!("node {node} has exceeded its write rate"));
+                return respond(429, message);
             }
             metrics::counter!("hactl_node_events_dropped_total").increment(1);
-            return respond(200, String::new());
+            respond(200, String::new())
+        };
+        if is_busy || !self.try_charge(node, class, request.encoded_len()) {
+            return reject_for_load(format!("node {node} has exceeded its write rate"));
         }
         if let NodeWrite::PodStatus(status) = &request
             && let Some(ip) = unknown_host_address(&self.state(), node, status)
@@ -181,7 +189,9 @@ impl NodeSessionManager {
             }
         }
         for _ in 0..MAX_ATTEMPTS {
-            let mut permit = self.write_permit(class).await;
+            let Some(mut permit) = self.wait_to_write(class).await else {
+                return reject_for_load("the master is overloaded".into());
+            };
             let mut rejected_part = None;
             let (state, mut cx) = (self.state(), self.context());
             let decided = admit_request(&state, (node, uid), &request, &mut cx, &mut rejected_part);
@@ -231,6 +241,19 @@ impl NodeSessionManager {
             }
         }
         respond(409, "the object keeps changing".into())
+    }
+
+    /// Waits for a write's permit and for its turn. Returns `None` after [`MAX_WRITE_WAIT`].
+    async fn wait_to_write(&self, class: NodeWriteRateLimitClass<'_>) -> Option<Option<SemaphorePermit<'_>>> {
+        let started = tokio::time::Instant::now();
+        let waiting = async {
+            let permit = self.write_permit(class).await;
+            self.yield_to_heartbeats().await;
+            permit
+        };
+        let permit = tokio::time::timeout(MAX_WRITE_WAIT, waiting).await.ok();
+        self.overload().record_write_wait(started.elapsed());
+        permit
     }
 
     /// Waits for one of the permits that the writes of all nodes share. A Node's status needs none.

@@ -37,6 +37,10 @@ const ANNOUNCEMENT_HEARTBEAT: Duration = Duration::from_millis(50);
 const MAX_PINGS: usize = 64;
 /// The session is closed if the master sends nothing, not even heartbeat acknowledgements, for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Replaces [`IDLE_TIMEOUT`] while the master says that it is overloaded. A new session would add to the masters' load.
+const OVERLOADED_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Heartbeats stop if the pod manager accepts no assignment for this long, so that the node does not stay Ready.
+const POD_MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a master to accept a session. A master may be slow because it is waiting for a leader.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(4);
 /// Upper limit of the welcome timeout, which grows after each timeout. Otherwise constant reconnects would keep slow
@@ -122,8 +126,8 @@ enum KubeletSessionError {
     #[error("this node's address changed")]
     AddressChanged,
     /// The master has stopped sending.
-    #[error("{0} has sent nothing for {seconds} s", seconds = IDLE_TIMEOUT.as_secs())]
-    Idle(String),
+    #[error("{0} has sent nothing for {1} s")]
+    Idle(String, u64),
     /// The master has stopped responding to writes.
     #[error("{0} has not responded to a write for {seconds} s", seconds = WRITE_RESPONSE_TIMEOUT.as_secs())]
     WriteTimeout(String),
@@ -363,6 +367,8 @@ impl KubeletSession {
                 .values()
                 .next()
                 .map(|requested_at| (*requested_at + limit).saturating_sub(leases.now()));
+            // While the pod manager is busy, nothing is read from the master, but heartbeats go on.
+            let is_blocked = in_flight.waiting_assignment.is_some();
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => {
@@ -373,8 +379,13 @@ impl KubeletSession {
                 due = beat.tick() => {
                     // Measure from when the heartbeat was due, so that a delay on this machine is not blamed on the
                     // master.
-                    if due.saturating_duration_since(last_received) > IDLE_TIMEOUT {
-                        break KubeletSessionError::Idle(address.to_owned());
+                    let idle_timeout = if in_flight.is_overloaded { OVERLOADED_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
+                    match &in_flight.waiting_assignment {
+                        Some((_, since)) if since.elapsed() > POD_MANAGER_TIMEOUT => continue,
+                        None if due.saturating_duration_since(last_received) > idle_timeout => {
+                            break KubeletSessionError::Idle(address.to_owned(), idle_timeout.as_secs());
+                        }
+                        _ => last_received = (last_received + due.elapsed()).min(tokio::time::Instant::now()),
                     }
                     if in_flight.waiting_since.is_some_and(|oldest| oldest.elapsed() > WRITE_RESPONSE_TIMEOUT) {
                         break KubeletSessionError::WriteTimeout(address.to_owned());
@@ -404,7 +415,14 @@ impl KubeletSession {
                 }
                 // If the channel is full the master gets no results, which it does not count as a failure.
                 Some(response) = pings.next() => drop(up.try_send(message(Up::Ping(response)))),
-                received = incoming.next() => match received {
+                permit = self.assignments.reserve(), if is_blocked => {
+                    let Ok(permit) = permit else { return KubeletSessionExitReason::Shutdown };
+                    if let Some((assignment, _)) = in_flight.waiting_assignment.take() {
+                        permit.send(assignment);
+                    }
+                    last_received = tokio::time::Instant::now();
+                }
+                received = incoming.next(), if !is_blocked => match received {
                     Some(Ok(pb::MasterMessage { message: Some(Down::Ping(request)) })) => {
                         if pings.len() < MAX_PINGS {
                             pings.push(self.ping(request));
@@ -412,10 +430,8 @@ impl KubeletSession {
                     }
                     Some(Ok(received)) => {
                         last_received = tokio::time::Instant::now();
-                        if let Some(down) = received.message
-                            && !self.receive(address, down, &mut in_flight, &streams).await
-                        {
-                            return KubeletSessionExitReason::Shutdown;
+                        if let Some(down) = received.message {
+                            self.receive(address, down, &mut in_flight, &streams).await;
                         }
                     }
                     None => break KubeletSessionError::Ended(address.to_owned()),
@@ -428,7 +444,7 @@ impl KubeletSession {
                         let _ = up.try_send(message(Up::Usage((*measured).clone())));
                     }
                 }
-                () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() => {
+                () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() && !is_blocked => {
                     leases.timeout.expired(self.uplink.addresses().len());
                     break KubeletSessionError::LeaseTimeout(address.to_owned());
                 }
@@ -449,14 +465,17 @@ impl KubeletSession {
         pb::PingResponse { id: request.id, results: self.host.ping(&request.targets).await }
     }
 
-    /// Handles one message from the master. Returns false if the kubelet is shutting down.
+    /// Handles one message from the master.
     async fn receive(
         &self,
         address: &str,
         down: Down,
         in_flight: &mut KubeletInflightRequests,
         streams: &Arc<tokio::sync::OnceCell<Channel>>,
-    ) -> bool {
+    ) {
+        if let Down::HeartbeatAck(ack) = &down {
+            in_flight.is_overloaded = ack.is_overloaded;
+        }
         if let Down::HeartbeatAck(ack) = &down
             && let Some((_, sent)) = in_flight.timed_heartbeat.take_if(|(sequence, _)| *sequence <= ack.sequence)
         {
@@ -465,7 +484,7 @@ impl KubeletSession {
         match down {
             Down::Assignment(part) => {
                 if let Some(assignment) = join_parts(&mut in_flight.partial_assignment, part) {
-                    return self.assignments.send(assignment).await.is_ok();
+                    in_flight.waiting_assignment = Some((assignment, tokio::time::Instant::now()));
                 }
             }
             Down::Masters(masters) => {
@@ -477,7 +496,7 @@ impl KubeletSession {
             Down::Grant(grant) => {
                 let requested_at = in_flight.lease_requests.get(&grant.sequence).copied();
                 in_flight.lease_requests.retain(|sequence, _| *sequence > grant.sequence);
-                let Some(requested_at) = requested_at else { return true };
+                let Some(requested_at) = requested_at else { return };
                 self.leases.timeout.renewed(self.leases.now().saturating_sub(requested_at));
                 let extension = Duration::from_secs(grant.extension_seconds);
                 let mut pods = grant.pods;
@@ -500,7 +519,7 @@ impl KubeletSession {
             Down::Trust(trust) => drop(self.trust.send_replace(Some(trust))),
             Down::WriteResult(result) => in_flight.complete(&self.outbox, &result),
             Down::Stream(request) => {
-                let Some(masters) = self.uplink.client() else { return true };
+                let Some(masters) = self.uplink.client() else { return };
                 let (address, streams) = (address.to_owned(), streams.clone());
                 let server = self.stream_server.clone();
                 tokio::spawn(async move {
@@ -517,7 +536,6 @@ impl KubeletSession {
             }
             Down::Welcome(_) | Down::Rejection(_) | Down::HeartbeatAck(_) | Down::Ping(_) => {}
         }
-        true
     }
 }
 
@@ -541,6 +559,10 @@ fn message(message: Up) -> pb::NodeMessage {
 struct KubeletInflightRequests {
     /// The parts of an assignment that is not complete yet. They are discarded with the session.
     partial_assignment: pb::Assignment,
+    /// A complete assignment that the pod manager has yet to accept, and when it arrived.
+    waiting_assignment: Option<(pb::Assignment, tokio::time::Instant)>,
+    /// Whether the master's last acknowledgement said that it is overloaded.
+    is_overloaded: bool,
     /// Send times, on the guard's clock, of the heartbeats that requested fencing leases, by sequence number.
     lease_requests: BTreeMap<u64, Duration>,
     /// The sequence number and send time of the heartbeat whose round trip is being measured.

@@ -369,6 +369,31 @@ pub const ALL: &[MetricDescription] = &[
         "",
         "Events of nodes that were dropped because the master was busy or the node exceeded its rate",
     ),
+    describe(
+        "hactl_node_heartbeat_wait_seconds",
+        Seconds,
+        "stage",
+        "Time that node heartbeats wait: between kubelet and master (`session`), for a thread of the master \
+         (`runtime`), to reach the leader (`relay`), for the leader's check (`check`)",
+    ),
+    describe(
+        "hactl_node_work_wait_seconds",
+        Seconds,
+        "work",
+        "Time that work gives way to heartbeats: a node's `write` or `assignment`, or a new `pod` under overload",
+    ),
+    describe(
+        "hactl_node_overload_delay_seconds",
+        Gauge,
+        "",
+        "The delay of heartbeats by which new pods are paced; 0 without overload",
+    ),
+    describe(
+        "hactl_node_verdicts_postponed",
+        Gauge,
+        "",
+        "Silent nodes that the leader has not marked Unknown, because masters were stalled or overloaded",
+    ),
     describe("hactl_kubelet_pods", Gauge, "", "Pods this node runs"),
     describe("hactl_kubelet_containers_started_total", Counter, "", "Containers started"),
     describe(

@@ -194,3 +194,33 @@ async fn pods_beyond_the_budget_of_their_namespace_are_withheld_with_an_event() 
 fn a_panic_fails_one_item() {
     assert_eq!(catch_panic(&"item", || -> u8 { panic!("a bug") }), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_are_acknowledged_while_writes_and_assignments_wait() {
+    let mut kubelet = AssignmentTestKubelet::connect([], true).await;
+    let sessions = kubelet.sessions.clone();
+    let other_work = sessions.0.turns.acquire_many(MAX_RUNNABLE_WORK as u32).await.expect("an open semaphore");
+    kubelet.write(put("pods", &pod("tenant", "web", "Pending"))).await;
+    let status =
+        pb::PodStatus { namespace: "tenant".into(), name: "web".into(), uid: "web".into(), status_json: "{}".into() };
+    let write = pb::Write { id: 1, write: Some(pb::write::Write::PodStatus(status)) };
+    kubelet.up.send(Ok(pb::NodeMessage { message: Some(Up::Write(write)) })).await.expect("an open session");
+    let mut codes = Vec::new();
+    for _ in 0..2 * HEARTBEAT_TIMEOUT.as_secs() {
+        tokio::time::advance(Duration::from_secs(1)).await;
+        kubelet.send_heartbeat().await;
+        loop {
+            match kubelet.receive().await {
+                Down::HeartbeatAck(_) => break,
+                Down::WriteResult(result) => codes.push(result.code),
+                _ => {}
+            }
+        }
+        assert_eq!(sessions.0.deps.heartbeats.age("n1"), Some(Duration::ZERO));
+    }
+    assert_eq!((codes, kubelet.objects.contains("pods/web")), (vec![429], false));
+    drop(other_work);
+    while !kubelet.objects.contains("pods/web") {
+        kubelet.receive().await;
+    }
+}
