@@ -1,23 +1,27 @@
 //! Node-side support for `hactl bench`: hollow nodes.
 //!
-//! As in kubemark, a hollow node is a complete kubelet with its certificate and session, on a fake container runtime.
-//! One process can run thousands of them.
+//! As in kubemark, a hollow node is a kubelet with its own certificate and session, on a fake container runtime. One
+//! process can run thousands of them, because they skip what only a real machine needs: the checkpoint, the pods'
+//! files, usage samples, evictions, image garbage collection and the periodic sync of Ready pods.
+//!
+//! **Invariant:** a hollow node sends the same heartbeats, statuses, Events and usage reports as a real one.
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::future::BoxFuture;
-use futures::{StreamExt, TryStreamExt};
-use objects::meta;
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use k8s_openapi::api::core::v1 as core;
 use rpc::pb;
 use rpc::pb::master_message::Message as Down;
-use serde_json::Value;
-use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
-use crate::config::Config;
+use crate::config::{Config, HollowNodeConfig};
 use crate::fencing::guard;
 use crate::network::BENCHMARK_SUBNET;
 use crate::node::host::{HostStats, HostSystemIdentifiers, KubeletHostInterface};
@@ -25,23 +29,54 @@ use crate::run::{Error, KubeletDependencies, run_with_certificates};
 use crate::runtime::ContainerRuntimeServices;
 use crate::runtime::hollow::HollowRuntime;
 
-/// Runs a hollow node until `shutdown`.
-///
-/// # Errors
-/// Returns the same errors as the kubelet's `run`.
-pub fn run_hollow(config: Config, shutdown: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
-    Box::pin(async move {
-        let runtime = Arc::new(HollowRuntime::new(&config.cluster_id, &config.node_uid));
-        runtime.publish("*");
-        let guard = Arc::new(guard::HollowNodeFencingWatchdog::start(runtime.clone()));
-        let dependencies = |masters| KubeletDependencies {
-            services: ContainerRuntimeServices::new(runtime),
-            uplink: Arc::new(HollowNodeMasterConnector(masters)),
-            host: Arc::new(HollowNodeHost),
-            guard,
+/// Maximum number of sessions that the hollow nodes of one process open at a time. They share the same CPUs, and would
+/// otherwise all time out together.
+const MAX_HANDSHAKES: usize = 64;
+/// Time that a hollow node waits for its turn to open a session, before it backs off.
+const HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The two threads that run the hollow nodes of a process: one for their sessions, and one for all else. They end when
+/// this value is dropped.
+pub struct HollowNodeThreads {
+    sessions: Handle,
+    pods: Handle,
+    _stop: DropGuard,
+}
+
+impl HollowNodeThreads {
+    /// Starts the threads.
+    ///
+    /// # Errors
+    /// Fails if the operating system provides no further thread or file descriptor.
+    pub fn start() -> std::io::Result<Self> {
+        let stop = CancellationToken::new();
+        let guard = stop.clone().drop_guard();
+        let start = |name: &str| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let (handle, stop) = (runtime.handle().clone(), stop.clone());
+            let thread = std::thread::Builder::new().name(name.to_owned());
+            thread.spawn(move || runtime.block_on(stop.cancelled())).map(|_| handle)
         };
-        run_with_certificates(config, dependencies, shutdown).await
-    })
+        Ok(Self { sessions: start("hollow-sessions")?, pods: start("hollow-pods")?, _stop: guard })
+    }
+
+    /// Adds a hollow node to `nodes`. It runs until `shutdown`, or fails like the kubelet's `run`.
+    pub fn spawn(&self, mut config: Config, shutdown: CancellationToken, nodes: &mut JoinSet<Result<(), Error>>) {
+        config.hollow = Some(HollowNodeConfig { session_runtime: self.sessions.clone() });
+        let node = async move {
+            let runtime = Arc::new(HollowRuntime::new(&config.cluster_id, &config.node_uid));
+            runtime.publish("*");
+            let guard = Arc::new(guard::HollowNodeFencingWatchdog::start(runtime.clone()));
+            let dependencies = |masters| KubeletDependencies {
+                services: ContainerRuntimeServices::new(runtime),
+                uplink: Arc::new(HollowNodeMasterConnector(masters)),
+                host: Arc::new(HollowNodeHost),
+                guard,
+            };
+            run_with_certificates(config, dependencies, shutdown).await
+        };
+        nodes.spawn_on(node.boxed(), &self.pods);
+    }
 }
 
 struct HollowNodeHost;
@@ -62,27 +97,25 @@ impl KubeletHostInterface for HollowNodeHost {
     }
 }
 
-/// Uplink of a hollow node. Strips volumes, probes and hooks from assigned pods, since they would use this machine or
-/// its network.
+/// Removes a pod's volumes, probes and hooks, since they would use this machine or its network.
+pub(crate) fn strip_host_access(pod: &mut core::Pod) {
+    let Some(spec) = &mut pod.spec else { return };
+    spec.volumes = None;
+    for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
+        (container.volume_mounts, container.lifecycle) = (None, None);
+        (container.startup_probe, container.readiness_probe, container.liveness_probe) = (None, None, None);
+    }
+    // Ephemeral containers have no probes or hooks.
+    spec.ephemeral_containers.iter_mut().flatten().for_each(|container| container.volume_mounts = None);
+}
+
+/// Uplink of a hollow node. Limits concurrent handshakes, and gives all nodes the same pod CIDR.
 struct HollowNodeMasterConnector(Arc<dyn MasterConnector>);
 
-fn strip_host_access(mut message: pb::MasterMessage) -> pb::MasterMessage {
-    let Some(Down::Assignment(assignment)) = &mut message.message else { return message };
-    // No packet is ever sent to these addresses, and the cluster CIDR has too few ranges for so many nodes.
-    assignment.pod_cidr = BENCHMARK_SUBNET.to_string();
-    for object in
-        assignment.objects.iter_mut().filter(|object| object.name.as_ref().is_some_and(|name| name.resource == "pods"))
-    {
-        let Ok(mut pod) = serde_json::from_slice::<Value>(&object.json) else { continue };
-        meta::remove(&mut pod, &["spec", "volumes"]);
-        for list in ["initContainers", "containers", "ephemeralContainers"] {
-            for container in meta::list_mut(&mut pod, &["spec", list]) {
-                for field in ["volumeMounts", "lifecycle", "startupProbe", "readinessProbe", "livenessProbe"] {
-                    meta::remove(container, &[field]);
-                }
-            }
-        }
-        object.json = pod.to_string().into();
+fn replace_pod_cidr(mut message: pb::MasterMessage) -> pb::MasterMessage {
+    if let Some(Down::Assignment(assignment)) = &mut message.message {
+        // No packet is ever sent to these addresses, and the cluster CIDR may have too few ranges for so many nodes.
+        assignment.pod_cidr = BENCHMARK_SUBNET.to_string();
     }
     message
 }
@@ -93,12 +126,11 @@ impl MasterConnector for HollowNodeMasterConnector {
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,
     ) -> Result<(String, IncomingMasterMessages), MasterConnectError> {
-        // Limit concurrent TLS handshakes. Thousands of hollow nodes share the same CPUs and would all time out
-        // together.
-        static HANDSHAKE_PERMITS: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(64);
-        let _turn = HANDSHAKE_PERMITS.try_acquire().map_err(|_| MasterConnectError::Throttled)?;
+        static HANDSHAKE_PERMITS: Semaphore = Semaphore::const_new(MAX_HANDSHAKES);
+        let turn = tokio::time::timeout(HANDSHAKE_QUEUE_TIMEOUT, HANDSHAKE_PERMITS.acquire()).await;
+        let _turn = turn.map_err(|_| MasterConnectError::Throttled)?;
         let (address, down) = self.0.open(up).await?;
-        Ok((address, down.map_ok(strip_host_access).boxed()))
+        Ok((address, down.map_ok(replace_pod_cidr).boxed()))
     }
 
     fn switch_master(&self) {

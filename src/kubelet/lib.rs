@@ -32,7 +32,7 @@ mod volumes;
 
 pub use client::restart_announcement::KubeletPlannedRestartNotifier;
 pub use client::uplink::{IncomingMasterMessages, MasterConnectError, MasterConnector};
-pub use config::{Config, NodeCapacityOverrides, ReservedResources};
+pub use config::{Config, HollowNodeConfig, NodeCapacityOverrides, ReservedResources};
 pub use image::gc::ImageGcPolicy;
 pub use network::bridge_interface;
 pub use node::host::{HostStats, HostSystemIdentifiers, KubeletHostInterface};

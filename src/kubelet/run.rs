@@ -54,6 +54,8 @@ use crate::volumes::{self, VolumeError};
 
 /// Maximum number of assignments that are queued while one is being applied.
 const MAX_QUEUED_ASSIGNMENTS: usize = 16;
+/// The same limit for a hollow node, which may have to wait for thousands of others before it applies one.
+const MAX_QUEUED_HOLLOW_ASSIGNMENTS: usize = 1024;
 
 /// The directory of the links to the containers' log files, as in Kubernetes.
 const CONTAINER_LOGS_DIR: &str = "/var/log/containers";
@@ -252,6 +254,7 @@ impl KubeletSharedComponents {
             pressures: pressures.subscribe(),
             shutting_down: shutting_down.subscribe(),
             admissions: Default::default(),
+            is_hollow: config.hollow.is_some(),
             runtime,
             images,
             network,
@@ -309,6 +312,9 @@ impl KubeletSharedComponents {
             until_cancelled(csi.run(), stop)
         }));
         tasks.spawn(volumes.clone().reclaim(outbox.clone(), recorder.clone(), node_uid.clone(), shutdown.clone()));
+        if config.hollow.is_some() {
+            return;
+        }
         let collect = move |collector: Arc<ImageGarbageCollector>, stop| collector.run(node_uid.clone(), policy, stop);
         tasks.spawn(restart_on_panic("image_gc", self.garbage_collector.clone(), shutdown.clone(), collect));
         let evict = move |eviction: Arc<EvictionManager>, stop| eviction.run(thresholds, stop);
@@ -403,7 +409,9 @@ async fn run_tasks(
 
     let (measured, usage_rx) = watch::channel(None);
     let (node_changed, mut node_rx) = watch::channel(Bytes::new());
-    let (assignments, assigned) = mpsc::channel(MAX_QUEUED_ASSIGNMENTS);
+    let hollow = config.hollow.clone();
+    let (assignments, assigned) =
+        mpsc::channel(if hollow.is_some() { MAX_QUEUED_HOLLOW_ASSIGNMENTS } else { MAX_QUEUED_ASSIGNMENTS });
     let session = KubeletSession {
         store: store.clone(),
         outbox: outbox.clone(),
@@ -444,9 +452,14 @@ async fn run_tasks(
     };
     tasks.spawn(network.run(cidr_rx, runtime_error_rx.clone(), shutdown.clone()));
     let (capacity, data_dir) = (config.capacity.clone(), config.data_dir.clone());
-    tasks.spawn(restart_on_panic("usage", runtime.clone(), shutdown.clone(), move |runtime, stop| {
-        usage::run(runtime, host.clone(), capacity.clone(), data_dir.clone(), measured.clone(), stop)
-    }));
+    if hollow.is_some() {
+        tasks.spawn(until_cancelled(usage::report_hollow(store.clone(), measured), shutdown.clone()));
+    } else {
+        tasks.spawn(restart_on_panic("usage", runtime.clone(), shutdown.clone(), move |runtime, stop| {
+            usage::run(runtime, host.clone(), capacity.clone(), data_dir.clone(), measured.clone(), stop)
+        }));
+        tasks.spawn(write_checkpoints(store.clone(), file, shutdown.clone()));
+    }
     let status = NodeStatusInputs {
         runtime: runtime.clone(),
         images: services.images,
@@ -478,10 +491,9 @@ async fn run_tasks(
         recorder: recorder.clone(),
     };
     tasks.spawn(until_cancelled(address.run(listeners, config.node_uid.clone()), shutdown.clone()));
-    tasks.spawn(static_pods::run(store.clone(), outbox.clone(), recorder.clone(), manifests, config, shutdown.clone()));
-    tasks.spawn(write_checkpoints(store, file, shutdown.clone()));
+    tasks.spawn(static_pods::run(store, outbox.clone(), recorder.clone(), manifests, config, shutdown.clone()));
     let stop = shutdown.clone();
-    tasks.spawn(async move {
+    let session = async move {
         // The first Hello carries the Node object.
         let has_node = tokio::select! {
             () = stop.cancelled() => false,
@@ -490,7 +502,8 @@ async fn run_tasks(
         if has_node {
             session.run(stop).await;
         }
-    });
+    };
+    tasks.spawn_on(session, &hollow.map_or_else(tokio::runtime::Handle::current, |hollow| hollow.session_runtime));
 
     let mut failed = None;
     while let Some(ended) = tasks.join_next().await {

@@ -125,7 +125,8 @@ impl KubeletStateStore {
     /// Returns the assigned objects of one resource, such as `pods`.
     pub fn objects_of(&self, resource: &str) -> Vec<KubeletCachedApiObject> {
         let state = self.state();
-        state.objects.values().filter(|object| object.resource == resource).cloned().collect()
+        let from = state.objects.range((resource.to_owned(), String::new(), String::new())..);
+        from.take_while(|(key, _)| key.0 == resource).map(|(_, object)| object.clone()).collect()
     }
 
     /// Returns all pods of this node, including static pods.
@@ -172,12 +173,9 @@ impl KubeletStateStore {
 
     /// Replaces a pod's checkpoint, and schedules a write to disk if it has changed.
     pub fn set_pod_checkpoint(&self, uid: &str, record: KubeletPodCheckpoint) {
-        let changed = {
-            let mut state = self.state();
-            let old = state.checkpoint.pods.insert(uid.to_owned(), record.clone());
-            old.as_ref() != Some(&record)
-        };
-        if changed {
+        let mut state = self.state();
+        if state.checkpoint.pods.get(uid) != Some(&record) {
+            state.checkpoint.pods.insert(uid.to_owned(), record);
             self.checkpoint_dirty.notify_one();
         }
     }

@@ -1,13 +1,19 @@
 //! `hactl bench etcd-put` and `etcd-get`: runs the `put` and `get` workloads against etcd, to compare both stores on
 //! the same disk.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use rpc::channel::GrpcChannelConfig;
 use rpc::etcd::kv_client::KvClient;
 use rpc::etcd::maintenance_client::MaintenanceClient;
 use rpc::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, StatusRequest};
+use rpc::pki::CertifiedKeyPem;
+use rpc::tls::ReloadableCertificate;
+use rpc::transport::TcpTransport;
+use rustls::ClientConfig;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
@@ -17,12 +23,13 @@ use super::options::{BenchKeySpaceFlags, LoadTestFlags};
 use super::report::BenchReport;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(30);
 const SYNCS: u32 = 200;
 const SYNC_BYTES: u32 = 2048;
 /// Number of concurrent requests that pre-populate the keys.
 const FILL_CONCURRENCY: u32 = 64;
 
-/// Run the `put` workload against etcd (without TLS)
+/// Run the `put` workload against etcd
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Write to an etcd on this machine
@@ -32,7 +39,7 @@ pub struct EtcdPutBenchArgs {
     etcd: EtcdBenchFlags,
 }
 
-/// Run the `get` workload against etcd (without TLS)
+/// Run the `get` workload against etcd
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Read from an etcd on this machine
@@ -51,6 +58,15 @@ struct EtcdBenchFlags {
     /// A directory on etcd's disk; its fsync latency is measured and reported with the results
     #[arg(long, value_name = "DIR")]
     disk: Option<PathBuf>,
+    /// Connect with TLS, as `bench put` and `get` do, and verify etcd with the CA certificate in this PEM file
+    #[arg(long, value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// Authenticate with the client certificate in this PEM file
+    #[arg(long, value_name = "FILE", requires_all = ["cacert", "key"])]
+    cert: Option<PathBuf>,
+    /// The PEM file with the private key of `--cert`
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
 }
 
 struct EtcdBenchConnections {
@@ -63,7 +79,25 @@ fn etcd_error(status: tonic::Status) -> anyhow::Error {
     anyhow::anyhow!("etcd: {}", status.message())
 }
 
-async fn connect(address: &str) -> Result<Channel> {
+async fn read_pem(path: &Path) -> Result<String> {
+    tokio::fs::read_to_string(path).await.with_context(|| format!("cannot read {}", path.display()))
+}
+
+async fn connect(address: &str, tls: Option<&Arc<ClientConfig>>) -> Result<Channel> {
+    if let Some(tls) = tls {
+        let (host, _) = address.rsplit_once(':').with_context(|| format!("--endpoints: {address} has no port"))?;
+        let target = GrpcChannelConfig {
+            transport: Arc::new(TcpTransport),
+            tls: tls.clone().into(),
+            address: address.to_owned(),
+            name: host.trim_matches(['[', ']']).to_owned(),
+            connect_timeout: CONNECT_TIMEOUT,
+            keep_alive: PING_TIMEOUT,
+            bulk: false,
+            cancel: CancellationToken::new(),
+        };
+        return target.connect().await.context("cannot connect to etcd");
+    }
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?
         .tcp_nodelay(true)
         .connect_timeout(CONNECT_TIMEOUT)
@@ -73,10 +107,10 @@ async fn connect(address: &str) -> Result<Channel> {
 }
 
 impl EtcdBenchConnections {
-    async fn open(load: &LoadTestFlags) -> Result<Self> {
+    async fn open(load: &LoadTestFlags, tls: Option<&Arc<ClientConfig>>) -> Result<Self> {
         let mut found = Vec::new();
         for address in load.addresses() {
-            let mut client = MaintenanceClient::new(connect(&address).await?);
+            let mut client = MaintenanceClient::new(connect(&address, tls).await?);
             let status = client.status(StatusRequest {}).await.map_err(etcd_error)?.into_inner();
             let leads = status.header.is_some_and(|header| header.member_id == status.leader);
             found.push((!leads, address));
@@ -86,7 +120,7 @@ impl EtcdBenchConnections {
         let endpoints: Vec<String> = found.into_iter().map(|(_, address)| address).collect();
         let mut channels = Vec::new();
         for number in 0..load.connections(endpoints.len()) {
-            channels.push(connect(&endpoints[number % endpoints.len()]).await?);
+            channels.push(connect(&endpoints[number % endpoints.len()], tls).await?);
         }
         Ok(Self { run: run_name(), endpoints, channels })
     }
@@ -162,7 +196,7 @@ impl LoadGeneratorClient for EtcdLoadGeneratorClient {
 
 /// Measures direct writes to etcd under `load`, as the baseline for writes through an API server on top of it.
 pub async fn measure_writes(load: &LoadTestFlags, keys: u64, stop: &CancellationToken) -> Result<LoadTestResults> {
-    let store = EtcdBenchConnections::open(load).await?;
+    let store = EtcdBenchConnections::open(load, None).await?;
     let value = random_value(load.value_size);
     let measured = load::run(load, store.clients(keys, Some(&value), load.clients), stop).await;
     store.clear().await?;
@@ -173,7 +207,7 @@ impl EtcdPutBenchArgs {
     /// Runs the etcd write benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let Self { etcd } = self;
-        let (store, stop) = (EtcdBenchConnections::open(&etcd.load).await?, load::interrupt_token()?);
+        let (store, stop) = (etcd.open().await?, load::interrupt_token()?);
         let value = random_value(etcd.load.value_size);
         let measured = async {
             if etcd.keys.fill {
@@ -191,7 +225,7 @@ impl EtcdGetBenchArgs {
     /// Runs the etcd read benchmark and prints the report.
     pub async fn run(self) -> Result<()> {
         let Self { etcd } = self;
-        let (store, stop) = (EtcdBenchConnections::open(&etcd.load).await?, load::interrupt_token()?);
+        let (store, stop) = (etcd.open().await?, load::interrupt_token()?);
         let measured = async {
             store.fill(etcd.keys.keys, &random_value(etcd.load.value_size), &stop).await?;
             load::run(&etcd.load, store.clients(etcd.keys.keys, None, etcd.load.clients), &stop).await
@@ -202,6 +236,17 @@ impl EtcdGetBenchArgs {
 }
 
 impl EtcdBenchFlags {
+    async fn open(&self) -> Result<EtcdBenchConnections> {
+        let Some(cacert) = &self.cacert else { return EtcdBenchConnections::open(&self.load, None).await };
+        let mut certificate = None;
+        if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
+            let pem = CertifiedKeyPem { certificate_pem: read_pem(cert).await?, key_pem: read_pem(key).await? };
+            certificate = Some(ReloadableCertificate::new(&pem, "--cert")?);
+        }
+        let tls = rpc::tls::api_client(&read_pem(cacert).await?, certificate.as_ref()).context("invalid --cacert")?;
+        EtcdBenchConnections::open(&self.load, Some(&tls)).await
+    }
+
     async fn finish(
         self,
         name: &'static str,

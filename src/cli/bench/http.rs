@@ -55,8 +55,19 @@ impl ApiServerEndpoints {
     /// # Errors
     /// Fails if the kubeconfig is unusable or no master is known.
     pub async fn find(load: &LoadTestFlags, access: &KubeconfigFlags) -> Result<Self> {
+        Self::from_addresses(load.addresses(), access).await
+    }
+
+    /// Returns all masters of the hactl cluster.
+    ///
+    /// # Errors
+    /// Fails if the kubeconfig is unusable or no master responds.
+    pub async fn all_masters(access: &KubeconfigFlags) -> Result<Self> {
+        Self::from_addresses(Vec::new(), access).await
+    }
+
+    async fn from_addresses(mut endpoints: Vec<String>, access: &KubeconfigFlags) -> Result<Self> {
         let (_, tls) = access.masters().await?.into_tls_config()?;
-        let mut endpoints = load.addresses();
         if endpoints.is_empty() {
             let status = admin::fetch_status(access).await?;
             endpoints = status.members.into_iter().filter_map(|member| Some(member.member?.api_address)).collect();
@@ -73,10 +84,34 @@ impl ApiServerEndpoints {
             [] => vec![credentials::url_host_port(&config.cluster_url.to_string())?],
             urls => urls.iter().map(|url| credentials::url_host_port(url)).collect::<Result<_>>()?,
         };
+        Self::from_config(config, endpoints)
+    }
+
+    fn from_config(config: kube::Config, endpoints: Vec<String>) -> Result<Self> {
         let mut tls = config.rustls_client_config().context("cannot set up TLS with the kubeconfig's certificates")?;
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let authorization = credentials::bearer_token_header(&config)?;
         Ok(Self { endpoints, tls: Arc::new(tls), name: config.tls_server_name, authorization })
+    }
+
+    /// Returns the same endpoints with `token` as the only credential, so that no client certificate takes precedence.
+    ///
+    /// # Errors
+    /// Fails if the kubeconfig is unusable or the token is not a valid header value.
+    pub async fn with_token(&self, access: &KubeconfigFlags, token: &str) -> Result<Self> {
+        let mut config = access.config().await?;
+        config.auth_info = kube::config::AuthInfo { token: Some(token.into()), ..Default::default() };
+        Self::from_config(config, self.endpoints.clone())
+    }
+
+    /// Connects to any endpoint that accepts a connection.
+    pub async fn connect_any(&self) -> Result<ApiServerConnection> {
+        for number in 1..self.endpoints.len() {
+            if let Ok(connection) = self.connect(number).await {
+                return Ok(connection);
+            }
+        }
+        self.connect(0).await
     }
 
     /// Opens the connection with index `number`. Connections are assigned to endpoints round-robin.

@@ -6,13 +6,15 @@
 //! | `kv`, `session`, `etcd` | Key-value reads and writes on hactl or etcd |
 //! | `list`, `watch`, `http` | Lists and watches through the Kubernetes API |
 //! | `api` | Client-visible performance of any Kubernetes API server, compared with targets |
-//! | `nodes`, `pods` | Hollow nodes; pod start latency on a real node |
+//! | `fleet`, `nodes`, `scale` | Hollow nodes, alone or filled with pods |
+//! | `pods` | Pod start latency on a real node |
 //! | `proxy`, `schedule` | Services and DNS; the scheduler, in memory and through Raft |
 //! | `failover`, `writer` | Write downtime when the leader is killed |
 
 mod api;
 mod etcd;
 pub(crate) mod failover;
+mod fleet;
 mod http;
 pub(crate) mod kv;
 mod list;
@@ -22,6 +24,7 @@ mod options;
 mod pods;
 mod proxy;
 mod report;
+mod scale;
 mod schedule;
 mod watch;
 
@@ -36,6 +39,7 @@ pub enum BenchCommand {
     Watch(watch::WatchBenchArgs),
     Api(api::ApiBenchArgs),
     Nodes(nodes::HollowNodesBenchArgs),
+    Scale(scale::ScaleBenchArgs),
     Pods(pods::PodStartupBenchArgs),
     Proxy(proxy::ProxyBenchArgs),
     Schedule(schedule::SchedulerBenchArgs),
@@ -54,6 +58,7 @@ impl BenchCommand {
             BenchCommand::Watch(command) => command.run().await,
             BenchCommand::Api(command) => command.run().await,
             BenchCommand::Nodes(command) => command.run().await,
+            BenchCommand::Scale(command) => command.run().await,
             BenchCommand::Pods(command) => command.run().await,
             BenchCommand::Proxy(command) => command.run().await,
             BenchCommand::Schedule(command) => command.run().await,

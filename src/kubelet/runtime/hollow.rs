@@ -44,6 +44,8 @@ pub const PRIVATE_PORT: u16 = 1;
 
 struct HollowContainer {
     container: RuntimeContainer,
+    /// A copy of the label, which each listing of a pod compares for all containers.
+    pod_uid: String,
     /// The network of a sandbox that has its own.
     network: Option<SandboxNetwork>,
     sandbox_id: Option<String>,
@@ -169,6 +171,11 @@ impl HollowRuntime {
             .collect()
     }
 
+    /// Subscribes to the starts, exits and removals of containers, even while the runtime hangs.
+    pub fn subscribe(&self) -> broadcast::Receiver<ContainerRuntimeEvent> {
+        self.events.subscribe()
+    }
+
     /// Returns the number of exec sessions that have not been waited for or killed.
     pub fn execs(&self) -> usize {
         self.lock().execs.len()
@@ -205,9 +212,8 @@ impl HollowRuntime {
             stop_signal: spec.stop_signal.clone().unwrap_or_default(),
         };
         let command = [spec.entrypoint.clone(), spec.args.clone()].into_iter().flatten().flatten().collect();
-        state
-            .containers
-            .insert(id.clone(), HollowContainer { container, network, sandbox_id: spec.sandbox_id.clone(), command });
+        let (pod_uid, sandbox_id) = (container.label(label::POD_UID).to_owned(), spec.sandbox_id.clone());
+        state.containers.insert(id.clone(), HollowContainer { container, pod_uid, network, sandbox_id, command });
         Ok(id)
     }
 
@@ -275,8 +281,8 @@ impl RuntimeService for HollowRuntime {
         let state = self.lock();
         #[cfg(test)]
         assert!(pod_uid.is_none() || pod_uid != state.panicking_pod.as_deref(), "an injected panic");
-        let all = state.containers.values().map(|entry| &entry.container);
-        Ok(all.filter(|c| pod_uid.is_none_or(|uid| c.label(label::POD_UID) == uid)).cloned().collect())
+        let listed = state.containers.values().filter(|entry| pod_uid.is_none_or(|uid| entry.pod_uid == uid));
+        Ok(listed.map(|entry| entry.container.clone()).collect())
     }
 
     async fn run_pod_sandbox(

@@ -109,11 +109,12 @@ fn benchmarks_report_figures_and_clean_up() {
     }
     let report: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(&file).expect("written")).expect("JSON");
-    for name in ["creates", "reads", "watch", "store_writes", "custom_creates"] {
+    let creates = ["creates", "serial_creates", "pod_creates", "custom_creates"];
+    for name in creates.into_iter().chain(["reads", "lists", "watch", "store_writes"]) {
         assert_common_figures(&report[name]);
     }
     assert!(report["informer"]["list_s"].as_f64() > Some(0.0) && report["informer"]["watch_s"].is_f64(), "{report}");
-    assert_eq!(report["aims"].as_array().map(Vec::len), Some(11), "{report}");
+    assert_eq!(report["aims"].as_array().map(Vec::len), Some(14), "{report}");
     let printed = local.ok(&["bench", "schedule", "--nodes", "12", "--pods", "100"]);
     assert_eq!(printed.matches("(aim: ").count(), 4, "{printed}");
     assert!(!local.ok(&["get", "nodes", "-o", "name"]).contains("bench"));
@@ -123,6 +124,18 @@ fn benchmarks_report_figures_and_clean_up() {
     });
     assert!(local.fails(&["bench", "etcd-put"]).contains("--endpoints"));
     assert!(local.fails(&["bench", "etcd-put", "--endpoints", "127.0.0.1:1"]).contains("127.0.0.1:1"));
+}
+
+#[test]
+fn bench_scale_starts_pods_on_hollow_nodes_and_removes_the_nodes() {
+    let local = LocalTestCluster::up_with_long_grace(1, 0);
+    let scale = "bench scale --nodes 3 --pods 7 --replicas 4 --namespaces 1 --rest 100ms -o json";
+    let report: serde_json::Value = serde_json::from_str(&local.ok(&Vec::from_iter(scale.split(' ')))).expect("JSON");
+    let counts = ["pods_ready", "nodes_ready", "nodes_ever_not_ready", "node_not_ready_events"];
+    assert_eq!(counts.map(|key| report[key].as_u64()), [7, 3, 0, 0].map(Some), "{report}");
+    assert_eq!(report["at_rest"]["pods"][0]["role"], "leader", "{report}");
+    assert!(!local.ok(&["get", "nodes", "-o", "name"]).contains("hollow"));
+    assert!(local.fails(&["bench", "scale", "--nodes", "1", "--pods", "111"]).contains("--pods"));
 }
 
 /// Asserts that hactl and kubectl print the same output for a command line, and returns that output.

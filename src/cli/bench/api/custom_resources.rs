@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::ApiBenchRun;
 use super::targets::{BenchRequestStats, CustomResourceBenchStats};
-use crate::cli::bench::http::ApiServerConnection;
+use crate::cli::bench::http::{ApiServerConnection, ApiServerEndpoints};
 use crate::cli::bench::load::{self, LoadGeneratorClient};
 use crate::cli::bench::report::{ms, summary_json};
 use crate::cli::output::ProgressLine;
@@ -138,7 +138,7 @@ impl LoadGeneratorClient for CustomObjectLoadClient {
 
 impl ApiBenchRun<'_> {
     /// Installs the definitions, and measures what they cost and how fast their objects are created.
-    pub(super) async fn custom_resources(&mut self) -> Result<()> {
+    pub(super) async fn custom_resources(&mut self, with_token: &ApiServerEndpoints) -> Result<()> {
         if self.options.crds == 0 {
             return Ok(());
         }
@@ -149,14 +149,16 @@ impl ApiBenchRun<'_> {
         let resident_growth_bytes = growth.max().unwrap_or_default();
 
         let payload = "x".repeat(self.options.value_size as usize);
-        let builtin = self.run_load("creating", "beside", Some(payload.clone())).await?;
+        let connections = self.options.connections;
+        let builtin =
+            self.run_requests(with_token, connections, "configmaps", self.create_configmaps("beside")).await?;
         let resource = BenchCustomResource { run: self.namespace.clone(), number: 0 };
         let client = |connection| CustomObjectLoadClient {
             connection,
             path: resource.path(),
             object: resource.object("", &payload),
         };
-        let custom = self.run_clients("creating custom objects", client).await?;
+        let custom = self.run_clients(&self.masters, connections, "creating custom objects", client).await?;
 
         let served_p99_ms = ms(served.value_at_quantile(0.99));
         let summary = json!({"count": self.options.crds, "served_p99_ms": served_p99_ms, "resident_bytes": resident_growth_bytes});

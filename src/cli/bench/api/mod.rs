@@ -2,7 +2,7 @@
 //! it with targets.
 //!
 //! ```text
-//! unschedulable pods ─▶ informer sync ─▶ memory ─▶ watch ─▶ creates ─▶ GETs ─▶ direct store writes ─▶ CRDs ─▶ targets
+//! unschedulable pods ─▶ informer sync ─▶ memory ─▶ watch ─▶ reads ─▶ creates ─▶ direct store writes ─▶ CRDs ─▶ targets
 //! ```
 //!
 //! Pods come first, so that memory is measured while the server holds them and no other benchmark data.
@@ -12,8 +12,10 @@
 
 mod custom_resources;
 mod informer;
+mod requests;
 mod targets;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -38,8 +40,6 @@ use crate::cli::output::ProgressLine;
 
 /// Prefix of the metrics line that holds a server's resident memory.
 const RESIDENT_MEMORY_METRIC: &str = "process_resident_memory_bytes ";
-/// Number of distinct objects that the GET benchmark reads.
-const READ_OBJECTS: usize = 1000;
 /// Number of distinct keys for the direct writes to the store.
 const STORE_KEYS: u64 = 10_000;
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -79,7 +79,7 @@ pub struct ApiBenchArgs {
     /// Number of CustomResourceDefinitions to install for the last measurements; 0 skips these
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     crds: u32,
-    /// The `--json` file of a run against kube-apiserver, to compare creates of custom objects with
+    /// The `--json` file of a run against kube-apiserver, to compare the request rates with
     #[arg(long, value_name = "FILE")]
     reference: Option<PathBuf>,
     /// Also write all results to this JSON file
@@ -87,39 +87,6 @@ pub struct ApiBenchArgs {
     json: Option<PathBuf>,
     #[command(flatten)]
     access: KubeconfigFlags,
-}
-
-/// A load-generating API client that either creates ConfigMaps or repeatedly reads existing ones.
-struct ApiLoadGeneratorClient {
-    connection: ApiServerConnection,
-    path: String,
-    /// Prefix of the names of the ConfigMaps to create.
-    prefix: &'static str,
-    /// Payload of the ConfigMaps to create. If `None`, the client reads instead.
-    payload: Option<String>,
-}
-
-impl LoadGeneratorClient for ApiLoadGeneratorClient {
-    async fn send_request(&mut self, number: u64) -> Result<u64> {
-        match &self.payload {
-            Some(payload) => {
-                let mut object = list::object("configmaps", number as usize, payload);
-                // Use distinct names, because other measurements create objects in the same namespace.
-                object["metadata"]["name"] = json!(format!("{}-{number:07}", self.prefix));
-                self.connection.json(Method::POST, &self.path, Some(&object)).await?;
-            }
-            None => {
-                let number = kv::scattered_key(number, READ_OBJECTS as u64);
-                let path = format!("{}/{}", self.path, read_name(number as usize));
-                self.connection.json(Method::GET, &path, None).await?;
-            }
-        }
-        Ok(0)
-    }
-}
-
-fn read_name(number: usize) -> String {
-    format!("read-{number:07}")
 }
 
 /// One run of `hactl bench api`: its connections, its namespace and the results so far.
@@ -138,7 +105,7 @@ struct ApiBenchRun<'a> {
 impl ApiBenchArgs {
     /// Runs all API measurements in a temporary namespace and prints the results next to their targets.
     pub async fn run(self) -> Result<()> {
-        let reference_custom_creates_per_s = self.reference.as_deref().map(read_custom_creates_per_s).transpose()?;
+        let reference_rates = self.reference.as_deref().map(read_rates).transpose()?.unwrap_or_default();
         let (masters, stop) =
             (ApiServerEndpoints::from_kubeconfig(&self.access, &self.servers).await?, load::interrupt_token()?);
         let first = masters.connect(0).await?;
@@ -150,7 +117,7 @@ impl ApiBenchArgs {
             namespace: format!("bench-{}", run_name()),
             hactl: version.contains("hactl"),
             stop: stop.clone(),
-            results: ApiBenchResults { reference_custom_creates_per_s, ..ApiBenchResults::default() },
+            results: ApiBenchResults { connections: self.connections, reference_rates, ..ApiBenchResults::default() },
             json_results: Map::new(),
             masters,
         };
@@ -194,27 +161,19 @@ impl ApiBenchRun<'_> {
     }
 
     async fn measure(&mut self) -> Result<()> {
+        let with_token = self.service_account_endpoints().await?;
         self.informers().await?;
         self.memory().await?;
         self.watch().await?;
-        self.creates().await?;
-        self.reads().await?;
+        self.reads(&with_token).await?;
+        self.creates(&with_token).await?;
         self.store().await?;
-        self.custom_resources().await
+        self.custom_resources(&with_token).await
     }
 
     async fn informers(&mut self) -> Result<()> {
         let (resource, count) = (&self.options.resource, self.options.objects as usize);
         let progress = ProgressLine::start(format!("creating {count} {resource} for informers"));
-        if resource == "pods" {
-            // Pods need the default ServiceAccount, which a server without controllers does not create.
-            let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}});
-            let created = self.first.json(Method::POST, &self.path("serviceaccounts"), Some(&account)).await;
-            created.map(drop).or_else(|error| match error.to_string().starts_with("409") {
-                true => Ok(()),
-                false => Err(error.context("cannot create the service account of the pods")),
-            })?;
-        }
         let (path, payload) = (self.path(resource), "x".repeat(self.options.value_size as usize));
         self.first.create_all(&path, count, |number| list::object(resource, number, &payload)).await?;
         progress.done("created");
@@ -280,47 +239,18 @@ impl ApiBenchRun<'_> {
         Ok(())
     }
 
-    async fn creates(&mut self) -> Result<()> {
-        let payload = Some("x".repeat(self.options.value_size as usize));
-        let measured = self.run_load("creating", "made", payload).await?;
-        self.results.creates = Some(targets::BenchRequestStats::from_results(&measured));
-        self.results.connections = self.options.connections;
-        self.json_results.insert("creates".into(), summary_json(&measured).into());
-        Ok(())
-    }
-
-    async fn reads(&mut self) -> Result<()> {
-        let payload = "x".repeat(self.options.value_size as usize);
-        let object = |number| {
-            let mut object = list::object("configmaps", number, &payload);
-            object["metadata"]["name"] = json!(read_name(number));
-            object
-        };
-        self.first.create_all(&self.path("configmaps"), READ_OBJECTS, object).await?;
-        let measured = self.run_load("reading", "", None).await?;
-        self.results.reads = Some(targets::BenchRequestStats::from_results(&measured));
-        self.json_results.insert("reads".into(), summary_json(&measured).into());
-        Ok(())
-    }
-
-    /// Runs creates (with a payload) or reads (without) of ConfigMaps.
-    async fn run_load(&self, what: &str, prefix: &'static str, payload: Option<String>) -> Result<LoadTestResults> {
-        let path = self.path("configmaps");
-        let client =
-            |connection| ApiLoadGeneratorClient { connection, path: path.clone(), prefix, payload: payload.clone() };
-        self.run_clients(what, client).await
-    }
-
     /// Runs one client on each connection, with one request in flight.
     async fn run_clients<C: LoadGeneratorClient>(
         &self,
+        servers: &ApiServerEndpoints,
+        connections: u32,
         what: &str,
         client: impl Fn(ApiServerConnection) -> C,
     ) -> Result<LoadTestResults> {
-        let progress = ProgressLine::start(format!("{what} on {} connections", self.options.connections));
+        let progress = ProgressLine::start(format!("{what}, {connections} at a time"));
         let mut clients = Vec::new();
-        for number in 0..self.options.connections as usize {
-            clients.push(client(self.masters.connect(number).await?));
+        for number in 0..connections as usize {
+            clients.push(client(servers.connect(number).await?));
         }
         let measured = load::run(&self.options.load(), clients, &self.stop).await?;
         anyhow::ensure!(measured.errors == 0, "a request failed: {}", measured.first_error.unwrap_or_default());
@@ -350,12 +280,14 @@ impl ApiBenchRun<'_> {
     }
 }
 
-/// Reads the rate at which an earlier run created custom objects from its `--json` file.
-fn read_custom_creates_per_s(path: &Path) -> Result<f64> {
+/// Reads the requests per second of an earlier run from its `--json` file, by the name of the result.
+fn read_rates(path: &Path) -> Result<BTreeMap<String, f64>> {
     let text = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let results: Value = serde_json::from_slice(&text).with_context(|| format!("{} is not JSON", path.display()))?;
-    let rate = results["custom_creates"]["ops_per_s"].as_f64();
-    rate.with_context(|| format!("{} has no result for custom objects", path.display()))
+    let rate = |(name, result): (&String, &Value)| Some((name.clone(), result["ops_per_s"].as_f64()?));
+    let rates: BTreeMap<_, _> = results.as_object().into_iter().flatten().filter_map(rate).collect();
+    anyhow::ensure!(!rates.is_empty(), "--reference: {} has no results of `hactl bench api`", path.display());
+    Ok(rates)
 }
 
 /// Extracts a server's resident memory in bytes from its metrics. Go prints large numbers as `2.5e+08`.

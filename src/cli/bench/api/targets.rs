@@ -1,9 +1,12 @@
 //! The performance targets of `hactl bench api`. Each result is marked `good` or `MISSED`, or left
 //! unmarked if the load was smaller than the target assumes.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use super::informer::InformerInitialSyncDurations;
+use super::requests::READ_OBJECTS;
 use crate::cli::bench::load::LoadTestResults;
 use crate::cli::bench::report::ms;
 use crate::cli::output::table;
@@ -77,7 +80,11 @@ pub struct CustomResourceBenchStats {
 pub struct ApiBenchResults {
     pub connections: u32,
     pub creates: Option<BenchRequestStats>,
+    /// Creates of ConfigMaps from one connection.
+    pub serial_creates: Option<BenchRequestStats>,
+    pub pod_creates: Option<BenchRequestStats>,
     pub reads: Option<BenchRequestStats>,
+    pub lists: Option<BenchRequestStats>,
     pub store: Option<BenchRequestStats>,
     pub watch: Option<WatchBenchStats>,
     /// Informer sync times, with the resource and the number of objects.
@@ -85,8 +92,8 @@ pub struct ApiBenchResults {
     /// The highest resident memory of any server in bytes, and the number of pods stored.
     pub resident: Option<(u64, u32)>,
     pub custom_resources: Option<CustomResourceBenchStats>,
-    /// The rate at which kube-apiserver created custom objects under the same load.
-    pub reference_custom_creates_per_s: Option<f64>,
+    /// Requests per second of kube-apiserver under the same loads, by their key in the JSON results.
+    pub reference_rates: BTreeMap<String, f64>,
 }
 
 /// One row of the benchmark's result table: a measured value and its target.
@@ -131,9 +138,7 @@ impl ApiBenchResults {
         let full = self.connections >= CONNECTIONS;
         let mut rows = Vec::new();
         if let Some(creates) = self.creates {
-            let times = format!("p50 {:.1} ms, p99 {:.1} ms", creates.p50_ms, creates.p99_ms);
-            let row = BenchResultRow::new("creates", creates.per_s, format!("{:.0}/s", creates.per_s));
-            rows.push(row.at_least(MIN_CREATES_PER_S, "/s", full).note(times));
+            rows.push(self.rate_row("creates", "creates", creates).at_least(MIN_CREATES_PER_S, "/s", full));
             let mut row = BenchResultRow::new("create p99", creates.p99_ms, format!("{:.1} ms", creates.p99_ms));
             if let Some(store) = self.store {
                 let own = format!("the store's own: {:.1} ms at {:.0}/s", store.p99_ms, store.per_s);
@@ -141,11 +146,12 @@ impl ApiBenchResults {
             }
             rows.push(row);
         }
+        rows.extend(self.serial_creates.map(|stats| self.rate_row("creates, 1 connection", "serial_creates", stats)));
+        rows.extend(self.pod_creates.map(|stats| self.rate_row("pod creates", "pod_creates", stats)));
         if let Some(reads) = self.reads {
-            let times = format!("p50 {:.1} ms, p99 {:.1} ms", reads.p50_ms, reads.p99_ms);
-            let row = BenchResultRow::new("GETs", reads.per_s, format!("{:.0}/s", reads.per_s));
-            rows.push(row.at_least(MIN_READS_PER_S, "/s", full).note(times));
+            rows.push(self.rate_row("GETs", "reads", reads).at_least(MIN_READS_PER_S, "/s", full));
         }
+        rows.extend(self.lists.map(|stats| self.rate_row(&format!("LISTs of {READ_OBJECTS}"), "lists", stats)));
         if let Some((followed, resource, count)) = &self.informer {
             let counts = *count >= PODS as usize && resource == "pods";
             for (name, seconds) in [("informer, list", Some(followed.list_s)), ("informer, watch", followed.watch_s)] {
@@ -182,11 +188,20 @@ impl ApiBenchResults {
         rows
     }
 
+    /// Returns the row of a request rate, compared with the reference's result `key` if there is one.
+    fn rate_row(&self, name: &str, key: &str, stats: BenchRequestStats) -> BenchResultRow {
+        let mut note = format!("p50 {:.1} ms, p99 {:.1} ms", stats.p50_ms, stats.p99_ms);
+        if let Some(reference) = self.reference_rates.get(key) {
+            note += &format!("; {:.1} times the reference", stats.per_s / reference);
+        }
+        BenchResultRow::new(name, stats.per_s, format!("{:.0}/s", stats.per_s)).note(note)
+    }
+
     fn custom_resource_rows(&self, stats: &CustomResourceBenchStats) -> [BenchResultRow; 4] {
         let (full, count) = (stats.definitions >= DEFINITIONS, format!("with {} CRDs", stats.definitions));
-        let rate = |name, creates: BenchRequestStats, aim: Option<f64>| {
-            let row = BenchResultRow::new(name, creates.per_s, format!("{:.0}/s", creates.per_s))
-                .note(format!("{count}; p50 {:.1} ms, p99 {:.1} ms", creates.p50_ms, creates.p99_ms));
+        let rate = |name, key, creates: BenchRequestStats, aim: Option<f64>| {
+            let mut row = self.rate_row(name, key, creates);
+            row.note = format!("{count}; {}", row.note);
             match aim {
                 Some(aim) => row.at_least(aim, "/s", full),
                 None => row,
@@ -194,7 +209,7 @@ impl ApiBenchResults {
         };
         let megabytes = stats.resident_growth_bytes as f64 / f64::from(1 << 20);
         let remaining = self.creates.map(|creates| MIN_REMAINING_FRACTION * creates.per_s);
-        let faster = self.reference_custom_creates_per_s.map(|per_s| REFERENCE_FACTOR * per_s);
+        let faster = self.reference_rates.get("custom_creates").map(|per_s| REFERENCE_FACTOR * per_s);
         [
             BenchResultRow::new("CRD served p99", stats.served_p99_ms, format!("{:.1} ms", stats.served_p99_ms))
                 .at_most(MAX_SERVED_MS, " ms", full)
@@ -202,8 +217,8 @@ impl ApiBenchResults {
             BenchResultRow::new("CRD memory", megabytes, format!("{megabytes:.0} MiB"))
                 .at_most(MAX_DEFINITIONS_MIB, " MiB", full)
                 .note(count.clone()),
-            rate("built-in creates", stats.builtin_creates, remaining),
-            rate("custom creates", stats.custom_creates, faster),
+            rate("built-in creates", "creates_with_crds", stats.builtin_creates, remaining),
+            rate("custom creates", "custom_creates", stats.custom_creates, faster),
         ]
     }
 }
@@ -259,7 +274,8 @@ mod tests {
             informer: Some((InformerInitialSyncDurations { list_s: 1.0, watch_s: Some(0.5) }, "pods".into(), 10_000)),
             resident: Some((250 << 20, 10_000)),
             custom_resources: installed(500, 200.0, 150, 4_500.0),
-            reference_custom_creates_per_s: Some(1_500.0),
+            reference_rates: [("custom_creates".to_owned(), 1_500.0)].into(),
+            ..ApiBenchResults::default()
         };
         assert!(verdicts(&good).iter().all(|(_, verdict)| *verdict == Some(true)), "{:?}", good.rows());
         let missed = ApiBenchResults {
@@ -271,7 +287,8 @@ mod tests {
             informer: Some((InformerInitialSyncDurations { list_s: 1.01, watch_s: Some(1.5) }, "pods".into(), 10_000)),
             resident: Some(((250 << 20) + 1, 10_000)),
             custom_resources: installed(500, 200.1, 151, 4_499.0),
-            reference_custom_creates_per_s: Some(1_500.0),
+            reference_rates: [("custom_creates".to_owned(), 1_500.0), ("creates".to_owned(), 625.0)].into(),
+            ..ApiBenchResults::default()
         };
         assert!(verdicts(&missed).iter().all(|(_, verdict)| *verdict == Some(false)), "{:?}", missed.rows());
         let small = ApiBenchResults {
@@ -283,12 +300,13 @@ mod tests {
             informer: Some((InformerInitialSyncDurations { list_s: 0.1, watch_s: None }, "pods".into(), 10)),
             resident: Some((1, 10)),
             custom_resources: installed(3, 1.0, 1, 9_000.0),
-            reference_custom_creates_per_s: None,
+            ..ApiBenchResults::default()
         };
         assert!(verdicts(&small).iter().all(|(_, verdict)| verdict.is_none()), "{:?}", small.rows());
         let text = format_table(&missed.rows());
         let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(words.starts_with("creates 4999/s >= 5000/s MISSED p50"), "{text}");
+        assert!(words.contains("p99 15.1 ms; 8.0 times the reference create p99"), "{text}");
         assert!(words.contains(" create p99 15.1 ms <= 15 ms MISSED the store's own"), "{text}");
     }
 }

@@ -40,9 +40,8 @@ pub struct KvPutBenchArgs {
     load: LoadTestFlags,
     #[command(flatten)]
     keys: BenchKeySpaceFlags,
-    /// Use one gRPC call per request, like etcd's API, instead of one stream per connection
-    #[arg(long)]
-    unary: bool,
+    #[command(flatten)]
+    calls: KvCallShapeFlags,
     #[command(flatten)]
     access: KubeconfigFlags,
 }
@@ -57,11 +56,20 @@ pub struct KvGetBenchArgs {
     load: LoadTestFlags,
     #[command(flatten)]
     keys: BenchKeySpaceFlags,
-    /// Use one gRPC call per request, like etcd's API, instead of one stream per connection
-    #[arg(long)]
-    unary: bool,
+    #[command(flatten)]
+    calls: KvCallShapeFlags,
     #[command(flatten)]
     access: KubeconfigFlags,
+}
+
+#[derive(Debug, clap::Args)]
+struct KvCallShapeFlags {
+    /// Send all requests of a connection on one gRPC stream, instead of one call per request as etcd's API requires
+    #[arg(long)]
+    stream: bool,
+    /// Use one gRPC call per request, which is the default
+    #[arg(long, hide = true, conflicts_with = "stream")]
+    unary: bool,
 }
 
 /// Returns a unique name for a benchmark run. It starts with the current time, which the masters use to expire the
@@ -110,14 +118,14 @@ impl KvBenchConnections {
         &self,
         load: &LoadTestFlags,
         keys: &BenchKeySpaceFlags,
-        unary: bool,
+        stream: bool,
         value: Option<&[u8]>,
     ) -> Result<Vec<KvLoadGeneratorClient>> {
         let mut transports = Vec::new();
         for channel in &self.channels {
-            transports.push(match unary {
-                true => KvBenchTransport::Unary(BenchClient::new(channel.clone())),
-                false => KvBenchTransport::Session(BenchGrpcStream::open(channel.clone()).await?),
+            transports.push(match stream {
+                false => KvBenchTransport::Unary(BenchClient::new(channel.clone())),
+                true => KvBenchTransport::Session(BenchGrpcStream::open(channel.clone()).await?),
             });
         }
         let one = |number: usize| KvLoadGeneratorClient {
@@ -274,7 +282,7 @@ impl KvPutBenchArgs {
             if self.keys.fill {
                 store.fill(self.keys.keys, &value, &stop).await?;
             }
-            let clients = store.clients(&self.load, &self.keys, self.unary, Some(&value)).await?;
+            let clients = store.clients(&self.load, &self.keys, self.calls.stream, Some(&value)).await?;
             load::run(&self.load, clients, &stop).await
         };
         finish("put", measured.await, store, &self.load, &self.keys).await
@@ -287,7 +295,7 @@ impl KvGetBenchArgs {
         let (store, stop) = (KvBenchConnections::open(&self.load, &self.access).await?, load::interrupt_token()?);
         let measured = async {
             store.fill(self.keys.keys, &random_value(self.load.value_size), &stop).await?;
-            let clients = store.clients(&self.load, &self.keys, self.unary, None).await?;
+            let clients = store.clients(&self.load, &self.keys, self.calls.stream, None).await?;
             load::run(&self.load, clients, &stop).await
         };
         finish("get", measured.await, store, &self.load, &self.keys).await

@@ -1,8 +1,8 @@
 //! The sample application. It responds to every HTTP request with its version and the pod's name, and writes an access
 //! log.
 //!
-//! It listens on `PORT` (default 8080). It exits with code 1 after `EXIT_AFTER` idle seconds, or on a request for
-//! `/exit`. `/healthz` returns `ok`.
+//! It listens on `PORT` (default 8080). It exits with `EXIT_CODE` (default 1) after `EXIT_AFTER` idle seconds, and with
+//! 1 on a request for `/exit`. `/healthz` returns `ok`.
 #![no_std]
 #![no_main]
 #![no_builtins]
@@ -193,7 +193,7 @@ fn run(environment: *const *const u8) -> ! {
     let patience = number(environment, b"EXIT_AFTER=").map_or(-1, |seconds| seconds as i64 * 1000);
     loop {
         match wait([signals, listener], patience) {
-            None if patience >= 0 => sys::exit(1),
+            None if patience >= 0 => sys::exit(number(environment, b"EXIT_CODE=").unwrap_or(1)),
             None => continue,
             Some(file) if file == signals => sys::exit(0),
             Some(_) => {}

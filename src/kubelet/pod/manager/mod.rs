@@ -41,13 +41,28 @@ struct PodWorkerHandle {
     wake: Arc<Notify>,
     task: tokio::task::JoinHandle<()>,
     namespace: String,
-    /// The parts of the pod that affect its files and containers, used to ignore updates that change only the status.
-    fingerprint: PodConfigFingerprint,
     stopping: Option<Timestamp>,
 }
 
-/// A pod's spec, labels and annotations, compared to detect updates that affect its containers or volumes.
-type PodConfigFingerprint = (Option<core::PodSpec>, Option<BTreeMap<String, String>>, Option<BTreeMap<String, String>>);
+impl PodWorkerHandle {
+    /// Returns whether the worker's pod has the same spec, labels and annotations, so that an update to `pod` affects
+    /// neither its containers nor its volumes.
+    fn has_same_config(&self, pod: &core::Pod) -> bool {
+        self.desired.borrow().pod.as_ref().is_some_and(|known| {
+            known.spec == pod.spec
+                && known.metadata.labels == pod.metadata.labels
+                && known.metadata.annotations == pod.metadata.annotations
+        })
+    }
+
+    /// Returns whether the masters' copy of the pod is Ready and not being deleted.
+    fn is_ready(&self) -> bool {
+        let desired = self.desired.borrow();
+        let conditions = desired.pod.as_ref().and_then(|pod| pod.status.as_ref()?.conditions.as_deref());
+        self.stopping.is_none()
+            && conditions.unwrap_or_default().iter().any(|one| one.type_ == "Ready" && one.status == "True")
+    }
+}
 
 /// Applies the masters' assignments and runs one worker task for each pod on the node.
 pub struct PodManager {
@@ -222,7 +237,9 @@ impl PodManager {
                         self.start_workers(|uid| !known.contains(uid));
                     }
                     metrics::gauge!("hactl_kubelet_pods").set(self.workers.len() as f64);
-                    self.wake_all();
+                    // The containers of a hollow node never change without an event.
+                    let due = self.workers.values().filter(|handle| !(self.context.is_hollow && handle.is_ready()));
+                    due.for_each(|handle| handle.wake.notify_one());
                 }
                 () = self.context.store.pod_failed.notified() => self.wake_all(),
                 Ok(()) = static_pods.changed() => {
@@ -369,13 +386,18 @@ impl PodManager {
 
     /// Passes the newest pod object to the pod's worker, starting the worker if needed.
     fn update_pod(&mut self, object: &KubeletCachedApiObject) {
-        let pod: core::Pod = match serde_json::from_str(object.json.get()) {
+        let mut pod: core::Pod = match serde_json::from_str(object.json.get()) {
             Ok(pod) => pod,
             Err(error) => {
                 tracing::error!(pod = object.name, %error, "failed to parse an assigned pod");
                 return;
             }
         };
+        if self.context.is_hollow {
+            crate::bench::strip_host_access(&mut pod);
+        }
+        // The worker keeps the pod, and parsing has reserved room for four of these large items.
+        pod.status.iter_mut().flat_map(|status| &mut status.container_statuses).for_each(Vec::shrink_to_fit);
         let ended =
             matches!(pod.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
         // Skip a pod that is being deleted: it may have been released already, and must not get a new checkpoint.
@@ -385,11 +407,10 @@ impl PodManager {
             record.finished = true;
             self.context.store.set_pod_checkpoint(&object.uid, record);
         }
-        let fingerprint = (pod.spec.clone(), pod.metadata.labels.clone(), pod.metadata.annotations.clone());
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or_else(|| roles::grace_seconds(&pod));
         let earlier = self.workers.get(&object.uid).filter(|handle| !handle.task.is_finished());
         let stopping = deleted.then(|| earlier.and_then(|handle| handle.stopping).unwrap_or_else(Timestamp::now));
-        let changed = earlier.is_none_or(|handle| handle.fingerprint != fingerprint);
+        let changed = earlier.is_none_or(|handle| !handle.has_same_config(&pod));
         if changed {
             self.generation += 1;
         }
@@ -408,27 +429,18 @@ impl PodManager {
                 if !changed {
                     desired.generation = handle.desired.borrow().generation;
                 }
-                handle.fingerprint = fingerprint;
                 handle.stopping = stopping;
                 handle.desired.send_replace(desired);
             }
-            None => self.spawn(&object.uid, &object.namespace, fingerprint, stopping, desired),
+            None => self.spawn(&object.uid, &object.namespace, stopping, desired),
         }
     }
 
-    fn spawn(
-        &mut self,
-        uid: &str,
-        namespace: &str,
-        fingerprint: PodConfigFingerprint,
-        stopping: Option<Timestamp>,
-        desired: PodWorkerDesiredState,
-    ) {
+    fn spawn(&mut self, uid: &str, namespace: &str, stopping: Option<Timestamp>, desired: PodWorkerDesiredState) {
         let (sender, receiver) = watch::channel(desired);
         let wake = Arc::new(Notify::new());
         let task = tokio::spawn(supervise(self.context.clone(), uid.to_owned(), receiver, wake.clone()));
-        let handle =
-            PodWorkerHandle { desired: sender, wake, task, namespace: namespace.to_owned(), fingerprint, stopping };
+        let handle = PodWorkerHandle { desired: sender, wake, task, namespace: namespace.to_owned(), stopping };
         self.workers.insert(uid.to_owned(), handle);
     }
 
@@ -477,7 +489,7 @@ impl PodManager {
             node_fit: Default::default(),
             generation: 0,
         };
-        self.spawn(uid, "", PodConfigFingerprint::default(), Some(since), desired);
+        self.spawn(uid, "", Some(since), desired);
     }
 }
 

@@ -23,6 +23,7 @@ use crate::volumes::nested_mounts::{self, ImageDeclaredVolumes};
 pub const CONFIG_ERROR: &str = "CreateContainerConfigError";
 
 /// The inputs for a container's configuration that are prepared or read on the node's disk.
+#[derive(Default)]
 struct ContainerConfigHostFiles {
     mounts: Vec<ContainerMount>,
     seccomp: Option<String>,
@@ -103,6 +104,9 @@ impl PodWorker {
         let image_volumes = self.image_volumes(pod, desired, &image).await?;
         let address = self.checkpoint.address;
         let read = blocking::call(move || {
+            if context.is_hollow {
+                return Ok(ContainerConfigHostFiles::default());
+            }
             let variables: BTreeMap<String, String> = environment_in.variables.iter().cloned().collect();
             let mut etc_files = Vec::new();
             let of_host = |name: &str| {

@@ -63,6 +63,8 @@ pub struct PodWorkerContext {
     pub admissions: Mutex<PodRejectionBackOff>,
     /// Short hash of cluster ID and node UID that prefixes container names.
     pub name_prefix: String,
+    /// Whether this is a hollow node, whose pods use neither this machine's files nor its network.
+    pub is_hollow: bool,
 }
 
 impl PodWorkerContext {

@@ -59,7 +59,7 @@ impl PodWorker {
             });
             if !cancel.is_cancelled() {
                 // If the worker has ended, the result is no longer needed.
-                let _ = results.send(ImagePullResult { container, reference, id }).await;
+                let _ = results.send(Box::new(ImagePullResult { container, reference, id })).await;
             }
         });
     }

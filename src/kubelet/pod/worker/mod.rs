@@ -78,8 +78,10 @@ pub struct PodWorker {
     state: PodWorkerState,
     hooks: JoinSet<hooks::LifecycleHookResult>,
     probes: BTreeMap<(String, ProbeKind), probe::ProbeHandle>,
-    probe_updates: (mpsc::Sender<ProbeUpdate>, mpsc::Receiver<ProbeUpdate>),
-    pull_results: (mpsc::Sender<images::ImagePullResult>, mpsc::Receiver<images::ImagePullResult>),
+    /// Created with the first probe, because a channel allocates room for 32 messages at once.
+    probe_updates: Option<(mpsc::Sender<ProbeUpdate>, mpsc::Receiver<ProbeUpdate>)>,
+    /// The results are boxed for the same reason.
+    pull_results: (mpsc::Sender<Box<images::ImagePullResult>>, mpsc::Receiver<Box<images::ImagePullResult>>),
     /// The latest image request of each container, by container name.
     image_requests: BTreeMap<String, images::ImagePullRequest>,
     exec_probes: Arc<Semaphore>,
@@ -118,7 +120,7 @@ impl PodWorker {
             state: restore::restore_state(&record),
             hooks: JoinSet::new(),
             probes: BTreeMap::new(),
-            probe_updates: mpsc::channel(16),
+            probe_updates: None,
             pull_results: mpsc::channel(16),
             image_requests: BTreeMap::new(),
             exec_probes: Arc::new(Semaphore::new(MAX_CONCURRENT_EXEC_PROBES)),
@@ -139,7 +141,9 @@ impl PodWorker {
     }
 
     /// Syncs the pod until it is gone from both this node and the assignment, or until the kubelet stops.
-    pub async fn run(mut self) {
+    ///
+    /// The futures of its steps are boxed, so that a pod holds their memory only while they run.
+    pub async fn run(&mut self) {
         let mut previous: Option<Arc<core::Pod>> = None;
         loop {
             let desired = self.desired.borrow_and_update().clone();
@@ -154,15 +158,15 @@ impl PodWorker {
             if self.released && desired.desired_state == PodRunOrTerminateGoal::Run {
                 // The masters were restored from a snapshot that predates the pod's deletion.
                 self.context.outbox.forget(&self.uid);
-                self = PodWorker::new(self.context, &self.uid, self.desired, self.wake);
+                *self = PodWorker::new(self.context.clone(), &self.uid, self.desired.clone(), self.wake.clone());
             }
             // Compared in every round, because whatever else wakes the worker marks the change as seen too.
             if desired.generation != self.generation {
                 self.generation = desired.generation;
-                self.refresh().await;
+                Box::pin(self.refresh()).await;
             }
             let has_lease = self.context.leases.until_termination(&self.uid).is_some();
-            let wait = if self.released { None } else { self.sync_pod_timed(&desired).await };
+            let wait = if self.released { None } else { Box::pin(self.sync_pod_timed(&desired)).await };
             // Exit at once: a static pod may return with the same UID, and then needs a new worker.
             if self.released && !desired.assigned {
                 return;
@@ -174,6 +178,8 @@ impl PodWorker {
                     None => std::future::pending().await,
                 }
             };
+            let probe_updates = self.probe_updates.as_mut();
+            let probe_update = async move { probe_updates?.1.recv().await };
             tokio::select! {
                 () = sleep => {}
                 () = self.wake.notified() => {}
@@ -184,19 +190,19 @@ impl PodWorker {
                         return;
                     }
                 }
-                Some(report) = self.probe_updates.1.recv() => self.handle_probe_update(report),
-                Some(result) = self.pull_results.1.recv() => self.handle_pull_result(result),
+                Some(report) = probe_update => self.handle_probe_update(report),
+                Some(result) = self.pull_results.1.recv() => self.handle_pull_result(*result),
                 Some(Ok(outcome)) = self.hooks.join_next() => self.handle_hook_result(outcome),
-                response = self.renewal.result() => self.handle_renewal_result(response).await,
+                response = self.renewal.result() => Box::pin(self.handle_renewal_result(response)).await,
             }
             // Drain all queued results, so that one sync handles them however many containers the pod has.
-            for _ in 0..self.probe_updates.1.len() {
-                if let Ok(report) = self.probe_updates.1.try_recv() {
+            for _ in 0..self.probe_updates.as_ref().map_or(0, |(_, updates)| updates.len()) {
+                if let Some(report) = self.probe_updates.as_mut().and_then(|(_, updates)| updates.try_recv().ok()) {
                     self.handle_probe_update(report);
                 }
             }
             while let Ok(result) = self.pull_results.1.try_recv() {
-                self.handle_pull_result(result);
+                self.handle_pull_result(*result);
             }
         }
     }
@@ -219,6 +225,12 @@ impl PodWorker {
     /// until the next sync.
     async fn sync_pod(&mut self, desired: &PodWorkerDesiredState) -> Option<Duration> {
         if let Some(pod) = &desired.pod {
+            // A terminal phase is final even if this worker did not cause it. After a restore, the masters can accept
+            // the last status of a pod whose deletion they have lost, while the pod is being started again.
+            let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+            if desired.desired_state == PodRunOrTerminateGoal::Run && matches!(phase, Some("Succeeded" | "Failed")) {
+                (self.state.finished, self.checkpoint.finished) = (true, true);
+            }
             // Before the container runtime is asked, which may take longer than the lease lasts.
             self.release_unneeded_lease(pod).await;
             self.context.proxy.announce(pod, &self.checkpoint);

@@ -35,7 +35,9 @@ fn has_status(pod: &core::Pod, status: &core::PodStatus) -> bool {
         }
         json
     };
-    pod.status.as_ref().is_some_and(|stored| encode(stored) == encode(status))
+    // A status that no kubelet has written has no start time, which decides without encoding.
+    let stored = pod.status.as_ref().filter(|stored| stored.start_time.is_some() == status.start_time.is_some());
+    stored.is_some_and(|stored| encode(stored) == encode(status))
 }
 
 impl PodWorker {
@@ -88,8 +90,8 @@ impl PodWorker {
                 let results = self.context.store.probe_metrics.recorder(pod, &desired.name, kind);
                 let execs = &self.exec_probes;
                 let target = ProbeTarget { spec: desired, id, pod_ip: &ip, since_start: since, execs, results };
-                let started =
-                    probe::start(self.context.runtime.clone(), kind, probe, &target, self.probe_updates.0.clone());
+                let updates = self.probe_updates.get_or_insert_with(|| tokio::sync::mpsc::channel(16)).0.clone();
+                let started = probe::start(self.context.runtime.clone(), kind, probe, &target, updates);
                 self.probes.insert(key, started);
             }
         }
@@ -155,7 +157,7 @@ impl PodWorker {
             .map(|(id, digest)| (id.clone(), digest.clone()))
             .collect();
         self.checkpoint.containers.record_details(&self.messages, &self.digests);
-        let previous = self.checkpoint.status.clone().or_else(|| pod.status.clone());
+        let previous = self.checkpoint.status.as_ref().or(pod.status.as_ref());
         let pod_ip = self.pod_ip(pod);
         let status = status::generate_pod_status(&PodStatusInputs {
             pod,
@@ -164,7 +166,7 @@ impl PodWorker {
             worker_state: &self.state,
             messages: &self.messages,
             digests: &digests,
-            previous: previous.as_ref(),
+            previous,
             pod_ip,
             host_ip: self.context.host_ip(),
             runtime: self.context.runtime.profile(),
@@ -174,12 +176,13 @@ impl PodWorker {
             Some(end) => end.apply_to_status(status),
             None => status,
         };
-        let was_pending =
-            previous.as_ref().and_then(|status| status.phase.as_deref()).is_none_or(|phase| phase == "Pending");
+        let was_pending = previous.and_then(|status| status.phase.as_deref()).is_none_or(|phase| phase == "Pending");
         if was_pending && status.phase.as_deref() == Some("Running") {
             metrics::histogram!("kubelet_pod_start_duration_seconds").record(self.created.elapsed());
         }
-        self.checkpoint.status = Some(status.clone());
+        if self.checkpoint.status.as_ref() != Some(&status) {
+            self.checkpoint.status = Some(status.clone());
+        }
         self.save_checkpoint();
         let due = match &self.last_sent_status {
             Some((sent, _)) if *sent != status => true,

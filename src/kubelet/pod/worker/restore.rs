@@ -52,7 +52,10 @@ impl PodWorker {
         self.checkpoint.post_started = hooks.map(|(id, _)| id.clone()).collect();
         self.checkpoint.terminations.clone_from(&self.state.terminations);
         self.checkpoint.resized.clone_from(&self.state.resized);
-        self.context.store.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
+        // Most syncs change nothing, and a comparison costs much less than a copy.
+        if self.context.store.read_checkpoint(|saved| saved.pods.get(&self.uid) != Some(&self.checkpoint)) {
+            self.context.store.set_pod_checkpoint(&self.uid, self.checkpoint.clone());
+        }
     }
 
     /// Clamps the worker's timestamps and the containers' exit times to `now`, in case the clock was set back.

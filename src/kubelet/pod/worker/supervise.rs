@@ -24,14 +24,14 @@ pub async fn supervise(
     let mut back_off = MIN_BACK_OFF;
     loop {
         let started = Instant::now();
-        let (pod, order) = {
-            let desired = desired.borrow();
-            (desired.pod.clone(), desired.desired_state)
-        };
-        let worker = async { PodWorker::new(context.clone(), &uid, desired.clone(), wake.clone()).run().await };
+        let order = desired.borrow().desired_state;
+        // Boxed, because every future that wraps it would otherwise reserve its size once more.
+        let worker =
+            Box::pin(async { PodWorker::new(context.clone(), &uid, desired.clone(), wake.clone()).run().await });
         let Err(panic) = catch_panic("pod_worker", &uid, worker).await else { return };
-        if let Some(pod) = &pod {
-            context.recorder.record_pod_event(pod, None, "Warning", "InternalError", &panic.to_string());
+        let pod = desired.borrow().pod.clone();
+        if let Some(pod) = pod {
+            context.recorder.record_pod_event(&pod, None, "Warning", "InternalError", &panic.to_string());
         }
         if started.elapsed() > MAX_BACK_OFF {
             back_off = MIN_BACK_OFF;

@@ -199,6 +199,12 @@ async fn pod_is_started_restarted_and_deleted() {
     // Masters restored from a snapshot do not know that the pod was deleted.
     node.assign(true, &[("pods", &pod("a", sample()))]).await;
     node.ready("a").await;
+
+    // They have also accepted the status that the pod had at the end of that deletion.
+    let mut ended = pod("a", sample());
+    ended["status"] = json!({"phase": "Succeeded"});
+    node.assign(false, &[("pods", &ended)]).await;
+    node.status("a", "a stopped container", |s| s["containerStatuses"][0]["state"]["terminated"].is_object()).await;
     node.stop().await;
 }
 
