@@ -5,6 +5,10 @@ use anyhow::Result;
 use chaos::run::{ChaosRunArgs, TcpDelayRelayArgs, benchmarks, nemeses, scenarios, stability, workloads};
 use clap::Parser;
 
+/// The allocator of hactl. A simulation spends much of its time on small allocations.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Run faults and workloads against a real or a simulated cluster
 #[derive(Debug, Parser)]
 enum ChaosCommand {

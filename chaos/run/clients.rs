@@ -288,7 +288,8 @@ impl ChaosWorkloadClient {
     pub fn path(&self, resource: &str, name: &str) -> String {
         let prefix = match resource {
             "leases" => "/apis/coordination.k8s.io/v1",
-            "deployments" => "/apis/apps/v1",
+            "deployments" | "statefulsets" | "daemonsets" => "/apis/apps/v1",
+            "jobs" => "/apis/batch/v1",
             _ => "/api/v1",
         };
         let path = format!("{prefix}/namespaces/{}/{resource}", self.namespace);

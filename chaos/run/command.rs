@@ -50,6 +50,9 @@ pub struct ChaosRunArgs {
     /// Directory for report.html, report.json and history.jsonl [default: a new directory, which is printed]
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
+    /// Keep the cluster's data and logs even if all checks pass
+    #[arg(long)]
+    keep: bool,
 }
 
 /// Returns a new seed derived from the current time.
@@ -146,7 +149,7 @@ impl ChaosRunArgs {
         eprintln!("scenario {} on {}, seed {seed}", self.scenario, target.name());
         let performed = run.await;
         let holds = performed.as_ref().is_ok_and(ChaosRunReport::passed);
-        let ended = target.down(!holds).await.context("cannot clean up");
+        let ended = target.down(self.keep || !holds).await.context("cannot clean up");
         let report = performed.with_context(|| format!("seed {seed}; the cluster's data is kept"))?;
         report.write(&directory)?;
         print!("{}", report.summary());
@@ -196,6 +199,8 @@ impl ChaosRunArgs {
         if script.nemeses.iter().any(|nemesis| nemesis.name == "certificates") {
             session.context.certificate_ttl = Some(nemeses::CERTIFICATE_LIFE);
         }
+        let (history, stop) = (session.context.history.clone(), session.observers.stop.clone());
+        session.observers.tasks.spawn(async move { super::observe::report_progress(&history, stop).await });
         let performed = run_spec(&mut session, script, interrupted()).await;
         let history = session.context.history.clone();
         session.end().await?;

@@ -37,7 +37,7 @@ pub enum ChaosClientRequest {
     Append(u64),
     Acquire,
     Release,
-    /// Sets a Deployment's replica count and the number of its pod template.
+    /// Sets the replica count of a Deployment or StatefulSet, and the number of its pod template.
     Scale(u32, u64),
 }
 
@@ -184,6 +184,15 @@ pub struct ObservedPodNodeAndPhase {
     pub ending: bool,
 }
 
+/// A container that ran more than once at one time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ObservedDuplicateContainer {
+    pub at: Micros,
+    pub description: String,
+    /// The distinct uids of the containers' pods. There are several if the pods share a StatefulSet's ordinal.
+    pub pod_uids: Vec<String>,
+}
+
 /// The objects and containers of the cluster after the faults are healed and it has converged.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ChaosFinalClusterState {
@@ -191,8 +200,11 @@ pub struct ChaosFinalClusterState {
     pub views: BTreeMap<String, BTreeMap<String, String>>,
     /// All objects, as listed by the first master.
     pub objects: Vec<ChaosFinalObjectSummary>,
-    /// For each Deployment, the desired replica count and the number of its pods that match the template and are ready.
+    /// For each Deployment and StatefulSet, the desired replica count and the number of its pods that match the
+    /// template and are ready.
     pub replicas: BTreeMap<String, (u64, u64)>,
+    /// By resource, how each ReplicaSet, StatefulSet, DaemonSet and Job differs from its pods, if it does.
+    pub workloads: BTreeMap<&'static str, Vec<Option<String>>>,
     /// The names of the running pods, by uid.
     pub pods: BTreeMap<String, String>,
     /// The pod uid and name of each running Docker container; a sandbox has an empty name. Empty if there is no
@@ -274,9 +286,11 @@ pub struct ChaosRunHistory {
     /// Number of times that running containers were inspected during the faults.
     #[serde(rename = "looks")]
     pub container_inspections: usize,
-    /// Descriptions of the containers that were found running more than once.
+    /// The containers that were found running more than once.
     #[serde(rename = "doubles")]
-    pub duplicate_containers: Vec<String>,
+    pub duplicate_containers: Vec<ObservedDuplicateContainer>,
+    /// For each Job that completed during the run, how it differed from its pods, or `None` if it did not.
+    pub completed_jobs: BTreeMap<String, Option<String>>,
     /// The results of the workload `database` while hactl was disrupted.
     pub applications: Option<StabilityTestWorkloadResults>,
     /// The observations after a machine was powered off.
@@ -370,8 +384,9 @@ impl ChaosHistoryRecorder {
         self.record().restores.len()
     }
 
-    /// Records a violation that was found outside the checkers.
+    /// Prints and records a violation that was found outside the checkers.
     pub fn record_violation(&self, what: String) {
+        eprintln!("{:>8.1} s  BROKEN {what}", self.now() as f64 / 1e6);
         self.record().violations.push(what);
     }
 

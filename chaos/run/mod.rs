@@ -63,6 +63,8 @@ const WATCH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Timeout for the cluster to accept its first writes.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A run of at least this duration first checks the idle cluster.
+const LONG_RUN: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A group of client or observer tasks that record into the history until they are cancelled.
@@ -204,6 +206,17 @@ impl RunningChaosTest {
         }
     }
 
+    /// Applies the checks of the final state to the cluster before any workload or fault, so that a long run is not
+    /// spent on a check that cannot pass.
+    async fn check_idle_cluster(&self) -> Result<()> {
+        let final_state = observe::wait_for_final_state(&self.context, &self.namespace, STARTUP_TIMEOUT).await?;
+        let violations = observe::final_state_violations(&ChaosRunHistory { final_state, ..Default::default() });
+        if !violations.is_empty() {
+            bail!("checks fail before any fault: {}", violations.join("; "));
+        }
+        Ok(())
+    }
+
     async fn end(self) -> Result<NemesisContext> {
         self.observers.stop_all("an observer").await?;
         Ok(self.context)
@@ -274,6 +287,9 @@ fn check_capabilities(target: &dyn ChaosClusterDriver, nemeses: &[&NemesisRegist
 
 /// Runs the workloads and nemeses on a running cluster and records the history.
 async fn run_spec(session: &mut RunningChaosTest, script: &ChaosRunSpec, interrupted: CancellationToken) -> Result<()> {
+    if script.duration >= LONG_RUN {
+        session.check_idle_cluster().await?;
+    }
     let has_hostile_tenant = script.workloads.iter().any(|workload| workload.name == workloads::HOSTILE_TENANT);
     if has_hostile_tenant {
         let processes = observe::processes(&*session.context.target).await;

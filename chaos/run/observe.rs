@@ -1,11 +1,12 @@
 //! Observers that record leadership (from `/metrics`), pod placement, and the final state of the API and the container
 //! runtimes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use control::object::json::items;
 use futures::StreamExt as _;
 use http::Request;
 use k8s_openapi::api::core::v1::Pod;
@@ -13,27 +14,60 @@ use kube::core::WatchEvent;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::checkers::pods::find_duplicates as doubled;
+use super::checkers::final_state::{check_containers_match_pods, check_replicas, check_views_equal};
+use super::checkers::objects::check_objects;
+use super::checkers::pods::{ListedContainer, find_duplicates};
 use super::clients::{MasterApiClient, MasterApiClients, revision};
 use super::context::NemesisContext;
 use super::history::{
-    ChaosFinalClusterState, ChaosFinalObjectSummary, ChaosHistoryRecorder, ObservedPodNodeAndPhase,
+    ChaosFinalClusterState, ChaosFinalObjectSummary, ChaosHistoryRecorder, ChaosRunHistory, ObservedPodNodeAndPhase,
     ObservedRaftLeadershipStatus,
 };
 use super::targets::ChaosClusterDriver;
-use super::workloads;
+use crate::controllers::{self, TEMPLATE_LABEL};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONTAINER_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Shortest pause between two checks of the history while it is being recorded.
+const MIN_CHECK_PAUSE: Duration = Duration::from_secs(15);
+/// A pause is at least this many times as long as the check before it, so that a long history does not slow the run.
+const CHECK_PAUSE_FACTOR: u32 = 30;
+/// Shortest interval between two lines with the totals of a run.
+const TOTALS_INTERVAL: Duration = Duration::from_secs(120);
 const METRICS_TIMEOUT: Duration = Duration::from_millis(1000);
 const CONVERGENCE_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The Docker label that identifies the cluster of a container.
 const CLUSTER_LABEL: &str = "hactl.io/cluster";
 const POD_LABEL: &str = "hactl.io/pod-uid";
+const POD_NAME_LABEL: &str = "hactl.io/pod-name";
 const CONTAINER_LABEL: &str = "hactl.io/container";
 const SANDBOX: &str = "-sandbox-";
 /// API groups whose objects are not stored, or also appear in another group.
 const SKIPPED_GROUPS: [&str; 2] = ["metrics.k8s.io", "events.k8s.io"];
+
+/// Periodically checks the history so far and prints new violations, until stopped, so that a long run can be diagnosed
+/// while its cluster still exists.
+pub async fn report_progress(history: &ChaosHistoryRecorder, stop: CancellationToken) {
+    let (mut printed, mut pause, mut last_totals) = (BTreeSet::new(), MIN_CHECK_PAUSE, Instant::now());
+    while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+        let began = Instant::now();
+        let (at, writes) = (history.now() as f64 / 1e6, history.acknowledged());
+        let record = history.record().clone();
+        let (faults, jobs, recorded) = (record.faults.len(), record.completed_jobs.len(), record.violations.len());
+        let checking = tokio::task::spawn_blocking(move || super::checkers::check_so_far(record));
+        let Some(checked) = stop.run_until_cancelled(checking).await else { return };
+        let found = checked.unwrap_or_else(|error| vec![format!("the checkers failed: {error}")]);
+        let violations = found.len() + recorded;
+        for violation in found.into_iter().filter(|violation| printed.insert(violation.clone())) {
+            eprintln!("{at:>8.1} s  BROKEN {violation}");
+        }
+        if last_totals.elapsed() >= TOTALS_INTERVAL {
+            eprintln!("{at:>8.1} s  so far {faults} faults, {writes} writes, {jobs} Jobs, {violations} violations");
+            last_totals = Instant::now();
+        }
+        pause = MIN_CHECK_PAUSE.max(began.elapsed() * CHECK_PAUSE_FACTOR);
+    }
+}
 
 /// Records a master's leadership status whenever it changes, until stopped.
 pub async fn record_leadership(
@@ -159,11 +193,15 @@ pub async fn wait_for_final_state(
 }
 
 fn has_converged(final_state: ChaosFinalClusterState) -> (bool, ChaosFinalClusterState) {
-    let record = super::history::ChaosRunHistory { final_state, ..Default::default() };
-    use super::checkers::final_state::{check_containers_match_pods, check_replicas, check_views_equal};
-    use super::checkers::objects::check_objects as objects_are_well;
-    let mut converged = [check_views_equal, check_replicas, check_containers_match_pods, objects_are_well].iter();
-    (converged.all(|checker| checker(&record).violations.is_empty()), record.final_state)
+    let record = ChaosRunHistory { final_state, ..ChaosRunHistory::default() };
+    (final_state_violations(&record).is_empty(), record.final_state)
+}
+
+/// Returns the violations of all checks that need only the final state.
+pub fn final_state_violations(record: &ChaosRunHistory) -> Vec<String> {
+    let checkers = [check_views_equal, check_replicas, check_containers_match_pods, check_objects];
+    let wrong_pods = record.final_state.workloads.values().flatten().flatten().cloned();
+    checkers.iter().flat_map(|check| check(record).violations).chain(wrong_pods).collect()
 }
 
 async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result<ChaosFinalClusterState> {
@@ -191,21 +229,30 @@ async fn read_cluster_state(context: &NemesisContext, namespace: &str) -> Result
     let pods = pods["items"].as_array().cloned().unwrap_or_default();
     let nodes = context.target.nodes().len();
     let deployments = master_client.get(&format!("/apis/apps/v1/namespaces/{namespace}/deployments")).await?;
-    for deployment in deployments["items"].as_array().map(Vec::as_slice).unwrap_or_default() {
+    let stateful_sets = master_client.get(&format!("/apis/apps/v1/namespaces/{namespace}/statefulsets")).await?;
+    for deployment in items(&deployments, "items").iter().chain(items(&stateful_sets, "items")) {
         let name = text(&deployment["metadata"]["name"]);
         let wanted = deployment["spec"]["replicas"].as_u64().unwrap_or(1);
-        let template = &deployment["spec"]["template"]["metadata"]["labels"][workloads::TEMPLATE_LABEL];
+        let template = &deployment["spec"]["template"]["metadata"]["labels"][TEMPLATE_LABEL];
         // A terminated pod remains in the API but is not a replica.
         let own = |pod: &&Value| {
             let labels = &pod["metadata"]["labels"];
             let ended = matches!(text(&pod["status"]["phase"]), "Succeeded" | "Failed");
             text(&pod["metadata"]["namespace"]) == namespace && text(&labels["app"]) == name && !ended
         };
-        let right = |pod: &&Value| &pod["metadata"]["labels"][workloads::TEMPLATE_LABEL] == template;
+        let right = |pod: &&Value| &pod["metadata"]["labels"][TEMPLATE_LABEL] == template;
         let there = pods.iter().filter(own).count() as u64;
         let good = pods.iter().filter(own).filter(right).filter(|pod| nodes == 0 || is_ready(pod)).count() as u64;
         // An extra pod, or one of another template, is as wrong as a missing one.
         final_state.replicas.insert(name.to_owned(), (wanted, if there == wanted { good } else { there }));
+    }
+    if nodes > 0 {
+        let nodes = master_client.get("/api/v1/nodes").await?;
+        for (group, resource) in controllers::RESOURCES {
+            let list = master_client.get(&format!("/apis/{group}/v1/namespaces/{namespace}/{resource}")).await?;
+            let check = |one: &Value| controllers::check_converged(resource, one, &pods, items(&nodes, "items")).err();
+            final_state.workloads.insert(resource, items(&list, "items").iter().map(check).collect());
+        }
     }
     for pod in pods.iter().filter(|pod| text(&pod["status"]["phase"]) == "Running") {
         final_state.pods.insert(text(&pod["metadata"]["uid"]).to_owned(), text(&pod["metadata"]["name"]).to_owned());
@@ -295,7 +342,8 @@ async fn containers(context: &NemesisContext, final_state: &mut ChaosFinalCluste
     }
     let cluster = cluster_id(&*context.target).await?;
     if let Some(containers) = running_containers(&*context.target, &cluster).await? {
-        (final_state.engines, final_state.containers) = (true, containers);
+        final_state.engines = true;
+        final_state.containers = containers.into_iter().map(|container| (container.pod_uid, container.name)).collect();
     }
     Ok(())
 }
@@ -305,10 +353,10 @@ async fn cluster_id(target: &dyn ChaosClusterDriver) -> Result<String> {
     Ok(text(&status["clusterId"]).to_owned())
 }
 
-/// Returns the pod uid and name of each running container of this cluster.
-async fn running_containers(target: &dyn ChaosClusterDriver, cluster: &str) -> Result<Option<Vec<(String, String)>>> {
+/// Returns the running containers of this cluster.
+async fn running_containers(target: &dyn ChaosClusterDriver, cluster: &str) -> Result<Option<Vec<ListedContainer>>> {
     let filter = format!("label={CLUSTER_LABEL}={cluster}");
-    let format = format!("{{{{.Label \"{POD_LABEL}\"}}}} {{{{.Label \"{CONTAINER_LABEL}\"}}}}");
+    let format = [POD_LABEL, CONTAINER_LABEL, POD_NAME_LABEL].map(|key| format!("{{{{.Label \"{key}\"}}}}")).join(" ");
     let lines = target.docker(&["ps", "--filter", &filter, "--format", &format]).await?;
     Ok(lines.map(|lines| lines.lines().filter_map(container).collect()))
 }
@@ -328,7 +376,14 @@ pub async fn record_duplicate_containers(
         if let Some(cluster) = &cluster
             && let Ok(Some(containers)) = running_containers(&*target, cluster).await
         {
-            let found = doubled(&containers);
+            let mut found = find_duplicates(&containers, history.now());
+            // The nodes are inspected one after another, so a pod and its successor can both be listed. They have run
+            // at the same time only if both are listed again.
+            if found.iter().any(|duplicate| duplicate.pod_uids.len() > 1) {
+                let again = running_containers(&*target, cluster).await.ok().flatten().unwrap_or_default();
+                let again = find_duplicates(&again, history.now());
+                found.retain(|one| one.pod_uids.len() == 1 || again.iter().any(|other| other.pod_uids == one.pod_uids));
+            }
             let mut record = history.record();
             // An inspection that finds no containers checks nothing.
             record.container_inspections += usize::from(!containers.is_empty());
@@ -338,9 +393,11 @@ pub async fn record_duplicate_containers(
     }
 }
 
-fn container(line: &str) -> Option<(String, String)> {
-    let (uid, name) = line.trim().split_once(' ')?;
-    Some((uid.to_owned(), if name == SANDBOX { String::new() } else { name.to_owned() }))
+fn container(line: &str) -> Option<ListedContainer> {
+    let mut words = line.split_whitespace().map(str::to_owned);
+    let (pod_uid, name) = (words.next()?, words.next()?);
+    let name = if name == SANDBOX { String::new() } else { name };
+    Some(ListedContainer { pod_uid, name, pod_name: words.next().unwrap_or_default() })
 }
 
 #[cfg(test)]
@@ -364,8 +421,9 @@ mod tests {
 
     #[test]
     fn docker_ps_lines_are_parsed() {
-        assert_eq!(container("u-1 -sandbox-"), Some(("u-1".into(), String::new())));
-        assert_eq!(container("u-1 web"), Some(("u-1".into(), "web".into())));
-        assert_eq!(container(""), None);
+        let parsed = |line: &str| container(line).map(|one| [one.pod_uid, one.name, one.pod_name].join(","));
+        assert_eq!(parsed("u-1 -sandbox- p").as_deref(), Some("u-1,,p"));
+        assert_eq!(parsed("u-1 web p").as_deref(), Some("u-1,web,p"));
+        assert_eq!(parsed(""), None);
     }
 }

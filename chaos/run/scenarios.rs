@@ -22,8 +22,19 @@ pub struct ChaosScenario {
 }
 
 const STORE: &[&str] = &["registers", "set", "append", "counter", "leases", "services", "followers"];
-const EVERYTHING: &[&str] =
-    &["registers", "set", "append", "counter", "leases", "services", "followers", "deployments"];
+const EVERYTHING: &[&str] = &[
+    "registers",
+    "set",
+    "append",
+    "counter",
+    "leases",
+    "services",
+    "followers",
+    "deployments",
+    "statefulsets",
+    "daemonsets",
+    "jobs",
+];
 
 /// Nemeses that disrupt the network between masters.
 const NETWORK: &[&str] = &["halves", "one-way", "deaf", "bridge", "cut-off", "flapping", "loss", "delay"];
@@ -118,10 +129,10 @@ pub const ALL: &[ChaosScenario] = &[
     },
     ChaosScenario {
         name: "nodes",
-        about: "nodes, Docker daemons and leaders die while Deployments are scaled and rolled out",
+        about: "nodes, Docker daemons and leaders die while workloads are scaled, rolled out and completed",
         masters: 3,
         nodes: 2,
-        workloads: &["registers", "followers", "deployments"],
+        workloads: &["registers", "followers", "deployments", "statefulsets", "daemonsets", "jobs"],
         nemeses: &[&["node-kill", "kubelet", "docker", "kill", "transfer"]],
         max_concurrent_faults: 2,
     },

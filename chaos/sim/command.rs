@@ -14,6 +14,8 @@ use crate::parse_duration;
 
 /// Wall-clock timeout for one simulation. Exceeding it means a busy loop in which virtual time does not advance.
 const WALL_CLOCK_TIMEOUT: Duration = Duration::from_secs(600);
+/// Number of seeds after which the totals are printed, so that a run that is ended early still has a result.
+const PROGRESS_SEEDS: u64 = 5;
 
 /// A possibly empty list of indexes into a simulation's fault schedule.
 #[derive(Clone, Debug)]
@@ -27,6 +29,11 @@ fn parse_fault_indexes(text: &str) -> Result<SimFaultScheduleIndexes, String> {
 fn parse_fault_name(name: &str) -> Result<String, String> {
     let known = super::faults::ALL.iter().any(|fault| fault.name == name);
     if known { Ok(name.to_owned()) } else { Err("there is no such fault; `chaos list` shows them".to_owned()) }
+}
+
+fn parse_workload_name(name: &str) -> Result<String, String> {
+    let known = super::workloads::ALL.iter().any(|workload| workload.name == name);
+    if known { Ok(name.to_owned()) } else { Err("there is no such workload; `chaos list` shows them".to_owned()) }
 }
 
 fn parse_drill_name(name: &str) -> Result<String, String> {
@@ -60,6 +67,9 @@ pub struct SimulationArgs {
     /// Choose only from these faults, as named by `chaos list`, such as `kill,halves`
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = parse_fault_name)]
     faults: Vec<String>,
+    /// Leave out these workloads, as named by `chaos list`, such as `jobs,hoard`
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = parse_workload_name)]
+    without: Vec<String>,
     /// Inject only these of the seed's faults, by index, such as `0,4,7`
     #[arg(long, value_name = "NUMBERS", value_parser = parse_fault_indexes)]
     only: Option<SimFaultScheduleIndexes>,
@@ -97,6 +107,12 @@ impl SimulationArgs {
         let seeds = stream::iter(first..first + self.seeds);
         let mut reports = seeds.map(|seed| self.run_child(seed, self.only())).buffered(self.jobs.max(1));
         let (mut virtual_seconds, mut cpu_seconds, mut failed) = (0.0, 0.0, Vec::new());
+        let totals = |seeds: u64, virtual_seconds: f64, cpu_seconds: f64, failed: usize| {
+            let (hours, wall) = (virtual_seconds / 3600.0, began.elapsed().as_secs_f64());
+            let cost = format!("{cpu_seconds:.1} s of one core: {:.0} × real time", virtual_seconds / cpu_seconds);
+            format!("{seeds} seeds, {hours:.2} virtual hours in {wall:.1} s, {cost}; {failed} failed")
+        };
+        let mut done = 0;
         while let Some(report) = reports.next().await {
             let report = report?;
             virtual_seconds += report.virtual_seconds;
@@ -106,15 +122,12 @@ impl SimulationArgs {
                 report.violations.iter().for_each(|broken| println!("    {broken}"));
                 failed.push(report);
             }
+            done += 1;
+            if done % PROGRESS_SEEDS == 0 && done < self.seeds {
+                println!("so far {}", totals(done, virtual_seconds, cpu_seconds, failed.len()));
+            }
         }
-        let wall = began.elapsed().as_secs_f64();
-        println!(
-            "{} seeds, {:.2} virtual hours in {wall:.1} s, {cpu_seconds:.1} s of one core: {:.0} × real time; {} failed",
-            self.seeds,
-            virtual_seconds / 3600.0,
-            virtual_seconds / cpu_seconds,
-            failed.len()
-        );
+        println!("{}", totals(done, virtual_seconds, cpu_seconds, failed.len()));
         if let Some(report) = failed.first() {
             let only =
                 if self.no_shrink || self.drill.is_some() { self.only() } else { Some(self.shrink(report).await?) };
@@ -154,6 +167,7 @@ impl SimulationArgs {
             pace: self.pace,
             timings: self.timings,
             kinds: self.faults.clone(),
+            without: self.without.clone(),
             only: self.only(),
             drill: self.drill.clone(),
             trace: self.trace.is_some(),
@@ -180,6 +194,9 @@ impl SimulationArgs {
         arguments.extend(["--duration".to_owned(), format!("{}s", self.duration.as_secs())]);
         if !self.faults.is_empty() {
             arguments.extend(["--faults".to_owned(), self.faults.join(",")]);
+        }
+        if !self.without.is_empty() {
+            arguments.extend(["--without".to_owned(), self.without.join(",")]);
         }
         if let Some(drill) = &self.drill {
             arguments.extend(["--drill".to_owned(), drill.clone()]);
@@ -211,6 +228,8 @@ impl SimulationArgs {
             pace: None,
             timings: 1,
             faults: mutant.faults.iter().map(ToString::to_string).collect(),
+            // No injected bug needs these workloads, which would only add time.
+            without: super::workloads::controllers::NAMES.map(str::to_owned).into(),
             only: None,
             drill: None,
             trace: None,

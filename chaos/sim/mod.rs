@@ -46,6 +46,8 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout after the workloads stop for every pod to run on the node that it is bound to.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between two checks of the whole state while the cluster settles.
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Factors for the pauses of clients and between faults; each seed picks one. Some bugs need high concurrency, and
 /// others long quiet periods.
 const PACES: [u64; 4] = [1, 1, 4, 16];
@@ -75,6 +77,8 @@ pub struct SimulationOptions {
     pub timings: u64,
     /// Names of the faults to choose from. Empty means all.
     pub kinds: Vec<String>,
+    /// Names of the workloads to leave out.
+    pub without: Vec<String>,
     /// Indexes of the scheduled faults to inject. `None` means all.
     pub only: Option<Vec<usize>>,
     /// The name of a drill that runs instead of the random faults and the client workloads.
@@ -250,7 +254,8 @@ async fn run_phases(
     }
 
     let mut workloads = JoinSet::new();
-    for workload in workloads::ALL.iter().filter(|_| drill.is_none()) {
+    let is_chosen = |name: &str| drill.is_none() && !options.without.iter().any(|omitted| omitted == name);
+    for workload in workloads::ALL.iter().filter(|workload| is_chosen(workload.name)) {
         workloads.spawn((workload.run)(cluster.clone(), random.fork()));
     }
     workloads.spawn(observe::roam(cluster.clone()));
@@ -393,18 +398,34 @@ async fn wait_until_quiescent(cluster: &Arc<SimCluster>) -> Result<(), String> {
                 let state = process.replica.local_state();
                 match ::control::invariants::check_quiescent(&state).first() {
                     Some(broken) => broken.to_string(),
-                    None => match cluster.check_nodes_converged(&state).await {
-                        Ok(()) => return Ok(()),
-                        Err(reason) => reason,
-                    },
+                    None => {
+                        match cluster.check_nodes_converged(&state).await.and_then(|()| check_controllers(&state)) {
+                            Ok(()) => return Ok(()),
+                            Err(reason) => reason,
+                        }
+                    }
                 }
             }
         };
         if Instant::now() >= until {
             return Err(format!("not within {} s: {reason}", SETTLE_TIMEOUT.as_secs()));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
     }
+}
+
+/// Checks that every ReplicaSet, StatefulSet, DaemonSet and Job has the right pods and status.
+fn check_controllers(state: &state::State) -> Result<(), String> {
+    let all = |group: &str, resource: &str| {
+        Vec::from_iter(state.list(group, resource, None).map(|(_, record)| ::control::object::record::parse(record)))
+    };
+    let (pods, nodes) = (all("", "pods"), all("", "nodes"));
+    for (group, resource) in crate::controllers::RESOURCES {
+        for object in all(group, resource) {
+            crate::controllers::check_converged(resource, &object, &pods, &nodes)?;
+        }
+    }
+    Ok(())
 }
 
 /// Waits until all replicas have applied the same log, and then checks their invariants.
@@ -447,6 +468,7 @@ mod tests {
                 pace: None,
                 timings: 1,
                 kinds: Vec::new(),
+                without: Vec::new(),
                 only: None,
                 drill: None,
                 trace: false,

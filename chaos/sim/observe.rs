@@ -24,9 +24,12 @@ const VALUE_CHARS: usize = 64;
 /// Interval between inspections of the container runtimes.
 const CONTAINER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Periodically checks the containers that run on all nodes, until the simulation ends.
+/// Periodically checks the containers that run on all nodes, until the simulation ends. A check is skipped if nothing
+/// that it depends on has changed, because it would be the largest cost of a quiet simulation.
 pub async fn check_containers(cluster: Arc<SimCluster>) {
-    while !cluster.nodes.ids().is_empty() {
+    let runtimes = cluster.nodes.ids().into_iter().filter_map(|id| cluster.nodes.runtime(id));
+    let mut events = Vec::from_iter(runtimes.map(|runtime| runtime.subscribe()));
+    while !events.is_empty() {
         if let Some(twice) = cluster.nodes.find_duplicate_container() {
             cluster.checker.report_violation("a pod's containers run once", twice);
             return;
@@ -38,7 +41,10 @@ pub async fn check_containers(cluster: Arc<SimCluster>) {
         }
         let running = Vec::from_iter(cluster.nodes.ids().into_iter().flat_map(|id| cluster.nodes.running_on(id)));
         report_instability(&cluster, cluster.stability.check_containers(&running));
-        tokio::time::sleep(CONTAINER_POLL_INTERVAL).await;
+        events.iter_mut().for_each(|receiver| *receiver = receiver.resubscribe());
+        while events.iter().all(|receiver| receiver.is_empty()) && !cluster.stability.is_outdated() {
+            tokio::time::sleep(CONTAINER_POLL_INTERVAL).await;
+        }
     }
 }
 

@@ -53,6 +53,8 @@ struct StaticStabilityCheckerState {
     faults: BTreeMap<SimFaultTarget, SimActiveFaultCounter>,
     /// The time since which each node has been not Ready, by node name.
     not_ready_since: BTreeMap<String, Instant>,
+    /// Whether a pod or node has changed or a fault has ended since the containers were last checked.
+    is_outdated: bool,
 }
 
 struct StabilityCheckerTrackedPod {
@@ -80,6 +82,7 @@ impl Drop for StabilityCheckExemptionGuard<'_> {
         let history = inner.faults.entry(self.target.clone()).or_default();
         history.active -= 1;
         history.last_end = Some(Instant::now());
+        inner.is_outdated = true;
     }
 }
 
@@ -101,6 +104,11 @@ impl StaticStabilityChecker {
         self.lock().state.clone()
     }
 
+    /// Returns whether [`Self::check_containers`] may begin to protect a pod although no container has changed.
+    pub fn is_outdated(&self) -> bool {
+        self.lock().is_outdated
+    }
+
     /// Returns the number of pods that are currently protected.
     pub fn protected_pods(&self) -> usize {
         self.lock().pods.values().filter(|pod| pod.protected_from <= Instant::now()).count()
@@ -116,6 +124,7 @@ impl StaticStabilityChecker {
         let Ok(events) = state.events_after(previous.revision()) else {
             // The changes were compacted, so the reason for a deletion is unknown.
             inner.pods.clear();
+            inner.is_outdated = true;
             return Vec::new();
         };
         events.filter_map(|event| inner.check_event(event)).collect()
@@ -128,6 +137,7 @@ impl StaticStabilityChecker {
             by_pod.entry(container.label(label::POD_UID)).or_default().insert(container.id.clone());
         }
         let mut inner = self.lock();
+        inner.is_outdated = false;
         let stopped = inner.pods.extract_if(.., |uid, pod| by_pod.get(uid.as_str()) != Some(&pod.container_ids));
         let violations = stopped.filter_map(|(_, pod)| pod.violation("had a container stopped")).collect();
         for (uid, container_ids) in by_pod.into_iter().filter(|(_, ids)| ids.len() == CONTAINERS_PER_POD) {
@@ -172,6 +182,7 @@ impl StaticStabilityCheckerState {
     }
 
     fn check_event(&mut self, event: &ObjectChangeEvent) -> Option<String> {
+        self.is_outdated |= matches!(event.key.resource.as_str(), "nodes" | "pods");
         if event.key.resource == "nodes" {
             if event.new.as_deref().is_some_and(|node| !NodeHeader::new(node).is_ready()) {
                 self.not_ready_since.entry(event.key.name.clone()).or_insert_with(Instant::now);

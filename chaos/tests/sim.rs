@@ -26,6 +26,10 @@ const RUNS: &[&str] = &[
     "--seed 1 --duration 10s --pace 1 --nodes 1 --masters 5",
     "--seed 1 --duration 4s --pace 1 --nodes 24",
 ];
+/// The workloads that only `CONTROLLER_RUNS` and the traced run include, because they add time and cover no fault.
+const CONTROLLERS: &str = "statefulsets,daemonsets,jobs";
+/// Indexes of the `RUNS` that have all workloads.
+const CONTROLLER_RUNS: [usize; 2] = [0, 8];
 /// A short run that still includes a power failure, a membership change and a node fault.
 const TRACED: &str = "--seed 2725 --duration 6s --pace 1";
 
@@ -53,8 +57,10 @@ fn effective(report: &SimulationReport) -> BTreeSet<&str> {
 fn fixed_seeds_pass_and_cover_every_fault() {
     let next = AtomicUsize::new(0);
     let some = || -> Vec<SimulationReport> {
-        let runs = std::iter::from_fn(|| RUNS.get(next.fetch_add(1, Ordering::Relaxed)));
-        runs.map(|run| assert_passes(run, &[])).collect()
+        let indexes = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|at| *at < RUNS.len());
+        let without = ["--without", CONTROLLERS];
+        let run = |at: usize| assert_passes(RUNS[at], if CONTROLLER_RUNS.contains(&at) { &[] } else { &without });
+        indexes.map(run).collect()
     };
     let reports: Vec<SimulationReport> = std::thread::scope(|scope| {
         let jobs: Vec<_> = (0..JOBS).map(|_| scope.spawn(some)).collect();

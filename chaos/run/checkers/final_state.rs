@@ -21,8 +21,8 @@ pub fn check_views_equal(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     result
 }
 
-/// Checks that every acknowledged Deployment exists, has the replica count that was last requested, and has that many
-/// pods.
+/// Checks that every acknowledged Deployment and StatefulSet exists, has the replica count that was last requested, and
+/// has that many pods.
 pub fn check_replicas(record: &ChaosRunHistory) -> ChaosCheckerFindings {
     let rest = &record.final_state.replicas;
     let short = rest.iter().filter(|(_, (wanted, there))| wanted != there);

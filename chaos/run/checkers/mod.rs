@@ -4,6 +4,7 @@
 //! A checker reports how much it checked, because one that had no input proves nothing.
 
 mod append;
+mod controllers;
 mod counter;
 mod failover;
 pub mod final_state;
@@ -29,6 +30,8 @@ use super::workloads::HOSTILE_TENANT;
 
 /// Maximum number of violations reported in full per checker. The rest are only counted.
 const MAX_REPORTED_VIOLATIONS: usize = 10;
+/// The name of the only checker that reports violations while there is no final state yet.
+const REPLICAS_CHECKER: &str = "desired replicas are reached";
 
 /// The findings of one checker on the history of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,6 +52,8 @@ pub enum ChaosCheckerRequiredInput {
     Workload(&'static str),
     /// Deployments, and nodes that run their pods.
     Pods,
+    /// The workload with this name, and nodes that run its pods.
+    PodsOf(&'static str),
     Nemeses,
     /// Clients of the API, which every workload but `database` has.
     ApiClients,
@@ -63,6 +68,7 @@ impl ChaosCheckerRequiredInput {
             Self::Always => true,
             Self::Workload(name) => works(name),
             Self::Pods => works("deployments") && intended.nodes,
+            Self::PodsOf(name) => works(name) && intended.nodes,
             Self::Nemeses => !intended.nemeses.is_empty(),
             Self::ApiClients => !works(stability::WORKLOAD),
             Self::PowerOff => intended.nemeses.contains(&stability::POWER_OFF),
@@ -160,11 +166,32 @@ pub const ALL: &[ChaosHistoryChecker] = &[
         objects::check_objects,
     ),
     checker(
-        "desired replicas are reached",
+        REPLICAS_CHECKER,
         ChaosCheckerRequiredInput::Workload("deployments"),
-        "deployments",
+        "workloads",
         final_state::check_replicas,
     ),
+    checker(
+        "the status of a ReplicaSet counts its pods",
+        ChaosCheckerRequiredInput::PodsOf("deployments"),
+        "ReplicaSets",
+        |record| controllers::check_resource(record, "replicasets"),
+    ),
+    checker(
+        "a StatefulSet has one current pod per ordinal",
+        ChaosCheckerRequiredInput::PodsOf("statefulsets"),
+        "StatefulSets",
+        |record| controllers::check_resource(record, "statefulsets"),
+    ),
+    checker(
+        "a DaemonSet has one current pod per node",
+        ChaosCheckerRequiredInput::PodsOf("daemonsets"),
+        "DaemonSets",
+        |record| controllers::check_resource(record, "daemonsets"),
+    ),
+    checker("a Job completes exactly its completions", ChaosCheckerRequiredInput::PodsOf("jobs"), "Jobs", |record| {
+        controllers::check_resource(record, "jobs")
+    }),
     checker(
         "containers match the pods in the API",
         ChaosCheckerRequiredInput::Pods,
@@ -285,6 +312,16 @@ pub fn check_all(record: &ChaosRunHistory) -> Vec<ChaosCheckerVerdict> {
         .collect()
 }
 
+/// Runs the checkers on the history of a run that is still in progress, and returns the violations.
+pub fn check_so_far(mut record: ChaosRunHistory) -> Vec<String> {
+    // These were printed when they were recorded.
+    record.violations.clear();
+    let verdicts = check_all(&record).into_iter().filter(|verdict| verdict.checker != REPLICAS_CHECKER);
+    let describe =
+        |ChaosCheckerVerdict { checker, broken, .. }| broken.into_iter().map(move |what| format!("{checker}: {what}"));
+    verdicts.flat_map(describe).collect()
+}
+
 fn truncate_findings(mut found: Vec<String>) -> Vec<String> {
     let more = found.len().saturating_sub(MAX_REPORTED_VIOLATIONS);
     found.truncate(MAX_REPORTED_VIOLATIONS);
@@ -294,8 +331,8 @@ fn truncate_findings(mut found: Vec<String>) -> Vec<String> {
     found
 }
 
-/// Returns the operations without those that touch an object from before a restore after that restore. Sets and
-/// Deployments are checked across restores, so theirs are all kept.
+/// Returns the operations without those that touch an object from before a restore after that restore. Sets,
+/// Deployments and StatefulSets are checked across restores, so theirs are all kept.
 fn before_restores(record: &ChaosRunHistory) -> Vec<RecordedChaosClientOperation> {
     let epoch = |at: Micros| record.restores.iter().filter(|restore| restore.lost <= at).count();
     let mut epochs: BTreeMap<(&str, &str), usize> = BTreeMap::new();
@@ -303,7 +340,7 @@ fn before_restores(record: &ChaosRunHistory) -> Vec<RecordedChaosClientOperation
         epochs.entry((one.workload, &one.object)).or_insert(epoch(one.begun));
     }
     let own = |one: &&RecordedChaosClientOperation| {
-        matches!(one.workload, "set" | "deployments")
+        matches!(one.workload, "set" | "deployments" | "statefulsets")
             || epochs[&(one.workload, one.object.as_str())] == epoch(one.begun)
     };
     record.operations.iter().filter(own).cloned().collect()
@@ -420,7 +457,12 @@ mod tests {
             ConfiguredWorkloadsAndNemeses { workloads: vec!["deployments"], nemeses: vec!["kill"], nodes: true };
         let more: Vec<&str> = names(&record).into_iter().filter(|checker| !always.contains(checker)).collect();
         let pods = ["bound pods never move and terminal phases are final", "no pod runs twice during faults"];
-        let rest = ["desired replicas are reached", "containers match the pods in the API", "faults were injected"];
+        let rest = [
+            REPLICAS_CHECKER,
+            "the status of a ReplicaSet counts its pods",
+            "containers match the pods in the API",
+            "faults were injected",
+        ];
         assert_eq!(more, [&pods[..], &rest[..]].concat());
     }
 

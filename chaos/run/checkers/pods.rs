@@ -3,7 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::ChaosCheckerFindings;
-use crate::run::history::{ChaosRunHistory, ObservedPodNodeAndPhase};
+use crate::controllers::STATEFUL_CONTAINER;
+use crate::run::history::{ChaosRunHistory, Micros, ObservedDuplicateContainer, ObservedPodNodeAndPhase};
+
+/// Time after the start of a restore within which every node has reconnected, even if another fault delays it.
+const RECONNECT_MICROS: Micros = 120_000_000;
 
 /// Checks that a pod's node, terminal phase and deletion timestamp never change once set.
 pub fn check_pod_transitions(record: &ChaosRunHistory) -> ChaosCheckerFindings {
@@ -37,25 +41,51 @@ fn is_final(phase: &str) -> bool {
     matches!(phase, "Succeeded" | "Failed")
 }
 
-/// Checks that no pod ever had two running sandboxes, or two running containers with the same name.
+/// Checks that no pod ever had two running sandboxes or two running containers with the same name, and that no ordinal
+/// of a StatefulSet had two running pods.
 pub fn check_no_duplicate_containers(record: &ChaosRunHistory) -> ChaosCheckerFindings {
+    let found = record.duplicate_containers.iter().filter(|duplicate| !is_caused_by_restore(record, duplicate));
     ChaosCheckerFindings {
         checked: record.container_inspections,
-        violations: record.duplicate_containers.clone(),
+        violations: found.map(|one| format!("{} after {} s", one.description, one.at / 1_000_000)).collect(),
         ..ChaosCheckerFindings::default()
     }
 }
 
-/// Describes the containers that occur more than once in a list of pod uids and container names.
-pub fn find_duplicates(containers: &[(String, String)]) -> Vec<String> {
-    let mut counts: BTreeMap<&(String, String), usize> = BTreeMap::new();
-    for container in containers {
-        *counts.entry(container).or_default() += 1;
+/// Returns whether a recent restore may have lost the binding of one of the pods. The restored cluster cannot know of
+/// such a pod, which runs until its node has reconnected.
+fn is_caused_by_restore(record: &ChaosRunHistory, duplicate: &ObservedDuplicateContainer) -> bool {
+    let first_bound = |uid: &String| record.pods.iter().find(|seen| seen.uid == *uid && !seen.node.is_empty());
+    record.restores.iter().any(|restore| {
+        let is_lost =
+            |uid: &String| first_bound(uid).is_none_or(|seen| (restore.saved..restore.restored).contains(&seen.at));
+        (restore.lost..restore.restored.saturating_add(RECONNECT_MICROS)).contains(&duplicate.at)
+            && duplicate.pod_uids.iter().any(is_lost)
+    })
+}
+
+/// A running container, as its runtime lists it.
+pub struct ListedContainer {
+    pub pod_uid: String,
+    /// The container's name in its pod. Empty for a sandbox.
+    pub name: String,
+    pub pod_name: String,
+}
+
+/// Returns the containers that occur more than once. Pods are identified by uid, and those of StatefulSets by name.
+pub fn find_duplicates(containers: &[ListedContainer], at: Micros) -> Vec<ObservedDuplicateContainer> {
+    let mut instances: BTreeMap<(&str, &str), Vec<String>> = BTreeMap::new();
+    for ListedContainer { pod_uid, name, pod_name } in containers {
+        let identity = if name == STATEFUL_CONTAINER { pod_name } else { pod_uid };
+        instances.entry((identity.as_str(), name.as_str())).or_default().push(pod_uid.clone());
     }
-    let many = counts.into_iter().filter(|(_, count)| *count > 1);
-    many.map(|((uid, name), count)| {
+    let many = instances.into_iter().filter(|(_, pod_uids)| pod_uids.len() > 1);
+    many.map(|((pod, name), mut pod_uids)| {
         let what = if name.is_empty() { "the sandbox" } else { name };
-        format!("{what} of pod {uid} runs {count} times")
+        let description = format!("{what} of pod {pod} runs {} times", pod_uids.len());
+        pod_uids.sort_unstable();
+        pod_uids.dedup();
+        ObservedDuplicateContainer { at, description, pod_uids }
     })
     .collect()
 }
@@ -63,23 +93,44 @@ pub fn find_duplicates(containers: &[(String, String)]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::run::history::RecordedSnapshotRestore;
+
+    /// Returns the duplicates at time 20 among containers with these pod uids and names. All pods have one name.
+    fn duplicates(all: &[(&str, &str)]) -> Vec<ObservedDuplicateContainer> {
+        let listed = |&(uid, name): &(&str, &str)| ListedContainer {
+            pod_uid: uid.into(),
+            name: name.into(),
+            pod_name: "db-0".into(),
+        };
+        find_duplicates(&Vec::from_iter(all.iter().map(listed)), 20)
+    }
 
     #[test]
     fn duplicate_containers_are_found() {
-        let all = |list: &[(&str, &str)]| -> Vec<(String, String)> {
-            list.iter().map(|(uid, name)| ((*uid).to_owned(), (*name).to_owned())).collect()
+        assert!(duplicates(&[("1", ""), ("1", "web"), ("2", ""), ("2", "web")]).is_empty());
+        assert_eq!(duplicates(&[("1", ""), ("1", "")])[0].description, "the sandbox of pod 1 runs 2 times");
+        assert_eq!(duplicates(&[("1", STATEFUL_CONTAINER), ("2", STATEFUL_CONTAINER)])[0].pod_uids, ["1", "2"]);
+    }
+
+    #[test]
+    fn only_a_binding_that_a_restore_lost_excuses_a_duplicate() {
+        let bound = |uid: &str, at| ObservedPodNodeAndPhase {
+            at,
+            uid: uid.into(),
+            name: "db-0".into(),
+            node: "n".into(),
+            phase: "Running".into(),
+            ending: false,
         };
-        assert_eq!(find_duplicates(&all(&[("1", ""), ("1", "web"), ("2", "")])), Vec::<String>::new());
-        assert_eq!(find_duplicates(&all(&[("1", ""), ("1", "")])), ["the sandbox of pod 1 runs 2 times"]);
-        let record = ChaosRunHistory {
-            container_inspections: 3,
-            duplicate_containers: vec!["x".into()],
-            ..ChaosRunHistory::default()
-        };
-        assert_eq!(
-            (check_no_duplicate_containers(&record).checked, check_no_duplicate_containers(&record).violations.len()),
-            (3, 1)
-        );
+        for (second_bound, violations) in [(5, 1), (11, 0), (16, 1)] {
+            let record = ChaosRunHistory {
+                pods: vec![bound("1", 1), bound("2", second_bound)],
+                restores: vec![RecordedSnapshotRestore { saved: 10, lost: 12, restored: 15 }],
+                duplicate_containers: duplicates(&[("1", STATEFUL_CONTAINER), ("2", STATEFUL_CONTAINER)]),
+                ..ChaosRunHistory::default()
+            };
+            assert_eq!(check_no_duplicate_containers(&record).violations.len(), violations, "{second_bound}");
+        }
     }
 
     #[test]

@@ -420,7 +420,8 @@ impl ChaosClusterDriver for NetnsChaosClusterDriver {
         }
         let (first, others) = machines.split_first().context("there is no master")?;
         let arguments = restore_arguments(file, &key, &self.data_dir(first), &self.machine(first), &self.spec);
-        run(Command::new(&self.program).args(&arguments)).await?;
+        // The command checks that the advertised address belongs to the machine on which it runs.
+        run(command_in_namespace(Some(&self.namespace(first)), &self.program).args(&arguments)).await?;
         self.start(first).await?;
         for (number, machine) in others.iter().enumerate() {
             self.join_master(machine, Some(first), number + 2).await?;

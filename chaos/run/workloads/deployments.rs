@@ -1,16 +1,15 @@
 //! The `deployments` workload: each client scales its own Deployment or changes its template. The pods run hactl's
 //! built-in sample image, so no registry is needed.
 
-use http::Method;
 use serde_json::{Value, json};
 
-use super::{LABEL, create};
+use super::LABEL;
+use super::controllers::apply;
+use crate::controllers::TEMPLATE_LABEL;
 use crate::run::clients::ChaosWorkloadClient;
-use crate::run::history::{ChaosClientRequest, ChaosClientRequestOutcome};
+use crate::run::history::ChaosClientRequest;
 
 const MAX_REPLICAS: u64 = 4;
-/// The pod label that holds the number of the pod's template.
-pub const TEMPLATE_LABEL: &str = "hactl.local/template";
 
 /// Scales and rolls out the client's Deployment until stopped.
 pub async fn run(client: &mut ChaosWorkloadClient) {
@@ -23,11 +22,7 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
         }
         let call = ChaosClientRequest::Scale(u32::try_from(replicas).unwrap_or(1), template);
         let object = deployment(client, &name, replicas, template);
-        let path = client.path("deployments", &name);
-        let outcome = client.write(&name, call.clone(), (Method::PUT, path, Some(object.clone()))).await;
-        if matches!(&outcome, ChaosClientRequestOutcome::Rejected(message) if message.starts_with("404")) {
-            client.write(&name, call, create(client, "deployments", object)).await;
-        }
+        apply(client, "deployments", &name, call, object).await;
         client.pause(1_500, 6_000).await;
     }
 }

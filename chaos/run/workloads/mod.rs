@@ -5,6 +5,7 @@
 //! history.
 
 mod append;
+mod controllers;
 mod counter;
 mod deployments;
 mod followers;
@@ -24,7 +25,6 @@ use serde_json::{Value, json};
 use super::clients::ChaosWorkloadClient;
 use super::history::ChaosClientRequestOutcome;
 
-pub use deployments::TEMPLATE_LABEL;
 pub use followers::wait_for_watchers;
 pub use hostile::HOSTILE_TENANT;
 
@@ -110,6 +110,30 @@ pub const ALL: &[ChaosApiClientWorkload] = &[
         clients: 2,
         stops_last: false,
         run: |client| Box::pin(deployments::run(client)),
+        finish: |_| Box::pin(async {}),
+    },
+    ChaosApiClientWorkload {
+        name: "statefulsets",
+        about: "an OrderedReady and a Parallel StatefulSet, scaled and rolled out",
+        clients: 2,
+        stops_last: false,
+        run: |client| Box::pin(controllers::stateful_sets(client)),
+        finish: |_| Box::pin(async {}),
+    },
+    ChaosApiClientWorkload {
+        name: "daemonsets",
+        about: "a DaemonSet that is rolled out repeatedly",
+        clients: 1,
+        stops_last: false,
+        run: |client| Box::pin(controllers::daemon_sets(client)),
+        finish: |_| Box::pin(async {}),
+    },
+    ChaosApiClientWorkload {
+        name: "jobs",
+        about: "one Job after another, with and without indexes",
+        clients: 1,
+        stops_last: false,
+        run: |client| Box::pin(controllers::jobs(client)),
         finish: |_| Box::pin(async {}),
     },
     ChaosApiClientWorkload {

@@ -1,11 +1,11 @@
 //! Invariants on the sequence of state changes, each change checked once when first seen: unique allocations, the
-//! number of pods per ReplicaSet, and the store quota.
+//! number of pods per ReplicaSet, the completions of Jobs, and the store quota.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use control::object::header::PodHeader;
-use control::object::record;
+use control::object::header::{PodHeader, PodPhase};
+use control::object::{json, query, record};
 use state::{Key, ObjectChangeEvent, Record, Revision, State};
 
 /// Maximum delay between a reconcile and its writes. Pods may still be created for a replica count that was desired
@@ -15,14 +15,17 @@ const MAX_RECONCILE_LAG: Duration = Duration::from_secs(15);
 const HEADROOM_DIVISOR: u64 = 16;
 /// Allowance above the quota for deletion timestamps that are added to objects, in bytes.
 const DELETION_MARK_BYTES: u64 = 64 << 10;
+const JOB_INVARIANT: &str = "a Job completes exactly its completions";
 
-/// Checks each state change against the invariants on allocations, ReplicaSet pods and the store quota.
+/// Checks each state change against the invariants on allocations, ReplicaSet pods, Jobs and the store quota.
 #[derive(Default)]
 pub struct StateChangeInvariantChecker {
     /// The revision up to which changes have been checked.
     position: Revision,
     allocations: BTreeMap<String, Key>,
     replica_sets: BTreeMap<String, ReplicaSetInvariantState>,
+    /// The Jobs whose creation was seen, by uid.
+    jobs: BTreeMap<String, JobInvariantState>,
     /// The quota of the last state that was checked, in bytes.
     quota: u64,
     bytes: u64,
@@ -34,6 +37,15 @@ struct ReplicaSetInvariantState {
     /// The recent desired replica counts, each with the time at which it was set.
     desired: VecDeque<(Duration, usize)>,
     pods: BTreeSet<Key>,
+}
+
+/// The desired and the observed completions of one Job.
+#[derive(Default)]
+struct JobInvariantState {
+    completions: usize,
+    succeeded: usize,
+    /// Number of pods that succeeded while they were terminating. They may have been counted as failed and replaced.
+    succeeded_late: usize,
 }
 
 fn is_active(pod: &Record) -> bool {
@@ -87,9 +99,45 @@ impl StateChangeInvariantChecker {
         }
         match event.key.resource.as_str() {
             "replicasets" => self.set_changed(event, now),
-            "pods" => self.pod_changed(event, now, found),
+            "jobs" => found.extend(self.job_changed(event).map(|what| (JOB_INVARIANT, what))),
+            "pods" => {
+                self.pod_changed(event, now, found);
+                found.extend(self.job_pod_changed(event).map(|what| (JOB_INVARIANT, what)));
+            }
             _ => {}
         }
+    }
+
+    fn job_changed(&mut self, event: &ObjectChangeEvent) -> Option<String> {
+        let Some(new) = &event.new else {
+            self.jobs.remove(&event.old.as_ref()?.header.uid);
+            return None;
+        };
+        let object = record::parse(new);
+        if event.old.is_none() {
+            let completions = json::size(&object, "spec.completions");
+            self.jobs.insert(new.header.uid.clone(), JobInvariantState { completions, ..JobInvariantState::default() });
+        }
+        let job = self.jobs.get(&new.header.uid)?;
+        let (reported, actual) = (json::size(&object, "status.succeeded"), job.succeeded + job.succeeded_late);
+        let is_wrong = reported > actual || (crate::controllers::is_complete(&object) && reported != job.completions);
+        is_wrong.then(|| format!("{} reports {reported} of {} after {actual} successes", event.key, job.completions))
+    }
+
+    fn job_pod_changed(&mut self, event: &ObjectChangeEvent) -> Option<String> {
+        let has_succeeded = |pod: &Record| PodHeader::new(pod).phase() == Some(PodPhase::Succeeded);
+        let pod = event.new.as_deref().filter(|pod| has_succeeded(pod))?;
+        if event.old.as_deref().is_some_and(has_succeeded) {
+            return None;
+        }
+        let job = self.jobs.get_mut(query::controller_of(pod)?)?;
+        if pod.header.deletion_ms != 0 {
+            job.succeeded_late += 1;
+            return None;
+        }
+        job.succeeded += 1;
+        (job.succeeded > job.completions)
+            .then(|| format!("{} is success {} of {}", event.key, job.succeeded, job.completions))
     }
 
     fn set_changed(&mut self, event: &ObjectChangeEvent, now: Duration) {
@@ -183,6 +231,28 @@ mod tests {
         check(&[("services", "a", None, ip()), ("services", "b", None, ip())], &["an allocation has one holder"]);
         check(&[("services", "a", None, ip()), ("services", "a", ip(), ip())], &[]);
         check(&[("services", "a", None, ip()), ("services", "a", ip(), None), ("services", "b", None, ip())], &[]);
+    }
+
+    #[test]
+    fn a_job_has_as_many_successful_pods_as_completions() {
+        let job = |succeeded: u64, complete: &str| {
+            let status = json!({ "succeeded": succeeded, "conditions": [{ "type": "Complete", "status": complete }] });
+            let mut job = Record::clone(&set(1).expect("a record"));
+            let before = "{\"metadata\":{\"resourceVersion\":";
+            job.body = format!("{before}}},\"spec\":{{\"completions\":1}},\"status\":{status}}}").into();
+            Some(Arc::new(job))
+        };
+        let success = |name: &'static str| {
+            let mut done = Record::clone(&pod(name).expect("a record"));
+            done.header.fields = [("phase".to_owned(), "Succeeded".to_owned())].into_iter().collect();
+            ("pods", name, pod(name), Some(Arc::new(done)))
+        };
+        let created = || ("jobs", "j", None, job(0, "False"));
+        let completed = |succeeded| ("jobs", "j", job(0, "False"), job(succeeded, "True"));
+        check(&[created(), success("a"), completed(1)], &[]);
+        check(&[created(), success("a"), success("b")], &[JOB_INVARIANT]);
+        check(&[created(), completed(1)], &[JOB_INVARIANT]);
+        check(&[created(), success("a"), completed(0)], &[JOB_INVARIANT]);
     }
 
     #[test]

@@ -25,6 +25,7 @@ use tonic::Status;
 use super::cluster::SimCluster;
 use super::control_plane::{self, CLUSTER_ID};
 use super::workloads::steady;
+use crate::controllers::STATEFUL_CONTAINER;
 
 /// Network id of the first node. Node ids are higher than those of all masters.
 const FIRST_NODE_ID: u64 = 1001;
@@ -202,7 +203,7 @@ impl SimNodes {
                 let own = container.label(label::CONTAINER);
                 let identity = match own {
                     AT_MOST_ONCE_CONTAINER => "at-most-once",
-                    steady::STATEFUL | steady::FENCED => container.label(label::POD_NAME),
+                    steady::STATEFUL | steady::FENCED | STATEFUL_CONTAINER => container.label(label::POD_NAME),
                     _ => container.label(label::POD_UID),
                 };
                 let part = (identity.to_owned(), own.to_owned());

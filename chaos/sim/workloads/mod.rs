@@ -2,6 +2,7 @@
 //! and add an entry to `ALL`.
 
 pub mod configs;
+pub(super) mod controllers;
 mod custom_resources;
 mod deployments;
 mod hoard;
@@ -31,7 +32,7 @@ pub struct SimClientWorkload {
     pub run: fn(Arc<SimCluster>, SeededRng) -> BoxFuture<'static, ()>,
 }
 
-/// All workloads that run in every simulation.
+/// All workloads of the simulation.
 pub const ALL: &[SimClientWorkload] = &[
     SimClientWorkload {
         name: "registers",
@@ -72,6 +73,21 @@ pub const ALL: &[SimClientWorkload] = &[
         name: "custom-resources",
         about: "CustomResourceDefinitions with clashing names are created, changed and deleted while their objects are",
         run: |world, random| Box::pin(custom_resources::run(world, random)),
+    },
+    SimClientWorkload {
+        name: "statefulsets",
+        about: "StatefulSets are created, scaled, rolled out and deleted, and their pods are deleted",
+        run: |world, random| Box::pin(controllers::stateful_sets(world, random)),
+    },
+    SimClientWorkload {
+        name: "daemonsets",
+        about: "a DaemonSet is created, rolled out and deleted while the labels of nodes change",
+        run: |world, random| Box::pin(controllers::daemon_sets(world, random)),
+    },
+    SimClientWorkload {
+        name: "jobs",
+        about: "one Job after another runs to completion, with and without indexes",
+        run: |world, random| Box::pin(controllers::jobs(world, random)),
     },
 ];
 

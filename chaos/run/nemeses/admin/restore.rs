@@ -56,15 +56,26 @@ impl Nemesis for SnapshotRestoreNemesis {
             context.target.signal(victim, ProcessSignal::Kill).await?;
         }
         let restored = context.history.now();
-        if let Some(restore) = context.history.record().restores.last_mut() {
-            restore.restored = restored;
-        }
+        record_restore(&mut context.history.record().restores, restored);
         context.target.restore(&dir.path().join(FILE), &self.victims).await?;
         context.wait_until_ready(&self.victims, RECOVERY_TIMEOUT).await?;
         for victim in std::mem::take(&mut self.victims) {
+            context.damaged.remove(&victim);
             context.release(&victim);
         }
         self.snapshot = None;
         Ok(())
+    }
+}
+
+/// Records the start of an attempt to restore. A retry is a restore of its own, because it loses the writes that the
+/// cluster has accepted since the previous attempt.
+fn record_restore(restores: &mut Vec<history::RecordedSnapshotRestore>, now: history::Micros) {
+    let Some(last) = restores.last_mut() else { return };
+    if last.restored == history::Micros::MAX {
+        last.restored = now;
+    } else {
+        let saved = last.saved;
+        restores.push(history::RecordedSnapshotRestore { saved, lost: now, restored: now });
     }
 }
