@@ -184,7 +184,16 @@ pub(crate) type SecondaryIndex = OrdSet<(SecondaryIndexKey, RefCountedObjectKey)
 /// Iterates over the object keys under an index key, in key order. Hashes can collide, so the caller must check each
 /// object.
 pub(crate) fn keys(index: &SecondaryIndex, entry: SecondaryIndexKey) -> impl Iterator<Item = &Key> {
-    let from = index.range((entry, RefCountedObjectKey::first())..).inspect(|_| visits::increment());
+    keys_from(index, entry, RefCountedObjectKey::first())
+}
+
+/// Like [`keys`], but starts at the first object key that is not less than `start`.
+pub(crate) fn keys_from(
+    index: &SecondaryIndex,
+    entry: SecondaryIndexKey,
+    start: RefCountedObjectKey,
+) -> impl Iterator<Item = &Key> {
+    let from = index.range((entry, start)..).inspect(|_| visits::increment());
     from.take_while(move |(found, _)| *found == entry).map(|(_, key)| &**key)
 }
 

@@ -233,6 +233,20 @@ impl State {
             .filter(move |(_, record)| record.header.owners.iter().any(|owner| owner.uid == uid))
     }
 
+    /// Like [`Self::dependents`] for the objects of one resource, without visiting those of other resources.
+    pub fn dependents_of_resource<'a>(
+        &'a self,
+        uid: &'a str,
+        group: &'a str,
+        resource: &'a str,
+    ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
+        let start = RefCountedObjectKey::new(Key::new(group, resource, "", ""));
+        crate::index::keys_from(&self.index, SecondaryIndexKey::owner(uid), start)
+            .take_while(move |key| key.group == group && key.resource == resource)
+            .filter_map(|key| Some((key, self.get(key)?)))
+            .filter(move |(_, record)| record.header.owners.iter().any(|owner| owner.uid == uid))
+    }
+
     /// Iterates over the keys of the pods bound to this node, in key order.
     pub fn on_node<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Key> {
         self.lookup_index(SecondaryIndexKey::node(node))

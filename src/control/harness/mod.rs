@@ -40,7 +40,7 @@ pub struct ControllerTestHarness {
     seed: u64,
     scheduler: Scheduler,
     index_cache: Arc<PodIndexCache>,
-    /// The number of records, index entries and events that each controller's reconciles have read.
+    /// The number of records, index entries and events that each controller has read, also to find its keys.
     pub visits: BTreeMap<&'static str, u64>,
     queue: BTreeSet<(usize, Key)>,
     timers: BTreeMap<(usize, Key), Timestamp>,
@@ -121,7 +121,9 @@ impl ControllerTestHarness {
             assert_eq!(invariants::check_event(event), []);
             for (row, controller) in ALL.iter().enumerate() {
                 if controller.watches(&event.key.group, &event.key.resource) {
+                    let before = state::visits::count();
                     self.queue.extend((controller.keys)(&self.state, event).into_iter().map(|key| (row, key)));
+                    *self.visits.entry(controller.name).or_default() += state::visits::count() - before;
                 }
             }
         }

@@ -21,7 +21,7 @@ pub fn is_builtin(key: &Key, resource: &str) -> bool {
 pub fn controlled_by<'a>(
     state: &'a State,
     uid: &'a str,
-    resource: &'a str,
+    resource: (&'a str, &'a str),
 ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
     dependents(state, uid, resource).filter(move |(_, one)| controller_of(one) == Some(uid))
 }
@@ -30,12 +30,12 @@ pub fn controlled_by<'a>(
 pub fn dependents<'a>(
     state: &'a State,
     uid: &'a str,
-    resource: &'a str,
+    (group, resource): (&'a str, &'a str),
 ) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
     let owner_namespace = state.by_uid(uid).map(|owner| &owner.namespace).filter(|namespace| !namespace.is_empty());
-    state.dependents(uid).filter(move |(key, _)| {
-        is_builtin(key, resource) && owner_namespace.is_none_or(|owner_namespace| *owner_namespace == key.namespace)
-    })
+    state
+        .dependents_of_resource(uid, group, resource)
+        .filter(move |(key, _)| owner_namespace.is_none_or(|owner_namespace| *owner_namespace == key.namespace))
 }
 
 /// Returns whether an event creates or deletes the object, or changes the value that `part` extracts from it.

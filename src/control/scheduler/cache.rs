@@ -311,7 +311,7 @@ impl SchedulerCache {
                 .iter()
                 .flat_map(|namespace| query::candidates(state, ("", "pods"), namespace, &pods.labels))
                 .collect(),
-            TopologyPodCountSelector::Owned(uid, _) => query::controlled_by(state, uid, "pods").collect(),
+            TopologyPodCountSelector::Owned(uid, _) => query::controlled_by(state, uid, ("", "pods")).collect(),
             TopologyPodCountSelector::WithAffinity(..) => Vec::new(),
         };
         self.cost += found.iter().map(|(_, pod)| CANDIDATE_COST + pod.header.labels.len() as u64).sum::<u64>();

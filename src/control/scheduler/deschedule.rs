@@ -42,7 +42,7 @@ impl Scheduler {
             }
             self.progress.enter(&key);
             let is_stable = is_stable.entry(owner).or_insert_with(|| {
-                let mut pods = query::controlled_by(state, owner, "pods").map(|(_, pod)| PodHeader::new(pod));
+                let mut pods = query::controlled_by(state, owner, ("", "pods")).map(|(_, pod)| PodHeader::new(pod));
                 pods.all(|pod| pod.is_finished() || (pod.is_ready() && pod.is_active()))
             });
             if *is_stable

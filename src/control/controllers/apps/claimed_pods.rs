@@ -27,7 +27,7 @@ impl PodClaimRule {
     pub fn scan<'a>(&'a self, state: &'a State, namespace: &'a str) -> Vec<KeyedRecord<'a>> {
         let mut pods = query::candidates(state, PODS, namespace, &self.selector);
         pods.retain(|(_, pod)| !self.controls(pod));
-        pods.extend(query::controlled_by(state, &self.uid, PODS.1));
+        pods.extend(query::controlled_by(state, &self.uid, PODS));
         pods
     }
 

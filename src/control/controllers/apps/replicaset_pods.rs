@@ -188,7 +188,7 @@ impl PodIndex for PodDeletionOrder {
     fn scan<'a>(inputs: &'a Self::Inputs, state: &'a State, namespace: &'a str) -> Vec<KeyedRecord<'a>> {
         let mut pods = inputs.rule.scan(state, namespace);
         pods.retain(|(_, pod)| inputs.rule.claims(pod));
-        pods.extend(inputs.siblings.iter().flat_map(|uid| query::controlled_by(state, uid, PODS.1)));
+        pods.extend(inputs.siblings.iter().flat_map(|uid| query::controlled_by(state, uid, PODS)));
         pods
     }
 

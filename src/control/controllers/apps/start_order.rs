@@ -97,7 +97,7 @@ fn waits_for_itself(state: &State, key: &Key) -> Result<bool, DecodeError> {
 
 /// Returns whether any ReplicaSet of the workload's controller has started.
 fn has_started_sibling(state: &State, workload: &Record) -> Result<bool, DecodeError> {
-    for (_, set) in query::controlled_by(state, query::controller_of(workload).unwrap_or(""), "replicasets") {
+    for (_, set) in query::controlled_by(state, query::controller_of(workload).unwrap_or(""), ("apps", "replicasets")) {
         if has_started_status::<ReplicaSet>(set, "True")? {
             return Ok(true);
         }

@@ -332,7 +332,7 @@ impl<'a, T: PodTemplateWorkload> WorkloadReconciler<'a, T> {
     ) -> Result<Vec<KeyedRecord<'a>>, DecodeError> {
         let (selector, uid) = (self.selector(), &self.current.header.uid);
         let fits = |(key, owned): &KeyedRecord<'_>| query::is_selected(selector, owned) && may_have(key);
-        let (mut owned, others): (Vec<_>, Vec<_>) = query::controlled_by(self.state, uid, resource.1).partition(fits);
+        let (mut owned, others): (Vec<_>, Vec<_>) = query::controlled_by(self.state, uid, resource).partition(fits);
         if !self.is_alive() {
             return Ok(owned);
         }

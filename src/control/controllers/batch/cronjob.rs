@@ -47,7 +47,7 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let cron_job = CronJobSync::read(state, key, "cronjob-controller", cx)?;
     let Some(mut cron_job) = cron_job.filter(WorkloadReconciler::is_alive) else { return Ok(ReconcilePlan::default()) };
-    let mut jobs = Vec::from_iter(query::controlled_by(state, &cron_job.current.header.uid, JOBS.1));
+    let mut jobs = Vec::from_iter(query::controlled_by(state, &cron_job.current.header.uid, JOBS));
     jobs.sort_by_key(|(_, job)| std::cmp::Reverse(job.created));
     let with_outcome = |outcome: Option<JobOutcome>| {
         jobs.iter().copied().filter(move |(_, job)| JobHeader::new(job).outcome() == outcome)

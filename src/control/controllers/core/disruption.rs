@@ -76,11 +76,9 @@ fn pods_of_resized<'a>(state: &'a State, event: &'a ObjectChangeEvent) -> Vec<&'
     if old.header.generation == new.header.generation {
         return Vec::new();
     }
-    let owned = |uid: &'a str, resource: &'static str| {
-        state.owned_by(uid).filter(move |key| query::is_builtin(key, resource)).filter_map(|key| state.get(key))
-    };
-    let sets = owned(&new.header.uid, "replicasets").map(|set| set.header.uid.as_str());
-    sets.chain([new.header.uid.as_str()]).filter_map(|uid| owned(uid, "pods").next()).collect()
+    let uid = new.header.uid.as_str();
+    let sets = query::dependents(state, uid, ("apps", "replicasets")).map(|(_, set)| set.header.uid.as_str());
+    sets.chain([uid]).filter_map(|uid| query::dependents(state, uid, ("", "pods")).next()).map(|(_, pod)| pod).collect()
 }
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {

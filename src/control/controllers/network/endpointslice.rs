@@ -364,7 +364,7 @@ pub(crate) fn new_slice(address_type: &str, ports: &[ServiceBackendPort], endpoi
 
 /// Returns the EndpointSlices of an owner that have the given `managed-by` label.
 pub(crate) fn owned_slices<'a>(state: &'a State, owner: &'a str, manager: &str) -> Vec<(&'a Key, &'a Arc<Record>)> {
-    query::dependents(state, owner, "endpointslices")
+    query::dependents(state, owner, (GROUP, "endpointslices"))
         .filter(|(_, slice)| slice.header.labels.get(MANAGED_BY) == Some(manager))
         .collect()
 }

@@ -149,6 +149,7 @@ fn a_change_of_one_backend_reads_one_slice_and_its_pods() {
     }
 
     let mut slices = world.list("discovery.k8s.io", "endpointslices", "default");
+    slices.retain(|(key, _)| key.name.starts_with("web"));
     slices[0].1["endpoints"][0] = slices[1].1["endpoints"][0].clone();
     world.put(&slices[0].1, &slices[0].0);
     assert!(converge(&mut world).0 > 0, "one pod was listed twice, and another not at all");

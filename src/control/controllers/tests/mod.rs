@@ -199,6 +199,7 @@ fn a_change_of_one_pod_costs_the_same_however_many_objects_there_are() {
         let mut orphan = pod("alone", json!({}));
         orphan["metadata"]["uid"] = "alone".into();
         orphan["metadata"]["labels"] = json!({ "app": "web" });
+        orphan["status"] = json!({ "phase": "Running", "podIP": "192.0.2.1" });
         orphan
     };
     let changes: [&dyn Fn(&ControllerTestHarness) -> Value; 2] = [&becomes_unready, &orphan_appears];

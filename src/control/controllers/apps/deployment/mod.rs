@@ -259,8 +259,7 @@ fn claim_replica_sets(deployment: &mut DeploymentSync<'_>) -> Result<bool, Decod
     let mut selector = deployment.selector().clone();
     selector.requirements.retain(|requirement| requirement.key != template_hash::HASH_LABEL);
     let uid = &current.header.uid;
-    let others =
-        query::controlled_by(state, uid, REPLICA_SETS.1).filter(|(_, set)| !query::is_selected(&selector, set));
+    let others = query::controlled_by(state, uid, REPLICA_SETS).filter(|(_, set)| !query::is_selected(&selector, set));
     deployment.plan.writes.extend(others.filter_map(|(key, set)| write::remove_owner(key, set, uid, deployment.cx)));
     deployment.adopt_orphans(REPLICA_SETS, |_| true)?;
     Ok(!deployment.plan.writes.is_empty())
@@ -269,7 +268,7 @@ fn claim_replica_sets(deployment: &mut DeploymentSync<'_>) -> Result<bool, Decod
 /// Returns the ReplicaSets that the Deployment controls.
 fn read_replica_sets(deployment: &DeploymentSync<'_>) -> Result<DeploymentReplicaSets, DecodeError> {
     let state = deployment.state;
-    let mut owned = Vec::from_iter(query::controlled_by(state, &deployment.current.header.uid, REPLICA_SETS.1));
+    let mut owned = Vec::from_iter(query::controlled_by(state, &deployment.current.header.uid, REPLICA_SETS));
     let readable = |owned: &[(&Key, &Arc<Record>)]| budget::readable_count(owned.iter().map(|(_, set)| &***set));
     if readable(&owned) < owned.len() {
         // Sets without pods that were written longest ago are ignored until others have been deleted.
@@ -310,7 +309,7 @@ impl PodIndex for UnfinishedPodCount {
     type Inputs = String;
 
     fn scan<'a>(uid: &'a Self::Inputs, state: &'a State, _: &'a str) -> Vec<KeyedRecord<'a>> {
-        query::dependents(state, uid, "pods").collect()
+        query::dependents(state, uid, ("", "pods")).collect()
     }
 
     fn apply(&mut self, uid: &Self::Inputs, _: &Key, pod: &Arc<Record>, change: IndexChange) -> bool {

@@ -61,7 +61,7 @@ fn rollback_reason(deployment: &mut DeploymentSync<'_>, new: &OwnedReplicaSet) -
     }
     deployment.plan.requeue_after(POLL_INTERVAL);
     let (state, mut active, mut failing) = (deployment.state, 0, 0);
-    let pods = new.record.iter().flat_map(|set| query::controlled_by(state, &set.header.uid, "pods"));
+    let pods = new.record.iter().flat_map(|set| query::controlled_by(state, &set.header.uid, ("", "pods")));
     for (_, pod) in pods.filter(|(_, pod)| PodHeader::new(pod).is_active()) {
         active += 1;
         failing += usize::from(is_failing(state, pod, deployment.cx)?);

@@ -72,7 +72,7 @@ fn keys(state: &State, event: &ObjectChangeEvent) -> Vec<Key> {
             if query::changes(event, |job| (job.header.deletion_ms, JobHeader::new(job).is_finished())) =>
         {
             keys.extend(
-                query::controlled_by(state, &job.header.uid, "pods")
+                query::controlled_by(state, &job.header.uid, ("", "pods"))
                     .filter(|(_, pod)| is_tracked(pod))
                     .map(|(key, _)| key.clone()),
             );
