@@ -131,11 +131,11 @@ impl LeaderContext {
         futures::FutureExt::boxed(outcomes.collect()).await
     }
 
-    /// Holds back a command that creates or binds pods while heartbeats are delayed. Each new pod causes several more
+    /// Holds back a command that binds pods while heartbeats are delayed. Each bound pod causes several more
     /// writes and work on its node, and nothing that runs depends on it yet.
     async fn pace_new_pods(&self, command: Command) -> Command {
         let overload = self.heartbeats.overload();
-        let pods = if overload.is_delayed() { count_new_pods(&self.replica.local_state(), &command) } else { 0 };
+        let pods = if overload.is_delayed() { count_bindings(&self.replica.local_state(), &command) } else { 0 };
         if pods > 0 {
             overload.pace_pods(pods).await;
         }
@@ -161,15 +161,16 @@ const MAX_CONCURRENT_PROPOSALS: usize = 256;
 /// Delay between attempts to commit the barrier command that resolves proposals with unknown outcomes.
 const BARRIER_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
 
-/// Returns the number of pods that a command creates or binds.
-fn count_new_pods(state: &state::State, command: &Command) -> u32 {
-    let is_new_pod = |op: &state::StoreTransactionOp| match &op.kind {
+/// Returns the number of pods that a command binds. Only bindings are paced: they cause the work on the nodes, and a
+/// controller's plan that waited would keep its share of the work queue's budget from all other controllers.
+fn count_bindings(state: &state::State, command: &Command) -> u32 {
+    let is_binding = |op: &state::StoreTransactionOp| match &op.kind {
         Some(state::op::OpKind::Put(put)) if put.key.group.is_empty() && put.key.resource == "pods" => {
-            state.get(&put.key).is_none_or(|pod| pod.header.node != put.header.node)
+            state.get(&put.key).is_some_and(|pod| pod.header.node != put.header.node)
         }
         _ => false,
     };
-    command.ops.iter().map(|op| u32::from(is_new_pod(op))).sum()
+    command.ops.iter().map(|op| u32::from(is_binding(op))).sum()
 }
 
 /// Logs and counts a write of the control plane that admission has rejected.

@@ -1,7 +1,7 @@
 //! Measures how long the heartbeats of a master's nodes wait, and slows down new work while they do.
 //!
 //! ```text
-//! round trips of heartbeats ─┬─▶ delay ─┬─▶ pods are created and bound more slowly, Events of nodes are dropped
+//! round trips of heartbeats ─┬─▶ delay ─┬─▶ pods are bound more slowly, Events of nodes are dropped
 //! waits of nodes' writes ────┘          │
 //! many nodes late at once ──────────────┴─▶ overloaded: longer timeouts for nodes and sessions
 //! ```
@@ -32,7 +32,7 @@ const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
 const DELAY_TTL: Duration = Duration::from_secs(2);
 /// Time for which a master still counts as overloaded after the last delay, so that the slowest nodes can catch up.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(30);
-/// Number of pods that are created or bound within one delay: 1,000 a second at first, and 100 at [`MAX_SAMPLE`].
+/// Number of pods that are bound within one delay: 1,000 a second at first, and 100 at [`MAX_SAMPLE`].
 const PODS_PER_DELAY: u32 = 250;
 /// The time's worth of pods that may be written at once. Timers are coarse, and late on a busy master.
 const PACING_BURST: Duration = Duration::from_millis(500);
@@ -135,7 +135,7 @@ impl OverloadMonitor {
         state.delay.map(|(_, at)| at).max(state.many_late_at).is_some_and(|at| at.elapsed() <= RECOVERY_PERIOD)
     }
 
-    /// Waits until `pods` further pods may be created or bound. Returns at once unless heartbeats are delayed.
+    /// Waits until `pods` further pods may be bound. Returns at once unless heartbeats are delayed.
     pub async fn pace_pods(&self, pods: u32) {
         let now = Instant::now();
         let due = {
