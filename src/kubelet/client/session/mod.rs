@@ -41,6 +41,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const OVERLOADED_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Heartbeats stop if the pod manager accepts no assignment for this long, so that the node does not stay Ready.
 const POD_MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
+/// A heartbeat's round trip is not measured if the session has read nothing for longer than this meanwhile.
+const MAX_UNREAD_TIME: Duration = Duration::from_millis(50);
 /// Timeout for a master to accept a session. A master may be slow because it is waiting for a leader.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(4);
 /// Upper limit of the welcome timeout, which grows after each timeout. Otherwise constant reconnects would keep slow
@@ -417,7 +419,9 @@ impl KubeletSession {
                 Some(response) = pings.next() => drop(up.try_send(message(Up::Ping(response)))),
                 permit = self.assignments.reserve(), if is_blocked => {
                     let Ok(permit) = permit else { return KubeletSessionExitReason::Shutdown };
-                    if let Some((assignment, _)) = in_flight.waiting_assignment.take() {
+                    if let Some((assignment, since)) = in_flight.waiting_assignment.take() {
+                        // An acknowledgement that waited to be read says nothing about the master.
+                        in_flight.timed_heartbeat.take_if(|_| since.elapsed() > MAX_UNREAD_TIME);
                         permit.send(assignment);
                     }
                     last_received = tokio::time::Instant::now();
