@@ -1,7 +1,7 @@
 //! Checks mutual exclusion of locks: a client holds a lock alone from the response that grants it until it requests the
 //! release.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::ChaosCheckerFindings;
 use crate::run::history::{
@@ -51,11 +51,21 @@ pub fn check_locks(record: &ChaosRunHistory) -> ChaosCheckerFindings {
 
 /// Returns the intervals in which clients held a lock. One begins with the response to an acquisition or read that
 /// names the client, and ends when the client requests the release. Unknown outcomes do not count as held.
+///
+/// A release with an unknown outcome can take effect at any later time, so a read proves nothing until the client
+/// acquires the lock again. By then the lock has been free, and the release's `resourceVersion` is outdated.
 fn lock_intervals<'a>(history: &[&'a RecordedChaosClientOperation]) -> Vec<LeaseLockHeldInterval<'a>> {
     let mut open: BTreeMap<&str, Micros> = BTreeMap::new();
+    let mut releasing = BTreeSet::new();
     let mut held = Vec::new();
     for one in history {
         let client = one.client.as_str();
+        match (&one.call, &one.outcome) {
+            (ChaosClientRequest::Release, ChaosClientRequestOutcome::Unknown(_)) => _ = releasing.insert(client),
+            (ChaosClientRequest::Acquire, _) => _ = releasing.remove(client),
+            (ChaosClientRequest::Read, _) if releasing.contains(client) => continue,
+            _ => {}
+        }
         match (&one.call, &one.outcome) {
             (ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(_)) => {
                 open.entry(client).or_insert(one.end());
@@ -103,6 +113,21 @@ mod tests {
             call("a", (11, 12), ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(5)),
         ];
         assert_violations(check_locks, usual, 0);
+    }
+
+    #[test]
+    fn a_release_that_timed_out_may_take_effect_after_a_later_read() {
+        let history = |release: ChaosClientRequestOutcome| {
+            vec![
+                call("a", (0, 1), ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(1)),
+                call("a", (2, 3), ChaosClientRequest::Release, release),
+                call("a", (4, 5), ChaosClientRequest::Read, value("a")),
+                call("b", (6, 7), ChaosClientRequest::Acquire, ChaosClientRequestOutcome::Done(3)),
+                call("a", (8, 9), ChaosClientRequest::Release, rejected()),
+            ]
+        };
+        assert_violations(check_locks, history(unknown()), 0);
+        assert_violations(check_locks, history(rejected()), 1);
     }
 
     #[test]
