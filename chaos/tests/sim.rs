@@ -21,6 +21,7 @@ const RUNS: &[&str] = &[
     "--seed 15 --duration 20s --pace 1",
     "--seed 1 --duration 10s --pace 1 --nodes 0 --faults full-disk",
     "--seed 2 --duration 6s --pace 1 --nodes 0 --faults upgrade",
+    "--seed 1 --duration 6s --pace 1 --nodes 0 --faults clock",
     "--seed 2 --duration 40s --pace 2 --faults restart-kubelet,kubelet,cut-node,isolate-node,kill-leader",
     "--seed 1 --duration 20s --pace 1 --nodes 0",
     "--seed 1 --duration 10s --pace 1 --nodes 1 --masters 5",
@@ -29,7 +30,7 @@ const RUNS: &[&str] = &[
 /// The workloads that only `CONTROLLER_RUNS` and the traced run include, because they add time and cover no fault.
 const CONTROLLERS: &str = "statefulsets,daemonsets,jobs";
 /// Indexes of the `RUNS` that have all workloads.
-const CONTROLLER_RUNS: [usize; 2] = [0, 8];
+const CONTROLLER_RUNS: [usize; 2] = [0, 9];
 /// A short run that still includes a power failure, a membership change and a node fault.
 const TRACED: &str = "--seed 2725 --duration 6s --pace 1";
 

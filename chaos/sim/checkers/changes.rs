@@ -244,7 +244,7 @@ mod tests {
         };
         let success = |name: &'static str| {
             let mut done = Record::clone(&pod(name).expect("a record"));
-            done.header.fields = [("phase".to_owned(), "Succeeded".to_owned())].into_iter().collect();
+            done.header.fields = [("status.phase".to_owned(), "Succeeded".to_owned())].into_iter().collect();
             ("pods", name, pod(name), Some(Arc::new(done)))
         };
         let created = || ("jobs", "j", None, job(0, "False"));
