@@ -2,8 +2,9 @@
 //!
 //! A check reads only the Nodes that have changed, are late or are not Ready.
 //!
-//! **Invariant:** overload postpones the verdict on a silent node by at most [`MAX_GRACE_EXTENSION`]. It never counts
-//! as a heartbeat, so it does not make an Unknown node Ready.
+//! **Invariant:** overload postpones the verdict on a silent node by at most [`MAX_GRACE_EXTENSION`], or by
+//! [`MAX_RECONNECT_EXTENSION`] while many other nodes are returning. It never counts as a heartbeat, so it does not
+//! make an Unknown node Ready.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::deferred_writes::DeferringWriter;
 use super::heartbeats::NodeSilence;
-use super::overload::{LATE_AFTER, MAX_GRACE_EXTENSION};
+use super::overload::{LATE_AFTER, MAX_GRACE_EXTENSION, MIN_LATE_NODES};
 use super::panic_isolation::catch_panic;
 use super::{LeaderContext, NodeHeartbeats};
 
@@ -35,6 +36,11 @@ const MAX_READY_SUSPECTS: usize = 128;
 /// Pause after each batch of Lease renewals while heartbeats are delayed. The Leases of 5,000 nodes are then renewed
 /// within 30 s, and last for 40 s.
 const DELAYED_LEASE_PAUSE: Duration = Duration::from_secs(2);
+/// Replaces [`MAX_GRACE_EXTENSION`] while silent nodes keep returning. The thousands of nodes of a failed master can
+/// need more than a minute to open new sessions with busy masters.
+const MAX_RECONNECT_EXTENSION: Duration = Duration::from_secs(295);
+/// Silent nodes count as returning for this long after their number has fallen by [`MIN_LATE_NODES`].
+const RECONNECT_PROGRESS_PERIOD: Duration = Duration::from_secs(15);
 
 /// Returns the interval between node health checks, so that missed heartbeats are detected at most a quarter of the
 /// grace period late.
@@ -60,6 +66,9 @@ struct NodeMonitor {
     /// The last node of the last batch of Lease renewals.
     last_renewed: String,
     leases_paused_until: Option<Instant>,
+    /// The highest number of silent nodes since `nodes_returned_at`.
+    most_silent_nodes: usize,
+    nodes_returned_at: Option<Instant>,
 }
 
 impl NodeMonitor {
@@ -104,6 +113,16 @@ impl NodeMonitor {
         self.troubled.get(node).copied().unwrap_or_default()
     }
 
+    /// Takes note of the number of silent nodes, and returns the most that overload may now add to a grace period.
+    fn max_extension(&mut self, silent_nodes: usize) -> Duration {
+        self.most_silent_nodes = self.most_silent_nodes.max(silent_nodes);
+        if self.most_silent_nodes - silent_nodes >= MIN_LATE_NODES {
+            (self.most_silent_nodes, self.nodes_returned_at) = (silent_nodes, Some(Instant::now()));
+        }
+        let are_returning = self.nodes_returned_at.is_some_and(|at| at.elapsed() <= RECONNECT_PROGRESS_PERIOD);
+        if are_returning { MAX_RECONNECT_EXTENSION } else { MAX_GRACE_EXTENSION }
+    }
+
     /// Returns the observations of the nodes that are late or troubled, without those whose verdict is postponed.
     fn observe(
         &mut self,
@@ -122,6 +141,7 @@ impl NodeMonitor {
             }
             exists
         });
+        let max_extension = self.max_extension(nodes.values().filter(|silence| silence.age > LATE_AFTER).count());
         let is_late = |(name, silence): &(&String, &NodeSilence)| {
             let trouble = self.trouble(name);
             silence.age > LATE_AFTER && !trouble.is_unknown && !trouble.is_restarting
@@ -139,7 +159,7 @@ impl NodeMonitor {
             // Failed pings are evidence that does not depend on the masters' load.
             let is_conclusive = silence.age > grace + silence.stalled
                 && (!is_overloaded || reachability.have_pings_failed(name, grace));
-            let is_due = is_conclusive || silence.age > grace + MAX_GRACE_EXTENSION || self.trouble(name).is_unknown;
+            let is_due = is_conclusive || silence.age > grace + max_extension || self.trouble(name).is_unknown;
             postponed += u32::from(!is_due);
             is_due
         });
@@ -237,14 +257,14 @@ mod tests {
     const NODES: usize = 40;
 
     /// Returns a state with Ready nodes that are named by their numbers. Node 0 runs a pod.
-    fn cluster() -> State {
+    fn cluster(nodes: usize) -> State {
         let status = json!({"conditions": [{"type": "Ready", "status": "True"}]});
         let node = |name: String| ("nodes", json!({"metadata": {"name": name, "uid": name}, "status": status}));
         let pod = json!({"metadata": {"name": "p", "namespace": "default", "uid": "p"}, "spec": {"nodeName": "0"},
             "status": {"phase": "Running", "podIP": "10.244.0.2"}});
         let others = [("namespaces", json!({"metadata": {"name": "default", "uid": "default"}})), ("pods", pod)];
         let mut state = State::default();
-        for (resource, object) in (0..NODES).map(|number| node(number.to_string())).chain(others) {
+        for (resource, object) in (0..nodes).map(|number| node(number.to_string())).chain(others) {
             let kind = objects::ServedKindSet::builtin().by_resource("", resource).expect("a kind");
             let ops = vec![StoreTransactionOp::put(record::put(kind, &object).expect("a record"))];
             let entry = RaftEntryId { term: 1, index: state.revision() + 1 };
@@ -256,7 +276,7 @@ mod tests {
     /// Simulates a follower that holds all sessions, and of whose nodes node 0 is dead. Until second 20, the heartbeats
     /// of the first `late` nodes do not arrive either. Returns each node that is found silent, with the second.
     async fn verdicts(late: usize, is_follower_stalled: bool, do_pings_fail: bool) -> Vec<(String, u64)> {
-        let (state, settings) = (cluster(), ControllerAndAdmissionConfig::default());
+        let (state, settings) = (cluster(NODES), ControllerAndAdmissionConfig::default());
         let (leader, follower) = (NodeHeartbeats::default(), NodeHeartbeats::default());
         let (mut monitor, mut verdicts) = (NodeMonitor::default(), BTreeMap::new());
         let names = Vec::from_iter((0..NODES).map(|number| number.to_string()));
@@ -296,8 +316,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn nodes_that_reconnect_slowly_stay_ready_while_their_number_falls() {
+        const RECONNECTING: usize = 160;
+        let (state, settings) = (cluster(RECONNECTING + 1), ControllerAndAdmissionConfig::default());
+        let (heartbeats, mut monitor, mut verdicts) =
+            (NodeHeartbeats::default(), NodeMonitor::default(), BTreeMap::new());
+        heartbeats.start_grace_period(&state);
+        // Two nodes return each second, for 80 s. Node 0 is dead.
+        for second in 1..=120 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            (1..=RECONNECTING.min(2 * second)).for_each(|node| heartbeats.record(&node.to_string(), Duration::ZERO));
+            for (name, silence_ms) in monitor.observe(&state, &heartbeats, &settings).silence_ms {
+                if Duration::from_millis(silence_ms) > settings.node_monitor_grace_period {
+                    verdicts.entry(name).or_insert(second);
+                }
+            }
+        }
+        assert_eq!(Vec::from_iter(verdicts.keys()), ["0"]);
+        assert!(verdicts["0"] <= 96, "{verdicts:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_new_leader_decides_nothing_during_the_grace_period_and_renews_leases_in_turns() {
-        let (state, heartbeats, mut monitor) = (cluster(), NodeHeartbeats::default(), NodeMonitor::default());
+        let (state, heartbeats, mut monitor) = (cluster(NODES), NodeHeartbeats::default(), NodeMonitor::default());
         let settings = ControllerAndAdmissionConfig::default();
         heartbeats.start_grace_period(&state);
         tokio::time::advance(LATE_AFTER).await;

@@ -21,7 +21,7 @@ pub const LATE_AFTER: Duration = Duration::from_secs(3);
 /// The most that overload adds to a node's grace period. With the default settings, the sum is Kubernetes' 50 s.
 pub const MAX_GRACE_EXTENSION: Duration = Duration::from_secs(45);
 /// Number of nodes that, if they are late at the same time, more likely share a cause than have all failed.
-const MIN_LATE_NODES: usize = 16;
+pub const MIN_LATE_NODES: usize = 16;
 /// Minimum number of nodes on one master from which a delay is computed.
 pub const MIN_MEASURED_NODES: u32 = 32;
 /// The most that one sample counts, so that one node alone cannot raise the mean to [`OVERLOAD_DELAY`].
