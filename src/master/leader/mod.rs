@@ -124,7 +124,7 @@ impl LeaderContext {
     /// them for long.
     async fn propose_all(&self, term: Term, commands: Vec<Command>) -> Vec<Result<StateMachineCommandOutcome, Error>> {
         let outcomes = futures::stream::iter(commands)
-            .then(|command| self.pace_new_pods(command))
+            .then(|command| self.pace_bindings(command))
             .map(|command| self.propose(term, command))
             .buffered(MAX_CONCURRENT_PROPOSALS);
         // Without the box, the compiler cannot prove that the callers' futures are `Send`.
@@ -133,7 +133,7 @@ impl LeaderContext {
 
     /// Holds back a command that binds pods while heartbeats are delayed. Each bound pod causes several more
     /// writes and work on its node, and nothing that runs depends on it yet.
-    async fn pace_new_pods(&self, command: Command) -> Command {
+    async fn pace_bindings(&self, command: Command) -> Command {
         let overload = self.heartbeats.overload();
         let pods = if overload.is_delayed() { count_bindings(&self.replica.local_state(), &command) } else { 0 };
         if pods > 0 {
