@@ -40,7 +40,7 @@ pub struct ControllerTestHarness {
     seed: u64,
     scheduler: Scheduler,
     index_cache: Arc<PodIndexCache>,
-    /// The number of records, index entries and events that each controller has read, also to find its keys.
+    /// The number of records, index entries and events that each controller has read in `keys` and `reconcile`.
     pub visits: BTreeMap<&'static str, u64>,
     queue: BTreeSet<(usize, Key)>,
     timers: BTreeMap<(usize, Key), Timestamp>,
