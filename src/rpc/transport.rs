@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 
 use crate::dial::ATTEMPT_DELAY;
@@ -18,6 +18,9 @@ use crate::dial::ATTEMPT_DELAY;
 /// Timeout for the TCP connection and the TLS handshake together. It allows for distant and slow machines;
 /// [`crate::dial`] skips dead ones sooner.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of connections that wait to be accepted; `net.core.somaxconn` may lower it. All nodes of a failed
+/// master connect at once, and a client that finds the queue full tries again only after a second or more.
+const LISTEN_BACKLOG: u32 = 4096;
 
 /// A bidirectional byte stream.
 pub trait AsyncReadWrite: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -51,7 +54,14 @@ pub struct TcpTransport;
 #[async_trait::async_trait]
 impl ByteStreamTransport for TcpTransport {
     async fn listen(&self, address: &str) -> io::Result<Box<dyn TransportListener>> {
-        Ok(Box::new(TcpListener::bind(address).await?))
+        let mut last_error = io::Error::other("the name has no address");
+        for address in tokio::net::lookup_host(address).await? {
+            match listen_on(address) {
+                Ok(listener) => return Ok(Box::new(listener)),
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
     }
 
     async fn connect(&self, address: &str) -> io::Result<BoxedConnection> {
@@ -59,6 +69,14 @@ impl ByteStreamTransport for TcpTransport {
         stream.set_nodelay(true)?;
         Ok(Box::pin(stream))
     }
+}
+
+/// Like `TcpListener::bind`, whose backlog is only 128.
+fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Connects to one of the addresses of a name. One that drops packets does not use up the caller's timeout.
@@ -131,5 +149,21 @@ pub async fn connect_tls(
     match connected.await {
         Ok(result) => result,
         Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("{address} did not respond within {limit:?}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_burst_of_connections_waits_to_be_accepted() {
+        let listener = TcpTransport.listen("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_address().expect("an address");
+        // A closed connection stays in the queue until it is accepted.
+        for _ in 0..1000 {
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+            connected.expect("room in the queue").expect("a connection");
+        }
     }
 }
