@@ -23,8 +23,8 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// others.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 
-/// A connection with open calls is pinged after this long without data.
-const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// The usual value of [`GrpcChannelConfig::ping_interval`].
+pub const PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An error that marks a failure to connect, so the request certainly reached no server. It is wrapped in an
 /// `io::Error`, whose kind alone does not distinguish it from a connection that broke later.
@@ -71,6 +71,8 @@ pub struct GrpcChannelConfig {
     pub name: String,
     /// Timeout for the TCP connection and the TLS handshake together.
     pub connect_timeout: Duration,
+    /// A connection with open calls is pinged after this long without data.
+    pub ping_interval: Duration,
     /// The connection is closed when a ping gets no response within this time.
     pub keep_alive: Duration,
     /// Whether the connections carry bulk data; see [`crate::tls::for_bulk`].
@@ -133,7 +135,7 @@ impl GrpcChannelConfig {
     fn endpoint(&self) -> Endpoint {
         // The `http` scheme keeps tonic from setting up its own TLS. The authority is not used.
         Endpoint::from_static("http://hactl")
-            .http2_keep_alive_interval(PING_INTERVAL)
+            .http2_keep_alive_interval(self.ping_interval)
             .keep_alive_timeout(self.keep_alive)
             .initial_stream_window_size(Some(STREAM_WINDOW_BYTES))
             .initial_connection_window_size(Some(CONNECTION_WINDOW_BYTES))

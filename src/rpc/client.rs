@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
-use crate::channel::GrpcChannelConfig;
+use crate::channel::{GrpcChannelConfig, PING_INTERVAL};
 use crate::dial::{ATTEMPT_DELAY, first_success_with_retries};
 use crate::tls::ReloadableTlsConfig;
 use crate::transport::{ByteStreamTransport, CONNECT_TIMEOUT, TcpTransport};
@@ -38,6 +38,7 @@ pub struct MasterFailoverClient {
     next: Arc<AtomicUsize>,
     /// Whether the master before `next` has just failed, and is therefore tried last.
     avoids_last: Arc<AtomicBool>,
+    ping_interval: Duration,
     keep_alive: Duration,
 }
 
@@ -61,6 +62,7 @@ impl MasterFailoverClient {
             addresses,
             next: Arc::default(),
             avoids_last: Arc::default(),
+            ping_interval: PING_INTERVAL,
             keep_alive: KEEP_ALIVE,
         }
     }
@@ -70,6 +72,11 @@ impl MasterFailoverClient {
     pub fn independent(&self, keep_alive: Duration) -> Self {
         let next = Arc::new(AtomicUsize::new(rand::random::<u8>().into()));
         Self { next, avoids_last: Arc::default(), keep_alive, ..self.clone() }
+    }
+
+    /// Returns a clone whose connections are pinged only after `ping_interval` without data.
+    pub fn with_ping_interval(&self, ping_interval: Duration) -> Self {
+        Self { ping_interval, ..self.clone() }
     }
 
     /// Replaces the TLS configuration for future connections.
@@ -141,6 +148,7 @@ impl MasterFailoverClient {
             address: address.to_owned(),
             name: crate::tls::API_NAME.to_owned(),
             connect_timeout: CONNECT_TIMEOUT,
+            ping_interval: self.ping_interval,
             keep_alive: self.keep_alive,
             bulk: false,
             cancel: CancellationToken::new(),

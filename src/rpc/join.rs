@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::channel::GrpcChannelConfig;
+use crate::channel::{GrpcChannelConfig, PING_INTERVAL};
 use crate::http_proxy::{HttpProxyConnector, HttpProxyOrDirectTransport, HttpProxyRules};
 use crate::pb::cluster_client::ClusterClient;
 use crate::pb::{IssuersRequest, IssuersResponse};
@@ -100,6 +100,7 @@ async fn dial(
         address: address.to_owned(),
         name: tls::API_NAME.to_owned(),
         connect_timeout: CONNECT_TIMEOUT,
+        ping_interval: PING_INTERVAL,
         keep_alive: KEEP_ALIVE,
         bulk: false,
         cancel: CancellationToken::new(),

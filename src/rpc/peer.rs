@@ -17,7 +17,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::channel::GrpcChannelConfig;
+use crate::channel::{GrpcChannelConfig, PING_INTERVAL};
 use crate::identity::AuthenticatedCertIdentity;
 use crate::pb::peer_client::PeerClient;
 use crate::pki::RaftPeerCertSubject;
@@ -166,6 +166,7 @@ impl RaftPeerClientPool {
             address: address.to_owned(),
             name,
             connect_timeout: CONNECT_TIMEOUT,
+            ping_interval: PING_INTERVAL,
             keep_alive: KEEP_ALIVE,
             bulk: false,
             cancel: severed,

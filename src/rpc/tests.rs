@@ -444,6 +444,7 @@ async fn a_failure_to_connect_is_distinguishable_from_a_broken_connection() {
         address: closed.to_string(),
         name: tls::API_NAME.to_owned(),
         connect_timeout: Duration::from_secs(5),
+        ping_interval: crate::channel::PING_INTERVAL,
         keep_alive: Duration::from_secs(5),
         bulk: false,
         cancel: Default::default(),

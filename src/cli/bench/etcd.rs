@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use rpc::channel::GrpcChannelConfig;
+use rpc::channel::{GrpcChannelConfig, PING_INTERVAL};
 use rpc::etcd::kv_client::KvClient;
 use rpc::etcd::maintenance_client::MaintenanceClient;
 use rpc::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, StatusRequest};
@@ -92,6 +92,7 @@ async fn connect(address: &str, tls: Option<&Arc<ClientConfig>>) -> Result<Chann
             address: address.to_owned(),
             name: host.trim_matches(['[', ']']).to_owned(),
             connect_timeout: CONNECT_TIMEOUT,
+            ping_interval: PING_INTERVAL,
             keep_alive: PING_TIMEOUT,
             bulk: false,
             cancel: CancellationToken::new(),

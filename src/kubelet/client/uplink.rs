@@ -1,5 +1,7 @@
 //! The transport through which a kubelet opens sessions with the masters. It uses gRPC, and simulations replace it.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use futures::stream::{BoxStream, StreamExt as _};
 use rpc::client::{MasterFailoverClient, MastersUnreachable};
@@ -11,6 +13,9 @@ use tonic::Status;
 
 /// Maximum size of a message from a master, in bytes. The largest is a full assignment with its Secrets and ConfigMaps.
 const MAX_MESSAGE_BYTES: usize = 256 << 20;
+/// Time without data after which a session's connection is pinged. Heartbeats detect a dead master, and an earlier ping
+/// would close a session that is meant to wait for an overloaded one.
+const PING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The stream of messages that a master sends to a kubelet during a session.
 pub type IncomingMasterMessages = BoxStream<'static, Result<pb::MasterMessage, Status>>;
@@ -72,7 +77,7 @@ impl MasterConnector for MasterFailoverClient {
         &self,
         up: mpsc::Receiver<pb::NodeMessage>,
     ) -> Result<(String, IncomingMasterMessages), MasterConnectError> {
-        let (address, channel) = self.connect().await?;
+        let (address, channel) = self.with_ping_interval(PING_INTERVAL).connect().await?;
         let mut client = NodeSessionClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let session = client.session(ReceiverStream::new(up)).await;
         let response = session.map_err(|status| MasterConnectError::rejected(&address, &status))?;

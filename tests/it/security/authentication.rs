@@ -125,6 +125,7 @@ async fn a_node_certificate_cannot_use_the_peer_port_or_read_other_secrets() {
         address: format!("127.0.0.1:{}", local.plan()["masters"][0]["peer"]),
         name: rpc::pki::RaftPeerCertSubject::dns(&cluster_id, 1),
         connect_timeout: std::time::Duration::from_secs(5),
+        ping_interval: rpc::channel::PING_INTERVAL,
         keep_alive: std::time::Duration::from_secs(5),
         bulk: false,
         cancel: Default::default(),
