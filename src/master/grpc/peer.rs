@@ -159,9 +159,7 @@ impl Peer for MasterPeerGrpcService {
         request: Request<pb::SessionSilenceRequest>,
     ) -> Result<Response<pb::SessionSilenceResponse>, Status> {
         self.require_member(&request)?;
-        let silence = self.0.sessions.heartbeat_age(&request.get_ref().node);
-        let silent_ms = silence.map(|silence| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX));
-        Ok(Response::new(pb::SessionSilenceResponse { silent_ms }))
+        Ok(Response::new(self.0.sessions.session_silence(&request.get_ref().node)))
     }
 
     type RelayStream = ReceiverStream<Result<pb::StreamFrame, Status>>;

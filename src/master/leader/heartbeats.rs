@@ -23,6 +23,7 @@ pub struct NodeHeartbeats(Arc<Mutex<BTreeMap<String, LastNodeHeartbeat>>>, PodRe
 /// The time of a node's last heartbeat, or the start of its initial grace period.
 #[derive(Clone, Copy, Debug)]
 struct LastNodeHeartbeat {
+    /// The time from which silence counts. It is in the future after [`NodeHeartbeats::record_extended`].
     at: Instant,
     /// Whether no heartbeat has been received yet, so that `at` is the start of a grace period given by the leader.
     assumed: bool,
@@ -88,6 +89,12 @@ impl NodeHeartbeats {
     pub fn record(&self, node: &str, age: Duration) {
         let now = Instant::now();
         record_in(&mut self.table(), node, now.checked_sub(age).unwrap_or(now), Duration::ZERO);
+    }
+
+    /// Records a heartbeat whose successor is due `extra_interval` later than usual. Silence counts only after that
+    /// time, so no rule about silent nodes depends on the interval.
+    pub(crate) fn record_extended(&self, node: &str, extra_interval: Duration) {
+        record_in(&mut self.table(), node, Instant::now() + extra_interval, Duration::ZERO);
     }
 
     /// Ends a period of measurement, and returns the report for the leader about the nodes that are `connected` here.
@@ -156,7 +163,7 @@ impl NodeHeartbeats {
     pub fn exclude_outage(&self, duration: Duration) {
         let now = Instant::now();
         for last in self.table().values_mut() {
-            last.at = (last.at + duration).min(now);
+            last.at = (last.at + duration).min(now).max(last.at);
         }
     }
 
@@ -172,8 +179,12 @@ impl NodeHeartbeats {
     /// dropped.
     pub fn start_grace_period(&self, state: &State) {
         let assumed = LastNodeHeartbeat::assumed(Instant::now());
-        let nodes = state.list("", "nodes", None).map(|(key, _)| (key.name.clone(), assumed)).collect();
-        *self.table() = nodes;
+        let mut nodes = BTreeMap::from_iter(state.list("", "nodes", None).map(|(key, _)| (key.name.clone(), assumed)));
+        let mut table = self.table();
+        for (name, extended) in table.iter().filter(|(_, last)| last.at > assumed.at) {
+            nodes.get_mut(name).into_iter().for_each(|last| *last = *extended);
+        }
+        *table = nodes;
     }
 
     /// Starts a grace period for a node, unless it is known.

@@ -80,6 +80,10 @@ const MAX_PENDING_LEASE_RENEWALS: usize = 8;
 const MAX_RUNNABLE_WORK: usize = 16;
 /// Minimum interval between two heartbeats of one node that count towards the master's delay.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// The nodes of a master that has more than this many lengthen their heartbeat interval to keep to this total rate.
+const TARGET_HEARTBEATS_PER_SECOND: usize = 500;
+/// The most that is added to the heartbeat interval of one second. The detection of a failure is delayed by as much.
+const MAX_EXTRA_INTERVAL_SECONDS: u32 = 4;
 /// Time without a heartbeat after which a node session is closed, unless the master is overloaded.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a kubelet's process ID, in bytes. The ID is stored on its Node.
@@ -161,6 +165,8 @@ struct NodeSessionHandle {
     last_heartbeat: watch::Sender<tokio::time::Instant>,
     /// The round-trip time to this master as the node measures it, in microseconds; 0 if unknown.
     round_trip_us: u32,
+    /// By how much the last heartbeat has lengthened the interval until the next one.
+    extra_interval_seconds: u32,
 }
 
 impl NodeSessionManager {
@@ -312,6 +318,7 @@ impl NodeSessionManager {
             can_ping: !hello.instance.is_empty(),
             last_heartbeat: watch::Sender::new(tokio::time::Instant::now()),
             round_trip_us: 0,
+            extra_interval_seconds: 0,
         };
         if let Some(older) = self.connected().insert(name.clone(), connected.clone()) {
             older.ended.cancel();
@@ -477,7 +484,7 @@ impl NodeSessionLoop<'_> {
                     match message.message {
                         Some(Up::Heartbeat(heartbeat)) => {
                             heartbeat_timeout.as_mut().reset(tokio::time::Instant::now() + HEARTBEAT_TIMEOUT);
-                            let is_overloaded = self.record_heartbeat(&heartbeat, &mut shortest_round_trip_us);
+                            let ack = self.record_heartbeat(&heartbeat, &mut shortest_round_trip_us);
                             if heartbeat.wants_grant && lease_renewals.len() < MAX_PENDING_LEASE_RENEWALS {
                                 lease_renewals.push(self.renew_fencing_leases(heartbeat));
                             }
@@ -493,7 +500,7 @@ impl NodeSessionLoop<'_> {
                             if let Some(intent) = restart_write.filter(|_| restart_writes.is_empty()) {
                                 restart_writes.push(self.sessions.write_for_node(intent, StoreSizeQuotaTier::Reserve));
                             }
-                            let ack = pb::HeartbeatAck { sequence: heartbeat.sequence, restart_pending, is_overloaded };
+                            let ack = pb::HeartbeatAck { restart_pending, ..ack };
                             if !self.send(Down::HeartbeatAck(ack)).await {
                                 return "the node disconnected".into();
                             }
@@ -585,10 +592,11 @@ impl NodeSessionLoop<'_> {
     }
 
     /// Records a heartbeat, and how much longer than the session's shortest round trip its last one took. Returns
-    /// whether the node should wait longer for this master.
-    fn record_heartbeat(&self, heartbeat: &pb::Heartbeat, shortest_round_trip_us: &mut u32) -> bool {
+    /// its acknowledgement.
+    fn record_heartbeat(&self, heartbeat: &pb::Heartbeat, shortest_round_trip_us: &mut u32) -> pb::HeartbeatAck {
         let previous = self.last_heartbeat.send_replace(tokio::time::Instant::now());
-        self.sessions.0.deps.heartbeats.record(self.name, Duration::ZERO);
+        let extra_seconds = heartbeat.extra_interval_seconds.min(MAX_EXTRA_INTERVAL_SECONDS);
+        self.sessions.0.deps.heartbeats.record_extended(self.name, Duration::from_secs(extra_seconds.into()));
         let (overload, round_trip_us) = (self.sessions.overload(), heartbeat.round_trip_us);
         if round_trip_us != 0 && previous.elapsed() >= MIN_SAMPLE_INTERVAL {
             *shortest_round_trip_us = round_trip_us.min(*shortest_round_trip_us);
@@ -596,10 +604,17 @@ impl NodeSessionLoop<'_> {
         }
         let mut connected = self.sessions.connected();
         if let Some(own) = connected.get_mut(self.name) {
-            own.round_trip_us = round_trip_us;
+            (own.round_trip_us, own.extra_interval_seconds) = (round_trip_us, extra_seconds);
         }
-        // If this master fails, the leader waits for its nodes only if they are many.
-        connected.len() >= MIN_MEASURED_NODES as usize && overload.is_overloaded()
+        let nodes = connected.len();
+        drop(connected);
+        pb::HeartbeatAck {
+            sequence: heartbeat.sequence,
+            restart_pending: false,
+            // If this master fails, the leader waits for its nodes only if they are many.
+            is_overloaded: nodes >= MIN_MEASURED_NODES as usize && overload.is_overloaded(),
+            extra_interval_seconds: extra_interval_seconds(nodes),
+        }
     }
 
     /// Performs a node's write, and also returns whether it was a Node status update. Those are serialized, because a
@@ -671,6 +686,12 @@ impl NodeSessionLoop<'_> {
             sent = self.down.send_timeout(message, HEARTBEAT_TIMEOUT) => sent.is_ok(),
         }
     }
+}
+
+/// Returns by how many seconds the nodes of a master with this many `nodes` should lengthen their heartbeat interval.
+fn extra_interval_seconds(nodes: usize) -> u32 {
+    let seconds = nodes.saturating_sub(1) / TARGET_HEARTBEATS_PER_SECOND;
+    u32::try_from(seconds).unwrap_or(u32::MAX).min(MAX_EXTRA_INTERVAL_SECONDS)
 }
 
 /// Sleeps until `at`, or forever if it is `None`.

@@ -28,8 +28,8 @@ use state::{Key, Record, State};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::NodeSessionManager;
 use super::writes::StoreSizeQuotaTier;
+use super::{NodeSessionHandle, NodeSessionManager};
 use crate::membership::addresses::MasterAddressList;
 
 /// The annotation of a Node that names its machine, as `<id>@<address>`.
@@ -140,6 +140,8 @@ pub(super) enum NodeSessionAdmitDecision {
 struct NodeOwnerMachineLiveness {
     /// The time since the owner's last heartbeat, or `None` if no master that responded has a session with it.
     heartbeat_age: Option<Duration>,
+    /// By how much the owner's heartbeat interval is longer than usual.
+    extra_interval: Duration,
     all_masters_responded: bool,
     /// How long the claiming machine has been trying.
     waited: Duration,
@@ -154,7 +156,8 @@ struct NodeOwnerMachineLiveness {
 
 /// Returns why `claim` does not get the Node from the machine `(id, address)`, or `None` if it does.
 fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: NodeOwnerMachineLiveness) -> Option<Kind> {
-    let recent_heartbeat = holder.heartbeat_age.filter(|heartbeat_age| *heartbeat_age < MISSED_HEARTBEAT);
+    let missed_after = MISSED_HEARTBEAT + holder.extra_interval;
+    let recent_heartbeat = holder.heartbeat_age.filter(|heartbeat_age| *heartbeat_age < missed_after);
     if claim.duplicate
         || recent_heartbeat.is_some_and(|heartbeat_age| heartbeat_age + HEARTBEAT_TRANSIT < holder.waited)
     {
@@ -169,7 +172,7 @@ fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: NodeOwnerMac
     }
     let closed_own_session = claim.previous_address == address && holder.all_masters_responded;
     let is_gone = match holder.heartbeat_age {
-        Some(heartbeat_age) => heartbeat_age >= MISSED_HEARTBEAT,
+        Some(heartbeat_age) => heartbeat_age >= missed_after,
         None => closed_own_session || holder.waited >= RECONNECT_TIME,
     };
     (!is_gone).then_some(Kind::Checking)
@@ -239,7 +242,7 @@ impl NodeSessionManager {
         }
         if let Some((id, address)) = holder.as_deref().and_then(|holder| holder.split_once('@')) {
             let (waited, unknown_for) = self.0.claims.record(name, (machine.as_str(), claim.sessions), current)?;
-            let (heartbeat_age, all_masters_responded) = self.cluster_heartbeat_age(name).await;
+            let (silence, all_masters_responded) = self.shortest_session_silence(name).await;
             let has_failed = unknown_for.is_some_and(|time| time >= takeover_delay(state, name, current));
             let since_ms = json::condition(&node, "Ready").and_then(|ready| json::time_ms(ready, "lastTransitionTime"));
             let is_recent = since_ms.is_some_and(|since| self.now().as_millisecond() - since < REBOOT_TIME_MS);
@@ -250,7 +253,8 @@ impl NodeSessionManager {
                 && !node_health::pod_addresses(state, name).addresses.is_empty()
                 && is_other_boot(&node, &hello.node_json);
             let observed = NodeOwnerMachineLiveness {
-                heartbeat_age,
+                heartbeat_age: silence.silent_ms.map(Duration::from_millis),
+                extra_interval: Duration::from_secs(silence.extra_interval_seconds.into()),
                 all_masters_responded,
                 waited,
                 has_failed,
@@ -311,9 +315,12 @@ impl NodeSessionManager {
     }
 
     /// Returns the time since the last heartbeat of the node's session with this master, if it has one.
-    pub fn heartbeat_age(&self, node: &str) -> Option<Duration> {
-        let last_heartbeat = *self.connected().get(node)?.last_heartbeat.borrow();
-        Some(last_heartbeat.elapsed())
+    pub fn session_silence(&self, node: &str) -> pb::SessionSilenceResponse {
+        let silence = |session: &NodeSessionHandle| pb::SessionSilenceResponse {
+            silent_ms: Some(u64::try_from(session.last_heartbeat.borrow().elapsed().as_millis()).unwrap_or(u64::MAX)),
+            extra_interval_seconds: session.extra_interval_seconds,
+        };
+        self.connected().get(node).map(silence).unwrap_or_default()
     }
 
     /// Sets the round trip between the masters, which extends the timeout of queries to them.
@@ -322,7 +329,7 @@ impl NodeSessionManager {
     }
 
     /// Returns the age of the node's most recent heartbeat on any master, and whether all masters responded.
-    async fn cluster_heartbeat_age(&self, node: &str) -> (Option<Duration>, bool) {
+    async fn shortest_session_silence(&self, node: &str) -> (pb::SessionSilenceResponse, bool) {
         let round_trip = *self.0.master_round_trip.lock().unwrap_or_else(PoisonError::into_inner);
         let timeout = QUERY_TIMEOUT + 2 * round_trip;
         let mut queries = Vec::new();
@@ -332,13 +339,14 @@ impl NodeSessionManager {
                 let request = pb::SessionSilenceRequest { node: node.to_owned() };
                 queries.push(async move {
                     let response = tokio::time::timeout(timeout, client.session_silence(request)).await;
-                    response.ok()?.ok().map(|response| response.into_inner().silent_ms.map(Duration::from_millis))
+                    response.ok()?.ok().map(tonic::Response::into_inner)
                 });
             }
         }
         let responses = futures::future::join_all(queries).await;
-        let heartbeat_age = responses.iter().copied().flatten().flatten().chain(self.heartbeat_age(node)).min();
-        (heartbeat_age, responses.iter().all(Option::is_some))
+        let all = responses.iter().copied().flatten().chain([self.session_silence(node)]);
+        let shortest = all.filter(|silence| silence.silent_ms.is_some()).min_by_key(|silence| silence.silent_ms);
+        (shortest.unwrap_or_default(), responses.iter().all(Option::is_some))
     }
 
     /// Returns a `cluster status` line for each duplicate machine that recently contacted this master. Each line
@@ -390,7 +398,14 @@ mod tests {
         let running = pb::Machine { previous_address: "old".into(), ..rebooted.clone() };
         let contested = pb::Machine { contested: true, ..running.clone() };
         let duplicate = pb::Machine { duplicate: true, ..clone.clone() };
+        let infrequent = |silence_ms, waited_ms| NodeOwnerMachineLiveness {
+            extra_interval: Duration::from_secs(4),
+            ..observed(Some(silence_ms), waited_ms)
+        };
         for (case, claim, holder, expected) in [
+            ("long interval, no heartbeat due yet", &running, infrequent(4500, 4000), Some(Kind::Checking)),
+            ("long interval, heartbeat missed", &running, infrequent(6000, 5500), None),
+            ("long interval, heartbeat after the claim", &running, infrequent(2500, 4000), Some(Kind::Duplicate)),
             ("new address, old session open", &running, observed(Some(900), 0), Some(Kind::Checking)),
             ("new address, heartbeat in flight", &running, observed(Some(100), 600), Some(Kind::Checking)),
             ("new address, old session silent", &running, observed(Some(2000), 1100), None),

@@ -376,7 +376,15 @@ mod tests {
         let (down, mut requested) = tokio::sync::mpsc::channel(1);
         let last_heartbeat = tokio::sync::watch::Sender::new(tokio::time::Instant::now());
         let ended = CancellationToken::new();
-        let connected = NodeSessionHandle { serial: 1, down, ended, can_ping: true, round_trip_us: 0, last_heartbeat };
+        let connected = NodeSessionHandle {
+            serial: 1,
+            down,
+            ended,
+            can_ping: true,
+            round_trip_us: 0,
+            extra_interval_seconds: 0,
+            last_heartbeat,
+        };
         sessions.connected().insert("well".into(), connected);
         sessions.0.deps.heartbeats.record("well", MAX_HEARTBEAT_AGE + Duration::from_secs(1));
         let streams = LocalOrRelayedStreamDialer { sessions, relay: Arc::new(FakeCrossMasterStreamRelay::default()) };

@@ -31,6 +31,8 @@ use crate::store::KubeletStateStore;
 use crate::streams::{self, KubeletStreamingServer};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The most that a master with many nodes can add to [`HEARTBEAT_INTERVAL`].
+const MAX_EXTRA_INTERVAL_SECONDS: u32 = 4;
 /// The heartbeat interval while a restart waits for its acknowledgement.
 const ANNOUNCEMENT_HEARTBEAT: Duration = Duration::from_millis(50);
 /// Maximum number of ping requests in flight. Further ones get no response, and the master asks other nodes.
@@ -353,7 +355,7 @@ impl KubeletSession {
         let streams = Arc::new(streams);
         let mut beat = tokio::time::interval(HEARTBEAT_INTERVAL);
         beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut sequence = 0;
+        let (mut sequence, mut ticks_to_skip) = (0, 0);
         let mut announcing = false;
         let mut pings = FuturesUnordered::new();
         let leases = &self.leases;
@@ -392,6 +394,16 @@ impl KubeletSession {
                     if in_flight.waiting_since.is_some_and(|oldest| oldest.elapsed() > WRITE_RESPONSE_TIMEOUT) {
                         break KubeletSessionError::WriteTimeout(address.to_owned());
                     }
+                    let is_urgent = leases.any_needed() || self.restart.is_requested();
+                    if ticks_to_skip > 0 && !is_urgent {
+                        ticks_to_skip -= 1;
+                        // A master that owes no acknowledgement is not idle.
+                        if in_flight.last_acknowledged == sequence {
+                            last_received = tokio::time::Instant::now();
+                        }
+                        continue;
+                    }
+                    ticks_to_skip = if is_urgent { 0 } else { in_flight.extra_interval_seconds };
                     sequence += 1;
                     if self.restart.is_pending() {
                         beat.reset_after(ANNOUNCEMENT_HEARTBEAT);
@@ -403,6 +415,7 @@ impl KubeletSession {
                         restarting: self.restart.is_requested(),
                         holds_extended_lease: leases.any_extended(),
                         round_trip_us: in_flight.round_trip_us,
+                        extra_interval_seconds: ticks_to_skip,
                     };
                     in_flight.timed_heartbeat.get_or_insert((sequence, tokio::time::Instant::now()));
                     in_flight.lease_requests.extend(beat.wants_grant.then(|| (sequence, leases.now())));
@@ -479,6 +492,8 @@ impl KubeletSession {
     ) {
         if let Down::HeartbeatAck(ack) = &down {
             in_flight.is_overloaded = ack.is_overloaded;
+            in_flight.last_acknowledged = ack.sequence;
+            in_flight.extra_interval_seconds = ack.extra_interval_seconds.min(MAX_EXTRA_INTERVAL_SECONDS);
         }
         if let Down::HeartbeatAck(ack) = &down
             && let Some((_, sent)) = in_flight.timed_heartbeat.take_if(|(sequence, _)| *sequence <= ack.sequence)
@@ -567,6 +582,10 @@ struct KubeletInflightRequests {
     waiting_assignment: Option<(pb::Assignment, tokio::time::Instant)>,
     /// Whether the master's last acknowledgement said that it is overloaded.
     is_overloaded: bool,
+    /// The sequence number of the last heartbeat that the master has acknowledged.
+    last_acknowledged: u64,
+    /// By how much the master's last acknowledgement has asked to lengthen the heartbeat interval.
+    extra_interval_seconds: u32,
     /// Send times, on the guard's clock, of the heartbeats that requested fencing leases, by sequence number.
     lease_requests: BTreeMap<u64, Duration>,
     /// The sequence number and send time of the heartbeat whose round trip is being measured.

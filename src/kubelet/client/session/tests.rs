@@ -372,3 +372,35 @@ async fn usage_is_reported_only_to_masters_that_support_it() {
     node.await.expect("ends").expect("ends well");
     new.task.abort();
 }
+
+#[tokio::test]
+async fn a_longer_heartbeat_interval_is_announced_and_does_not_time_the_session_out() {
+    let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
+    let (mut master, dir) = (master(&issuers).await, tempfile::tempdir().expect("a directory"));
+    let (config, stop) = (config(dir.path(), &issuers, vec![master.address.clone()]), CancellationToken::new());
+    let node = tokio::spawn(run_on(config, Arc::new(HollowRuntime::new("c", "n")), stop.clone()));
+    let (down, _) = master.welcome().await;
+    let started = tokio::time::Instant::now();
+    let mut acknowledge_next = async || {
+        let heartbeat = master
+            .until("a heartbeat", |event| match event {
+                MessageReceivedByFakeMaster::Session(_) => panic!("the kubelet has left its session"),
+                MessageReceivedByFakeMaster::Up(Up::Heartbeat(heartbeat)) => Some(heartbeat),
+                _ => None,
+            })
+            .await;
+        let ack = pb::HeartbeatAck { sequence: heartbeat.sequence, extra_interval_seconds: 60, ..Default::default() };
+        send(&down, Down::HeartbeatAck(ack)).await;
+        heartbeat.extra_interval_seconds
+    };
+    // The unanswered Node status ends the session after 30 s, which limits this loop.
+    while acknowledge_next().await == 0 {}
+    assert_eq!(acknowledge_next().await, super::MAX_EXTRA_INTERVAL_SECONDS);
+    assert!(started.elapsed() >= Duration::from_secs(5), "the kubelet did not skip heartbeats");
+
+    // A master that stops acknowledging is still detected.
+    master.welcome().await;
+    stop.cancel();
+    node.await.expect("no panic").expect("no error");
+    master.task.abort();
+}

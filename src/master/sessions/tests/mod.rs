@@ -2,6 +2,7 @@
 //! cluster.
 
 mod assignments;
+mod heartbeats;
 mod node_writes;
 mod volumes;
 

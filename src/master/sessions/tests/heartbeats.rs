@@ -1,0 +1,59 @@
+//! Tests of the heartbeat interval on a master with many nodes.
+
+use super::*;
+
+/// The two ends of a node's session.
+struct TestSession {
+    up: mpsc::Sender<Result<pb::NodeMessage, Status>>,
+    down: MasterMessageStream,
+}
+
+impl TestSession {
+    async fn open(sessions: &NodeSessionManager, name: &str) -> Self {
+        let (up, messages) = mpsc::channel(1);
+        let hello = pb::Hello { node: name.into(), uid: name.into(), ..Default::default() };
+        up.send(Ok(pb::NodeMessage { message: Some(Up::Hello(hello)) })).await.expect("room");
+        let down = sessions.open(name.into(), name.into(), ReceiverStream::new(messages)).await.expect("a session");
+        Self { up, down }
+    }
+
+    /// Sends a heartbeat and returns its acknowledgement.
+    async fn heartbeat(&mut self, extra_interval_seconds: u32) -> pb::HeartbeatAck {
+        let heartbeat = Up::Heartbeat(pb::Heartbeat { extra_interval_seconds, ..Default::default() });
+        self.up.send(Ok(pb::NodeMessage { message: Some(heartbeat) })).await.expect("an open session");
+        loop {
+            let received = self.down.next().await.expect("an open session").expect("no error");
+            if let Some(Down::HeartbeatAck(ack)) = received.message {
+                return ack;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_interval_grows_only_beyond_500_nodes() {
+    let (mut state, names) = (cluster(), Vec::from_iter((1..=501).map(|number| format!("node-{number}"))));
+    names.iter().for_each(|name| store(&mut state, "nodes", &json!({"metadata": {"name": name, "uid": name}})));
+    let ((sessions, _senders), mut open) = (sessions(state), Vec::new());
+    for name in &names {
+        open.push(TestSession::open(&sessions, name).await);
+        assert_eq!(open[0].heartbeat(0).await.extra_interval_seconds, u32::from(open.len() > 500), "{name}");
+    }
+    assert_eq!([1000, 1001, 2500, 10_000].map(extra_interval_seconds), [1, 2, 4, 4]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn silence_counts_from_the_end_of_the_announced_interval_on_every_master() {
+    for (announced_seconds, silent_seconds) in [(0, 6), (3, 3), (u32::MAX, 2)] {
+        let (sessions, _senders) = sessions(cluster());
+        let mut session = TestSession::open(&sessions, "n1").await;
+        session.heartbeat(announced_seconds).await;
+        let (own, other) = (&sessions.0.deps.heartbeats, NodeHeartbeats::default());
+        // Neither an election nor a lapse of the leader lease shortens the interval.
+        own.start_grace_period(&sessions.state());
+        own.exclude_outage(Duration::from_millis(100));
+        tokio::time::advance(Duration::from_secs(6)).await;
+        other.record_report(&own.report(sessions.nodes()));
+        assert_eq!(other.age("n1"), Some(Duration::from_secs(silent_seconds)), "{announced_seconds}");
+    }
+}
