@@ -14,12 +14,12 @@ use replica::ReplicatedStoreHandle;
 use replica::watch::WatchFilter;
 use rpc::pb;
 use state::{Key, Revision, State};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use super::assignment::{NodeObjectSyncTracker, PendingNodeAssignmentUpdate};
 use super::writes::StoreSizeQuotaTier;
-use super::{NodeSessionManager, budget, change_signals, sleep_until_some};
+use super::{NodeSessionManager, budget, change_signals, sleep_until_some, yield_to_heartbeats};
 
 /// Size at which an assignment message is ended, in bytes. Its last object can add up to 1.5 MiB.
 const PART_BYTES: usize = 256 << 10;
@@ -51,7 +51,7 @@ impl NodePodAssignmentFeed {
     pub async fn run(mut self, state: Arc<State>) -> Option<()> {
         let (replica, epoch) = (self.sessions.replica().clone(), self.sessions.0.deps.epoch);
         let mut watches = NodePodAssignmentWatches::new(&replica, &self.node, state.revision());
-        self.wait_for_turn().await;
+        wait_for_turn(&self.sessions.0.full_assignment_turns).await;
         let mut update = Some(self.tracker.full(&state, &self.node, epoch));
         let mut revision = state.revision();
         drop(state);
@@ -76,18 +76,11 @@ impl NodePodAssignmentFeed {
                     self.report_withheld_pods(&mut reported);
                 }
             }
-            self.wait_for_turn().await;
+            wait_for_turn(&self.sessions.0.turns).await;
             watches.drain();
             let state = replica.local_state();
             (update, revision) = (self.tracker.changes(&state, &self.node, epoch), state.revision());
         }
-    }
-
-    /// Waits until this node's assignment may be computed. One comparison then serves all changes of that time.
-    async fn wait_for_turn(&mut self) {
-        let started = Instant::now();
-        self.sessions.yield_to_heartbeats().await;
-        metrics::histogram!("hactl_node_work_wait_seconds", "work" => "assignment").record(started.elapsed());
     }
 
     async fn send(&mut self, mut update: PendingNodeAssignmentUpdate) -> Option<()> {
@@ -128,6 +121,13 @@ impl NodePodAssignmentFeed {
             });
         }
     }
+}
+
+/// Waits until a node's assignment may be computed. One comparison then serves all changes of that time.
+async fn wait_for_turn(turns: &Semaphore) {
+    let started = Instant::now();
+    yield_to_heartbeats(turns).await;
+    metrics::histogram!("hactl_node_work_wait_seconds", "work" => "assignment").record(started.elapsed());
 }
 
 /// The watches on a node's pods, on its Node, and on each object that the pods refer to.

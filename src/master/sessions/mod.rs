@@ -78,6 +78,8 @@ const MAX_INFLIGHT_WRITES: usize = 64;
 const MAX_PENDING_LEASE_RENEWALS: usize = 8;
 /// Maximum number of assignments and writes of nodes that are ready to run at once. A heartbeat waits for no more.
 const MAX_RUNNABLE_WORK: usize = 16;
+/// The same limit for the full assignments of new sessions, each of which parses all pods of its node.
+const MAX_RUNNABLE_FULL_ASSIGNMENTS: usize = 4;
 /// Minimum interval between two heartbeats of one node that count towards the master's delay.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The nodes of a master that has more than this many lengthen their heartbeat interval to keep to this total rate.
@@ -146,8 +148,10 @@ struct NodeSessionManagerState {
     disconnect: Mutex<CancellationToken>,
     next_serial: AtomicU64,
     write_permits: tokio::sync::Semaphore,
-    /// The queue of [`NodeSessionManager::yield_to_heartbeats`].
+    /// The queue of writes and assignment changes; see [`yield_to_heartbeats`].
     turns: tokio::sync::Semaphore,
+    /// A separate queue for full assignments, so that the nodes of a failed master do not delay those of this one.
+    full_assignment_turns: tokio::sync::Semaphore,
     /// The writes that wait for admission webhooks, by node.
     webhook_waits: apiserver::ConcurrencyPermitPool,
     rates: rate_limits::NodeWriteRateLimiters,
@@ -185,6 +189,7 @@ impl NodeSessionManager {
             next_serial: AtomicU64::new(1),
             write_permits: tokio::sync::Semaphore::new(writes::MAX_CONCURRENT_WRITES),
             turns: tokio::sync::Semaphore::new(MAX_RUNNABLE_WORK),
+            full_assignment_turns: tokio::sync::Semaphore::new(MAX_RUNNABLE_FULL_ASSIGNMENTS),
             webhook_waits: apiserver::ConcurrencyPermitPool::new(
                 ("", writes::MAX_WEBHOOK_WAITS),
                 ("", writes::MAX_WEBHOOK_WAITS_PER_NODE),
@@ -220,14 +225,6 @@ impl NodeSessionManager {
 
     fn overload(&self) -> &OverloadMonitor {
         self.0.deps.heartbeats.overload()
-    }
-
-    /// Waits for a turn to compute an assignment or a write. Tokio has no priorities, so such work queues here instead
-    /// of in the runtime, where thousands of tasks would be ahead of every heartbeat and API request.
-    async fn yield_to_heartbeats(&self) {
-        // The semaphore is never closed.
-        let _turn = self.0.turns.acquire().await;
-        tokio::task::yield_now().await;
     }
 
     fn replica(&self) -> &ReplicatedStoreHandle {
@@ -354,6 +351,14 @@ impl NodeSessionManager {
         let first = |(): &mut ()| PollNext::Left;
         Ok(futures::stream::select_with_strategy(ReceiverStream::new(stream), assignments, first).boxed())
     }
+}
+
+/// Waits for a turn to compute an assignment or a write. Tokio has no priorities, so such work queues here instead of
+/// in the runtime, where thousands of tasks would be ahead of every heartbeat and API request.
+async fn yield_to_heartbeats(turns: &tokio::sync::Semaphore) {
+    // The semaphore is never closed.
+    let _turn = turns.acquire().await;
+    tokio::task::yield_now().await;
 }
 
 /// Runs `work` for one item. Returns `None` after a panic, and the session continues without that result.

@@ -248,7 +248,7 @@ impl NodeSessionManager {
         let started = tokio::time::Instant::now();
         let waiting = async {
             let permit = self.write_permit(class).await;
-            self.yield_to_heartbeats().await;
+            super::yield_to_heartbeats(&self.0.turns).await;
             permit
         };
         let permit = tokio::time::timeout(MAX_WRITE_WAIT, waiting).await.ok();
