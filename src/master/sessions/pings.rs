@@ -19,6 +19,8 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The number of this master's nodes that ping the same target.
 const NODES_PER_TARGET: usize = 3;
+/// Maximum number of this master's nodes that take part in one round.
+const MAX_PINGING_NODES: usize = 64;
 /// Maximum number of targets in one ping request. It keeps the packets within a socket's send buffer while they wait
 /// for ARP.
 const MAX_TARGETS_PER_REQUEST: usize = 16;
@@ -70,17 +72,17 @@ impl NodeSessionManager {
         };
         let nodes: Vec<NodeSessionHandle> = {
             let connected = self.connected();
-            connected
-                .iter()
-                .filter(|(name, node)| node.can_ping && is_healthy(name))
-                .map(|(_, node)| node.clone())
-                .collect()
+            // The Raft thread takes this lock too, so only a few of a large master's nodes are looked up.
+            let first = if connected.len() > MAX_PINGING_NODES { *next_node % connected.len() } else { 0 };
+            let rotated = connected.iter().skip(first).chain(connected.iter().take(first));
+            let healthy = rotated.filter(|(name, node)| node.can_ping && is_healthy(name));
+            healthy.take(MAX_PINGING_NODES).map(|(_, node)| node.clone()).collect()
         };
         let requests = FuturesUnordered::new();
         for chunk in targets.chunks(MAX_TARGETS_PER_REQUEST) {
             for _ in 0..NODES_PER_TARGET.min(nodes.len()) {
-                *next_node = (*next_node + 1) % nodes.len();
-                requests.push(self.request_ping(&nodes[*next_node], chunk));
+                *next_node = next_node.wrapping_add(1);
+                requests.push(self.request_ping(&nodes[*next_node % nodes.len()], chunk));
             }
         }
         requests.concat().await
