@@ -47,6 +47,8 @@ fn is_plausible_flow(flow: &pb::Flow, window_ms: u32) -> bool {
 pub(super) struct NodeUsageReportCache {
     /// Each node's report, with the time at which it arrived.
     reports: Mutex<BTreeMap<String, (Instant, pb::HeldUsage)>>,
+    /// The time at which expired reports were last removed.
+    pruned_at: Mutex<Option<Instant>>,
     /// The time of the last query that read byte counts.
     bytes_read_at: Mutex<Option<Instant>>,
 }
@@ -63,7 +65,10 @@ impl NodeUsageReportCache {
             return;
         }
         let mut cache = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
-        if cache.insert(report.node.clone(), (Instant::now(), report)).is_none() {
+        cache.insert(report.node.clone(), (Instant::now(), report));
+        let mut pruned_at = self.pruned_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if pruned_at.is_none_or(|at| at.elapsed() > MAX_USAGE_AGE) {
+            *pruned_at = Some(Instant::now());
             cache.retain(|_, (at, _)| at.elapsed() <= MAX_USAGE_AGE);
         }
     }
