@@ -538,14 +538,16 @@ fn revocation_watch(shared: &Arc<MasterContext>, admitted: IdentityCheckFn) -> R
                 let mut watcher = replica.watch(filter.clone(), replica.local_state().revision());
                 // Check after the watch has started, so that no change is missed.
                 loop {
+                    let was_serving = leadership.borrow_and_update().serving;
                     if let Err(reason) = check_not_revoked(&identity, &replica, &admitted) {
                         return reason.to_string();
                     }
+                    let is_conclusive = was_serving && leadership.has_changed().is_ok_and(|changed| !changed);
                     tokio::select! {
                         // The watch fell behind compaction; restart it.
                         next = watcher.next() => if next.is_err() { break },
-                        // Check again when this master has caught up.
-                        Ok(()) = leadership.changed() => {}
+                        // Check again when this master has caught up. An election must not wake every connection.
+                        Ok(()) = leadership.changed(), if !is_conclusive => {}
                     }
                 }
             }
