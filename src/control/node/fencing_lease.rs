@@ -140,7 +140,8 @@ impl FencingLeaseExpiryTracker {
             _ => {
                 self.withheld.clear();
                 self.deleted_without_restart.clear();
-                state.list("", "pods", None).for_each(|(key, _)| self.track_pod(state, key, now));
+                let fenced = state.list("", "pods", None).filter(|(_, pod)| duration(pod).is_some());
+                fenced.for_each(|(key, _)| self.track_pod(state, key, now));
             }
         }
         self.deleted_without_restart.retain(|node| state.on_node(node).next().is_some());

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::deferred_writes::DeferringWriter;
 use super::heartbeats::NodeSilence;
 use super::overload::{LATE_AFTER, MAX_GRACE_EXTENSION, MIN_LATE_NODES};
-use super::panic_isolation::catch_panic;
+use super::panic_isolation::{block_in_place, catch_panic};
 use super::{LeaderContext, NodeHeartbeats};
 
 /// Maximum interval between node health checks, like kube-controller-manager's `--node-monitor-period`.
@@ -219,22 +219,26 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         metrics::histogram!("hactl_node_heartbeat_wait_seconds", "stage" => "check").record(due.elapsed());
         let state = leader.replica.local_state();
         let mut context = leader.context();
-        let observed = monitor.observe(&state, &leader.heartbeats, &context.settings);
+        // The first check reads all Nodes and pods, and later ones can renew hundreds of Leases.
+        let writes = block_in_place(|| {
+            let observed = monitor.observe(&state, &leader.heartbeats, &context.settings);
+            let writes = catch_panic("leader", "node lifecycle", || {
+                let mut writes = node_health::sync_nodes(&state, &observed, &mut context);
+                writes.extend(monitor.renew_leases(&state, &leader.heartbeats, &mut context));
+                writes
+            });
+            let mut writes = writes.unwrap_or_default();
+            match catch_panic("leader", "fencing", || fence.reconcile(&state, started.elapsed(), &mut context)) {
+                Some(fenced) => writes.extend(fenced),
+                // A new fencing state waits for every lease to expire again, which is safe.
+                None => fence = control::node::fencing_lease::FencingLeaseExpiryTracker::default(),
+            }
+            writes
+        });
+        drop(state);
         if reachability.has_recent_suspect() {
             ticker.reset_after(SUSPECT_MONITOR_PERIOD.min(period));
         }
-        let writes = catch_panic("leader", "node lifecycle", || {
-            let mut writes = node_health::sync_nodes(&state, &observed, &mut context);
-            writes.extend(monitor.renew_leases(&state, &leader.heartbeats, &mut context));
-            writes
-        });
-        let mut writes = writes.unwrap_or_default();
-        match catch_panic("leader", "fencing", || fence.reconcile(&state, started.elapsed(), &mut context)) {
-            Some(fenced) => writes.extend(fenced),
-            // A new fencing state waits for every lease to expire again, which is safe.
-            None => fence = control::node::fencing_lease::FencingLeaseExpiryTracker::default(),
-        }
-        drop(state);
         for outcome in writer.write_all(writes).await {
             match outcome {
                 // A rejected command conflicted with another writer; the next check retries it.
