@@ -179,9 +179,8 @@ impl StatefulSetReconciler<'_, '_> {
                 .clone()
                 .all(|ordinal| self.pods.get(&ordinal).is_some_and(|(_, pod)| self.workload.is_available(pod)));
         let with_set = self.deletes_claims_when_deleted.then_some(set);
-        let left = state.owned_by(&set.header.uid).filter(|key| {
-            key.group.is_empty() && key.resource == CLAIMS && key.namespace == self.workload.key.namespace
-        });
+        let left = state.dependents_of_resource(&set.header.uid, "", CLAIMS).map(|(key, _)| key);
+        let left = left.filter(|key| key.namespace == self.workload.key.namespace);
         let mut owners = BTreeMap::from_iter(left.map(|key| (key.clone(), (with_set, set))));
         for (ordinal, (_, pod)) in &self.pods {
             let with_pod = (!self.ordinals.contains(ordinal) && self.deletes_claims_when_scaled).then_some(&***pod);
