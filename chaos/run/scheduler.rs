@@ -16,8 +16,6 @@ use super::nemeses::{InjectedFaultDescription, Nemesis, NemesisRegistryEntry, is
 
 /// Range of the pause between two fault injections, in milliseconds.
 const PAUSE_MS: (u64, u64) = (300, 2_500);
-/// How long healing a fault is retried after all other faults have been healed.
-const HEAL_TIMEOUT: Duration = Duration::from_secs(120);
 const HEAL_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 struct ActiveNemesisFault {
@@ -115,7 +113,7 @@ impl NemesisScheduler {
         };
         let now = Instant::now();
         let stuck = if self.active.is_empty() { *active.stuck_since.get_or_insert(now) } else { now };
-        if now - stuck > HEAL_TIMEOUT {
+        if now - stuck > active.nemesis.heal_timeout() {
             return Err(error).context(format!("failed to heal {}", active.spec.name));
         }
         (active.until, active.heal_failed) = (now + HEAL_RETRY_INTERVAL, true);

@@ -11,6 +11,8 @@ pub mod network;
 pub(crate) mod node;
 pub(crate) mod process;
 
+use std::time::Duration;
+
 use anyhow::{Result, bail};
 use async_trait::async_trait;
 
@@ -50,6 +52,11 @@ pub trait Nemesis: Send {
 
     /// Heals the fault. It is retried after an error.
     async fn heal(&mut self, context: &mut NemesisContext) -> Result<()>;
+
+    /// Returns how long healing is retried after all other faults have been healed.
+    fn heal_timeout(&self) -> Duration {
+        Duration::from_secs(120)
+    }
 }
 
 /// A registry entry that describes a nemesis and creates instances of it.

@@ -1,5 +1,7 @@
 //! Kills the Docker daemon of a node. Only daemons that the target started itself are killed.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use async_trait::async_trait;
 
@@ -28,5 +30,10 @@ impl Nemesis for DockerKillNemesis {
         }
         self.victim = None;
         Ok(())
+    }
+
+    /// After a kill, Docker 20.10 can spend 30 s on each stale sandbox before it responds.
+    fn heal_timeout(&self) -> Duration {
+        Duration::from_secs(600)
     }
 }
