@@ -9,7 +9,7 @@ use rpc::pb;
 use state::State;
 use tokio::time::Instant;
 
-use super::overload::{LATE_AFTER, MAX_GRACE_EXTENSION, OverloadMonitor};
+use super::overload::{LATE_AFTER, MAX_GRACE_EXTENSION, OverloadMonitor, extra_interval_seconds};
 use super::reachability::PodReachabilityTracker;
 
 /// A node that has been silent for this long, not counting its master's stalls, is not reported to the leader.
@@ -92,7 +92,7 @@ impl NodeHeartbeats {
     }
 
     /// Records a heartbeat whose successor is due `extra_interval` later than usual. Silence counts only after that
-    /// time, so no rule about silent nodes depends on the interval.
+    /// time.
     pub(crate) fn record_extended(&self, node: &str, extra_interval: Duration) {
         record_in(&mut self.table(), node, Instant::now() + extra_interval, Duration::ZERO);
     }
@@ -102,11 +102,13 @@ impl NodeHeartbeats {
         let (now, map) = (Instant::now(), self.table());
         let (mut nodes, mut late_nodes) = (Vec::with_capacity(connected.len()), 0);
         for name in connected {
-            let Some(NodeSilence { age, stalled, .. }) = map.get(&name).map(|last| last.silence(now)) else { continue };
+            let Some(last) = map.get(&name) else { continue };
+            let NodeSilence { age, stalled, .. } = last.silence(now);
             late_nodes += usize::from(age > LATE_AFTER);
             if age.saturating_sub(stalled) < MAX_REPORTED_SILENCE {
                 let (silent_ms, stalled_ms) = (milliseconds(age), milliseconds(stalled));
-                nodes.push(pb::NodeAlive { name, uid: String::new(), silent_ms, stalled_ms });
+                let extra_interval_ms = last.at.saturating_duration_since(now).as_millis() as u32;
+                nodes.push(pb::NodeAlive { name, uid: String::new(), silent_ms, stalled_ms, extra_interval_ms });
             }
         }
         drop(map);
@@ -120,6 +122,7 @@ impl NodeHeartbeats {
         let (now, mut map) = (Instant::now(), self.table());
         for node in &report.nodes {
             let at = now.checked_sub(Duration::from_millis(node.silent_ms)).unwrap_or(now);
+            let at = at + Duration::from_millis(node.extra_interval_ms.into());
             record_in(&mut map, &node.name, at, Duration::from_millis(node.stalled_ms).min(MAX_GRACE_EXTENSION));
         }
     }
@@ -178,13 +181,11 @@ impl NodeHeartbeats {
     /// Resets the heartbeats for a new leader: every existing node starts a full grace period, and deleted nodes are
     /// dropped.
     pub fn start_grace_period(&self, state: &State) {
-        let assumed = LastNodeHeartbeat::assumed(Instant::now());
-        let mut nodes = BTreeMap::from_iter(state.list("", "nodes", None).map(|(key, _)| (key.name.clone(), assumed)));
-        let mut table = self.table();
-        for (name, extended) in table.iter().filter(|(_, last)| last.at > assumed.at) {
-            nodes.get_mut(name).into_iter().for_each(|last| *last = *extended);
-        }
-        *table = nodes;
+        let names = Vec::from_iter(state.list("", "nodes", None).map(|(key, _)| key.name.clone()));
+        // The longest interval results if one master has all nodes.
+        let extra_interval = Duration::from_secs(extra_interval_seconds(names.len()).into());
+        let assumed = LastNodeHeartbeat::assumed(Instant::now() + extra_interval);
+        *self.table() = names.into_iter().map(|name| (name, assumed)).collect();
     }
 
     /// Starts a grace period for a node, unless it is known.

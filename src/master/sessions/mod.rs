@@ -54,7 +54,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::leader::NodeHeartbeats;
-use crate::leader::overload::{MAX_GRACE_EXTENSION, MIN_MEASURED_NODES, OverloadMonitor};
+use crate::leader::overload::{
+    MAX_EXTRA_INTERVAL_SECONDS, MAX_GRACE_EXTENSION, MIN_MEASURED_NODES, OverloadMonitor, extra_interval_seconds,
+};
 use crate::membership::epoch_proof::RecoveryEpochProofSigner;
 use assignment::NodeObjectSyncTracker;
 use feed::NodePodAssignmentFeed;
@@ -82,10 +84,6 @@ const MAX_RUNNABLE_WORK: usize = 16;
 const MAX_RUNNABLE_FULL_ASSIGNMENTS: usize = 4;
 /// Minimum interval between two heartbeats of one node that count towards the master's delay.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// The nodes of a master that has more than this many lengthen their heartbeat interval to keep to this total rate.
-const TARGET_HEARTBEATS_PER_SECOND: usize = 500;
-/// The most that is added to the heartbeat interval of one second. The detection of a failure is delayed by as much.
-const MAX_EXTRA_INTERVAL_SECONDS: u32 = 4;
 /// Time without a heartbeat after which a node session is closed, unless the master is overloaded.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a kubelet's process ID, in bytes. The ID is stored on its Node.
@@ -488,7 +486,8 @@ impl NodeSessionLoop<'_> {
                     };
                     match message.message {
                         Some(Up::Heartbeat(heartbeat)) => {
-                            heartbeat_timeout.as_mut().reset(tokio::time::Instant::now() + HEARTBEAT_TIMEOUT);
+                            let timeout = HEARTBEAT_TIMEOUT + Duration::from_secs(announced_seconds(&heartbeat).into());
+                            heartbeat_timeout.as_mut().reset(tokio::time::Instant::now() + timeout);
                             let ack = self.record_heartbeat(&heartbeat, &mut shortest_round_trip_us);
                             if heartbeat.wants_grant && lease_renewals.len() < MAX_PENDING_LEASE_RENEWALS {
                                 lease_renewals.push(self.renew_fencing_leases(heartbeat));
@@ -600,7 +599,7 @@ impl NodeSessionLoop<'_> {
     /// its acknowledgement.
     fn record_heartbeat(&self, heartbeat: &pb::Heartbeat, shortest_round_trip_us: &mut u32) -> pb::HeartbeatAck {
         let previous = self.last_heartbeat.send_replace(tokio::time::Instant::now());
-        let extra_seconds = heartbeat.extra_interval_seconds.min(MAX_EXTRA_INTERVAL_SECONDS);
+        let extra_seconds = announced_seconds(heartbeat);
         self.sessions.0.deps.heartbeats.record_extended(self.name, Duration::from_secs(extra_seconds.into()));
         let (overload, round_trip_us) = (self.sessions.overload(), heartbeat.round_trip_us);
         if round_trip_us != 0 && previous.elapsed() >= MIN_SAMPLE_INTERVAL {
@@ -693,10 +692,9 @@ impl NodeSessionLoop<'_> {
     }
 }
 
-/// Returns by how many seconds the nodes of a master with this many `nodes` should lengthen their heartbeat interval.
-fn extra_interval_seconds(nodes: usize) -> u32 {
-    let seconds = nodes.saturating_sub(1) / TARGET_HEARTBEATS_PER_SECOND;
-    u32::try_from(seconds).unwrap_or(u32::MAX).min(MAX_EXTRA_INTERVAL_SECONDS)
+/// Returns by how many seconds a heartbeat lengthens the interval until the next one, within the limit.
+fn announced_seconds(heartbeat: &pb::Heartbeat) -> u32 {
+    heartbeat.extra_interval_seconds.min(MAX_EXTRA_INTERVAL_SECONDS)
 }
 
 /// Sleeps until `at`, or forever if it is `None`.

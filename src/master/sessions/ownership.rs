@@ -6,7 +6,7 @@
 //! | The Hello's machine has | Typical cause | It gets the Node |
 //! |---|---|---|
 //! | the same id and address | restart, crash, reboot | at once, without a write |
-//! | one of the two | new address, moved data dir, VM cloned with its memory | once the old session has been silent for 2 s |
+//! | one of the two | new address, moved data dir, VM cloned with its memory | once the old session has missed a heartbeat |
 //! | neither | cloned VM, restored backup | once the Node has been Unknown for 2 minutes and all its fencing leases have expired |
 //!
 //! A machine that waits while the other one sends heartbeats is a duplicate. Kubernetes has no counterpart: there both
@@ -30,6 +30,7 @@ use tonic::Status;
 
 use super::writes::StoreSizeQuotaTier;
 use super::{NodeSessionHandle, NodeSessionManager};
+use crate::leader::overload::extra_interval_seconds;
 use crate::membership::addresses::MasterAddressList;
 
 /// The annotation of a Node that names its machine, as `<id>@<address>`.
@@ -173,7 +174,7 @@ fn decide((id, address): (&str, &str), claim: &pb::Machine, holder: NodeOwnerMac
     let closed_own_session = claim.previous_address == address && holder.all_masters_responded;
     let is_gone = match holder.heartbeat_age {
         Some(heartbeat_age) => heartbeat_age >= missed_after,
-        None => closed_own_session || holder.waited >= RECONNECT_TIME,
+        None => closed_own_session || holder.waited >= RECONNECT_TIME + holder.extra_interval,
     };
     (!is_gone).then_some(Kind::Checking)
 }
@@ -252,9 +253,14 @@ impl NodeSessionManager {
                 && NodeHeader::new(current).restarting_instance().is_some()
                 && !node_health::pod_addresses(state, name).addresses.is_empty()
                 && is_other_boot(&node, &hello.node_json);
+            let extra_seconds = match silence.silent_ms {
+                Some(_) => silence.extra_interval_seconds,
+                // With a longer interval, the owner takes longer to notice that its master has failed.
+                None => extra_interval_seconds(state.list("", "nodes", None).count()),
+            };
             let observed = NodeOwnerMachineLiveness {
                 heartbeat_age: silence.silent_ms.map(Duration::from_millis),
-                extra_interval: Duration::from_secs(silence.extra_interval_seconds.into()),
+                extra_interval: Duration::from_secs(extra_seconds.into()),
                 all_masters_responded,
                 waited,
                 has_failed,

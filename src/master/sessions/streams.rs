@@ -32,7 +32,7 @@ use super::{NodeSessionManager, exec};
 
 /// Timeout for a node to connect back for a requested stream.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum age of a node's last heartbeat for a stream to be requested from it. A node sends one per second.
+/// Maximum silence of a node from which a stream is requested. That of a healthy node is at most a second.
 const MAX_HEARTBEAT_AGE: Duration = Duration::from_secs(3);
 /// Time to wait for a node that has no session with any master. A node reconnects within a second when its master
 /// stops.

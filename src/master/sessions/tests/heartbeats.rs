@@ -40,6 +40,11 @@ async fn the_interval_grows_only_beyond_500_nodes() {
         assert_eq!(open[0].heartbeat(0).await.extra_interval_seconds, u32::from(open.len() > 500), "{name}");
     }
     assert_eq!([1000, 1001, 2500, 10_000].map(extra_interval_seconds), [1, 2, 4, 4]);
+
+    let new_leader = NodeHeartbeats::default();
+    new_leader.start_grace_period(&sessions.state());
+    tokio::time::advance(Duration::from_secs(3)).await;
+    assert_eq!(new_leader.ages_ms()["node-1"], 2000, "a new leader allows for the longer interval");
 }
 
 #[tokio::test(start_paused = true)]
@@ -49,11 +54,14 @@ async fn silence_counts_from_the_end_of_the_announced_interval_on_every_master()
         let mut session = TestSession::open(&sessions, "n1").await;
         session.heartbeat(announced_seconds).await;
         let (own, other) = (&sessions.0.deps.heartbeats, NodeHeartbeats::default());
-        // Neither an election nor a lapse of the leader lease shortens the interval.
-        own.start_grace_period(&sessions.state());
+        // A lapse of the leader lease does not shorten the interval.
         own.exclude_outage(Duration::from_millis(100));
-        tokio::time::advance(Duration::from_secs(6)).await;
         other.record_report(&own.report(sessions.nodes()));
-        assert_eq!(other.age("n1"), Some(Duration::from_secs(silent_seconds)), "{announced_seconds}");
+        tokio::time::advance(Duration::from_secs(6)).await;
+        assert_eq!(
+            [own.age("n1"), other.age("n1")],
+            [Some(Duration::from_secs(silent_seconds)); 2],
+            "{announced_seconds}"
+        );
     }
 }
