@@ -2,7 +2,7 @@
 //! master.
 //!
 //! ```text
-//!   connect ─► Hello ─► Welcome ─► { heartbeat each second · outbox · assignments } ─► broken ─► next master
+//!   connect ─► Hello ─► Welcome ─► { heartbeats · outbox · assignments } ─► broken ─► next master
 //! ```
 //! The pod manager applies the assignments, and `streams` uses a separate connection. **Invariants:** an unacknowledged
 //! write is retried in the next session unless a newer one has replaced it. Pods keep running without a master.
@@ -403,7 +403,7 @@ impl KubeletSession {
                         }
                         continue;
                     }
-                    ticks_to_skip = if is_urgent { 0 } else { in_flight.extra_interval_seconds };
+                    ticks_to_skip = if is_urgent { 0 } else { in_flight.next_extra_interval_seconds() };
                     sequence += 1;
                     if self.restart.is_pending() {
                         beat.reset_after(ANNOUNCEMENT_HEARTBEAT);
@@ -419,8 +419,12 @@ impl KubeletSession {
                     };
                     in_flight.timed_heartbeat.get_or_insert((sequence, tokio::time::Instant::now()));
                     in_flight.lease_requests.extend(beat.wants_grant.then(|| (sequence, leases.now())));
-                    if up.try_send(message(Up::Heartbeat(beat))).is_err() && up.is_closed() {
-                        break KubeletSessionError::Closed(address.to_owned());
+                    if up.try_send(message(Up::Heartbeat(beat))).is_err() {
+                        if up.is_closed() {
+                            break KubeletSessionError::Closed(address.to_owned());
+                        }
+                        // The heartbeat was dropped, so the next one must not be skipped.
+                        ticks_to_skip = 0;
                     }
                 }
                 () = leases.requested.notified(), if in_flight.lease_requests.is_empty() => beat.reset_immediately(),
@@ -598,6 +602,8 @@ struct KubeletInflightRequests {
     last_acknowledged: u64,
     /// By how much the master's last acknowledgement has asked to lengthen the heartbeat interval.
     extra_interval_seconds: u32,
+    /// The value of `extra_interval_seconds` when the last heartbeat was sent.
+    previous_extra_interval_seconds: u32,
     /// Send times, on the guard's clock, of the heartbeats that requested fencing leases, by sequence number.
     lease_requests: BTreeMap<u64, Duration>,
     /// The sequence number and send time of the heartbeat whose round trip is being measured.
@@ -619,6 +625,14 @@ struct KubeletInflightRequests {
 }
 
 impl KubeletInflightRequests {
+    /// Returns by how much the next heartbeat interval is lengthened. After a change it is random once, so that the
+    /// nodes of a master do not all send in the same second.
+    fn next_extra_interval_seconds(&mut self) -> u32 {
+        let seconds = self.extra_interval_seconds;
+        let has_changed = std::mem::replace(&mut self.previous_extra_interval_seconds, seconds) != seconds;
+        if has_changed { rand::random_range(0..=seconds) } else { seconds }
+    }
+
     fn has_capacity(&self) -> bool {
         self.writes.len() < MAX_INFLIGHT_WRITES
     }

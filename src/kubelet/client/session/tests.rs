@@ -389,17 +389,18 @@ async fn a_longer_heartbeat_interval_is_announced_and_does_not_time_the_session_
                 _ => None,
             })
             .await;
+        assert!(heartbeat.sequence < 30, "the interval has not reached its limit");
         let ack = pb::HeartbeatAck { sequence: heartbeat.sequence, extra_interval_seconds: 60, ..Default::default() };
         send(&down, Down::HeartbeatAck(ack)).await;
         heartbeat.extra_interval_seconds
     };
-    // The unanswered Node status ends the session after 30 s, which limits this loop.
-    while acknowledge_next().await == 0 {}
+    while acknowledge_next().await != super::MAX_EXTRA_INTERVAL_SECONDS {}
     assert_eq!(acknowledge_next().await, super::MAX_EXTRA_INTERVAL_SECONDS);
     assert!(started.elapsed() >= Duration::from_secs(5), "the kubelet did not skip heartbeats");
 
     // A master that stops acknowledging is still detected.
     master.welcome().await;
+    assert!(started.elapsed() < super::WRITE_RESPONSE_TIMEOUT, "only the unanswered writes have ended the session");
     stop.cancel();
     node.await.expect("no panic").expect("no error");
     master.task.abort();
