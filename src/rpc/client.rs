@@ -38,6 +38,8 @@ pub struct MasterFailoverClient {
     next: Arc<AtomicUsize>,
     /// Whether the master before `next` has just failed, and is therefore tried last.
     avoids_last: Arc<AtomicBool>,
+    /// The number of places by which the order of the other masters is rotated in the next failover.
+    failover_rotation: Arc<AtomicUsize>,
     ping_interval: Duration,
     keep_alive: Duration,
 }
@@ -62,6 +64,7 @@ impl MasterFailoverClient {
             addresses,
             next: Arc::default(),
             avoids_last: Arc::default(),
+            failover_rotation: Arc::default(),
             ping_interval: PING_INTERVAL,
             keep_alive: KEEP_ALIVE,
         }
@@ -71,7 +74,7 @@ impl MasterFailoverClient {
     /// closed when a ping gets no response within `keep_alive`.
     pub fn independent(&self, keep_alive: Duration) -> Self {
         let next = Arc::new(AtomicUsize::new(rand::random::<u8>().into()));
-        Self { next, avoids_last: Arc::default(), keep_alive, ..self.clone() }
+        Self { next, avoids_last: Arc::default(), failover_rotation: Arc::default(), keep_alive, ..self.clone() }
     }
 
     /// Returns a clone whose connections are pinged only after `ping_interval` without data.
@@ -109,6 +112,11 @@ impl MasterFailoverClient {
         self.avoids_last.store(true, Ordering::Relaxed);
     }
 
+    /// Makes the next failover start with a random one of the other masters, instead of the next one in the list.
+    pub fn randomize_next_failover(&self) {
+        self.failover_rotation.store(rand::random::<u16>().into(), Ordering::Relaxed);
+    }
+
     /// Connects to the first master that accepts, starting with the one that last worked, and returns its address and
     /// channel. The attempts overlap; see [`crate::dial`].
     ///
@@ -123,9 +131,12 @@ impl MasterFailoverClient {
         let avoided = self.avoids_last.load(Ordering::Relaxed).then_some(count - 1);
         let delay = move |index: usize| if Some(index) == avoided { AVOIDED_DELAY } else { ATTEMPT_DELAY };
         let addresses: &[String] = &addresses;
-        let attempt = move |index: usize| self.connect_to(&addresses[(position + index) % count]);
+        let rotation = avoided.map_or(0, |_| self.failover_rotation.swap(0, Ordering::Relaxed));
+        let rotated = move |index: usize| if index < count - 1 { (index + rotation) % (count - 1) } else { index };
+        let attempt = move |index: usize| self.connect_to(&addresses[(position + rotated(index)) % count]);
         match first_success_with_retries(count, attempt, delay).await {
             Ok((index, channel)) => {
+                let index = rotated(index);
                 // Remember this master, unless another call has failed over meanwhile.
                 if self.next.compare_exchange(position, position + index, Ordering::Relaxed, Ordering::Relaxed).is_ok()
                 {

@@ -417,6 +417,23 @@ async fn a_client_waits_for_a_slow_master_but_not_for_a_silent_one() {
 }
 
 #[tokio::test]
+async fn a_random_failover_reaches_every_master_but_the_failed_one() {
+    let (pki, mut addresses) = (TestPki::new(), Vec::new());
+    for _ in 0..3 {
+        addresses.push(serve_issuers(&pki, pki.bundles.clone()).await);
+    }
+    let tls = tls::api_client(&pki.bundles.client, None).expect("client");
+    let mut reached = std::collections::BTreeSet::new();
+    for _ in 0..32 {
+        let masters = crate::client::MasterFailoverClient::new(addresses.clone(), tls.clone());
+        masters.randomize_next_failover();
+        masters.fail_over();
+        reached.insert(masters.connect().await.expect("a master responds").0);
+    }
+    assert_eq!(reached, addresses.into_iter().skip(1).collect());
+}
+
+#[tokio::test]
 async fn a_client_fails_over_to_a_reachable_master() {
     let pki = TestPki::new();
     let good = serve_issuers(&pki, pki.bundles.clone()).await;

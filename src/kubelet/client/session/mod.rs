@@ -479,19 +479,13 @@ impl KubeletSession {
             }
         };
         in_flight.requeue_all(&outbox);
-        if in_flight.extra_interval_seconds > 0 {
-            self.skip_random_masters();
+        if in_flight.extra_interval_seconds > 0
+            && let Some(masters) = self.uplink.client()
+        {
+            // The master had so many nodes that they must not all move to its successor in the list.
+            masters.randomize_next_failover();
         }
         KubeletSessionExitReason::Broken(reason, true)
-    }
-
-    /// Makes the coming failover choose any of the other masters. All nodes have the same list, so those of a master
-    /// with many nodes would otherwise all move to its successor.
-    fn skip_random_masters(&self) {
-        let others = self.uplink.addresses().len().saturating_sub(1);
-        for _ in 0..rand::random_range(0..others.max(1)) {
-            self.uplink.switch_master();
-        }
     }
 
     async fn ping(&self, request: pb::PingRequest) -> pb::PingResponse {
