@@ -160,7 +160,7 @@ fn keep_recovery_key(mut key: std::path::PathBuf) -> Result<()> {
         std::fs::rename(&key, &renamed).with_context(|| format!("cannot move {}", key.display()))?;
         key = renamed;
     }
-    println!("kept the recovery key {}: snapshots among the kept files need it", key.display());
+    println!("kept the recovery key {}: if a kept file is a snapshot, it needs this key", key.display());
     Ok(())
 }
 
