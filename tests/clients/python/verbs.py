@@ -27,6 +27,17 @@ def refused(call, status, reason):
     raise AssertionError(f"not refused with {status} {reason}")
 
 
+def retry_on_conflict(update, attempts=20):
+    """Repeats a read-modify-write that loses a race with a controller, like client-go's `RetryOnConflict`."""
+    for _ in range(attempts - 1):
+        try:
+            return update()
+        except ApiException as error:
+            if error.status != 409:
+                raise
+    return update()
+
+
 def typed_objects_live_and_conflict():
     made = core.create_namespaced_config_map(NAMESPACE, config_map("a", k="1"))
     assert made.metadata.uid and made.data == {"k": "1"}
@@ -151,8 +162,15 @@ def workloads_scale():
     scale = apps.read_namespaced_deployment_scale("idle", NAMESPACE)
     # Kubernetes omits a replica count of 0 in a Scale.
     assert (scale.spec.replicas, scale.status.selector) == (None, "app=idle"), scale
-    scale.spec.replicas = 1
-    assert apps.replace_namespaced_deployment_scale("idle", NAMESPACE, scale).spec.replicas == 1
+
+    def scale_up():
+        current = apps.read_namespaced_deployment_scale("idle", NAMESPACE)
+        current.spec.replicas = 1
+        return apps.replace_namespaced_deployment_scale("idle", NAMESPACE, current)
+
+    # A Scale has the resourceVersion of its Deployment, whose status the controller is writing.
+    assert retry_on_conflict(scale_up).spec.replicas == 1
+    refused(lambda: apps.replace_namespaced_deployment_scale("idle", NAMESPACE, scale), 409, "Conflict")
     apps.delete_namespaced_deployment("idle", NAMESPACE, propagation_policy="Foreground")
 
 
