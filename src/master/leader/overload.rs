@@ -38,13 +38,11 @@ const PODS_PER_DELAY: u32 = 250;
 const PACING_BURST: Duration = Duration::from_millis(500);
 /// The nodes of a master that has more than this many lengthen their heartbeat interval to keep to this total rate.
 const TARGET_HEARTBEATS_PER_SECOND: usize = 500;
-/// The most that is added to the heartbeat interval of one second. The detection of a failure is delayed by as much.
-pub const MAX_EXTRA_INTERVAL_SECONDS: u32 = 4;
 
 /// Returns by how many seconds the nodes of a master with this many `nodes` should lengthen their heartbeat interval.
 pub fn extra_interval_seconds(nodes: usize) -> u32 {
     let seconds = nodes.saturating_sub(1) / TARGET_HEARTBEATS_PER_SECOND;
-    u32::try_from(seconds).unwrap_or(u32::MAX).min(MAX_EXTRA_INTERVAL_SECONDS)
+    u32::try_from(seconds).unwrap_or(u32::MAX).min(rpc::MAX_EXTRA_INTERVAL_SECONDS)
 }
 
 /// Tracks whether heartbeats are delayed on this master or, on the leader, on any master. Cheap to clone.

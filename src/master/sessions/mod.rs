@@ -54,9 +54,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::leader::NodeHeartbeats;
-use crate::leader::overload::{
-    MAX_EXTRA_INTERVAL_SECONDS, MAX_GRACE_EXTENSION, MIN_MEASURED_NODES, OverloadMonitor, extra_interval_seconds,
-};
+use crate::leader::overload::{MAX_GRACE_EXTENSION, MIN_MEASURED_NODES, OverloadMonitor, extra_interval_seconds};
 use crate::membership::epoch_proof::RecoveryEpochProofSigner;
 use assignment::NodeObjectSyncTracker;
 use feed::NodePodAssignmentFeed;
@@ -694,7 +692,7 @@ impl NodeSessionLoop<'_> {
 
 /// Returns by how many seconds a heartbeat lengthens the interval until the next one, within the limit.
 fn announced_seconds(heartbeat: &pb::Heartbeat) -> u32 {
-    heartbeat.extra_interval_seconds.min(MAX_EXTRA_INTERVAL_SECONDS)
+    heartbeat.extra_interval_seconds.min(rpc::MAX_EXTRA_INTERVAL_SECONDS)
 }
 
 /// Sleeps until `at`, or forever if it is `None`.

@@ -31,8 +31,6 @@ use crate::store::KubeletStateStore;
 use crate::streams::{self, KubeletStreamingServer};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// The most that a master with many nodes can add to [`HEARTBEAT_INTERVAL`].
-const MAX_EXTRA_INTERVAL_SECONDS: u32 = 4;
 /// The heartbeat interval while a restart waits for its acknowledgement.
 const ANNOUNCEMENT_HEARTBEAT: Duration = Duration::from_millis(50);
 /// Maximum number of ping requests in flight. Further ones get no response, and the master asks other nodes.
@@ -503,7 +501,7 @@ impl KubeletSession {
         if let Down::HeartbeatAck(ack) = &down {
             in_flight.is_overloaded = ack.is_overloaded;
             in_flight.last_acknowledged = ack.sequence;
-            in_flight.extra_interval_seconds = ack.extra_interval_seconds.min(MAX_EXTRA_INTERVAL_SECONDS);
+            in_flight.extra_interval_seconds = ack.extra_interval_seconds.min(rpc::MAX_EXTRA_INTERVAL_SECONDS);
         }
         if let Down::HeartbeatAck(ack) = &down
             && let Some((_, sent)) = in_flight.timed_heartbeat.take_if(|(sequence, _)| *sequence <= ack.sequence)
