@@ -120,9 +120,10 @@ impl NodeHeartbeats {
     pub(crate) fn record_report(&self, report: &pb::NodesAliveRequest) {
         self.overload().observe_delay(Duration::from_millis(report.delay_ms));
         let (now, mut map) = (Instant::now(), self.table());
+        let max_extra_interval = Duration::from_secs(rpc::MAX_EXTRA_INTERVAL_SECONDS.into());
         for node in &report.nodes {
             let at = now.checked_sub(Duration::from_millis(node.silent_ms)).unwrap_or(now);
-            let at = at + Duration::from_millis(node.extra_interval_ms.into());
+            let at = at + Duration::from_millis(node.extra_interval_ms.into()).min(max_extra_interval);
             record_in(&mut map, &node.name, at, Duration::from_millis(node.stalled_ms).min(MAX_GRACE_EXTENSION));
         }
     }
@@ -226,5 +227,14 @@ mod tests {
         heartbeats.record("alive", Duration::ZERO);
         heartbeats.exclude_outage(Duration::from_secs(3));
         assert_eq!(heartbeats.ages_ms()["alive"], 0, "and nobody is heard in the future");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_report_cannot_lengthen_the_interval_beyond_the_limit() {
+        let heartbeats = NodeHeartbeats::default();
+        let node = pb::NodeAlive { name: "dead".into(), extra_interval_ms: u32::MAX, ..Default::default() };
+        heartbeats.record_report(&pb::NodesAliveRequest { nodes: vec![node], ..Default::default() });
+        tokio::time::advance(Duration::from_secs(10)).await;
+        assert_eq!(heartbeats.ages_ms()["dead"], 6000);
     }
 }
