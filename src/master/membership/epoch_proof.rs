@@ -22,9 +22,11 @@ pub struct RecoveryEpochProofSigner {
 
 impl RecoveryEpochProofSigner {
     /// Returns the proof of this master's epoch: its peer certificate in PEM format.
-    pub fn proof(&self) -> Vec<u8> {
+    pub async fn proof(&self) -> Vec<u8> {
+        let trust = self.trust.clone();
+        let credential = tokio::task::spawn_blocking(move || trust.dir().credential(files::PEER)).await;
         // An empty proof proves nothing. A missing certificate is reported elsewhere.
-        self.trust.dir().credential(files::PEER).map(|own| own.certificate_pem.into_bytes()).unwrap_or_default()
+        credential.ok().and_then(Result::ok).map(|own| own.certificate_pem.into_bytes()).unwrap_or_default()
     }
 
     /// Verifies an epoch proof that a node relayed, and records the epoch if the proof is valid.

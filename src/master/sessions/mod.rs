@@ -428,11 +428,15 @@ impl NodeSessionLoop<'_> {
         let mut node_changes = change_signals(self.sessions.replica(), own, state.revision());
         let node = state.get(&Key::node(self.name));
         let earlier_restart = node.and_then(|node| NodeHeader::new(node).restarting_instance()).map(str::to_owned);
+        let epoch_proof = match &deps.epochs {
+            Some(epochs) => epochs.proof().await,
+            None => Vec::new(),
+        };
         let welcome = pb::Welcome {
             epoch: deps.epoch,
             cluster_id: deps.cluster_id.clone(),
             pod_cidr: assignment::pod_cidr(&state, self.name),
-            epoch_proof: deps.epochs.as_ref().map(RecoveryEpochProofSigner::proof).unwrap_or_default().into(),
+            epoch_proof: epoch_proof.into(),
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,
         };
