@@ -50,6 +50,10 @@ pub async fn follow(
             Err(error) => (String::new(), Err(Status::unavailable(error.to_string()))),
         };
         masters.fail_over();
+        if outcome.is_ok() {
+            // Otherwise all proxies of a failed master would move to its successor in the list.
+            masters.randomize_next_failover();
+        }
         match outcome {
             Ok(()) => (backoff, last_contact) = (MIN_RETRY_BACKOFF, Instant::now()),
             // The masters are too old to serve a network feed, so pods start without waiting for one.
