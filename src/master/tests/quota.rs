@@ -113,7 +113,8 @@ impl RunningTestMaster {
                 let status = self.wait_for_leader().await;
                 let own = status.members[0].status.as_ref();
                 let quota = own.and_then(|own| own.disk).is_some_and(|disk| disk.store_quota_bytes == QUOTA);
-                if quota && own.is_some_and(|own| own.state_version == state::VERSION) {
+                let has_namespace = self.get("/api/v1/namespaces/default").await == StatusCode::OK;
+                if quota && has_namespace && own.is_some_and(|own| own.state_version == state::VERSION) {
                     return;
                 }
                 tokio::task::yield_now().await;

@@ -25,6 +25,7 @@ async function typed() {
     const newer = await core.patchNamespacedConfigMap({ name: 'a', namespace, body: { data: { k: '2' } } }, merge);
     assert.deepEqual(newer.data, { k: '2' });
     await refused(core.replaceNamespacedConfigMap({ name: 'a', namespace, body: made }), 409, 'Conflict');
+    await core.createNamespacedConfigMap({ namespace, body: map('second') });
     const page = await core.listNamespacedConfigMap({ namespace, limit: 1 });
     assert.equal(page.items.length, 1);
     assert(page.metadata._continue);

@@ -117,7 +117,8 @@ def watches_resume_where_they_ended():
     seen = []
     for _ in range(3):
         watcher = watch.Watch()
-        for event in watcher.stream(core.list_namespaced_config_map, NAMESPACE, resource_version=start):
+        for event in watcher.stream(
+                core.list_namespaced_config_map, NAMESPACE, resource_version=start, label_selector="kind=test"):
             seen.append((event["type"], event["object"].metadata.name))
             start = watcher.resource_version
             watcher.stop()

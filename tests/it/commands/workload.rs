@@ -194,6 +194,10 @@ fn a_deployment_is_created_updated_and_rolled_back_without_kubectl() {
     let first = assert_same_as_kubectl(&local, "rollout history deploy/web --revision=1");
     assert!(first.starts_with("deployment.apps/web with revision #1\nPod Template:\n  Labels:\tapp=web"), "{first}");
     // Without a node nothing becomes available.
+    eventually("the rollout waits for its new pod", || {
+        let status = ok("rollout status deployment/web --watch=false");
+        if status.contains("1 old replicas are pending termination") { Ok(()) } else { Err(status) }
+    });
     let waits = assert_same_as_kubectl(&local, "rollout status deployment/web --watch=false");
     assert!(waits.starts_with("Waiting for deployment \"web\" rollout to finish: "), "{waits}");
     assert!(local.fails(&["rollout", "status", "deployment/web", "--timeout=1s"]).contains("within 1s"));
