@@ -278,6 +278,11 @@ impl NodeSessionManager {
                 hello.epoch, self.0.deps.epoch
             )));
         }
+        let deps = &self.0.deps;
+        let epoch_proof = match &deps.epochs {
+            Some(epochs) => epochs.proof().await,
+            None => Vec::new(),
+        };
         let mut state = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&state, &name, &uid)?;
         if !self.try_charge(&name, NodeWriteRateLimitClass::Session, 0) {
@@ -304,6 +309,17 @@ impl NodeSessionManager {
                 return Err(Status::unavailable(format!("another machine has claimed node {name} meanwhile")));
             }
         }
+        let welcome = pb::Welcome {
+            epoch: deps.epoch,
+            cluster_id: deps.cluster_id.clone(),
+            pod_cidr: assignment::pod_cidr(&state, &name),
+            epoch_proof: epoch_proof.into(),
+            wire_version: rpc::version::WIRE,
+            wire_needs: rpc::version::OLDEST,
+        };
+        // The Welcome must be the first message, and other tasks can send as soon as the session is in the table.
+        let welcome = pb::MasterMessage { message: Some(Down::Welcome(welcome)) };
+        down.try_send(Ok(welcome)).map_err(|error| Status::internal(error.to_string()))?;
         let connected = NodeSessionHandle {
             serial: self.0.next_serial.fetch_add(1, Ordering::Relaxed),
             down: down.clone(),
@@ -428,21 +444,9 @@ impl NodeSessionLoop<'_> {
         let mut node_changes = change_signals(self.sessions.replica(), own, state.revision());
         let node = state.get(&Key::node(self.name));
         let earlier_restart = node.and_then(|node| NodeHeader::new(node).restarting_instance()).map(str::to_owned);
-        let epoch_proof = match &deps.epochs {
-            Some(epochs) => epochs.proof().await,
-            None => Vec::new(),
-        };
-        let welcome = pb::Welcome {
-            epoch: deps.epoch,
-            cluster_id: deps.cluster_id.clone(),
-            pod_cidr: assignment::pod_cidr(&state, self.name),
-            epoch_proof: epoch_proof.into(),
-            wire_version: rpc::version::WIRE,
-            wire_needs: rpc::version::OLDEST,
-        };
         let addresses = pb::Masters { api_addresses: masters.borrow_and_update().clone() };
         let trusted = trust.borrow_and_update().clone();
-        for message in [Down::Welcome(welcome), Down::Masters(addresses), Down::Trust(trusted)] {
+        for message in [Down::Masters(addresses), Down::Trust(trusted)] {
             if !self.send(message).await {
                 return "the node disconnected".into();
             }

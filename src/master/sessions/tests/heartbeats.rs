@@ -1,4 +1,4 @@
-//! Tests of the heartbeat interval on a master with many nodes.
+//! Tests of the start of a session, and of the heartbeat interval on a master with many nodes.
 
 use super::*;
 
@@ -64,4 +64,15 @@ async fn silence_counts_from_the_end_of_the_announced_interval_on_every_master()
             "{announced_seconds}"
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_request_does_not_overtake_the_welcome() {
+    let (sessions, _senders) = sessions(cluster());
+    let mut session = TestSession::open(&sessions, "n1").await;
+    // The session's task has not run yet, because the runtime has one thread.
+    let request = sessions.open_stream(pb::StreamOpen { node: "n1".into(), ..Default::default() });
+    assert!(request.now_or_never().is_none(), "the request waits for the node");
+    let first = session.down.next().await.expect("an open session").expect("no error");
+    assert!(matches!(first.message, Some(Down::Welcome(_))), "{first:?}");
 }
