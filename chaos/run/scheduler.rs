@@ -25,7 +25,7 @@ struct ActiveNemesisFault {
     fault: usize,
     /// Whether healing has failed so far, perhaps because of another fault.
     heal_failed: bool,
-    /// Time since which healing has failed although no other fault is active.
+    /// Time since which healing has failed although no other fault is left to heal first.
     stuck_since: Option<Instant>,
 }
 
@@ -109,11 +109,15 @@ impl NemesisScheduler {
         let mut active = self.active.swap_remove(at);
         let Err(error) = active.nemesis.heal(context).await else {
             context.history.record_healed(active.fault);
+            self.active.iter_mut().for_each(|other| other.stuck_since = None);
             return Ok(());
         };
         let now = Instant::now();
-        let stuck = if self.active.is_empty() { *active.stuck_since.get_or_insert(now) } else { now };
-        if now - stuck > active.nemesis.heal_timeout() {
+        // Another fault can keep this one from healing, so the time counts only once none of them heals.
+        let all_failed = self.active.iter().all(|other| other.heal_failed);
+        let stuck = if all_failed { *active.stuck_since.get_or_insert(now) } else { now };
+        let other_timeouts = self.active.iter().map(|other| other.nemesis.heal_timeout());
+        if now - stuck > other_timeouts.fold(active.nemesis.heal_timeout(), Duration::max) {
             return Err(error).context(format!("failed to heal {}", active.spec.name));
         }
         (active.until, active.heal_failed) = (now + HEAL_RETRY_INTERVAL, true);
