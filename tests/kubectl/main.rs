@@ -78,7 +78,8 @@ impl<'a> KubectlVersionUnderTest<'a> {
         let shared = std::mem::replace(&mut self.kubeconfig, kubeconfig);
         let (printed_text, code) = self.shell(&format!(
             "kubectl create namespace {namespace} && kubectl config set-context --current --namespace {namespace} &&
-             eventually kubectl get serviceaccount/default configmap/kube-root-ca.crt"
+             eventually kubectl get serviceaccount/default configmap/kube-root-ca.crt &&
+             kubectl get serviceaccount/default configmap/kube-root-ca.crt"
         ));
         assert_eq!(code, 0, "{printed_text}");
         let replacements = [(namespace.clone(), "NS"), (self.home.display().to_string(), "HOME")];
