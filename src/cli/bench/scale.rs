@@ -18,7 +18,7 @@ use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::options;
 use crate::cli::client::admin;
 use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::{ProgressLine, note};
+use crate::cli::output::{ProgressLine, note, pluralize};
 
 /// The default `max-pods` of a node.
 const MAX_PODS_PER_NODE: u32 = 110;
@@ -153,7 +153,11 @@ impl ScaleBenchRun {
             api.create_namespace(&name).await?;
             self.namespaces.push(name);
         }
-        let mut progress = ProgressLine::start(format!("{pods} pods start, in {deployments} Deployments"));
+        let mut progress = ProgressLine::start(format!(
+            "starting {} in {}",
+            pluralize(pods, "pod"),
+            pluralize(deployments, "Deployment")
+        ));
         let (since, mut advanced) = (Instant::now(), Instant::now());
         let (mut starting, mut created, mut requested, mut ready) = (Vec::new(), 0_u32, 0_u32, 0_u32);
         while ready < pods {
