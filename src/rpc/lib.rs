@@ -59,7 +59,7 @@ pub use identity::AuthenticatedCertIdentity;
 
 /// The most that a master with many nodes can add to their heartbeat interval of one second. The detection of a node's
 /// failure is delayed by as much. Masters and kubelets reduce any larger value that they receive to this one.
-pub const MAX_EXTRA_INTERVAL_SECONDS: u32 = 4;
+pub const MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS: u32 = 4;
 
 #[cfg(test)]
 mod tests;

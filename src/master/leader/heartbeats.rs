@@ -120,7 +120,7 @@ impl NodeHeartbeats {
     pub(crate) fn record_report(&self, report: &pb::NodesAliveRequest) {
         self.overload().observe_delay(Duration::from_millis(report.delay_ms));
         let (now, mut map) = (Instant::now(), self.table());
-        let max_extra_interval = Duration::from_secs(rpc::MAX_EXTRA_INTERVAL_SECONDS.into());
+        let max_extra_interval = Duration::from_secs(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS.into());
         for node in &report.nodes {
             let at = now.checked_sub(Duration::from_millis(node.silent_ms)).unwrap_or(now);
             let at = at + Duration::from_millis(node.extra_interval_ms.into()).min(max_extra_interval);

@@ -42,7 +42,7 @@ const TARGET_HEARTBEATS_PER_SECOND: usize = 500;
 /// Returns by how many seconds the nodes of a master with this many `nodes` should lengthen their heartbeat interval.
 pub fn extra_interval_seconds(nodes: usize) -> u32 {
     let seconds = nodes.saturating_sub(1) / TARGET_HEARTBEATS_PER_SECOND;
-    u32::try_from(seconds).unwrap_or(u32::MAX).min(rpc::MAX_EXTRA_INTERVAL_SECONDS)
+    u32::try_from(seconds).unwrap_or(u32::MAX).min(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS)
 }
 
 /// Tracks whether heartbeats are delayed on this master or, on the leader, on any master. Cheap to clone.

@@ -700,7 +700,7 @@ impl NodeSessionLoop<'_> {
 
 /// Returns by how many seconds a heartbeat lengthens the interval until the next one, within the limit.
 fn announced_seconds(heartbeat: &pb::Heartbeat) -> u32 {
-    heartbeat.extra_interval_seconds.min(rpc::MAX_EXTRA_INTERVAL_SECONDS)
+    heartbeat.extra_interval_seconds.min(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS)
 }
 
 /// Sleeps until `at`, or forever if it is `None`.

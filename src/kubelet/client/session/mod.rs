@@ -501,7 +501,8 @@ impl KubeletSession {
         if let Down::HeartbeatAck(ack) = &down {
             in_flight.is_overloaded = ack.is_overloaded;
             in_flight.last_acknowledged = ack.sequence;
-            in_flight.extra_interval_seconds = ack.extra_interval_seconds.min(rpc::MAX_EXTRA_INTERVAL_SECONDS);
+            in_flight.extra_interval_seconds =
+                ack.extra_interval_seconds.min(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS);
         }
         if let Down::HeartbeatAck(ack) = &down
             && let Some((_, sent)) = in_flight.timed_heartbeat.take_if(|(sequence, _)| *sequence <= ack.sequence)

@@ -394,8 +394,8 @@ async fn a_longer_heartbeat_interval_is_announced_and_does_not_time_the_session_
         send(&down, Down::HeartbeatAck(ack)).await;
         heartbeat.extra_interval_seconds
     };
-    while acknowledge_next().await != rpc::MAX_EXTRA_INTERVAL_SECONDS {}
-    assert_eq!(acknowledge_next().await, rpc::MAX_EXTRA_INTERVAL_SECONDS);
+    while acknowledge_next().await != rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS {}
+    assert_eq!(acknowledge_next().await, rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS);
     assert!(started.elapsed() >= Duration::from_secs(5), "the kubelet did not skip heartbeats");
 
     // A master that stops acknowledging is still detected.
