@@ -254,7 +254,7 @@ impl NodeSessionManager {
                 && !node_health::pod_addresses(state, name).addresses.is_empty()
                 && is_other_boot(&node, &hello.node_json);
             let extra_seconds = match silence.silent_ms {
-                Some(_) => silence.extra_interval_seconds,
+                Some(_) => silence.extra_interval_seconds.min(rpc::MAX_EXTRA_HEARTBEAT_INTERVAL_SECONDS),
                 // With a longer interval, the owner takes longer to notice that its master has failed.
                 None => extra_interval_seconds(state.list("", "nodes", None).count()),
             };
