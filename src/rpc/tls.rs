@@ -91,6 +91,11 @@ impl ReloadableCertificate {
         self.0.store(Arc::new(certified(credential, what)?));
         Ok(())
     }
+
+    /// Returns the certificate chain in use, in PEM format and without its key.
+    pub fn chain_pem(&self) -> String {
+        self.0.load().cert.iter().map(|certificate| crate::pki::certificate_to_pem(certificate)).collect()
+    }
 }
 
 fn certified(credential: &CertifiedKeyPem, what: &str) -> Result<CertifiedKey, PkiError> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rpc::AuthenticatedCertIdentity;
 use rpc::peer::RaftPeerClientPool;
-use rpc::pki::{files, inspect};
+use rpc::pki::inspect;
 
 use crate::pki::trust::MasterCertificateManager;
 
@@ -22,11 +22,8 @@ pub struct RecoveryEpochProofSigner {
 
 impl RecoveryEpochProofSigner {
     /// Returns the proof of this master's epoch: its peer certificate in PEM format.
-    pub async fn proof(&self) -> Vec<u8> {
-        let trust = self.trust.clone();
-        let credential = tokio::task::spawn_blocking(move || trust.dir().credential(files::PEER)).await;
-        // An empty proof proves nothing. A missing certificate is reported elsewhere.
-        credential.ok().and_then(Result::ok).map(|own| own.certificate_pem.into_bytes()).unwrap_or_default()
+    pub fn proof(&self) -> Vec<u8> {
+        self.trust.peer_certificate_pem().into_bytes()
     }
 
     /// Verifies an epoch proof that a node relayed, and records the epoch if the proof is valid.

@@ -128,6 +128,11 @@ impl MasterCertificateManager {
         self.signing_cas.load().bundles()
     }
 
+    /// Returns the certificate that this master presents to its peers, in PEM format.
+    pub fn peer_certificate_pem(&self) -> String {
+        self.peer.chain_pem()
+    }
+
     /// Returns this master's PKI directory.
     pub fn dir(&self) -> &PkiDir {
         &self.dir

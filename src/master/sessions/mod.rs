@@ -278,11 +278,6 @@ impl NodeSessionManager {
                 hello.epoch, self.0.deps.epoch
             )));
         }
-        let deps = &self.0.deps;
-        let epoch_proof = match &deps.epochs {
-            Some(epochs) => epochs.proof().await,
-            None => Vec::new(),
-        };
         let mut state = self.replica().read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         check_node(&state, &name, &uid)?;
         if !self.try_charge(&name, NodeWriteRateLimitClass::Session, 0) {
@@ -309,11 +304,12 @@ impl NodeSessionManager {
                 return Err(Status::unavailable(format!("another machine has claimed node {name} meanwhile")));
             }
         }
+        let deps = &self.0.deps;
         let welcome = pb::Welcome {
             epoch: deps.epoch,
             cluster_id: deps.cluster_id.clone(),
             pod_cidr: assignment::pod_cidr(&state, &name),
-            epoch_proof: epoch_proof.into(),
+            epoch_proof: deps.epochs.as_ref().map(RecoveryEpochProofSigner::proof).unwrap_or_default().into(),
             wire_version: rpc::version::WIRE,
             wire_needs: rpc::version::OLDEST,
         };

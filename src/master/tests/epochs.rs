@@ -132,6 +132,10 @@ async fn callers_from_an_earlier_epoch_learn_the_current_one() {
         }
     };
     assert_eq!(welcome.epoch, NOW);
+    let proof = std::str::from_utf8(&welcome.epoch_proof).expect("PEM");
+    let proven = inspect::identity_of_pem(proof, &one.dir().bundles().expect("bundles"));
+    // The proof is the peer certificate, which was issued before this test overrode the configured epoch.
+    assert!(matches!(proven, Ok(Some(AuthenticatedCertIdentity::Peer { epoch: 1, .. }))), "{proven:?}");
     one.stop().await;
 }
 
