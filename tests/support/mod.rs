@@ -213,6 +213,20 @@ impl Drop for LocalTestCluster {
     }
 }
 
+/// Removes the nftables rules and the dataplane process of a node that the test joined itself. Both outlive the node's
+/// process by design. Does nothing if `data_dir` does not exist.
+pub fn leave_cluster(data_dir: &Path) {
+    if !data_dir.exists() {
+        return;
+    }
+    let mut command = Command::new(HACTL);
+    command.args(["cluster", "leave", "--force", "--data-dir"]).arg(data_dir).env_remove("KUBECONFIG");
+    let output = command.stdin(Stdio::null()).output().expect("run hactl");
+    if !output.status.success() {
+        eprintln!("cleaning up failed: {}", text(&output.stderr));
+    }
+}
+
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -77,6 +77,7 @@ impl NodeProcessWithoutDocker {
 impl Drop for NodeProcessWithoutDocker {
     fn drop(&mut self) {
         self.stop();
+        crate::support::leave_cluster(&self.data());
         if std::thread::panicking() {
             let log = self.log();
             let lines: Vec<&str> = log.lines().collect();

@@ -214,6 +214,7 @@ impl SingleMachineCluster {
 impl Drop for SingleMachineCluster {
     fn drop(&mut self) {
         self.stop();
+        crate::support::leave_cluster(&self.file("data"));
     }
 }
 
