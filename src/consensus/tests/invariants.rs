@@ -43,6 +43,7 @@ fn replay_log(storage: &dyn RaftStorageBackend, data_dir: &Path) -> (State, BTre
     let (mut state, mut roots) = (State::default(), BTreeMap::new());
     offline::entries(storage, data_dir, None, &mut |entry| {
         let at = RaftEntryId { term: entry.log_id.leader_id.term, index: entry.log_id.index };
+        assert!(at.index <= state.applied().index + 1, "a snapshot replaced the log before entry {}", at.index);
         state.skip(at);
         if let EntryPayload::Normal(batch) = &entry.payload {
             for command in batch.commands() {
@@ -71,12 +72,18 @@ fn rows(storage: &dyn RaftStorageBackend, data_dir: &Path) -> Vec<(Vec<u8>, Vec<
     rows
 }
 
+/// Waits until the witness has applied all committed entries. If it lagged by more than the leader retains, it would
+/// receive a snapshot, which replaces its log.
+async fn wait_for_witness(cluster: &RaftTestCluster) {
+    cluster.replica(WITNESS).read().await.expect("the witness catches up");
+}
+
 async fn check_random_history(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
     cluster.tune = |config| {
         (config.snapshot_entries, config.keep_entries) =
-            if config.member.id == WITNESS { (u64::MAX / 4, u64::MAX / 4) } else { (15, 1) };
+            if config.member.id == WITNESS { (u64::MAX / 4, u64::MAX / 4) } else { (15, 8) };
     };
     cluster.start(WITNESS).await.expect("starts");
     cluster.members[&WITNESS].initialize().await.expect("the first member");
@@ -84,6 +91,7 @@ async fn check_random_history(seed: u64) {
         cluster.join(id).await;
     }
     for _ in 0..STEPS {
+        wait_for_witness(&cluster).await;
         let id = random.random_range(1..=3);
         match random.random_range(0..40) {
             // A crash of the process, and of the machine; never the witness's disk alone, which all this is compared
@@ -112,6 +120,7 @@ async fn check_random_history(seed: u64) {
     cluster.members[&2].snapshot().await.expect("running");
     cluster.join(4).await;
     for _ in 0..5 {
+        wait_for_witness(&cluster).await;
         let command = random_command(&mut random, cluster.state(4).revision());
         cluster.replica(4).propose(command).await.expect("an outcome");
     }
