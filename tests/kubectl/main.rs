@@ -5,8 +5,8 @@
 //!
 //! The kubectl versions run in parallel. Each runs the transcripts in turn, each in its own namespace. Commands can use
 //! `NS`, that namespace, also as a prefix for cluster-scoped names; `NODE`, a node that no other version uses; and
-//! `eventually COMMAND`, which repeats a command until it succeeds. With `>/dev/null` it only waits: neither its
-//! requests nor its output are recorded.
+//! `eventually COMMAND`, which repeats a command until it succeeds and fails after two minutes. With `>/dev/null` it
+//! only waits: neither its requests nor its output are recorded.
 
 mod normalize;
 #[path = "../support/mod.rs"]
@@ -26,7 +26,10 @@ const RELEASES: &[&str] = &["1.29", "1.31", "1.33"];
 const COMMAND_TIMEOUT: &str = "300s";
 const EVENTUALLY: &str = "#!/bin/sh
 end=$(($(date +%s) + 120))
-until \"$@\" >$HOME/last 2>&1 || [ $(date +%s) -gt $end ]; do sleep 0.1; done
+until \"$@\" >$HOME/last 2>&1; do
+    [ $(date +%s) -le $end ] || { echo \"timed out: $*\"; cat $HOME/last; exit 1; } >&2
+    sleep 0.1
+done
 cat $HOME/last
 ";
 
@@ -78,8 +81,7 @@ impl<'a> KubectlVersionUnderTest<'a> {
         let shared = std::mem::replace(&mut self.kubeconfig, kubeconfig);
         let (printed_text, code) = self.shell(&format!(
             "kubectl create namespace {namespace} && kubectl config set-context --current --namespace {namespace} &&
-             eventually kubectl get serviceaccount/default configmap/kube-root-ca.crt &&
-             kubectl get serviceaccount/default configmap/kube-root-ca.crt"
+             eventually kubectl get serviceaccount/default configmap/kube-root-ca.crt"
         ));
         assert_eq!(code, 0, "{printed_text}");
         let replacements = [(namespace.clone(), "NS"), (self.home.display().to_string(), "HOME")];
