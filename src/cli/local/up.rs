@@ -99,6 +99,7 @@ impl LocalClusterUpArgs {
             self.join_node(&layout, &node.name).await?;
         }
         self.wait_for_nodes(&layout).await?;
+        self.wait_for_default_namespace(&layout).await?;
         note(format!("\nReady. Use it with: export KUBECONFIG={}", layout.kubeconfig().display()));
         Ok(())
     }
@@ -292,6 +293,23 @@ impl LocalClusterUpArgs {
                 (true, true) => None,
                 (_, false) => Some("no leader yet".to_owned()),
                 (false, _) => Some(format!("{voting} of {all}")),
+            })
+        })
+        .await
+    }
+
+    /// Waits until the controllers have created the namespace `default` and its ServiceAccount, which pods need.
+    async fn wait_for_default_namespace(&self, layout: &LocalClusterLayout) -> Result<()> {
+        use k8s_openapi::api::core::v1::ServiceAccount;
+        let processes: Vec<BackgroundProcess> =
+            layout.spec.masters.iter().map(|master| layout.process(&master.name)).collect();
+        let client = KubeconfigFlags::from_path(layout.kubeconfig()).kube_client().await?;
+        let resource = kube::api::ApiResource::erase::<ServiceAccount>(&());
+        let accounts = kube::Api::<kube::api::DynamicObject>::namespaced_with(client, "default", &resource);
+        self.wait("waiting for the namespace default", &processes, async || {
+            Ok(match accounts.get_opt("default").await {
+                Ok(account) => account.is_none().then(|| "no ServiceAccount yet".to_owned()),
+                Err(error) => Some(first_line(&error.into())),
             })
         })
         .await

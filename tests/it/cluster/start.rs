@@ -88,6 +88,13 @@ fn local_up_is_idempotent() {
     assert!(error.contains("1, 3, 5 or 7"), "{error}");
 }
 
+#[test]
+fn local_up_returns_when_pods_can_be_created() {
+    let local = LocalTestCluster::up(1, 0);
+    local.kubectl(&["get", "serviceaccount", "default"]);
+    local.kubectl(&["run", "first", "--image", "unused"]);
+}
+
 /// Converts a value from `docs/reference/settings.md` to the unit used in `/metrics`: bytes, seconds or a count.
 fn number(value: &str) -> f64 {
     let unit = value.trim_start_matches(|letter: char| letter.is_ascii_digit());
