@@ -82,8 +82,9 @@ async fn check_random_history(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = RaftTestCluster::new(RealOrSimulatedDisk::Sim);
     cluster.tune = |config| {
+        // Member 4 takes no snapshots either, so any that it has was sent to it.
         (config.snapshot_entries, config.keep_entries) =
-            if config.member.id == WITNESS { (u64::MAX / 4, u64::MAX / 4) } else { (15, 8) };
+            if [WITNESS, 4].contains(&config.member.id) { (u64::MAX / 4, u64::MAX / 4) } else { (15, 8) };
     };
     cluster.start(WITNESS).await.expect("starts");
     cluster.members[&WITNESS].initialize().await.expect("the first member");
@@ -114,8 +115,10 @@ async fn check_random_history(seed: u64) {
     }
     // One that comes late gets a snapshot, and the rest of the log.
     let leader = cluster.leader().await;
+    let mut expected_term = cluster.state(leader).applied().term;
     if leader == WITNESS {
         cluster.members[&leader].transfer_leader(2).await.expect("transfer");
+        expected_term += 1;
     }
     cluster.members[&2].snapshot().await.expect("running");
     cluster.join(4).await;
@@ -137,7 +140,11 @@ async fn check_random_history(seed: u64) {
         );
         assert_eq!(state.hash(), roots[&WITNESS].hash(), "seed {seed}");
     }
-    assert!(cluster.members[&4].status().await.expect("status").snapshot_index > 0, "it came as a snapshot");
+    // After an unplanned election, the witness may have been the leader and sent its whole log instead.
+    if roots[&4].applied().term == expected_term {
+        let status = cluster.members[&4].status().await.expect("status");
+        assert!(status.snapshot_index > 0, "seed {seed}: member 4 received no snapshot");
+    }
     // A member publishes an entry before it queues the entry's rows, and a shutdown leaves unqueued rows to the log.
     // The state machine handles this request only after the batch that it is applying, so all rows are queued by then.
     for node in cluster.members.values() {
