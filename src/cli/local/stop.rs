@@ -313,7 +313,7 @@ async fn has_session(layout: &LocalClusterLayout, name: &str, since: Duration) -
     if found {
         LocalProcessStartupState::Serving("serves")
     } else {
-        LocalProcessStartupState::Waiting("no master has a session of it yet")
+        LocalProcessStartupState::Waiting("not connected to a master yet")
     }
 }
 

@@ -171,7 +171,7 @@ impl ApiBenchResults {
             let row = BenchResultRow::new("watch p99", watch.p99_ms, format!("{:.1} ms", watch.p99_ms));
             let mut row =
                 row.at_most(MAX_WATCH_LATENCY_MS, " ms", watch.requested_per_s >= EVENTS_PER_S).note(format!(
-                    "from the write's response; p50 {:.1} ms; p99 from its sending {:.1} ms; {:.0} of {} events/s",
+                    "from the write's response; p50 {:.1} ms; p99 from its request {:.1} ms; {:.0} of {} events/s",
                     watch.p50_ms, watch.from_send_p99_ms, watch.per_s, watch.requested_per_s
                 ));
             // The target is missed if the event rate was too low.
