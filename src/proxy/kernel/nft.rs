@@ -60,18 +60,23 @@ impl NftRunner {
         self.execute(script, &["--check"]).await.map(drop)
     }
 
+    /// Starts a process and records its ID under one lock, because the notifications of its changes can arrive before
+    /// this thread runs again.
+    fn spawn_and_record(&self, spawn: impl FnOnce() -> Result<Child, Error>) -> Result<Child, Error> {
+        let mut processes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let child = spawn()?;
+        processes.push_front(child.id().unwrap_or(0));
+        processes.truncate(MAX_RECENT_PIDS);
+        Ok(child)
+    }
+
     async fn execute(&self, script: &str, options: &[&str]) -> Result<String, Error> {
         if script.is_empty() {
             return Ok(String::new());
         }
         let script = script.to_owned();
         let script = crate::run::blocking(move || script_file(&script)).await.map_err(Error::context("nft"))?;
-        let child = spawn(script, options)?;
-        {
-            let mut processes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            processes.push_front(child.id().unwrap_or(0));
-            processes.truncate(MAX_RECENT_PIDS);
-        }
+        let child = self.spawn_and_record(|| spawn(script, options))?;
         let ran = tokio::time::timeout(RUN_TIMEOUT, child.wait_with_output()).await;
         let output = ran.map_err(Error::context("nft"))?.map_err(Error::context("nft"))?;
         if output.status.success() {
@@ -86,5 +91,27 @@ impl NftRunner {
             "nftables 1.0.6 or newer is needed"
         };
         Err(Error::Nft { status: output.status, advice, stderr: stderr.trim().to_owned() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_process_is_recognized_as_soon_as_it_runs() {
+        let runner = NftRunner::default();
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let mut early_result = None;
+        let child = runner.spawn_and_record(|| {
+            let child = Command::new("true").spawn().expect("the process starts");
+            let (monitor, id) = (runner.clone(), child.id().expect("a process ID"));
+            std::thread::spawn(move || sender.send(monitor.is_own_process(id)));
+            // Simulates a preemption of the spawning thread.
+            early_result = receiver.recv_timeout(Duration::from_millis(200)).ok();
+            Ok(child)
+        });
+        child.expect("the process starts").wait().await.expect("the process exits");
+        assert_eq!(early_result.or_else(|| receiver.recv_timeout(RUN_TIMEOUT).ok()), Some(true));
     }
 }
