@@ -152,6 +152,16 @@ fn await_exit(pid: Pid) {
     });
 }
 
+/// Sends SIGSTOP and waits until all threads have stopped. Until then, one could still take a query from a socket.
+fn freeze(pid: Pid) {
+    kill(pid, Signal::SIGSTOP).expect("signalled");
+    eventually("all threads stop", || {
+        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process exists").flatten();
+        let mut statuses = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
+        statuses.all(|status| status.contains("State:\tT")).then_some(()).ok_or(pid)
+    });
+}
+
 fn hactl_pid(lab: &NetworkTestLab, machine: &str) -> Pid {
     let text = std::fs::read_to_string(format!("{}/{machine}/hactl.process", lab.dir)).expect("a pid file");
     Pid::from_raw(text.trim().parse().expect("a pid"))
@@ -256,7 +266,8 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
 
     // Traffic that arrives while no dataplane serves waits in the sockets that `hactl run` holds.
     let (parent, killed) = (hactl_pid(lab, "w1"), only_dataplane(lab, "w1"));
-    kill(parent, Signal::SIGSTOP).and(kill(killed, Signal::SIGKILL)).expect("signalled");
+    freeze(parent);
+    kill(killed, Signal::SIGKILL).expect("signalled");
     await_exit(killed);
     let (query, connection) = (pod.within(|| send_query(dns, "web")), router.connect("192.0.2.5:80"));
     kill(parent, Signal::SIGCONT).expect("signalled");
@@ -264,7 +275,7 @@ fn lookups_and_connections_survive_restarts_an_upgrade_and_a_stop_of_hactl() {
     http_get(connection, "web.example").expect("the next dataplane responds");
 
     let hung = only_dataplane(lab, "w1");
-    kill(hung, Signal::SIGSTOP).expect("signalled");
+    freeze(hung);
     pod.within(|| receive_response(send_query(dns, "web"), 20)).expect("a hung dataplane is replaced");
     await_exit(hung);
 
