@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ContainerStatus, PodStatus, ResourceRequirements};
 use rpc::pki::PkiError;
@@ -19,6 +18,7 @@ use crate::image::pull_records::ImagePullRecords;
 use crate::pod::history::PodContainerRunHistory;
 use crate::pod::plan::ContainerGracefulStopProgress;
 use crate::pod::pod_failure::KubeletPodFailureReason;
+use crate::util::json_text::{self, JsonText};
 use crate::volumes::tokens::CachedServiceAccountToken;
 
 /// Pseudo resource name under which static pods are stored among the node's assigned objects.
@@ -83,7 +83,7 @@ pub struct KubeletCachedApiObject {
     /// Revision at which the object last changed.
     pub revision: u64,
     /// The object as JSON. It is reference counted because the checkpoint is cloned on every change.
-    pub json: Arc<serde_json::value::RawValue>,
+    pub json: JsonText,
     /// Result of the master's admission checks. Set only for a pending pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_fit: Option<PodNodeFitCheckResult>,
@@ -250,7 +250,7 @@ impl KubeletCheckpointStore {
     /// # Errors
     /// Fails if serialization, encryption or the write fails.
     pub fn save(&self, checkpoint: &KubeletCheckpoint) -> Result<(), KubeletCheckpointError> {
-        let plain = serde_json::to_vec(checkpoint)?;
+        let plain = json_text::to_vec(checkpoint)?;
         let ciphertext = self.key.encrypt(&plain)?;
         Ok(write_private(&self.path, &ciphertext)?)
     }
@@ -265,14 +265,14 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let store = KubeletCheckpointStore::open(dir.path()).expect("a store");
         assert_eq!(store.load().revision, 0);
-        let json = serde_json::value::RawValue::from_string("{\"password\":\"hunter2\"}".to_owned()).expect("json");
+        let json = JsonText::from_slice(br#"{"password":"hunter2"}"#).expect("json");
         let object = KubeletCachedApiObject {
             resource: "secrets".to_owned(),
             namespace: "default".to_owned(),
             name: "s".to_owned(),
             uid: "u".to_owned(),
             revision: 3,
-            json: Arc::from(json),
+            json,
             node_fit: None,
         };
         let checkpoint = KubeletCheckpoint { revision: 7, objects: vec![object], ..KubeletCheckpoint::default() };

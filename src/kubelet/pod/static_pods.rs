@@ -26,6 +26,7 @@ use crate::config::Config;
 use crate::pod::checkpoint::{KubeletCachedApiObject, STATIC_PODS};
 use crate::store::KubeletStateStore;
 use crate::util::blocking;
+use crate::util::json_text::JsonText;
 
 const MIRROR_PODS_RESOURCE: &str = "mirrorpods";
 /// The annotation that names a pod's file.
@@ -195,7 +196,7 @@ fn pod(file: &str, text: &str, config: &Config) -> Result<KubeletCachedApiObject
     if !errors.is_empty() {
         return Err(invalid(objects::aggregate(&errors)));
     }
-    let json = serde_json::value::to_raw_value(&pod).map_err(invalid)?.into();
+    let json = JsonText::from(&pod);
     let namespace = meta::namespace(&pod).into();
     Ok(KubeletCachedApiObject { resource: STATIC_PODS.into(), namespace, name, uid, revision: 0, json, node_fit: None })
 }

@@ -2,5 +2,6 @@
 
 pub(crate) mod blocking;
 pub(crate) mod containment;
+pub(crate) mod json_text;
 pub(crate) mod limiter;
 pub mod tree;

@@ -15,7 +15,6 @@ use objects::kinds::pod_amounts;
 use objects::quantity::{self, Quantity};
 use serde::Deserialize;
 use serde_json::Value;
-use serde_json::value::RawValue;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -30,6 +29,7 @@ use crate::stats::disk_usage::{
 };
 use crate::store::KubeletStateStore;
 use crate::util::blocking;
+use crate::util::json_text::JsonText;
 use crate::volumes::{self, manager::VolumeManager};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ const STORAGE: &str = "ephemeral-storage";
 
 /// Handle of the task that enforces the storage limits of one pod.
 struct EphemeralStorageMonitorHandle {
-    pod: watch::Sender<Arc<RawValue>>,
+    pod: watch::Sender<JsonText>,
     task: AbortOnDropHandle<()>,
 }
 
@@ -91,7 +91,7 @@ impl EphemeralStorageLimitEnforcer {
         self.store.read_checkpoint(|checkpoint| checkpoint.pods.get(uid).is_some_and(|record| record.finished))
     }
 
-    async fn monitor(self: Arc<Self>, uid: String, pod: watch::Receiver<Arc<RawValue>>) {
+    async fn monitor(self: Arc<Self>, uid: String, pod: watch::Receiver<JsonText>) {
         let (mut obstructed_checks, mut is_freed) = (0, false);
         loop {
             let started = Instant::now();
@@ -112,7 +112,7 @@ impl EphemeralStorageLimitEnforcer {
     }
 
     /// Measures one pod, and evicts it if it exceeds a limit.
-    async fn enforce(&self, json: &RawValue, obstructed_checks: &mut u32) -> Result<()> {
+    async fn enforce(&self, json: &JsonText, obstructed_checks: &mut u32) -> Result<()> {
         let value: Value = serde_json::from_str(json.get()).map_err(EphemeralStorageError::InvalidPod)?;
         let pod = core::Pod::deserialize(&value).map_err(EphemeralStorageError::InvalidPod)?;
         let uid = podspec::uid(&pod);

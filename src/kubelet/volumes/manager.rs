@@ -254,7 +254,7 @@ mod tests {
             name: "data".into(),
             uid: resource.into(),
             revision: 1,
-            json: serde_json::value::to_raw_value(&json).expect("JSON").into(),
+            json: (&json).into(),
             node_fit: None,
         };
         source["claimRef"] = json!({"uid": "c"});

@@ -25,6 +25,7 @@ use crate::pod::worker::{PodWorkerContext, PodWorkerDesiredState, supervise};
 use crate::runtime::{self, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::roles;
 use crate::store::{KubeletStateStore, key};
+use crate::util::json_text::JsonText;
 
 /// Interval at which all pods are synced even without an event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -511,10 +512,7 @@ fn merge_assignment(
     let mut named = BTreeSet::new();
     for assigned in assignment.objects {
         let Some(name) = assigned.name else { continue };
-        let Ok(json) = String::from_utf8(assigned.json.to_vec())
-            .map_err(drop)
-            .and_then(|text| serde_json::value::RawValue::from_string(text).map_err(drop))
-        else {
+        let Ok(json) = JsonText::from_slice(&assigned.json) else {
             tracing::error!(resource = name.resource, name = name.name, "an assigned object is not valid JSON");
             continue;
         };
@@ -524,7 +522,7 @@ fn merge_assignment(
             name: name.name,
             uid: name.uid,
             revision: assigned.revision,
-            json: Arc::from(json),
+            json,
             node_fit: assigned.node_fit.map(Into::into),
         };
         named.insert(key(&object));

@@ -49,7 +49,7 @@ async fn pruned_containers_keep_their_status_and_do_not_run_again() {
         prune(&runtime).await;
         assert_eq!(summary(&next_status(&mut node, &mut one).await), summary(&before));
 
-        let checkpoint = serde_json::to_vec(&node.stop().await).expect("a checkpoint");
+        let checkpoint = crate::util::json_text::to_vec(&node.stop().await).expect("a checkpoint");
         let checkpoint = serde_json::from_slice(&checkpoint).expect("a checkpoint");
         node = start(runtime.clone(), "c", hollow().1, dir.path(), checkpoint, Duration::ZERO).await;
         node.revision = 100;

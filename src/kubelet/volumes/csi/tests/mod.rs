@@ -115,7 +115,7 @@ impl CsiNodeFixture {
             name: name.into(),
             uid: name.into(),
             revision: 1,
-            json: serde_json::value::to_raw_value(&json).expect("JSON").into(),
+            json: (&json).into(),
             node_fit: None,
         };
         self.store.update_checkpoint(|_, objects| objects.insert(crate::store::key(&object), object));
