@@ -22,6 +22,7 @@ pub mod meta;
 pub mod names;
 pub mod patch;
 pub mod quantity;
+pub mod quarantine;
 pub mod quota;
 mod registry;
 pub mod schedule;

@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::{PrinterColumn, PrinterColumns, StructuralSchema, compare_versions};
 use crate::cel::SchemaRules;
 use crate::kinds::ScaleSubresourceFieldPaths;
+use crate::quarantine::Suspect;
 
 /// The names under which a custom resource is served: `spec.names` or `status.acceptedNames`. Upstream:
 /// `CustomResourceDefinitionNames`.
@@ -171,6 +172,7 @@ impl CustomResourceDefinition {
     /// # Errors
     /// Fails if the stored JSON cannot be parsed.
     pub fn openapi_schemas(&self) -> Result<Vec<Value>, serde_json::Error> {
+        let _scope = Suspect::new(&self.uid, "", "").enter();
         (self.load_schemas)()
     }
 
@@ -180,7 +182,11 @@ impl CustomResourceDefinition {
             schema: StructuralSchema::for_resource(schema),
             rules: SchemaRules::compile(schema),
         };
-        self.compiled.get_or_init(|| Ok(self.openapi_schemas()?.iter().map(compile).collect())).as_deref()
+        let compile_all = || {
+            let _scope = Suspect::new(&self.uid, "", "").enter();
+            Ok(self.openapi_schemas()?.iter().map(compile).collect())
+        };
+        self.compiled.get_or_init(compile_all).as_deref()
     }
 
     pub(crate) fn is_compiled(&self) -> bool {
