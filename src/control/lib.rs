@@ -299,10 +299,13 @@ pub struct Controller {
 
 impl Controller {
     /// Reconciles one key, and requeues it at once if the plan is full. The plan then goes to
-    /// [`admission::admit_plan`].
+    /// [`admission::admit_plan`]. A quarantined object is not reconciled.
     pub fn reconcile_within_budget(&self, state: &State, key: &Key, cx: &mut ReconcileContext) -> ReconcilePlan {
         if let Some(cache) = &cx.index_cache {
             cache.expire(cx.now_ms());
+        }
+        if object::quarantine::check(state, key).is_err() {
+            return ReconcilePlan::default();
         }
         let mut plan = (self.reconcile)(state, key, cx).unwrap_or_else(|error| self.report(&error, state, key, cx));
         if plan.writes.is_full() {

@@ -10,7 +10,7 @@ use serde_json::Value;
 use state::State;
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
-use crate::object::record;
+use crate::object::{quarantine, record};
 
 /// The pod annotation that lists the defaults that were applied.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
@@ -21,9 +21,11 @@ const MAX_DEFAULTS: usize = 10_000;
 const MAX_VIOLATIONS: usize = 100;
 
 /// Returns the `spec.limits` of each LimitRange in the object's namespace, ordered by name.
-fn limit_ranges(request: &AdmissionRequest<'_>, state: &State) -> Vec<Vec<Value>> {
-    let ranges = state.list("", "limitranges", Some(meta::namespace(request.object)));
-    ranges.map(|(_, range)| meta::list(&record::parse(range), &["spec", "limits"]).to_vec()).collect()
+fn limit_ranges(request: &AdmissionRequest<'_>, state: &State) -> Result<Vec<Vec<Value>>, AdmissionError> {
+    let namespace = meta::namespace(request.object);
+    quarantine::check_all(state, ("", "limitranges"), namespace)?;
+    let ranges = state.list("", "limitranges", Some(namespace));
+    Ok(ranges.map(|(_, range)| meta::list(&record::parse(range), &["spec", "limits"]).to_vec()).collect())
 }
 
 fn has_type(limit: &Value, kind: &str) -> bool {
@@ -33,7 +35,7 @@ fn has_type(limit: &Value, kind: &str) -> bool {
 /// Sets the default requests and limits that a pod's containers do not specify.
 pub(super) fn apply_defaults(request: &mut AdmissionRequest<'_>, state: &State) -> Result<(), AdmissionError> {
     let mut count = 0;
-    for range in limit_ranges(request, state) {
+    for range in limit_ranges(request, state)? {
         let mut applied = Vec::new();
         let defaults = range.iter().filter(|limit| has_type(limit, "Container"));
         let defaults =
@@ -85,7 +87,7 @@ pub(super) fn validate(request: &AdmissionRequest<'_>, state: &State) -> Result<
     if request.operation == AdmissionOperation::Update && request.old.is_none_or(same) {
         return Ok(());
     }
-    for range in limit_ranges(request, state) {
+    for range in limit_ranges(request, state)? {
         let mut violations = Vec::new();
         for limit in &range {
             if claim {

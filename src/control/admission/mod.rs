@@ -120,6 +120,12 @@ impl From<objects::typed::DecodeError> for AdmissionError {
     }
 }
 
+impl From<objects::quarantine::Quarantined> for AdmissionError {
+    fn from(error: objects::quarantine::Quarantined) -> Self {
+        Self::Internal(error.to_string())
+    }
+}
+
 /// The warnings and audit annotations that admission produces for a write, whether or not it is rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AdmissionWarningsAndAnnotations {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use state::{Key, Record, State};
 
 use super::{AdmissionError, AdmissionRequest};
-use crate::object::{pod_edit, record};
+use crate::object::{pod_edit, quarantine, record};
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -44,7 +44,9 @@ pub(super) fn service_account(request: &mut AdmissionRequest<'_>, state: &State)
     let name = meta::text(pod, &["spec", "serviceAccountName"]).to_owned();
     meta::set(pod, &["spec", "serviceAccount"], name.as_str().into());
     let namespace = meta::namespace(pod);
-    let account = match state.get(&Key::new("", "serviceaccounts", namespace, &name)) {
+    let key = Key::new("", "serviceaccounts", namespace, &name);
+    quarantine::check(state, &key)?;
+    let account = match state.get(&key) {
         Some(account) if may_affect_pods(account) => record::parse(account),
         Some(_) => Value::Null,
         None if name == DEFAULT_ACCOUNT => Value::Null,

@@ -8,7 +8,7 @@ use state::{Key, State};
 
 use super::{AdmissionError, AdmissionOperation, AdmissionRequest};
 use crate::object::header::PriorityClassHeader;
-use crate::object::record;
+use crate::object::{quarantine, record};
 
 const GROUP: &str = "scheduling.k8s.io";
 const RESOURCE: &str = "priorityclasses";
@@ -35,6 +35,7 @@ impl ResolvedPriorityClass {
     }
 
     /// Looks up a PriorityClass by name. The system classes are found even before their objects are created.
+    /// A quarantined class is not found.
     fn find(state: &State, name: &str) -> Option<Self> {
         let system = || {
             let (name, value) = SYSTEM_PRIORITIES.iter().find(|(system, _)| *system == name)?;
@@ -42,6 +43,7 @@ impl ResolvedPriorityClass {
         };
         state
             .get(&Key::new(GROUP, RESOURCE, "", name))
+            .filter(|class| !quarantine::contains(class))
             .map(|class| Self::from_object(&record::parse(class)))
             .or_else(system)
     }

@@ -6,7 +6,7 @@ use serde_json::Value;
 use state::{Key, State};
 
 use super::{AdmissionError, AdmissionRequest};
-use crate::object::record;
+use crate::object::{quarantine, record};
 
 fn forbidden<T>(reason: String) -> Result<T, AdmissionError> {
     Err(AdmissionError::Forbidden(reason))
@@ -18,7 +18,9 @@ fn find_class(pod: &Value, state: &State) -> Result<Value, AdmissionError> {
     if name.is_empty() {
         return Ok(Value::Null);
     }
-    match state.get(&Key::new("node.k8s.io", "runtimeclasses", "", name)) {
+    let key = Key::new("node.k8s.io", "runtimeclasses", "", name);
+    quarantine::check(state, &key)?;
+    match state.get(&key) {
         Some(class) => Ok(record::parse(class)),
         None => forbidden(format!("pod rejected: RuntimeClass {name:?} not found")),
     }

@@ -3,6 +3,7 @@
 
 #[cfg(test)]
 pub(crate) mod extreme_objects;
+mod quarantine;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

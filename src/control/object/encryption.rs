@@ -24,10 +24,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use objects::kinds::builtin::SECRET;
 use objects::meta;
+use objects::quarantine::Quarantined;
 use serde_json::{Map, Value, json};
 use state::{Key, PutObjectOp, Record};
 
-use crate::object::record;
+use crate::object::header::ObjectHeader;
+use crate::object::{quarantine, record};
 
 /// The record header field that holds the ID of the key with which the body is encrypted.
 pub const KEY_ID_FIELD: &str = "hactl.io/sealed";
@@ -49,6 +51,9 @@ pub enum EncryptionError {
         /// The name of the Secret.
         name: String,
     },
+    /// The Secret must not be parsed.
+    #[error("the Secret {0}")]
+    Quarantined(Quarantined),
     /// The Secret is not a JSON object.
     #[error("not an object")]
     NotAnObject,
@@ -120,6 +125,11 @@ pub fn decrypt_record<'a>(
         return Ok(Cow::Borrowed(record));
     }
     let encryptor = encryptor.ok_or(EncryptionError::NoKeys)?;
+    if quarantine::contains(record) {
+        return Err(EncryptionError::Quarantined(Quarantined(ObjectHeader::new(record).name().to_owned())));
+    }
+
+    let _scope = quarantine::suspect(record).enter();
     let object = decrypt_object(record::parse(record), encryptor)?;
     let plaintext = record::put(&SECRET, &object)?;
     Ok(Cow::Owned(Record {

@@ -13,6 +13,7 @@
 //! **Invariant:** `parse(put(object))` equals the object, except for `resourceVersion`, which is the record's revision,
 //! and for zero values, which are stored as Go encodes them.
 
+use objects::quarantine::{Quarantined, planted};
 use objects::schema::QuantityNormalization;
 use objects::typed::{DecodeError, JsonConvertibleApiType, TypedApiObject};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
@@ -20,7 +21,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use state::{Key, PutObjectOp, Record, StoredObjectIndexedMetadata, StoredOwnerReference, namespace_quota};
 
-use crate::object::encryption;
+use crate::object::header::ObjectHeader;
+use crate::object::{encryption, quarantine};
 
 /// Builds the put operation for a complete JSON object, whose `metadata` gives its key. The body excludes
 /// `resourceVersion`, which the store adds, and `managedFields`, which are stored separately.
@@ -94,31 +96,52 @@ pub fn from_put(put: PutObjectOp, revision: u64) -> Record {
     Record { header, body, split, managed_fields, created: revision, revision }
 }
 
+/// Calls `parse` with a record's JSON, and attributes a crash meanwhile to the record.
+///
+/// # Errors
+/// Fails if the record is quarantined.
+pub(crate) fn parse_with<T>(record: &Record, parse: impl FnOnce(&[u8]) -> T) -> Result<T, Quarantined> {
+    let suspect = quarantine::suspect(record);
+    if suspect.is_quarantined() {
+        return Err(Quarantined(ObjectHeader::new(record).name().to_owned()));
+    }
+
+    let _scope = suspect.enter();
+    planted::abort_if_marked(&record.body, planted::MASTER_MARKER);
+    Ok(parse(&record.json()))
+}
+
+fn undecodable<T: JsonConvertibleApiType>(error: Quarantined) -> DecodeError {
+    DecodeError { type_name: T::TYPE_NAME, reason: error.to_string() }
+}
+
 /// Parses a record into the complete JSON object, including its `resourceVersion`.
+///
+/// A damaged or quarantined record yields an empty object. Where that would allow or destroy something, call
+/// [`quarantine::check`] first.
 pub fn parse(record: &Record) -> Value {
-    // A body written by `put` always parses. A damaged record yields an empty object instead of a panic.
-    serde_json::from_slice(&record.json()).unwrap_or_else(|_| Value::Object(Map::new()))
+    typed(record).unwrap_or_else(|| Value::Object(Map::new()))
 }
 
 /// Reads a record as its `k8s-openapi` struct, for editing or for access to its raw JSON.
 ///
 /// # Errors
-/// Fails if the record is damaged or holds another kind.
+/// Fails if the record is damaged, is quarantined or holds another kind.
 pub fn read<T: JsonConvertibleApiType>(record: &Record) -> Result<TypedApiObject<T>, DecodeError> {
-    TypedApiObject::from_slice(&record.json())
+    parse_with(record, TypedApiObject::from_slice).map_err(undecodable::<T>)?
 }
 
 /// Reads a record as its `k8s-openapi` struct, which lacks unknown fields and must not be written back.
 ///
 /// # Errors
-/// Fails if the record is damaged or holds another kind.
+/// Fails if the record is damaged, is quarantined or holds another kind.
 pub fn decode<T: JsonConvertibleApiType>(record: &Record) -> Result<T, DecodeError> {
-    T::from_slice(&record.json())
+    parse_with(record, T::from_slice).map_err(undecodable::<T>)?
 }
 
-/// Deserializes a record into a typed struct, or returns `None` if it does not match the type.
+/// Deserializes a record into a typed struct, or returns `None` if it is quarantined or does not match the type.
 pub fn typed<T: DeserializeOwned>(record: &Record) -> Option<T> {
-    serde_json::from_slice(&record.json()).ok()
+    parse_with(record, |json| serde_json::from_slice(json).ok()).ok()?
 }
 
 /// Returns the storage key of an object. The namespace is ignored for cluster-scoped kinds.

@@ -15,7 +15,7 @@ use crate::ReconcileContext;
 use crate::admission::{self, AdmissionOperation, WriteAdmissionError};
 use crate::budget::KEY_BYTES;
 use crate::object::header::PodHeader;
-use crate::object::{json, record};
+use crate::object::{json, quarantine, record};
 use crate::registry::SCHEMA_HASH_FIELD;
 
 /// The finalizer for foreground deletion, which keeps an owner until its dependents are deleted.
@@ -246,13 +246,18 @@ fn put(
     put_if_changed(key, Some(current), encoded, purpose)
 }
 
-/// Returns the intent to store an encoded object in place of `current`, or `None` if they are equal.
+/// Returns the intent to store an encoded object in place of `current`, or `None` if they are equal or `current` is
+/// quarantined.
 pub(super) fn put_if_changed(
     key: &Key,
     current: Option<&Record>,
     encoded: Result<PutObjectOp, WriteAdmissionError>,
     purpose: ObjectWriteCategory,
 ) -> Option<PreAdmissionWriteBatch> {
+    // This is no rejection, which would also discard the plan's writes of other objects.
+    if current.is_some_and(quarantine::contains) {
+        return None;
+    }
     let action = match encoded.map(|put| with_schema_hash_of(current, put)) {
         Ok(put) if current.is_some_and(|current| put.body == current.body && put.header == current.header) => {
             return None;

@@ -10,6 +10,7 @@ pub mod definition_status;
 #[cfg(test)]
 mod tests;
 
+use crate::object::record;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
@@ -126,6 +127,7 @@ pub(crate) fn parse_definition(
     record: &Arc<Record>,
     previous: Option<&CustomResourceDefinition>,
 ) -> Result<CustomResourceDefinition, serde_json::Error> {
-    let record = record.clone();
-    CustomResourceDefinition::parse(move || record.json(), previous)
+    let stored = record.clone();
+    let parsed = record::parse_with(record, |_| CustomResourceDefinition::parse(move || stored.json(), previous));
+    parsed.map_err(<serde_json::Error as serde::de::Error>::custom)?
 }

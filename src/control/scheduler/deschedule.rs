@@ -14,7 +14,7 @@ use super::pod::PodBeingScheduled;
 use super::scores::{self, NodePreferenceScore};
 use super::{Scheduler, filters};
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{event, query, record, write};
+use crate::object::{event, quarantine, query, record, write};
 use crate::{PreAdmissionWriteBatch, ReconcileContext, eviction};
 
 /// Maximum number of pods that one descheduling round examines. Each round starts at a random node.
@@ -40,6 +40,11 @@ impl Scheduler {
             if cost > super::MAX_PASS_COST {
                 break;
             }
+            let suspect = quarantine::suspect_at(state, &key);
+            if suspect.is_quarantined() {
+                continue;
+            }
+            let _scope = suspect.enter();
             self.progress.enter(&key);
             let is_stable = is_stable.entry(owner).or_insert_with(|| {
                 let mut pods = query::controlled_by(state, owner, ("", "pods")).map(|(_, pod)| PodHeader::new(pod));

@@ -39,7 +39,7 @@ use crate::node::placement;
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::PodHeader;
-use crate::object::{pod_edit, query, record, write};
+use crate::object::{pod_edit, quarantine, query, record, write};
 use crate::storage::csi;
 use crate::{PreAdmissionWriteBatch, ReconcileContext, budget, eviction, storage};
 use cache::{EquallyPreferredNodes, SchedulerCache};
@@ -235,11 +235,15 @@ impl Scheduler {
             let Some(current) = state.get(&queued.key).filter(|_| self.progress.may_schedule(&queued.key)) else {
                 continue;
             };
+            if quarantine::contains(current) {
+                continue;
+            }
             if held.contains_key(&queued.key) {
                 to_retry.push(queued);
                 continue;
             }
             self.progress.enter(&queued.key);
+            let _scope = quarantine::suspect(current).enter();
             let (placement, is_parked) = self.schedule_one(state, &queued, current, &mut pass, cx);
             // A pod that waits for its victims is not charged for itself, because every pass must reserve its capacity
             // again.

@@ -272,8 +272,10 @@ fn scheduling_digest(node: &Record) -> Option<u128> {
         #[serde(default, rename = "sizeBytes")]
         size_bytes: i64,
     }
-    let (json, mut hasher) = (node.json(), SipHasher13::new());
-    serde_json::from_slice::<NodeJsonView<'_>>(&json).ok()?.status.hash(&mut hasher);
+    let mut hasher = SipHasher13::new();
+    let hash_status =
+        |json: &[u8]| serde_json::from_slice::<NodeJsonView<'_>>(json).map(|view| view.status.hash(&mut hasher));
+    record::parse_with(node, hash_status).ok()?.ok()?;
     for map in [&node.header.labels, &node.header.fields] {
         map.len().hash(&mut hasher);
         map.iter().for_each(|entry| entry.hash(&mut hasher));

@@ -69,7 +69,7 @@ pub(crate) fn claim_of(volume: &Record) -> Option<Key> {
 }
 
 /// Returns the keys of the PersistentVolumeClaims that a pod references.
-pub(crate) fn claims_of<'a>(namespace: &'a str, pod: &'a Record) -> impl Iterator<Item = Key> + 'a {
+pub fn claims_of<'a>(namespace: &'a str, pod: &'a Record) -> impl Iterator<Item = Key> + 'a {
     PodHeader::new(pod).claim_names().map(move |name| claim_key(namespace, name))
 }
 
@@ -177,7 +177,8 @@ pub fn is_pinned(state: &State, pod: &Record, node: &str) -> bool {
     };
     let claims = claims_of(&key.namespace, pod).filter(|claim| !is_ephemeral(state, claim, pod));
     let mut volumes = claims.filter_map(|claim| state.get(&volume_of(state.get(&claim)?)?));
-    volumes.any(|volume| record::decode(volume).is_ok_and(is_local))
+    // A volume that cannot be read may be local, and an eviction cannot be undone.
+    volumes.any(|volume| record::decode(volume).map_or(true, is_local))
 }
 
 /// Returns the bound, unfinished pods that reference a claim. Scans the headers of all pods in the namespace.

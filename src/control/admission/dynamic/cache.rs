@@ -8,7 +8,7 @@ use serde_json::Value;
 use state::{Record, State};
 
 use super::GROUP;
-use crate::object::record;
+use crate::object::{quarantine, record};
 
 /// The compiled objects of one resource of `admissionregistration.k8s.io`. An object is compiled again only when it
 /// changes.
@@ -47,7 +47,10 @@ impl<T> CompiledObjectCache<T> {
                 let is_same = |known: &Record| known.revision == stored.revision && known.body == stored.body;
                 let compiled = match set.by_name.get(&key.name) {
                     Some((known, compiled)) if is_same(known) => compiled.clone(),
-                    _ => Arc::new(compile(&record::parse(stored))),
+                    _ => {
+                        let _scope = quarantine::suspect(stored).enter();
+                        Arc::new(compile(&record::parse(stored)))
+                    }
                 };
                 (key.name.clone(), (stored.clone(), compiled))
             });

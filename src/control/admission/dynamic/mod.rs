@@ -20,11 +20,13 @@ mod tests;
 mod versions;
 mod webhook;
 
+use objects::quarantine::Quarantined;
 use serde_json::Value;
 use state::State;
 
 use super::AdmissionError;
 use crate::auth::authorizer::RequestAuthorizer;
+use crate::object::quarantine;
 pub use cache::CompiledObjectCache;
 pub use conditions::{MatchConditionError, MatchConditions};
 pub use matching::AdmissionMatcher;
@@ -72,6 +74,25 @@ pub struct DynamicAdmission {
     is_disabled: bool,
 }
 
+/// Fails if a webhook configuration, policy or binding is quarantined and can apply to such a request. Its rules and
+/// its failure policy are unknown, so it rejects whatever it might have rejected.
+fn check_quarantine(target: &AdmissionTarget<'_>, state: &State) -> Result<(), Quarantined> {
+    if policy::is_exempt(target) {
+        return Ok(());
+    }
+    for resource in policy::RESOURCES {
+        quarantine::check_all(state, (GROUP, resource), "")?;
+    }
+
+    if target.kind.group == GROUP {
+        return Ok(());
+    }
+    for phase in [AdmissionWebhookPhase::Mutating, AdmissionWebhookPhase::Validating] {
+        quarantine::check_all(state, (GROUP, phase.resource()), "")?;
+    }
+    Ok(())
+}
+
 impl DynamicAdmission {
     /// Returns a value with which no webhook or policy matches any write.
     pub(crate) fn disabled() -> Self {
@@ -81,7 +102,10 @@ impl DynamicAdmission {
     /// Returns whether the rules of any webhook or policy may select such a request. It is asked for every write, whose
     /// object is parsed and copied only if it returns true.
     pub fn may_match(&self, target: &AdmissionTarget<'_>, state: &State) -> bool {
-        !self.is_disabled && (self.webhooks.may_match(target, state) || self.policies.may_match(target, state))
+        !self.is_disabled
+            && (self.webhooks.may_match(target, state)
+                || self.policies.may_match(target, state)
+                || check_quarantine(target, state).is_err())
     }
 
     /// Runs one pass of the mutating policies and webhooks, and returns whether it changed the object.
@@ -96,7 +120,9 @@ impl DynamicAdmission {
     /// Runs the validating policies and webhooks.
     pub(super) async fn validate(&self, request: &mut DynamicAdmissionRequest<'_>) -> Result<(), AdmissionError> {
         self.policies.validate(request).await?;
-        self.webhooks.validate(request).await
+        self.webhooks.validate(request).await?;
+        // This comes last, because a policy or webhook may have been quarantined, and skipped, during this request.
+        Ok(check_quarantine(&request.target, request.state)?)
     }
 
     /// Runs both phases for a request to which no built-in stage applies, such as a Binding, an Eviction or an `exec`.

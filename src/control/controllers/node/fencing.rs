@@ -15,7 +15,7 @@ use serde_json::Value;
 use state::{Key, Record, State};
 
 use crate::node::fencing_lease;
-use crate::object::{query, record};
+use crate::object::{quarantine, query, record};
 use crate::{Controller, ReconcileContext, ReconcilePlan, storage};
 
 /// Raising the state version causes no event, so it is polled during an upgrade.
@@ -63,6 +63,9 @@ fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<Reco
 fn has_opted_in(state: &State, current: &Record, pod: &TypedApiObject<Pod>) -> bool {
     // The owner can be of any kind, so its template is read from JSON.
     let owner = query::controller_of(current).and_then(|uid| state.get(state.by_uid(uid)?));
+    if owner.is_some_and(|owner| quarantine::contains(owner)) {
+        return true;
+    }
     let template = owner.map(|owner| record::parse(owner)["spec"]["template"].take()).unwrap_or_default();
     let was_set_by_user = |annotation: &str| {
         let path = ["f:metadata", "f:annotations", &format!("f:{annotation}")];

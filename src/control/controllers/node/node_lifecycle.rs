@@ -27,7 +27,7 @@ use crate::node::{fencing_lease, node_health};
 use crate::object::conditions::{self, StatusConditionFields};
 use crate::object::event::{self, EventSpec};
 use crate::object::header::{NodeHeader, PodHeader};
-use crate::object::{pod_edit, query, record, write};
+use crate::object::{pod_edit, quarantine, query, record, write};
 use crate::{Controller, PreAdmissionWriteBatch, ReconcileContext, ReconcilePlan, eviction, storage};
 
 /// Pods smaller than this many bytes are handled before all others.
@@ -301,9 +301,11 @@ fn evict(
         return;
     }
     for (pod_key, pod) in small_pods_first(state, &key.name) {
-        if !PodHeader::new(pod).is_active() {
+        if !PodHeader::new(pod).is_active() || quarantine::contains(pod) {
             continue;
         }
+        // A crash on a tenant's pod must not be attributed to the Node.
+        let _scope = quarantine::suspect(pod).enter();
         let object = record::parse(pod);
         // A malformed spec tolerates nothing, so that it cannot keep a pod on a failed node.
         let pod_spec = placement::scheduling_spec(&object["spec"]).unwrap_or_default();

@@ -22,10 +22,11 @@ use std::sync::Arc;
 
 use objects::meta;
 use serde_json::{Value, json};
-use state::State;
+use state::{Key, State};
 
 use super::{AdmissionStatus, AdmissionTarget, CompiledObjectCache, DynamicAdmissionRequest, GROUP, GroupVersion};
 use crate::admission::AdmissionError;
+use crate::object::quarantine;
 use compiled::{CompiledPolicy, CompiledPolicyBinding};
 use parameters::{PolicyParameter, PolicyParameterLoader};
 pub(crate) use parameters::{PolicyParameterKind, authorize_parameters};
@@ -35,6 +36,9 @@ pub(crate) const VALIDATING_POLICIES: &str = "validatingadmissionpolicies";
 const VALIDATING_BINDINGS: &str = "validatingadmissionpolicybindings";
 const MUTATING_POLICIES: &str = "mutatingadmissionpolicies";
 const MUTATING_BINDINGS: &str = "mutatingadmissionpolicybindings";
+/// The resources of all policies and bindings.
+pub(super) const RESOURCES: [&str; 4] =
+    [MUTATING_POLICIES, MUTATING_BINDINGS, VALIDATING_POLICIES, VALIDATING_BINDINGS];
 
 /// Maximum number of combinations of policy, binding and parameter that one phase of a write evaluates.
 const MAX_INVOCATIONS: usize = 10_000;
@@ -129,11 +133,7 @@ impl CompiledPolicyCache {
 
     /// Returns the policies whose rules cover such writes and that have a binding, in the order of their names.
     fn candidates(&self, target: &AdmissionTarget<'_>, state: &State) -> Vec<PolicyWithBindings> {
-        let is_exempt = matches!(
-            target.kind.resource(),
-            (GROUP, MUTATING_POLICIES | MUTATING_BINDINGS | VALIDATING_POLICIES | VALIDATING_BINDINGS)
-        );
-        if is_exempt {
+        if is_exempt(target) {
             return Vec::new();
         }
         let mut policies = self.policies.list(state, self.policy_resource, CompiledPolicy::new);
@@ -153,16 +153,18 @@ impl CompiledPolicyCache {
     }
 
     /// Returns the invocations that match a request. A misconfigured policy or binding yields a denial in its place,
-    /// unless the failure policy is `Ignore`.
+    /// unless the failure policy is `Ignore`. One that needs a quarantined object always yields a denial.
     async fn invocations(&self, request: &DynamicAdmissionRequest<'_>) -> Vec<Result<PolicyInvocation, PolicyDenial>> {
         let (mut found, mut loader) = (Vec::new(), PolicyParameterLoader::default());
         for (policy, bindings) in self.candidates(&request.target, request.state) {
-            let misconfigured = |binding: Option<&CompiledPolicyBinding>, error: &dyn std::fmt::Display| {
+            let denial = |binding: Option<&CompiledPolicyBinding>, error: &dyn std::fmt::Display| {
                 let part = if binding.is_some() { "binding" } else { "policy" };
                 let binding = binding.map(|binding| binding.name.clone());
                 let message = format!("failed to configure {part}: {error}");
-                (!policy.ignores_errors)
-                    .then(|| Err(PolicyDenial { policy: policy.name.clone(), binding, message, reason: None }))
+                Err(PolicyDenial { policy: policy.name.clone(), binding, message, reason: None })
+            };
+            let misconfigured = |binding: Option<&CompiledPolicyBinding>, error: &dyn std::fmt::Display| {
+                (!policy.ignores_errors).then(|| denial(binding, error))
             };
             let version = match policy.matcher.matches(request) {
                 Ok(Some(version)) => version,
@@ -172,10 +174,19 @@ impl CompiledPolicyCache {
                     continue;
                 }
             };
+            // The policy may read `namespaceObject`.
+            if let Err(error) = quarantine::check(request.state, &Key::namespace(&request.namespace)) {
+                found.push(denial(None, &error));
+                continue;
+            }
             let kind = match policy.param_kind.as_ref().map(|kind| kind.resolve(&request.kinds)).transpose() {
                 Ok(kind) => kind,
                 Err(error) => {
-                    found.extend(misconfigured(None, &error));
+                    // A quarantined definition serves no kind.
+                    match quarantine::check_all(request.state, objects::crd::RESOURCE, "") {
+                        Ok(()) => found.extend(misconfigured(None, &error)),
+                        Err(error) => found.push(denial(None, &error)),
+                    }
                     continue;
                 }
             };
@@ -186,12 +197,20 @@ impl CompiledPolicyCache {
                         let (policy, binding, version) = (policy.clone(), binding.clone(), version.clone());
                         Ok(PolicyInvocation { policy, binding, version, parameter })
                     })),
+                    Err(parameters::PolicyParameterError::Quarantined(error)) => {
+                        found.push(denial(Some(&*binding), &error))
+                    }
                     Err(error) => found.extend(misconfigured(Some(&*binding), &error)),
                 }
             }
         }
         found
     }
+}
+
+/// Returns whether a request is for a policy or a binding, which no policy sees.
+pub(super) fn is_exempt(target: &AdmissionTarget<'_>) -> bool {
+    target.kind.group == GROUP && RESOURCES.contains(&target.kind.plural.as_str())
 }
 
 /// Returns the name by which a response refers to the request's object. Upstream: `admission.extractResourceName`.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use objects::cel::CelValue;
+use objects::quarantine::Quarantined;
 use objects::selector::LabelSelector;
 use objects::{FieldError, FieldErrorType, Kind, NonStorageApiVersion, ServedKindSet, meta};
 use serde_json::Value;
@@ -18,7 +19,7 @@ use crate::admission::dynamic::DynamicAdmissionRequest;
 use crate::admission::{AdmissionError, AdmissionRequest};
 use crate::auth::authorizer::{AuthorizationAttributes, RequestAuthorizer, UserIdentity};
 use crate::object::encryption::{self, EncryptionError};
-use crate::object::{query, record};
+use crate::object::{quarantine, query, record};
 use crate::registry::conversion::{self, ConversionError};
 
 /// Maximum total size of the distinct parameter objects that one phase of a write reads, in bytes.
@@ -49,6 +50,9 @@ pub(crate) enum PolicyParameterError {
     /// The binding's `matchResources` cannot be evaluated.
     #[error(transparent)]
     Matching(#[from] AdmissionError),
+    /// A parameter object must not be parsed.
+    #[error(transparent)]
+    Quarantined(#[from] Quarantined),
     /// Neither the binding nor the request has the namespace in which to look.
     #[error("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources")]
     MissingNamespace,
@@ -214,7 +218,8 @@ async fn read(
     request: &DynamicAdmissionRequest<'_>,
 ) -> Result<Vec<Value>, PolicyParameterError> {
     let mut objects = Vec::with_capacity(records.len());
-    for (_, stored) in records {
+    for (key, stored) in records {
+        quarantine::check(request.state, key)?;
         let mut object = record::parse(&*encryption::decrypt_record(stored, request.settings.encryptor.as_deref())?);
         if let Some(served) = resource.served_version {
             served.convert_from_storage(&mut object);
@@ -255,7 +260,7 @@ pub(crate) fn authorize_parameters(
         None => policy_permission(object, request.user, &kinds),
         Some(policies) => {
             let key = Key::new(GROUP, policies, "", meta::text(object, &["spec", "policyName"]));
-            let policy = state.get(&key).map(|policy| record::parse(policy));
+            let policy = state.get(&key).and_then(|policy| record::typed(policy));
             binding_permission(object, policy.as_ref(), request.user, &kinds)
         }
     };

@@ -1,0 +1,74 @@
+//! Tests that the controllers and the scheduler neither change a quarantined object nor harm others because of it.
+
+use std::time::Duration;
+
+use serde_json::json;
+use state::Key;
+
+use super::{ControllerTestHarness, deployment, named, node, pod};
+use crate::object::quarantine;
+
+/// Returns a cluster with an application. Its UIDs are unique to `id`, because all tests share the quarantine.
+fn cluster(id: u64) -> ControllerTestHarness {
+    let mut world = ControllerTestHarness::new();
+    world.seed = (id + 1) << 32;
+    for name in ["a", "b"] {
+        world.create("", "nodes", node(name));
+    }
+    world.create("apps", "deployments", deployment("web", 4));
+    let selector = json!({"app": "web"});
+    world.create("", "services", named("web", json!({"selector": selector, "ports": [{"port": 80}]})));
+    let budget = json!({"selector": {"matchLabels": selector}, "minAvailable": 1});
+    world.create("policy", "poddisruptionbudgets", named("web", budget));
+    world.settle();
+    world
+}
+
+fn restart_with_quarantine(world: &mut ControllerTestHarness, key: &Key) {
+    let suspect = quarantine::suspect_at(&world.state, key);
+    objects::quarantine::load(&String::from_utf8_lossy(suspect.line()).repeat(2));
+    assert_eq!(Vec::from_iter(&quarantine::list(&world.state)), [key]);
+    world.become_leader();
+}
+
+#[test]
+fn no_quarantined_object_changes_a_running_pod() {
+    let resources = [
+        "nodes",
+        "deployments",
+        "replicasets",
+        "pods",
+        "services",
+        "endpoints",
+        "endpointslices",
+        "poddisruptionbudgets",
+    ];
+    for (id, resource) in (100..).zip(resources) {
+        let mut world = cluster(id);
+        let before = world.state.clone();
+        // The objects that a cluster starts with have the same UIDs in all tests, and must not be quarantined.
+        let is_own = |key: &Key| key.name == "a" || key.name.starts_with("web");
+        let (key, record) = before.iter().find(|(key, _)| key.resource == resource && is_own(key)).expect("an object");
+        let pods = world.pods();
+
+        restart_with_quarantine(&mut world, key);
+        world.advance(Duration::from_secs(600));
+
+        assert_eq!(world.state.get(key), Some(record), "{key}");
+        assert_eq!(world.pods(), pods, "{key}");
+    }
+}
+
+#[test]
+fn a_quarantined_pod_does_not_delay_the_failover_of_its_node() {
+    let mut world = cluster(0);
+    let running = world.create("", "pods", pod("running", json!({"nodeName": "a"})));
+    world.settle();
+    restart_with_quarantine(&mut world, &running);
+    assert_eq!(world.state.on_node("a").count(), 3);
+
+    world.silence("a", true);
+    world.advance(Duration::from_secs(600));
+
+    assert_eq!(world.state.on_node("b").count(), 4);
+}
