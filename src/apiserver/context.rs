@@ -189,7 +189,15 @@ impl RequestContext {
     /// # Errors
     /// 403 if the user lacks the `create` permission.
     pub fn authorize_create(&self) -> Result<()> {
-        self.server.check_permission(&self.user, &authorization_attributes(&self.resource, &self.query, "create"))
+        self.authorize_verb("create")
+    }
+
+    /// Checks that the user also has another verb on the requested resource.
+    ///
+    /// # Errors
+    /// 403 if the user lacks it.
+    pub fn authorize_verb(&self, verb: &'static str) -> Result<()> {
+        self.server.check_permission(&self.user, &authorization_attributes(&self.resource, &self.query, verb))
     }
 
     /// Returns a future that completes when a long-running request must end: when its token expires or the server shuts

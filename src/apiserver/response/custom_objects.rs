@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use control::ControllerAndAdmissionConfig;
 use control::admission::poll_once;
-use control::object::record;
+use control::object::{quarantine, record};
 use control::registry::{self, SCHEMA_HASH_FIELD, conversion};
 use objects::selector::FieldSelector;
 use objects::{CustomResource, Kind, meta};
@@ -69,13 +69,15 @@ impl CustomObjectReader {
     }
 
     /// Returns the records in the requested version, in the same order, with at most one call of a conversion webhook.
+    /// A quarantined record is returned as it is.
     ///
     /// # Errors
     /// 500 if the conversion fails, 429 if too many conversions are in progress.
     pub async fn read(&self, mut records: Vec<Arc<Record>>) -> Result<Vec<Arc<Record>>> {
         let hash = self.resource.schema_hash(&self.kind.version);
         let is_current = |record: &Record| hash.is_some() && record.header.fields.get(SCHEMA_HASH_FIELD) == hash;
-        let outdated: Vec<_> = records.iter_mut().filter(|record| !is_current(record)).collect();
+        let outdated: Vec<_> =
+            records.iter_mut().filter(|record| !is_current(record) && !quarantine::contains(record)).collect();
         if outdated.is_empty() {
             return Ok(records);
         }
@@ -114,6 +116,7 @@ impl CustomObjectReader {
 
     /// Parses a record, and prunes and defaults it unless it was stored under the current schema of its version.
     fn parse(&self, record: &Record) -> Value {
+        let _scope = quarantine::suspect(record).enter();
         let mut object = record::parse(record);
         if let Some(stored) = self.resource.version_of(&object) {
             let hash = record.header.fields.get(SCHEMA_HASH_FIELD);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
-use control::object::encryption::{self, SecretEncryptor};
+use control::object::encryption::SecretEncryptor;
 use flate2::{Compression, write::GzEncoder};
 use futures::{StreamExt, stream};
 use http::StatusCode;
@@ -112,6 +112,7 @@ struct ListChunkEncoder {
     work: LargeRequestWorkerHandle,
     encryptor: Option<Arc<dyn SecretEncryptor>>,
     renderer: ObjectJsonRenderer,
+    encoding: ResponseEncoding,
     format: ListResponseEncoding,
     /// The bytes before the first item, until they are written.
     head: Vec<u8>,
@@ -158,7 +159,8 @@ impl ListChunkEncoder {
             Some(reader) => Some((reader, call.list_options(false)?.selectors.selectable_fields)),
             None => None,
         };
-        let mut chunks = Self { work, encryptor, renderer, format, head, items, custom, has_items: false, gzip: None };
+        let mut chunks =
+            Self { work, encryptor, renderer, encoding, format, head, items, custom, has_items: false, gzip: None };
         if encoding == ResponseEncoding::Protobuf {
             chunks.write_protobuf_head().await?;
         }
@@ -195,9 +197,8 @@ impl ListChunkEncoder {
             out.reserve(batch.bytes + batch.bytes / 8);
         }
         for record in &batch.records {
-            let record =
-                encryption::decrypt_record(record, self.encryptor.as_deref()).map_err(StatusError::internal)?;
-            self.write_item(&record, &mut out)?;
+            let write = |record: &Record| self.write_item(record, &mut out);
+            self.renderer.with_record(record, self.encoding, self.encryptor.as_deref(), write)??;
             self.has_items = true;
         }
         if self.items.is_exhausted() {

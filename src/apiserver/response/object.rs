@@ -49,6 +49,15 @@ impl<'a> ObjectResponseBuilder<'a> {
         self.write_result(ApiWriteResponse { status: StatusCode::OK, json: stored })
     }
 
+    /// Responds with 200 and a stored object.
+    ///
+    /// # Errors
+    /// 500 if the object cannot be decrypted or encoded.
+    pub fn record(&self, record: &state::Record) -> Result<Response> {
+        let encryptor = self.call.server.config.settings.encryptor.as_deref();
+        self.renderer.with_record(record, self.encoding, encryptor, |record| self.object(record.json()))?
+    }
+
     /// Responds with the result of a write.
     ///
     /// # Errors

@@ -1,8 +1,11 @@
 //! Renders stored records as full objects (by copying their bytes, without parsing), as Table rows, or as metadata
 //! only.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
+use control::object::encryption::{self, SecretEncryptor};
+use control::object::quarantine;
 use jiff::Timestamp;
 use objects::kinds::scale;
 use objects::{Kind, NonStorageApiVersion, meta};
@@ -10,7 +13,7 @@ use serde_json::{Value, json};
 use state::{Record, Revision};
 
 use crate::context::RequestContext;
-use crate::request::negotiate::ResponseRepresentation;
+use crate::request::negotiate::{ResponseEncoding, ResponseRepresentation};
 use crate::response::status::{Result, StatusError};
 
 /// Copying an object is taken to be this many times cheaper than parsing it.
@@ -95,6 +98,40 @@ impl ObjectJsonRenderer {
     /// Returns whether objects are written by copying their stored bytes, without conversion.
     pub fn is_verbatim(&self) -> bool {
         self.representation == ResponseRepresentation::Object && self.served_version.is_none() && !self.scale
+    }
+
+    /// Calls `write` with a record as a client gets it, and attributes a crash meanwhile to the record. A Secret is
+    /// decrypted. A quarantined object becomes a placeholder unless its bytes can be copied: an error would fail every
+    /// list that contains it, and leaving it out would tell clients that it was deleted.
+    ///
+    /// # Errors
+    /// 500 if the record cannot be decrypted.
+    pub fn with_record<T>(
+        &self,
+        record: &Record,
+        encoding: ResponseEncoding,
+        encryptor: Option<&dyn SecretEncryptor>,
+        write: impl FnOnce(&Record) -> T,
+    ) -> Result<T> {
+        let is_copied =
+            self.is_verbatim() && encoding == ResponseEncoding::Json && encryption::key_id(record).is_none();
+        let is_quarantined = quarantine::contains(record);
+        if is_copied && (!is_quarantined || self.has_requested_version(record)) {
+            return Ok(write(record));
+        }
+
+        let _scope = quarantine::suspect(record).enter();
+        let served = if is_quarantined {
+            Cow::Owned(quarantine::placeholder(&self.kind, record).map_err(StatusError::internal)?)
+        } else {
+            encryption::decrypt_record(record, encryptor).map_err(StatusError::internal)?
+        };
+        Ok(write(&served))
+    }
+
+    /// Returns whether a record needs no conversion. Every body begins with its `apiVersion`.
+    fn has_requested_version(&self, record: &Record) -> bool {
+        record.body.starts_with(format!(r#"{{"apiVersion":"{}""#, self.api_version()).as_bytes())
     }
 
     /// Returns the cost of writing stored objects of this size as JSON, as bytes of input for the worker pool.

@@ -8,6 +8,7 @@ use axum::response::Response;
 use control::admission::dynamic::AdmissionRequestOptions;
 use control::admission::{self, AdmissionOperation, WriteBatchAuthor};
 use control::eviction;
+use control::object::quarantine;
 use http::StatusCode;
 use objects::kinds::decode_builtin_type;
 use objects::{FieldError, FieldErrorType, Kind, meta};
@@ -21,6 +22,7 @@ use crate::response::custom_objects;
 use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{self, Result, StatusError};
 use crate::verbs::custom_resources::{self, EncodedObject};
+use crate::verbs::delete_quarantined;
 use crate::verbs::write::{self, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
 
@@ -210,6 +212,14 @@ async fn try_delete(
     options: &DeleteOptions,
 ) -> Result<Option<ApiDeleteResult>> {
     check_preconditions(&call.kind, key, record, options)?;
+    if let Err(error) = quarantine::check(state, key) {
+        if options.is_eviction {
+            return Err(StatusError::internal(error));
+        }
+        let removed = Box::pin(delete_quarantined::remove(call, key, state, record, options.dry_run)).await?;
+        return Ok(removed.map(|object| ApiDeleteResult::Removed { object }));
+    }
+
     call.work.reserve(record_bytes(record)).await?;
     let served = custom_objects::read_record(call, record.clone()).await?;
     let old = control::object::record::parse(&*call.decrypt(&served)?);

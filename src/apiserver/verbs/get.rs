@@ -21,7 +21,7 @@ pub async fn get(call: &RequestContext) -> Result<Response> {
     let record = custom_objects::read_record(call, record.clone()).await?;
     let respond = || {
         custom_objects::check_scalable(call, &record)?;
-        responder.object(call.decrypt(&record)?.json())
+        responder.record(&record)
     };
     call.work.run(record_bytes(&record), respond).await
 }

@@ -5,6 +5,7 @@ pub(crate) mod create;
 pub(crate) mod custom_resources;
 pub(crate) mod delete;
 pub(crate) mod delete_collection;
+mod delete_quarantined;
 pub(crate) mod get;
 pub(crate) mod list;
 pub(crate) mod read;
@@ -15,6 +16,7 @@ pub(crate) mod write;
 
 use axum::body::Body;
 use axum::response::Response;
+use control::object::quarantine;
 use http::request::Parts;
 use objects::kinds::builtin::COMPONENT_STATUS;
 use objects::selector::{FieldSelector, FieldSelectorRequirement};
@@ -42,6 +44,9 @@ pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<
         return component_status::serve(&call).await;
     }
     custom_resources::prepare_schemas(&call).await;
+    if !resource.subresource.is_empty() {
+        quarantine::check(&call.replica().local_state(), &call.key()).map_err(StatusError::internal)?;
+    }
     let verb = resource.verb;
     match resource.subresource.as_str() {
         "" => match (verb, named) {

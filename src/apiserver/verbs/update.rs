@@ -9,6 +9,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::response::Response;
 use control::admission::AdmissionOperation;
+use control::object::quarantine;
 use http::StatusCode;
 use objects::kinds::decode_builtin_type;
 use objects::patch::{self, PatchError};
@@ -150,6 +151,7 @@ async fn try_update(
     field_manager: &FieldManagerAndSubresource<'_>,
     options: &ApiWriteQueryOptions,
 ) -> Result<ApiWriteResponse, UpdateAttemptError> {
+    quarantine::check(state, &call.key()).map_err(StatusError::internal)?;
     // The object may have grown since the body was read.
     call.work.reserve(record_bytes(record)).await?;
     let served = custom_objects::read_record(call, record.clone()).await?;

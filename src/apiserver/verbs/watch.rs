@@ -23,7 +23,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
-use control::object::encryption::{self, SecretEncryptor};
+use control::object::encryption::SecretEncryptor;
 use futures::{Stream, StreamExt, stream};
 use http::request::Parts;
 use http::{HeaderValue, header};
@@ -35,6 +35,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::context::RequestContext;
 use crate::filters::request_metrics::OpenWatchMetricGuard;
 use crate::request::negotiate;
+use crate::request::negotiate::ResponseEncoding;
 use crate::request::query::{ListSelectors, ReadConsistency};
 use crate::response::custom_objects::CustomObjectReader;
 use crate::response::list_cursor::ObjectListCursor;
@@ -271,9 +272,10 @@ impl WatchEventStream {
         let (renderer, columns, encryptor) = (&self.renderer, &mut self.needs_columns, self.encryptor.as_deref());
         let write = || -> Result<()> {
             for record in &batch.records {
-                let record = encryption::decrypt_record(record, encryptor).map_err(StatusError::internal)?;
                 let columns = std::mem::take(columns);
-                write_event("ADDED", &mut out, |out| renderer.write_object(&record, record.revision, columns, out));
+                renderer.with_record(record, ResponseEncoding::Json, encryptor, |record| {
+                    write_event("ADDED", &mut out, |out| renderer.write_object(record, record.revision, columns, out));
+                })?;
             }
             Ok(())
         };
@@ -335,14 +337,18 @@ impl WatchEventStream {
 
     fn write_object_event(&mut self, kind: &'static str, record: &Record, revision: Revision, out: &mut Vec<u8>) {
         let encryptor = self.encryptor.clone();
-        let record = match encryption::decrypt_record(record, encryptor.as_deref()) {
-            Ok(record) => record,
-            Err(error) => return self.fail(&StatusError::internal(error), out),
-        };
+        let renderer = self.renderer.clone();
+        let write = |record: &Record| self.write_served_event(kind, record, revision, out);
+        if let Err(error) = renderer.with_record(record, ResponseEncoding::Json, encryptor.as_deref(), write) {
+            self.fail(&error, out);
+        }
+    }
+
+    fn write_served_event(&mut self, kind: &'static str, record: &Record, revision: Revision, out: &mut Vec<u8>) {
         let columns = std::mem::take(&mut self.needs_columns);
         let renderer = &self.renderer;
         let write =
-            |out: &mut Vec<u8>| write_event(kind, out, |out| renderer.write_object(&record, revision, columns, out));
+            |out: &mut Vec<u8>| write_event(kind, out, |out| renderer.write_object(record, revision, columns, out));
         // The cache holds one encoding of each change.
         let is_converted = self.custom.as_ref().is_some_and(|reader| !reader.reads_storage_version());
         if !renderer.is_verbatim() || is_converted || record.body.len() < MIN_CACHED_EVENT_BYTES {

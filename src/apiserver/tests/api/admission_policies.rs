@@ -18,13 +18,13 @@ fn constraints(resource: &str) -> Value {
     json!({"resourceRules": [{"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": [resource]}]})
 }
 
-async fn create(api: &TestApiServer, path: &str, object: Value) {
+pub async fn create(api: &TestApiServer, path: &str, object: Value) {
     let created = api.post(path, object).await;
     assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
 }
 
 /// Creates a policy for pods and its binding, both called `name`. `phase` is `validating` or `mutating`.
-async fn bind(api: &TestApiServer, phase: &str, name: &str, policy: &Value, binding: &Value) {
+pub async fn bind(api: &TestApiServer, phase: &str, name: &str, policy: &Value, binding: &Value) {
     let (mut spec, mut reference) = (json!({"matchConstraints": constraints("pods")}), json!({"policyName": name}));
     if phase == "validating" {
         reference["validationActions"] = json!(["Deny"]);
@@ -37,7 +37,7 @@ async fn bind(api: &TestApiServer, phase: &str, name: &str, policy: &Value, bind
     }
 }
 
-fn validation(expression: &str) -> Value {
+pub fn validation(expression: &str) -> Value {
     json!({"validations": [{"expression": expression}]})
 }
 

@@ -12,6 +12,7 @@ mod discovery;
 mod hostile;
 mod large_requests;
 mod protobuf;
+mod quarantine;
 mod recorded;
 mod resource_metrics;
 mod response_formats;
