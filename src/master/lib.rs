@@ -28,6 +28,7 @@ mod machines;
 mod manifests;
 mod network;
 mod oidc;
+pub mod quarantine;
 mod run;
 pub mod sessions;
 pub mod snapshot;

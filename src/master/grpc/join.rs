@@ -122,7 +122,7 @@ impl ClusterAdminGrpcService {
         );
         let own_node = state
             .get(&Key::node(config.name.as_str()))
-            .and_then(|record| serde_json::from_slice::<serde_json::Value>(&record.json()).ok());
+            .and_then(|record| control::object::record::typed::<serde_json::Value>(record));
         Ok(pb::CheckPeerPortResponse {
             error,
             reachable_members: members.into_iter().flatten().collect(),

@@ -229,7 +229,9 @@ impl Peer for MasterPeerGrpcService {
     ) -> Result<Response<pb::MemberStatusResponse>, Status> {
         let caller = self.require_member(&request)?;
         let at = request.get_ref().hash_at_revision;
+        objects::quarantine::load(&request.get_ref().crash_log);
         let mut response = status::local_status(&self.0).await;
+        response.crash_log = crate::quarantine::crash_log_for_peer(&self.0.config.data_dir).await;
         response.state_hash_at = self.0.consensus.hash_at(at).map(hash_check::format_hash).unwrap_or_default();
         let members = self.0.consensus.members();
         response.members = members.iter().map(|known| member_to_proto(&known.member)).collect();

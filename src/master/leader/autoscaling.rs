@@ -11,6 +11,7 @@ use control::autoscaler::remote::{
 };
 use control::autoscaler::{AUTOSCALERS, ContainerResourceUsage, HpaController, HpaMetricSamples};
 use control::object::header::AutoscalerHeader;
+use control::object::quarantine;
 use futures::StreamExt as _;
 use replica::Term;
 use state::Key;
@@ -59,6 +60,7 @@ impl HpaControllerRunner {
         }
         let (state, mut context) = (leader.replica.local_state(), leader.context());
         let intent = block_in_place(|| {
+            let _scope = quarantine::suspect_at(&state, key).enter();
             let reconcile = || self.autoscaler.reconcile_with_remote(&state, key, samples, remote, &mut context);
             catch_panic("autoscaler", key, reconcile)
         });

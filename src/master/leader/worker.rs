@@ -9,7 +9,7 @@ use std::time::Duration;
 use control::admission::{self, ReconcilePlanAdmissionResult, WriteAdmissionRejection};
 use control::budget::{self, MAX_PLAN_BYTES};
 use control::index_cache::PodIndexCache;
-use control::object::query;
+use control::object::{quarantine, query};
 use control::{Controller, PreAdmissionWriteBatch};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -106,6 +106,8 @@ fn map_events(controllers: &[Controller], leader: &LeaderContext, result: &mut R
             result.resynced_at = Some(state.revision());
             return;
         };
+        let changed = event.new.as_ref().or(event.old.as_ref());
+        let _scope = changed.map(|record| quarantine::suspect(record).enter());
         for (index, controller) in controllers
             .iter()
             .enumerate()
@@ -143,6 +145,8 @@ fn reconcile(
 ) -> ReconcileResult {
     let (started, state, mut context) = (Instant::now(), leader.replica.local_state(), leader.context());
     let (name, key) = (controller.name, item.1.clone());
+    let suspect = quarantine::suspect_at(&state, &key);
+    let _scope = suspect.enter();
     context.rejection = rejection;
     context.index_cache = Some(index_cache.clone());
     let plan = catch_panic("controller", format_args!("{name} {key}"), || {
@@ -167,7 +171,7 @@ fn reconcile(
             (commands, bytes) = (all.len(), all.iter().map(budget::command_bytes).sum());
             std::future::ready(admitted).boxed()
         }
-        None => poll_in_place(admitting).boxed(),
+        None => poll_in_place(suspect.attach(admitting)).boxed(),
     };
     metrics::histogram!("hactl_controller_plan_seconds", "controller" => name).record(started.elapsed().as_secs_f64());
     metrics::histogram!("workqueue_work_duration_seconds", "name" => name).record(started.elapsed());

@@ -40,11 +40,14 @@ const EPOCH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 async fn request_status(mut client: PeerRpcClient, address: &str) -> Result<pb::MemberStatusResponse, Option<Status>> {
-    tokio::select! {
+    let response = tokio::select! {
         biased;
-        response = client.member_status(pb::MemberStatusRequest::default()) => response.map(tonic::Response::into_inner).map_err(Some),
-        () = response_timeout(address) => Err(None),
-    }
+        response = client.member_status(pb::MemberStatusRequest::default()) => response.map_err(Some)?.into_inner(),
+        () = response_timeout(address) => return Err(None),
+    };
+    // A master that starts learns of quarantined objects here, before it processes any.
+    objects::quarantine::load(&response.crash_log);
+    Ok(response)
 }
 
 /// Waits for `STATUS_TIMEOUT`, and then for the round trips that TCP, TLS and a call take. The kernel accepts a

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use control::ControllerAndAdmissionConfig;
 use control::network::{self, GROUP, SYSTEM_NAMESPACE};
 use control::object::header::PodHeader;
-use control::object::query;
 use control::object::{encryption, record};
+use control::object::{quarantine, query};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use k8s_openapi::api::networking::v1::Ingress;
@@ -235,8 +235,14 @@ impl ProxyNetworkConfigCompiler {
     }
 
     /// Compiles one object. After a panic it counts as absent, except for a policy, which then allows nothing.
+    /// So does a quarantined object, unless its header is enough to compile it.
     fn compile(&mut self, state: &State, key: &Key) {
-        let current = state.get(key).map(|current| &**current);
+        let mut current = state.get(key).map(|current| &**current);
+        if current.is_some_and(quarantine::contains) && !matches!(key.resource.as_str(), "pods" | "networkpolicies") {
+            current = None;
+        }
+
+        let _scope = current.map(|current| quarantine::suspect(current).enter());
         if super::panic_isolation::catch_panic(key, || self.compile_version(state, key, current)).is_none() {
             if key.resource != "networkpolicies" {
                 self.compile_version(state, key, None);

@@ -167,7 +167,11 @@ impl NetworkPolicyIndex {
             policies.remove(key);
             return;
         };
-        let policy = record::parse(current);
+        // A policy that cannot be read may select any pod of its namespace, so it isolates them all.
+        let policy = record::typed(current).unwrap_or_else(|| {
+            let spec = serde_json::json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]});
+            serde_json::json!({"metadata": {"namespace": key.namespace}, "spec": spec})
+        });
         let compiled = super::panic_isolation::catch_panic(key, || groups::compile_policy(state, &policy));
         let compiled = compiled.unwrap_or(Err(NetworkPolicyLimitError::Panicked));
         let entry = TrackedNetworkPolicy {

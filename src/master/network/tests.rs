@@ -268,3 +268,15 @@ fn extreme_objects_compile_to_bounded_items_and_rules() {
         assert!(script.expect("no rule panics").len() <= 32 << 20, "seed {seed}");
     }
 }
+
+#[test]
+fn a_quarantined_policy_isolates_its_whole_namespace() {
+    let mut cluster = ProxyConfigCompilerFixture::new();
+    objects::quarantine::load(&"networkpolicies/a/fatal  a\n".repeat(2));
+    let spec = json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"], "ingress": [{}]});
+    cluster.store(GROUP, "networkpolicies", named("a/fatal", json!({"spec": spec})));
+
+    let nothing = Some(pb::PolicyRules::default());
+    let isolating = pb::Policy { selector: String::new(), ingress: nothing.clone(), egress: nothing };
+    assert_eq!(cluster.item("policy/a/fatal"), Some(Item::Policy(isolating)));
+}

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use apiserver::filters::rate_limit::{KeyedRateLimiter, TokenBucketRate};
 use control::object::encryption::{self, SecretEncryptor};
 use control::object::header::{NodeHeader, PodHeader};
+use control::object::quarantine;
 use control::storage;
 use prost::Message as _;
 use rpc::pb;
@@ -251,9 +252,11 @@ impl NodeObjectSyncTracker {
                 (record, Record { managed_fields: Default::default(), ..decrypted }.json())
             }
         };
+        let _scope = quarantine::suspect(record).enter();
+        let needs_fit = key.resource == "pods" && !quarantine::contains(record);
         let check = |node| super::catch_panic(key, || node_fit::check(record, node_name, node, &self.reported_labels));
         Ok(pb::AssignedObject {
-            node_fit: node.as_deref().filter(|_| key.resource == "pods").and_then(check).flatten(),
+            node_fit: node.as_deref().filter(|node| needs_fit && !quarantine::contains(node)).and_then(check).flatten(),
             name: Some(name_of(key, record)),
             revision: revision_of(key, record),
             json: json.into(),

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use control::object::header::{PodHeader, PodPhase};
+use control::object::quarantine;
 use control::storage;
 use state::{Key, Record, Revision, State};
 
@@ -97,8 +98,12 @@ pub fn select(
     // Started pods that fit come first, so that a pod whose objects grew takes nothing from the others.
     let mut partial = Vec::new();
     for group in pods.chunk_by(|one, other| one.0 == other.0) {
-        for (stage, key, _) in group {
+        for (stage, key, pod) in group {
             let Some((_, references)) = cache.0.get(*key) else { continue };
+            let is_quarantined = |reference: &Key| quarantine::check(state, reference).is_err();
+            if quarantine::contains(pod) || references.iter().any(is_quarantined) {
+                budget.selection.over_budget.insert((*key).clone(), PodReferencedObjectsLimitError::Quarantined);
+            }
             let Err(reason) = budget.add_all(references) else { continue };
             if *stage != PodLifecycleStage::Finished {
                 budget.selection.over_budget.insert((*key).clone(), reason);
@@ -110,6 +115,9 @@ pub fn select(
         partial.drain(..).for_each(|references| budget.add_smallest(references));
     }
     let mut selection = budget.selection;
+    let is_withheld = |key: &Key| is_config_map_or_secret(key) && quarantine::check(state, key).is_err();
+    selection.watched.extend(selection.referenced.extract_if(.., is_withheld));
+
     let mut used_bytes = 0;
     for (key, service) in state.list("", "services", Some(namespace)) {
         selection.lookups += 1;
@@ -148,7 +156,7 @@ fn select_pods<'a>(
     pods
 }
 
-/// The limit because of which some of a pod's ConfigMaps and Secrets are not sent to its node.
+/// The reason why some of a pod's ConfigMaps and Secrets are not sent to its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PodReferencedObjectsLimitError {
     /// The pod itself refers to too much data.
@@ -163,6 +171,9 @@ pub enum PodReferencedObjectsLimitError {
         MAX_NAMESPACE_REFERENCED_BYTES >> 20
     )]
     Namespace,
+    /// The pod's references are unknown, or one of them must not be parsed.
+    #[error("this pod or an object that it uses is quarantined; see `hactl cluster status`")]
+    Quarantined,
 }
 
 struct PodReferencedObjectsBudget<'a> {
@@ -221,8 +232,13 @@ pub fn is_config_map_or_secret(key: &Key) -> bool {
 }
 
 /// Returns the RuntimeClass, CSIDrivers, claims, ConfigMaps and Secrets that a pod names, up to one more than can fit
-/// its budget.
+/// its budget. Of a quarantined pod, only the claims are known.
 fn references(pod: &Key, record: &Record) -> Vec<Key> {
+    if quarantine::contains(record) {
+        return storage::claims_of(&pod.namespace, record).collect();
+    }
+
+    let _scope = quarantine::suspect(record).enter();
     let found = objects::kinds::pod_references(&control::object::record::parse(record));
     let key = |resource: &'static str| move |name: String| Key::new("", resource, &pod.namespace, name);
     let class = found.runtime_class.map(|name| Key::new("node.k8s.io", "runtimeclasses", "", name));

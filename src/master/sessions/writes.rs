@@ -15,7 +15,7 @@ use control::admission::{
 };
 use control::auth::authorizer::UserIdentity;
 use control::object::header::PodHeader;
-use control::object::{record, write};
+use control::object::{quarantine, record, write};
 use control::{PreAdmissionWriteBatch, ReconcileContext};
 use futures::FutureExt as _;
 use objects::kinds::builtin;
@@ -530,6 +530,11 @@ fn pod_status(state: &State, node: &str, update: &pb::PodStatus) -> NodeWriteDec
     if let Some(Value::Array(conditions)) = reported.pointer_mut("/status/conditions") {
         conditions.retain(is_kubelet_condition);
     }
+    if quarantine::contains(current) {
+        return Ok(None);
+    }
+
+    let _scope = quarantine::suspect(current).enter();
     let pod = record::parse(current);
     let phase = meta::text(&pod, &["status", "phase"]);
     if matches!(phase, "Succeeded" | "Failed") && meta::text(&reported, &["status", "phase"]) != phase {

@@ -213,6 +213,7 @@ pub async fn cluster_status(shared: &MasterContext) -> pb::ClusterStatusResponse
             .unwrap_or_else(|error| (Vec::new(), vec![format!("failed to check the nodes: {error}")]));
     let mut problems = describe_problems(&members, &nodes, leader, &rejections, shared.unix_now());
     problems.extend(clocks);
+    problems.extend(crate::quarantine::problems(&state));
     problems.extend(control::aggregation::availability::problems(&state));
     problems.extend(outages);
     problems.extend(address_problems);
@@ -317,13 +318,18 @@ async fn try_fetch_member_status(
     member: &pb::MemberInfo,
     hash_at_revision: u64,
 ) -> Result<pb::MemberStatusResponse, Option<String>> {
-    let mut request = Request::new(pb::MemberStatusRequest { hash_at_revision });
+    let crash_log = crate::quarantine::crash_log_for_peer(&shared.config.data_dir).await;
+    let mut request = Request::new(pb::MemberStatusRequest { hash_at_revision, crash_log });
     let limit = status_timeout(shared);
     request.set_timeout(limit);
     let mut client = shared.peers.client(member.id, &member.peer_address, RaftPeerTrafficClass::General);
     let response = tokio::time::timeout(limit, client.member_status(request)).await;
     match response {
-        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Ok(response)) => {
+            let mut response = response.into_inner();
+            objects::quarantine::load(&std::mem::take(&mut response.crash_log));
+            Ok(response)
+        }
         Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied => Err(Some(status.message().to_owned())),
         Ok(Err(_)) | Err(_) => Err(None),
     }

@@ -224,3 +224,17 @@ async fn heartbeats_are_acknowledged_while_writes_and_assignments_wait() {
         kubelet.receive().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_quarantine_unassigns_no_pod_and_does_not_pass_for_an_absent_config_map() {
+    objects::quarantine::load(&"fatal-pod  tenant\nm9000  tenant\n".repeat(2));
+    let pods = [pod_with_maps("fatal-pod", "Running", 0..1), pod_with_maps("user", "Running", 9000..9002)];
+    let maps = ["m0", "m9000", "m9001"].map(|name| config_map(name, 10));
+    let commands = maps.into_iter().chain(pods.iter().map(|pod| put("pods", pod)));
+    let mut node = AssignmentTestKubelet::connect(commands, true).await;
+    node.until(|_| true).await;
+
+    let expected =
+        ["configmaps/m9001", "overbudgetpods/fatal-pod", "overbudgetpods/user", "pods/fatal-pod", "pods/user"];
+    assert_eq!(Vec::from_iter(&node.objects), expected);
+}
