@@ -443,6 +443,8 @@ async fn run_tasks(
     let (manifests, manifests_rx) = watch::channel(Vec::new());
     let pods = PodManager::new(parts.workers.clone(), claim.clone(), cidr, runtime_error);
     tasks.spawn(pods.run(assigned, manifests_rx, alive, CHECKPOINT_START_DELAY, shutdown.clone()));
+    let report_quarantine = crate::pod::quarantine::report(store.clone(), problems.clone());
+    tasks.spawn(until_cancelled(report_quarantine, shutdown.clone()));
     let network = PodBridgeManager {
         network: services.network,
         proxy: proxy.clone(),

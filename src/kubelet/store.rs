@@ -252,7 +252,7 @@ impl PodReferencedObjectSource for NamespacedPodObjectSource<'_> {
         let usable = all
             .into_iter()
             .filter(|o| o.namespace == self.namespace || (o.namespace == "default" && o.name == "kubernetes"));
-        usable.filter_map(|object| serde_json::from_str(object.json.get()).ok()).collect()
+        usable.filter_map(|object| object.parse().ok()).collect()
     }
     fn volume(&self, claim: &str) -> Option<core::PersistentVolume> {
         let claim: core::PersistentVolumeClaim = self.store.object("persistentvolumeclaims", self.namespace, claim)?;

@@ -65,6 +65,8 @@ problem_types! {
     Firewall,
     /// Another network of the machine lies in the range of the pods or of the Services.
     NetworkOverlap,
+    /// An assigned object is not processed, because it has crashed hactl.
+    Quarantine,
 }
 
 /// The details of a raised problem.

@@ -112,7 +112,7 @@ impl KubeletToKubeProxyClient {
             return;
         }
         for object in store.pods() {
-            if let Ok(pod) = serde_json::from_str(object.json.get()) {
+            if let Ok(pod) = object.parse() {
                 self.announce(&pod, &store.pod_checkpoint(&object.uid));
             }
         }

@@ -69,7 +69,7 @@ pub async fn run(
 async fn terminate_pods(runtime: &dyn RuntimeService, store: &KubeletStateStore, deadline: Instant) {
     let mut by_priority: BTreeMap<i32, Vec<(String, i64)>> = BTreeMap::new();
     for object in store.objects_of("pods").into_iter().filter(|pod| !store.pod_checkpoint(&pod.uid).finished) {
-        let Ok(pod) = serde_json::from_str::<core::Pod>(object.json.get()) else { continue };
+        let Ok(pod) = object.parse::<core::Pod>() else { continue };
         let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         by_priority.entry(priority).or_default().push((object.uid, roles::grace_seconds(&pod)));
     }

@@ -10,6 +10,7 @@ pub(crate) mod manager;
 pub(crate) mod plan;
 pub(crate) mod pod_failure;
 pub(crate) mod probe;
+pub(crate) mod quarantine;
 pub(crate) mod static_pods;
 pub(crate) mod status;
 #[cfg(test)]

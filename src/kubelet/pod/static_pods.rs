@@ -202,7 +202,7 @@ fn pod(file: &str, text: &str, config: &Config) -> Result<KubeletCachedApiObject
 }
 
 fn parse(object: &KubeletCachedApiObject) -> Value {
-    serde_json::from_str(object.json.get()).unwrap_or_default()
+    object.parse().unwrap_or_default()
 }
 
 fn name(object: &KubeletCachedApiObject) -> (&str, &str) {

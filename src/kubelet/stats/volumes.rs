@@ -104,7 +104,7 @@ pub fn list(store: &KubeletStateStore) -> Vec<PodVolumeStats> {
     for object in store.pods() {
         let record = store.pod_checkpoint(&object.uid);
         // The pod manager reports a pod that cannot be parsed.
-        let pod = serde_json::from_str::<PodWithVolumes>(object.json.get()).ok().filter(|_| !record.finished);
+        let pod = object.parse::<PodWithVolumes>().ok().filter(|_| !record.finished);
         let is_mounted = record.status.is_some_and(|status| {
             let mut containers = status.init_container_statuses.into_iter().chain(status.container_statuses).flatten();
             containers.any(|container| container.container_id.is_some())

@@ -73,14 +73,19 @@ impl EphemeralStorageLimitEnforcer {
                     && self.store.read_checkpoint(|checkpoint| checkpoint.pods.contains_key(uid))
             });
             for object in self.store.objects_of("pods") {
+                if object.is_quarantined() {
+                    continue;
+                }
                 // Most pods have no such limit, and are not parsed.
                 let may_have_limit =
                     || [STORAGE, "\"sizeLimit\"", "\"Memory\""].iter().any(|key| object.json.get().contains(key));
                 if let Some(monitor) = monitors.get(&object.uid) {
                     monitor.pod.send_replace(object.json);
                 } else if may_have_limit() || self.is_finished(&object.uid) {
+                    let suspect = object.suspect();
                     let (pod, receiver) = watch::channel(object.json);
-                    let task = AbortOnDropHandle::new(tokio::spawn(self.clone().monitor(object.uid.clone(), receiver)));
+                    let monitor = self.clone().monitor(object.uid.clone(), receiver);
+                    let task = AbortOnDropHandle::new(tokio::spawn(suspect.attach(monitor)));
                     monitors.insert(object.uid, EphemeralStorageMonitorHandle { pod, task });
                 }
             }

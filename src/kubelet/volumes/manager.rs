@@ -153,8 +153,7 @@ impl VolumeManager {
         let (this, outbox, recorder, node_uid) = (&self, &outbox, &recorder, &node_uid);
         loop {
             let all = self.store.objects_of("persistentvolumes");
-            let all =
-                all.iter().filter_map(|object| serde_json::from_str::<core::PersistentVolume>(object.json.get()).ok());
+            let all = all.iter().filter_map(|object| object.parse::<core::PersistentVolume>().ok());
             let to_reclaim = Vec::from_iter(all.filter(|core::PersistentVolume { metadata, .. }| {
                 metadata.deletion_timestamp.is_some()
                     && metadata.labels.as_ref().and_then(|labels| labels.get(RECLAIM)) == Some(node_uid)

@@ -13,6 +13,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1 as core;
+use objects::quarantine::Suspect;
 use rpc::pb;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -308,7 +309,8 @@ impl PodManager {
             self.context.store.objects_of(STATIC_PODS).iter().filter(|old| pods.iter().all(|new| new.uid != old.uid))
         {
             self.context.store.update_checkpoint(|_, objects| objects.remove(&key(old)));
-            self.unassign(&old.uid);
+            self.remove_pod(old);
+            self.context.store.objects_changed.send_replace(());
         }
         for pod in pods {
             self.context.store.update_checkpoint(|_, objects| objects.insert(key(&pod), pod.clone()));
@@ -348,7 +350,7 @@ impl PodManager {
             }
         }
         for object in removed.iter().filter(|object| object.resource == "pods") {
-            self.unassign(&object.uid);
+            self.remove_pod(object);
         }
         for object in fresh.iter().filter(|object| object.resource == "pods") {
             self.update_pod(object);
@@ -369,6 +371,16 @@ impl PodManager {
         true
     }
 
+    /// Stops a pod. A quarantined one may have containers but no worker.
+    fn remove_pod(&mut self, pod: &KubeletCachedApiObject) {
+        self.unassign(&pod.uid);
+        let has_worker = self.workers.get(&pod.uid).is_some_and(|handle| !handle.task.is_finished());
+        if !has_worker && pod.is_quarantined() {
+            let grace_seconds = pod.metadata().deletion_grace_period_seconds.unwrap_or(ORPHAN_GRACE_SECONDS);
+            self.stop_orphan(&pod.uid, grace_seconds);
+        }
+    }
+
     fn unassign(&mut self, uid: &str) {
         self.context.outbox.forget(uid);
         if let Some(handle) = self.workers.get_mut(uid) {
@@ -387,7 +399,15 @@ impl PodManager {
 
     /// Passes the newest pod object to the pod's worker, starting the worker if needed.
     fn update_pod(&mut self, object: &KubeletCachedApiObject) {
-        let mut pod: core::Pod = match serde_json::from_str(object.json.get()) {
+        if object.is_quarantined() {
+            if object.metadata().deletion_timestamp.is_some() {
+                self.remove_pod(object);
+            }
+            return;
+        }
+
+        let _scope = object.suspect().enter();
+        let mut pod: core::Pod = match object.parse() {
             Ok(pod) => pod,
             Err(error) => {
                 tracing::error!(pod = object.name, %error, "failed to parse an assigned pod");
@@ -440,7 +460,8 @@ impl PodManager {
     fn spawn(&mut self, uid: &str, namespace: &str, stopping: Option<Timestamp>, desired: PodWorkerDesiredState) {
         let (sender, receiver) = watch::channel(desired);
         let wake = Arc::new(Notify::new());
-        let task = tokio::spawn(supervise(self.context.clone(), uid.to_owned(), receiver, wake.clone()));
+        let worker = supervise(self.context.clone(), uid.to_owned(), receiver, wake.clone());
+        let task = tokio::spawn(Suspect::current().attach(worker));
         let handle = PodWorkerHandle { desired: sender, wake, task, namespace: namespace.to_owned(), stopping };
         self.workers.insert(uid.to_owned(), handle);
     }

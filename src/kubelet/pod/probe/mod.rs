@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use k8s_openapi::api::core::v1 as core;
+use objects::quarantine::Suspect;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::AbortHandle;
 
@@ -163,7 +164,7 @@ pub fn start(
     let (container, container_id) = (target.spec.name.clone(), target.id.to_owned());
     let execs = matches!(check, ProbeAction::Exec(_)).then(|| target.execs.clone());
     let results = target.results.clone();
-    let task = tokio::spawn(async move {
+    let task = tokio::spawn(Suspect::current().attach(async move {
         tokio::time::sleep(delay).await;
         let mut ticks = tokio::time::interval(period);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -204,7 +205,7 @@ pub fn start(
                 return;
             }
         }
-    });
+    }));
     ProbeHandle(task.abort_handle())
 }
 

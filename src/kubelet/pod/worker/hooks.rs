@@ -1,5 +1,6 @@
 //! Runs the lifecycle hooks of a pod's containers in the background and records their results.
 
+use objects::quarantine::Suspect;
 use std::time::Duration;
 
 use super::PodWorker;
@@ -33,12 +34,12 @@ impl PodWorker {
         let address = self.checkpoint.address.map(|address| address.to_string());
         let address = address.or_else(|| on_host.then(|| self.context.host_ip())).unwrap_or_default();
         let context = self.context.clone();
-        self.hooks.spawn(async move {
+        self.hooks.spawn(Suspect::current().attach(async move {
             let hook = hook::run(context.runtime.as_ref(), kind, &container, &address, timeout);
             let result =
                 catch_panic("lifecycle_hook", &container.id, hook).await.unwrap_or_else(|panic| Err(panic.into()));
             LifecycleHookResult { container, kind, result }
-        });
+        }));
     }
 
     fn set_hook_state(&mut self, id: &str, kind: LifecycleHookKind, hook: LifecycleHookState) {

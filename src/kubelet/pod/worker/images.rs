@@ -1,6 +1,7 @@
 //! Starts and cancels the image pulls of a pod, and remembers which image each container may use.
 
 use jiff::Timestamp;
+use objects::quarantine::Suspect;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{PodWorker, PodWorkerDesiredState};
@@ -50,7 +51,7 @@ impl PodWorker {
         let request = ImagePullRequest { reference: reference.clone(), id: None, _cancel: cancel.clone().drop_guard() };
         self.image_requests.insert(container.to_owned(), request);
         let (context, results, container) = (self.context.clone(), self.pull_results.0.clone(), container.to_owned());
-        tokio::spawn(async move {
+        tokio::spawn(Suspect::current().attach(async move {
             let ensure = context.image_manager.ensure(&pod, &spec, tries, &cancel);
             let id = catch_panic("image_pull", podspec::uid(&pod), ensure).await.unwrap_or_else(|panic| {
                 let message = panic.to_string();
@@ -61,7 +62,7 @@ impl PodWorker {
                 // If the worker has ended, the result is no longer needed.
                 let _ = results.send(Box::new(ImagePullResult { container, reference, id })).await;
             }
-        });
+        }));
     }
 
     pub(super) fn handle_pull_result(&mut self, ImagePullResult { container, reference, id }: ImagePullResult) {

@@ -27,13 +27,13 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
 use crate::pod::checkpoint::{KubeletPodCheckpoint, PodNetworkPolicyIdentity, PodNodeFitCheckResult};
-use crate::pod::hook;
 use crate::pod::plan::{
     self, ImagePullState, PodRunOrTerminateGoal, PodSyncAction, PodSyncFailure, PodSyncPlan, PodSyncPlanInputs,
     PodWorkerState,
 };
 use crate::pod::probe::{self, ProbeKind, ProbeUpdate};
 use crate::pod::status::DEADLINE_EXCEEDED;
+use crate::pod::{hook, quarantine};
 use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::env::DownwardApiValues;
 use crate::spec::podspec;
@@ -539,6 +539,12 @@ impl PodWorker {
                 namespace: podspec::namespace(pod).to_owned(),
                 name: podspec::name(pod).to_owned(),
                 uid: self.uid.clone(),
+            });
+        } else if let Some(pod) = quarantine::find_pod(&self.context.store, &self.uid) {
+            self.context.outbox.push_pod_removed(pb::PodGone {
+                namespace: pod.namespace,
+                name: pod.name,
+                uid: pod.uid,
             });
         }
         Ok(())

@@ -66,3 +66,29 @@ async fn a_pull_that_waits_blocks_no_other_namespace_and_ends_with_a_change_of_i
     assert_eq!(node.ready("a").await["containerStatuses"][0]["image"], "hactl.local/sample:1");
     node.stop().await;
 }
+
+#[tokio::test]
+async fn a_quarantined_pod_keeps_running_until_it_is_deleted() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (runtime, mut node) = hollow_node(&dir, KubeletCheckpoint::default(), Duration::ZERO).await;
+    let mut fatal = pod("fatal", sample());
+    node.assign(true, &[("pods", &fatal)]).await;
+    node.ready("fatal").await;
+    let running = runtime.all_running();
+    let checkpoint = node.stop().await;
+
+    objects::quarantine::load(&"fatal  default\n".repeat(2));
+    let mut node = start(runtime.clone(), "c", hollow().1, dir.path(), checkpoint, Duration::ZERO).await;
+    // A worker would replace the container.
+    runtime.publish("*");
+    fatal["spec"]["containers"][0]["image"] = json!("app:2");
+    node.assign(true, &[("pods", &fatal), ("pods", &pod("b", sample()))]).await;
+    node.ready("b").await;
+    assert!(running.iter().all(|container| runtime.all_running().contains(container)));
+
+    fatal["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    node.assign(false, &[("pods", &fatal)]).await;
+    node.gone("fatal").await;
+    assert_eq!(runtime.list_containers(Some("fatal")).await.expect("a list").len(), 0);
+    node.stop().await;
+}

@@ -1,0 +1,113 @@
+//! Applies [`objects::quarantine`] to the objects that are assigned to this node.
+//!
+//! A quarantined pod gets no worker, so its containers stay as they are. When it is deleted, it is stopped like an
+//! orphan, from the labels of its containers.
+
+use std::sync::Arc;
+
+use objects::quarantine::{self, Quarantined, Suspect, planted};
+use rpc::node_problems::{NodeProblemRegistry, NodeProblemType};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
+
+use crate::pod::checkpoint::{KubeletCachedApiObject, STATIC_PODS};
+use crate::store::KubeletStateStore;
+
+/// The resources that are parsed on their own. A crash on any other object is attributed to the pod that uses it.
+const RESOURCES: [&str; 4] = ["pods", STATIC_PODS, "services", "persistentvolumes"];
+/// Maximum number of objects that the Node's condition names.
+const MAX_NAMED_OBJECTS: usize = 5;
+
+/// The only fields that are read from a quarantined object. The parser skips all others without recursion.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Metadata {
+    owner_references: Vec<Owner>,
+    /// Present if the object is being deleted.
+    pub deletion_timestamp: Option<IgnoredAny>,
+    /// The grace period of that deletion, in seconds.
+    pub deletion_grace_period_seconds: Option<i64>,
+}
+
+#[derive(Deserialize)]
+struct Owner {
+    uid: String,
+    controller: Option<bool>,
+}
+
+impl KubeletCachedApiObject {
+    /// Parses the object, and attributes a crash meanwhile to it.
+    ///
+    /// # Errors
+    /// Fails if the object is quarantined or does not have this type.
+    pub fn parse<T: DeserializeOwned>(&self) -> serde_json::Result<T> {
+        let suspect = self.suspect();
+        if suspect.is_quarantined() {
+            return Err(serde_json::Error::custom(Quarantined(self.path())));
+        }
+
+        let _scope = suspect.enter();
+        planted::abort_if_marked(self.json.get().as_bytes(), planted::NODE_MARKER);
+        serde_json::from_str(self.json.get())
+    }
+
+    /// Returns whether the object must not be processed.
+    pub fn is_quarantined(&self) -> bool {
+        quarantine::is_active() && self.suspect().is_quarantined()
+    }
+
+    /// Returns the identity under which a crash is attributed to the object. Only pods are grouped by controller.
+    pub fn suspect(&self) -> Suspect {
+        let owners = if self.resource == "pods" { self.metadata().owner_references } else { Vec::new() };
+        let controller = owners.iter().find(|owner| owner.controller == Some(true));
+        Suspect::new(&self.uid, controller.map_or("", |owner| &owner.uid), &self.namespace)
+    }
+
+    /// Reads the metadata. Malformed metadata counts as empty; [`Self::parse`] reports it.
+    pub fn metadata(&self) -> Metadata {
+        #[derive(Deserialize)]
+        struct Object {
+            metadata: Metadata,
+        }
+        serde_json::from_str::<Object>(self.json.get()).map(|object| object.metadata).unwrap_or_default()
+    }
+
+    fn path(&self) -> String {
+        match self.namespace.as_str() {
+            "" => format!("{}/{}", self.resource, self.name),
+            namespace => format!("{}/{namespace}/{}", self.resource, self.name),
+        }
+    }
+}
+
+/// Returns the assigned pod with this UID if it is quarantined.
+pub fn find_pod(store: &KubeletStateStore, uid: &str) -> Option<KubeletCachedApiObject> {
+    store.objects_of("pods").into_iter().find(|pod| pod.uid == uid && pod.is_quarantined())
+}
+
+/// Names the quarantined objects in a condition of the Node for as long as they are assigned. Never returns.
+pub async fn report(store: Arc<KubeletStateStore>, problems: NodeProblemRegistry) {
+    let mut changes = store.objects_changed.subscribe();
+    loop {
+        if quarantine::is_active() {
+            update_condition(&store, &problems);
+        }
+        // The store holds the sender, so this cannot fail.
+        let _ = changes.changed().await;
+    }
+}
+
+fn update_condition(store: &KubeletStateStore, problems: &NodeProblemRegistry) {
+    let objects = RESOURCES.iter().flat_map(|resource| store.objects_of(resource));
+    let quarantined = objects.filter(KubeletCachedApiObject::is_quarantined);
+    let names = Vec::from_iter(quarantined.take(MAX_NAMED_OBJECTS).map(|object| object.path()));
+    if names.is_empty() {
+        return problems.clear(NodeProblemType::Quarantine);
+    }
+
+    let message = format!(
+        "hactl has crashed on {}, now quarantined; see docs/troubleshooting.md#an-object-is-quarantined",
+        names.join(", ")
+    );
+    problems.raise(NodeProblemType::Quarantine, "ObjectQuarantined", message);
+}
