@@ -41,9 +41,10 @@ const KEY_FILES: [&str; 22] = [
 /// The user's seccomp profiles, which are kept although they are in a directory of hactl.
 const SECCOMP_PROFILES: &str = "kubelet/seccomp";
 /// All other entries that hactl creates in a data dir, except `volumes`.
-const OTHER_ENTRIES: [&str; 22] = [
+const OTHER_ENTRIES: [&str; 23] = [
     "address.json",
     "admin.kubeconfig",
+    objects::quarantine::CRASH_LOG,
     "founder",
     "join.nonce",
     "log",

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
+use objects::quarantine::planted;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -15,7 +16,7 @@ use crate::diagnostics::node_report;
 use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{InstalledMachineConfig, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
-use crate::process::{cancel_on_signal, init_logging, memory, raise_open_file_limit};
+use crate::process::{cancel_on_signal, crash_log, init_logging, memory, raise_open_file_limit};
 use crate::settings::SettingFlags;
 use crate::upgrade::LocalMachineAgent;
 use crate::{cleanup, docker_host};
@@ -55,10 +56,14 @@ async fn run_roles(
         && let Ok(name) = std::env::var(MUTANT_ENV)
     {
         state::mutants::choose(&name);
+        if name == planted::MUTANT {
+            planted::enable();
+        }
         tracing::warn!(name, "a deliberate bug is enabled for testing");
     }
     raise_open_file_limit()?;
     let _lock = lock_data_dir(data_dir)?;
+    crash_log::start(data_dir)?;
     reject_interrupted_restore(data_dir)?;
     if master::membership::epoch::is_recovery_interrupted(data_dir) {
         return Err(DataDirError::RecoveryInterrupted(data_dir.to_owned()).into());

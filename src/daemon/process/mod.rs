@@ -1,5 +1,6 @@
-//! The set-up of a long-running hactl process: logging, signals, the limit on open files, and memory.
+//! The set-up of a long-running hactl process: logging, signals, the crash log, the limit on open files, and memory.
 
+pub(crate) mod crash_log;
 pub mod memory;
 pub mod name_service;
 

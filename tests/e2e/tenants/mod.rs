@@ -4,6 +4,7 @@
 
 mod files;
 mod images;
+mod quarantine;
 mod sessions;
 
 use crate::fixtures::pods::KubectlRunner;

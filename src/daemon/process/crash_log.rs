@@ -1,0 +1,145 @@
+//! Records which object a thread was processing when it crashed the process; see [`objects::quarantine`].
+//!
+//! **Invariant:** only the crashing thread writes to the log, and only for a signal that it has caused itself. A power
+//! cut, `kill` with any signal and the OOM killer therefore blame no object.
+
+use std::ffi::{CStr, CString, c_int, c_void};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::OnceLock;
+
+use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
+use objects::quarantine::{self, Suspect};
+
+use crate::error::{ErrorContextExt, Result};
+
+/// A stack overflow raises SIGSEGV. A failed allocation and a panic that cannot unwind raise SIGABRT.
+const FATAL_SIGNALS: [Signal; 3] = [Signal::SIGSEGV, Signal::SIGILL, Signal::SIGABRT];
+
+static HANDLER: OnceLock<Handler> = OnceLock::new();
+
+struct Handler {
+    log_path: CString,
+    /// The actions that were replaced, among them the runtime's report of a stack overflow.
+    previous: Vec<(Signal, SigAction)>,
+}
+
+/// Quarantines the objects that have crashed this machine's hactl repeatedly, and starts to record crashes. Call it
+/// once, before any role starts.
+///
+/// # Errors
+/// Fails if the log exists but cannot be read, or if a signal handler cannot be installed.
+pub(crate) fn start(data_dir: &Path) -> Result<()> {
+    let path = data_dir.join(quarantine::CRASH_LOG);
+    let log =
+        master::quarantine::read_crash_log(data_dir).with_context(|| format!("cannot read {}", path.display()))?;
+    quarantine::load(&log);
+    if quarantine::is_active() {
+        tracing::warn!(
+            crash_log = %path.display(),
+            "objects that have crashed hactl are quarantined; `hactl cluster status` names those that still exist"
+        );
+    }
+
+    let log_path = CString::new(path.as_os_str().as_bytes()).context("the data dir has an invalid name")?;
+    // After a stack overflow, only the alternate stack has room for a handler.
+    let action = SigAction::new(SigHandler::SigAction(on_fatal_signal), SaFlags::SA_ONSTACK, SigSet::empty());
+    let mut previous = Vec::new();
+    for signal in FATAL_SIGNALS {
+        // SAFETY: the handler calls only async-signal-safe functions.
+        let replaced = unsafe { sigaction(signal, &action) }.context("cannot install the crash handler")?;
+        previous.push((signal, replaced));
+    }
+    HANDLER.get_or_init(|| Handler { log_path, previous });
+    Ok(())
+}
+
+/// Records the crash, and passes the signal on to its previous action.
+extern "C" fn on_fatal_signal(signal: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
+    let Some(handler) = HANDLER.get() else { return };
+    // SAFETY: the kernel passes a valid `siginfo_t` to a handler with `SA_SIGINFO`.
+    let info = unsafe { &*info };
+    let is_fault = info.si_code > 0;
+    // SAFETY: `si_pid` is set for `SI_TKILL`, which `abort` uses.
+    let is_abort = info.si_code == libc::SI_TKILL && unsafe { info.si_pid() == libc::getpid() };
+    if is_fault || is_abort {
+        append(&handler.log_path, Suspect::current().line());
+    }
+
+    // Restore all actions, or the abort that follows a stack overflow would count as a second crash.
+    for (signal, action) in &handler.previous {
+        // SAFETY: the action was installed before. The call cannot fail for these signals.
+        let _ = unsafe { sigaction(*signal, action) };
+    }
+    // A fault recurs by itself when the handler returns.
+    if !is_fault {
+        // SAFETY: `raise` is async-signal-safe.
+        unsafe { libc::raise(signal) };
+    }
+}
+
+/// Appends a line to the log. A failure cannot be reported from a signal handler, and costs another crash.
+fn append(path: &CStr, line: &[u8]) {
+    if line.is_empty() {
+        return;
+    }
+    // SAFETY: both pointers are valid, and both calls are async-signal-safe. The end of the process closes the file.
+    unsafe {
+        let file = libc::open(path.as_ptr(), libc::O_WRONLY | libc::O_CREAT | libc::O_APPEND | libc::O_CLOEXEC, 0o600);
+        libc::write(file, line.as_ptr().cast(), line.len());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::Command;
+
+    use objects::quarantine::planted;
+
+    use super::*;
+
+    /// Makes the test the child process, which ends in the named way.
+    const END_VARIABLE: &str = "CRASH_LOG_TEST_END";
+
+    fn end_while_processing(end: &str) {
+        start(Path::new(".")).expect("a handler");
+        let _scope = Suspect::new("uid", "owner", "tenant").enter();
+        match end {
+            "abort" => std::process::abort(),
+            "stack overflow" => {
+                planted::enable();
+                planted::abort_if_marked(b"marked", "marked");
+            }
+            "abort of another thread" => drop(std::thread::spawn(|| std::process::abort()).join()),
+            signal => {
+                // Given the ID of a thread, the kernel prefers that thread for the signal.
+                let script = format!("kill -{signal} {}", nix::unistd::gettid());
+                Command::new("sh").args(["-c", &script]).status().expect("a shell");
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_crash_of_the_processing_thread_is_recorded() {
+        if let Ok(end) = std::env::var(END_VARIABLE) {
+            return end_while_processing(&end);
+        }
+
+        for (end, signal, expected) in [
+            ("abort", libc::SIGABRT, "uid owner tenant\n"),
+            ("stack overflow", libc::SIGABRT, "uid owner tenant\n"),
+            ("abort of another thread", libc::SIGABRT, ""),
+            ("KILL", libc::SIGKILL, ""),
+            ("ABRT", libc::SIGABRT, ""),
+        ] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let mut child = Command::new(std::env::current_exe().expect("this program"));
+            child.arg("only_a_crash_of_the_processing_thread_is_recorded").env(END_VARIABLE, end).current_dir(&dir);
+            let output = child.output().expect("a child");
+
+            assert_eq!(output.status.signal(), Some(signal), "{end}: {output:?}");
+            assert_eq!(master::quarantine::read_crash_log(dir.path()).expect("readable"), expected, "{end}");
+        }
+    }
+}
