@@ -29,8 +29,9 @@ pub mod schedule;
 pub mod schema;
 pub mod schemas;
 pub mod selector;
-mod size;
+pub mod size;
 pub mod typed;
+pub mod yaml;
 
 pub use error::{FieldError, FieldErrorType, FieldErrors, aggregate};
 pub use field_ref::JsonFieldPathAndValue;

@@ -23,8 +23,6 @@ const EXPANSION_ALLOWANCE: usize = 64 * 1024;
 /// Maximum number of YAML indicator characters in a body. The parser loads a whole document before the first value can
 /// be counted, so the indicators are counted first.
 const MAX_YAML_INDICATORS: usize = 2 * MAX_VALUES;
-/// Maximum number of consecutive digits in a YAML body with aliases. The parser converts a number again for each alias.
-const MAX_YAML_DIGITS: usize = 1024;
 
 /// The error message for a body with more than `MAX_VALUES` values.
 pub const TOO_MANY_VALUES: &str = "it holds more than 250000 values";
@@ -55,15 +53,9 @@ pub enum BodyParseError {
     /// The YAML is malformed or exceeds a limit.
     #[error(transparent)]
     Yaml(#[from] serde_yaml::Error),
-    /// The YAML has a `%TAG` directive.
-    #[error("%TAG directives are not supported")]
-    TagDirective,
     /// The YAML has too many indicator characters.
     #[error("it holds more than {} of the characters `[{{,:-?`; send it as JSON", MAX_YAML_INDICATORS)]
     TooManyIndicators,
-    /// The YAML has both aliases and a very long number.
-    #[error("it holds aliases and more than {} digits in a row; send it as JSON", MAX_YAML_DIGITS)]
-    TooManyDigits,
 }
 
 /// Parses a JSON request body.
@@ -90,26 +82,13 @@ pub fn parse_json_with_budget(values: &Cell<usize>, bytes: &[u8]) -> Result<Pars
 /// # Errors
 /// Fails if the body is malformed, has too many values, or would be too expensive to expand.
 pub fn parse_yaml(bytes: &[u8]) -> Result<ParsedRequestBody, BodyParseError> {
-    check_yaml(bytes)?;
-    let text = RequestBodyText { bytes, is_yaml: true };
-    Ok(deserialize_with_budget(serde_yaml::Deserializer::from_slice(bytes), text, &Cell::new(MAX_VALUES))?)
-}
-
-/// Rejects input whose cost arises inside the YAML parser, where `SizeLimitedJsonDeserializeSeed` cannot count it.
-fn check_yaml(bytes: &[u8]) -> Result<(), BodyParseError> {
-    // YAML also has line breaks outside ASCII.
-    let may_break_line = |byte: u8| matches!(byte, b'\n' | b'\r') || !byte.is_ascii();
-    // The prefix of a %TAG directive is copied into every node that uses it.
-    if bytes.starts_with(b"%TAG") || bytes.windows(5).any(|text| may_break_line(text[0]) && &text[1..] == b"%TAG") {
-        return Err(BodyParseError::TagDirective);
-    }
     if bytes.iter().filter(|byte| b"[{,:-?".contains(byte)).count() > MAX_YAML_INDICATORS {
         return Err(BodyParseError::TooManyIndicators);
     }
-    if bytes.contains(&b'*') && bytes.split(|byte| !byte.is_ascii_digit()).any(|run| run.len() > MAX_YAML_DIGITS) {
-        return Err(BodyParseError::TooManyDigits);
-    }
-    Ok(())
+
+    let deserializer = objects::yaml::with_unlimited_aliases(bytes)?;
+    let text = RequestBodyText { bytes, is_yaml: true };
+    Ok(deserialize_with_budget(deserializer, text, &Cell::new(MAX_VALUES))?)
 }
 
 /// The text of a body, in which the strings that the parser lends can be located.
@@ -401,7 +380,8 @@ mod tests {
             (format!("%TAG ! {}\n---\n[{}]", "x".repeat(1000), "!a 0,".repeat(1000)), "%TAG"),
             ("a: 1\n...\u{85}%TAG ! x\n---\n!a 0".to_owned(), "%TAG"),
             ("[".repeat(MAX_YAML_INDICATORS + 1), "characters"),
-            (format!("a: &a 0.{}1\nb: [*a, *a]", "0".repeat(MAX_YAML_DIGITS)), "digits"),
+            (format!("a: &a 0.{}1\nb: [*a, *a]", "0".repeat(1024)), "digits"),
+            ("[".repeat(1000), "nested brackets"),
         ] {
             let error = parse_yaml(body.as_bytes()).expect_err(message).to_string();
             assert!(error.contains(message), "{error}");

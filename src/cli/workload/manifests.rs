@@ -73,8 +73,9 @@ impl ManifestFlags {
 /// Parses the documents of a YAML or JSON text, and flattens Lists.
 fn parse(text: &str, source: &str) -> Result<Vec<Value>> {
     let mut all = Vec::new();
-    for document in serde_yaml::Deserializer::from_str(text) {
-        let value = Value::deserialize(document).with_context(|| format!("{source} is not valid YAML"))?;
+    let invalid = || format!("{source} is not valid YAML");
+    for document in objects::yaml::documents(text).with_context(invalid)? {
+        let value = Value::deserialize(document).with_context(invalid)?;
         match value.get("kind").and_then(Value::as_str) {
             _ if value.is_null() => {}
             Some("List") => all.extend(value["items"].as_array().cloned().unwrap_or_default()),

@@ -192,7 +192,7 @@ impl CloudClusterSpec {
     /// Parses and validates the cloud spec in a stored ConfigMap. The status reconciler reports the error.
     pub(super) fn from_record(map: &Record) -> Result<Self, CloudSpecError> {
         let data = record::decode::<ConfigMap>(map)?.data.unwrap_or_default();
-        let spec: Self = serde_yaml::from_str(data.get(FILE).map_or("", String::as_str))?;
+        let spec: Self = objects::yaml::from_str(data.get(FILE).map_or("", String::as_str))?;
         spec.validate().map(|()| spec)
     }
 

@@ -49,7 +49,7 @@ pub(super) fn read(path: Option<&Path>) -> Result<SettingValues, SettingsError> 
 
 fn parse(text: &str, file: &str) -> Result<SettingValues, SettingsError> {
     let mapping: Option<BTreeMap<String, Value>> =
-        serde_yaml::from_str(text).map_err(|source| SettingsError::Malformed { file: file.to_owned(), source })?;
+        objects::yaml::from_str(text).map_err(|source| SettingsError::Malformed { file: file.to_owned(), source })?;
     let mut values = SettingValues::new();
     for (name, value) in mapping.unwrap_or_default() {
         let has_key = |line: &str| line.split(':').next().is_some_and(|key| key.trim_matches([' ', '"', '\'']) == name);

@@ -67,8 +67,19 @@ pub async fn run(
             None => Some(Ok(ManifestFiles::new())),
         };
         if let Some(found) = found.filter(|found| files.as_ref() != Some(found)) {
-            let errors;
-            (desired, errors) = pods(files.insert(found), desired, &config);
+            files = Some(found.clone());
+            let parse = {
+                let before = desired.clone();
+                let config = config.clone();
+                move || pods(&found, before, &config)
+            };
+            let errors = match blocking::call(parse).await {
+                Ok((pods, errors)) => {
+                    desired = pods;
+                    errors
+                }
+                Err(panic) => vec![format!("failed to parse the static pod manifests: {panic}")],
+            };
             for error in errors {
                 tracing::warn!("{error}");
                 recorder.record_node_event(&config.node_uid, "Warning", "InvalidStaticPod", &error);
@@ -168,7 +179,7 @@ fn pods(
 }
 
 fn pod(file: &str, text: &str, config: &Config) -> Result<KubeletCachedApiObject, StaticPodManifestError> {
-    let mut pod: Value = serde_yaml::from_str(text).map_err(invalid)?;
+    let mut pod: Value = objects::yaml::from_str(text).map_err(invalid)?;
     let is_pod = !meta::text(&pod, &["apiVersion"]).contains('/') && meta::text(&pod, &["kind"]) == "Pod";
     let kind = is_pod.then(|| &*builtin::POD).ok_or(StaticPodManifestError::NotAPod)?;
     // Hash the manifest before defaulting, because an upgrade may change the defaults.
@@ -196,7 +207,7 @@ fn pod(file: &str, text: &str, config: &Config) -> Result<KubeletCachedApiObject
     if !errors.is_empty() {
         return Err(invalid(objects::aggregate(&errors)));
     }
-    let json = JsonText::from(&pod);
+    let json = JsonText::from_slice(pod.to_string().as_bytes()).map_err(invalid)?;
     let namespace = meta::namespace(&pod).into();
     Ok(KubeletCachedApiObject { resource: STATIC_PODS.into(), namespace, name, uid, revision: 0, json, node_fit: None })
 }

@@ -89,7 +89,7 @@ const CONFIGURATION: FieldShape =
 pub fn parse_authentication_config(text: &str) -> Result<Vec<JwtAuthenticator>, AuthenticationConfigError> {
     // Unlike the JSON value, the YAML value rejects a repeated key, which would silently drop rules.
     let yaml: serde_yaml::Value =
-        serde_yaml::from_str(text).map_err(|error| AuthenticationConfigError::Syntax(error.to_string()))?;
+        objects::yaml::from_str(text).map_err(|error| AuthenticationConfigError::Syntax(error.to_string()))?;
     let json = serde_json::to_value(yaml).map_err(|error| AuthenticationConfigError::Syntax(error.to_string()))?;
     let (root, mut errors) = (JsonFieldPathAndValue::root(&json), FieldErrors::default());
     check_shape(&root, &CONFIGURATION, &mut errors);
