@@ -17,6 +17,7 @@
 mod budget;
 mod checker;
 mod environment;
+mod grammar;
 mod library;
 mod pattern;
 mod program;

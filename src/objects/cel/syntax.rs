@@ -9,12 +9,18 @@ use std::panic::catch_unwind;
 use ::cel::parser::Parser;
 use ::cel::{IdedExpr, ParseErrors};
 
+use super::grammar;
+
 /// Maximum length of an expression, in code points, as in Kubernetes.
 const MAX_SOURCE_CHARS: usize = 100_000;
 /// Maximum depth of an expression's syntax tree. Bounds the stack of the parser, the checker and the evaluator.
 pub(super) const MAX_DEPTH: usize = 100;
 /// Maximum nesting of brackets, for which the parser needs much more stack than for operators.
 const MAX_BRACKET_DEPTH: usize = 32;
+/// The parser words syntax errors as Kubernetes does, but is safe only on little malformed text (see [`grammar`]): at
+/// most this many bytes, and this many of the signs `!` and `-`.
+const MAX_MALFORMED_BYTES: usize = 400;
+const MAX_MALFORMED_SIGNS: usize = 12;
 /// The message for an expression that exceeds a limit on its depth.
 pub(super) const TOO_DEEP: &str = "max recursion depth exceeded";
 
@@ -93,6 +99,17 @@ impl MaskedSource {
 
     /// Parses the expression. The content of each string or bytes literal in the result is a key for [`Self::literal`].
     pub(super) fn parse(&self) -> Result<IdedExpr, SourceError> {
+        let is_small =
+            self.text.len() <= MAX_MALFORMED_BYTES && self.text.matches(['!', '-']).count() <= MAX_MALFORMED_SIGNS;
+        if !is_small && let Some(place) = grammar::first_error(&self.text) {
+            let token = match &self.text[place.clone()] {
+                "" => "<EOF>",
+                literal if literal.ends_with('\'') => "<literal>",
+                token => token,
+            };
+            return Err(self.error_at(place.start, &format!("Syntax error: mismatched input '{token}'")));
+        }
+
         let errors = match run_parser(&self.text) {
             Some(Ok(expression)) => return Ok(expression),
             Some(Err(errors)) => errors.errors,
@@ -130,7 +147,7 @@ impl MaskedSource {
 }
 
 /// Returns `None` if the parser panics, which it does on some malformed expressions.
-fn run_parser(text: &str) -> Option<Result<IdedExpr, ParseErrors>> {
+pub(super) fn run_parser(text: &str) -> Option<Result<IdedExpr, ParseErrors>> {
     let depth = (MAX_DEPTH + MAX_BRACKET_DEPTH) as u16;
     catch_unwind(|| Parser::new().enable_optional_syntax(true).max_recursion_depth(depth).parse(text)).ok()
 }
@@ -204,7 +221,7 @@ impl<'a> SourceMasker<'a> {
         }
         let pair = ["&&", "||", "==", "!=", "<=", ">="].into_iter().find(|pair| rest.starts_with(pair));
         let token = if word.is_empty() { pair.unwrap_or(&rest[..rest.ceil_char_boundary(1)]) } else { word };
-        if token == "!" || (token == "-" && !self.follows_operand) {
+        if matches!(token, "!" | "-") && !self.follows_operand {
             if let Some(start) = unary_at.filter(|_| token == self.previous) {
                 self.masked.text.truncate(start);
                 self.masked.push(" ", offset);
