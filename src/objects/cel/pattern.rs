@@ -5,11 +5,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use ::cel::ExecutionError;
 use regex::{Regex, RegexBuilder};
+use regex_syntax::ast;
 
 use super::budget::{self, UNIT, charge, failure};
 
 /// Maximum length of a regular expression, in bytes.
 const MAX_PATTERN_BYTES: usize = 16 << 10;
+/// Maximum nesting of groups, classes and repetitions.
+const MAX_NESTING: u32 = 64;
 /// The size limits, in bytes, with which compilation is tried. The first that suffices decides the cost.
 const SIZE_CLASSES: [usize; 4] = [16 << 10, 128 << 10, 1 << 20, 10 << 20];
 /// Maximum size of the states that one regular expression caches while it searches, in bytes.
@@ -35,9 +38,15 @@ pub(crate) struct CompiledPattern {
     pub size_class_bytes: usize,
 }
 
-/// Returns whether a regular expression is well formed, without compiling all of it.
+/// Returns whether a regular expression is well formed. It builds no character classes, which can take milliseconds
+/// for a few bytes.
 pub(super) fn is_well_formed(pattern: &str) -> bool {
-    !matches!(build(pattern, 0), Err(regex::Error::Syntax(_)))
+    if pattern.len() > MAX_PATTERN_BYTES {
+        return false;
+    }
+    let pattern = translate(pattern);
+    let mut parser = ast::parse::ParserBuilder::new().octal(true).nest_limit(MAX_NESTING).build();
+    parser.parse(&pattern).is_ok()
 }
 
 fn build(pattern: &str, size_limit_bytes: usize) -> Result<Regex, regex::Error> {
@@ -45,7 +54,12 @@ fn build(pattern: &str, size_limit_bytes: usize) -> Result<Regex, regex::Error> 
         return Err(regex::Error::Syntax("expression too large".to_owned()));
     }
     let mut builder = RegexBuilder::new(&translate(pattern));
-    builder.octal(true).nest_limit(64).size_limit(size_limit_bytes).dfa_size_limit(MAX_SEARCH_CACHE_BYTES).build()
+    builder
+        .octal(true)
+        .nest_limit(MAX_NESTING)
+        .size_limit(size_limit_bytes)
+        .dfa_size_limit(MAX_SEARCH_CACHE_BYTES)
+        .build()
 }
 
 /// Returns the compiled form of a regular expression, and charges the running evaluation for its first use.
@@ -78,12 +92,40 @@ pub(super) fn compile_charged(pattern: &str) -> Result<Arc<CompiledPattern>, Exe
 
 /// Returns an upper bound of the number of Unicode classes and ranges in a pattern that has the flag `i`; otherwise 0.
 fn count_folded_classes(pattern: &str) -> usize {
-    let sets_flag = |group: &str| group.trim_start_matches(['m', 's', 'U', 'u', 'x', 'R']).starts_with('i');
-    if !pattern.split("(?").skip(1).any(sets_flag) {
+    let sets_flag = |flag: char| {
+        let mut groups = pattern.split("(?").skip(1);
+        groups.any(|group| group.chars().take_while(|letter| "imsUuxR".contains(*letter)).any(|letter| letter == flag))
+    };
+    // With the flag `x`, white space can hide the other flags and the ends of ranges.
+    if sets_flag('x') {
+        return pattern.matches(['[', '\\']).count();
+    }
+    if !sets_flag('i') {
         return 0;
     }
+
     let is_large = |pair: &&[u8]| matches!(pair, [b'\\', b'p' | b'P' | b'x' | b'u' | b'U'] | [b'-', 0x80..=0xff]);
-    pattern.as_bytes().windows(2).filter(is_large).count()
+    pattern.as_bytes().windows(2).filter(is_large).count() + count_nested_negations(&translate(pattern))
+}
+
+/// Counts the negated classes inside other classes in a translated pattern. Each covers nearly all of Unicode.
+fn count_nested_negations(translated: &str) -> usize {
+    let mut count = 0;
+    let mut open_classes: usize = 0;
+    let mut rest = translated.chars();
+    while let Some(character) = rest.next() {
+        match character {
+            '\\' => drop(rest.next()),
+            '[' => {
+                let is_negated = rest.as_str().starts_with('^') || rest.as_str().starts_with(":^");
+                count += usize::from(is_negated && open_classes > 0);
+                open_classes += 1;
+            }
+            ']' => open_classes = open_classes.saturating_sub(1),
+            _ => {}
+        }
+    }
+    count
 }
 
 /// Compiles a regular expression in the syntax of Go's `regexp` package, or takes it from the cache.

@@ -26,6 +26,8 @@ const MAX_INTERFACE_NAME_BYTES: usize = 256;
 const MAX_HARDWARE_ADDRESS_BYTES: usize = 128;
 /// Maximum number of CEL selectors of all requests together, which bounds the time that they take to compile.
 const MAX_SELECTORS: usize = 256;
+/// A long selector counts as one for each part of this size, in bytes.
+const SELECTOR_BYTES: usize = 512;
 
 pub(crate) const CLAIM: BuiltinKind = BuiltinKind {
     kind: "ResourceClaim",
@@ -149,11 +151,15 @@ fn validate_devices(devices: &JsonFieldPathAndValue<'_>, errors: &mut FieldError
 fn validate_request(request: &JsonFieldPathAndValue<'_>, selector_count: &mut usize, errors: &mut FieldErrors) {
     required(&request.field("deviceClassName"), names::subdomain, errors);
     let [selectors, mode, count] = ["selectors", "allocationMode", "count"].map(|name| request.field(name));
-    *selector_count += selectors.len().min(MAX_ITEMS);
+    for selector in selectors.items().take(MAX_ITEMS) {
+        let bytes = selector.fields(&["cel", "expression"]).text().len();
+        *selector_count += bytes.div_ceil(SELECTOR_BYTES).max(1);
+    }
     if *selector_count <= MAX_SELECTORS {
         validate_selectors(&selectors, errors);
     } else {
-        errors.push(selectors.forbidden(format!("all requests together must have at most {MAX_SELECTORS} selectors")));
+        let limit = format!("{MAX_SELECTORS} selectors, where a long one counts once for each {SELECTOR_BYTES} bytes");
+        errors.push(selectors.forbidden(format!("all requests together must have at most {limit}")));
     }
     match (mode.text(), count.int().unwrap_or(0)) {
         ("All", 0) | ("ExactCount", 1..) => {}

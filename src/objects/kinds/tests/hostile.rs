@@ -96,6 +96,15 @@ fn long_lists_merge() {
 }
 
 #[test]
+fn long_device_selectors_count_several_times() {
+    let selector = json!({"cel": {"expression": format!("true{}", " ".repeat(10_000))}});
+    let request = json!({"name": "r", "exactly": {"deviceClassName": "c", "selectors": vec![selector; 13]}});
+    let (kind, claim) = object("resourceclaims", json!({"spec": {"devices": {"requests": [request]}}}));
+    let (_, errors) = created(kind, claim);
+    assert!(errors[0].contains("at most 256 selectors"), "{errors:?}");
+}
+
+#[test]
 fn label_keys_are_limited() {
     let term = json!({"topologyKey": "k", "labelSelector": {}, "matchLabelKeys": vec!["a"; 1000]});
     let affinity = json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
