@@ -15,6 +15,7 @@
 
 use objects::quarantine::{Quarantined, planted};
 use objects::schema::QuantityNormalization;
+use objects::size::MAX_STORED_DEPTH;
 use objects::typed::{DecodeError, JsonConvertibleApiType, TypedApiObject};
 use objects::{FieldError, FieldErrorType, Kind, meta, quota};
 use serde::de::DeserializeOwned;
@@ -37,10 +38,7 @@ pub fn put(kind: &Kind, object: &Value) -> Result<PutObjectOp, FieldError> {
     if kind.namespaced && namespace.is_empty() {
         return Err(FieldError::new("metadata.namespace", FieldErrorType::Required, ""));
     }
-    if is_deeper(object, MAX_DEPTH) {
-        let why = format!("is nested more than {MAX_DEPTH} levels deep");
-        return Err(FieldError::new("", FieldErrorType::Invalid, why));
-    }
+    check_depth(object)?;
     let normalized = normalized(kind, object);
     let stored = normalized.as_ref().unwrap_or(object);
     let unwritable = |error: serde_json::Error| {
@@ -75,9 +73,20 @@ fn normalized(kind: &Kind, object: &Value) -> Option<Value> {
     Some(copy)
 }
 
-/// Maximum nesting depth of an object. JSON parsers, including hactl's, stop at 128 levels, and a list or watch event
-/// adds a few.
-const MAX_DEPTH: usize = 120;
+/// Rejects an object that is too deep to be parsed inside a list or another document. The error names the first two
+/// levels of the path, such as `metadata.managedFields`.
+fn check_depth(object: &Value) -> Result<(), FieldError> {
+    fn deep_member(value: &Value, levels: usize) -> Option<(&String, &Value)> {
+        value.as_object()?.iter().find(|(_, member)| is_deeper(member, levels - 1))
+    }
+
+    let Some((outer, value)) = deep_member(object, MAX_STORED_DEPTH) else { return Ok(()) };
+    let field = match deep_member(value, MAX_STORED_DEPTH - 1) {
+        Some((inner, _)) => format!("{outer}.{inner}"),
+        None => outer.clone(),
+    };
+    Err(FieldError::new(field, FieldErrorType::Invalid, format!("is nested more than {MAX_STORED_DEPTH} levels deep")))
+}
 
 fn is_deeper(value: &Value, levels: usize) -> bool {
     match value {
@@ -364,9 +373,9 @@ mod tests {
         let kind = ServedKindSet::builtin().by_resource("apps", "controllerrevisions").expect("built in");
         let nested = |levels| (0..levels).fold(json!(1), |inner, _| json!([inner]));
         let of = |data| json!({"metadata": {"name": "a", "namespace": "b"}, "data": data});
-        let deepest = record(&of(nested(MAX_DEPTH - 1)), kind);
-        assert_eq!(parse(&deepest)["data"], nested(MAX_DEPTH - 1));
-        let error = put(kind, &of(nested(MAX_DEPTH))).expect_err("too deep");
+        let deepest = record(&of(nested(MAX_STORED_DEPTH - 1)), kind);
+        assert_eq!(parse(&deepest)["data"], nested(MAX_STORED_DEPTH - 1));
+        let error = put(kind, &of(nested(MAX_STORED_DEPTH))).expect_err("too deep");
         assert!(error.message.contains("nested"), "{error}");
     }
 
