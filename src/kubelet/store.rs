@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::node::v1::RuntimeClass;
+use objects::typed::JsonConvertibleApiType as _;
 use tokio::sync::{Notify, watch};
 
 use crate::network::PodIpAllocator;
@@ -252,7 +253,8 @@ impl PodReferencedObjectSource for NamespacedPodObjectSource<'_> {
         let usable = all
             .into_iter()
             .filter(|o| o.namespace == self.namespace || (o.namespace == "default" && o.name == "kubernetes"));
-        usable.filter_map(|object| object.parse().ok()).collect()
+        // The API accepts a condition without a time, which only this decoder can read.
+        usable.filter_map(|object| core::Service::from_json(&object.parse().ok()?).ok()).collect()
     }
     fn volume(&self, claim: &str) -> Option<core::PersistentVolume> {
         let claim: core::PersistentVolumeClaim = self.store.object("persistentvolumeclaims", self.namespace, claim)?;
@@ -268,5 +270,29 @@ impl PodReferencedObjectSource for NamespacedPodObjectSource<'_> {
     }
     fn token(&self, uid: &str, desired: &ProjectedTokenSpec) -> Option<String> {
         self.store.state().checkpoint.pods.get(uid)?.tokens.get(&desired.key()).map(|held| held.token.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_service_with_a_condition_without_a_time_is_readable() {
+        let condition = json!({"type": "A", "status": "True", "reason": "", "message": "", "lastTransitionTime": null});
+        let service = KubeletCachedApiObject {
+            resource: "services".into(),
+            namespace: "default".into(),
+            name: "web".into(),
+            uid: "u".into(),
+            revision: 1,
+            json: (&json!({"metadata": {"name": "web"}, "status": {"conditions": [condition]}})).into(),
+            node_fit: None,
+        };
+        let checkpoint = KubeletCheckpoint { objects: vec![service], ..Default::default() };
+        let store = KubeletStateStore::new(checkpoint, "n", Default::default(), 1);
+        assert_eq!(store.source("default").services().len(), 1);
     }
 }

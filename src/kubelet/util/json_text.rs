@@ -6,7 +6,6 @@
 use std::io;
 use std::sync::Arc;
 
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
@@ -15,13 +14,13 @@ use serde_json::Value;
 pub struct JsonText(Arc<str>);
 
 impl JsonText {
-    /// Checks the syntax of `bytes`, without recursion.
+    /// Checks that `bytes` can be read back from a larger document, so that one value cannot make that unreadable.
     ///
     /// # Errors
-    /// Fails if `bytes` is not one JSON value in UTF-8.
+    /// Fails if `bytes` is not one JSON value in UTF-8, or is nested more deeply than a stored object may be.
     pub fn from_slice(bytes: &[u8]) -> serde_json::Result<Self> {
         let text = str::from_utf8(bytes).map_err(serde::de::Error::custom)?;
-        serde_json::from_str::<IgnoredAny>(text)?;
+        objects::size::check_embeddable(text)?;
         Ok(Self(text.into()))
     }
 
@@ -31,6 +30,7 @@ impl JsonText {
     }
 }
 
+#[cfg(test)]
 impl From<&Value> for JsonText {
     fn from(value: &Value) -> Self {
         Self(value.to_string().into())
@@ -45,7 +45,7 @@ impl Serialize for JsonText {
 
 impl<'de> Deserialize<'de> for JsonText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self::from(&Value::deserialize(deserializer)?))
+        Ok(Self(Value::deserialize(deserializer)?.to_string().into()))
     }
 }
 
@@ -65,5 +65,49 @@ struct VerbatimBytes;
 impl serde_json::ser::Formatter for VerbatimBytes {
     fn write_byte_array<W: ?Sized + io::Write>(&mut self, writer: &mut W, bytes: &[u8]) -> io::Result<()> {
         writer.write_all(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use objects::size::MAX_STORED_DEPTH;
+
+    use super::*;
+    use crate::pod::checkpoint::{KubeletCachedApiObject, KubeletCheckpoint};
+
+    fn nested(levels: usize) -> String {
+        "[".repeat(levels) + &"]".repeat(levels)
+    }
+
+    #[test]
+    fn accepted_text_is_embedded_in_a_checkpoint_and_read_back_unchanged() {
+        for text in [
+            r#"{"b":[0.1,18446744073709551615,null,true],"a":"é\n\u0000"}"#,
+            r#"{"$serde_json::private::RawValue":"word"}"#,
+            &nested(MAX_STORED_DEPTH),
+        ] {
+            let object = KubeletCachedApiObject {
+                resource: "pods".into(),
+                namespace: "default".into(),
+                name: "p".into(),
+                uid: "u".into(),
+                revision: 1,
+                json: JsonText::from_slice(text.as_bytes()).expect(text),
+                node_fit: None,
+            };
+            let written = to_vec(&KubeletCheckpoint { objects: vec![object], ..Default::default() }).expect(text);
+            assert!(String::from_utf8_lossy(&written).contains(&format!(r#""json":{text}"#)), "{text}");
+
+            let read: KubeletCheckpoint = serde_json::from_slice(&written).expect(text);
+            assert_eq!(read.objects[0].json.get(), text);
+        }
+    }
+
+    #[test]
+    fn text_that_would_make_a_checkpoint_unreadable_is_rejected() {
+        for text in ["", "{", r#"{},"uid":"x""#, "1e999", r#""\ud800""#, &nested(MAX_STORED_DEPTH + 1)] {
+            assert!(JsonText::from_slice(text.as_bytes()).is_err(), "{text}");
+        }
+        assert!(JsonText::from_slice(b"\"\xff\"").is_err());
     }
 }
