@@ -25,8 +25,11 @@ const BODY_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// A request body above this size needs a permit of the `api-large-bodies` limit, so that slow uploads cannot exhaust
 /// memory.
 const LARGE_BODY_BYTES: usize = 64 * 1024;
-/// The size that aliases can add to a small YAML body (see `json`), as bytes of input for the worker pool.
-const ALIAS_BYTES: usize = 128 * 1024;
+/// The extra cost of a YAML body, as bytes of input for the worker pool. Aliases can add this much to a small body (see
+/// `json`), and nested brackets make the parser many times slower than that of JSON.
+pub const YAML_BYTES: usize = 128 * 1024;
+/// The API groups of the built-in kinds whose validation compiles schemas or CEL expressions.
+const COMPILING_GROUPS: [&str; 3] = [objects::crd::GROUP, "admissionregistration.k8s.io", "resource.k8s.io"];
 /// Maximum number of unknown or duplicate fields that are reported for one request.
 const MAX_FIELD_WARNINGS: usize = 20;
 
@@ -57,23 +60,26 @@ pub async fn read(call: &RequestContext, body: Body) -> Result<BufferedRequestBo
     Ok(buffered)
 }
 
-/// Returns the cost of validating a custom object or a definition of this size, as bytes of input for the worker pool.
+/// Returns the cost of validating an object of this size, as bytes of input for the worker pool.
 fn validation_cost(kind: &objects::Kind, bytes: usize) -> usize {
     /// Validation rules are assumed to take this many times as long as decoding.
     const RULE_COST_FACTOR: usize = 4;
     match kind.is_custom() {
         true if kind.is_compiled() => bytes * RULE_COST_FACTOR,
-        // Every definition is compiled to be validated.
-        false if kind.resource() != objects::crd::RESOURCE => 0,
+        false if !COMPILING_GROUPS.contains(&kind.group.as_str()) => 0,
         _ => SCHEMA_COMPILE_BYTES,
     }
 }
 
 /// Returns the cost of decoding a body, as bytes of input for the worker pool.
 pub fn decoding_cost(headers: &HeaderMap, bytes: &[u8]) -> usize {
-    let may_have_aliases =
-        negotiate::content_type(headers).ends_with("yaml") && bytes.contains(&b'&') && bytes.contains(&b'*');
-    bytes.len() + if may_have_aliases { ALIAS_BYTES } else { 0 }
+    let is_costly = match negotiate::content_type(headers) {
+        "application/yaml" => true,
+        // This is usually JSON. If not, its parser moves to the pool, but the later stages do so only for aliases.
+        "application/apply-patch+yaml" => bytes.contains(&b'&') && bytes.contains(&b'*'),
+        _ => false,
+    };
+    bytes.len() + if is_costly { YAML_BYTES } else { 0 }
 }
 
 /// Reads the whole body of a request that has no `RequestContext`.
@@ -204,4 +210,28 @@ pub fn decode_optional(headers: &HeaderMap, bytes: &[u8]) -> Result<Option<Value
         return Ok(None);
     }
     decode(headers, bytes).map(|parsed| Some(parsed.value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workers::MAX_INLINE_BYTES;
+
+    #[test]
+    fn small_bodies_with_yaml_or_expressions_run_on_the_pool() {
+        for (media, is_pooled) in [("Application/YAML; charset=utf-8", true), ("application/json", false)] {
+            let headers = HeaderMap::from_iter([(http::header::CONTENT_TYPE, http::HeaderValue::from_static(media))]);
+            assert_eq!(decoding_cost(&headers, b"{}") > MAX_INLINE_BYTES, is_pooled, "{media}");
+        }
+
+        for (group, plural, is_pooled) in [
+            ("resource.k8s.io", "resourceclaims", true),
+            ("admissionregistration.k8s.io", "validatingadmissionpolicies", true),
+            ("apiextensions.k8s.io", "customresourcedefinitions", true),
+            ("", "pods", false),
+        ] {
+            let kind = objects::ServedKindSet::builtin().by_resource(group, plural).expect(plural);
+            assert_eq!(validation_cost(kind, 2) > MAX_INLINE_BYTES, is_pooled, "{plural}");
+        }
+    }
 }

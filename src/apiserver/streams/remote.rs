@@ -23,6 +23,8 @@ const RESIZE: u8 = 4;
 
 /// Maximum size of one chunk of stdin that is sent to the node, in bytes.
 const MAX_CHUNK_BYTES: usize = 32 * 1024;
+/// Maximum size of a terminal resize message, in bytes. A real one has about 30.
+const MAX_RESIZE_BYTES: usize = 1024;
 /// Time limit for a SPDY client to open all of its streams.
 const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for a SPDY client to read the remaining output and close the connection.
@@ -48,6 +50,9 @@ fn exit_status(ended: Option<Result<PodStreamOutput, KubeletStreamError>>) -> Va
 
 /// Parses a terminal resize message, `{"Width": 80, "Height": 24}`. Returns `None` for anything else.
 fn parse_resize(bytes: &[u8]) -> Option<PodStreamInput> {
+    if bytes.len() > MAX_RESIZE_BYTES {
+        return None;
+    }
     let size: Value = serde_json::from_slice(bytes).ok()?;
     let side = |name: &str| size[name].as_u64().and_then(|side| u16::try_from(side).ok());
     Some(PodStreamInput::Resize { width: side("Width")?, height: side("Height")? })
@@ -300,6 +305,8 @@ mod tests {
             parse_resize(br#"{"Width":80,"Height":24}"#),
             Some(PodStreamInput::Resize { width: 80, height: 24 })
         );
+        let padded = json!({"Width": 80, "Height": 24, "padding": vec![0; MAX_RESIZE_BYTES]});
+        assert_eq!(parse_resize(padded.to_string().as_bytes()), None);
         for nonsense in
             ["", "{}", "[]", r#"{"Width":80}"#, r#"{"Width":70000,"Height":1}"#, r#"{"Width":-1,"Height":1}"#]
         {

@@ -77,7 +77,7 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
     let bytes = body::read(call, body).await?;
     let change = match patch {
         Some(kind) => RequestedObjectUpdate::Patch(kind, decode_patch(&bytes)?),
-        None if is_patch => decode_apply_configuration(call, &bytes, &options)?,
+        None if is_patch => decode_apply_configuration(call, &bytes, &options).await?,
         None => RequestedObjectUpdate::Put(body::decode(&call.headers, &bytes)?),
     };
     if let RequestedObjectUpdate::Patch(PatchFormat::Json, patch) = &change
@@ -368,15 +368,18 @@ async fn create_by_apply(
 
 /// Decodes the YAML or JSON configuration of a server-side apply, and checks it against the URL and the schema.
 /// A `Scale` is converted to a configuration of the scaled object.
-fn decode_apply_configuration(
+async fn decode_apply_configuration(
     call: &RequestContext,
     bytes: &[u8],
     options: &ApiWriteQueryOptions,
 ) -> Result<RequestedObjectUpdate> {
     // Most clients send JSON, which is valid YAML but much faster to parse as JSON.
-    let ParsedRequestBody { mut value, duplicate_lines, .. } = crate::codec::json::parse_json(bytes)
-        .or_else(|_| crate::codec::json::parse_yaml(bytes))
-        .map_err(|error| StatusError::bad_request(format!("error decoding YAML: {error}")))?;
+    let mut parsed = crate::codec::parse_json(bytes);
+    if parsed.is_err() {
+        parsed = call.work.run(body::YAML_BYTES, || crate::codec::parse_yaml(bytes)).await;
+    }
+    let ParsedRequestBody { mut value, duplicate_lines, .. } =
+        parsed.map_err(|error| StatusError::bad_request(format!("error decoding YAML: {error}")))?;
     if call.resource.subresource == "scale" {
         let mut object = decode_scale(call, value, &[], options)?;
         meta::set(&mut object, &["apiVersion"], call.kind.api_version().into());
