@@ -27,8 +27,7 @@ fn write_value(value: &Value, indent: usize, out: &mut String) {
         Value::Object(map) if !map.is_empty() => {
             for (key, value) in map {
                 new_line(indent, out);
-                write_string(key, out);
-                out.push(':');
+                write_key(key, indent, out);
                 // A list is not indented relative to its key.
                 let below = if value.is_array() { indent } else { indent + 2 };
                 write_nested(value, below, out);
@@ -53,6 +52,20 @@ fn write_value(value: &Value, indent: usize, out: &mut String) {
         // Empty maps and lists, numbers, booleans and null are written as in JSON. Writing into a String cannot fail.
         scalar => drop(write!(out, "{scalar}")),
     }
+}
+
+/// Writes a key and its colon. A long key needs the explicit form, `? key`.
+fn write_key(key: &str, indent: usize, out: &mut String) {
+    /// Parsers look no further than this for the colon (YAML 1.2, section 7.4.2).
+    const MAX_IMPLICIT_KEY_BYTES: usize = 1024;
+
+    let start = out.len();
+    write_string(key, out);
+    if out.len() - start >= MAX_IMPLICIT_KEY_BYTES {
+        out.insert_str(start, "? ");
+        new_line(indent, out);
+    }
+    out.push(':');
 }
 
 fn write_nested(value: &Value, indent: usize, out: &mut String) {
@@ -126,6 +139,15 @@ mod tests {
             assert!(text.contains(line), "{line} is not in\n{text}");
         }
         assert_eq!(serde_yaml::from_str::<Value>(&text).expect("YAML"), object);
+    }
+
+    #[test]
+    fn long_keys_round_trip() {
+        for key in ["k".repeat(1023), "k".repeat(1025), "\u{1}".repeat(200)] {
+            let key = key.as_str();
+            let object = json!({key: [{key: {key: 1}, "a": 2}], "b": 3});
+            assert_eq!(serde_yaml::from_str::<Value>(&yaml(&object)).expect("YAML"), object);
+        }
     }
 
     fn any_value() -> impl Strategy<Value = Value> {

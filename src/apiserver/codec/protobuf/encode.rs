@@ -291,7 +291,10 @@ impl<'de> Visitor<'de> for ProtobufFieldVisitor<'_> {
     }
 
     fn visit_u64<E: Error>(self, value: u64) -> Result<(), E> {
-        self.visit_i64(value as i64)
+        match self.kind {
+            ProtobufFieldType::Double => self.visit_f64(value as f64),
+            _ => self.visit_i64(value as i64),
+        }
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
