@@ -65,6 +65,9 @@ impl PendingDnsResponse {
             Self { message: Message::response(request.id, request.op_code), unresolved: None, max_datagram_bytes: 512 };
         response.message.metadata = Metadata::response_from_request(&request);
         response.message.metadata.recursion_available = true;
+        // Each name can follow a chain of compression pointers through the message, which takes quadratic time. One
+        // question always fits into a datagram, so no more than that is read from TCP either.
+        let bytes = &bytes[..bytes.len().min(MAX_DATAGRAM_BYTES.into())];
         response.message.metadata.response_code = match Message::from_vec(bytes) {
             Ok(_) if request.op_code != OpCode::Query => ResponseCode::NotImp,
             Ok(question) if question.queries.len() == 1 => response.fill(view, question),

@@ -89,6 +89,16 @@ fn records_follow_the_kubernetes_dns_specification() {
 }
 
 #[test]
+fn a_query_larger_than_a_datagram_is_not_parsed() {
+    let mut query = Message::from_vec(&encode_query("web~", RecordType::A)).expect("a query");
+    let address = RData::A(std::net::Ipv4Addr::LOCALHOST.into());
+    query.additionals = vec![Record::from_rdata(query.queries[0].name().clone(), 0, address); 100];
+
+    let response = PendingDnsResponse::for_query(&view(Vec::new()), &query.to_vec().expect("a query"));
+    assert_eq!(summarize_response(&response.expect("a response").into_datagram()), "FormErr");
+}
+
+#[test]
 fn corrupt_queries_get_a_valid_response_or_none() {
     let (view, mut random) = (view(Vec::new()), rand::rngs::StdRng::seed_from_u64(1));
     assert_eq!(
