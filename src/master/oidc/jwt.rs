@@ -194,3 +194,19 @@ pub(super) fn verify(
     }
     Err(failure)
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn no_claim_is_parsed_as_json_again() {
+        let encode = |part: &Value| URL_SAFE_NO_PAD.encode(part.to_string());
+        let token = |claims: &Value| format!("{}.{}.AA", encode(&json!({"alg": "RS256"})), encode(claims));
+        let claims = json!({"iss": "issuer"});
+        assert_eq!(unverified_issuer(&token(&claims)).as_deref(), Some("issuer"));
+        assert_eq!(unverified_issuer(&token(&json!({"$serde_json::private::RawValue": claims.to_string()}))), None);
+    }
+}

@@ -9,6 +9,13 @@ use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const REVISIONS: &str = "/apis/apps/v1/namespaces/default/controllerrevisions";
+/// The key under which `serde_json` would parse a string as JSON again, if it had the feature `raw_value`.
+const RESERVED_KEY: &str = "$serde_json::private::RawValue";
+
+/// Returns an object that a parser with that feature takes for `value`.
+fn disguised(value: Value) -> Value {
+    json!({RESERVED_KEY: value.to_string()})
+}
 
 fn zipped(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
@@ -40,6 +47,7 @@ async fn hostile_requests_get_a_clear_status() {
             "recursion",
         ),
         ("deep YAML", "POST", MAPS, yaml, "- ".repeat(5_000).into_bytes(), "BadRequest", "recursion"),
+        ("deep brackets", "POST", MAPS, yaml, "[".repeat(60_000).into_bytes(), "BadRequest", "nested brackets"),
         ("a number beyond all", "POST", DEPLOYMENTS, json, deployment("1e999"), "BadRequest", "out of range"),
         (
             "a large number",
@@ -133,6 +141,109 @@ async fn patches_do_not_nest_beyond_what_can_be_read() {
     }
     assert_eq!(last, StatusCode::UNPROCESSABLE_ENTITY);
     assert_eq!(api.get(&one).await.body["metadata"]["name"], "r", "it can still be read");
+}
+
+#[tokio::test]
+async fn the_deepest_accepted_object_is_readable_in_every_form() {
+    let api = TestApiServer::new().await;
+    let revision = |levels: usize| {
+        let fields = (5..levels).fold(json!({}), |inner, _| json!({"f:x": inner}));
+        let entry = json!({
+            "manager": "m", "operation": "Apply", "apiVersion": "apps/v1", "fieldsType": "FieldsV1", "fieldsV1": fields,
+        });
+        json!({"metadata": {"name": "r", "managedFields": [entry]}, "revision": 1, "data": {}})
+    };
+    let rejected = api.post(REVISIONS, revision(objects::size::MAX_STORED_DEPTH + 1)).await;
+    assert_eq!(rejected.body["details"]["causes"][0]["field"], "metadata.managedFields", "{}", rejected.text);
+    let created = api.post(REVISIONS, revision(objects::size::MAX_STORED_DEPTH)).await;
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+
+    let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
+    for accept in ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf", table] {
+        let list = api.send("GET", &format!("{REVISIONS}?pretty=1"), &[("accept", accept)], Vec::new()).await;
+        assert_eq!(list.text.matches("f:x").count(), created.text.matches("f:x").count(), "{accept}");
+    }
+
+    let watch = api.raw("GET", &format!("{REVISIONS}?watch=1"), &[("accept", table)], Vec::new()).await;
+    let event = watch.into_body().into_data_stream().next().await.expect("an event").expect("no error");
+    let event: Value = serde_json::from_slice(&event).expect("a readable event");
+    assert_eq!(event["object"]["rows"][0]["object"]["metadata"], created.body["metadata"]);
+    assert_eq!(api.delete(&format!("{REVISIONS}/r"), Value::Null).await.status, StatusCode::OK);
+}
+
+#[tokio::test]
+async fn a_reserved_key_in_a_body_is_stored_as_it_was_sent() {
+    let api = TestApiServer::new().await;
+    let attributes = disguised(json!({"a": "b"}));
+    let volume = json!({"name": "v", "csi": {"driver": "example.com", "volumeAttributes": attributes}});
+    let spec = json!({"containers": [{"name": "c", "image": "i:1"}], "volumes": [volume]});
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}).to_string();
+    let as_protobuf = apiserver::codec::protobuf::encode(pod.as_bytes()).expect("a pod");
+    let path = format!("{PODS}/p?fieldManager=test");
+
+    for (method, path_of_create, media, body) in [
+        ("POST", PODS, "application/json", pod.as_bytes()),
+        ("POST", PODS, "application/yaml", pod.as_bytes()),
+        ("POST", PODS, "application/vnd.kubernetes.protobuf", &as_protobuf),
+        ("PATCH", &path, "application/apply-patch+yaml", pod.as_bytes()),
+    ] {
+        let created = api.send(method, path_of_create, &[("content-type", media)], body.to_vec()).await;
+        assert_eq!(created.status, StatusCode::CREATED, "{media}: {}", created.text);
+        let labelled = api.patch(&path, "merge-patch+json", json!({"metadata": {"labels": {"a": "b"}}})).await;
+        assert_eq!(labelled.body["spec"]["volumes"][0]["csi"]["volumeAttributes"], attributes, "{media}");
+        assert_eq!(api.delete(&path, Value::Null).await.status, StatusCode::OK, "{media}");
+    }
+}
+
+#[tokio::test]
+async fn a_reserved_key_means_nothing_in_a_pull_secret_or_a_sign_in() {
+    let mut api = TestApiServer::new().await;
+    let data = json!({".dockerconfigjson": disguised(json!("not an object")).to_string()});
+    let secret = json!({"metadata": {"name": "s"}, "type": "kubernetes.io/dockerconfigjson", "stringData": data});
+    let created = api.post("/api/v1/namespaces/default/secrets", secret).await;
+    assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
+
+    api.user = None;
+    let headers = [("x-hactl-session", "a2V5LWtleS1rZXkta2V5LWtleS1rZXkta2V5LWtleS0")];
+    let sign_in = json!({"token": "oidc:jane:60"});
+    for (body, is_accepted) in [(sign_in.clone(), true), (disguised(sign_in), false)] {
+        let response = api.send("POST", "/ui/auth/token", &headers, body.to_string().into_bytes()).await;
+        assert_eq!(response.status.is_success(), is_accepted, "{body}: {}", response.text);
+    }
+}
+
+#[tokio::test]
+async fn a_webhook_can_add_a_reserved_key_but_no_excessive_depth() {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
+
+    let client = control::backend::FakeWebhookClient::new(|_, review| {
+        let data = match review["request"]["name"].as_str() {
+            Some("deep") => (0..objects::size::MAX_STORED_DEPTH).fold(json!(0), |inner, _| json!({"x": inner})),
+            _ => disguised(json!({})),
+        };
+        let patch = BASE64_STANDARD.encode(json!([{"op": "add", "path": "/data", "value": data}]).to_string());
+        let uid = &review["request"]["uid"];
+        let response = json!({"uid": uid, "allowed": true, "patchType": "JSONPatch", "patch": patch});
+        Some(Ok(json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response})))
+    });
+    let settings =
+        control::ControllerAndAdmissionConfig { webhook_client: Some(Arc::new(client)), ..Default::default() };
+    let replica = TestApiServer::new().await.replica;
+    let api = TestApiServer::with_settings(replica, Default::default(), Arc::new(()), Arc::new(settings));
+
+    let rule = json!({"apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["*"], "resources": ["*"]});
+    let webhook = json!({
+        "name": "a.example.com", "clientConfig": {"url": "https://example.com"}, "rules": [rule],
+        "sideEffects": "None", "admissionReviewVersions": ["v1"],
+    });
+    let path = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
+    let configured = api.post(path, json!({"metadata": {"name": "w"}, "webhooks": [webhook]})).await;
+    assert_eq!(configured.status, StatusCode::CREATED, "{}", configured.text);
+
+    let created = api.post(REVISIONS, json!({"metadata": {"name": "reserved"}})).await;
+    assert_eq!(created.body["data"], disguised(json!({})), "{}", created.text);
+    let rejected = api.post(REVISIONS, json!({"metadata": {"name": "deep"}})).await;
+    assert_eq!(rejected.body["details"]["causes"][0]["field"], "data.x", "{}", rejected.text);
 }
 
 #[tokio::test]
