@@ -3,7 +3,7 @@
 
 use control::object::record;
 use objects::{Kind, ServedKindSet, UpdateTargetSubresource, meta};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::codec::json::{ParsedRequestBody, parse_json, parse_yaml};
 use crate::codec::{protobuf, yaml};
@@ -55,7 +55,7 @@ fn assert_round_trip(value: &Value) {
 
 /// Passes an object through decoding, defaulting, validation and storage encoding, and asserts that these steps are
 /// idempotent and lossless.
-fn assert_write_path(mut object: Value) {
+pub fn assert_write_path(mut object: Value) {
     let Some(kind) = kind_of(&object) else { return };
     if kind.decode(&mut object).is_err() {
         return;
@@ -72,14 +72,39 @@ fn assert_write_path(mut object: Value) {
     if !kind.validate(&object, None).is_empty() {
         return;
     }
-    let Ok(put) = record::put(kind, &object) else { return };
-    let mut stored = record::parse(&record::from_put(put, 7));
-    assert_eq!(meta::resource_version(&stored), "7", "{object}");
-    meta::remove(&mut stored, &["metadata", "resourceVersion"]);
-    assert_eq!(stored, object, "as it was stored");
+    assert_read_back(kind, &object);
     assert_eq!(kind.row(&object, NOW).len(), kind.columns().len());
     let mut same = object.clone();
     kind.prepare_update(&mut same, &object, UpdateTargetSubresource::Main);
     assert_eq!(same, object, "a no-op update must change nothing");
     assert_eq!(kind.validate(&same, Some(&object)), Vec::new(), "{object}");
+}
+
+/// Asserts that a valid object is either rejected by the store's encoder, or reaches every kind of reader unchanged.
+pub fn assert_read_back(kind: &Kind, object: &Value) {
+    let Ok(put) = record::put(kind, object) else { return };
+    let record = record::from_put(put, 7);
+    let text = record.json();
+    let mut expected = object.clone();
+    meta::set(&mut expected, &["metadata", "resourceVersion"], "7".into());
+    let stored: Value = serde_json::from_slice(&text).expect("a stored object");
+    assert_eq!(stored, expected, "as it was stored");
+
+    // A Table in a watch event is the deepest document around an object.
+    let event = json!({"object": {"rows": [{"object": stored}]}});
+    let as_yaml = yaml::from_json(event.to_string().as_bytes()).expect("a watch event");
+    assert_eq!(serde_yaml::from_slice::<Value>(&as_yaml).expect("YAML that this server wrote"), event);
+
+    let as_protobuf = protobuf::encode(&text).expect("an object that fits its schema");
+    // The schema of a definition may be deeper than a protobuf request, and its bounds become floating-point numbers.
+    if kind.resource() != objects::crd::RESOURCE {
+        let mut decoded = protobuf::decode(&as_protobuf).expect("protobuf that this server wrote");
+        kind.decode(&mut decoded).expect("an object that fits its schema");
+        // Protobuf has no fields for the type of an embedded claim.
+        for claim in meta::list_mut(&mut expected, &["spec", "volumeClaimTemplates"]) {
+            meta::remove(claim, &["apiVersion"]);
+            meta::remove(claim, &["kind"]);
+        }
+        assert_eq!(decoded, expected, "as protobuf");
+    }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::sync::OnceLock;
 
-use apiserver::fuzz::{FuzzTarget, TARGETS};
+use apiserver::fuzz::{FuzzTarget, TARGETS, words};
 use libfuzzer_sys::fuzz_target;
 
 /// The environment variable that tells a child process to run libFuzzer on the named target.
@@ -87,6 +87,8 @@ fn fuzz_and_update_corpus(target: &FuzzTarget, minutes: u64) -> std::io::Result<
     for (number, input) in target.corpus().unwrap_or_default().into_iter().enumerate() {
         std::fs::write(all.join(number.to_string()), input)?;
     }
+    let dictionary = work_dir.join("dictionary");
+    std::fs::write(&dictionary, words::dictionary())?;
     let fuzzer = |arguments: &[String]| {
         let mut command = Command::new(std::env::current_exe()?);
         command.env(TARGET_ENV_VAR, target.name).args(arguments).status()
@@ -100,6 +102,7 @@ fn fuzz_and_update_corpus(target: &FuzzTarget, minutes: u64) -> std::io::Result<
     let with = |more: &[String]| [&common[..], more].concat();
     let searched = fuzzer(&with(&[
         format!("-max_total_time={}", minutes * 60),
+        format!("-dict={}", dictionary.display()),
         "-print_final_stats=1".to_owned(),
         all.display().to_string(),
     ]))?;

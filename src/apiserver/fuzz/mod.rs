@@ -13,6 +13,8 @@ mod bodies;
 mod memory;
 mod patches;
 mod requests;
+mod time;
+pub mod words;
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -47,9 +49,9 @@ impl FuzzTarget {
         TARGETS.iter().find(|target| target.name == name)
     }
 
-    /// Runs the target on one input, and panics if it violates a property or uses too much memory.
+    /// Runs the target on one input, and panics if it violates a property or uses too much time or memory.
     pub fn run(&self, input: &[u8]) {
-        let peak = memory::peak_bytes(|| (self.check)(input));
+        let peak = memory::peak_bytes(|| time::assert_within_limit(input.len(), || (self.check)(input)));
         let limit = BASE_MEMORY_BYTES + MEMORY_PER_INPUT_BYTE * input.len();
         assert!(peak <= limit, "{} bytes took {peak} bytes of memory, more than {limit}", input.len());
     }
@@ -120,6 +122,36 @@ mod tests {
                 assert!(result.is_ok(), "{}: \"{}\"", target.name, input.escape_ascii());
             }
         }
+    }
+
+    #[test]
+    fn reserved_keys_are_read_back() {
+        for key in words::RESERVED_KEYS {
+            let revision = serde_json::json!({
+                "apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": {"name": "r", "namespace": "n"},
+                "data": {"word": {*key: "word"}, "number": {*key: "1"}, "map": {*key: {"a": 1}}},
+            });
+            bodies::json(revision.to_string().as_bytes());
+        }
+    }
+
+    #[test]
+    fn extreme_objects_are_read_back() {
+        for extreme in objects::extreme::seeds(0..2).flat_map(objects::extreme::scene) {
+            println!("{extreme}");
+            bodies::assert_read_back(extreme.kind, &extreme.object);
+        }
+    }
+
+    #[test]
+    fn a_large_bound_in_a_schema_is_read_back() {
+        let mut definition = objects::example_definition("example.com", "Widget", "widgets");
+        let schema = "/spec/versions/0/schema/openAPIV3Schema";
+        definition.pointer_mut(schema).expect("a schema")["maximum"] = u64::MAX.into();
+
+        let encoded = crate::codec::protobuf::encode(definition.to_string().as_bytes()).expect("protobuf");
+        let decoded = crate::codec::protobuf::decode(&encoded).expect("protobuf");
+        assert_eq!(decoded.pointer(schema).expect("a schema")["maximum"], u64::MAX as f64);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use objects::{Kind, ServedKindSet, apply, meta, patch};
 use serde_json::Value;
 
-use super::bodies::{NOW, kind_of};
+use super::bodies::{NOW, assert_write_path, kind_of};
 use crate::codec::json::{parse_json, parse_yaml};
 
 /// Splits an input into the object before the first zero byte and the bytes after it.
@@ -22,6 +22,7 @@ pub fn patch(bytes: &[u8]) {
     if patch::json_patch(&mut patched, &patch).is_err() {
         assert_eq!(patched, object, "a failed patch must change nothing");
     }
+    assert_write_path(patched);
     assert_idempotent(&object, &patch, patch::merge);
     assert_idempotent(&object, &patch, |object, patch| patch::strategic(kind, object, patch));
 }
@@ -41,6 +42,7 @@ fn assert_idempotent(
     if apply(&mut second, patch).is_ok() {
         assert_eq!(second, first, "{object} patched with {patch} twice");
     }
+    assert_write_path(first);
 }
 
 /// Fuzzes server-side apply and the tracking of `managedFields`.
@@ -56,6 +58,7 @@ pub fn apply(bytes: &[u8]) {
     let later = NOW + jiff::SignedDuration::from_hours(1);
     let write = |manager, now| apply::FieldManagerContext::new(kind, manager, "", now);
     let Ok(first) = apply::apply(live.as_ref(), &applied, &write("one", NOW), true) else { return };
+    assert_write_path(first.clone());
     if meta::at(&first, &["metadata", "managedFields"]).is_none() {
         // An empty apply owns no fields, so a second apply would be treated as the first one.
         return;
