@@ -4,7 +4,8 @@
 //! This crate does no I/O. The `master` crate implements [`WebhookClient`] with pooled TLS connections, which reach a
 //! Service through the session of the node that runs one of its ready pods.
 //!
-//! **Invariant:** a call ends within its timeout, reads no more than its limit, and follows no redirect.
+//! **Invariant:** a call waits for its turn for at most its timeout, and then has its whole timeout. It reads no more
+//! than its limit, and follows no redirect.
 
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
@@ -14,6 +15,8 @@ use base64::Engine;
 use bytes::Bytes;
 use objects::meta;
 use serde_json::Value;
+
+use crate::auth::authorizer::{UserIdentity, user_limit_key};
 
 /// The port of a Service reference that names none.
 pub const DEFAULT_SERVICE_PORT: u16 = 443;
@@ -100,11 +103,38 @@ pub fn decode_ca_bundle(encoded: &str) -> Bytes {
     base64::engine::general_purpose::STANDARD.decode(encoded).unwrap_or_else(|_| encoded.as_bytes().to_vec()).into()
 }
 
+/// Identifies the calls that share one part of a webhook's capacity, like a flow of API Priority and Fairness.
+///
+/// It depends on nothing of which a tenant can create more, such as ServiceAccounts or objects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Flow(String);
+
+impl Flow {
+    /// Returns the flow of a user's API requests in `namespace`, which is empty for cluster-scoped requests. An
+    /// operator that works for several tenants thus has a flow for each.
+    pub fn of_user(user: &UserIdentity, namespace: &str) -> Self {
+        Self(format!("user/{namespace}/{}", user_limit_key(user)))
+    }
+
+    /// Returns the flow of the writes of controllers and kubelets in `namespace`. If that is empty, each resource has
+    /// a flow, so that a tenant's PersistentVolumes do not delay the writes of Nodes.
+    pub fn of_control_plane(namespace: &str, resource: &str) -> Self {
+        Self(if namespace.is_empty() { format!("cluster/{resource}") } else { format!("namespace/{namespace}") })
+    }
+
+    /// Returns a key that is unique to this flow.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
 /// One JSON request to a webhook.
 #[derive(Clone, Debug)]
 pub struct WebhookRequest<'a> {
     /// The webhook to call.
     pub config: &'a WebhookClientConfig,
+    /// The flow whose share of the concurrent calls this one takes.
+    pub flow: &'a Flow,
     /// The JSON body: an AdmissionReview or a ConversionReview.
     pub body: Bytes,
     /// The time for the whole call, including the connection and the response body.
@@ -139,6 +169,9 @@ pub enum BackendError {
     /// The connection, the TLS handshake or the HTTP exchange failed.
     #[error("{0}")]
     Connection(String),
+    /// The request was not sent, because a limit of the master or the node is reached. The server has not failed.
+    #[error("too many requests are waiting for it, please try again later")]
+    Overloaded,
     /// The call did not end within its timeout.
     #[error("context deadline exceeded")]
     Timeout,

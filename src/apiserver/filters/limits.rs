@@ -24,7 +24,8 @@ use std::task::{Context, Poll};
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
-use control::auth::authorizer::{self, MASTERS_GROUP, NODES_GROUP, UserIdentity};
+pub use control::auth::authorizer::user_limit_key;
+use control::auth::authorizer::{MASTERS_GROUP, NODES_GROUP, UserIdentity};
 use http_body::{Frame, SizeHint};
 
 use crate::cluster_api;
@@ -353,14 +354,6 @@ impl InflightLimiter {
     }
 }
 
-/// Returns the key by which per-user limits are counted. All ServiceAccounts of a namespace have the same key.
-pub fn user_limit_key(user: &UserIdentity) -> &str {
-    match authorizer::split_service_account(&user.name) {
-        Some((_, account)) => user.name.strip_suffix(account).unwrap_or(&user.name),
-        None => &user.name,
-    }
-}
-
 impl RequestConcurrencyPermits {
     /// Holds the request's permit (the long-running one, if any) until the response body has been sent or the upgraded
     /// connection has closed.
@@ -442,6 +435,8 @@ impl<T: Unpin> http_body::Body for GuardHoldingResponseBody<T> {
 
 #[cfg(test)]
 mod tests {
+    use control::auth::authorizer;
+
     use super::*;
 
     fn pool() -> ConcurrencyPermitPool {

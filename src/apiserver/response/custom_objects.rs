@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use control::ControllerAndAdmissionConfig;
 use control::admission::poll_once;
+use control::backend::Flow;
 use control::object::{quarantine, record};
 use control::registry::{self, SCHEMA_HASH_FIELD, conversion};
 use objects::selector::FieldSelector;
@@ -29,6 +30,16 @@ pub struct CustomObjectReader {
     /// The kind of the requested version.
     kind: Arc<Kind>,
     work: LargeRequestWorkerHandle,
+    flow: Flow,
+}
+
+impl From<conversion::ConversionError> for StatusError {
+    fn from(error: conversion::ConversionError) -> Self {
+        match error {
+            conversion::ConversionError::Overloaded(_) => Self::too_many_requests(error.to_string()),
+            _ => Self::unclassified(error),
+        }
+    }
 }
 
 impl CustomObjectReader {
@@ -42,6 +53,7 @@ impl CustomObjectReader {
             resource,
             kind: call.kind.clone(),
             work: call.work.clone(),
+            flow: Flow::of_user(&call.user, &call.resource.namespace),
         })
     }
 
@@ -98,9 +110,7 @@ impl CustomObjectReader {
     /// Replaces each record by its form in the requested version, whose schema has the hash `schema_hash`.
     async fn convert(&self, records: Vec<&mut Arc<Record>>, schema_hash: Option<&str>) -> Result<()> {
         let mut objects: Vec<Value> = records.iter().map(|record| self.parse(record)).collect();
-        conversion::convert(&self.settings, &self.resource, &mut objects, &self.kind.version)
-            .await
-            .map_err(StatusError::unclassified)?;
+        conversion::convert(&self.settings, &self.flow, &self.resource, &mut objects, &self.kind.version).await?;
         for (record, object) in records.into_iter().zip(&objects) {
             let put = record::put(&self.kind, object).map_err(StatusError::internal)?;
             let mut converted = Record { created: record.created, ..record::from_put(put, record.revision) };

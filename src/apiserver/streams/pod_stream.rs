@@ -22,6 +22,9 @@ pub enum KubeletStreamError {
     /// The stream is temporarily unavailable; clients retry automatically (503).
     #[error("{0}")]
     Unavailable(String),
+    /// A limit on the streams of the node or the master is reached (503).
+    #[error("{0}")]
+    Overloaded(String),
     /// The master that holds the node's session denied the user access (403).
     #[error("{0}")]
     Forbidden(String),

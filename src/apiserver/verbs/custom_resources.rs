@@ -4,6 +4,7 @@
 //! no object is created once the definition is being deleted, and none is stored in a version that `storedVersions`
 //! lacks.
 
+use control::backend::Flow;
 use control::registry::{self, SCHEMA_HASH_FIELD, conversion, definition_status};
 use futures::future::BoxFuture;
 use objects::{ServedKindSet, crd, meta};
@@ -118,9 +119,8 @@ pub async fn encode(
     let definition = state.get(&key).ok_or_else(StatusError::no_such_path)?;
     let (storage, mut stored) = (resource.storage(), object.clone());
     meta::set(&mut stored, &["apiVersion"], call.kind.api_version().into());
-    conversion::convert(settings, resource, std::slice::from_mut(&mut stored), &storage.version)
-        .await
-        .map_err(StatusError::unclassified)?;
+    let flow = Flow::of_user(&call.user, &call.resource.namespace);
+    conversion::convert(settings, &flow, resource, std::slice::from_mut(&mut stored), &storage.version).await?;
     storage.coerce(&mut stored, true);
     let mut put = write::encode_put(storage, &stored)?;
     // An update that changes nothing must keep its resourceVersion, also after a change of the schema.

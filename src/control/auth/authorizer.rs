@@ -46,6 +46,14 @@ pub fn split_service_account(user: &str) -> Option<(&str, &str)> {
     user.strip_prefix(ACCOUNT_PREFIX)?.split_once(':').filter(|(_, name)| !name.contains(':'))
 }
 
+/// Returns the key by which per-user limits are counted. All ServiceAccounts of a namespace have the same key.
+pub fn user_limit_key(user: &UserIdentity) -> &str {
+    match split_service_account(&user.name) {
+        Some((_, account)) => user.name.strip_suffix(account).unwrap_or(&user.name),
+        None => &user.name,
+    }
+}
+
 /// The identity that makes an API request, as in Kubernetes' `user.Info`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserIdentity {

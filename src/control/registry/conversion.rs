@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use siphasher::sip128::{Hasher128, SipHasher13};
 
 use crate::ControllerAndAdmissionConfig;
-use crate::backend::{BackendError, WebhookClientConfig, WebhookRequest};
+use crate::backend::{BackendError, Flow, WebhookClientConfig, WebhookRequest};
 use crate::object::record::MAX_OBJECT_BYTES;
 
 /// Time limit for one call of a conversion webhook.
@@ -22,7 +22,7 @@ const MAX_RESPONSE_GROWTH: usize = 4;
 /// The size that the response to a small request may reach, in bytes.
 const RESPONSE_HEADROOM_BYTES: usize = 2 * MAX_OBJECT_BYTES;
 
-/// The reason why custom objects cannot be converted. The API responds with 500.
+/// The reason why custom objects cannot be converted. The API responds with 500, or with 429 to `Overloaded`.
 #[derive(Debug, thiserror::Error)]
 pub enum ConversionError {
     /// An object has this `apiVersion`, which the definition does not list.
@@ -31,6 +31,9 @@ pub enum ConversionError {
     /// The definition does not list this requested `apiVersion`.
     #[error("request to convert CR to an invalid group/version: {0}")]
     UnknownTargetVersion(String),
+    /// The conversion webhook of this kind was not called, because too many calls are in progress.
+    #[error("conversion webhook for {0} was not called: {reason}", reason = BackendError::Overloaded)]
+    Overloaded(String),
     /// The conversion webhook cannot be reached, or its response cannot be used.
     #[error("conversion webhook for {api_version}, Kind={kind} {failure}")]
     Webhook {
@@ -81,6 +84,7 @@ fn at_index(prefix: &str, index: Option<usize>) -> String {
 /// Fails if a version is unknown or the webhook fails. Some objects may be converted by then.
 pub async fn convert(
     settings: &ControllerAndAdmissionConfig,
+    flow: &Flow,
     resource: &CustomResource,
     objects: &mut [Value],
     version: &str,
@@ -98,10 +102,11 @@ pub async fn convert(
     }
     if let (Some(webhook), Some(first)) = (&resource.definition.conversion_webhook, pending.first()) {
         let source = meta::text(first, &["apiVersion"]).to_owned();
-        call_webhook(settings, webhook, target, &mut pending).await.map_err(|failure| ConversionError::Webhook {
-            api_version: source,
-            kind: target.kind.clone(),
-            failure: failure.into(),
+        call_webhook(settings, flow, webhook, target, &mut pending).await.map_err(|failure| match failure {
+            ConversionWebhookFailure::Call(_, BackendError::Overloaded) => {
+                ConversionError::Overloaded(target.kind.clone())
+            }
+            _ => ConversionError::Webhook { api_version: source, kind: target.kind.clone(), failure: failure.into() },
         })?;
     }
     for object in pending {
@@ -113,6 +118,7 @@ pub async fn convert(
 
 async fn call_webhook(
     settings: &ControllerAndAdmissionConfig,
+    flow: &Flow,
     webhook: &ConversionWebhook,
     target: &Kind,
     objects: &mut [&mut Value],
@@ -129,7 +135,8 @@ async fn call_webhook(
     );
     let config = WebhookClientConfig::from_json(&webhook.client_config);
     let max_response_bytes = body.len() * MAX_RESPONSE_GROWTH + RESPONSE_HEADROOM_BYTES;
-    let request = WebhookRequest { config: &config, body: body.into(), timeout: WEBHOOK_TIMEOUT, max_response_bytes };
+    let request =
+        WebhookRequest { config: &config, flow, body: body.into(), timeout: WEBHOOK_TIMEOUT, max_response_bytes };
     let response = match &settings.webhook_client {
         Some(client) => client.post(request).await,
         None => Err(BackendError::Connection("this process calls no webhooks".to_owned())),

@@ -131,7 +131,8 @@ fn convert_with(edit: fn(&mut Value)) -> Result<Value, conversion::ConversionErr
     let metadata = json!({"name": "a", "namespace": "default", "uid": "u"});
     let mut objects = [json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": metadata, "count": 3})];
     let resource = kinds(&world).custom_resource(GROUP, "widgets").expect("served").clone();
-    poll_once(conversion::convert(&world.settings, &resource, &mut objects, "v2")).expect("no wait")?;
+    let flow = crate::backend::Flow::of_control_plane("default", "widgets");
+    poll_once(conversion::convert(&world.settings, &flow, &resource, &mut objects, "v2")).expect("no wait")?;
     Ok(objects[0].take())
 }
 

@@ -99,7 +99,7 @@ async fn dispatch(
     let _place = server
         .streams
         .try_acquire(&open.user)
-        .map_err(|reason| stream_error(503, "ServiceUnavailable", reason.to_string()))?;
+        .map_err(|reason| stream_error(503, "TooManyRequests", reason.to_string()))?;
     match open {
         pb::StreamOpen { probe_report: true, .. } => {
             let report = server.proxy.0.as_ref().and_then(|link| link.probe_report.borrow().clone());

@@ -13,12 +13,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
-use apiserver::{AggregatedApiTransport, KubeletStreamOpener, ProxiedClientRequest};
+use apiserver::{AggregatedApiTransport, KubeletStreamError, KubeletStreamOpener, ProxiedClientRequest};
 use axum::body::Body;
 use bytes::Bytes;
 use control::aggregation::endpoints::{self, BackendEndpoint};
 use control::aggregation::{RemoteApiService, front_proxy_key};
-use control::backend::{BackendError, WebhookAddress, WebhookClient, WebhookClientConfig, WebhookRequest};
+use control::backend::{BackendError, WebhookAddress, WebhookClient, WebhookRequest};
 use control::object::encryption::SecretEncryptor;
 use http::{Request, Response, Uri, header};
 use hyper_util::client::legacy::Client;
@@ -26,17 +26,20 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use replica::ReplicatedStoreHandle;
 use rpc::tls::BackendTrust;
 use rustls::pki_types::ServerName;
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::call_limiter::CallLimiter;
 use super::connector::BackendConnector;
 use super::front_proxy;
 
 /// Maximum number of endpoints that have a connection pool. The least recently used pool is closed first.
 const MAX_POOLS: usize = 256;
-/// Maximum number of concurrent webhook calls to one endpoint. More calls wait.
-const MAX_CALLS_PER_ENDPOINT: usize = 32;
+/// Maximum number of concurrent webhook calls to one pod. Those of three masters fit into the streams that a node
+/// allows for one Service. More calls wait.
+const MAX_CALLS_PER_POD: usize = 40;
+/// Maximum number of concurrent webhook calls to a host that is dialled directly.
+const MAX_CALLS_PER_HOST: usize = 128;
 /// Maximum number of idle connections to one endpoint. Each takes one of the limited streams of a node.
 const MAX_IDLE_CONNECTIONS: usize = 16;
 /// Time after which an idle connection is closed.
@@ -59,7 +62,7 @@ struct ConnectionPoolKey {
 #[derive(Clone)]
 struct ConnectionPool {
     client: Client<BackendConnector, Body>,
-    calls: Arc<Semaphore>,
+    calls: Arc<CallLimiter>,
     last_used: Instant,
 }
 
@@ -127,20 +130,23 @@ impl BackendHttpsClient {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
             .build(connector);
-        let calls = Arc::new(Semaphore::new(MAX_CALLS_PER_ENDPOINT));
+        let calls = Arc::new(CallLimiter::new(match key.endpoint {
+            BackendEndpoint::Pod { .. } => MAX_CALLS_PER_POD,
+            BackendEndpoint::Host { .. } => MAX_CALLS_PER_HOST,
+        }));
         Ok(ConnectionPool { client, calls, last_used: Instant::now() })
     }
 
     /// Posts to a webhook. If the connection fails before a response begins, tries once more on the next endpoint,
     /// because the webhook may have closed an idle connection or its pod may have just stopped.
-    async fn post(
-        &self,
-        config: &WebhookClientConfig,
-        url: &str,
-        body: Bytes,
-        max_response_bytes: usize,
-    ) -> Result<Bytes, BackendError> {
-        let url: Uri = url.parse().map_err(invalid_url)?;
+    ///
+    /// The wait for a permit does not count towards the webhook's timeout. Otherwise a backlog would look like a
+    /// failure of the webhook, which its failure policy may ignore.
+    async fn post(&self, call: WebhookRequest<'_>) -> Result<Bytes, BackendError> {
+        let config = call.config;
+        let url: Uri = config.url(call.timeout).parse().map_err(invalid_url)?;
+        // One server often has several webhooks, of which only one may hang.
+        let flow = format!("{} {}", url.path(), call.flow.as_str());
         let server_name = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let endpoints = match &config.address {
             WebhookAddress::Service { service, .. } => endpoints::resolve(&self.replica.local_state(), service)?,
@@ -150,21 +156,37 @@ impl BackendHttpsClient {
         };
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) % endpoints.len().max(1);
         let mut failure = BackendError::NoEndpoints(server_name.clone());
+        let mut wait_left = call.timeout;
+        let mut call_left = call.timeout;
         for attempt in turn..turn + 2 {
             let Some(endpoint) = endpoints.get(attempt).or(endpoints.first()).cloned() else { break };
             let (server_name, ca_bundle) = (server_name.clone(), Some(config.ca_bundle.clone()));
             let key =
                 ConnectionPoolKey { endpoint, server_name, ca_bundle, front_proxy_revision: None, is_proxied: false };
             let pool = self.pool(key).await?;
-            let _permit = pool.calls.acquire().await.map_err(failed)?;
+
+            let queued = Instant::now();
+            let Ok(Ok(_permit)) = timeout(wait_left, pool.calls.acquire(&flow)).await else {
+                return Err(BackendError::Overloaded);
+            };
+            wait_left = wait_left.saturating_sub(queued.elapsed());
+
             let request = Request::post(url.clone())
                 .header(header::CONTENT_TYPE, "application/json")
                 .header(header::ACCEPT, "application/json, */*")
                 .header(header::USER_AGENT, "kube-apiserver-admission")
-                .body(Body::from(body.clone()))
+                .body(Body::from(call.body.clone()))
                 .map_err(invalid_url)?;
-            match pool.client.request(request).await {
-                Ok(response) => return apiserver::read_response(response.map(Body::new), max_response_bytes).await,
+            let started = Instant::now();
+            let response = timeout(call_left, pool.client.request(request)).await.map_err(|_| BackendError::Timeout)?;
+            call_left = call_left.saturating_sub(started.elapsed());
+            match response {
+                Ok(response) => {
+                    let body = apiserver::read_response(response.map(Body::new), call.max_response_bytes);
+                    return timeout(call_left, body).await.unwrap_or(Err(BackendError::Timeout));
+                }
+                // The first endpoint might have responded, had it been called.
+                Err(_) if failure == BackendError::Overloaded => {}
                 Err(error) => failure = failed(error),
             }
         }
@@ -227,12 +249,11 @@ impl WebhookClient for MasterWebhookClient {
     async fn post(&self, request: WebhookRequest<'_>) -> Result<Bytes, BackendError> {
         let client = self.client.get().and_then(Weak::upgrade);
         let client = client.ok_or_else(|| BackendError::Connection("the master is not running".to_owned()))?;
-        let (config, body) = (request.config.clone(), request.body);
-        let (timeout, max_response_bytes) = (request.timeout, request.max_response_bytes);
+        let WebhookRequest { config, flow, body, timeout, max_response_bytes } = request;
+        let config = config.clone();
+        let flow = flow.clone();
         let call = self.runtime.spawn(async move {
-            let url = config.url(timeout);
-            let response = tokio::time::timeout(timeout, client.post(&config, &url, body, max_response_bytes)).await;
-            response.unwrap_or(Err(BackendError::Timeout))
+            client.post(WebhookRequest { config: &config, flow: &flow, body, timeout, max_response_bytes }).await
         });
         AbortOnDropHandle::new(call).await.map_err(failed)?
     }
@@ -248,5 +269,10 @@ fn failed(error: impl std::error::Error + 'static) -> BackendError {
     while let Some(source) = cause.source() {
         cause = source;
     }
-    BackendError::Connection(cause.to_string())
+
+    let wrapped = cause.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+    match wrapped.and_then(|error| error.downcast_ref()) {
+        Some(KubeletStreamError::Overloaded(_)) => BackendError::Overloaded,
+        _ => BackendError::Connection(cause.to_string()),
+    }
 }

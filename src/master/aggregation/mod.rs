@@ -2,6 +2,7 @@
 //! front-proxy certificates, and the availability of APIServices.
 
 pub(crate) mod availability;
+mod call_limiter;
 pub(crate) mod client;
 mod connector;
 pub(crate) mod front_proxy;

@@ -14,7 +14,7 @@ use control::aggregation::availability::ApiServiceAvailability;
 use control::aggregation::{RemoteApiService, front_proxy_ca};
 use control::auth::authorizer::UserIdentity;
 use control::backend::{
-    BackendError, ServiceReference, WebhookAddress, WebhookClient, WebhookClientConfig, WebhookRequest,
+    BackendError, Flow, ServiceReference, WebhookAddress, WebhookClient, WebhookClientConfig, WebhookRequest,
 };
 use control::object::encryption::{EncryptionError, SecretEncryptor};
 use futures::StreamExt;
@@ -29,6 +29,8 @@ use super::client::{BackendHttpsClient, MasterWebhookClient};
 use super::front_proxy;
 
 const HOUR: Duration = Duration::from_secs(3600);
+/// The number of streams after which a [`FakeNode`] opens no more.
+const MAX_CONNECTIONS: usize = 1000;
 
 /// An encryptor whose active key has this ID, and which changes nothing.
 #[derive(Debug)]
@@ -53,6 +55,10 @@ struct FakeNode {
 async fn respond(request: http::Request<hyper::body::Incoming>) -> Result<http::Response<Body>, http::Error> {
     match request.uri().path() {
         "/hang" => std::future::pending().await,
+        "/slow" => {
+            tokio::time::sleep(Duration::from_secs(6)).await;
+            http::Response::builder().body(Body::empty())
+        }
         "/redirect" => http::Response::builder().status(307).header("location", "/").body(Body::empty()),
         "/large" => http::Response::builder().body(vec![b'a'; 200].into()),
         _ => http::Response::builder().body(Body::new(request.into_body())),
@@ -78,7 +84,9 @@ impl KubeletStreamOpener for FakeNode {
     ) -> Result<PodStream, KubeletStreamError> {
         assert_eq!((pod.name.as_str(), pod.node.as_str()), ("ready", "n1"));
         assert_eq!(request, PodStreamRequest::Connect { port: 8443, tls: false, proxy_request: None });
-        self.connections.fetch_add(1, Ordering::Relaxed);
+        if self.connections.fetch_add(1, Ordering::Relaxed) >= MAX_CONNECTIONS {
+            return Err(KubeletStreamError::Overloaded("too many streams".into()));
+        }
         let (near, far) = tokio::io::duplex(1 << 16);
         let accepted = self.tls.accept(far);
         tokio::spawn(async move {
@@ -157,7 +165,8 @@ async fn a_webhook_is_called_on_a_ready_pod_over_a_verified_and_reused_connectio
     let call = async |name: &str, path: &str, ca_bundle: &Bytes, timeout| {
         let address = WebhookAddress::Service { service: service(name, 443), path: path.into() };
         let config = &WebhookClientConfig { address, ca_bundle: ca_bundle.clone() };
-        webhooks.post(WebhookRequest { config, body: "{}".into(), timeout, max_response_bytes: 100 }).await
+        let flow = &Flow::of_control_plane("a", "pods");
+        webhooks.post(WebhookRequest { config, flow, body: "{}".into(), timeout, max_response_bytes: 100 }).await
     };
     const CALLS: usize = 10;
     for _ in 0..CALLS {
@@ -179,6 +188,35 @@ async fn a_webhook_is_called_on_a_ready_pod_over_a_verified_and_reused_connectio
         assert!(reported.contains(error), "{name}{path}: {reported}");
     }
     assert_eq!(call("hook", "/hang", &ca, Duration::from_millis(10)).await, Err(BackendError::Timeout));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_delays_no_other_flow_and_is_not_a_failure_of_the_webhook() {
+    let (client, node, ca_bundle) = client_and_node().await;
+    let webhooks = MasterWebhookClient::new(tokio::runtime::Handle::current());
+    webhooks.attach(&client);
+    let call = async |namespace: &str, path: &str| {
+        let address = WebhookAddress::Service { service: service("hook", 443), path: path.into() };
+        let config = &WebhookClientConfig { address, ca_bundle: ca_bundle.clone() };
+        let flow = &Flow::of_control_plane(namespace, "pods");
+        let timeout = Duration::from_secs(10);
+        let started = tokio::time::Instant::now();
+        webhooks.post(WebhookRequest { config, flow, body: Bytes::new(), timeout, max_response_bytes: 100 }).await?;
+        Ok::<_, BackendError>(started.elapsed().as_secs())
+    };
+
+    let mut backlog = std::pin::pin!(futures::future::join_all((0..100).map(|_| call("tenant", "/slow"))));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut backlog).await.is_err());
+    assert_eq!(call("tenant", "/another-webhook").await, Ok(0));
+    assert_eq!(call("other", "/slow").await, Ok(6));
+    let results = backlog.await;
+    assert!(results.iter().all(|result| matches!(result, Ok(_) | Err(BackendError::Overloaded))), "{results:?}");
+    assert!(results.contains(&Ok(12)) && results.contains(&Err(BackendError::Overloaded)), "{results:?}");
+
+    // There are more calls than idle connections, and the node opens no new one.
+    node.connections.store(MAX_CONNECTIONS, Ordering::Relaxed);
+    let results = futures::future::join_all((0..20).map(|_| call("tenant", "/slow"))).await;
+    assert!(results.contains(&Err(BackendError::Overloaded)), "{results:?}");
 }
 
 #[tokio::test]

@@ -47,16 +47,21 @@ impl CrossMasterStreamRelay for GrpcCrossMasterStreamRelay {
             })
             .collect();
         let (mut denied, mut timed_out) = (None, None);
+        let mut overloaded = None;
         while let Some(response) = attempts.next().await {
             match response {
                 Ok(stream) => return Ok(Some(stream)),
                 Err(status) if status.code() == tonic::Code::NotFound => {}
                 // The node has a session on that master, but does not accept the stream.
                 Err(status) if status.code() == tonic::Code::DeadlineExceeded => timed_out = Some(status),
+                Err(status) if status.code() == tonic::Code::ResourceExhausted => overloaded = Some(status),
                 // Every master is asked, so a denial counts only if no other master opens the stream.
                 Err(status) if status.code() == tonic::Code::PermissionDenied => denied = Some(status),
                 Err(status) => tracing::debug!(message = status.message(), "a master did not relay a stream"),
             }
+        }
+        if let Some(status) = overloaded {
+            return Err(KubeletStreamError::Overloaded(status.message().to_owned()));
         }
         match (denied, timed_out) {
             (Some(status), _) => Err(KubeletStreamError::Forbidden(status.message().to_owned())),

@@ -1,33 +1,29 @@
-//! Limits the concurrent calls of each admission webhook, and records their results for metrics and `cluster status`.
+//! Limits the API requests that wait for each admission webhook, and records the results of its calls for metrics and
+//! `cluster status`.
 //!
-//! A request that waits for a webhook holds a permit for concurrent requests, or a place in a controller's queue. Two
-//! rules keep a webhook that hangs from using them up. Only a bounded number of API requests wait for one webhook.
-//! After several timeouts in a row, only a few calls at a time still reach the webhook, and the others fail at once.
+//! A request that waits for a webhook holds a permit for concurrent requests, and a webhook that hangs must not use
+//! those up. The calls themselves are limited in `aggregation::call_limiter`.
 //!
-//! **Invariant:** a call is skipped under `failurePolicy: Ignore` only while the webhook's last calls have timed out.
+//! **Invariant:** the result of one call never decides another. There is no circuit breaker, because whoever can make a
+//! webhook time out on one object could then bypass it or close it for all objects.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use apiserver::{ConcurrencyPermitPool, InflightPermit};
 use control::admission::dynamic::{
     AdmissionWebhookCall, AdmissionWebhookId, AdmissionWebhookMonitor, AdmissionWebhookPhase, WebhookCallError,
-    WebhookCallOutcome, WebhookCallPermit, WebhookPermitError,
+    WebhookCallOutcome, WebhookCallPermit,
 };
-use control::backend::BackendError;
 use state::State;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// Maximum number of concurrent calls of one webhook. Further calls wait in the order of their arrival.
-const MAX_CONCURRENT_CALLS: usize = 64;
-/// Maximum number of API requests that call one webhook or wait to call it. Further requests get 429.
-const MAX_API_REQUESTS: usize = 128;
-/// Number of timeouts in a row after which a webhook counts as unresponsive.
-const UNRESPONSIVE_TIMEOUTS: u32 = 3;
-/// Maximum number of concurrent calls of an unresponsive webhook.
-const MAX_PROBE_CALLS: usize = 4;
-/// A call that its caller cancels after this time counts as a timeout.
+/// Number of API requests of each flow that may wait for one webhook, whatever other flows do.
+const REQUESTS_PER_FLOW: usize = 16;
+/// Maximum number of further API requests that wait for one webhook, of all flows. More get 429.
+const MAX_SHARED_REQUESTS: usize = 112;
+/// A call that its caller cancels after this time is reported as a failure.
 const ABANDONED_CALL_DURATION: Duration = Duration::from_secs(10);
 /// Time for which a failure is reported, and an unused webhook remembered, after its last call.
 const RETENTION: Duration = Duration::from_secs(600);
@@ -41,9 +37,8 @@ pub struct AdmissionWebhookTracker(Mutex<BTreeMap<AdmissionWebhookId, Arc<Tracke
 #[derive(Debug)]
 struct TrackedWebhook {
     id: AdmissionWebhookId,
-    calls: Arc<Semaphore>,
-    api_requests: Arc<Semaphore>,
-    probes: Arc<Semaphore>,
+    api_requests: ConcurrencyPermitPool,
+    shared_api_requests: ConcurrencyPermitPool,
     health: Mutex<WebhookHealth>,
 }
 
@@ -53,7 +48,6 @@ struct WebhookHealth {
     revision: u64,
     fails_open: bool,
     last_used: Instant,
-    consecutive_timeouts: u32,
     consecutive_failures: u64,
     last_error: String,
 }
@@ -66,7 +60,7 @@ struct TrackedWebhookCall {
     fails_open: bool,
     /// The start of the call, or `None` once its result is recorded.
     started: Option<Instant>,
-    _permits: [Option<OwnedSemaphorePermit>; 2],
+    _permit: Option<InflightPermit>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -80,7 +74,6 @@ impl WebhookHealth {
             revision: call.revision,
             fails_open: call.fails_open,
             last_used: Instant::now(),
-            consecutive_timeouts: 0,
             consecutive_failures: 0,
             last_error: String::new(),
         }
@@ -120,39 +113,18 @@ impl AdmissionWebhookTracker {
             return webhook.clone();
         }
         webhooks.retain(|_, webhook| lock(&webhook.health).last_used.elapsed() < RETENTION);
-        let [calls, api_requests, probes] =
-            [MAX_CONCURRENT_CALLS, MAX_API_REQUESTS, MAX_PROBE_CALLS].map(|permits| Arc::new(Semaphore::new(permits)));
-        let health = Mutex::new(WebhookHealth::new(call));
-        let webhook = Arc::new(TrackedWebhook { id: call.webhook.clone(), calls, api_requests, probes, health });
+        let webhook = Arc::new(TrackedWebhook {
+            id: call.webhook.clone(),
+            api_requests: ConcurrencyPermitPool::new(("", usize::MAX), ("", REQUESTS_PER_FLOW)),
+            shared_api_requests: ConcurrencyPermitPool::new(("", MAX_SHARED_REQUESTS), ("", usize::MAX)),
+            health: Mutex::new(WebhookHealth::new(call)),
+        });
         webhooks.insert(call.webhook.clone(), webhook.clone());
         webhook
     }
 }
 
 impl TrackedWebhook {
-    fn is_unresponsive(&self) -> bool {
-        lock(&self.health).consecutive_timeouts >= UNRESPONSIVE_TIMEOUTS
-    }
-
-    /// Returns the permits that a call holds until it ends.
-    async fn permits(
-        &self,
-        call: &AdmissionWebhookCall<'_>,
-    ) -> Result<[Option<OwnedSemaphorePermit>; 2], WebhookPermitError> {
-        if !self.is_unresponsive() {
-            let request = call.is_api_request.then(|| self.api_requests.clone().try_acquire_owned()).transpose();
-            let request = request.map_err(|_| WebhookPermitError::Overloaded)?;
-            let permit = tokio::time::timeout(call.timeout, self.calls.clone().acquire_owned()).await;
-            // The calls that this one has waited for may have timed out.
-            if !self.is_unresponsive() {
-                let permit = permit.ok().and_then(Result::ok).ok_or(WebhookPermitError::Overloaded)?;
-                return Ok([request, Some(permit)]);
-            }
-        }
-        let probe = self.probes.clone().try_acquire_owned().map_err(|_| WebhookPermitError::Unresponsive)?;
-        Ok([Some(probe), None])
-    }
-
     fn labels(&self) -> Vec<metrics::Label> {
         let phase = if self.id.phase == AdmissionWebhookPhase::Mutating { "admit" } else { "validating" };
         vec![metrics::Label::new("name", self.id.name.clone()), metrics::Label::new("type", phase)]
@@ -160,6 +132,11 @@ impl TrackedWebhook {
 
     fn count_fail_open(&self) {
         metrics::counter!("apiserver_admission_webhook_fail_open_count", self.labels()).increment(1);
+    }
+
+    fn count_overload(&self, operation: &'static str) {
+        metrics::counter!("hactl_admission_webhook_skipped_calls_total", self.labels()).increment(1);
+        self.count_rejection(operation, "calling_webhook_error", 429);
     }
 
     fn count_rejection(&self, operation: &'static str, error_type: &'static str, code: u16) {
@@ -172,35 +149,43 @@ impl TrackedWebhook {
     }
 }
 
-#[async_trait::async_trait]
 impl AdmissionWebhookMonitor for AdmissionWebhookTracker {
-    async fn acquire(&self, call: AdmissionWebhookCall<'_>) -> Result<Box<dyn WebhookCallPermit>, WebhookPermitError> {
-        let (webhook, operation) = (self.track(&call), call.operation.as_str());
-        let permits = webhook.permits(&call).await.inspect_err(|error| {
-            metrics::counter!("hactl_admission_webhook_skipped_calls_total", webhook.labels()).increment(1);
-            match error {
-                WebhookPermitError::Unresponsive if call.fails_open => webhook.count_fail_open(),
-                WebhookPermitError::Unresponsive => webhook.count_rejection(operation, "calling_webhook_error", 500),
-                WebhookPermitError::Overloaded => webhook.count_rejection(operation, "calling_webhook_error", 429),
-            }
-        })?;
-        let (revision, fails_open, started) = (call.revision, call.fails_open, Some(Instant::now()));
-        Ok(Box::new(TrackedWebhookCall { webhook, revision, operation, fails_open, started, _permits: permits }))
+    fn try_acquire(&self, call: AdmissionWebhookCall<'_>) -> Option<Box<dyn WebhookCallPermit>> {
+        let webhook = self.track(&call);
+        let operation = call.operation.as_str();
+
+        let mut permit = None;
+        if call.is_api_request {
+            let own = webhook.api_requests.try_acquire(call.flow.as_str());
+            let Ok(acquired) = own.or_else(|_| webhook.shared_api_requests.try_acquire("")) else {
+                webhook.count_overload(operation);
+                return None;
+            };
+            permit = Some(acquired);
+        }
+
+        Some(Box::new(TrackedWebhookCall {
+            webhook,
+            revision: call.revision,
+            operation,
+            fails_open: call.fails_open,
+            started: Some(Instant::now()),
+            _permit: permit,
+        }))
     }
 }
 
 impl TrackedWebhookCall {
-    /// Updates the webhook's health with a success, or with an error and whether it is a timeout.
-    fn record_health(&self, failure: Option<(String, bool)>) {
+    /// Updates the webhook's health with a success or an error.
+    fn record_health(&self, failure: Option<String>) {
         let (mut health, name) = (lock(&self.webhook.health), &self.webhook.id.name);
         if health.revision != self.revision {
             return;
         }
-        let Some((mut error, is_timeout)) = failure else {
+        let Some(mut error) = failure else {
             if std::mem::take(&mut health.consecutive_failures) > 0 {
                 tracing::info!(webhook = name, "the admission webhook responds again");
             }
-            health.consecutive_timeouts = 0;
             return;
         };
         error.truncate(error.floor_char_boundary(MAX_ERROR_BYTES));
@@ -208,7 +193,6 @@ impl TrackedWebhookCall {
             tracing::warn!(webhook = name, error, fails_open = self.fails_open, "failed calling an admission webhook");
         }
         health.consecutive_failures += 1;
-        health.consecutive_timeouts = if is_timeout { health.consecutive_timeouts.saturating_add(1) } else { 0 };
         health.last_error = error;
     }
 }
@@ -230,9 +214,11 @@ impl WebhookCallPermit for TrackedWebhookCall {
         let (code, is_rejected, failure) = match outcome {
             WebhookCallOutcome::Allowed => (200, false, None),
             WebhookCallOutcome::Denied(code) => (code.min(600), true, None),
+            WebhookCallOutcome::Failed(WebhookCallError::Overloaded) => {
+                return self.webhook.count_overload(self.operation);
+            }
             WebhookCallOutcome::Failed(error) => {
-                let is_timeout = matches!(error, WebhookCallError::Request { error: BackendError::Timeout, .. });
-                (500, !self.fails_open, Some((describe_failure(error), is_timeout)))
+                (500, !(self.fails_open && error.is_ignorable()), Some(describe_failure(error)))
             }
         };
         match (&failure, is_rejected) {
@@ -255,7 +241,7 @@ impl WebhookCallPermit for TrackedWebhookCall {
 impl Drop for TrackedWebhookCall {
     fn drop(&mut self) {
         if self.started.is_some_and(|started| started.elapsed() >= ABANDONED_CALL_DURATION) {
-            self.record_health(Some(("it did not respond before the request was cancelled".to_owned(), true)));
+            self.record_health(Some("it did not respond before the request was cancelled".to_owned()));
         }
     }
 }
@@ -263,14 +249,19 @@ impl Drop for TrackedWebhookCall {
 #[cfg(test)]
 mod tests {
     use control::admission::AdmissionOperation;
-    use futures::FutureExt as _;
+    use control::auth::authorizer::UserIdentity;
+    use control::backend::{BackendError, Flow};
 
     use super::*;
     use crate::test_webhooks;
 
-    fn call(webhook: &AdmissionWebhookId, revision: u64) -> AdmissionWebhookCall<'_> {
-        let (timeout, operation) = (Duration::from_secs(10), AdmissionOperation::Create);
-        AdmissionWebhookCall { webhook, revision, timeout, fails_open: true, operation, is_api_request: true }
+    fn call<'a>(webhook: &'a AdmissionWebhookId, revision: u64, flow: &'a Flow) -> AdmissionWebhookCall<'a> {
+        let operation = AdmissionOperation::Create;
+        AdmissionWebhookCall { webhook, revision, flow, fails_open: true, operation, is_api_request: true }
+    }
+
+    fn flow(user: &str, namespace: &str) -> Flow {
+        Flow::of_user(&UserIdentity::authenticated(user, Vec::new()), namespace)
     }
 
     fn id(name: &str) -> AdmissionWebhookId {
@@ -278,45 +269,39 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_webhook_that_times_out_is_only_probed_and_is_reported_until_it_responds() {
+    async fn a_webhook_that_times_out_is_still_called_and_is_reported_until_it_responds() {
         let (tracker, webhook, mut state) = (AdmissionWebhookTracker::default(), id("a.b.c"), State::default());
         state.apply(state::RaftEntryId { term: 1, index: 1 }, &test_webhooks::configurations());
-        let call = call(&webhook, state.get(&webhook.configuration_key()).expect("stored").revision);
+        let flow = flow("jane", "a");
+        let call = call(&webhook, state.get(&webhook.configuration_key()).expect("stored").revision, &flow);
         let timeout = WebhookCallError::Request { url: "https://a".into(), error: BackendError::Timeout };
-        for _ in 0..UNRESPONSIVE_TIMEOUTS {
-            tracker.acquire(call).await.expect("a permit").finish(WebhookCallOutcome::Failed(&timeout));
+        for _ in 0..100 {
+            tracker.try_acquire(call).expect("a permit").finish(WebhookCallOutcome::Failed(&timeout));
         }
         let problems = tracker.problems(&state);
         assert!(problems[0].contains("a.b.c of mutatingwebhookconfigurations/pods"), "{problems:?}");
         assert!(tracker.problems(&State::default()).is_empty(), "a deleted webhook is no problem");
 
-        let mut probes = Vec::new();
-        for _ in 0..MAX_PROBE_CALLS {
-            probes.push(tracker.acquire(call).await.expect("a probe"));
-        }
-        assert_eq!(tracker.acquire(call).await.err(), Some(WebhookPermitError::Unresponsive));
-        probes.pop().expect("a probe").finish(WebhookCallOutcome::Denied(403));
+        let mut permits = Vec::from_iter((0..100).map(|_| tracker.try_acquire(call).expect("a permit")));
+        permits.pop().expect("a permit").finish(WebhookCallOutcome::Denied(403));
+        permits.pop().expect("a permit").finish(WebhookCallOutcome::Failed(&WebhookCallError::Overloaded));
         assert!(tracker.problems(&state).is_empty());
-        for _ in 0..MAX_CONCURRENT_CALLS {
-            probes.push(tracker.acquire(call).await.expect("a permit"));
-        }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_bounded_number_of_requests_wait_for_one_webhook() {
-        let (tracker, slow, other) = (AdmissionWebhookTracker::default(), id("slow.b.c"), id("other.b.c"));
-        let (mut permits, mut waiting) = (Vec::new(), Vec::new());
-        for _ in 0..MAX_API_REQUESTS {
-            let mut acquiring = tokio::task::unconstrained(tracker.acquire(call(&slow, 1))).boxed();
-            match (&mut acquiring).now_or_never() {
-                Some(permit) => permits.push(permit.expect("a permit")),
-                None => waiting.push(acquiring),
-            }
+    async fn a_bounded_number_of_requests_wait_for_one_webhook_and_other_flows_keep_their_share() {
+        let tracker = AdmissionWebhookTracker::default();
+        let acquire = |webhook: &str, flow: Flow| tracker.try_acquire(call(&id(webhook), 1, &flow));
+        let account = |number: usize| format!("system:serviceaccount:a:{number}");
+
+        let mut permits = Vec::from_iter((0..1000).filter_map(|number| acquire("slow", flow(&account(number), "a"))));
+        assert_eq!(permits.len(), 128);
+        assert!(acquire("other", flow(&account(0), "a")).is_some());
+        for other in [flow("jane", "a"), flow("jane", ""), flow(&account(0), "b")] {
+            assert!(acquire("slow", other).is_some());
         }
-        assert_eq!(permits.len(), MAX_CONCURRENT_CALLS);
-        assert_eq!(tracker.acquire(call(&slow, 1)).await.err(), Some(WebhookPermitError::Overloaded));
-        assert!(tracker.acquire(call(&other, 1)).await.is_ok());
+
         permits.pop().expect("a permit").finish(WebhookCallOutcome::Allowed);
-        assert!(waiting.remove(0).await.is_ok());
+        assert!(acquire("slow", flow(&account(0), "a")).is_some());
     }
 }

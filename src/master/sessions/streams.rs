@@ -208,6 +208,7 @@ fn open_error(status: Status) -> KubeletStreamError {
     let reason = status.message().to_owned();
     match status.code() {
         tonic::Code::DeadlineExceeded => KubeletStreamError::Unreachable(reason),
+        tonic::Code::ResourceExhausted => KubeletStreamError::Overloaded(reason),
         _ => KubeletStreamError::Unavailable(reason),
     }
 }
@@ -279,6 +280,7 @@ pub(super) fn node_error(error: pb::StreamError) -> KubeletStreamError {
     match error.code {
         400 => KubeletStreamError::BadRequest(error.message),
         404 => KubeletStreamError::NotFound(error.message),
+        503 if error.reason == "TooManyRequests" => KubeletStreamError::Overloaded(error.message),
         503 => KubeletStreamError::Unavailable(error.message),
         _ => KubeletStreamError::Internal(error.message),
     }

@@ -140,7 +140,9 @@ pub fn stream_error(call: &RequestContext, error: KubeletStreamError) -> StatusE
         KubeletStreamError::NotFound(reason) => {
             StatusError::not_found_on_node(&call.kind, &call.resource.name, &reason)
         }
-        KubeletStreamError::Unavailable(reason) => StatusError::unavailable(reason),
+        KubeletStreamError::Unavailable(reason) | KubeletStreamError::Overloaded(reason) => {
+            StatusError::unavailable(reason)
+        }
         KubeletStreamError::Forbidden(reason) => StatusError::denied(reason),
         KubeletStreamError::Unreachable(reason) | KubeletStreamError::Internal(reason) => StatusError::internal(reason),
     }

@@ -37,7 +37,7 @@ pub use request::{
 pub use versions::GroupVersion;
 pub use webhook::{
     AdmissionResponseError, AdmissionWebhookCall, AdmissionWebhookId, AdmissionWebhookMonitor, AdmissionWebhookPhase,
-    WebhookCallError, WebhookCallOutcome, WebhookCallPermit, WebhookPermitError,
+    WebhookCallError, WebhookCallOutcome, WebhookCallPermit,
 };
 
 /// The API group of webhook configurations, admission policies and their bindings.

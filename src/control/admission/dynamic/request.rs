@@ -15,6 +15,7 @@ use super::{AdmissionStatus, GroupVersion};
 use crate::ControllerAndAdmissionConfig;
 use crate::admission::{AdmissionError, AdmissionOperation, AdmissionWarningsAndAnnotations};
 use crate::auth::authorizer::{RequestAuthorizer, UserIdentity};
+use crate::backend::Flow;
 use crate::object::{record, write};
 
 /// Maximum size to which mutations may grow an object before it is validated, in bytes. It is that of a request body.
@@ -262,6 +263,16 @@ impl<'a> DynamicAdmissionRequest<'a> {
         self.options.version.is_some()
     }
 
+    /// Returns the flow to which the request's calls of webhooks are charged.
+    pub(super) fn flow(&self) -> Flow {
+        let namespace = if self.target.kind.namespaced { self.namespace.as_str() } else { "" };
+        if self.is_api_request() {
+            Flow::of_user(self.user, namespace)
+        } else {
+            Flow::of_control_plane(namespace, &self.target.kind.plural)
+        }
+    }
+
     pub(super) fn changes(&self) -> usize {
         self.changes
     }
@@ -276,7 +287,12 @@ impl<'a> DynamicAdmissionRequest<'a> {
     }
 
     pub(super) fn converter(&self) -> EquivalentVersionConverter<'_> {
-        EquivalentVersionConverter { kind: self.target.kind, kinds: &self.kinds, settings: self.settings }
+        EquivalentVersionConverter {
+            kind: self.target.kind,
+            kinds: &self.kinds,
+            settings: self.settings,
+            flow: self.flow(),
+        }
     }
 
     /// Returns the group version and kind of the object if the subresource has a kind of its own.

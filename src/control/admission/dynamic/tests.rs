@@ -121,7 +121,7 @@ fn bad_responses_are_rejected_unless_the_failure_policy_covers_them() {
     for (response, message, is_ignorable) in [
         (Value::Null, "?timeout=10s\": context deadline exceeded", true),
         (json!({"uid": "other"}), "got \"other\"", true),
-        (json!({"warnings": "x".repeat(3 << 20)}), "larger than the limit", true),
+        (json!({"warnings": "x".repeat(3 << 20)}), "larger than the limit", false),
         (json!({"allowed": "yes"}), "cannot be decoded", true),
         (json!({"allowed": false}), "denied the request without explanation", false),
         (add("/absent/field", json!(1)), "the patch of admission webhook", false),
@@ -140,6 +140,16 @@ fn bad_responses_are_rejected_unless_the_failure_policy_covers_them() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn a_call_that_was_not_made_is_not_ignored() {
+    let mut world = ControllerTestHarness::new();
+    world.settings.webhook_client = Some(Arc::new(FakeWebhookClient::new(|_, _| Some(Err(BackendError::Overloaded)))));
+    for resource in [MUTATING, VALIDATING] {
+        let error = admit_pod(&mut world, resource, json!({"failurePolicy": "Ignore"})).expect_err("rejected");
+        assert!(error.to_string().contains("too many requests"), "{error}");
     }
 }
 

@@ -5,7 +5,8 @@ use serde_json::Value;
 
 use crate::ControllerAndAdmissionConfig;
 use crate::admission::AdmissionError;
-use crate::registry::conversion;
+use crate::backend::Flow;
+use crate::registry::conversion::{self, ConversionError};
 
 /// An API group and one of its versions. Upstream: `schema.GroupVersion`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +50,7 @@ pub(super) struct EquivalentVersionConverter<'a> {
     pub kind: &'a Kind,
     pub kinds: &'a ServedKindSet,
     pub settings: &'a ControllerAndAdmissionConfig,
+    pub flow: Flow,
 }
 
 impl EquivalentVersionConverter<'_> {
@@ -98,8 +100,11 @@ impl EquivalentVersionConverter<'_> {
         let Some(resource) = self.kinds.custom_resource(&self.kind.group, &self.kind.plural) else {
             return Err(AdmissionError::Internal(format!("{} has no version {version}", self.kind.qualified_plural())));
         };
-        let converted = conversion::convert(self.settings, resource, objects, version).await;
-        converted.map_err(|error| AdmissionError::Internal(error.to_string()))
+        let converted = conversion::convert(self.settings, &self.flow, resource, objects, version).await;
+        converted.map_err(|error| match error {
+            ConversionError::Overloaded(_) => AdmissionError::overloaded(error.to_string()),
+            _ => AdmissionError::Internal(error.to_string()),
+        })
     }
 }
 

@@ -114,7 +114,7 @@ pub const ALL: &[MetricDescription] = &[
         "hactl_admission_webhook_skipped_calls_total",
         Counter,
         "name, type",
-        "Calls that were not made because an admission webhook was overloaded or unresponsive",
+        "Calls that were not made because an admission webhook had too many calls in progress",
     ),
     describe("workqueue_adds_total", Counter, "name", "Keys that were queued for a controller, on the leader"),
     describe("workqueue_depth", Gauge, "name", "Keys that wait for a controller"),

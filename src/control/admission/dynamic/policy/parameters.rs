@@ -228,7 +228,7 @@ async fn read(
     }
     let kind = resource.kind;
     if let Some(custom) = request.kinds.custom_resource(&kind.group, &kind.plural) {
-        conversion::convert(request.settings, custom, &mut objects, &kind.version).await?;
+        conversion::convert(request.settings, &request.flow(), custom, &mut objects, &kind.version).await?;
         objects.iter_mut().for_each(|object| kind.coerce(object, true));
     }
     Ok(objects)

@@ -3,6 +3,9 @@
 //! Mutating webhooks are called one after another, in the order of their configurations' names. Validating webhooks are
 //! called concurrently, and the first rejection in that order is returned. Only webhooks without side effects on a dry
 //! run can be configured, so a dry run calls them all.
+//!
+//! **Invariant:** `failurePolicy: Ignore` skips a webhook only if this request's own call has failed. A limit that
+//! Kubernetes does not have rejects the request, because a client can reach such a limit on purpose.
 
 mod monitor;
 mod review;
@@ -23,7 +26,6 @@ use crate::admission::{AdmissionError, AdmissionWarningsAndAnnotations};
 use crate::backend::{BackendError, WebhookClientConfig, WebhookRequest};
 pub use monitor::{
     AdmissionWebhookCall, AdmissionWebhookId, AdmissionWebhookMonitor, WebhookCallOutcome, WebhookCallPermit,
-    WebhookPermitError,
 };
 pub use review::AdmissionResponseError;
 use review::{AdmissionResponse, AdmissionReviewVersion};
@@ -62,13 +64,12 @@ impl AdmissionWebhookId {
     }
 }
 
-/// The reason why a call of an admission webhook gave no valid response. The webhook's failure policy applies.
-/// Upstream: `ErrCallingWebhook`.
+/// The reason why a call of an admission webhook gave no valid response. Upstream: `ErrCallingWebhook`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WebhookCallError {
-    /// The webhook was not called.
-    #[error("failed to call webhook: {0}")]
-    NotCalled(#[from] WebhookPermitError),
+    /// The webhook was not called, because too many calls are in progress.
+    #[error("{}", BackendError::Overloaded)]
+    Overloaded,
     /// The HTTP request failed.
     #[error("failed to call webhook: Post {url:?}: {error}")]
     Request {
@@ -92,6 +93,22 @@ pub enum WebhookCallError {
     /// The patch is not a JSON Patch.
     #[error("unsupported patch type {0:?}")]
     UnsupportedPatchType(String),
+}
+
+impl WebhookCallError {
+    /// Returns whether `failurePolicy: Ignore` admits the request. A response that is too large may be a denial that
+    /// quotes the client's object.
+    pub fn is_ignorable(&self) -> bool {
+        !matches!(self, Self::Overloaded | Self::Request { error: BackendError::ResponseTooLarge(_), .. })
+    }
+}
+
+impl AdmissionError {
+    /// Returns the 429 for a request for which a webhook was not called.
+    pub(super) fn overloaded(message: String) -> Self {
+        let details = Some(json!({"retryAfterSeconds": 1}));
+        Self::Status(Box::new(AdmissionStatus { code: 429, reason: "TooManyRequests".to_owned(), message, details }))
+    }
 }
 
 /// Describes an HTTP status code as Kubernetes' `NewGenericServerResponse` does.
@@ -264,20 +281,22 @@ impl AdmissionWebhook {
         attributes: &VersionedAdmissionAttributes,
         uid: &str,
     ) -> Result<AdmissionResponse, WebhookCallError> {
+        let flow = &request.flow();
         let call = AdmissionWebhookCall {
             webhook: &self.id,
             revision: self.revision,
-            timeout: self.timeout,
+            flow,
             fails_open: self.fails_open,
             operation: request.target.operation,
             is_api_request: request.is_api_request(),
         };
         let permit = match &request.settings.webhook_monitor {
-            Some(monitor) => Some(monitor.acquire(call).await?),
+            Some(monitor) => Some(monitor.try_acquire(call).ok_or(WebhookCallError::Overloaded)?),
             None => None,
         };
         let post = WebhookRequest {
             config: &self.client_config,
+            flow,
             body: self.review_version.encode_request(uid, attributes),
             timeout: self.timeout,
             max_response_bytes: MAX_RESPONSE_BYTES,
@@ -288,6 +307,7 @@ impl AdmissionWebhook {
         };
         let result = body
             .map_err(|error| match error {
+                BackendError::Overloaded => WebhookCallError::Overloaded,
                 BackendError::Status { code, .. } => WebhookCallError::Status(code),
                 error => WebhookCallError::Request { url: self.client_config.url(self.timeout), error },
             })
@@ -313,12 +333,10 @@ impl AdmissionWebhook {
         let name = &self.id.name;
         let response = match result {
             Ok(response) => response,
-            Err(WebhookCallError::NotCalled(error @ WebhookPermitError::Overloaded)) => {
-                let message = format!("failed calling webhook {name:?}: {error}");
-                let (reason, details) = ("TooManyRequests".to_owned(), Some(json!({"retryAfterSeconds": 1})));
-                return Err(AdmissionError::Status(Box::new(AdmissionStatus { code: 429, reason, message, details })));
+            Err(error @ WebhookCallError::Overloaded) => {
+                return Err(AdmissionError::overloaded(format!("failed calling webhook {name:?}: {error}")));
             }
-            Err(_) if self.fails_open => {
+            Err(error) if self.fails_open && error.is_ignorable() => {
                 diagnostics.audit_annotations.push((format!("failed-open.{suffix}"), name.clone()));
                 return Ok(None);
             }

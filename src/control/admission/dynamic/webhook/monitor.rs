@@ -2,10 +2,10 @@
 //! this crate does not have.
 
 use std::fmt;
-use std::time::Duration;
 
 use super::{AdmissionWebhookPhase, WebhookCallError};
 use crate::admission::AdmissionOperation;
+use crate::backend::Flow;
 
 /// Identifies one webhook of a MutatingWebhookConfiguration or ValidatingWebhookConfiguration.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,8 +25,8 @@ pub struct AdmissionWebhookCall<'a> {
     pub webhook: &'a AdmissionWebhookId,
     /// The revision at which the webhook's configuration was last changed.
     pub revision: u64,
-    /// The webhook's `timeoutSeconds`.
-    pub timeout: Duration,
+    /// The flow of the request that is admitted.
+    pub flow: &'a Flow,
     /// Whether a failed call admits the request (`failurePolicy: Ignore`).
     pub fails_open: bool,
     /// The operation of the request that is admitted.
@@ -46,31 +46,15 @@ pub enum WebhookCallOutcome<'a> {
     Failed(&'a WebhookCallError),
 }
 
-/// The reason why a webhook is not called.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WebhookPermitError {
-    /// Too many requests wait for the webhook. The request is rejected with 429 whatever the failure policy is, so
-    /// that load cannot bypass a webhook that works.
-    #[error("too many requests are waiting for it, please try again later")]
-    Overloaded,
-    /// The webhook's last calls timed out, and other calls are finding out whether it has recovered. The failure policy
-    /// applies.
-    #[error("it is not responding: its last calls timed out")]
-    Unresponsive,
-}
-
-/// The permission to make one call of a webhook. Dropping it cancels the call.
+/// The permission to make one call of a webhook. It is dropped if the call is cancelled.
 pub trait WebhookCallPermit: Send {
     /// Records the result of the call and releases the permit.
     fn finish(self: Box<Self>, outcome: WebhookCallOutcome<'_>);
 }
 
-/// Limits the concurrent calls of each admission webhook, and records their results for metrics and the cluster status.
-#[async_trait::async_trait]
+/// Limits the API requests that wait for each admission webhook, and records the results of its calls for metrics and
+/// the cluster status.
 pub trait AdmissionWebhookMonitor: fmt::Debug + Send + Sync {
-    /// Waits until a call may start, for no longer than the call's timeout.
-    ///
-    /// # Errors
-    /// Fails if the webhook is overloaded or does not respond.
-    async fn acquire(&self, call: AdmissionWebhookCall<'_>) -> Result<Box<dyn WebhookCallPermit>, WebhookPermitError>;
+    /// Returns the permit for a call, or `None` if too many API requests of its flow wait for the webhook.
+    fn try_acquire(&self, call: AdmissionWebhookCall<'_>) -> Option<Box<dyn WebhookCallPermit>>;
 }
