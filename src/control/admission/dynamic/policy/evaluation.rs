@@ -31,6 +31,9 @@ pub(super) enum PolicyExpressionError {
 #[derive(Default)]
 pub(super) struct PolicyEvaluator {
     cost: u64,
+    /// Whether an expression was skipped because of [`MAX_PHASE_COST`]. No failure policy ignores this, or a request
+    /// could bypass one policy by making others expensive.
+    pub is_exhausted: bool,
     /// The request's Namespace, which is parsed at most once.
     namespace: OnceLock<CelValue>,
 }
@@ -60,6 +63,7 @@ impl PolicyEvaluator {
     ) -> Result<CelValue, PolicyExpressionError> {
         let program = expression.as_ref().map_err(|error| PolicyExpressionError::Compilation(error.clone()))?;
         if self.cost >= MAX_PHASE_COST {
+            self.is_exhausted = true;
             return Err(PolicyExpressionError::BudgetExhausted);
         }
         let before = budget.remaining();

@@ -153,7 +153,7 @@ impl CompiledPolicyCache {
     }
 
     /// Returns the invocations that match a request. A misconfigured policy or binding yields a denial in its place,
-    /// unless the failure policy is `Ignore`. One that needs a quarantined object always yields a denial.
+    /// unless the failure policy is `Ignore`. One that needs a quarantined object or exceeds a limit always does.
     async fn invocations(&self, request: &DynamicAdmissionRequest<'_>) -> Vec<Result<PolicyInvocation, PolicyDenial>> {
         let (mut found, mut loader) = (Vec::new(), PolicyParameterLoader::default());
         for (policy, bindings) in self.candidates(&request.target, request.state) {
@@ -200,6 +200,7 @@ impl CompiledPolicyCache {
                     Err(parameters::PolicyParameterError::Quarantined(error)) => {
                         found.push(denial(Some(&*binding), &error))
                     }
+                    Err(error) if error.is_limit() => found.push(denial(Some(&*binding), &error)),
                     Err(error) => found.extend(misconfigured(Some(&*binding), &error)),
                 }
             }

@@ -49,7 +49,7 @@ pub(super) async fn dispatch(
         match invocation {
             Ok(invocation) => {
                 let errors = invoke(&invocation, request, &mut evaluator).await?;
-                let errors = errors.iter().filter(|_| !invocation.policy.ignores_errors);
+                let errors = errors.iter().filter(|_| !invocation.policy.ignores_errors || evaluator.is_exhausted);
                 denials.extend(errors.map(|error| invocation.denial(error.to_string(), Some("Invalid".to_owned()))));
             }
             Err(denial) => denials.push(denial),
@@ -82,6 +82,7 @@ async fn invoke(
         Ok(attributes) => {
             evaluator.conditions_hold(invocation, &attributes, request).map_err(PolicyMutationError::from)
         }
+        Err(error) if error.is_overloaded() => return Err(error),
         Err(error) => Err(PolicyMutationError::Conversion(error)),
     };
     match applies {
@@ -93,6 +94,7 @@ async fn invoke(
     for mutation in &invocation.policy.expressions().mutations {
         let mutated = match request.versioned(&invocation.version).await {
             Ok(attributes) => mutate(mutation, invocation, &attributes, request, evaluator),
+            Err(error) if error.is_overloaded() => return Err(error),
             Err(error) => Err(PolicyMutationError::Conversion(error)),
         };
         match mutated {

@@ -73,6 +73,13 @@ pub(crate) enum PolicyParameterError {
     Conversion(#[from] ConversionError),
 }
 
+impl PolicyParameterError {
+    /// Returns whether the cause is a limit that Kubernetes does not have, which a client can reach on purpose.
+    pub(super) fn is_limit(&self) -> bool {
+        matches!(self, Self::TooMany | Self::Conversion(ConversionError::Overloaded(_)))
+    }
+}
+
 impl PolicyParameterKind {
     /// Returns the `paramKind` of a policy, or `None` if it has no parameters.
     pub(crate) fn of_policy(policy: &Value) -> Option<Self> {

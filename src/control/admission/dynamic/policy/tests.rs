@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use state::Key;
 
 use super::{GROUP, MUTATING_BINDINGS, MUTATING_POLICIES, VALIDATING_BINDINGS, VALIDATING_POLICIES};
-use crate::harness::{ControllerTestHarness, deployment};
+use crate::harness::{ControllerTestHarness, deployment, pod};
+use crate::object::write;
 
 /// Creates a policy or binding with the name `p`.
 fn create(world: &mut ControllerTestHarness, resource: &str, spec: Value) -> Key {
@@ -59,4 +60,31 @@ fn the_pods_of_a_replica_set_are_mutated() {
     world.create("apps", "replicasets", deployment("web", 1));
     world.settle();
     assert_eq!(world.object(&world.pods()[0].0)["metadata"]["annotations"]["seen"], "yes");
+}
+
+#[test]
+fn parameters_that_reach_a_limit_do_not_switch_a_policy_off() {
+    // The first expression is charged for its length when it fails, which is cheap to evaluate.
+    let costly = format!("object.absent == '{}'", "a".repeat(50_000));
+    for (count, bytes, expression, expected) in
+        [(1100, 0, costly.as_str(), "cost budget"), (9, 1_000_000, "false", "bytes of params")]
+    {
+        let mut world = ControllerTestHarness::new();
+        for number in 0..count {
+            let metadata = json!({"name": format!("c{number}"), "namespace": "default", "labels": {"a": "b"}});
+            world.create("", "configmaps", json!({"metadata": metadata, "data": {"a": "a".repeat(bytes)}}));
+        }
+        let policy = json!({
+            "matchConstraints": new_pods(), "failurePolicy": "Ignore", "validations": [{"expression": expression}],
+            "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"},
+        });
+        create(&mut world, VALIDATING_POLICIES, policy);
+        let parameters = json!({"selector": {"matchLabels": {"a": "b"}}, "parameterNotFoundAction": "Allow"});
+        let binding = json!({"policyName": "p", "validationActions": ["Deny"], "paramRef": parameters});
+        create(&mut world, VALIDATING_BINDINGS, binding);
+
+        let intent = write::create(("", "pods"), pod("web", json!({})), &mut world.cx());
+        let error = world.admit(intent).map(drop).expect_err(expected).to_string();
+        assert!(error.contains(expected), "{error}");
+    }
 }

@@ -36,11 +36,15 @@ pub(super) async fn dispatch(
         };
         match request.versioned(&invocation.version).await {
             Ok(attributes) => evaluate(&invocation, &attributes, request, &mut evaluator, &mut report),
+            Err(error) if error.is_overloaded() => return Err(error),
             Err(_) if invocation.policy.ignores_errors => {}
             Err(error) => {
                 let message = format!("failed to configure binding: failed to convert object version: {error}");
                 report.deny(invocation.denial(message, None));
             }
+        }
+        if evaluator.is_exhausted && invocation.policy.ignores_errors {
+            report.add_failure(&invocation, 0, &PolicyExpressionError::BudgetExhausted.to_string(), None);
         }
     }
     report.finish(&mut request.diagnostics).map_or(Ok(()), |denial| Err(denial_error(denial, request)))

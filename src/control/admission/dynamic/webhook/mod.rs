@@ -109,6 +109,11 @@ impl AdmissionError {
         let details = Some(json!({"retryAfterSeconds": 1}));
         Self::Status(Box::new(AdmissionStatus { code: 429, reason: "TooManyRequests".to_owned(), message, details }))
     }
+
+    /// Returns whether this is a 429, which no failure policy ignores.
+    pub(super) fn is_overloaded(&self) -> bool {
+        matches!(self, Self::Status(status) if status.code == 429)
+    }
 }
 
 /// Describes an HTTP status code as Kubernetes' `NewGenericServerResponse` does.
