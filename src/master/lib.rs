@@ -22,6 +22,7 @@ mod aggregation;
 mod config;
 mod context;
 mod error;
+mod fair_share;
 mod grpc;
 pub mod leader;
 mod machines;

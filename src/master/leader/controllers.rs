@@ -15,7 +15,6 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use replica::{Error, Term};
 use state::Revision;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -23,14 +22,15 @@ use super::panic_isolation::{block_in_place, offload, panic_event};
 use super::queue::{ControllerWorkQueue, WorkItem};
 use super::worker::{self, ReconcileResult};
 use super::{LeaderContext, count_rejection};
+use crate::fair_share::{FairShare, SharePermit};
 
 /// Maximum number of reconcile batches that run at the same time.
 const MAX_WORKERS: usize = 4;
 /// Maximum total size of the plans that wait for admission webhooks, in KiB. They do not count towards the work queue's
 /// limits, which would hold up other keys.
-const MAX_WAITING_KIB: usize = 128 << 10;
+const MAX_WAITING_KIB: u64 = 128 << 10;
 /// The least that a waiting plan counts towards [`MAX_WAITING_KIB`].
-const MIN_WAITING_PLAN_KIB: u32 = 32;
+const MIN_WAITING_PLAN_KIB: u64 = 32;
 /// Delay before a key is reconciled again if there was no room for its plan to wait.
 const NO_ROOM_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -54,7 +54,7 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
     let mut position = None;
     // The rejected writes that have yet to be handed to their keys.
     let mut rejections: BTreeMap<WorkItem, WriteAdmissionRejection> = BTreeMap::new();
-    let waiting_room = Arc::new(Semaphore::new(MAX_WAITING_KIB));
+    let waiting_room = FairShare::new(MAX_WAITING_KIB);
     let index_cache = Arc::new(PodIndexCache::default());
 
     loop {
@@ -133,14 +133,14 @@ pub async fn run(controllers: &'static [Controller], leader: LeaderContext, term
 fn reserve_capacity(
     reconciled: &mut ReconcileResult,
     queue: &mut ControllerWorkQueue,
-    waiting_room: &Arc<Semaphore>,
-) -> Option<OwnedSemaphorePermit> {
+    waiting_room: &FairShare,
+) -> Option<SharePermit> {
     if !reconciled.is_waiting {
         queue.charge(&reconciled.item, reconciled.commands, reconciled.bytes);
         return None;
     }
-    let kib = u32::try_from(reconciled.bytes >> 10).unwrap_or(u32::MAX).max(MIN_WAITING_PLAN_KIB);
-    let room = waiting_room.clone().try_acquire_many_owned(kib).ok();
+    let kib = (reconciled.bytes >> 10).max(MIN_WAITING_PLAN_KIB);
+    let room = waiting_room.try_acquire(&reconciled.item.1.namespace, kib);
     if room.is_none() {
         let requeue = ReconcilePlanAdmissionResult { requeue_after: Some(NO_ROOM_RETRY_DELAY), ..Default::default() };
         reconciled.plan = Box::pin(std::future::ready(Some(requeue)));
@@ -171,7 +171,7 @@ async fn execute_plan(
     term: Term,
     name: &'static str,
     reconciled: ReconcileResult,
-    _room: Option<OwnedSemaphorePermit>,
+    _room: Option<SharePermit>,
 ) -> ReconcilePlanExecutionResult {
     let ReconcileResult { item, plan, not_before, .. } = reconciled;
     let Some(ReconcilePlanAdmissionResult { commands, requeue_after, rejection }) = plan.await else {

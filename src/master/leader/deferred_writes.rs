@@ -19,8 +19,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::panic_isolation::{block_in_place, poll_in_place};
 use super::{LeaderContext, count_rejection};
+use crate::fair_share::{FairShare, SharePermit};
 
-/// Maximum total size of one loop's deferred writes, in bytes. Further writes that would wait are backed off.
+/// Maximum total size of one loop's deferred writes, in bytes. Those beyond their namespace's share are backed off.
 const MAX_DEFERRED_BYTES: u64 = 32 << 20;
 /// The least that one deferred write counts towards [`MAX_DEFERRED_BYTES`].
 const MIN_WRITE_BYTES: u64 = 16 << 10;
@@ -36,6 +37,7 @@ pub struct DeferringWriter {
     term: Term,
     component: &'static str,
     objects: Mutex<HeldObjects>,
+    deferred_bytes: FairShare,
     write_ended: Arc<Notify>,
 }
 
@@ -47,7 +49,7 @@ struct HeldObjects {
 }
 
 struct DeferredWrite {
-    bytes: u64,
+    _bytes: SharePermit,
     /// Receives whether admission rejected the write, once its outcome is applied.
     result: tokio::sync::oneshot::Receiver<bool>,
     _task: AbortOnDropHandle<()>,
@@ -82,7 +84,14 @@ impl HeldObjects {
 impl DeferringWriter {
     /// Creates the writer of the loop `component`.
     pub fn new(leader: &LeaderContext, term: Term, component: &'static str) -> Self {
-        Self { leader: leader.clone(), term, component, objects: Mutex::default(), write_ended: Arc::default() }
+        Self {
+            leader: leader.clone(),
+            term,
+            component,
+            objects: Mutex::default(),
+            deferred_bytes: FairShare::new(MAX_DEFERRED_BYTES),
+            write_ended: Arc::default(),
+        }
     }
 
     fn objects(&self) -> MutexGuard<'_, HeldObjects> {
@@ -114,7 +123,6 @@ impl DeferringWriter {
         block_in_place(|| {
             let (mut objects, now, mut commands) = (self.objects(), Instant::now(), Vec::new());
             objects.collect_ended(now);
-            let mut deferred_bytes: u64 = objects.deferred.values().map(|write| write.bytes).sum();
             let (state, mut context) = (self.leader.replica.local_state(), self.leader.context());
             for intent in intents {
                 let Some(key) = intent.keys().next().filter(|key| !objects.is_held(key, now)).cloned() else {
@@ -135,11 +143,12 @@ impl DeferringWriter {
                             objects.back_off(key, now);
                         }
                     }
-                    None if deferred_bytes >= MAX_DEFERRED_BYTES => objects.back_off(key, now),
-                    None => {
-                        deferred_bytes += bytes;
-                        objects.deferred.insert(key, self.defer(admitting, bytes));
-                    }
+                    None => match self.deferred_bytes.try_acquire(&key.namespace, bytes) {
+                        Some(bytes) => {
+                            objects.deferred.insert(key, self.defer(admitting, bytes));
+                        }
+                        None => objects.back_off(key, now),
+                    },
                 }
             }
             commands
@@ -157,7 +166,7 @@ impl DeferringWriter {
     fn defer(
         &self,
         admitting: impl Future<Output = AdmittedCommandsAndRejections> + Send + 'static,
-        bytes: u64,
+        bytes: SharePermit,
     ) -> DeferredWrite {
         let (leader, term, component, ended) =
             (self.leader.clone(), self.term, self.component, self.write_ended.clone());
@@ -171,7 +180,7 @@ impl DeferringWriter {
                 ended.notify_one();
             }
         });
-        DeferredWrite { bytes, result, _task: AbortOnDropHandle::new(task) }
+        DeferredWrite { _bytes: bytes, result, _task: AbortOnDropHandle::new(task) }
     }
 }
 
@@ -209,5 +218,31 @@ mod tests {
         let held = writer.held();
         assert_eq!((held.len(), held[&hanging], held[&forbidden].is_some()), (2, None, true));
         assert!(replica.local_state().get(&web).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_waiting_writes_of_one_namespace_leave_capacity_for_another() {
+        let replica = memory::start();
+        replica.propose(test_webhooks::configurations()).await.expect("applied");
+        let (_sender, settings) =
+            tokio::sync::watch::channel(Arc::new(FakePodAdmissionWebhooks { waits: true }.settings()));
+        let leader = LeaderContext { settings, ..leader(replica.clone()) };
+        let writer = DeferringWriter {
+            deferred_bytes: FairShare::new(8 * MIN_WRITE_BYTES),
+            ..DeferringWriter::new(&leader, 1, "test")
+        };
+        let mut cx = leader.context();
+
+        for namespace in ["a", "b"] {
+            let created = write::create(("", "namespaces"), json!({"metadata": {"name": namespace}}), &mut cx);
+            writer.write_all(vec![created]).await;
+            let pods = (0..10).map(|number| {
+                let metadata = json!({"name": format!("hanging-{number}"), "namespace": namespace});
+                let spec = json!({"containers": [{"name": "c", "image": "i"}]});
+                write::create(("", "pods"), json!({"metadata": metadata, "spec": spec}), &mut cx)
+            });
+            writer.write_all(pods.collect()).await;
+            assert_eq!(writer.held()[&Key::new("", "pods", namespace, "hanging-0")], None, "it is not backed off");
+        }
     }
 }

@@ -250,9 +250,17 @@ impl ProxyNetworkConfigPublisher {
                 bytes_are_read.send_if_modified(|known| std::mem::replace(known, are_read) != are_read);
             }
             let mut cx = sessions.context();
+            let namespace_of = |event: &PreAdmissionWriteBatch| {
+                event.keys().next().map_or_else(String::new, |key| key.namespace.clone())
+            };
             if let Some(event) =
                 report.problem.and_then(|problem| problem_event(&replica.local_state(), node, &problem, &mut cx))
-                && sessions.try_charge(node, NodeWriteRateLimitClass::Event, event.bytes() as usize)
+                && let namespace = namespace_of(&event)
+                && sessions.try_charge(
+                    node,
+                    NodeWriteRateLimitClass::Event { namespace: &namespace },
+                    event.bytes() as usize,
+                )
             {
                 // Ignore errors: the proxy reports the problem again for as long as it lasts.
                 let _ = sessions.write_for_node(event, StoreSizeQuotaTier::Normal).await;

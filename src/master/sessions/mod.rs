@@ -150,6 +150,10 @@ struct NodeSessionManagerState {
     full_assignment_turns: tokio::sync::Semaphore,
     /// The writes that wait for admission webhooks, by node.
     webhook_waits: apiserver::ConcurrencyPermitPool,
+    /// The same writes, by `<node>/<namespace>`.
+    namespace_webhook_waits: apiserver::ConcurrencyPermitPool,
+    /// The same writes, by namespace.
+    total_webhook_waits: crate::fair_share::FairShare,
     rates: rate_limits::NodeWriteRateLimiters,
 }
 
@@ -187,9 +191,14 @@ impl NodeSessionManager {
             turns: tokio::sync::Semaphore::new(MAX_RUNNABLE_WORK),
             full_assignment_turns: tokio::sync::Semaphore::new(MAX_RUNNABLE_FULL_ASSIGNMENTS),
             webhook_waits: apiserver::ConcurrencyPermitPool::new(
-                ("", writes::MAX_WEBHOOK_WAITS),
+                ("", usize::MAX),
                 ("", writes::MAX_WEBHOOK_WAITS_PER_NODE),
             ),
+            namespace_webhook_waits: apiserver::ConcurrencyPermitPool::new(
+                ("", usize::MAX),
+                ("", writes::MAX_WEBHOOK_WAITS_PER_NAMESPACE),
+            ),
+            total_webhook_waits: crate::fair_share::FairShare::new(writes::MAX_WEBHOOK_WAITS),
             rates: rate_limits::NodeWriteRateLimiters::default(),
         }))
     }

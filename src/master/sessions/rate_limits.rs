@@ -1,7 +1,8 @@
 //! Limits how much each node writes to the replicated log through this master.
 //!
 //! Writes about pods share the node's rate, and each namespace gets a quarter of it, so one tenant's pods cannot use it
-//! up. The Node's own status, Events and new sessions each have a rate of their own. The buckets outlive a session.
+//! up. The Node's own status, Events and new sessions each have a rate of their own. A namespace gets half of the
+//! rate of Events. The buckets outlive a session.
 
 use apiserver::filters::rate_limit::{
     KeyedRateLimiter, MIN_NODE_WRITE_BYTES, NODE_EVENT_RATE, NODE_WRITE_RATE, TokenBucketRate,
@@ -12,6 +13,11 @@ use super::NodeSessionManager;
 
 /// Write rate limit for one namespace's pods on one node, and for the Node object itself.
 const SHARE_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 512 << 10, burst_bytes: 16 << 20 };
+/// Rate limit for the Events of one namespace on one node.
+const EVENT_SHARE_RATE: TokenBucketRate = TokenBucketRate {
+    bytes_per_second: NODE_EVENT_RATE.bytes_per_second / 2,
+    burst_bytes: NODE_EVENT_RATE.burst_bytes / 2,
+};
 /// Rate limit for a node's new sessions and certificates: 16 per second, after a burst of 512.
 const SESSION_RATE: TokenBucketRate = TokenBucketRate { bytes_per_second: 128 << 10, burst_bytes: 4 << 20 };
 /// Minimum size charged for an Event from a node, in bytes.
@@ -27,10 +33,27 @@ pub enum NodeWriteRateLimitClass<'a> {
     Node,
     /// A write about a pod in the given namespace.
     Pod { namespace: &'a str },
-    /// An Event recorded by the node.
-    Event,
+    /// An Event recorded by the node about an object in the given namespace, which is empty for the Node.
+    Event { namespace: &'a str },
     /// A new session or certificate.
     Session,
+}
+
+/// The part of an Event that selects its rate limit.
+#[derive(serde::Deserialize)]
+struct EventSubject<'a> {
+    #[serde(borrow, rename = "involvedObject")]
+    object: InvolvedObject<'a>,
+}
+
+#[derive(serde::Deserialize)]
+struct InvolvedObject<'a> {
+    #[serde(default)]
+    namespace: &'a str,
+}
+
+fn truncated(namespace: &str) -> &str {
+    &namespace[..namespace.floor_char_boundary(MAX_NAMESPACE_BYTES)]
 }
 
 impl<'a> NodeWriteRateLimitClass<'a> {
@@ -40,16 +63,33 @@ impl<'a> NodeWriteRateLimitClass<'a> {
                 return Self::Node;
             }
             Write::ClaimExpansion(claim) => &claim.namespace,
-            Write::Event(_) => return Self::Event,
+            Write::Event(json) => {
+                // A malformed Event is charged to the Node, and rejected when it is admitted.
+                let namespace =
+                    serde_json::from_slice::<EventSubject<'_>>(json).map_or("", |event| event.object.namespace);
+                return Self::Event { namespace: truncated(namespace) };
+            }
             Write::PodStatus(status) => &status.namespace,
             Write::PodGone(gone) => &gone.namespace,
             Write::Mirror(mirror) => &mirror.namespace,
         };
-        Self::Pod { namespace: &namespace[..namespace.floor_char_boundary(MAX_NAMESPACE_BYTES)] }
+        Self::Pod { namespace: truncated(namespace) }
+    }
+
+    /// Returns the namespace that the write concerns, which is empty for the node's own writes.
+    pub(super) fn namespace(self) -> &'a str {
+        match self {
+            Self::Pod { namespace } | Self::Event { namespace } => namespace,
+            Self::Node | Self::Session => "",
+        }
+    }
+
+    pub(super) fn is_event(self) -> bool {
+        matches!(self, Self::Event { .. })
     }
 
     fn cost(self, bytes: usize) -> usize {
-        bytes.max(if self == Self::Event { MIN_EVENT_BYTES } else { MIN_NODE_WRITE_BYTES })
+        bytes.max(if self.is_event() { MIN_EVENT_BYTES } else { MIN_NODE_WRITE_BYTES })
     }
 }
 
@@ -58,6 +98,8 @@ pub(super) struct NodeWriteRateLimiters {
     /// Rate limits keyed by `<node>/<namespace>` for pods, and by `<node>` for the Node object.
     shares: KeyedRateLimiter<String>,
     events: KeyedRateLimiter<String>,
+    /// Rate limits keyed by `<node>/<namespace>`.
+    event_shares: KeyedRateLimiter<String>,
     sessions: KeyedRateLimiter<String>,
 }
 
@@ -65,7 +107,7 @@ impl Default for NodeWriteRateLimiters {
     fn default() -> Self {
         let [pods, shares, events, sessions] =
             [NODE_WRITE_RATE, SHARE_RATE, NODE_EVENT_RATE, SESSION_RATE].map(KeyedRateLimiter::new);
-        Self { pods, shares, events, sessions }
+        Self { pods, shares, events, event_shares: KeyedRateLimiter::new(EVENT_SHARE_RATE), sessions }
     }
 }
 
@@ -77,7 +119,9 @@ impl NodeWriteRateLimiters {
             NodeWriteRateLimitClass::Pod { namespace } => {
                 vec![(&self.shares, format!("{node}/{namespace}")), (&self.pods, own)]
             }
-            NodeWriteRateLimitClass::Event => vec![(&self.events, own)],
+            NodeWriteRateLimitClass::Event { namespace } => {
+                vec![(&self.event_shares, format!("{node}/{namespace}")), (&self.events, own)]
+            }
             NodeWriteRateLimitClass::Session => vec![(&self.sessions, own)],
         }
     }

@@ -38,10 +38,12 @@ pub const MAX_CONCURRENT_WRITES: usize = 256;
 /// it would close a session that does not respond.
 const MAX_WRITE_WAIT: Duration = Duration::from_secs(8);
 /// Maximum number of writes of all nodes that wait for admission webhooks on one master.
-pub const MAX_WEBHOOK_WAITS: usize = 2048;
+pub const MAX_WEBHOOK_WAITS: u64 = 2048;
 /// Maximum number of one node's writes that wait for admission webhooks. A kubelet has up to 32 writes in flight, so it
 /// can always send others.
 pub const MAX_WEBHOOK_WAITS_PER_NODE: usize = 24;
+/// Maximum number of those writes of one node that concern one namespace.
+pub const MAX_WEBHOOK_WAITS_PER_NAMESPACE: usize = 16;
 /// Maximum time that a write waits for admission webhooks. A kubelet closes its session after 30 s without a response.
 const WEBHOOK_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay of the response to a write that a webhook or policy has rejected, because the kubelet soon repeats it.
@@ -165,11 +167,11 @@ impl NodeSessionManager {
             return respond(400, "write: empty".into());
         };
         let class = NodeWriteRateLimitClass::for_write(&request);
-        let is_busy = class == NodeWriteRateLimitClass::Event
+        let is_busy = class.is_event()
             && (self.0.write_permits.available_permits() < MAX_CONCURRENT_WRITES / 2 || self.overload().is_delayed());
         // An Event is dropped, so that the kubelet does not repeat it.
         let reject_for_load = |message: String| {
-            if class != NodeWriteRateLimitClass::Event {
+            if !class.is_event() {
                 return respond(429, message);
             }
             metrics::counter!("hactl_node_events_dropped_total").increment(1);
@@ -209,7 +211,7 @@ impl NodeSessionManager {
                 Ok(Some(command)) => command,
                 Ok(None) => return done(),
                 // An Event is not worth repeating.
-                Err(KubeletWriteRejection(429 | 503, message)) if class == NodeWriteRateLimitClass::Event => {
+                Err(KubeletWriteRejection(429 | 503, message)) if class.is_event() => {
                     return respond(403, message);
                 }
                 Err(KubeletWriteRejection(code, message)) => return respond(code, message),
@@ -261,6 +263,14 @@ impl NodeSessionManager {
         if class == NodeWriteRateLimitClass::Node { None } else { self.0.write_permits.acquire().await.ok() }
     }
 
+    /// Returns the permits that a write holds while it waits for webhooks, or `None` if a limit is reached.
+    fn try_wait_for_webhooks(&self, node: &str, namespace: &str) -> Option<impl Send + use<>> {
+        let of_namespace = self.0.namespace_webhook_waits.try_acquire(&format!("{node}/{namespace}")).ok()?;
+        let of_node = self.0.webhook_waits.try_acquire(node).ok()?;
+        let of_master = self.0.total_webhook_waits.try_acquire(namespace, 1)?;
+        Some(([of_namespace, of_node], of_master))
+    }
+
     /// Returns the result of admitting a node's write. While that waits for a webhook, the write gives up its `permit`
     /// and counts towards separate limits, so that it delays no write that the webhook does not match.
     async fn await_admission<'a>(
@@ -275,8 +285,8 @@ impl NodeSessionManager {
             rejected_or_waiting => rejected_or_waiting,
         };
         *permit = None;
-        let wait = self.0.webhook_waits.try_acquire(node);
-        if wait.is_err() && class != NodeWriteRateLimitClass::Node {
+        let wait = self.try_wait_for_webhooks(node, class.namespace());
+        if wait.is_none() && class != NodeWriteRateLimitClass::Node {
             return Err(KubeletWriteRejection(429, "too many writes are waiting for admission webhooks".into()));
         }
         let decision = match decision {
@@ -287,7 +297,7 @@ impl NodeSessionManager {
         };
         match &decision {
             Ok(_) => *permit = self.write_permit(class).await,
-            Err(_) if class == NodeWriteRateLimitClass::Event => {}
+            Err(_) if class.is_event() => {}
             Err(_) => tokio::time::sleep(REJECTED_WRITE_DELAY).await,
         }
         decision

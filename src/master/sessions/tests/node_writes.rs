@@ -228,6 +228,7 @@ async fn webhooks_mutate_and_deny_a_pod_status() {
     let mut state = cluster();
     store(&mut state, "pods", &pod("tenant", "web", "Pending"));
     store(&mut state, "pods", &pod("tenant", "hanging", "Pending"));
+    store(&mut state, "pods", &pod("other", "api", "Pending"));
     state.apply(RaftEntryId { term: 1, index: state.revision() + 1 }, &crate::test_webhooks::configurations());
     let sessions =
         sessions_with_settings(state, crate::test_webhooks::FakePodAdmissionWebhooks { waits: true }.settings()).0;
@@ -237,8 +238,20 @@ async fn webhooks_mutate_and_deny_a_pod_status() {
     let mut hanging = std::pin::pin!(futures::future::join_all(hanging));
     assert!(tokio::time::timeout(Duration::from_secs(1), &mut hanging).await.is_err());
     assert_eq!(sessions.0.write_permits.available_permits(), crate::sessions::writes::MAX_CONCURRENT_WRITES);
+    assert_eq!(write(&sessions, pod_status("other", "api", &json!({"phase": "Running"}))).await, 200);
     let timed_out = hanging.await.into_iter().filter(|code| *code == 503).count();
-    assert_eq!(timed_out, crate::sessions::writes::MAX_WEBHOOK_WAITS_PER_NODE, "the others got 429 at once");
+    assert_eq!(timed_out, crate::sessions::writes::MAX_WEBHOOK_WAITS_PER_NAMESPACE, "the others got 429 at once");
     let status = &stored(&sessions, "pods", "tenant", "web")["status"];
     assert_eq!((status["phase"].as_str(), status["message"].as_str()), (Some("Running"), Some("system:node:n1")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_events_of_one_namespace_do_not_use_up_the_rate_of_their_node() {
+    let sessions = start(|_| {});
+    let charge = |about: Value| {
+        let event = Write::Event(json!({"involvedObject": about}).to_string().into());
+        sessions.try_charge("n1", crate::sessions::NodeWriteRateLimitClass::for_write(&event), 64 << 10)
+    };
+    assert!(!(0..100).all(|_| charge(json!({"namespace": "tenant"}))));
+    assert!(charge(json!({"namespace": "other"})) && charge(json!({"kind": "Node"})));
 }
