@@ -47,7 +47,7 @@ pub struct ApiServer {
     /// The resources of each aggregated API server, serialized for aggregated discovery.
     pub remote_discovery: RemoteDocumentCache<String>,
     /// Limits the requests of each user to each aggregated API server.
-    pub proxied_requests: crate::filters::limits::ConcurrencyPermitPool,
+    pub proxied_requests: crate::aggregation::proxy::RequestLimiter,
     /// Recently encoded watch events of large objects, shared by all watches.
     pub watch_event_cache: EncodedWatchEventCache,
     /// Enforces the limits on concurrent requests.
@@ -105,7 +105,7 @@ impl ApiServer {
             catalogs: ApiDiscoveryCatalogCache::default(),
             openapi: OpenApiDocuments::new(format!("{} {}", config.version, config.commit), config.aggregation.clone()),
             remote_discovery: remote_version_cache(),
-            proxied_requests: crate::aggregation::proxy::permit_pool(),
+            proxied_requests: crate::aggregation::proxy::RequestLimiter::default(),
             watch_event_cache: EncodedWatchEventCache::default(),
             limiter: InflightLimiter::new(&config.limits),
             sign_in_limiter: SignInLimiter::default(),

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::transport::ProxiedClientRequest;
 use crate::connection::ClientConnectionHandle;
 use crate::context::ApiServer;
-use crate::filters::limits::{ConcurrencyPermitPool, hold_until_sent, user_limit_key};
+use crate::filters::limits::{ConcurrencyPermitPool, InflightPermit, hold_until_sent, user_limit_key};
 use crate::request::route::percent_decode;
 use crate::response::status::{Result, StatusError};
 use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, take_on_upgrade};
@@ -29,12 +29,34 @@ use crate::verbs::subresources::proxy::{strip_bearer_protocol, strip_headers};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of requests and watches of one user to one Service. Each takes one of a node's limited streams.
 const MAX_REQUESTS_PER_USER: usize = 40;
+/// The number of those that are [`ProxiedClientRequest::Reserved`].
+const RESERVED_REQUESTS_PER_USER: usize = 4;
 /// The prefix of all headers that carry a user's identity, in lower case.
 const IDENTITY_HEADER_PREFIX: &str = "x-remote-";
 
-/// Creates the pool that limits the proxied requests of each user. Their total is limited like that of all requests.
-pub fn permit_pool() -> ConcurrencyPermitPool {
-    ConcurrencyPermitPool::new(("", usize::MAX), ("", MAX_REQUESTS_PER_USER))
+/// Limits the proxied requests of each user. Their total is limited like that of all requests.
+pub struct RequestLimiter {
+    reserved: ConcurrencyPermitPool,
+    shared: ConcurrencyPermitPool,
+}
+
+impl Default for RequestLimiter {
+    fn default() -> Self {
+        let pool = |per_user| ConcurrencyPermitPool::new(("", usize::MAX), ("", per_user));
+        Self {
+            reserved: pool(RESERVED_REQUESTS_PER_USER),
+            shared: pool(MAX_REQUESTS_PER_USER - RESERVED_REQUESTS_PER_USER),
+        }
+    }
+}
+
+impl RequestLimiter {
+    fn try_acquire(&self, key: &str) -> Option<(InflightPermit, ProxiedClientRequest)> {
+        if let Ok(permit) = self.reserved.try_acquire(key) {
+            return Some((permit, ProxiedClientRequest::Reserved));
+        }
+        Some((self.shared.try_acquire(key).ok()?, ProxiedClientRequest::Shared))
+    }
 }
 
 /// Forwards a request as `user`, and returns the server's response. It ends at `token_expiry`, if there is one.
@@ -60,14 +82,14 @@ pub async fn forward(
         return Err(StatusError::no_such_path());
     }
     let limit_key = format!("{} {}", api.service.server_name(), user_limit_key(user));
-    let permit = server.proxied_requests.try_acquire(&limit_key).map_err(|_| {
+    let (permit, class) = server.proxied_requests.try_acquire(&limit_key).ok_or_else(|| {
         StatusError::too_many_requests("too many requests to this aggregated API server, please try again later")
     })?;
     let protocol = parts.headers.get(header::UPGRADE).cloned();
     let on_upgrade = if protocol.is_some() { Some(take_on_upgrade(&mut parts)?) } else { None };
     let connection = parts.extensions.get::<ClientConnectionHandle>().cloned().unwrap_or_default();
     let mut outgoing = Request::new(body);
-    outgoing.extensions_mut().insert(ProxiedClientRequest);
+    outgoing.extensions_mut().insert(class);
     *outgoing.method_mut() = parts.method;
     *outgoing.uri_mut() = parts.uri;
     *outgoing.headers_mut() = backend_headers(parts.headers, user, protocol)?;
@@ -149,4 +171,18 @@ fn backend_headers(mut headers: HeaderMap, user: &UserIdentity, protocol: Option
         }
     }
     Ok(headers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_first_requests_of_each_user_take_reserved_connections() {
+        let limiter = RequestLimiter::default();
+        let permits = Vec::from_iter((0..100).map_while(|_| limiter.try_acquire("tenant")));
+        let reserved = permits.iter().filter(|(_, class)| *class == ProxiedClientRequest::Reserved);
+        assert_eq!((permits.len(), reserved.count()), (MAX_REQUESTS_PER_USER, RESERVED_REQUESTS_PER_USER));
+        assert!(matches!(limiter.try_acquire("other"), Some((_, ProxiedClientRequest::Reserved))));
+    }
 }

@@ -18,8 +18,13 @@ const MAX_DOCUMENT_BYTES: usize = 16 << 20;
 const MAX_ERROR_BYTES: usize = 1024;
 
 /// A request extension that marks the request of an API client, so that it takes no connection of the master's own.
-#[derive(Clone, Copy, Debug)]
-pub struct ProxiedClientRequest;
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ProxiedClientRequest {
+    /// One of its user's first few concurrent requests to the Service, for which connections are reserved.
+    Reserved,
+    /// A further request. It competes for connections only with others of this class.
+    Shared,
+}
 
 /// Sends requests to aggregated API servers, over connections that present the front-proxy certificate.
 #[async_trait::async_trait]

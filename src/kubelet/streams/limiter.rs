@@ -11,6 +11,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// the connections to webhooks and aggregated API servers.
 const MAX_STREAMS: usize = 256;
 const MAX_STREAMS_PER_USER: usize = MAX_STREAMS / 2;
+/// The last streams of the users' total are reserved for those who have fewer than [`FEW_STREAMS`], because a tenant
+/// and its ServiceAccounts count as two users.
+const RESERVED_STREAMS: usize = 32;
+const FEW_STREAMS: usize = 4;
 /// The prefix of the names under which masters connect to webhooks and aggregated API servers. Only an administrator
 /// can issue a credential with such a name.
 const BACKEND_USER_PREFIX: &str = "system:apiserver:";
@@ -19,7 +23,7 @@ const BACKEND_USER_PREFIX: &str = "system:apiserver:";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KubeletStreamLimitError {
     /// The node has too many streams.
-    #[error("node has {MAX_STREAMS} streams open; try again later")]
+    #[error("node has too many streams open; try again later")]
     Node,
     /// This user has too many streams.
     #[error("user {0:?} has {MAX_STREAMS_PER_USER} streams open on this node; end some first")]
@@ -47,7 +51,9 @@ impl PerUserKubeletStreamLimiter {
         let mut open = self.open();
         let is_backend = user.starts_with(BACKEND_USER_PREFIX);
         let same_class = open.iter().filter(|(other, _)| other.starts_with(BACKEND_USER_PREFIX) == is_backend);
-        if same_class.map(|(_, count)| count).sum::<usize>() >= MAX_STREAMS {
+        let has_few = open.get(user).is_none_or(|count| *count < FEW_STREAMS);
+        let limit = if is_backend || has_few { MAX_STREAMS } else { MAX_STREAMS - RESERVED_STREAMS };
+        if same_class.map(|(_, count)| count).sum::<usize>() >= limit {
             return Err(KubeletStreamLimitError::Node);
         }
         let own = open.entry(user.to_owned()).or_default();
@@ -85,20 +91,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_user_leaves_half_to_the_others() {
+    fn one_user_leaves_half_and_two_leave_a_reserve() {
         let limiter = PerUserKubeletStreamLimiter::default();
         let mut accounts = ["a", "b"].map(|name| format!("system:serviceaccount:shop:{name}")).into_iter().cycle();
         let one: Vec<_> = std::iter::from_fn(|| limiter.try_acquire(&accounts.next()?).ok()).collect();
         assert_eq!(one.len(), MAX_STREAMS_PER_USER);
         let other: Vec<_> = std::iter::from_fn(|| limiter.try_acquire("other").ok()).collect();
-        assert_eq!((other.len(), limiter.open_count()), (MAX_STREAMS - MAX_STREAMS_PER_USER, MAX_STREAMS));
+        assert_eq!(other.len(), MAX_STREAMS - MAX_STREAMS_PER_USER - RESERVED_STREAMS);
+        let rest = Vec::from_iter((0..MAX_STREAMS).map_while(|user| limiter.try_acquire(&user.to_string()).ok()));
+        assert_eq!((rest.len(), limiter.open_count()), (RESERVED_STREAMS, MAX_STREAMS));
         assert!(
             limiter
                 .try_acquire("third")
-                .is_err_and(|reason| reason.to_string().starts_with("node has 256 streams open"))
+                .is_err_and(|reason| reason.to_string().starts_with("node has too many streams open"))
         );
         assert!(limiter.try_acquire("system:apiserver:hook.shop.svc").is_ok());
-        drop((one, other));
+        drop((one, other, rest));
         assert!(limiter.open().is_empty(), "nothing is kept of those who left");
     }
 }

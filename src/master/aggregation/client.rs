@@ -54,8 +54,8 @@ struct ConnectionPoolKey {
     ca_bundle: Option<Bytes>,
     /// The revision of the front-proxy certificate that is presented; `None` for a webhook.
     front_proxy_revision: Option<u64>,
-    /// Whether the connections carry the requests of API clients, and not the master's own.
-    is_proxied: bool,
+    /// The class of the API clients' requests that are carried, or `None` for the master's own.
+    proxied: Option<ProxiedClientRequest>,
 }
 
 /// The connections to one endpoint.
@@ -123,8 +123,8 @@ impl BackendHttpsClient {
             rpc::tls::backend_client(trust, credential.as_ref()).map_err(failed)
         });
         let tls = tls.await.map_err(failed)??.into();
-        let (endpoint, is_proxied) = (key.endpoint.clone(), key.is_proxied);
-        let connector = BackendConnector { endpoint, server_name, is_proxied, tls, streams: self.streams.clone() };
+        let (endpoint, proxied) = (key.endpoint.clone(), key.proxied);
+        let connector = BackendConnector { endpoint, server_name, proxied, tls, streams: self.streams.clone() };
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
@@ -161,8 +161,7 @@ impl BackendHttpsClient {
         for attempt in turn..turn + 2 {
             let Some(endpoint) = endpoints.get(attempt).or(endpoints.first()).cloned() else { break };
             let (server_name, ca_bundle) = (server_name.clone(), Some(config.ca_bundle.clone()));
-            let key =
-                ConnectionPoolKey { endpoint, server_name, ca_bundle, front_proxy_revision: None, is_proxied: false };
+            let key = ConnectionPoolKey { endpoint, server_name, ca_bundle, front_proxy_revision: None, proxied: None };
             let pool = self.pool(key).await?;
 
             let queued = Instant::now();
@@ -209,7 +208,7 @@ impl AggregatedApiTransport for BackendHttpsClient {
                 server_name,
                 ca_bundle: (!api.insecure_skip_tls_verify).then(|| api.ca_bundle.clone()),
                 front_proxy_revision: Some(state.get(&front_proxy_key()).map_or(0, |record| record.revision)),
-                is_proxied: request.extensions().get::<ProxiedClientRequest>().is_some(),
+                proxied: request.extensions().get::<ProxiedClientRequest>().copied(),
             }
         };
         let pool = self.pool(key).await?;

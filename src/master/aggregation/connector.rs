@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use apiserver::{ExecOrLogsTargetPodRef, KubeletStreamOpener, PodStreamRequest};
+use apiserver::{ExecOrLogsTargetPodRef, KubeletStreamOpener, PodStreamRequest, ProxiedClientRequest};
 use control::aggregation::endpoints::BackendEndpoint;
 use control::auth::authorizer::{MASTERS_GROUP, UserIdentity};
 use futures::future::BoxFuture;
@@ -39,8 +39,8 @@ pub(super) struct BackendConnector {
     pub(super) endpoint: BackendEndpoint,
     /// The name for which the backend's certificate must be valid.
     pub(super) server_name: ServerName<'static>,
-    /// Whether the connection carries the requests of API clients, and not the master's own.
-    pub(super) is_proxied: bool,
+    /// The class of the API clients' requests that are carried, or `None` for the master's own.
+    pub(super) proxied: Option<ProxiedClientRequest>,
     pub(super) tls: TlsConnector,
     pub(super) streams: Arc<dyn KubeletStreamOpener>,
 }
@@ -56,8 +56,13 @@ impl BackendConnector {
             BackendEndpoint::Pod { key, uid, node, port } => {
                 // A node limits the streams of each user. With a name per Service, a backend that hangs cannot use up
                 // the streams of another, and proxied requests cannot use up those of probes and autoscalers.
-                let purpose = if self.is_proxied { ":proxied" } else { "" };
-                let name = format!("system:apiserver:{}{purpose}", self.server_name.to_str());
+                // Requests of the shared class have one name for all Services, so they leave half of the node's total.
+                let service = self.server_name.to_str();
+                let name = match self.proxied {
+                    None => format!("system:apiserver:{service}"),
+                    Some(ProxiedClientRequest::Reserved) => format!("system:apiserver:{service}:proxied"),
+                    Some(ProxiedClientRequest::Shared) => "system:apiserver:proxied".to_owned(),
+                };
                 let user = UserIdentity::authenticated(name, vec![MASTERS_GROUP.to_owned()]);
                 let pod = ExecOrLogsTargetPodRef { namespace: key.namespace, name: key.name, uid, node };
                 let request = PodStreamRequest::Connect { port, tls: false, proxy_request: None };

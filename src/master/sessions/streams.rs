@@ -101,7 +101,9 @@ impl NodeSessionManager {
         {
             let mut pending = self.0.pending_streams.0.lock().unwrap_or_else(PoisonError::into_inner);
             let of_node = pending.values().filter(|(node, _)| *node == open.node).count();
-            if pending.len() >= MAX_PENDING_STREAMS || of_node >= MAX_PENDING_STREAMS_PER_NODE {
+            // Users leave a quarter for the connections to webhooks and aggregated API servers.
+            let share = |limit: usize| if open.user.starts_with("system:apiserver:") { limit } else { limit / 4 * 3 };
+            if pending.len() >= share(MAX_PENDING_STREAMS) || of_node >= share(MAX_PENDING_STREAMS_PER_NODE) {
                 return Some(Err(Status::resource_exhausted("too many streams are being opened")));
             }
             pending.insert(id.clone(), (open.node.clone(), sender));
@@ -372,10 +374,9 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn no_stream_is_requested_from_a_connected_node_without_heartbeats() {
-        let sessions = sessions();
-        let (down, mut requested) = tokio::sync::mpsc::channel(1);
+    /// Gives the node `well` a session, and returns the messages to it.
+    fn connect_node(sessions: &NodeSessionManager) -> mpsc::Receiver<Result<pb::MasterMessage, Status>> {
+        let (down, requested) = tokio::sync::mpsc::channel(1);
         let last_heartbeat = tokio::sync::watch::Sender::new(tokio::time::Instant::now());
         let ended = CancellationToken::new();
         let connected = NodeSessionHandle {
@@ -388,6 +389,30 @@ mod tests {
             last_heartbeat,
         };
         sessions.connected().insert("well".into(), connected);
+        requested
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_pending_streams_of_users_leave_capacity_for_webhooks() {
+        let streams =
+            LocalOrRelayedStreamDialer { sessions: sessions(), relay: Arc::new(FakeCrossMasterStreamRelay::default()) };
+        let _requested = connect_node(&streams.sessions);
+        let is_overloaded = async |user: &str| {
+            let open = pb::StreamOpen { node: "well".into(), user: user.into(), ..Default::default() };
+            matches!(streams.dial(open).await, Err(KubeletStreamError::Overloaded(_)))
+        };
+
+        let flood = (0..MAX_PENDING_STREAMS_PER_NODE).map(|_| is_overloaded("tenant"));
+        let mut flood = std::pin::pin!(futures::future::join_all(flood));
+        assert!(tokio::time::timeout(Duration::from_secs(1), &mut flood).await.is_err());
+        assert!(is_overloaded("tenant").await);
+        assert!(!is_overloaded("system:apiserver:hook.shop.svc").await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_stream_is_requested_from_a_connected_node_without_heartbeats() {
+        let sessions = sessions();
+        let mut requested = connect_node(&sessions);
         sessions.0.deps.heartbeats.record("well", MAX_HEARTBEAT_AGE + Duration::from_secs(1));
         let streams = LocalOrRelayedStreamDialer { sessions, relay: Arc::new(FakeCrossMasterStreamRelay::default()) };
         let response = streams.dial(pb::StreamOpen { node: "well".into(), ..Default::default() }).await;
