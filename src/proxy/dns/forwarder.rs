@@ -29,6 +29,9 @@ use super::MAX_DATAGRAM_BYTES;
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(4500);
 /// The next server is asked too when the previous one has not responded for this long.
 const NEXT_SERVER_DELAY: Duration = Duration::from_secs(1);
+/// A server that has responded to nothing for this long during a lookup is probed, because it may be slow only for that
+/// name.
+const PROBE_DELAY: Duration = Duration::from_millis(500);
 /// Until this time after the start, a negative response waits for earlier servers, which may know the name.
 const NEGATIVE_DELAY: Duration = Duration::from_secs(3);
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(1500);
@@ -48,6 +51,8 @@ struct UpstreamNameServer {
     tcp_only: bool,
     /// `Some` while the server counts as silent and is asked last. It holds the time of the next probe.
     probe_at: Mutex<Option<Instant>>,
+    last_response: Mutex<Option<Instant>>,
+    probing: tokio::sync::Mutex<()>,
 }
 
 /// A response in wire format, which is smaller than a parsed one.
@@ -74,7 +79,13 @@ impl DnsForwarder {
     /// Creates a forwarder for `servers`, which are in order of preference.
     pub fn new(servers: &[SocketAddr], tcp_only: bool) -> Self {
         let server = |address: &SocketAddr| {
-            Arc::new(UpstreamNameServer { address: *address, tcp_only, probe_at: Mutex::default() })
+            Arc::new(UpstreamNameServer {
+                address: *address,
+                tcp_only,
+                probe_at: Mutex::default(),
+                last_response: Mutex::default(),
+                probing: Default::default(),
+            })
         };
         Self { servers: servers.iter().map(server).collect(), cache: Mutex::default() }
     }
@@ -131,7 +142,7 @@ impl DnsForwarder {
                     break;
                 }
             } else if asked < servers.len() && next_at <= Instant::now() {
-                exchanges.push(indexed(asked, servers[asked].exchange(query)));
+                exchanges.push(indexed(asked, servers[asked].exchange_and_probe(query)));
                 waiting.push(asked);
                 (asked, next_at) = (asked + 1, Instant::now() + NEXT_SERVER_DELAY);
             }
@@ -157,15 +168,23 @@ impl DnsForwarder {
             }
         }
         for index in waiting.into_iter().filter(|index| best.as_ref().is_none_or(|(winner, _)| index < winner)) {
-            lock(&servers[index].probe_at).get_or_insert_with(Instant::now);
-            // The server may be slow only for this name. It must regain its rank before a later one denies its private
-            // names.
-            if best.is_some() {
-                servers[index].probe(&Query::query(Name::root(), RecordType::NS));
+            // Any pod can ask for a name that takes long to resolve. That must not demote the server, because a later
+            // one would then deny its private names to all pods.
+            if !servers[index].has_responded_since(started) {
+                lock(&servers[index].probe_at).get_or_insert_with(Instant::now);
+                // A server that is merely slow regains its rank at once.
+                if best.is_some() {
+                    servers[index].probe(&root_query());
+                }
             }
         }
         best.map(|(_, response)| response)
     }
+}
+
+/// Returns a query to which a working server responds without delay.
+fn root_query() -> Query {
+    Query::query(Name::root(), RecordType::NS)
 }
 
 async fn indexed<T>(index: usize, work: impl Future<Output = T>) -> (usize, T) {
@@ -222,7 +241,32 @@ impl UpstreamNameServer {
         if probe_at.is_some_and(|at| at <= Instant::now()) {
             *probe_at = Some(Instant::now() + LOOKUP_TIMEOUT);
             let (server, query) = (self.clone(), query.clone());
-            tokio::spawn(async move { timeout(LOOKUP_TIMEOUT, server.exchange(&query)).await.is_ok() });
+            tokio::spawn(async move { timeout(LOOKUP_TIMEOUT, server.exchange_and_probe(&query)).await.is_ok() });
+        }
+    }
+
+    fn has_responded_since(&self, time: Instant) -> bool {
+        lock(&self.last_response).is_some_and(|last| last >= time)
+    }
+
+    /// Like [`Self::exchange`], but finds out after [`PROBE_DELAY`] whether the server responds to anything.
+    async fn exchange_and_probe(&self, query: &Query) -> io::Result<Message> {
+        let started = Instant::now();
+        let probe = async {
+            sleep_until(started + PROBE_DELAY).await;
+            // One probe at a time, so that the lookups on a silent server do not need twice as many sockets.
+            let _turn = self.probing.lock().await;
+            if !self.has_responded_since(started)
+                && let Err(error) = Box::pin(self.exchange(&root_query())).await
+            {
+                tracing::debug!(server = %self.address, %error, "failed to probe a name server");
+            }
+        };
+
+        let mut exchange = std::pin::pin!(self.exchange(query));
+        tokio::select! {
+            response = &mut exchange => response,
+            () = probe => exchange.await,
         }
     }
 
@@ -239,6 +283,7 @@ impl UpstreamNameServer {
             request.edns = None;
             response = self.send(&request).await?;
         }
+        *lock(&self.last_response) = Some(Instant::now());
         *lock(&self.probe_at) = None;
         Ok(response)
     }

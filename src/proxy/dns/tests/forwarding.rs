@@ -24,6 +24,8 @@ enum FakeNameServerMode {
     /// Responds only after the next server has been asked.
     Slow,
     Silent,
+    /// Never responds to a query for `big.corp.example`.
+    SilentForOneName,
     /// No socket is open.
     Closed,
     /// Responds to everything with this code.
@@ -78,7 +80,9 @@ async fn start_server(address: std::net::SocketAddr, mode: FakeNameServerMode) -
             if mode == FakeNameServerMode::Slow {
                 tokio::time::sleep(Duration::from_millis(1200)).await;
             }
-            if mode != FakeNameServerMode::Silent {
+            let is_ignored = mode == FakeNameServerMode::SilentForOneName
+                && response.queries[0].name().to_string() == "big.corp.example.";
+            if mode != FakeNameServerMode::Silent && !is_ignored {
                 udp.send_to(&response.to_vec().expect("encoded"), client).await.expect("sent");
             }
         }
@@ -97,6 +101,24 @@ fn shell(script: &str) -> String {
     let output = Command::new("sh").args(["-ec", script]).output().expect("a shell");
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
+}
+
+#[test]
+fn a_name_that_is_slow_to_resolve_does_not_demote_a_server() {
+    let ran = isolated(async || {
+        shell("ip link set lo up");
+        let addresses = [1, 2].map(|last| std::net::SocketAddr::from(([127, 0, 1, last], 53)));
+        start_server(addresses[0], FakeNameServerMode::SilentForOneName).await.expect("started");
+        start_server(addresses[1], FakeNameServerMode::Always(ResponseCode::NXDomain)).await.expect("started");
+
+        let forwarder = DnsForwarder::new(&addresses, false);
+        for (name, records) in [("big.corp.example.", 0), ("host.corp.example.", 1)] {
+            let response = forwarder.lookup(Name::from_ascii(name).expect("a name"), RecordType::A).await;
+            assert_eq!(response.map(|response| response.answers.len()), Some(records), "{name}");
+        }
+        Ok(())
+    });
+    ran.unwrap_or_else(|error| panic!("{error}"));
 }
 
 #[test]
