@@ -370,11 +370,12 @@ impl ImagePuller<'_> {
         &self,
         credentials: Vec<RegistryCredentials>,
     ) -> Result<Option<RegistryCredentials>, ImagePullError> {
+        let redactor = registry::redactor(&credentials);
         let mut candidates: Vec<Option<RegistryCredentials>> = credentials.into_iter().map(Some).collect();
         if candidates.is_empty() {
             candidates.push(None);
         }
-        let mut errors: Vec<runtime::Error> = Vec::new();
+        let mut errors: Vec<String> = Vec::new();
         let (began, mut due) = (Instant::now(), FIRST_PROGRESS_DELAY);
         let cancel = self.cancel.child_token();
         let mut progress = |done: u64, all: u64| {
@@ -397,15 +398,15 @@ impl ImagePuller<'_> {
                 .await
             {
                 Some(Ok(())) => return Ok(candidate),
-                Some(Err(error)) => errors.push(error),
+                Some(Err(error)) => errors.push(redactor.redact(&error.to_string()).await),
                 None if self.cancel.is_cancelled() => return Err(ImagePullError::Cancelled),
                 None => return Err(ImagePullError::DiskPressure),
             }
         }
-        errors.dedup_by_key(|error| error.to_string());
+        errors.dedup();
         Err(match errors.as_slice() {
-            [one] => one.clone().into(),
-            all => ImagePullError::AllCredentialsFailed(all.iter().map(ToString::to_string).collect()),
+            [one] => runtime::Error::Rejected(one.clone()).into(),
+            all => ImagePullError::AllCredentialsFailed(all.to_vec()),
         })
     }
 }

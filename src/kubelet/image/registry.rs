@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1 as core;
 use serde::Deserialize;
 
 use crate::runtime::RegistryCredentials;
+use crate::util::redact::Redactor;
 
 const DEFAULT_HOST: &str = "docker.io";
 /// The key for Docker Hub in Docker configuration files.
@@ -101,6 +102,12 @@ pub fn credentials(secrets: &[core::Secret], image: &str) -> Result<Vec<Registry
         return Ok(of(&|place| place == DEFAULT_HOST_KEY));
     }
     Ok(found)
+}
+
+/// Returns the redactor for the errors of a registry, which may repeat a password or its `Authorization` header.
+pub fn redactor(credentials: &[RegistryCredentials]) -> Redactor {
+    let header = |one: &RegistryCredentials| BASE64.encode(format!("{}:{}", one.username, one.password));
+    credentials.iter().flat_map(|one| [one.password.clone(), header(one)]).collect()
 }
 
 /// Parses the entries of a registry Secret. Other Secret types have no entries. Returns `None` if the data is invalid.

@@ -168,6 +168,11 @@ impl PodContainerRunHistory {
         }
     }
 
+    /// Returns the recorded error of a container that failed to start.
+    pub fn start_error(&self, id: &str) -> Option<&str> {
+        Some(self.0.get(id)?.error.as_str()).filter(|error| !matches!(*error, "" | NOT_LOCATED))
+    }
+
     /// Drops a container that the plan has removed.
     pub fn forget(&mut self, id: &str) {
         self.0.remove(id);

@@ -63,6 +63,12 @@ impl HollowContainer {
     }
 }
 
+/// Returns runc's error for a program that does not exist, if the command names one below `/missing/`.
+fn missing_program(command: &[String]) -> Option<String> {
+    let program = command.first().filter(|program| program.starts_with("/missing/"))?;
+    Some(format!("exec: {program:?}: stat {program}: no such file or directory"))
+}
+
 #[derive(Default)]
 struct HollowRuntimeState {
     last_id: u64,
@@ -339,6 +345,11 @@ impl RuntimeService for HollowRuntime {
             let Some(entry) = state.containers.get_mut(id) else {
                 return Err(Error::NotFound(format!("No such container: {id}")));
             };
+            if let Some(error) = missing_program(&entry.command) {
+                entry.container.state = RuntimeContainerState::Exited;
+                entry.container.error.clone_from(&error);
+                return Err(Error::Rejected(error));
+            }
             entry.container.state = RuntimeContainerState::Running;
             entry.container.started = Some(Timestamp::now());
             (event(&entry.container, "start"), entry.immediate_exit_code())
@@ -389,6 +400,9 @@ impl RuntimeService for HollowRuntime {
 
     async fn exec_sync(&self, id: &str, command: &[String], _timeout: Duration) -> Result<ExecResult> {
         self.running(id)?;
+        if let Some(error) = missing_program(command) {
+            return Err(Error::Rejected(error));
+        }
         Ok(ExecResult { code: i64::from(code(command)), output: String::new() })
     }
 
@@ -478,11 +492,15 @@ impl ImageService for HollowRuntime {
     async fn pull_image(
         &self,
         name: &str,
-        _credentials: Option<RegistryCredentials>,
+        credentials: Option<RegistryCredentials>,
         _progress: PullProgressCallback<'_>,
     ) -> Result<()> {
         let mut state = self.lock();
         if !state.registry.iter().any(|known| known == name || known == "*") {
+            // A registry chooses its error, and may repeat what it was sent.
+            if let Some(credentials) = credentials {
+                return Err(Error::Rejected(format!("unauthorized: wrong password {}", credentials.password)));
+            }
             return Err(Error::NotFound(format!("pull access denied for {name}, repository does not exist")));
         }
         let image = RuntimeImage {

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1 as core;
 use objects::quantity::{Quantity, QuantityError};
 
 use crate::spec::podspec;
+use crate::util::redact::Redactor;
 use crate::volumes::tokens::ProjectedTokenSpec;
 
 /// Maximum total size of one container's variables, command and arguments, in bytes. With the usual stack limit, Linux
@@ -54,6 +55,9 @@ pub enum ContainerEnvError {
         "variable {name} has {bytes} bytes, and Linux starts no program with one beyond 128 KiB: mount it as a file"
     )]
     VariableTooLarge { name: String, bytes: usize },
+    /// The variable with this name cannot be passed to a program. Some runtimes would quote its value in their error.
+    #[error("variable {0} contains a zero byte, which no environment variable can hold: mount it as a file")]
+    ZeroByte(String),
     /// A `fieldRef` names an unsupported field.
     #[error("unsupported fieldPath: {0}")]
     UnsupportedFieldPath(String),
@@ -126,6 +130,8 @@ pub struct ExpandedEnvAndCommand {
     pub command: Option<Vec<String>>,
     /// The expanded arguments, or `None` if the container specifies none.
     pub args: Option<Vec<String>>,
+    /// The values among these that come from Secrets.
+    pub secrets: Redactor,
 }
 
 /// The error for text beyond an [`EnvVarExpansionBudget`], with the budget's limit in bytes.
@@ -286,11 +292,7 @@ pub fn build(
             }
         }
     }
-    let mut objects = EnvSourceCache {
-        source,
-        data: BTreeMap::new(),
-        budget: EnvVarExpansionBudget::new(MAX_REFERENCED_OBJECT_BYTES),
-    };
+    let mut objects = EnvSourceCache::new(source);
     for (index, from) in container.env_from.iter().flatten().enumerate() {
         let data = match (&from.config_map_ref, &from.secret_ref) {
             (Some(map), _) => objects.get(CONFIG_MAP, &map.name, map.optional)?,
@@ -318,6 +320,9 @@ pub fn build(
     if let Some((name, value)) = all.values.iter().find(|(name, value)| name.len() + value.len() > MAX_VARIABLE_BYTES) {
         return Err(ContainerEnvError::VariableTooLarge { name: name.clone(), bytes: value.len() });
     }
+    if let Some((name, _)) = all.values.iter().find(|(_, value)| value.contains('\0')) {
+        return Err(ContainerEnvError::ZeroByte(name.clone()));
+    }
     let literal: usize = container.command.iter().chain(&container.args).flatten().map(String::len).sum();
     let growth = MAX_POD_COMMAND_GROWTH_BYTES / podspec::container_count(pod).max(1);
     all.budget = EnvVarExpansionBudget::new((limit - all.budget.used).min(literal + growth));
@@ -327,7 +332,18 @@ pub fn build(
     let command = all.expand_words(container.command.as_deref()).map_err(|reason| too_large("command", reason))?;
     let args = all.expand_words(container.args.as_deref()).map_err(|reason| too_large("args", reason))?;
     let variables = all.order.iter().filter_map(|name| all.values.remove_entry(name)).collect();
-    Ok(ExpandedEnvAndCommand { variables, command, args })
+    Ok(ExpandedEnvAndCommand { variables, command, args, secrets: objects.into_secrets(container)? })
+}
+
+/// Returns the current values of the Secrets in a container's `env` and `envFrom`, as far as they exist.
+///
+/// # Errors
+/// Fails if the Secrets exceed `MAX_REFERENCED_OBJECT_BYTES`.
+pub fn secrets(
+    container: &core::Container,
+    source: &dyn PodReferencedObjectSource,
+) -> Result<Redactor, ContainerEnvError> {
+    EnvSourceCache::new(source).into_secrets(container)
 }
 
 const CONFIG_MAP: &str = "ConfigMap";
@@ -342,14 +358,35 @@ struct EnvSourceCache<'a> {
     budget: EnvVarExpansionBudget,
 }
 
-impl EnvSourceCache<'_> {
+impl<'a> EnvSourceCache<'a> {
+    fn new(source: &'a dyn PodReferencedObjectSource) -> Self {
+        Self { source, data: BTreeMap::new(), budget: EnvVarExpansionBudget::new(MAX_REFERENCED_OBJECT_BYTES) }
+    }
+
+    /// Returns the values that a container takes from Secrets. Each is moved out, so that repeated references are free.
+    fn into_secrets(mut self, container: &core::Container) -> Result<Redactor, ContainerEnvError> {
+        let mut values = Vec::new();
+        for secret in container.env_from.iter().flatten().filter_map(|from| from.secret_ref.as_ref()) {
+            if let Some(data) = self.get(SECRET, &secret.name, Some(true))? {
+                values.extend(std::mem::take(data).into_values());
+            }
+        }
+        for secret in container.env.iter().flatten().filter_map(|one| one.value_from.as_ref()?.secret_key_ref.as_ref())
+        {
+            if let Some(data) = self.get(SECRET, &secret.name, Some(true))? {
+                values.extend(data.remove(&secret.key));
+            }
+        }
+        Ok(Redactor::from_iter(values))
+    }
+
     /// Returns the object's data, or `None` if it is optional and does not exist.
     fn get(
         &mut self,
         kind: &'static str,
         name: &str,
         optional: Option<bool>,
-    ) -> Result<Option<&EnvSourceData>, ContainerEnvError> {
+    ) -> Result<Option<&mut EnvSourceData>, ContainerEnvError> {
         let data = match self.data.entry((kind, name.to_owned())) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
@@ -368,7 +405,7 @@ impl EnvSourceCache<'_> {
         if data.is_none() && optional != Some(true) {
             return Err(ContainerEnvError::ObjectNotFound { kind, name: name.to_owned() });
         }
-        Ok(data.as_ref())
+        Ok(data.as_mut())
     }
 }
 

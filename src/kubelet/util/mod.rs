@@ -4,4 +4,5 @@ pub(crate) mod blocking;
 pub(crate) mod containment;
 pub(crate) mod json_text;
 pub(crate) mod limiter;
+pub(crate) mod redact;
 pub mod tree;

@@ -96,6 +96,7 @@ impl PodWorker {
         let read_only = self.context.volumes.publish(pod).await.map_err(reported_as(CONFIG_ERROR))?;
         let downward_api = self.downward_api_values(pod);
         let environment = Arc::new(self.environment(pod, desired, &downward_api).await?);
+        self.secrets.insert(desired.name.clone(), environment.secrets.clone());
         let (context, pod_in, mut wanted_in, environment_in) =
             (self.context.clone(), pod.clone(), desired.clone(), environment.clone());
         for mount in wanted_in.volume_mounts.iter_mut().flatten().filter(|mount| read_only.contains(&mount.name)) {

@@ -122,8 +122,9 @@ impl PodWorker {
         self.context.proxy.wait_for_policies(pod, &self.checkpoint).await.map_err(reported_as("NetworkNotReady"))?;
         self.checkpoint.policies_enforced = true;
         let spec = self.configure(pod, desired, params).await?;
-        let runtime = &self.context.runtime;
-        let _slot = self.context.operations.acquire(podspec::namespace(pod)).await;
+        let context = self.context.clone();
+        let runtime = &context.runtime;
+        let _slot = context.operations.acquire(podspec::namespace(pod)).await;
         let id = match runtime.create_container(&spec).await {
             Ok(id) => id,
             // An earlier call created the container, but its response was lost. The next sync finds it.
@@ -147,6 +148,7 @@ impl PodWorker {
             Err(error @ Error::Unavailable(_)) => Err(ContainerStartFailure::new("RunContainerError", error)),
             // Keep the container as exited with its error, so that the restart back-off counts it.
             Err(error) => {
+                let error = self.redact(&desired.name, &error.to_string()).await;
                 let text = format!("Error: failed to start container {:?}: {error}", desired.name);
                 self.context.recorder.record_pod_event(pod, Some(&desired.name), "Warning", "Failed", &text);
                 Ok(())

@@ -55,7 +55,10 @@ impl PodWorker {
         }
     }
 
-    pub(super) fn handle_hook_result(&mut self, LifecycleHookResult { container, kind, result }: LifecycleHookResult) {
+    pub(super) async fn handle_hook_result(
+        &mut self,
+        LifecycleHookResult { container, kind, result }: LifecycleHookResult,
+    ) {
         let name = container.label(label::CONTAINER);
         // The hook's output may contain secrets, so it appears only in the pod's status and not in Events.
         let event = |reason: &str, message: &str| {
@@ -66,7 +69,8 @@ impl PodWorker {
         match (kind, result) {
             (LifecycleHookKind::PostStart, Err(reason)) => {
                 event("FailedPostStartHook", "PostStartHook failed");
-                self.record_failure(name, "PostStartHookError", reason.to_string());
+                let message = self.redact(name, &reason.to_string()).await;
+                self.record_failure(name, "PostStartHookError", message);
                 self.state.unhealthy.insert(container.id.clone(), ContainerKillReason::PostStart);
             }
             (kind, result) => {

@@ -11,6 +11,7 @@ mod create;
 mod error;
 mod hooks;
 mod images;
+mod redact;
 mod report;
 mod restore;
 mod supervise;
@@ -38,6 +39,7 @@ use crate::runtime::{Error, RuntimeContainer, RuntimeContainerState, label};
 use crate::spec::env::DownwardApiValues;
 use crate::spec::podspec;
 use crate::util::containment::truncated;
+use crate::util::redact::Redactor;
 pub use context::PodWorkerContext;
 use create::ContainerStartParams;
 use error::{ContainerStartFailure, PodSyncActionError};
@@ -85,6 +87,8 @@ pub struct PodWorker {
     /// The latest image request of each container, by container name.
     image_requests: BTreeMap<String, images::ImagePullRequest>,
     exec_probes: Arc<Semaphore>,
+    /// The Secret values in the latest environment of each container, by container name.
+    secrets: BTreeMap<String, Redactor>,
     messages: BTreeMap<String, String>,
     digests: BTreeMap<String, String>,
     checkpoint: KubeletPodCheckpoint,
@@ -124,6 +128,7 @@ impl PodWorker {
             pull_results: mpsc::channel(16),
             image_requests: BTreeMap::new(),
             exec_probes: Arc::new(Semaphore::new(MAX_CONCURRENT_EXEC_PROBES)),
+            secrets: BTreeMap::new(),
             messages: BTreeMap::new(),
             digests: BTreeMap::new(),
             checkpoint: record,
@@ -190,15 +195,15 @@ impl PodWorker {
                         return;
                     }
                 }
-                Some(report) = probe_update => self.handle_probe_update(report),
+                Some(report) = probe_update => Box::pin(self.handle_probe_update(report)).await,
                 Some(result) = self.pull_results.1.recv() => self.handle_pull_result(*result),
-                Some(Ok(outcome)) = self.hooks.join_next() => self.handle_hook_result(outcome),
+                Some(Ok(outcome)) = self.hooks.join_next() => Box::pin(self.handle_hook_result(outcome)).await,
                 response = self.renewal.result() => Box::pin(self.handle_renewal_result(response)).await,
             }
             // Drain all queued results, so that one sync handles them however many containers the pod has.
             for _ in 0..self.probe_updates.as_ref().map_or(0, |(_, updates)| updates.len()) {
                 if let Some(report) = self.probe_updates.as_mut().and_then(|(_, updates)| updates.try_recv().ok()) {
-                    self.handle_probe_update(report);
+                    Box::pin(self.handle_probe_update(report)).await;
                 }
             }
             while let Ok(result) = self.pull_results.1.try_recv() {
@@ -254,6 +259,7 @@ impl PodWorker {
             // The previous kubelet process may have left subPath mounts behind.
             self.unmount_sub_paths(pod).await;
         }
+        self.redact_start_errors(&mut containers).await;
         self.merge_history(desired.pod.as_deref(), &mut containers, now).await;
         self.prune_state(&containers);
         self.clamp_timestamps(&mut containers, now);
@@ -491,6 +497,7 @@ impl PodWorker {
                 metrics::counter!("hactl_kubelet_containers_started_total").increment(1);
             }
             Err(ContainerStartFailure { reason, message }) => {
+                let message = self.redact(name, &message).await;
                 self.context.recorder.record_pod_event(
                     &pod,
                     Some(name),

@@ -97,10 +97,11 @@ impl PodWorker {
         }
     }
 
-    pub(super) fn handle_probe_update(&mut self, update: ProbeUpdate) {
+    pub(super) async fn handle_probe_update(&mut self, update: ProbeUpdate) {
         let Some(pod) = self.desired.borrow().pod.clone() else { return };
         if let Some((reason, message)) = &update.event {
-            self.context.recorder.record_pod_event(&pod, Some(&update.container), "Warning", reason, message);
+            let message = self.redact(&update.container, message).await;
+            self.context.recorder.record_pod_event(&pod, Some(&update.container), "Warning", reason, &message);
         }
         let id = update.container_id;
         match (update.kind, update.new_state) {

@@ -163,10 +163,27 @@ impl DockerRuntime {
     }
 }
 
-/// Prepares a pull error for the pod's owner: removes a quoted response body, and adds advice if Docker's configuration
-/// is the cause.
-fn explain(image: &str, error: Error) -> Error {
-    let (Error::Rejected(message) | Error::NotFound(message)) = &error else { return error };
+/// Removes the query of each URL in a message. That of a registry's redirect can hold a signature for a private layer.
+fn without_queries(message: &str) -> String {
+    let is_separator = |character: char| character == '"' || character.is_whitespace();
+    let mut result = String::new();
+    for word in message.split_inclusive(is_separator) {
+        match word.split_once('?') {
+            Some((url, query)) if url.contains("://") => {
+                result.push_str(url);
+                result.extend(query.matches(is_separator));
+            }
+            _ => result.push_str(word),
+        }
+    }
+    result
+}
+
+/// Prepares a pull error for the pod's owner: removes a quoted response body and the queries of URLs, and adds advice
+/// if Docker's configuration is the cause.
+fn explain(image: &str, mut error: Error) -> Error {
+    let (Error::Rejected(message) | Error::NotFound(message)) = &mut error else { return error };
+    *message = without_queries(message);
     let repository = crate::image::registry::repository(image);
     let registry = repository.split('/').next().unwrap_or_default();
     // A registry's redirect or token realm makes Docker request any URL from the node's network, and quote the
@@ -214,5 +231,11 @@ mod tests {
     fn a_response_body_is_not_shown() {
         let error = Error::Rejected("error parsing HTTP 404 response body: invalid character: \"private\"".to_owned());
         assert_eq!(explain("a", error).to_string(), "error parsing HTTP 404 response body");
+    }
+
+    #[test]
+    fn the_signature_of_a_url_is_not_shown() {
+        let error = Error::Rejected(r#"Get "https://example.com/layer?sig=private": EOF; is it up?"#.to_owned());
+        assert_eq!(explain("a", error).to_string(), r#"Get "https://example.com/layer": EOF; is it up?"#);
     }
 }

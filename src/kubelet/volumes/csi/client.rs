@@ -11,7 +11,9 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
 use super::CsiError;
+use super::requests::TOKENS_KEY;
 use crate::stats::operations;
+use crate::util::redact::Redactor;
 
 /// Timeout for a call about a volume, as in Kubernetes.
 const VOLUME_CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -46,6 +48,16 @@ pub async fn call<Q, R, F: Future<Output = Result<Response<R>, Status>>>(
     tokio::time::timeout(timeout, attempt).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
+/// Returns the ServiceAccount tokens that a request hands to the driver.
+fn tokens(message: &csi::NodePublishVolumeRequest) -> Vec<String> {
+    let json = message.secrets.get(TOKENS_KEY).or(message.volume_context.get(TOKENS_KEY));
+    // Text that does not parse is an attribute of the volume, and was not written by the kubelet.
+    let Some(Ok(serde_json::Value::Object(by_audience))) = json.map(|json| serde_json::from_str(json)) else {
+        return Vec::new();
+    };
+    by_audience.values().filter_map(|status| status["token"].as_str()).map(str::to_owned).collect()
+}
+
 /// A CSI driver that has registered on this node.
 pub struct RegisteredCsiDriver {
     /// The driver's name and its response to `NodeGetInfo`.
@@ -62,9 +74,11 @@ impl RegisteredCsiDriver {
         self.capabilities.contains(&capability)
     }
 
+    /// Makes a call, and removes its `secrets` from the error. Drivers often quote the mount command that has failed.
     async fn call<Q, R, F: Future<Output = Result<Response<R>, Status>>>(
         &self,
         method: &'static str,
+        secrets: Redactor,
         message: Q,
         send: impl FnOnce(Channel, Request<Q>) -> F,
     ) -> Result<(), CsiError> {
@@ -72,12 +86,18 @@ impl RegisteredCsiDriver {
         let result = call(&self.socket, VOLUME_CALL_TIMEOUT, message, send).await;
         let code = if let Err(CsiError::Call { code, .. }) = &result { *code } else { Code::Ok };
         operations::csi(&self.info.name, method, code, started.elapsed());
-        result.map(drop)
+        match result {
+            Err(CsiError::Call { code, message }) => {
+                Err(CsiError::Call { code, message: secrets.redact(&message).await })
+            }
+            other => other.map(drop),
+        }
     }
 
     /// Calls `NodeStageVolume`.
     pub async fn stage(&self, message: csi::NodeStageVolumeRequest) -> Result<(), CsiError> {
-        self.call("/csi.v1.Node/NodeStageVolume", message, |channel, request| async move {
+        let secrets = message.secrets.values().cloned().collect();
+        self.call("/csi.v1.Node/NodeStageVolume", secrets, message, |channel, request| async move {
             NodeClient::new(channel).node_stage_volume(request).await
         })
         .await
@@ -85,7 +105,8 @@ impl RegisteredCsiDriver {
 
     /// Calls `NodePublishVolume`.
     pub async fn publish(&self, message: csi::NodePublishVolumeRequest) -> Result<(), CsiError> {
-        self.call("/csi.v1.Node/NodePublishVolume", message, |channel, request| async move {
+        let secrets = message.secrets.values().cloned().chain(tokens(&message)).collect();
+        self.call("/csi.v1.Node/NodePublishVolume", secrets, message, |channel, request| async move {
             NodeClient::new(channel).node_publish_volume(request).await
         })
         .await
@@ -93,7 +114,8 @@ impl RegisteredCsiDriver {
 
     /// Calls `NodeExpandVolume`.
     pub async fn expand(&self, message: csi::NodeExpandVolumeRequest) -> Result<(), CsiError> {
-        self.call("/csi.v1.Node/NodeExpandVolume", message, |channel, request| async move {
+        let secrets = message.secrets.values().cloned().collect();
+        self.call("/csi.v1.Node/NodeExpandVolume", secrets, message, |channel, request| async move {
             NodeClient::new(channel).node_expand_volume(request).await
         })
         .await
@@ -101,7 +123,7 @@ impl RegisteredCsiDriver {
 
     /// Calls `NodeUnpublishVolume`.
     pub async fn unpublish(&self, message: csi::NodeUnpublishVolumeRequest) -> Result<(), CsiError> {
-        self.call("/csi.v1.Node/NodeUnpublishVolume", message, |channel, request| async move {
+        self.call("/csi.v1.Node/NodeUnpublishVolume", Redactor::default(), message, |channel, request| async move {
             NodeClient::new(channel).node_unpublish_volume(request).await
         })
         .await
@@ -109,7 +131,7 @@ impl RegisteredCsiDriver {
 
     /// Calls `NodeUnstageVolume`.
     pub async fn unstage(&self, message: csi::NodeUnstageVolumeRequest) -> Result<(), CsiError> {
-        self.call("/csi.v1.Node/NodeUnstageVolume", message, |channel, request| async move {
+        self.call("/csi.v1.Node/NodeUnstageVolume", Redactor::default(), message, |channel, request| async move {
             NodeClient::new(channel).node_unstage_volume(request).await
         })
         .await

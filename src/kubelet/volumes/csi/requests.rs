@@ -24,7 +24,8 @@ use crate::volumes::tokens::{DEFAULT_EXPIRATION_SECONDS, ProjectedTokenSpec, Ser
 
 /// Pseudo resource name under which the masters assign the Secrets that PersistentVolumes name.
 const VOLUME_SECRETS: &str = "volumesecrets";
-const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
+/// The key of a pod's ServiceAccount tokens in a request's `volume_context` or `secrets`.
+pub const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 /// Time for which a token request is retried while the masters elect a leader.
 const TOKEN_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -21,6 +21,7 @@ mod admission;
 mod containment;
 mod history;
 mod lifecycle;
+mod secrets;
 mod storage;
 
 struct PodManagerFixture {

@@ -411,3 +411,11 @@ fn only_csi_plugins_with_a_valid_name_and_version_register() {
         assert_eq!(registry::rejection(&info).is_none(), is_accepted, "{info:?}");
     }
 }
+
+#[tokio::test]
+async fn a_secret_that_the_driver_repeats_is_redacted() {
+    let node = CsiNodeFixture::new(Box::new(|_, _| Err(Status::invalid_argument("mount -o password=value failed"))));
+    let kubelet = node.start_kubelet("1");
+    let error = kubelet.start_pod(&node.pod("a", claim_source())).await.expect_err("not mounted").to_string();
+    assert!(error.contains("mount -o password=[redacted] failed"), "{error}");
+}
