@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 use objects::quarantine::planted;
+use rpc::trusted_path;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +20,7 @@ use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
 use crate::process::{cancel_on_signal, crash_log, init_logging, memory, raise_open_file_limit};
 use crate::settings::SettingFlags;
 use crate::upgrade::LocalMachineAgent;
-use crate::{cleanup, docker_host};
+use crate::{cleanup, docker_host, systemd};
 
 /// Environment variable that names a deliberate bug to enable, in builds that contain them (`state::mutants`). Used to
 /// verify that the chaos checkers detect the bug.
@@ -61,6 +62,7 @@ async fn run_roles(
         }
         tracing::warn!(name, "a deliberate bug is enabled for testing");
     }
+    warn_of_untrusted_paths(data_dir, flags);
     raise_open_file_limit()?;
     let _lock = lock_data_dir(data_dir)?;
     crash_log::start(data_dir)?;
@@ -123,6 +125,23 @@ async fn run_roles(
     let result = result.and(drain(roles, DRAIN_TIMEOUT).await);
     stop_kubelet.cancel();
     result.and(drain(kubelet, KUBELET_STOP_TIMEOUT).await)
+}
+
+/// Logs the paths of the installation that another user can change. hactl cannot run without them, so rejecting them
+/// would stop the machine.
+fn warn_of_untrusted_paths(data_dir: &Path, flags: &SettingFlags) {
+    let mut paths = vec![data_dir.to_owned(), flags.file()];
+    match systemd::installed_program(data_dir) {
+        Ok(program) => paths.extend(program),
+        Err(error) => tracing::warn!(%error, "failed to check the permissions of the installed binary"),
+    }
+
+    for path in paths {
+        // Other errors are reported where the path is used.
+        if let Err(error @ trusted_path::Error::Untrusted(_)) = trusted_path::resolve(&path) {
+            tracing::warn!(?path, %error, "insecure permissions: another user can take control of hactl");
+        }
+    }
 }
 
 /// Returns the error for a role that exited before shutdown was requested.

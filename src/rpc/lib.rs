@@ -53,6 +53,7 @@ pub mod streams;
 pub mod tls;
 pub mod token;
 pub mod transport;
+pub mod trusted_path;
 pub mod version;
 
 pub use identity::AuthenticatedCertIdentity;

@@ -125,6 +125,11 @@ impl SettingFlags {
         Ok(())
     }
 
+    /// Returns the path of the settings file. The default file need not exist.
+    pub fn file(&self) -> PathBuf {
+        self.config.clone().unwrap_or_else(|| DEFAULT_CONFIG_FILE.into())
+    }
+
     /// Merges the flags, the environment variables, the settings file, the `recorded` values and the defaults, and
     /// validates the result.
     ///

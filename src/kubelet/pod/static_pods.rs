@@ -2,11 +2,11 @@
 //! a mirror pod for each.
 //!
 //! **Invariants:** a static pod's UID is derived from its manifest. When the manifest changes, the new pod starts after
-//! the old one is gone. An invalid file changes nothing.
+//! the old one is gone. A file that is invalid, or that another user can change, changes nothing.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1 as core;
 use objects::kinds::annotations::MIRROR;
 use objects::kinds::builtin;
 use objects::meta;
-use rpc::pb;
+use rpc::{pb, trusted_path};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -105,7 +105,7 @@ pub async fn run(
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 enum StaticPodManifestError {
     /// The directory cannot be listed.
-    #[error("pod-manifest-path: cannot read {path}: {reason}")]
+    #[error("pod-manifest-path {path}: {reason}")]
     Directory { path: PathBuf, reason: String },
     /// The file cannot be read.
     #[error("{0}")]
@@ -129,13 +129,9 @@ fn invalid(reason: impl ToString) -> StaticPodManifestError {
 type ManifestFiles = BTreeMap<String, Result<String, StaticPodManifestError>>;
 
 fn read(directory: PathBuf) -> Result<ManifestFiles, StaticPodManifestError> {
-    let text = |path: &Path| match std::fs::metadata(path)? {
-        meta if meta.is_file() && meta.len() <= MAX_MANIFEST_BYTES => {
-            io::read_to_string(std::fs::File::open(path)?.take(MAX_MANIFEST_BYTES))
-        }
-        _ => Err(io::Error::other("it is not a regular file of at most 1 MiB")),
-    };
-    let entries = std::fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    let text = |name| trusted_path::read_to_string(&directory.join(name), MAX_MANIFEST_BYTES);
+    let entries = trusted_path::resolve(&directory)
+        .and_then(|resolved| Ok(std::fs::read_dir(resolved)?.collect::<io::Result<Vec<_>>>()?));
     let entries = entries
         .map_err(|error| StaticPodManifestError::Directory { path: directory.clone(), reason: error.to_string() })?;
     let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
@@ -143,12 +139,7 @@ fn read(directory: PathBuf) -> Result<ManifestFiles, StaticPodManifestError> {
     let names =
         names.filter(|name| !name.starts_with('.') && [".yaml", ".yml", ".json"].iter().any(|end| name.ends_with(end)));
     Ok(names
-        .map(|name| {
-            (
-                name.clone(),
-                text(&directory.join(name)).map_err(|error| StaticPodManifestError::Unreadable(error.to_string())),
-            )
-        })
+        .map(|name| (name.clone(), text(name).map_err(|error| StaticPodManifestError::Unreadable(error.to_string()))))
         .collect())
 }
 
@@ -253,5 +244,32 @@ impl MirrorPodReconciler {
                 outbox.push_pod_status(pb::PodStatus { namespace, name, uid: pod.uid.clone(), status_json });
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    /// They must be errors and not absent, because the pod of an absent file is stopped.
+    #[test]
+    fn files_and_folders_that_others_can_change_are_errors() {
+        let dir = tempfile::tempdir().expect("dir");
+        let chmod = |name, mode| fs::set_permissions(dir.path().join(name), PermissionsExt::from_mode(mode));
+        for (name, mode) in [("own.yaml", 0o644), ("shared.yaml", 0o666)] {
+            fs::write(dir.path().join(name), "text").expect("write");
+            chmod(name, mode).expect("chmod");
+        }
+
+        chmod("", 0o755).expect("chmod");
+        let files = read(dir.path().to_owned()).expect("listed");
+        assert_eq!(files["own.yaml"], Ok("text".to_owned()));
+        assert!(files["shared.yaml"].is_err());
+
+        chmod("", 0o777).expect("chmod");
+        assert!(read(dir.path().to_owned()).is_err());
     }
 }

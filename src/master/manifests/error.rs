@@ -7,14 +7,10 @@ use super::api::ApiRequestError;
 pub(super) enum ManifestError {
     #[error("cannot read it: {0}")]
     Unreadable(#[from] std::io::Error),
-    #[error("it is not a regular file; remove it")]
-    NotRegular,
+    #[error(transparent)]
+    Path(#[from] rpc::trusted_path::Error),
     #[error("it is a symbolic link to a folder, which is not followed; link the files instead")]
     LinkedFolder,
-    #[error(
-        "a user other than root can change it, and so administer the cluster; run `chown root` and `chmod go-w` on it"
-    )]
-    Untrusted,
     #[error("it exceeds the limit of {0} {1}")]
     Limit(u64, &'static str),
     #[error("it changed while it was read")]

@@ -4,10 +4,12 @@
 //! administrator's rights.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, Metadata};
 use std::io::{ErrorKind, Read};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use rpc::trusted_path;
 
 use super::error::ManifestError;
 
@@ -34,9 +36,8 @@ impl FileStamp {
     /// Returns the stamp of a file that may be applied.
     fn checked(metadata: &Metadata) -> Result<Self, ManifestError> {
         if !metadata.is_file() {
-            return Err(ManifestError::NotRegular);
+            return Err(trusted_path::Error::NotRegular.into());
         }
-        check_trusted(metadata)?;
         if metadata.len() > MAX_FILE_BYTES {
             return Err(ManifestError::Limit(MAX_FILE_BYTES >> 20, "MiB for a file; split it"));
         }
@@ -74,7 +75,8 @@ impl FolderListing {
     fn add_folder(&mut self, root: &Path, folder: &Path, depth: u64) {
         match self.try_add_folder(root, folder, depth) {
             Ok(()) => {}
-            Err(ManifestError::Unreadable(error)) if error.kind() == ErrorKind::NotFound => {}
+            Err(ManifestError::Unreadable(error) | ManifestError::Path(trusted_path::Error::Io(error)))
+                if error.kind() == ErrorKind::NotFound => {}
             Err(error) => drop(self.entries.insert(folder.to_owned(), Err(error))),
         }
     }
@@ -83,9 +85,9 @@ impl FolderListing {
         if depth > MAX_DEPTH {
             return Err(ManifestError::Limit(MAX_DEPTH, "levels of subfolders"));
         }
-        check_trusted(&fs::metadata(root.join(folder))?)?;
+        let resolved = trusted_path::resolve(&root.join(folder))?;
         let mut children = Vec::new();
-        for entry in fs::read_dir(root.join(folder))? {
+        for entry in fs::read_dir(resolved)? {
             if self.entry_count + children.len() as u64 >= MAX_ENTRIES {
                 return Err(ManifestError::Limit(MAX_ENTRIES, "entries in the manifests folder"));
             }
@@ -112,7 +114,7 @@ impl FolderListing {
     }
 
     fn stamp_within_total(&mut self, path: &Path) -> Result<FileStamp, ManifestError> {
-        let stamp = FileStamp::checked(&fs::metadata(path)?)?;
+        let stamp = FileStamp::checked(&fs::metadata(trusted_path::resolve(path)?)?)?;
         if self.total_bytes + stamp.bytes > MAX_FOLDER_BYTES {
             return Err(ManifestError::Limit(MAX_FOLDER_BYTES >> 20, "MiB for all manifests together"));
         }
@@ -121,19 +123,12 @@ impl FolderListing {
     }
 }
 
-/// Checks that only root and the user that runs hactl can change a file or folder.
-fn check_trusted(metadata: &Metadata) -> Result<(), ManifestError> {
-    let is_own = [0, nix::unistd::geteuid().as_raw()].contains(&metadata.uid());
-    if is_own && metadata.mode() & 0o022 == 0 { Ok(()) } else { Err(ManifestError::Untrusted) }
-}
-
 /// Reads a file that a scan has found with `stamp`.
 ///
 /// # Errors
 /// Fails if the file cannot be read, or is no longer the one that was scanned.
 pub(super) fn read(path: &Path, stamp: FileStamp) -> Result<Vec<u8>, ManifestError> {
-    // The file may have been replaced by a FIFO, and opening that would wait for a writer.
-    let file = File::options().read(true).custom_flags(nix::fcntl::OFlag::O_NONBLOCK.bits()).open(path)?;
+    let file = trusted_path::open(path)?;
     let check_unchanged = || match FileStamp::checked(&file.metadata()?)? == stamp {
         true => Ok(()),
         false => Err(ManifestError::StillChanging),
@@ -156,7 +151,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("dir");
         let at = |name: &str| dir.path().join(name);
         let chmod = |name: &str, mode| fs::set_permissions(at(name), fs::Permissions::from_mode(mode)).expect("chmod");
-        for (name, mode) in [("", 0o700), ("below", 0o755), ("open", 0o777)] {
+        for (name, mode) in [("", 0o700), ("below", 0o755), ("open", 0o777), ("open/own", 0o755)] {
             fs::create_dir_all(at(name)).expect("dir");
             chmod(name, mode);
         }
@@ -164,9 +159,11 @@ mod tests {
             fs::write(at(name), "text").expect("write");
             chmod(name, if name == "shared.yaml" { 0o664 } else { 0o644 });
         }
-        File::create(at("large.yaml")).and_then(|file| file.set_len(MAX_FILE_BYTES + 1)).expect("grow");
+        fs::File::create(at("large.yaml")).and_then(|file| file.set_len(MAX_FILE_BYTES + 1)).expect("grow");
         nix::unistd::mkfifo(&at("fifo.yaml"), nix::sys::stat::Mode::S_IRWXU).expect("fifo");
-        for (target, link) in [("loop.yaml", "loop.yaml"), (".", "up"), ("a.yaml", "link.yaml")] {
+        for (target, link) in
+            [("loop.yaml", "loop.yaml"), (".", "up"), ("a.yaml", "link.yaml"), ("open/c.yml", "through.yaml")]
+        {
             symlink(target, at(link)).expect("link");
         }
 
@@ -181,6 +178,7 @@ mod tests {
             ("loop.yaml", "cannot read it"),
             ("open", "other than root"),
             ("shared.yaml", "other than root"),
+            ("through.yaml", "other than root"),
             ("up", "symbolic link to a folder"),
         ];
         assert_eq!(listing.entries.len(), expected.len(), "{listing:?}");
@@ -195,7 +193,8 @@ mod tests {
         let stamp = *listing.entries[Path::new("a.yaml")].as_ref().expect("a stamp");
         fs::write(at("a.yaml"), "longer text").expect("write");
         assert!(matches!(read(&at("a.yaml"), stamp), Err(ManifestError::StillChanging)));
-        assert!(matches!(read(&at("fifo.yaml"), stamp), Err(ManifestError::NotRegular)));
+        assert!(matches!(read(&at("fifo.yaml"), stamp), Err(ManifestError::Path(trusted_path::Error::NotRegular))));
+        assert!(scan(&at("open/own")).entries[Path::new("")].is_err(), "the folders above count too");
         assert!(scan(&at("missing")).entries.is_empty());
     }
 }

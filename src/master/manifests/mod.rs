@@ -174,7 +174,7 @@ impl ManifestFolder {
                         }
                         Err(ManifestError::StillChanging) => {}
                         // The cause may go away without a change of the file.
-                        Err(error @ ManifestError::Unreadable(_)) => file.fail(&error),
+                        Err(error @ (ManifestError::Unreadable(_) | ManifestError::Path(_))) => file.fail(&error),
                         Err(error) => {
                             file.read_stamp = Some(stamp);
                             file.fail(&error);

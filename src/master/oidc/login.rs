@@ -113,7 +113,7 @@ impl ConsoleOidcClientConfig {
     async fn read_secret(&self) -> Result<Option<String>, OidcLoginError> {
         let Some(path) = self.client_secret_file.clone() else { return Ok(None) };
         let read = tokio::task::spawn_blocking(move || read_file(&path)).await;
-        match read.unwrap_or_else(|error| Err(error.into())) {
+        match read.unwrap_or_else(|error| Err(std::io::Error::from(error).into())) {
             Ok(text) => Ok(Some(text.trim().to_owned())),
             Err(error) => {
                 tracing::error!(%error, "failed to read console-oidc-client-secret-file");

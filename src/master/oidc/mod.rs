@@ -13,7 +13,6 @@ mod provider;
 #[cfg(test)]
 mod tests;
 
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +25,7 @@ pub use login::ConsoleOidcClientConfig;
 use login::TokenGrant;
 use objects::{FieldError, FieldErrorType};
 use provider::OidcProvider;
+use rpc::trusted_path;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
@@ -116,6 +116,9 @@ pub struct MasterOidcAuthenticator {
 impl MasterOidcAuthenticator {
     /// Reads the configuration. Blocks, but contacts no provider; [`Self::run`] does that.
     ///
+    /// A file that another user can change is not used. The master starts without it, so that an upgrade does not stop
+    /// the machine.
+    ///
     /// # Errors
     /// Fails if a file cannot be read, or names the invalid fields of the configuration.
     pub fn load(config: OidcConfig) -> Result<Self, Error> {
@@ -123,15 +126,29 @@ impl MasterOidcAuthenticator {
             Error::Invalid(format!("{setting} {}: {error}", path.display()))
         };
         if let Some(path) = config.console.as_ref().and_then(|client| client.client_secret_file.as_ref()) {
-            read_file(path).map_err(|error| invalid("console-oidc-client-secret-file", path, &error))?;
+            let setting = "console-oidc-client-secret-file";
+            match read_file(path) {
+                Ok(_) => {}
+                Err(error @ trusted_path::Error::Untrusted(_)) => tracing::error!(%error, "ignoring {setting}"),
+                Err(error) => return Err(invalid(setting, path, &error)),
+            }
         }
+
         let setting = "authentication-config";
-        let text = read_file(&config.path).map_err(|error| invalid(setting, &config.path, &error))?;
-        let loaded = LoadedConfiguration::new(text, &[]).map_err(|error| invalid(setting, &config.path, &error))?;
+        let reload_failure = MasterBackgroundTaskProblem::default();
+        let loaded = match read_file(&config.path) {
+            Ok(text) => LoadedConfiguration::new(text, &[]).map_err(|error| invalid(setting, &config.path, &error))?,
+            Err(error @ trusted_path::Error::Untrusted(_)) => {
+                tracing::error!(%error, "ignoring {setting}");
+                reload_failure.set(Some(error.to_string()));
+                LoadedConfiguration { text: String::new(), issuers: Vec::new() }
+            }
+            Err(error) => return Err(invalid(setting, &config.path, &error)),
+        };
         Ok(Self {
             config,
             loaded: ArcSwap::from_pointee(loaded),
-            reload_failure: MasterBackgroundTaskProblem::default(),
+            reload_failure,
             token_requests: Semaphore::new(MAX_TOKEN_REQUESTS),
         })
     }
@@ -183,7 +200,8 @@ impl MasterOidcAuthenticator {
         let mut problems = Vec::new();
         if let Some(error) = self.reload_failure.get() {
             let path = self.config.path.display();
-            problems.push(format!("uses the previous version of {path} until the file is corrected: {error}"));
+            let effect = if self.loaded.load().text.is_empty() { "ignores" } else { "uses the previous version of" };
+            problems.push(format!("{effect} {path} until the file is corrected: {error}"));
         }
         for issuer in &self.loaded.load().issuers {
             let Some(error) = issuer.provider.failure() else { continue };
@@ -254,9 +272,7 @@ impl OidcAuthenticator for MasterOidcAuthenticator {
     }
 }
 
-/// Reads a text file of bounded size. Blocks.
-fn read_file(path: &Path) -> io::Result<String> {
-    let mut text = String::new();
-    std::fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)?;
-    if text.len() as u64 > MAX_FILE_BYTES { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(text) }
+/// Reads a text file of bounded size that no other user can change. Blocks.
+fn read_file(path: &Path) -> Result<String, trusted_path::Error> {
+    trusted_path::read_to_string(path, MAX_FILE_BYTES)
 }

@@ -1,6 +1,7 @@
 //! Tests of token verification, key rotation, reloading and sign-in, against a provider on the loopback interface.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -185,6 +186,9 @@ impl FakeProvider {
         });
         std::fs::write(&path, file.to_string()).expect("written");
         std::fs::write(&secret, "a:b\n").expect("written");
+        for private in [dir.path(), &path, &secret] {
+            chmod(private, 0o700);
+        }
         let console = ConsoleOidcClientConfig {
             issuer: None,
             client_id: "hactl".to_owned(),
@@ -317,4 +321,31 @@ async fn sign_in_uses_pkce_and_checks_the_id_token() {
     }
     let tokens = provider.oidc.refresh("r").await.expect("refreshed");
     assert_eq!(tokens.refresh_token.as_deref(), Some("r"), "the provider did not replace it");
+}
+
+fn chmod(path: &Path, mode: u32) {
+    std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode)).expect("chmod");
+}
+
+#[test]
+fn a_configuration_that_another_user_can_replace_is_ignored_until_that_is_corrected() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("authentication.json");
+    let file = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration", "jwt": [{
+        "issuer": {"url": "https://issuer.example", "audiences": ["a"]},
+        "claimMappings": {"username": {"claim": "sub", "prefix": "oidc:"}},
+    }]});
+    std::fs::write(&path, file.to_string()).expect("written");
+    chmod(&path, 0o600);
+    chmod(dir.path(), 0o777);
+
+    let oidc = MasterOidcAuthenticator::load(OidcConfig { path, console: None }).expect("the master starts");
+    oidc.reload();
+    assert!(oidc.issuer("https://issuer.example").is_none());
+    assert!(oidc.problems().concat().contains("other than root"));
+
+    chmod(dir.path(), 0o700);
+    oidc.reload();
+    assert!(oidc.issuer("https://issuer.example").is_some());
+    assert!(oidc.problems().is_empty());
 }
