@@ -4,7 +4,7 @@
 //! **Invariant:** this module imports no handler. `server` dispatches to the handlers, and they import this module.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use control::ReconcileRandomSeedGenerator;
 use control::auth::authorizer::{self, AuthorizationAttributes, RequestAuthorizer, UserIdentity};
@@ -15,7 +15,6 @@ use objects::selector::FieldSelector;
 use objects::{Kind, NonStorageApiVersion, ServedKindSet};
 use serde_json::Value;
 use state::Record;
-use tokio::time::Instant;
 
 use crate::aggregation::documents::RemoteDocumentCache;
 use crate::config::Config;
@@ -28,6 +27,7 @@ use crate::filters::audit::AuditAnnotations;
 use crate::filters::limits::InflightLimiter;
 use crate::filters::rate_limit::{KeyedRateLimiter, NODE_EVENT_RATE, NODE_WRITE_RATE};
 use crate::filters::request_metrics::RequestMetrics;
+use crate::filters::revocation::{Access, Freshness};
 use crate::request::negotiate::{self, NegotiatedMediaType, ResponseEncoding};
 use crate::request::query::{ListOptions, QueryParams};
 use crate::request::route::ResourceRequestInfo;
@@ -65,6 +65,8 @@ pub struct ApiServer {
     seeds: ReconcileRandomSeedGenerator,
     /// Decides whether a user may make a request.
     pub authorizer: RequestAuthorizer,
+    /// How recent the state is against which long-running requests are checked.
+    pub freshness: Mutex<Freshness>,
 }
 
 /// The context of one authorized request for a stored kind, passed to the verb handlers.
@@ -85,9 +87,8 @@ pub struct RequestContext {
     pub headers: HeaderMap,
     /// The user that the request runs as, after impersonation.
     pub user: UserIdentity,
-    /// The expiry of the request's bearer token, at which a long-running request must end. `None` for a client
-    /// certificate.
-    pub token_expiry: Option<Instant>,
+    /// The access with which a long-running request ends.
+    pub access: Access,
     /// The annotations for the request's audit event.
     pub audit_annotations: AuditAnnotations,
     /// The warnings that are sent in the `Warning` headers of the response.
@@ -115,6 +116,7 @@ impl ApiServer {
             request_metrics: RequestMetrics::default(),
             seeds: ReconcileRandomSeedGenerator::new(config.seed),
             authorizer: RequestAuthorizer::default(),
+            freshness: Mutex::default(),
             config,
         }
     }
@@ -200,16 +202,10 @@ impl RequestContext {
         self.server.check_permission(&self.user, &authorization_attributes(&self.resource, &self.query, verb))
     }
 
-    /// Returns a future that completes when a long-running request must end: when its token expires or the server shuts
+    /// Returns a future that completes when an upgraded connection must end: when its access ends or the server shuts
     /// down.
     pub fn cancelled(&self) -> BoxFuture<'static, ()> {
-        let (shutdown, token_expiry) = (self.server.config.shutdown.clone(), self.token_expiry);
-        Box::pin(async move {
-            match token_expiry {
-                Some(token_expiry) => drop(tokio::time::timeout_at(token_expiry, shutdown.cancelled()).await),
-                None => shutdown.cancelled().await,
-            }
-        })
+        self.access.clone().ended_or(self.server.config.shutdown.clone())
     }
 
     /// Returns the requested custom resource, or `None` if the kind is built in.

@@ -22,6 +22,7 @@ use crate::discovery::catalog::ApiDiscoveryCatalog;
 use crate::filters::audit::{AuditAnnotations, AuditContext, AuditRequestInfo, PendingAuditEvent};
 use crate::filters::limits::{hold_until_sent, user_limit_key};
 use crate::filters::request_metrics::{RequestMetricLabels, record_panic};
+use crate::filters::revocation::{Access, Ending, Grant};
 use crate::filters::{audit, authn, impersonation};
 use crate::metrics_api::local_api::VirtualMetricsApiGroup;
 use crate::metrics_api::{resource_metrics, traffic_metrics};
@@ -37,7 +38,7 @@ struct AuthorizedRequest<'a> {
     resource: &'a ResourceRequestInfo,
     query: &'a QueryParams,
     user: UserIdentity,
-    token_expiry: Option<Instant>,
+    access: Access,
     audit_annotations: AuditAnnotations,
     warnings: ApiWarningRecorder,
     work: LargeRequestWorkerHandle,
@@ -114,9 +115,8 @@ impl ApiServer {
         if console::is_console_path(request.uri().path()) {
             return Ok(Box::pin(console::serve(self, request)).await);
         }
-        // The listener closes a connection when its certificate expires. A token's expiry applies to the request.
         let certificate_user = authn::certificate_user(request.extensions().get::<UserIdentity>());
-        let (user, token_expiry) = match (request.extensions().get::<ConsoleCredentials>(), certificate_user) {
+        let (user, token) = match (request.extensions().get::<ConsoleCredentials>(), certificate_user) {
             // The console acts as the user who signed in, also in a browser that has a client certificate.
             (Some(session), _) => Box::pin(console::authenticate(self, session)).await?,
             (None, Some(user)) => (user.clone(), None),
@@ -135,14 +135,31 @@ impl ApiServer {
             // Anonymous access to resources is always rejected, even if RBAC would allow it.
             return Err(StatusError::unauthorized());
         }
-        let user = self.impersonate(user, request.headers())?;
+        let impersonation = self.impersonate(&user, request.headers())?;
+        let user = impersonation.as_ref().map_or(user, |(impersonated, _)| impersonated.clone());
         audit_context.impersonated_user = (user != audit_context.user).then(|| user.clone());
-        self.authorize(route, query, &user, audit_context)?;
+        let permission = self.authorize(route, query, &user, audit_context)?;
+
+        let remote_api = self.remote_api(route);
+        let ending = stream_ending(route, query, remote_api.is_some());
+        let mut access = Access::default();
+        if ending.is_some() {
+            let mut permissions = vec![permission];
+            if let RequestInfo::NonResource { path, .. } = route {
+                permissions.extend(cluster_api::list_permissions(path)?);
+            }
+            let needs_leader = matches!(route, RequestInfo::Resource(_));
+            let grant = Grant { user: audit_context.user.clone(), token, impersonation, permissions, needs_leader };
+            access = Access::monitor(self.clone(), grant);
+        }
+        // A proxied upload can outlast its response.
+        let request = request.map(|body| access.guard(body, Ending::Abort));
+
         let work = LargeRequestWorkerHandle::new(self.workers.clone(), user_limit_key(&audit_context.user));
         let response = match route {
             RequestInfo::NonResource { path, .. } if path.starts_with(cluster_api::PATH_PREFIX) => {
                 let method = request.method().clone();
-                Box::pin(cluster_api::serve(self, &method, path, query, &user, token_expiry)).await?
+                Box::pin(cluster_api::serve(self, &method, path, query, &user)).await?
             }
             RequestInfo::NonResource { path, .. } => {
                 let own = self.handle_non_resource(request.method(), path, query);
@@ -156,25 +173,39 @@ impl ApiServer {
                     resource,
                     query,
                     user,
-                    token_expiry,
+                    access: access.clone(),
                     audit_annotations: audit_context.annotations.clone(),
                     warnings: warnings.clone(),
                     work: work.clone(),
                 };
-                let response = pin!(self.handle_resource(catalog, authorized, request));
-                work.drive(response).await?
+                let response = pin!(self.handle_resource(catalog, remote_api, authorized, request));
+                access.run(pin!(work.drive(response))).await??
             }
         };
-        Ok(permits.hold_until_sent(response))
+        let response = permits.hold_until_sent(response);
+        Ok(match ending {
+            Some(ending) => response.map(|body| access.guard(body, ending)),
+            None => response,
+        })
     }
 
+    /// Returns the aggregated API server that serves the requested resource, if one does.
+    fn remote_api(&self, route: &RequestInfo) -> Option<RemoteApiService> {
+        let RequestInfo::Resource(ResourceRequestInfo { group, version, .. }) = route else { return None };
+        if objects::kinds::is_builtin_group(group) {
+            return None;
+        }
+        RemoteApiService::find(&self.config.replica.local_state(), group, version)
+    }
+
+    /// Authorizes a request, and returns the permission that it needs.
     fn authorize(
         &self,
         route: &RequestInfo,
         query: &QueryParams,
         user: &UserIdentity,
         audit_context: &mut AuditContext,
-    ) -> Result<()> {
+    ) -> Result<AuthorizationAttributes> {
         let attributes = match route {
             RequestInfo::NonResource { verb, path } => {
                 AuthorizationAttributes { verb: verb.clone(), path: path.clone(), ..AuthorizationAttributes::default() }
@@ -183,19 +214,27 @@ impl ApiServer {
         };
         let decision = self.authorizer.decide(user, &attributes, &self.config.replica.local_state());
         audit_context.decision = Some((decision.allowed, decision.reason));
-        if decision.allowed { Ok(()) } else { self.check_permission(user, &attributes) }
+        if !decision.allowed {
+            self.check_permission(user, &attributes)?;
+        }
+        Ok(attributes)
     }
 
-    /// Authorizes any impersonation headers, and returns the user that the request runs as.
-    fn impersonate(&self, user: UserIdentity, headers: &HeaderMap) -> Result<UserIdentity> {
+    /// Authorizes any impersonation headers, and returns the impersonated user with the permissions that this needs.
+    fn impersonate(
+        &self,
+        user: &UserIdentity,
+        headers: &HeaderMap,
+    ) -> Result<Option<(UserIdentity, Vec<AuthorizationAttributes>)>> {
         let requested = impersonation::parse_headers(headers)?;
         if requested.is_empty() {
-            return Ok(user);
+            return Ok(None);
         }
-        for check in requested.required_permissions().map_err(StatusError::bad_request)? {
-            self.check_permission(&user, &check)?;
+        let permissions = requested.required_permissions().map_err(StatusError::bad_request)?;
+        for permission in &permissions {
+            self.check_permission(user, permission)?;
         }
-        Ok(requested.user())
+        Ok(Some((requested.user(), permissions)))
     }
 
     /// Serves health and OpenID paths and rejects unknown ones. Returns `None` for a request for discovery or OpenAPI.
@@ -219,19 +258,17 @@ impl ApiServer {
     async fn handle_resource(
         self: &Arc<Self>,
         catalog: &ApiDiscoveryCatalog,
+        remote_api: Option<RemoteApiService>,
         authorized: AuthorizedRequest<'_>,
         request: Request<Body>,
     ) -> Result<Response> {
         let (resource, query) = (authorized.resource, authorized.query);
         let (group, version) = (resource.group.as_str(), resource.version.as_str());
-        if !objects::kinds::is_builtin_group(group) {
-            let api = RemoteApiService::find(&self.config.replica.local_state(), group, version);
-            if let Some(api) = api {
-                return Box::pin(proxy::forward(self, &api, &authorized.user, authorized.token_expiry, request)).await;
-            }
-            if !resource.proxy_path.is_empty() {
-                return Err(StatusError::no_such_path());
-            }
+        if let Some(api) = remote_api {
+            return Box::pin(proxy::forward(self, &api, &authorized.user, authorized.access, request)).await;
+        }
+        if !resource.proxy_path.is_empty() && !objects::kinds::is_builtin_group(group) {
+            return Err(StatusError::no_such_path());
         }
         let is_replaced = || RemoteApiService::for_metrics_group(&self.config.replica.local_state(), group).is_some();
         match VirtualMetricsApiGroup::find(group, version) {
@@ -260,7 +297,7 @@ impl ApiServer {
         authorized: AuthorizedRequest<'_>,
         request: Request<Body>,
     ) -> Result<Response> {
-        let AuthorizedRequest { resource, query, user, token_expiry, audit_annotations, warnings, work } = authorized;
+        let AuthorizedRequest { resource, query, user, access, audit_annotations, warnings, work } = authorized;
         let binding = resource.as_binding();
         let resource = binding.as_ref().unwrap_or(resource);
         let ResourceRequestInfo { group, version, resource: plural, .. } = resource;
@@ -284,7 +321,7 @@ impl ApiServer {
             query,
             headers,
             user,
-            token_expiry,
+            access,
             audit_annotations,
             warnings,
             work,
@@ -292,6 +329,24 @@ impl ApiServer {
         };
         // The futures of all verbs together are large, and each enclosing future would be copied with them inside.
         Box::pin(verbs::dispatch(call, parts, body)).await
+    }
+}
+
+/// Returns how the response of a long-running request ends when its access does, or `None` for any other request. Every
+/// request to an aggregated API server may be long-running.
+fn stream_ending(route: &RequestInfo, query: &QueryParams, is_aggregated: bool) -> Option<Ending> {
+    match route {
+        RequestInfo::NonResource { path, .. } if path.starts_with(cluster_api::PATH_PREFIX) => {
+            query.flag("watch").then_some(Ending::Clean)
+        }
+        RequestInfo::NonResource { .. } => None,
+        RequestInfo::Resource(resource) => match (resource.verb, resource.subresource.as_str()) {
+            ("watch", _) => Some(Ending::Clean),
+            (_, "log") if query.flag("follow") => Some(Ending::Clean),
+            (_, "log" | "proxy") => Some(Ending::Abort),
+            _ if is_aggregated || resource.opens_stream() => Some(Ending::Abort),
+            _ => None,
+        },
     }
 }
 

@@ -11,15 +11,14 @@ use axum::response::Response;
 use control::aggregation::{EXTRA_HEADER_PREFIX, GROUP_HEADER, RemoteApiService, UID_HEADER, USER_HEADER};
 use control::auth::authorizer::UserIdentity;
 use futures::StreamExt;
-use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Version, header};
 use hyper_util::rt::TokioIo;
-use tokio::time::Instant;
 
 use super::transport::ProxiedClientRequest;
 use crate::connection::ClientConnectionHandle;
 use crate::context::ApiServer;
 use crate::filters::limits::{ConcurrencyPermitPool, InflightPermit, hold_until_sent, user_limit_key};
+use crate::filters::revocation::Access;
 use crate::request::route::percent_decode;
 use crate::response::status::{Result, StatusError};
 use crate::streams::{PendingProtocolUpgrade, UpgradedConnection, take_on_upgrade};
@@ -59,7 +58,7 @@ impl RequestLimiter {
     }
 }
 
-/// Forwards a request as `user`, and returns the server's response. It ends at `token_expiry`, if there is one.
+/// Forwards a request as `user`, and returns the server's response. An upgraded connection ends with `access`.
 ///
 /// # Errors
 /// 503 if the APIService is not available or its server cannot be reached, 504 if it does not respond, 502 if it
@@ -68,7 +67,7 @@ pub async fn forward(
     server: &ApiServer,
     api: &RemoteApiService,
     user: &UserIdentity,
-    token_expiry: Option<Instant>,
+    access: Access,
     request: Request<Body>,
 ) -> Result<Response> {
     server.check_serving()?;
@@ -104,11 +103,12 @@ pub async fn forward(
         error.message = "the backend attempted to redirect this request, which is not permitted".to_owned();
         return Err(error);
     }
-    let cancelled = cancellation(server, token_expiry);
+    let shutdown = server.config.shutdown.clone();
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let unexpected =
             || StatusError::backend_unavailable("error trying to reach service: unexpected protocol upgrade");
         let (on_upgrade, backend) = (on_upgrade.ok_or_else(unexpected)?, hyper::upgrade::on(&mut response));
+        let cancelled = access.ended_or(shutdown);
         let pending = PendingProtocolUpgrade::raw(on_upgrade, response.map(|_| Body::empty()), connection, cancelled);
         return Ok(pending.accept(|upgraded| async move {
             let _permit = permit;
@@ -118,19 +118,9 @@ pub async fn forward(
         }));
     }
     strip_headers(response.headers_mut());
-    let response = response.map(|body| Body::from_stream(body.into_data_stream().take_until(cancelled)));
+    let response =
+        response.map(|body| Body::from_stream(body.into_data_stream().take_until(shutdown.cancelled_owned())));
     Ok(hold_until_sent(response, permit))
-}
-
-/// Returns a future that completes when the user's token expires or this server shuts down.
-fn cancellation(server: &ApiServer, token_expiry: Option<Instant>) -> BoxFuture<'static, ()> {
-    let shutdown = server.config.shutdown.clone();
-    Box::pin(async move {
-        match token_expiry {
-            Some(token_expiry) => drop(tokio::time::timeout_at(token_expiry, shutdown.cancelled()).await),
-            None => shutdown.cancelled().await,
-        }
-    })
 }
 
 /// Replaces the client's credentials by the identity of `user`. `protocol` is the requested upgrade, if any.

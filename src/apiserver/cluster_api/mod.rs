@@ -16,7 +16,6 @@ use control::what_if::FailureTarget;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 use http::{Method, header};
-use tokio::time::Instant;
 
 use crate::context::ApiServer;
 use crate::request::query::QueryParams;
@@ -24,7 +23,7 @@ use crate::response::status::{Result, StatusError};
 
 /// The prefix of all paths of the cluster API.
 pub(crate) const PATH_PREFIX: &str = "/hactl/v1/";
-/// A stream ends after this time, so that its client is authenticated and authorized again.
+/// A stream ends after this time.
 const MAX_STREAM_DURATION: Duration = Duration::from_secs(5 * 60);
 
 /// Successive versions of a JSON document. Each is one line and ends with a line feed.
@@ -73,7 +72,6 @@ pub(crate) async fn serve(
     path: &str,
     query: &QueryParams,
     user: &UserIdentity,
-    token_expiry: Option<Instant>,
 ) -> Result<Response> {
     // As for resources, anonymous access is rejected even if RBAC allows it.
     if user.is_in_group(UNAUTHENTICATED_GROUP) {
@@ -81,29 +79,42 @@ pub(crate) async fn serve(
     }
     let backend = server.config.cluster_api.as_ref().ok_or_else(StatusError::no_such_path)?;
     let name = path.strip_prefix(PATH_PREFIX).unwrap_or_default();
-    let revealed: &[&str] = match name {
-        "status" | "history" => &[],
-        "nodes" => &["nodes", "pods"],
-        "what-if" => &["nodes", "pods", "services"],
-        _ => return Err(StatusError::no_such_path()),
-    };
+    let permissions = list_permissions(path)?;
     if method != Method::GET {
         return Err(StatusError::method_not_allowed());
     }
-    for resource in revealed {
-        let list = AuthorizationAttributes { verb: "list".into(), resource: (*resource).into(), ..Default::default() };
-        server.check_permission(user, &list)?;
+    for permission in &permissions {
+        server.check_permission(user, permission)?;
     }
     let body = match (name, query.flag("watch")) {
         ("status", false) => backend.status().await.into(),
-        ("status", true) => stream_body(server, backend.watch_status(), token_expiry).await?,
+        ("status", true) => stream_body(server, backend.watch_status()).await?,
         ("nodes", false) => first_document(&mut backend.watch_nodes()).await?.into(),
-        ("nodes", true) => stream_body(server, backend.watch_nodes(), token_expiry).await?,
+        ("nodes", true) => stream_body(server, backend.watch_nodes()).await?,
         (_, true) => return Err(StatusError::bad_request(format!("watch: not supported for {path}"))),
         ("history", false) => backend.history().into(),
         (_, false) => backend.what_if(failure_target(query)?).await.map_err(status_error)?.into(),
     };
     Ok(([(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")], body).into_response())
+}
+
+/// Returns the permissions to list the objects that the document at `path` reveals.
+///
+/// # Errors
+/// 404 for an unknown path.
+pub(crate) fn list_permissions(path: &str) -> Result<Vec<AuthorizationAttributes>> {
+    let revealed: &[&str] = match path.strip_prefix(PATH_PREFIX) {
+        Some("status" | "history") => &[],
+        Some("nodes") => &["nodes", "pods"],
+        Some("what-if") => &["nodes", "pods", "services"],
+        _ => return Err(StatusError::no_such_path()),
+    };
+    let list = |resource: &&str| AuthorizationAttributes {
+        verb: "list".into(),
+        resource: (*resource).into(),
+        ..Default::default()
+    };
+    Ok(revealed.iter().map(list).collect())
 }
 
 fn failure_target(query: &QueryParams) -> Result<FailureTarget> {
@@ -131,16 +142,10 @@ async fn first_document(documents: &mut ClusterDocumentStream) -> Result<Bytes> 
     documents.next().await.ok_or_else(|| StatusError::unavailable("this master is shutting down"))
 }
 
-/// Returns a body that ends at shutdown, at `token_expiry` or after [`MAX_STREAM_DURATION`]. It always has the first
+/// Returns a body that ends at shutdown or after [`MAX_STREAM_DURATION`]. It always has the first
 /// document, so that a quarantined master, which ends all watches, still reports its status.
-async fn stream_body(
-    server: &ApiServer,
-    mut documents: ClusterDocumentStream,
-    token_expiry: Option<Instant>,
-) -> Result<Body> {
-    let limit = Instant::now() + MAX_STREAM_DURATION;
-    let deadline = token_expiry.map_or(limit, |expiry| expiry.min(limit));
-    let ended = tokio::time::timeout_at(deadline, server.config.shutdown.clone().cancelled_owned());
+async fn stream_body(server: &ApiServer, mut documents: ClusterDocumentStream) -> Result<Body> {
+    let ended = tokio::time::timeout(MAX_STREAM_DURATION, server.config.shutdown.clone().cancelled_owned());
     let first = first_document(&mut documents).await?;
     Ok(Body::from_stream(stream::iter([first]).chain(documents.take_until(ended)).map(Ok::<_, Infallible>)))
 }

@@ -7,17 +7,14 @@
 //! **Invariant:** both halves are removed from every request before it is handled, so no handler can log or forward
 //! them.
 
-use std::time::Duration;
-
 use control::auth::authorizer::UserIdentity;
 use control::auth::tokens::TokenAuthenticationResult;
 use http::{HeaderMap, HeaderValue, Request, header};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use super::cookies::{ConsoleCookies, CookiePurpose, SessionKey};
 use crate::context::ApiServer;
-use crate::filters::authn;
+use crate::filters::authn::{self, BearerToken};
 use crate::response::status::{Result, StatusError};
 
 /// The header that carries the session key.
@@ -82,19 +79,19 @@ fn take_key_protocol(headers: &mut HeaderMap) -> Option<Vec<u8>> {
     Some(key)
 }
 
-/// Returns the user of a session, and the time at which its long-running requests must end.
+/// Returns the user of a session, and its token, which expires with the session at the latest.
 ///
 /// # Errors
 /// 401 if there is no session for the key or its token is invalid, or an error of `authn::verify_token`.
 pub async fn authenticate(
     server: &ApiServer,
     credentials: &ConsoleCredentials,
-) -> Result<(UserIdentity, Option<Instant>)> {
+) -> Result<(UserIdentity, Option<BearerToken>)> {
     let now = (server.config.now)().as_second();
     let session = credentials.session(now).ok_or_else(StatusError::unauthorized)?;
     let holder = verify_token(server, &session.token).await?;
-    let seconds_left = holder.valid_until.min(session.ends).saturating_sub(now);
-    Ok((holder.user, Instant::now().checked_add(Duration::from_secs(u64::try_from(seconds_left).unwrap_or(0)))))
+    let token = BearerToken::new(server, session.token, holder.valid_until.min(session.ends));
+    Ok((holder.user, Some(token)))
 }
 
 /// Verifies the token of a session.

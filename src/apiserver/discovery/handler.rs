@@ -14,6 +14,7 @@ use super::master_addresses::{self, MASTERS_HEADER};
 use super::openapi::OpenApiRequest;
 use crate::aggregation::proxy;
 use crate::context::ApiServer;
+use crate::filters::revocation::Access;
 use crate::request::query::QueryParams;
 use crate::response::status::Result;
 use crate::workers::LargeRequestWorkerHandle;
@@ -52,7 +53,7 @@ pub async fn serve(
     }
     let remotes = RemoteApiService::all(&server.config.replica.local_state());
     if let Some(api) = remotes.iter().find(|api| api.path() == described) {
-        return proxy::forward(server, api, user, None, request).await;
+        return proxy::forward(server, api, user, Access::default(), request).await;
     }
     let headers = &request.into_parts().0.headers;
     if path.starts_with("/openapi/") {

@@ -39,24 +39,40 @@ pub(crate) const BEARER_PROTOCOL_PREFIX: &str = "base64url.bearer.authorization.
 #[derive(Clone)]
 pub struct TokenAuthenticatedCallback(pub Arc<dyn Fn(&UserIdentity) + Send + Sync>);
 
+/// The verified token of a request. The type has no `Debug`, so that it cannot be logged.
+pub struct BearerToken {
+    /// The token as the client sent it.
+    pub text: String,
+    /// The time at which long-running requests must end; `None` if it is too far away to be represented.
+    pub expiry: Option<Instant>,
+}
+
+impl BearerToken {
+    /// Creates a token that is accepted until `valid_until`, in Unix seconds.
+    pub fn new(server: &ApiServer, text: String, valid_until: i64) -> Self {
+        let seconds_left = valid_until.saturating_sub((server.config.now)().as_second());
+        let left = Duration::from_secs(u64::try_from(seconds_left).unwrap_or(0));
+        Self { text, expiry: Instant::now().checked_add(left) }
+    }
+}
+
 /// Returns the user of the connection's client certificate, or `None` if the connection is unauthenticated.
 pub fn certificate_user(user: Option<&UserIdentity>) -> Option<&UserIdentity> {
     user.filter(|user| !user.is_in_group(UNAUTHENTICATED_GROUP))
 }
 
-/// Authenticates a request by its bearer token, and returns the user and the token's expiry. A request without a token
+/// Authenticates a request by its bearer token, and returns the user and the token. A request without a token
 /// is anonymous.
 ///
 /// # Errors
 /// 401 if the token is invalid, or an error of `verify_token`.
-pub async fn authenticate_bearer(server: &ApiServer, headers: &HeaderMap) -> Result<(UserIdentity, Option<Instant>)> {
+pub async fn authenticate_bearer(
+    server: &ApiServer,
+    headers: &HeaderMap,
+) -> Result<(UserIdentity, Option<BearerToken>)> {
     let Some(token) = bearer_token(headers) else { return Ok((UserIdentity::anonymous(), None)) };
     match verify_token(server, &token, &[]).await? {
-        Ok(holder) => {
-            let left = holder.valid_until - (server.config.now)().as_second();
-            let left = Duration::from_secs(u64::try_from(left).unwrap_or(0));
-            Ok((holder.user, Instant::now().checked_add(left)))
-        }
+        Ok(holder) => Ok((holder.user, Some(BearerToken::new(server, token.into_owned(), holder.valid_until)))),
         Err(reason) => {
             tracing::debug!(target: "audit", reason = reason.to_string(), "rejected bearer token");
             Err(StatusError::unauthorized())
@@ -87,7 +103,27 @@ pub async fn verify_token(
     token: &str,
     audiences: &[String],
 ) -> Result<Result<TokenAuthenticationResult, InvalidTokenError>> {
-    let invalid = |reason: &str| Ok(Err(InvalidTokenError::Permanent(reason.to_owned())));
+    match verify_locally(server, token, audiences).await {
+        Err(InvalidTokenError::InCurrentState(_)) => {}
+        verified => return Ok(verified),
+    }
+    // The objects or the key behind the token may just have been created through another master, so check again after a
+    // linearizable read. The request is still unauthenticated, so it uses a separate limit.
+    let _seat = server.limiter.acquire_token_recheck()?;
+    server.config.replica.read().await?;
+    Ok(verify_locally(server, token, audiences).await)
+}
+
+/// Verifies a token like [`verify_token`], but only against this master's state.
+///
+/// # Errors
+/// Fails with the reason why the token is invalid.
+pub async fn verify_locally(
+    server: &ApiServer,
+    token: &str,
+    audiences: &[String],
+) -> Result<TokenAuthenticationResult, InvalidTokenError> {
+    let invalid = |reason: &str| Err(InvalidTokenError::Permanent(reason.to_owned()));
     if token.len() > MAX_TOKEN_BYTES {
         return invalid("the token is too long");
     }
@@ -98,26 +134,18 @@ pub async fn verify_token(
         if !audiences.is_empty() && !audiences.iter().any(|audience| audience == ISSUER) {
             return invalid("the token of an OpenID Connect provider is valid only for the audience of the API server");
         }
-        return Ok(verified);
+        return verified;
     }
     let Some(keys) = &server.config.tokens else { return invalid("token authentication is not enabled") };
     let now = (server.config.now)();
-    let verify = |state: &State| match bootstrap_tokens::parse_token(token) {
+    let state = &server.config.replica.local_state();
+    match bootstrap_tokens::parse_token(token) {
         Some(parts) => {
             let encryptor = server.config.settings.encryptor.as_deref();
             bootstrap_tokens::authenticate(parts, audiences, state, encryptor, now)
         }
         None => verify_service_account_token(&**keys, token, audiences, state, now),
-    };
-    match verify(&server.config.replica.local_state()) {
-        Err(InvalidTokenError::InCurrentState(_)) => {}
-        verified => return Ok(verified),
     }
-    // The objects or the key behind the token may just have been created through another master, so check again after a
-    // linearizable read. The request is still unauthenticated, so it uses a separate limit.
-    let _seat = server.limiter.acquire_token_recheck()?;
-    let state = server.config.replica.read().await?;
-    Ok(verify(&state))
 }
 
 fn verify_service_account_token(

@@ -1,5 +1,5 @@
 //! The steps that surround every request handler: authentication, impersonation, concurrency and rate limits, audit
-//! logging and metrics.
+//! logging, metrics and revocation.
 
 pub mod audit;
 pub(crate) mod authn;
@@ -7,3 +7,4 @@ pub(crate) mod impersonation;
 pub(crate) mod limits;
 pub mod rate_limit;
 pub(crate) mod request_metrics;
+pub(crate) mod revocation;

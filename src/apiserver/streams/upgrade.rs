@@ -133,7 +133,7 @@ impl PendingProtocolUpgrade {
     }
 
     /// Returns the 101 response and runs `session` on the upgraded connection. The session is cancelled when the
-    /// connection closes, the token expires or the server shuts down.
+    /// connection closes, the request's access ends or the server shuts down.
     pub fn accept<F, S>(self, session: S) -> Response
     where
         S: FnOnce(UpgradedConnection) -> F + Send + 'static,

@@ -95,7 +95,7 @@ pub async fn watch(call: RequestContext, parts: Parts) -> Result<Response> {
         .min(MAX_TIMEOUT_SECONDS);
     let now = Instant::now();
     let end = now + Duration::from_secs(seconds);
-    let end = call.token_expiry.map_or(end, |token_expiry| token_expiry.min(end));
+    let end = call.access.expiry().map_or(end, |token_expiry| token_expiry.min(end));
     let namespace = call.resource.namespace.as_str();
     let mut leadership = call.replica().leadership();
     let frames = WatchEventStream {

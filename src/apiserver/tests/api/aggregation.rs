@@ -34,6 +34,10 @@ impl apiserver::AggregatedApiTransport for FakeAggregatedServer {
                 "paths": {(format!("{}/flunders", api.path())): {"get": {"x": {"$ref": "#/definitions/Flunder"}}}},
                 "definitions": {"Flunder": {"type": "object"}, "Unused": {}},
             }),
+            path if path.ends_with("/silent") => std::future::pending().await,
+            path if path.ends_with("/endless") => {
+                return Ok(Response::new(Body::from_stream(futures::stream::pending::<std::io::Result<String>>())));
+            }
             path if path.ends_with("/moved") => {
                 let redirect = Response::builder().status(302).header("location", "https://elsewhere/");
                 return Ok(redirect.body(Body::empty()).expect("a response"));

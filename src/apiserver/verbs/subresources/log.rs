@@ -41,7 +41,8 @@ pub async fn log(call: &RequestContext, parts: Parts) -> Result<Response> {
                 .await;
         }));
     }
-    let mut response = Response::new(Body::from_stream(stream.take_until(call.cancelled())));
+    let shutdown = call.server.config.shutdown.clone();
+    let mut response = Response::new(Body::from_stream(stream.take_until(shutdown.cancelled_owned())));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
     Ok(response)

@@ -4,5 +4,6 @@ pub(crate) mod audit;
 mod cluster_api;
 pub(crate) mod console;
 pub(crate) mod reviews;
+mod revocation;
 pub(crate) mod signers;
 pub(crate) mod tokens;

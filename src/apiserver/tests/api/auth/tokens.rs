@@ -32,12 +32,12 @@ impl ServiceAccountJwtSignerVerifier for FakeTokenSigner {
 }
 
 impl TestApiServer {
-    async fn account(&self, name: &str) {
+    pub(super) async fn account(&self, name: &str) {
         let created = self.post(ACCOUNTS, json!({"metadata": {"name": name}})).await;
         assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
     }
 
-    async fn token(&self, name: &str, spec: Value) -> String {
+    pub(super) async fn token(&self, name: &str, spec: Value) -> String {
         let response = self.request(name, spec).await;
         assert_eq!(response.status, StatusCode::CREATED, "{}", response.text);
         response.body["status"]["token"].as_str().expect("a token").to_owned()
