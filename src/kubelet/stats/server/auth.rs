@@ -18,10 +18,9 @@ use tonic::transport::Channel;
 
 use crate::stats::operations;
 
-/// Time for which the result of a TokenReview is used (`--authentication-token-webhook-cache-ttl`).
-const TOKEN_TTL: Duration = Duration::from_secs(120);
-/// Time for which a permission is used (`--authorization-webhook-cache-authorized-ttl`).
-const ALLOWED_TTL: Duration = Duration::from_secs(300);
+/// Time for which a valid token or a permission is remembered, so that a revocation takes effect within a minute. A
+/// kubelet's defaults are 2 and 5 minutes.
+const ALLOWED_TTL: Duration = Duration::from_secs(45);
 /// Time for which a denial (`--authorization-webhook-cache-unauthorized-ttl`) or an invalid token is remembered.
 const DENIED_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of entries in each of the caches.
@@ -176,9 +175,16 @@ struct CachedReviewResource {
 }
 
 impl CachedReviewResource {
-    fn new(path: &'static str, verdict: &'static str, positive_ttl: Duration) -> Self {
+    fn new(path: &'static str, verdict: &'static str) -> Self {
         let (positive, negative) = (ReviewResultCache::default(), ReviewResultCache::default());
-        Self { path, verdict, positive_ttl, positive, negative, turns: Semaphore::new(MAX_CONCURRENT_REVIEWS) }
+        Self {
+            path,
+            verdict,
+            positive_ttl: ALLOWED_TTL,
+            positive,
+            negative,
+            turns: Semaphore::new(MAX_CONCURRENT_REVIEWS),
+        }
     }
 
     /// Returns the review's status if its result is positive.
@@ -219,8 +225,8 @@ pub struct KubeletRequestAuthorizer {
 impl KubeletRequestAuthorizer {
     /// Creates the authorizer for the Node with this name.
     pub fn new(client: Box<dyn ReviewClient>, node_name: String) -> Self {
-        let tokens = CachedReviewResource::new(TOKEN_REVIEWS, "authenticated", TOKEN_TTL);
-        Self { client, node_name, tokens, access: CachedReviewResource::new(ACCESS_REVIEWS, "allowed", ALLOWED_TTL) }
+        let tokens = CachedReviewResource::new(TOKEN_REVIEWS, "authenticated");
+        Self { client, node_name, tokens, access: CachedReviewResource::new(ACCESS_REVIEWS, "allowed") }
     }
 
     /// Checks that a request may be served. `certificate` is the identity in the connection's client certificate, which
@@ -379,13 +385,17 @@ pub(super) mod tests {
         assert_eq!(check(&authorizer, "GET /metrics", "Bearer valid-metrics").await, Ok(()));
         let undecided = check(&authorizer, "GET /stats", "Bearer valid-metrics").await;
         assert!(matches!(undecided, Err(AccessError::Undecided(_))), "{undecided:?}");
-        tokio::time::advance(TOKEN_TTL).await;
+        tokio::time::advance(Duration::from_secs(50)).await;
         assert_eq!(check(&authorizer, "GET /metrics", "Bearer valid-metrics").await, Err(AccessError::Unauthorized));
     }
 
     #[tokio::test(start_paused = true)]
     async fn invalid_tokens_are_slowed_down_and_displace_no_valid_one() {
-        let ((masters, authorizer), started) = (authorizer(), Instant::now());
+        let (masters, mut authorizer) = authorizer();
+        // Filling the cache takes longer than an entry normally lives.
+        authorizer.tokens.positive_ttl = Duration::from_secs(120);
+        authorizer.access.positive_ttl = Duration::from_secs(120);
+        let started = Instant::now();
         assert_eq!(check(&authorizer, "GET /metrics", "Bearer valid-metrics").await, Ok(()));
         for number in 0..=MAX_CACHE_ENTRIES {
             assert!(check(&authorizer, "GET /metrics", &format!("Bearer {number}")).await.is_err());
