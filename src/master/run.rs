@@ -274,7 +274,7 @@ pub(crate) async fn run_with(
         tasks.spawn(serving.clone().run_until_cancelled_owned(manifests));
     }
     tasks.spawn(stop.clone().run_until_cancelled_owned(crate::snapshot::auto::export_metrics(shared.clone())));
-    let admitted = identity_check(&shared);
+    let admitted = identity_check(replica.clone(), config.cluster_id.clone());
     let revoked = revocation_watch(&shared, admitted.clone());
     let mut grpc = authorization::with_authorization(api_grpc(&shared, &stop), shared.clone());
     if let Some(audit) = audit.clone() {
@@ -486,8 +486,7 @@ fn peer_grpc(shared: &Arc<MasterContext>) -> axum::Router {
 
 /// Returns a check that accepts a node certificate only while a Node with its UID exists, so that deleting the Node
 /// revokes it.
-fn identity_check(shared: &Arc<MasterContext>) -> IdentityCheckFn {
-    let (replica, cluster) = (shared.replica.clone(), shared.config.cluster_id.clone());
+pub(crate) fn identity_check(replica: replica::ReplicatedStoreHandle, cluster: String) -> IdentityCheckFn {
     Arc::new(move |identity| {
         let (AuthenticatedCertIdentity::Node { cluster_id, name, uid }
         | AuthenticatedCertIdentity::ExpiredNode { cluster_id, name, uid }) = identity
@@ -501,13 +500,11 @@ fn identity_check(shared: &Arc<MasterContext>) -> IdentityCheckFn {
                 ours: cluster.clone(),
             });
         }
-        // A master that has not caught up cannot decide; its requests are rejected elsewhere.
-        if !replica.leadership().borrow().serving {
-            return Ok(());
-        }
+        let is_serving = replica.leadership().borrow().serving;
         let state = replica.local_state();
         match state.get(&state::Key::node(name)) {
             Some(node) if node.header.uid == *uid => Ok(()),
+            _ if !is_serving => Err(ClientCertificateRejection::Unconfirmed { node: name.clone() }),
             Some(_) => Err(ClientCertificateRejection::NodeReplaced { node: name.clone() }),
             // The first machine's node can be early; its calls are rejected elsewhere as unavailable.
             None if crate::storage::records::is_cluster_being_created(&state) => Ok(()),
@@ -564,6 +561,9 @@ fn check_not_revoked(
         AuthenticatedCertIdentity::Peer { member, .. } if records::is_removed(&replica.local_state(), *member) => {
             Err(ClientCertificateRejection::MemberRemoved { member: *member })
         }
-        identity => admitted(identity),
+        identity => match admitted(identity) {
+            Err(ClientCertificateRejection::Unconfirmed { .. }) => Ok(()),
+            result => result,
+        },
     }
 }

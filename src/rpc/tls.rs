@@ -555,7 +555,7 @@ impl ServerCertVerifier for InsecureServerCertVerifier {
 
 /// Maps the certificate of a completed handshake to the identity of its holder. Clones share the CA certificates.
 #[derive(Clone, Debug)]
-pub struct CertificateAuthenticator(Arc<ArcSwap<CaCertificatesByRole>>);
+pub struct CertificateAuthenticator(tokio::sync::watch::Sender<CaCertificatesByRole>);
 
 type CaCertificatesByRole = Vec<(CertificateAuthorityPurpose, Vec<CertificateDer<'static>>)>;
 
@@ -565,7 +565,7 @@ impl CertificateAuthenticator {
     /// # Errors
     /// Fails if a CA certificate is malformed.
     pub fn new(bundles: &CaBundles) -> Result<Self, PkiError> {
-        Ok(Self(Arc::new(ArcSwap::from_pointee(parse_ca_certificates(bundles)?))))
+        Ok(Self(tokio::sync::watch::Sender::new(parse_ca_certificates(bundles)?)))
     }
 
     /// Replaces the trusted CA certificates.
@@ -573,15 +573,32 @@ impl CertificateAuthenticator {
     /// # Errors
     /// Fails if a CA certificate is malformed, and then keeps the previous ones.
     pub fn replace(&self, bundles: &CaBundles) -> Result<(), PkiError> {
-        self.0.store(Arc::new(parse_ca_certificates(bundles)?));
+        self.0.send_replace(parse_ca_certificates(bundles)?);
         Ok(())
+    }
+
+    /// Returns a future that completes when a later [`Self::replace`] drops the CA of this chain. Without a
+    /// certificate, it never completes.
+    pub fn distrusted(&self, chain: Option<&[CertificateDer<'_>]>) -> impl Future<Output = ()> + use<> {
+        let leaf = chain.and_then(<[_]>::first).map(|leaf| leaf.to_vec());
+        let mut authorities = self.0.subscribe();
+        async move {
+            while let Some(leaf) = &leaf
+                && authorities.changed().await.is_ok()
+            {
+                if inspect::identity(leaf, &authorities.borrow_and_update()).is_none() {
+                    return;
+                }
+            }
+            std::future::pending().await
+        }
     }
 
     /// Returns the identity for the certificate chain that the other end presented, at the Unix time `now`, in seconds.
     /// Returns `None` if the certificate names no known identity, or is not valid at that time and is not a node's.
     pub fn identify(&self, chain: Option<&[CertificateDer<'_>]>, now: i64) -> Option<AuthenticatedCertIdentity> {
         let Some(leaf) = chain.and_then(<[_]>::first) else { return Some(AuthenticatedCertIdentity::Anonymous) };
-        let identity = inspect::identity(leaf, &self.0.load())?;
+        let identity = inspect::identity(leaf, &self.0.borrow())?;
         match (identity, inspect::validity(leaf)?.is_valid_at(now)) {
             (identity, true) => Some(identity),
             (AuthenticatedCertIdentity::Node { cluster_id, name, uid }, false) => {

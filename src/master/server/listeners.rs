@@ -73,6 +73,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
 const REVOCATION_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time that in-flight requests have to complete after their connection's client certificate has expired.
 const EXPIRY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a connection stays open after the CA of its client certificate is dropped. The command that finishes
+/// the rotation may itself run over such a connection.
+const DISTRUST_DELAY: Duration = Duration::from_secs(15);
 /// Maximum lifetime of a connection on which a node may only renew its expired certificate or learn that its access was
 /// revoked.
 const RESTRICTED_CONNECTION_TTL: Duration = Duration::from_secs(30);
@@ -96,6 +99,9 @@ pub enum ClientCertificateRejection {
     /// The master was removed from the membership.
     #[error("member {member} was removed from this cluster")]
     MemberRemoved { member: u64 },
+    /// This master does not know the Node, but may be behind. Unlike the other reasons, this one is temporary.
+    #[error("this master has no leader, and cannot confirm that node {node} exists")]
+    Unconfirmed { node: String },
 }
 
 /// Checks whether a client identity may use the port, and returns the reason if not.
@@ -415,6 +421,7 @@ async fn serve_connection(
     shutdown: CancellationToken,
 ) {
     let (now, chain) = (rpc::pki::unix_now(), stream.get_ref().1.peer_certificates());
+    let distrusted = identifier.distrusted(chain);
     let Some(identity) = identifier.identify(chain, now) else {
         tracing::debug!("verified client certificate has no identity or has just expired");
         return;
@@ -424,6 +431,12 @@ async fn serve_connection(
     let (revoked, lifetime) = match (handlers.watch_revocation)(&identity) {
         Some(revoked) => (revoked, lifetime),
         None => (std::future::pending().boxed(), Some(RESTRICTED_CONNECTION_TTL)),
+    };
+    let revoked = async {
+        tokio::select! {
+            reason = revoked => reason,
+            () = distrusted.then(|()| tokio::time::sleep(DISTRUST_DELAY)) => "its CA is no longer trusted".to_owned(),
+        }
     };
     let lifetime = sleep_or_pending(lifetime);
     tokio::pin!(revoked, lifetime);
@@ -466,7 +479,14 @@ async fn serve_connection(
     let connection = server
         .serve_connection_with_upgrades(TokioIo::new(WriteTimeoutStream::new(stream, limits.stall_timeout)), service);
     tokio::pin!(connection);
-    let mut dismissed = api_connection.goaway.cancelled().boxed().fuse();
+    // A client can ignore GOAWAY, so revocation and expiry must still apply afterwards.
+    let dismissed = async {
+        tokio::select! {
+            () = api_connection.goaway.cancelled() => {}
+            () = activity.idle_for(limits.idle_timeout) => {}
+        }
+    };
+    let mut dismissed = dismissed.boxed().fuse();
     let served = std::future::poll_fn(|cx| {
         if dismissed.poll_unpin(cx).is_ready() {
             connection.as_mut().graceful_shutdown();
@@ -494,10 +514,6 @@ async fn serve_connection(
             metrics::counter!("hactl_api_stalled_total").increment(1);
             tracing::info!("closing connection: client is not reading the response (setting api-stall-timeout)");
             return;
-        }
-        () = activity.idle_for(limits.idle_timeout) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
         }
         () = shutdown.cancelled() => {
             connection.as_mut().graceful_shutdown();
@@ -538,12 +554,13 @@ async fn route_request(
     handlers: ListenerRequestHandlers,
 ) -> Result<Response<Body>, Infallible> {
     let grpc = is_grpc(&request);
-    let rejection = (handlers.check_identity)(&identity).err().map(|rejection| rejection.to_string());
+    let rejection = (handlers.check_identity)(&identity).err();
     let http = match (grpc, handlers.http, rejection) {
-        (true, _, None) => None,
-        (true, _, Some(reason)) => return Ok(tonic::Status::permission_denied(reason).into_http()),
+        // The gRPC methods check the Node themselves.
+        (true, _, None | Some(ClientCertificateRejection::Unconfirmed { .. })) => None,
+        (true, _, Some(reason)) => return Ok(tonic::Status::permission_denied(reason.to_string()).into_http()),
         (false, Some(http), None) => Some(http),
-        (false, Some(_), Some(reason)) => return Ok(unauthorized(&reason)),
+        (false, Some(_), Some(reason)) => return Ok(rejection_response(&reason)),
         (false, None, _) => {
             let mut response = Response::new(Body::from("this port is for masters only\n"));
             *response.status_mut() = http::StatusCode::NOT_FOUND;
@@ -574,13 +591,17 @@ pub fn api_user(identity: &AuthenticatedCertIdentity) -> UserIdentity {
     }
 }
 
-fn unauthorized(reason: &str) -> Response<Body> {
+fn rejection_response(rejection: &ClientCertificateRejection) -> Response<Body> {
+    let (code, reason) = match rejection {
+        ClientCertificateRejection::Unconfirmed { .. } => (http::StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable"),
+        _ => (http::StatusCode::UNAUTHORIZED, "Unauthorized"),
+    };
     let status = serde_json::json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
-        "message": reason, "reason": "Unauthorized", "code": 401,
+        "message": rejection.to_string(), "reason": reason, "code": code.as_u16(),
     });
     let mut response = Response::new(Body::from(status.to_string()));
-    *response.status_mut() = http::StatusCode::UNAUTHORIZED;
+    *response.status_mut() = code;
     response.headers_mut().insert(CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
     response
 }

@@ -1,4 +1,4 @@
-//! Tests of which runtime serves a connection, and that a stalled TLS handshake blocks no other client.
+//! Tests of which runtime serves a connection, of stalled TLS handshakes, and of revoked certificates.
 
 use std::sync::Arc;
 
@@ -114,4 +114,70 @@ async fn a_stalled_handshake_blocks_no_other_client() {
 
     assert!(!served_by(&address, &peers.name, peers.client.clone()).await.is_empty());
     stop.cancel();
+}
+
+#[tokio::test]
+async fn a_connection_ends_with_the_ca_of_its_certificate() {
+    let peers = peers();
+    let limits = ListenerConnectionLimits {
+        idle_timeout: TIMEOUT * 10,
+        header_timeout: TIMEOUT * 10,
+        ..ListenerConnectionLimits::for_peer_port()
+    };
+    let port = peers.port(limits).await;
+    let address = port.address().expect("bound").to_string();
+    tokio::spawn(port.serve(handlers(None), CancellationToken::new()));
+
+    let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
+    let mut io = connect_tls(&transport, &address, &peers.name, peers.client.clone(), TIMEOUT).await.expect("connects");
+    io.write_all(b"GET / HTTP/1.1\r\nhost: h\r\n\r\n").await.expect("sent");
+    io.read_u8().await.expect("a response");
+
+    let next = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
+    peers.identifier.replace(&next.bundles()).expect("replaced");
+    tokio::time::pause();
+    let mut rest = Vec::new();
+    assert!(tokio::time::timeout(TIMEOUT, io.read_to_end(&mut rest)).await.is_ok(), "the connection is still open");
+}
+
+#[tokio::test]
+async fn a_client_that_ignores_goaway_is_still_revoked() {
+    const GOAWAY: u8 = 7;
+    let peers = peers();
+    let limits = ListenerConnectionLimits {
+        idle_timeout: Duration::from_millis(200),
+        ..ListenerConnectionLimits::for_peer_port()
+    };
+    let port = peers.port(limits).await;
+    let address = port.address().expect("bound").to_string();
+    let (revoke, revoked) = tokio::sync::watch::channel(());
+    let mut handlers = handlers(None);
+    handlers.watch_revocation = Arc::new(move |_| {
+        let mut revoked = revoked.clone();
+        Some(Box::pin(async move { format!("{:?}", revoked.changed().await) }))
+    });
+    tokio::spawn(port.serve(handlers, CancellationToken::new()));
+
+    let transport: Arc<dyn ByteStreamTransport> = Arc::new(TcpTransport);
+    let mut io = connect_tls(&transport, &address, &peers.name, peers.client.clone(), TIMEOUT).await.expect("connects");
+    // The preface and an empty SETTINGS frame.
+    io.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.expect("sent");
+    let mut header = [0; 9];
+    while header[3] != GOAWAY {
+        io.read_exact(&mut header).await.expect("a frame");
+        io.read_exact(&mut vec![0; header[2].into()]).await.expect("its payload");
+    }
+
+    revoke.send_replace(());
+    let mut rest = Vec::new();
+    let before_keep_alive = Duration::from_secs(8);
+    assert!(tokio::time::timeout(before_keep_alive, io.read_to_end(&mut rest)).await.is_ok(), "it is still open");
+}
+
+#[tokio::test]
+async fn a_master_without_a_leader_does_not_accept_a_deleted_node() {
+    let (replica, controls) = replica::memory::start_controlled(state::State::default());
+    controls.depose();
+    let node = rpc::AuthenticatedCertIdentity::Node { cluster_id: "c".into(), name: "n".into(), uid: "u".into() };
+    assert!(crate::run::identity_check(replica, "c".into())(&node).is_err());
 }
