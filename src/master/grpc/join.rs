@@ -2,7 +2,8 @@
 //! idempotent.
 //!
 //! **Invariant:** a machine that retries with the same nonce, because the response was lost, gets the same Node UID and
-//! member ID. No other machine ever gets them.
+//! member ID. No other machine ever gets them, and nobody does once they are removed (see `join_receipts`). One command
+//! registers everything, on the condition that the token still exists.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,13 +11,14 @@ use std::time::Duration;
 use control::admission::{self, WriteBatchAuthor};
 use rpc::pb;
 use rpc::pki::files::NextOrPreviousCa;
-use rpc::pki::{ApiServerCertSubject, NodeCertSubject, RaftPeerCertSubject, fingerprint};
+use rpc::pki::{ApiServerCertSubject, NodeCertSubject, RaftPeerCertSubject};
 use rpc::token;
-use state::{Key, State, StateMachineRejection};
+use state::{Command, Key, Precondition, State, StateMachineRejection};
 use tonic::Status;
 
 use super::cluster::ClusterAdminGrpcService;
 use super::join_checks::nonce_fingerprint;
+use super::join_receipts::{self, JoinId};
 use super::{invalid_argument, join_checks};
 use crate::config::{api_hosts, shared_ips};
 use crate::context::MasterContext;
@@ -24,6 +26,9 @@ use crate::membership::{bootstrap, port_probe};
 use crate::sessions;
 use crate::status;
 use crate::storage::records;
+
+/// Maximum number of attempts to register a machine when concurrent joins conflict.
+const MAX_ATTEMPTS: usize = 16;
 
 impl ClusterAdminGrpcService {
     /// Validates a join request, registers the machine and issues its certificates.
@@ -50,38 +55,67 @@ impl ClusterAdminGrpcService {
             settings: shared_settings(&config.settings),
             ..Default::default()
         };
-        // Run every check before anything is registered or removed.
+        join_receipts::prune(&self.0.replica, self.0.now()).await?;
+
+        for _ in 0..MAX_ATTEMPTS {
+            match self.try_register(request, &mut response).await? {
+                None => {
+                    tracing::info!(
+                        name = request.name,
+                        member = response.member_id,
+                        node = response.node_uid,
+                        "joined"
+                    );
+                    return Ok(response);
+                }
+                Some(
+                    StateMachineRejection::AlreadyExists(_)
+                    | StateMachineRejection::NotFound(_)
+                    | StateMachineRejection::Conflict(_),
+                ) => {}
+                Some(other) => return Err(Status::internal(format!("{other:?}"))),
+            }
+        }
+        Err(Status::unavailable("other machines keep joining; try again"))
+    }
+
+    /// Makes one attempt to register the machine, and returns the rejection of its command. The identity and the
+    /// certificates in `response` may be sent only if there is none.
+    async fn try_register(
+        &self,
+        request: &pb::JoinRequest,
+        response: &mut pb::JoinResponse,
+    ) -> Result<Option<StateMachineRejection>, Status> {
+        let state = self.0.replica.local_state();
+        let token = self.check_token(&state, request)?;
+        join_receipts::check_not_removed(&state, &token, request)?;
+
+        let mut command = Command::default();
         if request.node {
-            self.check_node(&state, &token, request)?;
+            command = self.join_node(&state, &token, request, response).await?;
         }
         if request.master {
             let dead = self.member_to_replace(&state, request).await?;
             self.check_addresses(&state, request, dead)?;
+            let registration = self.join_master(&state, request, response)?;
+            command.preconditions.extend(registration.preconditions);
+            command.ops.extend(registration.ops);
+
+            // Every check has passed before anything is removed.
             if let Some(dead) = dead {
                 tracing::warn!(member = dead, name = request.replaces, "a dead master is replaced");
                 self.remove_member(dead).await?;
             }
+            response.members = self.0.members();
         }
-        if request.node {
-            self.join_node(&token, request, &mut response).await?;
+        if command.ops.is_empty() {
+            return Ok(None);
         }
-        if request.master
-            && let Err(rejected) = self.join_master(request, &mut response).await
-        {
-            // Delete the Node, which would block the next attempt.
-            if request.node
-                && let Err(error) = self.delete_node(&request.name, Some(response.node_uid)).await
-            {
-                tracing::warn!(
-                    node = request.name,
-                    message = error.message(),
-                    "failed to clean up the Node of a failed join; delete it"
-                );
-            }
-            return Err(rejected);
-        }
-        tracing::info!(name = request.name, member = response.member_id, node = response.node_uid, "joined");
-        Ok(response)
+
+        command.preconditions.push(Precondition::exists(records::token_key(&token.id)));
+        command.time_ms = self.0.now().as_millisecond();
+        command.system = true;
+        Ok(records::propose(&self.0.replica, command).await?.rejection)
     }
 
     /// Probes the addresses that a machine which is about to join has given, and the peer ports of the members.
@@ -247,29 +281,30 @@ impl ClusterAdminGrpcService {
         }
     }
 
-    /// Checks against the current state that the joining machine's Node can be registered.
-    fn check_node(
+    /// Issues the node's certificate, and returns the command that registers its Node.
+    async fn join_node(
         &self,
         state: &State,
         token: &records::JoinTokenRecord,
         request: &pb::JoinRequest,
-    ) -> Result<(), Status> {
-        let uid = node_uid(&self.0.config.cluster_id, request);
-        sessions::new_node(&request.name, &uid, None, self.0.now()).map_err(|rejected| invalid_argument(rejected.1))?;
-        match state.get(&Key::node(&request.name)) {
-            Some(node) if node.header.uid != uid => Err(name_taken_error(&request.name)),
-            Some(_) => Ok(()),
-            None => join_checks::check_new_node(state, token, &request.name),
-        }
-    }
-
-    async fn join_node(
-        &self,
-        token: &records::JoinTokenRecord,
-        request: &pb::JoinRequest,
         response: &mut pb::JoinResponse,
-    ) -> Result<(), Status> {
-        let uid = node_uid(&self.0.config.cluster_id, request);
+    ) -> Result<Command, Status> {
+        let join = JoinId::new(&self.0.config.cluster_id, request);
+        let existing = state.get(&Key::node(&request.name));
+        let uid = match existing {
+            Some(node) if join.created(&node.header.uid) => node.header.uid.clone(),
+            Some(_) => return Err(name_taken_error(&request.name)),
+            None => join.new_uid(),
+        };
+
+        let mut command = Command::default();
+        if existing.is_none() {
+            join_checks::check_new_node(state, token, &request.name)?;
+            let taint = if token.names.is_empty() { None } else { Some(control::cloud::UNINITIALIZED) };
+            command = node_registration(&self.0, state, &request.name, &uid, taint).await?;
+        }
+        join_receipts::record(state, token, &join, &uid, self.0.now(), &mut command)?;
+
         let name = NodeCertSubject {
             cluster_id: self.0.config.cluster_id.clone(),
             name: request.name.clone(),
@@ -282,13 +317,17 @@ impl ClusterAdminGrpcService {
             .signing_cas()
             .issue_node(&request.node_csr_pem, &name, ttl, self.0.unix_now())
             .map_err(invalid_argument)?;
-        response.node_uid.clone_from(&uid);
-        join_checks::count_node(&self.0.replica, &token.id, &uid, self.0.now()).await?;
-        let is_clouds = !token.names.is_empty();
-        register_node(&self.0, &request.name, &uid, is_clouds.then_some(control::cloud::UNINITIALIZED)).await
+        response.node_uid = uid;
+        Ok(command)
     }
 
-    async fn join_master(&self, request: &pb::JoinRequest, response: &mut pb::JoinResponse) -> Result<(), Status> {
+    /// Issues the master's certificates, and returns the command that registers its member ID.
+    fn join_master(
+        &self,
+        state: &State,
+        request: &pb::JoinRequest,
+        response: &mut pb::JoinResponse,
+    ) -> Result<Command, Status> {
         let config = &self.0.config;
         let record = records::RaftMemberRecord {
             name: if request.member_name.is_empty() {
@@ -302,7 +341,7 @@ impl ClusterAdminGrpcService {
             joiner: nonce_fingerprint(request),
         };
         let now = self.0.unix_now();
-        let id = records::register_member(&self.0.replica, &record, self.0.now()).await?;
+        let (id, command) = records::registration(state, &record, self.0.now());
         let peer = RaftPeerCertSubject { cluster_id: config.cluster_id.clone(), epoch: config.epoch, member: id };
         let api = ApiServerCertSubject {
             member: id,
@@ -328,8 +367,7 @@ impl ClusterAdminGrpcService {
             response.previous_secrets = serde_json::to_vec(&keys).map_err(invalid_argument)?.into();
         }
         response.data_keys = self.0.keys.to_json().map_err(invalid_argument)?.into();
-        response.members = self.0.members();
-        Ok(())
+        Ok(command)
     }
 }
 
@@ -340,18 +378,6 @@ async fn probe_master_port(request: &pb::JoinRequest, address: &str) -> String {
         return String::new();
     }
     port_probe::connect(address).await.err().map(|error| error.to_string()).unwrap_or_default()
-}
-
-/// Derives a joining node's UID from its nonce and name, so that a retry gets the same UID without any stored state.
-fn node_uid(cluster_id: &str, request: &pb::JoinRequest) -> String {
-    if request.nonce.is_empty() {
-        return uuid::Uuid::new_v4().to_string();
-    }
-    let hash = fingerprint(format!("hactl node {cluster_id} {} {}", request.name, request.nonce).as_bytes());
-    let mut bytes = [0; 16];
-    // A fingerprint is 64 hex digits.
-    let _ = hex::decode_to_slice(&hash[..32], &mut bytes);
-    uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
 }
 
 /// Returns the settings that must be equal on all masters, keyed by their stored names (`docs/reference/settings.md`).
@@ -378,28 +404,23 @@ fn name_taken_error(name: &str) -> Status {
     ))
 }
 
-/// Creates the Node of a joining machine, unless the same machine has done so before.
+/// Returns the command that creates the Node of a joining machine.
 ///
 /// # Errors
-/// Fails if the name is not a valid Node name or belongs to another machine.
-pub async fn register_node(shared: &MasterContext, name: &str, uid: &str, taint: Option<&str>) -> Result<(), Status> {
-    let (state, cx) = (shared.replica.local_state(), shared.sessions.context());
+/// `INVALID_ARGUMENT` if the name is not a valid Node name, or admission rejects the Node.
+pub async fn node_registration(
+    shared: &MasterContext,
+    state: &State,
+    name: &str,
+    uid: &str,
+    taint: Option<&str>,
+) -> Result<Command, Status> {
+    let cx = shared.sessions.context();
     let intent = sessions::new_node_intent(name, uid, taint, shared.now());
-    let mut command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, &state, &cx)
+    let mut command = admission::admit_intent(intent, WriteBatchAuthor::ControlPlane, state, &cx)
         .await
         .map_err(|rejection| invalid_argument(sessions::KubeletWriteRejection::from(rejection.error).1))?;
-    drop(state);
     command.time_ms = shared.now().as_millisecond();
     command.system = true;
-    match records::propose(&shared.replica, command).await?.rejection {
-        None => Ok(()),
-        Some(StateMachineRejection::AlreadyExists(_)) => {
-            let state = shared.replica.local_state();
-            if state.get(&Key::node(name)).is_some_and(|node| node.header.uid == uid) {
-                return Ok(());
-            }
-            Err(name_taken_error(name))
-        }
-        Some(other) => Err(Status::internal(format!("{other:?}"))),
-    }
+    Ok(command)
 }

@@ -22,8 +22,8 @@ const MAX_FIELD_BYTES: usize = 300;
 const MAX_CSR_BYTES: usize = 4 * 1024;
 /// The number of Nodes beyond which no further machine joins. Kubernetes supports 5,000.
 pub const MAX_NODES: u32 = 10_000;
-/// Maximum number of attempts to update a join token's record when concurrent joins conflict.
-const MAX_CONFLICT_RETRIES: usize = 16;
+/// Time for which an instance may repeat its join, in milliseconds.
+pub(super) const INSTANCE_RETRY_MS: i64 = 60 * 60_000;
 const JOINED_INSTANCES: &str = "joinedinstances";
 /// Minimum time for which the record of a joined instance is kept, in milliseconds, because the cloud's instance lists
 /// lag.
@@ -85,41 +85,11 @@ pub(super) fn check_new_node(state: &State, token: &records::JoinTokenRecord, na
     Ok(())
 }
 
-/// Counts the node `uid` against the limit of its token, if that has one. The same uid counts once.
-pub(super) async fn count_node(
-    replica: &ReplicatedStoreHandle,
-    token_id: &str,
-    uid: &str,
-    now: jiff::Timestamp,
-) -> Result<(), Status> {
-    let key = records::token_key(token_id);
-    for _ in 0..MAX_CONFLICT_RETRIES {
-        let state = replica.local_state();
-        let stored = state.get(&key).map(|record| record.revision).zip(records::token(&state, token_id));
-        let (revision, mut token) = stored.ok_or_else(|| Status::permission_denied("the token was revoked"))?;
-        if token.nodes_max == 0 || !token.node_uids.insert(uid.to_owned()) {
-            return Ok(());
-        }
-        if token.node_uids.len() > token.nodes_max as usize {
-            return Err(Status::permission_denied(format!(
-                "the token has reached its limit of {} nodes; make a new one with `hactl cluster token create`",
-                token.nodes_max
-            )));
-        }
-        let preconditions = vec![Precondition::revision(key.clone(), revision)];
-        let command = records::command(preconditions, records::put(key.clone(), &token, false, now), now);
-        if records::propose(replica, command).await?.rejection.is_none() {
-            return Ok(());
-        }
-    }
-    Err(Status::unavailable("other nodes keep joining with this token; try again"))
-}
-
 /// Verifies that the request comes from the instance that it names, and binds that instance to the request's nonce.
 ///
 /// # Errors
-/// `PERMISSION_DENIED` for a missing or wrong proof, and for an instance that has joined with another nonce.
-/// `UNAVAILABLE` if the cloud provider cannot be reached.
+/// `PERMISSION_DENIED` for a missing or wrong proof, and for an instance that has joined with another nonce or
+/// more than an hour ago. `UNAVAILABLE` if the cloud provider cannot be reached.
 pub(super) async fn admit_instance(
     verifier: Option<&InstanceIdentityVerifier>,
     replica: &ReplicatedStoreHandle,
@@ -147,12 +117,14 @@ pub(super) async fn admit_instance(
     let key = joined_instance_key(name);
     let joined = JoinedCloudInstanceRecord { unique_id: instance.unique_id, joiner: nonce_fingerprint(request) };
     let state = replica.local_state();
+    let may_retry =
+        state.get(&key).is_some_and(|record| now.as_millisecond() - record.header.creation_ms <= INSTANCE_RETRY_MS);
     let expect = match state
         .get(&key)
         .map(|record| (record.revision, records::spec::<JoinedCloudInstanceRecord>(record)))
     {
         None => Precondition::absent(key.clone()),
-        Some((_, Some(earlier))) if earlier == joined => return Ok(()),
+        Some((_, Some(earlier))) if earlier == joined && may_retry => return Ok(()),
         // The cloud has reused the name of a terminated instance.
         Some((revision, Some(earlier))) if earlier.unique_id != joined.unique_id => {
             Precondition::revision(key.clone(), revision)
@@ -283,16 +255,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_token_admits_no_more_nodes_than_its_limit_even_at_the_same_time() {
-        let (replica, _controls) = replica::memory::start_controlled(State::default());
-        records::put_token(&replica, &records::JoinTokenRecord { nodes_max: 2, ..token("a") }, NOW)
-            .await
-            .expect("stored");
-        let joins = ["1", "2", "3", "4"].map(|uid| count_node(&replica, "a", uid, NOW));
-        assert_eq!(futures::future::join_all(joins).await.iter().filter(|result| result.is_ok()).count(), 2);
-        for uid in records::token(&replica.local_state(), "a").expect("stored").node_uids {
-            count_node(&replica, "a", &uid, NOW).await.expect("a repeated join does not count");
-        }
+    async fn an_instance_cannot_replay_its_join_later() {
+        let replica = replica::memory::start();
+        let join = request("boot", "1,n1,pool");
+        assert_eq!(admit(&replica, join.clone()).await, Ok(()));
+
+        let verifier = InstanceIdentityVerifier::new(Arc::new(FakeInstanceAttestation));
+        let later = NOW + jiff::SignedDuration::from_millis(INSTANCE_RETRY_MS + 1);
+        admit_instance(Some(&verifier), &replica, &token("a"), &join, later).await.expect_err("a replay");
     }
 
     #[tokio::test]

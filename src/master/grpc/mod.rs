@@ -6,6 +6,7 @@ pub mod bench;
 pub mod cluster;
 pub mod join;
 pub mod join_checks;
+mod join_receipts;
 pub mod node;
 pub mod peer;
 pub(crate) mod peer_transport;

@@ -20,7 +20,7 @@ use tonic::Request;
 use super::error::RaftMembershipError;
 use crate::config::{Config, MasterBootstrapFile};
 use crate::context::MasterContext;
-use crate::grpc::join::register_node;
+use crate::grpc::join::node_registration;
 use crate::grpc::peer_transport::GrpcPeerTransport;
 use crate::membership::addresses::{member_from_proto, member_to_proto, raft_members};
 use crate::status;
@@ -325,9 +325,11 @@ async fn register_first_member(shared: &MasterContext) -> Result<(), RaftMembers
     let state = shared.replica.read().await?;
     // The Node comes first: once a member is registered, a missing Node counts as deleted.
     if let Some((name, uid)) = local_node(shared)
+        && records::is_cluster_being_created(&state)
         && state.get(&state::Key::node(&name)).is_none()
     {
-        register_node(shared, &name, &uid, None).await?;
+        let command = node_registration(shared, &state, &name, &uid, None).await?;
+        records::check_applied(records::propose(&shared.replica, command).await?)?;
     }
     let own = shared.config.member();
     if records::member(&state, own.id).is_none() {
@@ -338,7 +340,8 @@ async fn register_first_member(shared: &MasterContext) -> Result<(), RaftMembers
             removed: false,
             joiner: String::new(),
         };
-        records::register_member(&shared.replica, &record, shared.now()).await?;
+        let (_, command) = records::registration(&state, &record, shared.now());
+        records::check_applied(records::propose(&shared.replica, command).await?)?;
     }
     Ok(())
 }

@@ -10,8 +10,8 @@ use replica::ReplicatedStoreHandle;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use state::{
-    Command, Key, Precondition, PutObjectOp, Record, State, StateMachineCommandOutcome, StateMachineRejection,
-    StoreTransactionOp, StoredObjectIndexedMetadata,
+    Command, Key, Precondition, PutObjectOp, Record, State, StateMachineCommandOutcome, StoreTransactionOp,
+    StoredObjectIndexedMetadata,
 };
 
 /// The API group of the masters' internal records.
@@ -21,9 +21,6 @@ const MEMBERS: &str = "members";
 const RECOVERY: &str = "recovery";
 /// The header field that marks the record of a removed member.
 const REMOVED_FIELD: &str = "removed";
-
-/// Maximum number of attempts to allocate a member ID when other masters take the same one concurrently.
-const MAX_ATTEMPTS: usize = 16;
 
 /// A join token as stored in the replicated state, with a hash in place of its secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,40 +174,6 @@ pub async fn delete_tokens(
     check_applied(propose(replica, Command { ops, time_ms: now.as_millisecond(), ..Command::default() }).await?)
 }
 
-/// Registers a member under the next free ID, or under the ID that an earlier attempt of the same join was given.
-///
-/// # Errors
-/// Fails if the leader cannot be reached or concurrent joins keep taking the ID.
-pub async fn register_member(
-    replica: &ReplicatedStoreHandle,
-    member: &RaftMemberRecord,
-    now: jiff::Timestamp,
-) -> Result<u64, Status> {
-    for _ in 0..MAX_ATTEMPTS {
-        let state = replica.local_state();
-        let same =
-            |known: &RaftMemberRecord| !known.removed && !known.joiner.is_empty() && known.joiner == member.joiner;
-        if let Some((id, known)) = members(&state).into_iter().find(|(_, known)| same(known)) {
-            if known == *member {
-                return Ok(id);
-            }
-            let key = member_key(id);
-            let preconditions = vec![Precondition::exists(key.clone())];
-            check_applied(propose(replica, command(preconditions, put(key, member, false, now), now)).await?)?;
-            return Ok(id);
-        }
-        let id = last_member_id(&state) + 1;
-        let key = member_key(id);
-        let command = command(vec![Precondition::absent(key.clone())], put(key, member, member.removed, now), now);
-        match propose(replica, command).await?.rejection {
-            None => return Ok(id),
-            Some(StateMachineRejection::AlreadyExists(_) | StateMachineRejection::Conflict(_)) => {}
-            Some(other) => return Err(Status::internal(format!("{other:?}"))),
-        }
-    }
-    Err(Status::unavailable("other masters keep joining; try again"))
-}
-
 /// Updates the addresses in the record of a member, if it has one and they differ.
 ///
 /// # Errors
@@ -250,8 +213,19 @@ pub async fn remove_member(replica: &ReplicatedStoreHandle, id: u64, now: jiff::
     check_applied(propose(replica, command).await?)
 }
 
-/// Returns the next free member ID and the command that registers it. Used offline, during a restore.
+/// Returns a member's ID and the command that registers it. The ID is the next free one, unless an earlier attempt of
+/// the same join has one that was not removed.
 pub fn registration(state: &State, member: &RaftMemberRecord, now: jiff::Timestamp) -> (u64, Command) {
+    let is_same =
+        |known: &RaftMemberRecord| !known.removed && !known.joiner.is_empty() && known.joiner == member.joiner;
+    if let Some((id, _)) = members(state).into_iter().find(|(_, known)| is_same(known))
+        && let Some(stored) = state.get(&member_key(id))
+    {
+        // The revision keeps this write from undoing a concurrent removal.
+        let preconditions = vec![Precondition::revision(member_key(id), stored.revision)];
+        return (id, command(preconditions, put(member_key(id), member, false, now), now));
+    }
+
     let id = last_member_id(state) + 1;
     let key = member_key(id);
     (id, command(vec![Precondition::absent(key.clone())], put(key, member, member.removed, now), now))
@@ -395,7 +369,11 @@ pub async fn propose(replica: &ReplicatedStoreHandle, command: Command) -> Resul
     })
 }
 
-fn check_applied(outcome: StateMachineCommandOutcome) -> Result<(), Status> {
+/// Checks that a command was applied.
+///
+/// # Errors
+/// `ABORTED` if the state machine rejected it.
+pub fn check_applied(outcome: StateMachineCommandOutcome) -> Result<(), Status> {
     match outcome.rejection {
         None => Ok(()),
         Some(refusal) => Err(Status::aborted(format!("conflict with a concurrent change: {refusal:?}"))),

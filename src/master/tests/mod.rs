@@ -17,6 +17,7 @@ mod cluster_api;
 mod epochs;
 mod event_ttl;
 mod heartbeat_timeout;
+mod joins;
 mod limits;
 mod listeners;
 mod machines;

@@ -1,0 +1,89 @@
+//! A join can be retried, but not replayed after its Node or member is removed.
+
+use super::*;
+
+type Client = pb::cluster_client::ClusterClient<tonic::transport::Channel>;
+
+async fn start_cluster() -> (RunningTestMaster, Client) {
+    let master = start_first_master().await;
+    let started = async {
+        while !crate::config::MasterBootstrapFile::load(&master.config.data_dir).expect("readable").started {
+            master.wait_for_leader().await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, started).await.expect("the first member registers in time");
+    let client = master.cluster_client().await;
+    (master, client)
+}
+
+/// Returns a request to join as the node `name`, with a new token. The nonce depends only on the name.
+async fn request(client: &mut Client, name: &str, nodes_max: u32) -> pb::JoinRequest {
+    let options = pb::CreateTokenRequest { master: true, node: true, nodes_max, ..Default::default() };
+    let created = client.create_token(options).await.expect("a token").into_inner();
+    let token = rpc::token::JoinToken::parse(&created.token).expect("valid");
+    let (_, csr) = rpc::pki::signing_request().expect("a key");
+    pb::JoinRequest {
+        token_id: token.id.clone(),
+        token_secret: token.secret.clone(),
+        node: true,
+        name: name.into(),
+        nonce: name.into(),
+        api_address: "127.0.0.1:1".into(),
+        peer_address: "127.0.0.1:2".into(),
+        node_csr_pem: csr.clone(),
+        peer_csr_pem: csr.clone(),
+        api_csr_pem: csr,
+        ..Default::default()
+    }
+}
+
+async fn send(client: &Client, request: &pb::JoinRequest) -> Result<(String, u64), tonic::Code> {
+    let response = client.clone().join(request.clone()).await.map_err(|status| status.code())?.into_inner();
+    Ok((response.node_uid, response.member_id))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_machine_returns_only_with_a_new_token_and_a_new_identity() {
+    let (one, mut client) = start_cluster().await;
+    for (name, nodes_max, master) in [("limited", 1, false), ("unlimited", 0, false), ("master", 0, true)] {
+        let with_role = |request| pb::JoinRequest { master, node: !master, ..request };
+        let first = with_role(request(&mut client, name, nodes_max).await);
+        let second = with_role(request(&mut client, name, nodes_max).await);
+        let (identity, concurrent) = tokio::join!(send(&client, &first), send(&client, &first));
+        assert_eq!(concurrent, identity, "{name}");
+        assert_eq!(send(&client, &second).await, identity, "{name}: a retry with another token");
+
+        let identity = identity.expect(name);
+        client.leave(pb::LeaveRequest { member_id: identity.1, node: name.into() }).await.expect("removed");
+        for replay in [&first, &second] {
+            assert_eq!(send(&client, replay).await, Err(tonic::Code::PermissionDenied), "{name}");
+        }
+
+        let later = with_role(request(&mut client, name, nodes_max).await);
+        assert_ne!(send(&client, &later).await.expect(name), identity);
+        assert_eq!(
+            send(&client, &first).await,
+            Err(tonic::Code::PermissionDenied),
+            "{name}: not the successor's retry"
+        );
+
+        client.revoke_token(pb::RevokeTokenRequest { id: later.token_id.clone() }).await.expect("revoked");
+        assert_eq!(send(&client, &later).await, Err(tonic::Code::PermissionDenied), "{name}");
+    }
+    one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_admits_exactly_its_limit_despite_failed_and_concurrent_joins() {
+    let (one, mut client) = start_cluster().await;
+    let valid = request(&mut client, "failed", 2).await;
+    let invalid = pb::JoinRequest { master: true, peer_csr_pem: String::new(), ..valid.clone() };
+    assert_eq!(send(&client, &invalid).await, Err(tonic::Code::InvalidArgument));
+
+    let requests = ["a", "b", "c", "d"].map(|name| pb::JoinRequest { name: name.into(), ..valid.clone() });
+    let join_all = || futures::future::join_all(requests.iter().map(|request| send(&client, request)));
+    let results = join_all().await;
+    assert_eq!(results.iter().flatten().count(), 2, "{results:?}");
+    assert_eq!(join_all().await, results, "a retry does not count");
+    one.stop().await;
+}
