@@ -4,6 +4,7 @@
 //! **Invariant:** this module imports no handler. `server` dispatches to the handlers, and they import this module.
 
 use std::borrow::Cow;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use control::ReconcileRandomSeedGenerator;
@@ -97,6 +98,8 @@ pub struct RequestContext {
     pub work: LargeRequestWorkerHandle,
     /// The client connection on which the request arrived.
     pub connection: ClientConnectionHandle,
+    /// Whether a write has made a proposal or a linearizable read, so that its result cannot be stale.
+    pub reached_leader: AtomicBool,
 }
 
 impl ApiServer {

@@ -135,12 +135,20 @@ impl ApiServer {
             // Anonymous access to resources is always rejected, even if RBAC would allow it.
             return Err(StatusError::unauthorized());
         }
-        let impersonation = self.impersonate(&user, request.headers())?;
+        let headers = request.headers();
+        let impersonation = self.confirm_denial(route, || self.impersonate(&user, headers)).await?;
         let user = impersonation.as_ref().map_or(user, |(impersonated, _)| impersonated.clone());
         audit_context.impersonated_user = (user != audit_context.user).then(|| user.clone());
-        let permission = self.authorize(route, query, &user, audit_context)?;
+        let permission = self.confirm_denial(route, || self.authorize(route, query, &user, audit_context)).await?;
 
-        let remote_api = self.remote_api(route);
+        let mut remote_api = self.remote_api(route);
+        let mut caught_up = None;
+        if remote_api.is_none() && needs_catch_up(&catalog.kinds, route, query) {
+            caught_up = Some(self.caught_up_catalog().await?);
+            remote_api = self.remote_api(route);
+        }
+        let catalog = caught_up.as_deref().unwrap_or(catalog);
+
         let ending = stream_ending(route, query, remote_api.is_some());
         let mut access = Access::default();
         if ending.is_some() {
@@ -187,6 +195,19 @@ impl ApiServer {
             Some(ending) => response.map(|body| access.guard(body, ending)),
             None => response,
         })
+    }
+
+    /// Runs a check of permissions. If it denies a write, it runs again after a linearizable read, because another
+    /// master may have just acknowledged the permission.
+    async fn confirm_denial<T>(&self, route: &RequestInfo, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+        match check() {
+            Err(error) if error.code == 403 && route.is_write() => {}
+            checked => return checked,
+        }
+
+        self.check_serving()?;
+        self.config.replica.read().await?;
+        check()
     }
 
     /// Returns the aggregated API server that serves the requested resource, if one does.
@@ -272,14 +293,7 @@ impl ApiServer {
         }
         let is_replaced = || RemoteApiService::for_metrics_group(&self.config.replica.local_state(), group).is_some();
         match VirtualMetricsApiGroup::find(group, version) {
-            None if !verbs::custom_resources::needs_catch_up(&catalog.kinds, resource, query) => {
-                self.handle_stored(&catalog.kinds, authorized, request).await
-            }
-            // Another master may have just acknowledged a change of the resource's definition.
-            None => {
-                let catalog = self.caught_up_catalog().await?;
-                self.handle_stored(&catalog.kinds, authorized, request).await
-            }
+            None => self.handle_stored(&catalog.kinds, authorized, request).await,
             Some(_) if is_replaced() => Err(StatusError::no_such_path()),
             Some(VirtualMetricsApiGroup::ResourceMetrics) => {
                 Box::pin(resource_metrics::serve(self, resource, query, request.headers())).await
@@ -326,6 +340,8 @@ impl ApiServer {
             warnings,
             work,
             connection,
+            // This master has caught up before it routed the write of a custom object.
+            reached_leader: kind.is_custom().into(),
         };
         // The futures of all verbs together are large, and each enclosing future would be copied with them inside.
         Box::pin(verbs::dispatch(call, parts, body)).await
@@ -348,6 +364,13 @@ fn stream_ending(route: &RequestInfo, query: &QueryParams, is_aggregated: bool) 
             _ => None,
         },
     }
+}
+
+/// Returns whether another master may have just acknowledged a definition or an APIService that changes the route.
+fn needs_catch_up(kinds: &ServedKindSet, route: &RequestInfo, query: &QueryParams) -> bool {
+    let RequestInfo::Resource(resource) = route else { return false };
+    VirtualMetricsApiGroup::find(&resource.group, &resource.version).is_none()
+        && verbs::custom_resources::needs_catch_up(kinds, resource, query)
 }
 
 fn log_request(route: &RequestInfo, user: &str, status: StatusCode, elapsed: std::time::Duration) {

@@ -6,6 +6,7 @@
 //!
 //! **Invariant:** the member leads from the start (term 1 for an empty state) until a test changes that.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
@@ -39,6 +40,7 @@ pub fn start_controlled(state: State) -> (ReplicatedStoreHandle, StoreReplicaTes
         writer: Mutex::new(InMemoryStoreWriter { state, last_proposal_id: 0 }),
         leadership: watch::Sender::new(leadership_status(Some(term), term)),
         paused: watch::Sender::new(false),
+        reads: AtomicUsize::new(0),
     });
     (ReplicatedStoreHandle::new(memory.clone()), StoreReplicaTestControls(memory))
 }
@@ -56,6 +58,16 @@ impl StoreReplicaTestControls {
     /// Leaves the replica without a leader, so that proposals and reads fail as unavailable.
     pub fn depose(&self) {
         self.0.leadership.send_modify(|leadership| *leadership = leadership_status(None, leadership.term));
+    }
+
+    /// Makes an earlier state the local one, as on a follower that lags, until the next proposal or linearizable read.
+    pub fn lag(&self, earlier: Arc<State>) {
+        self.0.published.store(earlier);
+    }
+
+    /// Returns the number of linearizable reads so far.
+    pub fn reads(&self) -> usize {
+        self.0.reads.load(Ordering::Relaxed)
     }
 
     /// Blocks proposals and reads until [`Self::resume`] is called.
@@ -81,6 +93,7 @@ struct InMemoryStoreBackend {
     writer: Mutex<InMemoryStoreWriter>,
     leadership: watch::Sender<RaftLeaderAndTerm>,
     paused: watch::Sender<bool>,
+    reads: AtomicUsize,
 }
 
 struct InMemoryStoreWriter {
@@ -139,6 +152,12 @@ impl ReplicatedStoreBackend for InMemoryStoreBackend {
     async fn read(&self) -> Result<Arc<State>, Error> {
         self.wait_until_resumed().await;
         self.term()?;
+        self.reads.fetch_add(1, Ordering::Relaxed);
+
+        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.local_state().applied() != writer.state.applied() {
+            self.published.store(Arc::new(writer.state.clone()));
+        }
         Ok(self.local_state())
     }
 

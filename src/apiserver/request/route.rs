@@ -39,6 +39,12 @@ pub struct ResourceRequestInfo {
 }
 
 impl RequestInfo {
+    /// Returns whether the request has a verb that changes resources.
+    pub fn is_write(&self) -> bool {
+        let Self::Resource(resource) = self else { return false };
+        matches!(resource.verb, "create" | "update" | "patch" | "delete" | "deletecollection")
+    }
+
     /// Parses a request's method and path. `watch` is the value of the `watch` query parameter.
     pub fn parse(method: &Method, path: &str, watch: bool) -> RequestInfo {
         let whole = path;

@@ -24,8 +24,8 @@ pub struct StatusError {
     retry_after_seconds: u32,
     /// Whether the error may be caused by a missing leader. If so, the server appends its diagnosis to the message.
     pub leaderless: bool,
-    /// Whether an admission webhook or policy chose this status, so that its code says nothing about a stale state.
-    pub is_admission_denial: bool,
+    /// Whether an admission webhook denied the write or could not be called.
+    pub is_webhook_rejection: bool,
 }
 
 /// The result of an API request handler.
@@ -41,7 +41,7 @@ impl StatusError {
             continue_token: None,
             retry_after_seconds: 0,
             leaderless: false,
-            is_admission_denial: false,
+            is_webhook_rejection: false,
         }
     }
 
@@ -73,7 +73,7 @@ impl StatusError {
         let retry_after = details.get("retryAfterSeconds").and_then(Value::as_u64);
         let retry_after_seconds = retry_after.and_then(|seconds| u32::try_from(seconds).ok()).unwrap_or(0);
         let reason = reason.into();
-        Self { reason, details, retry_after_seconds, is_admission_denial: true, ..Self::new(code, "", message) }
+        Self { reason, details, retry_after_seconds, ..Self::new(code, "", message) }
     }
 
     /// Creates a 404 NotFound error for an unknown URL path.

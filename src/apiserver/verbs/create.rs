@@ -13,6 +13,7 @@ use crate::request::body;
 use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
 use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{Result, StatusError};
+use crate::verbs::consistency;
 use crate::verbs::custom_resources::{self, EncodedObject};
 use crate::verbs::write::{self, FieldManagerAndSubresource, MAX_ATTEMPTS};
 
@@ -33,7 +34,8 @@ pub async fn create(call: &RequestContext, body: Body) -> Result<Response> {
         return Err(StatusError::bad_request("resourceVersion should not be set on objects to be created"));
     }
     let field_manager = FieldManagerAndSubresource { manager: &options.manager, subresource: "", is_apply: false };
-    responder.write_result(create_object(call, object, &field_manager, &options).await?)
+    let create = || create_object(call, &object, &field_manager, &options);
+    responder.write_result(consistency::decide(call, options.dry_run, create).await?)
 }
 
 /// Admits and stores a decoded new object. Also used when an apply, or a PUT of some kinds, names an object that does
@@ -43,35 +45,27 @@ pub async fn create(call: &RequestContext, body: Body) -> Result<Response> {
 /// Fails if admission or validation rejects the object, the name exists, or the write fails.
 pub async fn create_object(
     call: &RequestContext,
-    mut decoded: Value,
+    decoded: &Value,
     field_manager: &FieldManagerAndSubresource<'_>,
     options: &ApiWriteQueryOptions,
 ) -> Result<ApiWriteResponse> {
-    let base = meta::text(&decoded, &["metadata", "generateName"]).to_owned();
-    let generated = meta::name(&decoded).is_empty() && !base.is_empty();
-    meta::remove(&mut decoded, &["metadata", "resourceVersion"]);
+    let base = meta::text(decoded, &["metadata", "generateName"]).to_owned();
+    let generated = meta::name(decoded).is_empty() && !base.is_empty();
     let attempts = if generated { MAX_GENERATE_NAME_ATTEMPTS } else { MAX_ATTEMPTS };
     let mut attempt = 0;
-    // The local state may be stale, so a 403 or 404 is checked again after a linearizable read.
-    let mut fresh = false;
     loop {
         attempt += 1;
         let mut cx = call.server.context();
         let mut object = decoded.clone();
+        meta::remove(&mut object, &["metadata", "resourceVersion"]);
         if generated {
             meta::generate_name(&mut object, cx.next_random());
         }
         let name = meta::name(&object).to_owned();
-        let state = write::read_state(call, fresh).await?;
+        let state = call.replica().local_state();
         custom_resources::check_creatable(call, &name, &state)?;
         let written = (&mut object, None);
-        match write::admit(call, AdmissionOperation::Create, written, Some(field_manager), &mut cx, &state).await {
-            Err(error) if !fresh && matches!(error.code, 403 | 404) && !error.is_admission_denial => {
-                fresh = true;
-                continue;
-            }
-            admitted => admitted?,
-        }
+        write::admit(call, AdmissionOperation::Create, written, Some(field_manager), &mut cx, &state).await?;
         if !options.dry_run {
             custom_resources::update_definition_status(call, &mut object, None, &state);
         }

@@ -21,6 +21,7 @@ use crate::request::query::{self, QueryParams};
 use crate::response::custom_objects;
 use crate::response::object::{ApiWriteResponse, ObjectResponseBuilder};
 use crate::response::status::{self, Result, StatusError};
+use crate::verbs::consistency;
 use crate::verbs::custom_resources::{self, EncodedObject};
 use crate::verbs::delete_quarantined;
 use crate::verbs::write::{self, MAX_ATTEMPTS};
@@ -149,7 +150,8 @@ pub async fn delete(call: &RequestContext, body: Body) -> Result<Response> {
     let responder = ObjectResponseBuilder::new(call)?;
     let bytes = body::read(call, body).await?;
     let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
-    let deleted = delete_object(call, &call.key(), &options).await?;
+    let key = call.key();
+    let deleted = consistency::decide(call, options.dry_run, || delete_object(call, &key, &options)).await?;
     if call.kind.resource() == ("batch", "jobs") && options.policy.is_none() {
         call.warnings.add([ORPHANED_PODS_WARNING.to_owned()]);
     }
@@ -180,27 +182,15 @@ pub enum ApiDeleteResult {
 /// # Errors
 /// Fails for a missing object, a failed precondition, a blocked eviction, or too many conflicts.
 pub async fn delete_object(call: &RequestContext, key: &Key, options: &DeleteOptions) -> Result<ApiDeleteResult> {
-    // An eviction needs the most recent state of the PodDisruptionBudget.
-    let mut fresh = options.is_eviction;
     let attempts = if options.is_eviction { MAX_EVICTION_ATTEMPTS } else { MAX_ATTEMPTS };
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
-        let state = write::read_state(call, fresh).await?;
-        let error = match state.get(key) {
-            None => StatusError::not_found(&call.kind, &key.name),
-            Some(record) => match try_delete(call, key, &state, record, options).await {
-                Ok(Some(removal)) => return Ok(removal),
-                Ok(None) => StatusError::modified(&call.kind, &key.name),
-                Err(error) if !fresh && matches!(error.code, 404 | 409) => error,
-                Err(error) => return Err(error),
-            },
-        };
-        if fresh && (error.code == 404 || attempt >= attempts) {
-            return Err(error);
+    for _ in 0..attempts {
+        let state = call.replica().local_state();
+        let record = state.get(key).ok_or_else(|| StatusError::not_found(&call.kind, &key.name))?;
+        if let Some(removal) = try_delete(call, key, &state, record, options).await? {
+            return Ok(removal);
         }
-        fresh = true;
     }
+    Err(StatusError::modified(&call.kind, &key.name))
 }
 
 /// Tries to delete one version of an object. Returns `None` if a concurrent write changed it.

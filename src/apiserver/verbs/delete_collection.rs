@@ -7,9 +7,10 @@ use control::object::header::ObjectHeader;
 use futures::{StreamExt, stream};
 
 use super::delete::{self, DeleteOptions};
-use super::list;
+use super::{consistency, list};
 use crate::context::RequestContext;
 use crate::request::body;
+use crate::request::query::ReadConsistency;
 use crate::response::custom_objects::CustomObjectReader;
 use crate::response::list::ListResponseItemSource;
 use crate::response::render::ObjectJsonRenderer;
@@ -28,7 +29,14 @@ pub async fn delete(call: RequestContext, body: Body) -> Result<Response> {
     let renderer = ObjectJsonRenderer::new(&call, accepted.representation)?;
     let bytes = body::read(&call, body).await?;
     let options = DeleteOptions::parse(&call.query, body::decode_optional(&call.headers, &bytes)?.as_ref())?;
-    let list_options = call.list_options(false)?;
+    let mut list_options = call.list_options(false)?;
+
+    // Also with `resourceVersion=0`, which would miss the objects that this master has not seen yet.
+    consistency::catch_up(&call).await?;
+    if matches!(list_options.consistency, ReadConsistency::MostRecent) {
+        list_options.consistency = ReadConsistency::Any;
+    }
+
     let mut page = list::read_page(&call, &list_options).await?;
     let fields = &list_options.selectors.selectable_fields;
     if let Some(reader) = CustomObjectReader::new(&call).filter(|_| !fields.is_empty()) {

@@ -1,6 +1,7 @@
 //! The verb handlers, generic over all kinds, and the dispatch by verb and subresource.
 
 pub(crate) mod component_status;
+pub(crate) mod consistency;
 pub(crate) mod create;
 pub(crate) mod custom_resources;
 pub(crate) mod delete;
@@ -44,8 +45,11 @@ pub async fn dispatch(call: RequestContext, parts: Parts, body: Body) -> Result<
         return component_status::serve(&call).await;
     }
     custom_resources::prepare_schemas(&call).await;
-    if !resource.subresource.is_empty() {
-        quarantine::check(&call.replica().local_state(), &call.key()).map_err(StatusError::internal)?;
+    let check_quarantine = || quarantine::check(&call.replica().local_state(), &call.key());
+    if !resource.subresource.is_empty() && check_quarantine().is_err() {
+        // The object may have been replaced through another master.
+        consistency::catch_up(&call).await?;
+        check_quarantine().map_err(StatusError::internal)?;
     }
     let verb = resource.verb;
     match resource.subresource.as_str() {

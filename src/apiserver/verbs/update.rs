@@ -1,7 +1,7 @@
 //! The update (PUT) and patch verbs, for objects and for subresources such as `status`, `scale` and `finalize`.
 //!
 //! Both use the same loop: read the current version, compute the next one, and propose it with the current revision as
-//! a precondition. After a conflict a PATCH is retried on the newer version; a PUT is retried only if it has no
+//! a precondition. After a conflict the request is retried on the newer version, where it fails if it names the older
 //! resourceVersion. Server-side apply is a PATCH that can also create the object.
 
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use objects::{FieldError, FieldErrorType, meta};
 use serde_json::Value;
 use state::{Precondition, Record, StateMachineRejection, StoreTransactionOp};
 
-use super::create;
 use super::custom_resources::{self, EncodedObject};
+use super::{consistency, create};
 use crate::codec::json::ParsedRequestBody;
 use crate::context::RequestContext;
 use crate::request::query::{ApiWriteQueryOptions, FieldValidation, WriteVerb};
@@ -93,32 +93,43 @@ pub async fn update_or_patch(call: &RequestContext, body: Body) -> Result<Respon
         },
         is_apply: verb == WriteVerb::Apply,
     };
+    let update = || update_object(call, &change, &field_manager, &options);
+    responder.write_result(consistency::decide(call, options.dry_run, update).await?)
+}
+
+/// Updates or creates the object, and retries after a conflicting write.
+async fn update_object(
+    call: &RequestContext,
+    change: &RequestedObjectUpdate,
+    field_manager: &FieldManagerAndSubresource<'_>,
+    options: &ApiWriteQueryOptions,
+) -> Result<ApiWriteResponse> {
+    let key = call.key();
     let mut attempt = 0;
-    // The local state may be stale, so a 404 or 409 is checked again after a linearizable read.
-    let mut fresh = false;
     loop {
         attempt += 1;
-        let state = write::read_state(call, fresh).await?;
-        let result = match state.get(&call.key()) {
-            Some(record) => try_update(call, &state, record, &change, &field_manager, &options).await,
-            None => match (&change, fresh) {
-                (RequestedObjectUpdate::Put(parsed), true)
-                    if call.kind.create_on_update && call.resource.subresource.is_empty() =>
-                {
-                    create_by_put(call, parsed, &field_manager, &options).await.map_err(UpdateAttemptError::from_create)
-                }
-                (RequestedObjectUpdate::Apply(applied), true) if call.resource.subresource.is_empty() => {
-                    create_by_apply(call, applied, &field_manager, &options)
-                        .await
-                        .map_err(UpdateAttemptError::from_create)
-                }
-                _ => Err(UpdateAttemptError::Final(StatusError::not_found(&call.kind, &call.resource.name))),
-            },
+        let mut state = call.replica().local_state();
+        if state.get(&key).is_none() {
+            // Admission must not see the creation of an object that exists.
+            consistency::catch_up(call).await?;
+            state = call.replica().local_state();
+        }
+
+        let result = match (state.get(&key), change) {
+            (Some(record), _) => try_update(call, &state, record, change, field_manager, options).await,
+            (None, RequestedObjectUpdate::Put(parsed))
+                if call.kind.create_on_update && call.resource.subresource.is_empty() =>
+            {
+                create_by_put(call, parsed, field_manager, options).await.map_err(UpdateAttemptError::from_create)
+            }
+            (None, RequestedObjectUpdate::Apply(applied)) if call.resource.subresource.is_empty() => {
+                create_by_apply(call, applied, field_manager, options).await.map_err(UpdateAttemptError::from_create)
+            }
+            (None, _) => return Err(StatusError::not_found(&call.kind, &call.resource.name)),
         };
         match result {
-            Ok(written) => return responder.write_result(written),
-            Err(UpdateAttemptError::Retryable(_)) if attempt < MAX_ATTEMPTS => fresh = true,
-            Err(UpdateAttemptError::Final(error)) if !fresh && matches!(error.code, 404 | 409) => fresh = true,
+            Ok(written) => return Ok(written),
+            Err(UpdateAttemptError::Retryable(_)) if attempt < MAX_ATTEMPTS => {}
             Err(UpdateAttemptError::Retryable(error) | UpdateAttemptError::Final(error)) => return Err(error),
         }
     }
@@ -160,7 +171,7 @@ async fn try_update(
     call.kind.normalize(&mut old);
     let mut cx = call.server.context();
     let mut object = updated_object(call, change, &old, field_manager, options, &cx)?;
-    let has_resource_version = check_preconditions(call, &object, record)?;
+    check_preconditions(call, &object, record)?;
     let finalizers = namespace_finalizers(call, &object);
     write::admit(call, AdmissionOperation::Update, (&mut object, Some(&old)), Some(field_manager), &mut cx, state)
         .await?;
@@ -190,20 +201,12 @@ async fn try_update(
             let revision = outcome.revisions.first().copied().filter(|revision| *revision != 0);
             Ok(write::result(call, StatusCode::OK, put, revision.unwrap_or(outcome.revision)).await?)
         }
-        Some(rejection) if custom_resources::is_definition_conflict(call, &rejection) => {
-            Err(UpdateAttemptError::Retryable(write::rejection_error(call, &call.resource.name, rejection)))
-        }
-        // Another definition has taken a name meanwhile, which the next attempt reports in a condition.
-        Some(rejection @ StateMachineRejection::AlreadyAllocated(_))
-            if call.kind.resource() == objects::crd::RESOURCE =>
-        {
-            Err(UpdateAttemptError::Retryable(write::rejection_error(call, &call.resource.name, rejection)))
-        }
-        Some(rejection @ (StateMachineRejection::Conflict(_) | StateMachineRejection::AlreadyAllocated(_)))
-            if !has_resource_version =>
-        {
-            Err(UpdateAttemptError::Retryable(write::rejection_error(call, &call.resource.name, rejection)))
-        }
+        // The object, its definition or an allocation has changed. The next attempt starts from the current state.
+        Some(
+            rejection @ (StateMachineRejection::Conflict(_)
+            | StateMachineRejection::NotFound(_)
+            | StateMachineRejection::AlreadyAllocated(_)),
+        ) => Err(UpdateAttemptError::Retryable(write::rejection_error(call, &call.resource.name, rejection))),
         Some(rejection) => Err(UpdateAttemptError::Final(write::rejection_error(call, &call.resource.name, rejection))),
     }
 }
@@ -303,9 +306,8 @@ fn namespace_finalizers(call: &RequestContext, object: &Value) -> Option<Value> 
     (call.resource.subresource == "finalize").then(requested)
 }
 
-/// Checks the UID and resourceVersion of the updated object. Returns whether the client required a specific
-/// resourceVersion.
-fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -> Result<bool> {
+/// Checks the UID and resourceVersion of the updated object.
+fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -> Result<()> {
     let uid = meta::uid(object);
     // For a patch, validation reports that the UID is immutable.
     let is_validated = call.resource.verb == "patch" && call.resource.subresource.is_empty();
@@ -325,13 +327,12 @@ fn check_preconditions(call: &RequestContext, object: &Value, record: &Record) -
                 FieldError::new("metadata.resourceVersion", FieldErrorType::Invalid, "must be specified for an update");
             return Err(StatusError::invalid(&call.kind, &call.resource.name, &[error.with_value(0.into())]));
         }
-        return Ok(false);
+        return Ok(());
     }
     if version != record.revision.to_string() {
         return Err(StatusError::modified(&call.kind, &call.resource.name));
     }
-    // A patch starts from the current object, so its resourceVersion comes from the client only if the patch sets it.
-    Ok(put)
+    Ok(())
 }
 
 async fn create_by_put(
@@ -346,7 +347,7 @@ async fn create_by_put(
         let reason = format!("Precondition failed: UID in precondition: {}, UID in object meta: ", meta::uid(&object));
         return Err(StatusError::conflict(&call.kind, &call.resource.name, reason));
     }
-    create::create_object(call, object, field_manager, options).await
+    create::create_object(call, &object, field_manager, options).await
 }
 
 async fn create_by_apply(
@@ -363,7 +364,7 @@ async fn create_by_apply(
     }
     let mut object = field_manager.apply(call, None, applied, options.force, &call.server.context())?;
     write::check_name_and_namespace(call, &mut object)?;
-    create::create_object(call, object, field_manager, options).await
+    create::create_object(call, &object, field_manager, options).await
 }
 
 /// Decodes the YAML or JSON configuration of a server-side apply, and checks it against the URL and the schema.

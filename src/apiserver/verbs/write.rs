@@ -2,6 +2,7 @@
 //! converts rejections to API errors.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use control::admission::dynamic::{AdmissionRequestOptions, GroupVersion};
 use control::admission::{
@@ -246,7 +247,11 @@ pub async fn admit_with_options(
         call.warnings.add(crate::response::warnings::unknown_annotations(&call.kind.plural, object, old));
     }
     call.warnings.add(diagnostics.warnings);
-    admitted.map_err(|error| write_error(&call.kind, meta::name(object), error))
+    admitted.map_err(|error| {
+        let mut status = write_error(&call.kind, meta::name(object), error);
+        status.is_webhook_rejection = diagnostics.is_webhook_rejection;
+        status
+    })
 }
 
 /// The field manager and subresource of a write, which are recorded in `managedFields` as the owner of the written
@@ -361,6 +366,8 @@ pub async fn propose(
     budget::puts(&command)
         .try_for_each(|put| budget::check_share(&call.replica().local_state(), put))
         .map_err(|share| StatusError::insufficient_storage(share.to_string()))?;
+    // Also if the proposal fails, because a write whose outcome is unknown must not be decided again.
+    call.reached_leader.store(true, Ordering::Relaxed);
     Ok(call.replica().propose(command).await?)
 }
 
@@ -420,12 +427,4 @@ pub fn rejection_error(call: &RequestContext, name: &str, rejection: StateMachin
             StatusError::forbidden(kind, name, admission::quota_exceeded_message(&exceeded))
         }
     }
-}
-
-/// Returns this master's local state, or the result of a linearizable read if `fresh` is set.
-///
-/// # Errors
-/// Fails if the linearizable read fails.
-pub async fn read_state(call: &RequestContext, fresh: bool) -> Result<Arc<State>> {
-    if fresh { Ok(call.replica().read().await?) } else { Ok(call.replica().local_state()) }
 }

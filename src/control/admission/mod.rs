@@ -133,6 +133,8 @@ pub struct AdmissionWarningsAndAnnotations {
     pub warnings: Vec<String>,
     /// Annotations for the request's audit event.
     pub audit_annotations: Vec<(String, String)>,
+    /// Whether a webhook denied the write, or failed closed.
+    pub is_webhook_rejection: bool,
 }
 
 type MutatingAdmissionFn = fn(&mut AdmissionRequest<'_>, &State) -> Result<(), AdmissionError>;

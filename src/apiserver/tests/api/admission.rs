@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{MAPS, PODS, TestApiResponse, TestApiServer};
 
 #[path = "../../../../tests/support/webhooks.rs"]
-mod webhooks;
+pub(crate) mod webhooks;
 
 const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
 

@@ -3,7 +3,6 @@
 mod admission;
 mod admission_policies;
 mod aggregation;
-mod apply;
 mod auth;
 mod custom_kinds;
 mod definitions;
@@ -19,7 +18,7 @@ mod response_formats;
 mod served_versions;
 mod subresources;
 mod unstored;
-mod warnings;
+mod writes;
 
 use std::sync::Arc;
 

@@ -16,6 +16,7 @@ use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
 use crate::response::object::ObjectResponseBuilder;
 use crate::response::status::{Result, StatusError};
 use crate::reviews;
+use crate::verbs::consistency;
 use crate::verbs::delete::{self, DeleteOptions};
 use crate::verbs::write::{self, MAX_ATTEMPTS};
 use crate::workers::record_bytes;
@@ -45,6 +46,7 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
     };
     let name = &name.to_owned();
     meta::set(&mut binding, &["metadata", "namespace"], call.resource.namespace.as_str().into());
+    consistency::catch_up(call).await?;
     admit_create(call, name, &mut binding, options.dry_run).await?;
     let target = meta::text(&binding, &["target", "kind"]);
     if meta::text(&binding, &["target", "name"]).is_empty() || !matches!(target, "" | "Node") {
@@ -59,7 +61,7 @@ pub async fn bind(call: &RequestContext, body: Body) -> Result<Response> {
     }
     let key = control::object::record::key(&call.kind, &call.resource.namespace, name);
     for attempt in 1.. {
-        let state = write::read_state(call, true).await?;
+        let state = call.replica().local_state();
         let record = state.get(&key).ok_or_else(|| StatusError::not_found(&call.kind, name))?;
         call.work.reserve(record_bytes(record)).await?;
         let cx = call.server.context();
@@ -163,6 +165,8 @@ pub async fn evict(call: &RequestContext, body: Body) -> Result<Response> {
     };
     let dry_run = delete_options(&eviction)?.dry_run;
     meta::set(&mut eviction, &["metadata", "namespace"], call.resource.namespace.as_str().into());
+    // No precondition would notice a PodDisruptionBudget that this master has not seen yet.
+    consistency::catch_up(call).await?;
     admit_create(call, &call.resource.name, &mut eviction, dry_run).await?;
     let mut options = delete_options(&eviction)?;
     options.dry_run |= dry_run;

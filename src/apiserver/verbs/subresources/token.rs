@@ -13,7 +13,7 @@ use crate::request::body;
 use crate::request::query::{ApiWriteQueryOptions, WriteVerb};
 use crate::response::status::{Result, StatusError};
 use crate::reviews;
-use crate::verbs::read;
+use crate::verbs::consistency;
 
 /// Issues a token for the named ServiceAccount.
 ///
@@ -31,13 +31,14 @@ pub async fn issue(call: &RequestContext, body: Body) -> Result<Response> {
         &parsed.duplicates,
         &unknown,
     )?);
+    consistency::catch_up(call).await?;
     super::admission::admit_create(call, &call.resource.name, &mut request, options.dry_run).await?;
     check_name_and_namespace(call, &request)?;
     let keys = call.server.config.tokens.as_ref();
     let keys = keys.ok_or_else(|| StatusError::unavailable("ServiceAccount tokens are not enabled on this server"))?;
 
     let params = token_params(call, &request);
-    let state = read::state_for(call.replica(), crate::request::query::ReadConsistency::MostRecent).await?;
+    let state = call.replica().local_state();
     let mut cx = call.server.context();
     let id = cx.uid();
     let claims =

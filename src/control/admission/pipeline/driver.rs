@@ -27,6 +27,7 @@ pub async fn admit(write: &mut WriteUnderAdmission<'_>) -> Result<(), WriteAdmis
     if admitted.is_err() {
         write.diagnostics.warnings.clear();
     }
+    write.diagnostics.is_webhook_rejection = request.diagnostics.is_webhook_rejection;
     write.diagnostics.warnings.append(&mut request.diagnostics.warnings);
     write.diagnostics.audit_annotations.append(&mut request.diagnostics.audit_annotations);
     admitted

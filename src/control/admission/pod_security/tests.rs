@@ -187,6 +187,7 @@ fn pods_are_rejected_and_templates_get_warnings() {
     let plain = pod(json!({}), json!({}));
     let would = format!("would violate {}", message("restricted", PLAIN));
     let reported = AdmissionWarningsAndAnnotations {
+        is_webhook_rejection: false,
         warnings: vec![would.clone()],
         audit_annotations: vec![
             ("pod-security.kubernetes.io/enforce-policy".into(), "baseline:latest".into()),

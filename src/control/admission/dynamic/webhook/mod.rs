@@ -335,6 +335,11 @@ impl AdmissionWebhook {
         suffix: &str,
         diagnostics: &mut AdmissionWarningsAndAnnotations,
     ) -> Result<Option<Value>, AdmissionError> {
+        diagnostics.is_webhook_rejection |= match &result {
+            Ok(response) => response.denial.is_some(),
+            Err(_) => !self.fails_open,
+        };
+
         let name = &self.id.name;
         let response = match result {
             Ok(response) => response,

@@ -3,7 +3,7 @@
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{DEPLOYMENTS, MAPS, TestApiResponse, TestApiServer};
+use crate::{DEPLOYMENTS, MAPS, TestApiResponse, TestApiServer};
 
 impl TestApiServer {
     async fn apply(&self, path: &str, query: &str, body: Value) -> TestApiResponse {

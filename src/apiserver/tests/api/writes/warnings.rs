@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{MAPS, PODS, TestApiServer};
+use crate::{MAPS, PODS, TestApiServer};
 
 #[tokio::test]
 async fn error_responses_carry_earlier_warnings() {
