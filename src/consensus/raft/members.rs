@@ -235,11 +235,11 @@ impl RaftInstance {
                 None => Err(self.not_leader()),
                 // Leadership has moved to another member, which is all that was requested.
                 Some(leader)
-                    if change == MembershipChange::Transfer(0) && asked.is_some_and(|asked| asked != leader.id) =>
+                    if matches!(change, MembershipChange::Transfer(to) if to == 0 || to == leader.id)
+                        && asked.is_some_and(|asked| asked != leader.id) =>
                 {
                     return Ok(());
                 }
-                Some(leader) if matches!(change, MembershipChange::Transfer(to) if to == leader.id) => return Ok(()),
                 Some(leader) => {
                     // A new leader gets a fresh timeout.
                     let previous_leader = asked.replace(leader.id);
@@ -521,12 +521,17 @@ impl RaftInstance {
     /// leader until the next election.
     pub(crate) async fn transfer_to(&self, to: MemberId) -> Result<(), Error> {
         self.ensure_leader()?;
+        let members = self.members();
+        let target = members.iter().find(|one| one.member.id == to && one.voter);
+        if to == self.id || target.is_none() {
+            // No other member takes part in these results, so a deposed leader would return them too.
+            self.reads.leader_index().await.map_err(|_| self.not_leader())?;
+        }
         if to == self.id {
             return Ok(());
         }
-        let members = self.members();
-        let known = members.iter().find(|one| one.member.id == to);
-        let target = known.filter(|one| one.voter).ok_or_else(|| Error::Invalid(format!("member {to} is no voter")))?;
+
+        let target = target.ok_or_else(|| Error::Invalid(format!("member {to} is no voter")))?;
         let live = self.live_voters(|live| live.contains(&to)).await;
         // Missing responses mean nothing if this member is no longer the leader.
         self.ensure_leader()?;

@@ -212,3 +212,13 @@ async fn a_directory_of_another_member_or_cluster_is_rejected() {
     let rejected = cluster.start(1).await;
     assert!(matches!(rejected, Err(Error::Mismatch(_))), "{:?}", rejected.err());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_is_cut_off_does_not_confirm_a_transfer_to_itself() {
+    let cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Tasks).await;
+    let leader = cluster.leader().await;
+    cluster.members[&leader].request_leader_transfer(leader).await.expect("it leads already");
+
+    cluster.net.set_cut(leader, true);
+    cluster.members[&leader].request_leader_transfer(leader).await.expect_err("no majority confirms it");
+}

@@ -90,6 +90,14 @@ impl Cluster for ClusterAdminGrpcService {
             require_admin(&request)?;
         }
         let leave_request = request.into_inner();
+        // This master may not have heard of a member that has just joined. Other removals need no read, so that a
+        // master with a full disk can still remove itself.
+        let members = self.0.members();
+        let is_removable = members.len() > 1 && members.iter().any(|member| member.id == leave_request.member_id);
+        if leave_request.member_id != 0 && !is_removable {
+            self.linearizable_read().await?;
+        }
+
         // Check before anything is changed.
         self.check_not_last_member(leave_request.member_id)?;
         if !leave_request.node.is_empty() {

@@ -190,6 +190,8 @@ impl NodeSessionManager {
                 tokio::time::sleep(NODE_ADDRESS_CHECK_INTERVAL).await;
             }
         }
+        // Whether a proposal or a linearizable read has brought the local state up to date.
+        let mut reached_leader = false;
         for _ in 0..MAX_ATTEMPTS {
             let Some(mut permit) = self.wait_to_write(class).await else {
                 return reject_for_load("the master is overloaded".into());
@@ -205,7 +207,22 @@ impl NodeSessionManager {
                 })
             });
             let decision = self.await_admission((node, class), &mut permit, decided).await;
+
+            // The kubelet does not repeat a write after a final response, so that must not come from a stale state.
+            let is_final = !matches!(decision, Ok(Some(_)) | Err(KubeletWriteRejection(429 | 503, _)));
+            if is_final && !reached_leader {
+                let current = match self.replica().read().await {
+                    Ok(current) => current,
+                    Err(error) => return respond(503, error.to_string()),
+                };
+                reached_leader = true;
+                let is_still_stored = decision.is_ok() && has_same_pod(&request, node, &state, &current);
+                if current.applied() != state.applied() && !is_still_stored {
+                    continue;
+                }
+            }
             drop(state);
+
             let done = || rejected_part.clone().map_or(respond(200, String::new()), |reason| respond(409, reason));
             let mut command = match decision {
                 Ok(Some(command)) => command,
@@ -222,6 +239,7 @@ impl NodeSessionManager {
             // Events and mirror pods are the first writes that a full store rejects.
             let system = !matches!(request, NodeWrite::Event(_) | NodeWrite::Mirror(_));
             command.system = system;
+            reached_leader = true;
             match self.replica().propose(command).await {
                 Ok(outcome) => match outcome.rejection {
                     None => return done(),
@@ -336,6 +354,15 @@ impl NodeSessionManager {
         meta::set(&mut object, &["metadata", "annotations", node_restriction::WIREGUARD_KEY], public_key.into());
         write::update(&key, current, &object, &self.context())
     }
+}
+
+/// Returns whether a request is a pod's status, and two states agree on that pod and its Node. This spares a busy
+/// master from decoding every unchanged status twice.
+fn has_same_pod(request: &NodeWrite, node: &str, before: &State, after: &State) -> bool {
+    let NodeWrite::PodStatus(status) = request else { return false };
+    let revision = |state: &State, key: &Key| state.get(key).map(|record| record.revision);
+    let keys = [record::key(&builtin::POD, &status.namespace, &status.name), Key::node(node)];
+    keys.iter().all(|key| revision(before, key) == revision(after, key))
 }
 
 /// Decides a node's request from one state snapshot and admits the result. Returns the command to propose, if any.

@@ -206,7 +206,12 @@ fn last_member_id(state: &State) -> u64 {
 /// # Errors
 /// Fails if the leader cannot be reached.
 pub async fn remove_member(replica: &ReplicatedStoreHandle, id: u64, now: jiff::Timestamp) -> Result<(), Status> {
-    let Some(mut current) = member(&replica.local_state(), id) else { return Ok(()) };
+    let mut state = replica.local_state();
+    if member(&state, id).is_none() {
+        state = replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    }
+
+    let Some(mut current) = member(&state, id) else { return Ok(()) };
     current.removed = true;
     let key = member_key(id);
     let command = command(vec![Precondition::exists(key.clone())], put(key, &current, true, now), now);
@@ -416,6 +421,25 @@ pub fn spec<T: DeserializeOwned>(record: &Record) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_master_that_lags_revokes_a_new_member() {
+        let (replica, controls) = replica::memory::start_controlled(State::default());
+        let stale = replica.local_state();
+        let member = RaftMemberRecord {
+            name: "m".into(),
+            peer_address: String::new(),
+            api_address: String::new(),
+            removed: false,
+            joiner: String::new(),
+        };
+        let (id, command) = registration(&stale, &member, jiff::Timestamp::UNIX_EPOCH);
+        replica.propose(command).await.expect("registered");
+
+        controls.lag(stale);
+        remove_member(&replica, id, jiff::Timestamp::UNIX_EPOCH).await.expect("removed");
+        assert!(is_removed(&replica.read().await.expect("a leader"), id));
+    }
 
     #[test]
     fn a_join_token_round_trips_through_its_record() {

@@ -36,9 +36,16 @@ fn sessions_with_settings(
     state: State,
     settings: control::ControllerAndAdmissionConfig,
 ) -> (NodeSessionManager, SessionWatchSenders) {
+    sessions_on(replica::memory::start_with(state), settings)
+}
+
+fn sessions_on(
+    replica: ReplicatedStoreHandle,
+    settings: control::ControllerAndAdmissionConfig,
+) -> (NodeSessionManager, SessionWatchSenders) {
     let senders = SessionWatchSenders::default();
     let parts = NodeSessionDependencies {
-        replica: replica::memory::start_with(state),
+        replica,
         heartbeats: NodeHeartbeats::default(),
         cluster_id: "c".into(),
         epoch: 1,

@@ -255,3 +255,28 @@ async fn the_events_of_one_namespace_do_not_use_up_the_rate_of_their_node() {
     assert!(!(0..100).all(|_| charge(json!({"namespace": "tenant"}))));
     assert!(charge(json!({"namespace": "other"})) && charge(json!({"kind": "Node"})));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_master_that_lags_does_not_drop_a_status() {
+    let (replica, controls) = replica::memory::start_controlled(cluster());
+    let sessions = sessions_on(replica.clone(), Default::default()).0;
+    let report = |message: &str| write(&sessions, pod_status("tenant", "web", &json!({"message": message})));
+
+    let without_pod = replica.local_state();
+    replica.propose(put("pods", &pod("tenant", "web", "Pending"))).await.expect("applied");
+    controls.lag(without_pod);
+    assert_eq!(report("first").await, 200);
+
+    let with_first = replica.local_state();
+    let reads = controls.reads();
+    assert_eq!(report("second").await, 200);
+    assert_eq!(controls.reads(), reads, "a write that commits needs no read");
+
+    controls.lag(with_first);
+    assert_eq!(report("first").await, 200);
+    replica.read().await.expect("a leader");
+    assert_eq!(stored(&sessions, "pods", "tenant", "web")["status"]["message"], "first");
+
+    controls.depose();
+    assert_eq!(report("first").await, 503);
+}
