@@ -328,18 +328,30 @@ impl ChaosWorkloadClient {
         request: (Method, String, Option<Value>),
         interpret: impl FnOnce(&Value) -> ChaosClientRequestOutcome,
     ) -> (ChaosClientRequestOutcome, Value) {
+        let is_read = call == ChaosClientRequest::Read;
+        self.call_with(object, call, request, |response| match response {
+            Ok(value) => interpret(value),
+            // A 404 is a valid result for a read.
+            Err(ApiRequestError::Rejected(404, _)) if is_read => ChaosClientRequestOutcome::Value(None, 0),
+            Err(error) => error.clone().outcome(),
+        })
+        .await
+    }
+
+    /// Like [`Self::call`], but `interpret` also converts errors.
+    pub async fn call_with(
+        &mut self,
+        object: &str,
+        call: ChaosClientRequest,
+        request: (Method, String, Option<Value>),
+        interpret: impl FnOnce(&Result<Value, ApiRequestError>) -> ChaosClientRequestOutcome,
+    ) -> (ChaosClientRequestOutcome, Value) {
         let master_client = self.master_client().clone();
-        let number = self.history.begin(self.workload, &self.name, &master_client.master, object, call.clone());
+        let number = self.history.begin(self.workload, &self.name, &master_client.master, object, call);
         let (method, path, body) = request;
         let response = master_client.request(method, &path, body.as_ref()).await;
-        let (outcome, value) = match response {
-            Ok(value) => (interpret(&value), value),
-            // A 404 is a valid result for a read.
-            Err(ApiRequestError::Rejected(404, _)) if call == ChaosClientRequest::Read => {
-                (ChaosClientRequestOutcome::Value(None, 0), Value::Null)
-            }
-            Err(error) => (error.outcome(), Value::Null),
-        };
+        let outcome = interpret(&response);
+        let value = response.unwrap_or(Value::Null);
         self.history.end(number, outcome.clone());
         if matches!(outcome, ChaosClientRequestOutcome::Failed(_) | ChaosClientRequestOutcome::Unknown(_)) {
             self.fail_over().await;

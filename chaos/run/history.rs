@@ -24,6 +24,8 @@ pub type ObservedRevision = u64;
 pub enum ChaosClientRequest {
     /// Reads one object.
     Read,
+    /// Reads only whether one object exists.
+    Exists,
     /// Lists all objects of the workload.
     List,
     Create(String),
@@ -44,7 +46,7 @@ pub enum ChaosClientRequest {
 impl ChaosClientRequest {
     /// Returns whether the request changes the state if it succeeds.
     pub fn is_write(&self) -> bool {
-        !matches!(self, Self::Read | Self::List)
+        !matches!(self, Self::Read | Self::Exists | Self::List)
     }
 }
 

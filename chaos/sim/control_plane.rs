@@ -279,7 +279,11 @@ impl SimControlPlane {
 
     /// Sends one API request as an administrator, and returns the status code and the streaming body.
     pub async fn request_stream(&self, method: Method, path: &str, body: Option<&Value>) -> (u16, Body) {
-        let media = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+        let media = match (&method, body) {
+            (&Method::PATCH, Some(Value::Array(_))) => "application/json-patch+json",
+            (&Method::PATCH, _) => "application/merge-patch+json",
+            _ => "application/json",
+        };
         let body = body.map_or_else(Body::empty, |body| Body::from(body.to_string()));
         let user = UserIdentity::authenticated("someone", vec![MASTERS_GROUP.into()]);
         let request = Request::builder().method(method).uri(path).header("content-type", media).extension(user);

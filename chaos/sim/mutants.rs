@@ -54,6 +54,13 @@ pub const ALL: &[MutationTestBug] = &[
         "a leader serves reads without confirming its leadership",
         1,
     ),
+    exposed_by(
+        &["isolate-leader", "halves"],
+        20,
+        "stale-write",
+        "a write that commits nothing gets its response from the local state",
+        1,
+    ),
     exposed_by(&["kill", "halves"], 10, "lost-event", "a watcher skips the events that did not fit into its batch", 1),
     exposed_by(&["isolate-leader", "power-all", "restart-all"], 20, "forgotten-vote", "a vote is not persisted", 4),
     exposed_by(&["deposed"], 60, "kept-tail", "what a new leader replaced is not removed from the log", 38),

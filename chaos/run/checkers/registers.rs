@@ -38,6 +38,7 @@ fn translate(history: &[&RecordedChaosClientOperation]) -> Vec<search::Lineariza
         .filter_map(|one| {
             let call = match &one.call {
                 ChaosClientRequest::Read => search::SimRegisterOperation::Read,
+                ChaosClientRequest::Exists => search::SimRegisterOperation::Exists,
                 ChaosClientRequest::Create(value) => search::SimRegisterOperation::Create(value.clone()),
                 ChaosClientRequest::Write(value) => search::SimRegisterOperation::Write(value.clone()),
                 ChaosClientRequest::Swap(from, to) => search::SimRegisterOperation::Swap(from.clone(), to.clone()),
@@ -114,6 +115,19 @@ mod tests {
             ((8, 9), ChaosClientRequest::Read, value("4")),
         ]);
         assert_violations(check_registers, hidden, 0);
+    }
+
+    #[test]
+    fn a_probe_must_agree_on_whether_the_register_exists() {
+        for (after_create, after_delete, violations) in [("any", "", 0), ("", "", 1), ("any", "any", 1)] {
+            let history = calls(&[
+                ((0, 1), create("1"), ChaosClientRequestOutcome::Done(1)),
+                ((2, 3), ChaosClientRequest::Exists, value(after_create)),
+                ((4, 5), ChaosClientRequest::Delete, ChaosClientRequestOutcome::Done(2)),
+                ((6, 7), ChaosClientRequest::Exists, value(after_delete)),
+            ]);
+            assert_violations(check_registers, history, violations);
+        }
     }
 
     #[test]

@@ -1,14 +1,17 @@
 //! The `registers` workload: ConfigMaps with one value, replaced by compare-and-swap on the `resourceVersion`.
 //! Even-numbered ones are also written unconditionally, and odd-numbered ones are deleted and recreated. One client is
-//! pinned to each master, so that a partitioned master still gets requests; the others fail over.
+//! pinned to each master, so that a partitioned master still gets requests; the others fail over. Some reads
+//! are [probes](crate::probes).
 
 use std::collections::BTreeMap;
 
+use futures::future::join_all;
 use http::Method;
 use serde_json::Value;
 
 use super::{config_map, create, generation, read_all, replace};
-use crate::run::clients::ChaosWorkloadClient;
+use crate::probes::{self, Observation, Probe};
+use crate::run::clients::{ApiRequestError, ChaosWorkloadClient, revision};
 use crate::run::history::{ChaosClientRequest, ChaosClientRequestOutcome};
 
 /// Number of registers in use at a time.
@@ -37,6 +40,10 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
                 client.write(&name, ChaosClientRequest::Create(new), create(client, "configmaps", object)).await;
                 last_read.remove(&name);
             }
+            Some(current_object) if !current_object.is_null() && dice < 10 => {
+                swap_by_patch(client, &name, value(&current_object).unwrap_or_default(), new).await;
+                last_read.remove(&name);
+            }
             Some(current_object) if !current_object.is_null() && dice < 40 => {
                 let before = value(&current_object).unwrap_or_default();
                 let request = replace(client, "configmaps", &name, object, Some(&current_object));
@@ -59,12 +66,56 @@ pub async fn run(client: &mut ChaosWorkloadClient) {
             _ => {
                 let (outcome, object) = client.read(&name, client.path("configmaps", &name), value).await;
                 if matches!(outcome, ChaosClientRequestOutcome::Value(..)) {
-                    last_read.insert(name, object);
+                    last_read.insert(name.clone(), object);
                 }
             }
         }
+        // These values of the dice follow some writes of each kind.
+        if (30..50).contains(&dice) {
+            probe_every_master(client, &name).await;
+        }
         client.pause(10, 60).await;
     }
+}
+
+async fn swap_by_patch(client: &mut ChaosWorkloadClient, name: &str, from: String, to: String) {
+    let request = (Method::PATCH, client.path("configmaps", name), Some(probes::swap_patch(KEY, &from, &to)));
+    let interpret = |response: &Result<Value, ApiRequestError>| match response {
+        Ok(object) => ChaosClientRequestOutcome::Done(revision(object)),
+        Err(ApiRequestError::Rejected(409, message)) => ChaosClientRequestOutcome::Failed(message.clone()),
+        Err(error) => error.clone().outcome(),
+    };
+    client.call_with(name, ChaosClientRequest::Swap(from, to), request, interpret).await;
+}
+
+/// Sends one probe to all masters at once. The outcome of one that is abandoned stays unknown.
+async fn probe_every_master(client: &mut ChaosWorkloadClient, name: &str) {
+    let probe = Probe::random(&mut client.random);
+    let mut requests = Vec::new();
+    for master in 0..client.masters() {
+        requests.push(tokio::time::timeout(probes::TIMEOUT, send_probe(client.pinned_to(master), probe, name)));
+    }
+    join_all(requests).await;
+}
+
+async fn send_probe(mut client: ChaosWorkloadClient, probe: Probe, name: &str) {
+    let call = if probe.reveals_value() { ChaosClientRequest::Read } else { ChaosClientRequest::Exists };
+    let request = probe.request(&client.path("configmaps", ""), name);
+    let interpret = |response: &Result<Value, ApiRequestError>| {
+        let response = match response {
+            Ok(body) => Ok(body),
+            Err(ApiRequestError::Rejected(code, _)) => Err(*code),
+            Err(error) => return error.clone().outcome(),
+        };
+        match probe.observe(response) {
+            Observation::Absent => ChaosClientRequestOutcome::Value(None, 0),
+            Observation::Present(object) => {
+                ChaosClientRequestOutcome::Value(Some(value(object).unwrap_or_default()), revision(object))
+            }
+            Observation::Nothing => ChaosClientRequestOutcome::Failed(format!("{probe:?}: {response:?}")),
+        }
+    };
+    client.call_with(name, call, request, interpret).await;
 }
 
 /// Reads every register one last time.

@@ -153,6 +153,14 @@ impl<'a> LinearizabilityValueInterner<'a> {
                 }
                 _ => return None,
             },
+            (SimRegisterOperation::Exists, _) => match &one.response {
+                SimRegisterOperationResult::Value(value, _)
+                | SimRegisterOperationResult::ValueWithoutRevision(value) => match value {
+                    Some(_) => LinearizabilityRegisterEffect::NoCreate,
+                    None => LinearizabilityRegisterEffect::NoDelete,
+                },
+                _ => return None,
+            },
             (SimRegisterOperation::List, _) => return None,
             (SimRegisterOperation::Write(value), false) => LinearizabilityRegisterEffect::Write(self.number(value)),
             (SimRegisterOperation::Write(_), true) => LinearizabilityRegisterEffect::Never,
@@ -506,7 +514,9 @@ mod tests {
                     other.response == SimRegisterOperationResult::Unknown || other.ended >= Some(one.begun)
                 });
                 let (is_done, after) = match &one.call {
-                    SimRegisterOperation::Read | SimRegisterOperation::List => (true, current_value),
+                    SimRegisterOperation::Read | SimRegisterOperation::Exists | SimRegisterOperation::List => {
+                        (true, current_value)
+                    }
                     SimRegisterOperation::Write(value) => (true, Some(value.as_str())),
                     SimRegisterOperation::Create(value) => (current_value.is_none(), Some(value.as_str())),
                     SimRegisterOperation::Swap(from, to) => (current_value == Some(from), Some(to.as_str())),

@@ -53,6 +53,8 @@ pub struct SimWatchEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SimRegisterOperation {
     Read,
+    /// Reads only whether the register exists. The value in the response means nothing.
+    Exists,
     Write(String),
     /// Writes the value only if the register does not exist.
     Create(String),
@@ -68,7 +70,7 @@ impl SimRegisterOperation {
     pub fn written_value(&self) -> Option<&str> {
         match self {
             Self::Write(value) | Self::Create(value) | Self::Swap(_, value) => Some(value),
-            Self::Read | Self::Delete | Self::List => None,
+            Self::Read | Self::Exists | Self::Delete | Self::List => None,
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The `configs` workload: clients create, read, list, replace and delete ConfigMaps through any master's API server,
-//! and one client watches them while moving between masters.
+//! and one client watches them while moving between masters. Some reads are [probes](crate::probes).
 //!
 //! As with registers, every value is written once. The HTTP status says whether a request certainly succeeded,
 //! certainly failed, or has an unknown outcome.
@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use state::Revision;
 
 use crate::SeededRng;
+use crate::probes::{self, Observation, Probe};
 use crate::sim::checkers::{SimRegisterOperation, SimRegisterOperationResult, SimWatchEvent};
 use crate::sim::cluster::{SimCluster, SimMasterProcess};
 
@@ -103,7 +104,11 @@ impl SimConfigMapClient {
         let known = self.known.get(config).cloned();
         let (call, method, path, body) = match (self.random.between(0, 100), known) {
             (0..15, _) => (SimRegisterOperation::List, Method::GET, COLLECTION_PATH, None),
-            (15..45, Some((before, revision))) => {
+            (15..25, Some((before, _))) => {
+                let patch = probes::swap_patch("v", &before, &fresh);
+                (SimRegisterOperation::Swap(before, fresh), Method::PATCH, one.as_str(), Some(patch))
+            }
+            (25..45, Some((before, revision))) => {
                 let body = object(config, &fresh, Some(revision));
                 (SimRegisterOperation::Swap(before, fresh), Method::PUT, one.as_str(), Some(body))
             }
@@ -122,12 +127,16 @@ impl SimConfigMapClient {
             biased;
             // The connection is lost.
             () = process.shutdown.cancelled() => (0, Value::Null),
-            response = process.control_plane.request(method, path, body.as_ref()) => response,
+            response = process.control_plane.request(method.clone(), path, body.as_ref()) => response,
         };
         if status == 507 {
             self.world.record_over_quota();
         }
-        let response = classify_response(&call, status, &response_body);
+        let response = match (method, status) {
+            (Method::PATCH, 422) => SimRegisterOperationResult::RejectedWithoutRevision,
+            (Method::PATCH, 409) => SimRegisterOperationResult::Failed,
+            _ => classify_response(&call, status, &response_body),
+        };
         match &response {
             SimRegisterOperationResult::Done(_) | SimRegisterOperationResult::ValueWithoutRevision(Some(_)) => {
                 self.known.insert(config.to_owned(), (value(&response_body), revision(&response_body)));
@@ -136,7 +145,40 @@ impl SimConfigMapClient {
             | SimRegisterOperationResult::DoneWithoutRevision => drop(self.known.remove(config)),
             _ => {}
         }
+        let has_written =
+            matches!(response, SimRegisterOperationResult::Done(_) | SimRegisterOperationResult::DoneWithoutRevision);
         self.world.checker.end(number, response);
+
+        if has_written {
+            let probe = Probe::random(&mut self.random);
+            let processes = self.world.processes();
+            let mut probes = Vec::new();
+            for (_, process) in &processes {
+                probes.push(self.probe(probe, process, config));
+            }
+            join_all(probes).await;
+        }
+    }
+
+    async fn probe(&self, probe: Probe, process: &SimMasterProcess, config: &str) {
+        let call = if probe.reveals_value() { SimRegisterOperation::Read } else { SimRegisterOperation::Exists };
+        let number = self.world.checker.begin(&self.name, &format!("{SCOPE}{config}"), call);
+
+        let (method, path, body) = probe.request(COLLECTION_PATH, config);
+        let (status, body) = tokio::select! {
+            biased;
+            () = process.shutdown.cancelled() => (0, Value::Null),
+            response = process.control_plane.request(method, &path, body.as_ref()) => response,
+            () = tokio::time::sleep(probes::TIMEOUT) => (0, Value::Null),
+        };
+
+        let response = if matches!(status, 200 | 201) { Ok(&body) } else { Err(status) };
+        let result = match probe.observe(response) {
+            Observation::Absent => SimRegisterOperationResult::ValueWithoutRevision(None),
+            Observation::Present(object) => SimRegisterOperationResult::ValueWithoutRevision(Some(value(object))),
+            Observation::Nothing => SimRegisterOperationResult::Failed,
+        };
+        self.world.checker.end(number, result);
     }
 }
 
