@@ -1,5 +1,5 @@
 //! Generates and reads the recovery key. The private key is generated locally and shown once; the cluster receives only
-//! the public key.
+//! the public key and the derived key that authenticates snapshots.
 
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -141,15 +141,16 @@ fn replace_key_file(file: &Path, temp_file: &Path) -> Result<PathBuf> {
     Ok(previous)
 }
 
-/// Sends the public recovery key to the cluster. Returns `false` if `only_first` is set and the cluster already has
-/// another key.
+/// Sends the public recovery key and the authentication key to the cluster. Returns `false` if `only_first` is set and
+/// the cluster already has another key.
 pub async fn set(
     access: &KubeconfigFlags,
     key: &SnapshotRecoveryKey,
     only_first: bool,
 ) -> Result<bool, SetRecoveryKeyError> {
     let mut client = admin::connect(access).await.map_err(SetRecoveryKeyError::Rejected)?;
-    let request = pb::SetRecoveryKeyRequest { recipient: key.recipient(), only_first };
+    let authentication_key = key.authentication_key().to_bytes().into();
+    let request = pb::SetRecoveryKeyRequest { recipient: key.recipient(), only_first, authentication_key };
     match client.set_recovery_key(admin::with_timeout(request)).await {
         Ok(response) => Ok(response.into_inner().changed),
         Err(status) if is_definite_rejection(status.code()) => {

@@ -5,9 +5,9 @@ use tonic::Status;
 
 use crate::context::MasterContext;
 use crate::snapshot::capture::capture;
-use crate::snapshot::key;
+use crate::snapshot::key::{self, AuthenticationKey};
 use crate::snapshot::source::SnapshotPartStream;
-use crate::storage::records;
+use crate::storage::records::{self, SnapshotKeys};
 
 /// Streams a new snapshot file to an administrator.
 ///
@@ -22,18 +22,26 @@ pub async fn save(shared: &MasterContext) -> Result<SnapshotPartStream, Status> 
 /// Sets the recovery key to which snapshot files are encrypted. With `only_first`, an existing key is kept.
 ///
 /// # Errors
-/// Fails if the public key is invalid or there is no leader.
+/// Fails if a key is invalid or there is no leader.
 pub async fn set_key(
     shared: &MasterContext,
     request: pb::SetRecoveryKeyRequest,
 ) -> Result<pb::SetRecoveryKeyResponse, Status> {
     key::recipient(&request.recipient).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let authentication_key = match &request.authentication_key[..] {
+        [] => None,
+        bytes => Some(AuthenticationKey::from_bytes(bytes).map_err(super::invalid_argument)?),
+    };
+
     let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    match records::recovery_recipient(&state) {
-        Some(recipient) if request.only_first => Ok(pb::SetRecoveryKeyResponse { recipient, changed: false }),
+    match records::snapshot_keys(&state) {
+        Some(SnapshotKeys { recipient, .. }) if request.only_first => {
+            Ok(pb::SetRecoveryKeyResponse { recipient, changed: false })
+        }
         _ => {
-            records::put_recovery_recipient(&shared.replica, &request.recipient, shared.now()).await?;
-            Ok(pb::SetRecoveryKeyResponse { recipient: request.recipient, changed: true })
+            let keys = SnapshotKeys { recipient: request.recipient, authentication_key };
+            records::put_snapshot_keys(&shared.replica, &keys, shared.now()).await?;
+            Ok(pb::SetRecoveryKeyResponse { recipient: keys.recipient, changed: true })
         }
     }
 }

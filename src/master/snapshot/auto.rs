@@ -7,20 +7,25 @@
 //! The time of the last snapshot is stored in the replicated state, so that a new leader continues the schedule.
 //!
 //! **Invariant:** only a leader that could record its attempt saves a snapshot, so there is at most one at a time. Only
-//! files with this cluster's automatic snapshot names are ever deleted.
+//! files with this cluster's automatic snapshot names are ever deleted, and a file that someone else adds never
+//! causes the deletion of one within the retention period.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use replica::Term;
 use rpc::pb;
 
+use super::SnapshotFileHeader;
 use super::capture::capture;
 use super::target::AutoSnapshotConfig;
 use crate::Error;
 use crate::context::MasterContext;
 use crate::storage::records::{self, AutomaticSnapshotRecord};
 
+/// The start of the file name of every automatic snapshot.
+const NAME_PREFIX: &str = "hactl-auto-";
 /// Delay before a failed or interrupted automatic snapshot is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum interval between checks whether an automatic snapshot is due.
@@ -50,7 +55,7 @@ pub(crate) async fn run(shared: Arc<MasterContext>, config: AutoSnapshotConfig, 
 async fn wait_for_recovery_key(shared: &MasterContext) {
     loop {
         let state = shared.replica.local_state();
-        if records::recovery_recipient(&state).is_some() {
+        if records::snapshot_keys(&state).is_some() {
             return shared.snapshot_failure.set(None);
         }
         let problem = "saves no automatic snapshots, because the cluster has no recovery key: create one with `hactl \
@@ -71,7 +76,7 @@ pub(crate) fn status(shared: &MasterContext) -> pb::AutomaticSnapshotStatus {
     pb::AutomaticSnapshotStatus {
         enabled: shared.config.automatic_snapshots.is_some(),
         saved: last.saved,
-        location: std::path::Path::new(&last.destination).join(&last.name).display().to_string(),
+        location: Path::new(&last.destination).join(&last.name).display().to_string(),
         master: last.master,
     }
 }
@@ -111,10 +116,10 @@ fn time_until_next(last: Option<AutomaticSnapshotRecord>, now: i64, interval: Du
 
 async fn attempt(shared: &MasterContext, config: &AutoSnapshotConfig, term: Term) {
     match save(shared, config, term).await {
-        Ok(Some(name)) => {
+        Ok(Some(AutomaticSnapshotRecord { name, saved, .. })) => {
             tracing::info!(name, to = %config.target, "automatic snapshot saved");
             metrics::counter!("hactl_snapshots_total", "result" => "saved").increment(1);
-            let kept = prune(config, &shared.config.cluster_id).await;
+            let kept = prune(config, &shared.config.cluster_id, saved).await;
             shared
                 .snapshot_failure
                 .set(kept.err().map(|error| format!("cannot remove old snapshots from {}: {error}", config.target)));
@@ -129,8 +134,12 @@ async fn attempt(shared: &MasterContext, config: &AutoSnapshotConfig, term: Term
     }
 }
 
-/// Saves one automatic snapshot and returns its file name, or `None` if this member no longer leads.
-async fn save(shared: &MasterContext, config: &AutoSnapshotConfig, term: Term) -> Result<Option<String>, Error> {
+/// Saves one automatic snapshot and returns its record, or `None` if this member no longer leads.
+async fn save(
+    shared: &MasterContext,
+    config: &AutoSnapshotConfig,
+    term: Term,
+) -> Result<Option<AutomaticSnapshotRecord>, Error> {
     let to_error = |status: tonic::Status| Error::Rejected(status.message().to_owned());
     let before = records::automatic_snapshot(&shared.replica.local_state()).unwrap_or_default();
     let attempted = AutomaticSnapshotRecord { tried: shared.unix_now(), ..before };
@@ -143,23 +152,47 @@ async fn save(shared: &MasterContext, config: &AutoSnapshotConfig, term: Term) -
     let (name, created) = (name(&shared.config.cluster_id, source.header.created), source.header.created);
     config.target.put(&name, source).await?;
     let (destination, master) = (config.target.to_string(), shared.config.name.clone());
-    let saved = AutomaticSnapshotRecord { saved: created, name: name.clone(), destination, master, ..attempted };
+    let saved = AutomaticSnapshotRecord { saved: created, name, destination, master, ..attempted };
     // A leader that was deposed meanwhile has saved one extra snapshot, which is harmless.
     records::record_automatic_snapshot(&shared.replica, term, &saved, shared.now()).await.map_err(to_error)?;
-    Ok(Some(name))
+    Ok(Some(saved))
 }
 
 fn prefix(cluster_id: &str) -> String {
-    format!("hactl-auto-{cluster_id}-")
+    format!("{NAME_PREFIX}{cluster_id}-")
 }
 
 fn name(cluster_id: &str, created: i64) -> String {
     format!("{}{}.snapshot", prefix(cluster_id), super::compact_time(created))
 }
 
-/// Returns the file names to delete: this cluster's automatic snapshots except the newest `keep`, and the partial files
-/// of earlier ones that a crash has left.
-fn names_to_prune(names: Vec<String>, cluster_id: &str, keep: usize) -> Vec<String> {
+/// Checks that a file with the name of an automatic snapshot has the cluster and the time that the name says.
+///
+/// # Errors
+/// Fails if it has not, as when an old snapshot was copied over the newest one.
+pub fn check_name(file: &Path, header: &SnapshotFileHeader) -> Result<(), Error> {
+    let actual = file.file_name().unwrap_or_default().to_string_lossy();
+    let expected = name(&header.cluster_id, header.created);
+    // A copy may have another ending.
+    if !actual.starts_with(NAME_PREFIX) || actual.starts_with(expected.trim_end_matches(".snapshot")) {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "it was saved at {}, and its name says otherwise: someone may have passed off an older snapshot as a newer \
+         one. To use it anyway, rename it to {expected}",
+        super::display_time(header.created)
+    )))
+}
+
+/// Returns the file names to delete after the snapshot of the Unix time `saved`: this cluster's automatic snapshots
+/// except the newest `keep`, and the partial files of earlier ones that a crash has left.
+///
+/// Others may be able to add files. So names from the future do not count, and those of the last `keep` intervals stay.
+fn names_to_prune(names: Vec<String>, cluster_id: &str, config: &AutoSnapshotConfig, saved: i64) -> Vec<String> {
+    let period_seconds = config.interval.as_secs().saturating_mul(config.keep as u64);
+    let newest_expired = name(cluster_id, saved.saturating_sub_unsigned(period_seconds).max(0));
+    let newest = name(cluster_id, saved);
+
     let prefix = prefix(cluster_id);
     let is_own = |name: &str| {
         let time = name.strip_prefix(&prefix).and_then(|rest| rest.strip_suffix(".snapshot"));
@@ -169,8 +202,10 @@ fn names_to_prune(names: Vec<String>, cluster_id: &str, keep: usize) -> Vec<Stri
     };
     let (mut own, others): (Vec<String>, Vec<String>) = names.into_iter().partition(|name| is_own(name));
     own.sort_unstable();
-    let newest = own.last().cloned().unwrap_or_default();
-    own.truncate(own.len().saturating_sub(keep));
+    own.retain(|name| *name <= newest);
+    own.truncate(own.len().saturating_sub(config.keep));
+    own.retain(|name| *name <= newest_expired);
+
     own.extend(others.into_iter().filter(|name| {
         let complete = name.strip_prefix('.').and_then(|rest| rest.strip_suffix(".partial"));
         complete.is_some_and(|complete| is_own(complete) && complete < newest.as_str())
@@ -178,8 +213,8 @@ fn names_to_prune(names: Vec<String>, cluster_id: &str, keep: usize) -> Vec<Stri
     own
 }
 
-async fn prune(config: &AutoSnapshotConfig, cluster_id: &str) -> Result<(), Error> {
-    for name in names_to_prune(config.target.list().await?, cluster_id, config.keep) {
+async fn prune(config: &AutoSnapshotConfig, cluster_id: &str, saved: i64) -> Result<(), Error> {
+    for name in names_to_prune(config.target.list().await?, cluster_id, config, saved) {
         config.target.remove(&name).await?;
         tracing::info!(name, "old automatic snapshot removed");
     }
@@ -189,6 +224,39 @@ async fn prune(config: &AutoSnapshotConfig, cluster_id: &str) -> Result<(), Erro
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const DAY: i64 = 24 * 3600;
+    /// 2026-01-03 00:00:00 UTC.
+    const NOW: i64 = 1_767_398_400;
+
+    /// Applies the retention of daily snapshots.
+    fn pruned(names: Vec<String>, keep: usize) -> Vec<String> {
+        let target = crate::snapshot::SnapshotDestination::Directory("/".into());
+        let config = AutoSnapshotConfig { interval: Duration::from_secs(DAY as u64), keep, target };
+        names_to_prune(names, "c-1", &config, NOW)
+    }
+
+    #[test]
+    fn added_files_do_not_displace_real_snapshots() {
+        for (real, added) in [([NOW - 9 * DAY, NOW], [NOW + 1, NOW + DAY]), ([NOW - DAY, NOW], [NOW - 2, NOW - 1])] {
+            let names = real.into_iter().chain(added).map(|time| name("c-1", time));
+            assert_eq!(pruned(names.collect(), 2), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn a_snapshot_cannot_take_the_name_of_another() {
+        let header = SnapshotFileHeader { cluster_id: "c-1".into(), created: NOW, ..Default::default() };
+        for (name, is_accepted) in [
+            (name("c-1", NOW), true),
+            (name("c-1", NOW) + ".1", true),
+            ("all.snapshot".to_owned(), true),
+            (name("c-1", NOW + DAY), false),
+            (name("c-2", NOW), false),
+        ] {
+            assert_eq!(check_name(&Path::new("/backups").join(&name), &header).is_ok(), is_accepted, "{name}");
+        }
+    }
 
     #[test]
     fn only_old_automatic_snapshots_of_this_cluster_are_pruned() {
@@ -204,11 +272,11 @@ mod tests {
         ];
         let mut names: Vec<String> = foreign.iter().map(ToString::to_string).collect();
         names.extend([kept[1].clone(), old.clone(), kept[0].clone()]);
-        assert_eq!(names_to_prune(names.clone(), "c-1", 2), [old]);
-        assert_eq!(names_to_prune(names.clone(), "c-1", 9), [""; 0]);
+        assert_eq!(pruned(names.clone(), 2), [old]);
+        assert_eq!(pruned(names.clone(), 9), [""; 0]);
         let [crashed, current] = ["20260101T120000Z", "20260104T000000Z"].map(|time| format!(".{}.partial", own(time)));
         names.extend([crashed.clone(), current]);
-        assert_eq!(names_to_prune(names, "c-1", 9), [crashed]);
+        assert_eq!(pruned(names, 9), [crashed]);
     }
 
     #[test]

@@ -21,15 +21,17 @@ pub async fn capture(shared: &MasterContext) -> Result<SnapshotFileInputs, Statu
     let permit = tokio::time::timeout(BUSY_TIMEOUT, SNAPSHOT_SEMAPHORE.acquire()).await;
     let permit = permit.ok().and_then(Result::ok).ok_or_else(busy)?;
     let state = shared.replica.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let recipient = records::recovery_recipient(&state).ok_or_else(|| {
+    let keys = records::snapshot_keys(&state).ok_or_else(|| {
         Status::failed_precondition(
             "this cluster has no recovery key to encrypt a snapshot to; make one with `hactl cluster recovery-key rotate`",
         )
     })?;
     let config = &shared.config;
-    let header = content::header(&state, &config.cluster_id, config.epoch, shared.unix_now(), &recipient);
+    let header = content::header(&state, &config.cluster_id, config.epoch, shared.unix_now(), &keys.recipient);
     let internal = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
     let bundles = shared.trust.signing_cas().bundles();
+    // A backup without authentication is better than none. The status and `snapshot save` report it.
+    let header_hmac = keys.authentication_key.map_or_else(Vec::new, |key| key.sign(&header.digest()));
     let manifest = SnapshotManifest {
         peer_issuer_pem: bundles.peer,
         node_issuer_pem: bundles.node,
@@ -37,6 +39,7 @@ pub async fn capture(shared: &MasterContext) -> Result<SnapshotFileInputs, Statu
         master_secrets: serde_json::to_vec(&shared.trust.signing_cas().keys_pem()).map_err(|error| internal(&error))?,
         data_keys: shared.keys.to_json().map_err(|error| internal(&error))?,
         settings: crate::config::network_settings(&config.settings).collect(),
+        header_hmac,
         ..SnapshotManifest::default()
     };
     Ok(SnapshotFileInputs { header, state, manifest, _permit: permit })

@@ -3,6 +3,13 @@
 //! Each item is a 4-byte little-endian length and a protobuf message, whose schema is append-only. The rows are those
 //! of `state` without history, in key order. The manifest contains the header's hash, so that the header cannot be
 //! swapped; age itself detects missing or modified data.
+//!
+//! Anyone who knows the public key can create an age file, so the manifest also has an HMAC of that hash. Only the
+//! cluster can compute it, and nobody can copy it out of a file without the recovery key. It shows who chose the age
+//! file key, under which age authenticates every later chunk and the end. Unlike a signature at the end of the file, it
+//! is verified before the first row is read, cannot be stripped, and leaves the file readable after a rollback.
+//!
+//! **Invariant:** the HMAC is as secret as the keys next to it, and never appears outside the encrypted content.
 
 use std::io::{self, BufReader, Read, Write};
 
@@ -18,6 +25,10 @@ use crate::Error;
 const ROW_BATCH_BYTES: usize = 256 << 10;
 /// Maximum size of one snapshot item, in bytes. A row holds one object, which is at most a few MiB.
 const MAX_ITEM_BYTES: u32 = 64 << 20;
+/// Maximum size of the age header, in bytes. With one recipient it has a few hundred, and age sets no limit.
+const MAX_AGE_HEADER_BYTES: u64 = 4096;
+/// The start of the last line of an age header.
+const AGE_HEADER_END: &[u8] = b"\n--- ";
 
 /// The CAs, keys and settings that a snapshot file stores in addition to the state. The schema is append-only.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -43,6 +54,9 @@ pub struct SnapshotManifest {
     /// The network settings fixed by `hactl cluster init`, keyed by name.
     #[prost(btree_map = "string, string", tag = "7")]
     pub settings: std::collections::BTreeMap<String, String>,
+    /// HMAC-SHA256 of `header_sha256` under the [`key::AuthenticationKey`]. Empty if the writer had no such key.
+    #[prost(bytes = "vec", tag = "8")]
+    pub header_hmac: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -150,17 +164,33 @@ pub struct DecryptedSnapshot {
     pub manifest: SnapshotManifest,
     /// The cluster state stored in the snapshot, without history.
     pub state: State,
+    /// Whether the file proved its origin. False only with [`Unauthenticated::Allow`].
+    pub is_authenticated: bool,
 }
 
-/// Decrypts a snapshot file and verifies its checksums, every row and the hash of the resulting state. Blocks, and
-/// needs as much memory as a master of that cluster.
+/// What [`open`] does with a snapshot that has no proof of its origin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unauthenticated {
+    /// Fails before any row is read.
+    Reject,
+    /// Trusts the file. One with an invalid proof is still rejected.
+    Allow,
+}
+
+/// Decrypts a snapshot file and verifies its origin, its checksums, every row and the hash of the resulting state.
+/// Blocks, and needs as much memory as a master of that cluster.
 ///
 /// # Errors
-/// Fails if the file is encrypted to another key or is corrupt.
-pub fn open(input: impl Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnapshot, Error> {
+/// Fails if the file is encrypted to another key, is corrupt or is not authentic.
+pub fn open(
+    input: impl Read,
+    key: &SnapshotRecoveryKey,
+    unauthenticated: Unauthenticated,
+) -> Result<DecryptedSnapshot, Error> {
     let invalid = |what: String| Error::Invalid(what);
     let reader = SnapshotFileReader::begin(input).map_err(|error| invalid(error.to_string()))?;
     let header = reader.header().clone();
+    let header_digest = reader.header_digest();
     if header.recipient != key.recipient() {
         return Err(invalid(format!(
             "the snapshot is encrypted to {}, this recovery key is that of {}: give the key that was current when it was saved",
@@ -170,6 +200,7 @@ pub fn open(input: impl Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnap
     }
     let undecryptable =
         |error: &dyn std::fmt::Display| invalid(format!("it cannot be decrypted with this recovery key: {error}"));
+    let reader = limit_age_header(reader).map_err(|error| undecryptable(&error))?;
     let decryptor = age::Decryptor::new(reader).map_err(|error| undecryptable(&error))?;
     let plain =
         decryptor.decrypt(std::iter::once(&key.0 as &dyn age::Identity)).map_err(|error| undecryptable(&error))?;
@@ -179,9 +210,11 @@ pub fn open(input: impl Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnap
     let Some(SnapshotFileItemKind::Manifest(manifest)) = read_item(&mut plain).map_err(damaged)? else {
         return Err(invalid("its content does not begin with a manifest".into()));
     };
-    if manifest.header_sha256 != header.digest() {
+    if manifest.header_sha256 != header_digest.as_ref() {
         return Err(invalid("its header was exchanged: it is not the one its content was written under".into()));
     }
+    let is_authenticated = authenticate(&manifest, key, unauthenticated)?;
+
     let mut restore = StateFromRowsLoader::new();
     let mut count = 0;
     loop {
@@ -207,7 +240,41 @@ pub fn open(input: impl Read, key: &SnapshotRecoveryKey) -> Result<DecryptedSnap
     if state.revision() != header.revision || format!("{:032x}", state.hash()) != header.state_hash {
         return Err(invalid("its state is not the one its header names".into()));
     }
-    Ok(DecryptedSnapshot { header, manifest, state })
+    Ok(DecryptedSnapshot { header, manifest, state, is_authenticated })
+}
+
+/// Returns the whole input, provided that its age header ends within [`MAX_AGE_HEADER_BYTES`].
+fn limit_age_header(mut input: impl Read) -> io::Result<impl Read> {
+    let mut start = Vec::new();
+    input.by_ref().take(MAX_AGE_HEADER_BYTES).read_to_end(&mut start)?;
+    if !start.windows(AGE_HEADER_END.len()).any(|bytes| bytes == AGE_HEADER_END) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the age header is incomplete or too long"));
+    }
+    Ok(io::Cursor::new(start).chain(input))
+}
+
+/// Verifies the manifest's HMAC. Returns `false` if there is none and that is allowed.
+fn authenticate(
+    manifest: &SnapshotManifest,
+    key: &SnapshotRecoveryKey,
+    unauthenticated: Unauthenticated,
+) -> Result<bool, Error> {
+    if key.authentication_key().verifies(&manifest.header_sha256, &manifest.header_hmac) {
+        return Ok(true);
+    }
+    if !manifest.header_hmac.is_empty() {
+        return Err(Error::Invalid("it is forged: the cluster of this recovery key did not save it".into()));
+    }
+
+    match unauthenticated {
+        Unauthenticated::Allow => Ok(false),
+        Unauthenticated::Reject => Err(Error::Invalid(
+            "it is not authenticated: either an earlier hactl saved it or set its recovery key, or it is forged. \
+             Anyone who could write to its folder or bucket could have created it, and would control the restored \
+             cluster and its machines. If you are sure of its origin, add --allow-unauthenticated"
+                .into(),
+        )),
+    }
 }
 
 fn read_item(plain: &mut impl Read) -> io::Result<Option<SnapshotFileItemKind>> {
@@ -226,6 +293,8 @@ fn read_item(plain: &mut impl Read) -> io::Result<Option<SnapshotFileItemKind>> 
 mod tests {
     use super::*;
     use state::{Command, Key, PutObjectOp, RaftEntryId, StoreTransactionOp, StoredObjectIndexedMetadata};
+
+    const GOLDEN_KEY: &str = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX";
 
     fn fixture_state() -> State {
         let mut state = State::default();
@@ -248,8 +317,115 @@ mod tests {
 
     fn saved(state: &State, key: &SnapshotRecoveryKey) -> Vec<u8> {
         let header = header(state, "c-1", 1, 1_700_000_000, &key.recipient());
-        let manifest = SnapshotManifest { master_secrets: b"[]".to_vec(), ..SnapshotManifest::default() };
-        write(state, &header, manifest, Vec::new()).expect("write")
+        saved_with(state, &header, key.authentication_key().sign(&header.digest()))
+    }
+
+    fn saved_with(state: &State, header: &SnapshotFileHeader, header_hmac: Vec<u8>) -> Vec<u8> {
+        let manifest = SnapshotManifest { master_secrets: b"[]".to_vec(), header_hmac, ..SnapshotManifest::default() };
+        write(state, header, manifest, Vec::new()).expect("write")
+    }
+
+    fn unpack(file: &[u8]) -> (SnapshotFileHeader, Vec<u8>) {
+        let mut reader = SnapshotFileReader::begin(file).expect("begin");
+        let mut content = Vec::new();
+        reader.read_to_end(&mut content).expect("read");
+        (reader.header().clone(), content)
+    }
+
+    /// Builds a file with valid checksums, as an attacker can.
+    fn pack(header: &SnapshotFileHeader, content: &[u8]) -> Vec<u8> {
+        let mut writer = SnapshotFileWriter::begin(Vec::new(), header).expect("begin");
+        writer.write_all(content).expect("write");
+        writer.finish().expect("finish")
+    }
+
+    fn rejection(file: &[u8], key: &SnapshotRecoveryKey, unauthenticated: Unauthenticated) -> String {
+        open(file, key, unauthenticated).err().expect("rejected").to_string()
+    }
+
+    #[test]
+    fn the_public_key_is_not_enough_to_forge_a_snapshot() {
+        let key = SnapshotRecoveryKey::generate();
+        let state = State::default();
+        let header = header(&state, "c-1", 1, 1_700_000_000, &key.recipient());
+
+        let without_hmac = saved_with(&state, &header, Vec::new());
+        assert!(rejection(&without_hmac, &key, Unauthenticated::Reject).contains("--allow-unauthenticated"));
+        assert!(!open(without_hmac.as_slice(), &key, Unauthenticated::Allow).expect("allowed").is_authenticated);
+
+        let of_other_key = SnapshotRecoveryKey::generate().authentication_key().sign(&header.digest());
+        let of_other_header = key.authentication_key().sign(&SnapshotFileHeader::default().digest());
+        for hmac in [of_other_key, of_other_header, vec![0]] {
+            let error = rejection(&saved_with(&state, &header, hmac), &key, Unauthenticated::Allow);
+            assert!(error.starts_with("it is forged"), "{error}");
+        }
+    }
+
+    #[test]
+    fn changed_content_is_rejected_despite_valid_checksums() {
+        const AGE_NONCE_BYTES: usize = 16;
+        const AGE_CHUNK_BYTES: usize = (64 << 10) + 16;
+        let key = SnapshotRecoveryKey::generate();
+        let state = fixture_state();
+        let (header, real) = unpack(&saved(&state, &key));
+        let (_, forged) = unpack(&saved_with(&state, &header, Vec::new()));
+        let second_chunk = |content: &[u8]| {
+            let last_line = content.windows(5).position(|bytes| bytes == AGE_HEADER_END).expect("a header") + 1;
+            let length = content[last_line..].iter().position(|byte| *byte == b'\n').expect("a line") + 1;
+            last_line + length + AGE_NONCE_BYTES + AGE_CHUNK_BYTES
+        };
+        let (first, rest) = real.split_at(second_chunk(&real));
+        let mut flipped = real.clone();
+        flipped[real.len() / 2] ^= 1;
+
+        for content in [
+            flipped,
+            first.to_vec(),
+            real[..real.len() - 1].to_vec(),
+            [first, rest, b"x"].concat(),
+            [first, &rest[AGE_CHUNK_BYTES..]].concat(),
+            [first, &forged[second_chunk(&forged)..]].concat(),
+        ] {
+            let error = rejection(&pack(&header, &content), &key, Unauthenticated::Allow);
+            assert!(error.contains("content is damaged"), "{error}");
+        }
+    }
+
+    #[test]
+    fn hostile_headers_are_rejected() {
+        let key = SnapshotRecoveryKey::generate();
+        let file = saved(&fixture_state(), &key);
+        let (header, content) = unpack(&file);
+
+        let mut extended = header.encode_to_vec();
+        let chunks = &file[20 + extended.len()..];
+        let unknown_field = [15 << 3, 1];
+        extended.extend(unknown_field);
+        let length = (extended.len() as u32).to_le_bytes();
+        let crc = crc32fast::hash(&extended).to_le_bytes();
+        let with_escape = SnapshotFileHeader { recipient: "\x1b[2J".into(), ..header.clone() };
+        let many_recipients = format!("age-encryption.org/v1\n{}", "-> a\n\n".repeat(1000));
+
+        for (file, reason) in [
+            ([&file[..12], &length, &crc, &extended, chunks].concat(), "exchanged"),
+            (pack(&with_escape, &content), "control characters"),
+            (pack(&header, many_recipients.as_bytes()), "too long"),
+        ] {
+            let error = rejection(&file, &key, Unauthenticated::Allow);
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    /// Encryption is randomized, so these files are read and not compared. They must never be written again.
+    #[test]
+    fn golden_files_stay_readable() {
+        let key = SnapshotRecoveryKey::parse(GOLDEN_KEY).expect("a key");
+        let path = |name: &str| format!("{}/../../tests/golden/snapshot/{name}.bin", env!("CARGO_MANIFEST_DIR"));
+        for (name, is_authenticated) in [("authenticated", true), ("unauthenticated", false)] {
+            let file = std::fs::read(path(name)).expect("golden file");
+            let opened = open(file.as_slice(), &key, Unauthenticated::Allow).expect(name);
+            assert_eq!(opened.is_authenticated, is_authenticated);
+        }
     }
 
     #[test]
@@ -260,7 +436,7 @@ mod tests {
         let (header, sums) = check(file.as_slice()).expect("checked");
         assert_eq!((header.revision, header.objects), (300, 100));
         assert!(sums.chunks > 1);
-        let opened = open(file.as_slice(), &key).expect("opened");
+        let opened = open(file.as_slice(), &key, Unauthenticated::Reject).expect("opened");
         assert_eq!(opened.manifest.master_secrets, b"[]");
         assert_eq!(opened.state.hash(), state.hash());
         assert_eq!(opened.state.compacted(), state.revision());
@@ -274,18 +450,14 @@ mod tests {
     fn a_wrong_key_or_a_swapped_header_is_rejected() {
         let (state, key) = (fixture_state(), SnapshotRecoveryKey::generate());
         let file = saved(&state, &key);
-        let error = open(file.as_slice(), &SnapshotRecoveryKey::generate()).err().expect("another key").to_string();
+        let error = rejection(&file, &SnapshotRecoveryKey::generate(), Unauthenticated::Allow);
         assert!(error.contains(&key.recipient()), "{error}");
 
         // Combine the chunks of one file with the header of another.
-        let mut content = Vec::new();
-        SnapshotFileReader::begin(file.as_slice()).expect("begin").read_to_end(&mut content).expect("read");
-        let lie = SnapshotFileHeader { epoch: 9, ..header(&state, "c-1", 1, 1_700_000_000, &key.recipient()) };
-        let mut writer = SnapshotFileWriter::begin(Vec::new(), &lie).expect("begin");
-        writer.write_all(&content).expect("write");
-        let forged = writer.finish().expect("finish");
+        let (header, content) = unpack(&file);
+        let forged = pack(&SnapshotFileHeader { epoch: 9, ..header }, &content);
         assert!(check(forged.as_slice()).is_ok(), "its checksums hold");
-        let error = open(forged.as_slice(), &key).err().expect("forged").to_string();
+        let error = rejection(&forged, &key, Unauthenticated::Allow);
         assert!(error.contains("exchanged"), "{error}");
     }
 }

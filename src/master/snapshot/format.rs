@@ -172,6 +172,7 @@ impl<W: Write> Write for SnapshotFileWriter<W> {
 pub struct SnapshotFileReader<R: Read> {
     input: R,
     header: SnapshotFileHeader,
+    header_digest: digest::Digest,
     chunk: Vec<u8>,
     at: usize,
     totals: SnapshotChunkTotals,
@@ -207,10 +208,19 @@ impl<R: Read> SnapshotFileReader<R> {
         }
         whole.update(&fixed);
         whole.update(&header);
+
+        let header_digest = digest::digest(&digest::SHA256, &header);
         let header = SnapshotFileHeader::decode(header.as_slice()).map_err(|_| corrupt("the header is damaged"))?;
+        // These are printed before the file is authenticated.
+        let texts = [&header.cluster_id, &header.recipient, &header.version, &header.state_hash];
+        if texts.iter().any(|text| text.contains(char::is_control)) {
+            return Err(corrupt("the header contains control characters"));
+        }
+
         Ok(Self {
             input,
             header,
+            header_digest,
             chunk: Vec::new(),
             at: 0,
             totals: SnapshotChunkTotals::default(),
@@ -222,6 +232,11 @@ impl<R: Read> SnapshotFileReader<R> {
     /// Returns the snapshot file's header.
     pub fn header(&self) -> &SnapshotFileHeader {
         &self.header
+    }
+
+    /// Returns the SHA-256 hash of the header as it is in the file, including fields that this version does not know.
+    pub fn header_digest(&self) -> digest::Digest {
+        self.header_digest
     }
 
     /// Reads and verifies the rest of the file, and returns its header and totals.

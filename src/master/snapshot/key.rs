@@ -1,14 +1,18 @@
-//! The recovery key, to which snapshot files are encrypted. The cluster stores only the public key. The administrator
-//! keeps the private key, in the format of `age-keygen`.
+//! The recovery key, to which snapshot files are encrypted. The administrator keeps the private key, in the format of
+//! `age-keygen`. The cluster stores the public key and an [`AuthenticationKey`], neither of which decrypts anything.
 
 use std::str::FromStr;
 
 use age::secrecy::ExposeSecret;
 use age::x25519::{Identity, Recipient};
+use ring::hmac;
+use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
 const PREFIX: &str = "AGE-SECRET-KEY-1";
+/// The context of the derivation of an [`AuthenticationKey`]. It is part of the snapshot format.
+const AUTHENTICATION_CONTEXT: &[u8] = b"hactl snapshot authentication v1";
 
 /// The private age key that decrypts a cluster's snapshot files.
 pub struct SnapshotRecoveryKey(pub(super) Identity);
@@ -45,6 +49,16 @@ impl SnapshotRecoveryKey {
         self.0.to_public().to_string()
     }
 
+    /// Derives the key with which the cluster authenticates its snapshots: HKDF-Extract (RFC 5869) with SHA-256,
+    /// of the private key's upper-case text.
+    pub fn authentication_key(&self) -> AuthenticationKey {
+        let salt = hmac::Key::new(hmac::HMAC_SHA256, AUTHENTICATION_CONTEXT);
+        let derived = hmac::sign(&salt, self.0.to_string().expose_secret().as_bytes());
+        let mut key = AuthenticationKey([0; 32]);
+        key.0.copy_from_slice(derived.as_ref());
+        key
+    }
+
     /// Returns the contents of a recovery key file: a comment, the public key and the private key.
     pub fn file(&self) -> String {
         format!(
@@ -58,6 +72,39 @@ impl SnapshotRecoveryKey {
 impl std::fmt::Debug for SnapshotRecoveryKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "SnapshotRecoveryKey({}, secret withheld)", self.recipient())
+    }
+}
+
+/// The secret HMAC-SHA256 key that a cluster shares with the holder of its recovery key.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct AuthenticationKey([u8; 32]);
+
+impl AuthenticationKey {
+    /// Parses the result of [`Self::to_bytes`].
+    ///
+    /// # Errors
+    /// Fails unless there are 32 bytes.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
+        bytes.try_into().map(Self).map_err(|_| Error::Invalid("authentication_key: must have 32 bytes".into()))
+    }
+
+    /// Returns the secret, to be sent to a master.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.0.to_vec()
+    }
+
+    pub(super) fn sign(&self, message: &[u8]) -> Vec<u8> {
+        hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), message).as_ref().to_vec()
+    }
+
+    pub(super) fn verifies(&self, message: &[u8], tag: &[u8]) -> bool {
+        hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), message, tag).is_ok()
+    }
+}
+
+impl std::fmt::Debug for AuthenticationKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("AuthenticationKey(secret withheld)")
     }
 }
 

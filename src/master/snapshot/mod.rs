@@ -3,7 +3,7 @@
 //!
 //! - [`mod@format`]: the container format and its checksums, readable without a key.
 //! - [`content`]: the encrypted content, written from a state and read back into one.
-//! - [`key`]: the recovery key.
+//! - [`key`]: the recovery key, and the authentication key that is derived from it.
 //! - [`auto`]: the snapshots that the leader saves periodically to a [`target`].
 
 pub mod auto;
@@ -15,10 +15,15 @@ mod s3;
 pub(crate) mod source;
 pub mod target;
 
-pub use content::{DecryptedSnapshot, SnapshotManifest, check, open};
+pub use content::{DecryptedSnapshot, SnapshotManifest, Unauthenticated, check, open};
 pub use format::{SnapshotChunkTotals, SnapshotFileHeader};
 pub use key::SnapshotRecoveryKey;
 pub use target::{AutoSnapshotConfig, SnapshotDestination};
+
+/// The warning about a cluster that cannot authenticate its snapshots, with the remedy.
+pub const UNAUTHENTICATED_WARNING: &str = "snapshots are not authenticated, so restoring one needs \
+    --allow-unauthenticated: once all masters and this command are upgraded, run `hactl cluster recovery-key rotate` \
+    and save a snapshot";
 
 /// Formats a Unix time in seconds for display, such as `2026-11-21 05:15:00 UTC`.
 pub fn display_time(seconds: i64) -> String {

@@ -50,7 +50,9 @@ impl SnapshotFileInputs {
     pub fn stream(self) -> SnapshotPartStream {
         let (parts, stream) = mpsc::channel(MAX_BUFFERED_PARTS);
         tokio::task::spawn_blocking(move || {
-            let out = BufWriter::with_capacity(PART_BYTES, SnapshotDownloadWriter(parts.clone()));
+            let authenticated = !self.manifest.header_hmac.is_empty();
+            let writer = SnapshotDownloadWriter { parts: parts.clone(), authenticated };
+            let out = BufWriter::with_capacity(PART_BYTES, writer);
             let written = self.write(out).and_then(|out| out.into_inner().map_err(io::IntoInnerError::into_error));
             if let Err(error) = written {
                 // The error may be that the receiver was dropped.
@@ -62,14 +64,18 @@ impl SnapshotFileInputs {
 }
 
 /// A writer that sends its bytes as the messages of a snapshot download.
-struct SnapshotDownloadWriter(mpsc::Sender<Result<pb::SnapshotPart, Status>>);
+struct SnapshotDownloadWriter {
+    parts: mpsc::Sender<Result<pb::SnapshotPart, Status>>,
+    authenticated: bool,
+}
 
 impl Write for SnapshotDownloadWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let taken = bytes.len().min(PART_BYTES);
-        let part = pb::SnapshotPart { data: bytes::Bytes::copy_from_slice(&bytes[..taken]) };
+        let data = bytes::Bytes::copy_from_slice(&bytes[..taken]);
+        let part = pb::SnapshotPart { data, authenticated: self.authenticated };
         let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the receiver disconnected");
-        self.0.blocking_send(Ok(part)).map_err(gone)?;
+        self.parts.blocking_send(Ok(part)).map_err(gone)?;
         Ok(taken)
     }
 

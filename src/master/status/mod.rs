@@ -227,6 +227,9 @@ pub async fn cluster_status(shared: &MasterContext) -> pb::ClusterStatusResponse
         automatic_snapshots: Some(crate::snapshot::auto::status(shared)),
         ..Default::default()
     };
+    if crate::storage::records::snapshot_keys(&state).is_some_and(|keys| keys.authentication_key.is_none()) {
+        response.notices.push(crate::snapshot::UNAUTHENTICATED_WARNING.to_owned());
+    }
     crate::upgrade::report::add_to_cluster_status(&mut response, &shared.replica.local_state());
     response
 }

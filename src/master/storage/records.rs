@@ -14,6 +14,8 @@ use state::{
     StoredObjectIndexedMetadata,
 };
 
+use crate::snapshot::key::AuthenticationKey;
+
 /// The API group of the masters' internal records.
 pub const GROUP: &str = "hactl.io";
 const TOKENS: &str = "jointokens";
@@ -71,10 +73,15 @@ pub struct RaftMemberRecord {
     pub joiner: String,
 }
 
-/// The public key to which snapshot files are encrypted.
+/// What the cluster knows of its recovery key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct SnapshotEncryptionKeyRecord {
-    recipient: String,
+pub struct SnapshotKeys {
+    /// The public key to which snapshot files are encrypted.
+    pub recipient: String,
+    /// The key that authenticates them. `None` if an earlier version set the recovery key. It is not encrypted at rest,
+    /// because a leader of such a version would delete a rotated encryption key that this record still needs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authentication_key: Option<AuthenticationKey>,
 }
 
 /// The status of the leader's automatic snapshots, stored in the replicated state.
@@ -257,9 +264,9 @@ pub fn recovery_key_filter() -> replica::watch::WatchFilter {
     replica::watch::WatchFilter::resource(key.group, key.resource).named(key.name)
 }
 
-/// Returns the public key to which snapshot files are encrypted, or `None` if the cluster has no recovery key.
-pub fn recovery_recipient(state: &State) -> Option<String> {
-    spec::<SnapshotEncryptionKeyRecord>(state.get(&recovery_key())?).map(|key| key.recipient)
+/// Returns the keys that protect snapshot files, or `None` if the cluster has no recovery key.
+pub fn snapshot_keys(state: &State) -> Option<SnapshotKeys> {
+    spec(state.get(&recovery_key())?)
 }
 
 /// Returns the ID of the active Secret encryption key, or `None` before the first rotation.
@@ -311,17 +318,16 @@ fn active_key_key() -> Key {
     Key::new(GROUP, "datakeys", "", "active")
 }
 
-/// Stores the public key to which snapshot files are encrypted.
+/// Stores the keys that protect snapshot files.
 ///
 /// # Errors
 /// Fails if the leader cannot be reached.
-pub async fn put_recovery_recipient(
+pub async fn put_snapshot_keys(
     replica: &ReplicatedStoreHandle,
-    recipient: &str,
+    keys: &SnapshotKeys,
     now: jiff::Timestamp,
 ) -> Result<(), Status> {
-    let key = SnapshotEncryptionKeyRecord { recipient: recipient.to_owned() };
-    let command = command(Vec::new(), put(recovery_key(), &key, false, now), now);
+    let command = command(Vec::new(), put(recovery_key(), keys, false, now), now);
     check_applied(propose(replica, command).await?)
 }
 
@@ -439,6 +445,17 @@ mod tests {
         controls.lag(stale);
         remove_member(&replica, id, jiff::Timestamp::UNIX_EPOCH).await.expect("removed");
         assert!(is_removed(&replica.read().await.expect("a leader"), id));
+    }
+
+    #[test]
+    fn the_stored_forms_of_the_snapshot_keys_never_change() {
+        let earlier = serde_json::json!({"recipient": "age1x"});
+        let current = serde_json::json!({"recipient": "age1x", "authentication_key": vec![7; 32]});
+        for stored in [earlier, current] {
+            let keys: SnapshotKeys = serde_json::from_value(stored.clone()).expect("readable");
+            assert_eq!(serde_json::json!(keys), stored);
+            assert!(!format!("{keys:?}").contains('7'), "the secret is not logged");
+        }
     }
 
     #[test]

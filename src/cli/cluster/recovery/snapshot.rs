@@ -14,7 +14,9 @@ use daemon::installation::{
 use daemon::settings::SettingFlags;
 use daemon::{advertise, cleanup, config, lock, prepare, setting, systemd};
 use master::membership::epoch;
-use master::snapshot::{self, DecryptedSnapshot, SnapshotChunkTotals, SnapshotFileHeader};
+use master::snapshot::{
+    self, DecryptedSnapshot, SnapshotChunkTotals, SnapshotFileHeader, SnapshotRecoveryKey, Unauthenticated,
+};
 use rpc::{pb, pki};
 use serde_json::json;
 
@@ -44,7 +46,7 @@ const REJOIN_WARNING: &str = "The snapshot has other issuers than the cluster ha
 pub enum SnapshotCommand {
     /// Save the whole cluster to one file, encrypted to the recovery key
     Save(SnapshotSaveArgs),
-    /// Verify a snapshot's checksums, and with the recovery key also its contents
+    /// Verify a snapshot's checksums, and with the recovery key also its origin and contents
     Verify(SnapshotVerifyArgs),
     /// Restore the cluster from a snapshot, with this machine as its only master
     Restore(Box<SnapshotRestoreArgs>),
@@ -126,16 +128,21 @@ impl SnapshotSaveArgs {
         let mut parts = client.save_snapshot(pb::SaveSnapshotRequest {}).await.map_err(admin::rpc_error)?.into_inner();
         let write_failed = || format!("cannot write {}", pending.display());
         let mut bytes = 0;
+        let mut is_authenticated = false;
         loop {
             let part = tokio::time::timeout(RECEIVE_TIMEOUT, parts.message()).await;
             let part = part.context("timed out waiting for the master; try again")?;
             let Some(part) = part.map_err(admin::rpc_error)? else { break };
             file.write_all(&part.data).with_context(write_failed)?;
+            is_authenticated = part.authenticated;
             bytes += part.data.len() as u64;
             progress.update_on_terminal(&format!("{} KiB", bytes >> 10));
         }
         file.sync_all().with_context(write_failed)?;
         progress.done("received");
+        if !is_authenticated {
+            note(snapshot::UNAUTHENTICATED_WARNING);
+        }
         Ok(())
     }
 }
@@ -177,18 +184,38 @@ fn check(file: &Path) -> Result<(SnapshotFileHeader, SnapshotChunkTotals)> {
     snapshot::check(open(file)?).with_context(|| format!("{} cannot be used", file.display()))
 }
 
+/// The `--allow-unauthenticated` flag of the commands that decrypt a snapshot.
+#[derive(Clone, Copy, Debug, clap::Args)]
+struct TrustFlag {
+    /// Accept a snapshot without proof of its origin, such as one of an earlier hactl. Whoever could write to its
+    /// folder or bucket could have forged it
+    #[arg(long)]
+    allow_unauthenticated: bool,
+}
+
+/// Decrypts and verifies a snapshot file in memory. Blocks.
+fn decrypt(file: &Path, key: &SnapshotRecoveryKey, trust: TrustFlag) -> Result<DecryptedSnapshot> {
+    let unauthenticated = if trust.allow_unauthenticated { Unauthenticated::Allow } else { Unauthenticated::Reject };
+    let unusable = || format!("{} cannot be used", file.display());
+    let opened = snapshot::open(open(file)?, key, unauthenticated).with_context(unusable)?;
+    snapshot::auto::check_name(file, &opened.header).with_context(unusable)?;
+    Ok(opened)
+}
+
 /// Verify a snapshot file
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Verify the checksums
   hactl cluster snapshot verify cluster.snapshot
 
-  # Also prove that the recovery key decrypts it
+  # Also prove that the cluster saved it, and that the recovery key decrypts it
   hactl cluster snapshot verify cluster.snapshot --recovery-key-file recovery.key")]
 pub struct SnapshotVerifyArgs {
     file: PathBuf,
     #[command(flatten)]
     key: RecoveryKeyFlag,
+    #[command(flatten)]
+    trust: TrustFlag,
     /// Output format: `json`
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
@@ -198,18 +225,19 @@ impl SnapshotVerifyArgs {
     async fn run(self) -> Result<()> {
         let key = self.key.find()?;
         let file = self.file.clone();
-        let (header, sums, opened) = blocking(move || {
+        let has_key = key.is_some();
+        let (header, sums, is_authenticated) = blocking(move || {
             let (header, sums) = check(&file)?;
-            let opened = match &key {
-                Some(key) => Some(snapshot::open(open(&file)?, key).context("the content cannot be used")?),
-                None => None,
-            };
-            Ok((header, sums, opened.is_some()))
+            let Some(key) = key else { return Ok((header, sums, false)) };
+            // The file may have been replaced since it was checked, so report the header that was authenticated.
+            let opened = decrypt(&file, &key, self.trust)?;
+            Ok((opened.header, sums, opened.is_authenticated))
         })
         .await?;
         if self.output.is_some() {
             let mut document = to_json(&self.file, &header, sums);
-            document["contentVerified"] = json!(opened);
+            document["contentVerified"] = json!(has_key);
+            document["authenticated"] = json!(is_authenticated);
             println!("{}", serde_json::to_string_pretty(&document)?);
             return Ok(());
         }
@@ -223,7 +251,12 @@ impl SnapshotVerifyArgs {
         );
         println!("recipient   {}", header.recipient);
         println!("checksums   {} and the whole file: valid", pluralize(sums.chunks, "chunk"));
-        if opened {
+        if is_authenticated {
+            println!("origin      authenticated with the recovery key");
+        } else {
+            println!("origin      not authenticated; the file could be forged");
+        }
+        if has_key {
             println!("content     decrypted; every row is valid and the recomputed state hash matches");
         } else {
             println!("content     not checked; --recovery-key-file checks it too");
@@ -245,6 +278,8 @@ pub struct SnapshotRestoreArgs {
     file: PathBuf,
     #[command(flatten)]
     key: RecoveryKeyFlag,
+    #[command(flatten)]
+    trust: TrustFlag,
     #[command(flatten)]
     data_dir: DataDirFlag,
     /// Address or name at which users, nodes and other masters reach this machine [default: unchanged, or the address
@@ -288,10 +323,14 @@ impl SnapshotRestoreArgs {
         let file = self.file.clone();
         let opened = blocking(move || {
             check(&file)?;
-            snapshot::open(open(&file)?, &key).with_context(|| format!("{} cannot be used", file.display()))
+            decrypt(&file, &key, self.trust)
         })
         .await?;
-        progress.done("intact");
+        progress.done(if opened.is_authenticated {
+            "intact and authenticated"
+        } else {
+            "intact, but not authenticated"
+        });
 
         let mut flags = self.flags.clone();
         flags.add_from_snapshot(&opened.manifest.settings)?;

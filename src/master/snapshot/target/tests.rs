@@ -11,7 +11,7 @@ use object_store::aws::AmazonS3Builder;
 use state::{Command, Key, PutObjectOp, RaftEntryId, State, StoreTransactionOp, StoredObjectIndexedMetadata};
 
 use super::*;
-use crate::snapshot::{SnapshotRecoveryKey, open};
+use crate::snapshot::{SnapshotRecoveryKey, Unauthenticated, open};
 
 #[test]
 fn only_absolute_paths_and_s3_urls_are_destinations() {
@@ -136,7 +136,7 @@ async fn snapshots_can_be_written_listed_and_deleted() {
                 bucket.objects.lock().expect("lock")["backups/one/one.snapshot"].clone()
             }
         };
-        assert_eq!(open(bytes.as_slice(), &key).expect("whole").header.objects, 1, "{target}");
+        assert_eq!(open(bytes.as_slice(), &key, Unauthenticated::Allow).expect("whole").header.objects, 1, "{target}");
         target.remove("one.snapshot").await.expect("remove");
         assert_eq!(target.list().await.expect("names"), [""; 0], "{target}");
     }
