@@ -171,6 +171,10 @@ impl<'de> Deserializer<'de> for LenientDeserializer<'de> {
         if name == "Quantity" && self.value.is_null() {
             return visitor.visit_newtype_struct(0_i64.into_deserializer());
         }
+        // Only a required time gets here as null, which is how an unset one is stored.
+        if matches!(name, "Time" | "MicroTime") && self.value.is_null() {
+            return visitor.visit_newtype_struct(StrDeserializer::<Error>::new(crate::schema::ZERO_TIME));
+        }
         let time = self.value.as_str().filter(|_| matches!(name, "Time" | "MicroTime"));
         // The struct reports a malformed time. It reads the text without line breaks.
         if time.is_some_and(|text| text.replace(LINE_BREAKS, "").parse().is_ok_and(|time: Timestamp| time < MIN_TIME)) {
