@@ -1,4 +1,5 @@
 # make cluster   build hactl, start a highly available cluster on this machine, deploy the sample application
+# make build     only build the optimized binary
 # make test      every test of the workspace; with FILTER=text, those whose name contains the text
 # make test-pure the tests of the pure crates (objects, state, control), which need no Docker, RocksDB or root; takes FILTER
 # make lint      check the format and the lints
@@ -34,7 +35,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-.PHONY: release test-install setup rocksdb cluster test container-suites other-suites test-pure lint doc deny test-stability test-upgrade test-hosts test-operators test-peers fuzz image clean
+.PHONY: release test-install setup rocksdb build cluster test container-suites other-suites test-pure lint doc deny test-stability test-upgrade test-hosts test-operators test-peers fuzz image clean
 
 setup:
 	@sh deploy/setup
@@ -42,8 +43,10 @@ setup:
 rocksdb: setup
 	@sh deploy/build-rocksdb $(ROCKSDB_LIB_DIR)
 
-cluster: rocksdb
-	cargo build --release --locked --package hactl
+build: rocksdb
+	cargo build --release --locked --package hactl --bin hactl
+
+cluster: build
 	$(ROOT) $(HACTL) local up --masters $(MASTERS) --nodes $(NODES) --dir $(DIR)
 	@$(ROOT) sh deploy/sample $(HACTL) $(DIR)
 
@@ -117,8 +120,7 @@ release: $(if $(BINARY),setup,rocksdb)
 test-install: setup
 	$(ROOT) python3 tests/documented-install dist docs/quick-start.md docs/installation.md
 
-image: rocksdb
-	cargo build --release --locked --package hactl
+image: build
 	sh deploy/image $(HACTL) | $(ROOT) docker import --change 'ENTRYPOINT ["hactl"]' - hactl
 
 clean:

@@ -105,7 +105,7 @@ transfer() {
 fetch() {
     transfer "$from/$1" "$work/$1" && return
     if [ "$(df -Pk "$work" | awk 'NR == 2 { print $4 }')" -lt 1024 ]; then
-        refuse "the disk of $prefix/bin is full; free 60 MB and try again"
+        refuse "the disk of $prefix/bin is full; free 200 MB and try again"
     fi
     refuse "cannot get all of $from/$1; check --from and the connection, and try again"
 }
