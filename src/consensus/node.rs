@@ -27,13 +27,13 @@ use crate::raft::batcher::{
     MAX_COMMAND_BYTES, ProposalBatcherContext, REQUEST_TIMEOUT, RaftProposalBatcher, RaftProposalResult,
 };
 use crate::raft::commit_updates::AwaitedCommitIndex;
+use crate::raft::heartbeats;
 use crate::raft::leadership::{LastLeaderContact, LeadershipWatcher};
 use crate::raft::members::{LocalRaftMemberStatus, RaftMemberReplicationProgress};
 use crate::raft::network::RaftPeerConnectionFactory;
 use crate::raft::peer_disks::RaftPeersWithFullDisk;
 use crate::raft::peers::RaftPeerService;
 use crate::raft::reads::ReadIndexBatcher;
-use crate::raft::ticks::RaftTicker;
 use crate::raft::timers::{AdaptiveRaftTimers, MeasuredRaftTiming};
 use crate::raft::transport::{MembershipChange, RaftPeerTransport};
 use crate::raft::types::{RaftHandle, RaftMember};
@@ -115,7 +115,9 @@ impl Config {
             election_timeout_min: self.election_ms_min,
             election_timeout_max: self.election_ms_max,
             enable_pre_vote: Some(true),
-            // A leader that restarts within its term would read before it knows what it had committed.
+            // The `heartbeats` module triggers them instead.
+            enable_tick: false,
+            // A former leader that restarts would raise the term without a pre-vote, and so depose its successor.
             enable_leader_restore: Some(false),
             install_snapshot_timeout: 30 * 60 * 1000,
             max_payload_entries: 256,
@@ -127,7 +129,7 @@ impl Config {
             api_channel_size: Some(4096),
             notification_channel_size: Some(4096),
             state_machine_channel_size: Some(256),
-            backoff: "20ms 40ms 80ms ...500ms".into(),
+            backoff: Some("20ms 40ms 80ms ...500ms".into()),
             ..openraft::Config::default()
         };
         config.validate().map_err(|error| Error::Invalid(error.to_string()))
@@ -302,18 +304,10 @@ pub(crate) async fn open(
 
     let contact = Arc::new(LastLeaderContact::new());
     let leadership = out.subscribe();
-    let lease = Duration::from_millis(config.election_ms_max);
     if published.quarantined.get().is_some() {
         raft.runtime_config().elect(false);
     }
-    let ticks = RaftTicker {
-        raft: raft.clone(),
-        contact: contact.clone(),
-        timers: timers.clone(),
-        heartbeat: Duration::from_millis(config.heartbeat_ms),
-        quiet: lease,
-    };
-    tokio::spawn(ticks.run());
+    tokio::spawn(heartbeats::run(raft.clone(), timers.clone(), Duration::from_millis(config.heartbeat_ms)));
     let watcher = LeadershipWatcher {
         id,
         raft: raft.clone(),

@@ -49,6 +49,14 @@ impl openraft::Instant for RaftInstant {
     fn now() -> Self {
         CURRENT.try_with(|clock| clock.rate().now()).unwrap_or_else(|_| Self::unscoped())
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        Some(Self { scaled: self.scaled.checked_add(duration)?, real: self.real.checked_add(duration)? })
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        Some(Self { scaled: self.scaled.checked_sub(duration)?, real: self.real.checked_sub(duration)? })
+    }
 }
 
 impl Add<Duration> for RaftInstant {

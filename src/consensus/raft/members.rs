@@ -471,8 +471,8 @@ impl RaftInstance {
     {
         let deadline = Instant::now() + RETRY_TIMEOUT_PER_LEADER;
         loop {
-            // A change of voters takes two log entries. Spawn it so that cancelling the caller does not leave joint
-            // consensus behind.
+            // A change of voters can take two log entries. Spawn it so that cancelling the caller does not leave
+            // joint consensus behind.
             let changed = tokio::spawn(change(self.raft.clone()));
             match wait_committed(changed).await?.map_err(|error| Error::Stopped(error.to_string()))? {
                 Ok(changed) => return self.wait_for_metrics(changed.log_id).await,

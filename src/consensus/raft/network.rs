@@ -15,8 +15,8 @@ use futures::{FutureExt as _, Stream, StreamExt as _};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{AnyError, OptionalSend};
 use tonic::Status;
@@ -101,7 +101,7 @@ fn status(status: Status) -> RPCError<RaftTypes> {
     unreachable(format!("{:?}: {}", status.code(), status.message()))
 }
 
-/// A call that runs to its end even if openraft's timeout drops it. When a link turns slow, heartbeats therefore still
+/// A call that runs to its end even if a timeout drops it. When a link turns slow, heartbeats therefore still
 /// reach the follower, and their late responses are the samples that raise the timers.
 struct UncancellableRaftRpc<T: Send + 'static>(Option<BoxFuture<'static, T>>);
 
@@ -144,6 +144,12 @@ impl RaftPeerConnection {
         UncancellableRaftRpc(Some(measured.boxed()))
     }
 
+    /// Returns the timeout of an RPC in real time. openraft does not enforce it, and sends a peer no heartbeat while an
+    /// earlier one is in flight, so without it one lost message would cause an election.
+    fn timeout(&self, option: &RPCOption) -> Duration {
+        self.timers.clock.stretch(option.hard_ttl())
+    }
+
     async fn with_timeout<T>(
         &self,
         limit: Duration,
@@ -180,36 +186,30 @@ impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
         Some(Backoff::new(self.config.build_backoff().map(move |pause| pause * REAL_TIME / clock.scale())))
     }
 
-    /// Sends a heartbeat, for which openraft applies its own timeout. Log entries use [`Self::stream_append`] instead.
+    /// Sends a heartbeat. Log entries use [`Self::stream_append`] instead.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<RaftTypes>,
-        _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<RaftTypes>, RPCError<RaftTypes>> {
+        option: RPCOption,
+    ) -> Result<AppendResult<RaftTypes>, RPCError<RaftTypes>> {
         let (term, sent) = (request.vote.leader_id.term, tokio::time::Instant::now());
         let body = wire::encode_heartbeat(request, self.timers.round_trip());
         let (transport, to) = (self.transport.clone(), self.to.clone());
-        let response = self.measure(async move { transport.heartbeat(&to, body).await }).await.map_err(status)?;
+        let call = self.measure(async move { transport.heartbeat(&to, body).await });
+        let response = self.with_timeout(self.timeout(&option), call).await?;
         let response = wire::decode_heartbeat_response(response).map_err(malformed)?;
         self.peer_disks.record(self.to.id, response.full);
-        if !matches!(response.result, Err(StreamAppendError::HigherVote(_))) {
+        if !matches!(response.result, Err(AppendError::HigherVote(_))) {
             self.timers.record_lease_grant(self.to.id, term, sent, response.lease);
         }
-        Ok(match response.result {
-            Ok(_) => AppendEntriesResponse::Success,
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        Ok(response.result)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         mut input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<RaftTypes>, RPCError<RaftTypes>>>, RPCError<RaftTypes>>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<RaftTypes>, RPCError<RaftTypes>>>, RPCError<RaftTypes>>>
     where
         S: Stream<Item = AppendEntriesRequest<RaftTypes>> + OptionalSend + Unpin + 'static,
     {
@@ -227,6 +227,13 @@ impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
                 counter.fetch_add(1, Ordering::Relaxed);
                 wire::encode_append(request)
             });
+            // openraft reads the responses to their end, so that end is awaited like one more response.
+            let counter = sent.clone();
+            let end = futures::stream::poll_fn(move |_| {
+                counter.fetch_add(1, Ordering::Relaxed);
+                Poll::Ready(None)
+            });
+            let requests = requests.chain(end);
             // openraft backs off inside `input`, before its first request: dialling only once there is one keeps a
             // member that is gone from being dialled in a busy loop.
             let mut requests = Box::pin(requests.peekable());
@@ -243,23 +250,25 @@ impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
     async fn vote(
         &mut self,
         request: VoteRequest<RaftTypes>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
-        // A vote waits for the peer's disk, so it is not a round-trip sample. openraft applies the timeout.
+        // A vote waits for the peer's disk, so it is not a round-trip sample.
         self.timers.begin_call(self.to.id);
-        let response = self.transport.vote(&self.to, wire::encode_vote(&request, false)).await;
-        wire::decode_vote_response(response.map_err(status)?).map_err(malformed)
+        let call = self.transport.vote(&self.to, wire::encode_vote(&request, false));
+        let response = self.with_timeout(self.timeout(&option), call).await?;
+        wire::decode_vote_response(response).map_err(malformed)
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<RaftTypes>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<RaftTypes>, RPCError<RaftTypes>> {
         self.timers.record_candidacy(RaftPreVoteCandidateRank::from_request(&request));
         let (transport, to, body) = (self.transport.clone(), self.to.clone(), wire::encode_vote(&request, true));
-        let response = self.measure(async move { transport.vote(&to, body).await }).await;
-        wire::decode_vote_response(response.map_err(status)?).map_err(malformed)
+        let call = self.measure(async move { transport.vote(&to, body).await });
+        let response = self.with_timeout(self.timeout(&option), call).await?;
+        wire::decode_vote_response(response).map_err(malformed)
     }
 
     async fn full_snapshot(
@@ -293,7 +302,7 @@ impl RaftNetworkV2<RaftTypes> for RaftPeerConnection {
 fn decode_append_responses(
     responses: BoxStream<'static, Result<Bytes, Status>>,
     sent: Arc<AtomicU64>,
-) -> impl Stream<Item = Result<StreamAppendResult<RaftTypes>, RPCError<RaftTypes>>> + Send + 'static {
+) -> impl Stream<Item = Result<AppendResult<RaftTypes>, RPCError<RaftTypes>>> + Send + 'static {
     let state = Some((responses, sent, 0u64));
     futures::stream::unfold(state, |state| async move {
         let (mut responses, sent, received) = state?;

@@ -46,9 +46,11 @@ impl RaftPeerService {
 
     /// Handles an encoded RequestVote or PreVote request and returns the encoded response.
     pub async fn vote(&self, body: Bytes) -> Result<Bytes, Status> {
-        let (request, pre_vote) = wire::decode_vote(body).map_err(malformed)?;
-        let (inner, rival) = (self.0.current(), RaftPreVoteCandidateRank::from_request(&request));
+        let inner = self.0.current();
         let raft = &inner.raft;
+        let own = raft.metrics().borrow_watched().vote;
+        let (request, pre_vote) = wire::decode_vote(body, own).map_err(malformed)?;
+        let rival = RaftPreVoteCandidateRank::from_request(&request);
         if pre_vote && let Some(deadline) = inner.timers.hold_back_until(rival) {
             // openraft rejects the competing candidate once this member's own election has begun, and otherwise handles
             // it as usual.
@@ -84,10 +86,7 @@ impl RaftPeerService {
         let response = tokio::select! {
             // The append is polled first, so it enters the core's queue before the state query.
             biased;
-            response = &mut append => {
-                let response = response.map_err(fatal)?;
-                wire::to_stream_response(response, previous, previous).ok_or_else(|| fatal("a conflict with nothing"))?
-            }
+            response = &mut append => response.map_err(fatal)?,
             () = taken => Ok(previous),
         };
         if response.is_ok() {

@@ -10,8 +10,7 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use prost::Message as _;
 
@@ -138,6 +137,7 @@ struct WireRaftVoteRequest {
     vote: WireRaftVote,
     #[prost(message, optional, tag = "2")]
     last: Option<WireRaftLogId>,
+    /// Whether the leader of the preceding term has asked the candidate to take over.
     #[prost(bool, tag = "3")]
     transfer: bool,
     /// Whether this is a pre-vote, which only asks if the vote would be granted.
@@ -314,7 +314,7 @@ pub fn decode_heartbeat(bytes: Bytes) -> Result<(AppendEntriesRequest<RaftTypes>
 }
 
 /// The response to an AppendEntries request: the last matching log id, a conflict or a higher vote.
-pub type AppendResponse = openraft::raft::StreamAppendResult<RaftTypes>;
+pub type AppendResponse = openraft::raft::AppendResult<RaftTypes>;
 
 /// Encodes the response to an AppendEntries request.
 pub fn encode_append_response(response: &AppendResponse) -> Bytes {
@@ -341,8 +341,9 @@ fn encode_reply(response: &AppendResponse, full: String, lease_ms: u32) -> Bytes
     let result = match response {
         Ok(Some(id)) => WireAppendEntriesResult::Matched((*id).into()),
         Ok(None) => WireAppendEntriesResult::MatchedNothing(true),
-        Err(StreamAppendError::Conflict(id)) => WireAppendEntriesResult::Conflict((*id).into()),
-        Err(StreamAppendError::HigherVote(vote)) => WireAppendEntriesResult::HigherVote((*vote).into()),
+        // Without the hint, the leader finds the last common entry by binary search.
+        Err(AppendError::Conflict { log_id, hint: _ }) => WireAppendEntriesResult::Conflict((*log_id).into()),
+        Err(AppendError::HigherVote(vote)) => WireAppendEntriesResult::HigherVote((*vote).into()),
     };
     WireAppendEntriesResponse { result: Some(result), full, lease_ms }.encode_to_vec().into()
 }
@@ -359,26 +360,11 @@ pub fn decode_heartbeat_response(bytes: Bytes) -> Result<RaftHeartbeatResponse, 
     let response = match reply.result.ok_or(RaftWireDecodeError("an empty append response"))? {
         WireAppendEntriesResult::Matched(id) => Ok(Some(id.into())),
         WireAppendEntriesResult::MatchedNothing(_) => Ok(None),
-        WireAppendEntriesResult::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
-        WireAppendEntriesResult::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+        WireAppendEntriesResult::Conflict(id) => Err(AppendError::Conflict { log_id: id.into(), hint: None }),
+        WireAppendEntriesResult::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
     };
     let lease = (reply.lease_ms > 0).then(|| Duration::from_millis(reply.lease_ms.into()));
     Ok(RaftHeartbeatResponse { result: response, full, lease })
-}
-
-/// Converts the response to a single append into the form used on append streams. Returns `None` for a conflict without
-/// a previous log id, which cannot happen.
-pub fn to_stream_response(
-    response: AppendEntriesResponse<RaftTypes>,
-    previous: Option<LogId>,
-    last: Option<LogId>,
-) -> Option<AppendResponse> {
-    Some(match response {
-        AppendEntriesResponse::Success => Ok(last),
-        AppendEntriesResponse::PartialSuccess(id) => Ok(id),
-        AppendEntriesResponse::Conflict => Err(StreamAppendError::Conflict(previous?)),
-        AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
-    })
 }
 
 /// Encodes a RequestVote request, or a PreVote request if `pre_vote` is set.
@@ -386,7 +372,7 @@ pub fn encode_vote(request: &VoteRequest<RaftTypes>, pre_vote: bool) -> Bytes {
     WireRaftVoteRequest {
         vote: request.vote.into(),
         last: request.last_log_id.map(Into::into),
-        transfer: request.leadership_transfer,
+        transfer: request.leadership_transfer_from.is_some(),
         pre_vote,
     }
     .encode_to_vec()
@@ -394,10 +380,16 @@ pub fn encode_vote(request: &VoteRequest<RaftTypes>, pre_vote: bool) -> Bytes {
 }
 
 /// Decodes a vote request, and returns it with a flag that is set for a pre-vote.
-pub fn decode_vote(bytes: Bytes) -> Result<(VoteRequest<RaftTypes>, bool), RaftWireDecodeError> {
+///
+/// `own` is the receiver's vote. A term has one leader, so a transfer comes from the receiver's leader exactly if the
+/// candidate asks for the next term. A delayed transfer from another term does not end that leader's lease.
+pub fn decode_vote(bytes: Bytes, own: RaftVote) -> Result<(VoteRequest<RaftTypes>, bool), RaftWireDecodeError> {
     let message = WireRaftVoteRequest::decode(bytes).map_err(|_| RaftWireDecodeError("not a vote"))?;
-    let mut request = VoteRequest::new(message.vote.into(), message.last.map(Into::into));
-    request.leadership_transfer = message.transfer;
+    let mut request = VoteRequest::<RaftTypes>::new(message.vote.into(), message.last.map(Into::into));
+    let is_next_term = own.leader_id.term.checked_add(1) == Some(request.vote.leader_id.term);
+    if message.transfer && is_next_term {
+        request.leadership_transfer_from = Some(own);
+    }
     Ok((request, message.pre_vote))
 }
 
@@ -526,6 +518,22 @@ mod tests {
         };
         assert_eq!(decode_append(encode_append(request(&[5, 6]))).expect("consecutive").entries.len(), 2);
         assert!(decode_append(encode_append(request(&[5, 7]))).is_err());
+    }
+
+    #[test]
+    fn a_transfer_ends_only_the_lease_of_the_leader_that_began_it() {
+        let leader = RaftVote::new_committed(2, 1);
+        let mut request = VoteRequest::<RaftTypes>::new(RaftVote::new(3, 2), None);
+        let authorized_by = |request: &VoteRequest<RaftTypes>, own| {
+            let (decoded, _) = decode_vote(encode_vote(request, false), own).expect("a vote");
+            decoded.leadership_transfer_from
+        };
+        assert_eq!(authorized_by(&request, leader), None);
+
+        request.leadership_transfer_from = Some(leader);
+        assert_eq!(authorized_by(&request, leader), Some(leader));
+        assert_eq!(authorized_by(&request, RaftVote::new_committed(1, 3)), None);
+        assert_eq!(authorized_by(&request, RaftVote::new_committed(3, 3)), None);
     }
 
     #[test]

@@ -177,9 +177,12 @@ async fn the_next_leader_completes_an_interrupted_membership_change() {
     use openraft::ChangeMembers;
     let mut cluster = RaftTestCluster::with_voters(3, RealOrSimulatedDisk::Real).await;
     let leader = cluster.leader().await;
-    // Write only the first of the two entries: the joint membership of the old and the new voters.
-    cluster.start(4).await.expect("starts");
-    cluster.members[&leader].add_learner(member(4)).await.expect("learner");
+    // Write only the first of the two entries: the joint membership of the old and the new voters. openraft needs
+    // it for two new voters, and earlier builds wrote it for every change.
+    for id in [4, 5] {
+        cluster.start(id).await.expect("starts");
+        cluster.members[&leader].add_learner(member(id)).await.expect("learner");
+    }
     let raft = cluster.members[&leader].inner().raft.clone();
     let mut here = raft.metrics();
     let joint = |metrics: &openraft::RaftMetrics<crate::raft::types::RaftTypes>| {
@@ -188,7 +191,7 @@ async fn the_next_leader_completes_an_interrupted_membership_change() {
     tokio::select! {
         biased;
         seen = here.wait_until(joint) => drop(seen.expect("running")),
-        changed = raft.change_membership(ChangeMembers::AddVoterIds([4].into()), false) => panic!("{changed:?}"),
+        changed = raft.change_membership(ChangeMembers::AddVoterIds([4, 5].into()), false) => panic!("{changed:?}"),
     }
     let other = if leader == 1 { 2 } else { 1 };
     let mut there = cluster.members[&other].inner().raft.metrics();
@@ -198,7 +201,7 @@ async fn the_next_leader_completes_an_interrupted_membership_change() {
     let mut metrics = cluster.members[&next].inner().raft.metrics();
     let finished = metrics.wait_until(|metrics| {
         let membership = metrics.membership_config.membership();
-        membership.get_joint_config().len() == 1 && membership.voter_ids().count() == 4
+        membership.get_joint_config().len() == 1 && membership.voter_ids().count() == 5
     });
     tokio::time::timeout(super::cluster::TEST_TIMEOUT, finished).await.expect("finished").expect("running");
 }

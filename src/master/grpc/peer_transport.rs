@@ -20,7 +20,7 @@ use tonic::{Request, Status, Streaming};
 
 use crate::membership::addresses::{MasterAddressList, member_to_proto};
 
-/// Timeout for votes and leadership transfers. It is far above their latency on a slow link, so openraft's own timeouts
+/// Timeout for votes and leadership transfers. It is far above their latency on a slow link, so Raft's own timeouts
 /// normally end a call; only a hung connection reaches it.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
