@@ -44,8 +44,9 @@ pub const MAX_WEBHOOK_WAITS: u64 = 2048;
 pub const MAX_WEBHOOK_WAITS_PER_NODE: usize = 24;
 /// Maximum number of those writes of one node that concern one namespace.
 pub const MAX_WEBHOOK_WAITS_PER_NAMESPACE: usize = 16;
-/// Maximum time that a write waits for admission webhooks. A kubelet closes its session after 30 s without a response.
-const WEBHOOK_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum time that a write waits for admission webhooks, as in Kubernetes. It exceeds the longest timeout of a
+/// webhook, so that `failurePolicy: Ignore` takes effect. A kubelet closes its session after 45 s without a response.
+const WEBHOOK_WAIT_TIMEOUT: Duration = Duration::from_secs(34);
 /// Delay of the response to a write that a webhook or policy has rejected, because the kubelet soon repeats it.
 const REJECTED_WRITE_DELAY: Duration = Duration::from_secs(2);
 /// Number of times that the status of a `hostNetwork` pod waits for its Node to report the same new address, because it

@@ -59,8 +59,9 @@ const MAX_REACHED_MASTERS: usize = 4;
 const MAX_INFLIGHT_WRITES: usize = 32;
 /// Delay before retrying a write that failed with a temporary error.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The session is closed if writes are in flight and none gets a response for this long.
-const WRITE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The session is closed if writes are in flight and none gets a response for this long. A master may queue a write
+/// for 8 s, wait 34 s for admission webhooks, and delay a rejection by 2 s.
+const WRITE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The task that keeps a kubelet connected to one of the masters.
 pub struct KubeletSession {

@@ -239,6 +239,9 @@ async fn webhooks_mutate_and_deny_a_pod_status() {
     assert!(tokio::time::timeout(Duration::from_secs(1), &mut hanging).await.is_err());
     assert_eq!(sessions.0.write_permits.available_permits(), crate::sessions::writes::MAX_CONCURRENT_WRITES);
     assert_eq!(write(&sessions, pod_status("other", "api", &json!({"phase": "Running"}))).await, 200);
+    let longest_timeout = Duration::from_secs(30);
+    let early = tokio::time::timeout(longest_timeout, &mut hanging).await;
+    assert!(early.is_err(), "the writes ended before a failure policy could apply");
     let timed_out = hanging.await.into_iter().filter(|code| *code == 503).count();
     assert_eq!(timed_out, crate::sessions::writes::MAX_WEBHOOK_WAITS_PER_NAMESPACE, "the others got 429 at once");
     let status = &stored(&sessions, "pods", "tenant", "web")["status"];
