@@ -1,6 +1,8 @@
 # make cluster   build hactl, start a highly available cluster on this machine, deploy the sample application
 # make build     only build the optimized binary
-# make test      every test of the workspace; with FILTER=text, those whose name contains the text
+# make test-fast the tests that start no real cluster; with FILTER=text, those whose name contains the text
+# make test      those, and then each feature with real processes, Docker, kubectl and a browser; takes FILTER
+# make test-long what takes long or needs other programs, on the files of `make release`; its parts take BINARY (CONTRIBUTING.md)
 # make test-pure the tests of the pure crates (objects, state, control), which need no Docker, RocksDB or root; takes FILTER
 # make lint      check the format and the lints
 # make doc       build the API documentation; warnings are errors
@@ -10,6 +12,8 @@
 # make test-hosts   run hactl behind ufw, firewalld and nftables, and upgrade Docker under it (docs/networking.md)
 # make test-operators   run Traefik, a kopf operator and a kube-rs operator as pods through a leader failover (CONTRIBUTING.md)
 # make test-peers   run Prometheus and kube-scheduler against a cluster (CONTRIBUTING.md)
+# make test-wireguard   send pod traffic through WireGuard, which the kernel must have
+# make test-simulation   simulate 100 new seeds, and check that a bug planted in real masters is found (chaos/README.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/internals/fuzzing.md)
 # make setup     only install what the two need (Debian, Ubuntu; as root or with sudo)
 # make release   the release files in dist/; takes HACTL_RELEASE_URL, and BINARY to package a static binary (docs/installation.md)
@@ -35,7 +39,10 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 # The tests need root for network namespaces and mounts. Only the test programs get it, not the compiler.
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
-.PHONY: release test-install setup rocksdb build cluster test container-suites other-suites test-pure lint doc deny test-stability test-upgrade test-hosts test-operators test-peers fuzz image clean
+LONG_TESTS = test-install test-stability test-upgrade test-hosts test-operators test-peers test-wireguard test-simulation
+.PHONY: setup rocksdb build cluster test-fast test test-long test-pure test-programs $(LONG_TESTS) lint doc deny fuzz release image clean
+# The tests measure times, so no two targets may run side by side.
+.NOTPARALLEL:
 
 setup:
 	@sh deploy/setup
@@ -50,24 +57,11 @@ cluster: build
 	$(ROOT) $(HACTL) local up --masters $(MASTERS) --nodes $(NODES) --dir $(DIR)
 	@$(ROOT) sh deploy/sample $(HACTL) $(DIR)
 
-# The suites with real containers mostly wait, so all other tests run beside them. They share an image, and so run in turn.
-CONTAINER_SUITES = e2e kubectl streams clients console
-OTHER_SUITES = $(filter-out $(CONTAINER_SUITES),$(shell $(CARGO_METADATA) | python3 -c '$(PRINT_TEST_TARGETS)'))
-CARGO_METADATA = PATH="$(PATH)" cargo metadata --no-deps --format-version 1
-PRINT_TEST_TARGETS = import json, sys; print(*{target["name"] for package in json.load(sys.stdin)["packages"] \
-	for target in package["targets"] if "test" in target["kind"]})
-CARGO_TEST = MAKEFLAGS= cargo test --workspace --locked --no-fail-fast $(AS_ROOT)
+test-fast: rocksdb
+	python3 tests/run-suites fast $(FILTER)
 
 test: rocksdb
-	$(CARGO_TEST) --no-run
-	$(CARGO_TEST) --doc
-	@$(MAKE) --no-print-directory --jobs 2 --keep-going container-suites other-suites
-
-container-suites:
-	$(CARGO_TEST) $(addprefix --test ,$(CONTAINER_SUITES)) $(FILTER)
-
-other-suites:
-	$(CARGO_TEST) --lib --bins $(addprefix --test ,$(or $(OTHER_SUITES),$(error cargo metadata lists no tests))) $(FILTER)
+	python3 tests/run-suites all $(FILTER)
 
 test-pure:
 	cargo test --locked --package objects --package state --package control $(FILTER)
@@ -84,27 +78,55 @@ deny:
 	@command -v cargo-deny >/dev/null || cargo install --locked cargo-deny
 	cargo deny --locked check
 
-# It checks a limit of 15 s, so run it on an idle machine. `--all-targets` reuses what `make test` compiled.
-test-stability: rocksdb
-	cargo build --workspace --all-targets --locked
-	$(ROOT) $(CARGO_TARGET_DIR)/debug/chaos run --scenario stability --target systemd
+# The oldest build from which a cluster can be upgraded.
+OLDEST_COMMIT = d5771bca
+OLDEST = $(CARGO_TARGET_DIR)/hactl-$(OLDEST_COMMIT)
+RELEASED = $(CURDIR)/dist/hactl-linux-$(shell dpkg --print-architecture)
 
-# OLD and NEW are the binaries before and after the upgrade. By default OLD is the debug build, stripped so that it is copied
-# quickly, and NEW is a changed copy of OLD.
-test-upgrade: rocksdb
+$(OLDEST): | rocksdb
+	sh tests/build-commit $(OLDEST_COMMIT) $@
+
+test-long:
+	@[ -x $(RELEASED) ] || { echo "$(RELEASED) is missing; run \`make release\` first" >&2; exit 1; }
+	@$(MAKE) --no-print-directory --keep-going $(or $(OLD),$(OLDEST)) $(filter-out $(SKIP),$(LONG_TESTS)) \
+		BINARY=$(RELEASED) OLD=$(or $(OLD),$(OLDEST)) NEW=$(RELEASED)
+	@$(if $(SKIP),echo "Not run: $(SKIP)")
+
+# Without BINARY, the parts of `test-long` use the debug build. For other machines it is stripped, so that it is copied quickly.
+STRIPPED = $(CARGO_TARGET_DIR)/debug/hactl-stripped
+CHAOS = $(CARGO_TARGET_DIR)/debug/chaos
+CARGO_TEST = cargo test --workspace --locked $(AS_ROOT)
+LONG_E2E = $(if $(BINARY),TESTED_HACTL=$(abspath $(BINARY))) $(CARGO_TEST) --test e2e -- --ignored --test-threads 1
+
+# `--all-targets` reuses what `make test` compiled.
+test-programs: rocksdb
 	cargo build --workspace --all-targets --locked
-	$(if $(OLD),,strip -o $(CARGO_TARGET_DIR)/debug/hactl-stripped $(CARGO_TARGET_DIR)/debug/hactl)
-	$(ROOT) $(CARGO_TARGET_DIR)/debug/chaos run --scenario upgrade --target systemd \
-		--hactl $(or $(OLD),$(CARGO_TARGET_DIR)/debug/hactl-stripped) $(if $(NEW),--upgrade-to $(NEW))
+	strip -o $(STRIPPED) $(CARGO_TARGET_DIR)/debug/hactl
+
+test-stability: test-programs
+	$(ROOT) $(CHAOS) run --scenario stability --target systemd --hactl $(or $(BINARY),$(STRIPPED))
+
+# OLD and NEW are the binaries before and after the upgrade. By default NEW is a changed copy of OLD.
+test-upgrade: test-programs
+	$(ROOT) $(CHAOS) run --scenario upgrade --target systemd --hactl $(or $(OLD),$(BINARY),$(STRIPPED)) \
+		$(if $(NEW),--upgrade-to $(NEW))
 
 test-hosts: rocksdb
-	cargo test --workspace --locked $(AS_ROOT) --test e2e -- --ignored --test-threads 1 hosts::
+	$(LONG_E2E) hosts::
 
 test-operators: rocksdb
-	cargo test --workspace --locked $(AS_ROOT) --test e2e -- --ignored operators::operators_
+	$(LONG_E2E) operators::operators_
 
 test-peers: rocksdb
-	cargo test --workspace --locked $(AS_ROOT) --test e2e -- --ignored --test-threads 1 peers::
+	$(LONG_E2E) peers::
+
+test-wireguard: rocksdb
+	$(LONG_E2E) network::wireguard_
+
+# Only a debug build contains the planted bugs.
+test-simulation: test-programs
+	$(CHAOS) sim --seeds 100 --duration 60s --jobs 2
+	$(CARGO_TEST) --test systemd -- --ignored
 
 TARGET ?= json
 MINUTES ?= 10

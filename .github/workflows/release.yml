@@ -32,16 +32,20 @@ jobs:
         include:
           - architecture: amd64
             runner: ubuntu-24.04
+            tests: test-long
           - architecture: arm64
             runner: ubuntu-24.04-arm
+            tests: test-install
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+    timeout-minutes: 360
     steps:
       - uses: actions/checkout@v4
         with:
+          # The upgrade test builds the oldest supported commit.
+          fetch-depth: 0
           persist-credentials: false
       - run: make release
-      - run: make test-install
+      - run: make ${{ matrix.tests }}
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.architecture }}

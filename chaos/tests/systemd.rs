@@ -26,6 +26,7 @@ fn applications_on_the_readme_installation_outlive_hactl_and_leave_a_dead_machin
 }
 
 #[test]
+#[ignore = "run by `make test-simulation`"]
 fn masters_that_take_a_silent_node_for_dead_are_caught() {
     let dir = tempfile::tempdir().expect("a directory");
     let (code, printed) = run(|chaos| {

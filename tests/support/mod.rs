@@ -11,7 +11,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-pub const HACTL: &str = env!("CARGO_BIN_EXE_hactl");
+/// The binary under test. `make test-long` selects the released one.
+pub const HACTL: &str = match option_env!("TESTED_HACTL") {
+    Some(path) => path,
+    None => env!("CARGO_BIN_EXE_hactl"),
+};
 /// Timeout for any condition on a loaded machine. Conditions are polled, so a fast machine does not wait.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 

@@ -100,15 +100,30 @@ fn assert_bulk_transfer(from: &TestLabNetworkNamespace, to: &TestLabNetworkNames
     assert_eq!(server.read_to_end(&mut Vec::new()).expect("read"), 1 << 20);
 }
 
+fn start_with_wireguard() -> NetworkTestLab {
+    NetworkTestLab::up(&["MASTERS=", "WORKERS=w1 w2"], &["--pod-network", "wireguard", "--external-ips", "203.0.113.1"])
+}
+
+fn has_wireguard(lab: &NetworkTestLab) -> bool {
+    lab.sh("router", "ip link add probe type wireguard || echo missing").is_empty()
+}
+
 #[test]
-fn wireguard_carries_pod_traffic_or_the_node_reports_why_not() {
-    let lab = NetworkTestLab::up(
-        &["MASTERS=", "WORKERS=w1 w2"],
-        &["--pod-network", "wireguard", "--external-ips", "203.0.113.1"],
-    );
-    if lab.sh("router", "ip link add probe type wireguard || echo missing").is_empty() {
-        lab.kubectl.apply(OBJECTS);
-        assert_bulk_transfer(&lab.pod("default", "a"), &lab.pod("default", "b"));
+#[ignore = "needs WireGuard in the kernel; run by `make test-wireguard`"]
+fn wireguard_carries_pod_traffic() {
+    let lab = start_with_wireguard();
+    assert!(has_wireguard(&lab), "this kernel has no WireGuard; `make test-long SKIP=test-wireguard` runs the rest");
+
+    lab.kubectl.apply(OBJECTS);
+    assert_bulk_transfer(&lab.pod("default", "a"), &lab.pod("default", "b"));
+    assert_eq!(lab.sh("w1", "ip route show proto 104 dev eth0"), "");
+}
+
+#[test]
+fn a_node_reports_why_it_has_no_pod_network_and_sends_nothing_in_clear() {
+    let lab = start_with_wireguard();
+    if has_wireguard(&lab) {
+        lab.kubectl.wait_for("node/w1", READY, "True");
     } else {
         lab.kubectl.wait_for_output("describe node w1", "no interface for WireGuard, and nothing is sent in clear");
         assert_eq!(lab.kubectl.get("node/w1", READY), "False");
