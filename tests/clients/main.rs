@@ -23,7 +23,7 @@ const POD: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"tools"}
 async fn third_party_clients_work_unmodified() {
     let _image = support::tools::TestToolsImage::load();
     let tools = std::thread::spawn(InstalledTestClientPrograms::install);
-    let local = LocalTestCluster::up_with_long_grace(3, 1);
+    let local = LocalTestCluster::up(3, 1);
     let tools = tools.join().expect("the clients are installed");
     let manifest = local.dir().join("pod.json");
     std::fs::write(&manifest, POD).expect("written");

@@ -35,12 +35,7 @@ fn the_console_works_in_a_browser() {
     output.wait_for_line("listening");
 
     let authentication = dir.path().join("authentication.json").display().to_string();
-    let settings = [
-        ["--authentication-config", authentication.as_str()],
-        ["--console-oidc-client-id", "console"],
-        // A starved kubelet must keep its pods, but one scenario waits this long for a killed node.
-        ["--node-monitor-grace-period", "20s"],
-    ];
+    let settings = [["--authentication-config", authentication.as_str()], ["--console-oidc-client-id", "console"]];
     let local = LocalTestCluster::up_in(dir, 3, 3, settings.as_flattened());
 
     let mut scenarios = node();

@@ -151,7 +151,7 @@ fn difference(dir: &Path, recorded: &Path, now: &str) -> String {
 fn requests_and_output_match_the_recorded_transcripts() {
     let _tools = TestToolsImage::load();
     let programs = programs();
-    let local = LocalTestCluster::up_with_long_grace(1, programs.len());
+    let local = LocalTestCluster::up(1, programs.len());
     let files = transcripts();
     let mut parsed: BTreeMap<&str, Vec<KubectlTranscriptCase>> = BTreeMap::new();
     for (name, file) in &files {

@@ -65,7 +65,7 @@ impl KubectlWithContext<'_> {
 #[test]
 fn exec_logs_and_port_forward_work_through_every_master() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with_long_grace(3, 1);
+    let local = LocalTestCluster::up(3, 1);
     let programs = kubectls();
     let first = KubectlWithContext { local: &local, program: &programs[0], context: "local" };
     for manifest in [POD, SERVICE] {

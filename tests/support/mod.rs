@@ -39,12 +39,6 @@ impl LocalTestCluster {
         Self::up_with(masters, nodes, &[])
     }
 
-    /// Starts a cluster with a longer node grace period, so that a kubelet that is starved for some seconds on a loaded
-    /// machine does not lose its pods.
-    pub fn up_with_long_grace(masters: usize, nodes: usize) -> Self {
-        Self::up_with(masters, nodes, &["--node-monitor-grace-period", "30s"])
-    }
-
     pub fn up_with(masters: usize, nodes: usize, further: &[&str]) -> Self {
         Self::up_in(Self::fresh(), masters, nodes, further)
     }

@@ -44,7 +44,7 @@ impl KubectlBinaryRunner<'_> {
 
 #[test]
 fn deployment_lifecycle_works_with_every_supported_kubectl() {
-    let local = LocalTestCluster::up_with_long_grace(3, 2);
+    let local = LocalTestCluster::up(3, 2);
     for program in kubectls() {
         let kubectl = KubectlBinaryRunner { local: &local, program: &program };
         check_deployment_lifecycle(&kubectl);
@@ -163,7 +163,7 @@ fn get(address: &str) -> std::io::Result<String> {
 
 #[test]
 fn a_missing_image_and_an_unschedulable_pod_are_reported() {
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     let program = crate::support::kubectl_default();
     let kubectl = KubectlBinaryRunner { local: &local, program: &program };
     kubectl.ok("create deployment missing --image=hactl.local/nothing:1");

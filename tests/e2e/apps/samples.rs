@@ -7,7 +7,7 @@ use crate::support::{LocalTestCluster, eventually};
 #[test]
 fn typical_manifests_run() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     let kubectl = KubectlRunner(local.kubeconfig());
     kubectl.run("apply -f", &[concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/samples.yaml")]);
     kubectl.wait_for_output("logs counter -c shipper", "line 2");

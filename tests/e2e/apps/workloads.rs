@@ -33,7 +33,7 @@ fn sorted(text: &str) -> String {
 #[test]
 fn statefulsets_daemonsets_and_jobs_act_once_across_leader_failovers() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with_long_grace(3, 2);
+    let local = LocalTestCluster::up(3, 2);
     let kubectl = KubectlRunner(local.kubeconfig());
     let diary = "trap 'echo -$V >> /data/diary; exit' TERM; echo +$V >> /data/diary; : > /up; sleep 100000 & wait";
     let has_written =
@@ -87,7 +87,7 @@ fn statefulsets_daemonsets_and_jobs_act_once_across_leader_failovers() {
 #[test]
 fn autoscaling_follows_load_and_a_pending_pod_is_explained() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     let kubectl = KubectlRunner(local.kubeconfig());
     kubectl.run("create deployment web --image=hactl.local/sample:1", &[]);
     kubectl.run("expose deployment web --port=80 --target-port=8080", &[]);

@@ -13,7 +13,7 @@ fn serials(local: &LocalTestCluster, holder: &str) -> Vec<String> {
 
 #[test]
 fn pods_keep_running_through_certificate_renewal_and_ca_rotation() {
-    let local = LocalTestCluster::up_with(3, 1, &["--certificate-ttl", "30s", "--node-monitor-grace-period", "30s"]);
+    let local = LocalTestCluster::up_with(3, 1, &["--certificate-ttl", "30s"]);
     deploy_web(&local, "3");
     let before = containers(&local);
     assert_eq!(before.len(), 3);

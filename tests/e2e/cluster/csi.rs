@@ -128,7 +128,7 @@ fn check_mount_propagation(local: &LocalTestCluster, kubectl: &KubectlRunner) {
 #[test]
 fn a_csi_volume_follows_its_pod_while_the_kubelet_and_the_leader_are_killed() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with_long_grace(3, 2);
+    let local = LocalTestCluster::up(3, 2);
     let kubectl = KubectlRunner(local.kubeconfig());
     check_mount_propagation(&local, &kubectl);
 

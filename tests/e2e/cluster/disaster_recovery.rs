@@ -25,7 +25,7 @@ fn wait_for_ready_nodes(local: &LocalTestCluster) {
 
 #[test]
 fn containers_keep_running_through_snapshot_restore_and_quorum_recovery() {
-    let local = LocalTestCluster::up_with_long_grace(3, 2);
+    let local = LocalTestCluster::up(3, 2);
     deploy_web(&local, "4");
     let before = containers(&local);
     assert_eq!(before.len(), 4);

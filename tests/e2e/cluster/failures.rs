@@ -43,7 +43,7 @@ pub fn deploy_web(local: &LocalTestCluster, replicas: &str) {
 
 #[test]
 fn containers_outlive_everything_but_their_node() {
-    let local = LocalTestCluster::up_with(3, 2, &["--node-monitor-grace-period", "15s"]);
+    let local = LocalTestCluster::up(3, 2);
     deploy_web(&local, "4");
 
     // A killed container is restarted in place, and the others are not touched.
@@ -126,7 +126,7 @@ pub fn wait_for_node_ready_status(local: &LocalTestCluster, name: &str, ready: &
 
 #[test]
 fn a_failover_leaves_containers_untouched() {
-    let local = LocalTestCluster::up_with_long_grace(3, 1);
+    let local = LocalTestCluster::up(3, 1);
     deploy_web(&local, "3");
     let before = containers(&local);
     let report = local.ok(&["bench", "failover", "--kills", "3", "-o", "json"]);
@@ -139,7 +139,7 @@ fn a_failover_leaves_containers_untouched() {
 
 #[test]
 fn two_clusters_on_one_docker_engine_do_not_interfere() {
-    let (one, other) = (LocalTestCluster::up_with_long_grace(1, 1), LocalTestCluster::up_with_long_grace(1, 1));
+    let (one, other) = (LocalTestCluster::up(1, 1), LocalTestCluster::up(1, 1));
     deploy_web(&one, "2");
     deploy_web(&other, "2");
     let kept = containers(&other);

@@ -9,7 +9,7 @@ use crate::support::tools::TestToolsImage;
 #[test]
 fn broken_pods_report_their_reason_and_do_not_affect_others() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     let kubectl = KubectlRunner(local.kubeconfig());
     let one = |name: &str, container: Value| pod(name, IDLE, container, json!({}));
     let mounting = |name: &str, mut volume: Value, at: &str| {

@@ -54,7 +54,7 @@ fn pod(name: &str, volumes: Value, mut container: Value) -> Value {
 fn docker_specific_image_features_and_log_splitting_are_invisible_to_pods() {
     let _tools = TestToolsImage::load();
     let _image = DockerOnlyFeaturesTestImage::build();
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     let data = local.dir().join("data");
     let volumes = json!([{"name": "outer", "configMap": {"name": "outer"}}, {"name": "inner", "secret": {"secretName": "inner"}},
         {"name": "data", "hostPath": {"path": data}}]);

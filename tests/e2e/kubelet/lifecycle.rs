@@ -62,7 +62,7 @@ impl LifecycleTestPods<'_> {
 #[test]
 fn containers_start_and_stop_in_the_order_that_the_pod_spec_requires() {
     let _image = TestToolsImage::load();
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     let pods = LifecycleTestPods(&local);
 
     // The probe fails until the test creates the file, and must not restart the sidecar meanwhile.

@@ -14,8 +14,6 @@ fn static_pods_follow_their_files_and_a_shutdown_ends_the_others_by_priority() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().to_str().expect("a path");
     let flags = [
-        "--node-monitor-grace-period",
-        "30s",
         "--pod-manifest-path",
         path,
         "--node-zone",
@@ -72,7 +70,7 @@ fn static_pods_follow_their_files_and_a_shutdown_ends_the_others_by_priority() {
 
 #[test]
 fn hollow_nodes_run_only_tolerating_pods_and_bench_pods_measures_a_real_node() {
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     let kubectl = KubectlRunner(local.kubeconfig());
     let mut command = Command::new("setpriv");
     command

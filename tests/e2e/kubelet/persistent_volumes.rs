@@ -28,7 +28,7 @@ fn pod_with_claim(name: &str, claim: &str, read_only: bool) -> Value {
 #[test]
 fn data_in_a_claim_outlives_its_pod() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with_long_grace(1, 2);
+    let local = LocalTestCluster::up(1, 2);
     let kubectl = KubectlRunner(local.kubeconfig());
     let [disk, device, outside] = ["disk", "device", "outside"].map(|name| local.dir().join(name));
     [&disk, &device, &outside].iter().for_each(|dir| std::fs::create_dir(dir).expect("a directory"));

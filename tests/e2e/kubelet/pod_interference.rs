@@ -9,7 +9,7 @@ use crate::support::{LocalTestCluster, eventually, run};
 #[test]
 fn pods_behave_as_under_a_kubelet() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with(1, 1, &["--node-monitor-grace-period", "60s", "--max-pods", "1000"]);
+    let local = LocalTestCluster::up_with(1, 1, &["--max-pods", "1000"]);
     let kubectl = KubectlRunner(local.kubeconfig());
     kubectl.wait_for("node/node-1", "{.status.allocatable.pods}", "252");
     pruned_network(&kubectl);

@@ -108,7 +108,7 @@ fn private_images_require_credentials_even_when_cached() {
     let host = registry.host.clone();
     let image = format!("{host}/team/tools:1");
     let digest = registry.push(IMAGE, &image);
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     secret(&local, "wrong", &host, "no");
     let with = |secret: &str| format!("imagePullSecrets: [{{name: {secret}}}]");
     let pods =
@@ -179,7 +179,7 @@ fn a_registry_with_its_own_ca_works_once_the_node_trusts_it() {
         let _trusted = trust();
         registry.push(IMAGE, &image);
     }
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     secret(&local, "puller", &registry.host, "swordfish");
     let private = |name: &str| pod(name, &image, "imagePullSecrets: [{name: puller}]");
     apply(&local, &private("before"));

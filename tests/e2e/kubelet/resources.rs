@@ -28,11 +28,7 @@ fn resize(local: &LocalTestCluster, kubectl: &KubectlRunner, name: &str, cpu: &s
 #[test]
 fn pods_are_limited_to_allocatable_resources_and_resized_in_place() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with(
-        1,
-        1,
-        &["--node-monitor-grace-period", "30s", "--node-cpu", "1500m", "--system-reserved-cpu", "500m"],
-    );
+    let local = LocalTestCluster::up_with(1, 1, &["--node-cpu", "1500m", "--system-reserved-cpu", "500m"]);
     let kubectl = KubectlRunner(local.kubeconfig());
     kubectl.wait_for("node/node-1", "{.status.capacity.cpu} {.status.allocatable.cpu}", "1500m 1");
     let small = json!({"cpu": "300m", "memory": "32Mi"});
@@ -85,7 +81,7 @@ fn a_node_under_pressure_evicts_pods_in_order() {
         ("eviction-hard-memory", "1000000GiB", "memory-pressure", "effort\nforks\n"),
         ("eviction-hard-pids", "100%", "pid-pressure", "forks\neffort\n"),
     ] {
-        let local = LocalTestCluster::up_with_long_grace(1, 1);
+        let local = LocalTestCluster::up(1, 1);
         let kubectl = KubectlRunner(local.kubeconfig());
         let forks = format!("for _ in 1 2 3 4; do sleep 1000 & done; {IDLE}");
         kubectl.create(&[

@@ -11,7 +11,7 @@ const PLAIN: &str = "correct-horse-battery-of-the-node";
 
 #[test]
 fn a_secret_is_never_written_to_disk_in_clear() {
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     let objects = format!(
         "apiVersion: v1\nkind: Secret\nmetadata: {{name: password}}\nstringData: {{value: {PLAIN}}}\n---\n\
          apiVersion: v1\nkind: Pod\nmetadata: {{name: reader}}\nspec:\n  containers:\n  - name: web\n    image: hactl.local/sample:1\n    \

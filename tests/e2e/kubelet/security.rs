@@ -32,7 +32,7 @@ fn status(local: &LocalTestCluster, pod: &str) -> Value {
 #[test]
 fn security_contexts_are_enforced() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     let profiles = local.dir().join("node-1/kubelet/seccomp");
     std::fs::create_dir_all(&profiles).expect("a directory");
     std::fs::write(profiles.join("no-mkdir.json"), PROFILE).expect("written");

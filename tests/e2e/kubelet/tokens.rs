@@ -65,7 +65,7 @@ impl InClusterCredentials {
 #[test]
 fn a_service_account_token_is_valid_until_its_pod_is_deleted() {
     let _image = CatOnlyTestImage::load();
-    let local = LocalTestCluster::up_with_long_grace(3, 1);
+    let local = LocalTestCluster::up(3, 1);
     let file = local.dir().join("objects.yaml");
     std::fs::write(&file, OBJECTS).expect("written");
     local.kubectl(&["apply", "-f", file.to_str().expect("a path")]);

@@ -23,7 +23,7 @@ fn pod(name: &str, mut spec: Value, containers: Vec<Value>) -> Value {
 #[test]
 fn volumes_sub_paths_and_dns_settings_appear_in_the_pod() {
     let _tools = TestToolsImage::load();
-    let local = LocalTestCluster::up_with_long_grace(1, 1);
+    let local = LocalTestCluster::up(1, 1);
     let on_host = local.dir().join("on-host");
     std::fs::create_dir(&on_host).expect("a directory");
     symlink("/etc", on_host.join("link")).expect("a link");

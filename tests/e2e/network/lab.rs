@@ -88,15 +88,7 @@ impl NetworkTestLab {
         let dir = tempfile::Builder::new().prefix("lab").tempdir().expect("a directory").keep();
         let home = File::open("/proc/thread-self/ns/net").expect("a namespace");
         let lab = Self { dir: dir.display().to_string(), kubectl: KubectlRunner(dir.join("kubeconfig")), home };
-        run(
-            "env",
-            &[
-                variables,
-                &[&format!("HACTL={HACTL}"), SCRIPT, "up", &lab.dir, "--node-monitor-grace-period", "15s"],
-                settings,
-            ]
-            .concat(),
-        );
+        run("env", &[variables, &[&format!("HACTL={HACTL}"), SCRIPT, "up", &lab.dir], settings].concat());
         setns(lab.machine("router").0, CloneFlags::CLONE_NEWNET).expect("entered");
         lab
     }

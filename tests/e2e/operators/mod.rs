@@ -67,7 +67,7 @@ impl OperatorTestCluster {
     fn start() -> Self {
         let program = std::env::current_exe().expect("this program").display().to_string();
         run(&format!("{FILES}/build-image"), &[env!("CARGO_TARGET_TMPDIR"), &program]);
-        let local = LocalTestCluster::up_with_long_grace(3, 1);
+        let local = LocalTestCluster::up(3, 1);
         let cluster = Self { kubectl: KubectlRunner(local.kubeconfig()), local };
         let (kubectl, dir) = (&cluster.kubectl, cluster.local.dir().display().to_string());
         let certificate = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=greeter -keyout $0/key -out $0/crt \

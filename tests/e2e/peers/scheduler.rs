@@ -60,7 +60,7 @@ fn pod(name: &str, mut spec: Value) -> Value {
 #[ignore = "run by `make test-peers`"]
 fn kube_scheduler_places_pods_as_a_second_scheduler() {
     let program = super::install("kubernetes-server=1.34.3").join("kube-scheduler");
-    let cluster = LocalTestCluster::up_with_long_grace(1, 1);
+    let cluster = LocalTestCluster::up(1, 1);
     let kubectl = KubectlRunner(cluster.kubeconfig());
     let scheduler = KubeSchedulerProcess::start(&cluster, program);
     kubectl.create(&[

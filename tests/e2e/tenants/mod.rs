@@ -38,7 +38,7 @@ impl TenantTestCluster {
 #[test]
 fn a_hostile_tenant_harms_only_itself() {
     let _tools = TestToolsImage::load();
-    let cluster = TenantTestCluster { local: LocalTestCluster::up_with_long_grace(1, 1) };
+    let cluster = TenantTestCluster { local: LocalTestCluster::up(1, 1) };
     let process_ids = cluster.process_ids();
     std::thread::scope(|scope| {
         for scenario in [files::run, images::run, sessions::run] {

@@ -132,7 +132,7 @@ async fn a_restore_over_a_database_killed_at_any_step_keeps_that_database_and_th
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_command_is_not_completed_while_other_masters_serve() {
-    let local = LocalTestCluster::up_with_long_grace(3, 0);
+    let local = LocalTestCluster::up(3, 0);
     let (file, key) = (path(&local.dir().join("all.snapshot")), path(&local.dir().join("recovery.key")));
     local.ok(&["cluster", "snapshot", "save", &file]);
     let follower = local.masters().into_iter().find(|name| *name != local.leader()).expect("a follower");
@@ -158,7 +158,7 @@ async fn an_interrupted_command_is_not_completed_while_other_masters_serve() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_in_place_rejects_other_issuers_while_masters_answer_and_symbolic_links() {
-    let local = LocalTestCluster::up_with_long_grace(3, 0);
+    let local = LocalTestCluster::up(3, 0);
     let (file, key) = (path(&local.dir().join("all.snapshot")), path(&local.dir().join("recovery.key")));
     local.ok(&["cluster", "snapshot", "save", &file]);
     local.ok(&["cluster", "certs", "rotate-issuers"]);

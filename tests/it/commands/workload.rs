@@ -128,7 +128,7 @@ fn benchmarks_report_figures_and_clean_up() {
 
 #[test]
 fn bench_scale_starts_pods_on_hollow_nodes_and_removes_the_nodes() {
-    let local = LocalTestCluster::up_with_long_grace(1, 0);
+    let local = LocalTestCluster::up(1, 0);
     let scale = "bench scale --nodes 3 --pods 7 --replicas 4 --namespaces 1 --rest 100ms -o json";
     let report: serde_json::Value = serde_json::from_str(&local.ok(&Vec::from_iter(scale.split(' ')))).expect("JSON");
     let counts = ["pods_ready", "nodes_ready", "nodes_ever_not_ready", "node_not_ready_events"];
