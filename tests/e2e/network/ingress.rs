@@ -33,9 +33,7 @@ pub fn a_rollout_loses_no_request_and_all_are_counted(
     PodNetworkTestFixture { lab, router, .. }: &PodNetworkTestFixture,
 ) {
     let (kubectl, addresses) = (&lab.kubectl, ["192.0.2.10:80", "192.0.2.11:80"]);
-    // The kubelet delays SIGTERM by one second, which a proxy on an overloaded machine can miss.
-    let pre_stop = "        lifecycle: {preStop: {sleep: {seconds: 6}}}\n        readinessProbe:";
-    kubectl.apply(&include_str!("../../../deploy/sample.yaml").replace("        readinessProbe:", pre_stop));
+    kubectl.apply(include_str!("../../../deploy/sample.yaml"));
     kubectl.run("patch service sample -p", &[r#"{"spec":{"type":"LoadBalancer"}}"#]);
     kubectl.run("scale deployment sample --replicas=10", &[]);
     kubectl.run("rollout status deployment sample --timeout=300s", &[]);
