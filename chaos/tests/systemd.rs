@@ -1,5 +1,5 @@
 //! A three-machine installation on Debian machines with systemd and Docker 26 and 28 (`tests/systemd-lab`),
-//! and the stability scenarios on it. `make test-stability` runs the full-length scenario and checks the 15 s limit.
+//! and the stability scenarios on it. `make test-stability` runs the full-length scenario.
 
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};

@@ -68,9 +68,9 @@ pub const SCENARIOS: &[StabilityTestScenario] = &[
     },
     StabilityTestScenario {
         name: "stability-short",
-        about: "the same with outages of 20 s, and a limit for failover that a busy machine can keep",
+        about: "the same with outages of 20 s",
         disruptions: || every_disruption([SHORT_OUTAGE; 3]),
-        power_off: Some(PowerOffTestTimeLimits { limit: Duration::from_secs(60), wait: Duration::from_secs(3) }),
+        power_off: Some(PowerOffTestTimeLimits { limit: FAILOVER_LIMIT, wait: Duration::from_secs(3) }),
     },
     StabilityTestScenario {
         name: "silent-node",
