@@ -180,21 +180,17 @@ mod tests {
     #[test]
     fn one_failure_is_a_violation_unless_it_is_exempt() {
         use StabilityTestRequestKind::{Api, Database, Ingress, Session};
-        use ToleratedClientFailureCause::{ApiServerEnds, Killed, NoMaster, Stopped};
+        use ToleratedClientFailureCause::{ApiServerEnds, NoMaster};
         let lookup = || StabilityTestRequestFailure::Lookup(String::new());
         let rejected = || StabilityTestRequestFailure::Unavailable(String::new());
         let reset = || StabilityTestRequestFailure::Interrupted(String::new());
         // The exemption lasts from 10 s to 30 s, and the attempt fails on machine `a`.
         for (exemption, kind, failure, second, broken) in [
-            (Stopped("a".into()), Ingress, rejected(), 20, 0),
-            (Stopped("a".into()), Ingress, rejected(), 9, 1),
-            (Stopped("a".into()), Ingress, rejected(), 31, 1),
-            (Stopped("b".into()), Ingress, rejected(), 20, 1),
-            (Stopped("a".into()), Session, reset(), 20, 1),
-            (Stopped("a".into()), Database, lookup(), 20, 1),
-            (Stopped("a".into()), Api, rejected(), 20, 1),
-            (Killed("a".into()), Ingress, reset(), 20, 0),
-            (Killed("a".into()), Ingress, rejected(), 20, 1),
+            (NoMaster, Api, rejected(), 9, 1),
+            (NoMaster, Api, rejected(), 31, 1),
+            (NoMaster, Ingress, rejected(), 20, 1),
+            (ApiServerEnds, Ingress, reset(), 20, 1),
+            (ApiServerEnds, Session, reset(), 20, 1),
             (ApiServerEnds, Api, reset(), 20, 0),
             (ApiServerEnds, Api, rejected(), 20, 1),
             (NoMaster, Api, rejected(), 20, 0),

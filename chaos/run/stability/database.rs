@@ -71,21 +71,6 @@ impl<'a> PostgresTestWorkload<'a> {
         Ok(workload)
     }
 
-    /// Waits until the machine's Ingress has served a request that began after this call, and returns when that one
-    /// began.
-    ///
-    /// # Errors
-    /// When it does not within the limit of [`eventually`].
-    pub async fn await_ingress(&self, machine: &str) -> Result<Micros> {
-        let since = now();
-        eventually(&format!("the Ingress of {machine} serves"), async || {
-            let attempts = lock(&self.ingress_attempts);
-            let mut served = attempts.iter().filter(|one| one.machine == machine && one.failure.is_none());
-            served.find(|one| one.begun >= since).map(|one| one.begun).context("no request has succeeded")
-        })
-        .await
-    }
-
     /// Waits until every attempt that began before `time` has ended.
     ///
     /// # Errors

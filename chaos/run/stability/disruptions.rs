@@ -6,7 +6,6 @@ use anyhow::Result;
 use futures::future::try_join_all;
 
 use super::cluster::{StabilityTestCluster, eventually};
-use super::database::PostgresTestWorkload;
 use super::record::{ToleratedClientFailureCause, ToleratedClientFailureWindow, now};
 use super::upgrade::UpgradeTestStep;
 use crate::run::targets::ChaosClusterDriver as _;
@@ -64,7 +63,6 @@ impl StabilityTestDisruption {
 /// Performs disruptions, and records which client failures each one makes unavoidable.
 pub struct StabilityTestDisruptionRunner<'a> {
     pub cluster: &'a StabilityTestCluster,
-    pub workload: &'a PostgresTestWorkload<'a>,
     pub exemptions: Vec<ToleratedClientFailureWindow>,
 }
 
@@ -76,11 +74,7 @@ impl StabilityTestDisruptionRunner<'_> {
     pub async fn perform(&mut self, disruption: StabilityTestDisruption) -> Result<()> {
         match disruption {
             StabilityTestDisruption::Restart(machine) => self.end_process(machine, "systemctl restart hactl").await?,
-            StabilityTestDisruption::Kill(machine) => {
-                let killed = self.open(ToleratedClientFailureCause::Killed(machine.to_owned()));
-                self.end_process(machine, KILL).await?;
-                self.exemptions[killed].to = now();
-            }
+            StabilityTestDisruption::Kill(machine) => self.end_process(machine, KILL).await?,
             StabilityTestDisruption::Crash(machine, outage) => {
                 let stop = format!(
                     "printf '[Service]\\nRestart=no\\n' | install -D -m 644 /dev/stdin {NO_RESTART_FILE} && \
@@ -118,17 +112,11 @@ impl StabilityTestDisruptionRunner<'_> {
     async fn outage(&mut self, machines: &[&str], outage: Duration, stop: &str, start: &str) -> Result<()> {
         let lab = &self.cluster.lab;
         let no_master = (machines.len() == MACHINES.len()).then(|| self.open(ToleratedClientFailureCause::NoMaster));
-        let stopped: Vec<usize> =
-            machines.iter().map(|name| self.open(ToleratedClientFailureCause::Stopped((*name).into()))).collect();
         let ends = self.open(ToleratedClientFailureCause::ApiServerEnds);
         try_join_all(machines.iter().map(|machine| lab.shell(machine, stop))).await?;
         self.exemptions[ends].to = now();
         tokio::time::sleep(outage).await;
         try_join_all(machines.iter().map(|machine| lab.shell(machine, start))).await?;
-        let served = try_join_all(machines.iter().map(|machine| self.workload.await_ingress(machine))).await?;
-        for (index, at) in stopped.into_iter().zip(served) {
-            self.exemptions[index].to = at;
-        }
         if let Some(index) = no_master {
             self.cluster.await_healthy().await?;
             self.exemptions[index].to = now();
@@ -150,9 +138,7 @@ impl StabilityTestDisruptionRunner<'_> {
         for (machine, command) in
             [(first, restore.as_str())].into_iter().chain(others.map(|m| (m, "hactl cluster replace")))
         {
-            let stopped = self.open(ToleratedClientFailureCause::Stopped(machine.to_owned()));
             lab.shell(machine, command).await?;
-            self.exemptions[stopped].to = self.workload.await_ingress(machine).await?;
         }
         self.exemptions[ends].to = now();
         // Fails if the ConfigMap still exists, that is, if nothing was restored.

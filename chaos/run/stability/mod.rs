@@ -180,7 +180,7 @@ impl StabilityTestScenario {
         let inventories = vec![workload.inventory().await?];
         let machines = MACHINES.map(str::to_owned).to_vec();
         let mut record = StabilityTestWorkloadResults { machines, from: now(), inventories, ..Default::default() };
-        let mut disruptor = StabilityTestDisruptionRunner { cluster, workload: &workload, exemptions: Vec::new() };
+        let mut disruptor = StabilityTestDisruptionRunner { cluster, exemptions: Vec::new() };
         let all = async {
             for disruption in (self.disruptions)() {
                 record.faults.push((now(), disruption.description()));

@@ -77,10 +77,6 @@ pub struct StabilityTestRequestAttempt {
 /// A condition under which certain client failures are unavoidable and therefore allowed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum ToleratedClientFailureCause {
-    /// hactl is stopped on this machine, so its Ingress may fail.
-    Stopped(String),
-    /// hactl is killed on this machine, so the Ingress requests that it has accepted may be interrupted.
-    Killed(String),
     /// A process that serves the API ends, so established connections to the API may be interrupted.
     ApiServerEnds,
     /// No master runs, so connections to the API may fail. Its name must still resolve.
@@ -99,15 +95,11 @@ impl ToleratedClientFailureWindow {
     /// Whether the attempt overlaps the period and failed in a way that is allowed in it.
     pub fn covers(&self, attempt: &StabilityTestRequestAttempt) -> bool {
         use StabilityTestRequestFailure::{Interrupted, Unavailable};
-        use ToleratedClientFailureCause::{ApiServerEnds, Killed, NoMaster, Stopped};
+        use ToleratedClientFailureCause::{ApiServerEnds, NoMaster};
         let Some(failure) = &attempt.failure else { return false };
-        let is_allowed = match (&self.kind, attempt.kind, failure) {
-            (Stopped(machine), StabilityTestRequestKind::Ingress, _)
-            | (Killed(machine), StabilityTestRequestKind::Ingress, Interrupted(_)) => *machine == attempt.machine,
-            (ApiServerEnds | NoMaster, StabilityTestRequestKind::Api, Interrupted(_))
-            | (NoMaster, StabilityTestRequestKind::Api, Unavailable(_)) => true,
-            _ => false,
-        };
+        let is_unavoidable =
+            matches!((&self.kind, failure), (ApiServerEnds | NoMaster, Interrupted(_)) | (NoMaster, Unavailable(_)));
+        let is_allowed = attempt.kind == StabilityTestRequestKind::Api && is_unavoidable;
         is_allowed && attempt.begun <= self.to && self.from <= attempt.ended
     }
 }
