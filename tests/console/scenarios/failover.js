@@ -6,11 +6,12 @@ import * as cluster from "../support/cluster.js";
 import { navigate, scenario, shows } from "../support/scenario.js";
 import { eventually } from "../support/wait.js";
 
-const LIMIT_MS = 2000;
-/** A loaded machine can stall any one failover, so the best of several counts. A slow console would miss them all. */
-const MAX_KILLS = 6;
-/** Load can also cause an election while the pages open, and then they are opened again. */
-const MAX_ROUNDS = 2 * MAX_KILLS;
+const MEDIAN_LIMIT_MS = 2000;
+/** A split vote costs another election. */
+const WORST_LIMIT_MS = 4000;
+const KILLS = 3;
+/** Load can cause an election while the pages open, and then they are opened again. */
+const MAX_ROUNDS = 2 * KILLS;
 
 /** Runs in the page, so that a slow test process is not measured. A reload would lose the record. */
 function recordLeaders() {
@@ -29,7 +30,7 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
   await cluster.apply(cluster.deployment(namespace, "before", { replicas: 0 }));
 
   // The ways to open the console, each given the master that will be killed.
-  const remaining = new Map([
+  const ways = new Map([
     ["hactl ui", async () => open(await cluster.startProxy(t))],
     [
       "hactl ui with a kubeconfig that names only the leader",
@@ -45,10 +46,11 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
     ],
   ]);
 
-  for (let round = 0, kills = 0; round < MAX_ROUNDS && kills < MAX_KILLS && remaining.size > 0; round++) {
+  const delays = new Map([...ways.keys()].map((way) => [way, []]));
+  for (let round = 0, kills = 0; round < MAX_ROUNDS && kills < KILLS; round++) {
     const leader = await cluster.currentLeader();
     const pages = new Map();
-    for (const [way, openPage] of remaining) {
+    for (const [way, openPage] of ways) {
       const page = await openPage(leader.name);
       await navigate(page, `#/workloads/${namespace}`);
       await shows(page.getByTestId("workload-row"), "before");
@@ -74,7 +76,7 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
           return leaders.find(isNew) ?? assert.fail(`${way}: no new leader in ${JSON.stringify(leaders)}`);
         });
         t.diagnostic(`${way}: ${time - killedAt} ms from kill ${kills} to the new leader on the page`);
-        if (time - killedAt <= LIMIT_MS) remaining.delete(way);
+        delays.get(way).push(time - killedAt);
         await page.getByTestId("failover-notice").waitFor();
       };
       await Promise.all([...pages].map(measure));
@@ -94,7 +96,14 @@ scenario("the page shows a new leader within 2 s, and stays live", async (t, ope
       await cluster.local("start", leader.name);
     }
   }
-  assert.deepEqual([...remaining.keys()], [], `slower than ${LIMIT_MS} ms in each failover`);
+
+  for (const [way, measured] of delays) {
+    assert.equal(measured.length, KILLS, "the leader kept changing by itself");
+    measured.sort((a, b) => a - b);
+    const median = measured[Math.floor(KILLS / 2)];
+    assert(median <= MEDIAN_LIMIT_MS, `${way}: the median of ${measured} ms exceeds ${MEDIAN_LIMIT_MS} ms`);
+    assert(measured.at(-1) <= WORST_LIMIT_MS, `${way}: the worst of ${measured} ms exceeds ${WORST_LIMIT_MS} ms`);
+  }
 });
 
 scenario("the page reports the loss of the quorum, and recovers with it", async (t, open) => {
