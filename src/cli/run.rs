@@ -50,6 +50,6 @@ impl DataplaneArgs {
         if self.kill {
             return Ok(proxy::dataplane::kill(&self.data_dir).await?);
         }
-        Ok(roles::run_dataplane(self.data_dir).await?)
+        Ok(proxy::dataplane::run(self.data_dir).await?)
     }
 }

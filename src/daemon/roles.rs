@@ -1,7 +1,7 @@
 //! Runs the roles recorded in a data directory until a signal arrives. This is the process that systemd, Docker
 //! Compose, tests and `hactl local` start as `hactl run`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::diagnostics::node_report;
 use crate::error::{DataDirError, Error, ErrorContextExt, Result};
 use crate::installation::{InstalledMachineConfig, InstalledNodeConfig};
 use crate::lock::{DRAIN_TIMEOUT, KUBELET_STOP_TIMEOUT, lock_data_dir};
-use crate::process::{cancel_on_signal, crash_log, init_logging, memory, raise_open_file_limit};
+use crate::process::{cancel_on_signal, crash_log, init_logging, raise_open_file_limit};
 use crate::settings::SettingFlags;
 use crate::upgrade::LocalMachineAgent;
 use crate::{cleanup, docker_host, systemd};
@@ -106,7 +106,6 @@ async fn run_roles(
         return Err(DataDirError::NoRole(data_dir.to_owned()).into());
     }
     tracing::info!(name = installation.name, cluster = installation.cluster_id, "started");
-    tokio::spawn(memory::release_code_pages());
     tokio::spawn(signalled.clone().run_until_cancelled_owned(addresses.run()));
     let result = tokio::select! {
         () = signalled.cancelled() => Ok(()),
@@ -208,16 +207,6 @@ fn flatten_join_result(ended: Result<Result<()>, tokio::task::JoinError>) -> Res
         Ok(result) => result,
         Err(panic) => Err(panic).context("a role panicked; this is a bug in hactl, please report it with the log"),
     }
-}
-
-/// Runs the dataplane process of a node, which serves DNS and Ingress while `hactl run` restarts, until it is replaced
-/// or stopped.
-///
-/// # Errors
-/// Fails if the node's proxy did not start this process, or one of its tasks panics.
-pub fn run_dataplane(data_dir: PathBuf) -> LocalBoxFuture<'static, Result<(), proxy::Error>> {
-    tokio::spawn(memory::release_code_pages());
-    proxy::dataplane::run(data_dir)
 }
 
 /// Removes the nftables rules and routes of a stopped node from this machine.

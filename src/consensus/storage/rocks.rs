@@ -1,6 +1,6 @@
 //! The production storage backend: RocksDB for the databases, and plain files for the rest.
 //!
-//! It is tuned so that an idle master stays below 60 MiB: a small block cache, write buffers that fill only under load,
+//! It is tuned so that an idle master uses little memory: a small block cache, write buffers that fill only under load,
 //! and two background threads for both databases together.
 //!
 //! `state/` is read only once, sequentially, at startup. So rows are sorted at flush time rather than on insert, and
