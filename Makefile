@@ -15,6 +15,7 @@
 # make test-wireguard   send pod traffic through WireGuard, which the kernel must have
 # make test-simulation   simulate 100 new seeds, and check that a bug planted in real masters is found (chaos/README.md)
 # make fuzz      look for inputs that break the decoder TARGET, for MINUTES (docs/internals/fuzzing.md)
+# make bench     build hactl and the load generators of hactl-bench, which is not shipped (docs/bench.md)
 # make setup     only install what the two need (Debian, Ubuntu; as root or with sudo)
 # make release   the release files in dist/; takes HACTL_RELEASE_URL, and BINARY to package a static binary (docs/installation.md)
 # make test-install   run the commands of docs/quick-start.md and docs/installation.md on new machines, with the files in dist/
@@ -40,7 +41,7 @@ ROOT = $(shell [ "$$(id -u)" = 0 ] || echo sudo -E)
 AS_ROOT = $(shell [ "$$(id -u)" = 0 ] || echo "--config 'target.\"cfg(unix)\".runner=\"sudo -E\"'")
 
 LONG_TESTS = test-install test-stability test-upgrade test-hosts test-operators test-peers test-wireguard test-simulation
-.PHONY: setup rocksdb build cluster test-fast test test-long test-pure test-programs $(LONG_TESTS) lint doc deny fuzz release image clean
+.PHONY: setup rocksdb build cluster test-fast test test-long test-pure test-programs $(LONG_TESTS) lint doc deny fuzz bench release image clean
 # The tests measure times, so no two targets may run side by side.
 .NOTPARALLEL:
 
@@ -135,6 +136,9 @@ MINUTES ?= 10
 fuzz: rocksdb
 	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/src/apiserver/fuzz/rustc cargo build --locked --workspace --features apiserver/fuzz --bin fuzz
 	$(CARGO_TARGET_DIR)/debug/fuzz $(TARGET) $(MINUTES)
+
+bench: rocksdb
+	cargo build --release --locked --package hactl --bin hactl --bin hactl-bench
 
 release: $(if $(BINARY),setup,rocksdb)
 	sh deploy/release/build dist $(BINARY)

@@ -1,13 +1,4 @@
-//! The `hactl` binary: parses the command line, runs the command, and prints its error as one line.
-
-mod cli;
-
-use clap::Parser;
-
-/// The global allocator. Under load the system allocator takes a fifth of a master's CPU time, because memory for a
-/// write is allocated on one thread and freed on another.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+//! The `hactl` binary. Its commands are in the library of the same name.
 
 fn main() -> std::process::ExitCode {
     // Only this crate is compiled with the feature; see deploy/release/binary.
@@ -17,47 +8,5 @@ fn main() -> std::process::ExitCode {
         eprintln!("error: cannot set up name resolution: {error}");
         return std::process::ExitCode::FAILURE;
     }
-    let cli = cli::HactlCli::parse();
-    daemon::process::memory::disable_huge_pages();
-    set_panic_hook();
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("error: cannot start threads: {error}");
-            return std::process::ExitCode::FAILURE;
-        }
-    };
-    let result = runtime.block_on(cli.run());
-    runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-    match result {
-        Ok(()) => std::process::ExitCode::SUCCESS,
-        Err(error) => {
-            cli::print_error(&error);
-            std::process::ExitCode::FAILURE
-        }
-    }
-}
-
-/// Installs a panic hook that prints the panic and lets it unwind, so that only the affected request, reconcile or pod
-/// worker fails. Two kinds of panic end the process instead:
-///
-/// - A panic on the consensus thread, which would leave a master that responds but no longer replicates.
-/// - A closed stdout: `hactl get pods | head` exits silently. SIGPIPE would do that too, but also for broken
-///   connections.
-fn set_panic_hook() {
-    let default_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        let closed = panic
-            .payload()
-            .downcast_ref::<String>()
-            .is_some_and(|text| text.starts_with("failed printing to stdout") && text.contains("Broken pipe"));
-        if closed {
-            std::process::exit(0);
-        }
-        default_hook(panic);
-        if std::thread::current().name() == Some(master::CONSENSUS_THREAD) {
-            // Not `exit`, whose handlers would run while other threads still write to the databases.
-            std::process::abort();
-        }
-    }));
+    hactl::run()
 }

@@ -4,16 +4,18 @@
 //! This module contains no cluster logic, and the `daemon` crate manages the machine. Only this module and the tests
 //! depend on the command-line syntax.
 
-mod bench;
-mod client;
+pub mod bench;
+pub mod client;
 mod cloud;
 mod cluster;
 mod completion;
 mod diagnostics;
+#[cfg(test)]
+mod examples;
 mod flags;
 mod local;
 mod local_dir;
-mod output;
+pub mod output;
 mod recovery_key;
 mod run;
 mod settings;
@@ -24,8 +26,6 @@ mod workload;
 
 use anyhow::{Context, Result};
 use clap::{CommandFactory, Parser, Subcommand};
-
-pub use output::print_error;
 
 /// A highly available container platform for machines with Docker, with the Kubernetes API
 #[derive(Debug, Parser)]
@@ -45,7 +45,7 @@ pub use output::print_error;
 
   # Show the options and examples of a command
   hactl cluster join --help")]
-pub struct HactlCli {
+pub(crate) struct HactlCli {
     #[command(subcommand)]
     command: TopLevelCommand,
 }
@@ -169,38 +169,8 @@ mod tests {
         super::HactlCli::command().debug_assert();
     }
 
-    /// Splits an example into words as a shell does, up to a pipe or a redirection.
-    fn shell_words(line: &str) -> Vec<String> {
-        let word = regex::Regex::new(r#"(?:[^\s'"]|'[^']*'|"[^"]*")+"#).expect("a valid pattern");
-        let words = word.find_iter(line).map(|word| word.as_str()).take_while(|word| !matches!(*word, "|" | ">"));
-        words.skip_while(|word| *word == "sudo").map(|word| word.replace(['\'', '"'], "")).collect()
-    }
-
-    /// Collects what is wrong with the examples of `command`, which is invoked as `path`, and of its subcommands.
-    fn check_examples(root: &mut clap::Command, command: &clap::Command, path: &str, faults: &mut Vec<String>) {
-        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        let examples = help.split_once("Examples:\n").map_or("", |(_, examples)| examples);
-        let lines = examples.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let lines: Vec<&str> = lines.collect();
-        let needs_example = path == "hactl" || !command.has_subcommands();
-        if needs_example && !lines.iter().any(|line| line.contains(path)) {
-            faults.push(format!("`{path}` has no example"));
-        }
-        for line in lines {
-            match root.try_get_matches_from_mut(shell_words(line)) {
-                Err(error) if error.use_stderr() => faults.push(format!("`{line}`: {error}")),
-                _ => {}
-            }
-        }
-        for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
-            check_examples(root, subcommand, &format!("{path} {}", subcommand.get_name()), faults);
-        }
-    }
-
     #[test]
     fn every_command_has_examples_that_parse() {
-        let (root, mut faults) = (super::HactlCli::command(), Vec::new());
-        check_examples(&mut root.clone(), &root, "hactl", &mut faults);
-        assert!(faults.is_empty(), "{}", faults.join("\n"));
+        super::examples::assert_valid(&super::HactlCli::command());
     }
 }

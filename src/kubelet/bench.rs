@@ -1,4 +1,4 @@
-//! Node-side support for `hactl bench`: hollow nodes.
+//! Node-side support for `hactl-bench`: hollow nodes.
 //!
 //! As in kubemark, a hollow node is a kubelet with its own certificate and session, on a fake container runtime. One
 //! process can run thousands of them, because they skip what only a real machine needs: the checkpoint, the pods'

@@ -1,4 +1,4 @@
-//! `hactl bench proxy`: measures a node's nftables rules and DNS server with a synthetic network feed. Two threads act
+//! `hactl-bench proxy`: measures a node's nftables rules and DNS server with a synthetic network feed. Two threads act
 //! as pods, in temporary network namespaces that disappear with the process.
 
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ const DESTINATIONS: [&str; 2] = ["10.244.0.10:8080", "10.96.0.5:80"];
 const ROUNDS: u32 = 20;
 const CONCURRENT_DNS_QUERIES: usize = 16;
 
-/// The measurements of `hactl bench proxy`.
+/// The measurements of `hactl-bench proxy`.
 #[derive(Debug, Default)]
 pub struct ProxyBenchResults {
     /// Time taken to compute and apply the complete nftables table for the first time.

@@ -3,6 +3,7 @@
 
 #![allow(dead_code)] // Each test binary uses only some of these items.
 
+pub mod bench;
 pub mod tools;
 
 use std::path::{Path, PathBuf};

@@ -31,9 +31,13 @@ pub trait LoadGeneratorClient: Send + 'static {
 pub struct LoadTestResults {
     /// Latencies of the successful requests, in microseconds.
     pub latencies: Histogram<u64>,
+    /// Number of failed requests.
     pub errors: u64,
+    /// The message of the first failure, which may be from the warm-up.
     pub first_error: Option<String>,
+    /// Number of response bytes that the clients counted.
     pub bytes: u64,
+    /// Duration of the measurement, without the warm-up.
     pub time: Duration,
 }
 
@@ -60,6 +64,12 @@ impl LoadTestResults {
     pub fn record_error(&mut self, error: impl std::fmt::Display) {
         self.errors += 1;
         self.first_error.get_or_insert_with(|| error.to_string());
+    }
+}
+
+impl Default for LoadTestResults {
+    fn default() -> Self {
+        Self::new()
     }
 }
 

@@ -12,8 +12,11 @@ use crate::cli::output::pluralize;
 /// The fsync latency of one server's disk, and the round-trip time to that server.
 #[derive(Clone, Debug, Serialize)]
 pub struct ServerFsyncAndRttLatency {
+    /// The server that was measured.
     pub endpoint: String,
+    /// Median duration of an fsync, in milliseconds.
     pub fsync_p50_ms: f64,
+    /// The 99th percentile of the duration of an fsync, in milliseconds.
     pub fsync_p99_ms: f64,
     /// Median round-trip time of an empty gRPC call, in milliseconds.
     pub round_trip_p50_ms: f64,
@@ -21,9 +24,13 @@ pub struct ServerFsyncAndRttLatency {
 
 /// The results of one benchmark run, printable as text or JSON.
 pub struct BenchReport {
+    /// The name of the benchmark, such as `put`.
     pub name: &'static str,
+    /// The latencies and errors of the load.
     pub measured: LoadTestResults,
+    /// The latencies of the servers' disks; empty if they were not measured.
     pub disks: Vec<ServerFsyncAndRttLatency>,
+    /// The `host:port` of each server under load.
     pub endpoints: Vec<String>,
     /// Additional benchmark-specific results, by JSON key.
     pub extra: Map<String, Value>,

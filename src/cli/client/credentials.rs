@@ -295,9 +295,13 @@ pub fn wrong_cluster_hint(reason: &str) -> Option<&'static str> {
 
 /// Master addresses and TLS credentials from a kubeconfig, for the gRPC client.
 pub struct MasterConnectionInfo {
+    /// The `host:port` of each master.
     pub addresses: Vec<String>,
+    /// The cluster's certificate authorities, as PEM.
     pub ca_pem: String,
+    /// The client certificate, as PEM.
     pub certificate_pem: String,
+    /// The private key of the client certificate, as PEM.
     pub key_pem: String,
 }
 

@@ -15,7 +15,7 @@ use crate::context::MasterContext;
 use crate::machines::Machines;
 use crate::status;
 
-/// The label of the simulated nodes of `hactl bench nodes`, which are not machines.
+/// The label of the simulated nodes of `hactl-bench nodes`, which are not machines.
 const HOLLOW_LABEL: &str = "hactl.io/hollow";
 /// Maximum number of machines that are asked for their description at once.
 const MAX_CONCURRENT_DESCRIPTIONS: usize = 64;

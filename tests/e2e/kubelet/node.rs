@@ -5,8 +5,9 @@ use std::process::Command;
 use serde_json::json;
 
 use crate::fixtures::pods::{IDLE, KubectlRunner, READY, deployment, pod};
+use crate::support::bench::{self, HACTL_BENCH};
 use crate::support::tools::TestToolsImage;
-use crate::support::{HACTL, LocalTestCluster, eventually, run};
+use crate::support::{LocalTestCluster, eventually, run};
 
 #[test]
 fn static_pods_follow_their_files_and_a_shutdown_ends_the_others_by_priority() {
@@ -73,9 +74,7 @@ fn hollow_nodes_run_only_tolerating_pods_and_bench_pods_measures_a_real_node() {
     let local = LocalTestCluster::up(1, 1);
     let kubectl = KubectlRunner(local.kubeconfig());
     let mut command = Command::new("setpriv");
-    command
-        .args(["--pdeathsig", "TERM", HACTL, "bench", "nodes", "--count", "10"])
-        .env("KUBECONFIG", local.kubeconfig());
+    command.args(["--pdeathsig", "TERM", HACTL_BENCH, "nodes", "--count", "10"]).env("KUBECONFIG", local.kubeconfig());
     let mut bench = command.spawn().expect("started");
     let there = json!({"hactl.io/hollow": "true"});
     let spec = json!({"nodeSelector": there, "tolerations": [{"key": "hactl.io/hollow", "operator": "Exists"}]});
@@ -88,7 +87,7 @@ fn hollow_nodes_run_only_tolerating_pods_and_bench_pods_measures_a_real_node() {
     assert_eq!(kubectl.get("nodes", "{.items[*].metadata.name}"), "node-1");
 
     kubectl.wait_for("node/node-1", READY, "True");
-    let measured = local.ok(&["bench", "pods", "node-1", "--rounds", "1", "--at-once", "2"]);
+    let measured = bench::ok(&local.kubeconfig(), &["pods", "node-1", "--rounds", "1", "--at-once", "2"]);
     assert_eq!(measured.matches("(aim: ").count(), 3, "{measured}");
     assert_eq!(kubectl.get("pods -l hactl.io/bench-pods", "{.items}"), "[]");
 }

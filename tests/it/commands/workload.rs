@@ -1,6 +1,6 @@
 //! Smoke tests of the kubectl-like commands and the benchmarks.
 
-use crate::support::{LocalTestCluster, eventually, kubectl_default, text};
+use crate::support::{LocalTestCluster, bench, eventually, kubectl_default, text};
 
 #[test]
 fn apply_get_and_delete() {
@@ -84,26 +84,27 @@ fn benchmarks_report_figures_and_clean_up() {
     let local = LocalTestCluster::up(3, 0);
     let before = local.ok(&["get", "ns", "-o", "name"]);
     let short = ["--duration", "1s", "--warm-up", "0s", "--clients", "4", "-o", "json"];
-    let bench = |arguments: &[&str]| {
-        let printed = local.ok(&[&["bench"], arguments, &short].concat());
+    let measure = |arguments: &[&str]| {
+        let all = [arguments, &short[..]].concat();
+        let printed = if arguments[0] == "bench" { local.ok(&all) } else { bench::ok(&local.kubeconfig(), &all) };
         let report: serde_json::Value = serde_json::from_str(&printed).expect("JSON");
         assert_common_figures(&report);
         assert_eq!(report["errors"], 0, "{report}");
         report
     };
-    let report = bench(&["put", "--keys", "100"]);
+    let report = measure(&["bench", "put", "--keys", "100"]);
     assert!(report["fsync_p50_ms"].as_f64() > Some(0.0), "{report}");
     assert_eq!(report["disks"].as_array().map(Vec::len), Some(3), "{report}");
-    bench(&["get", "--keys", "1200"]);
-    let report = bench(&["list", "--objects", "50", "--value-size", "2000"]);
+    measure(&["bench", "get", "--keys", "1200"]);
+    let report = measure(&["list", "--objects", "50", "--value-size", "2000"]);
     assert!(report["mb_per_s"].as_f64() > Some(0.0), "{report}");
-    let report = bench(&["watch", "--watchers", "40", "--connections", "4", "--rate", "20"]);
+    let report = measure(&["watch", "--watchers", "40", "--connections", "4", "--rate", "20"]);
     assert_eq!(report["events_arrived"], report["events_expected"], "{report}");
     assert!(report["events_arrived"].as_u64() > Some(0), "{report}");
     let file = local.dir().join("api.json");
     let small = ["--connections", "4", "--objects", "600", "--rate", "50", "--duration", "1s"];
     let extra = ["--crds", "2", "--json", file.to_str().expect("a path")];
-    let printed = local.ok(&[&["bench", "api"], &small[..], &extra].concat());
+    let printed = bench::ok(&local.kubeconfig(), &[&["api"], &small[..], &extra].concat());
     for name in ["creates ", "create p99 ", "GETs ", "informer, list ", "informer, watch ", "watch p99 ", "resident "] {
         assert!(printed.contains(&format!("\n{name}")), "{name}: {printed}");
     }
@@ -115,7 +116,7 @@ fn benchmarks_report_figures_and_clean_up() {
     }
     assert!(report["informer"]["list_s"].as_f64() > Some(0.0) && report["informer"]["watch_s"].is_f64(), "{report}");
     assert_eq!(report["aims"].as_array().map(Vec::len), Some(14), "{report}");
-    let printed = local.ok(&["bench", "schedule", "--nodes", "12", "--pods", "100"]);
+    let printed = bench::ok(&local.kubeconfig(), &["schedule", "--nodes", "12", "--pods", "100"]);
     assert_eq!(printed.matches("(aim: ").count(), 4, "{printed}");
     assert!(!local.ok(&["get", "nodes", "-o", "name"]).contains("bench"));
     eventually("the namespaces are gone", || {
@@ -129,13 +130,14 @@ fn benchmarks_report_figures_and_clean_up() {
 #[test]
 fn bench_scale_starts_pods_on_hollow_nodes_and_removes_the_nodes() {
     let local = LocalTestCluster::up(1, 0);
-    let scale = "bench scale --nodes 3 --pods 7 --replicas 4 --namespaces 1 --rest 100ms -o json";
-    let report: serde_json::Value = serde_json::from_str(&local.ok(&Vec::from_iter(scale.split(' ')))).expect("JSON");
+    let scale = "scale --nodes 3 --pods 7 --replicas 4 --namespaces 1 --rest 100ms -o json";
+    let printed = bench::ok(&local.kubeconfig(), &Vec::from_iter(scale.split(' ')));
+    let report: serde_json::Value = serde_json::from_str(&printed).expect("JSON");
     let counts = ["pods_ready", "nodes_ready", "nodes_ever_not_ready", "node_not_ready_events"];
     assert_eq!(counts.map(|key| report[key].as_u64()), [7, 3, 0, 0].map(Some), "{report}");
     assert_eq!(report["at_rest"]["pods"][0]["role"], "leader", "{report}");
     assert!(!local.ok(&["get", "nodes", "-o", "name"]).contains("hollow"));
-    assert!(local.fails(&["bench", "scale", "--nodes", "1", "--pods", "111"]).contains("--pods"));
+    assert!(bench::fails(&local.kubeconfig(), &["scale", "--nodes", "1", "--pods", "111"]).contains("--pods"));
 }
 
 /// Asserts that hactl and kubectl print the same output for a command line, and returns that output.

@@ -1,4 +1,4 @@
-//! Measures the speed of Docker itself for `hactl bench pods`.
+//! Measures the speed of Docker itself for `hactl-bench pods`.
 
 use futures::future::{BoxFuture, try_join_all};
 

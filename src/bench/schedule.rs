@@ -1,4 +1,4 @@
-//! `hactl bench schedule`: benchmarks the scheduler in memory in this process, and then the cluster's scheduler through
+//! `hactl-bench schedule`: benchmarks the scheduler in memory in this process, and then the cluster's scheduler through
 //! Raft.
 //!
 //! **Invariant:** the Nodes that the benchmark creates are never Ready and have their own zones. They accept only pods
@@ -13,6 +13,8 @@ use control::admission::admit_now;
 use control::object::write;
 use control::scheduler::{Scheduler, SchedulingDecision};
 use daemon::process;
+use hactl::cli::client::credentials::KubeconfigFlags;
+use hactl::cli::output::ProgressLine;
 use hyper::Method;
 use serde_json::{Value, json};
 use state::{Command, RaftEntryId, State, StoreTransactionOp};
@@ -20,8 +22,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::pods::{median, verdict};
-use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::ProgressLine;
 
 const LABEL: &str = "hactl.io/bench-schedule";
 const HOST: &str = "kubernetes.io/hostname";
@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Measure the scheduler alone, without a cluster
-  hactl bench schedule --in-memory --nodes 100 --pods 1000")]
+  hactl-bench schedule --in-memory --nodes 100 --pods 1000")]
 pub struct SchedulerBenchArgs {
     /// Number of nodes, spread over three zones
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(12..=20_000))]

@@ -1,22 +1,22 @@
-//! `hactl bench list`: benchmarks full, uncompressed lists through the Kubernetes API.
+//! `hactl-bench list`: benchmarks full, uncompressed lists through the Kubernetes API.
 
 use anyhow::Result;
+use hactl::cli::bench::kv::run_name;
+use hactl::cli::bench::load::{self, LoadGeneratorClient};
+use hactl::cli::bench::options::LoadTestFlags;
+use hactl::cli::bench::report::BenchReport;
+use hactl::cli::client::credentials::KubeconfigFlags;
 use http::Method;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
-use super::kv::run_name;
-use super::load::{self, LoadGeneratorClient};
-use super::options::LoadTestFlags;
-use super::report::BenchReport;
-use crate::cli::client::credentials::KubeconfigFlags;
 
 /// List many objects repeatedly through the Kubernetes API
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # List 10,000 objects repeatedly
-  hactl bench list --objects 10000")]
+  hactl-bench list --objects 10000")]
 pub struct ListBenchArgs {
     /// Number of objects to create; --value-size is the size of each
     #[arg(long, value_name = "N", default_value_t = 10_000)]

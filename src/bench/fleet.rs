@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use daemon::process;
 use futures::{StreamExt, TryStreamExt};
+use hactl::cli::client::credentials::KubeconfigFlags;
+use hactl::cli::client::{admin, api};
+use hactl::cli::output::{ProgressLine, note};
 use hyper::Method;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Api, DynamicObject, Patch, PatchParams};
@@ -20,9 +23,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
-use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::client::{admin, api};
-use crate::cli::output::{ProgressLine, note};
 
 /// Key of the taint and of the label on hollow nodes.
 pub const HOLLOW: &str = "hactl.io/hollow";
@@ -86,7 +86,7 @@ impl HollowNodeFleet {
             stop: CancellationToken::new(),
             dir: dir.context("cannot write to /dev/shm")?,
             threads: HollowNodeThreads::start().context("cannot start threads")?,
-            token: admin::create_token(access, false, true, READY_TIMEOUT, "hollow nodes of hactl bench").await?,
+            token: admin::create_token(access, false, true, READY_TIMEOUT, "hollow nodes of hactl-bench").await?,
         })
     }
 

@@ -1,17 +1,16 @@
-//! `hactl bench proxy`: measures the overhead of Services and DNS in the node proxy.
+//! `hactl-bench proxy`: measures the overhead of Services and DNS in the node proxy.
 
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use daemon::settings::units;
-
-use crate::cli::output::{ProgressLine, table};
+use hactl::cli::output::{ProgressLine, table};
 
 /// Measure the overhead of Services and DNS in an isolated network; needs root but no cluster
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Measure with 1,000 Services
-  sudo hactl bench proxy --services 1000")]
+  sudo hactl-bench proxy --services 1000")]
 pub struct ProxyBenchArgs {
     /// Number of Services, with ten endpoints each
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=50_000))]

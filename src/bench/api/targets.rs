@@ -1,15 +1,15 @@
-//! The performance targets of `hactl bench api`. Each result is marked `good` or `MISSED`, or left
+//! The performance targets of `hactl-bench api`. Each result is marked `good` or `MISSED`, or left
 //! unmarked if the load was smaller than the target assumes.
 
 use std::collections::BTreeMap;
 
+use hactl::cli::bench::load::LoadTestResults;
+use hactl::cli::bench::report::ms;
+use hactl::cli::output::table;
 use serde::Serialize;
 
 use super::informer::InformerInitialSyncDurations;
 use super::requests::READ_OBJECTS;
-use crate::cli::bench::load::LoadTestResults;
-use crate::cli::bench::report::ms;
-use crate::cli::output::table;
 
 const STORE_FACTOR: f64 = 1.5;
 const MIN_CREATES_PER_S: f64 = 5_000.0;
@@ -75,7 +75,7 @@ pub struct CustomResourceBenchStats {
     pub custom_creates: BenchRequestStats,
 }
 
-/// All results of one `hactl bench api` run.
+/// All results of one `hactl-bench api` run.
 #[derive(Debug, Default)]
 pub struct ApiBenchResults {
     pub connections: u32,

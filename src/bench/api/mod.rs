@@ -1,4 +1,4 @@
-//! `hactl bench api`: measures the client-visible performance of hactl or any other Kubernetes API server, and compares
+//! `hactl-bench api`: measures the client-visible performance of hactl or any other Kubernetes API server, and compares
 //! it with targets.
 //!
 //! ```text
@@ -20,6 +20,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use hactl::cli::bench::etcd;
+use hactl::cli::bench::kv::{self, run_name};
+use hactl::cli::bench::load::{self, LoadGeneratorClient, LoadTestResults};
+use hactl::cli::bench::options::{LoadTestFlags, duration};
+use hactl::cli::bench::report::{ms, summary_json};
+use hactl::cli::client::credentials::KubeconfigFlags;
+use hactl::cli::output::ProgressLine;
 use http::Method;
 use http_body_util::BodyExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
@@ -29,14 +36,8 @@ use tokio_util::sync::CancellationToken;
 use targets::ApiBenchResults;
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
-use super::kv::{self, run_name};
-use super::load::{self, LoadGeneratorClient, LoadTestResults};
-use super::options::{LoadTestFlags, duration};
-use super::report::{ms, summary_json};
+use super::list;
 use super::watch::WatchBenchArgs;
-use super::{etcd, list};
-use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::ProgressLine;
 
 /// Prefix of the metrics line that holds a server's resident memory.
 const RESIDENT_MEMORY_METRIC: &str = "process_resident_memory_bytes ";
@@ -48,7 +49,7 @@ const WARM_UP: Duration = Duration::from_secs(1);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Measure the cluster of a kubeconfig, and save the results
-  hactl bench api --kubeconfig other.kubeconfig --json results.json")]
+  hactl-bench api --kubeconfig other.kubeconfig --json results.json")]
 pub struct ApiBenchArgs {
     /// HTTPS URLs of the API servers, used round-robin [default: the kubeconfig's server]
     #[arg(long = "server", value_name = "URL")]
@@ -89,7 +90,7 @@ pub struct ApiBenchArgs {
     access: KubeconfigFlags,
 }
 
-/// One run of `hactl bench api`: its connections, its namespace and the results so far.
+/// One run of `hactl-bench api`: its connections, its namespace and the results so far.
 struct ApiBenchRun<'a> {
     options: &'a ApiBenchArgs,
     masters: ApiServerEndpoints,
@@ -286,7 +287,7 @@ fn read_rates(path: &Path) -> Result<BTreeMap<String, f64>> {
     let results: Value = serde_json::from_slice(&text).with_context(|| format!("{} is not JSON", path.display()))?;
     let rate = |(name, result): (&String, &Value)| Some((name.clone(), result["ops_per_s"].as_f64()?));
     let rates: BTreeMap<_, _> = results.as_object().into_iter().flatten().filter_map(rate).collect();
-    anyhow::ensure!(!rates.is_empty(), "--reference: {} has no results of `hactl bench api`", path.display());
+    anyhow::ensure!(!rates.is_empty(), "--reference: {} has no results of `hactl-bench api`", path.display());
     Ok(rates)
 }
 

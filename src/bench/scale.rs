@@ -1,4 +1,4 @@
-//! `hactl bench scale`: fills a cluster with hollow nodes and Ready pods, and measures the time that this takes and
+//! `hactl-bench scale`: fills a cluster with hollow nodes and Ready pods, and measures the time that this takes and
 //! what the masters use at rest.
 //!
 //! **Invariant:** the benchmark neither lists nor watches pods, so its own requests do not grow with their number.
@@ -7,6 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use daemon::process;
+use hactl::cli::bench::options;
+use hactl::cli::client::admin;
+use hactl::cli::client::credentials::KubeconfigFlags;
+use hactl::cli::output::{ProgressLine, note, pluralize};
 use http_body_util::BodyExt as _;
 use hyper::Method;
 use objects::meta;
@@ -15,10 +19,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::fleet::{HOLLOW, HollowNodeFleet, RUN_LABEL};
 use super::http::{ApiServerConnection, ApiServerEndpoints};
-use super::options;
-use crate::cli::client::admin;
-use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::{ProgressLine, note, pluralize};
 
 /// The default `max-pods` of a node.
 const MAX_PODS_PER_NODE: u32 = 110;
@@ -34,10 +34,10 @@ const TICKS_PER_SECOND: f64 = 100.0;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Start 3,000 pods on 100 hollow nodes
-  hactl bench scale --nodes 100 --pods 3000
+  hactl-bench scale --nodes 100 --pods 3000
 
   # Reach the limits of Kubernetes, and keep that load for five minutes
-  hactl bench scale --nodes 5000 --pods 150000 --duration 5m -o json")]
+  hactl-bench scale --nodes 5000 --pods 150000 --duration 5m -o json")]
 pub struct ScaleBenchArgs {
     /// Number of hollow nodes
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]

@@ -1,21 +1,21 @@
-//! `hactl bench nodes`: joins this process to a cluster as many hollow nodes, whose pods are only simulated (like
+//! `hactl-bench nodes`: joins this process to a cluster as many hollow nodes, whose pods are only simulated (like
 //! kubemark).
 
 use std::time::Duration;
 
 use anyhow::Result;
 use daemon::process;
+use hactl::cli::bench::options;
+use hactl::cli::client::credentials::KubeconfigFlags;
 use tokio_util::sync::CancellationToken;
 
 use super::fleet::{HOLLOW, HollowNodeFleet};
-use super::options;
-use crate::cli::client::credentials::KubeconfigFlags;
 
 /// Simulate many hollow nodes; only pods that tolerate the taint hactl.io/hollow are scheduled to them
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Simulate 100 nodes for a minute
-  hactl bench nodes --count 100 --duration 1m")]
+  hactl-bench nodes --count 100 --duration 1m")]
 pub struct HollowNodesBenchArgs {
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000))]

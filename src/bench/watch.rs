@@ -1,4 +1,4 @@
-//! `hactl bench watch`: many watchers, a steady rate of writes, and how long each event takes to arrive.
+//! `hactl-bench watch`: many watchers, a steady rate of writes, and how long each event takes to arrive.
 //!
 //! ```text
 //!   writer ──PUT configmap i──▶ master ──event──▶ the `per-event` watchers of configmap i, spread over the connections
@@ -14,18 +14,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use futures::StreamExt;
+use hactl::cli::bench::kv::run_name;
+use hactl::cli::bench::load::{self, LoadTestResults, micros};
+use hactl::cli::bench::options::LoadTestFlags;
+use hactl::cli::bench::report::{BenchReport, ms};
+use hactl::cli::client::credentials::KubeconfigFlags;
+use hactl::cli::output::Progress;
 use http::Method;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
-use super::kv::run_name;
-use super::load::{self, LoadTestResults, micros};
-use super::options::LoadTestFlags;
-use super::report::{BenchReport, ms};
-use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::output::Progress;
 
 /// Time to wait for outstanding events after the last write.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ const STAMP: &[u8] = b"\"stamp\":\"";
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Send 100 changes per second to 50 watchers
-  hactl bench watch --watchers 50 --rate 100")]
+  hactl-bench watch --watchers 50 --rate 100")]
 pub struct WatchBenchArgs {
     /// Number of open watches
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]

@@ -1,4 +1,4 @@
-//! `hactl bench pods`: measures how fast a node on this machine starts pods and restarts containers, compared with
+//! `hactl-bench pods`: measures how fast a node on this machine starts pods and restarts containers, compared with
 //! plain Docker in the same run.
 
 use std::collections::BTreeSet;
@@ -8,16 +8,15 @@ use anyhow::{Context, Result, bail};
 use daemon::{docker_host, process};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
+use hactl::cli::client::credentials::KubeconfigFlags;
+use hactl::cli::client::{admin, api};
+use hactl::cli::output::Progress;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, ListParams, PostParams, WatchEvent, WatchParams};
 use kubelet::runtime::docker::{DockerRuntime, PlainDockerBenchBaseline};
 use kubelet::runtime::{RuntimeService, label};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
-
-use crate::cli::client::credentials::KubeconfigFlags;
-use crate::cli::client::{admin, api};
-use crate::cli::output::Progress;
 
 const IMAGE: &str = "hactl.local/sample:1";
 const LABEL: &str = "hactl.io/bench-pods";
@@ -30,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   # Measure a node that runs on this machine
-  sudo hactl bench pods node-1")]
+  sudo hactl-bench pods node-1")]
 pub struct PodStartupBenchArgs {
     /// Name of the node; it must run on this machine
     node: String,

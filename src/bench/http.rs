@@ -8,6 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use futures::TryStreamExt;
+use hactl::cli::bench::options::LoadTestFlags;
+use hactl::cli::client::admin;
+use hactl::cli::client::credentials::{self, KubeconfigFlags};
 use http::{HeaderValue, Method, Request, Response, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -18,10 +21,6 @@ use rpc::transport::{ByteStreamTransport, TcpTransport, connect_tls};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 use tokio_util::io::StreamReader;
-
-use super::options::LoadTestFlags;
-use crate::cli::client::admin;
-use crate::cli::client::credentials::{self, KubeconfigFlags};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const STREAM_WINDOW: u32 = 4 << 20;

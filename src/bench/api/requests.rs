@@ -1,4 +1,4 @@
-//! The request loads of `hactl bench api`: GETs, LISTs and creates.
+//! The request loads of `hactl-bench api`: GETs, LISTs and creates.
 //!
 //! They authenticate with a ServiceAccount token, as controllers and other clients in pods do, and are authorized by a
 //! Role in the benchmark's namespace.
@@ -6,16 +6,17 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use hactl::cli::bench::kv;
+use hactl::cli::bench::load::{LoadGeneratorClient, LoadTestResults};
+use hactl::cli::bench::report::summary_json;
 use http::Method;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
 use super::ApiBenchRun;
 use super::targets::BenchRequestStats;
-use crate::cli::bench::http::{ApiServerConnection, ApiServerEndpoints};
-use crate::cli::bench::load::{LoadGeneratorClient, LoadTestResults};
-use crate::cli::bench::report::summary_json;
-use crate::cli::bench::{kv, list};
+use crate::http::{ApiServerConnection, ApiServerEndpoints};
+use crate::list;
 
 /// Number of objects that the GETs choose from, and that one LIST returns.
 pub const READ_OBJECTS: usize = 1000;

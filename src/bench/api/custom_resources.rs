@@ -1,19 +1,19 @@
-//! The measurements of `hactl bench api` with many CustomResourceDefinitions installed.
+//! The measurements of `hactl-bench api` with many CustomResourceDefinitions installed.
 //!
 //! **Invariant:** every definition has a label with the run's name, by which all of them are deleted at the end.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use hactl::cli::bench::load::{self, LoadGeneratorClient};
+use hactl::cli::bench::report::{ms, summary_json};
+use hactl::cli::output::ProgressLine;
 use http::Method;
 use serde_json::{Map, Value, json};
 
 use super::ApiBenchRun;
 use super::targets::{BenchRequestStats, CustomResourceBenchStats};
-use crate::cli::bench::http::{ApiServerConnection, ApiServerEndpoints};
-use crate::cli::bench::load::{self, LoadGeneratorClient};
-use crate::cli::bench::report::{ms, summary_json};
-use crate::cli::output::ProgressLine;
+use crate::http::{ApiServerConnection, ApiServerEndpoints};
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const RUN_LABEL: &str = "bench.example.com/run";

@@ -15,7 +15,7 @@ use k8s_openapi::{List, ListableResource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cli::bench::http::{ApiServerConnection, ApiServerEndpoints};
+use crate::http::{ApiServerConnection, ApiServerEndpoints};
 
 /// Number of runs per sync method; the median is reported.
 const RUNS: usize = 3;

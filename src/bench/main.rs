@@ -1,0 +1,78 @@
+//! The `hactl-bench` binary: load generators and hollow nodes for the development of hactl. It is not shipped.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `list`, `watch`, `http` | Lists and watches through the Kubernetes API |
+//! | `api` | Client-visible performance of any Kubernetes API server, compared with targets |
+//! | `fleet`, `nodes`, `scale` | Hollow nodes, alone or filled with pods |
+//! | `pods` | Pod start latency on a real node |
+//! | `proxy`, `schedule` | Services and DNS; the scheduler, in memory and through Raft |
+
+mod api;
+#[cfg(test)]
+#[path = "../cli/examples.rs"]
+mod examples;
+mod fleet;
+mod http;
+mod list;
+mod nodes;
+mod pods;
+mod proxy;
+mod scale;
+mod schedule;
+mod watch;
+
+use anyhow::Result;
+use clap::Parser;
+
+/// Load generators and hollow nodes for the development of hactl
+#[derive(Debug, Parser)]
+#[command(name = "hactl-bench", version)]
+#[command(after_help = "Examples:
+  # Measure the Kubernetes API of the current cluster
+  hactl-bench api")]
+enum BenchCommand {
+    List(list::ListBenchArgs),
+    Watch(watch::WatchBenchArgs),
+    Api(api::ApiBenchArgs),
+    Nodes(nodes::HollowNodesBenchArgs),
+    Scale(scale::ScaleBenchArgs),
+    Pods(pods::PodStartupBenchArgs),
+    Proxy(proxy::ProxyBenchArgs),
+    Schedule(schedule::SchedulerBenchArgs),
+}
+
+impl BenchCommand {
+    /// Runs the selected benchmark.
+    async fn run(self) -> Result<()> {
+        match self {
+            BenchCommand::List(command) => command.run().await,
+            BenchCommand::Watch(command) => command.run().await,
+            BenchCommand::Api(command) => command.run().await,
+            BenchCommand::Nodes(command) => command.run().await,
+            BenchCommand::Scale(command) => command.run().await,
+            BenchCommand::Pods(command) => command.run().await,
+            BenchCommand::Proxy(command) => command.run().await,
+            BenchCommand::Schedule(command) => command.run().await,
+        }
+    }
+}
+
+fn main() -> std::process::ExitCode {
+    hactl::run_command(Box::pin(BenchCommand::parse().run()))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    #[test]
+    fn the_command_line_is_consistent() {
+        super::BenchCommand::command().debug_assert();
+    }
+
+    #[test]
+    fn every_command_has_examples_that_parse() {
+        super::examples::assert_valid(&super::BenchCommand::command());
+    }
+}
