@@ -5,6 +5,7 @@
 //! | `list`, `watch`, `http` | Lists and watches through the Kubernetes API |
 //! | `api` | Client-visible performance of any Kubernetes API server, compared with targets |
 //! | `fleet`, `nodes`, `scale` | Hollow nodes, alone or filled with pods |
+//! | `memory` | Resident memory, with and without mapped files |
 //! | `pods` | Pod start latency on a real node |
 //! | `proxy`, `schedule` | Services and DNS; the scheduler, in memory and through Raft |
 
@@ -15,6 +16,7 @@ mod examples;
 mod fleet;
 mod http;
 mod list;
+mod memory;
 mod nodes;
 mod pods;
 mod proxy;

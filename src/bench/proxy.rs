@@ -42,7 +42,7 @@ impl ProxyBenchArgs {
         println!("{services} Services, {} endpoints", services * 10);
         line("first table", format!("{:.2?}", all.first_table), "5 s");
         line("one endpoint changed", format!("median {median:.1?}, longest {longest:.1?}"), "100 ms");
-        line("memory", format!("{own} MB, and {nft} MB of nft for the first table"), "300 MB");
+        line("peak memory, with mapped files", format!("{own} MB, and {nft} MB of nft for the first table"), "300 MB");
         line("ClusterIP, bytes", ways(all.bytes_per_s.map(|bytes| bytes / 1e6), "MB/s"), "95 %");
         line("ClusterIP, connects", ways(all.connections_per_s, "a second"), "95 %");
         line("spread", format!("{least} to {most} % for each of {} pods", all.spread.len()), "8.5 to 11.5 %");

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::fleet::{HOLLOW, HollowNodeFleet, RUN_LABEL};
 use super::http::{ApiServerConnection, ApiServerEndpoints};
+use super::memory::{ResidentMemory, number_after};
 
 /// The default `max-pods` of a node.
 const MAX_PODS_PER_NODE: u32 = 110;
@@ -91,7 +92,7 @@ struct StartingDeployment {
 struct ProcessUsage {
     at: Instant,
     cpu_seconds: f64,
-    resident_bytes: f64,
+    memory: ResidentMemory,
 }
 
 impl ScaleBenchArgs {
@@ -220,15 +221,14 @@ impl ScaleBenchRun {
                 Some(address) => (address.as_str(), if Some(address) == leader { "leader" } else { "follower" }),
                 None => ("this command", "hollow nodes"),
             };
-            let ProcessUsage { cpu_seconds, resident_bytes, at } = *after;
+            let ProcessUsage { cpu_seconds, memory, at } = *after;
             let cores = (cpu_seconds - before.cpu_seconds) / at.duration_since(before.at).as_secs_f64();
             self.print(&format!(
-                "at rest ({stage}): {process} ({role}) {cores:.2} cores, {:.0} MiB; {cpu_seconds:.0} s of CPU so far",
-                resident_bytes / f64::from(1_u32 << 20)
+                "at rest ({stage}): {process} ({role}) {cores:.2} cores, {memory}; {cpu_seconds:.0} s of CPU so far"
             ));
             rows.push(json!({
-                "process": process, "role": role, "cores": cores, "resident_bytes": resident_bytes as u64,
-                "cpu_seconds": cpu_seconds,
+                "process": process, "role": role, "cores": cores, "resident_bytes": memory.bytes,
+                "resident_anon_bytes": memory.anon_bytes, "cpu_seconds": cpu_seconds,
             }));
         }
         self.results["at_rest"][stage] = rows.into();
@@ -246,7 +246,8 @@ impl ScaleBenchRun {
             all.push(ProcessUsage {
                 at: Instant::now(),
                 cpu_seconds: metric("process_cpu_seconds_total")?,
-                resident_bytes: metric("process_resident_memory_bytes")?,
+                memory: ResidentMemory::from_metrics(&text)
+                    .with_context(|| format!("{address} does not report its resident memory"))?,
             });
         }
         all.push(own_usage().context("cannot read this process's usage from /proc")?);
@@ -314,20 +315,12 @@ fn deployment(name: &str, replicas: u32, run_id: &str) -> Value {
     })
 }
 
-/// Returns the number that follows `name` on the line that begins with that word.
-fn number_after(text: &str, name: &str) -> Option<f64> {
-    text.lines().find_map(|line| {
-        let mut words = line.split_whitespace();
-        words.next().filter(|first| *first == name).and(words.next())?.parse().ok()
-    })
-}
-
 fn own_usage() -> Option<ProcessUsage> {
     let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).ok();
     let stat = read("stat")?;
     // The user and system times are the 12th and 13th fields after the name of the command.
     let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
     let ticks = times.map(|field| field.parse::<f64>().ok()).sum::<Option<f64>>()?;
-    let resident_bytes = number_after(&read("status")?, "VmRSS:")? * 1024.0;
-    Some(ProcessUsage { at: Instant::now(), cpu_seconds: ticks / TICKS_PER_SECOND, resident_bytes })
+    let memory = ResidentMemory::from_status(&read("status")?)?;
+    Some(ProcessUsage { at: Instant::now(), cpu_seconds: ticks / TICKS_PER_SECOND, memory })
 }

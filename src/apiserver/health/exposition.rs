@@ -45,7 +45,8 @@ fn with_process_metrics(recorded: &str, omitted: &[&str]) -> String {
     page
 }
 
-/// Appends the `process_*` metrics of Prometheus' client libraries. What `/proc` does not report is omitted.
+/// Appends the `process_*` metrics of Prometheus' client libraries, and the resident memory without mapped files.
+/// What `/proc` does not report is omitted.
 fn append_process_metrics(page: &mut String) {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let after = |text: &str, name: &str| -> Option<f64> {
@@ -64,6 +65,7 @@ fn append_process_metrics(page: &mut String) {
         (["process_cpu_seconds_total", "counter", "CPU time of this process."], cpu),
         (["process_max_fds", "gauge", "Limit of open files."], after(&read("/proc/self/limits"), "Max open files")),
         (["process_open_fds", "gauge", "Open files."], open),
+        (["process_resident_memory_anon_bytes", "gauge", "Resident memory without mapped files."], bytes("RssAnon:")),
         (["process_resident_memory_bytes", "gauge", "Resident memory."], bytes("VmRSS:")),
         (["process_start_time_seconds", "gauge", "Start time, in Unix seconds."], start),
         (["process_virtual_memory_bytes", "gauge", "Virtual memory."], bytes("VmSize:")),

@@ -14,6 +14,7 @@ use serde_json::{Map, Value, json};
 use super::ApiBenchRun;
 use super::targets::{BenchRequestStats, CustomResourceBenchStats};
 use crate::http::{ApiServerConnection, ApiServerEndpoints};
+use crate::memory::ResidentMemory;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const RUN_LABEL: &str = "bench.example.com/run";
@@ -142,11 +143,11 @@ impl ApiBenchRun<'_> {
         if self.options.crds == 0 {
             return Ok(());
         }
-        let resident_before = self.resident_bytes().await?;
+        let resident_before = self.resident_memory().await?;
         let served = self.install_definitions().await?;
-        let resident_after = self.resident_bytes().await?;
-        let growth = resident_after.iter().zip(resident_before).map(|(after, before)| after.saturating_sub(before));
-        let resident_growth_bytes = growth.max().unwrap_or_default();
+        let resident_after = self.resident_memory().await?;
+        let growth = resident_after.iter().zip(resident_before).map(|(after, before)| after.growth_since(before));
+        let resident_growth = growth.fold(ResidentMemory::default(), ResidentMemory::larger);
 
         let payload = "x".repeat(self.options.value_size as usize);
         let connections = self.options.connections;
@@ -161,7 +162,10 @@ impl ApiBenchRun<'_> {
         let custom = self.run_clients(&self.masters, connections, "creating custom objects", client).await?;
 
         let served_p99_ms = ms(served.value_at_quantile(0.99));
-        let summary = json!({"count": self.options.crds, "served_p99_ms": served_p99_ms, "resident_bytes": resident_growth_bytes});
+        let summary = json!({
+            "count": self.options.crds, "served_p99_ms": served_p99_ms,
+            "resident_bytes": resident_growth.bytes, "resident_anon_bytes": resident_growth.anon_bytes,
+        });
         self.json_results.insert("crds".into(), summary);
         self.json_results.insert("creates_with_crds".into(), summary_json(&builtin).into());
         self.json_results.insert("custom_creates".into(), summary_json(&custom).into());
@@ -169,7 +173,7 @@ impl ApiBenchRun<'_> {
             definitions: self.options.crds,
             served_p50_ms: ms(served.value_at_quantile(0.5)),
             served_p99_ms,
-            resident_growth_bytes,
+            resident_growth,
             builtin_creates: BenchRequestStats::from_results(&builtin),
             custom_creates: BenchRequestStats::from_results(&custom),
         });

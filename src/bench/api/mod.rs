@@ -37,10 +37,9 @@ use targets::ApiBenchResults;
 
 use super::http::{ApiServerConnection, ApiServerEndpoints};
 use super::list;
+use super::memory::ResidentMemory;
 use super::watch::WatchBenchArgs;
 
-/// Prefix of the metrics line that holds a server's resident memory.
-const RESIDENT_MEMORY_METRIC: &str = "process_resident_memory_bytes ";
 /// Number of distinct keys for the direct writes to the store.
 const STORE_KEYS: u64 = 10_000;
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -191,24 +190,28 @@ impl ApiBenchRun<'_> {
     }
 
     /// Returns the resident memory of each server.
-    async fn resident_bytes(&self) -> Result<Vec<u64>> {
+    async fn resident_memory(&self) -> Result<Vec<ResidentMemory>> {
         let mut resident = Vec::new();
         for number in 0..self.masters.endpoints.len() {
             let response = self.masters.connect(number).await?.request(Method::GET, "/metrics", None).await?;
             let text = response.into_body().collect().await?.to_bytes();
-            let bytes = resident_bytes(&String::from_utf8_lossy(&text));
-            resident.push(bytes.with_context(|| {
-                format!("{} does not report {RESIDENT_MEMORY_METRIC}", self.masters.endpoints[number])
-            })?);
+            let memory = ResidentMemory::from_metrics(&String::from_utf8_lossy(&text));
+            resident.push(
+                memory.with_context(|| {
+                    format!("{} does not report its resident memory", self.masters.endpoints[number])
+                })?,
+            );
         }
         Ok(resident)
     }
 
     async fn memory(&mut self) -> Result<()> {
-        let resident = self.resident_bytes().await?;
-        self.json_results.insert("resident_bytes".into(), json!(resident));
+        let resident = self.resident_memory().await?;
+        self.json_results.insert("resident_bytes".into(), resident.iter().map(|memory| memory.bytes).collect());
+        self.json_results
+            .insert("resident_anon_bytes".into(), resident.iter().map(|memory| memory.anon_bytes).collect());
         let pods = if self.options.resource == "pods" { self.options.objects } else { 0 };
-        self.results.resident = resident.into_iter().max().map(|bytes| (bytes, pods));
+        self.results.resident = resident.into_iter().reduce(ResidentMemory::larger).map(|memory| (memory, pods));
         Ok(())
     }
 
@@ -289,22 +292,4 @@ fn read_rates(path: &Path) -> Result<BTreeMap<String, f64>> {
     let rates: BTreeMap<_, _> = results.as_object().into_iter().flatten().filter_map(rate).collect();
     anyhow::ensure!(!rates.is_empty(), "--reference: {} has no results of `hactl-bench api`", path.display());
     Ok(rates)
-}
-
-/// Extracts a server's resident memory in bytes from its metrics. Go prints large numbers as `2.5e+08`.
-fn resident_bytes(metrics: &str) -> Option<u64> {
-    let value = metrics.lines().find_map(|line| line.strip_prefix(RESIDENT_MEMORY_METRIC))?;
-    value.trim().parse::<f64>().ok().map(|bytes| bytes as u64)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn resident_memory_is_parsed_from_metrics() {
-        let metrics = "# TYPE process_resident_memory_bytes gauge\nprocess_resident_memory_bytes 2.5e+08\nx 1\n";
-        assert_eq!(resident_bytes(metrics), Some(250_000_000));
-        assert_eq!(resident_bytes("x 1\n"), None);
-    }
 }

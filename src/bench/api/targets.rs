@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::informer::InformerInitialSyncDurations;
 use super::requests::READ_OBJECTS;
+use crate::memory::{ResidentMemory, mebibytes};
 
 const STORE_FACTOR: f64 = 1.5;
 const MIN_CREATES_PER_S: f64 = 5_000.0;
@@ -68,7 +69,7 @@ pub struct CustomResourceBenchStats {
     pub served_p50_ms: f64,
     pub served_p99_ms: f64,
     /// The most that the definitions added to the resident memory of any server.
-    pub resident_growth_bytes: u64,
+    pub resident_growth: ResidentMemory,
     /// Creates of ConfigMaps.
     pub builtin_creates: BenchRequestStats,
     /// Creates of custom objects with a schema and five CEL rules.
@@ -89,8 +90,8 @@ pub struct ApiBenchResults {
     pub watch: Option<WatchBenchStats>,
     /// Informer sync times, with the resource and the number of objects.
     pub informer: Option<(InformerInitialSyncDurations, String, usize)>,
-    /// The highest resident memory of any server in bytes, and the number of pods stored.
-    pub resident: Option<(u64, u32)>,
+    /// The highest resident memory of any server, and the number of pods stored.
+    pub resident: Option<(ResidentMemory, u32)>,
     pub custom_resources: Option<CustomResourceBenchStats>,
     /// Requests per second of kube-apiserver under the same loads, by their key in the JSON results.
     pub reference_rates: BTreeMap<String, f64>,
@@ -178,10 +179,9 @@ impl ApiBenchResults {
             row.good = row.good.map(|good| good && watch.per_s >= MIN_LOAD_FRACTION * f64::from(watch.requested_per_s));
             rows.push(row);
         }
-        if let Some((bytes, pods)) = self.resident {
-            let megabytes = bytes as f64 / f64::from(1 << 20);
-            let row = BenchResultRow::new("resident", megabytes, format!("{megabytes:.0} MiB"));
-            let aim = MAX_RESIDENT_BYTES as f64 / f64::from(1 << 20);
+        if let Some((memory, pods)) = self.resident {
+            let row = BenchResultRow::new("resident", mebibytes(memory.bytes), memory.to_string());
+            let aim = mebibytes(MAX_RESIDENT_BYTES);
             rows.push(row.at_most(aim, " MiB", pods >= PODS).note(format!("with {pods} pods")));
         }
         rows.extend(self.custom_resources.iter().flat_map(|stats| self.custom_resource_rows(stats)));
@@ -207,14 +207,14 @@ impl ApiBenchResults {
                 None => row,
             }
         };
-        let megabytes = stats.resident_growth_bytes as f64 / f64::from(1 << 20);
+        let megabytes = mebibytes(stats.resident_growth.bytes);
         let remaining = self.creates.map(|creates| MIN_REMAINING_FRACTION * creates.per_s);
         let faster = self.reference_rates.get("custom_creates").map(|per_s| REFERENCE_FACTOR * per_s);
         [
             BenchResultRow::new("CRD served p99", stats.served_p99_ms, format!("{:.1} ms", stats.served_p99_ms))
                 .at_most(MAX_SERVED_MS, " ms", full)
                 .note(format!("from sending its create; p50 {:.1} ms", stats.served_p50_ms)),
-            BenchResultRow::new("CRD memory", megabytes, format!("{megabytes:.0} MiB"))
+            BenchResultRow::new("CRD memory", megabytes, stats.resident_growth.to_string())
                 .at_most(MAX_DEFINITIONS_MIB, " MiB", full)
                 .note(count.clone()),
             rate("built-in creates", "creates_with_crds", stats.builtin_creates, remaining),
@@ -248,12 +248,16 @@ mod tests {
         Some(WatchBenchStats { requested_per_s: asked_per_s, per_s, p50_ms: 1.0, p99_ms, from_send_p99_ms: 60.0 })
     }
 
+    fn resident(bytes: u64) -> ResidentMemory {
+        ResidentMemory { bytes, anon_bytes: None }
+    }
+
     fn installed(definitions: u32, served_ms: f64, mib: u64, per_s: f64) -> Option<CustomResourceBenchStats> {
         Some(CustomResourceBenchStats {
             definitions,
             served_p50_ms: 1.0,
             served_p99_ms: served_ms,
-            resident_growth_bytes: mib << 20,
+            resident_growth: resident(mib << 20),
             builtin_creates: rate(per_s, 1.0)?,
             custom_creates: rate(per_s, 1.0)?,
         })
@@ -272,7 +276,7 @@ mod tests {
             store: rate(9_000.0, 10.0),
             watch: watched(1000, 990.0, 50.0),
             informer: Some((InformerInitialSyncDurations { list_s: 1.0, watch_s: Some(0.5) }, "pods".into(), 10_000)),
-            resident: Some((250 << 20, 10_000)),
+            resident: Some((resident(250 << 20), 10_000)),
             custom_resources: installed(500, 200.0, 150, 4_500.0),
             reference_rates: [("custom_creates".to_owned(), 1_500.0)].into(),
             ..ApiBenchResults::default()
@@ -285,7 +289,7 @@ mod tests {
             store: rate(9_000.0, 10.0),
             watch: watched(1000, 900.0, 1.0),
             informer: Some((InformerInitialSyncDurations { list_s: 1.01, watch_s: Some(1.5) }, "pods".into(), 10_000)),
-            resident: Some(((250 << 20) + 1, 10_000)),
+            resident: Some((resident((250 << 20) + 1), 10_000)),
             custom_resources: installed(500, 200.1, 151, 4_499.0),
             reference_rates: [("custom_creates".to_owned(), 1_500.0), ("creates".to_owned(), 625.0)].into(),
             ..ApiBenchResults::default()
@@ -298,7 +302,7 @@ mod tests {
             store: None,
             watch: watched(10, 10.0, 1.0),
             informer: Some((InformerInitialSyncDurations { list_s: 0.1, watch_s: None }, "pods".into(), 10)),
-            resident: Some((1, 10)),
+            resident: Some((resident(1), 10)),
             custom_resources: installed(3, 1.0, 1, 9_000.0),
             ..ApiBenchResults::default()
         };
