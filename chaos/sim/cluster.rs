@@ -31,6 +31,8 @@ use super::stability::StaticStabilityChecker;
 use super::trace::SimulationTrace;
 use crate::SeededRng;
 
+/// The state version of the simulated next release, to which masters are upgraded. It changes no rule.
+pub const NEXT_VERSION: u32 = state::VERSION + 1;
 /// Delay before a process that failed to start is started again.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// One in this many simulations has a store quota that is small enough for a workload to fill.
@@ -128,7 +130,8 @@ impl SimCluster {
         let snapshot_entries = random.between(40, 600);
         let keep_entries = random.between(1, snapshot_entries);
         // About half of the clusters start at the newest version; the others can be upgraded.
-        let first_version = (random.between(1, 2 * u64::from(state::VERSION)) as u32).min(state::VERSION);
+        let is_upgradable = random.between(1, 16) < 8;
+        let first_version = if is_upgradable { state::OLDEST_VERSION } else { NEXT_VERSION };
         let quota = if random.between(0, QUOTA_ONE_IN) == 0 { SMALL_QUOTA_BYTES } else { 0 };
         Arc::new(Self {
             net: SimNetwork::new(random.fork(), trace.clone()),
@@ -155,7 +158,7 @@ impl SimCluster {
     /// Creates a cluster of `masters` voters. They run the newest version if `is_newest`, and otherwise one that the
     /// seed decides.
     pub async fn bootstrap(self: &Arc<Self>, masters: u64, is_newest: bool) {
-        let version = if is_newest { state::VERSION } else { self.first_version };
+        let version = if is_newest { NEXT_VERSION } else { self.first_version };
         self.add_machine(1, version);
         self.start(1).await;
         let first = self.process(1).expect("the first master starts");
@@ -500,7 +503,7 @@ impl SimCluster {
         };
         self.trace.log(format_args!("m{fresh} takes the place of m{id}"));
         self.change_membership(id, "remove", |consensus| async move { consensus.remove(id).await }).await;
-        self.add_machine(fresh, state::VERSION);
+        self.add_machine(fresh, NEXT_VERSION);
         self.start(fresh).await;
         self.join(fresh).await;
         self.replacing.store(false, Ordering::Relaxed);
@@ -510,7 +513,7 @@ impl SimCluster {
     pub async fn add_then_remove(self: &Arc<Self>, id: u64) {
         let fresh = self.machines().keys().max().map_or(1, |id| id + 1);
         self.trace.log(format_args!("m{fresh} relieves m{id}"));
-        self.add_machine(fresh, state::VERSION);
+        self.add_machine(fresh, NEXT_VERSION);
         self.start(fresh).await;
         self.join(fresh).await;
         self.change_membership(id, "remove", |consensus| async move { consensus.remove(id).await }).await;

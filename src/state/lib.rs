@@ -50,12 +50,11 @@ pub type Revision = u64;
 
 /// The newest state version whose apply rules this build implements. A member whose state has a higher version must
 /// stop, because it would apply commands differently from the others.
-///
-/// - 2: the store's byte quota.
-/// - 3: half of the quota headroom is reserved for system writes.
-/// - 4: namespace quota limits.
-/// - 5: no change in this crate; pods get ServiceAccount tokens.
-/// - 6: no change in this crate; fencing leases are opt-in and kubelets announce restarts.
-/// - 7: no change in this crate; CustomResourceDefinitions, admission webhooks and policies, and APIServices.
-/// - 8: a pod may be bound to a node that does not exist.
 pub const VERSION: u32 = 8;
+
+/// The oldest state version whose apply rules this build implements.
+pub const OLDEST_VERSION: u32 = 8;
+
+/// The version of an empty state. Every log begins with it, and its first leader raises it at once. Until then the
+/// rules of [`OLDEST_VERSION`] apply.
+const INITIAL_VERSION: u32 = 1;

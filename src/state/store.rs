@@ -98,7 +98,7 @@ impl Default for State {
             proposals_next: 0,
             revision: 0,
             compacted: 0,
-            version: 1,
+            version: crate::INITIAL_VERSION,
             applied: RaftEntryId::default(),
             hash: 0,
             bytes: 0,
@@ -137,6 +137,12 @@ impl State {
     /// Returns the state version, which selects the rules that `apply` follows; see [`crate::VERSION`].
     pub fn version(&self) -> u32 {
         self.version
+    }
+
+    /// Returns whether the state follows rules from before [`crate::OLDEST_VERSION`], so that this build must not apply
+    /// commands to it. A new state, whose version has not been raised yet, does not.
+    pub fn is_obsolete(&self) -> bool {
+        self.version != crate::INITIAL_VERSION && self.version < crate::OLDEST_VERSION
     }
 
     /// Returns the hash of all current objects, which is equal on all members at the same revision.

@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 
 use crate::SeededRng;
-use crate::sim::cluster::SimCluster;
+use crate::sim::cluster::{NEXT_VERSION, SimCluster};
 
 /// Maximum clock drift in either direction, in parts per million.
 const MAX_DRIFT_PPM: u64 = 100_000;
@@ -113,7 +113,7 @@ pub async fn upgrade(cluster: Arc<SimCluster>, mut random: SeededRng, duration: 
     super::shuffle(&mut ids, &mut random);
     let mut installed = false;
     for id in &ids {
-        if cluster.version(*id) == state::VERSION {
+        if cluster.version(*id) == NEXT_VERSION {
             continue;
         }
         installed = true;
@@ -123,7 +123,7 @@ pub async fn upgrade(cluster: Arc<SimCluster>, mut random: SeededRng, duration: 
         } else {
             cluster.stop(*id).await;
         }
-        cluster.install(*id, state::VERSION);
+        cluster.install(*id, NEXT_VERSION);
         tokio::time::sleep(duration / ids.len() as u32).await;
         cluster.release(*id).await;
     }

@@ -78,7 +78,7 @@ pub struct PublishedStateMachineState {
     /// Index of the last entry covered by the newest locally built snapshot.
     snapshot_upto: AtomicU64,
     snapshot_taken: tokio::sync::Notify,
-    /// Set to an error message when the log requires a newer state version than this build supports.
+    /// Set to an error message when the log requires a state version that this build does not support.
     pub unsupported_version: OnceLock<String>,
     /// Set to the reason and the remedy when this member is quarantined. The state is then no longer served.
     pub quarantined: OnceLock<String>,
@@ -262,8 +262,16 @@ impl ClusterStateMachine {
     }
 }
 
-/// Returns `Error::Mismatch` if the state `version` is newer than the `newest` that this member supports.
-pub fn check_version_supported(version: u32, newest: u32) -> Result<(), crate::Error> {
+/// Returns `Error::Mismatch` if the state's version is obsolete, or newer than the `newest` that this member supports.
+pub fn check_version_supported(state: &State, newest: u32) -> Result<(), crate::Error> {
+    let version = state.version();
+    if state.is_obsolete() {
+        return Err(crate::Error::Mismatch(format!(
+            "the cluster's data has state version {version}, and this hactl supports none before {}; see \
+             docs/upgrades.md#oldest-supported-build",
+            state::OLDEST_VERSION
+        )));
+    }
     if version <= newest {
         return Ok(());
     }
@@ -302,8 +310,8 @@ impl RaftStateMachine<RaftTypes> for ClusterStateMachine {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
                 }
             }
-            // Check before anything is published or stored: only a newer hactl may apply the following entries.
-            if let Err(error) = check_version_supported(self.state.version(), self.store.newest_version()) {
+            // Check before anything is published or stored: only another hactl may apply the following entries.
+            if let Err(error) = check_version_supported(&self.state, self.store.newest_version()) {
                 let _ = self.published.unsupported_version.set(error.to_string());
                 return Err(io::Error::other(error));
             }

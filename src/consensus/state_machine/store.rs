@@ -88,8 +88,8 @@ pub struct StateDatabaseRebuildSources<'a> {
 }
 
 impl StateDatabaseWriterHandle {
-    /// Opens the database and loads the state, rebuilding it if it is corrupt. Fails if its state version is newer than
-    /// `newest`. Blocks.
+    /// Opens the database and loads the state, rebuilding it if it is corrupt. Fails if its state version is obsolete or
+    /// newer than `newest`. Blocks.
     pub fn open(
         storage: Arc<dyn RaftStorageBackend>,
         data_dir: &Path,
@@ -234,7 +234,7 @@ pub(crate) fn load(db: &dyn KeyValueDatabase, dir: &Path, newest: u32) -> Result
         None => SnapshotMeta::default(),
     };
     let state = rows::load(db, dir)?;
-    crate::state_machine::check_version_supported(state.version(), newest)?;
+    crate::state_machine::check_version_supported(&state, newest)?;
     Ok(LoadedStateDatabase { state, applied: meta.last_log_id, membership: meta.last_membership })
 }
 

@@ -257,6 +257,22 @@ async fn a_member_stops_at_an_unsupported_state_version() {
     assert!(reason.contains("install the newer hactl"), "{reason}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_stops_at_an_obsolete_state_version() {
+    use state::{Command, RaiseStateVersionOp, StoreTransactionOp, op};
+    let raise = op::OpKind::RaiseVersion(RaiseStateVersionOp { version: state::OLDEST_VERSION - 1 });
+    let raise = Command { ops: vec![StoreTransactionOp { kind: Some(raise) }], ..Command::default() };
+    let mut cluster = RaftTestCluster::with_voters(1, RealOrSimulatedDisk::Real).await;
+    let replica = cluster.replica(1);
+    let proposal = tokio::spawn(async move { replica.propose(raise).await });
+
+    let reason =
+        tokio::time::timeout(super::cluster::TEST_TIMEOUT, cluster.members[&1].failed()).await.expect("it stops");
+    assert!(reason.contains("this hactl supports none before"), "{reason}");
+    cluster.kill(1).await;
+    assert!(proposal.await.expect("no panic").is_err());
+}
+
 /// Models a member that was down while the others were upgraded, and that catches up from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_stops_at_a_snapshot_of_an_unsupported_state_version() {

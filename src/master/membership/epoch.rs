@@ -91,12 +91,12 @@ pub struct ClusterRecoverySummary {
 /// Restores a snapshot into a data directory without a database, as the only master of a new epoch. Blocks.
 ///
 /// # Errors
-/// Fails if the snapshot is inconsistent or too new, or if the data directory cannot be written.
+/// Fails if the snapshot is inconsistent, too old or too new, or if the data directory cannot be written.
 pub fn restore(options: &SnapshotRestoreOptions, opened: DecryptedSnapshot) -> Result<ClusterRecoverySummary, Error> {
     let DecryptedSnapshot { header, manifest, mut state, .. } = opened;
-    if state.version() > state::VERSION {
+    if state.is_obsolete() || state.version() > state::VERSION {
         return Err(Error::Invalid(format!(
-            "the snapshot has state version {}, this hactl supports {}; use the hactl that saved it or a newer one",
+            "the snapshot has state version {}, this hactl supports {}; use the hactl that saved it",
             state.version(),
             state::VERSION
         )));

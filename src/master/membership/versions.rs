@@ -57,8 +57,8 @@ impl StateVersionUpgrader {
         if current >= self.newest || upgrade::record::holds_state_version(&state) {
             return IDLE_INTERVAL;
         }
-        let Some(target) =
-            common_version(&(self.query_members)().await, self.newest).filter(|target| *target > current)
+        let Some(target) = common_version(&(self.query_members)().await, self.newest)
+            .filter(|target| *target > current && *target >= state::OLDEST_VERSION)
         else {
             return IDLE_INTERVAL;
         };
@@ -100,9 +100,7 @@ fn common_version(responses: &[Option<u32>], own: u32) -> Option<u32> {
     if state::mutants::is_chosen("hasty-raise") {
         return Some(own);
     }
-    // A member that predates the field reports 0 and supports version 1.
-    let known = responses.iter().map(|response| response.map(|version| version.max(1)));
-    known.chain([Some(own)]).min().flatten()
+    responses.iter().copied().chain([Some(own)]).min().flatten()
 }
 
 #[cfg(test)]
@@ -114,7 +112,7 @@ mod tests {
         for (responses, want) in [
             (vec![], Some(2)),
             (vec![Some(3), Some(2)], Some(2)),
-            (vec![Some(0), Some(2)], Some(1)),
+            (vec![Some(1), Some(2)], Some(1)),
             (vec![Some(2), None], None),
         ] {
             assert_eq!(common_version(&responses, 2), want, "{responses:?}");

@@ -472,8 +472,8 @@ impl SnapshotRestoreArgs {
         if current.cluster_id != opened.header.cluster_id {
             bail!("{belongs}, and the snapshot is of cluster {}; give another --data-dir", opened.header.cluster_id);
         }
-        if opened.state.version() > state::VERSION {
-            bail!("the snapshot needs a newer hactl; use the one that saved it. Nothing was changed");
+        if opened.state.is_obsolete() || opened.state.version() > state::VERSION {
+            bail!("the snapshot has an unsupported state version; use the hactl that saved it. Nothing was changed");
         }
         let device = data_dir.metadata()?.dev();
         for path in replace::DATABASE_ENTRIES.iter().chain(&DATABASE_KEYS).map(|name| data_dir.join(name)) {
