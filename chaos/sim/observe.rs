@@ -93,18 +93,14 @@ async fn observe_leadership(cluster: &SimCluster, id: u64, process: &SimMasterPr
 async fn observe_states(cluster: &SimCluster, process: &SimMasterProcess) {
     let mut applied = process.replica.applied();
     let mut position = process.replica.local_state().revision();
-    let mut version = process.replica.local_state().version();
     loop {
         applied.borrow_and_update();
         let state = process.replica.local_state();
         cluster.checker.record_state(&state);
         report_instability(cluster, cluster.stability.check_state(&state));
-        if version >= state::namespace_quota::VERSION {
-            for broken in ::control::invariants::check_history(&state, position) {
-                cluster.checker.report_violation(broken.invariant, broken.details);
-            }
+        for broken in ::control::invariants::check_history(&state, position) {
+            cluster.checker.report_violation(broken.invariant, broken.details);
         }
-        version = state.version();
         // Events that were compacted before this process saw them were checked by other processes.
         for event in state.events_after(position).into_iter().flatten() {
             for broken in ::control::invariants::check_event(event) {

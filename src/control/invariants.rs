@@ -81,8 +81,7 @@ pub fn check_event(event: &ObjectChangeEvent) -> Vec<InvariantViolation> {
 }
 
 /// Checks that no change after revision `since` exceeded a ResourceQuota of its namespace, or created an object of a
-/// terminating CustomResourceDefinition. The range must not contain changes made before the state version that enforces
-/// quotas. Reports nothing if the history has been compacted past `since`.
+/// terminating CustomResourceDefinition. Reports nothing if the history has been compacted past `since`.
 pub fn check_history(state: &State, since: Revision) -> Vec<InvariantViolation> {
     let events: Vec<&Arc<ObjectChangeEvent>> = state.events_after(since).into_iter().flatten().collect();
     let bounds = |record: &Arc<Record>| QuotaLimits::from_header(&record.header).is_some();
@@ -381,14 +380,12 @@ fn deletions_stay(event: &ObjectChangeEvent) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use state::{Command, RaftEntryId, RaiseStateVersionOp, StoreTransactionOp, op};
+    use state::{Command, RaftEntryId, StoreTransactionOp};
 
     use super::*;
 
     #[test]
     fn a_quota_that_was_exceeded_is_found_and_one_set_below_what_is_used_is_not() {
-        let raise =
-            |version: u32| StoreTransactionOp { kind: Some(op::OpKind::RaiseVersion(RaiseStateVersionOp { version })) };
         let put = |resource: &str, object: Value| {
             StoreTransactionOp::put(
                 record::put(objects::ServedKindSet::builtin().by_resource("", resource).expect("a kind"), &object)
@@ -401,29 +398,34 @@ mod tests {
             quota["spec"]["hard"]["configmaps"] = room.to_string().into();
             put("resourcequotas", quota)
         };
-        // A state version that does not enforce quotas admits the violation that the check must find.
-        for (version, found) in [(namespace_quota::VERSION, 0), (namespace_quota::VERSION - 1, 1)] {
-            let mut state = State::default();
-            let ops = [
-                raise(version),
-                put("namespaces", json!({ "metadata": { "name": "x", "uid": "x" } })),
-                quota(2),
-                put("configmaps", named("a")),
-                put("configmaps", named("b")),
-                quota(1),
-                put("configmaps", named("c")),
-                put("configmaps", named("a")),
-            ];
-            for op in ops {
-                let entry = RaftEntryId { term: 1, index: state.applied().index + 1 };
-                state.apply(entry, &Command { ops: vec![op], ..Command::default() });
-            }
-            let broken = check_history(&state, 0);
-            assert_eq!(broken.len(), found, "{broken:?}");
-            assert!(
-                broken.iter().all(|broken| broken.details.contains("configmaps at 3 of 1 by configmaps/x/c")),
-                "{broken:?}"
-            );
+        let mut state = State::default();
+        let ops = [
+            put("namespaces", json!({ "metadata": { "name": "x", "uid": "x" } })),
+            quota(2),
+            put("configmaps", named("a")),
+            put("configmaps", named("b")),
+            quota(1),
+            put("configmaps", named("c")),
+            put("configmaps", named("a")),
+        ];
+        for op in ops {
+            let entry = RaftEntryId { term: 1, index: state.applied().index + 1 };
+            state.apply(entry, &Command { ops: vec![op], ..Command::default() });
         }
+        let broken = check_history(&state, 0);
+        assert!(broken.is_empty(), "{broken:?}");
+
+        // The state machine has rejected `c`, so the event that the check must find is forged.
+        let forged = Arc::new(ObjectChangeEvent {
+            revision: state.revision() + 1,
+            key: Key::new("", "configmaps", "x", "c"),
+            old: None,
+            new: state.get(&Key::new("", "configmaps", "x", "a")).cloned(),
+        });
+        let mut events: Vec<&Arc<ObjectChangeEvent>> = state.events_after(0).into_iter().flatten().collect();
+        events.push(&forged);
+        let broken = quota_violations(&state, "x", &events);
+        assert_eq!(broken.len(), 1, "{broken:?}");
+        assert!(broken[0].contains("configmaps at 3 of 1 by configmaps/x/c"), "{broken:?}");
     }
 }

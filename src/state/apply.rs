@@ -59,14 +59,14 @@ impl State {
         entry: RaftEntryId,
         command: &Command,
     ) -> Result<AppliedCommandEffects, StateMachineRejection> {
-        let ops = command.ops.iter().map(|op| validate_op(op, self.version)).collect::<Result<Vec<_>, _>>()?;
+        let ops = command.ops.iter().map(validate_op).collect::<Result<Vec<_>, _>>()?;
         if command.term != 0 && command.term != entry.term {
             return Err(StateMachineRejection::Deposed(command.term));
         }
         for precondition in &command.preconditions {
             self.check_precondition(precondition)?;
         }
-        let is_system = command.term != 0 || (command.system && self.version >= VERSION_SYSTEM_HEADROOM);
+        let is_system = command.term != 0 || command.system;
         let mut events = Vec::new();
         let mut revisions = Vec::with_capacity(ops.len());
         for op in &ops {
@@ -159,7 +159,7 @@ impl State {
             self.check_namespace_active(&put.key)?;
         }
         self.check_allocations(&put.key, old, &put.header)?;
-        self.check_binding(&put.key, old.map_or("", |old| old.node.as_str()), &put.header.node)?;
+        check_binding(&put.key, old.map_or("", |old| old.node.as_str()), &put.header.node)?;
         self.check_namespace_quota(&put.key, old, &put.header)
     }
 
@@ -173,7 +173,7 @@ impl State {
         new: &Record,
         is_system: bool,
     ) -> Result<(), StateMachineRejection> {
-        if self.quota == 0 || self.version < VERSION_QUOTA || new.header.deletion_ms != 0 {
+        if self.quota == 0 || new.header.deletion_ms != 0 {
             return Ok(());
         }
         let (before, after) = (old.map_or(0, |old| size(old)), size(new));
@@ -181,8 +181,7 @@ impl State {
         let limit = match old {
             _ if is_system => self.quota + headroom,
             None => self.quota,
-            Some(_) if self.version >= VERSION_SYSTEM_HEADROOM => self.quota + headroom / 2,
-            Some(_) => self.quota + headroom,
+            Some(_) => self.quota + headroom / 2,
         };
         let projected_bytes = self.bytes - before + after;
         if after <= before || projected_bytes <= limit {
@@ -233,20 +232,14 @@ impl State {
             None => Ok(()),
         }
     }
+}
 
-    /// Checks that a pod is bound only once and is never moved. In older state versions, its node must also exist.
-    fn check_binding(&self, key: &Key, old: &str, new: &str) -> Result<(), StateMachineRejection> {
-        if old == new {
-            return Ok(());
-        }
-        if !old.is_empty() {
-            return Err(StateMachineRejection::InvalidBinding(format!("{key} is already assigned to node {old:?}")));
-        }
-        if self.version < VERSION_MISSING_NODES && self.get(&Key::node(new)).is_none() {
-            return Err(StateMachineRejection::InvalidBinding(format!("node {new:?} does not exist")));
-        }
-        Ok(())
+/// Checks that a pod is bound only once and is never moved. Its node need not exist yet.
+fn check_binding(key: &Key, old: &str, new: &str) -> Result<(), StateMachineRejection> {
+    if old.is_empty() || old == new {
+        return Ok(());
     }
+    Err(StateMachineRejection::InvalidBinding(format!("{key} is already assigned to node {old:?}")))
 }
 
 fn proposal_id(bytes: &Bytes) -> Result<Option<ProposalId>, StateMachineRejection> {
@@ -257,25 +250,13 @@ fn proposal_id(bytes: &Bytes) -> Result<Option<ProposalId>, StateMachineRejectio
     }
 }
 
-/// First state version that supports the store's byte quota.
-const VERSION_QUOTA: u32 = 2;
-/// First state version that reserves half of the quota headroom for system writes, so that nodes can keep reporting
-/// status.
-const VERSION_SYSTEM_HEADROOM: u32 = 3;
-/// First state version in which a pod may be bound to a node that has not joined yet.
-const VERSION_MISSING_NODES: u32 = 8;
 /// The store accepts writes up to `quota / HEADROOM_DIVISOR` bytes beyond its quota, so that a full cluster can keep
 /// running and shrink.
 const HEADROOM_DIVISOR: u64 = 16;
 
 /// Validates an op without reading any object, and returns its kind.
-fn validate_op(op: &StoreTransactionOp, version: u32) -> Result<&op::OpKind, StateMachineRejection> {
-    let unknown = || StateMachineRejection::Invalid("an unknown operation".into());
-    let kind = op.kind.as_ref().ok_or_else(unknown)?;
-    // Reject it exactly as an older member that does not know the op would.
-    if matches!(kind, op::OpKind::SetQuota(_)) && version < VERSION_QUOTA {
-        return Err(unknown());
-    }
+fn validate_op(op: &StoreTransactionOp) -> Result<&op::OpKind, StateMachineRejection> {
+    let kind = op.kind.as_ref().ok_or_else(|| StateMachineRejection::Invalid("an unknown operation".into()))?;
     if let op::OpKind::Put(put) = kind {
         validate_key(&put.key)?;
         if put.split as usize > put.body.len() {

@@ -29,7 +29,7 @@ pub struct Command {
     #[prost(message, repeated, tag = "5")]
     pub ops: Vec<StoreTransactionOp>,
     /// Marks a system write that does not come from the leader, such as node status or a join. It may use the store
-    /// quota's reserved headroom. Since state version 3.
+    /// quota's reserved headroom.
     #[prost(bool, tag = "6")]
     pub system: bool,
 }
@@ -89,7 +89,7 @@ pub mod op {
         /// Raises the state version, which enables newer apply rules.
         #[prost(message, tag = "4")]
         RaiseVersion(super::RaiseStateVersionOp),
-        /// Sets the store's byte quota. Since state version 2.
+        /// Sets the store's byte quota.
         #[prost(message, tag = "5")]
         SetQuota(super::SetStoreSizeQuotaOp),
     }
@@ -221,7 +221,7 @@ pub enum StateMachineRejection {
     /// The store would exceed its byte quota. The message gives the sizes and the remedy.
     #[prost(string, tag = "12")]
     StoreFull(String),
-    /// The change would exceed a ResourceQuota of its namespace. Since state version 4.
+    /// The change would exceed a ResourceQuota of its namespace.
     #[prost(message, tag = "13")]
     QuotaExceeded(QuotaExceeded),
 }

@@ -33,9 +33,6 @@ pub const LIMIT_PREFIX: &str = "bound/";
 /// Header field that holds a quota object's scope requirements.
 pub const SCOPE_FIELD: &str = "bound-scope";
 
-/// First state version that enforces namespace quota limits.
-pub const VERSION: u32 = 4;
-
 /// A namespace quota's limit on the total usage of one resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaLimit {
@@ -199,9 +196,6 @@ impl State {
         old: Option<&StoredObjectIndexedMetadata>,
         new: &StoredObjectIndexedMetadata,
     ) -> Option<QuotaExceeded> {
-        if self.version < VERSION {
-            return None;
-        }
         let quotas = self.quotas.get(key.namespace.as_str())?;
         let counted = count_resource(key);
         let usage_of = |header: &StoredObjectIndexedMetadata, resource: &str| {

@@ -9,11 +9,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::LeaderContext;
 
-/// Interval at which the stored quota is compared with the setting. The state version may gain quota support during the
-/// term.
+/// Interval at which the stored quota is compared with the setting.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The first state version that supports a store quota.
-const MIN_STATE_VERSION: u32 = 2;
 
 /// Keeps the store quota in the state equal to the leader's setting until the term ends.
 pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToken) {
@@ -26,7 +23,8 @@ pub async fn run(leader: LeaderContext, term: Term, term_ended: CancellationToke
         }
         let state = leader.replica.local_state();
         let bytes = leader.store_limits.quota;
-        if state.version() < MIN_STATE_VERSION || state.quota() == bytes {
+        // The oldest supported build rejects this command until the version of a new cluster has been raised.
+        if state.version() < state::OLDEST_VERSION || state.quota() == bytes {
             continue;
         }
         drop(state);

@@ -144,13 +144,9 @@ fn allocations_and_uids_are_unique() {
 fn a_pod_is_bound_once() {
     check(command(vec![test_object("a/free").node("n2").put()]), accepted(9, &[9]));
     check(command(vec![test_object("a/new").node("n2").put()]), accepted(9, &[9]));
-    let missing = || rejected(NOW, StateMachineRejection::InvalidBinding("node \"n3\" does not exist".into()));
-    check(command(vec![test_object("a/free").node("n3").put()]), missing());
-    check(command(vec![test_object("a/new").node("n3").put()]), missing());
-    let mut newest = seeded_state();
-    for ops in [vec![raise(crate::VERSION)], vec![test_object("a/new").node("n3").put()]] {
-        assert_eq!(apply(&mut newest, &command(ops)).outcome.rejection, None, "the node may yet join");
-    }
+    // The node may yet join.
+    check(command(vec![test_object("a/free").node("n3").put()]), accepted(9, &[9]));
+    check(command(vec![test_object("a/new").node("n3").put()]), accepted(9, &[9]));
     let moved = || {
         rejected(NOW, StateMachineRejection::InvalidBinding("pods/a/bound is already assigned to node \"n1\"".into()))
     };

@@ -128,21 +128,6 @@ fn only_one_of_two_concurrent_creates_fits_the_quota() {
 }
 
 #[test]
-fn older_versions_do_not_enforce_limits() {
-    for version in [1, 3] {
-        let q = test_object("a/q").field("bound/pods", "pods 0");
-        let mut state = state([vec![raise(version)], vec![test_object("@a").put()], vec![q.put()]]);
-        assert_eq!(rejection_of(&mut state, vec![put_with_usage("a/x", &[("pods", "1")])]), None);
-        // Usage from before the upgrade counts once limits are enforced.
-        assert_eq!(rejection_of(&mut state, vec![raise(crate::VERSION)]), None);
-        assert_eq!(
-            rejection_of(&mut state, vec![put_with_usage("a/y", &[("pods", "1")])]),
-            quota_error("pods", 1, 1, 0)
-        );
-    }
-}
-
-#[test]
 fn malformed_limits_and_usage_are_ignored() {
     let mut state =
         state_with_quota(&[("bound/a", "pods"), ("bound/b", "pods -1"), ("bound/c", "pods x"), ("bound/", "")]);

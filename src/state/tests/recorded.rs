@@ -26,10 +26,10 @@ fn log(version: u32) -> Vec<Command> {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) % below
     };
-    let mut all = vec![command(["@a", "@b", "n1", "n2"].map(|short| test_object(short).put()).to_vec())];
-    if version > 1 {
-        all.push(command(vec![raise(version)]));
-    }
+    let mut all = vec![
+        command(["@a", "@b", "n1", "n2"].map(|short| test_object(short).put()).to_vec()),
+        command(vec![raise(version)]),
+    ];
     for number in 0..COMMANDS {
         let short = match draw(4) {
             0 => format!("n{}", draw(3)),
@@ -39,7 +39,7 @@ fn log(version: u32) -> Vec<Command> {
         let op = match draw(12) {
             0..=2 => delete(&short),
             3 => compact(draw(number + 1)),
-            4 if version > 1 => quota(draw(3) * 2000),
+            4 => quota(draw(3) * 2000),
             _ => {
                 let mut thing = test_object(&short).body(&format!("{{\"at\":{}}}", draw(5)));
                 if short.contains('/') {
@@ -51,7 +51,7 @@ fn log(version: u32) -> Vec<Command> {
                 if draw(5) == 0 {
                     thing = thing.owned_by(&["uid-n1"]);
                 }
-                if version > 3 && short.contains('/') {
+                if short.contains('/') {
                     thing = match draw(6) {
                         0 => thing.field("bound/pods", &format!("count/pods {}", draw(3))),
                         1 => thing.field("bound/ore", &format!("ore {}", draw(4))).field("bound-scope", "!raw|fine"),
@@ -70,7 +70,7 @@ fn log(version: u32) -> Vec<Command> {
         };
         let proposal = u128::from(if draw(20) == 0 { number.saturating_sub(1) } else { number }) + 1;
         let term = if draw(30) == 0 { TERM - 1 } else { 0 };
-        let system = version > 2 && draw(3) == 0;
+        let system = draw(3) == 0;
         let proposal = Bytes::copy_from_slice(&proposal.to_be_bytes());
         all.push(Command {
             proposal,
@@ -115,7 +115,7 @@ fn record(version: u32) {
 
 #[test]
 fn every_version_ends_in_the_state_it_recorded() {
-    for version in 1..=crate::VERSION {
+    for version in crate::OLDEST_VERSION..=crate::VERSION {
         let exists = path(version, "log").exists();
         if !exists && std::env::var_os("HACTL_GOLDEN").is_some_and(|mode| mode == "write") {
             record(version);

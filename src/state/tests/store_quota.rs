@@ -8,13 +8,9 @@ fn big(short: &str, bytes: usize) -> TestObjectBuilder {
 
 /// Builds a state with a namespace and one pod, under a quota with space for about one more such pod.
 fn seeded_state() -> State {
-    seeded_state_at_version(crate::VERSION)
-}
-
-fn seeded_state_at_version(version: u32) -> State {
     let mut state = state([vec![test_object("@a").put(), big("a/x", 10_000).put()]]);
     let room = state.bytes() + 11_000;
-    for ops in [vec![raise(version)], vec![quota(room)]] {
+    for ops in [vec![raise(crate::VERSION)], vec![quota(room)]] {
         assert_eq!(apply(&mut state, &command(ops)).outcome.rejection, None);
     }
     state
@@ -58,30 +54,23 @@ fn full_store_accepts_shrinking_writes_and_recovers() {
 #[test]
 fn user_writes_leave_headroom_for_system_writes() {
     // The headroom is about 1,300 bytes, enough for a change of 1,000 bytes beyond the quota.
-    for (version, users_may_take_it_all) in [(2, true), (3, false)] {
-        let mut state = seeded_state_at_version(version);
-        let mut probe = state.clone();
-        apply(&mut probe, &command(vec![big("a/y", 0).put()]));
-        // Fill the store until 200 bytes of the quota are left.
-        let full = (state.quota() - probe.bytes() - 200) as usize;
-        assert!(is_accepted(&mut state, &command(vec![big("a/y", full).put()])));
-        let grown = |short| command(vec![big(short, if short == "a/x" { 11_000 } else { full + 1_000 }).put()]);
-        assert_eq!(is_accepted(&mut state, &grown("a/x")), users_may_take_it_all, "version {version}");
-        if !users_may_take_it_all {
-            let report = Command { system: true, ..grown("a/x") };
-            assert!(is_accepted(&mut state, &report), "a system write is accepted");
-            assert!(!is_accepted(&mut state, &Command { system: true, ..grown("a/y") }), "headroom is limited");
-        }
-    }
+    let mut state = seeded_state();
+    let mut probe = state.clone();
+    apply(&mut probe, &command(vec![big("a/y", 0).put()]));
+    // Fill the store until 200 bytes of the quota are left.
+    let full = (state.quota() - probe.bytes() - 200) as usize;
+    assert!(is_accepted(&mut state, &command(vec![big("a/y", full).put()])));
+    let grown = |short| command(vec![big(short, if short == "a/x" { 11_000 } else { full + 1_000 }).put()]);
+    assert!(!is_accepted(&mut state, &grown("a/x")), "a user gets only half of the headroom");
+    let report = Command { system: true, ..grown("a/x") };
+    assert!(is_accepted(&mut state, &report), "a system write is accepted");
+    assert!(!is_accepted(&mut state, &Command { system: true, ..grown("a/y") }), "headroom is limited");
 }
 
 #[test]
-fn older_versions_know_no_quota() {
+fn a_quota_of_zero_is_unlimited() {
     let mut state = state([vec![test_object("@a").put()]]);
-    let refused = apply(&mut state, &command(vec![quota(1)])).outcome.rejection;
-    assert_eq!(refused, Some(StateMachineRejection::Invalid("an unknown operation".into())));
-    assert_eq!(state.quota(), 0);
-    for ops in [vec![raise(2)], vec![quota(1)], vec![quota(0)], vec![big("a/x", 1000).put()]] {
+    for ops in [vec![quota(1)], vec![quota(0)], vec![big("a/x", 1000).put()]] {
         assert_eq!(apply(&mut state, &command(ops)).outcome.rejection, None, "0 is unlimited");
     }
 }

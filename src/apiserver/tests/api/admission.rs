@@ -11,18 +11,6 @@ pub(crate) mod webhooks;
 const QUOTAS: &str = "/api/v1/namespaces/default/resourcequotas";
 
 impl TestApiServer {
-    /// Creates a server whose state uses the latest `state::VERSION`.
-    async fn with_latest_state_version() -> Self {
-        let api = Self::new().await;
-        let raise = state::RaiseStateVersionOp { version: state::VERSION };
-        let command = state::Command {
-            ops: vec![state::StoreTransactionOp { kind: Some(state::op::OpKind::RaiseVersion(raise)) }],
-            ..state::Command::default()
-        };
-        assert_eq!(api.replica.propose(command).await.expect("applied").rejection, None);
-        api
-    }
-
     async fn quota(&self, name: &str, hard: Value) {
         let created = self.post(QUOTAS, json!({"metadata": {"name": name}, "spec": {"hard": hard}})).await;
         assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
@@ -44,7 +32,7 @@ fn pod(name: &str, spec: Value) -> Value {
 
 #[tokio::test]
 async fn pods_are_admitted_or_rejected_with_a_reason() {
-    let api = TestApiServer::with_latest_state_version().await;
+    let api = TestApiServer::new().await;
     let dry = format!("{PODS}?dryRun=All");
     for path in [PODS, dry.as_str()] {
         let missing = api.post(path, pod("p", json!({"serviceAccountName": "robot"}))).await;
@@ -102,7 +90,7 @@ async fn pods_are_admitted_or_rejected_with_a_reason() {
 
 #[tokio::test]
 async fn pod_security_labels_of_a_namespace_are_enforced() {
-    let api = TestApiServer::with_latest_state_version().await;
+    let api = TestApiServer::new().await;
     const DEFAULT: &str = "/api/v1/namespaces/default";
     let label = |mode: &str, level: &str| {
         let labels = json!({ (format!("pod-security.kubernetes.io/{mode}")): level });
@@ -134,7 +122,7 @@ async fn pod_security_labels_of_a_namespace_are_enforced() {
 
 #[tokio::test]
 async fn quota_is_exact_under_concurrent_creates() {
-    let api = TestApiServer::with_latest_state_version().await;
+    let api = TestApiServer::new().await;
     api.quota("few", json!({"pods": "2", "configmaps": "3"})).await;
     let names: Vec<String> = (0..8).map(|i| format!("p{i}")).collect();
     let answers = futures::future::join_all(names.iter().map(|name| api.pod(name))).await;
@@ -170,7 +158,7 @@ async fn quota_is_exact_under_concurrent_creates() {
 
 #[tokio::test]
 async fn quota_applies_to_updates_and_requires_resource_requests() {
-    let api = TestApiServer::with_latest_state_version().await;
+    let api = TestApiServer::new().await;
     api.quota("q", json!({"services.nodeports": "1", "requests.cpu": "1"})).await;
     let nameless = api.post(PODS, pod("p", json!({}))).await;
     assert_rejected(

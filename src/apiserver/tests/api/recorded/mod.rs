@@ -247,9 +247,6 @@ async fn replay(file: &str) {
         };
         let limits = apiserver::ApiServerLimits::default();
         let api = TestApiServer::with_settings(replica::memory::start(), limits, Arc::new(()), Arc::new(settings));
-        let raise = state::op::OpKind::RaiseVersion(state::RaiseStateVersionOp { version: state::VERSION });
-        let ops = vec![state::StoreTransactionOp { kind: Some(raise) }];
-        api.replica.propose(state::Command { ops, ..state::Command::default() }).await.expect("applied");
         assert!(api.post("/api/v1/namespaces", json!({"metadata": {"name": name}})).await.status.is_success());
         api.post(&format!("/api/v1/namespaces/{name}/serviceaccounts"), json!({"metadata": {"name": "default"}})).await;
         for RecordedExchange { request, response: mut expected, compared_lines } in parse_exchanges(text) {
