@@ -20,9 +20,6 @@ use crate::response::status::{Result, StatusError};
 use crate::verbs::write;
 use crate::workers::SCHEMA_COMPILE_BYTES;
 
-/// The API groups whose objects extend the API.
-const EXTENSION_GROUPS: [&str; 3] = [crd::GROUP, "admissionregistration.k8s.io", "apiregistration.k8s.io"];
-
 /// Returns whether a master must catch up with the leader before it routes a request, so that it knows every
 /// definition that was written before the request. Only a read of a known custom resource at a given `resourceVersion`
 /// accepts the local state.
@@ -63,14 +60,8 @@ pub fn check_definition(call: &RequestContext, state: &State) -> Result<()> {
 /// Checks that the object `name` of the requested kind may be created in a state.
 ///
 /// # Errors
-/// 403 if the kind's definition is being deleted; 503 if it extends the API and not all masters support that.
+/// 403 if the kind's definition is being deleted.
 pub fn check_creatable(call: &RequestContext, name: &str, state: &State) -> Result<()> {
-    if EXTENSION_GROUPS.contains(&call.kind.group.as_str()) && !registry::supports_extensions(state) {
-        let resource = call.kind.qualified_plural();
-        return Err(StatusError::backend_unavailable(format!(
-            "{resource} cannot be created until all masters are upgraded"
-        )));
-    }
     let definition = call.custom_resource().map(|resource| registry::definition_key(&resource.definition.name));
     if definition.and_then(|key| state.get(&key)).is_some_and(|definition| definition.header.deletion_ms != 0) {
         let reason = "create not allowed while custom resource definition is terminating";

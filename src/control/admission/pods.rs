@@ -25,10 +25,6 @@ const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
 /// The lifetime of an automounted token, in seconds. Kubernetes uses one hour plus 7 seconds to recognize such tokens.
 const TOKEN_SECONDS: i64 = 3607;
 
-/// The first state version in which all masters and kubelets support the projected token volume. Older ones reject pods
-/// that have it.
-const VERSION_TOKENS: u32 = 5;
-
 /// The `ServiceAccount` plugin: sets the pod's ServiceAccount, copies its image pull secrets if the pod has none, and
 /// mounts its token. The account `default` need not exist yet, so that a namespace and its pods can be applied
 /// together.
@@ -64,7 +60,7 @@ pub(super) fn service_account(request: &mut AdmissionRequest<'_>, state: &State)
     let automount = optional_flag(pod, &["spec", "automountServiceAccountToken"])
         .or_else(|| optional_flag(&account, &["automountServiceAccountToken"]))
         .unwrap_or(true);
-    if automount && request.settings.mount_tokens && state.version() >= VERSION_TOKENS {
+    if automount && request.settings.mount_tokens {
         mount_token(pod, request.seed);
     }
     Ok(())
@@ -134,9 +130,8 @@ pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, _state: &State) -
         }
         return Ok(());
     }
-    // A template that sets only the lease duration counts as opting in, if an older version fenced such pods by
-    // default.
-    if meta::at(pod, &seconds).is_some() && crate::node::fencing_lease::was_fenced_by_default(pod) {
+    // For a stateful pod, setting only the lease duration counts as opting in.
+    if meta::at(pod, &seconds).is_some() && is_stateful(pod) {
         meta::set_if_absent(pod, &once, "true".into());
     }
     if meta::text(pod, &once) == "true" {
@@ -149,6 +144,12 @@ pub(super) fn at_most_once(request: &mut AdmissionRequest<'_>, _state: &State) -
         meta::set(pod, &opt_in, "true".into());
     }
     Ok(())
+}
+
+/// Returns whether a pod belongs to a StatefulSet or uses a PersistentVolumeClaim.
+fn is_stateful(pod: &Value) -> bool {
+    meta::controller(pod).is_some_and(|owner| owner.kind == "StatefulSet")
+        || !objects::kinds::pod_references(pod).claims.is_empty()
 }
 
 /// The `DefaultTolerationSeconds` plugin: sets how long a pod stays on a not-ready or unreachable node, unless the pod

@@ -192,10 +192,6 @@ fn pods_get_the_token_of_their_account() {
     let own = json!({"volumes": [{"name": "own", "emptyDir": {}}], "containers": [
         {"name": "c", "image": "i", "volumeMounts": [{"name": "own", "mountPath": token_dir}]}]});
     assert_eq!(created(own)["spec"]["volumes"].as_array().map(Vec::len), Some(1));
-    let mut older = ControllerTestHarness::with_version(4);
-    older.settings.mount_tokens = true;
-    let created = create(&older, ("", "pods"), pod(json!({}))).expect("admitted");
-    assert_eq!(created["spec"]["volumes"], Value::Null, "an older master would reject the volume");
 }
 
 #[test]

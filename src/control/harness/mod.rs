@@ -55,11 +55,6 @@ pub struct ControllerTestHarness {
 impl ControllerTestHarness {
     /// Creates an empty cluster that has completed bootstrap.
     pub fn new() -> Self {
-        Self::with_version(state::VERSION)
-    }
-
-    /// Creates an empty, bootstrapped cluster at the given state version, as during a rolling upgrade.
-    pub fn with_version(version: u32) -> Self {
         let mut world = Self {
             state: State::default(),
             now: "2026-01-02T03:04:05Z".parse().expect("a time"),
@@ -78,7 +73,7 @@ impl ControllerTestHarness {
             broken_images: BTreeSet::new(),
             next_ip: 1,
         };
-        let version = state::RaiseStateVersionOp { version };
+        let version = state::RaiseStateVersionOp { version: state::VERSION };
         world.apply(&Command {
             ops: vec![StoreTransactionOp { kind: Some(state::op::OpKind::RaiseVersion(version)) }],
             ..Command::default()

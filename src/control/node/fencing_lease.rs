@@ -30,8 +30,6 @@ use crate::object::header::{NodeHeader, NodeReadiness, PodHeader};
 use crate::object::record;
 use crate::{PreAdmissionWriteBatch, ReconcileContext};
 
-/// The first state version in which every master treats fencing as opt-in and waits for leases that a restart extended.
-pub const OPT_IN_VERSION: u32 = 6;
 /// Extra wait after a fencing lease expires, so that the node's guard process can notice and kill the pod.
 const MARGIN: Duration = Duration::from_secs(2);
 /// Tolerated clock drift: a node's clock may be slower than the leader's by one part in this number.
@@ -54,12 +52,6 @@ pub(crate) fn is_exclusive(pod: &Record) -> bool {
 /// count, even during a rollout: each new pod waits until an old one has stopped.
 pub(crate) fn is_requested_by(template: &PodTemplateSpec) -> bool {
     template.metadata.as_ref().and_then(|metadata| typed::annotation(metadata, AT_MOST_ONCE)) == Some("true")
-}
-
-/// Whether builds before [`OPT_IN_VERSION`] may have fenced this pod without being asked to.
-pub(crate) fn was_fenced_by_default(pod: &serde_json::Value) -> bool {
-    objects::meta::controller(pod).is_some_and(|owner| owner.kind == "StatefulSet")
-        || !objects::kinds::pod_references(pod).claims.is_empty()
 }
 
 /// The pods for which a node may obtain fencing leases.

@@ -21,19 +21,8 @@ use state::{Key, Record, Revision, State};
 /// Header field of a custom object with the [`CustomResource::schema_hash`] under which it was pruned and defaulted.
 pub const SCHEMA_HASH_FIELD: &str = "schemaHash";
 
-/// First state version in which every master serves CustomResourceDefinitions, admission webhooks and policies, and
-/// APIServices.
-pub const VERSION_EXTENSIONS: u32 = 7;
-
 /// Number of registries that are kept, because requests and controllers work on states of slightly different ages.
 const MAX_CACHED_REGISTRIES: usize = 4;
-
-/// Returns whether objects that extend the API may be created. During a rolling upgrade they may not, because an older
-/// master would skip webhooks and leave custom objects behind in a deleted namespace. A new cluster has version 1 until
-/// its first leader raises it.
-pub fn supports_extensions(state: &State) -> bool {
-    !(2..VERSION_EXTENSIONS).contains(&state.version())
-}
 
 /// Returns the key of the CustomResourceDefinition with this name, which is `<plural>.<group>`.
 pub fn definition_key(name: &str) -> Key {

@@ -653,9 +653,7 @@ impl NodeSessionLoop<'_> {
         let instance = match NodeHeader::new(node).restarting_instance() {
             Some(recorded) if recorded == self.instance => return Ok(None),
             Some(recorded) if Some(recorded) != earlier_restart => return Err(SupersededNodeSessionError),
-            _ if heartbeat.restarting && state.version() >= control::node::fencing_lease::OPT_IN_VERSION => {
-                Some(self.instance)
-            }
+            _ if heartbeat.restarting => Some(self.instance),
             Some(_) if !heartbeat.holds_extended_lease => None,
             _ => return Ok(None),
         };

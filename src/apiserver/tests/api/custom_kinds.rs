@@ -244,18 +244,6 @@ async fn a_webhook_converts_for_every_verb_and_selectable_fields_match_the_resul
 }
 
 #[tokio::test]
-async fn no_definition_is_created_during_a_rolling_upgrade() {
-    let api = TestApiServer::new().await;
-    for (version, status) in [(control::registry::VERSION_EXTENSIONS - 1, 503), (state::VERSION, 201)] {
-        let raise = state::op::OpKind::RaiseVersion(state::RaiseStateVersionOp { version });
-        let command =
-            state::Command { ops: vec![state::StoreTransactionOp { kind: Some(raise) }], ..Default::default() };
-        api.replica.propose(command).await.expect("applied");
-        expect(api.post(DEFINITIONS, example_definition("example.com", "Widget", "widgets")).await, status);
-    }
-}
-
-#[tokio::test]
 async fn a_lagging_watch_sends_no_object_through_an_outdated_schema() {
     let api = TestApiServer::new().await;
     register(&api).await;

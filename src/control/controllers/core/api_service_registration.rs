@@ -7,7 +7,6 @@
 //! **Invariant:** an APIService without the `automanaged` label is never deleted, and no spec is ever changed.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use objects::crd;
 use objects::kinds::{api_service_fields, builtin_group_versions, is_builtin_group};
@@ -17,12 +16,10 @@ use state::{Key, ObjectChangeEvent, State};
 
 use crate::aggregation::availability::ApiServiceAvailability;
 use crate::aggregation::{API_SERVICES, api_service_key, local_priorities};
-use crate::{Controller, ReconcileContext, ReconcilePlan, registry};
+use crate::{Controller, ReconcileContext, ReconcilePlan};
 
 /// The label of the APIServices that this controller creates: `onstart` for built-in groups, otherwise `true`.
 const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
-/// Interval at which a cluster in a rolling upgrade is checked for support of APIServices.
-const UPGRADE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The controller that creates and deletes the APIServices of locally served APIs.
 pub const CONTROLLER: Controller = Controller {
@@ -53,10 +50,6 @@ fn resync(state: &State) -> Vec<Key> {
 
 fn reconcile(state: &State, key: &Key, cx: &mut ReconcileContext) -> Result<ReconcilePlan, DecodeError> {
     let (mut plan, group, kinds) = (ReconcilePlan::default(), group_of(key), cx.kinds.clone());
-    if !registry::supports_extensions(state) {
-        plan.requeue_after(UPGRADE_RETRY_DELAY);
-        return Ok(plan);
-    }
     let mut missing: BTreeSet<&str> = BTreeSet::new();
     for resource in kinds.custom_resources_in(group) {
         missing.extend(resource.served().map(|kind| kind.version.as_str()));

@@ -14,8 +14,8 @@ use crate::{FieldErrors, JsonFieldPathAndValue, meta};
 /// Pod annotation. If `"true"`, the pod runs only under a fencing lease and is not replaced before that lease has
 /// expired. The default is `"false"`.
 pub const AT_MOST_ONCE: &str = "hactl.io/at-most-once";
-/// Pod annotation that admission writes together with [`AT_MOST_ONCE`]. It distinguishes a user's choice from the value
-/// that earlier builds set by default.
+/// Pod annotation that admission writes together with [`AT_MOST_ONCE`]. The oldest supported build may remove the
+/// fencing lease from a stateful pod that lacks it.
 pub const FENCING_OPT_IN: &str = "hactl.io/fencing-opt-in";
 /// Pod annotation with the duration of the fencing lease, in seconds. A pod needs a lease exactly while it has this
 /// annotation; admission sets a default.
