@@ -6,12 +6,10 @@
 //!
 //! **Invariant:** two consecutive releases are compatible.
 
-/// The wire protocol version of this build. Version 2 added resource usage reports from nodes.
+/// The wire protocol version of this build.
 pub const WIRE: u32 = 2;
-/// The first wire protocol version in which masters accept resource usage reports from nodes.
-pub const USAGE: u32 = 2;
 /// The oldest wire protocol version that this build supports.
-pub const OLDEST: u32 = 1;
+pub const OLDEST: u32 = 2;
 
 /// An incompatibility between the wire protocols of this build and of `peer`. The variant says which to upgrade.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -49,7 +47,7 @@ impl From<WireProtocolVersionMismatch> for tonic::Status {
 }
 
 /// Checks that this build is compatible with another one. `speaks` is the other side's version, and `needs` the oldest
-/// that it supports. Both are 0 for a build that states no version, which means version 1.
+/// that it supports. Both are 0 for a build that states no version.
 ///
 /// # Errors
 /// Fails if either side must be upgraded.
@@ -57,8 +55,8 @@ pub fn check(peer: &str, speaks: u32, needs: u32) -> Result<(), WireProtocolVers
     if needs > WIRE {
         return Err(WireProtocolVersionMismatch::LocalTooOld { peer: peer.to_owned(), speaks, needs });
     }
-    if speaks.max(1) < OLDEST {
-        return Err(WireProtocolVersionMismatch::PeerTooOld { peer: peer.to_owned(), speaks: speaks.max(1) });
+    if speaks < OLDEST {
+        return Err(WireProtocolVersionMismatch::PeerTooOld { peer: peer.to_owned(), speaks });
     }
     Ok(())
 }
@@ -69,7 +67,11 @@ mod tests {
 
     #[test]
     fn an_incompatible_version_is_rejected_with_upgrade_advice() {
-        assert_eq!(check("a", 0, 0), Ok(()), "one that does not say");
+        for speaks in [0, OLDEST - 1] {
+            let refused = check("a", speaks, speaks).expect_err("too old").to_string();
+            assert!(refused.contains("install the newer hactl there"), "{refused}");
+        }
+        assert_eq!(check("a", OLDEST, OLDEST - 1), Ok(()), "the oldest supported build");
         assert_eq!(check("a", WIRE, OLDEST), Ok(()));
         assert_eq!(check("a", WIRE + 5, WIRE), Ok(()), "newer, but it understands us");
         let refused = check("member 3", WIRE + 5, WIRE + 1).expect_err("too new").to_string();

@@ -38,7 +38,13 @@ impl RunningTestMaster {
         let tls = tls::api_client(&bundles.client, Some(&certificate)).expect("client");
         let masters = rpc::client::MasterFailoverClient::new(vec![self.addresses.api.to_string()], tls);
         let channel = connect_with_retries(&masters).await;
-        let mut hello = pb::Hello { node: "node-1".into(), uid, node_json: "{}".into(), ..Default::default() };
+        let mut hello = pb::Hello {
+            node: "node-1".into(),
+            uid,
+            node_json: "{}".into(),
+            wire_version: rpc::version::WIRE,
+            ..Default::default()
+        };
         change(&mut hello);
         let hello = pb::NodeMessage { message: Some(pb::node_message::Message::Hello(hello)) };
         let up = futures::StreamExt::chain(futures::stream::iter([hello]), futures::stream::pending());

@@ -245,7 +245,13 @@ async fn a_node_has_a_session_until_its_node_is_deleted() {
         other => panic!("{other:?}"),
     };
     let hello = |uid: &str| {
-        let hello = pb::Hello { node: "node-1".into(), uid: uid.into(), node_json: "{}".into(), ..Default::default() };
+        let hello = pb::Hello {
+            node: "node-1".into(),
+            uid: uid.into(),
+            node_json: "{}".into(),
+            wire_version: rpc::version::WIRE,
+            ..Default::default()
+        };
         let hello = pb::NodeMessage { message: Some(pb::node_message::Message::Hello(hello)) };
         futures::StreamExt::chain(futures::stream::iter([hello]), futures::stream::pending())
     };

@@ -69,7 +69,13 @@ impl HeartbeatingTestNodeSession {
             Ok(Some(rpc::AuthenticatedCertIdentity::Node { uid, .. })) => uid,
             other => panic!("{other:?}"),
         };
-        let hello = pb::Hello { node: "node-1".into(), uid, node_json: "{}".into(), ..Default::default() };
+        let hello = pb::Hello {
+            node: "node-1".into(),
+            uid,
+            node_json: "{}".into(),
+            wire_version: rpc::version::WIRE,
+            ..Default::default()
+        };
         let (sender, messages) = tokio::sync::mpsc::channel(8);
         sender.send(up(pb::node_message::Message::Hello(hello))).await.expect("room");
         let messages = tokio_stream::wrappers::ReceiverStream::new(messages);

@@ -332,17 +332,15 @@ impl KubeletSession {
         self.store.set_epoch_proof(String::from_utf8_lossy(&welcome.epoch_proof).into_owned());
         self.record_welcome(&address, machine.as_ref());
         tracing::info!(master = %address, "session opened");
-        let accepts_usage = welcome.wire_version >= rpc::version::USAGE;
-        self.exchange_messages(&address, up, incoming, accepts_usage, machine.as_ref(), shutdown).await
+        self.exchange_messages(&address, up, incoming, machine.as_ref(), shutdown).await
     }
 
-    /// Exchanges messages on an open session until it ends. Usage samples are sent only if `accepts_usage` is true.
+    /// Exchanges messages on an open session until it ends.
     async fn exchange_messages(
         &self,
         address: &str,
         up: mpsc::Sender<pb::NodeMessage>,
         mut incoming: IncomingMasterMessages,
-        accepts_usage: bool,
         machine: Option<&pb::Machine>,
         shutdown: &CancellationToken,
     ) -> KubeletSessionExitReason {
@@ -457,7 +455,7 @@ impl KubeletSession {
                     None => break KubeletSessionError::Ended(address.to_owned()),
                     Some(Err(status)) => break MasterConnectError::rejected(address, &status).into(),
                 },
-                Ok(()) = usage.changed(), if accepts_usage => {
+                Ok(()) = usage.changed() => {
                     let measured = usage.borrow_and_update().clone();
                     // If the channel is full, drop this sample. The next one replaces it.
                     if let Some(measured) = measured {

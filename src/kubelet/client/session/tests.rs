@@ -133,12 +133,8 @@ impl FakeKubeletSessionServer {
         tokio::time::timeout(Duration::from_secs(30), search).await.unwrap_or_else(|_| panic!("never saw {what}"))
     }
 
-    /// Accepts the next session as a master with an old wire version, and returns its Hello.
+    /// Accepts the next session, and returns its Hello.
     async fn welcome(&mut self) -> (MasterMessageSender, pb::Hello) {
-        self.welcome_as(0).await
-    }
-
-    async fn welcome_as(&mut self, wire_version: u32) -> (MasterMessageSender, pb::Hello) {
         let down = self
             .until("a session", |event| match event {
                 MessageReceivedByFakeMaster::Session(down) => Some(down),
@@ -151,7 +147,8 @@ impl FakeKubeletSessionServer {
                 _ => None,
             })
             .await;
-        let welcome = pb::Welcome { epoch: 1, cluster_id: "c".into(), wire_version, ..Default::default() };
+        let welcome =
+            pb::Welcome { epoch: 1, cluster_id: "c".into(), wire_version: rpc::version::WIRE, ..Default::default() };
         send(&down, Down::Welcome(welcome)).await;
         (down, hello)
     }
@@ -333,7 +330,7 @@ async fn node_registers_runs_pods_reports_status_and_fails_over() {
 }
 
 #[tokio::test]
-async fn usage_is_reported_only_to_masters_that_support_it() {
+async fn usage_is_reported_to_the_next_master() {
     let issuers = CertificateAuthorities::create("c", &CertificateLifetimes::default(), unix_now()).expect("issuers");
     let (mut old, mut new) = (master(&issuers).await, master(&issuers).await);
     let dir = tempfile::tempdir().expect("a directory");
@@ -344,12 +341,11 @@ async fn usage_is_reported_only_to_masters_that_support_it() {
     send(&down, Down::Masters(pb::Masters { api_addresses: vec![new.address.clone()] })).await;
     send(&down, Down::Assignment(assignment(7))).await;
     old.write(&down, "a ready pod", ready).await;
-    // Usage has been sampled by the end of this loop, but must not be sent to the old master.
+    // Usage has been sampled by the end of this loop.
     for _ in 0..6 {
         // Send a message, because the node leaves a silent master.
         send(&down, Down::Masters(pb::Masters { api_addresses: vec![new.address.clone()] })).await;
         old.until("a heartbeat", |event| match event {
-            MessageReceivedByFakeMaster::Up(Up::Usage(usage)) => panic!("{usage:?}"),
             MessageReceivedByFakeMaster::Up(Up::Heartbeat(_)) => Some(()),
             _ => None,
         })
@@ -357,7 +353,7 @@ async fn usage_is_reported_only_to_masters_that_support_it() {
     }
     old.task.abort();
     drop((old, down));
-    let (down, _) = new.welcome_as(rpc::version::WIRE).await;
+    let (down, _) = new.welcome().await;
     let usage = new
         .until("a usage report", |event| match event {
             MessageReceivedByFakeMaster::Up(Up::Usage(usage)) if !usage.pods.is_empty() => Some(usage),

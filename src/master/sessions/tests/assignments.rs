@@ -43,7 +43,14 @@ impl AssignmentTestKubelet {
         }
         let (up, messages) = mpsc::channel(8);
         let node_json = json!({"status": node_status("192.0.2.1", "n1")}).to_string().into();
-        let hello = pb::Hello { node: "n1".into(), uid: "n1".into(), node_json, accepts_parts, ..Default::default() };
+        let hello = pb::Hello {
+            node: "n1".into(),
+            uid: "n1".into(),
+            node_json,
+            accepts_parts,
+            wire_version: rpc::version::WIRE,
+            ..Default::default()
+        };
         up.send(Ok(pb::NodeMessage { message: Some(Up::Hello(hello)) })).await.expect("room");
         let down = sessions.open("n1".into(), "n1".into(), ReceiverStream::new(messages)).await.expect("a session");
         Self { sessions, _senders, up, down, objects: BTreeSet::new(), received_bytes: 0, largest_message_bytes: 0 }

@@ -11,7 +11,8 @@ struct TestSession {
 impl TestSession {
     async fn open(sessions: &NodeSessionManager, name: &str) -> Self {
         let (up, messages) = mpsc::channel(1);
-        let hello = pb::Hello { node: name.into(), uid: name.into(), ..Default::default() };
+        let hello =
+            pb::Hello { node: name.into(), uid: name.into(), wire_version: rpc::version::WIRE, ..Default::default() };
         up.send(Ok(pb::NodeMessage { message: Some(Up::Hello(hello)) })).await.expect("room");
         let down = sessions.open(name.into(), name.into(), ReceiverStream::new(messages)).await.expect("a session");
         Self { up, down }
