@@ -30,8 +30,6 @@ const ROLLED_BACK: &str = "the upgrade was rolled back";
 /// One attempt to upgrade the cluster. All but the last must leave every machine with [`OLD`].
 #[derive(Clone, Copy, Debug)]
 pub enum UpgradeTestStep {
-    /// If the installed build predates the command, the command refuses, and the machines are upgraded by hand.
-    ByHand,
     /// The spare node has no space for the binary: first before the upgrade, and then while it receives the binary.
     FullDisk,
     /// The spare node is unplugged as soon as the upgrade has started.
@@ -48,8 +46,7 @@ pub enum UpgradeTestStep {
 
 impl UpgradeTestStep {
     /// All steps, in order.
-    pub const ALL: [Self; 7] = [
-        Self::ByHand,
+    pub const ALL: [Self; 6] = [
         Self::FullDisk,
         Self::Unplugged,
         Self::CrashesEverywhere,
@@ -61,7 +58,6 @@ impl UpgradeTestStep {
     /// Returns the name of the step in the report.
     pub fn description(self) -> &'static str {
         match self {
-            Self::ByHand => "an upgrade by hand, if the installed build predates `hactl cluster upgrade`",
             Self::FullDisk => "an upgrade while a machine's disk is full",
             Self::Unplugged => "an upgrade during which a machine is unplugged",
             Self::CrashesEverywhere => "an upgrade to a binary that crashes",
@@ -77,8 +73,6 @@ impl UpgradeTestStep {
     /// When the upgrade ends in another way than it should.
     pub async fn perform(self, cluster: &StabilityTestCluster) -> Result<()> {
         match self {
-            Self::ByHand if has_upgrade_command(cluster).await => {}
-            Self::ByHand => by_hand(cluster).await?,
             Self::FullDisk => full_disk(cluster).await?,
             Self::Unplugged => unplugged(cluster).await?,
             Self::CrashesEverywhere => {
@@ -103,21 +97,17 @@ impl UpgradeTestStep {
 
 /// Adds the spare node, and creates the binaries.
 ///
-/// [`OLD`] is the installed build and [`NEW`] is `new`. If the installed build predates the command, `new` becomes
-/// [`OLD`]. Then, and without `new`, [`NEW`] is [`OLD`] with some bytes appended.
+/// [`OLD`] is the installed build and [`NEW`] is `new`. Without `new`, [`NEW`] is [`OLD`] with some bytes appended.
 ///
 /// # Errors
-/// When the node cannot join, no build has the command, or there is no C compiler.
+/// When the node cannot join, or there is no C compiler.
 pub async fn prepare(cluster: &StabilityTestCluster, new: Option<&Path>) -> Result<()> {
     let lab = &cluster.lab;
     lab.add_spare_node().await?;
     lab.workstation(&format!("kubectl taint node {SPARE_NODE} {SPARE_TAINT}:NoSchedule")).await?;
     let quote = |path: &Path| shell_quote(&path.display().to_string());
-    let (old, new) = match has_upgrade_command(cluster).await {
-        true => (lab.local_program(), new),
-        false => (new.context("--hactl predates `hactl cluster upgrade`, so --upgrade-to is required")?, None),
-    };
-    let (dir, old) = (quote(lab.dir()), quote(&std::path::absolute(old)?));
+    let dir = quote(lab.dir());
+    let old = quote(&std::path::absolute(lab.local_program())?);
     let copy = match new {
         Some(new) => format!("cp {} {NEW}", quote(&std::path::absolute(new)?)),
         None => format!("cp {OLD} {NEW}; echo another build >>{NEW}"),
@@ -132,11 +122,6 @@ pub async fn prepare(cluster: &StabilityTestCluster, new: Option<&Path>) -> Resu
     lab.workstation(&format!("cd {dir}; {compile}")).await.map(drop)
 }
 
-/// Returns whether the build with which the machines were installed has `hactl cluster upgrade`.
-async fn has_upgrade_command(cluster: &StabilityTestCluster) -> bool {
-    cluster.lab.hactl(&["cluster", "upgrade", "--help"]).await.is_ok()
-}
-
 async fn checksum(cluster: &StabilityTestCluster, name: &str) -> Result<String> {
     let script = format!("cksum <{}", shell_quote(&cluster.lab.dir().join(name).display().to_string()));
     Ok(cluster.lab.workstation(&script).await?.trim().to_owned())
@@ -148,19 +133,6 @@ async fn planned_masters(cluster: &StabilityTestCluster) -> Result<Vec<String>> 
     let plan = eventually("the plan has no errors", dry_run).await?;
     let names = plan.lines().filter_map(|row| row.split(' ').next());
     Ok(names.filter(|name| MACHINES.contains(name)).map(str::to_owned).collect())
-}
-
-/// Follows "Upgrade by hand" in docs/upgrades.md.
-async fn by_hand(cluster: &StabilityTestCluster) -> Result<()> {
-    let lab = &cluster.lab;
-    UpgradeCommand::spawn(cluster, &format!("--to {OLD}"))?.expect_failure(&["predates"]).await?;
-    for machine in [SPARE_NODE].into_iter().chain(MACHINES) {
-        lab.copy_to(machine, &lab.dir().join(OLD), "/usr/local/bin/hactl.new").await?;
-        let replace = "cd /usr/local/bin && chmod 755 hactl.new && mv hactl.new hactl && systemctl restart hactl";
-        lab.shell(machine, replace).await?;
-        cluster.await_healthy().await?;
-    }
-    Ok(())
 }
 
 async fn full_disk(cluster: &StabilityTestCluster) -> Result<()> {

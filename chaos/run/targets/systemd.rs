@@ -114,16 +114,6 @@ impl SystemdChaosClusterDriver {
         self.shell(SPARE_NODE, &join).await.map(drop)
     }
 
-    /// Copies a file of this host to a machine.
-    ///
-    /// # Errors
-    /// When the file cannot be read or written.
-    pub async fn copy_to(&self, machine: &str, from: &Path, to: &str) -> Result<()> {
-        let mut command = Command::new("sh");
-        command.args(["-c", r#""$0" run "$1" "$2" dd status=none bs=1M of="$3" <"$4""#, LAB_SCRIPT]);
-        run(command.arg(&self.dir).args([number(machine), to]).arg(from)).await.map(drop)
-    }
-
     /// Returns the lab's directory on this host.
     pub fn dir(&self) -> &Path {
         &self.dir
