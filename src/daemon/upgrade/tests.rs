@@ -148,9 +148,9 @@ impl UpgradeHost for FakeHost {
     }
 }
 
-/// Serves each call in a task. Without an agent it responds as a kubelet that has none.
+/// Serves each call in a task.
 #[derive(Debug)]
-struct LoopbackDialer(Option<LocalMachineAgent>);
+struct LoopbackDialer(LocalMachineAgent);
 
 #[async_trait::async_trait]
 impl MachineDialer for LoopbackDialer {
@@ -159,10 +159,7 @@ impl MachineDialer for LoopbackDialer {
         let agent = self.0.clone();
         tokio::spawn(async move {
             let input = stream::poll_fn(move |cx| input.poll_recv(cx)).boxed();
-            let last = match agent {
-                Some(agent) => rpc::machine::serve(Some(&agent), request, input, &output).await,
-                None => pb::StreamFrame { error: Some(Default::default()), eof: true, ..Default::default() },
-            };
+            let last = rpc::machine::serve(Some(&agent), request, input, &output).await;
             let _ = output.send(last).await;
         });
         Ok((to_agent, stream::poll_fn(move |cx| frames.poll_recv(cx)).map(Ok).boxed()))
@@ -202,7 +199,7 @@ impl TestMachine {
     }
 
     fn agent_with(&self, setting: (&str, &str)) -> RemoteMachineAgent {
-        RemoteMachineAgent(Box::new(LoopbackDialer(Some(self.local_agent(setting)))))
+        RemoteMachineAgent(Box::new(LoopbackDialer(self.local_agent(setting))))
     }
 
     fn agent(&self) -> RemoteMachineAgent {
@@ -439,14 +436,6 @@ async fn a_binary_that_was_replaced_by_hand_blocks_the_upgrade() {
     fs::write(&machine.host.program, binary("other")).expect("written");
     let blocker = agent.describe().await.expect("described").upgrade_blocker;
     assert!(blocker.contains("systemctl restart hactl"), "{blocker}");
-}
-
-#[tokio::test]
-async fn an_older_kubelet_predates_the_agent() {
-    let agent = RemoteMachineAgent(Box::new(LoopbackDialer(None)));
-    assert_eq!(agent.describe().await, Err(MachineError::predates()));
-    assert_eq!(agent.discard(fence("a", 2)).await, Err(MachineError::predates()));
-    assert_eq!(stage(&agent, &foreign_binary(), false).await, Err(MachineError::predates()));
 }
 
 #[test]

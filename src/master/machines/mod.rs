@@ -14,9 +14,7 @@ use std::sync::Arc;
 
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
-use rpc::machine::{
-    FrameSender, FrameStream, MachineAgent, MachineDialer, MachineError, MachineErrorKind, RemoteMachineAgent,
-};
+use rpc::machine::{FrameSender, FrameStream, MachineAgent, MachineDialer, MachineError, RemoteMachineAgent};
 use rpc::pb;
 use rpc::peer::RaftPeerTrafficClass;
 use tokio::sync::mpsc;
@@ -24,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use crate::context::MasterContext;
-use crate::sessions::{forward_to_master, may_reconnect};
+use crate::sessions::forward_to_master;
 
 /// Maximum number of frames buffered in each direction of a call.
 const MAX_BUFFERED_FRAMES: usize = 16;
@@ -99,10 +97,9 @@ impl MachineDialer for MachineRoute {
         let Some(member) = members.iter().find(|member| member.name == self.name) else {
             return self.dial_node(&members, request).await;
         };
-        call_peer(&self.shared, member, open(String::new(), request)).await.map_err(|status| match status.code() {
-            Code::Unimplemented => MachineError::predates(),
-            _ => MachineError::unavailable(format!("it cannot be reached: {}", status.message())),
-        })
+        call_peer(&self.shared, member, open(String::new(), request))
+            .await
+            .map_err(|status| MachineError::unavailable(format!("it cannot be reached: {}", status.message())))
     }
 }
 
@@ -122,24 +119,15 @@ impl MachineRoute {
         }
         let mut calls = FuturesUnordered::new();
         for member in members.iter().filter(|member| member.id != shared.config.member_id) {
-            let open = open.clone();
-            calls.push(async move { (member, call_peer(shared, member, open).await) });
+            calls.push(call_peer(shared, member, open.clone()));
         }
-        while let Some((member, result)) = calls.next().await {
+        while let Some(result) = calls.next().await {
             let status = match result {
                 Ok(call) => return Ok(call),
                 Err(status) => status,
             };
             match status.code() {
                 Code::DeadlineExceeded => failure = Some(MachineError::unavailable(status.message())),
-                Code::Unimplemented if may_reconnect(&shared.replica.local_state(), &self.name) => {
-                    let message = format!(
-                        "it can be reached only through a master such as {}, whose hactl predates remote upgrades and \
-                         diagnostics; install a newer hactl on the masters",
-                        member.name
-                    );
-                    failure.get_or_insert(MachineError { kind: MachineErrorKind::Predates, message });
-                }
                 _ => tracing::debug!(message = status.message(), "a master did not relay a call to a node's agent"),
             }
         }
@@ -150,7 +138,7 @@ impl MachineRoute {
 }
 
 fn open(node: String, request: pb::MachineRequest) -> pb::StreamOpen {
-    // A kubelet without an agent reads the log of the pod with this UID, which does not exist.
+    // The stream belongs to no pod, so the UID is a placeholder.
     pb::StreamOpen { node, uid: "machine".to_owned(), machine: Some(Box::new(request)), ..Default::default() }
 }
 

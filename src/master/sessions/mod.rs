@@ -720,7 +720,7 @@ fn is_unknown(state: &State, name: &str) -> bool {
 }
 
 /// Returns whether a node without a session may reconnect soon: its Node exists and is not Unknown.
-pub(crate) fn may_reconnect(state: &State, name: &str) -> bool {
+fn may_reconnect(state: &State, name: &str) -> bool {
     state.get(&Key::node(name)).is_some() && !is_unknown(state, name)
 }
 

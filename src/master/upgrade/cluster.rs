@@ -52,11 +52,6 @@ impl MachineView {
         self.description.as_ref()?.as_ref().ok()
     }
 
-    /// Returns whether the machine's build is too old to have an agent.
-    pub fn predates_agent(&self) -> bool {
-        matches!(&self.description, Some(Err(error)) if error.kind == MachineErrorKind::Predates)
-    }
-
     /// Returns the reason why the machine is unhealthy, as a phrase that follows its name.
     pub fn problem(&self) -> Option<String> {
         self.problem_before_confirmation()

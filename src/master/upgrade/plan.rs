@@ -102,13 +102,6 @@ impl UpgradePlan {
             skip_requested: skip,
             ..MachineUpgradeRecord::default()
         };
-        if record.master && machine.predates_agent() {
-            // It could become the leader, and would neither continue the upgrade nor hold the state version.
-            self.errors.push(format!(
-                "master {name} runs a hactl that predates `cluster upgrade`; upgrade it by hand once, as \
-                 docs/upgrades.md describes"
-            ));
-        }
         let is_current =
             |binary: &pb::UpgradeBinary| machine.described().is_some_and(|own| own.sha256 == binary.sha256);
         if !skip && binary.is_some_and(is_current) && !is_busy(machine) {
@@ -158,7 +151,6 @@ fn skip_reason(machine: &MachineView, skip_requested: bool) -> Option<String> {
     match &machine.description {
         _ if skip_requested => Some("it was named with --skip".to_owned()),
         Some(Ok(description)) => Some(description.upgrade_blocker.clone()).filter(|blocker| !blocker.is_empty()),
-        Some(Err(error)) if machine.predates_agent() => Some(error.message.clone()),
         _ => None,
     }
 }
@@ -192,10 +184,8 @@ fn obstacle(machine: &MachineView, architecture: &str, binary: Option<&pb::Upgra
 
 fn wire_requirement(view: &ClusterView) -> WireRequirement {
     let builds = || view.machines.values().filter_map(|machine| machine.described()?.build.as_ref());
-    // A build without an agent does not state its version, so the first one is assumed.
-    let unstated = view.machines.values().any(MachineView::predates_agent).then_some(1);
     WireRequirement {
-        lowest_spoken: builds().map(|build| build.wire_version).chain(unstated).min().unwrap_or(rpc::version::WIRE),
+        lowest_spoken: builds().map(|build| build.wire_version).min().unwrap_or(rpc::version::WIRE),
         highest_needed: builds().map(|build| build.oldest_wire_version).max().unwrap_or(rpc::version::OLDEST),
     }
 }

@@ -74,10 +74,7 @@ pub enum BinaryError {
     #[error("did not respond to `version -o json` within {} s", VERSION_TIMEOUT.as_secs())]
     Timeout,
     /// `version -o json` failed.
-    #[error(
-        "failed to run `version -o json` ({status}), so it is damaged, is not hactl, or predates `cluster upgrade`: \
-         {stderr}"
-    )]
+    #[error("failed to run `version -o json` ({status}), so it is damaged, is not hactl, or is too old: {stderr}")]
     Exited {
         /// The exit status.
         status: std::process::ExitStatus,
@@ -85,7 +82,7 @@ pub enum BinaryError {
         stderr: String,
     },
     /// `version -o json` printed something else than a [`VersionInfo`].
-    #[error("is not hactl, or predates `cluster upgrade`: `version -o json` printed {0:?}")]
+    #[error("is not hactl, or is too old: `version -o json` printed {0:?}")]
     InvalidOutput(String),
 }
 

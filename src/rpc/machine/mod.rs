@@ -29,15 +29,13 @@ pub type ByteStream = BoxStream<'static, Result<Bytes, MachineError>>;
 pub type FileStream = BoxStream<'static, Result<pb::FileChunk, MachineError>>;
 
 /// The cause of a failed call to an agent, as far as it matters to the caller. The numbers are sent in
-/// `MachineFailure`.
+/// `MachineFailure`; 2 is reserved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineErrorKind {
     /// The agent failed, for example on a full disk. The operator must act.
     Failed = 0,
     /// The machine did not respond in time or is busy. The call may have had its effect, and can be repeated.
     Unavailable = 1,
-    /// The machine's hactl is too old to have an agent or this operation.
-    Predates = 2,
     /// The agent rejects the request: the binary is wrong, or the machine cannot be upgraded.
     Rejected = 3,
     /// The agent has been called by a newer leader.
@@ -68,12 +66,6 @@ impl MachineError {
     /// Creates an error of the kind [`MachineErrorKind::Rejected`].
     pub fn rejected(message: impl Into<String>) -> Self {
         Self { kind: MachineErrorKind::Rejected, message: message.into() }
-    }
-
-    /// Creates the error for a machine whose hactl has no agent.
-    pub fn predates() -> Self {
-        let message = "its hactl predates remote upgrades and diagnostics; install a newer hactl on that machine";
-        Self { kind: MachineErrorKind::Predates, message: message.to_owned() }
     }
 }
 

@@ -59,12 +59,10 @@ impl Call {
     async fn receive(&mut self) -> Result<Option<Response>, MachineError> {
         let frame = self.from_agent.next().await.ok_or_else(|| disconnected("the stream ended"))?;
         let frame = frame.map_err(|status| disconnected(status.message()))?;
-        // A kubelet without an agent takes the call for a log request.
-        match frame.machine.ok_or_else(MachineError::predates)?.result {
+        match frame.machine.ok_or_else(unexpected_response)?.result {
             Some(Response::Failure(pb::MachineFailure { kind, message })) => {
-                use MachineErrorKind::{Failed, Predates, Rejected, StaleLeader, Unavailable};
-                let known =
-                    [Unavailable, Predates, Rejected, StaleLeader].into_iter().find(|known| *known as u32 == kind);
+                use MachineErrorKind::{Failed, Rejected, StaleLeader, Unavailable};
+                let known = [Unavailable, Rejected, StaleLeader].into_iter().find(|known| *known as u32 == kind);
                 Err(MachineError { kind: known.unwrap_or(Failed), message })
             }
             None if !frame.eof => Err(unexpected_response()),
@@ -208,11 +206,10 @@ async fn dispatch(
     input: FrameStream,
     output: &mpsc::Sender<pb::StreamFrame>,
 ) -> Result<Option<Response>, MachineError> {
-    let agent = agent.ok_or_else(|| MachineError {
-        kind: MachineErrorKind::Predates,
-        message: "it is a simulated machine, which has no agent".to_owned(),
-    })?;
-    let mut chunks = match request.operation.ok_or_else(MachineError::predates)? {
+    let agent = agent.ok_or_else(|| MachineError::rejected("it is a simulated machine, which has no agent"))?;
+    let operation =
+        request.operation.ok_or_else(|| MachineError::rejected("its hactl does not know this operation"))?;
+    let mut chunks = match operation {
         Operation::Describe(_) => return Ok(Some(Response::Description(agent.describe().await?))),
         Operation::Stage(request) => return Ok(Some(Response::Staged(agent.stage(request, uploaded(input)).await?))),
         Operation::Activate(pb::ActivateBinaryRequest { fence, sha256 }) => {

@@ -134,10 +134,6 @@ pub async fn local_version(path: &Path, name: &str, architecture: &str) -> Resul
         Err(BinaryError::Exited { stderr, .. }) if stderr.contains("GLIBC") || stderr.contains("shared libraries") => {
             stderr
         }
-        Err(BinaryError::InvalidOutput(output)) if output.contains(r#""kubernetes":"#) => bail!(
-            "{name} is a build of hactl that predates `hactl cluster upgrade`, so it does not say whether it can read \
-             this cluster's data; see docs/upgrades.md#go-back-to-an-earlier-version"
-        ),
         Err(error) => bail!("{name} {error}"),
     };
     note(format!("{name} cannot run on this machine ({reason}). Its version is checked on the cluster's machines."));

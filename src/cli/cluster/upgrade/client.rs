@@ -247,11 +247,6 @@ fn is_transient(failure: &Status) -> bool {
 
 fn explain(failure: Status) -> anyhow::Error {
     match failure.code() {
-        Code::Unimplemented => anyhow!(
-            "a master runs a hactl that predates `hactl cluster upgrade` and cannot receive a binary. Upgrade by hand \
-             this once: run the new release's install.sh on one machine at a time, as \
-             docs/upgrades.md#upgrade-by-hand describes"
-        ),
         Code::PermissionDenied => anyhow!(
             "only an administrator may upgrade the cluster ({}); run this on a master with sudo, or give an \
              administrator's --kubeconfig",

@@ -160,12 +160,12 @@ async fn an_executable_that_is_not_hactl_is_rejected_even_without_its_execute_pe
 }
 
 #[tokio::test]
-async fn a_build_that_predates_the_command_is_named_as_such() {
+async fn a_build_that_states_no_state_version_is_rejected() {
     let mut file = binary::temporary_executable().expect("a file");
     let version = r#"{"version":"0.1.0","commit":"unknown","kubernetes":"v1.36"}"#;
     writeln!(file, "#!/bin/sh\necho '{version}'").expect("a script");
     let error = binary::local_version(&file.into_temp_path(), "old", local_architecture()).await.expect_err("too old");
-    assert!(error.to_string().starts_with("old is a build of hactl that predates"), "{error}");
+    assert!(error.to_string().starts_with("old is not hactl, or is too old"), "{error}");
 }
 
 #[tokio::test]

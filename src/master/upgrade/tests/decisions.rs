@@ -55,8 +55,6 @@ fn a_plan_names_every_unmet_precondition() {
         (3, |_, request| with_build(request, STATE_VERSION, 4, 3), "a release in between", ""),
         (3, |_, request| with_build(request, STATE_VERSION, 0, 0), "need at least version 1", ""),
         (3, |world, _| world.machine("n1").blocker = "opted out", "", "n1 is not upgraded: opted out"),
-        (3, |world, _| world.machine("n1").predates = true, "", "n1 is not upgraded: its hactl predates"),
-        (3, |world, _| world.machine("m2").predates = true, "master m2 runs a hactl that predates", "m2 is not"),
         (1, |world, _| world.machines.values_mut().for_each(|one| one.blocker = "no systemd"), "no machine can", "m1"),
     ];
     for (masters, change, error, warning) in cases {

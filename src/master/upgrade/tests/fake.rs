@@ -49,7 +49,6 @@ pub struct FakeMachine {
     pub runs_new: bool,
     pub new_binary: NewBinary,
     pub down: bool,
-    pub predates: bool,
     pub blocker: &'static str,
     /// Whether staging fails although the description reports free space.
     pub disk_fills: bool,
@@ -160,9 +159,6 @@ impl FakeWorld {
     pub fn describe(&self, name: &str) -> Result<pb::MachineDescription, MachineError> {
         let machine = self.machines.get(name).filter(|machine| machine.is_up());
         let machine = machine.ok_or_else(|| MachineError::unavailable("no connection"))?;
-        if machine.predates {
-            return Err(MachineError::predates());
-        }
         Ok(pb::MachineDescription {
             build: Some(self.build(machine.architecture, machine.runs_new)),
             sha256: checksum(machine.architecture, machine.runs_new),
@@ -333,6 +329,6 @@ impl MachineAgent for FakeAgent {
     }
 
     async fn collect(&self, _: pb::CollectDiagnosticsRequest) -> Result<FileStream, MachineError> {
-        Err(MachineError::predates())
+        Err(MachineError::rejected("a fake machine has no diagnostics"))
     }
 }

@@ -273,10 +273,11 @@ async fn machines_that_cannot_be_upgraded_are_skipped_and_hold_the_state_version
         world.machine("m1").blocker = "remote-upgrade is false";
         world.machine("m2").down = true;
         world.machine("m3").architecture = "arm64";
-        world.machine("n1").predates = true;
+        world.machine("n1").down = true;
         world.machine("n2").blocker = "it is not run by systemd";
     });
     let mut request = request(&["amd64", "arm64"]);
+    request.skip.push("n1".into());
     let rejected = simulation.operations.start(&request, "admin").await.expect_err("m2 is down");
     assert!(rejected.message().contains("--skip m2") && record::revision(&simulation.state()) == 0, "{rejected}");
     request.skip.push("m2".into());
