@@ -29,7 +29,7 @@ pub fn encode(json: &[u8]) -> Result<Vec<u8>> {
     let JsonTypeMeta { kind, api_version } = serde_json::from_slice(json)?;
     let mut object = Vec::new();
     let message = find_message(&api_version, &kind)?;
-    without_malformed_status(json, &mut object, |json, out| write_fields(message, json, out))?;
+    write_fields(message, json, &mut object)?;
     let mut out = Vec::with_capacity(object.len() + 64);
     write_envelope(&api_version, &kind, object.len(), &mut out);
     out.extend_from_slice(&object);
@@ -77,39 +77,14 @@ impl ProtobufListEncoder {
     /// # Errors
     /// Fails if the item does not match the schema.
     pub fn write_item(&self, json: &[u8], out: &mut Vec<u8>) -> Result<()> {
-        without_malformed_status(json, out, |json, out| {
-            let item = ProtobufFieldVisitor {
-                tag: self.items.tag,
-                kind: self.items.kind,
-                shape: ProtobufFieldCardinality::Singular,
-                out,
-            };
-            item.deserialize(&mut serde_json::Deserializer::from_slice(json))
-        })
+        let item = ProtobufFieldVisitor {
+            tag: self.items.tag,
+            kind: self.items.kind,
+            shape: ProtobufFieldCardinality::Singular,
+            out,
+        };
+        item.deserialize(&mut serde_json::Deserializer::from_slice(json))
     }
-}
-
-/// Calls `write` with the object, and again without the parts that a node wrote if that fails. Earlier versions stored
-/// those unchecked, and one such object would fail every list that contains it.
-fn without_malformed_status(
-    json: &[u8],
-    out: &mut Vec<u8>,
-    write: impl Fn(&[u8], &mut Vec<u8>) -> Result<()>,
-) -> Result<()> {
-    let start = out.len();
-    let Err(error) = write(json, out) else { return Ok(()) };
-    out.truncate(start);
-    let mut object: Value = serde_json::from_slice(json)?;
-    if objects::meta::resource_version(&object).is_empty() {
-        return Err(error);
-    }
-    tracing::debug!(name = objects::meta::name(&object), %error, "omitting a malformed status from a response");
-    objects::meta::remove(&mut object, &["status"]);
-    objects::meta::remove(
-        &mut object,
-        &["metadata", "annotations", control::admission::node_restriction::CERTIFICATE_ANNOTATION],
-    );
-    write(&serde_json::to_vec(&object)?, out)
 }
 
 /// The key of a JSON object member. It is borrowed from the input unless it contains escapes.

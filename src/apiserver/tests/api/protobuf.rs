@@ -142,18 +142,3 @@ fn json_that_does_not_match_the_schema_is_an_error() {
         assert!(encode(wrong.to_string().as_bytes()).is_err(), "{wrong}");
     }
 }
-
-#[test]
-fn a_malformed_status_that_was_stored_earlier_does_not_fail_a_list() {
-    let list = ProtobufListEncoder::new(json!({"kind": "PodList", "apiVersion": "v1"}).to_string().into_bytes())
-        .expect("a list");
-    let pod = json!({"kind": "Pod", "apiVersion": "v1", "metadata": {"name": "a", "resourceVersion": "7"}});
-    let mut malformed = pod.clone();
-    malformed["status"] = json!({"phase": "Running", "containerStatuses": 5});
-    let item = |pod: &Value| {
-        let mut out = Vec::new();
-        list.write_item(pod.to_string().as_bytes(), &mut out).expect("an item");
-        (out, encode(pod.to_string().as_bytes()).expect("an object"))
-    };
-    assert_eq!(item(&malformed), item(&pod));
-}
