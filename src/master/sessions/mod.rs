@@ -37,7 +37,7 @@ use std::time::Duration;
 
 use control::node::node_health;
 use control::object::encryption::SecretEncryptor;
-use control::object::header::{NodeHeader, PodHeader};
+use control::object::header::NodeHeader;
 use control::{ReconcileContext, ReconcileRandomSeedGenerator};
 use futures::stream::{BoxStream, FuturesUnordered, PollNext};
 use futures::{FutureExt as _, Stream, StreamExt};
@@ -86,9 +86,6 @@ const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of a kubelet's process ID, in bytes. The ID is stored on its Node.
 const MAX_INSTANCE_BYTES: usize = 64;
-/// Kubelets of earlier builds keep enforcing a lease after it was removed from the pod, so they get one that never
-/// expires.
-const UNLIMITED_LEASE: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// Delay before a node registration is retried when there was no leader.
 const REGISTER_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -418,7 +415,7 @@ struct NodeSessionLoop<'a> {
     sessions: &'a NodeSessionManager,
     name: &'a str,
     uid: &'a str,
-    /// Identifies the kubelet process. Empty for kubelets of earlier builds.
+    /// Identifies the kubelet process.
     instance: &'a str,
     /// The value of the Node's machine annotation that this session depends on.
     machine: Option<&'a str>,
@@ -672,12 +669,7 @@ impl NodeSessionLoop<'_> {
         if !ownership::is_holder(&state, self.name, self.machine) {
             return None;
         }
-        let mut leases = Vec::from_iter(control::node::fencing_lease::leases_for_node(&state, self.name));
-        if self.instance.is_empty() {
-            let pods = state.on_node(self.name).filter_map(|key| state.get(key));
-            let unfenced = pods.filter(|pod| PodHeader::new(pod).fencing_lease_seconds().is_none());
-            leases.extend(unfenced.map(|pod| (pod.header.uid.as_str(), UNLIMITED_LEASE)));
-        }
+        let leases = Vec::from_iter(control::node::fencing_lease::leases_for_node(&state, self.name));
         let is_extended = heartbeat.restarting
             && NodeHeader::new(state.get(&Key::node(self.name))?).restarting_instance() == Some(self.instance);
         Some(pb::Grant {
