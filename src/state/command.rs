@@ -209,7 +209,7 @@ pub enum StateMachineRejection {
     /// Another object holds one of the allocations or the UID. The message is `<allocation> held by <key>`.
     #[prost(string, tag = "8")]
     AlreadyAllocated(String),
-    /// The pod is already bound to another node, or the node does not exist. The message says which.
+    /// The pod is already bound to another node, which the message names.
     #[prost(string, tag = "9")]
     InvalidBinding(String),
     /// The command was issued by the leader of this term, which has ended.

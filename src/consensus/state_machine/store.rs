@@ -88,8 +88,8 @@ pub struct StateDatabaseRebuildSources<'a> {
 }
 
 impl StateDatabaseWriterHandle {
-    /// Opens the database and loads the state, rebuilding it if it is corrupt. Fails if its state version is obsolete or
-    /// newer than `newest`. Blocks.
+    /// Opens the database and loads the state, rebuilding it if it is corrupt. Fails if its state version is obsolete
+    /// or newer than `newest`. Blocks.
     pub fn open(
         storage: Arc<dyn RaftStorageBackend>,
         data_dir: &Path,
